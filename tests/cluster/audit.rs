@@ -1,4 +1,4 @@
-//! The audit log as operators meet it.
+//! The audit log, from an operator's point of view.
 
 use std::fs;
 use std::path::Path;
@@ -42,7 +42,7 @@ async fn who_did_what_is_written_down_and_cannot_be_taken_back() {
     }
     let told = || {
         let told = lines(&dir).into_iter();
-        // The first put has made sure that the node serves.
+        // Skip the put with which the harness checks readiness.
         let told = told.filter(|line| {
             let needs = line["needs"].as_array();
             needs.is_some_and(|needs| !format!("{needs:?}").contains("ready"))

@@ -1,4 +1,4 @@
-//! Batches beside each other, on nodes with threads: a simulation applies no entry while a batch is read.
+//! Concurrent batches on multi-threaded nodes. The simulator never applies an entry while a batch is read.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use quorate_client::Operation;
 
 use crate::harness::{Cluster, wait_until};
 
-/// Gets of one batch: so many that entries are applied meanwhile.
+/// Gets per batch: enough that entries are applied while the batch runs.
 const GETS: usize = 2_000;
 const CHANGES_SEEN: usize = 30;
 const CHANGES_MAX: Duration = Duration::from_secs(120);

@@ -1,5 +1,5 @@
-//! A browser that shows pages of a node, and tells what went wrong in them. It is driven over a pair of pipes by
-//! Chromium's own protocol: messages are JSON, each ends with a zero byte.
+//! A headless browser that loads a node's pages and collects their errors. It is driven over a pair of pipes
+//! with the Chrome DevTools protocol: JSON messages, each terminated by a zero byte.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
@@ -13,13 +13,13 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-/// Of the page, in its own pixels.
+/// Viewport width, in CSS pixels.
 pub const PHONE_WIDTH: u64 = 390;
 /// The timeout after which the browser is considered hung.
 const ANSWER_MAX: Duration = Duration::from_secs(30);
 const END_MAX: Duration = Duration::from_secs(5);
 const LOOK_PAUSE: Duration = Duration::from_millis(30);
-/// What the browser sends without being asked, if it is a complaint.
+/// Browser events that count as errors.
 const COMPLAINTS: [&str; 3] = [
     "Runtime.exceptionThrown",
     "Runtime.consoleAPICalled",
@@ -37,7 +37,7 @@ pub struct Browser {
 }
 
 impl Browser {
-    /// Starts one, with an empty page as wide as a phone.
+    /// Starts a browser with a blank page at phone width.
     pub fn start(chromium: &Path) -> Browser {
         let profile = tempfile::tempdir().unwrap();
         let pipes = ["questions", "answers"].map(|name| profile.path().join(name));
@@ -114,18 +114,18 @@ impl Browser {
         }
     }
 
-    /// Goes to an address.
+    /// Navigates to a URL.
     pub fn open(&mut self, address: &str) {
         self.call("Page.navigate", json!({"url": address}));
     }
 
-    /// What an expression is in the page.
+    /// Evaluates a JavaScript expression in the page.
     pub fn tell(&mut self, expression: &str) -> Value {
         let asked = json!({"expression": expression, "returnByValue": true});
         self.call("Runtime.evaluate", asked)["result"]["value"].take()
     }
 
-    /// Waits until the page shows some words.
+    /// Waits until the page contains the given text.
     pub fn shows(&mut self, words: &str) {
         let deadline = Instant::now() + ANSWER_MAX;
         loop {
@@ -143,7 +143,7 @@ impl Browser {
         }
     }
 
-    /// Presses the first button or link with these words, by keyboard. A dialog that is open comes first.
+    /// Activates the first button or link with this text, by keyboard. An open dialog takes precedence.
     pub fn press(&mut self, words: &str) {
         self.shows(words);
         self.tell(&format!(
@@ -157,7 +157,7 @@ impl Browser {
         }
     }
 
-    /// Saves what is seen as `target/tmp/console/NAME.png`.
+    /// Saves a screenshot as `target/tmp/console/NAME.png`.
     pub fn photograph(&mut self, name: &str) {
         let picture = self.call("Page.captureScreenshot", json!({}));
         let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("console");
@@ -166,7 +166,7 @@ impl Browser {
         std::fs::write(dir.join(format!("{name}.png")), bytes).unwrap();
     }
 
-    /// Errors of scripts, and what was to be loaded and could not be.
+    /// Returns script errors and failed resource loads.
     pub fn complaints(&self) -> &[Value] {
         &self.complaints
     }
@@ -174,7 +174,7 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // It ends by itself, with all its processes, unless it hangs.
+        // Unless it hangs, the browser then exits with all its child processes.
         let _ = self
             .questions
             .write_all(b"{\"id\":0,\"method\":\"Browser.close\"}\0");

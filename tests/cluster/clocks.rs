@@ -1,10 +1,10 @@
-//! A node whose clock is an hour ahead, as real processes: it says so, and ends no key.
+//! A node process whose clock is an hour ahead raises an alarm and does not expire keys early.
 
 use std::time::Duration;
 
 use crate::harness::{Cluster, READY_MAX, free_address, wait_until};
 
-/// A key lives for much longer than this test takes, and much less than the clock is wrong.
+/// Much longer than the test takes, and much shorter than the clock offset.
 const LIFE: &str = "10m";
 const AHEAD_MS: &str = "3600000";
 /// The leader looks for expired keys twice a second.
@@ -37,7 +37,7 @@ async fn a_leader_an_hour_ahead_says_so_and_ends_no_key() {
         node["trouble"].as_str().unwrap().to_owned()
     };
     wait_until(
-        "the node says that its clock is wrong",
+        "the clock alarm",
         READY_MAX,
         async || trouble().await.contains(&said),
     )
@@ -46,7 +46,7 @@ async fn a_leader_an_hour_ahead_says_so_and_ends_no_key() {
     let kept = cluster.expect(0, &["get", "lives"]).await;
     assert_eq!(kept.text(), "value");
     std::fs::write(&offset, "0").unwrap();
-    wait_until("the clock is right again", READY_MAX, async || {
+    wait_until("the clock alarm to clear", READY_MAX, async || {
         trouble().await.is_empty()
     })
     .await;

@@ -1,4 +1,4 @@
-//! First light: what a user types, and the exit codes, JSON and messages that come back.
+//! Basic CLI commands: their exit codes, JSON output and messages.
 
 use serde_json::json;
 
@@ -48,13 +48,13 @@ async fn keys(cluster: &Cluster) {
         .await;
 }
 
-/// Bytes that are no text are kept exactly.
+/// Binary values are preserved exactly.
 async fn bytes(cluster: &Cluster) {
     let value: Vec<u8> = (0..=255).cycle().take(70_000).collect();
     let put = cluster.run_with(&["put", "binary", "-"], &value).await;
     assert_eq!(put.code, 0, "{put:?}");
     let got = cluster.expect(0, &["get", "binary", "--raw"]).await;
-    assert!(got.stdout == value, "{} bytes came back", got.stdout.len());
+    assert!(got.stdout == value, "got {} bytes", got.stdout.len());
     let object = cluster
         .expect(0, &["get", "binary", "-o", "json"])
         .await
@@ -237,7 +237,7 @@ async fn operators(cluster: &Cluster) {
     }
 }
 
-/// What there is to do, in words, as JSON and for autoscalers.
+/// Checks `advise` as text and as JSON, and the metrics for autoscalers.
 async fn advice(cluster: &Cluster) {
     let told = cluster.expect(0, &["advise", "-o", "json"]).await.json();
     assert_eq!(
@@ -248,7 +248,7 @@ async fn advice(cluster: &Cluster) {
     assert!(told["notices"].is_array(), "{told}");
     let words = cluster.expect(0, &["advise"]).await.text();
     assert!(words.contains("All ranges are served."), "{words}");
-    wait_until("metrics of load", READY_MAX, async || {
+    wait_until("load metrics", READY_MAX, async || {
         let metrics = cluster.expect(0, &["metrics"]).await.text();
         metrics.contains("quorate_nodes_wanted 3") && metrics.contains("quorate_processor_share ")
     })
@@ -306,7 +306,7 @@ async fn bad_input_is_refused_by_name() {
 async fn without_a_majority_nothing_is_promised() {
     let mut cluster = Cluster::start(3).await;
     cluster.expect(0, &["put", "k", "v"]).await;
-    // A follower learns a moment later that the put was decided.
+    // A follower learns slightly later that the put was committed.
     let first = cluster.node(1).listen.to_string();
     let get_there = ["get", "k", "--level", "stale", "--endpoints", &first];
     wait_until("the put at node 1", READY_MAX, async || {

@@ -1,4 +1,4 @@
-//! `quorate jepsen compare`: a short cut on relays, which need no root.
+//! `quorate jepsen compare`: a short partition using proxies, which do not need root.
 
 use std::path::Path;
 use std::process::Output;
@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use crate::harness::{BINARY, signal, wait_until};
 
-/// A run of a few seconds with all that comes before and after.
+/// Timeout for a run of a few seconds, including setup and teardown.
 const RUN_MAX: Duration = Duration::from_secs(120);
 
 fn command(dir: &Path, arguments: &[&str]) -> tokio::process::Command {
@@ -31,7 +31,7 @@ fn command(dir: &Path, arguments: &[&str]) -> tokio::process::Command {
 
 async fn compare(dir: &Path, arguments: &[&str]) -> Output {
     let ended = tokio::time::timeout(RUN_MAX, command(dir, arguments).output()).await;
-    ended.expect("the run ends").unwrap()
+    ended.expect("the run timed out").unwrap()
 }
 
 fn results(dir: &Path) -> Value {
@@ -39,7 +39,7 @@ fn results(dir: &Path) -> Value {
     serde_json::from_slice(&text).unwrap()
 }
 
-/// Of the calls that began in the cut, the share that was served on the minority's side.
+/// Returns the fraction of calls started during the partition that succeeded on the minority side.
 fn served_apart(results: &Value, act: &str, level: &str) -> f64 {
     let rows = results["rows"].as_array().unwrap().iter();
     let mut rows = rows.filter(|row| row["act"] == act && row["level"] == level);
@@ -89,7 +89,7 @@ async fn a_comparison_shows_who_is_served_on_which_side() {
     );
     let samples = std::fs::read_to_string(dir.join("samples.jsonl")).unwrap();
     assert!(samples.lines().count() > 500, "{samples}");
-    assert!(!dir.join("data").exists(), "a good run leaves no data");
+    assert!(!dir.join("data").exists(), "a successful run must remove its data");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -129,7 +129,7 @@ async fn a_comparison_that_is_interrupted_keeps_its_samples() {
     let id = child.id().unwrap();
     signal(id, "INT");
     let ended = tokio::time::timeout(RUN_MAX, child.wait()).await;
-    assert_eq!(ended.expect("it ends").unwrap().code(), Some(2));
+    assert_eq!(ended.expect("the run timed out").unwrap().code(), Some(2));
     let results = results(&dir);
     assert_eq!(results["outcome"], "open", "{results}");
     assert!(results["cut"]["proof"].is_null(), "{results}");
@@ -148,7 +148,7 @@ async fn regions_are_as_far_as_they_were_put_and_go_on_without_one() {
         .arg(dir.path())
         .kill_on_drop(true);
     let ended = tokio::time::timeout(RUN_MAX, command.output()).await;
-    let ended = ended.expect("the run ends").unwrap();
+    let ended = ended.expect("the run timed out").unwrap();
     assert!(ended.status.success(), "{ended:?}");
     let results = results(dir.path());
     let phase = |call: &str, region: &str, phase: usize| {

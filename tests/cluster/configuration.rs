@@ -1,5 +1,5 @@
-//! `quorate config` as a user types it: bundles of thousands of files in one step, changes made
-//! meanwhile, the way back, and kills at any moment.
+//! `quorate config` from the CLI: atomic bundles of thousands of files, concurrent changes, rollback,
+//! and kills at arbitrary times.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -13,9 +13,9 @@ use tempfile::TempDir;
 
 use crate::harness::{Cluster, Ran, rounds};
 
-/// Files of the acceptance.
+/// Number of files in the large-bundle test.
 const FILES: usize = 2000;
-/// Files of a bundle that is killed often.
+/// Number of files in the bundle whose apply is killed repeatedly.
 const FILES_KILLED: usize = 300;
 
 fn write(folder: &Path, name: &str, text: &str) {
@@ -77,7 +77,7 @@ async fn two_thousand_files_are_one_step_and_come_back_byte_for_byte() {
     let mut all = Box::pin(cluster.client().scan_all(ScanOptions::prefix("app/")));
     let mut found = 0;
     while let Some(entry) = all.try_next().await.unwrap() {
-        assert_eq!(entry.revision.0, revision, "one step, one revision");
+        assert_eq!(entry.revision.0, revision, "all keys of a step must share a revision");
         found += 1;
     }
     assert_eq!(found, FILES);
@@ -102,7 +102,7 @@ async fn two_thousand_files_are_one_step_and_come_back_byte_for_byte() {
     assert_eq!(diff.lines().len(), 10);
     let second = ["config", "apply", "app/", dir, "--output", "json"];
     assert_eq!(counts(&cluster.expect(0, &second).await), (0, 10, 0));
-    // Nothing differs, and no step is made of it.
+    // An apply without changes creates no step.
     let again = cluster.expect(0, &second).await.json();
     assert!(again["step"].is_null(), "{again}");
 
@@ -146,7 +146,7 @@ async fn keys_that_are_not_in_the_bundle_stay_until_they_are_pruned() {
     cluster.expect(3, &["get", "app/by-hand"]).await;
     assert_eq!(cluster.expect(0, &["get", "apple"]).await.text(), "another");
 
-    // What came by hand is as safe as what came with a bundle.
+    // Rollback restores manually written keys as well as keys from a bundle.
     cluster.expect(0, &["config", "rollback", "app"]).await;
     assert_eq!(
         cluster.expect(0, &["get", "app/by-hand"]).await.text(),
@@ -177,7 +177,7 @@ async fn what_changed_since_the_preview_is_not_overwritten() {
     assert!(moved.to_string().contains("app/a"), "{moved}");
     assert!(client.get("app/b").await.unwrap().entry.is_none());
 
-    // Two plans of one state: the second is refused, also where it names other keys.
+    // Of two plans based on the same state, the second is rejected even if it touches other keys.
     let one = config.plan(bundle("1"), false).await.unwrap();
     let other = BTreeMap::from([("z".into(), "1".into())]);
     let two = config.plan(other, false).await.unwrap();
@@ -185,7 +185,7 @@ async fn what_changed_since_the_preview_is_not_overwritten() {
     let moved = config.apply(&two, "me", "").await.unwrap_err();
     assert!(moved.to_string().contains("step 1 by me"), "{moved}");
 
-    // An unchanged key of the bundle that changes meanwhile would make the bundle untrue.
+    // A concurrent write to a key that the plan leaves unchanged would make the state differ from the bundle.
     let keys = BTreeMap::from([("a".into(), "1".into()), ("b".into(), "2".into())]);
     let plan = config.plan(keys, false).await.unwrap();
     client.put("app/a", "other").await.unwrap();
@@ -313,7 +313,7 @@ async fn a_document_comes_back_as_it_was_written() {
     assert!(changed.contains("port: \"5\"\n"), "{changed}");
     assert!(changed.contains("  new: 1\n"), "{changed}");
 
-    // The state that is gone back to brings its document along.
+    // A rollback also restores the source document of the target step.
     write(folder.path(), "d.json", "{\"zip\": \"9\"}");
     let other = ["config", "apply", "app", &path("d.json"), "--prune"];
     cluster.expect(0, &other).await;
@@ -323,7 +323,7 @@ async fn a_document_comes_back_as_it_was_written() {
     assert_eq!(export("f.yaml").await, text);
 }
 
-/// Values of all keys under `app/`, and how many have which.
+/// Counts the keys under `app/` by value.
 async fn generations(cluster: &Cluster) -> BTreeMap<String, usize> {
     let mut all = Box::pin(cluster.client().scan_all(ScanOptions::prefix("app/")));
     let mut found = BTreeMap::new();
@@ -357,7 +357,7 @@ async fn a_step_that_is_killed_is_there_as_a_whole_or_not_at_all() {
         command.args(["config", "apply", "app", dir]);
         command.stdout(std::process::Stdio::null());
         let mut child = command.spawn().unwrap();
-        // Spread over all of its time, the moment before its end included.
+        // Spread the kills over the whole duration of an apply, including its last moments.
         let share = u32::try_from(round * 7 % 20).unwrap();
         tokio::time::sleep(usual * share / 16).await;
         if round % 8 == 0 {
@@ -370,7 +370,7 @@ async fn a_step_that_is_killed_is_there_as_a_whole_or_not_at_all() {
             child.kill().await.unwrap();
         }
         let found = generations(&cluster).await;
-        assert_eq!(found.len(), 1, "round {round}: half a step: {found:?}");
+        assert_eq!(found.len(), 1, "round {round}: partially applied step: {found:?}");
         assert_eq!(found.values().sum::<usize>(), FILES_KILLED);
         if found.contains_key(&round.to_string()) {
             made += 1
@@ -380,9 +380,9 @@ async fn a_step_that_is_killed_is_there_as_a_whole_or_not_at_all() {
     }
     assert!(
         made > 0 && not_made > 0,
-        "{made} made, {not_made} not: no kill struck"
+        "expected both outcomes: {made} applied, {not_made} not applied"
     );
-    // Whatever the kills have left, the next step is made of it.
+    // The next apply succeeds whatever state the kills left behind.
     fill(kills + 1);
     tokio::time::timeout(
         Duration::from_secs(60),
@@ -446,7 +446,7 @@ async fn siblings_are_merged_by_what_each_has_changed_in_the_form_of_their_key()
     assert_eq!(merged(&cluster, "app.toml", toml).await, toml[3]);
 }
 
-/// What two writers who have read the first value, and not each other, come to.
+/// Returns the merge of two concurrent writes that are both based on the first value.
 async fn merged(cluster: &Cluster, key: &str, values: [&str; 4]) -> String {
     let eventual = ["--level", "eventual:one"];
     let first = cluster.expect(0, &["put", key, values[0]]).await.text();
@@ -467,7 +467,7 @@ async fn merged(cluster: &Cluster, key: &str, values: [&str; 4]) -> String {
     cluster.expect(0, &get).await.text()
 }
 
-/// Contents that are kept of a prefix, by the step that stored them.
+/// Returns, for each content entry retained for a prefix, the step that stored it.
 async fn contents(client: &Client, prefix: &str) -> Vec<u64> {
     let folder = format!(".quorate/config/prefix/{prefix}/content/");
     let entries = client.scan_all(ScanOptions::prefix(folder.clone()));
@@ -505,7 +505,7 @@ async fn history_ends_where_it_is_said_to_and_takes_its_values_along() {
         let steps = config.steps(0).await.unwrap();
         steps.iter().map(|step| step.number).collect()
     };
-    // What is back in step 4 left the state in step 2: it is stored anew.
+    // The value that returns in step 4 was replaced in step 2, so it is stored again.
     for (changing, back) in [("1", "x"), ("2", "y"), ("3", "y"), ("4", "x"), ("5", "x")] {
         step(&config, bundle(changing, back)).await;
     }
@@ -517,8 +517,8 @@ async fn history_ends_where_it_is_said_to_and_takes_its_values_along() {
         gone.to_string().contains("it is no longer retained"),
         "{gone}"
     );
-    // By step 1 `same`; by step 2 `changing` and `back`, which step 3 has replaced; and by each of
-    // 3 to 5 its new values, its list of keys and its list of changes.
+    // Step 1 stored `same`. Step 2 stored `changing` and `back`, which step 3 replaced. Steps 3 to 5 each
+    // stored their new values, key list and change list.
     let mut kept = contents(&client, "app").await;
     kept.retain(|step| *step < 3);
     assert_eq!(kept, [1, 2, 2]);
@@ -527,7 +527,7 @@ async fn history_ends_where_it_is_said_to_and_takes_its_values_along() {
     assert_eq!(numbers(&config).await, [6, 5, 4]);
     assert_eq!(values(&config).await, bundle("3", "y"));
 
-    // The command keeps a thousand, if nobody says how many; whoever says fewer later drops many.
+    // The CLI keeps 1,000 steps by default. Lowering the limit later drops many steps at once.
     let folder = tempfile::tempdir().unwrap();
     for number in 0..4 {
         write(folder.path(), "changing", &format!("now {number}"));

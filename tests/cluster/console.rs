@@ -1,5 +1,5 @@
-//! The console in a browser: every page of a healthy cluster, of one that has lost its majority, and of one with
-//! 2,000 ranges. What users have stored stays text. Pictures are left in `target/tmp/console`.
+//! Opens every console page in a browser, for a healthy cluster, one without a majority, and one with 2,000
+//! ranges. User data must be rendered as text. Screenshots are saved in `target/tmp/console`.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,14 +12,14 @@ use crate::browser::{Browser, PHONE_WIDTH};
 use crate::chromium::chromium;
 use crate::harness::{Cluster, wait_until};
 
-/// As key and as value: it would leave a mark if a browser took it for more than text.
+/// Used as key and value. It leaves a trace if the browser interprets it as HTML.
 const MARKUP: &str = "<img src=x onerror=window.wasRun=1>";
 
 const FIRST_PAINT_MAX_MS: f64 = 300.0;
-/// On a machine that is busy otherwise: so many times as long as a page of one word.
+/// Alternative limit for a busy machine, as a multiple of the time to paint a one-word page.
 const FIRST_PAINT_MAX_TIMES: f64 = 3.0;
 
-/// Opens each page, and waits until it shows what it is for.
+/// Opens each page and waits for its expected text.
 fn visit(browser: &mut Browser, console: &str, state: &str, pages: &[(&str, &str)]) {
     for (page, words) in pages {
         browser.open(&format!("{console}{page}"));
@@ -34,23 +34,23 @@ fn visit(browser: &mut Browser, console: &str, state: &str, pages: &[(&str, &str
             "{page} is {width} wide"
         );
         let made = "document.querySelectorAll('main img').length + (window.wasRun ?? 0)";
-        assert_eq!(browser.tell(made), 0, "{page} has taken a value for markup");
+        assert_eq!(browser.tell(made), 0, "{page} rendered a value as HTML");
     }
     paints_soon(browser, console);
 }
 
-/// Milliseconds until a page with these words is first painted; none: the browser has not told yet.
+/// Returns the time to first paint in milliseconds, or `None` if the browser has not reported it yet.
 fn first_paint(browser: &mut Browser, address: &str, words: &str) -> Option<f64> {
     browser.open("about:blank");
     browser.open(address);
     browser.shows(words);
-    // A picture waits for the paint.
+    // Taking a screenshot waits for the paint.
     browser.photograph("first-paint");
     let time = browser.tell("performance.getEntriesByName('first-contentful-paint')[0]?.startTime");
     time.as_f64()
 }
 
-/// One load of several must be fast: the others may have waited for a processor.
+/// Asserts that one of several loads is fast. The others may have waited for a CPU.
 fn paints_soon(browser: &mut Browser, console: &str) {
     let mut times = Vec::new();
     for _ in 0..30 {
@@ -65,7 +65,7 @@ fn paints_soon(browser: &mut Browser, console: &str) {
     panic!("first paints of the console and of one word, in ms: {times:?}");
 }
 
-/// Two steps of configuration, a flag, and a key with two values.
+/// Creates two configuration steps, a flag, and a key with two siblings.
 async fn fill(cluster: &Cluster) {
     let config = cluster.client().config("app").unwrap();
     for value in ["first", MARKUP] {
@@ -122,12 +122,12 @@ async fn changes_by_keyboard(browser: &mut Browser, console: &str, cluster: &Clu
             .await
             .is_ok_and(|got| got.entry.is_some() && got.siblings.is_empty())
     };
-    wait_until("one value is left", Duration::from_secs(30), is_one).await;
+    wait_until("the siblings to be resolved", Duration::from_secs(30), is_one).await;
     docs.put("title", "while it is watched").await.unwrap();
     browser.shows("while it is watched");
 }
 
-/// Asks for a page as any client may; the whole answer.
+/// Sends a raw HTTP request and returns the whole response.
 pub async fn ask(node: SocketAddr, request: &str) -> String {
     let mut socket = TcpStream::connect(node).await.unwrap();
     let request = format!("{request}\r\nconnection: close\r\n\r\n");
@@ -137,7 +137,7 @@ pub async fn ask(node: SocketAddr, request: &str) -> String {
     answer
 }
 
-/// Pages of others get nothing, and can change nothing.
+/// Asserts that pages from other origins can neither read nor change anything.
 async fn is_for_its_own_page_alone(node: SocketAddr) {
     let check = async |request: &str, status: &str| {
         let answer = ask(node, request).await;
@@ -253,13 +253,13 @@ async fn a_browser_shows_thousands_of_ranges() {
     assert_eq!(browser.complaints(), [] as [serde_json::Value; 0]);
 }
 
-/// What the tests above look for would be seen.
+/// Control: the errors that the tests above check for are detectable.
 #[test]
 #[ignore = "needs chromium"]
 fn an_error_in_a_page_is_noticed() {
     let chromium = chromium();
     let mut browser = Browser::start(&chromium);
-    // The script comes first: what stands before one may be shown before it has run.
+    // The script comes first, because content before a script may be rendered before the script runs.
     browser.open("data:text/html,<script>noSuchFunction()</script><p>shown");
     browser.shows("shown");
     assert_eq!(browser.complaints().len(), 1, "{:?}", browser.complaints());

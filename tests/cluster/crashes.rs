@@ -1,5 +1,5 @@
-//! kill -9 under load: of any node, of the leader, of all at once. What was acknowledged is
-//! read back, and nothing that was never written appears.
+//! kill -9 under load: a random node, the leader, or all nodes at once. Every acknowledged write can be
+//! read back, and no value appears that was never written.
 
 use std::path::Path;
 use std::time::Duration;
@@ -25,7 +25,7 @@ enum Victim {
     All,
 }
 
-/// A disk that is full of logs, for example.
+/// This happens, for example, when the disk for the log output is full.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_log_cannot_be_written_serves_and_stops() {
     let mut cluster = Cluster::start(1).await;
@@ -57,16 +57,16 @@ async fn kill_and_check(rounds: usize) {
         let prefix = format!("round-{round}/");
         let ledger = kill_under_load(&mut cluster, round, victim, &prefix).await;
         let acknowledged = check(&cluster.client(), &prefix, &ledger).await;
-        // What one replica lacks would show only once it leads.
+        // Otherwise, data missing from one replica would only show once it became leader.
         replicas_agree(&cluster).await;
-        eprintln!("round {round}: {victim:?} killed, {acknowledged} acknowledged writes are there");
+        eprintln!("round {round}: {victim:?} killed, {acknowledged} acknowledged writes verified");
         all.extend(ledger);
     }
     check(&cluster.client(), "round-", &all).await;
 }
 
-/// The control of the test above: servers that answer before an entry is in the log lose what
-/// they acknowledged, and the same check notices. Only where the servers can be told to:
+/// Control for the test above: servers that respond before an entry is in the log lose acknowledged
+/// writes, and the same check detects that. Needs a build with planted faults:
 /// `cargo test --features planted-faults --target-dir target/planted --test cluster crashes`.
 #[cfg(feature = "planted-faults")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -81,7 +81,7 @@ async fn replies_before_the_log_are_noticed() {
             return;
         }
     }
-    panic!("{ROUNDS_USUAL} rounds do not notice");
+    panic!("fault not detected in {ROUNDS_USUAL} rounds");
 }
 
 async fn kill_under_load(
@@ -111,7 +111,7 @@ async fn kill_under_load(
     for id in &killed {
         cluster.node(*id).start();
     }
-    progress(&load, "writes after the start").await;
+    progress(&load, "writes after the restart").await;
     let ledger = load.end().await;
     cluster.ready().await;
     ledger

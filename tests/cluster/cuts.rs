@@ -1,6 +1,6 @@
-//! Exactly once over real sockets: increments by compare-and-set and pipelined puts through
-//! connections that are cut at random, while leaders are killed. Each write is applied once, or
-//! its client is told that it cannot know, and then asks.
+//! Exactly-once writes over real sockets: compare-and-set increments and pipelined puts over connections
+//! that are dropped at random, while leaders are killed. Each write is applied once, or the client gets
+//! an unknown outcome and then queries it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,17 +18,17 @@ use crate::proxy::Proxy;
 const OPERATIONS_USUAL: usize = 300;
 const COUNTERS: usize = 2;
 const PUTS_IN_FLIGHT: usize = 32;
-/// Leaders are killed so often in the course of the test.
+/// Number of leader kills during the test.
 const KILLS: u64 = 3;
-/// Operations that end while a leader is away, before it comes back.
+/// Operations that complete before a killed leader is restarted.
 const OPERATIONS_WHILE_DOWN: u64 = 10;
-/// Cut as they are, connections carry at least so many operations a second.
+/// Minimum throughput expected despite the dropped connections.
 const OPERATIONS_PER_SECOND_MIN: u64 = 5;
-/// An answer that is asked for again and again comes within this.
+/// Maximum time to retry a request.
 const PATIENCE: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(10);
 
-/// What became of a write in the end.
+/// The final outcome of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fate {
     Applied,
@@ -36,7 +36,7 @@ enum Fate {
     TooOld,
 }
 
-/// What is known of a failed write: what its error says, or else what its outcome does.
+/// Determines the outcome of a failed write from its error, or else by querying the cluster.
 async fn fate(client: &Client, error: &ClientError) -> Fate {
     match error.effect() {
         Effect::Applied => return Fate::Applied,
@@ -58,13 +58,13 @@ async fn outcome(client: &Client, handle: RequestHandle) -> OutcomeState {
     loop {
         match client.outcome(handle).await {
             Ok(told) => return told.state,
-            Err(error) => assert!(Instant::now() < deadline, "no outcome: {error}"),
+            Err(error) => assert!(Instant::now() < deadline, "failed to query the outcome: {error}"),
         }
         tokio::time::sleep(POLL).await;
     }
 }
 
-/// One increment of a counter that stands at `expected`, and what the next one should expect.
+/// Increments the counter from `expected`. Returns the outcome and the next expected value, if known.
 async fn increment(client: &Client, expected: u64) -> (Fate, Option<u64>) {
     let expect = match expected {
         0 => Expect::Absent,
@@ -94,13 +94,13 @@ async fn counter(client: &Client) -> u64 {
     loop {
         match client.get("counter").await {
             Ok(got) => return got.entry.map_or(0, |entry| number(&entry.value)),
-            Err(error) => assert!(Instant::now() < deadline, "no counter: {error}"),
+            Err(error) => assert!(Instant::now() < deadline, "failed to read the counter: {error}"),
         }
         tokio::time::sleep(POLL).await;
     }
 }
 
-/// Increments until so many were applied; says how many nobody can tell.
+/// Increments until the given number were applied. Returns the number with an unknown outcome.
 async fn count(client: Client, wanted: usize, done: Arc<AtomicU64>) -> u64 {
     let (mut applied, mut too_old, mut expected) = (0, 0, 0);
     while applied < wanted {
@@ -121,7 +121,7 @@ async fn count(client: Client, wanted: usize, done: Arc<AtomicU64>) -> u64 {
     too_old
 }
 
-/// Puts so many keys, each once, many at a time on one pipeline.
+/// Puts the given number of keys, each once, concurrently on one pipeline.
 async fn put_all(client: Client, wanted: usize, done: Arc<AtomicU64>) -> Vec<Fate> {
     let pipeline = client.pipeline();
     let puts = (0..wanted).map(|index| {
@@ -141,7 +141,7 @@ async fn put_all(client: Client, wanted: usize, done: Arc<AtomicU64>) -> Vec<Fat
         .await
 }
 
-/// Each put left as many versions as its client was told.
+/// Checks that each key's version count matches the outcome reported to the client.
 async fn check_puts(client: &Client, fates: &[Fate]) {
     let versions = (0..fates.len()).map(|index| {
         let client = client.clone();
@@ -164,7 +164,7 @@ async fn check_puts(client: &Client, fates: &[Fate]) {
     }
 }
 
-/// Kills leaders, evenly over the time that the work takes, and starts them again.
+/// Kills and restarts leaders at even intervals over the workload.
 async fn kill_leaders(cluster: &mut Cluster, done: &AtomicU64, work: u64) {
     let longest = PATIENCE + Duration::from_secs(work / OPERATIONS_PER_SECOND_MIN);
     let reach = async |goal| {
@@ -180,7 +180,7 @@ async fn kill_leaders(cluster: &mut Cluster, done: &AtomicU64, work: u64) {
     }
 }
 
-/// `QUORATE_OPERATIONS=10000` for the long run: so many increments, and so many puts.
+/// `QUORATE_OPERATIONS=10000` for the long run. It sets the number of increments and of puts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn writes_through_cut_connections_are_applied_once() {
@@ -219,11 +219,11 @@ async fn writes_through_cut_connections_are_applied_once() {
     let cuts: u64 = proxies.iter().map(Proxy::cuts).sum();
     let told = |fate| fates.iter().filter(|f| **f == fate).count();
     eprintln!(
-        "{applied} increments, {too_old} of unknown fate; puts: {} applied, {} not applied, {} of \
-         unknown fate; {cuts} connections cut, {KILLS} leaders killed",
+        "{applied} increments, {too_old} with unknown outcome; puts: {} applied, {} not applied, {} with \
+         unknown outcome; {cuts} connections dropped, {KILLS} leaders killed",
         told(Fate::Applied),
         told(Fate::NotApplied),
         told(Fate::TooOld),
     );
-    assert!(cuts > KILLS, "{cuts} cuts are too few to mean anything");
+    assert!(cuts > KILLS, "too few dropped connections: {cuts}");
 }

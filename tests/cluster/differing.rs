@@ -1,4 +1,4 @@
-//! Damage that no checksum sees: one replica has other data than the rest.
+//! Corruption that checksums cannot detect: one replica's data diverges from the others.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use quorate_types::{Author, KeyspaceId, key_at};
 
 use crate::harness::{Cluster, wait_until};
 
-/// A range is compared again within this time.
+/// Maximum time until a range's replicas are compared again.
 const FOUND_MAX: Duration = Duration::from_secs(150);
 
-/// Has a stopped node's engine take its log's next entry for a delete of `ready`.
+/// Makes a stopped node's engine apply a delete of `ready` in place of its next log entry.
 async fn mislead(dir: &std::path::Path) {
     let engine = Engine::open(
         RealDisk::shared(),
@@ -75,7 +75,7 @@ async fn the_odd_one_out_is_named_and_replaced() {
     cluster
         .expect(0, &["node", "replace", &odd.to_string()])
         .await;
-    wait_until("the alarm's end", FOUND_MAX, async || {
+    wait_until("the alarm to clear", FOUND_MAX, async || {
         alarm(&cluster).await.is_none()
     })
     .await;

@@ -1,5 +1,5 @@
-//! Nodes whose folder is not the one that the cluster knows: emptied, as a container without its
-//! volume has it, or an old copy. They must not vote, and are filled under a new identity.
+//! Nodes whose data directory is not the one the cluster knows: wiped (as in a container without its
+//! volume) or an old copy. They must not vote, and are rebuilt under a new identity.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use crate::harness::{Cluster, free_address, wait_until};
 
 const MENDED_MAX: Duration = Duration::from_secs(60);
 
-/// What a linearizable get says at one node alone; none: it refuses.
+/// Runs a linearizable get against one node only. Returns `None` if it fails.
 async fn got_at(cluster: &mut Cluster, id: u64, key: &str) -> Option<String> {
     let endpoint = cluster.node(id).listen.to_string();
     let get = ["get", key, "--endpoints", &endpoint, "--timeout", "2s"];
@@ -16,7 +16,7 @@ async fn got_at(cluster: &mut Cluster, id: u64, key: &str) -> Option<String> {
     (ran.code == 0).then(|| ran.text())
 }
 
-/// Whether all ranges have a voting replica on each of these nodes, equally far.
+/// Returns whether every range has a leader, and a voting replica on each of these nodes.
 async fn are_whole(cluster: &Cluster, nodes: &[u64]) -> bool {
     let Ok(ranges) = cluster.client().admin().ranges("", false).await else {
         return false;
@@ -44,7 +44,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// The acknowledged value was gone: the emptied node voted for one that had missed it.
+/// Regression test: a wiped node voted for a node that had missed an acknowledged write, which was lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_emptied_folder_under_an_old_id_does_not_vote_and_is_filled() {
     let mut cluster = Cluster::start(3).await;
@@ -56,7 +56,7 @@ async fn an_emptied_folder_under_an_old_id_does_not_vote_and_is_filled() {
     std::fs::remove_dir_all(&cluster.node(3).dir).unwrap();
     cluster.node(2).start();
     cluster.node(3).start();
-    // Together they are two of three, and have lost the value.
+    // Nodes 2 and 3 are a majority, but neither has the value.
     for _ in 0..4 {
         for id in [2, 3] {
             assert_eq!(got_at(&mut cluster, id, "acked").await, None, "node {id}");
@@ -80,13 +80,13 @@ async fn an_emptied_folder_under_an_old_id_does_not_vote_and_is_filled() {
         all && are_whole(&cluster, &[1, 2, 3]).await
     })
     .await;
-    // The new disk votes: with another node gone there is a majority.
+    // The new disk votes: there is still a majority with another node down.
     cluster.node(1).kill();
     wait_until("the value without node 1", MENDED_MAX, async || {
         got_at(&mut cluster, 3, "acked").await.as_deref() == Some("NEW")
     })
     .await;
-    // And it is the node's disk from now on.
+    // The new disk is still accepted after a restart.
     cluster.node(3).kill();
     cluster.node(3).start();
     wait_until("the value after a restart", MENDED_MAX, async || {
@@ -142,7 +142,7 @@ async fn a_cluster_is_founded_once_all_that_are_named_are_there() {
         cluster.add(*id, *listen, peers_of(*id));
     }
     let (_, third) = addresses[2];
-    wait_until("node 1 to say whom it waits for", MENDED_MAX, async || {
+    wait_until("node 1 to log the missing peer", MENDED_MAX, async || {
         cluster.node(1).log_end().contains(&format!("3 at {third}"))
     })
     .await;

@@ -1,8 +1,8 @@
-//! Every command of `docs/CONFIGURATION.md` and `docs/SQL.md`, in the page's order and against one cluster, as its
-//! reader would type them; what the page shows is what must come.
+//! Runs every command in `docs/CONFIGURATION.md` and `docs/SQL.md`, in order and against one cluster, and
+//! compares its output with the page.
 //!
-//! A command with `&` runs on, prints what the page shows, and must not end with a failure. A program that is not installed
-//! fails the test. What a reader has of his own (a server, a proxy) is made up here.
+//! A command ending in `&` runs in the background, must print what the page shows, and must not fail. A
+//! missing program fails the test. The reader's own programs (a server, a proxy) are replaced by stubs.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -17,15 +17,15 @@ use crate::page::{Shown, Step, masked, named_commands, steps};
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/CONFIGURATION.md");
 const SQL_PAGE: &str = include_str!("../../docs/SQL.md");
-/// No command of the page takes longer, on a busy machine.
+/// Timeout for one command, allowing for a busy machine.
 const STEP_MAX: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(20);
-/// What a command that was killed ends with: the shell's way to say it, and `finish`'s.
+/// Exit codes of a killed command, as reported by the shell and by the harness.
 const KILLED: [i32; 2] = [137, -1];
-/// Remarks that do something.
+/// Remarks in a page that trigger an action.
 const CUT: &str = "no node answers from here on";
 const HEALED: &str = "they answer again";
-/// What the page takes for granted, beside `quorate`: programs of the reader's own.
+/// Stubs for the programs other than `quorate` that the page assumes the reader has.
 const PROGRAMS: [(&str, &str); 3] = [
     (
         "server",
@@ -35,7 +35,7 @@ const PROGRAMS: [(&str, &str); 3] = [
     ("bin/nginx", "echo \"nginx $*\""),
 ];
 
-/// A reader at a terminal: a folder, a cluster, and what runs in the background.
+/// Simulates a reader at a terminal: a working directory, a cluster, and background commands.
 struct Reader<'a> {
     cluster: &'a mut Cluster,
     folder: PathBuf,
@@ -44,7 +44,7 @@ struct Reader<'a> {
     ran: usize,
 }
 
-/// A command that runs on.
+/// A command running in the background.
 struct Running {
     shown: Shown,
     child: Child,
@@ -53,7 +53,7 @@ struct Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // With all that it has started.
+        // Kill its child processes too.
         if let Some(pid) = self.child.id() {
             let _ = kill_process_group(process_id(pid), Signal::KILL);
         }
@@ -77,7 +77,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Runs all that a page shows; the first thing that is not as it says.
+    /// Runs all commands of a page. Fails at the first mismatch.
     async fn read(&mut self, page: &str) -> Result<(), String> {
         for step in steps(page)? {
             match step {
@@ -107,13 +107,13 @@ impl<'a> Reader<'a> {
         if let Some(file) = shown.file()
             && !self.folder.join(file).exists()
         {
-            // The page shows what the reader's file says.
+            // The page shows the contents of one of the reader's files, so create it.
             let text = shown.output.join("\n") + "\n";
             std::fs::write(self.folder.join(file), text).unwrap();
         }
         if shown.runs_on && shown.output.is_empty() {
             let Shown { line, text, .. } = shown;
-            return Err(format!("line {line}: what does it print? {text}"));
+            return Err(format!("line {line}: expected output is missing: {text}"));
         }
         if shown.runs_on {
             self.start(shown);
@@ -125,7 +125,7 @@ impl<'a> Reader<'a> {
                 Ok(()) => return Ok(()),
                 Err(wrong) => wrong,
             };
-            // What is refused from now on is so at each node within moments.
+            // A change that causes rejections takes a moment to reach every node.
             if !shown.is_refused() || Instant::now() > deadline {
                 return Err(wrong);
             }
@@ -140,16 +140,16 @@ impl<'a> Reader<'a> {
         (finish(look, b"").await.code != 0).then_some(word)
     }
 
-    /// Runs a command to its end, and compares.
+    /// Runs a command to completion and compares its output.
     async fn run(&self, shown: &Shown) -> Result<(), String> {
         let Shown { line, text, .. } = shown;
-        // A shell that is killed leaves what it has started; `timeout` ends all of it.
+        // Killing a shell leaves its children running, whereas `timeout` kills them all.
         let mut command = self.shell("exec timeout --signal=KILL \"$1\" sh -c \"$2\" 2>&1");
         let seconds = self.patience.as_secs().max(1).to_string();
         command.args(["sh", &seconds, text]);
         let ran = finish(command, b"").await;
         if KILLED.contains(&ran.code) {
-            return Err(format!("line {line}: does not end: {text}"));
+            return Err(format!("line {line}: timed out: {text}"));
         }
         if (ran.code != 0) != shown.is_refused() {
             let (code, said) = (ran.code, ran.text());
@@ -175,7 +175,7 @@ impl<'a> Reader<'a> {
         });
     }
 
-    /// Waits until each has printed what the page shows; none may have failed.
+    /// Waits until each background command has printed its expected output. None may have failed.
     async fn look_at_what_runs(&mut self) -> Result<(), String> {
         for running in &mut self.running {
             let deadline = Instant::now() + self.patience;
@@ -218,7 +218,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Whether a command has printed what the page shows.
+/// Checks a command's output against the page.
 fn compare(shown: &Shown, said: &str) -> Result<(), String> {
     let wanted = masked(&shown.output.join("\n"));
     let got = masked(said);
@@ -251,19 +251,19 @@ async fn every_command_of_the_page_does_what_the_page_shows() {
     assert!(reader.ran > 40, "{} commands were found", reader.ran);
     drop(reader);
 
-    // What is wrong with a page is found.
+    // Control: errors in a page are detected.
     let wrong = [
         ("$ quorate get none", "exit code 3"),
         ("$ quorate scan ready\nready 1", "the page shows"),
         ("$ quorate put a b\nerror: no", "exit code 0"),
         ("$ quorate watch --from 1 &\nput a b", "line 2: exit status"),
-        ("$ quorate watch &", "what does it print?"),
-        ("$ quorate watch", "does not end"),
+        ("$ quorate watch &", "expected output is missing"),
+        ("$ quorate watch", "timed out"),
         ("$ no-such-program get a", "is not installed"),
     ];
     for (at, (text, words)) in wrong.into_iter().enumerate() {
         let patience = match words {
-            "does not end" => Duration::from_secs(1),
+            "timed out" => Duration::from_secs(1),
             _ => STEP_MAX,
         };
         let mut reader = Reader::new(&mut cluster, &format!("wrong-{at}"), patience);
@@ -280,7 +280,7 @@ async fn every_query_of_the_page_on_sql_gives_what_the_page_shows() {
     assert!(ran > 10, "{ran} commands were found");
 }
 
-/// Runs all that a page shows, in a new folder, and looks up the commands that it names. Says how many ran.
+/// Runs a page's commands in a new directory and checks that those it mentions exist. Returns how many ran.
 pub async fn follow(cluster: &mut Cluster, folder: &str, page: &str) -> usize {
     let title = page.lines().next().unwrap_or_default();
     let mut reader = Reader::new(cluster, folder, STEP_MAX);
@@ -293,7 +293,7 @@ pub async fn follow(cluster: &mut Cluster, folder: &str, page: &str) -> usize {
     reader.ran
 }
 
-/// The help of the longest command that the words begin with, and how many words it takes.
+/// Returns the help of the longest command that is a prefix of `words`, and its length in words.
 async fn help_of(words: &[&str]) -> Result<(String, usize), String> {
     let mut taken = 0;
     let mut help = String::new();
@@ -315,7 +315,7 @@ async fn help_of(words: &[&str]) -> Result<(String, usize), String> {
     }
 }
 
-/// Whether a help lists a command.
+/// Returns whether a help text lists a subcommand.
 fn lists(help: &str, command: &str) -> bool {
     let listed = help.split_once("\nCommands:\n").map_or("", |(_, rest)| {
         rest.split_once("\n\n").map_or(rest, |it| it.0)

@@ -1,5 +1,5 @@
-//! The eventual path on real processes: it takes writes while two of three primaries are gone,
-//! and brings all replicas to the same bytes when they are back.
+//! The eventual store on real processes: it accepts writes while two of three primaries are down, and
+//! all replicas converge when they return.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,14 +14,14 @@ use crate::harness::{Cluster, READY_MAX, rounds, wait_until};
 
 const CLIENTS: u64 = 8;
 pub const KEYSPACE: &str = "carts";
-/// `QUORATE_SECONDS=30` for the long run. A pause of a busy machine makes one request of each client
-/// late: there must be enough others.
+/// `QUORATE_SECONDS=30` for the long run. A stall on a busy machine delays one request per client, so
+/// the run needs enough other requests.
 const SECONDS_USUAL: usize = 12;
-/// Available means: so many of a thousand requests are answered within this time. None waits until a
-/// node's silence is noticed; a busy machine alone makes some take 0.2 s.
+/// Availability target: `FAST_PER_MILLE` of 1,000 requests complete within this time. None may wait for
+/// failure detection. A busy machine alone makes some take 0.2 s.
 const FAST: Duration = Duration::from_millis(400);
 const FAST_PER_MILLE: u64 = 999;
-/// After the last node is back.
+/// Maximum time to converge after the last node has restarted.
 const CONVERGED_MAX: Duration = Duration::from_secs(10);
 
 fn one() -> WriteOptions {
@@ -58,11 +58,11 @@ async fn range_of(client: &Client, hash: bool) -> Option<RangeStatus> {
     ranges.into_iter().next()
 }
 
-/// Waits until all primaries hold the same bytes; returns what they hold.
+/// Waits until all primaries hold the same data, and returns their statuses.
 async fn converged(cluster: &Cluster, longest: Duration) -> Vec<EventualStatus> {
     let client = cluster.client();
     let mut found = Vec::new();
-    wait_until("all primaries to hold the same", longest, async || {
+    wait_until("all primaries to converge", longest, async || {
         let Some(range) = range_of(&client, true).await else {
             return false;
         };
@@ -83,7 +83,7 @@ async fn converged(cluster: &Cluster, longest: Duration) -> Vec<EventualStatus> 
     found
 }
 
-/// What the clients count.
+/// Counters and stop flag shared by the clients.
 #[derive(Default)]
 struct Tally {
     requests: AtomicU64,
@@ -91,7 +91,7 @@ struct Tally {
     stop: AtomicBool,
 }
 
-/// Puts a key, reads it back, and goes on with the next, until told to stop. Returns what was
+/// Puts and reads back one key after another until stopped. Returns the writes that were
 /// acknowledged.
 async fn put_and_get(client: Client, number: u64, tally: Arc<Tally>) -> BTreeMap<String, String> {
     let mut acknowledged = BTreeMap::new();
@@ -109,7 +109,7 @@ async fn put_and_get(client: Client, number: u64, tally: Arc<Tally>) -> BTreeMap
         let began = Instant::now();
         let got = client.get_with(key.clone(), read_one()).await;
         let seen = got.ok().and_then(|got| got.entry).map(|entry| entry.value);
-        // The replica asked may not have it yet; what is asked here is that somebody answers.
+        // The replica may not have the write yet. This only checks availability.
         count_request(&tally, seen.is_none_or(|seen| seen == value), began);
         acknowledged.insert(key, value);
         tokio::time::sleep(Duration::from_millis(2)).await;
@@ -237,6 +237,6 @@ async fn deletes_leave_nothing_behind_and_nothing_returns_with_a_node_that_was_a
     );
     for key in 0..keys {
         let got = client.get(format!("k{key}")).await.unwrap();
-        assert!(got.entry.is_none(), "k{key} came back");
+        assert!(got.entry.is_none(), "k{key} was resurrected");
     }
 }

@@ -1,5 +1,5 @@
-//! The eventual store as a user types it: dots, contexts, siblings and how they are resolved,
-//! counters, sets, maps, and what is served when most nodes are gone.
+//! The eventual store from the CLI: dots, contexts, siblings and their resolution, counters, sets, maps,
+//! and availability when most nodes are down.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::harness::{Cluster, Ran, finish, wait_until};
 
-/// Detection of failures and the spreading of writes, on a busy machine.
+/// Timeout for failure detection and write propagation, allowing for a busy machine.
 const SETTLE_MAX: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -39,7 +39,7 @@ async fn docs(cluster: &Cluster, arguments: &[&str]) -> Ran {
     within(cluster, "docs", 0, arguments).await
 }
 
-/// Two puts, of which the second has seen nothing.
+/// Creates siblings with two puts, the second with an empty context.
 async fn conflict(cluster: &Cluster, key: &str, values: [&str; 2]) -> [String; 2] {
     let empty = cluster.dir().join("empty");
     std::fs::write(&empty, b"").unwrap();
@@ -61,13 +61,13 @@ async fn contexts(cluster: &Cluster) {
     let seen = seen.to_str().unwrap();
     docs(cluster, &["get", "title", "--context", seen]).await;
     docs(cluster, &["put", "title", "B"]).await;
-    // It has seen A, which is gone, and not B.
+    // This context covers A, which is already replaced, but not B.
     docs(cluster, &["put", "title", "C", "--context", seen]).await;
     let got = docs(cluster, &["get", "title", "-o", "json"]).await.json();
     assert_eq!(values(&got), ["B", "C"], "{got}");
     assert!(got["context"].is_string(), "{got}");
 
-    // What that put has written back covers C alone; a get covers both.
+    // The context saved by that put covers only C. The context from a get covers both.
     docs(cluster, &["get", "title", "--context", seen]).await;
     docs(cluster, &["put", "title", "D", "--context", seen]).await;
     assert_eq!(docs(cluster, &["get", "title"]).await.stdout, b"D\n");
@@ -83,7 +83,7 @@ async fn contexts(cluster: &Cluster) {
     within(cluster, "docs", 3, &["get", "other"]).await;
 }
 
-/// All values of a key, in order.
+/// Returns all values of a key, sorted.
 fn values(got: &Value) -> Vec<String> {
     let siblings = got["siblings"].as_array().unwrap();
     let all = std::iter::once(got).chain(siblings);
@@ -179,7 +179,7 @@ async fn transfers(cluster: &Cluster) {
     assert_eq!(std::fs::read(out.join("f7")).unwrap(), b"7");
 }
 
-/// The load generator at eventual levels, by calls and by streams.
+/// Runs the load generator at eventual levels, with unary calls and with streams.
 async fn loads(cluster: &Cluster) {
     let sizes = [
         "bench",
@@ -233,7 +233,7 @@ async fn counters_sets_and_maps_have_their_commands() {
     assert!(refused.stderr.contains("siblings"), "{refused:?}");
 }
 
-/// What a keyspace of that policy holds, by lines into another one of the same.
+/// Exports a keyspace as JSON lines, imports it into another with the same policy, and compares them.
 async fn comes_back(cluster: &Cluster, policy: &str) {
     let lines = cluster.dir().join(format!("{policy}.jsonl"));
     let lines = lines.to_str().unwrap();
@@ -276,7 +276,7 @@ async fn sets(cluster: &Cluster) {
     assert_eq!(run(&["get", "s"]).await.text(), "blue\ngreen\nred");
     let removed = run(&["set-remove", "s", "red", "absent", "-o", "json"]).await;
     assert_eq!(removed.json()["set"], json!(["blue", "green"]));
-    // A removal that has seen nothing removes nothing.
+    // A removal with an empty context removes nothing.
     let empty = cluster.dir().join("nothing-seen");
     std::fs::write(&empty, b"").unwrap();
     let context = empty.to_str().unwrap();
@@ -341,7 +341,7 @@ async fn one_node_of_three_serves_eventual_levels() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_scan_by_a_ladder_with_an_eventual_rung_goes_past_its_first_page() {
     let cluster = Cluster::start(1).await;
-    // More than a page has.
+    // More data than fits in one page.
     let value = "v".repeat(1 << 20);
     for number in 0..6 {
         cluster

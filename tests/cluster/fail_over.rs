@@ -1,4 +1,4 @@
-//! How long writes stand still when the leader goes: by kill -9, and by a stop that hands over.
+//! How long writes stall when the leader is killed, or is stopped gracefully and transfers leadership.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,14 +11,14 @@ use tokio::task::JoinHandle;
 use crate::harness::{Cluster, READY_MAX, rounds, wait_until};
 
 const ROUNDS_USUAL: usize = 5;
-/// Wanted: 2.5 s. Machines that run tests are slow at times.
+/// The target is 2.5 s. The margin allows for slow test machines.
 const KILLED_GAP_MAX: Duration = Duration::from_secs(5);
-/// Wanted: 150 ms.
+/// The target is 150 ms.
 const STOPPED_GAP_MAX: Duration = Duration::from_millis(1500);
-/// Puts acknowledged before the leader goes, and again after.
+/// Puts acknowledged before the leader stops, and again afterwards.
 const PUTS_BETWEEN: usize = 50;
 
-/// A client that puts in a loop, and remembers when each was acknowledged.
+/// A client that puts in a loop and records when each put was acknowledged.
 struct Loop {
     stop: Arc<AtomicBool>,
     acknowledged: Arc<Mutex<Vec<Instant>>>,
@@ -56,7 +56,7 @@ impl Loop {
         wait_until("puts", READY_MAX, async || count() >= goal).await;
     }
 
-    /// The longest time between two acknowledged puts, and what failed.
+    /// Stops the loop. Returns the longest gap between acknowledged puts, and the errors.
     async fn end(self) -> (Duration, Vec<String>) {
         self.stop.store(true, Ordering::Release);
         let failures = self.task.await.unwrap();

@@ -1,4 +1,4 @@
-//! `quorate feed` that is killed and started again, while ranges change and its endpoint fails.
+//! `quorate feed` across kills and restarts, range splits and merges, and endpoint failures.
 
 use std::path::Path;
 
@@ -19,7 +19,7 @@ fn start(cluster: &Cluster, arguments: &[&str]) -> Child {
         .unwrap()
 }
 
-/// The whole lines of a file.
+/// Parses the complete lines of a file.
 fn lines(file: &Path) -> Vec<Value> {
     let text = std::fs::read_to_string(file).unwrap_or_default();
     text.lines().flat_map(serde_json::from_str).collect()
@@ -39,7 +39,7 @@ async fn a_file_has_each_change_once_over_kills_splits_and_merges() {
         let is_it = |line: &Value| {
             line["type"] == "resolved" && line["revision"].as_u64() >= Some(revision)
         };
-        wait_until("a mark", READY_MAX, async || lines(&file).iter().any(is_it)).await;
+        wait_until("a resolved marker", READY_MAX, async || lines(&file).iter().any(is_it)).await;
     };
     let mut written = Vec::new();
     for change in ["split", "merge", "split"] {
@@ -55,7 +55,7 @@ async fn a_file_has_each_change_once_over_kills_splits_and_merges() {
             let key = format!("k/{}", number % 6);
             written.push((key.clone(), client.put(key, "v").await.unwrap().revision.0));
         }
-        // As a power cut leaves it: a change without its mark, and half a line.
+        // Simulate a power failure: a change without its resolved marker, then a partial line.
         let torn = std::fs::read_to_string(&file).unwrap()
             + "{\"key\":\"k/0\",\"revision\":1}\n{\"type\":\"resolved\",";
         std::fs::write(&file, torn).unwrap();
@@ -77,14 +77,14 @@ async fn a_file_has_each_change_once_over_kills_splits_and_merges() {
         let revision = line["revision"].as_u64().unwrap();
         assert!(
             revision >= mark + u64::from(line["type"] != "resolved"),
-            "{line} behind {mark}"
+            "{line} follows resolved revision {mark}"
         );
         match line["key"].as_str() {
             Some(key) => told.push((key.to_owned(), revision)),
             None => mark = revision,
         }
     }
-    // The order of each key's changes stays as it was told.
+    // The sort is stable, so each key's changes stay in feed order.
     told.sort_by(|one, other| one.0.cmp(&other.0));
     written.sort();
     assert_eq!(told, written);
@@ -96,7 +96,7 @@ async fn a_file_has_each_change_once_over_kills_splits_and_merges() {
     assert_eq!(std::fs::read_to_string(&file).unwrap(), "notes\n");
 }
 
-/// Takes posts until one has a text; answers that one so, and returns it.
+/// Accepts POSTs until a body contains `text`. Responds to that one with `status` and returns its body.
 async fn answer(listener: &TcpListener, text: &str, status: u16) -> String {
     let serving = async {
         loop {
@@ -139,7 +139,7 @@ async fn an_endpoint_gets_again_what_it_has_not_taken() {
     answer(&listener, "k/2", 404).await;
     assert_eq!(feed.wait().await.unwrap().code(), Some(1));
 
-    // As an editor on Windows saves it.
+    // Add a BOM and CRLF, as a Windows editor would.
     let saved = std::fs::read_to_string(&cursor).unwrap();
     std::fs::write(&cursor, format!("\u{feff}{}\r\n", saved.trim())).unwrap();
     let mut feed = start(&cluster, &arguments);

@@ -1,4 +1,4 @@
-//! Feature flags: set by a user, evaluated by a program's own copy, also while nobody answers.
+//! Feature flags: set from the CLI and evaluated from a client's local copy, even while the cluster is down.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use quorate_client::flags::{EvaluationContext, FlagErrorCode, FlagsOptions};
 
 use crate::harness::{Cluster, wait_until};
 
-/// What a change takes to reach a program, on a busy machine.
+/// Maximum time for a change to reach a client, allowing for a busy machine.
 const SEEN_MAX: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -109,7 +109,7 @@ async fn a_program_evaluates_without_asking_anybody() {
     }
     assert!(!flags.boolean("new", true, &nobody));
     drop(flags);
-    // A program that starts now has the copy; one without has no flags, and says so.
+    // A new client uses the cached copy. One without a cache has no flags and reports an error.
     let hurried = || {
         cluster.client_with(quorate_client::ClientOptions {
             timeout: Duration::from_millis(500),

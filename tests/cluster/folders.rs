@@ -1,10 +1,10 @@
-//! Folders and ports that a node must not use: named at the start, exit 1 or 2, nothing changed.
+//! Startup with unusable directories or ports: the node names the problem, exits, and changes nothing.
 
 use std::path::Path;
 
 use crate::harness::{BINARY, Cluster, READY_MAX, Ran, finish, free_address, program, wait_until};
 
-/// Starts a server that must refuse, by these arguments.
+/// Runs a server with these arguments and asserts that it refuses to start.
 async fn refuses(arguments: &[String]) -> Ran {
     let mut command = program();
     command.arg("server").args(arguments);
@@ -49,7 +49,7 @@ async fn what_belongs_to_others_is_refused_by_name() {
     let port = refuses(&port).await;
     let listen = cluster.node(1).listen.to_string();
     assert!(port.stderr.contains(&listen), "{port:?}");
-    assert!(!cluster.dir().join("other").exists(), "a folder was made");
+    assert!(!cluster.dir().join("other").exists(), "a directory was created");
 
     assert!(cluster.node(1).terminate().await.success());
     let before = listing(&dir);
@@ -64,7 +64,7 @@ async fn what_belongs_to_others_is_refused_by_name() {
     assert_eq!(cluster.expect(0, &["get", "k"]).await.text(), "v");
 }
 
-/// It was 1 until then, which no operator could tell from a port that is taken.
+/// Regression test: the exit code was 1, indistinguishable from a port that is in use.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_log_is_damaged_ends_with_7() {
     let mut cluster = Cluster::start(1).await;
@@ -96,7 +96,7 @@ async fn folders_that_cannot_be_written_are_named() {
     std::fs::write(&file, "").unwrap();
     let ran = refuses(&arguments(1, &file, "test")).await;
     assert!(ran.stderr.contains("file"), "{ran:?}");
-    // A file system that nobody writes to, root neither.
+    // A file system that not even root can write to.
     let ran = refuses(&arguments(1, Path::new("/proc/quorate"), "test")).await;
     assert!(ran.stderr.contains("/proc/quorate"), "{ran:?}");
 }
@@ -141,15 +141,15 @@ async fn a_local_cluster_starts_stops_and_keeps_its_data() {
             let pid = node["pid"].as_u64().unwrap();
             assert!(
                 !Path::new(&format!("/proc/{pid}")).exists(),
-                "{pid} runs on"
+                "{pid} is still running"
             );
         }
-        assert!(!ready.exists(), "nothing is ready any more");
+        assert!(!ready.exists(), "the ready file was not removed");
     }
 }
 
-/// As people start it: with ports of its own choice, again after Ctrl-C and after a crash, while
-/// the nodes that the crash has left behind are still stopping.
+/// Typical use: restart on the same ports after Ctrl-C, and after a crash while the orphaned nodes are
+/// still shutting down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_local_cluster_starts_again_on_the_same_ports() {
     let dir = tempfile::tempdir().unwrap();
@@ -166,7 +166,7 @@ async fn a_local_cluster_starts_again_on_the_same_ports() {
             .stdout(std::process::Stdio::null());
         let mut child = dev.spawn().unwrap();
         wait_until("the ready file", READY_MAX, async || {
-            assert_eq!(child.try_wait().unwrap(), None, "round {round}: it ended");
+            assert_eq!(child.try_wait().unwrap(), None, "round {round}: dev exited early");
             ready.exists()
         })
         .await;
@@ -196,7 +196,7 @@ async fn a_folder_of_a_newer_version_is_refused_by_name() {
     let mut cluster = Cluster::start(1).await;
     cluster.node(1).terminate().await;
     let dir = cluster.node(1).dir.clone();
-    // One more entry of the catalog's settings, field 6: of two with one name the last counts.
+    // Append an entry to the catalog's settings (field 6). For duplicate names, the last entry wins.
     let copy = [
         std::fs::read(dir.join("catalog.copy")).unwrap(),
         b"\x32\x15\x0a\x0fcluster-version\x12\x0299".to_vec(),

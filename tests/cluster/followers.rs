@@ -1,4 +1,4 @@
-//! A follower that hangs: others hardly notice, and its return disturbs nobody.
+//! A hung follower barely affects latency, and its return causes no election.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ const WARM_UP_FOR: Duration = Duration::from_secs(3);
 const WRITES_WHILE_AWAY: u64 = 40_000;
 const KEYS: u64 = 5_000;
 const IN_FLIGHT: usize = 512;
-/// Below this a slower put is noise.
+/// Latency increases below this are noise.
 const P99_FLOOR: Duration = Duration::from_millis(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -36,7 +36,7 @@ async fn a_follower_that_hangs_slows_nobody_and_returns_quietly() {
     );
 }
 
-/// More than the entries that a leader keeps for those who are late, so a snapshot is due.
+/// The follower misses more entries than the leader retains, so it needs a snapshot.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_follower_that_was_away_for_long_catches_up() {
@@ -57,7 +57,7 @@ async fn a_follower_that_was_away_for_long_catches_up() {
     let committed = applied_at(&cluster, leader).await;
     cluster.node(away).start();
     let http = cluster.node(away).http;
-    wait_until("its word that it has caught up", READY_MAX, async || {
+    wait_until("the follower to report that it has caught up", READY_MAX, async || {
         let probe = "GET /readyz?caught-up HTTP/1.1\r\nhost: node";
         std::net::TcpStream::connect(http).is_ok()
             && crate::console::ask(http, probe)
@@ -74,7 +74,7 @@ async fn a_follower_that_was_away_for_long_catches_up() {
         "{committed}: {here}"
     );
     caught_up(&cluster, away).await;
-    // Replicas are hashed one after the other, so the range must be at rest.
+    // Replicas are hashed one after another, so the range must be idle.
     wait_until("equal replicas", READY_MAX, async || {
         let ranges = cluster.client().admin().ranges("default", true).await;
         let replicas = ranges.unwrap().remove(0).replicas;

@@ -1,5 +1,5 @@
-//! A cluster of server processes in a temporary folder, and how tests treat it: kill, stop,
-//! start again, ask. What a test asserts is in the tests.
+//! Test harness: a cluster of server processes in a temporary directory, with helpers to kill, stop,
+//! restart and query them. The checks themselves belong in the tests.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -15,22 +15,22 @@ use tempfile::TempDir;
 
 /// The program under test.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_quorate");
-/// A cluster that does not serve after so long never will.
+/// Maximum time for a cluster to become ready.
 pub const READY_MAX: Duration = Duration::from_secs(60);
-/// A node that was told to stop and runs on after so long hangs.
+/// Maximum time for a node to exit after it is signalled.
 const STOP_MAX: Duration = Duration::from_secs(15);
-/// No command takes longer.
+/// Maximum time for a CLI command.
 const COMMAND_MAX: Duration = Duration::from_secs(180);
 const POLL: Duration = Duration::from_millis(10);
 /// Bytes of each server log that a failed test shows.
 const LOG_SHOWN_BYTES: usize = 6000;
 
-/// Some servers, and the folder with all that they keep.
+/// A set of server processes and the directory that holds their data.
 pub struct Cluster {
     nodes: Vec<Node>,
     dir: TempDir,
     fault: Option<&'static str>,
-    /// Certificates of the clients here; none: they connect without TLS.
+    /// Directory with the client certificates, or `None` to connect without TLS.
     certs: Option<PathBuf>,
 }
 
@@ -46,7 +46,7 @@ pub struct Node {
     child: Option<Child>,
 }
 
-/// What a command line came to.
+/// The exit code and output of a command.
 #[derive(Debug)]
 pub struct Ran {
     pub code: i32,
@@ -66,7 +66,7 @@ impl Ran {
         serde_json::from_slice(&self.stdout).unwrap_or_else(|e| panic!("{e}: {self:?}"))
     }
 
-    /// Standard output as one JSON value a line.
+    /// Parses standard output as one JSON value per line.
     pub fn lines(&self) -> Vec<Value> {
         self.text()
             .lines()
@@ -75,21 +75,21 @@ impl Ran {
     }
 }
 
-/// An address on a free port, which no other test gets.
+/// Returns an address with a free port that no other test will get.
 pub fn free_address() -> SocketAddr {
     SocketAddr::from((Ipv4Addr::LOCALHOST, free_row(1).unwrap()))
 }
 
 impl Cluster {
-    /// Starts a cluster and waits until it serves linearizable puts. Another test may have one as
-    /// well.
+    /// Starts a cluster and waits until it serves linearizable puts. Other tests may run their own clusters
+    /// at the same time.
     pub async fn start(nodes: u64) -> Cluster {
         let cluster = Cluster::launch(nodes);
         cluster.ready().await;
         cluster
     }
 
-    /// As `start`, of servers that break a promise: one that is built in by the feature
+    /// Like `start`, but the servers run with a deliberate bug, which is compiled in by the feature
     /// `planted-faults`.
     #[cfg(feature = "planted-faults")]
     pub async fn start_with_fault(nodes: u64, fault: &'static str) -> Cluster {
@@ -98,7 +98,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a cluster, and waits for nothing.
+    /// Starts a cluster without waiting for it to become ready.
     pub fn launch(nodes: u64) -> Cluster {
         Cluster::launch_with(nodes, None)
     }
@@ -124,8 +124,8 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a cluster with TLS, and waits until it serves. `certify` fills the folder that it is given with
-    /// a node's certificates (its id comes with it), or with those of the clients (0).
+    /// Starts a cluster with TLS and waits until it serves. The callback writes certificates to the given
+    /// directory, for the node with the given ID or, if the ID is 0, for the clients.
     pub async fn start_secure(nodes: u64, certify: impl Fn(u64, &Path)) -> Cluster {
         let mut cluster = Cluster::launch_with(0, None);
         let folder = |id| cluster.dir.path().join(format!("certs-{id}"));
@@ -142,7 +142,7 @@ impl Cluster {
         cluster
     }
 
-    /// As `start`, with more arguments for each node.
+    /// Like `start`, with extra arguments for each node.
     pub async fn start_with(nodes: u64, more: &[String]) -> Cluster {
         let mut cluster = Cluster::launch_with(0, None);
         let addresses = Vec::from_iter((1..=nodes).map(|id| (id, free_address())));
@@ -159,7 +159,7 @@ impl Cluster {
         }
     }
 
-    /// Starts one more node, with these arguments beside its id, folder and addresses.
+    /// Starts another node, with these arguments in addition to its ID, directory and addresses.
     pub fn add(&mut self, id: u64, listen: SocketAddr, more: Vec<String>) {
         let dir = self.dir.path().join(format!("node-{id}"));
         let http = free_address();
@@ -187,7 +187,7 @@ impl Cluster {
         self.nodes.push(node);
     }
 
-    /// Adds a node that joins by the others.
+    /// Starts a node that joins through the running nodes.
     pub fn join(&mut self, id: u64) {
         let peers = self.nodes.iter().filter(|node| node.is_running());
         let mut more: Vec<String> = peers
@@ -197,7 +197,7 @@ impl Cluster {
         self.add(id, free_address(), more);
     }
 
-    /// The same, and waits until the others know it.
+    /// Like `join`, and waits until the cluster status shows the node as reachable.
     pub async fn joined(&mut self, id: u64) {
         self.join(id);
         let client = self.client();
@@ -242,12 +242,12 @@ impl Cluster {
         running.map(|node| node.listen.to_string()).collect()
     }
 
-    /// A client of all nodes, with the library's defaults.
+    /// Returns a client for all nodes, with default options.
     pub fn client(&self) -> Client {
         self.client_with(ClientOptions::default())
     }
 
-    /// A client of all nodes.
+    /// Returns a client for all nodes, with the given options.
     pub fn client_with(&self, options: ClientOptions) -> Client {
         self.connect(ClientOptions {
             endpoints: self.endpoints(),
@@ -276,7 +276,7 @@ impl Cluster {
         found.unwrap_or_else(|| panic!("no node {id}"))
     }
 
-    /// A whole number without labels among a node's metrics; 0 where it is not shown.
+    /// Returns the value of a node's unlabelled integer metric, or 0 if it is absent.
     pub async fn metric(&self, id: u64, name: &str) -> u64 {
         let node = self.nodes.iter().find(|node| node.id == id).unwrap();
         let endpoint = node.listen.to_string();
@@ -285,7 +285,7 @@ impl Cluster {
         metrics.text().lines().find_map(of).unwrap_or_default()
     }
 
-    /// Each running node, and how many watches are open there.
+    /// Returns the ID and number of open watches of each running node.
     pub async fn watches(&self) -> Vec<(u64, u64)> {
         let mut open = Vec::new();
         for node in self.nodes.iter().filter(|node| node.is_running()) {
@@ -325,14 +325,14 @@ impl Cluster {
         self.run_with(arguments, b"").await
     }
 
-    /// As `run`, and asserts the exit code.
+    /// Like `run`, and asserts the exit code.
     pub async fn expect(&self, code: i32, arguments: &[&str]) -> Ran {
         let ran = self.run(arguments).await;
         assert_eq!(ran.code, code, "{arguments:?}: {ran:?}");
         ran
     }
 
-    /// The same for a line of words without spaces in them.
+    /// Like `expect`, with the arguments given as one space-separated line.
     pub async fn typed(&self, code: i32, line: &str) -> Ran {
         self.expect(code, &Vec::from_iter(line.split(' '))).await
     }
@@ -344,7 +344,7 @@ impl Cluster {
         finish(command, stdin).await
     }
 
-    /// A command with this cluster's endpoints, to be given arguments.
+    /// Returns a command configured with this cluster's endpoints and no arguments.
     pub fn command(&self) -> tokio::process::Command {
         let mut command = program();
         command.env("QUORATE_ENDPOINTS", self.endpoints().join(","));
@@ -365,9 +365,9 @@ impl Drop for Cluster {
 }
 
 impl Node {
-    /// Starts the process; it must not run.
+    /// Starts the process, which must not be running.
     pub fn start(&mut self) {
-        assert!(self.child.is_none(), "node {} runs", self.id);
+        assert!(self.child.is_none(), "node {} is already running", self.id);
         let log = File::options()
             .create(true)
             .append(true)
@@ -392,13 +392,13 @@ impl Node {
     }
 
     pub fn pid(&self) -> u32 {
-        self.child.as_ref().expect("the node runs").id()
+        self.child.as_ref().expect("the node is not running").id()
     }
 
-    /// kill -9, and waits until it is gone.
+    /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
-            // It may have ended by itself.
+            // It may have exited already.
             let _ = child.kill();
             child.wait().unwrap();
         }
@@ -409,15 +409,15 @@ impl Node {
         signal(self.pid(), name);
     }
 
-    /// SIGTERM, and waits for the end.
+    /// Sends SIGTERM and waits for the process to exit.
     pub async fn terminate(&mut self) -> ExitStatus {
         self.signal("TERM");
         self.ended().await
     }
 
-    /// Waits for the end.
+    /// Waits for the process to exit.
     pub async fn ended(&mut self) -> ExitStatus {
-        let mut child = self.child.take().expect("the node runs");
+        let mut child = self.child.take().expect("the node is not running");
         let deadline = Instant::now() + STOP_MAX;
         loop {
             if let Some(status) = child.try_wait().unwrap() {
@@ -425,18 +425,18 @@ impl Node {
             }
             if Instant::now() > deadline {
                 self.child = Some(child);
-                panic!("node {} does not stop: {}", self.id, self.log_end());
+                panic!("node {} did not stop: {}", self.id, self.log_end());
             }
             tokio::time::sleep(POLL).await;
         }
     }
 
-    /// Has the next start log to another file; the one so far.
+    /// Sets the log file for the next start, and returns the previous one.
     pub fn log_to(&mut self, path: &Path) -> PathBuf {
         std::mem::replace(&mut self.log, path.to_owned())
     }
 
-    /// Resident memory, KiB.
+    /// Returns the resident memory in KiB.
     pub fn resident_kib(&self) -> u64 {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).unwrap();
         let line = status.lines().find(|line| line.starts_with("VmRSS:"));
@@ -444,13 +444,13 @@ impl Node {
         number.unwrap().parse().unwrap()
     }
 
-    /// Files, sockets among them, that it has open.
+    /// Returns the number of open file descriptors, including sockets.
     pub fn open_files(&self) -> usize {
         let open = std::fs::read_dir(format!("/proc/{}/fd", self.pid()));
         open.unwrap().count()
     }
 
-    /// The end of what it has logged.
+    /// Returns the tail of the node's log.
     pub fn log_end(&self) -> String {
         let bytes = std::fs::read(&self.log).unwrap_or_default();
         let from = bytes.len().saturating_sub(LOG_SHOWN_BYTES);
@@ -478,7 +478,7 @@ pub fn process_id(pid: u32) -> Pid {
     Pid::from_raw(pid.try_into().unwrap()).unwrap()
 }
 
-/// The program without anything of this test's environment that it would heed.
+/// Returns a `quorate` command that inherits no settings from the test's environment.
 pub fn program() -> tokio::process::Command {
     without_settings(BINARY)
 }
@@ -495,7 +495,7 @@ pub fn without_settings(program: &str) -> tokio::process::Command {
     command
 }
 
-/// Runs a command to its end.
+/// Runs a command to completion.
 pub async fn finish(mut command: tokio::process::Command, stdin: &[u8]) -> Ran {
     use tokio::io::AsyncWriteExt;
     command
@@ -504,12 +504,12 @@ pub async fn finish(mut command: tokio::process::Command, stdin: &[u8]) -> Ran {
         .stderr(Stdio::piped());
     let mut child = command.spawn().unwrap();
     let mut pipe = child.stdin.take().unwrap();
-    // A command that refuses early does not read.
+    // A command that fails early does not read its input.
     let _ = pipe.write_all(stdin).await;
     drop(pipe);
     let output = tokio::time::timeout(COMMAND_MAX, child.wait_with_output()).await;
     let output = output
-        .unwrap_or_else(|_| panic!("{command:?} hangs"))
+        .unwrap_or_else(|_| panic!("{command:?} timed out"))
         .unwrap();
     Ran {
         code: output.status.code().unwrap_or(-1),
@@ -518,7 +518,7 @@ pub async fn finish(mut command: tokio::process::Command, stdin: &[u8]) -> Ran {
     }
 }
 
-/// Waits until something holds; panics with its name when the time is up.
+/// Polls until the condition is true. Panics with the description on timeout.
 pub async fn wait_until(what: &str, longest: Duration, mut holds: impl AsyncFnMut() -> bool) {
     let deadline = Instant::now() + longest;
     while !holds().await {
@@ -527,10 +527,10 @@ pub async fn wait_until(what: &str, longest: Duration, mut holds: impl AsyncFnMu
     }
 }
 
-/// A number from the environment, for runs that are longer than the usual one.
+/// Reads a count from an environment variable, for longer runs than the default.
 pub fn rounds(variable: &str, usual: usize) -> usize {
     std::env::var(variable).map_or(usual, |text| {
         text.parse()
-            .unwrap_or_else(|_| panic!("{variable}={text} is no number"))
+            .unwrap_or_else(|_| panic!("{variable}={text} is not a number"))
     })
 }

@@ -1,4 +1,4 @@
-//! What no well-meaning client does: the node stays up, serves others, and its memory is bounded.
+//! Misbehaving clients: the node stays up, serves other clients, and uses bounded memory.
 
 use std::time::{Duration, Instant};
 
@@ -14,15 +14,15 @@ use tonic_types::StatusExt;
 
 use crate::harness::Cluster;
 
-/// More than a node keeps.
+/// More than a node's connection limit.
 const IDLE_CONNECTIONS: usize = 10_000;
-/// Files that a node has open beside its connections.
+/// Allowance for open files other than connections.
 const OTHER_FILES: usize = 500;
 const PATIENCE: Duration = Duration::from_secs(30);
-/// More than what a node holds for its limits; far less than what is sent.
+/// More than a node buffers within its limits, and far less than the data transferred.
 const MEMORY_GROWTH_MAX_KIB: u64 = 200 << 10;
 const VALUE_BYTES: usize = 512 << 10;
-/// Gets of such values asked for and never read, 1 GiB of answers.
+/// Gets whose responses are never read: 1 GiB in total.
 const UNREAD_REQUESTS: u64 = 2000;
 const UNREAD_FOR: Duration = Duration::from_secs(4);
 
@@ -38,7 +38,7 @@ async fn garbage_half_requests_and_idle_connections_harm_nobody() {
     let frame_too_large = [&preface[..], &[255; 64]].concat();
     for garbage in [vec![0; 1 << 16], headers, half.clone(), frame_too_large] {
         let mut stream = TcpStream::connect(listen).await.unwrap();
-        // The node may hang up while it is being sent to.
+        // The node may close the connection during the write.
         let _ = stream.write_all(&garbage).await;
         let _ = stream.shutdown().await;
         let mut answer = Vec::new();
@@ -51,18 +51,18 @@ async fn garbage_half_requests_and_idle_connections_harm_nobody() {
     }
     let mut held = Vec::new();
     for number in 0..IDLE_CONNECTIONS {
-        // This process may open fewer files than that.
+        // This process may hit its open file limit first.
         let Ok(mut stream) = TcpStream::connect(listen).await else {
             break;
         };
         if number % 2 == 0 {
-            // The node may have hung up.
+            // The node may have closed the connection.
             let _ = stream.write_all(&half).await;
         }
         held.push(stream);
     }
     assert!(held.len() > CONNECTIONS_MAX, "{} connections", held.len());
-    // Who says nothing makes room for who does.
+    // Idle connections are evicted in favour of active ones.
     let client = cluster.client();
     let deadline = Instant::now() + PATIENCE;
     while let Err(error) = client.put("k", "v").await {
@@ -128,10 +128,10 @@ async fn a_message_over_the_limit_is_refused_with_both_sizes() {
     let details = refused.get_error_details();
     let info = details
         .error_info()
-        .expect("every refusal names its reason");
+        .expect("every error must have a reason");
     assert_eq!(info.reason, "FIELD_INVALID");
     assert_eq!(info.metadata["effect"], "none");
-    // The same connection goes on.
+    // The connection is still usable.
     let get = v1::GetRequest {
         keyspace: "default".to_owned(),
         key: bytes::Bytes::from_static(b"over"),
@@ -140,8 +140,8 @@ async fn a_message_over_the_limit_is_refused_with_both_sizes() {
     assert!(!kv.get(get).await.unwrap().into_inner().found);
 }
 
-/// Each branch is within its limit, and the request within that of a message; both branches with
-/// what a log adds to them are not. Accepted, the entry would stop its range: no follower gets it.
+/// Each branch and the request are within their limits, but the log entry for both branches is too large.
+/// If accepted, it could not be replicated to any follower and would stall the range.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transaction_that_no_follower_could_get_is_refused_and_stops_nobody() {
     const PUTS: u32 = 10_000;

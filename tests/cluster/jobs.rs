@@ -1,5 +1,5 @@
-//! Programs that `lock` and `exec` run: they get signals, read from the terminal, and all that came
-//! of them ends with them, whatever becomes of the command and the lock.
+//! Programs run by `lock` and `exec`: they receive signals and can read from the terminal, and their
+//! descendants exit with them, whatever happens to the command or the lock.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::harness::{Cluster, finish, signal, wait_until};
 const ENDED_MAX: Duration = Duration::from_secs(60);
 const NEVER_KILL: [&str; 2] = ["--kill-after", "10m"];
 /// Starts a process in the background and one in a process group of its own, as shells with job
-/// control do, and says who they are.
+/// control do, and records their PIDs.
 const SCRIPT: &str = "sleep 600 & echo $! >> pids; timeout 700 sleep 600 & echo $! >> pids;";
 
 fn pids(cluster: &Cluster) -> Vec<u32> {
@@ -26,7 +26,7 @@ fn is_running(pid: u32) -> bool {
 }
 
 async fn all_ended(pids: &[u32]) {
-    wait_until("an end of all", ENDED_MAX, async || {
+    wait_until("all processes to exit", ENDED_MAX, async || {
         !pids.iter().any(|pid| is_running(*pid))
     })
     .await;
@@ -69,7 +69,7 @@ async fn start(cluster: &Cluster, arguments: &[&str], script: &str, count: usize
 }
 
 async fn started(cluster: &Cluster, count: usize) {
-    wait_until("a start", Duration::from_secs(20), async || {
+    wait_until("the processes to start", Duration::from_secs(20), async || {
         pids(cluster).len() >= count
     })
     .await;
@@ -77,7 +77,7 @@ async fn started(cluster: &Cluster, count: usize) {
 
 async fn code(child: Child) -> (i32, String) {
     let ended = tokio::time::timeout(ENDED_MAX, child.wait_with_output());
-    let output = ended.await.expect("it ends").unwrap();
+    let output = ended.await.expect("the command timed out").unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     (output.status.code().unwrap_or(-1), text)
 }
@@ -115,7 +115,7 @@ async fn signals_are_passed_on(cluster: &Cluster, lock: &[&str]) {
         assert_eq!(code(child).await, (9, "told\n".to_owned()), "{name}");
         all_ended(&pids(cluster)).await;
         let free = cluster.run(&["get", "job", "--keyspace", "jobs"]).await;
-        assert_eq!(free.code, 3, "the lock is free: {free:?}");
+        assert_eq!(free.code, 3, "the lock must be released: {free:?}");
 
         let before = pids(cluster).len();
         let child = start(cluster, lock, &format!("{SCRIPT} wait"), before + 2).await;
@@ -153,7 +153,7 @@ async fn the_lock_is_taken_away(cluster: &Cluster, lock: &[&str]) {
     all_ended(&pids(cluster)).await;
 }
 
-/// Nobody keeps the lease while the command stands still; what it runs does not.
+/// The lease is not renewed while the command is suspended, so its children must be stopped.
 async fn the_command_stands_still(cluster: &Cluster, lock: &[&str]) {
     let before = pids(cluster).len();
     let child = start(cluster, lock, &format!("{SCRIPT} wait"), before + 2).await;
@@ -178,7 +178,7 @@ async fn what_is_left_behind_ends(cluster: &Cluster, lock: &[&str]) {
     assert!(!pids(cluster).into_iter().any(is_running));
     let daemon = std::fs::read_to_string(cluster.dir().join("daemon")).unwrap();
     let daemon: u32 = daemon.trim().parse().unwrap();
-    assert!(is_running(daemon), "who has a session of its own stays");
+    assert!(is_running(daemon), "a process in its own session must survive");
     signal(daemon, "KILL");
 }
 
@@ -190,13 +190,13 @@ async fn a_restart_ends_the_old_one(cluster: &Cluster) {
     let old = pids(cluster);
     cluster.expect(0, &["put", "app/level", "2"]).await;
     started(cluster, before + 4).await;
-    assert!(!old.into_iter().any(is_running), "the old one works on");
+    assert!(!old.into_iter().any(is_running), "the old processes are still running");
     signal(child.id().unwrap(), "TERM");
-    assert_eq!(code(child).await.0, 0, "it ends as it was told");
+    assert_eq!(code(child).await.0, 0, "expected a clean exit on SIGTERM");
     all_ended(&pids(cluster)).await;
 }
 
-/// Types a line and Ctrl-C at a terminal, and prints what the program says.
+/// Types a line and Ctrl-C at a pseudo-terminal, then prints the interrupt count and the exit code.
 const TERMINAL: &str = r#"
 import os, pty, signal, sys
 pid, terminal = pty.fork()
@@ -223,7 +223,7 @@ print(seen.count(b"interrupted"), code)
 async fn a_terminal_is_shared() {
     let python = crate::tools::python("pty");
     let cluster = start_cluster().await;
-    // Whoever says what was typed can be interrupted from then on.
+    // The process that echoes the input is ready to be interrupted once it has done so.
     let script = "trap 'echo interrupted' INT; echo ready; read line; \
                   sh -c \"echo got $line; exec sleep 600\"; sleep 1; echo end; exit 3";
     let mut command = wrapped(&cluster, &python, &["-c", TERMINAL]);
@@ -241,7 +241,7 @@ async fn a_terminal_is_shared() {
     assert_eq!((ran.code, ran.text().as_str()), (0, "1 3"), "{ran:?}");
 }
 
-/// Whoever enters a container (`docker exec`) brings a session along that has no number inside.
+/// A process that enters a container (`docker exec`) has a session with no ID in that PID namespace.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn a_container_is_entered() {

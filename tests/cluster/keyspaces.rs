@@ -1,4 +1,4 @@
-//! Keyspaces: made, changed, refused, dropped; many ranges behind one scan; expiry.
+//! Keyspaces: create, alter, drop and invalid requests; scans across many ranges; key expiry.
 
 use std::time::Duration;
 
@@ -72,7 +72,7 @@ async fn keyspaces_are_made_changed_and_dropped() {
     cluster.expect(0, &["keyspace", "drop", "s"]).await;
     cluster.expect(3, &["get", "k", "--keyspace", "s"]).await;
     cluster.expect(3, &["keyspace", "drop", "s"]).await;
-    // A new one of the same name has nothing of the old one.
+    // A new keyspace with the same name has none of the old data.
     cluster
         .expect(0, &["keyspace", "create", "s", "--mode", "strong"])
         .await;
@@ -104,7 +104,7 @@ async fn scans_go_over_sixteen_ranges_in_order() {
     options.limit = 37;
     let mut found = Vec::new();
     let first = many.scan(options.clone()).await.unwrap();
-    // Written between two pages: not of this snapshot.
+    // Written between two pages, so it is not in the scan's snapshot.
     many.put("k00499x", "late").await.unwrap();
     assert!(first.at >= last, "{:?} is before {last:?}", first.at);
     let mut page = first;
@@ -134,7 +134,7 @@ async fn scans_go_over_sixteen_ranges_in_order() {
     assert_eq!(reversed.len(), KEYS + 1);
     assert!(reversed.is_sorted());
 
-    // A token of another scan is no token of this one.
+    // A page token that does not belong to this scan is rejected.
     options.page_token = bytes::Bytes::from_static(b"nonsense");
     let error = many.scan(options).await.unwrap_err();
     assert_eq!(

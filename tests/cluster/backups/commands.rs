@@ -1,4 +1,4 @@
-//! The commands, as operators type them.
+//! The backup commands, from an operator's point of view.
 
 use std::path::Path;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use quorate_proto::v1;
 use super::{empty, files, run, says};
 use crate::harness::{Cluster, READY_MAX, Ran, wait_until};
 
-/// What stands beside plain keys, each with a command that shows it.
+/// Commands that create state other than plain keys, each paired with a command that displays it.
 const BESIDE_KEYS: [(&str, &str); 9] = [
     (
         "keyspace create short --mode strong --ttl 1h --quota 100000 --split never",
@@ -17,7 +17,7 @@ const BESIDE_KEYS: [(&str, &str); 9] = [
     ("config apply web DIR/80.json", "scan web"),
     ("config apply web DIR/81.json", "config history web -o json"),
     ("flag set beta true", "flag get beta"),
-    // The schema would refuse it.
+    // Written before the schema, which would reject it.
     ("put app/old whatever", "history app/old"),
     (
         "config schema set app DIR/schema.json",
@@ -89,7 +89,7 @@ async fn configuration_and_users_come_back_and_what_clients_kept_is_refused() {
     run(&other, 0, &format!("backup restore {dir} --dry-run")).await;
     run(&other, 3, "keyspace show short").await;
     run(&other, 0, &format!("backup restore {dir}")).await;
-    wait_until("the same answers", READY_MAX, async || {
+    wait_until("the restored state to match", READY_MAX, async || {
         shown(&other).await == before
     })
     .await;
@@ -275,7 +275,7 @@ async fn a_killed_backup_goes_on_though_its_keyspace_keeps_no_history() {
     )
     .await;
     let stored: usize = files(Path::new(&dir)).values().map(Vec::len).sum();
-    assert_eq!(stored >> 20, usize::from(KEYS), "each value once");
+    assert_eq!(stored >> 20, usize::from(KEYS), "each value must be stored once");
     let preview = run(
         &cluster,
         0,

@@ -1,4 +1,4 @@
-//! Backups, restores and salvage: what comes back, what does not go back in time, and what is refused.
+//! Backup, restore and salvage: what is restored, what must stay monotonic, and what is rejected.
 
 mod commands;
 mod moments;
@@ -13,20 +13,20 @@ use quorate_client::WriteOptions;
 
 use crate::harness::{Cluster, Ran};
 
-/// Runs a command whose arguments have no blanks.
+/// Runs a command given as one whitespace-separated line, and asserts its exit code.
 async fn run(cluster: &Cluster, code: i32, line: &str) -> Ran {
     cluster
         .expect(code, &line.split_whitespace().collect::<Vec<_>>())
         .await
 }
 
-/// The same, and looks for words among its remarks.
+/// Like `run`, and asserts that standard error contains the given text.
 async fn says(cluster: &Cluster, code: i32, line: &str, words: &str) {
     let ran = run(cluster, code, line).await;
     assert!(ran.stderr.contains(words), "{line}: {ran:?}");
 }
 
-/// A new cluster without any key.
+/// Starts a cluster with no keys.
 async fn empty(nodes: u64) -> Cluster {
     let cluster = Cluster::start(nodes).await;
     run(&cluster, 0, "delete ready").await;
@@ -41,7 +41,7 @@ fn at_level(level: &str) -> WriteOptions {
     }
 }
 
-/// All files below a folder, with their bytes.
+/// Returns all files under a directory, with their contents.
 fn files(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let paths = walkdir::WalkDir::new(dir)
         .into_iter()

@@ -1,5 +1,5 @@
-//! A cluster under load is followed, destroyed at a random moment, and restored to a random second; the
-//! restored one is the next to be destroyed. `QUORATE_ROUNDS` says how often.
+//! A cluster under load is backed up continuously, destroyed at a random time, and restored to a random
+//! second. The next round destroys the restored cluster. `QUORATE_ROUNDS` sets the number of rounds.
 
 use std::collections::BTreeMap;
 use std::process::Stdio;
@@ -17,10 +17,10 @@ use super::{at_level, empty, run};
 use crate::harness::{Cluster, READY_MAX, rounds, wait_until};
 
 const SECOND_MICROSECONDS: u64 = 1_000_000;
-/// It leaves the nodes time for the backup on a small machine.
+/// Leaves the nodes time for the backup on a small machine.
 const WRITE_PAUSE: Duration = Duration::from_millis(20);
 
-/// The keys of both keyspaces that have a log.
+/// Returns the entries of both keyspaces that have a Raft log.
 async fn state(client: &Client, at: Option<Revision>) -> Vec<Entry> {
     let mut all = Vec::new();
     for name in ["default", "bank"] {
@@ -46,7 +46,7 @@ async fn state(client: &Client, at: Option<Revision>) -> Vec<Entry> {
     all
 }
 
-/// `pulses`: when each put to the keyspace without a log was sent, which is its value, and answered.
+/// Writes forever. Records when each put to the eventual keyspace was sent (its value) and acknowledged.
 async fn load(client: &Client, mut dice: Dice, pulses: &mut Vec<(Timestamp, Timestamp)>) {
     let [bank, beside] = ["bank", "beside"].map(|name| client.keyspace(name).unwrap());
     loop {
@@ -56,7 +56,7 @@ async fn load(client: &Client, mut dice: Dice, pulses: &mut Vec<(Timestamp, Time
             context: dice.percent(30).then(Bytes::new),
             ..at_level("eventual:one")
         };
-        // Whatever becomes of them, the cluster's own history says what was there.
+        // Errors are ignored: the expected state is read from the cluster's own history.
         let _ = client.put_with(one.clone(), value.clone(), unseen).await;
         let _ = client.put(other.clone(), value.clone()).await;
         let _ = client.delete(dice.below(10).to_string()).await;
@@ -102,7 +102,7 @@ async fn follow(cluster: &Cluster, dir: &str, more: &[&str]) -> tokio::process::
     follower
 }
 
-/// What the cluster had at each of the next few whole seconds. Ends a random time after the first is saved.
+/// Records the state at the next few whole seconds. Returns a random time after the first is backed up.
 async fn seconds(cluster: &Cluster, dir: &str, dice: &mut Dice) -> BTreeMap<u64, Vec<Entry>> {
     let (client, mut states) = (cluster.client(), BTreeMap::new());
     let first = SystemClock.now().0.next_multiple_of(SECOND_MICROSECONDS);
@@ -165,7 +165,7 @@ async fn a_destroyed_cluster_comes_back_as_of_any_second() {
             "round {round}"
         );
 
-        // Without a log: all up to the moment that the restore names, and nothing after the second.
+        // The eventual keyspace has all writes up to the reported revision, and none after the target second.
         let beside = restored["keyspaces"]
             .as_array()
             .unwrap()
@@ -183,7 +183,7 @@ async fn a_destroyed_cluster_comes_back_as_of_any_second() {
             .unwrap();
         assert!(
             (least..=*second).contains(&pulse),
-            "round {round}: {pulse}, not from {least} to {second}"
+            "round {round}: {pulse} is not between {least} and {second}"
         );
         eprintln!("round {round}: {} keys as of {at}", expected.len());
     }
@@ -201,7 +201,7 @@ async fn a_lock_that_came_and_went_between_two_passes_comes_back_with_its_lease(
     run(&cluster, 0, "lease revoke c7").await;
     let mut follower = follow(&cluster, dir, &[]).await;
     follower.kill().await.unwrap();
-    // The moment is found though newer backups have begun.
+    // The restore point is found even though newer backups have started.
     follower = follow(
         &cluster,
         dir,

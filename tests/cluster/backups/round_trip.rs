@@ -1,5 +1,5 @@
-//! Random writes to keyspaces of every kind, saved in several steps: the restored cluster answers as the
-//! original does, and goes on as it does. `QUORATE_SEEDS` says how often.
+//! Random writes to every kind of keyspace, backed up incrementally. The restored cluster must serve reads
+//! and further writes like the original. `QUORATE_SEEDS` sets the number of runs.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use quorate_types::dice::Dice;
 use super::{at_level, empty, run};
 use crate::harness::{Cluster, rounds};
 
-/// The name says the mode and the policy.
+/// Keyspace names and extra options. Each name encodes the mode and the conflict policy.
 const KINDS: [(&str, &str); 14] = [
     ("strong-siblings", ""),
     ("strong-siblings-hashed", "--partitioning hash(3)"),
@@ -69,7 +69,7 @@ async fn write(client: &Client, dice: &mut Dice) {
             options.context = (!is_strong && dice.percent(70)).then(Bytes::new);
             options.lease = (is_strong && options.ttl.is_none() && dice.percent(50))
                 .then(|| LEASES[dice.below(2) as usize]);
-            // Large ones make pages end, also among the versions of one key.
+            // Large values force page breaks, including between versions of one key.
             let bytes = if mode == "strong" && dice.percent(30) {
                 400_000
             } else {
@@ -84,7 +84,7 @@ async fn write(client: &Client, dice: &mut Dice) {
     done.unwrap();
 }
 
-/// Without the name of its write, which is the cluster's own.
+/// Formats an entry without its dot, which is specific to the cluster.
 fn told(entry: &Entry) -> String {
     let Entry {
         value,
@@ -100,7 +100,7 @@ fn told(entry: &Entry) -> String {
     )
 }
 
-/// All that clients are told of a keyspace.
+/// Returns everything that clients can observe in a keyspace.
 async fn answers(client: &Client) -> Vec<String> {
     let (name, mut all) = (client.keyspace_name(), Vec::new());
     let has_log = !name.starts_with("eventual");
@@ -127,7 +127,7 @@ async fn answers(client: &Client) -> Vec<String> {
     all
 }
 
-/// A context covers all restored values, and none that came after it was read.
+/// Checks that a context covers all restored values, and none written after it was read.
 async fn contexts_hold(client: &Client) {
     let read = ReadOptions {
         ladder: at_level("eventual:all").ladder,

@@ -1,4 +1,4 @@
-//! Encrypted backups in a real S3 server on loopback, rclone's, behind a relay that makes trouble.
+//! Encrypted backups to a real S3 server (rclone) on loopback, behind a fault-injecting proxy.
 
 use std::net::SocketAddr;
 use std::process::Stdio;
@@ -23,7 +23,7 @@ enum Trouble {
     Slow,
 }
 
-/// In turn.
+/// Faults injected into uploads, in round-robin order.
 const OF_UPLOADS: [Trouble; 6] = [
     Trouble::Error,
     Trouble::HalfUpload,
@@ -40,7 +40,7 @@ const OF_OTHERS: [Trouble; 5] = [
     Trouble::Slow,
 ];
 
-/// Passes one request on. `turns`: how many other requests, and how many uploads, there were.
+/// Forwards one request. The counters hold the number of other requests and of uploads so far.
 async fn relay(
     client: TcpStream,
     server: SocketAddr,

@@ -1,4 +1,4 @@
-//! A majority is gone for good: what the others had becomes a cluster, and their folders stay as they are.
+//! After a majority is lost, salvage builds a cluster from the surviving directories without changing them.
 
 use super::{empty, files, run, says};
 use crate::harness::{READY_MAX, wait_until};
@@ -20,7 +20,7 @@ async fn what_any_folder_knows_is_in_the_new_cluster() {
     let [one, two, to] =
         ["node-1", "node-2", "new"].map(|name| cluster.dir().join(name).display().to_string());
     says(&cluster, 2, &format!("salvage {one} --to {to}"), "in use").await;
-    // Node 1 misses a split and what follows it; then each of two nodes takes writes alone.
+    // Node 1 misses a split and later writes. Then nodes 2 and 1 each accept writes in isolation.
     cluster.node(1).kill();
     cluster.ready().await;
     for line in [
