@@ -1,4 +1,4 @@
-//! `quorate jepsen run`: short runs on relays, which need no root.
+//! `quorate jepsen run`: short runs through proxies, which do not need root.
 
 use std::path::Path;
 use std::process::Output;
@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use crate::harness::{BINARY, signal, wait_until};
 
-/// A run of a few seconds with all that comes before and after.
+/// Timeout for a run of a few seconds, including setup and checking.
 const RUN_MAX: Duration = Duration::from_secs(120);
 
 async fn run(dir: &Path, arguments: &[&str]) -> Output {
@@ -21,7 +21,7 @@ async fn run(dir: &Path, arguments: &[&str]) -> Output {
         .args(arguments)
         .kill_on_drop(true);
     let ended = tokio::time::timeout(RUN_MAX, command.output()).await;
-    ended.expect("the run ends").unwrap()
+    ended.expect("the run timed out").unwrap()
 }
 
 fn results(dir: &Path) -> Value {
@@ -58,7 +58,7 @@ async fn a_run_records_proves_its_faults_and_judges() {
         report.contains("<svg") && report.contains("held"),
         "{report}"
     );
-    // What was recorded can be checked again by itself.
+    // The recorded history can be checked again on its own.
     let again = tokio::process::Command::new(BINARY)
         .args([
             "jepsen",
@@ -72,7 +72,7 @@ async fn a_run_records_proves_its_faults_and_judges() {
         .await
         .unwrap();
     assert_eq!(again.status.code(), Some(0), "{again:?}");
-    assert!(!dir.join("data").exists(), "a good run leaves no data");
+    assert!(!dir.join("data").exists(), "a successful run must remove its data");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -102,7 +102,7 @@ async fn watchers_that_forget_where_they_were_are_found_out() {
     assert_eq!(ran.status.code(), Some(0), "{ran:?}");
     let results = results(&dir);
     assert_eq!(results["check"]["verdict"], "invalid");
-    // And nothing else is wrong with them.
+    // Lost events are the only anomaly.
     let counts = results["check"]["anomalies"].as_object().unwrap();
     assert_eq!(counts.keys().collect::<Vec<_>>(), ["lost"], "{results}");
 }
@@ -170,17 +170,17 @@ async fn a_run_that_is_interrupted_keeps_what_it_recorded() {
         .unwrap();
     let history = dir.join("history.jsonl");
     let recorded = async || std::fs::metadata(&history).is_ok_and(|file| file.len() > 10_000);
-    wait_until("a recording", RUN_MAX, recorded).await;
+    wait_until("a recorded history", RUN_MAX, recorded).await;
     let id = child.id().unwrap();
     signal(id, "INT");
     let ended = tokio::time::timeout(RUN_MAX, child.wait()).await;
-    assert_eq!(ended.expect("it ends").unwrap().code(), Some(2));
+    assert_eq!(ended.expect("the run did not exit").unwrap().code(), Some(2));
     let results = results(&dir);
     assert_eq!(results["outcome"], "open", "{results}");
     assert_eq!(results["check"]["verdict"], "valid", "{results}");
 }
 
-/// The power goes in all nodes at once, with bytes on their way to the disks.
+/// All nodes lose power at once while they have unsynced writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn what_was_acknowledged_survives_power_cuts_of_all() {
@@ -196,8 +196,8 @@ async fn what_was_acknowledged_survives_power_cuts_of_all() {
     assert!(dropped.count() > 0, "{results}");
 }
 
-/// A store that answers before it tells the others is found guilty, by clients that know nothing
-/// of ours.
+/// A third-party store that acknowledges writes before replicating them fails the check. Its clients use no
+/// Quorate code.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; needs python"]
 async fn a_store_that_replicates_late_is_found_guilty() {
@@ -224,7 +224,7 @@ async fn a_store_that_replicates_late_is_found_guilty() {
     assert!(results["calls"]["ok"].as_u64().unwrap() > 100, "{results}");
 }
 
-/// What `ip` prints; none where it cannot be had.
+/// Returns the output of `ip`, or `None` if it cannot be run or fails.
 fn ip(arguments: &[&str]) -> Option<String> {
     let ran = std::process::Command::new("ip")
         .args(arguments)
@@ -238,8 +238,8 @@ fn namespaces_and_links() -> Option<String> {
     Some(ip(&["netns", "list"])? + &ip(&["-o", "link", "show"])?)
 }
 
-/// Ctrl-C in network namespaces: all that carries the run's mark goes, other marks stay, and what a
-/// run that was killed has left went when this one began.
+/// Ctrl-C removes the run's own network namespaces and links and keeps unrelated ones. Leftovers of a killed
+/// run are removed at startup.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root"]
 async fn an_interrupted_run_leaves_no_namespaces_and_touches_no_others() {
@@ -247,7 +247,7 @@ async fn an_interrupted_run_leaves_no_namespaces_and_touches_no_others() {
     let others = format!("other-lab-{}", std::process::id());
     crate::tools::require("nft", &["list", "ruleset"], requirement);
     crate::tools::require("ip", &["netns", "add", &others], requirement);
-    // Above all process ids: a run that is gone.
+    // The number is higher than any process ID, so this looks like the leftover of a dead run.
     let left = "quorate-lab-4194999-1";
     ip(&["netns", "add", left]);
     let folder = TempDir::new().unwrap();
@@ -263,18 +263,18 @@ async fn an_interrupted_run_leaves_no_namespaces_and_touches_no_others() {
     let id = child.id().unwrap();
     let history = dir.join("history.jsonl");
     let recorded = async || std::fs::metadata(&history).is_ok_and(|file| file.len() > 10_000);
-    wait_until("a recording", RUN_MAX, recorded).await;
+    wait_until("a recorded history", RUN_MAX, recorded).await;
     let during = namespaces_and_links().unwrap();
     assert!(during.contains(&format!("quorate-lab-{id}a-3")), "{during}");
     assert!(!during.contains(left), "{during}");
     signal(id, "INT");
     let ended = tokio::time::timeout(RUN_MAX, child.wait()).await;
-    assert_eq!(ended.expect("it ends").unwrap().code(), Some(2));
+    assert_eq!(ended.expect("the run did not exit").unwrap().code(), Some(2));
     let after = namespaces_and_links().unwrap();
     ip(&["netns", "del", &others]);
     assert!(!after.contains(&format!("quorate-lab-{id}")), "{after}");
     assert!(!after.contains(&format!("qlab{id}")), "{after}");
-    assert!(after.contains(&others), "another's was taken: {after}");
+    assert!(after.contains(&others), "unrelated netns removed: {after}");
     let results = results(&dir);
     assert_eq!(results["check"]["verdict"], "valid", "{results}");
 }

@@ -1,5 +1,5 @@
-//! `exec`, `render` and the client's copies: while servers answer, while they change, and during a
-//! cut of all of them.
+//! `exec`, `render` and the client's local copies: with servers available, while keys change, and with all
+//! servers unreachable.
 
 use std::path::Path;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::harness::{Cluster, finish, program, wait_until};
 
-/// What a change takes to reach a follower, on a busy machine.
+/// Maximum time for a change to reach a watching client on a busy machine.
 const SEEN_MAX: Duration = Duration::from_secs(20);
 
 fn text(path: &Path) -> String {
@@ -55,14 +55,14 @@ async fn a_program_starts_from_the_copy_while_nobody_answers() {
     ]
     .concat();
 
-    // Cut off: connections are there, and nothing comes.
+    // The servers hang: connections are accepted but get no response.
     for id in cluster.ids() {
         cluster.node(id).signal("STOP");
     }
     assert_eq!(cluster.expect(0, &command).await.text(), "h1");
     cluster.expect(0, &render).await;
     assert_eq!(text(&out), "host=h1");
-    // Gone: connections are refused.
+    // The servers are down: connections are refused.
     for id in cluster.ids() {
         cluster.node(id).kill();
     }
@@ -77,7 +77,7 @@ async fn a_program_starts_from_the_copy_while_nobody_answers() {
     assert!(age > 0, "{receipt}");
     assert!(!receipt["failed"][0].as_str().unwrap().is_empty());
 
-    // Too old, of another prefix, or not as it was written: no copy.
+    // A copy is not used if it is too old, is for another prefix, or is corrupt.
     let mut older = command;
     older[6] = "linearizable@1s > cached:1ms";
     let refused = cluster.expect(5, &older).await;
@@ -114,7 +114,7 @@ async fn a_followed_copy_is_young_while_servers_answer_and_says_its_age_when_not
     copy.follow();
     for value in ["1", "2", "3"] {
         client.put("app/a", value).await.unwrap();
-        wait_until("the copy to follow", SEEN_MAX, async || {
+        wait_until("the copy to update", SEEN_MAX, async || {
             let got = copy.get(b"app/a", &only_copy).await;
             got.is_ok_and(|(entry, receipt)| {
                 assert!(receipt.cached_age.is_some());
@@ -130,12 +130,12 @@ async fn a_followed_copy_is_young_while_servers_answer_and_says_its_age_when_not
             .is_ok_and(|(entry, _)| entry.is_none())
     })
     .await;
-    // Nothing is written any more, and the copy ages only until it is compared again.
+    // Without further writes, the copy's age grows until the next comparison with the server.
     wait_until("the copy to be old", SEEN_MAX, async || {
         copy.age().unwrap() > Duration::from_secs(1)
     })
     .await;
-    wait_until("the copy to be young again", SEEN_MAX, async || {
+    wait_until("the copy to be refreshed", SEEN_MAX, async || {
         copy.age().unwrap() < Duration::from_secs(1)
     })
     .await;
@@ -193,7 +193,7 @@ async fn templates_are_filled_again_and_a_failed_one_leaves_the_file() {
         text(&log).contains("changed")
     })
     .await;
-    // Half of the template succeeds, and the file stays as it was.
+    // The template fails halfway through, and the file is left unchanged.
     let half = "a={{ get('app/a') }}\n{{ get('app/none') }}\n";
     std::fs::write(&template, half).unwrap();
     let failed = cluster.expect(1, &once).await;

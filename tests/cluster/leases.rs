@@ -1,4 +1,4 @@
-//! Leases, locks and elections as a user types them: what comes back, in time, and what is refused.
+//! Lease, lock and election commands: output, expiry and rejected input.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -12,10 +12,10 @@ use tokio::process::Child;
 
 use crate::harness::{BINARY, Cluster, Ran};
 
-/// Far more than the two seconds that are promised: the machine may be busy.
+/// Far longer than the promised two seconds, because the machine may be busy.
 const GONE_MAX: Duration = Duration::from_secs(20);
 
-/// In the keyspace that has leases.
+/// Runs a command in the keyspace `jobs` and checks its exit code.
 async fn expect(cluster: &Cluster, code: i32, arguments: &[&str]) -> Ran {
     let all = [arguments, &["--keyspace", "jobs"]].concat();
     cluster.expect(code, &all).await
@@ -67,7 +67,7 @@ async fn granted_and_revoked(cluster: &Cluster) {
     assert!(lost.stderr.contains("quorate lease grant"), "{lost:?}");
 }
 
-/// A transaction attaches its puts, all or none.
+/// A transaction attaches either all of its puts to their leases, or none.
 async fn in_transactions(cluster: &Cluster, id: &str) {
     let client = cluster.client_with(ClientOptions {
         keyspace: "jobs".to_owned(),
@@ -94,7 +94,7 @@ async fn in_transactions(cluster: &Cluster, id: &str) {
     client.delete("u").await.unwrap();
 }
 
-/// As a client in another language keeps them: many on one stream, and one that is dead among them.
+/// Renews leases as a client in another language would: several on one stream, one of them unknown.
 async fn kept_by_a_stream(cluster: &Cluster, id: &str) {
     let id: LeaseId = id.parse().unwrap();
     let address = format!("http://{}", cluster.endpoints()[0]);
@@ -140,7 +140,7 @@ async fn refused(cluster: &Cluster) {
     let again = ["lease", "grant", "--ttl", "30s", "--id", "c7"];
     let again = expect(cluster, 4, &again).await;
     assert!(again.stderr.contains("another ID"), "{again:?}");
-    // A million years, as etcdctl would be told.
+    // A million years in seconds, the unit that etcdctl uses.
     for seconds in ["0", "31557600000000"] {
         let refused = expect(cluster, 2, &["lease", "grant", seconds]).await;
         assert!(refused.stderr.contains("from 1s to 30d"), "{refused:?}");
@@ -152,7 +152,7 @@ async fn refused(cluster: &Cluster) {
     let loose = ["lease", "grant", "--ttl", "5s", "--keyspace", "loose"];
     let loose = cluster.expect(2, &loose).await;
     assert!(loose.stderr.contains("--mode strong"), "{loose:?}");
-    // `default` is mixed: what the log takes may have a lease there.
+    // `default` is a mixed keyspace, in which only writes through the log can have a lease.
     let id = cluster.expect(0, &["lease", "grant", "--ttl", "30s"]).await;
     let id = id.text();
     let put = ["put", "held", "v", "--lease", &id];
@@ -177,12 +177,12 @@ async fn over_in_time(cluster: &Cluster) {
         if cluster.run(&get).await.code == 3 {
             break;
         }
-        assert!(asked < GONE_MAX, "it stays");
+        assert!(asked < GONE_MAX, "the key did not expire");
     }
-    assert!(began.elapsed() >= Duration::from_secs(2), "it went early");
+    assert!(began.elapsed() >= Duration::from_secs(2), "expired early");
 }
 
-/// What a shell runs while the lock is held.
+/// Runs a shell script while holding the lock.
 async fn locked(cluster: &Cluster, code: i32, script: &str) -> Ran {
     let lock = ["lock", "job", "--ttl", "5s", "--wait", "30s"];
     let all = [&lock, &["--keyspace", "jobs", "--", "sh", "-c", script][..]].concat();
@@ -207,7 +207,7 @@ async fn locks(cluster: &Cluster) {
     locks_apart(cluster).await;
 }
 
-/// In buckets the lock and the key may lie in different ranges.
+/// With hash partitioning, the lock and the key may be in different ranges.
 async fn locks_apart(cluster: &Cluster) {
     for (keyspace, more) in [
         ("wide", &["--mode", "strong"][..]),
@@ -248,7 +248,7 @@ fn number(fence: &str) -> u64 {
     fence.rsplit_once('=').unwrap().1.parse().unwrap()
 }
 
-/// A leader in the background, once it is elected; and its token.
+/// Starts a candidate in the background and waits for its election. Returns the process and its token.
 async fn elected(cluster: &Cluster, who: &str) -> (Child, String) {
     let mut command = cluster.command();
     command.args(["elect", "chief", who, "--ttl", "2s", "--keyspace", "jobs"]);
@@ -267,14 +267,14 @@ async fn elections(cluster: &Cluster) {
     let other = ["elect", "chief", "other", "--wait", "0s"];
     let other = expect(cluster, 4, &other).await;
     assert!(other.stderr.contains("held by another"), "{other:?}");
-    // It is killed, so nobody gives the lease back: its time must come.
+    // The killed process cannot revoke its lease, so the lease has to expire.
     first.kill().await.unwrap();
     let (second, next) = elected(cluster, "second").await;
     assert!(number(&next) > number(&token));
     expect(cluster, 4, &["put", "plan", "stale", "--lock", &token]).await;
     expect(cluster, 0, &["put", "plan", "2", "--lock", &next]).await;
     assert_eq!(expect(cluster, 0, &["get", "plan"]).await.text(), "2");
-    // Taken away by hand: what the deposed leader writes is refused all the same.
+    // Writes of a deposed leader are also rejected if its key was deleted manually.
     expect(cluster, 0, &["delete", "chief"]).await;
     expect(cluster, 4, &["put", "plan", "3", "--lock", &next]).await;
     drop(second);

@@ -1,4 +1,4 @@
-//! Two clusters with a link between them, as an operator makes and ends it.
+//! Creating, using and removing a link between two clusters from the command line.
 
 use std::fs;
 use std::path::Path;
@@ -44,7 +44,7 @@ async fn writes_go_both_ways_and_those_that_crossed_stay_side_by_side() {
     west.typed(0, "put before 2 --keyspace carts").await;
     shows(&east, "carts", &["before=2", "gone=1"]).await;
 
-    // Each takes writes while the other is away.
+    // Each cluster accepts writes while the other is down.
     east.node(1).kill();
     west.typed(0, "put both west --keyspace carts").await;
     west.node(1).kill();
@@ -137,14 +137,14 @@ async fn after_a_cut_that_outlasts_the_history_only_what_differs_travels() {
         let changed = east.typed(0, "put 1 new --keyspace k").await.text();
         east.typed(0, "delete 2 --keyspace k").await;
         east.typed(0, "put added new --keyspace k").await;
-        wait_until("the end of the history", ARRIVES_MAX, async || {
+        wait_until("the history to expire", ARRIVES_MAX, async || {
             let past = ["get", "1", "--keyspace", "k", "--at", &changed];
             east.run(&past).await.stderr.contains("garbage-collected")
         })
         .await;
         west.node(1).start();
         west.ready().await;
-        wait_until("what has changed", ARRIVES_MAX, async || {
+        wait_until("the changed keys", ARRIVES_MAX, async || {
             are_equal(&west).await && received(&west).await > before
         })
         .await;
@@ -183,7 +183,7 @@ async fn a_link_to_a_secure_cluster_has_the_rights_of_its_token() {
         let folder = links.join(name);
         fs::create_dir_all(&folder).unwrap();
         fs::copy(&ca, folder.join("ca.crt")).unwrap();
-        // As an editor of Windows saves it.
+        // With a byte order mark and CRLF, as a Windows editor would save it.
         fs::write(folder.join("token"), format!("\u{feff}{token}\r\n")).unwrap();
     }
     let made = create("orders").await;
@@ -198,7 +198,7 @@ async fn a_link_to_a_secure_cluster_has_the_rights_of_its_token() {
     assert_eq!(made.code, 0, "{made:?}");
     shows(&west, "carts", &["b=2"]).await;
     west.typed(0, "put c 3 --keyspace carts").await;
-    wait_until("the way back", ARRIVES_MAX, async || {
+    wait_until("reverse replication", ARRIVES_MAX, async || {
         let keys = east.done(None, "scan --keyspace carts").await;
         keys.text() == "b\t2\nc\t3"
     })

@@ -1,5 +1,5 @@
-//! Writers whose every write is remembered with what its client was told, and the check of a
-//! cluster's content against that memory.
+//! Writers that record every write with its outcome, and a check of the cluster's contents against that
+//! record.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,12 +11,12 @@ use quorate_client::{Client, ScanOptions};
 use quorate_types::Effect;
 use tokio::task::JoinHandle;
 
-/// Every writer overwrites so many keys in turn, beside those that it writes once.
+/// Number of keys that each writer overwrites in turn, in addition to the keys it writes once.
 const KEYS_REWRITTEN: u64 = 10;
-/// Pause after a write that was refused: what is down needs no more load.
+/// Pause after a failed write, to avoid flooding a cluster that is down.
 const REFUSED_PAUSE: Duration = Duration::from_millis(5);
 
-/// What a client was told of one write.
+/// The outcome of a write as reported to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Told {
     Acknowledged,
@@ -24,7 +24,7 @@ pub enum Told {
     Refused,
 }
 
-/// One write to a key, in the order of its only writer.
+/// One write to a key. Each key has a single writer, so its writes are ordered.
 #[derive(Clone, Debug)]
 pub struct Attempt {
     pub value: String,
@@ -34,7 +34,7 @@ pub struct Attempt {
 /// All writes, by key.
 pub type Ledger = HashMap<String, Vec<Attempt>>;
 
-/// Some clients that write until they are told to end.
+/// Clients that write until they are stopped.
 pub struct Load {
     stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicU64>,
@@ -67,7 +67,7 @@ impl Load {
         self.acknowledged.load(Ordering::Acquire)
     }
 
-    /// Ends the writers, and returns all that they wrote.
+    /// Stops the writers and returns all of their writes.
     pub async fn end(self) -> Ledger {
         self.stop.store(true, Ordering::Release);
         let mut all = Ledger::new();
@@ -112,8 +112,8 @@ async fn write(
     ledger
 }
 
-/// Reads all keys of the prefix linearizably, and compares them with what was told. Returns
-/// the number of acknowledged writes.
+/// Reads all keys under the prefix linearizably and checks them against the ledger. Returns the number of
+/// acknowledged writes.
 pub async fn check(client: &Client, prefix: &str, ledger: &Ledger) -> usize {
     let wrong = differences(client, prefix, ledger).await;
     assert!(wrong.is_empty(), "{} wrong: {:#?}", wrong.len(), wrong);
@@ -123,7 +123,7 @@ pub async fn check(client: &Client, prefix: &str, ledger: &Ledger) -> usize {
         .count()
 }
 
-/// Keys whose linearizably read value is not explained by what was told, in words.
+/// Describes each key whose linearizably read value is inconsistent with the ledger.
 pub async fn differences(client: &Client, prefix: &str, ledger: &Ledger) -> Vec<String> {
     let mut there = scan(client, prefix).await;
     let mut wrong = Vec::new();
@@ -142,7 +142,8 @@ pub async fn differences(client: &Client, prefix: &str, ledger: &Ledger) -> Vec<
     wrong
 }
 
-/// The last acknowledged write, or one of unknown outcome: that one may have come later.
+/// Whether the value is from the last acknowledged write, or from a write with an unknown outcome, which may
+/// have been applied later.
 fn is_explained(found: Option<&str>, attempts: &[Attempt]) -> bool {
     let last = attempts
         .iter()

@@ -1,5 +1,5 @@
-//! Who waits for a lock hears at once that it is free, and gets it whatever becomes of the node
-//! that was to tell.
+//! A client waiting for a lock is notified as soon as it is released, and acquires it even if the node that
+//! serves its watch fails.
 
 use std::time::{Duration, Instant};
 
@@ -11,12 +11,12 @@ use crate::harness::{Cluster, READY_MAX, rounds, wait_until};
 const LOCK: &str = "gate";
 const TTL: Duration = Duration::from_secs(20);
 const PATIENCE: Duration = Duration::from_secs(60);
-/// `QUORATE_HAND_OVERS=50` for numbers.
+/// Default number of lock handovers. Set `QUORATE_HAND_OVERS=50` for measurements.
 const HAND_OVERS_USUAL: usize = 5;
-/// Who is not told asks again after a second at the soonest.
+/// Minimum time before a waiter that was not notified polls again.
 const UNTOLD_MIN: Duration = Duration::from_secs(1);
 
-/// A client of the keyspace that has leases, at home at one node.
+/// Connects to the keyspace `jobs`, preferring the endpoint at the given index.
 fn client(cluster: &Cluster, home: usize) -> Client {
     let mut endpoints = cluster.endpoints();
     endpoints.rotate_left(home);
@@ -30,18 +30,18 @@ fn client(cluster: &Cluster, home: usize) -> Client {
 
 async fn take(client: &Client) -> HeldLock {
     let taken = client.lock(LOCK, "", TTL, PATIENCE).await.unwrap();
-    taken.expect("nobody keeps it for a minute")
+    taken.expect("timed out waiting for the lock")
 }
 
-/// Takes the lock, and says when it had it.
+/// Acquires the lock in the background. The task also returns the time of acquisition.
 fn wait_for_it(client: Client) -> JoinHandle<(HeldLock, Instant)> {
     tokio::spawn(async move { (take(&client).await, Instant::now()) })
 }
 
-/// How many watches each node serves, once the holder's own is there.
+/// Waits for the lock holder's own watch to open, and returns the number of watches per node.
 async fn watched_by_its_holder(cluster: &Cluster) -> Vec<(u64, u64)> {
     let mut open = Vec::new();
-    wait_until("a watch of the holder", READY_MAX, async || {
+    wait_until("the holder's watch", READY_MAX, async || {
         open = cluster.watches().await;
         open.iter().map(|(_, open)| open).sum::<u64>() == 1
     })
@@ -49,7 +49,7 @@ async fn watched_by_its_holder(cluster: &Cluster) -> Vec<(u64, u64)> {
     open
 }
 
-/// The node at which one more watches the lock than before.
+/// Returns the node that serves more watches than before, which is the one serving the waiter.
 async fn told_by(cluster: &Cluster, before: &[(u64, u64)]) -> Option<u64> {
     let open = cluster.watches().await;
     let mut both = open.iter().zip(before);
@@ -69,7 +69,7 @@ async fn who_waits_for_a_lock_is_told_that_it_is_free() {
         let held = take(&one).await;
         let before = watched_by_its_holder(&cluster).await;
         let waiting = wait_for_it(other.clone());
-        wait_until("a watch of the lock", READY_MAX, async || {
+        wait_until("the waiter's watch", READY_MAX, async || {
             told_by(&cluster, &before).await.is_some()
         })
         .await;
@@ -78,7 +78,7 @@ async fn who_waits_for_a_lock_is_told_that_it_is_free() {
         let (held, at) = waiting.await.unwrap();
         delays.push(at - freed);
         held.unlock().await.unwrap();
-        wait_until("an end of the watches", READY_MAX, async || {
+        wait_until("the watches to close", READY_MAX, async || {
             cluster.watches().await.iter().all(|(_, open)| *open == 0)
         })
         .await;
@@ -86,7 +86,7 @@ async fn who_waits_for_a_lock_is_told_that_it_is_free() {
     delays.sort_unstable();
     let median = delays[delays.len() / 2];
     eprintln!(
-        "{} hand-overs: {median:.1?} at the median, {delays:.1?}",
+        "{} handovers: median {median:.1?}, all {delays:.1?}",
         delays.len()
     );
     assert!(median < UNTOLD_MIN / 2, "{delays:?}");
@@ -101,7 +101,7 @@ async fn the_node_that_was_to_tell_is_killed() {
     let before = watched_by_its_holder(&cluster).await;
     let waiting = wait_for_it(other);
     let mut node = None;
-    wait_until("a watch of the lock", READY_MAX, async || {
+    wait_until("the waiter's watch", READY_MAX, async || {
         node = told_by(&cluster, &before).await;
         node.is_some()
     })

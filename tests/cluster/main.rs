@@ -1,7 +1,7 @@
-//! Whole clusters of real processes: what a user types, what a crash leaves, what a client sees.
+//! Tests on clusters of real processes: the command line, crash recovery and client behaviour.
 //!
-//! The page cache survives a killed process, so these tests prove recovery, not sync; power
-//! cuts are for the simulated disk.
+//! The page cache survives a killed process, so these tests check recovery but not fsync. Power loss is
+//! tested on the simulated disk.
 //!
 //! All process tests share this binary, so that they overlap while they wait. The reason of an
 //! ignored test selects its tier: `needs TOOL` fails without that tool, `slow` takes long, and

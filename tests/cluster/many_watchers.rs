@@ -1,5 +1,5 @@
-//! Many watchers of one prefix: each event once and in order at each of them, how long after its
-//! acknowledgement it comes, and what changes while one of them stands still.
+//! Many watchers on one prefix each receive every event once and in order. Measures the delay from
+//! acknowledgement to delivery, with and without a stalled watcher.
 //!
 //! `QUORATE_WATCHERS=1000 QUORATE_EVENTS=60000 QUORATE_RATE=1000 cargo test --test cluster
 //! many_watch_one_prefix -- --nocapture` is the long run.
@@ -14,7 +14,7 @@ use quorate_client::{Client, ClientOptions};
 use self::measure::{Failure, begin_all, measure};
 use crate::harness::{Cluster, rounds};
 
-/// Nothing is waited for any longer, once all should be written.
+/// Maximum time to wait beyond the expected duration of the writes.
 const PATIENCE: Duration = Duration::from_secs(120);
 const WATCHERS_USUAL: usize = 50;
 const EVENTS_USUAL: usize = 400;
@@ -43,9 +43,9 @@ async fn many_watch_one_prefix() -> Result<(), Failure> {
         let within = PATIENCE + Duration::from_secs(u64::from(events / rate));
         let delays = tokio::time::timeout(within, measured).await??;
         eprintln!(
-            "{watchers} watchers and {} that stands still, {events} events in {:.1?}, all told in \
-             {:.1?}: delivered {:.1?} after the acknowledgement at the median, {:.1?} at p99, {:.1?} \
-             at the most",
+            "{watchers} watchers and {} stalled, {events} events in {:.1?}, all delivered in \
+             {:.1?}: the delay from acknowledgement to delivery is {:.1?} at p50, {:.1?} at p99, {:.1?} \
+             at most",
             still.len(),
             delays.written,
             delays.told,

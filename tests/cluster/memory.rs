@@ -1,5 +1,5 @@
-//! What `eventual:one,memory` can lose: the last moments before all nodes are killed at once, and
-//! nothing that `eventual:one` has acknowledged.
+//! When all nodes are killed at once, `eventual:one,memory` loses only the most recent writes, and
+//! `eventual:one` loses no acknowledged write.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,12 +11,12 @@ use crate::eventual::{KEYSPACE, with_keyspace};
 use crate::harness::{Cluster, rounds, wait_until};
 
 const CLIENTS: u64 = 8;
-/// `QUORATE_ROUNDS=20` for the long run.
+/// Default number of rounds. Set `QUORATE_ROUNDS=20` for a long run.
 const ROUNDS_USUAL: usize = 2;
 /// How long clients put before the nodes are killed.
 const LOAD: Duration = Duration::from_millis(700);
-/// What was acknowledged longer ago than this is in no node's memory alone: a log takes what is
-/// queued at once, and syncs it. The rest is the patience of a busy machine.
+/// Writes acknowledged longer ago than this must be on disk: the log writes and syncs queued entries
+/// immediately. The rest is a margin for a busy machine.
 const AT_RISK_MAX: Duration = Duration::from_millis(500);
 const READ_MAX: Duration = Duration::from_secs(20);
 
@@ -56,7 +56,7 @@ async fn lost_of(client: &Client, acknowledged: Acknowledged, killed: Instant) -
     let mut lost = Vec::new();
     for (key, at) in acknowledged {
         let mut found = false;
-        wait_until("all holders to answer", READ_MAX, async || {
+        wait_until("all replicas to reply", READ_MAX, async || {
             let got = client.get_with(key.clone(), all()).await;
             found = got.as_ref().is_ok_and(|got| got.entry.is_some());
             got.is_ok()
@@ -69,7 +69,8 @@ async fn lost_of(client: &Client, acknowledged: Acknowledged, killed: Instant) -
     lost
 }
 
-/// Puts at a level, kills all nodes at once, and says what is lost, of how many.
+/// Writes at `level`, then kills all nodes at once. Returns the ages of the lost writes and the number of
+/// acknowledged writes.
 async fn kill_all_after(
     cluster: &mut Cluster,
     level: &'static str,
@@ -130,7 +131,7 @@ async fn only_the_latest_writes_acknowledged_from_memory_are_lost() {
         let (lost, of) = kill_all_after(&mut cluster, "eventual:one,memory", round).await;
         let oldest = lost.iter().max().copied().unwrap_or_default();
         eprintln!(
-            "{} of {of} lost, the oldest acknowledged {oldest:?} before",
+            "{} of {of} lost, the oldest acknowledged {oldest:?} before the kill",
             lost.len()
         );
         assert!(of > 0, "nothing was acknowledged");

@@ -1,4 +1,4 @@
-//! A node is drained while clients write, and taken out; a replica moves by hand.
+//! Draining and removing a node under write load, and moving a replica manually.
 
 use std::time::Duration;
 
@@ -55,7 +55,7 @@ async fn a_replica_moves_by_hand_and_survives_restarts_on_both_sides() {
         cluster.node(id).start();
     }
     cluster.client().put("between", "v").await.unwrap();
-    // The node that holds least is the one that gave it away.
+    // The default target is the node with the fewest replicas, which is the original source.
     let back = ["range", "move", &range, "--from", "4", "--output", "json"];
     let back = cluster.expect(0, &back).await.json();
     assert_eq!((&back["to"], &back["done"]), (&1.into(), &true.into()));
@@ -72,14 +72,14 @@ async fn a_replica_moves_by_hand_and_survives_restarts_on_both_sides() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn a_node_that_joins_gets_its_share() {
-    // Shares count load too: on a fast disk the one busy range would stand for several of the others.
+    // Balancing also considers load: on a fast disk, the one busy range would count as several ranges.
     let by_number = ["--range-max-requests=1000000000".to_owned()];
     let mut cluster = Cluster::start_with(3, &by_number).await;
     let create = ["keyspace", "create", "many", "--partitioning", "hash(16)"];
     cluster.expect(0, &create).await;
     let load = Load::start(vec![cluster.client(), cluster.client()], "load/");
     cluster.join(4);
-    // Of 17 ranges, three replicas each, on four nodes.
+    // There are 17 ranges with three replicas each, on four nodes.
     let held = async |client: &quorate_client::Client| {
         let ranges = client.admin().ranges("", false).await.unwrap_or_default();
         let has = |range: &&quorate_proto::v1::RangeStatus| {

@@ -1,43 +1,43 @@
-//! A page of the documentation as what it shows: commands, what they print, and remarks between
-//! them. Pure; who runs them is in `documented`.
+//! Parses a documentation page into commands, their output, and the comments between them. Does no I/O;
+//! `documented` runs the commands.
 //!
-//! A plain fenced block is a terminal: `$ ` begins a command, `# ` a remark, and lines behind a
-//! command are what it prints. A block with the name of a language is none.
+//! A fenced block without a language is a terminal session: `$ ` starts a command, `# ` starts a comment, and
+//! the lines after a command are its output. Blocks with a language are ignored.
 
 use std::collections::BTreeSet;
 
-/// From so many digits on a number is a revision, which no two runs share.
+/// Numbers with at least this many digits are taken for revisions, which differ between runs.
 const REVISION_DIGITS_MIN: usize = 10;
-/// Hexadecimal digits of a lease's id.
+/// Number of hexadecimal digits in a lease ID.
 const LEASE_ID_DIGITS: usize = 16;
 
-/// One line that a page shows, with what belongs to it.
+/// A command with its output, or a comment.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
     Command(Shown),
-    /// Words of a comment; some say what happens to the cluster.
+    /// The text of a comment. Some comments describe an event in the cluster.
     Remark(String),
 }
 
-/// A command as a page shows it.
+/// A command shown on a page.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Shown {
-    /// Of the page.
+    /// Line number in the page, starting at 1.
     pub line: usize,
     pub text: String,
-    /// It ends with `&`: it runs on.
+    /// Whether it ends with `&` and so runs in the background.
     pub runs_on: bool,
-    /// What it prints; none: the page does not say.
+    /// The expected output. Empty if the page does not show any.
     pub output: Vec<String>,
 }
 
 impl Shown {
-    /// Whether the page shows it being refused.
+    /// Whether the page shows the command failing.
     pub fn is_refused(&self) -> bool {
         self.output.iter().any(|line| line.starts_with("error: "))
     }
 
-    /// The file that `cat` shows, if that is all it does.
+    /// Returns the file name if the command is a plain `cat FILE`.
     pub fn file(&self) -> Option<&str> {
         self.text
             .strip_prefix("cat ")
@@ -45,7 +45,7 @@ impl Shown {
     }
 }
 
-/// What a page's terminals show, in its order.
+/// Parses the terminal sessions of a page, in order.
 pub fn steps(page: &str) -> Result<Vec<Step>, String> {
     let mut steps = Vec::new();
     let mut fence: Option<bool> = None;
@@ -69,7 +69,7 @@ pub fn steps(page: &str) -> Result<Vec<Step>, String> {
             shown.output.push(line.to_owned());
         } else {
             return Err(format!(
-                "line {number}: a block without a language begins with a command"
+                "line {number}: a block without a language must start with a command"
             ));
         }
     }
@@ -89,7 +89,7 @@ fn command_of(line: usize, text: &str) -> Shown {
     }
 }
 
-/// Commands of this program that are named between backquotes outside of blocks, with their lines.
+/// Returns the `quorate` commands in inline code outside fenced blocks, with their line numbers.
 pub fn named_commands(page: &str) -> BTreeSet<(usize, String)> {
     let mut found = BTreeSet::new();
     let mut in_block = false;
@@ -107,7 +107,8 @@ pub fn named_commands(page: &str) -> BTreeSet<(usize, String)> {
     found
 }
 
-/// Lines without what differs from run to run: revisions, ids of leases, times, ages, widths.
+/// Returns the lines with everything that varies between runs masked: revisions, lease IDs, times, ages and
+/// column widths.
 pub fn masked(text: &str) -> Vec<String> {
     let lines = text.lines().map(|line| {
         let words = line.split_whitespace().map(masked_word);
@@ -133,7 +134,7 @@ fn masked_word(word: &str) -> String {
         masked.push(letter);
     }
     masked.pop();
-    // An age, as "42.0 s" is one.
+    // An age, such as "42.0 s".
     match word.split_once('.') {
         Some((whole, tenth)) if is_number(whole) && tenth.len() == 1 && is_number(tenth) => {
             "<seconds>".to_owned()
@@ -156,7 +157,7 @@ fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// As RFC 3339 writes them.
+/// Whether the word looks like an RFC 3339 timestamp.
 fn is_time(word: &str) -> bool {
     word.len() >= "2026-01-01T00:00:00Z".len()
         && word.as_bytes()[4] == b'-'

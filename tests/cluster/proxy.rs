@@ -1,4 +1,4 @@
-//! A relay in front of one node whose connections are cut at random, between any two bytes.
+//! A TCP proxy for one node that drops connections at random byte offsets.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
 const BUFFER_BYTES: usize = 2048;
-/// Bytes in one direction within which a connection is cut, at the latest.
+/// A connection is dropped after at most this many bytes in one direction.
 const BYTES_MAX: u64 = 6 << 10;
 
-/// A relay, until it is dropped.
+/// A proxy that runs until it is dropped.
 pub struct Proxy {
     pub address: SocketAddr,
     cuts: Arc<AtomicU64>,
@@ -21,7 +21,7 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Relays to `node` from an address of its own. `seed` decides where connections are cut.
+    /// Listens on a free port and forwards to `node`. `seed` determines where connections are dropped.
     pub async fn start(node: SocketAddr, seed: u64) -> Proxy {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
@@ -34,7 +34,7 @@ impl Proxy {
         }
     }
 
-    /// Connections cut so far.
+    /// Returns the number of connections dropped so far.
     pub fn cuts(&self) -> u64 {
         self.cuts.load(Ordering::Relaxed)
     }
@@ -51,14 +51,14 @@ async fn accept(listener: TcpListener, node: SocketAddr, seed: u64, cuts: Arc<At
         let Ok((client, _)) = listener.accept().await else {
             return;
         };
-        // Dropping the client's socket tells it that the node is away.
+        // If the node is down, closing the client's socket passes the failure on.
         if let Ok(server) = TcpStream::connect(node).await {
             tokio::spawn(relay(client, server, [seed, number], cuts.clone()));
         }
     }
 }
 
-/// Relays until either end closes, or either direction has carried as much as it is allowed.
+/// Forwards data until either side closes or either direction reaches its byte limit.
 async fn relay(client: TcpStream, server: TcpStream, seed: [u64; 2], cuts: Arc<AtomicU64>) {
     let (client_reads, client_writes) = client.into_split();
     let (server_reads, server_writes) = server.into_split();
@@ -76,7 +76,7 @@ fn bytes_until_cut([seed, number]: [u64; 2], direction: u64) -> u64 {
     stable_hash(&drawn) % BYTES_MAX
 }
 
-/// Whether it ended because it carried all that it is allowed.
+/// Copies up to `left` bytes. Returns whether it stopped because it reached that limit.
 async fn copy(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,

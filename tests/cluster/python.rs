@@ -1,4 +1,4 @@
-//! A client that knows nothing of ours: Python's grpcio, which learns the services by reflection.
+//! A client without any Quorate code: Python's grpcio, which discovers the services by reflection.
 
 use crate::harness::{Cluster, finish};
 

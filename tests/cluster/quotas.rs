@@ -1,4 +1,4 @@
-//! Quotas of prefixes: what every way to write is told at the limit, and that races do not pass it.
+//! Prefix quotas: the error that each kind of write gets at the limit, and enforcement under concurrency.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -74,7 +74,7 @@ async fn every_way_to_write(cluster: &Cluster) {
     ];
     let shown = cluster.expect(0, &set).await.json();
     assert_eq!((&shown["keys"], &shown["bytes"]), (&2.into(), &20.into()));
-    // It is in force from the answer on, at whichever node.
+    // Once the command returns, the quota is enforced on every node.
     let told = cluster
         .expect(1, &["put", "app/c", "1234567890123456"])
         .await;
@@ -110,7 +110,7 @@ async fn every_way_to_write(cluster: &Cluster) {
         client.get("other").await.unwrap().entry.unwrap().value,
         "12345"
     );
-    // What makes room passes, and so does what does not grow.
+    // Writes that free space or do not increase usage are accepted.
     client.put("app/a", "54321").await.unwrap();
     client.delete("app/a").await.unwrap();
     client.put("app/e", "").await.unwrap();
@@ -122,8 +122,8 @@ async fn every_way_to_write(cluster: &Cluster) {
         .unwrap();
 }
 
-/// Many writers at the limit, and a leader that goes meanwhile: not one key too many, and the next
-/// leader counts as the one before.
+/// Concurrent writers never exceed the limit. After the leader is killed, its successor enforces the same
+/// count.
 async fn races(cluster: &mut Cluster) {
     let limit = KEYS_MAX.to_string();
     let set = ["config", "quota", "set", "race", "--max-keys", &limit];
@@ -155,11 +155,11 @@ async fn races(cluster: &mut Cluster) {
     let leader = cluster.leader().await;
     cluster.node(leader).kill();
     let client = cluster.client();
-    wait_until("the next leader to count", READY_MAX, async || match client
+    wait_until("the quota after failover", READY_MAX, async || match client
         .put("race/more", "v")
         .await
     {
-        Ok(_) => panic!("the next leader does not count"),
+        Ok(_) => panic!("the new leader did not enforce the quota"),
         Err(error) => error.reason() == Some(Reason::QuotaExceeded),
     })
     .await;

@@ -1,9 +1,9 @@
-//! What one node knows and another does not: the client asks on, and tells the reason that says
-//! most.
+//! When a node lacks information that others have, the client tries the next node and reports the most
+//! informative error.
 
 use crate::harness::{Cluster, READY_MAX, free_address, wait_until};
 
-/// Requests of each kind that the log decides.
+/// One request of each kind that depends on the Raft log.
 const REQUESTS: [&[&str]; 5] = [
     &["get", "k"],
     &["put", "k", "v"],
@@ -25,7 +25,7 @@ async fn a_node_that_does_not_know_is_not_the_last_to_be_asked() {
     let ignorant = free_address();
     cluster.add(9, ignorant, peers.into());
     let alone = ignorant.to_string();
-    wait_until("an answer", READY_MAX, async || {
+    wait_until("a response", READY_MAX, async || {
         cluster.run(&["status", "--endpoints", &alone]).await.code == 0
     })
     .await;
@@ -60,7 +60,7 @@ async fn a_node_that_does_not_know_is_not_the_last_to_be_asked() {
     assert!(missing.stderr.contains("no keyspace"), "{missing:?}");
 }
 
-/// A keyspace that was made at one node is there at the others.
+/// A keyspace created through one node is immediately visible on the others.
 async fn keyspaces_are_known_at_once(cluster: &Cluster, known: &[String]) {
     for number in 0..10 {
         let name = format!("made-{number}");

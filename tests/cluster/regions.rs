@@ -1,4 +1,4 @@
-//! Nodes in regions: where replicas and leaders go, and what receipts say.
+//! Nodes in regions: placement of replicas and leaders, and what receipts report.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use crate::harness::{Cluster, free_address, wait_until};
 const REGIONS: [&str; 3] = ["eu", "us", "asia"];
 const SETTLES_MAX: Duration = Duration::from_secs(60);
 
-/// A node in each of these regions, with more arguments.
+/// Starts one node in each of the given regions, with extra arguments.
 async fn in_regions(regions: [&str; 3], more: &[&str]) -> Cluster {
     let mut cluster = Cluster::launch(0);
     let nodes = Vec::from_iter(
@@ -51,7 +51,7 @@ async fn leaders_go_where_they_are_wanted_and_read_by_a_lease() {
         cluster
             .typed(0, &format!("keyspace alter k --leaders {region}"))
             .await;
-        wait_until("a lease there", SETTLES_MAX, async || {
+        wait_until("a local read lease", SETTLES_MAX, async || {
             let told = receipt(&cluster, node, "linearizable").await;
             told["region"] == region && told["by_lease"] == true && told["distance_us"] == 0
         })
@@ -63,7 +63,7 @@ async fn leaders_go_where_they_are_wanted_and_read_by_a_lease() {
         "{explained}"
     );
 
-    // A region that is left alone serves its own levels.
+    // The only remaining region still serves the region-local levels.
     cluster.node(2).kill();
     cluster.node(3).kill();
     let at = &cluster.endpoints()[0];
@@ -96,16 +96,17 @@ async fn what_the_nodes_cannot_survive_is_refused_with_the_fix() {
 async fn a_snapshot_comes_from_nearby_or_keeps_to_the_bandwidth() {
     const SENT_FAR: &str = "quorate_region_background_bytes_total";
     const BYTES: u64 = 40 << 16;
-    /// Enough, as a rule, for a node to count as away and for the log to be purged. Else it is tried again.
+    /// Usually long enough for the node to be considered down and the log to be purged. If not, the test
+    /// retries.
     const AWAY: Duration = Duration::from_secs(3);
     let more = ["--kept-entries=4", "--region-bytes-per-second=1MiB"];
     let mut cluster = in_regions(["eu", "us", "us"], &more).await;
     let client = cluster.client();
-    // The node that is away misses more than the log keeps.
+    // The stopped node misses more entries than the log retains.
     let fall_behind = async |cluster: &mut Cluster, away: u64, leaders: &str| {
         let alter = format!("keyspace alter default --leaders {leaders}");
         cluster.typed(0, &alter).await;
-        wait_until("the leader there", SETTLES_MAX, async || {
+        wait_until("the leader to move", SETTLES_MAX, async || {
             (cluster.leader().await == 1) == (leaders == "eu")
         })
         .await;
@@ -131,7 +132,7 @@ async fn a_snapshot_comes_from_nearby_or_keeps_to_the_bandwidth() {
         .await;
         began.elapsed()
     };
-    wait_until("a snapshot from nearby", SETTLES_MAX, async || {
+    wait_until("a same-region snapshot", SETTLES_MAX, async || {
         fall_behind(&mut cluster, 3, "eu").await;
         cluster
             .metric(1, "quorate_snapshots_from_nearby_total")
@@ -142,7 +143,7 @@ async fn a_snapshot_comes_from_nearby_or_keeps_to_the_bandwidth() {
     assert!(cluster.metric(1, SENT_FAR).await < BYTES / 10);
 
     let mut took = Duration::ZERO;
-    wait_until("a snapshot from afar", SETTLES_MAX, async || {
+    wait_until("a cross-region snapshot", SETTLES_MAX, async || {
         took = fall_behind(&mut cluster, 1, "us").await;
         cluster.metric(2, SENT_FAR).await + cluster.metric(3, SENT_FAR).await >= BYTES
     })

@@ -1,4 +1,4 @@
-//! A node that lost its disk: a new identity takes its place, and the old one stays out.
+//! A node that lost its disk is replaced by one with a new ID, and the old node cannot rejoin.
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ async fn a_new_node_takes_the_place_of_a_lost_one() {
     cluster.node(lost).kill();
     std::fs::rename(&dir, &kept).unwrap();
     cluster.joined(4).await;
-    // At once: nobody waits until the others have noticed its silence.
+    // Replace it immediately, without waiting for the other nodes to detect the failure.
     let replace = ["node", "replace", &lost.to_string(), "--timeout", "60s"];
     let replaced = cluster.expect(0, &replace).await;
     assert!(replaced.text().contains("node 4"), "{replaced:?}");
@@ -41,7 +41,7 @@ async fn a_new_node_takes_the_place_of_a_lost_one() {
     }
     the_old_one_stays_out(&mut cluster, lost, &kept).await;
 
-    // The new node counts: with another one gone there is still a majority.
+    // The new node is a voter: there is still a majority after another node fails.
     let other = (1..=3).find(|id| *id != lost).unwrap();
     cluster.node(other).kill();
     check(&cluster.client(), "load/", &ledger).await;
@@ -63,8 +63,8 @@ async fn the_old_one_stays_out(cluster: &mut Cluster, lost: u64, kept: &std::pat
         ladder: Some(quorate_types::Ladder::from(quorate_types::Level::Stale)),
         ..quorate_client::ReadOptions::default()
     };
-    // It may route to the others; its own replicas answer nothing.
-    wait_until("the old node to be out", JOIN_MAX, async || {
+    // It may forward requests to other nodes, but must not serve them from its own replicas.
+    wait_until("the old node's removal", JOIN_MAX, async || {
         match old.get_with("load/0/once-0", stale.clone()).await {
             Ok(got) => got.receipt.node.0 != lost,
             Err(_) => true,

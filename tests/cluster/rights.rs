@@ -1,5 +1,4 @@
-//! Users and roles as operators meet them, on a cluster of `quorate dev --secure`, which starts again with
-//! all of it.
+//! Managing users and roles on a `quorate dev --secure` cluster, and their persistence across restarts.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -10,7 +9,7 @@ use tokio::process::Child;
 
 use crate::harness::{Cluster, READY_MAX, Ran, finish, program, signal, wait_until};
 
-/// A local cluster, and the way to it.
+/// A running `quorate dev` cluster and its connection details.
 pub struct Dev {
     child: Child,
     pub ready: Value,
@@ -28,7 +27,7 @@ impl Dev {
             .stdout(std::process::Stdio::null());
         let mut child = dev.spawn().unwrap();
         wait_until("the ready file", READY_MAX, async || {
-            assert_eq!(child.try_wait().unwrap(), None, "it ended");
+            assert_eq!(child.try_wait().unwrap(), None, "dev exited early");
             ready.exists()
         })
         .await;
@@ -36,7 +35,7 @@ impl Dev {
         Dev { child, ready }
     }
 
-    /// Runs a command as the first user; with a token, as that one's.
+    /// Runs a command as the initial user, or as the token's user if a token is given.
     async fn run(&self, token: Option<&str>, line: &str, stdin: &str) -> Ran {
         let text = |name: &str| self.ready[name].as_str().unwrap();
         let mut command = program();
@@ -54,7 +53,7 @@ impl Dev {
         finish(command, stdin.as_bytes()).await
     }
 
-    /// Runs a command that has no certificate, and knows the CA alone.
+    /// Runs a command with only the CA certificate and no client certificate.
     async fn run_bare(&self, token: Option<&str>, line: &str, stdin: &str) -> Ran {
         let certs = Path::new(self.ready["certs"].as_str().unwrap());
         let bare = tempfile::tempdir().unwrap();
@@ -91,7 +90,7 @@ impl Dev {
     }
 }
 
-/// Later commands know from the user's home where the cluster is, and who asks.
+/// Later commands read the endpoints and credentials from the user's home directory.
 async fn a_log_in_is_saved(dev: &Dev) {
     let home: TempDir = tempfile::tempdir().unwrap();
     let certs = home.path().join("certs");
@@ -116,7 +115,7 @@ async fn a_log_in_is_saved(dev: &Dev) {
     assert_eq!(mode & 0o777, 0o600);
     let status = run("auth status -o json", "").await.json();
     assert_eq!(status, json!({"enabled": true, "user": "bob"}));
-    // Nobody else is shown the session, and what is named wins.
+    // Explicit flags take precedence, and the saved session is not sent to endpoints given that way.
     let elsewhere = format!(
         "auth status -o json --endpoints {endpoint} --certs-dir {}",
         certs.display()
@@ -132,7 +131,7 @@ async fn a_log_in_is_saved(dev: &Dev) {
         unknown.stderr.contains("available contexts: here"),
         "{unknown:?}"
     );
-    // With the name alone the log-in is made again, whatever became of the last one.
+    // The context name is enough to log in again, whatever the state of the previous session.
     let again = "login bob --context-name here --password-file -";
     assert_eq!(run(again, "secret\n").await.code, 0);
     assert_eq!(run("context remove here", "").await.code, 0);
@@ -240,7 +239,7 @@ async fn users_do_what_their_roles_allow() {
     let id = tokens["tokens"][0]["id"].as_str().unwrap().to_owned();
     dev.stop().await;
 
-    // Whoever has had it once keeps it: without certificates nobody could come in.
+    // A cluster that was started with `--secure` stays secure: without certificates, no client could connect.
     let dev = Dev::start(dir.path(), &[]).await;
     assert_eq!(dev.done(bob, "get app/k").await.text(), "w");
     dev.done(None, &format!("token revoke {id}")).await;
@@ -255,7 +254,7 @@ async fn users_do_what_their_roles_allow() {
         "{nobody:?}"
     );
     dev.done(None, "auth disable").await;
-    // Where rights are not checked, only a certificate lets anybody in.
+    // With authentication disabled, clients need a certificate to connect.
     let nobody = dev.run_bare(None, "get app/k --timeout 1s", "").await;
     assert!(nobody.stderr.contains("certificate"), "{nobody:?}");
     dev.done(None, "user remove admin").await;
@@ -300,7 +299,7 @@ async fn a_jwt_names_its_user_while_its_key_is_in_the_file() {
     assert_eq!(run(&cluster, by_rsa, "auth enable").await.code, 0);
 
     std::fs::write(&file, "{").unwrap();
-    wait_until("the log to tell", READY_MAX, async || {
+    wait_until("the log message", READY_MAX, async || {
         cluster
             .node(1)
             .log_end()
@@ -355,7 +354,7 @@ async fn a_restored_cluster_knows_who_wrote_and_who_may() {
     dev.stop().await;
 
     let dev = Dev::start(new.path(), &["--secure"]).await;
-    // It takes the number that the other author had.
+    // This user gets the ID that the other author had in the old cluster.
     dev.done(None, "user add first").await;
     dev.done(None, &format!("backup restore {backups}")).await;
     assert_eq!(dev.done(ada, "history k --authors").await.text(), history);

@@ -1,4 +1,4 @@
-//! JSON Schemas of prefixes: every way to write is held to them.
+//! JSON Schemas on prefixes are enforced for every kind of write.
 
 use quorate_client::{Expect, Operation, Txn, WriteOptions};
 use quorate_types::Reason;
@@ -16,7 +16,7 @@ async fn every_way_to_write_is_held_to_the_schema() {
     let set = ["config", "schema", "set", "app", "-"];
     let ran = cluster.run_with(&set, SCHEMA.as_bytes()).await;
     assert_eq!(ran.code, 0, "{ran:?}");
-    // Each node takes it up from the catalog.
+    // Each node loads the schema from the catalog.
     for endpoint in cluster.endpoints() {
         crate::harness::wait_until(
             "the schema at each node",
@@ -60,7 +60,7 @@ async fn every_way_to_write_is_held_to_the_schema() {
     let told = violated(client.batch(batch).await.unwrap_err());
     assert!(told.contains("operations[1].put.value"), "{told}");
     violated(client.pipeline().put("app/b", bad).await.unwrap_err());
-    // A bundle with one such value changes nothing.
+    // A bundle with one invalid value changes nothing.
     let config = client.config("app").unwrap();
     let bundle = [("b".into(), good.into()), ("c".into(), bad.into())];
     let plan = config.plan(bundle.into(), false).await.unwrap();

@@ -1,5 +1,5 @@
-//! TLS as its operators meet it: certificates and CAs that are replaced while clients write, callers that are
-//! refused, and what each usual mistake is called.
+//! Operating TLS: rotating certificates and CAs under write load, rejecting callers, and the error messages
+//! for common misconfigurations.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -19,11 +19,11 @@ use tonic::{Code, Request, Status};
 use crate::harness::{BINARY, Cluster, READY_MAX, Ran, finish, program, wait_until};
 use crate::load::{Load, Told};
 
-/// Writes that are to succeed between two changes.
+/// Number of writes that must succeed between two certificate changes.
 const WRITES_BETWEEN: u64 = 50;
 const WRITERS: usize = 4;
 
-/// Where certificates are made.
+/// A temporary directory in which certificates are issued.
 struct Office(TempDir);
 
 impl Office {
@@ -47,7 +47,7 @@ impl Office {
         assert!(ran.status.success(), "{line}: {ran:?}");
     }
 
-    /// Copies files as an operator does: each as a whole, one after the other.
+    /// Copies files as an operator would: each one atomically, one after another.
     fn hand_out(&self, files: &[&str], dir: &Path) {
         fs::create_dir_all(dir).unwrap();
         for file in files {
@@ -57,7 +57,7 @@ impl Office {
         }
     }
 
-    /// To a node, or to the clients (0).
+    /// Installs the certificates of a node, or those of the clients if `id` is 0.
     fn certify(&self, id: u64, dir: &Path) {
         let files = match id {
             0 => ["ca.crt", "client.alice.key", "client.alice.crt"],
@@ -71,7 +71,7 @@ fn certs(cluster: &Cluster, id: u64) -> PathBuf {
     cluster.dir().join(format!("certs-{id}"))
 }
 
-/// Waits until each node has taken up its new files, and clients have gone on writing.
+/// Waits until every node has reloaded its certificates and clients have made further writes.
 async fn taken_up(cluster: &Cluster, load: &Load, times: usize) {
     for id in cluster.ids() {
         wait_until("new certificates in use", READY_MAX, async || {
@@ -100,7 +100,7 @@ async fn certificates_and_then_the_ca_are_replaced_while_clients_write() {
     }
     taken_up(&cluster, &load, 1).await;
 
-    // A new CA beside the old one, then certificates of it, then the old one goes.
+    // Add a new CA, reissue the certificates with it, then drop the old CA.
     office.cert("create-ca --add");
     for dir in &all {
         office.hand_out(&["ca.crt"], dir);
@@ -121,7 +121,7 @@ async fn certificates_and_then_the_ca_are_replaced_while_clients_write() {
     let writes = load.end().await;
     let mut attempts = writes.values().flatten();
     assert!(attempts.all(|attempt| attempt.told == Told::Acknowledged));
-    // The old client trusts the new CA, and is not trusted any more.
+    // The old client trusts the new CA, but its own certificate is no longer trusted.
     office.hand_out(&["ca.crt"], old_client.path());
     let old = old_client.path().to_str().unwrap();
     let line = ["get", "ready", "--certs-dir", old, "--timeout", "500ms"];
@@ -161,7 +161,7 @@ async fn files_that_do_not_fit_leave_the_last_ones_in_use() {
     }
 }
 
-/// Begins to speak the peers' protocol with node 1, as node 2.
+/// Opens a peer protocol stream to node 1 as node 2.
 async fn speak_as_peer(cluster: &mut Cluster, dir: &Path) -> Result<(), Status> {
     let credentials = Credentials::open(dir, Holder::AnyUser).unwrap();
     let connector = Connector::to_servers(credentials, READY_MAX);
@@ -258,7 +258,7 @@ async fn an_expired_certificate_is_named() {
     let office = Office::new();
     office.cert("create-node 127.0.0.1 --valid-for 6s --overwrite");
     let cluster = Cluster::start_secure(1, |id, dir| office.certify(id, dir)).await;
-    wait_until("the end of a certificate", READY_MAX, async || {
+    wait_until("the certificate to expire", READY_MAX, async || {
         let ran = cluster.run(&["get", "ready", "--timeout", "500ms"]).await;
         let text = "the certificate of 127.0.0.1 has expired, at";
         ran.code == 5 && ran.stderr.contains(text) && ran.stderr.contains("create-node")
@@ -279,7 +279,7 @@ async fn a_node_does_not_start_with_a_key_that_others_can_read() {
         let running = finish(command, b"");
         tokio::time::timeout(Duration::from_secs(10), running)
             .await
-            .expect("it does not start")
+            .expect("the node must refuse to start")
     };
     fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
     let refused = start().await;
@@ -311,13 +311,13 @@ async fn malformed_and_unfinished_handshakes_are_ended_and_hold_little() {
     let mut dice = Dice::new(1);
     let mut held = Vec::new();
     for address in [cluster.node(1).listen, cluster.node(1).http].repeat(150) {
-        // A record with a client's hello, both of any length, and less than they say or more.
+        // A ClientHello record with random length fields, followed by too few or too many bytes.
         let [one, other, ..] = dice.any().to_be_bytes();
         let mut bytes = vec![22, 3, 1, one % 80, other, 1, other % 2, one, other, 3, 3];
         bytes.extend((0..20_000).map(|_| dice.any() as u8));
         bytes.truncate(1 << dice.below(16));
         let mut socket = TcpStream::connect(address).await.unwrap();
-        // The node may have hung up.
+        // The node may have closed the connection.
         let _ = socket.write_all(&bytes).await;
         held.push(socket);
     }
@@ -326,6 +326,6 @@ async fn malformed_and_unfinished_handshakes_are_ended_and_hold_little() {
     assert!(after < before + (100 << 10), "{before} to {after} KiB");
     for mut socket in held {
         let ended = tokio::time::timeout(3 * READY_MAX, socket.read_to_end(&mut Vec::new())).await;
-        assert!(ended.is_ok(), "the node waits for ever");
+        assert!(ended.is_ok(), "the node did not close the connection");
     }
 }

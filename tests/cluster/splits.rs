@@ -1,4 +1,4 @@
-//! Ranges that are cut in two by hand, under load and over restarts.
+//! Manual range splits, under load and across restarts.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ async fn a_range_is_cut_under_load_and_survives_restarts() {
     assert_eq!(
         split("load/1/").await[1],
         first[1],
-        "it is cut there already"
+        "repeating a split must not create a new range"
     );
     let ledger = load.end().await;
     check(&client(), "load/", &ledger).await;

@@ -1,4 +1,4 @@
-//! Watches that also tell of the eventual store, on real processes and the command line.
+//! Watches that include tentative writes from the eventual store, tested through the command line.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -9,12 +9,12 @@ use tokio::process::{Child, ChildStdout};
 
 use crate::harness::Cluster;
 
-/// No line is waited for any longer.
+/// Maximum time to wait for the expected output.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How long the lines of one put are read, before there is another one.
+/// How long to wait for another line before repeating the put.
 const BETWEEN: Duration = Duration::from_millis(500);
 
-/// A watch that runs, and what it has printed.
+/// A running `watch` command and its output so far.
 struct Watched {
     _child: Child,
     lines: Lines<BufReader<ChildStdout>>,
@@ -35,7 +35,7 @@ impl Watched {
         }
     }
 
-    /// Puts and reads what comes, until what was printed is enough.
+    /// Repeats the put and reads the output until the callback finds a match in it.
     async fn until<T>(
         &mut self,
         cluster: &Cluster,
@@ -44,10 +44,10 @@ impl Watched {
     ) -> T {
         let began = Instant::now();
         loop {
-            assert!(began.elapsed() < PATIENCE, "not in {:?}", self.printed);
+            assert!(began.elapsed() < PATIENCE, "no match in {:?}", self.printed);
             cluster.expect(0, put).await;
             while let Ok(line) = tokio::time::timeout(BETWEEN, self.lines.next_line()).await {
-                self.printed.push(line.unwrap().expect("the watch goes on"));
+                self.printed.push(line.unwrap().expect("the watch exited"));
                 if let Some(it) = is_it(&self.printed) {
                     return it;
                 }
@@ -56,13 +56,13 @@ impl Watched {
     }
 }
 
-/// The first line that is so, and its place.
+/// Returns the index and result of the first line that matches.
 fn find<T>(lines: &[String], so: impl Fn(&str) -> Option<T>) -> Option<(usize, T)> {
     let mut all = lines.iter().enumerate();
     all.find_map(|(at, line)| Some((at, so(line)?)))
 }
 
-/// A name that one line tells as tentative, and a later one as decided.
+/// Returns a dot that one line reports as tentative and a later line as committed.
 fn told_twice(lines: &[String]) -> Option<String> {
     let tentative = |line: &str| {
         let rest = line.strip_prefix("tentative\tput\tt/k\tvalue\t")?;
@@ -76,7 +76,7 @@ fn told_twice(lines: &[String]) -> Option<String> {
     Some(dot)
 }
 
-/// The same in JSON: both lines.
+/// The same for JSON output. Returns both lines.
 fn told_twice_in_json(lines: &[String]) -> Option<(Value, Value)> {
     let lines: Vec<Value> = lines
         .iter()

@@ -1,4 +1,4 @@
-//! A tree of files goes in, comes out, and is the same byte for byte.
+//! Importing and then exporting a directory tree reproduces it byte for byte.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::harness::{Cluster, Ran, finish, wait_until};
 
-/// Files of the default tree; `QUORATE_TREE=PATH` takes all of another one.
+/// Number of files in the generated tree. Set `QUORATE_TREE=PATH` to use an existing tree instead.
 const FILES: usize = 400;
 const LARGE_FILE_BYTES: usize = 900 << 10;
 const SKIPPED_LINKS: u64 = 1;
@@ -42,7 +42,7 @@ fn write(path: &Path, bytes: &[u8]) {
     std::fs::write(path, bytes).unwrap();
 }
 
-/// All regular files below a folder.
+/// Reads all regular files under a directory.
 fn files_of(dir: &Path) -> BTreeMap<OsString, Vec<u8>> {
     let files = walkdir::WalkDir::new(dir).into_iter().map(Result::unwrap);
     let files = files.filter(|entry| entry.file_type().is_file());
@@ -65,7 +65,7 @@ fn assert_equal(one: &Path, other: &Path) {
     assert_eq!(
         one.len(),
         other.len(),
-        "there are more files than there were"
+        "the export contains extra files"
     );
 }
 
@@ -96,7 +96,7 @@ async fn a_tree_comes_out_as_it_went_in() {
 
     let begun = Instant::now();
     let out = cluster.dir().join("out");
-    // The harness's own key is not of the tree.
+    // The key that the harness wrote is not part of the tree.
     cluster.expect(0, &["delete", "ready"]).await;
     cluster
         .expect(0, &["export", "--to", out.to_str().unwrap()])
@@ -109,7 +109,7 @@ async fn a_tree_comes_out_as_it_went_in() {
     lines(&cluster, &tree).await;
 }
 
-/// The same by lines of JSON, under a prefix.
+/// The same round trip through JSON Lines, under a prefix.
 async fn lines(cluster: &Cluster, tree: &Path) {
     let lines = cluster.dir().join("keys.jsonl");
     let out = cluster.dir().join("out-of-lines");
@@ -127,7 +127,7 @@ async fn lines(cluster: &Cluster, tree: &Path) {
     assert!(there.stderr.contains("out-of-lines"), "{there:?}");
 }
 
-/// What a file does not hold comes back by lines, where there is a log and where there is none.
+/// JSON Lines preserve siblings and TTLs, which plain files cannot, in mixed and eventual keyspaces.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn lines_keep_what_a_file_cannot() {
@@ -167,7 +167,7 @@ async fn lines_keep_what_a_file_cannot() {
         assert_eq!(held().await, values);
         let lines = cluster.dir().join(format!("{mode}.jsonl"));
         let lines = lines.to_str().unwrap();
-        // The log takes in what was written beside it.
+        // Wait for the log to absorb the eventual writes.
         wait_until("all values", Duration::from_secs(20), async || {
             let _ = std::fs::remove_file(lines);
             run(0, &["export", "--to", lines]).await;
@@ -177,7 +177,7 @@ async fn lines_keep_what_a_file_cannot() {
         .await;
         run(0, &["delete", "s", "long", "plain"]).await;
         wait_until(
-            "the end of the short one",
+            "the short TTL to expire",
             Duration::from_secs(20),
             async || run(0, &["import", lines, "-o", "json"]).await.json()["skipped"] == 1,
         )

@@ -1,4 +1,5 @@
-//! The pages of `docs/uses/` and `docs/INDEXES.md` do what they show, and so do their programs after them.
+//! Runs the commands in `docs/uses/` and `docs/INDEXES.md`, then their example programs, and checks the
+//! output.
 
 #![allow(dead_code, reason = "each program has a `main`")]
 
@@ -39,7 +40,7 @@ async fn each_page_and_its_program_do_what_they_say() {
     let mut cluster = Cluster::start(1).await;
     for (number, page) in PAGES.into_iter().enumerate() {
         let ran = follow(&mut cluster, &format!("reader-{number}"), page).await;
-        assert!(ran > 5, "{ran} commands were found");
+        assert!(ran > 5, "found only {ran} commands");
     }
     let (client, mut out) = (cluster.client(), Vec::new());
     sessions::run(&client, &mut out).await.unwrap();

@@ -1,5 +1,4 @@
-//! Watches on real processes: over leaders that are killed, with readers that stand still, and on
-//! the command line.
+//! Watches on real processes: leader failures, stalled readers, and the command line.
 
 use std::collections::BTreeMap;
 use std::process::Stdio;
@@ -17,14 +16,14 @@ use tokio::task::JoinHandle;
 
 use crate::harness::{Cluster, READY_MAX, rounds, signal, wait_until};
 
-/// No event is waited for any longer.
+/// Maximum time to wait for an event.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// `QUORATE_FAIL_OVERS=20` for the long run.
+/// Default number of failovers. Set `QUORATE_FAIL_OVERS=20` for a long run.
 const KILLS_USUAL: usize = 2;
 const PUTS_BETWEEN: usize = 100;
 const KEYS: u64 = 20;
 
-/// Puts and deletes in a loop, and remembers what was acknowledged.
+/// Puts and deletes in a loop, and records the acknowledged writes.
 struct Writer {
     stop: Arc<AtomicBool>,
     count: Arc<std::sync::atomic::AtomicUsize>,
@@ -118,7 +117,7 @@ async fn each_event_comes_once_and_in_order_over_killed_leaders_and_gateways() {
     let mut cluster = Cluster::start(3).await;
     let client = cluster.client();
     let first = client.put("w/first", "").await.unwrap().revision;
-    // Some from the beginning, each at an endpoint of its own first; some from now on.
+    // Half of the watches start at the first revision, the rest at the current one. Endpoints are rotated.
     let mut watching = Vec::new();
     for number in 0..6_u64 {
         let mut endpoints = cluster.endpoints();
@@ -142,7 +141,7 @@ async fn each_event_comes_once_and_in_order_over_killed_leaders_and_gateways() {
         writer.goes_on().await;
         let leader = cluster.leader().await;
         let open = cluster.watches().await;
-        // In turn the leader, and whoever serves most watches beside it.
+        // Alternately kill the leader and the other node that serves the most watches.
         let gateways = open.iter().filter(|(node, _)| *node != leader);
         let gateway = gateways.max_by_key(|(_, open)| *open).unwrap().0;
         let killed = [leader, gateway][round % 2];
@@ -154,7 +153,7 @@ async fn each_event_comes_once_and_in_order_over_killed_leaders_and_gateways() {
     }
     assert!(
         ended.iter().all(|ended| *ended > 0),
-        "{ended:?}: nobody watched there"
+        "{ended:?}: the killed nodes served no watches"
     );
     let done = writer.end().await;
     let last = client.put("w/last", "").await.unwrap().revision;
@@ -168,10 +167,10 @@ async fn each_event_comes_once_and_in_order_over_killed_leaders_and_gateways() {
             .unwrap()
             .unwrap();
         let told = told_of(&told);
-        // All of them had begun before the first kill; those from now on lack what came before.
+        // All watches started before the first kill. Those without a start revision lack earlier events.
         assert!(
             all.ends_with(&told),
-            "{} of {}: lost or twice",
+            "{} of {}: events were lost or duplicated",
             told.len(),
             all.len()
         );
@@ -184,29 +183,29 @@ async fn each_event_comes_once_and_in_order_over_killed_leaders_and_gateways() {
     }
     eprintln!(
         "{} events, each once at 6 watchers; {kills} leaders killed with {} watches, and {kills} \
-         gateways beside them with {}",
+         other gateways with {}",
         all.len(),
         ended[0],
         ended[1]
     );
 }
 
-/// Watches that nobody reads: the node's memory is bounded, and others are served as before.
+/// Watches that are never read use bounded memory on the node and do not affect other watches.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn watches_that_are_never_read_cost_bounded_memory() {
     const UNREAD: usize = 200;
     const VALUE_BYTES: usize = 64 << 10;
     const PUTS: usize = 600;
-    /// Of each watch some windows of HTTP/2 and a message; all that is put is far more, and its
-    /// log and tables are in memory as well.
+    /// Allows a few HTTP/2 windows and one message per watch, plus the log and memtables. Buffering all
+    /// events for every watch would take far more.
     const GROWTH_MAX_KIB: u64 = 400 << 10;
     let mut cluster = Cluster::start(1).await;
     let address = format!("http://{}", cluster.node(1).listen);
     let client = cluster.client();
     let mut unread = Vec::new();
     for _ in 0..UNREAD {
-        // The window of the client's side is what a reader that stands still takes.
+        // A stalled reader accepts only as much as the client's flow control window.
         let channel = tonic::transport::Endpoint::from_shared(address.clone())
             .unwrap()
             .initial_stream_window_size(64 << 10)
@@ -222,7 +221,7 @@ async fn watches_that_are_never_read_cost_bounded_memory() {
     }
     let before = cluster.node(1).resident_kib();
     let reader = follow(&client, WatchOptions::prefix("big/"), "big/last");
-    // So that it has begun.
+    // Make sure that this watch is established before the writes.
     let mut begun = client.watch(WatchOptions::prefix("big/")).await.unwrap();
     let value = Bytes::from(vec![7; VALUE_BYTES]);
     for number in 0..PUTS {
@@ -241,7 +240,7 @@ async fn watches_that_are_never_read_cost_bounded_memory() {
         told.windows(2)
             .all(|pair| pair[0].entry.revision < pair[1].entry.revision)
     );
-    // One that stood still meanwhile has all of it.
+    // A watch that was stalled during the writes still receives all events.
     let mut late = Vec::new();
     while late.len() <= PUTS {
         late.push(begun.next().await.unwrap().entry.revision);
@@ -253,7 +252,7 @@ async fn watches_that_are_never_read_cost_bounded_memory() {
     assert!(grown < GROWTH_MAX_KIB, "{grown} KiB");
 }
 
-/// What a script sees: one JSON object a line, as it comes; Ctrl-C ends well; misuse has its code.
+/// The command streams one JSON object per line, exits with 0 on Ctrl-C, and reports misuse by exit code.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_command_prints_events_as_they_come() {
     let mut cluster = Cluster::start(3).await;
@@ -268,7 +267,7 @@ async fn the_command_prints_events_as_they_come() {
             .await;
         ran.json()["revision"].as_u64().unwrap()
     };
-    // Until the watch has begun, nothing is told.
+    // Writes made before the watch is established are not reported, so repeat the put.
     let begun = Instant::now();
     let (mut first, mut last) = (Value::Null, 0);
     while first.is_null() {
@@ -305,7 +304,7 @@ async fn the_command_prints_events_as_they_come() {
         .unwrap()
         .unwrap();
     assert_eq!(status.code(), Some(0));
-    // From a revision, so many; in text.
+    // With a start revision and a limit, in text format.
     let from = last.to_string();
     let ran = cluster
         .expect(0, &["watch", "c/", "--from", &from, "--limit", "2"])

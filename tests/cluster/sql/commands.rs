@@ -1,4 +1,4 @@
-//! `quorate sql` as scripts meet it: exit codes, files, limits, and keyspaces of every kind.
+//! `quorate sql` in scripts: exit codes, files, limits, and every kind of keyspace.
 
 use quorate_sql::Cell;
 use serde_json::json;
@@ -138,7 +138,7 @@ async fn counters_siblings_and_keyspaces_without_history_say_what_they_are() {
     assert_eq!(ran.json(), json!({"key": "both", "siblings": 1}));
     assert!(ran.stderr.contains("concurrent values"), "{ran:?}");
 
-    // A session finds a field, and a keyspace, that are newer than itself.
+    // A session sees fields and keyspaces that were created after it started.
     ask(&mut session, "RESET level").await.unwrap();
     run(&cluster, r#"put b {"late":1} --keyspace plain"#).await;
     assert_eq!(

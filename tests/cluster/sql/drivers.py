@@ -101,7 +101,7 @@ def with_sqlalchemy():
 
 
 def without_the_password():
-    """A query in the password's place is not answered."""
+    """A query sent instead of the password is not executed."""
     host, port = ADDRESS.split(":")
     with socket.create_connection((host, int(port)), timeout=20) as plain:
         start = struct.pack("!I", 3 << 16) + b"user\0anybody\0\0"

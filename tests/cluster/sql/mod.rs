@@ -18,7 +18,7 @@ fn session(client: &Client) -> Session {
     })
 }
 
-/// The rows of one statement, and what it was delivered.
+/// Executes one statement and returns its rows and receipt.
 async fn ask(session: &mut Session, text: &str) -> Result<(Vec<Row>, QueryReceipt), SqlError> {
     let statement = Statement::parse(text)?.remove(0);
     let Outcome::Rows(mut rows) = session.execute(&statement, &[]).await? else {
@@ -31,7 +31,7 @@ async fn ask(session: &mut Session, text: &str) -> Result<(Vec<Row>, QueryReceip
     Ok((all, rows.receipt().unwrap_or_default()))
 }
 
-/// Runs a command whose words have no blanks.
+/// Runs a command line, split at spaces.
 async fn run(cluster: &Cluster, line: &str) {
     cluster
         .expect(0, &line.split(' ').collect::<Vec<_>>())

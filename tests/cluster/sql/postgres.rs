@@ -1,4 +1,4 @@
-//! Postgres' own clients against `quorate sql --listen`: `psql`, and Python's drivers and SQLAlchemy.
+//! PostgreSQL clients against `quorate sql --listen`: `psql`, Python drivers and SQLAlchemy.
 
 use std::net::{SocketAddr, TcpStream};
 use std::process::Stdio;
@@ -11,7 +11,7 @@ use crate::harness::{Cluster, READY_MAX, finish, free_address, wait_until};
 const SCRIPT: &str = include_str!("drivers.py");
 const PASSWORD: &str = "open-sesame";
 
-/// A cluster with 2,500 users, and its port for Postgres' clients.
+/// Starts a cluster with 2,500 user records, and a listener for PostgreSQL clients.
 async fn start() -> (Cluster, Child, SocketAddr) {
     let cluster = Cluster::start(1).await;
     run(&cluster, "keyspace create users --replication 1").await;

@@ -1,5 +1,5 @@
-//! What is pushed down, or kept in memory for a join, changes no result: random queries give the same
-//! rows as on a plain table of SQLite. And it does save reads.
+//! Pushdown and join caching do not change results: random queries return the same rows as on a plain SQLite
+//! table. Also checks that they reduce reads.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use rusqlite::Connection;
 use super::{ask, fill, run, session};
 use crate::harness::{Cluster, rounds};
 
-/// Pieces of keys: wildcards, both cases, numbers, and bytes that are no UTF-8.
+/// Key fragments: wildcards, upper and lower case, digits, and invalid UTF-8.
 const PIECES: [&[u8]; 10] = [
     b"a",
     b"A",
@@ -24,7 +24,7 @@ const PIECES: [&[u8]; 10] = [
     b"\xff",
 ];
 const KEY_MAX_PIECES: u64 = 4;
-/// What a field may hold, as JSON.
+/// Possible field values, as JSON.
 const FIELDS: [&str; 9] = [
     "0", "5", "5.0", "-0.0", "\"5\"", "\"05\"", "\"a\"", "\"a/b\"", "null",
 ];

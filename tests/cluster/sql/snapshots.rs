@@ -1,4 +1,4 @@
-//! A query is one snapshot where its receipt says so, and has all that was acknowledged before it.
+//! A query reads one snapshot if its receipt says so, and sees all writes acknowledged before it started.
 
 use quorate_client::{Operation, Txn, WriteOptions};
 use quorate_sql::{Cell, SqlError};
@@ -18,7 +18,7 @@ async fn sums_over_pages_ranges_and_keyspaces_are_of_one_moment() {
     let bank = client.keyspace("bank").unwrap();
     fill(&bank, (100..400).map(|key| (key.to_string(), "0"))).await;
     client.put("step", "0").await.unwrap();
-    // The first and the last account add up to nothing, and `step` follows the last one.
+    // The first and last accounts sum to zero, and `step` trails the last account.
     let writer = async {
         for step in 1.. {
             let then = vec![
@@ -106,7 +106,7 @@ async fn without_a_majority_a_query_is_refused_or_says_what_it_got() {
             .await
             .unwrap();
         let mut answer = Err(SqlError::Cancelled);
-        wait_until("the node that is left", READY_MAX, async || {
+        wait_until("the remaining node", READY_MAX, async || {
             answer = ask(&mut session, count).await;
             answer.is_ok()
         })
