@@ -121,9 +121,9 @@ async fn kept_by_a_stream(cluster: &Cluster, id: &str) {
 
 async fn refused(cluster: &Cluster) {
     for (ttl, words) in [
-        ("0s", "from 1s to 30d"),
-        ("999ms", "from 1s to 30d"),
-        ("31d", "from 1s to 30d"),
+        ("0s", "between 1s and 30d"),
+        ("999ms", "between 1s and 30d"),
+        ("31d", "between 1s and 30d"),
         // A million years.
         ("365000000d", "at most 36500d"),
     ] {
@@ -143,7 +143,7 @@ async fn refused(cluster: &Cluster) {
     // A million years in seconds, the unit that etcdctl uses.
     for seconds in ["0", "31557600000000"] {
         let refused = expect(cluster, 2, &["lease", "grant", seconds]).await;
-        assert!(refused.stderr.contains("from 1s to 30d"), "{refused:?}");
+        assert!(refused.stderr.contains("between 1s and 30d"), "{refused:?}");
     }
     expect(cluster, 2, &["lease", "grant"]).await;
     expect(cluster, 2, &["lease", "grant", "5", "--ttl", "5s"]).await;
