@@ -1,4 +1,4 @@
-//! etcd's users and roles are the cluster's own. Needs no etcd; `commands` compares with one.
+//! etcd's users and roles map to the cluster's own. Needs no etcd; `commands` compares with a real one.
 
 use std::process::Command;
 
@@ -10,7 +10,7 @@ use super::servers::start_nodes;
 #[test]
 fn what_etcds_clients_set_up_holds_on_every_node_and_for_our_own_clients() {
     let cluster = start_nodes(3);
-    // Each call at another node: a change is everywhere once it is answered.
+    // Send each call to the next node: a change is visible on all nodes once it is acknowledged.
     let mut endpoints = cluster.endpoints.iter().cycle();
     let mut call = |token: &str, path: &str, body: &str, expected: &str| {
         let header = if token.is_empty() {

@@ -1,4 +1,4 @@
-//! Clients that are not ours, unchanged: they put, watch and lock while the leader is killed.
+//! Unmodified third-party clients put, watch and lock while the leader is killed.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -12,7 +12,7 @@ use super::servers::{Server, start_quorate};
 use crate::harness::signal;
 use crate::tools::{python, require};
 
-/// Kills the node that leads the store, at once.
+/// Kills the leader of the etcd keyspace with SIGKILL.
 fn kill_leader(server: &Server) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let leader = runtime.block_on(async {
@@ -24,7 +24,7 @@ fn kill_leader(server: &Server) {
     signal(server.nodes[&leader].try_into().unwrap(), "KILL");
 }
 
-/// Runs a client that says `kill` when it wants the leader killed, and what it did.
+/// Runs a client and echoes its output. Kills the leader when the client prints `kill`.
 fn run(mut client: Command, server: &Server) {
     let mut child = client
         .args(&server.endpoints)

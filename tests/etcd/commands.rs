@@ -1,8 +1,8 @@
-//! `etcdctl` against etcd and against Quorate: the same calls, exit codes and output compared.
+//! Runs the same `etcdctl` commands against etcd and Quorate, and compares exit codes and output.
 //!
-//! Masked: endpoints, numbers of ten and more hexadecimal digits (ids of leases, members,
-//! clusters), the time that a lease has left, log lines. Of calls that show sizes, hashes, members
-//! or how long they took, only the exit code is compared.
+//! Masked: endpoints, numbers of ten or more hexadecimal digits (lease, member and cluster IDs),
+//! remaining lease TTLs and log lines. For commands that print sizes, hashes, members or durations,
+//! only the exit code is compared.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -10,22 +10,22 @@ use std::process::{Command, Stdio};
 
 use super::servers::{ETCD_3_5, find, start_etcd, start_quorate};
 
-/// How a call ends, and what of it is compared.
+/// How a command terminates, and which of its results are compared.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    /// By itself; exit code and output.
+    /// Runs to completion. Compares the exit code and the output.
     Whole,
-    /// By itself; exit code.
+    /// Runs to completion. Compares only the exit code.
     Code,
-    /// Interrupted after so many lines of output; these.
+    /// Is killed after this many lines of output. Compares those lines.
     Lines(usize),
-    /// As `Whole`, with operations on its standard input.
+    /// Like `Whole`, with this text on standard input.
     Input(&'static str),
 }
 
 use Kind::{Code, Input, Lines, Whole};
 
-/// `LEASE` is the lease granted last, `DIR` a folder.
+/// `LEASE` stands for the most recently granted lease, `DIR` for a temporary directory.
 const CALLS: &[(&str, Kind)] = &[
     ("put a 1", Whole),
     ("put b 2", Whole),
@@ -98,7 +98,7 @@ const CALLS: &[(&str, Kind)] = &[
     ("auth status", Whole),
 ];
 
-/// Of users and roles. `ROOT` and `APP` are names with their passwords.
+/// User and role commands. `ROOT` and `APP` stand for `--user` with that user's credentials.
 const AUTH_CALLS: &[(&str, Kind)] = &[
     ("auth enable", Whole),
     ("--user a:b put k v", Whole),
@@ -189,11 +189,11 @@ const AUTH_CALLS: &[(&str, Kind)] = &[
     ("user get root", Whole),
 ];
 
-/// A server as etcdctl sees it.
+/// Runs etcdctl against one server.
 struct Seen<'a> {
     program: &'a Path,
     endpoint: String,
-    /// Of all nodes: only the leader moves its leadership.
+    /// The endpoints of all nodes, because only the leader can transfer leadership.
     all: String,
     dir: tempfile::TempDir,
     lease: String,
@@ -226,7 +226,7 @@ impl Seen<'_> {
         if let Lines(lines) = kind {
             let output = BufReader::new(child.stdout.take().unwrap());
             let read: Vec<String> = output.lines().take(lines).map(Result::unwrap).collect();
-            // Not an interrupt: whoever was started in the background ignores those.
+            // Use SIGKILL, because processes started in the background ignore SIGINT.
             child.kill().unwrap();
             child.wait().unwrap();
             return self.mask(&read.join("\n"));
@@ -313,7 +313,7 @@ fn compare(calls: &[(&str, Kind)]) {
     eprintln!("{} calls, no difference", calls.len());
 }
 
-/// The negative control of the masks: what they leave is still compared.
+/// Negative control: masking does not hide real differences.
 #[test]
 fn masks_leave_what_counts() {
     assert_eq!(

@@ -1,17 +1,17 @@
-//! The same random sequences to etcd and to Quorate, and all answers compared (200
-//! sequences; `QUORATE_SEQUENCES` says how many, `QUORATE_SEED` from which seed on).
+//! Sends the same random operation sequences to etcd and Quorate, and compares all responses.
+//! `QUORATE_SEQUENCES` sets the number of sequences (default 200), `QUORATE_SEED` the first seed.
 //!
-//! Both stores live through all sequences; each has keys of its own, and both stores' revisions
-//! must stay in step. Masked, so not compared:
+//! All sequences run against the same two stores, each under its own key prefix. The revisions of the
+//! stores must stay equal. These are masked and not compared:
 //! - `cluster_id`, `member_id`, `raft_term` of headers;
-//! - the id of a lease that the server picks (no lease is so short that it ends by itself);
-//! - the time that a lease has left (`TTL` of TimeToLive), but for whether it has any;
+//! - server-assigned lease IDs (no lease is short enough to expire during a sequence);
+//! - a lease's remaining time (`TTL` of TimeToLive), except for whether it is positive;
 //! - the order of leases in LeaseLeases, and of keys in TimeToLive;
-//! - how a watch's events are spread over responses, and the order of those of one revision.
+//! - how watch events are batched into responses, and the order of events within one revision.
 //!
-//! Before a watch and a serializable range, the same node serves a linearizable read: they show what
-//! their node knows. A watch of all keys of a sequence lives from its begin to its end; it has heard
-//! everything before something is compacted, since etcd would send it on and we might be late.
+//! Watches and serializable ranges read a node's local state, so each is preceded by a linearizable
+//! read on the same node. One watch covers all keys of a sequence from start to end. It is drained
+//! before each compaction, because etcd would still deliver the events while Quorate might lag.
 
 use std::time::Instant;
 
@@ -25,26 +25,26 @@ use super::servers::{ETCD_3_5, find, start_etcd, start_quorate};
 
 const SEQUENCES_DEFAULT: u64 = 200;
 const OPERATIONS: usize = 50;
-/// Where revisions have come apart, the one behind gets this many puts at most.
+/// Maximum number of puts to bring diverged revisions back in step.
 const STEPS_MAX: i64 = 10_000;
 
-/// Both stores.
+/// The two stores under comparison.
 struct Pair {
     etcd: Store,
     quorate: Store,
-    /// Sequences so far; each has its prefix.
+    /// Number of sequences run so far. Determines the key prefix.
     sent: i64,
-    /// The negative control: Quorate's answer to this operation is changed.
+    /// Negative control: the index of an operation whose response from Quorate is altered.
     tampered: Option<usize>,
 }
 
-/// The watches that live as long as a sequence.
+/// The watches that stay open for a whole sequence.
 struct Live {
     etcd: Follower,
     quorate: Follower,
 }
 
-/// Where two answers differ.
+/// An operation for which the two stores returned different responses.
 struct Difference {
     at: usize,
     sent: Operation,
@@ -65,7 +65,8 @@ impl Pair {
         )
     }
 
-    /// Something is compacted in both: that 0 can be, as long as nothing was, only etcd has.
+    /// Compacts both stores once, because only etcd accepts compacting revision 0 of an uncompacted
+    /// store.
     async fn begin(&self) {
         let revision = self.level().await;
         let physical = false;
@@ -74,7 +75,7 @@ impl Pair {
         assert_eq!(etcd, quorate);
     }
 
-    /// Runs a sequence in a new place.
+    /// Runs a sequence under a new key prefix and returns the first difference.
     async fn run(&mut self, sequence: &[Operation]) -> Option<Difference> {
         self.sent += 1;
         let mut place = Place {
@@ -120,7 +121,7 @@ impl Pair {
         found
     }
 
-    /// Compares what the live watches have heard so far; a last put tells that it is all.
+    /// Compares the events that the open watches have received so far. A sentinel put marks the end.
     async fn hear(&self, live: &mut Live, place: &mut Place, at: usize) -> Option<Difference> {
         let key = Bytes::from(format!("{}~", place.prefix));
         let sent = Operation::Put(PutRequest {
@@ -141,7 +142,7 @@ impl Pair {
         })
     }
 
-    /// Has both stores at one revision, even after a difference, and says which.
+    /// Brings both stores to the same revision, even after a difference, and returns it.
     async fn level(&self) -> i64 {
         for _ in 0..STEPS_MAX {
             let put = Operation::Put(PutRequest {
@@ -155,10 +156,10 @@ impl Pair {
                 std::cmp::Ordering::Greater => drop(self.quorate.send(put).await),
             }
         }
-        panic!("the stores' revisions cannot be brought together");
+        panic!("failed to align the revisions of the stores");
     }
 
-    /// Drops operations as long as what is left still shows a difference.
+    /// Removes operations as long as the remaining sequence still shows a difference.
     async fn shrink(
         &mut self,
         mut sequence: Vec<Operation>,
@@ -234,12 +235,12 @@ async fn differential() {
             break;
         }
     }
-    assert_eq!(differences, 0, "answers differ, see above");
+    assert_eq!(differences, 0, "responses differ, see above");
     pair.tampered = Some(OPERATIONS / 2);
     let noticed = pair.run(&sequence_of(first)).await;
     assert_eq!(noticed.map(|found| found.at), Some(OPERATIONS / 2));
     eprintln!(
-        "{sequences} sequences of {OPERATIONS} operations, all answers equal, {:.1} s",
+        "{sequences} sequences of {OPERATIONS} operations, all responses equal, {:.1} s",
         begun.elapsed().as_secs_f64()
     );
 }

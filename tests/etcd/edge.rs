@@ -1,5 +1,4 @@
-//! What a node takes on for etcd's clients, what it refuses and in which words, and what it tells of
-//! itself and of its watches.
+//! Tests admission control, error messages, health, metrics and watch progress of the etcd API.
 
 use std::time::Duration;
 
@@ -26,7 +25,7 @@ use super::plain::send;
 use super::servers::{start_cluster, start_node, start_quorate};
 use super::streamed::connect;
 
-/// What does not come by then does not come.
+/// Maximum time to wait for an expected result.
 const WITHIN: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(20);
 const ROUNDS: usize = 20;
@@ -80,16 +79,16 @@ async fn requests_are_limited_and_counted_and_watches_say_how_far_they_are() {
     assert!(told.message().await.unwrap().unwrap().created);
     for _ in 0..2 {
         let progress = tokio::time::timeout(WITHIN, told.message()).await;
-        let progress = progress.expect("a word of progress").unwrap().unwrap();
+        let progress = progress.expect("a progress notification").unwrap().unwrap();
         assert!(progress.events.is_empty() && !progress.canceled);
         assert_eq!(progress.header.unwrap().revision, 2);
     }
 
     let mut refused = 0;
-    // Some are in work at the same time sooner or later.
+    // Eventually several puts are in flight at the same time.
     let over = tokio::time::Instant::now() + WITHIN;
     while refused == 0 {
-        assert!(tokio::time::Instant::now() < over, "nothing is refused");
+        assert!(tokio::time::Instant::now() < over, "no put was rejected");
         let puts = (0..16).map(|at| {
             let mut client = client.clone();
             async move { client.put(put_of(&format!("large/{at}"), 900_000)).await }
@@ -161,7 +160,7 @@ async fn a_node_whose_clock_is_wrong_sends_clients_away() {
     until(&mut wrong, Code::Ok).await;
 }
 
-/// A lease that ends right after a keep-alive is not said to live at the revision of its end.
+/// A lease that ends right after a keep-alive must not be reported alive at the revision of its end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_keep_alive_tells_the_revision_from_before_it() {
     let (node, _) = start_node(&[]);
@@ -176,8 +175,8 @@ async fn a_keep_alive_tells_the_revision_from_before_it() {
     let kept = leases.lease_keep_alive(asked).await;
     let mut kept = kept.unwrap().into_inner();
     kept.message().await.unwrap().unwrap();
-    // Keep-alives wait a little for others, so that a put that is sent right after one is in the log
-    // before it. Where everything is slow the put may be done before the keep-alive has come.
+    // Keep-alives are delayed briefly for batching, so a put sent right after one precedes it in the
+    // log. On a slow machine the put may complete before the keep-alive arrives, hence the retries.
     for _ in 0..ROUNDS {
         requests.send(LeaseKeepAliveRequest { id: 99 }).unwrap();
         let put = client.put(put_of("a", 1)).await.unwrap().into_inner();
@@ -187,7 +186,7 @@ async fn a_keep_alive_tells_the_revision_from_before_it() {
             return;
         }
     }
-    panic!("each of {ROUNDS} keep-alives tells a revision from after it");
+    panic!("none of {ROUNDS} keep-alives reported a revision before the put");
 }
 
 async fn alarm(
@@ -203,8 +202,8 @@ async fn alarm(
     client.alarm(request).await.unwrap().into_inner().alarms
 }
 
-/// Puts until that ends as wanted, on a node that learns a little later how things are, and tells in
-/// which words.
+/// Retries a put until it returns the `wanted` code, and returns the status message. A node may learn
+/// of a state change with a delay.
 async fn until(client: &mut KvClient<Channel>, wanted: Code) -> String {
     let trying = async {
         loop {
@@ -247,7 +246,7 @@ async fn an_alarm_that_is_raised_shows_and_stops_writers_until_it_is_ended() {
     assert_eq!(health.status, 503);
     assert!(health.text().unwrap().contains("ALARM NOSPACE"));
 
-    // At once where it was raised.
+    // Takes effect immediately on the node that raised it.
     let refused = client.put(put_of("a", 1)).await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted);
     let full = "etcdserver: mvcc: database space exceeded";

@@ -1,4 +1,4 @@
-//! A watch that lives as long as a sequence of operations, and hears of each as it happens.
+//! A watch that stays open for a whole sequence of operations and receives their events live.
 
 use std::time::Duration;
 
@@ -13,19 +13,19 @@ use tonic::{Status, Streaming};
 
 use super::send::Told;
 
-/// What has happened is told by then.
+/// Maximum time to wait for an event.
 const TOLD_MAX: Duration = Duration::from_secs(20);
 
 /// A watch of all keys with one prefix.
 pub struct Follower {
-    /// The stream ends when it is dropped.
+    /// Dropping this closes the stream.
     _requests: mpsc::UnboundedSender<WatchRequest>,
     answers: Streaming<WatchResponse>,
     events: Vec<Event>,
 }
 
 impl Follower {
-    /// Begins once the store has said that it is there.
+    /// Creates the watch and waits for the store to confirm it.
     pub async fn new(mut client: WatchClient<Channel>, prefix: &str) -> Result<Follower, Status> {
         let (requests, receiver) = mpsc::unbounded_channel();
         let create = WatchCreateRequest {
@@ -35,7 +35,7 @@ impl Follower {
             ..WatchCreateRequest::default()
         };
         let request_union = Some(RequestUnion::CreateRequest(create));
-        // The other end lives: it is just above.
+        // Cannot fail: the receiver is still in scope.
         let _ = requests.send(WatchRequest { request_union });
         let asked = tokio_stream::wrappers::UnboundedReceiverStream::new(receiver);
         let mut answers = client.watch(asked).await?.into_inner();
@@ -48,7 +48,7 @@ impl Follower {
         })
     }
 
-    /// All that was told up to the put of a key at a revision.
+    /// Returns all events up to the put of `key` at `revision`.
     pub async fn until(&mut self, key: &[u8], revision: i64) -> Told {
         let hearing = tokio::time::timeout(TOLD_MAX, self.hear(key, revision));
         let end = match hearing.await {
@@ -56,7 +56,7 @@ impl Follower {
             Ok(Err(status)) => format!("{:?}: {}", status.code(), status.message()),
             Err(_) => "hangs".to_owned(),
         };
-        // etcd tells events of one revision in the order of their operations, we by key.
+        // etcd orders the events of one revision by operation, Quorate by key.
         self.events.sort_by_key(|event| {
             let kv = event.kv.clone().unwrap_or_default();
             (kv.mod_revision, kv.key)

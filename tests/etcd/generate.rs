@@ -1,5 +1,5 @@
-//! Random operations, written for no certain place: keys lack their prefix, and a revision is a
-//! distance from the store's newest. So a sequence can be sent again, shorter, elsewhere.
+//! Generates random operations. Keys have no prefix and revisions are relative to the store's latest,
+//! so a sequence can be shrunk and replayed under another prefix.
 
 use bytes::Bytes;
 use quorate_proto::etcd::etcdserverpb::compare::TargetUnion;
@@ -10,12 +10,12 @@ use quorate_proto::etcd::etcdserverpb::{
 };
 use quorate_types::dice;
 
-/// A revision `now + D` is written as `D + FROM_NOW`; 0 and less stand for themselves.
+/// A revision `now + D` is encoded as `D + FROM_NOW`. Values of 0 or less are literal.
 const FROM_NOW: i64 = 1_000;
-/// Leases that one sequence has.
+/// Number of leases per sequence.
 pub const LEASES: i64 = 3;
 
-/// One operation.
+/// A request to the etcd API.
 #[derive(Clone, Debug)]
 pub enum Operation {
     Range(RangeRequest),
@@ -26,7 +26,7 @@ pub enum Operation {
         revision: i64,
         physical: bool,
     },
-    /// `lease` 0: the server picks an id, and it is revoked at once; as is one with a short time.
+    /// With `lease` 0 the server assigns the ID. Such leases, and short ones, are revoked immediately.
     Grant {
         lease: i64,
         ttl: i64,
@@ -42,30 +42,30 @@ pub enum Operation {
         lease: i64,
     },
     Leases,
-    /// Everything up to now, then cancelled.
+    /// Reads all events up to the current revision, then cancels the watch.
     Watch(WatchCreateRequest),
 }
 
-/// Where an operation is sent.
+/// The key prefix, lease IDs and base revision that a sequence runs with.
 #[derive(Clone, Debug)]
 pub struct Place {
     pub prefix: String,
-    /// Added to the number of a lease.
+    /// Offset added to lease IDs.
     pub leases: i64,
     pub revision: i64,
 }
 
-/// What a seed chooses.
+/// A seeded generator of operations.
 #[derive(Debug)]
 pub struct Dice(dice::Dice);
 
 impl Dice {
-    /// The choices of a seed.
+    /// Creates a generator from a seed.
     pub fn new(seed: u64) -> Dice {
         Dice(dice::Dice::new(seed))
     }
 
-    /// A number below `n`.
+    /// Returns a random number below `n`.
     pub fn below(&mut self, n: u64) -> u64 {
         self.0.below(n)
     }
@@ -137,7 +137,7 @@ impl Dice {
             min_create_revision: self.maybe_revision(8),
             max_create_revision: self.maybe_revision(8),
         };
-        // etcd sorts only the first keys then (docs/ETCD.md).
+        // In this case etcd applies the limit before sorting (docs/ETCD.md).
         if range.sort_order == 0 && range.limit > 0 {
             range.sort_target = 0;
         }
@@ -204,8 +204,8 @@ impl Dice {
         }
     }
 
-    /// Two things that only etcd lets through are left out (docs/ETCD.md): deletes to the end of
-    /// all keys beside puts, and keys that one inner transaction puts and the next deletes.
+    /// Omits two cases that only etcd accepts (docs/ETCD.md): open-ended deletes combined with puts,
+    /// and keys that one nested transaction puts and the next deletes.
     fn branch(&mut self, depth: u64) -> Vec<RequestOp> {
         let many = self.below(4);
         let mut inner = depth;
@@ -252,7 +252,7 @@ impl Dice {
         }
     }
 
-    /// Any operation.
+    /// Returns a random operation.
     pub fn operation(&mut self) -> Operation {
         match self.below(100) {
             0..=27 => Operation::Put(self.put()),
@@ -299,7 +299,7 @@ impl Place {
         }
     }
 
-    /// All keys from one on: prefixes grow, so no other sequence's are behind it.
+    /// Open-ended ranges stay as they are: prefixes increase, so no other sequence has later keys.
     fn end(&self, end: &mut Bytes) {
         if end[..] != [0] {
             self.key(end);
@@ -356,7 +356,7 @@ impl Place {
         }
     }
 
-    /// The operation as it is sent here.
+    /// Returns the operation with absolute keys, lease IDs and revisions.
     pub fn of(&self, operation: &Operation) -> Operation {
         let mut placed = operation.clone();
         match &mut placed {

@@ -1,7 +1,7 @@
-//! The JSON gateway: the same HTTP requests to etcd and to Quorate, answers compared.
+//! Sends the same HTTP requests to the JSON gateways of etcd and Quorate, and compares the responses.
 //!
-//! Masked: ids of the cluster, its members and leases that a server has drawn, terms; the words of
-//! errors about JSON itself. Of calls that show sizes, hashes or members, only the status is compared.
+//! Masked: server-assigned cluster, member and lease IDs, Raft terms, and the text of JSON parse
+//! errors. For calls that return sizes, hashes or members, only the status is compared.
 
 use std::time::{Duration, Instant};
 
@@ -10,20 +10,20 @@ use serde_json::Value;
 use super::plain::{Answer, answer, begin, more, send};
 use super::servers::{ETCD_3_5, Server, find, start_etcd, start_quorate};
 
-/// A store serves by then.
+/// Maximum time for a store to become ready.
 const WITHIN: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(20);
 
-/// What of an answer is compared.
+/// Which parts of a response are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
-    /// Status, kind of content, and all fields.
+    /// The status, the content type and all fields.
     Whole,
     /// Status and the error's code.
     Error,
-    /// The status.
+    /// Only the HTTP status.
     Status,
-    /// As `Whole`, line by line.
+    /// Like `Whole`, line by line.
     Lines,
 }
 
@@ -235,7 +235,7 @@ const CALLS: &[(&str, &str, Kind)] = &[
     ("", "{}", Whole),
 ];
 
-/// Requests that are no calls, or no proper ones.
+/// Requests that are not API calls, or are malformed ones.
 const PAGES: &[(&str, Kind)] = &[
     ("GET /v3/kv/range", Whole),
     ("PUT /v3/kv/range", Whole),
@@ -263,7 +263,7 @@ fn ready(server: &Server) -> &str {
         if send(endpoint, "GET /health", "").is_ok_and(|answer| answer.status == 200) {
             return endpoint;
         }
-        assert!(Instant::now() < over, "{endpoint} does not serve");
+        assert!(Instant::now() < over, "{endpoint} is not ready");
         std::thread::sleep(POLL);
     }
 }
@@ -282,15 +282,15 @@ fn masked(value: Value) -> Value {
     }
 }
 
-/// JSON without what is masked; else the text.
+/// Parses and masks JSON. Returns any other text as a string.
 fn read(text: &str) -> Value {
     serde_json::from_str(text).map_or_else(|_| Value::from(text), masked)
 }
 
-/// What is compared of an answer.
+/// Extracts the parts of a response that are compared.
 fn seen(mut answer: Answer, kind: Kind) -> std::io::Result<Value> {
     let status = answer.status;
-    // Only a stream that ends by itself is read to its end.
+    // Only finite responses are read to the end.
     let body = match kind {
         Lines => answer.lines(1)?.iter().map(|line| read(line)).collect(),
         Status => return Ok(Value::from(status)),
@@ -335,7 +335,7 @@ fn the_json_gateway_answers_as_etcds_does() {
     eprintln!("{all} requests, no difference");
 }
 
-/// What one watch is told while others write; and a second one is made on the same stream.
+/// Returns a watch's responses during writes. Also creates and cancels a second watch on the stream.
 fn watched(endpoint: &str) -> Vec<Value> {
     let first = r#"{"create_request":{"key":"dw==","prev_kv":true}}"#;
     let mut stream = begin(endpoint, "POST /v3/watch", first, true).unwrap();
@@ -356,7 +356,7 @@ fn watched(endpoint: &str) -> Vec<Value> {
     told.iter().map(|line| read(line)).collect()
 }
 
-/// A watch whose client has sent all that it wants to: it still listens.
+/// Returns the responses of a watch that keeps listening after its request body has ended.
 fn listened(endpoint: &str) -> Vec<Value> {
     let only = r#"{"create_request":{"key":"bw=="}}"#;
     let mut answer = send(endpoint, "POST /v3/watch", only).unwrap();
@@ -369,7 +369,7 @@ fn listened(endpoint: &str) -> Vec<Value> {
     told.iter().map(|line| read(line)).collect()
 }
 
-/// Calls that take longer than their client gives them.
+/// Returns the response to a call that exceeds the client's deadline.
 fn late(endpoint: &str) -> Value {
     let name = |lease: u8| format!(r#"{{"name":"bGF0ZQ==","lease":{lease}}}"#);
     for lease in [71, 72] {

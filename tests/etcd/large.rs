@@ -1,5 +1,5 @@
-//! Many bytes by etcd's API: streams last as long as they make progress, their parts are small, and
-//! a node without a replica answers what the others answer.
+//! Large responses over the etcd API: streams stay open while they make progress, their parts are
+//! small, and a node without a replica returns the same responses as the others.
 
 use std::time::Duration;
 
@@ -18,14 +18,14 @@ use tonic::transport::Channel;
 use super::servers::start_nodes;
 use super::streamed::connect;
 
-/// More than nodes tell each other at a time.
+/// More data than fits into one message between nodes.
 const ROWS: usize = 40;
 const ROW_BYTES: usize = 1 << 20;
-/// A part has a page of about 1 MiB, or one row more.
+/// A part holds a page of about 1 MiB, plus at most one row.
 const PART_MAX_BYTES: usize = 3 << 20;
-/// Longer than a call of one step may take.
+/// Longer than the timeout of a unary call.
 const PAUSE: Duration = Duration::from_secs(8);
-/// A store serves by then.
+/// Maximum time for a store to become ready.
 const WITHIN: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(50);
 
@@ -48,9 +48,9 @@ fn all() -> RangeRequest {
     }
 }
 
-/// Reads a stream whose client stops for a while after the first part.
+/// Reads a range stream, pausing after the first part.
 async fn streamed(mut client: KvClient<Channel>) -> Vec<KeyValue> {
-    // An order by revision that is none: rows come by key.
+    // A sort target without a sort order has no effect: rows arrive in key order.
     let request = RangeRequest {
         sort_target: SortTarget::Mod.into(),
         ..all()
@@ -69,7 +69,7 @@ async fn streamed(mut client: KvClient<Channel>) -> Vec<KeyValue> {
     rows
 }
 
-/// Bytes of a snapshot whose client stops for a while after the first part.
+/// Reads a snapshot, pausing after the first part, and returns its size in bytes.
 async fn snapshot(endpoint: String) -> usize {
     let client = MaintenanceClient::connect(endpoint).await;
     let mut client = client.unwrap().max_decoding_message_size(usize::MAX);
@@ -96,14 +96,14 @@ async fn range(client: &mut KvClient<Channel>, request: RangeRequest) -> RangeRe
         }
     };
     let answer = tokio::time::timeout(WITHIN, asking).await;
-    let answer = answer.unwrap_or_else(|_| panic!("no answer within {WITHIN:?}"));
+    let answer = answer.unwrap_or_else(|_| panic!("no response within {WITHIN:?}"));
     RangeResponse {
         header: None,
         ..answer
     }
 }
 
-/// Ranges above the limit of a transaction's response, and a put.
+/// Sends a transaction with a put and with ranges that exceed the response size limit.
 async fn too_large_a_transaction_changes_nothing(client: &mut KvClient<Channel>) {
     let key = Bytes::from_static(b"written");
     let put = request_op::Request::RequestPut(PutRequest {
@@ -162,7 +162,7 @@ async fn much_is_read_in_small_parts_for_as_long_as_it_takes() {
         too_large_a_transaction_changes_nothing(client).await;
     }
 
-    // Of all nodes: the leader alone needs nobody's answer for a page.
+    // Stream from every node, because only the leader reads a page without asking another node.
     let streams = join_all(clients.into_iter().map(streamed));
     let snapshots = join_all(quorate.endpoints.iter().cloned().map(snapshot));
     let (streams, snapshots) = tokio::join!(streams, snapshots);

@@ -1,5 +1,4 @@
-//! What etcd's clients put is held to the schemas and the quotas of its keys, as what Quorate's own
-//! clients put elsewhere is.
+//! Writes through the etcd API are subject to schemas and quotas, like writes through the native API.
 
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use tonic::{Code, Status};
 use super::servers::start_quorate;
 use super::streamed::connect;
 
-/// Nodes have heard of new options by then.
+/// Maximum time for new options to reach all nodes.
 const WITHIN: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(20);
 
@@ -41,7 +40,7 @@ async fn put(
     client.put(put_of(key, value)).await.map(drop)
 }
 
-/// Waits until a put is refused, and tells how.
+/// Retries a put until it is rejected, and returns the status.
 async fn refused(client: &mut KvClient<Channel>, key: &'static str, value: &'static str) -> Status {
     let refused = async {
         loop {
@@ -52,7 +51,7 @@ async fn refused(client: &mut KvClient<Channel>, key: &'static str, value: &'sta
         }
     };
     let refused = tokio::time::timeout(WITHIN, refused).await;
-    refused.unwrap_or_else(|_| panic!("`{key}` is not refused within {WITHIN:?}"))
+    refused.unwrap_or_else(|_| panic!("`{key}` was not rejected within {WITHIN:?}"))
 }
 
 async fn limit(own: &Client) {
@@ -103,13 +102,13 @@ async fn what_etcds_clients_put_is_held_to_schemas_and_quotas() {
     assert_eq!(status.code(), Code::InvalidArgument);
     assert!(status.message().contains("failure[0].value"), "{status}");
 
-    // One key was there when the quota came.
+    // One key already existed when the quota was set.
     put(&mut client, "app/a", "1").await.unwrap();
     let status = put(&mut client, "app/b", "1").await.unwrap_err();
     assert_eq!(status.code(), Code::ResourceExhausted);
     let says = "etcdserver: the quota of `app/` is used up: 2 of 2 keys, 3 with this write";
     assert!(status.message().starts_with(says), "{status}");
-    // Judged by the list that runs.
+    // Only the branch that executes is checked against the quota.
     let missing = Compare {
         key: "none".into(),
         result: compare::CompareResult::Greater.into(),

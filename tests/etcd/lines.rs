@@ -1,5 +1,5 @@
-//! etcd's locks and elections: one holder at a time, in the order in which they came, and whoever
-//! goes while it waits stands in nobody's way.
+//! etcd's locks and elections have one holder at a time, in arrival order. A waiter that gives up does
+//! not block the others.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::servers::start_quorate;
 
-/// What should happen happens by then.
+/// Maximum time to wait for an expected result.
 const WITHIN: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(20);
 
@@ -27,7 +27,7 @@ async fn lease(channel: &Channel) -> i64 {
     granted.unwrap().into_inner().id
 }
 
-/// Waits until so many stand in a line.
+/// Waits until the queue of `name` has `count` entries, including the holder.
 async fn until_standing(channel: &Channel, name: &str, count: i64) {
     let request = RangeRequest {
         key: Bytes::from(format!("{name}/")),
@@ -49,7 +49,7 @@ async fn until_standing(channel: &Channel, name: &str, count: i64) {
         }
     };
     let stood = tokio::time::timeout(WITHIN, standing).await;
-    stood.unwrap_or_else(|_| panic!("not {count} in the line of {name}"));
+    stood.unwrap_or_else(|_| panic!("the queue of {name} never had {count} entries"));
 }
 
 fn lock(channel: &Channel, lease: i64) -> tokio::task::JoinHandle<(Bytes, i64)> {
@@ -86,20 +86,20 @@ async fn locks_and_elections_are_held_by_one_at_a_time() {
 
     let (first, token) = lock(&channel, leases[0]).await.unwrap();
     let (again, same) = lock(&channel, leases[0]).await.unwrap();
-    assert_eq!((&again, same), (&first, token), "who has it, has it");
+    assert_eq!((&again, same), (&first, token), "the lock is reentrant");
     let second = lock(&channel, leases[1]);
     until_standing(&channel, "door", 2).await;
     let third = lock(&channel, leases[2]);
     until_standing(&channel, "door", 3).await;
-    // The second goes away while it waits.
+    // The second client cancels while it waits.
     second.abort();
     until_standing(&channel, "door", 2).await;
-    assert!(!third.is_finished(), "two hold one lock");
+    assert!(!third.is_finished(), "the lock has two holders");
     let mut locks = LockClient::new(channel.clone());
     locks.unlock(UnlockRequest { key: first }).await.unwrap();
     let (_, next) = tokio::time::timeout(WITHIN, third).await.unwrap().unwrap();
-    assert!(next > token, "{next} is no later token than {token}");
-    // The end of its lease gives it up.
+    assert!(next > token, "token {next} is not greater than {token}");
+    // Revoking the holder's lease releases the lock.
     let fourth = lock(&channel, leases[3]);
     until_standing(&channel, "door", 2).await;
     let revoke = LeaseRevokeRequest { id: leases[2] };
@@ -139,7 +139,7 @@ async fn elections(channel: &Channel, (one, other): (i64, i64)) {
     client.proclaim(say("a2")).await.unwrap();
     let leads = client.leader(of()).await.unwrap().into_inner().kv.unwrap();
     assert_eq!(&leads.value[..], b"a2");
-    assert!(!waiting.is_finished(), "two lead");
+    assert!(!waiting.is_finished(), "the election has two leaders");
     let resign = ResignRequest {
         leader: won.leader.clone(),
     };
@@ -154,7 +154,7 @@ async fn elections(channel: &Channel, (one, other): (i64, i64)) {
     let mut seen = Vec::new();
     while seen.last().is_none_or(|value: &Bytes| value != "b") {
         let told = tokio::time::timeout(WITHIN, observed.message()).await;
-        let told = told.expect("the new leader is told").unwrap().unwrap();
+        let told = told.expect("a notification of the new leader").unwrap().unwrap();
         seen.push(told.kv.unwrap().value);
     }
     assert!(seen.iter().any(|value| value.starts_with(b"a")), "{seen:?}");

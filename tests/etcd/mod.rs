@@ -1,7 +1,7 @@
-//! etcd's v3 API as Quorate serves it, beside a real etcd: the same sent to both, answers compared.
+//! Tests Quorate's etcd v3 API by sending the same requests to a real etcd and comparing responses.
 //!
-//! The ignored tests need etcd's programs: in PATH, or named by `$QUORATE_ETCD`, `$QUORATE_ETCDCTL`
-//! and `$QUORATE_ETCDUTL`. What differs by intent: docs/ETCD.md.
+//! The ignored tests need the etcd binaries, in PATH or named by `$QUORATE_ETCD`, `$QUORATE_ETCDCTL`
+//! and `$QUORATE_ETCDUTL`. docs/ETCD.md lists the intentional differences.
 
 mod auth;
 mod clients;

@@ -1,14 +1,14 @@
-//! HTTP/1.1 by hand, so that whole answers are seen, and streams as they come: one request on each
-//! connection.
+//! A minimal HTTP/1.1 client that exposes raw responses and reads streams incrementally. It sends one
+//! request per connection.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// What does not come by then does not come.
+/// Read timeout of a connection.
 const WITHIN: Duration = Duration::from_secs(20);
 
-/// An answer, up to its body.
+/// A response whose headers have been read, but not its body.
 pub struct Answer {
     pub status: u16,
     pub kind: String,
@@ -20,8 +20,8 @@ enum Body {
     Whole(BufReader<TcpStream>, u64),
 }
 
-/// Opens a connection and sends a request, without its body's end if it is open. The head is method
-/// and path, and in lines of their own further headers.
+/// Opens a connection and sends a request. If `is_open`, the body is chunked and left unfinished.
+/// `head` is the method and path, optionally followed by headers on separate lines.
 pub fn begin(endpoint: &str, head: &str, body: &str, is_open: bool) -> std::io::Result<TcpStream> {
     let address = endpoint.trim_start_matches("http://");
     let mut stream = TcpStream::connect(address)?;
@@ -49,7 +49,7 @@ pub fn begin(endpoint: &str, head: &str, body: &str, is_open: bool) -> std::io::
     Ok(stream)
 }
 
-/// Sends another piece of an open body.
+/// Sends another chunk of an unfinished body.
 pub fn more(stream: &mut TcpStream, piece: &str) -> std::io::Result<()> {
     write!(stream, "{:x}\r\n{piece}\r\n", piece.len())
 }
@@ -59,13 +59,13 @@ pub fn send(endpoint: &str, head: &str, body: &str) -> std::io::Result<Answer> {
     answer(begin(endpoint, head, body, false)?)
 }
 
-/// Reads an answer up to its body.
+/// Reads the status line and headers of a response.
 pub fn answer(stream: TcpStream) -> std::io::Result<Answer> {
     let mut stream = BufReader::new(stream);
     let mut first = String::new();
     stream.read_line(&mut first)?;
     let status = first.split(' ').nth(1).and_then(|code| code.parse().ok());
-    let status = status.ok_or_else(|| std::io::Error::other(format!("no HTTP: {first:?}")))?;
+    let status = status.ok_or_else(|| std::io::Error::other(format!("not HTTP: {first:?}")))?;
     let (mut kind, mut length, mut is_chunked) = (String::new(), 0, false);
     loop {
         let mut line = String::new();
@@ -89,7 +89,7 @@ pub fn answer(stream: TcpStream) -> std::io::Result<Answer> {
 }
 
 impl Answer {
-    /// The next piece of the body; none at its end.
+    /// Returns the next chunk of the body, or `None` at its end.
     fn piece(&mut self) -> std::io::Result<Option<Vec<u8>>> {
         let (stream, length) = match &mut self.body {
             Body::Whole(_, 0) => return Ok(None),
@@ -112,7 +112,7 @@ impl Answer {
         Ok(Some(piece))
     }
 
-    /// The body up to so many lines, or its end.
+    /// Reads until the body has yielded at least `lines` lines, or ends.
     pub fn lines(&mut self, lines: usize) -> std::io::Result<Vec<String>> {
         let mut text = Vec::new();
         while text.iter().filter(|byte| **byte == b'\n').count() < lines {
@@ -123,7 +123,7 @@ impl Answer {
         Ok(text.lines().map(str::to_owned).collect())
     }
 
-    /// The whole body.
+    /// Reads the whole body.
     pub fn text(mut self) -> std::io::Result<String> {
         let mut text = Vec::new();
         while let Some(piece) = self.piece()? {

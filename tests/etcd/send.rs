@@ -1,5 +1,5 @@
-//! Sends an operation to one store, and says what it answered as text without the masked fields
-//! (which: `differential`).
+//! Sends an operation to one store and formats the response as text, without the masked fields that
+//! `differential` lists.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -21,14 +21,14 @@ use tonic::{Status, Streaming};
 use super::follow::Follower;
 use super::generate::Operation;
 
-/// A store that does not answer for so long hangs.
+/// A store that does not respond within this time is considered hung.
 const ANSWER_MAX: Duration = Duration::from_secs(20);
-/// How often a watch is asked how far it is: etcd leaves the question unanswered while it lags.
+/// Interval between progress requests. They are repeated because etcd ignores them while a watch lags.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(25);
-/// A lease that was granted for less does not live through a sequence on a busy machine: it is
-/// revoked at once.
+/// A lease with a shorter TTL could expire during a sequence on a busy machine, so it is revoked
+/// immediately.
 const SHORT_TTL_SECONDS: i64 = 60;
-/// Of a response that is of no watch.
+/// The watch ID of a response that belongs to no particular watch.
 const NO_WATCH: i64 = -1;
 
 /// A connection to one store.
@@ -39,11 +39,11 @@ pub struct Store {
     watch: WatchClient<Channel>,
 }
 
-/// What a store answered.
+/// A store's response in comparable form.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Told {
     pub text: String,
-    /// Of the store, where the answer says it.
+    /// The store's revision, or 0 if the response has none.
     pub revision: i64,
 }
 
@@ -107,7 +107,7 @@ impl Store {
         while store.send(Operation::Range(all())).await.revision == 0 {
             assert!(
                 tokio::time::Instant::now() < over,
-                "{endpoint:?} does not serve"
+                "{endpoint:?} is not ready"
             );
             tokio::time::sleep(PROGRESS_INTERVAL).await;
         }
@@ -119,10 +119,10 @@ impl Store {
         self.know_all().await;
         let following = Follower::new(self.watch.clone(), prefix);
         let follower = tokio::time::timeout(ANSWER_MAX, following).await;
-        follower.expect("a watch begins in time").unwrap()
+        follower.expect("the watch starts in time").unwrap()
     }
 
-    /// Has the node that is asked know everything: what it answers of itself is the newest.
+    /// Performs a linearizable read, so that later local reads on this node are up to date.
     async fn know_all(&self) {
         drop(self.kv.clone().range(all()).await);
     }
@@ -162,7 +162,8 @@ impl Store {
             Operation::Grant { lease, ttl } => {
                 let request = LeaseGrantRequest { ttl, id: lease };
                 let answer = client.lease_grant(request).await;
-                // One that would end by itself meanwhile would do so at a moment of each store's own.
+                // A lease that expires during the sequence would do so at a different time in each
+                // store.
                 let is_over = |granted: i64| lease == 0 || granted < SHORT_TTL_SECONDS;
                 if let Ok(answer) = &answer
                     && is_over(answer.get_ref().ttl)
@@ -209,7 +210,7 @@ impl Store {
         }
     }
 
-    /// All that a watch brings until it has caught up; then it is cancelled.
+    /// Collects a watch's responses until it has caught up, then cancels it.
     async fn watch(&self, create: WatchCreateRequest) -> Told {
         match tokio::time::timeout(ANSWER_MAX, self.watch_whole(create)).await {
             Ok(Ok(text)) => Told { text, revision: 0 },
@@ -225,7 +226,7 @@ impl Store {
         let (requests, receiver) = mpsc::unbounded_channel();
         let ask = |union| {
             let request_union = Some(union);
-            // The other end lives as long as the answers, which are read next.
+            // The receiver lives as long as the response stream, which is read next.
             let _ = requests.send(WatchRequest { request_union });
         };
         let from = create.start_revision;
@@ -240,7 +241,7 @@ impl Store {
         if created.canceled {
             return Ok(text);
         }
-        // While a watch waits for a revision to come, etcd is silent about progress.
+        // etcd reports no progress for a watch that starts at a future revision.
         let was_cancelled = from <= now && self.catch_up(&ask, &mut answers, &mut text).await?;
         ask(RequestUnion::CancelRequest(WatchCancelRequest {
             watch_id: id,
@@ -260,7 +261,7 @@ impl Store {
         }
     }
 
-    /// Reads until the watch has caught up; whether it is over.
+    /// Reads until the watch has caught up. Returns whether it was cancelled.
     async fn catch_up(
         &self,
         ask: &impl Fn(RequestUnion),
@@ -278,7 +279,7 @@ impl Store {
                 break answer;
             }
         };
-        // etcd tells events of one revision in the order of their operations, we by key.
+        // etcd orders the events of one revision by operation, Quorate by key.
         events.sort_by_key(|event| {
             let kv = event.kv.clone().unwrap_or_default();
             (kv.mod_revision, kv.key)

@@ -1,4 +1,4 @@
-//! The two stores under comparison, each in a temporary folder, stopped when dropped.
+//! Starts the two stores under comparison. Each uses a temporary directory and stops when dropped.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -11,17 +11,17 @@ use tempfile::TempDir;
 
 use crate::harness::process_id;
 
-/// A store that does not serve after so long never will.
+/// Maximum time for a store to become ready.
 const READY_MAX: Duration = Duration::from_secs(60);
 const STOP_MAX: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(20);
 
-/// One store.
+/// A running etcd or Quorate process.
 pub struct Server {
     pub endpoints: Vec<String>,
-    /// Where Quorate's own clients connect.
+    /// Endpoints of Quorate's native API.
     pub own: Vec<String>,
-    /// Quorate's nodes and their processes.
+    /// Process IDs by Quorate node ID.
     pub nodes: HashMap<u64, u64>,
     child: Child,
     _dir: TempDir,
@@ -29,7 +29,7 @@ pub struct Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // Told to stop, `dev` stops its nodes as well.
+        // On SIGTERM, `dev` also stops its nodes.
         let _ = kill_process(process_id(self.child.id()), Signal::TERM);
         let over = Instant::now() + STOP_MAX;
         while Instant::now() < over {
@@ -80,12 +80,12 @@ fn is_new(program: &Path, oldest: (u32, u32)) -> bool {
     })
 }
 
-/// Starts etcd alone.
+/// Starts a single-member etcd.
 pub fn start_etcd(program: &Path) -> Server {
     start_etcd_from(program, |_| {})
 }
 
-/// Starts etcd alone, with the data that somebody makes in its folder.
+/// Starts a single-member etcd on a data directory that `make_data` prepares.
 pub fn start_etcd_from(program: &Path, make_data: impl FnOnce(&Path)) -> Server {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data");
@@ -115,7 +115,7 @@ pub fn start_etcd_from(program: &Path, make_data: impl FnOnce(&Path)) -> Server 
     }
 }
 
-/// Waits until a command of ours succeeds.
+/// Retries a `quorate` command until it succeeds.
 fn until_done(endpoint: &str, arguments: &[&str]) {
     let over = Instant::now() + READY_MAX;
     loop {
@@ -132,19 +132,19 @@ fn until_done(endpoint: &str, arguments: &[&str]) {
     }
 }
 
-/// Starts one node of Quorate with options of its own, and tells where its metrics are.
+/// Starts one Quorate node with the given options. Also returns its metrics address.
 pub fn start_node(options: &[&str]) -> (Server, String) {
     start_cluster(&[options]).remove(0)
 }
 
-/// Starts nodes of Quorate, each with options of its own, and tells where their metrics are.
+/// Starts one Quorate node per list of options. Also returns their metrics addresses.
 pub fn start_cluster(options: &[&[&str]]) -> Vec<(Server, String)> {
-    // gRPC, HTTP and etcd's API of each.
+    // Three ports per node: gRPC, HTTP and the etcd API.
     let ports = free_addresses(options.len() * 3).unwrap();
     let ports: Vec<String> = ports.iter().map(ToString::to_string).collect();
     let started = options.iter().enumerate().map(|(at, options)| {
         let [own, http, etcd] = &ports[at * 3..][..3] else {
-            unreachable!("three ports of each node")
+            unreachable!("each node has three ports")
         };
         let dir = tempfile::tempdir().unwrap();
         let log = std::fs::File::create(dir.path().join("log")).unwrap();
@@ -184,7 +184,7 @@ pub fn start_quorate() -> Server {
     start_nodes(3)
 }
 
-/// Starts Quorate with so many nodes.
+/// Starts Quorate with the given number of nodes.
 pub fn start_nodes(nodes: usize) -> Server {
     start_in(tempfile::tempdir().unwrap(), nodes)
 }
@@ -217,7 +217,7 @@ pub fn start_in(dir: TempDir, nodes: usize) -> Server {
         if Instant::now() > over || !matches!(child.try_wait(), Ok(None)) {
             let _ = child.kill();
             let log = std::fs::read_to_string(dir.path().join("log"));
-            panic!("quorate dev does not serve: {log:?}");
+            panic!("quorate dev failed to start: {log:?}");
         }
         std::thread::sleep(POLL);
     };

@@ -1,5 +1,5 @@
-//! A snapshot that etcd's client saves here becomes an etcd with the same keys, revisions and leases;
-//! and the other way round, by a snapshot or from a living one.
+//! A snapshot saved through the etcd API restores into an etcd with the same keys, revisions and
+//! leases. In the other direction, Quorate imports a snapshot or a running etcd.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -17,7 +17,7 @@ use quorate_proto::etcd::etcdserverpb::{
 use super::servers::{ETCD_3_4, ETCD_3_5, Server, find, start_etcd, start_etcd_from, start_nodes};
 use super::streamed::connect;
 
-/// A store that has just been started serves by then.
+/// Maximum time for a store to become ready.
 const READY_MAX: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(50);
 const ROWS: usize = 300;
@@ -34,7 +34,7 @@ async fn fill(server: &Server) {
     let mut client = connect(&endpoint).await;
     for at in 0..ROWS {
         let put = PutRequest {
-            // Not in the order of the keys, and some again.
+            // Write the keys out of order, and some of them twice.
             key: Bytes::from(format!("key/{}", at * 7 % 251)),
             value: vec![at as u8; at * at % 9_000].into(),
             lease: if at % 5 == 0 { LEASE } else { 0 },
@@ -142,7 +142,7 @@ async fn filled(source: Server) -> Server {
     source
 }
 
-/// Returns its revision.
+/// Puts a key and returns the revision of the write.
 async fn put(server: &Server, key: String) -> i64 {
     let put = PutRequest {
         key: key.into(),

@@ -1,4 +1,4 @@
-//! Streamed ranges show what a range of one answer shows, whatever the limit, here and in etcd.
+//! A streamed range returns the same result as a unary range for any limit, in Quorate and in etcd.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ use tonic::{Code, Status};
 
 use super::servers::{ETCD_3_5, Server, find, start_etcd, start_nodes};
 
-/// A store serves by then.
+/// Maximum time for a store to become ready.
 const WITHIN: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(20);
 /// More than two pages.
 const ROWS: i64 = 2_500;
-/// Puts of one transaction: etcd takes 128.
+/// Puts per transaction. etcd allows at most 128.
 const PUTS: i64 = 100;
 const LIMITS: [i64; 9] = [0, 1, 999, 1_000, 1_001, 2_000, 2_499, 2_500, 2_501];
 
@@ -53,7 +53,7 @@ async fn fill(client: &mut KvClient<Channel>) {
     }
 }
 
-/// All parts as one answer, without its header; and how many parts there were.
+/// Merges all parts into one response without a header. Also returns the number of parts.
 async fn streamed(
     client: &mut KvClient<Channel>,
     request: RangeRequest,
@@ -109,8 +109,8 @@ async fn check_streamed_ranges(etcd: Option<Server>) {
         assert!(parts >= all.kvs.len().div_ceil(1_000), "{parts} parts");
         let Some(other) = &mut other else { continue };
         match streamed(other, request).await {
-            Ok((told, _)) => assert_eq!(all, told, "limit {limit}, beside etcd"),
-            // An etcd of before 3.7.
+            Ok((told, _)) => assert_eq!(all, told, "limit {limit}, versus etcd"),
+            // etcd before 3.7 has no range streams.
             Err(status) => assert_eq!(status.code(), Code::Unimplemented, "{status}"),
         }
     }

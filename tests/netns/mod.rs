@@ -1,5 +1,5 @@
-//! Nodes far from each other that know each other by name: runs the scripts of `tests/netns`, which say
-//! what they need where they cannot run.
+//! Runs the scripts in `tests/netns`, which test nodes that address each other by host name over
+//! high-latency links. A script that cannot run reports what it needs.
 
 use std::process::Command;
 
