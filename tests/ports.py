@@ -1,4 +1,4 @@
-"""Free ports for the processes that scripts start, chosen as `jepsen/lab/src/ports.rs` explains."""
+"""Allocates free ports for test scripts. See `jepsen/lab/src/ports.rs` for the method."""
 
 import random
 import socket
@@ -20,4 +20,4 @@ def free_ports(count):
         ports.append(port)
         if len(ports) == count:
             return ports
-    raise SystemExit("there are no free ports")
+    raise SystemExit("not enough free ports")

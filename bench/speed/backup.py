@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""What a backup and a restore cost: time, memory, and the p99 of puts beside them.
+"""Measures backup and restore: duration, memory, and the p99 of concurrent puts.
 
     cargo build --release
     python3 bench/speed/backup.py target/release/quorate [--megabytes 1000] [--rate 250]

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""The eventual path's speed against the strong one's: three nodes, 256-byte values, in one run.
+"""Compares the speed of the eventual and strong stores: three nodes, 256-byte values, in one run.
 
     cargo build --profile dist
     python3 bench/speed/eventual.py target/dist/quorate [--seconds 5] [--rounds 3]
@@ -71,7 +71,7 @@ class Cluster:
         return ticks / os.sysconf("SC_CLK_TCK")
 
     def bench(self, workload, clients, depth, level, nodes=None):
-        """Operations a second, p50, p99 and processor time of an operation in microseconds."""
+        """Returns operations per second, and p50, p99 and CPU time per operation in microseconds."""
         arguments = ["bench", "--duration", f"{self.seconds}s", "--value-bytes", "256", "--keys", "10000"]
         arguments += ["--workload", workload, "--clients", str(clients), "--depth", str(depth), "--level", level]
         if level != STRONG:
@@ -108,7 +108,7 @@ def compare(cluster, rounds):
 
 
 def pause_one(cluster, rounds):
-    """Puts at eventual:one by way of two nodes, while all run, and while the third is stopped."""
+    """Puts at eventual:one through two nodes, with the third node running and with it stopped."""
     others, paused = cluster.nodes[:-1], cluster.nodes[-1]["pid"]
     healthy, stopped = [], []
     for _ in range(rounds):

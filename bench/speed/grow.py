@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""What clients notice while a cluster grows and shrinks.
+"""Measures the impact on clients while a cluster grows and shrinks.
 
     cargo build --release
     python3 bench/speed/grow.py target/release/quorate [--megabytes 1000] [--ranges 100] [--rate 250]
@@ -72,7 +72,7 @@ def ranges(cluster):
 
 
 def held(cluster, keys):
-    """By node: how many of the loaded keys it holds."""
+    """Returns the number of loaded keys per node."""
     counts = Counter()
     for one in ranges(cluster):
         first, end = (int(one[side].split("/")[1]) if one.get(side) else none for side, none in (("start", 0), ("end", keys)))
@@ -81,12 +81,12 @@ def held(cluster, keys):
 
 
 def shares(counts):
-    """By node: what it holds, in times of an equal share."""
+    """Returns each node's key count as a multiple of an equal share."""
     return {node: round(count * len(counts) / counts.total(), 2) for node, count in sorted(counts.items())}
 
 
 def has_settled(nodes):
-    """Says whether these nodes hold all, each within 15 % of its share, and the same as when it was last asked."""
+    """Checks that these nodes hold all keys, each within 15 % of its share, unchanged since the last check."""
     seen = [None]
 
     def is_over(counts):

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""What ranges cost three nodes while nobody asks them.
+"""Measures the cost of idle ranges on three nodes.
 
     cargo build --release
     python3 bench/speed/idle.py target/release/quorate [--ranges 10000] [--mode strong]

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""What one key in two stores costs: three nodes, 256-byte values, in one run.
+"""Measures the cost of keeping a key in both stores: three nodes, 256-byte values, in one run.
 
     cargo build --profile dist
     python3 bench/speed/planes.py target/dist/quorate [--only overhead|fence|absorption]
@@ -28,7 +28,7 @@ KEYS = "10000"
 
 
 def bench(cluster, keyspace, workload, clients, depth, *more, seconds=None):
-    """Operations a second, p50, p99 and processor time of an operation in microseconds."""
+    """Returns operations per second, and p50, p99 and CPU time per operation in microseconds."""
     arguments = ["--keyspace", keyspace, "bench", "--duration", f"{seconds or cluster.seconds}s"]
     arguments += ["--value-bytes", "256", "--keys", KEYS, "--workload", workload]
     arguments += ["--clients", str(clients), "--depth", str(depth), *more]
@@ -40,7 +40,7 @@ def bench(cluster, keyspace, workload, clients, depth, *more, seconds=None):
 
 
 def compare(name, rounds, kinds):
-    """`kinds`: what is measured, by name; the first is what the others are compared with."""
+    """`kinds` maps names to measurements. The first is the baseline."""
     runs = {kind: [] for kind in kinds}
     for _ in range(rounds):
         for kind, measure in kinds.items():
@@ -77,7 +77,7 @@ def replicas(cluster, keyspace):
 
 
 def is_settled(cluster, keyspace):
-    """Nothing is beside the log, and all replicas are equal."""
+    """Whether the overlay is empty and all replicas are equal."""
     states = [(r["hash"], r["eventual"]["hash"], r["eventual"]["overlay_rows"]) for r in replicas(cluster, keyspace)]
     return len(set(states)) == 1 and states[0][0] != "" and states[0][2] == 0
 
@@ -93,7 +93,7 @@ def metrics(cluster):
 
 
 def lag_p99(cluster):
-    """Seconds from a write to its absorption at the leader: the bound that 99 of 100 keep."""
+    """Returns an upper bound of the p99 time from a write to its absorption at the leader, in seconds."""
     counts = {}
     for name, value in metrics(cluster):
         bound = re.fullmatch(r'quorate_absorption_lag_seconds_bucket\{le="(.*)"\}', name)

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Puts over an ordered keyspace that was cut into 16 ranges, beside those over one made with hash(16).
+"""Compares puts on an ordered keyspace split into 16 ranges with puts on a hash(16) keyspace.
 
     cargo build --release
     python3 bench/speed/ranges.py target/release/quorate [--seconds 4] [--rounds 5]

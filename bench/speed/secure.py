@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""What TLS costs, alone and with rights and authors: puts to `dev --secure` against `dev`, in turns.
+"""Measures the cost of TLS, alone and with permissions and authors: puts to `dev --secure` and `dev`, in turns.
 
     cargo build --release
     python3 bench/speed/secure.py target/release/quorate [--seconds 3] [--rounds 7]

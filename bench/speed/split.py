@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""What clients notice while a range is cut in two, and while the two are joined again.
+"""Measures the impact on clients of splitting a range and merging it again.
 
     cargo build --release
     python3 bench/speed/split.py target/release/quorate [--rate 500] [--keys 100000] [--times 9]

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""What queries take, beside SQLite and DuckDB on the same rows, and the p99 of puts beside one.
+"""Compares query times with SQLite and DuckDB on the same rows, and measures the p99 of concurrent puts.
 
     cargo build --release
     python3 bench/speed/sql.py target/release/quorate [--keys 10000000] [--rate 250]

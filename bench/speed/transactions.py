@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""What a transaction over two ranges costs beside one within a range: three nodes, one put in each range.
+"""Compares two-range and single-range transactions: three nodes, one put in each range.
 
     cargo build --release
     python3 bench/speed/transactions.py target/release/quorate [--seconds 5] [--rounds 3]

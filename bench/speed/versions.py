@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Single puts and gets of two versions of the program, each with three nodes of its own, in turn.
+"""Compares single puts and gets between two versions of the binary, on three nodes each, in turns.
 
     cargo build --profile dist
     python3 bench/speed/versions.py OLD target/dist/quorate [--seconds 4] [--rounds 5]

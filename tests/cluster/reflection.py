@@ -1,4 +1,4 @@
-"""Uses a Quorate node by reflection alone: put, get, scan, txn, and the details of an error."""
+"""Uses a Quorate node through gRPC reflection only: put, get, scan, txn and error details."""
 
 import sys
 

@@ -1,7 +1,7 @@
-"""A client of etcd's JSON gateway that knows nothing of ours: Python with its standard library.
+"""An independent client of etcd's JSON gateway that uses only the Python standard library.
 
-It puts, compares and watches, says `kill` to have the leader killed, and goes on; then it locks and
-elects. Its arguments are the endpoints. What does not hold ends it with an assertion.
+It puts, compares and watches, prints `kill` to have the leader killed, and continues; then it tests
+locks and elections. The arguments are the endpoints. A failed check raises an assertion.
 """
 
 import base64
@@ -19,11 +19,11 @@ PUTS = 60
 
 
 class Refused(Exception):
-    """An answer that is an error."""
+    """An error response."""
 
 
 class Elsewhere(Exception):
-    """Nobody answered here; another may."""
+    """This endpoint did not respond; another one may."""
 
 
 def b64(text):
@@ -35,7 +35,7 @@ def text(value):
 
 
 def open_call(endpoint, path, body, timeout=10):
-    """The answer up to its body."""
+    """Returns the response, with its body unread."""
     connection = http.client.HTTPConnection(endpoint, timeout=timeout)
     try:
         connection.request("POST", "/v3/" + path, json.dumps(body))
@@ -50,7 +50,7 @@ def open_call(endpoint, path, body, timeout=10):
 
 
 def call(path, body, first=0, timeout=10):
-    """Has any of the endpoints do it. It may be done twice."""
+    """Sends a call to any available endpoint. Retries may execute it twice."""
     over = time.monotonic() + WITHIN
     turn = first
     while time.monotonic() < over:
@@ -65,7 +65,7 @@ def call(path, body, first=0, timeout=10):
 
 
 def put_once(key, value):
-    """A put that can be tried again: only what is not there yet is put."""
+    """An idempotent put: writes the key only if it does not exist."""
     return call("kv/txn", {
         "compare": [{"key": b64(key), "target": "CREATE", "result": "EQUAL", "create_revision": 0}],
         "success": [{"request_put": {"key": b64(key), "value": b64(value)}}],
@@ -74,7 +74,7 @@ def put_once(key, value):
 
 
 class Watch(threading.Thread):
-    """All keys under a prefix as they are put: resumed elsewhere when its endpoint goes."""
+    """Watches a prefix, and resumes on another endpoint if its own fails."""
 
     def __init__(self, turn, prefix, revision):
         super().__init__(daemon=True)
@@ -130,7 +130,7 @@ def check_values():
     except Refused as refused:
         assert str(refused) == "etcdserver: key is not provided", refused
     else:
-        raise AssertionError("no key, and no refusal")
+        raise AssertionError("a request without a key was accepted")
     return int(done["header"]["revision"])
 
 
@@ -171,9 +171,9 @@ def check_lock():
     over = time.monotonic() + WITHIN
     line = {"key": b64("door/"), "range_end": b64("door0"), "count_only": True}
     while call("kv/range", line)["count"] != "2":
-        assert time.monotonic() < over, "the second does not stand in line"
+        assert time.monotonic() < over, "the second client is not queued"
         time.sleep(PAUSE)
-    assert not second, "two hold one lock"
+    assert not second, "the lock has two holders"
     call("lock/unlock", {"key": first["key"]})
     waiting.join(WITHIN)
     token = call("kv/range", {"key": second["key"]})["kvs"][0]["create_revision"]
@@ -203,7 +203,7 @@ def check_election():
     except Refused as refused:
         assert str(refused) == "election: no leader", refused
     else:
-        raise AssertionError("who has resigned still leads")
+        raise AssertionError("the leader still leads after resigning")
     print("election: won, proclaimed, observed, resigned")
 
 

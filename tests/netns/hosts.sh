@@ -1,12 +1,12 @@
-# Hosts in network namespaces, for the scripts beside this one, which read it first.
+# Creates hosts in network namespaces. Sourced by the other scripts in this directory.
 # shellcheck shell=bash
 set -u
 if [ -z "${APART_FOLDER:-}" ]; then
   missing() { echo "error: $*" >&2; exit 1; }
   for tool in ip unshare nsenter python3; do
-    command -v "$tool" >/dev/null || missing "there is no \`$tool\` here"
+    command -v "$tool" >/dev/null || missing "\`$tool\` not found"
   done
-  unshare --net --mount --pid --fork true 2>/dev/null || missing "no namespaces can be made here"
+  unshare --net --mount --pid --fork true 2>/dev/null || missing "failed to create namespaces"
   APART_FOLDER=$(mktemp -d); export APART_FOLDER
   unshare --net --mount --pid --fork --kill-child --mount-proc "$0" "$@"; code=$?
   rm -rf "$APART_FOLDER"; exit $code
@@ -20,7 +20,7 @@ declare -A host process
 
 say() { printf '%6d ms  %s\n' $((($(date +%s%N) - began) / 1000000)) "$*"; }
 
-# expect WHAT PATTERN COMMAND...: runs it until it prints the pattern, for a minute at the most.
+# expect WHAT PATTERN COMMAND...: retries the command for up to a minute until its output matches.
 expect() {
   local what=$1 pattern=$2 start out last=$((SECONDS + 60)); shift 2
   while [ $SECONDS -lt $last ]; do
@@ -35,7 +35,7 @@ expect() {
 
 on() { local at=$1; shift; nsenter --target "${host[$at]}" --net --mount -- "$@"; }
 
-# Host N is 10.7.N.1. It finds host M at 10.7.N.1M, where a relay carries on; node 2 also at 10.7.N.22.
+# Host N is 10.7.N.1. It reaches host M through a relay at 10.7.N.1M, and node 2 also at 10.7.N.22.
 write_hosts() {
   local at=$1 second=$2 text="127.0.0.1 localhost" other
   for other in 1 2 3 4; do
@@ -61,7 +61,7 @@ make_host() {
     mount --bind '$PWD/hosts-$at' /etc/hosts"
 }
 
-# carry SECOND TO...: the relays towards some nodes, node 2's at an address that ends so.
+# carry SECOND TO...: starts the relays to the given nodes. SECOND is the last byte of node 2's address.
 carry() {
   local second=$1 ways=() from to last; shift
   for to in "$@"; do

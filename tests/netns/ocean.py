@@ -1,7 +1,7 @@
-"""Oceans between three regions, for kernels that cannot delay packets: `ocean.py DEVICE`.
+"""Adds latency between three regions, for kernels that cannot delay packets: `ocean.py DEVICE`.
 
 Each IPv4 packet that is routed into the device comes back out of it half a round trip later. Host N is 10.7.N.1, and
-hosts are in eu, us and asia in turn. SIGUSR1 cuts eu off, silently; SIGUSR2 brings it back."""
+hosts are in eu, us and asia in turn. SIGUSR1 silently drops all traffic of eu; SIGUSR2 restores it."""
 
 import fcntl
 import heapq

@@ -1,6 +1,6 @@
-"""Carries TCP between hosts that are far from each other: `relay.py ONE_WAY_MS FROM=TO ...`, each an
-ADDRESS:PORT. What comes in goes out that much later, both ways, and a connection takes as long to be
-made."""
+"""A TCP relay that adds latency: `relay.py ONE_WAY_MS FROM=TO ...`, where FROM and TO are
+ADDRESS:PORT. Data is delayed by ONE_WAY_MS in each direction, and so is connection
+setup."""
 
 import asyncio
 import sys

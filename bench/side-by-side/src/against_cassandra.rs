@@ -1,4 +1,4 @@
-//! The comparison with Cassandra: which loads, and which ratios are wanted.
+//! The comparison with Cassandra: its workloads and target ratios.
 //!
 //! Cassandra chooses for a whole node when a write is on disk (`commitlog_sync`), Quorate for
 //! each write (`ack`): so Cassandra is measured in two clusters, Quorate in one.
@@ -9,12 +9,12 @@ use crate::table::{Row, Wanted, median, per_second, render_cost, render_rows, re
 
 /// Requests in flight.
 const LOADS: [usize; 2] = [64, 256];
-/// What is wanted of throughput.
+/// Target throughput ratio.
 const THROUGHPUT: Wanted = Wanted::AtLeast(3.0);
-/// What is wanted of memory.
+/// Target memory ratio.
 const MEMORY: Wanted = Wanted::AtMost(0.1);
 
-/// The loads that a cluster takes whose writes are acknowledged so.
+/// Returns the cells for a cluster with the given acknowledgement mode.
 pub fn cells(ack: Ack) -> Vec<Cell> {
     let work = [
         Work::EventualPut(Copies::One, ack),

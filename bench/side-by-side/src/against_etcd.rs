@@ -1,4 +1,4 @@
-//! The comparison with etcd: which loads, and which ratios are wanted.
+//! The comparison with etcd: its workloads and target ratios.
 
 use comfy_table::Table;
 
@@ -9,12 +9,12 @@ use crate::table::{
     resident_mb, verdict,
 };
 
-/// The loads under which puts must not become slower: requests in flight.
+/// Numbers of requests in flight across which put throughput must not drop.
 const SCALE: [usize; 5] = [1, 8, 64, 256, 1000];
-/// Throughput at more load may be lower by this share: noise of a shared machine.
+/// Tolerated relative throughput drop at higher load, to allow for noise on a shared machine.
 const NOISE: f64 = 0.05;
 
-/// The cells of etcd: it knows unary calls and one range.
+/// Returns the cells for etcd, which has only unary calls and one range.
 pub fn etcd_cells() -> Vec<Cell> {
     let puts = SCALE.map(|clients| Cell::unary(Work::Put, clients));
     let gets = [
@@ -138,7 +138,7 @@ fn rows(etcd: &[Run], quorate: &[Run], memory_keys: u64) -> Vec<Row> {
     ]
 }
 
-/// Throughput of puts at growing load: the best so far must not be undercut.
+/// Renders put throughput at increasing load. It must not fall below the best so far.
 fn render_scale(etcd: &[Run], quorate: &[Run]) -> Table {
     let mut table = markdown(&["in flight", "etcd", "Quorate", "of the best before", ""]);
     let mut best: f64 = 0.0;

@@ -1,4 +1,4 @@
-//! The comparison with etcd by etcd's own API and client: which loads, and which ratios are wanted.
+//! The comparison with etcd through the etcd API and client: its workloads and target ratios.
 
 use crate::cell::{Cell, Work};
 use crate::measure::Run;

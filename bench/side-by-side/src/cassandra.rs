@@ -1,7 +1,7 @@
 //! Three nodes of Cassandra, and Cassandra as a target of the load generator.
 //!
-//! Its own defaults, but for what three nodes on one machine need: an address of loopback each,
-//! a small heap, tokens that are dealt out beforehand, and no waiting for others at the start.
+//! Uses Cassandra's defaults, except for what three nodes on one machine need: separate loopback
+//! addresses, a small heap, preassigned tokens, and no waiting for peers at startup.
 
 use std::fmt::Write;
 use std::net::TcpListener;
@@ -21,10 +21,9 @@ use crate::cell::{Ack, Cell, Copies, Work};
 use crate::error::CompareError;
 use crate::store::{Counter, LOOK_PAUSE, NODES, Store, run_counted, spawn, stop};
 
-/// How long all nodes may take until a write reaches every one of them: three Java machines
-/// start at once.
+/// Maximum time until a write reaches all nodes. Three JVMs start at once.
 const READY_MAX: Duration = Duration::from_secs(300);
-/// Where free ports are looked for: below those that the system hands out.
+/// Candidate ports, below the ephemeral range.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
 /// Three nodes with a replica on each: every key is everywhere, as in a range of Quorate.
 const KEYSPACE: &str = "CREATE KEYSPACE bench WITH replication = \
@@ -61,10 +60,10 @@ const JAVA_EXPORTS: [&str; 7] = [
     "jdk.unsupported/sun.misc",
 ];
 
-/// What is started.
+/// Options for starting Cassandra.
 #[derive(Clone, Debug)]
 pub struct CassandraOptions {
-    /// The folder with Cassandra's jars and all that it depends on.
+    /// The directory with Cassandra's jars and their dependencies.
     pub jars: PathBuf,
     /// The heap of each node, MiB.
     pub heap_mib: u32,
@@ -77,7 +76,7 @@ pub struct CassandraOptions {
 pub struct Cassandra {
     children: Vec<Child>,
     pids: Vec<u32>,
-    /// Of the first node; its clients learn the others from it.
+    /// The first node's endpoint. Clients discover the others from it.
     endpoint: String,
 }
 
@@ -86,7 +85,7 @@ impl Cassandra {
     ///
     /// # Errors
     ///
-    /// No Java, a node that ends, a cluster that does not serve in time.
+    /// Fails if Java is missing, a node exits, or the cluster is not ready in time.
     pub async fn start(options: &CassandraOptions, dir: &Path) -> Result<Self, CompareError> {
         // Nodes find each other by address alone: all have the same ports.
         let (storage, native) = free_ports().ok_or(CompareError::NoPorts)?;
@@ -146,7 +145,7 @@ impl Cassandra {
             return Err(format!("{known} nodes have found each other"));
         }
         for (what, statement) in [("KEYSPACE", KEYSPACE), ("TABLE", TABLE)] {
-            // An earlier try may have come so far.
+            // An earlier attempt may have created it already.
             let statement = statement.replace(what, &format!("{what} IF NOT EXISTS"));
             let made = session.query_unpaged(statement, ()).await;
             made.map_err(|error| error.to_string())?;
@@ -168,8 +167,8 @@ impl Cassandra {
     }
 }
 
-/// Two ports that nobody listens on at any node's address. Java takes long to get there: ports
-/// that the system hands out to clients might be taken by then.
+/// Finds two ports that are free on all node addresses. Java starts slowly, so ephemeral ports could be
+/// taken before it binds them.
 fn free_ports() -> Option<(u16, u16)> {
     let is_free =
         |port: &u16| (0..NODES).all(|node| TcpListener::bind((address(node), *port)).is_ok());
@@ -200,7 +199,7 @@ fn write_files(
     Ok(())
 }
 
-/// Warnings alone, on standard output.
+/// Logs only warnings, to standard output.
 const LOGGING: &str = r#"<configuration>
   <appender name="OUT" class="ch.qos.logback.core.ConsoleAppender">
     <encoder><pattern>%-5level %date %logger{0}: %msg%n</pattern></encoder>
@@ -209,9 +208,9 @@ const LOGGING: &str = r#"<configuration>
 </configuration>
 "#;
 
-/// What differs from the defaults, or has none.
+/// Returns the settings that differ from the defaults or have none.
 fn settings(folder: &Path, node: usize, storage: u16, native: u16, ack: Ack) -> String {
-    // Even parts of the token ring; dealt out, nodes need not ask each other before they join.
+    // Split the token ring evenly. With preassigned tokens, nodes can join without coordination.
     let token = i64::MIN as i128 + (node as i128) * ((1 << 64) / NODES as i128);
     let seeds: Vec<String> = (0..NODES)
         .map(|node| format!("{}:{storage}", address(node)))
@@ -253,7 +252,7 @@ fn settings(folder: &Path, node: usize, storage: u16, native: u16, ack: Ack) -> 
     text
 }
 
-/// Java's, for one node.
+/// Returns the JVM arguments for one node.
 fn arguments(options: &CassandraOptions, folder: &Path) -> Result<Vec<String>, CompareError> {
     let heap = options.heap_mib;
     let agent = jar(&options.jars, "jamm-")?;

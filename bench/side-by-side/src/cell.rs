@@ -1,4 +1,4 @@
-//! What is measured: one cell is one kind of request at one load, on one store.
+//! Benchmark cells. A cell is one kind of request at one load on one store.
 
 use std::fmt;
 
@@ -14,7 +14,7 @@ pub enum Copies {
     Quorum,
 }
 
-/// When a node has a write of the eventual path.
+/// When a node acknowledges an eventual write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Ack {
     /// Once it is on disk.
@@ -30,7 +30,7 @@ pub enum Work {
     Put,
     /// Linearizable reads.
     Get,
-    /// Reads of what the asked node has (etcd: serializable).
+    /// Reads of the node's local state (etcd: serializable).
     StaleGet,
     /// Writes of 256 bytes, until a watcher at another node has their event.
     Watch,
@@ -81,10 +81,10 @@ impl fmt::Display for Work {
     }
 }
 
-/// How requests travel.
+/// How requests are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Way {
-    /// One call a request; in flight are as many as there are clients.
+    /// One call per request, and one request in flight per client.
     Unary,
     /// Few clients, each with many requests in flight on a stream.
     Streams,
@@ -95,7 +95,7 @@ pub enum Way {
 pub struct Cell {
     /// The kind of request.
     pub work: Work,
-    /// How they travel.
+    /// How requests are sent.
     pub way: Way,
     /// How many are in flight.
     pub in_flight: usize,
@@ -104,7 +104,7 @@ pub struct Cell {
 }
 
 impl Cell {
-    /// By unary calls in one range.
+    /// Creates a cell of unary calls on one range.
     pub const fn unary(work: Work, clients: usize) -> Self {
         Self {
             work,
@@ -114,7 +114,7 @@ impl Cell {
         }
     }
 
-    /// On streams in so many ranges.
+    /// Creates a cell of streamed requests over `ranges` ranges.
     pub const fn streams(work: Work, in_flight: usize, ranges: u16) -> Self {
         Self {
             work,

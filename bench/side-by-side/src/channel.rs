@@ -1,5 +1,5 @@
-//! Connections for clients that are not Quorate's. They send a call in one packet, as Quorate's client and
-//! gRPC for Go do: a store pays for each packet, and only stores are to differ.
+//! Connections for third-party clients. They send each call in one packet, like Quorate's client and
+//! gRPC for Go, because packets cost server time and only the servers should differ.
 
 use std::time::Duration;
 
@@ -7,14 +7,14 @@ use quorate::bench::BenchError;
 use quorate_tls::{Gathered, tcp_connector};
 use tonic::transport::{Channel, Endpoint};
 
-/// On loopback, behind as many as a thousand others.
+/// Connect timeout. Up to a thousand other connections may be queued on loopback.
 const CONNECT_MAX: Duration = Duration::from_secs(30);
 
-/// Connects the client of a number to `HOST:PORT`, with or without `http://` before it.
+/// Connects client number `client` to `HOST:PORT`, with or without an `http://` prefix.
 ///
 /// # Errors
 ///
-/// Nobody listens there.
+/// Fails if the connection cannot be established.
 pub async fn connect(client: usize, endpoint: &str) -> Result<Channel, BenchError> {
     let refused = |error: tonic::transport::Error| BenchError::Connect {
         client,

@@ -18,7 +18,7 @@ use crate::etcd::leader;
 use crate::etcd_api::{EtcdTarget, load_by_etcd_api};
 use crate::store::{Counter, LOOK_PAUSE, NODES, Store, run_counted, spawn, stop, wait_for_end};
 
-/// How long the cluster may take until it serves.
+/// Maximum time for the cluster to become ready.
 const READY_MAX: Duration = Duration::from_secs(30);
 /// Ranges of the keyspace that is spread.
 const SPREAD_RANGES: u16 = 16;
@@ -31,7 +31,7 @@ const EVENTUAL: &str = "bench-eventual";
 pub enum Plane {
     /// With consensus.
     Strong,
-    /// Without.
+    /// Without consensus.
     Eventual,
     /// With consensus, by etcd's API.
     Etcd,
@@ -81,7 +81,7 @@ impl Quorate {
         Ok(quorate)
     }
 
-    /// As with etcd: a client that has only one endpoint of its own asks the leader.
+    /// Puts the leader's endpoint first, as for etcd, so that a single client talks to the leader.
     async fn leader_first(&mut self) -> Result<(), CompareError> {
         let begin = Instant::now();
         loop {
@@ -150,7 +150,7 @@ fn keyspaces(plane: Plane) -> Vec<(String, KeyspaceOptions)> {
         Plane::Strong => [1, SPREAD_RANGES]
             .map(|ranges| (keyspace(ranges), strong(ranges)))
             .to_vec(),
-        // Keys that are spread by their hashes, as those of such stores are.
+        // Hash partitioning, as in Dynamo-style stores.
         Plane::Eventual => {
             let options = KeyspaceOptions {
                 mode: Mode::Eventual,
@@ -202,7 +202,7 @@ async fn wait_for_file(ready: &Path, dev: &mut Child, log: &Path) -> Result<(), 
     Ok(())
 }
 
-/// What the ready file says.
+/// The contents of the ready file.
 #[derive(Debug)]
 struct Ready {
     endpoints: Vec<String>,

@@ -1,4 +1,4 @@
-//! A target that counts what succeeds, the warm-up included: what a cost is divided by.
+//! A target that counts successful requests, including the warm-up, to compute costs per request.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! A call that does nothing: what a unary call costs on this machine before any store begins.
+//! A no-op call, which measures the baseline cost of a unary call on this machine.
 
 use quorate::bench::{BenchError, Connection, Operation, Target};
 use tonic::transport::Channel;
@@ -7,7 +7,7 @@ use tonic_health::pb::health_client::HealthClient;
 
 use crate::channel;
 
-/// The health check of gRPC servers as a target; what is asked is ignored.
+/// A target that calls the gRPC health check and ignores the requested operation.
 #[derive(Debug)]
 pub struct EmptyTarget {
     endpoints: Vec<String>,

@@ -1,4 +1,4 @@
-//! Why a comparison ended without a table.
+//! Errors that abort a comparison.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use quorate::bench::BenchError;
 use quorate_client::ClientError;
 use thiserror::Error;
 
-/// Why a comparison ended without a table.
+/// An error that aborts a comparison.
 #[derive(Debug, Error)]
 #[allow(missing_docs, reason = "the error messages describe the fields")]
 pub enum CompareError {
@@ -18,36 +18,36 @@ pub enum CompareError {
         program: PathBuf,
         source: io::Error,
     },
-    /// A store ended by itself.
+    /// A store exited unexpectedly.
     #[error("{store} ended while it was needed; its log: {}", log.display())]
     Ended {
         store: &'static str,
-        /// Where it wrote what it had to say; gone with the run's folder unless kept.
+        /// Its log file, which is removed with the run's directory unless that is kept.
         log: PathBuf,
     },
     /// A store did not serve in time.
     #[error("{store} does not serve after {waited:?}")]
     NotReady {
         store: &'static str,
-        /// So long.
+        /// The time spent waiting.
         waited: Duration,
     },
-    /// A store did not serve in time, and says why.
+    /// A store was not ready in time, and its client reported an error.
     #[error("{store} does not serve after {waited:?}: {problem}")]
     Refused {
         store: &'static str,
-        /// So long.
+        /// The time spent waiting.
         waited: Duration,
-        /// What its client said last.
+        /// The client's last error.
         problem: String,
     },
     /// All ports that were tried are in use.
     #[error("no two ports are free at all addresses of the nodes")]
     NoPorts,
-    /// A store's program is not whole.
+    /// A required jar is missing.
     #[error("no {name}*.jar in {}", folder.display())]
     NoJar {
-        /// How its name begins.
+        /// The prefix of its file name.
         name: String,
         /// Where it should be.
         folder: PathBuf,
@@ -57,7 +57,7 @@ pub enum CompareError {
     Io {
         /// What was tried.
         action: &'static str,
-        /// Why not.
+        /// The underlying error.
         source: io::Error,
     },
     /// The ready file is not what it should be.
@@ -81,13 +81,13 @@ pub enum CompareError {
         store: &'static str,
         source: Box<tonic::Status>,
     },
-    /// Stopped from outside.
+    /// Interrupted by a signal.
     #[error("stopped before the end")]
     Stopped,
 }
 
 impl CompareError {
-    /// For `map_err`: what was tried when `source` came.
+    /// Returns a `map_err` adapter that adds the attempted action to an I/O error.
     pub fn io(action: &'static str) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::Io { action, source }
     }

@@ -21,7 +21,7 @@ const READY_MAX: Duration = Duration::from_secs(30);
 pub struct Etcd {
     children: Vec<Child>,
     pids: Vec<u32>,
-    /// The leader's first: a client that has only one of its own asks the fastest.
+    /// The leader comes first, so that a single client talks to the fastest node.
     endpoints: Vec<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Loads by etcd's API, on whatever store serves it: one client, so that only servers differ.
+//! Workloads over the etcd API. All stores get the same client, so that only the servers differ.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::store::{Counter, run_counted};
 ///
 /// # Errors
 ///
-/// A client that cannot connect, a load that fails altogether.
+/// Fails if a client cannot connect or the whole load fails.
 pub async fn load_by_etcd_api(
     endpoints: &[String],
     work: Work,
@@ -36,7 +36,7 @@ fn refused(client: usize) -> impl Fn(etcd_client::Error) -> BenchError {
     }
 }
 
-/// A store that etcd's clients speak to: each of them has one connection, to one node.
+/// A store accessed through etcd clients. Each client has one connection to one node.
 #[derive(Debug)]
 pub struct EtcdTarget {
     endpoints: Vec<String>,

@@ -1,7 +1,7 @@
 //! Quorate and another store side by side: the same machine, the same load generator, one run.
 //!
-//! Started by the script `run`, which builds both stores. Not here: the load itself, which is
-//! the one of `quorate bench`.
+//! Started by the script `run`, which builds both stores. The load generator is that of `quorate
+//! bench`.
 
 mod against_cassandra;
 mod against_etcd;
@@ -38,10 +38,10 @@ use crate::etcd::Etcd;
 use crate::measure::{Extent, Run, fresh_folder, measure_cells, measure_memory};
 use crate::store::Store;
 
-/// Java compiles what runs often; both stores get this time of every load before it is measured.
+/// JIT warm-up for Java. Both stores run every load for this long before it is measured.
 const HEATING: Duration = Duration::from_secs(4);
 
-/// As in the store itself, so that the generator is not what is measured.
+/// The server's allocator, so that the generator is not the bottleneck.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -73,7 +73,7 @@ struct Args {
     quick: bool,
 }
 
-/// Whom Quorate is compared with.
+/// The store to compare Quorate with.
 #[derive(Subcommand, Debug)]
 enum Other {
     /// The strong path against etcd
@@ -135,7 +135,7 @@ async fn main() -> ExitCode {
     };
     match result {
         Ok(text) => {
-            // Who closed the terminal does not want the table.
+            // Ignore write errors: the terminal may be closed.
             let _ = std::io::stdout().lock().write_all(text.as_bytes());
             ExitCode::SUCCESS
         }

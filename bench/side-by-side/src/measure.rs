@@ -19,18 +19,17 @@ const VALUE_BYTES: usize = 256;
 const MEMORY_VALUE_BYTES: usize = 100;
 /// Different keys of the loads.
 const KEYS: u64 = 10_000;
-/// The load runs so long before it counts.
+/// Duration of the unmeasured start of a load.
 const WARMUP: Duration = Duration::from_secs(1);
-/// After so long, what writes in the background has written.
+/// Time for background writes to finish.
 const SETTLE: Duration = Duration::from_secs(8);
 
-/// How long and how much.
+/// The duration and size of a run.
 #[derive(Clone, Copy, Debug)]
 pub struct Extent {
-    /// What is measured of each cell.
+    /// Measured time per cell.
     pub duration: Duration,
-    /// How long each cell runs before the first is measured: compilers that work while their
-    /// program runs need it. Zero: not at all.
+    /// JIT warm-up time per cell, before the first measurement. Zero disables it.
     pub heating: Duration,
     /// Keys in the store when memory is read.
     pub memory_keys: u64,
@@ -38,30 +37,30 @@ pub struct Extent {
     pub reads_all: bool,
 }
 
-/// What one cell showed.
+/// The result of one cell.
 #[derive(Clone, Debug)]
 pub struct Sample {
     /// Counts and latencies of the load.
     pub report: Report,
     /// Bytes to disk a request, over all nodes; only where the store had time to settle.
     pub bytes_per_request: Option<f64>,
-    /// Processor time a request, over all nodes.
+    /// CPU time per request, summed over all nodes.
     pub cpu_per_request: Duration,
 }
 
-/// What one run of one store showed.
+/// The result of one run of one store.
 #[derive(Clone, Debug, Default)]
 pub struct Run {
     /// By cell.
     pub samples: BTreeMap<Cell, Sample>,
-    /// Of the node with the most, when the keys were stored; none: not measured.
+    /// The largest resident memory of any node after storing the keys, if measured.
     pub resident_bytes: Option<u64>,
-    /// By how much a read of all keys let the memory of a node grow, by the way of reading.
+    /// A node's memory growth during a read of all keys, by read method.
     pub range_bytes: BTreeMap<Reading, u64>,
 }
 
 impl Run {
-    /// Takes in what another cluster of the same store showed: other cells; of memory the less.
+    /// Merges the results of another cluster of the same store. Keeps the lower memory figure.
     pub fn add(&mut self, other: Self) {
         self.samples.extend(other.samples);
         self.range_bytes.extend(other.range_bytes);
@@ -76,7 +75,7 @@ impl Run {
 ///
 /// # Errors
 ///
-/// A load that fails altogether, a node that ends.
+/// Fails if a whole load fails or a node exits.
 pub async fn measure_cells<S: Store>(
     store: S,
     cells: &[Cell],
@@ -129,7 +128,7 @@ pub async fn measure_cells<S: Store>(
 ///
 /// # Errors
 ///
-/// A put that fails, a node that ends.
+/// Fails if a put fails or a node exits.
 pub async fn measure_memory<S: Store>(store: S, extent: Extent) -> Result<Run, CompareError> {
     let mut options = options(Cell::unary(Work::Put, 1), extent);
     options.keys = extent.memory_keys;
@@ -156,7 +155,7 @@ pub async fn measure_memory<S: Store>(store: S, extent: Extent) -> Result<Run, C
     })
 }
 
-/// An empty folder below `parent`.
+/// Creates an empty directory under `parent`.
 ///
 /// # Errors
 ///

@@ -1,4 +1,4 @@
-//! What the kernel says about the processes of a store: memory, bytes to disk, processor time.
+//! Kernel statistics of a store's processes: memory, bytes written to disk and CPU time.
 //!
 //! Linux only, from `/proc`.
 
@@ -6,15 +6,15 @@ use std::fs::read_to_string;
 use std::io;
 use std::time::Duration;
 
-/// Length of one tick of the processor times in `/proc`, the same on all Linux ports of Rust.
+/// Length of a CPU time tick in `/proc`, the same on all Linux targets of Rust.
 const TICK: Duration = Duration::from_millis(10);
 
 /// Counters of some processes, summed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
-    /// Bytes that were on their way to a disk, rewritten ones counted again.
+    /// Bytes submitted for writing to disk. Rewrites count again.
     pub write_bytes: u64,
-    /// Time on processors, in user code and in the kernel.
+    /// User and system CPU time.
     pub cpu: Duration,
 }
 
@@ -23,7 +23,7 @@ impl Usage {
     ///
     /// # Errors
     ///
-    /// A process that is gone, or another user's.
+    /// Fails if a process has exited or belongs to another user.
     pub fn read(pids: &[u32]) -> io::Result<Self> {
         let mut all = Self::default();
         for pid in pids {
@@ -48,32 +48,32 @@ impl Usage {
 ///
 /// # Errors
 ///
-/// A process that is gone.
+/// Fails if the process has exited.
 pub fn resident_bytes(pid: u32) -> io::Result<u64> {
     let status = read_to_string(format!("/proc/{pid}/status"))?;
     Ok(field(&status, "VmRSS:")? * 1024)
 }
 
-/// The most memory that one process had since [`forget_peak`], bytes.
+/// Peak memory of a process since [`forget_peak`], in bytes.
 ///
 /// # Errors
 ///
-/// A process that is gone.
+/// Fails if the process has exited.
 pub fn peak_bytes(pid: u32) -> io::Result<u64> {
     let status = read_to_string(format!("/proc/{pid}/status"))?;
     Ok(field(&status, "VmHWM:")? * 1024)
 }
 
-/// Has the kernel take a process's memory of now for the most that it had.
+/// Resets a process's peak memory to its current usage.
 ///
 /// # Errors
 ///
-/// A process that is gone, or another user's.
+/// Fails if the process has exited or belongs to another user.
 pub fn forget_peak(pid: u32) -> io::Result<()> {
     std::fs::write(format!("/proc/{pid}/clear_refs"), "5")
 }
 
-/// The number behind `name` at the begin of a line.
+/// Parses the number after `name` at the start of a line.
 fn field(text: &str, name: &str) -> io::Result<u64> {
     text.lines()
         .find_map(|line| line.strip_prefix(name))

@@ -1,4 +1,4 @@
-//! What a read of many keys by etcd's API costs a server in memory.
+//! Measures the server memory used by a read of many keys through the etcd API.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,9 +16,9 @@ use crate::store::Store;
 
 /// Rows of a page, where the client asks for pages.
 const PAGE_ROWS: i64 = 1_000;
-/// Largest answer that this client takes: all keys at once are more than the usual limit.
+/// Maximum response size. All keys in one response exceed the default limit.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
-/// After so long, what was freed has been given back.
+/// Time for freed memory to be returned to the system.
 const SETTLE: Duration = Duration::from_secs(2);
 
 /// How all keys are read.
@@ -33,16 +33,16 @@ pub enum Reading {
 }
 
 impl Reading {
-    /// The cheapest first: what a server keeps of a dear one would hide what a cheap one needs.
+    /// Cheapest first, because memory retained after an expensive read would hide a cheap one's usage.
     const ALL: [Reading; 3] = [Reading::Streamed, Reading::Pages, Reading::Whole];
 }
 
-/// Reads all keys of a store in each way, and tells by how much the memory of the node that grew
-/// most did so meanwhile. A way that the store does not know is left out.
+/// Reads all keys with each method and returns the largest memory growth of any node. Skips methods
+/// that the store does not support.
 ///
 /// # Errors
 ///
-/// A read that fails, or that shows fewer keys; a node that ends.
+/// Fails if a read fails or returns too few keys, or if a node exits.
 pub async fn measure_range<S: Store>(
     store: &S,
     keys: u64,
@@ -57,7 +57,7 @@ pub async fn measure_range<S: Store>(
     let channel = async { channel?.connect().await }.await;
     let channel = channel.map_err(|error| failed(Status::from_error(Box::new(error))))?;
     let mut client = KvClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
-    // What is read for the first time fills caches; that is not what is measured.
+    // The first read fills caches, so it is not measured.
     read(&mut client, Reading::Pages).await.map_err(failed)?;
     let mut grown = BTreeMap::new();
     for reading in Reading::ALL {
@@ -68,7 +68,7 @@ pub async fn measure_range<S: Store>(
             before.insert(pid, resident(pid)?);
         }
         match read(&mut client, reading).await {
-            // What told that the store serves is there, too.
+            // The key of the readiness probe is also present.
             Ok(rows) if rows >= keys => {}
             Ok(rows) => {
                 let problem = format!("{rows} of {keys} keys were shown");

@@ -1,6 +1,6 @@
-//! Stores as a comparison sees them: running clusters, and ways to put load on them.
+//! The interface of a compared store: a running cluster that can be put under load.
 //!
-//! What they share stands here; each has a room of its own (`etcd`, `cassandra`, `cluster`).
+//! Shared code is here. Each store has its own module (`etcd`, `cassandra`, `cluster`).
 
 use std::fs::File;
 use std::net::SocketAddr;
@@ -19,9 +19,9 @@ use crate::error::CompareError;
 
 /// Nodes of each cluster.
 pub const NODES: usize = 3;
-/// A cluster that is told to stop has so long, then it is killed.
+/// Maximum time for a cluster to stop before it is killed.
 const STOP_MAX: Duration = Duration::from_secs(20);
-/// Pause between two looks at something that is awaited.
+/// Polling interval.
 pub const LOOK_PAUSE: Duration = Duration::from_millis(20);
 
 /// A running cluster.
@@ -43,7 +43,7 @@ pub trait Store {
         counter: Counter,
     ) -> Result<Report, BenchError>;
 
-    /// Where it serves etcd's API, `http://HOST:PORT` or `HOST:PORT` each; none: it does not.
+    /// Its etcd API endpoints, as `http://HOST:PORT` or `HOST:PORT`. Empty if it has none.
     fn etcd_endpoints(&self) -> &[String] {
         &[]
     }
@@ -63,12 +63,12 @@ pub async fn run_counted<T: Target>(
     quorate::bench::run(&crate::counted::Counted::new(target, counter), options).await
 }
 
-/// Addresses on loopback that nobody listens on, and that nobody else gets.
+/// Reserves free loopback addresses.
 pub fn free_addresses(count: usize) -> Result<Vec<SocketAddr>, CompareError> {
     quorate_lab::ports::free_addresses(count).map_err(CompareError::io("find free ports"))
 }
 
-/// Starts a program that writes what it says into `log`, and that dies with its handle.
+/// Starts a program with its output in `log`. It is killed when its handle is dropped.
 pub fn spawn(program: &Path, args: &[String], log: &Path) -> Result<Child, CompareError> {
     let out = File::create(log).map_err(CompareError::io("create a log file"))?;
     let err = out

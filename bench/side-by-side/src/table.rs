@@ -1,6 +1,6 @@
-//! How results are shown: rows of two stores' medians with their ratio, and what each load cost.
+//! Renders results: the medians of two stores with their ratio, and the cost of each load.
 //!
-//! Which rows there are stands with each comparison (`against_etcd`, `against_cassandra`).
+//! Each comparison defines its own rows (`against_etcd`, `against_cassandra`).
 
 use std::io::Write;
 
@@ -41,15 +41,15 @@ pub struct Row {
     pub name: String,
     /// The other store's value.
     pub other: f64,
-    /// Quorate's.
+    /// Quorate's value.
     pub own: f64,
-    /// Of both.
+    /// The unit of both values.
     pub unit: &'static str,
-    /// Of the ratio.
+    /// The target ratio.
     pub wanted: Wanted,
 }
 
-/// Says on standard error what a cell showed, as soon as it is known.
+/// Prints a cell's result to standard error as soon as it is available.
 pub fn progress(store: &str, cell: Cell, sample: &Sample) {
     let report = &sample.report;
     let error = match report.messages.first() {
@@ -89,7 +89,7 @@ pub fn render_rows(other: &str, rows: &[Row]) -> Table {
     table
 }
 
-/// Throughput, latency and processor time of every load of the stores, by name.
+/// Throughput, latency and CPU time of every load of the stores, by name.
 pub fn render_cost(stores: &[(&str, &[Run])]) -> Table {
     let mut table = markdown(&[
         "store",
@@ -136,7 +136,7 @@ pub fn markdown(header: &[&str]) -> Table {
     table
 }
 
-/// In the last column.
+/// Returns the text of the last column.
 pub fn verdict(reached: bool) -> &'static str {
     match reached {
         true => "reached",
@@ -149,17 +149,17 @@ pub fn per_second(run: &Run, cell: Cell) -> Option<f64> {
     Some(run.samples.get(&cell)?.report.ops_per_second)
 }
 
-/// The middle latency.
+/// Median latency in milliseconds.
 pub fn p50_ms(run: &Run, cell: Cell) -> Option<f64> {
     Some(run.samples.get(&cell)?.report.p50_us as f64 / 1e3)
 }
 
-/// Memory of the node with the most.
+/// The largest resident memory of any node.
 pub fn resident_mb(run: &Run) -> Option<f64> {
     Some(run.resident_bytes? as f64 / 1e6)
 }
 
-/// The median of what runs have; not a number where none has it.
+/// Returns the median over the runs that have a value, or NaN if none does.
 pub fn median(runs: &[Run], value: impl Fn(&Run) -> Option<f64>) -> f64 {
     let mut values: Vec<f64> = runs.iter().filter_map(value).collect();
     values.sort_by(f64::total_cmp);
@@ -170,7 +170,7 @@ pub fn median(runs: &[Run], value: impl Fn(&Run) -> Option<f64>) -> f64 {
     }
 }
 
-/// Three digits that count.
+/// Formats a number with three significant digits.
 pub fn number(value: f64) -> String {
     match value {
         value if value.is_nan() => "-".to_owned(),

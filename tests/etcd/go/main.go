@@ -1,7 +1,7 @@
-// etcd's own Go client and its concurrency package against a store that serves etcd's API.
+// Runs etcd's Go client and its concurrency package against a store that serves the etcd API.
 //
-// Usage: client ENDPOINT... — when it prints "kill", the leader is to be killed, and a line on its
-// standard input says that it was. Prints "all is well" at the end, or why not.
+// Usage: client ENDPOINT... When it prints "kill", the caller kills the leader and confirms with a line
+// on standard input. Prints "all is well" on success, or else the error.
 package main
 
 import (
@@ -139,7 +139,7 @@ func transactions(ctx context.Context, c, _ *clientv3.Client) error {
 	return nil
 }
 
-// A session of each client, and what ends both.
+// Creates one session per client, and a function that closes both.
 func sessions(c, other *clientv3.Client) (one, two *concurrency.Session, end func(), err error) {
 	if one, err = concurrency.NewSession(c, concurrency.WithTTL(30)); err != nil {
 		return nil, nil, nil, err
@@ -151,7 +151,7 @@ func sessions(c, other *clientv3.Client) (one, two *concurrency.Session, end fun
 	return one, two, func() { two.Close(); one.Close() }, nil
 }
 
-// One holder at a time; who waits gets it next.
+// A lock has one holder at a time, and passes to the next waiter.
 func locks(ctx context.Context, c, other *clientv3.Client) error {
 	one, two, end, err := sessions(c, other)
 	if err != nil {
@@ -163,13 +163,13 @@ func locks(ctx context.Context, c, other *clientv3.Client) error {
 		return err
 	}
 	if err := wanted.TryLock(ctx); !errors.Is(err, concurrency.ErrLocked) {
-		return fmt.Errorf("a held lock was got: %v", err)
+		return fmt.Errorf("acquired a held lock: %v", err)
 	}
 	got := make(chan error, 1)
 	go func() { got <- wanted.Lock(ctx) }()
 	select {
 	case err := <-got:
-		return fmt.Errorf("a held lock was got: %v", err)
+		return fmt.Errorf("acquired a held lock: %v", err)
 	case <-time.After(300 * time.Millisecond):
 	}
 	if err := held.Unlock(ctx); err != nil {
@@ -181,7 +181,7 @@ func locks(ctx context.Context, c, other *clientv3.Client) error {
 	return wanted.Unlock(ctx)
 }
 
-// Leads, says so, resigns; the next one leads.
+// Campaigns, proclaims and resigns; then the next candidate leads.
 func election(ctx context.Context, c, other *clientv3.Client) error {
 	one, two, end, err := sessions(c, other)
 	if err != nil {
@@ -335,7 +335,7 @@ func death(ctx context.Context, c, other *clientv3.Client) error {
 	return lock.Unlock(ctx)
 }
 
-// Puts a key, again if it is not known whether that was done.
+// Puts a key, and retries if the outcome is unknown.
 func put(ctx context.Context, c *clientv3.Client, key string) (int64, error) {
 	for {
 		try, done := context.WithTimeout(ctx, 5*time.Second)
@@ -350,7 +350,7 @@ func put(ctx context.Context, c *clientv3.Client, key string) (int64, error) {
 	}
 }
 
-// What a watch has shown.
+// The events that a watch has delivered.
 type sighting struct {
 	revisions map[int64]bool
 	err       error

@@ -1,7 +1,7 @@
-//! The crate `etcd-client` against a store that serves etcd's API.
+//! Runs the `etcd-client` crate against a store that serves the etcd API.
 //!
-//! Usage: `etcd-crate-client ENDPOINT…`: when it prints "kill", the leader is to be killed, and a
-//! line on its standard input says that it was. Prints "all is well" at the end, or why not.
+//! Usage: `etcd-crate-client ENDPOINT…`. When it prints "kill", the caller kills the leader and
+//! confirms with a line on standard input. Prints "all is well" on success, or else the error.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -92,7 +92,7 @@ async fn locks(mut client: Client) -> Result<()> {
     let waiting = tokio::spawn(async move { other.lock("crate/lock", options(second)).await });
     sleep(Duration::from_millis(300)).await;
     if waiting.is_finished() {
-        return Err("a held lock was got".into());
+        return Err("acquired a held lock".into());
     }
     client.unlock(held.key()).await?;
     let next = waiting.await??;
@@ -114,7 +114,7 @@ async fn election(mut client: Client) -> Result<()> {
     let resign = ResignOptions::new().with_leader(key);
     client.resign(Some(resign)).await?;
     match client.leader("crate/election").await {
-        Ok(_) => Err("somebody still leads".into()),
+        Ok(_) => Err("the election still has a leader".into()),
         Err(_) => Ok(()),
     }
 }
@@ -141,7 +141,7 @@ async fn death(mut client: Client, mut watching: Client) -> Result<()> {
     }
 }
 
-/// Puts a key, again if it is not known whether that was done.
+/// Puts a key, and retries if the outcome is unknown.
 async fn put(client: &mut Client, key: &str) -> Result<i64> {
     loop {
         if let Ok(answer) = client.put(key, "x", None).await {
@@ -160,8 +160,8 @@ async fn watch(client: &mut Client, from: Option<i64>) -> Result<WatchStream> {
     Ok(client.watch("death/puts/", Some(options)).await?)
 }
 
-/// Reads events up to the last key's; where the node goes that tells them, from another one. Each
-/// has a larger revision than the one before.
+/// Reads events up to that of the last key, resuming on another node after a failure. Revisions must
+/// increase strictly.
 async fn follow(mut client: Client, mut events: WatchStream) -> Result<BTreeSet<i64>> {
     let mut seen = BTreeSet::new();
     loop {
