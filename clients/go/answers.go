@@ -7,100 +7,102 @@ import (
 	pb "quorate/internal/proto"
 )
 
-// Receipt says what was really delivered.
+// Receipt describes how a request was served, including the consistency level achieved.
 type Receipt struct {
-	// Level that was met, as linearizable; empty if this version does not know it.
+	// Level is the level achieved, such as "linearizable". It is empty if this client version does not recognize it.
 	Level string
-	// Rung is its place in the ladder, from 0.
+	// Rung is the zero-based index of that level in the ladder.
 	Rung int
-	// Node that served, and as what: leader, follower, primary, stand_in.
+	// Node is the ID of the node that served the request. Role is its role: leader, follower, primary, or stand_in (a
+	// fallback node).
 	Node uint64
 	Role string
-	// Range of keys that served.
+	// Range is the ID of the range that served the request.
 	Range uint64
-	// Replicas are the nodes known to have taken part, StandIns those that did in the place of others.
+	// Replicas are the nodes known to have participated. StandIns are fallback nodes that replaced replicas.
 	Replicas, StandIns []uint64
-	// Revision of the write, or of the state that was read: microseconds since the epoch.
+	// Revision is the revision of the write or of the state that was read, in microseconds since the Unix epoch.
 	Revision uint64
-	// Staleness is the greatest age of what was read; negative: no bound is known.
+	// Staleness is an upper bound on the age of the data. It is negative if no bound is known.
 	Staleness time.Duration
-	// Tentative: values exist that the log has not committed yet.
+	// Tentative reports whether there are values that have not been committed to the log yet.
 	Tentative bool
-	// Siblings are the concurrent values beside the first.
+	// Siblings is the number of concurrent values in addition to the first.
 	Siblings int
-	// ReplacedUnseen counts committed values that a put has replaced and its client had not seen.
+	// ReplacedUnseen is the number of committed values that a put replaced without its client having seen them.
 	ReplacedUnseen int
-	// Replayed: the answer is that of an earlier attempt of the same request.
+	// Replayed reports whether this is the stored result of an earlier attempt of the same request.
 	Replayed bool
-	// Failed says of a ladder why the levels above the one that was met were not.
+	// Failed lists the reason why each earlier level of the ladder failed.
 	Failed []string
-	// SessionMissing says, with BestAvailable, what the session had seen and the answer may not show.
+	// SessionMissing describes, with BestAvailable, what the session has seen that the response may lack.
 	SessionMissing string
-	// Region is that of the node that served; empty: it has none.
+	// Region is the region of the serving node, or empty if it has none.
 	Region string
-	// Distance is the round trip to that region from the node that was asked; 0: it is the same one.
+	// Distance is the round-trip time from the contacted node to that region, or 0 within one region.
 	Distance time.Duration
-	// ByLease: a linearizable read was served by the leader's lease, and rests on the clocks.
+	// ByLease reports whether a linearizable read was served under the leader's lease, which relies on clocks.
 	ByLease bool
-	// Took is the time that the serving node has measured.
+	// Took is the latency measured by the serving node.
 	Took time.Duration
-	// Context is what has been seen of the key, for Seen.
+	// Context is the key's causal context, to be passed to Seen.
 	Context []byte
 }
 
 // Entry is a key and its value.
 type Entry struct {
 	Key string
-	// Value is empty if only keys were asked for.
+	// Value is empty if only keys were requested.
 	Value []byte
-	// Revision of the write that made it so: microseconds since the epoch.
+	// Revision is the revision of the write that set this value, in microseconds since the Unix epoch.
 	Revision uint64
-	// ExpiresAt is when the key may go; zero: it stays.
+	// ExpiresAt is the time after which the key may be deleted, or zero if it does not expire.
 	ExpiresAt time.Time
-	// Dot is the name of an eventual write; empty: the value is committed.
+	// Dot is the unique ID of an eventual write. It is empty for a committed value.
 	Dot string
-	// Siblings counts the values beside this one, in a row of a scan at an eventual level. A get shows them.
+	// Siblings is the number of other concurrent values, in a scan at an eventual level. Use Get to read them.
 	Siblings int
 }
 
-// Got is the answer to a get.
+// Got is the result of Get.
 type Got struct {
-	// Entry has the key alone if it was not found.
+	// Entry has only its Key set if the key was not found.
 	Entry
-	// Found: there is such a key.
+	// Found reports whether the key exists.
 	Found bool
-	// Concurrent are values that were written beside this one.
+	// Concurrent holds other values that were written concurrently with this one.
 	Concurrent []Entry
-	// Partial: no replica of the key was among the nodes that were asked, so there may be more than is shown.
+	// Partial reports that none of the queried nodes was a replica of the key, so the result may be incomplete.
 	Partial bool
 	Receipt Receipt
 }
 
-// Written is the answer to a put.
+// Written is the result of Put.
 type Written struct {
-	// Revision is the key's new one; 0 at eventual levels.
+	// Revision is the key's new revision, or 0 at eventual levels.
 	Revision uint64
-	// Dot is the name of an eventual write; empty: it is committed.
+	// Dot is the unique ID of an eventual write. It is empty for a committed write.
 	Dot     string
 	Receipt Receipt
 }
 
-// Deleted is the answer to a delete.
+// Deleted is the result of Delete.
 type Deleted struct {
-	// Existed: there was something to delete.
+	// Existed reports whether the key existed.
 	Existed bool
-	// Revision of the delete; 0 at eventual levels.
+	// Revision is the revision of the delete, or 0 at eventual levels.
 	Revision uint64
 	Receipt  Receipt
 }
 
-// Swapped is the answer to a compare-and-set.
+// Swapped is the result of CompareAndSet.
 type Swapped struct {
-	// Succeeded: the key was as expected, and is written.
+	// Succeeded reports whether the comparison succeeded and the key was written.
 	Succeeded bool
-	// Revision is the key's new one; 0: it was not written.
+	// Revision is the key's new revision, or 0 if it was not written.
 	Revision uint64
-	// Current is what is there instead of what was expected; nil: no such key, or the answer is replayed.
+	// Current is the current entry if the comparison failed. It is nil if the key does not exist or the result was
+	// replayed.
 	Current *Entry
 	Receipt Receipt
 }
@@ -108,26 +110,26 @@ type Swapped struct {
 // Page is one page of a scan.
 type Page struct {
 	Entries []Entry
-	// Revision is the moment that all pages show.
+	// Revision identifies the snapshot that all pages are read from.
 	Revision uint64
 	Receipt  Receipt
 }
 
 // Event is one committed put or delete.
 type Event struct {
-	// Entry is the key as the event left it; of a delete the key and the revision alone.
+	// Entry is the entry after the event. For a delete, only the key and revision are set.
 	Entry
 	Deleted bool
-	// Previous is what was there before, if it was asked for and is not collected yet.
+	// Previous is the previous entry, if it was requested and has not been garbage-collected.
 	Previous *Entry
-	// Concurrent are values that were written beside this one.
+	// Concurrent holds other values that were written concurrently with this one.
 	Concurrent []Entry
 }
 
-// Position is how far a watch has come in one range.
+// Position is a watch's position in one range.
 type Position struct {
 	Range, Revision uint64
-	// Key is nil but where a watch stands between the events of one revision.
+	// Key is nil unless the position is between two events of the same revision.
 	Key []byte
 }
 
@@ -182,7 +184,7 @@ func readEntries(wire []*pb.KeyValue) []Entry {
 	return entries
 }
 
-// readOptional returns nil where nothing was sent.
+// readOptional returns nil if the entry is absent.
 func readOptional(wire *pb.KeyValue) *Entry {
 	if wire == nil {
 		return nil

@@ -14,20 +14,20 @@ import (
 
 const (
 	timeoutMax = time.Hour
-	// No server takes a larger one. A value of the greatest size fits with its key and what goes with it.
+	// The server's message size limit. It fits a value of the maximum size, its key and the other fields.
 	messageBytesMax = 24 << 20
-	// Time of the first attempt; each that runs out of time doubles it for the next.
+	// The timeout of the first attempt. It doubles after each attempt that times out.
 	attemptTime = time.Second
-	// A shorter attempt would only be cut off, and put an unknown outcome in the place of a clear refusal.
+	// A shorter attempt would likely time out, and turn a definite rejection into an unknown outcome.
 	retryTimeMin = 50 * time.Millisecond
 	backoffFirst = 5 * time.Millisecond
 	backoffMax   = 200 * time.Millisecond
-	// The longest pause that a server's suggestion is followed for.
+	// The upper bound on a retry delay suggested by a server.
 	retryAfterMax = 2 * time.Second
 	renamesMax    = 2
 )
 
-// known is what a client learns by the way, shared by all that have its connections.
+// sharedState is shared by all clients that use the same connections.
 type known struct {
 	endpoints *endpoints
 	identity  identity
@@ -35,11 +35,11 @@ type known struct {
 	eventualKeyspaces sync.Map
 }
 
-// errand is one request through all its attempts: where each goes, how long it may take, whether another one may
-// follow, and what is said when none succeeds. It neither waits nor sends.
+// retryState is the retry policy for one request: the endpoint and timeout of each attempt, whether to retry, and which
+// error to report. It does no I/O.
 //
-// A named write may be sent any number of times, for the range knows its name; reads change nothing. The eventual
-// store remembers names at one node only: there puts and deletes may be applied again, which does no harm.
+// Reads are always safe to retry, and so are writes with a request ID, because the range deduplicates them. The
+// eventual store deduplicates only per node, so puts and deletes may be applied twice there, which is harmless.
 type errand struct {
 	known    *known
 	request  proto.Message
@@ -51,15 +51,15 @@ type errand struct {
 	attempts int
 	timeouts int
 	renames  int
-	// Some attempt may have been applied, and no answer has said otherwise since.
+	// Whether an attempt may have been applied and no later response has ruled that out.
 	maybeApplied bool
 	told         *failure
 	name         RequestID
-	// The name is this client's own, and not from an earlier error.
+	// Whether the request ID was allocated here, as opposed to taken from an earlier error.
 	ownsName bool
 }
 
-// newErrand begins with a name from an earlier error, or with the zero one.
+// newRetryState takes the request ID of an earlier error, or the zero value to allocate one.
 func newErrand(known *known, request proto.Message, deadline time.Time, name RequestID) (*errand, error) {
 	if size := proto.Size(request); size > messageBytesMax {
 		return nil, invalid("request", "%d bytes; allowed: %d", size, messageBytesMax)
@@ -74,7 +74,7 @@ func newErrand(known *known, request proto.Message, deadline time.Time, name Req
 	return it, nil
 }
 
-// begin returns the endpoint of the next attempt, and how long it may take; or what went wrong, if time is up.
+// begin returns the endpoint and timeout for the next attempt, or the final error if the deadline has passed.
 func (it *errand) begin() (int, time.Duration, error) {
 	left := time.Until(it.deadline)
 	if it.attempts > 0 && left < retryTimeMin {
@@ -90,8 +90,8 @@ func (it *errand) begin() (int, time.Duration, error) {
 	return it.index, min(left, attemptTime<<min(it.timeouts, 16)), nil
 }
 
-// failed takes note of a failed attempt. It returns the pause before the next one; or what went wrong, if there is
-// to be none.
+// failed records a failed attempt. It returns the delay before the next one, or the final error if the request must not
+// be retried.
 func (it *errand) failed(last *failure) (time.Duration, error) {
 	endpoints := it.known.endpoints
 	hasUntried := len(it.visited) < len(endpoints.addresses)
@@ -116,7 +116,7 @@ func (it *errand) failed(last *failure) (time.Duration, error) {
 	}
 	if !hasUntried {
 		clear(it.visited)
-		if it.told.isOneNodesView() { // One node has said so, and no other knows better.
+		if it.told.isOneNodesView() { // All endpoints were tried, and none succeeded.
 			return 0, it.giveUp(last, nil)
 		}
 	}
@@ -137,14 +137,13 @@ func (it *errand) failed(last *failure) (time.Duration, error) {
 	return jittered(pause), nil
 }
 
-// stopped says what became of a request whose caller has ended it during an attempt. That says nothing of its
-// endpoint.
+// stopped returns the error for a request that the caller canceled during an attempt. The endpoint is not penalized.
 func (it *errand) stopped(last *failure, cause error) error {
 	it.maybeApplied = it.maybeApplied || last.effect() != EffectNone
 	return it.giveUp(last, cause)
 }
 
-// answered takes note of what an answer tells by the way.
+// succeeded updates the shared state from a successful response.
 func (it *errand) answered(receipt *pb.Receipt) {
 	it.known.endpoints.isFine(it.index)
 	it.known.identity.observe(receipt.GetRevision())
@@ -157,7 +156,7 @@ func (it *errand) answered(receipt *pb.Receipt) {
 	}
 }
 
-// close says that the request is not tried any more.
+// close releases the request ID. No further attempts follow.
 func (it *errand) close() {
 	if it.ownsName {
 		it.known.identity.finish(it.name)
@@ -165,8 +164,8 @@ func (it *errand) close() {
 	}
 }
 
-// giveUp says what went wrong, with what all attempts together may have done. The cause is what has ended them on
-// this side; nil: a server's answer has.
+// finalError returns the most informative error, with the combined effect of all attempts. cause is the client-side
+// reason for stopping, or nil if a server's response ended the request.
 func (it *errand) giveUp(last *failure, cause error) error {
 	told := it.told
 	isTimeUp := errors.Is(cause, context.DeadlineExceeded)
@@ -188,7 +187,7 @@ func (it *errand) giveUp(last *failure, cause error) error {
 	return err
 }
 
-// pauseAfter returns false if there is no use in trying again.
+// retryDelay returns false if retrying cannot help.
 func (it *errand) pauseAfter(last *failure, hasUntried bool) (time.Duration, bool) {
 	pause := backoff(it.attempts - 1)
 	switch {
@@ -201,7 +200,7 @@ func (it *errand) pauseAfter(last *failure, hasUntried bool) (time.Duration, boo
 		if hasUntried && isNodesTrouble(last.refusal) {
 			return 0, true
 		}
-		// Of an overload the suggestion protects the server. Else a leader may be there any moment.
+		// Honor the suggested delay under overload. Otherwise retry soon: a leader may be elected at any time.
 		longest := backoffMax
 		if last.refusal.Reason == "OVERLOADED" {
 			longest = retryAfterMax
@@ -211,14 +210,15 @@ func (it *errand) pauseAfter(last *failure, hasUntried bool) (time.Duration, boo
 	return 0, hasUntried && last.isOneNodesView()
 }
 
-// mayRename says whether the write is surely not done, and its request ID is taken or too old: only this client can
-// know, because it chose the ID. BELOW_WINDOW with no effect is different: a query for the outcome closed the ID.
+// canReassignID reports whether the write can be retried under a new request ID: it was definitely not applied, and its
+// ID is reused or too old. Only this client can know that, because it chose the ID. BELOW_WINDOW with no effect does
+// not qualify: it means that an outcome query closed the ID.
 func (it *errand) mayRename(last *failure) bool {
 	isTooOld := last.refusal != nil && last.refusal.Reason == "BELOW_WINDOW" && last.refusal.Effect != EffectNone
 	return (isTooOld || isReusedID(last.refusal)) && it.ownsName && !it.maybeApplied && it.renames < renamesMax
 }
 
-// isReusedID says whether the server rejected the attempt because its request ID belongs to a different write.
+// isReusedID reports whether the server rejected the attempt because its request ID belongs to a different write.
 func isReusedID(refusal *Error) bool {
 	return refusal != nil && refusal.Reason == "REQUEST_ID_REUSED" && refusal.Effect == EffectNone
 }
@@ -230,7 +230,7 @@ func (it *errand) giveName() {
 	setName(it.request, it.name)
 }
 
-// isEventual says whether the request goes to the eventual store alone.
+// isEventual reports whether the request uses only the eventual store.
 func (it *errand) isEventual() bool {
 	request, ok := it.request.(levelled)
 	if !ok {
@@ -254,7 +254,7 @@ type levelled interface {
 	GetConsistency() *pb.Consistency
 }
 
-// setName returns false for requests that write nothing.
+// setRequestID returns false for read-only requests.
 func setName(request proto.Message, name RequestID) bool {
 	id := &pb.RequestId{Client: name.Client, Sequence: name.Sequence, FirstTried: name.FirstTried}
 	switch request := request.(type) {
@@ -279,7 +279,7 @@ func setName(request proto.Message, name RequestID) bool {
 	return true
 }
 
-// isDecided says whether the range itself has decided on the name that all attempts carried, and remembers it.
+// isDecided reports whether the range has recorded a final result for the request ID that all attempts share.
 func isDecided(refusal *Error) bool {
 	return refusal != nil && refusal.Effect == EffectNone && (refusal.Reason == "COMPARE_FAILED" ||
 		refusal.Reason == "ALREADY_EXISTS" || refusal.Reason == "BELOW_WINDOW")
@@ -289,10 +289,10 @@ func isNodesTrouble(refusal *Error) bool {
 	return refusal.Reason == "NODE_STOPPING" || refusal.Reason == "CLOCK_OFFSET"
 }
 
-// backoff is the pause after so many failures before this one.
+// backoff returns the exponential backoff, given the number of earlier failures.
 func backoff(failures int) time.Duration { return min(backoffFirst<<min(failures, 16), backoffMax) }
 
-// jittered is between half and whole, so that clients that failed together do not come back together.
+// jittered returns a random delay of 50 to 100% of the maximum, so that clients do not retry in lockstep.
 func jittered(longest time.Duration) time.Duration {
 	return longest/2 + rand.N(longest/2+1)
 }

@@ -1,5 +1,4 @@
-// Package quorate is a client of Quorate, a distributed key-value store in which every request picks its own
-// consistency.
+// Package quorate is a client for Quorate, a distributed key-value store with per-request consistency levels.
 package quorate
 
 import (
@@ -16,33 +15,33 @@ import (
 	pb "quorate/internal/proto"
 )
 
-// Client is a connection to a cluster, and a keyspace in it. It is made by Connect, and can be used by several
-// goroutines at once: requests do not wait for each other.
+// Client is a client for one keyspace of a cluster, created by Connect. It is safe for concurrent use by multiple
+// goroutines, and requests do not block each other.
 //
-// A request is sent again where that is safe, also to other nodes, until the deadline of its context, or else until
-// Options.Timeout is over. Its error is an *Error, whose Effect says what became of a write.
+// Requests that are safe to retry are retried, failing over to other nodes, until the context's deadline or, without
+// one, for Options.Timeout. Errors have the type *Error, whose Effect reports whether a write was applied.
 type Client struct {
 	link     *link
 	keyspace string
-	session  *session // nil: none.
+	session  *session // Nil outside a session.
 	isOwner  bool
 }
 
-// session is what a client has seen.
+// session holds the token that records what a client has seen.
 type session struct {
 	lock  sync.Mutex
 	token []byte
 }
 
-// Close closes the connections, also those of the sessions and keyspaces that the client has made. These need no
-// closing, and theirs does nothing.
+// Close closes the connections, which are shared with this client's sessions and keyspace clients. Calling Close on one
+// of those is a no-op.
 func (c *Client) Close() {
 	if c.isOwner {
 		c.link.close()
 	}
 }
 
-// Keyspace returns the same client in another keyspace, outside of any session.
+// Keyspace returns a client for another keyspace that shares this client's connections, but not its session.
 func (c *Client) Keyspace(name string) (*Client, error) {
 	if err := checkKeyspace(name); err != nil {
 		return nil, err
@@ -50,19 +49,18 @@ func (c *Client) Keyspace(name string) (*Client, error) {
 	return &Client{link: c.link, keyspace: name}, nil
 }
 
-// Session returns a client that remembers what it has read and written: each request sees at least that, through any
-// node. Its reads have the level `session` if they name none. A request that is begun before another has ended may
-// not see what that one does.
+// Session returns a client whose requests see all of its earlier reads and writes, on any node. Its reads default to
+// the level `session`. Concurrent requests may not see each other's effects.
 //
-// A token of an earlier session, from Token, has it go on there; nil begins a new one.
+// Pass the Token of an earlier session to resume it, or nil to start a new one.
 func (c *Client) Session(token []byte) *Client {
 	if len(token) == 0 {
-		token = []byte{0} // Nothing was seen yet.
+		token = []byte{0} // The token of a session that has not seen anything yet.
 	}
 	return &Client{link: c.link, keyspace: c.keyspace, session: &session{token: slices.Clone(token)}}
 }
 
-// Token returns what a session has seen, for another one, also in another process; nil: the client is no session.
+// Token returns the token for resuming the session, even in another process. It returns nil outside a session.
 func (c *Client) Token() []byte {
 	if c.session == nil {
 		return nil
@@ -72,7 +70,7 @@ func (c *Client) Token() []byte {
 	return slices.Clone(c.session.token)
 }
 
-// Get reads a key. That there is no such key is no error: Got.Found says so.
+// Get reads a key. A missing key is not an error; check Got.Found.
 //
 // Options: Level, At, Fence, BestAvailable.
 func (c *Client) Get(ctx context.Context, key string, options ...Option) (*Got, error) {
@@ -114,7 +112,7 @@ func (c *Client) Put(ctx context.Context, key string, value []byte, options ...O
 	return &Written{Revision: answer.Revision, Dot: answer.Dot, Receipt: readReceipt(answer.Receipt)}, nil
 }
 
-// Delete removes a key. Removing what is not there succeeds.
+// Delete deletes a key. Deleting a key that does not exist succeeds.
 //
 // Options: Level, IfRevision, Seen, Fence, As.
 func (c *Client) Delete(ctx context.Context, key string, options ...Option) (*Deleted, error) {
@@ -135,10 +133,10 @@ func (c *Client) Delete(ctx context.Context, key string, options ...Option) (*De
 	}, nil
 }
 
-// Expect is the state that a key must have, of a compare-and-set or transaction. The zero one is Absent().
+// Expect is the expected state of a key in a compare-and-set or transaction. The zero value equals Absent().
 type Expect struct{ wire *pb.Expect }
 
-// Absent expects that there is no such key.
+// Absent expects that the key does not exist.
 func Absent() Expect { return Expect{&pb.Expect{State: &pb.Expect_Absent{Absent: true}}} }
 
 // Value expects exactly this value.
@@ -156,7 +154,7 @@ func (it Expect) state() *pb.Expect {
 	return it.wire
 }
 
-// CompareAndSet writes a key if it is as expected. That it is not is no error: Swapped.Succeeded says so.
+// CompareAndSet writes a key if it is in the expected state. A mismatch is not an error; check Swapped.Succeeded.
 //
 // Options: Level, TTL, WithLease, Fence, As.
 func (c *Client) CompareAndSet(
@@ -180,8 +178,8 @@ func (c *Client) CompareAndSet(
 	}, nil
 }
 
-// Scan yields the entries of all keys that start with prefix, in the order of keys. All show one moment. An error is
-// the last that it yields.
+// Scan iterates in key order over the keys that start with prefix, reading from one snapshot. The iteration ends after
+// the first error.
 //
 // Options: Level, At, Between, Limit, Reverse, KeysOnly.
 func (c *Client) Scan(ctx context.Context, prefix string, options ...Option) iter.Seq2[Entry, error] {
@@ -200,8 +198,8 @@ func (c *Client) Scan(ctx context.Context, prefix string, options ...Option) ite
 	}
 }
 
-// ScanPages yields what Scan does page by page, with a receipt for each. A page is read when it is asked for, and has
-// Options.Timeout for itself if the context has no deadline.
+// ScanPages is like Scan, but yields pages with their receipts. Pages are fetched on demand. If the context has no
+// deadline, Options.Timeout applies to each page.
 func (c *Client) ScanPages(ctx context.Context, prefix string, options ...Option) iter.Seq2[*Page, error] {
 	return func(yield func(*Page, error) bool) {
 		set, err := readOptions(scans, options)
@@ -211,7 +209,7 @@ func (c *Client) ScanPages(ctx context.Context, prefix string, options ...Option
 		}
 		left, pageToken := set.limit, []byte(nil)
 		for left != 0 {
-			// All but the page's token is the same for each page; what comes beyond the limit is cut off.
+			// Only the page token may change between pages, so entries beyond the limit are dropped here.
 			request := &pb.ScanRequest{
 				Keyspace: c.keyspace, Prefix: []byte(prefix), Start: []byte(set.start), End: []byte(set.end),
 				Reverse: set.reverse, KeysOnly: set.keysOnly, Limit: uint32(max(0, set.limit)),
@@ -246,7 +244,7 @@ func (c *Client) consistency(set *settings, isRead bool) *pb.Consistency {
 	}
 }
 
-// services have the methods that answer a request with one message.
+// services combines the unary RPC methods.
 type services struct {
 	pb.KvClient
 	pb.LeaseClient
@@ -255,7 +253,7 @@ type services struct {
 // call is a method of services.
 type call[Request, Answer any] func(services, context.Context, Request, ...grpc.CallOption) (Answer, error)
 
-// run sends a request until it is answered, cannot succeed, or time is up.
+// run sends a request, and retries until it succeeds, fails permanently or times out.
 func run[Request proto.Message, Answer interface{ GetReceipt() *pb.Receipt }](
 	ctx context.Context, c *Client, request Request, name RequestID, call call[Request, Answer],
 ) (Answer, error) {
@@ -322,7 +320,7 @@ func (c *Client) remember(token []byte) {
 	}
 }
 
-// wait returns early if the context ends.
+// wait sleeps for the given time, or until the context is done.
 func wait(ctx context.Context, pause time.Duration) {
 	timer := time.NewTimer(pause)
 	defer timer.Stop()

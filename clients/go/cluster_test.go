@@ -19,7 +19,7 @@ const (
 	stopTimeMax  = 20 * time.Second
 )
 
-// The cluster that tests share; nil: there is no program to start it with.
+// The cluster shared by tests, or nil if there is no server binary.
 var shared *cluster
 
 func TestMain(m *testing.M) {
@@ -55,9 +55,9 @@ func runTests(m *testing.M) int {
 	return m.Run()
 }
 
-const noProgram = "no server: set QUORATE to the program, or run `cargo build`"
+const noProgram = "no server binary: set QUORATE or run `cargo build`"
 
-// findProgram returns the server, from the variable QUORATE or as cargo has built it; empty: there is none.
+// findProgram returns the server binary: $QUORATE, or else the one built by cargo, or "" if there is none.
 func findProgram() string {
 	if program := os.Getenv("QUORATE"); program != "" {
 		return program
@@ -71,13 +71,13 @@ func findProgram() string {
 	return ""
 }
 
-// cluster is `quorate dev` with three nodes, in a folder of its own and on free ports of loopback.
+// cluster is a three-node `quorate dev` cluster in its own directory, on free loopback ports.
 type cluster struct {
 	program string
 	command *exec.Cmd
 	ended   chan struct{}
 
-	// As the ready file has it.
+	// Decoded from the ready file.
 	CertsDir string `json:"certs"`
 	Nodes    []struct {
 		ID       uint64
@@ -101,7 +101,7 @@ func startCluster(program, folder string, arguments ...string) (*cluster, error)
 		return nil, err
 	}
 	go func() {
-		_ = it.command.Wait() // How it ended is in its log.
+		_ = it.command.Wait() // Any failure is in the log.
 		close(it.ended)
 	}()
 	for began := time.Now(); ; {
@@ -118,7 +118,7 @@ func startCluster(program, folder string, arguments ...string) (*cluster, error)
 			it.stop()
 		}
 		text, _ = os.ReadFile(logName)
-		return nil, fmt.Errorf("the cluster did not get ready: %s", text)
+		return nil, fmt.Errorf("the cluster did not become ready: %s", text)
 	}
 }
 
@@ -130,7 +130,7 @@ func (it *cluster) endpoints() []string {
 	return endpoints
 }
 
-// signal sends a signal to a node, which is one process.
+// signal sends a signal to a node's process.
 func (it *cluster) signal(t *testing.T, id uint64, signal syscall.Signal) {
 	t.Helper()
 	for _, node := range it.Nodes {
@@ -140,10 +140,10 @@ func (it *cluster) signal(t *testing.T, id uint64, signal syscall.Signal) {
 	}
 }
 
-// stop ends all nodes. The second signal says that lost ones are not to be waited for.
+// stop stops all nodes. After the second signal, they do not wait for nodes that were killed.
 func (it *cluster) stop() {
 	for range 2 {
-		_ = it.command.Process.Signal(os.Interrupt) // It may have ended by itself.
+		_ = it.command.Process.Signal(os.Interrupt) // It may have exited already.
 		select {
 		case <-it.ended:
 			return
@@ -189,10 +189,10 @@ func equal[T comparable](t *testing.T, found, expected T) {
 	}
 }
 
-// words are values with spaces between them.
+// words joins values with spaces.
 func words(values ...any) string { return strings.TrimSpace(fmt.Sprintln(values...)) }
 
-// soon is a context of a test that waits.
+// withTimeout returns a test context with a timeout.
 func soon(t *testing.T, timeout time.Duration) context.Context {
 	ctx, cancel := context.WithTimeout(t.Context(), timeout)
 	t.Cleanup(cancel)

@@ -29,31 +29,31 @@ const (
 	connectTime     = 500 * time.Millisecond
 )
 
-// Options say how a client is set up. What is left out is taken from the variables of the command line, or else
-// has the default of a cluster that `quorate dev` has started on this machine.
+// Options configures a client. Unset fields default to the CLI's environment variables, and then to the settings of a
+// local `quorate dev` cluster.
 type Options struct {
-	// Endpoints are HOST:PORT of nodes, at most 64. Any node takes any request, and several survive the loss of
-	// one. Else QUORATE_ENDPOINTS, or 127.0.0.1:7450.
+	// Endpoints lists up to 64 HOST:PORT addresses of nodes. Any node accepts any request; list several for failover.
+	// Defaults to QUORATE_ENDPOINTS, then 127.0.0.1:7450.
 	Endpoints []string
-	// Keyspace of the keys. Else QUORATE_KEYSPACE, or default.
+	// Keyspace defaults to QUORATE_KEYSPACE, then "default".
 	Keyspace string
-	// Timeout is how long a request may take with all its retries, from 1 ms to 1 h. Else QUORATE_TIMEOUT, or
-	// 5 s. For a request whose context has a deadline that one counts instead.
+	// Timeout limits a request, including retries, to between 1 ms and 1 h. Defaults to QUORATE_TIMEOUT, then 5 s. A
+	// deadline on the request's context takes precedence.
 	Timeout time.Duration
-	// CertsDir is a folder with ca.crt and a user's client.NAME.crt and client.NAME.key, for connections with
-	// TLS. Else QUORATE_CERTS_DIR. The files are read once, by Connect.
+	// CertsDir enables TLS. It is a directory with ca.crt and a user's client.NAME.crt and client.NAME.key. Defaults to
+	// QUORATE_CERTS_DIR. The files are read once, by Connect.
 	CertsDir string
-	// User is the one whose certificate is taken, where the folder has several. Else QUORATE_USER.
+	// User selects a certificate if the directory has several. Defaults to QUORATE_USER.
 	User string
-	// TLS is used instead of CertsDir.
+	// TLS, if set, is used instead of CertsDir.
 	TLS *tls.Config
-	// AccessToken says who asks, instead of a certificate. Else QUORATE_ACCESS_TOKEN. Without TLS it goes over
-	// the network as it is.
+	// AccessToken authenticates the client instead of a certificate. Defaults to QUORATE_ACCESS_TOKEN. Without TLS it
+	// is sent in plaintext.
 	AccessToken string
 }
 
-// Connect returns a client of a cluster. Connections are made when the first request needs them, so this succeeds
-// while no server is up. Its errors are of options that are not valid: *Error with the reason FIELD_INVALID.
+// Connect creates a client. Connections are opened lazily, so it succeeds even if no server is running. It returns an
+// *Error with the reason FIELD_INVALID if an option is invalid.
 func Connect(options Options) (*Client, error) {
 	if len(options.Endpoints) == 0 {
 		options.Endpoints = strings.Split(either(os.Getenv("QUORATE_ENDPOINTS"), endpointDefault), ",")
@@ -75,8 +75,8 @@ func Connect(options Options) (*Client, error) {
 	}
 	token := strings.TrimSpace(either(options.AccessToken, os.Getenv("QUORATE_ACCESS_TOKEN")))
 	if !regexp.MustCompile(`^[!-~]*$`).MatchString(token) {
-		// What it is stays out of the error.
-		return nil, invalid("access_token", "it is one line, as `quorate token create` prints it")
+		// Do not include the token in the error.
+		return nil, invalid("access_token", "must be one line, as printed by `quorate token create`")
 	}
 	if folder := either(options.CertsDir, os.Getenv("QUORATE_CERTS_DIR")); options.TLS == nil && folder != "" {
 		var err error
@@ -92,13 +92,13 @@ func Connect(options Options) (*Client, error) {
 	return &Client{link: it, keyspace: options.Keyspace, isOwner: true}, nil
 }
 
-// link has the connections of a client, and what it has learned. All that is made from a client shares them.
+// link holds the connections and state that a client shares with its sessions and keyspace clients.
 type link struct {
 	known       known
 	timeout     time.Duration
 	accessToken string
 	connections []*grpc.ClientConn
-	// Ends with the client.
+	// Canceled when the client is closed.
 	life context.Context
 	end  context.CancelFunc
 }
@@ -134,7 +134,7 @@ func newConnection(endpoint string, config *tls.Config) (*grpc.ClientConn, error
 		return nil, invalid("endpoints", "`%s` has no valid port; allowed: 1 to 65535", endpoint)
 	}
 	if match[1] == "https" && config == nil {
-		return nil, invalid("endpoints", "`%s` needs certificates: give CertsDir, or TLS", endpoint)
+		return nil, invalid("endpoints", "`%s` needs certificates: set CertsDir or TLS", endpoint)
 	}
 	security := []grpc.DialOption{
 		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(dialPlain),
@@ -143,9 +143,9 @@ func newConnection(endpoint string, config *tls.Config) (*grpc.ClientConn, error
 		security = []grpc.DialOption{grpc.WithTransportCredentials(credentials.NewTLS(config))}
 	}
 	return grpc.NewClient("dns:///"+match[2], append(security,
-		// Nodes are connected to directly, whatever `http_proxy` says.
+		// Connect to nodes directly, ignoring `http_proxy`.
 		grpc.WithNoProxy(),
-		// This client decides what is safe to send again.
+		// The client has its own retry policy, which knows what is safe to resend.
 		grpc.WithDisableRetry(),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithStatsHandler(sentNotes{}),
@@ -157,14 +157,14 @@ func newConnection(endpoint string, config *tls.Config) (*grpc.ClientConn, error
 			},
 			MinConnectTimeout: connectTime,
 		}),
-		// The shortest time that the library allows.
+		// 10 s is the shortest interval that the library allows.
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{
 			Time: 10 * time.Second, Timeout: time.Second, PermitWithoutStream: true,
 		}),
 	)...)
 }
 
-// prepare returns the context of a call, and what will say whether its request has left this machine.
+// prepare returns the context for a call, and a flag that is set once the request is handed to a connection.
 func (it *link) prepare(ctx context.Context) (context.Context, *atomic.Bool) {
 	if it.accessToken != "" {
 		ctx = metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+it.accessToken)
@@ -173,7 +173,7 @@ func (it *link) prepare(ctx context.Context) (context.Context, *atomic.Bool) {
 	return context.WithValue(ctx, sentKey{}, isSent), isSent
 }
 
-// stopped returns why nothing more is to be tried; nil: it may be.
+// stopped returns an error if the client is closed or the context is done.
 func (it *link) stopped(ctx context.Context) error {
 	if it.life.Err() != nil {
 		return ErrClosed
@@ -184,11 +184,11 @@ func (it *link) stopped(ctx context.Context) error {
 func (it *link) close() {
 	it.end()
 	for _, connection := range it.connections {
-		_ = connection.Close() // It fails only where it was closed before.
+		_ = connection.Close() // Fails only if it is already closed.
 	}
 }
 
-// sentNotes notes of each call whether its request was given to a connection.
+// sentTracker is a stats handler that records whether a call's request was handed to a connection.
 type sentNotes struct{}
 
 type sentKey struct{}
@@ -211,12 +211,12 @@ var keyspacePattern = regexp.MustCompile(`^[a-z0-9_-][a-z0-9._-]{0,127}$`)
 
 func checkKeyspace(name string) error {
 	if !keyspacePattern.MatchString(name) {
-		return invalid("keyspace", "`%s`; allowed: 1 to 128 of a-z 0-9 . _ -, no dot first", name)
+		return invalid("keyspace", "`%s`; allowed: 1 to 128 of a-z 0-9 . _ -, not starting with a dot", name)
 	}
 	return nil
 }
 
-// readCerts takes the certificate of the user, or else of the only one in the folder, or none if it has none.
+// readCerts loads the CA and the certificate of user, or of the only user in the directory, if there is one.
 func readCerts(folder, user string) (*tls.Config, error) {
 	authority, err := os.ReadFile(filepath.Join(folder, "ca.crt"))
 	if err != nil {
@@ -224,7 +224,7 @@ func readCerts(folder, user string) (*tls.Config, error) {
 	}
 	config := &tls.Config{RootCAs: x509.NewCertPool(), MinVersion: tls.VersionTLS12}
 	if !config.RootCAs.AppendCertsFromPEM(authority) {
-		return nil, invalid("certs_dir", "%s has no certificate", filepath.Join(folder, "ca.crt"))
+		return nil, invalid("certs_dir", "%s contains no certificate", filepath.Join(folder, "ca.crt"))
 	}
 	if user == "" {
 		found, err := usersIn(folder)
@@ -235,7 +235,8 @@ func readCerts(folder, user string) (*tls.Config, error) {
 			return config, nil
 		}
 		if len(found) > 1 {
-			return nil, invalid("user", "%s has certificates of %s: name one of them", folder, strings.Join(found, ", "))
+			users := strings.Join(found, ", ")
+			return nil, invalid("user", "%s has certificates for several users: %s; set User", folder, users)
 		}
 		user = found[0]
 	}
@@ -251,7 +252,7 @@ func readCerts(folder, user string) (*tls.Config, error) {
 	return config, nil
 }
 
-// usersIn lists those whose certificates are in a folder.
+// usersIn lists the users that have a certificate in a directory.
 func usersIn(folder string) ([]string, error) {
 	entries, err := os.ReadDir(folder)
 	var users []string
@@ -264,19 +265,20 @@ func usersIn(folder string) ([]string, error) {
 	return users, err
 }
 
-// checkSecret refuses a key that everybody can read. Its group may, which is how Kubernetes mounts secrets.
+// checkSecret rejects a key that other users can access. It may be group-readable, because Kubernetes mounts secrets
+// that way.
 func checkSecret(path string) error {
 	found, err := os.Stat(path)
 	if err != nil {
 		return invalid("certs_dir", "%v", err)
 	}
 	if runtime.GOOS != "windows" && found.Mode().Perm()&0o037 != 0 {
-		return invalid("key", "others can use %s: chmod 600 %s", path, path)
+		return invalid("key", "%s is accessible to other users; run chmod 600 %s", path, path)
 	}
 	return nil
 }
 
-// either returns the first text that is not empty.
+// firstNonEmpty returns the first string that is not empty.
 func either(texts ...string) string {
 	for _, text := range texts {
 		if text != "" {

@@ -34,7 +34,7 @@ func TestWhatIsNoLevelIsRefused(t *testing.T) {
 		"eventual:one,strict,strict", "stale" + strings.Repeat(" > stale", 8),
 	} {
 		if _, err := parseLadder(text); err == nil {
-			t.Errorf("`%s` was taken", text)
+			t.Errorf("`%s` was accepted", text)
 		}
 	}
 }
@@ -133,7 +133,7 @@ var (
 
 func refusal(reason string, effect Effect) *failure { return readFailure(refuse(reason, effect), true) }
 
-// try begins an attempt, which fails so.
+// try starts an attempt and records the given failure.
 func try(t *testing.T, it *errand, failure *failure) (time.Duration, error) {
 	t.Helper()
 	_, _, err := it.begin()

@@ -6,10 +6,10 @@ import (
 	"time"
 )
 
-// How long an endpoint that failed is passed over while others are well.
+// How long a failed endpoint is avoided while others are healthy.
 const restTime = time.Second
 
-// endpoints is what is known of a client's endpoints, by their index.
+// endpoints tracks the health of a client's endpoints, by index.
 type endpoints struct {
 	addresses []string
 
@@ -30,15 +30,15 @@ func newEndpoints(addresses []string) *endpoints {
 
 func (e *endpoints) String() string { return strings.Join(e.addresses, ", ") }
 
-// pick goes by turns: first those that are well and not visited, last any.
+// pick selects an endpoint in round-robin order, preferring unvisited and then healthy ones.
 func (e *endpoints) pick(visited map[int]bool) int {
 	e.lock.Lock()
 	defer e.lock.Unlock()
 	return e.pickNext(visited)
 }
 
-// pickAtHand is for the eventual store, which has no leaders: always the same one, as long as it is well, so
-// that what this client writes meets what it has written.
+// pickSticky selects the same endpoint for as long as it is healthy, so that in the leaderless eventual store a write
+// sees this client's earlier writes.
 func (e *endpoints) pickAtHand(visited map[int]bool) int {
 	e.lock.Lock()
 	defer e.lock.Unlock()
@@ -51,14 +51,14 @@ func (e *endpoints) pickAtHand(visited map[int]bool) int {
 	return e.pickNext(visited)
 }
 
-// rest passes the endpoint over for a while.
+// markFailed avoids the endpoint temporarily.
 func (e *endpoints) rest(i int) {
 	e.lock.Lock()
 	defer e.lock.Unlock()
 	e.restUntil[i] = time.Now().Add(restTime)
 }
 
-// isFine takes note that the endpoint answered.
+// markHealthy records that the endpoint served a request.
 func (e *endpoints) isFine(i int) {
 	e.lock.Lock()
 	defer e.lock.Unlock()
@@ -72,7 +72,7 @@ func (e *endpoints) noteResponse(i int) {
 	e.respondedAt[i] = time.Now()
 }
 
-// respondedWithin says whether the endpoint has responded to any request within the period before now.
+// respondedWithin reports whether the endpoint has responded to any request within the period before now.
 func (e *endpoints) respondedWithin(i int, period time.Duration) bool {
 	e.lock.Lock()
 	defer e.lock.Unlock()

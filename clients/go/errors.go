@@ -12,46 +12,46 @@ import (
 	"google.golang.org/grpc/status"
 )
 
-// Effect is what a failed request did to the data.
+// Effect is the effect of a failed request on the data.
 type Effect string
 
 const (
 	EffectNone    Effect = "none"    // Nothing was changed, and nothing will be.
-	EffectApplied Effect = "applied" // It took effect, though it failed.
+	EffectApplied Effect = "applied" // The request took effect despite the error.
 	EffectUnknown Effect = "unknown" // It may have taken effect, or may still do so.
 )
 
-// ErrClosed is what requests and watches of a closed client end with, and reading a closed watch.
+// ErrClosed is returned by the requests and watches of a closed client, and by reads from a closed watch.
 var ErrClosed = errors.New("the client or the watch is closed")
 
-// RequestID names a write. Sent again under the same name, it is applied once.
+// RequestID identifies a write. Retries with the same ID are applied at most once.
 type RequestID struct {
 	Client   uint64
 	Sequence uint64
-	// FirstTried is when the first attempt was made, microseconds since the epoch.
+	// FirstTried is the time of the first attempt, in microseconds since the Unix epoch.
 	FirstTried uint64
 }
 
-// Error is any failure of a request. It wraps context.Canceled or context.DeadlineExceeded where the
-// request's context or time has ended it.
+// Error describes a failed request. It wraps context.Canceled or context.DeadlineExceeded if the request was canceled
+// or timed out.
 type Error struct {
-	// Reason is for programs, as NO_MAJORITY. FIELD_INVALID: an argument is not valid, and nothing was sent.
-	// Empty: no server has given one.
+	// Reason is a machine-readable reason such as NO_MAJORITY, or empty if no server returned one. FIELD_INVALID means
+	// that an argument is invalid and nothing was sent.
 	Reason string
-	// Effect says what became of a write, over all its attempts. Of reads it is EffectNone.
+	// Effect is the combined effect of all attempts. It is always EffectNone for reads.
 	Effect Effect
-	// Retryable: the same request may succeed later. If its effect is unknown, send a write with
-	// As(err.Request), and it is still applied once.
+	// Retryable reports whether the same request may succeed later. If the effect is unknown, retry a write with
+	// As(err.Request) so that it is applied at most once.
 	Retryable bool
-	// Message is for people.
+	// Message is a human-readable description.
 	Message string
-	// Code is the gRPC status of a server's answer; codes.OK: there was none.
+	// Code is the gRPC status code of the server's response, or codes.OK if there was no response.
 	Code codes.Code
-	// Metadata has what the reason is about: field, limit, revision, ranges, replicas, levels.
+	// Metadata has details of the error, such as the field, limit, revision, ranges, replicas or levels.
 	Metadata map[string]string
-	// Request is the name that all attempts of a write carried; zero: of reads.
+	// Request is the request ID that all attempts of a write shared. It is zero for reads.
 	Request RequestID
-	// Attempts that were made.
+	// Attempts is the number of attempts made.
 	Attempts int
 
 	cause error
@@ -59,7 +59,7 @@ type Error struct {
 
 func (e *Error) Error() string { return e.Message }
 
-// Unwrap returns what ended the request on this side; nil: a server's answer did.
+// Unwrap returns the client-side cause, or nil if a server's response ended the request.
 func (e *Error) Unwrap() error { return e.cause }
 
 func invalid(field, format string, arguments ...any) *Error {
@@ -71,7 +71,7 @@ func invalid(field, format string, arguments ...any) *Error {
 	}
 }
 
-// What may pass by itself, so that the same request may succeed later.
+// Transient errors: the same request may succeed later.
 var passingReasons = []string{
 	"NO_LEADER", "NO_MAJORITY", "NOT_CAUGHT_UP", "NOT_CONVERGED", "STALENESS_EXCEEDED", "TIMED_OUT", "OVERLOADED",
 	"CLOCK_OFFSET", "NODE_STOPPING", "HOLDERS_MISSING", "RANGE_MOVED",
@@ -90,27 +90,27 @@ var (
 	passingCodes = []codes.Code{
 		codes.Unavailable, codes.DeadlineExceeded, codes.ResourceExhausted, codes.Aborted,
 	}
-	// Without details: the connection broke, or time was up, and nobody knows what became of the request.
+	// Without error details, these mean a broken connection or a timeout, so the outcome is unknown.
 	lostCodes = []codes.Code{
 		codes.Unavailable, codes.DeadlineExceeded, codes.Aborted, codes.Canceled, codes.Unknown, codes.Internal,
 	}
-	// Without details: these are told before a request is looked at.
+	// Without error details, these mean that the request was rejected before it was processed.
 	harmlessCodes = []codes.Code{
 		codes.InvalidArgument, codes.NotFound, codes.PermissionDenied, codes.Unauthenticated,
 		codes.FailedPrecondition, codes.AlreadyExists, codes.Unimplemented,
 	}
 )
 
-// failure is how one attempt failed.
+// failure describes a failed attempt.
 type failure struct {
 	problem string
-	// A server answered with this error; nil: there was no answer.
+	// The error that the server returned, or nil if there was no response.
 	refusal *Error
-	// False: the request never left this machine.
+	// False if the request never left this machine.
 	isSent bool
-	// It might have succeeded with more time.
+	// Whether the attempt might have succeeded with more time.
 	isTimeout bool
-	// When the server suggests to try again; 0: it does not.
+	// The retry delay suggested by the server, or 0.
 	retryAfter time.Duration
 }
 
@@ -126,12 +126,12 @@ func readFailure(err error, isSent bool) *failure {
 		case *errdetails.ErrorInfo:
 			refusal.Reason = detail.Reason
 			refusal.Metadata = detail.Metadata
-			// An effect that is missing, or not known to this version, counts as unknown.
+			// Treat a missing or unrecognized effect as unknown.
 			if effect := Effect(detail.Metadata["effect"]); effect == EffectNone || effect == EffectApplied {
 				refusal.Effect = effect
 			}
 			delete(refusal.Metadata, "effect")
-			// Of a reason of a later version the code must do.
+			// For a reason added by a later version, fall back to the status code.
 			if slices.Contains(passingReasons, detail.Reason) || slices.Contains(lastingReasons, detail.Reason) {
 				refusal.Retryable = slices.Contains(passingReasons, detail.Reason)
 			}
@@ -154,7 +154,7 @@ func readFailure(err error, isSent bool) *failure {
 	return it
 }
 
-// effect is what this attempt did to the data, as far as it alone can tell.
+// effect returns the effect of this attempt alone on the data.
 func (it *failure) effect() Effect {
 	switch {
 	case it.refusal != nil:
@@ -165,14 +165,14 @@ func (it *failure) effect() Effect {
 	return EffectNone
 }
 
-// isOneNodesView says whether another node may know better, though this one will not: it has not heard of a
-// keyspace, or is of an older version.
+// isNodeSpecific reports whether another node might succeed: this one does not know the keyspace yet, or runs an older
+// version.
 func (it *failure) isOneNodesView() bool {
 	return it.refusal != nil && it.refusal.Effect == EffectNone && (it.refusal.Reason == "KEYSPACE_NOT_FOUND" ||
 		it.refusal.Reason == "NOT_IMPLEMENTED" || it.refusal.Code == codes.Unimplemented)
 }
 
-// weight is how much it tells: a node that says why it cannot serve tells more than one that is silent.
+// priority ranks failures for reporting. An error from a server is more informative than no response.
 func (it *failure) weight() int {
 	switch {
 	case it.refusal == nil && !it.isSent:
@@ -187,15 +187,15 @@ func (it *failure) weight() int {
 	return 3
 }
 
-// told is what the caller is to hear of it, after so many attempts at these endpoints.
-func (it *failure) told(attempts int, waited time.Duration, endpoints string) *Error {
+// toError converts the failure into the error returned to the caller.
+func (it *failure) toError(attempts int, waited time.Duration, endpoints string) *Error {
 	if it.refusal != nil {
-		told := *it.refusal
-		told.Attempts = attempts
-		return &told
+		err := *it.refusal
+		err.Attempts = attempts
+		return &err
 	}
 	return &Error{
-		Message: fmt.Sprintf("no answer within %.1f s (attempts: %d) from %s: %s",
+		Message: fmt.Sprintf("no response within %.1f s in %d attempt(s) at %s: %s",
 			waited.Seconds(), attempts, endpoints, it.problem),
 		Retryable: true,
 		Effect:    EffectNone,

@@ -26,14 +26,14 @@ func Example() {
 		fmt.Printf("%s: %s\n", entry.Key, entry.Value)
 	}
 
-	// Each request picks its level, or a ladder of them. The receipt says what was delivered.
+	// Each request can set a consistency level, or a ladder of fallbacks. The receipt has the level achieved.
 	got, err := client.Get(ctx, "fruit/apple", quorate.Level("linearizable@2s > stale"))
 	if err != nil {
 		log.Fatal(err)
 	}
 	fmt.Println(got.Found, string(got.Value), got.Receipt.Level)
 
-	// A watch tells each committed change once and in order, also when nodes are lost.
+	// A watch delivers each committed change exactly once and in order, even if nodes fail.
 	watch, err := client.Watch(ctx, "fruit/")
 	if err != nil {
 		log.Fatal(err)

@@ -20,7 +20,7 @@ import (
 	pb "quorate/internal/proto"
 )
 
-// node answers as a node would, or fails as it is told, and remembers the puts that it was asked for.
+// node is a mock node that records puts and responds or fails as scripted.
 type node struct {
 	pb.UnimplementedKvServer
 	answer   func(context.Context) error
@@ -37,7 +37,7 @@ func startNode(t *testing.T, answer func(context.Context) error) *node {
 	must(t, err)
 	it := &node{answer: answer, endpoint: listener.Addr().String(), server: grpc.NewServer()}
 	pb.RegisterKvServer(it.server, it)
-	go func() { _ = it.server.Serve(listener) }() // It ends with Stop.
+	go func() { _ = it.server.Serve(listener) }() // Returns after Stop.
 	t.Cleanup(it.server.Stop)
 	return it
 }
@@ -49,8 +49,8 @@ func (it *node) Put(ctx context.Context, request *pb.PutRequest) (*pb.PutRespons
 	return &pb.PutResponse{Revision: 7}, it.answer(ctx)
 }
 
-// asked returns the puts so far.
-func (it *node) asked() []*pb.PutRequest {
+// received returns the puts received so far.
+func (it *node) received() []*pb.PutRequest {
 	it.lock.Lock()
 	defer it.lock.Unlock()
 	return slices.Clone(it.puts)
@@ -65,7 +65,7 @@ func hang(ctx context.Context) error {
 	return ctx.Err()
 }
 
-// refuse is an error as a node gives it.
+// reject returns an error in the server's format.
 func refuse(reason string, effect Effect) error {
 	answer, err := status.New(codes.Unavailable, reason).WithDetails(&errdetails.ErrorInfo{
 		Reason: reason, Domain: "quorate", Metadata: map[string]string{"effect": string(effect), "field": "key"},

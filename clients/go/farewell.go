@@ -11,20 +11,20 @@ import (
 	"google.golang.org/grpc/codes"
 )
 
-// A port that speaks TLS says so to those who do not, and hangs up: after empty settings it sends an HTTP/2 GOAWAY
-// with the code INADEQUATE_SECURITY and a text. The gRPC library keeps that to itself and connects again, so the text
-// is read off the connection here, and becomes the error with which connecting has failed.
+// A TLS port rejects a plaintext client with an empty SETTINGS frame, followed by an HTTP/2 GOAWAY frame with the code
+// INADEQUATE_SECURITY and an explanation. The gRPC library discards the explanation and reconnects, so this file reads
+// it from the connection and turns it into the connection error.
 
 const (
 	frameHeadBytes     = 9
 	frameGoAway        = 7
 	inadequateSecurity = 12
-	farewellMark       = "the node hung up, saying: "
+	farewellMark       = "the server closed the connection: "
 )
 
 var emptySettings = []byte{0, 0, 0, 4, 0, 0, 0, 0, 0}
 
-// dialPlain makes a connection without TLS.
+// dialPlain opens a plaintext connection.
 func dialPlain(ctx context.Context, address string) (net.Conn, error) {
 	var dialer net.Dialer
 	connection, err := dialer.DialContext(ctx, "tcp", address)
@@ -50,10 +50,10 @@ func (it *plainConnection) Read(buffer []byte) (int, error) {
 	return count, err
 }
 
-// readFarewell returns the text of what a port sends first; empty: it is no farewell.
+// readGoAway returns the explanation if the first bytes from the server are such a rejection, and "" otherwise.
 func readFarewell(sent []byte) string {
 	frame, isThere := bytes.CutPrefix(sent, emptySettings)
-	const textAt = frameHeadBytes + 8 // Behind the last stream's number and the code.
+	const textAt = frameHeadBytes + 8 // After the last stream ID and the error code.
 	if !isThere || len(frame) < textAt || frame[3] != frameGoAway ||
 		binary.BigEndian.Uint32(frame[textAt-4:]) != inadequateSecurity {
 		return ""
@@ -61,7 +61,7 @@ func readFarewell(sent []byte) string {
 	return string(frame[textAt:])
 }
 
-// farewellIn finds such a text in an error of the library; nil: there is none.
+// goAwayError extracts the explanation from a gRPC error message. It returns nil if there is none.
 func farewellIn(message string) *Error {
 	_, text, isThere := strings.Cut(message, farewellMark)
 	if !isThere {

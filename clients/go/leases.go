@@ -10,24 +10,24 @@ import (
 )
 
 const (
-	// A lease is renewed when one part of these of its time is over.
+	// A lease is renewed this many times per TTL.
 	renewParts = 3
-	// After a renewal that failed, the next one waits so long.
+	// The delay before retrying a failed keep-alive.
 	renewPause = 100 * time.Millisecond
-	// How often it is looked whether this machine was suspended.
+	// The interval between checks for whether this machine was suspended.
 	lookTime = time.Second
-	// Who waits for a lock is told when it is free. Whatever is told, it asks again after this.
+	// A waiter is notified when the lock is released, but also polls at this interval.
 	askAgainTime = 2 * time.Second
 )
 
-// ErrLost says that a lease is over, or that a lock may have passed to another holder.
+// ErrLost means that a lease has ended, or that a lock may have passed to another holder.
 var ErrLost = errors.New("the lease or lock is lost")
 
-// Lease has keys go when nobody says any more that they are needed. It is renewed in the background until Revoke.
+// Lease keeps its attached keys alive. It is renewed in the background until Revoke is called.
 type Lease struct {
-	// ID is what other programs name it by.
+	// ID lets other processes refer to the lease.
 	ID uint64
-	// TTL is how long it lives after each renewal.
+	// TTL is the time to live after each renewal.
 	TTL time.Duration
 
 	client  *Client
@@ -39,13 +39,13 @@ type Lease struct {
 	renewed time.Time
 }
 
-// Lease makes a lease. The keys that are put with WithLease go with it: at once when it is revoked, or after ttl, which
-// is at least 1 ms, if this program ends without a word. The context is that of the request alone.
+// Lease grants a lease. Keys attached with WithLease are deleted immediately on revocation, or after ttl (at least 1
+// ms) if this process dies. The context applies only to the grant request.
 func (c *Client) Lease(ctx context.Context, ttl time.Duration) (*Lease, error) {
 	if ttl < time.Millisecond {
-		return nil, invalid("ttl", "%v; allowed: 1ms and more", ttl)
+		return nil, invalid("ttl", "%v; allowed: 1ms or more", ttl)
 	}
-	// Counted from before it was asked for: until then it lives for certain.
+	// Measure from before the request was sent, so that the lease is certain to be valid until then.
 	asked := time.Now()
 	request := &pb.LeaseGrantRequest{Keyspace: c.keyspace, TtlMs: uint64(ttl.Milliseconds())}
 	answer, err := run(ctx, c, request, RequestID{}, services.Grant)
@@ -65,10 +65,10 @@ func (c *Client) Lease(ctx context.Context, ttl time.Duration) (*Lease, error) {
 	return it, nil
 }
 
-// Done is closed when the lease is found to be lost, and when it is revoked.
+// Done returns a channel that is closed when the lease is revoked or found to be lost.
 func (it *Lease) Done() <-chan struct{} { return it.over }
 
-// Err returns ErrLost if the lease cannot be relied on any more.
+// Err returns ErrLost if the lease can no longer be relied on.
 func (it *Lease) Err() error {
 	select {
 	case <-it.over:
@@ -81,7 +81,7 @@ func (it *Lease) Err() error {
 	return nil
 }
 
-// Revoke ends the lease; its keys are deleted. One that is over already is no error.
+// Revoke revokes the lease and deletes its keys. Revoking a lease that has already ended succeeds.
 func (it *Lease) Revoke(ctx context.Context) error {
 	it.cancel()
 	<-it.stopped
@@ -94,8 +94,8 @@ func (it *Lease) Revoke(ctx context.Context) error {
 	return err
 }
 
-// left is how long the lease lives for certain if it is not renewed. The clock that only goes forwards stands still
-// while this machine is suspended, and the other one may be set: whichever says more has passed is believed.
+// remaining returns how long the lease is certain to stay valid without renewal. The monotonic clock stops during
+// suspend and the wall clock can be adjusted, so it uses whichever shows more elapsed time.
 func (it *Lease) left() time.Duration {
 	it.lock.Lock()
 	defer it.lock.Unlock()
@@ -103,7 +103,7 @@ func (it *Lease) left() time.Duration {
 	return it.TTL - max(now.Sub(it.renewed), now.Round(0).Sub(it.renewed.Round(0)))
 }
 
-// keep renews until that is of no use.
+// keepAlive renews the lease until it is lost or revoked.
 func (it *Lease) keep(ctx context.Context) {
 	pause := it.TTL / renewParts
 	for {
@@ -124,7 +124,7 @@ func (it *Lease) keep(ctx context.Context) {
 			continue
 		}
 		if len(answer.Kept) == 0 || answer.Kept[0].TtlMs == 0 {
-			return // It was revoked, or its time had come.
+			return // The lease was revoked or has expired.
 		}
 		it.lock.Lock()
 		it.renewed = asked
@@ -133,27 +133,27 @@ func (it *Lease) keep(ctx context.Context) {
 	}
 }
 
-// abandon revokes the lease while there is worse to be told. If this fails, it is over when its time has come.
+// abandon revokes the lease while another error is being returned. If that fails, the lease expires later.
 func (it *Lease) abandon(ctx context.Context) {
 	_ = it.Revoke(context.WithoutCancel(ctx))
 }
 
-// Lock is a lock that is held: a key with a lease.
+// Lock is an acquired lock, stored as a key attached to a lease.
 //
-// Whoever holds a lock may be held up past its end, wake up, and write over what the next holder has written since. So
-// what it guards is written with Put and Delete of the lock itself, which write only while nobody else has had it; or
-// in other places with its Token, by which those tell that a holder is not the last one.
+// A holder can be paused past its expiry, resume, and overwrite the next holder's writes. To prevent that, write
+// protected keys with the lock's Put and Delete, which succeed only while it is still held. Pass Token to external
+// systems so that they can reject stale holders.
 type Lock struct {
 	Name string
-	// Token is the fencing token: it rises with each holder.
+	// Token is the fencing token, which increases with each holder.
 	Token uint64
 	Lease *Lease
 
 	client *Client
 }
 
-// Lock takes the lock of that name, and waits for others until ctx ends. The lock is the key of that name, and value
-// says who holds it, for whoever reads that key. If this program ends without a word, others may have it after ttl.
+// Lock acquires the lock stored in the key name, waiting until ctx is done. value identifies the holder to readers of
+// that key. If this process dies, the lock is released after ttl.
 func (c *Client) Lock(ctx context.Context, name string, value []byte, ttl time.Duration) (*Lock, error) {
 	lease, err := c.Lease(ctx, ttl)
 	if err != nil {
@@ -178,7 +178,7 @@ func (c *Client) take(ctx context.Context, name string, value []byte, lease *Lea
 			return swapped.Revision, nil
 		}
 		if freed == nil {
-			// The lock may have been given back before this could be told: it is asked for at once.
+			// The lock may have been released before the watch started, so retry immediately.
 			if freed, err = c.Watch(ctx, name, OneKey()); err != nil {
 				return 0, err
 			}
@@ -194,24 +194,24 @@ func (c *Client) take(ctx context.Context, name string, value []byte, lease *Lea
 		if ctx.Err() != nil {
 			return 0, ctx.Err()
 		}
-		if err != nil && isPatient { // The watch cannot go on.
+		if err != nil && isPatient { // The watch failed permanently.
 			return 0, err
 		}
 	}
 }
 
-// Put writes a key and returns its revision. It returns ErrLost, and writes nothing, if the lock has passed on.
+// Put writes a key and returns its revision. If the lock is no longer held, it writes nothing and returns ErrLost.
 func (it *Lock) Put(ctx context.Context, key string, value []byte) (uint64, error) {
 	return it.write(ctx, OpPut(key, value))
 }
 
-// Delete removes a key and returns the revision of that. It returns ErrLost, and removes nothing, if the lock has
-// passed on.
+// Delete deletes a key and returns the revision of the delete. If the lock is no longer held, it deletes nothing and
+// returns ErrLost.
 func (it *Lock) Delete(ctx context.Context, key string) (uint64, error) {
 	return it.write(ctx, OpDelete(key))
 }
 
-// Unlock gives the lock back.
+// Unlock releases the lock.
 func (it *Lock) Unlock(ctx context.Context) error { return it.Lease.Revoke(ctx) }
 
 func (it *Lock) write(ctx context.Context, operation Operation) (uint64, error) {

@@ -14,7 +14,7 @@ func TestKeysGoWithTheirLease(t *testing.T) {
 	must(t, err)
 	_, err = client.Put(ctx, "leased", []byte("v"), WithLease(lease))
 	must(t, err)
-	// Longer than it lives without being renewed.
+	// Sleep for longer than the TTL.
 	time.Sleep(1500 * time.Millisecond)
 	must(t, lease.Err())
 	got, err := client.Get(ctx, "leased")
@@ -40,7 +40,7 @@ func TestALeaseThatOthersEndIsLost(t *testing.T) {
 	select {
 	case <-lease.Done():
 	case <-time.After(5 * time.Second):
-		t.Fatal("nobody was told")
+		t.Fatal("the loss of the lease was not reported")
 	}
 }
 

@@ -28,7 +28,7 @@ var namedCopies = map[string]pb.Copies{
 	"all":          pb.Copies_COPIES_ALL,
 }
 
-// parseLadder reads `linearizable@200ms > bounded:5s > eventual:one`.
+// parseLadder parses a list of fallback levels, such as `linearizable@200ms > bounded:5s > eventual:one`.
 func parseLadder(text string) ([]*pb.Rung, error) {
 	parts := strings.Split(text, ">")
 	if len(parts) > rungsMax {
@@ -76,15 +76,14 @@ func parseLevel(text string) (*pb.Rung, error) {
 		}
 	}
 	if !isKnown {
-		return nil, invalid("level", "`%s` is no level; allowed: linearizable, bounded:DURATION, session, stale, "+
+		return nil, invalid("level", "`%s` is not a level; allowed: linearizable, bounded:DURATION, session, stale, "+
 			"eventual:R with R one of one, quorum, local, local_quorum, all or 1 to 255; for writes an eventual level "+
 			"may be followed by ,strict and ,memory", text)
 	}
 	return rung, nil
 }
 
-// levelText is the level that a receipt names, as it is written in requests; empty if this version does not
-// know it.
+// levelText formats a level in the syntax of requests. It returns "" for an unrecognized level.
 func levelText(rung *pb.Rung) string {
 	switch rung.GetLevel() {
 	case pb.Level_LEVEL_BOUNDED:
@@ -120,14 +119,14 @@ var (
 	}
 )
 
-// parseDuration reads what the command line does: a whole number and a unit.
+// parseDuration parses the CLI's duration syntax: an integer and a unit.
 func parseDuration(text, field string) (time.Duration, error) {
 	match := durationPattern.FindStringSubmatch(text)
 	if match == nil {
-		return 0, invalid(field, "`%s` is no duration; allowed: a whole number and ns, us, ms, s, m, h or d, "+
+		return 0, invalid(field, "`%s` is not a duration; allowed: a whole number and ns, us, ms, s, m, h or d, "+
 			"as in 200ms", text)
 	}
-	count, _ := strconv.ParseInt(match[1], 10, 64) // The pattern has no more digits than fit.
+	count, _ := strconv.ParseInt(match[1], 10, 64) // The pattern limits the digits, so this cannot overflow.
 	unit := durationUnits[match[2]]
 	if count > math.MaxInt64/int64(unit) {
 		return 0, invalid(field, "`%s` is too long", text)

@@ -37,7 +37,7 @@ type liveness struct {
 	delay        time.Duration
 }
 
-// probeDelay is that of a request with so much of its timeout left.
+// probeDelay returns the probe delay for a request with the given remaining timeout.
 func probeDelay(left time.Duration) time.Duration {
 	return max(probeDelayMin, min(left/probeDelaysPerTimeout, probeDelayMax))
 }
@@ -63,8 +63,8 @@ func (it liveness) monitor(ctx context.Context, abandon context.CancelCauseFunc)
 	}
 }
 
-// isFrozen says whether another endpoint answers a health check first, although it is asked later. An endpoint whose
-// connection fails is not frozen: an attempt there fails by itself.
+// isFrozen reports whether another endpoint answers a health check first, despite being probed later. An endpoint whose
+// connection fails is not frozen, because attempts there fail promptly.
 func (it liveness) isFrozen(ctx context.Context) bool {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -95,7 +95,7 @@ func (it liveness) probe(ctx context.Context, index int) bool {
 	return true
 }
 
-// readAttemptFailure reads the error of a call that was monitored under this context.
+// readAttemptFailure classifies the error of a call that was monitored under ctx.
 func readAttemptFailure(ctx context.Context, err error, isSent bool) *failure {
 	if status.Code(err) == codes.Canceled && errors.Is(context.Cause(ctx), errFrozen) {
 		return &failure{problem: errFrozen.Error(), isSent: isSent, isTimeout: true}

@@ -113,7 +113,7 @@ func TestASessionSeesWhatItHasWritten(t *testing.T) {
 		value := fmt.Sprint(number)
 		_, err := session.Put(ctx, "session", []byte(value), Level([]string{"eventual:one", "linearizable"}[number%2]))
 		must(t, err)
-		// Another one takes it up.
+		// Resume the session from its token.
 		session = client.Session(session.Token())
 		got, err := session.Get(ctx, "session")
 		must(t, err)
@@ -181,7 +181,7 @@ func failed(t *testing.T, err error) *Error {
 	t.Helper()
 	var failure *Error
 	if !errors.As(err, &failure) {
-		t.Fatalf("%v is no *Error", err)
+		t.Fatalf("%v is not an *Error", err)
 	}
 	return failure
 }

@@ -6,24 +6,24 @@ import (
 	"time"
 )
 
-// A range remembers the results of a client's newest writes, a bounded number of them. A write that is still
-// being tried must not fall out of that window. So between the oldest write on its way and the newest one there
-// are never more numbers than this: before that, the client goes on under a fresh id.
+// A range remembers the results of a bounded window of each client's latest writes. A write that is still being retried
+// must stay in that window, so the client switches to a new client ID before the oldest in-flight write and the newest
+// one are more than this many sequence numbers apart.
 const sequenceSpreadMax = 1024
 
-// identity is who a client is to the servers: it names writes, by which each of them is applied once.
+// identity allocates request IDs, which servers use to deduplicate writes.
 type identity struct {
 	lock     sync.Mutex
-	client   uint64 // 0: none yet.
+	client   uint64 // 0 until the first write.
 	next     uint64
 	oldest   uint64
 	onTheWay map[uint64]bool
-	// The newest revision in any answer: a stamp that is no older than what was read is not too old for a slow
-	// local clock alone.
+	// The highest revision in any response. It is a lower bound for timestamps, so that a slow local clock does not
+	// make a request ID look too old.
 	newestSeen uint64
 }
 
-// nameWrite names a write that was never tried before. finish ends it.
+// allocate returns the ID of a new write. Release it with finish.
 func (it *identity) nameWrite() RequestID {
 	it.lock.Lock()
 	defer it.lock.Unlock()
@@ -37,12 +37,12 @@ func (it *identity) nameWrite() RequestID {
 	return name
 }
 
-// finish says that the write is not tried any more.
+// finish marks a write as no longer in flight.
 func (it *identity) finish(name RequestID) {
 	it.lock.Lock()
 	defer it.lock.Unlock()
 	if name.Client != it.client {
-		return // An id that names nothing new any more.
+		return // The client ID has been retired.
 	}
 	delete(it.onTheWay, name.Sequence)
 	for it.oldest < it.next && !it.onTheWay[it.oldest] {
@@ -59,10 +59,10 @@ func (it *identity) retire(name RequestID) {
 	}
 }
 
-// drawClientID never returns 0. Clones of a VM may share their random state, but hardly the time.
+// newClientID never returns 0. It mixes in the time, because clones of a VM may share their RNG state.
 func drawClientID() uint64 { return max(1, rand.Uint64()^uint64(time.Now().UnixNano())) }
 
-// observe takes note of a revision in an answer.
+// observe records a revision from a response.
 func (it *identity) observe(revision uint64) {
 	it.lock.Lock()
 	defer it.lock.Unlock()

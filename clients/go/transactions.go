@@ -7,20 +7,20 @@ import (
 	pb "quorate/internal/proto"
 )
 
-// Transaction runs Then if all conditions hold, else Else, in one step. Without conditions it is a write of several
-// keys at once.
+// Transaction atomically executes Then if all conditions hold, and Else otherwise. Without conditions, it is an atomic
+// multi-key write.
 type Transaction struct {
 	If         []Condition
 	Then, Else []Operation
 }
 
-// Condition is the state that a key must have.
+// Condition is the expected state of a key.
 type Condition struct {
 	Key    string
 	Expect Expect
 }
 
-// Operation is one of a transaction.
+// Operation is a step of a transaction.
 type Operation struct{ wire *pb.Operation }
 
 // OpPut writes a key.
@@ -30,7 +30,7 @@ func OpPut(key string, value []byte) Operation {
 	}}}
 }
 
-// OpDelete removes a key.
+// OpDelete deletes a key.
 func OpDelete(key string) Operation {
 	return Operation{&pb.Operation{Operation: &pb.Operation_Delete_{
 		Delete: &pb.Operation_Delete{Key: []byte(key)},
@@ -42,19 +42,19 @@ func OpGet(key string) Operation {
 	return Operation{&pb.Operation{Operation: &pb.Operation_Get_{Get: &pb.Operation_Get{Key: []byte(key)}}}}
 }
 
-// Transacted is the answer to a transaction.
+// Transacted is the result of Transact.
 type Transacted struct {
-	// Succeeded: all conditions held, so that Then ran.
+	// Succeeded reports whether all conditions held and Then was executed.
 	Succeeded bool
-	// Revision of all that was written.
+	// Revision is the revision of all of the transaction's writes.
 	Revision uint64
-	// Entries has one for each operation that ran: what a get found; nil of all others.
+	// Entries has one item per executed operation: the entry that a get found, otherwise nil.
 	Entries []*Entry
 	Receipt Receipt
 }
 
-// Transact runs a transaction. That its conditions do not hold is no error: Transacted.Succeeded says so. Where the
-// keyspace has a quota, all keys must lie in one range.
+// Transact executes a transaction. A failed condition is not an error; check Transacted.Succeeded. If the keyspace has
+// a quota, all keys must be in one range.
 //
 // Options: Level, As.
 func (c *Client) Transact(ctx context.Context, transaction Transaction, options ...Option) (*Transacted, error) {
@@ -90,7 +90,7 @@ func operationsOf(operations []Operation) []*pb.Operation {
 	return wire
 }
 
-// writesAny says whether a transaction may write something.
+// writesAny reports whether a transaction may write something.
 func writesAny(request *pb.TxnRequest) bool {
 	return slices.ContainsFunc(slices.Concat(request.Then, request.Otherwise), func(it *pb.Operation) bool {
 		return it.GetGet() == nil

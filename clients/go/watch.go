@@ -15,31 +15,30 @@ import (
 )
 
 const (
-	// A server says after this time how far the watch has come, if nothing happens.
+	// The interval at which the server sends progress notifications on an idle watch.
 	progressTime = 2 * time.Second
-	// A stream that is silent for longer is lost.
+	// A stream without messages for this long is considered broken.
 	silenceMax = 3 * progressTime
 )
 
-// Watch is a watch under way. It tells each committed put and delete once, those of a key in their order. When its
-// connection or node is lost, it goes on at another one. It has one reader at a time.
+// Watch is an active watch. It delivers each committed put and delete exactly once, in order per key. If its connection
+// or node fails, it resumes on another node. Only one goroutine may read from it at a time.
 type Watch struct {
 	messages chan *pb.WatchResponse
 	cancel   context.CancelFunc
 	isClosed atomic.Bool
-	// Closed when the watch has ended, after err was set.
+	// Closed when the watch ends, after err is set.
 	ended chan struct{}
 	err   error
 
-	// Of the message that is being read out.
+	// The unread events of the current message.
 	events    []*pb.WatchEvent
 	positions map[uint64]Position
 	reached   []*pb.WatchPosition
 }
 
-// Watch watches all keys that start with prefix, until ctx ends or the watch is closed. Once it has returned, all that
-// is acknowledged from then on is told. It returns an *Error if no server has taken the watch on within
-// Options.Timeout.
+// Watch watches the keys that start with prefix, until ctx is done or the watch is closed. Every write acknowledged
+// after it returns is delivered. It returns an *Error if no server accepts the watch within Options.Timeout.
 //
 // Options: OneKey, Between, From, After, Previous.
 func (c *Client) Watch(ctx context.Context, prefix string, options ...Option) (*Watch, error) {
@@ -71,16 +70,16 @@ func (c *Client) Watch(ctx context.Context, prefix string, options ...Option) (*
 		defer cancel()
 		watch.err = course.run(watchContext, watch.messages)
 	}()
-	if err := watch.receive(ctx); err != nil { // The first message says where the watch begins.
+	if err := watch.receive(ctx); err != nil { // The first message has the start positions.
 		watch.Close()
 		return nil, err
 	}
 	return watch, nil
 }
 
-// Next waits for the next event. Its errors are that of ctx, after which the watch goes on; ErrClosed; or an *Error
-// where the watch cannot go on: with the reason REVISION_COLLECTED it was away for longer than the keyspace keeps its
-// history.
+// Next waits for the next event. It returns the error of ctx, after which the watch remains usable; ErrClosed; or an
+// *Error if the watch cannot resume. The reason REVISION_COLLECTED means that it was disconnected for longer than the
+// keyspace retains history.
 func (w *Watch) Next(ctx context.Context) (Event, error) {
 	for len(w.events) == 0 {
 		if err := w.receive(ctx); err != nil {
@@ -96,8 +95,8 @@ func (w *Watch) Next(ctx context.Context) (Event, error) {
 	return event, nil
 }
 
-// Events yields all events, and waits for the next one for as long as the watch goes on. It ends when the watch is
-// closed; any other error is the last that it yields.
+// Events iterates over the events, waiting indefinitely for each. The iteration ends when the watch is closed, or after
+// yielding any other error.
 func (w *Watch) Events() iter.Seq2[Event, error] {
 	return func(yield func(Event, error) bool) {
 		for {
@@ -109,9 +108,9 @@ func (w *Watch) Events() iter.Seq2[Event, error] {
 	}
 }
 
-// Positions says where the watch has come to: another one of the same keys goes on there, also in another process, if
-// it is given them with After. No event is lost by that; those that came with the last one in one message may come
-// again, so the best moment is when Next has found nothing.
+// Positions returns the positions from which another watch on the same keys can resume with After, even in another
+// process. Resuming never skips an event, but may repeat those of a partly read message, so prefer to call it after
+// Next has found no event.
 func (w *Watch) Positions() []Position {
 	positions := make([]Position, 0, len(w.positions))
 	for _, position := range w.positions {
@@ -120,14 +119,14 @@ func (w *Watch) Positions() []Position {
 	return positions
 }
 
-// Close ends the watch. It may be called at any time, and more than once.
+// Close closes the watch. It may be called at any time, and more than once.
 func (w *Watch) Close() {
 	w.isClosed.Store(true)
 	w.cancel()
 	<-w.ended
 }
 
-// receive takes the next message.
+// receive waits for the next message.
 func (w *Watch) receive(ctx context.Context) error {
 	select {
 	case message := <-w.messages:
@@ -144,7 +143,7 @@ func (w *Watch) receive(ctx context.Context) error {
 	}
 }
 
-// arrive moves the positions once all events before them are told.
+// advance updates the positions once all events before them have been delivered.
 func (w *Watch) arrive() {
 	if len(w.events) == 0 {
 		move(w.positions, w.reached)
@@ -152,13 +151,13 @@ func (w *Watch) arrive() {
 	}
 }
 
-// course is the way of a watch over its streams. What a server has told moves the positions, and the next stream
-// begins behind them: so no event is lost, and none comes twice.
+// watchState is the state of a watch across streams. Each message advances the positions, and a new stream resumes
+// after them, so no event is lost or duplicated.
 type course struct {
 	link      *link
 	request   *pb.WatchRequest
 	positions map[uint64]Position
-	// How long a server is looked for; 0: for ever, once one has taken the watch on.
+	// The maximum time to find a server. It is 0 (no limit) once a server has accepted the watch.
 	patience time.Duration
 
 	since    time.Time
@@ -167,12 +166,12 @@ type course struct {
 	told     *failure
 }
 
-// seek says that from now on a server is looked for.
+// resetRetries resets the retry state before waiting for the next message.
 func (it *course) seek() {
 	it.since, it.visited, it.failures, it.told = time.Now(), map[int]bool{}, 0, nil
 }
 
-// run hands over what streams tell, and returns why the watch has ended.
+// run forwards messages from successive streams, and returns the error that ended the watch.
 func (it *course) run(ctx context.Context, messages chan<- *pb.WatchResponse) error {
 	for {
 		index := it.link.known.endpoints.pick(it.visited)
@@ -189,7 +188,7 @@ func (it *course) run(ctx context.Context, messages chan<- *pb.WatchResponse) er
 	}
 }
 
-// follow reads one stream until it is lost.
+// follow reads one stream until it fails.
 func (it *course) follow(ctx context.Context, index int, messages chan<- *pb.WatchResponse) *failure {
 	request := proto.Clone(it.request).(*pb.WatchRequest)
 	for _, position := range it.positions {
@@ -197,7 +196,7 @@ func (it *course) follow(ctx context.Context, index int, messages chan<- *pb.Wat
 			Range: position.Range, Revision: position.Revision, Key: position.Key,
 		})
 	}
-	// The first message is there at once if the node is well.
+	// A healthy node sends the first message immediately.
 	silence := min(attemptTime<<min(it.failures, 16), silenceMax)
 	streamContext, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
@@ -222,26 +221,26 @@ func (it *course) follow(ctx context.Context, index int, messages chan<- *pb.Wat
 		if message, err = stream.Recv(); err != nil {
 			break
 		}
-		timer.Stop() // A reader may take its time.
+		timer.Stop() // A slow reader must not time out the stream.
 		stopOpening()
 		it.take(index, message)
 		silence = silenceMax
 		select {
 		case messages <- message:
 		case <-it.link.life.Done():
-		case <-ctx.Done(): // That of the watch: whatever becomes of the stream, the message must not be lost.
+		case <-ctx.Done(): // The watch's context, not the stream's: a stream failure must not drop the message.
 		}
 	}
 	switch {
 	case isSilent.Load():
-		return &failure{problem: fmt.Sprintf("nothing came within %v", silence), isSent: true, isTimeout: true}
+		return &failure{problem: fmt.Sprintf("no message within %v", silence), isSent: true, isTimeout: true}
 	case errors.Is(err, io.EOF):
-		return &failure{problem: "the stream has ended", isSent: true}
+		return &failure{problem: "the stream ended", isSent: true}
 	}
 	return readAttemptFailure(streamContext, err, isSent.Load())
 }
 
-// take takes note of what was told.
+// recordMessage advances the positions and resets the retry state.
 func (it *course) take(index int, message *pb.WatchResponse) {
 	it.link.known.endpoints.isFine(index)
 	move(it.positions, message.Positions)
@@ -249,8 +248,8 @@ func (it *course) take(index int, message *pb.WatchResponse) {
 	it.seek()
 }
 
-// failed returns the pause before the next stream; or what went wrong, if there is to be none: it cannot pass, or the
-// patience is at its end.
+// failed returns the delay before the next stream, or the final error if the failure is permanent or the timeout has
+// expired.
 func (it *course) failed(index int, last *failure) (time.Duration, error) {
 	endpoints := it.link.known.endpoints
 	it.failures++
@@ -279,7 +278,7 @@ func (it *course) failed(index int, last *failure) (time.Duration, error) {
 		return 0, it.giveUp(it.told)
 	}
 	if hasUntried && it.failures == 1 {
-		return 0, nil // Another endpoint may be well.
+		return 0, nil // Another endpoint may be healthy.
 	}
 	return jittered(pause), nil
 }

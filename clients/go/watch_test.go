@@ -65,7 +65,7 @@ func TestAWatchEndsWithItsClientAndByItself(t *testing.T) {
 	watch := startWatch(t, client, "quiet/")
 	time.AfterFunc(20*time.Millisecond, watch.Close)
 	for range watch.Events() {
-		t.Fatal("an event of nothing")
+		t.Fatal("unexpected event")
 	}
 	watch = startWatch(t, client, "quiet/")
 	time.AfterFunc(20*time.Millisecond, client.Close)

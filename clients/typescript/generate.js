@@ -1,5 +1,5 @@
-// Makes src/proto from the .proto files. The compiler and its plugin are not needed to use or test the client, so
-// they are installed into a temporary folder, in fixed versions.
+// Regenerates src/proto from the .proto files. Using or testing the client does not need the compiler and its plugin,
+// so pinned versions are installed in a temporary directory.
 import { execFileSync } from "node:child_process";
 import { cpSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";

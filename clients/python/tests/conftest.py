@@ -1,4 +1,4 @@
-"""A real cluster on this machine, a stand-in for a node that fails as it is told, and `async def` tests."""
+"""Fixtures: a local cluster, a mock node with scripted failures, and support for `async def` tests."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def _no_variables(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def find_program() -> Path | None:
-    """The server, from the variable QUORATE or as cargo has built it."""
+    """Returns the server binary: $QUORATE, or else the one built by cargo."""
     if os.environ.get("QUORATE"):
         return Path(os.environ["QUORATE"]).resolve()
     built = (ROOT / "target" / profile / "quorate" for profile in ("release", "debug"))
@@ -51,7 +51,7 @@ def find_program() -> Path | None:
 
 
 class Cluster:
-    """`quorate dev` with three nodes, in a folder of its own and on free ports."""
+    """A three-node `quorate dev` cluster in its own directory, on free ports."""
 
     def __init__(self, program: Path, folder: Path, *arguments: str) -> None:
         self.program = program
@@ -73,13 +73,13 @@ class Cluster:
         while not ready_file.exists():
             if self._process.poll() is not None or time.monotonic() > give_up_at:
                 self.stop()
-                pytest.fail(f"the cluster did not get ready: {log_file.read_text(errors='replace')}")
+                pytest.fail(f"the cluster did not become ready: {log_file.read_text(errors='replace')}")
             time.sleep(0.02)
         self.ready: dict[str, Any] = json.loads(ready_file.read_text())
         self.endpoints: list[str] = self.ready["endpoints"]
 
     def kill_node(self, node: int) -> None:
-        """Ends a node without a word."""
+        """Kills a node with SIGKILL."""
         os.kill(next(it["pid"] for it in self.ready["nodes"] if it["id"] == node), signal.SIGKILL)
 
     @contextlib.contextmanager
@@ -93,12 +93,12 @@ class Cluster:
             os.kill(pid, signal.SIGCONT)
 
     def run(self, *arguments: str) -> str:
-        """Runs a command of `quorate` against the cluster."""
+        """Runs a `quorate` command against the cluster."""
         command = [self.program, *arguments, "--endpoints", ",".join(self.endpoints)]
         return subprocess.run(command, check=True, capture_output=True, text=True).stdout
 
     def stop(self, *, at_once: bool = False) -> None:
-        """Ends all nodes; with `at_once` they do not wait for those that are lost."""
+        """Stops all nodes. With `at_once`, they do not wait for nodes that were killed."""
         if self._process.poll() is None:
             self._process.send_signal(signal.SIGINT)
             if at_once:
@@ -115,13 +115,13 @@ class Cluster:
 def program() -> Path:
     found = find_program()
     if found is None:
-        pytest.skip("no server: set QUORATE to the program, or run `cargo build`")
+        pytest.skip("no server binary: set QUORATE or run `cargo build`")
     return found
 
 
 @pytest.fixture(scope="session")
 def cluster(program: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """A cluster that tests share, with keyspaces for those with asyncio and for those without."""
+    """A cluster shared by tests, with separate keyspaces for the asyncio and blocking tests."""
     cluster = Cluster(program, tmp_path_factory.mktemp("cluster"))
     try:
         for kind in ("counter", "set", "map"):
@@ -141,13 +141,13 @@ def _place(mode: str) -> Any:
     return pytest.fixture(place, name=mode)
 
 
-# What `connect` is given for a keyspace of that mode.
+# The arguments of `connect` for a keyspace of each mode.
 mixed, strong, eventual = map(_place, ("mixed", "strong", "eventual"))
 
 
 @pytest.fixture
 def start_cluster(program: Path, tmp_path: Path) -> Iterator[Callable[..., Cluster]]:
-    """Starts a cluster of one test, which may kill its nodes; takes further arguments of `quorate dev`."""
+    """Starts a private cluster, whose nodes the test may kill. Extra arguments go to `quorate dev`."""
     clusters: list[Cluster] = []
 
     def start(*arguments: str) -> Cluster:
@@ -160,7 +160,7 @@ def start_cluster(program: Path, tmp_path: Path) -> Iterator[Callable[..., Clust
 
 
 class Node:
-    """What answers as a node would, or fails as it is told, and remembers what it was asked."""
+    """A mock node that records requests and responds or fails as scripted."""
 
     def __init__(self, answer: Callable[[Any, grpc.ServicerContext], Any]) -> None:
         self.requests: list[Any] = []
@@ -189,7 +189,7 @@ class Node:
 
 @pytest.fixture
 def node() -> Iterator[Callable[..., Node]]:
-    """Makes nodes that are stopped after the test."""
+    """Starts mock nodes, and stops them after the test."""
     nodes: list[Node] = []
 
     def start(answer: Callable[[Any, grpc.ServicerContext], Any]) -> Node:
@@ -202,7 +202,7 @@ def node() -> Iterator[Callable[..., Node]]:
 
 
 def refuse(context: grpc.ServicerContext, code: grpc.StatusCode, reason: str, **metadata: str) -> None:
-    """Ends a call with an error as a node gives it."""
+    """Fails a call with an error in the server's format."""
     info = details.ErrorInfo(reason=reason, domain="quorate", metadata=metadata)
     detail = details.Detail(
         type_url="type.googleapis.com/google.rpc.ErrorInfo", value=info.SerializeToString()

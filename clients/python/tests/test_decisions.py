@@ -1,4 +1,4 @@
-"""What is decided without a server: levels, endpoints, names of writes, retries."""
+"""Unit tests that need no server: levels, endpoint selection, request IDs and the retry policy."""
 
 import pytest
 
@@ -97,7 +97,7 @@ def test_endpoints_are_asked_by_turns_and_rest_after_a_failure():
     assert [endpoints.pick(set()) for _ in range(4)] == [0, 1, 2, 0]
     endpoints.rest(1)
     assert endpoints.pick(set()) != 1
-    assert endpoints.pick({0, 2}) == 1, "resting, but not visited"
+    assert endpoints.pick({0, 2}) == 1, "avoided endpoints come before visited ones"
     clock.now += 2
     assert 1 in {endpoints.pick(set()) for _ in range(3)}
 

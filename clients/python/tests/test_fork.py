@@ -1,4 +1,4 @@
-"""A client in a forked process: it has its own client ID and connections, and leaves the parent's alone."""
+"""A forked process gets its own client ID and connections, and does not affect the parent's."""
 
 import os
 import subprocess
@@ -22,7 +22,7 @@ import asyncio, os, signal, sys, quorate, quorate.aio
 ENDPOINTS, PREFIX = sys.argv[1:]
 
 def in_children(work, count=3):
-    # The children exit as programs do, with finalizers. Returns their exit codes.
+    # The children exit normally, running finalizers. Returns their exit codes.
     children = []
     for number in range(count):
         children.append(os.fork())
@@ -129,7 +129,7 @@ def test_a_fork_waits_for_the_call_of_another_thread(node):
         writer = threading.Thread(target=client.put, args=["k", "v"])
         writer.start()
         has_arrived.wait()
-        # What a fork runs first. This process has a gRPC server and must not fork.
+        # Call the fork hooks directly: this process runs a gRPC server and must not fork.
         calls.pause()
         calls.resume()
         assert is_answered.is_set()

@@ -1,4 +1,4 @@
-"""How a client is set up."""
+"""Client configuration."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""What is made, and what is told: generated code, the README, certificates."""
+"""Generated code, README examples and TLS."""
 
 import os
 import re
@@ -44,7 +44,7 @@ EXAMPLES = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 
 @pytest.mark.parametrize("number", range(len(EXAMPLES)))
 def test_the_examples_of_the_readme_run(cluster, number):
-    """Each by itself, and with what its comments say that it prints."""
+    """Runs each example separately, and compares its output with its comments."""
     example = EXAMPLES[number]
     environment = {**os.environ, "QUORATE_ENDPOINTS": ",".join(cluster.endpoints)}
     done = subprocess.run([sys.executable, "-c", example], env=environment, capture_output=True, text=True)

@@ -1,4 +1,4 @@
-"""What happens to those who wait, with threads and with asyncio."""
+"""Blocking, cancellation and concurrency, with threads and with asyncio."""
 
 import asyncio
 import os

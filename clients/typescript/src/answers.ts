@@ -1,69 +1,69 @@
-// What requests are answered with, and how it is read off the wire.
+// Response types, and their conversion from protobuf messages.
 import { create } from "@bufbuild/protobuf";
 import { levelText } from "./levels.js";
 import * as kv from "./proto/quorate/v1/kv_pb.js";
 
-// A byte order mark is part of the value.
+// Keep a byte order mark: it is part of the value.
 const utf8 = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 
-/** What was really delivered. */
+/** Describes how a request was served, including the consistency level achieved. */
 export interface Receipt {
-  /** The level that was met, as `linearizable`; undefined if this version does not know it. */
+  /** The level achieved, such as `linearizable`, or undefined if this client version does not recognize it. */
   readonly level: string | undefined;
-  /** Its place in the ladder, from 0. */
+  /** The zero-based index of that level in the ladder. */
   readonly rung: number;
-  /** The node that served. */
+  /** The ID of the node that served the request. */
   readonly node: number;
-  /** As what it served. */
+  /** The role of that node for this request. `stand_in` is a fallback node. */
   readonly role: "leader" | "follower" | "primary" | "stand_in" | "unspecified";
-  /** The range of keys that served. */
+  /** The ID of the range that served the request. */
   readonly range: bigint;
-  /** Nodes known to have taken part. */
+  /** The nodes known to have participated. */
   readonly replicas: readonly number[];
-  /** Nodes that took part in the place of others. */
+  /** Fallback nodes that participated in place of replicas. */
   readonly standIns: readonly number[];
-  /** Of the write, or of the state that was read: microseconds since 1970. */
+  /** The revision of the write, or of the state that was read, in microseconds since the Unix epoch. */
   readonly revision: bigint;
-  /** The greatest age of what was read, milliseconds; undefined: no bound is known. */
+  /** An upper bound on the age of the data in milliseconds, or undefined if no bound is known. */
   readonly stalenessMs: number | undefined;
-  /** Values exist that the log has not committed yet. */
+  /** Whether there are values that have not been committed to the log yet. */
   readonly tentative: boolean;
-  /** Concurrent values beside the first. */
+  /** The number of concurrent values in addition to the first. */
   readonly siblings: number;
-  /** Committed values that a put has replaced and its client had not seen. */
+  /** The number of committed values that a put replaced without its client having seen them. */
   readonly replacedUnseen: number;
-  /** The answer is that of an earlier attempt of the same request. */
+  /** Whether this is the stored result of an earlier attempt of the same request. */
   readonly replayed: boolean;
-  /** Of a ladder: why the levels above the one that was met were not. */
+  /** The reason why each earlier level of the ladder failed. */
   readonly failed: readonly string[];
-  /** With `bestAvailable`: what the session had seen and the answer may not show; empty: nothing. */
+  /** With `bestAvailable`, what the session has seen that the response may lack. Empty if nothing is missing. */
   readonly sessionMissing: string;
-  /** Of the node that served; empty: it has none. */
+  /** The region of the serving node, or empty if it has none. */
   readonly region: string;
-  /** The round trip to that region from the node that was asked, microseconds; 0: it is the same one. */
+  /** The round-trip time from the contacted node to that region in microseconds, or 0 within one region. */
   readonly distanceUs: number;
-  /** A linearizable read was served by the leader's lease: it rests on the clocks. */
+  /** Whether a linearizable read was served under the leader's lease, which relies on clocks. */
   readonly byLease: boolean;
-  /** How long it took, as the serving node saw it, microseconds. */
+  /** The latency measured by the serving node, in microseconds. */
   readonly totalUs: number;
-  /** What has been seen of the key: a write that is given it replaces that and nothing else. */
+  /** The key's causal context. A write that passes it replaces exactly the values that were seen. */
   readonly context: Uint8Array;
-  /** Empty: the request had none. A session remembers it by itself. */
+  /** The session token, or empty if the request had none. Sessions track it automatically. */
   readonly sessionToken: Uint8Array;
 }
 
 /** A key and its value. */
 export class Entry {
   readonly key: Uint8Array;
-  /** Empty if only keys were asked for. */
+  /** Empty if only keys were requested. */
   readonly value: Uint8Array;
-  /** Of the write that made it so: microseconds since 1970. */
+  /** The revision of the write that set this value, in microseconds since the Unix epoch. */
   readonly revision: bigint;
-  /** After which the key may be gone; undefined: it stays. */
+  /** The time after which the key may be deleted, or undefined if it does not expire. */
   readonly expiresAt: Date | undefined;
-  /** The name of an eventual write; empty: a committed value. */
+  /** The dot (unique ID) of an eventual write, or empty for a committed value. */
   readonly dot: string;
-  /** Of a row of a scan at an eventual level: values beside this one, which a get shows. */
+  /** In a scan at an eventual level, the number of other concurrent values. Use a get to read them. */
   readonly siblings: number;
 
   constructor(wire: kv.KeyValue) {
@@ -86,17 +86,19 @@ export class Entry {
   }
 }
 
-/** The answer to a get. */
+/** The result of a get. */
 export class Got {
-  /** Undefined: there is no such key. */
+  /** The value, or undefined if the key does not exist. */
   readonly value: Uint8Array | undefined;
-  /** Of the write that made it so; 0: there is no such key, or the value is not committed yet. */
+  /**
+   * The revision of the write that set this value, or 0 if the key does not exist or the value is not committed yet.
+   */
   readonly revision: bigint;
-  /** After which the key may be gone; undefined: it stays. */
+  /** The time after which the key may be deleted, or undefined if it does not expire. */
   readonly expiresAt: Date | undefined;
-  /** Values that were written concurrently, beside this one. */
+  /** Other values that were written concurrently with this one. */
   readonly siblings: readonly Entry[];
-  /** No replica of the key was among the nodes that were asked: there may be more than is shown. */
+  /** Whether none of the queried nodes was a replica of the key, so the result may be incomplete. */
   readonly partial: boolean;
   readonly receipt: Receipt;
 
@@ -109,37 +111,37 @@ export class Got {
     this.receipt = readReceipt(wire.receipt);
   }
 
-  /** The value as text; undefined: there is no such key. Throws a TypeError if it is not UTF-8. */
+  /** The value as text, or undefined if the key does not exist. Throws a TypeError if it is not UTF-8. */
   get text(): string | undefined {
     return this.value && utf8.decode(this.value);
   }
 }
 
-/** The answer to a put. */
+/** The result of a put. */
 export interface Written {
-  /** The key's new revision; 0 at eventual levels. */
+  /** The key's new revision, or 0 at eventual levels. */
   readonly revision: bigint;
-  /** The name of an eventual write; empty: it is committed. */
+  /** The dot (unique ID) of an eventual write, or empty for a committed write. */
   readonly dot: string;
   readonly receipt: Receipt;
 }
 
-/** The answer to a delete. */
+/** The result of a delete. */
 export interface Deleted {
-  /** Whether there was something to delete. */
+  /** Whether the key existed. */
   readonly deleted: boolean;
-  /** Of the delete; 0 at eventual levels. */
+  /** The revision of the delete, or 0 at eventual levels. */
   readonly revision: bigint;
   readonly receipt: Receipt;
 }
 
-/** The answer to a compare-and-set. */
+/** The result of a compare-and-set. */
 export interface Swapped {
-  /** Whether the key was as expected, and is written. */
+  /** Whether the comparison succeeded and the key was written. */
   readonly succeeded: boolean;
-  /** The key's new revision; 0: it was not written. */
+  /** The key's new revision, or 0 if it was not written. */
   readonly revision: bigint;
-  /** What is there instead of what was expected; undefined: no such key, or the answer is `replayed`. */
+  /** The current entry if the comparison failed; undefined if the key does not exist or the result is `replayed`. */
   readonly current: Entry | undefined;
   readonly receipt: Receipt;
 }
@@ -147,7 +149,7 @@ export interface Swapped {
 /** One page of a scan. */
 export interface ScanPage {
   readonly entries: readonly Entry[];
-  /** The moment that all pages show. */
+  /** The revision of the snapshot that all pages are read from. */
   readonly revision: bigint;
   readonly receipt: Receipt;
 }

@@ -1,8 +1,8 @@
-// One request through all its attempts: where each goes, how long it may take, whether another one may follow, and
-// what is said when none succeeds. Nothing here waits or sends.
+// Retry policy: the endpoint and timeout of each attempt, whether to retry, and which error to report. This module does
+// no I/O.
 //
-// A named write may be sent any number of times, for the range knows its name; reads change nothing. The eventual
-// store remembers names at one node only: there puts and deletes may be applied again, which does no harm.
+// Reads are always safe to retry, and so are writes with a request ID, because the range deduplicates them. The
+// eventual store deduplicates only per node, so puts and deletes may be applied twice there, which is harmless.
 import { create, type DescMethodUnary, type Message, toBinary } from "@bufbuild/protobuf";
 import type { Endpoints } from "./endpoints.js";
 import { type Effect, ended, invalid, QuorateError, type RequestId } from "./errors.js";
@@ -12,39 +12,39 @@ import { type Consistency, Level, type Receipt, RequestIdSchema } from "./proto/
 import { Identity } from "./request-ids.js";
 
 const TIMEOUT_MAX_MS = 3_600_000;
-/** No server takes a larger one. A value of the greatest size fits with its key and what goes with it. */
+/** The server's message size limit. It fits a value of the maximum size, its key and the other fields. */
 export const MESSAGE_MAX_BYTES = 24 << 20;
-/** Time of the first attempt; each that runs out of time doubles it for the next. */
+/** The timeout of the first attempt. It doubles after each attempt that times out. */
 const ATTEMPT_MS = 1000;
-/** A shorter attempt would only be cut off, and put an unknown outcome in the place of a clear refusal. */
+/** A shorter attempt would likely time out, and turn a definite rejection into an unknown outcome. */
 const RETRY_MS_MIN = 50;
 const BACKOFF_MS_FIRST = 5;
 const BACKOFF_MS_MAX = 200;
-/** The longest pause that a server's suggestion is followed for. */
+/** The upper bound on a retry delay suggested by a server. */
 export const RETRY_AFTER_MS_MAX = 2000;
 const RENAMES_MAX = 2;
 
-// The range itself has decided on the name that all attempts carried, and remembers it.
+// With these reasons, the range has recorded a final result for the request ID that all attempts share.
 const DECIDED = new Set(["COMPARE_FAILED", "ALREADY_EXISTS", "BELOW_WINDOW"]);
 const NODES_TROUBLE = new Set(["NODE_STOPPING", "CLOCK_OFFSET"]);
 
-/** Refuses times that are zero, or longer than servers take. */
+/** Rejects timeouts that are zero or exceed the server's maximum. */
 export function checkTimeout(timeout: number): number {
   if (timeout >= 1 && timeout <= TIMEOUT_MAX_MS) return timeout;
   throw invalid("timeout", `${timeout} ms; allowed: 1 to ${TIMEOUT_MAX_MS}`);
 }
 
-/** Between half and whole, so that clients that failed together do not come back together. */
+/** Returns a random delay of 50 to 100% of the maximum, so that clients do not retry in lockstep. */
 export function jittered(longest: number): number {
   return longest * (0.5 + Math.random() / 2);
 }
 
-/** The pause after so many failures before this one, milliseconds. */
+/** Returns the exponential backoff in milliseconds, given the number of earlier failures. */
 export function backoff(failures: number): number {
   return Math.min(BACKOFF_MS_FIRST * 2 ** Math.min(failures, 16), BACKOFF_MS_MAX);
 }
 
-/** What a client learns by the way, shared by all that have its connections. */
+/** State shared by all clients that use the same connections. */
 export class Known {
   readonly identity = new Identity();
   /** Keyspaces whose default level is an eventual one. */
@@ -53,12 +53,12 @@ export class Known {
   constructor(readonly endpoints: Endpoints) {}
 }
 
-/** What requests have in common, as far as they have it. */
+/** Fields that are common to most requests. */
 type Request = Message & { keyspace?: string; consistency?: Consistency; requestId?: RequestId };
 
-/** A request on its way. */
+/** The retry state of one request. */
 export class Errand {
-  /** As it is sent. */
+  /** The serialized request. */
   bytes!: Uint8Array;
   readonly #request: Request;
   readonly #isWrite: boolean;
@@ -68,13 +68,13 @@ export class Errand {
   #attempts = 0;
   #timeouts = 0;
   #renames = 0;
-  /** Some attempt may have been applied, and no answer has said otherwise since. */
+  /** Whether an attempt may have been applied and no later response has ruled that out. */
   #maybeApplied = false;
   #told: Failure | undefined;
-  /** A name that this errand has made up, and must give back. */
+  /** The request ID, if it was allocated here and must be released. */
   #ownName: RequestId | undefined;
 
-  /** `request` has a place for a name if it is a write. */
+  /** A request is a write if it has a `requestId` field. */
   constructor(
     private readonly known: Known,
     private readonly method: DescMethodUnary,
@@ -89,7 +89,7 @@ export class Errand {
     this.#seal();
   }
 
-  /** The endpoint of the next attempt, and how many milliseconds it may take. Throws if time is up. */
+  /** Returns the endpoint and timeout in milliseconds for the next attempt. Throws if the deadline has passed. */
   begin(): { index: number; timeout: number } {
     const left = this.#left();
     if (this.#attempts > 0 && left < RETRY_MS_MIN) throw this.#error();
@@ -99,14 +99,14 @@ export class Errand {
     return { index: this.#index, timeout: Math.max(1, Math.min(left, ATTEMPT_MS * 2 ** Math.min(this.#timeouts, 16))) };
   }
 
-  /** Where the current attempt goes. */
+  /** Returns the target of the current attempt. */
   target(): Target {
     return { index: this.#index, alternatives: this.known.endpoints.others(this.#visited), left: this.#left() };
   }
 
   /**
-   * Takes note of a failed attempt. Returns the pause before the next one, milliseconds. Throws what went wrong if
-   * there is to be none.
+   * Records a failed attempt and returns the delay before the next one, in milliseconds. Throws the final error if the
+   * request must not be retried.
    */
   failed(failure: Failure): number {
     const { endpoints } = this.known;
@@ -127,7 +127,7 @@ export class Errand {
     this.#told = tellingMore(this.#told, failure);
     if (!hasUntried) {
       this.#visited.clear();
-      // One node has said so, and no other knows better.
+      // All endpoints were tried, and none succeeded.
       if (isOneNodesView(this.#told)) throw this.#error(failure);
     }
     if (isRenamed) {
@@ -142,7 +142,7 @@ export class Errand {
     return jittered(pause);
   }
 
-  /** Takes note of what an answer tells by the way. */
+  /** Updates the shared state from a successful response. */
   answered(receipt: Receipt | undefined): void {
     this.known.endpoints.isFine(this.#index);
     if (receipt === undefined) return;
@@ -153,13 +153,13 @@ export class Errand {
     else eventualKeyspaces.delete(this.#request.keyspace ?? "");
   }
 
-  /** What is thrown where the request is given up; `failure` is that of the attempt it was in. */
+  /** Returns the error for an aborted request. `failure` is the result of the interrupted attempt. */
   ended(signal: AbortSignal | undefined, failure?: Failure): QuorateError {
     if (failure !== undefined) this.#maybeApplied ||= effectOf(failure) !== "none";
     return ended(signal, this.#fate(failure));
   }
 
-  /** The request is not tried any more. */
+  /** Releases the request ID. No further attempts follow. */
   close(): void {
     if (this.#ownName !== undefined) this.known.identity.finish(this.#ownName);
     this.#ownName = undefined;
@@ -169,7 +169,7 @@ export class Errand {
     return this.timeout - (this.clock() - this.#started);
   }
 
-  /** Names a write that has no name, and puts the request into bytes. */
+  /** Allocates a request ID for a write that has none, and serializes the request. */
   #seal(): void {
     if (this.#isWrite && this.#request.requestId === undefined) {
       this.#ownName = this.known.identity.nameWrite();
@@ -182,7 +182,7 @@ export class Errand {
     }
   }
 
-  /** The eventual store has no leaders: the node that has what this client wrote is the best one. */
+  /** Picks an endpoint. The eventual store has no leaders, so it prefers the node that has this client's writes. */
   #pick(): number {
     const rungs = this.#request.consistency?.rungs ?? [];
     const isEventual =
@@ -193,20 +193,21 @@ export class Errand {
     return isEventual ? endpoints.pickAtHand(this.#visited) : endpoints.pick(this.#visited);
   }
 
-  /** Milliseconds; undefined: there is no use in trying again. */
+  /** Returns the retry delay in milliseconds, or undefined if retrying cannot help. */
   #pauseAfter(failure: Failure, hasUntried: boolean): number | undefined {
     const { refusal } = failure;
     if (refusal === undefined) return hasUntried ? 0 : backoff(this.#attempts - 1);
     if (!refusal.isRetryable) return hasUntried && isOneNodesView(failure) ? 0 : undefined;
     if (hasUntried && NODES_TROUBLE.has(refusal.reason)) return 0;
-    // Of an overload the suggestion protects the server. Else a leader may be there any moment.
+    // Honor the suggested delay under overload. Otherwise retry soon: a leader may be elected at any time.
     const longest = refusal.reason === "OVERLOADED" ? RETRY_AFTER_MS_MAX : BACKOFF_MS_MAX;
     return Math.max(Math.min(refusal.retryAfter ?? 0, longest), backoff(this.#attempts - 1));
   }
 
   /**
-   * Whether the write is surely not done, and its request ID is taken or too old: only this client can know, because it
-   * chose the ID. `BELOW_WINDOW` with the effect `none` is different: a query for the outcome closed the ID.
+   * Whether the write can be retried under a new request ID: it was definitely not applied, and its ID is reused or too
+   * old. Only this client can know that, because it chose the ID. `BELOW_WINDOW` with the effect `none` does not
+   * qualify: it means that an outcome query closed the ID.
    */
   #mayRename(failure: Failure): boolean {
     const isTooOld = failure.refusal?.reason === "BELOW_WINDOW" && failure.refusal.effect !== "none";
@@ -218,7 +219,7 @@ export class Errand {
     );
   }
 
-  /** What all attempts together may have done. */
+  /** Returns the combined result of all attempts. */
   #fate(last?: Failure): { effect: Effect; requestId?: RequestId; attempts: number } {
     const attempts = this.#attempts;
     if (!this.#isWrite) return { effect: "none", attempts };
@@ -231,7 +232,7 @@ export class Errand {
     const refusal = this.#told?.refusal;
     if (refusal !== undefined) return new QuorateError(refusal.message, { ...refusal, ...this.#fate(last) });
     const waited = this.clock() - this.#started;
-    return noAnswer(this.#told?.problem ?? "time was up", waited, this.known.endpoints, this.#fate(last));
+    return noAnswer(this.#told?.problem ?? "timed out", waited, this.known.endpoints, this.#fate(last));
   }
 }
 
@@ -240,7 +241,7 @@ function isReusedId({ refusal }: Failure): boolean {
   return refusal?.reason === "REQUEST_ID_REUSED" && refusal.effect === "none";
 }
 
-/** What is thrown where no server has given an answer. `waited` is in milliseconds. */
+/** Returns the error for a request that no server responded to. `waited` is in milliseconds. */
 export function noAnswer(
   problem: string,
   waited: number,
@@ -248,8 +249,9 @@ export function noAnswer(
   fate: { effect?: Effect; requestId?: RequestId; attempts: number },
 ): QuorateError {
   const attempts = fate.attempts === 1 ? "1 attempt" : `${fate.attempts} attempts`;
+  const seconds = (waited / 1000).toFixed(1);
   return new QuorateError(
-    `no answer within ${(waited / 1000).toFixed(1)} s in ${attempts} at ${endpoints.addresses.join(", ")}: ${problem}`,
+    `no response within ${seconds} s in ${attempts} at ${endpoints.addresses.join(", ")}: ${problem}`,
     { ...fate, reason: "NO_ANSWER", isRetryable: true },
   );
 }

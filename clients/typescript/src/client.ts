@@ -1,4 +1,4 @@
-// The client's operations. Where a request goes, and whether it is sent again, is decided in attempts.ts.
+// The client API. Endpoint selection and retries are in attempts.ts.
 import type { DescMessage, DescMethodUnary, MessageInitShape } from "@bufbuild/protobuf";
 import { type Deleted, Entry, Got, readReceipt, type ScanPage, type Swapped, type Written } from "./answers.js";
 import { invalid, type RequestId } from "./errors.js";
@@ -10,90 +10,90 @@ import { type ConsistencySchema, type ExpectSchema, Kv } from "./proto/quorate/v
 import { type Data, data, ttlMillis } from "./values.js";
 import { Watch, type WatchOptions } from "./watch.js";
 
-/** The token with which a session begins: nothing seen yet. */
+/** The token of a new session that has not seen anything yet. */
 const SESSION_BEGIN = new Uint8Array(1);
 
-/** What all requests take. */
+/** Options common to all requests. */
 export interface RequestOptions {
   /**
-   * The consistency of this request, as `stale` or `linearizable@200ms > eventual:one`. Else the keyspace's default,
-   * which is `linearizable`, and `eventual:quorum` in eventual keyspaces. The receipt says what was delivered.
+   * The consistency level or ladder, such as `stale` or `linearizable@200ms > eventual:one`. Defaults to the keyspace's
+   * level: `linearizable`, or `eventual:quorum` in eventual keyspaces. The receipt reports the level achieved.
    */
   level?: string;
-  /** Milliseconds that it may take with all its retries. Else the client's. */
+  /** The timeout in milliseconds, including retries. Defaults to the client's timeout. */
   timeout?: number;
-  /** Ends the request: it rejects with the reason `ABORTED`, and the `effect` says what became of a write. */
+  /** Aborts the request. It rejects with the reason `ABORTED`, and `effect` reports whether a write was applied. */
   signal?: AbortSignal;
 }
 
 export interface GetOptions extends RequestOptions {
-  /** Read as of this revision. */
+  /** Read at this revision. */
   at?: bigint;
-  /** Linearizable reads also see each eventual write that a majority had acknowledged before. */
+  /** Make a linearizable read also see all eventual writes already acknowledged by a majority. */
   fence?: boolean;
   /**
-   * Of a session that cannot be shown all that it has seen: the best there is, instead of an error. The receipt says
+   * If the session guarantee cannot be met, return the best available data instead of an error. The receipt reports
    * what is missing.
    */
   bestAvailable?: boolean;
 }
 
 export interface WriteOptions extends RequestOptions {
-  /** As in `GetOptions`. */
+  /** See `GetOptions`. */
   fence?: boolean;
-  /** The `requestId` of an earlier error. The write is then applied once over all attempts. */
+  /** The `requestId` of an earlier error, to retry that write and apply it at most once. */
   requestId?: RequestId;
 }
 
 export interface PutOptions extends WriteOptions {
-  /** Milliseconds after which the key goes. Else the keyspace's default. */
+  /** The time to live in milliseconds. Defaults to the keyspace's TTL. */
   ttl?: number;
   /**
-   * What the write replaces, from the receipt of a get. Undefined: what the server sees; empty: nothing, so that the
-   * value stands beside what is there.
+   * The causal context from the receipt of a get, which selects the values to replace. By default, the write replaces
+   * all values that the server has seen. An empty context replaces nothing and adds a sibling.
    */
   context?: Uint8Array;
-  /** The key goes with this lease. */
+  /** Attach the key to this lease, so that it is deleted when the lease ends. */
   lease?: Lease | bigint;
 }
 
 export interface DeleteOptions extends WriteOptions {
-  /** Only if the key has this revision; else the request fails with the reason `COMPARE_FAILED`. */
+  /** Delete only if the key has this revision, otherwise fail with the reason `COMPARE_FAILED`. */
   ifRevision?: bigint;
-  /** As in `PutOptions`. */
+  /** See `PutOptions`. */
   context?: Uint8Array;
 }
 
-/** The state that a key must have: a value, a revision, or none at all. */
+/** The expected state of a key: a value, a revision, or absence. */
 export type Expected = { expect: Data } | { revision: bigint } | { absent: true };
 
 export type CompareAndSetOptions = Omit<PutOptions, "context"> & Expected;
 
 export interface ScanOptions extends RequestOptions {
-  /** The first key, instead of a prefix. */
+  /** The first key of the range (inclusive). Use it instead of a prefix. */
   start?: Data;
-  /** Keys before this one. */
+  /** The end of the range (exclusive). */
   end?: Data;
-  /** At most so many entries. */
+  /** The maximum number of entries. */
   limit?: number;
-  /** The last key first. */
+  /** Iterate in descending order. */
   reverse?: boolean;
-  /** Leave the values away. */
+  /** Omit the values. */
   keysOnly?: boolean;
-  /** As of this revision. */
+  /** Read at this revision. */
   at?: bigint;
 }
 
 /**
- * A client of a cluster. Connections are made when the first request needs them, so this succeeds while no server is
- * up. Throws a QuorateError with the reason `FIELD_INVALID`.
+ * Creates a client. Connections are opened lazily, so this succeeds even if no server is running. Throws a QuorateError
+ * with the reason `FIELD_INVALID` if an option is invalid.
  */
 export function connect(options: ConnectOptions = {}): Client {
   const settings = readOptions(options);
   return new Client(new Link(settings), settings.keyspace);
 }
 
-/** What a client and a session have in common. All of it rejects with QuorateError. */
+/** Operations shared by Client and Session. They reject with a QuorateError on failure. */
 abstract class Operations {
   protected readonly levelOfReads: string | undefined = undefined;
   protected sessionToken: Uint8Array = new Uint8Array();
@@ -101,11 +101,11 @@ abstract class Operations {
   /** @internal */
   constructor(
     protected readonly link: Link,
-    /** The keyspace that requests go to. */
+    /** The keyspace that requests are sent to. */
     readonly keyspaceName: string,
   ) {}
 
-  /** Reads a key. The answer has no value if there is no such key. */
+  /** Reads a key. The result has no value if the key does not exist. */
   async get(key: Data, options: GetOptions = {}): Promise<Got> {
     const request = {
       keyspace: this.keyspaceName,
@@ -132,7 +132,7 @@ abstract class Operations {
     return { revision, dot, receipt: readReceipt(receipt) };
   }
 
-  /** Removes a key. Removing what is not there succeeds. */
+  /** Deletes a key. Deleting a key that does not exist succeeds. */
   async delete(key: Data, options: DeleteOptions = {}): Promise<Deleted> {
     const request = {
       keyspace: this.keyspaceName,
@@ -147,8 +147,8 @@ abstract class Operations {
   }
 
   /**
-   * Writes a key if it has the value `expect`, or this `revision`, or is `absent`: name one of them. If it was not so,
-   * the answer has what is there.
+   * Writes a key if it has the value `expect`, has the given `revision`, or is `absent`. Set exactly one of the three.
+   * If the comparison fails, the result has the current entry.
    */
   async compareAndSet(key: Data, value: Data, options: CompareAndSetOptions): Promise<Swapped> {
     const request = {
@@ -166,12 +166,12 @@ abstract class Operations {
   }
 
   /**
-   * The entries of all keys that start with `prefix`, or from `start` up to `end`, in the order of keys. Pages are read
-   * as they are needed and have the timeout each; all show one moment.
+   * Iterates in key order over the keys that start with `prefix`, or from `start` to `end`. Pages are fetched lazily
+   * from one snapshot, and the timeout applies to each page.
    */
   scan(prefix: Data = "", options: ScanOptions = {}): Scan {
     const { limit = Infinity } = options;
-    if (!(limit >= 0)) throw invalid("limit", `${limit}; allowed: 0 and more`);
+    if (!(limit >= 0)) throw invalid("limit", `${limit}; allowed: 0 or more`);
     const request = {
       keyspace: this.keyspaceName,
       prefix: data(prefix, "prefix"),
@@ -182,9 +182,9 @@ abstract class Operations {
       atRevision: options.at,
     };
     const level = options.level ?? this.levelOfReads;
-    this.consistency(level); // What is wrong with it is said now, not at the first page.
+    this.consistency(level); // Validate the level now instead of on the first page.
     return new Scan(async (pageToken, left) => {
-      // 0 asks for a full page; past 32 bits the pages end first.
+      // 0 requests a full page. A page reaches its size limit long before 2^32 entries.
       const page = { ...request, pageToken, limit: left < 2 ** 32 ? left : 0, consistency: this.consistency(level) };
       return this.run(Kv.method.scan, page, options);
     }, limit);
@@ -211,11 +211,11 @@ abstract class Operations {
 }
 
 /**
- * A connection to a cluster, and a keyspace in it. Made by `connect`. It can be shared: requests do not wait for each
- * other. Keys and values are strings, which go as UTF-8, or bytes. All times are in milliseconds.
+ * A client for one keyspace of a cluster, created by `connect`. Concurrent requests do not block each other. Keys and
+ * values are bytes, or strings, which are encoded as UTF-8. All durations are in milliseconds.
  */
 export class Client extends Operations {
-  /** Closes the connections, also those of its sessions and keyspaces. What is under way fails. */
+  /** Closes the connections, which are shared with its sessions and keyspace clients. Requests in flight fail. */
   async close(): Promise<void> {
     this.link.wires.close();
   }
@@ -224,22 +224,22 @@ export class Client extends Operations {
     await this.close();
   }
 
-  /** The same client in another keyspace. Closing one of them closes both. */
+  /** Returns a client for another keyspace that shares this one's connections. Closing either closes both. */
   keyspace(name: string): Client {
     return new Client(this.link, checkKeyspace(name));
   }
 
   /**
-   * A session: it reads what it has written and read, or newer, through any node. With the `token` of an earlier one it
-   * goes on where that has ended.
+   * Starts a session, which guarantees read-your-writes and monotonic reads on any node. Pass the `token` of an earlier
+   * session to resume it.
    */
   session(token: Uint8Array = SESSION_BEGIN): Session {
     return new Session(this.link, this.keyspaceName, token);
   }
 
   /**
-   * Watches all keys that start with `prefix`, or others that the options name. Once this has resolved, all that is
-   * acknowledged from then on is told.
+   * Watches the keys that start with `prefix`, or those selected by the options. Every write acknowledged after the
+   * promise resolves is delivered.
    */
   watch(prefix: Data = "", options: WatchOptions = {}): Promise<Watch> {
     const { wires, known, settings } = this.link;
@@ -247,16 +247,16 @@ export class Client extends Operations {
   }
 
   /**
-   * A lease that is kept alive until it is revoked. The keys that were put with it then go at once; if this program
-   * ends without a word, after `ttl` milliseconds.
+   * Grants a lease, and keeps it alive until it is revoked. Attached keys are deleted immediately on revocation, or
+   * after `ttl` milliseconds if this process dies.
    */
   lease(ttl: number, options: { signal?: AbortSignal } = {}): Promise<Lease> {
     return Lease.grant(this.link, this.keyspaceName, ttl, options.signal);
   }
 
   /**
-   * Takes a lock, which is the key `name`, and keeps it until `unlock`. Rejects with the reason `LOCK_TAKEN` if others
-   * held it for all the time that it was waited for.
+   * Acquires the lock stored in the key `name`, and holds it until `unlock`. Rejects with the reason `LOCK_TAKEN` if
+   * the wait times out.
    */
   lock(name: Data, options: LockOptions = {}): Promise<Lock> {
     return Lock.take(this, this.link, name, options);
@@ -264,10 +264,10 @@ export class Client extends Operations {
 }
 
 /**
- * A client that remembers what it has read and written: each request sees at least that. Made by `Client.session`.
+ * A client whose requests see all of its earlier reads and writes. Created by `Client.session`.
  *
- * Reads have the level `session` if they name none. Its requests follow each other: one that is begun before another
- * has ended may not see what that one does.
+ * Reads default to the level `session`. The guarantee applies to sequential requests: concurrent requests may not see
+ * each other's effects.
  */
 export class Session extends Operations {
   protected override readonly levelOfReads = "session";
@@ -278,7 +278,7 @@ export class Session extends Operations {
     this.sessionToken = token;
   }
 
-  /** What this session has seen. Another one goes on with it, also in another process. */
+  /** The session token. Pass it to `Client.session` to resume the session, even in another process. */
   get token(): Uint8Array {
     return this.sessionToken;
   }
@@ -297,7 +297,7 @@ export class Session extends Operations {
 
 type ReadPage = (pageToken: Uint8Array, left: number) => Promise<Answer<typeof Kv.method.scan.output>>;
 
-/** The entries of a scan, one by one; `pages` has them with their receipts. */
+/** An iterable over the entries of a scan. Use `pages` to also get the receipts. */
 export class Scan implements AsyncIterable<Entry> {
   /** @internal */
   constructor(
@@ -309,7 +309,7 @@ export class Scan implements AsyncIterable<Entry> {
     for await (const page of this.pages()) yield* page.entries;
   }
 
-  /** Page by page, each read when it is asked for. */
+  /** Iterates over the pages, fetching each on demand. */
   async *pages(): AsyncGenerator<ScanPage, void, void> {
     let left = this.limit;
     let pageToken: Uint8Array = new Uint8Array();
@@ -331,7 +331,7 @@ function leaseId(lease: Lease | bigint | undefined): bigint | undefined {
 function expected(options: object): MessageInitShape<typeof ExpectSchema> {
   const { expect, revision, absent }: { expect?: Data; revision?: bigint; absent?: boolean } = options;
   if ([expect !== undefined, revision !== undefined, absent === true].filter(Boolean).length !== 1) {
-    throw invalid("expect", "name one state that the key must have: expect, revision or absent");
+    throw invalid("expect", "set exactly one of expect, revision and absent");
   }
   if (expect !== undefined) return { state: { case: "value", value: data(expect, "expect") } };
   if (revision !== undefined) return { state: { case: "revision", value: revision } };

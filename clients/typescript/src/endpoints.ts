@@ -1,9 +1,9 @@
-// Which endpoint to ask next, and which one to let rest.
+// Endpoint selection and health tracking.
 
-/** How long an endpoint that failed is passed over while others are well. */
+/** How long a failed endpoint is avoided while others are healthy. */
 const REST_MS = 1000;
 
-/** What is known of a client's endpoints, by their index. */
+/** The health of a client's endpoints, by index. */
 export class Endpoints {
   readonly #restUntil: number[];
   readonly #respondedAt: number[];
@@ -22,7 +22,7 @@ export class Endpoints {
     return this.addresses.length;
   }
 
-  /** By turns, first those that are well and not visited, last any. */
+  /** Picks an endpoint in round-robin order, preferring unvisited and then healthy ones. */
   pick(visited: ReadonlySet<number>): number {
     const order = this.#from(this.#turn++ % this.count);
     return (
@@ -34,8 +34,8 @@ export class Endpoints {
   }
 
   /**
-   * For the eventual store: always the same one, as long as it is well, so that what this client writes meets what it
-   * has written.
+   * Picks the same endpoint for as long as it is healthy, so that in the eventual store a write sees this client's
+   * earlier writes.
    */
   pickAtHand(visited: ReadonlySet<number>): number {
     const found = this.#from(this.#atHand).find((index) => !visited.has(index) && this.#isWell(index));
@@ -44,12 +44,12 @@ export class Endpoints {
     return found;
   }
 
-  /** Passes the endpoint over for a while. */
+  /** Avoids the endpoint temporarily. */
   rest(index: number): void {
     this.#restUntil[index] = this.clock() + REST_MS;
   }
 
-  /** Takes note that the endpoint answered. */
+  /** Records that the endpoint served a request. */
   isFine(index: number): void {
     this.#restUntil[index] = 0;
     this.noteResponse(index);

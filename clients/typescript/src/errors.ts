@@ -1,20 +1,20 @@
-// What a caller sees when a request fails: why, and what it did to the data.
+// Errors. Each reports why a request failed and its effect on the data.
 
 /**
- * What a failed request did to the data. `none`: nothing was changed, and nothing will be. `applied`: it took effect,
- * though it failed. `unknown`: it may have taken effect, or may still do so.
+ * The effect of a failed request on the data. `none`: nothing was changed, and nothing will be. `applied`: the request
+ * took effect despite the error. `unknown`: it may have taken effect, or may still do so.
  */
 export type Effect = "none" | "applied" | "unknown";
 
-/** Names a write. Sent again under the same name, it is applied once. */
+/** Identifies a write. Retries with the same ID are applied at most once. */
 export interface RequestId {
   readonly client: bigint;
   readonly sequence: bigint;
-  /** When the first attempt was made, microseconds since 1970. */
+  /** The time of the first attempt, in microseconds since the Unix epoch. */
   readonly firstTried: bigint;
 }
 
-/** What is known of an error beside its message. */
+/** The fields of an error other than its message. */
 export interface ErrorDetails {
   reason: string;
   effect?: Effect;
@@ -27,33 +27,33 @@ export interface ErrorDetails {
   cause?: unknown;
 }
 
-/** Any failure of a request. */
+/** The error for any failed request. */
 export class QuorateError extends Error {
   /**
-   * For programs, as `COMPARE_FAILED` or `NO_MAJORITY`. Beside those of the servers: `FIELD_INVALID` (an argument is
-   * wrong, and nothing was sent), `NO_ANSWER` (no server gave one in time), `ABORTED` (by the request's signal),
-   * `CLOSED` (the client is), `LEASE_LOST`, `LOCK_TAKEN` (others hold it) and `LOCK_LOST` (others have had it, and
-   * nothing was written).
+   * A machine-readable reason, such as `COMPARE_FAILED` or `NO_MAJORITY`. In addition to the server's reasons, the
+   * client uses `FIELD_INVALID` (an argument is invalid and nothing was sent), `NO_ANSWER` (no server responded in
+   * time), `ABORTED` (by the request's signal), `CLOSED` (the client is closed), `LEASE_LOST`, `LOCK_TAKEN` (another
+   * client holds the lock) and `LOCK_LOST` (the lock is no longer held and nothing was written).
    */
   readonly reason: string;
-  /** What became of the write, over all attempts. Of reads always `none`. */
+  /** The combined effect of all attempts. Always `none` for reads. */
   readonly effect: Effect;
-  /** Whether the same request may succeed later. If the effect is unknown, send the write with this `requestId`. */
+  /** Whether the same request may succeed later. If the effect is unknown, retry a write with `requestId`. */
   readonly isRetryable: boolean;
-  /** The name that all attempts carried; undefined for reads. */
+  /** The request ID that all attempts shared, or undefined for reads. */
   readonly requestId: RequestId | undefined;
-  /** What `quorate outcome` is asked with, if a server has told it. */
+  /** The handle to pass to `quorate outcome`, if the server returned one. */
   readonly handle: string | undefined;
-  /** How often it was sent, or tried to be. */
+  /** The number of attempts, including those that failed to connect. */
   readonly attempts: number;
-  /** When the server suggests to try again, milliseconds. */
+  /** The retry delay suggested by the server, in milliseconds. */
   readonly retryAfter: number | undefined;
-  /** What the reason is about: field, limit, revision, ranges, replicas, levels. */
+  /** Details of the error, such as the field, limit, revision, ranges, replicas or levels. */
   readonly metadata: Readonly<Record<string, string>>;
 
   constructor(message: string, details: ErrorDetails) {
     super(message, details.cause === undefined ? undefined : { cause: details.cause });
-    // What is aborted has this name in all of Node.js.
+    // Node.js uses this name for all aborted operations.
     this.name = details.reason === "ABORTED" ? "AbortError" : "QuorateError";
     this.reason = details.reason;
     this.effect = details.effect ?? "none";
@@ -66,12 +66,12 @@ export class QuorateError extends Error {
   }
 }
 
-/** Of an argument that is wrong. */
+/** Returns the error for an invalid argument. */
 export function invalid(field: string, problem: string): QuorateError {
   return new QuorateError(`${field}: ${problem}`, { reason: "FIELD_INVALID", metadata: { field } });
 }
 
-/** Of a request or watch that is given up: by its signal, or else since the client is closed. */
+/** Returns the error for a request or watch that was aborted by its signal, or by closing the client. */
 export function ended(signal: AbortSignal | undefined, fate: Omit<ErrorDetails, "reason"> = {}): QuorateError {
   return signal?.aborted
     ? new QuorateError("the operation was aborted", { ...fate, reason: "ABORTED", cause: signal.reason })

@@ -1,10 +1,10 @@
-// What one attempt can run into, read off gRPC's statuses. What to do about it is in attempts.ts.
+// Classifies the gRPC status of a failed attempt. The retry policy is in attempts.ts.
 import { fromBinary } from "@bufbuild/protobuf";
 import { type ServiceError, status } from "@grpc/grpc-js";
 import type { Effect, ErrorDetails } from "./errors.js";
 import { ErrorInfoSchema, RetryInfoSchema, StatusSchema } from "./proto/error_details_pb.js";
 
-// What may pass by itself, so that the same request may succeed later.
+// Transient errors: the same request may succeed later.
 const PASSING = new Set([
   "NO_LEADER",
   "NO_MAJORITY",
@@ -56,7 +56,7 @@ const PASSING_CODES = new Set([
   status.RESOURCE_EXHAUSTED,
   status.ABORTED,
 ]);
-// Without details: the connection broke, or time was up, and nobody knows what became of the request.
+// Without error details, these mean a broken connection or a timeout, so the outcome is unknown.
 const LOST_CODES = new Set([
   status.UNAVAILABLE,
   status.DEADLINE_EXCEEDED,
@@ -65,7 +65,7 @@ const LOST_CODES = new Set([
   status.UNKNOWN,
   status.INTERNAL,
 ]);
-// Without details: these are told before a request is looked at.
+// Without error details, these mean that the request was rejected before it was processed.
 const HARMLESS_CODES = new Set([
   status.INVALID_ARGUMENT,
   status.NOT_FOUND,
@@ -75,50 +75,50 @@ const HARMLESS_CODES = new Set([
   status.ALREADY_EXISTS,
   status.UNIMPLEMENTED,
 ]);
-// gRPC says so where there was no connection that the request could have been sent on.
+// gRPC reports these when there was no connection to send the request on.
 const NOT_SENT = /^No connection established|^Name resolution failed|Waiting for LB pick/;
 
-// What gRPC makes of a port with TLS that was connected to without.
+// gRPC's message for a plaintext connection to a TLS port.
 const INSECURE = "Protocol not secure enough";
 
-/** An error that a server has answered with. */
+/** An error returned by a server. */
 export interface Refusal extends ErrorDetails {
   message: string;
   effect: Effect;
   isRetryable: boolean;
 }
 
-/** How one attempt failed. */
+/** The failure of one attempt. */
 export interface Failure {
   problem: string;
-  /** A server answered with an error. */
+  /** The error that the server returned, if any. */
   refusal?: Refusal;
-  /** False: the request never left this machine. */
+  /** False if the request never left this machine. */
   isSent: boolean;
-  /** It might have succeeded with more time. */
+  /** Whether the attempt might have succeeded with more time. */
   isTimeout: boolean;
 }
 
-/** What this attempt did to the data, as far as it alone can tell. */
+/** The effect of this attempt alone on the data. */
 export function effectOf(failure: Failure): Effect {
   return failure.refusal?.effect ?? (failure.isSent ? "unknown" : "none");
 }
 
-/** Another node may know better: this one has not heard of a keyspace, or is of an older version. */
+/** Whether another node might succeed: this one does not know the keyspace yet, or runs an older version. */
 export function isOneNodesView({ refusal }: Failure): boolean {
   const views = ["KEYSPACE_NOT_FOUND", "NOT_IMPLEMENTED", "UNIMPLEMENTED"];
   return refusal?.effect === "none" && views.includes(refusal.reason);
 }
 
-/** The one that tells more: a node that says why it cannot serve tells more than one that is silent. */
+/** Returns the more informative failure. An error from a server is more informative than no response. */
 export function tellingMore(before: Failure | undefined, now: Failure): Failure {
   return before === undefined || weight(now) >= weight(before) ? now : before;
 }
 
-/** Reads the error of a call. */
+/** Classifies the error of a gRPC call. */
 export function readFailure(error: ServiceError): Failure {
   const told = error.details || error.message;
-  const problem = told === INSECURE ? "the server takes only connections with TLS: give certsDir" : told;
+  const problem = told === INSECURE ? "the server requires TLS: set certsDir" : told;
   const isTimeout = error.code === status.DEADLINE_EXCEEDED || error.code === status.CANCELLED;
   const details = error.metadata?.get("grpc-status-details-bin")[0];
   const refusal = details instanceof Uint8Array ? readRefusal(error.code, problem, details) : undefined;
@@ -139,7 +139,7 @@ function weight(failure: Failure): number {
   return failure.isTimeout ? 2 : 3;
 }
 
-/** Undefined: the details are not those of a Quorate node. */
+/** Returns undefined if the details are not from a Quorate node. */
 function readRefusal(code: status, message: string, bytes: Uint8Array): Refusal | undefined {
   let refusal: Refusal | undefined;
   let retryAfter: number | undefined;
@@ -155,9 +155,9 @@ function readRefusal(code: status, message: string, bytes: Uint8Array): Refusal 
     refusal = {
       message,
       reason: info.reason || status[code],
-      // An effect that is missing, or not known to this version, counts as unknown.
+      // Treat a missing or unrecognized effect as unknown.
       effect: effect === "none" || effect === "applied" ? effect : "unknown",
-      // A reason of a later version: the code must do.
+      // For a reason added by a later version, fall back to the status code.
       isRetryable: isKnown ? PASSING.has(info.reason) : PASSING_CODES.has(code),
       handle: metadata.handle,
       metadata,

@@ -1,4 +1,4 @@
-// A client of Quorate, the key-value store in which every request picks its own consistency. `connect` begins.
+// Client for Quorate, a distributed key-value store with per-request consistency levels. Start with `connect`.
 export type { Deleted, Entry, Got, Receipt, ScanPage, Swapped, Written } from "./answers.js";
 export {
   type Client,

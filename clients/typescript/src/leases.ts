@@ -1,8 +1,8 @@
-// Leases, which say that their keys are still needed, and locks, which are made of them.
+// Leases, which keep their keys alive while they are renewed, and locks, which are built on leases.
 //
-// A lease alone makes no lock. Whoever holds it may be held up past its end, wake up, and write what it had prepared
-// over what the next holder has written since. Only the place that is written can tell: it is shown the fencing token,
-// the revision that made the lock's key, and refuses a holder that is not the last one.
+// A lease alone does not guarantee mutual exclusion: a holder can be paused past its expiry, resume, and overwrite the
+// next holder's writes. The protected resource must therefore check the fencing token, which is the revision that
+// created the lock's key, and reject stale holders.
 import { uptime } from "node:os";
 import { setTimeout as pause } from "node:timers/promises";
 import type { MessageInitShape } from "@bufbuild/protobuf";
@@ -15,22 +15,22 @@ import { Lease as Service } from "./proto/quorate/v1/lease_pb.js";
 import { type Data, data, ttlMillis } from "./values.js";
 import type { Watch } from "./watch.js";
 
-/** A lease is renewed when one part of these of its time is over. */
+/** A lease is renewed this many times per TTL. */
 const RENEW_PARTS = 3;
-/** After a keep-alive that failed, the next one waits so long. */
+/** The delay before retrying a failed keep-alive. */
 const RENEW_PAUSE_MS = 100;
-/** How often it is looked whether this machine was suspended. */
+/** The interval between checks for whether this machine was suspended. */
 const LOOK_MS = 1000;
 const LOCK_TTL_MS_DEFAULT = 10_000;
-/** Who waits for a lock is told when it is free. Whatever is told, it asks again after this. */
+/** A waiter is notified when the lock is released, but also polls at this interval. */
 const ASK_AGAIN_MS = 2000;
 
 const started = uptime() * 1000 - performance.now();
 let suspended = 0;
 
 /**
- * The clock of leases, milliseconds. It goes on while this machine is suspended, as leases do, which the uptime tells;
- * on some systems in whole seconds, so that this may be a second ahead, and a lease counts as lost too early.
+ * The clock for leases, in milliseconds. It uses the system uptime to include time spent suspended, because leases
+ * expire meanwhile. Some systems report uptime in whole seconds, so a lease may count as lost up to a second early.
  */
 function now(): number {
   const running = performance.now();
@@ -38,7 +38,7 @@ function now(): number {
   return running + suspended;
 }
 
-/** A lease that is kept alive. Made by `Client.lease`. It does not keep the program running. */
+/** A lease that is renewed in the background. Created by `Client.lease`. It does not keep the process running. */
 export class Lease {
   readonly #lost = new AbortController();
   #livesUntil: number;
@@ -46,13 +46,13 @@ export class Lease {
   private constructor(
     private readonly link: Link,
     private readonly keyspace: string,
-    /** What other programs name it by; the command line has it in hexadecimal digits. */
+    /** The ID by which other processes can refer to the lease. The CLI shows it in hexadecimal. */
     readonly id: bigint,
-    /** Milliseconds that it lives after each keep-alive. */
+    /** The time to live after each keep-alive, in milliseconds. */
     readonly ttl: number,
     asked: number,
   ) {
-    // Counted from before it was asked for: until then it lives for certain.
+    // Measure from before the request was sent, so that the lease is certain to be valid until then.
     this.#livesUntil = asked + ttl;
     void this.#keep(asked + ttl / RENEW_PARTS);
   }
@@ -65,13 +65,13 @@ export class Lease {
     return new Lease(link, keyspace, id, Number(ttlMs), asked);
   }
 
-  /** Aborted once the lease cannot be relied on any more; its reason says why. For requests that need the lease. */
+  /** Aborted, with a reason, when the lease can no longer be relied on. Pass it to requests that need the lease. */
   get signal(): AbortSignal {
-    if (now() >= this.#livesUntil) this.#lose("no keep-alive was answered in time");
+    if (now() >= this.#livesUntil) this.#lose("no keep-alive succeeded in time");
     return this.#lost.signal;
   }
 
-  /** Ends the lease; its keys are deleted. One that is over already is no error. */
+  /** Revokes the lease and deletes its keys. Revoking a lease that has already ended succeeds. */
   async revoke(): Promise<void> {
     this.#lose("it was revoked");
     try {
@@ -90,7 +90,7 @@ export class Lease {
     this.#lost.abort(new QuorateError(`the lease cannot be relied on: ${why}`, { reason: "LEASE_LOST" }));
   }
 
-  /** Renews until that is of no use. */
+  /** Renews the lease until it is lost or revoked. */
   async #keep(renewAt: number): Promise<void> {
     const options = { signal: this.#lost.signal, ref: false };
     while (!this.signal.aborted) {
@@ -104,7 +104,7 @@ export class Lease {
       try {
         const { kept } = await this.link.run(Service.method.renew, request, { timeout, signal: options.signal });
         const ttl = Number(kept[0].ttlMs);
-        if (ttl === 0) this.#lose("it was revoked, or its time had come");
+        if (ttl === 0) this.#lose("it was revoked, or has expired");
         this.#livesUntil = sent + ttl;
         renewAt = sent + this.ttl / RENEW_PARTS;
       } catch (error) {
@@ -116,19 +116,19 @@ export class Lease {
 }
 
 export interface LockOptions {
-  /** Says who holds the lock, for whoever reads its key. */
+  /** Identifies the holder to readers of the lock's key. */
   value?: Data;
-  /** Milliseconds after which others may have it if this program ends without a word. Else 10,000. */
+  /** The time in milliseconds after which the lock is released if this process dies. Defaults to 10,000. */
   ttl?: number;
-  /** Milliseconds to wait for others, at most. Else for ever. */
+  /** The maximum time to wait for the lock, in milliseconds. By default there is no limit. */
   wait?: number;
-  /** Ends the waiting. */
+  /** Aborts the wait. */
   signal?: AbortSignal;
 }
 
 /**
- * A lock that is held. Made by `Client.lock`. What is written with `put` and `delete` of the lock itself is written
- * only while nobody else has had it.
+ * An acquired lock. Created by `Client.lock`. Its `put` and `delete` methods are fenced: they succeed only while the
+ * lock is still held.
  */
 export class Lock {
   private constructor(
@@ -136,7 +136,7 @@ export class Lock {
     private readonly keyspace: string,
     private readonly name: Uint8Array,
     private readonly lease: Lease,
-    /** The fencing token: it rises with each holder. */
+    /** The fencing token, which increases with each holder. */
     readonly token: bigint,
   ) {}
 
@@ -154,9 +154,10 @@ export class Lock {
         if (taken.succeeded) return new Lock(link, client.keyspaceName, key, lease, taken.revision);
         const left = until - performance.now();
         if (left <= 0) {
-          throw new QuorateError(`others held the lock for ${wait} ms`, { reason: "LOCK_TAKEN", isRetryable: true });
+          const message = `failed to acquire the lock within ${wait} ms`;
+          throw new QuorateError(message, { reason: "LOCK_TAKEN", isRetryable: true });
         }
-        // It may have been given back before this could be told: then it is asked for at once.
+        // The lock may have been released before the watch started, so retry immediately.
         if (watch === undefined) {
           watch = await client.watch("", { key, signal });
           continue;
@@ -167,7 +168,7 @@ export class Lock {
         await Promise.race([told, pause(Math.min(left, jittered(ASK_AGAIN_MS)), undefined, { ref: false })]);
       }
     } catch (error) {
-      // There is worse to be told. If this fails, the lease is over when its time has come.
+      // Report the original error. If revoking fails, the lease expires later.
       await lease.revoke().catch(() => {});
       throw error;
     } finally {
@@ -175,22 +176,22 @@ export class Lock {
     }
   }
 
-  /** Aborted once the lock cannot be relied on any more. */
+  /** Aborted when the lock can no longer be relied on. */
   get signal(): AbortSignal {
     return this.lease.signal;
   }
 
-  /** Writes a key, and returns its revision. Rejects with the reason `LOCK_LOST` if the lock has moved on. */
+  /** Writes a key and returns its revision. Rejects with the reason `LOCK_LOST` if the lock is no longer held. */
   put(key: Data, value: Data): Promise<bigint> {
     return this.#write({ case: "put", value: { key: data(key, "key"), value: data(value, "value") } });
   }
 
-  /** Removes a key. Rejects with the reason `LOCK_LOST` if the lock has moved on. */
+  /** Deletes a key. Rejects with the reason `LOCK_LOST` if the lock is no longer held. */
   delete(key: Data): Promise<bigint> {
     return this.#write({ case: "delete", value: { key: data(key, "key") } });
   }
 
-  /** Gives the lock back. */
+  /** Releases the lock. */
   async unlock(): Promise<void> {
     await this.lease.revoke();
   }
@@ -206,6 +207,6 @@ export class Lock {
       then: [{ operation }],
     });
     if (succeeded) return revision;
-    throw new QuorateError("the lock has moved on: nothing was written", { reason: "LOCK_LOST" });
+    throw new QuorateError("the lock is no longer held; nothing was written", { reason: "LOCK_LOST" });
   }
 }

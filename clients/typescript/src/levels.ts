@@ -1,4 +1,4 @@
-// Levels and ladders: from their text to the wire, and back for receipts.
+// Parsing and formatting of consistency levels and ladders (ordered lists of fallback levels).
 import type { MessageInitShape } from "@bufbuild/protobuf";
 import { invalid } from "./errors.js";
 import { Ack, Copies, Level, type Rung, type RungSchema } from "./proto/quorate/v1/kv_pb.js";
@@ -22,7 +22,7 @@ const COPIES = new Map([
 
 type RungInit = MessageInitShape<typeof RungSchema>;
 
-/** Reads `linearizable@200ms > bounded:5s > eventual:one`. */
+/** Parses a ladder such as `linearizable@200ms > bounded:5s > eventual:one`. */
 export function parseLadder(text: string): RungInit[] {
   const rungs = text.split(">").map((rung) => parseRung(rung.trim()));
   if (rungs.length > RUNGS_MAX) {
@@ -31,17 +31,17 @@ export function parseLadder(text: string): RungInit[] {
   return rungs;
 }
 
-/** Reads `200ms`, `5s`, `2h`. Returns milliseconds. */
+/** Parses a duration such as `200ms`, `5s` or `2h` into milliseconds. */
 export function parseDuration(text: string, field: string): number {
   const match = /^([0-9]+)(ns|us|ms|s|m|h|d)$/.exec(text);
   if (match === null) {
     const allowed = "a whole number and ns, us, ms, s, m, h or d, as in 200ms";
-    throw invalid(field, `\`${text}\` is no duration; allowed: ${allowed}`);
+    throw invalid(field, `\`${text}\` is not a duration; allowed: ${allowed}`);
   }
   return Number(match[1]) * UNITS_MS[match[2] as keyof typeof UNITS_MS];
 }
 
-/** The level that a receipt names, as it is written in requests; undefined if it is not known here. */
+/** Formats a level in the syntax of requests. Returns undefined for an unrecognized level. */
 export function levelText(rung: Rung | undefined): string | undefined {
   if (rung === undefined) return undefined;
   if (rung.level === Level.BOUNDED) return `bounded:${durationText(rung.stalenessMaxMs)}`;
@@ -69,7 +69,7 @@ function parseLevel(text: string): RungInit {
   if (!isKnown || new Set(suffixes).size !== suffixes.length) {
     throw invalid(
       "level",
-      `\`${text}\` is no level; allowed: linearizable, bounded:DURATION, session, stale, eventual:R with R one of ` +
+      `\`${text}\` is not a level; allowed: linearizable, bounded:DURATION, session, stale, eventual:R with R one of ` +
         "one, quorum, local, local_quorum, all or 1 to 255; for writes an eventual level may be " +
         "followed by ,strict and ,memory",
     );

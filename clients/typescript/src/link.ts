@@ -1,4 +1,4 @@
-// The connections of a client, and what it has learned. All that is made from a client shares them.
+// The connections and state that a client shares with its sessions and keyspace clients.
 import { setTimeout as pause } from "node:timers/promises";
 import {
   create,
@@ -27,7 +27,7 @@ export class Link {
     this.known = new Known(new Endpoints(settings.endpoints));
   }
 
-  /** Sends a request until it is answered, cannot succeed, or time is up. */
+  /** Sends a request, and retries until it succeeds, fails permanently or times out. */
   async run<I extends DescMessage, O extends DescMessage>(
     method: DescMethodUnary<I, O>,
     request: MessageInitShape<I>,
@@ -47,7 +47,7 @@ export class Link {
         } catch (error) {
           const failure = liveness?.isFrozen ? FROZEN : readFailure(error as ServiceError);
           if (this.wires.isEnded(signal)) throw errand.ended(signal, failure);
-          // Once the signal ends the pause, the loop ends, too.
+          // If the signal interrupts the delay, the loop condition ends the request.
           await pause(errand.failed(failure), undefined, { signal }).catch(() => {});
         }
       }

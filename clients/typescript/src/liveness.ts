@@ -1,5 +1,4 @@
 // Detects a frozen endpoint, one that accepts connections but never responds, within a fraction of a request's timeout.
-//
 // An attempt that is merely slow must keep its whole timeout, so a slow response alone proves nothing. The client sends
 // the endpoint a health check, which a running node answers at once, and gives up on the endpoint only if that stays
 // unanswered while another endpoint answers one.
@@ -22,7 +21,7 @@ export const FROZEN: Failure = {
   isTimeout: true,
 };
 
-/** Where an attempt goes. */
+/** The destination of an attempt. */
 export interface Target {
   index: number;
   /** The endpoints that the request could go to instead. */
@@ -58,7 +57,7 @@ export class Liveness {
     this.#timer = setTimeout(() => this.#check(), this.#delay);
   }
 
-  /** An endpoint whose connection fails is not frozen: an attempt there fails by itself. */
+  /** An endpoint whose connection fails is not frozen, because attempts there fail promptly. */
   #check(): void {
     const { index, alternatives } = this.target;
     if (this.endpoints.respondedWithin(index, this.#delay)) return this.#wait();

@@ -1,4 +1,4 @@
-// How a client is set up: arguments, the variables that stand in for them, certificates.
+// Client configuration: arguments, environment variables and certificates.
 import { readdirSync, readFileSync, statSync } from "node:fs";
 import { join } from "node:path";
 import { ChannelCredentials, Metadata } from "@grpc/grpc-js";
@@ -10,44 +10,47 @@ const ENDPOINT_DEFAULT = "127.0.0.1:7450";
 const ENDPOINTS_MAX = 64;
 const TIMEOUT_MS_DEFAULT = 5000;
 
-/** What `connect` takes. What is left open comes from the variables of the command line, or has a default. */
+/** Options for `connect`. Unset options default to the CLI's environment variables. */
 export interface ConnectOptions {
   /**
-   * `HOST:PORT` of nodes, 1 to 64, as a list or with commas between them. Any node takes any request, and several
-   * survive the loss of one. Else QUORATE_ENDPOINTS, or `127.0.0.1:7450`.
+   * 1 to 64 `HOST:PORT` addresses of nodes, as an array or a comma-separated string. Any node accepts any request; list
+   * several for failover. Defaults to QUORATE_ENDPOINTS, then `127.0.0.1:7450`.
    */
   endpoints?: string | readonly string[];
-  /** Else QUORATE_KEYSPACE, or `default`. */
+  /** Defaults to QUORATE_KEYSPACE, then `default`. */
   keyspace?: string;
-  /** Milliseconds that a request may take with all its retries, at most 3,600,000. Else QUORATE_TIMEOUT, or 5000. */
+  /**
+   * The request timeout in milliseconds, including retries, at most 3,600,000. Defaults to QUORATE_TIMEOUT, then 5000.
+   */
   timeout?: number;
   /**
-   * A folder with `ca.crt` and perhaps a user's certificate and key, for connections with TLS. The files are read once,
-   * by `connect`. Where endpoints are IP addresses, Node.js warns once (DEP0123), which does no harm. Else
+   * A directory with `ca.crt` and optionally a user's certificate and key, which enables TLS. The files are read once,
+   * by `connect`. For endpoints that are IP addresses, Node.js prints a harmless warning (DEP0123) once. Defaults to
    * QUORATE_CERTS_DIR.
    */
   certsDir?: string;
-  /** Whose certificate, where the folder has several. Else QUORATE_USER. */
+  /** Selects a certificate if the directory has several. Defaults to QUORATE_USER. */
   user?: string;
   /**
-   * Says who asks, instead of a certificate. Without TLS it goes over the network as it is. Else QUORATE_ACCESS_TOKEN.
+   * Authenticates the client instead of a certificate. Without TLS it is sent in plaintext. Defaults to
+   * QUORATE_ACCESS_TOKEN.
    */
   accessToken?: string;
 }
 
-/** What `connect` has made of its arguments. */
+/** The validated arguments of `connect`. */
 export interface Settings {
-  /** As they were given: `HOST:PORT`, perhaps with a scheme in front. */
+  /** `HOST:PORT` addresses as given, with an optional scheme. */
   endpoints: readonly string[];
   keyspace: string;
   timeout: number;
-  /** Of endpoints that are not `http://` ones; undefined: no TLS. */
+  /** TLS credentials for all endpoints except `http://` ones, or undefined without TLS. */
   credentials: ChannelCredentials | undefined;
-  /** Goes with each call. */
+  /** gRPC metadata sent with every call. */
   metadata: Metadata;
 }
 
-/** Checks the arguments of `connect`, and fills in what they leave open. */
+/** Validates the arguments of `connect` and applies defaults. */
 export function readOptions(options: ConnectOptions, env: NodeJS.ProcessEnv = process.env): Settings {
   const endpoints = options.endpoints ?? (env.QUORATE_ENDPOINTS || ENDPOINT_DEFAULT);
   const addresses = typeof endpoints === "string" ? endpoints.split(",") : endpoints;
@@ -66,10 +69,10 @@ export function readOptions(options: ConnectOptions, env: NodeJS.ProcessEnv = pr
   };
 }
 
-/** Refuses what cannot be a keyspace's name. */
+/** Validates a keyspace name. */
 export function checkKeyspace(name: string): string {
   if (/^[a-z0-9_-][a-z0-9._-]{0,127}$/.test(name)) return name;
-  throw invalid("keyspace", `\`${name}\`; allowed: 1 to 128 of a-z 0-9 . _ -, no dot first`);
+  throw invalid("keyspace", `\`${name}\`; allowed: 1 to 128 of a-z 0-9 . _ -, not starting with a dot`);
 }
 
 function checkEndpoints(endpoints: string[], hasTls: boolean): string[] {
@@ -82,7 +85,7 @@ function checkEndpoints(endpoints: string[], hasTls: boolean): string[] {
       throw invalid("endpoints", `\`${endpoint}\` is not an address; allowed: HOST:PORT`);
     }
     if (match[1] === "https" && !hasTls) {
-      throw invalid("endpoints", `\`${endpoint}\` needs certificates: give certsDir`);
+      throw invalid("endpoints", `\`${endpoint}\` needs certificates: set certsDir`);
     }
   }
   return endpoints;
@@ -92,8 +95,8 @@ function bearer(accessToken: string | undefined): Metadata {
   const metadata = new Metadata();
   if (accessToken === undefined) return metadata;
   if (!/^[!-~]+$/.test(accessToken.trim())) {
-    // What it is stays out of the error.
-    throw invalid("accessToken", "it is one line, as `quorate token create` prints it");
+    // Do not include the token in the error.
+    throw invalid("accessToken", "must be one line, as printed by `quorate token create`");
   }
   metadata.set("authorization", `Bearer ${accessToken.trim()}`);
   return metadata;
@@ -113,20 +116,20 @@ function readCredentials(folder: string, user: string | undefined): ChannelCrede
   }
 }
 
-/** The user whose certificate is in the folder; undefined: it has none. */
+/** Returns the only user with a certificate in the directory, or undefined if there is none. */
 function onlyUser(folder: string): string | undefined {
   const users = readdirSync(folder).flatMap((file) => /^client\.(.+)\.crt$/.exec(file)?.[1] ?? []);
   if (users.length > 1) {
-    throw invalid("user", `${folder} has certificates of ${users.sort().join(", ")}: name one of them`);
+    throw invalid("user", `${folder} has certificates for several users: ${users.sort().join(", ")}; set user`);
   }
   return users[0];
 }
 
 function checkSecret(path: string): void {
   const { mode, uid } = statSync(path);
-  // Where root owns a key its group may read it, which is how Kubernetes mounts secrets.
+  // A key owned by root may be group-readable, because Kubernetes mounts secrets that way.
   const tooOpen = uid === 0 ? 0o037 : 0o077;
   if (process.platform !== "win32" && mode & tooOpen) {
-    throw invalid("certsDir", `others can read ${path}: chmod 600 ${path}`);
+    throw invalid("certsDir", `${path} is readable by other users; run chmod 600 ${path}`);
   }
 }

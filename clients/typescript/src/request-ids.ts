@@ -1,27 +1,26 @@
-// The names of a client's writes, by which servers apply each of them once.
-//
-// A range remembers the results of a client's newest writes, a bounded number of them. A write that is still being
-// tried must not fall out of that window. So between the oldest write on its way and the newest one there are never
-// more than SEQUENCE_SPREAD_MAX numbers: before that, the client goes on under a fresh id.
+// Request IDs, which servers use to deduplicate writes. A range remembers the results of a bounded window of each
+// client's latest writes. A write that is still being retried must stay in that window, so the client switches to a new
+// client ID before the oldest in-flight write and the newest one are more than SEQUENCE_SPREAD_MAX sequence numbers
+// apart.
 import { randomBytes } from "node:crypto";
 import type { RequestId } from "./errors.js";
 
 export const SEQUENCE_SPREAD_MAX = 1024n;
 
-/** Who a client is to the servers. */
+/** Allocates request IDs. */
 export class Identity {
   #client = 0n;
   #next = 1n;
   #oldest = 1n;
   readonly #onTheirWay = new Set<bigint>();
-  /** The newest revision in any answer: with it a slow local clock alone makes no name too old. */
+  /** The highest revision in any response. It keeps a slow local clock from making a request ID look too old. */
   #newestSeen = 0n;
 
   constructor() {
     this.#begin();
   }
 
-  /** Names a write that was never tried before. `finish` ends it. */
+  /** Allocates the ID of a new write. Release it with `finish`. */
   nameWrite(): RequestId {
     if (this.#next - this.#oldest >= SEQUENCE_SPREAD_MAX) this.#begin();
     const sequence = this.#next++;
@@ -31,9 +30,9 @@ export class Identity {
     return { client: this.#client, sequence, firstTried };
   }
 
-  /** The write is not tried any more. */
+  /** Marks a write as no longer in flight. */
   finish(name: RequestId): void {
-    if (name.client !== this.#client) return; // an id that names nothing new any more
+    if (name.client !== this.#client) return; // The client ID has been retired.
     this.#onTheirWay.delete(name.sequence);
     while (this.#oldest < this.#next && !this.#onTheirWay.has(this.#oldest)) this.#oldest++;
   }
@@ -43,13 +42,13 @@ export class Identity {
     if (name.client === this.#client) this.#begin();
   }
 
-  /** Takes note of a revision in an answer. */
+  /** Records a revision from a response. */
   observe(revision: bigint): void {
     if (revision > this.#newestSeen) this.#newestSeen = revision;
   }
 
   #begin(): void {
-    // Clones of a VM may share their random state, but hardly the time. 0 means "none".
+    // Mix in the time, because clones of a VM may share their RNG state. 0 is reserved for "no client".
     this.#client = (randomBytes(8).readBigUInt64LE() ^ process.hrtime.bigint()) || 1n;
     this.#next = this.#oldest = 1n;
     this.#onTheirWay.clear();

@@ -1,4 +1,4 @@
-// Watches: what happens to keys, over lost connections, nodes and leaders.
+// Watches, which stream changes to keys and resume after connection, node and leader failures.
 import { setTimeout as pause } from "node:timers/promises";
 import { create, type MessageInitShape, type MessageShape, toBinary } from "@bufbuild/protobuf";
 import type { ClientReadableStream, ServiceError } from "@grpc/grpc-js";
@@ -11,10 +11,10 @@ import * as wire from "./proto/quorate/v1/watch_pb.js";
 import { type Data, data } from "./values.js";
 import type { Wires } from "./wires.js";
 
-/** A server says every 5 s how far the watch has come. A stream that is silent for this long is lost. */
+/** A stream without messages for this long is considered broken. The server reports progress every 5 s. */
 const SILENCE_MS_MAX = 20_000;
 
-/** How far a watch has come in one range. */
+/** A watch's position in one range. */
 export interface WatchPosition {
   readonly range: bigint;
   readonly revision: bigint;
@@ -22,30 +22,30 @@ export interface WatchPosition {
 }
 
 export interface WatchOptions {
-  /** One key, instead of a prefix. */
+  /** Watch a single key instead of a prefix. */
   key?: Data;
-  /** The first key, instead of a prefix. */
+  /** The first key of the range (inclusive). Use it instead of a prefix. */
   start?: Data;
-  /** Keys before this one. */
+  /** The end of the range (exclusive). */
   end?: Data;
-  /** Also tell what has happened since this revision, as far as the keyspace keeps its history. */
+  /** Also deliver past events from this revision on, within the keyspace's retained history. */
   from?: bigint;
-  /** Go on where an earlier watch of the same keys had come to. */
+  /** Resume from the positions of an earlier watch on the same keys. */
   positions?: readonly WatchPosition[];
-  /** With each event what it has replaced. */
+  /** Include the previous entry in each event. */
   previous?: boolean;
-  /** Ends the watch: it rejects with the reason `ABORTED`. */
+  /** Aborts the watch, which then rejects with the reason `ABORTED`. */
   signal?: AbortSignal;
 }
 
 /** One committed put or delete. */
 export class WatchEvent {
   readonly kind: "put" | "delete";
-  /** The key as the event left it; of a delete the key and the revision alone. */
+  /** The entry after the event. For a delete, only the key and revision are set. */
   readonly entry: Entry;
-  /** What was there before, if it was asked for and is not collected yet. */
+  /** The previous entry, if it was requested and has not been garbage-collected. */
   readonly previous: Entry | undefined;
-  /** Values that were written concurrently, beside this one. */
+  /** Other values that were written concurrently with this one. */
   readonly siblings: readonly Entry[];
 
   constructor(event: wire.WatchEvent) {
@@ -60,7 +60,7 @@ export class WatchEvent {
     return this.entry.keyText;
   }
 
-  /** The new value as text; undefined: the key was deleted. Throws a TypeError if it is not UTF-8. */
+  /** The new value as text, or undefined for a delete. Throws a TypeError if it is not UTF-8. */
   get text(): string | undefined {
     return this.kind === "put" ? this.entry.text : undefined;
   }
@@ -69,11 +69,11 @@ export class WatchEvent {
 type Message = MessageShape<typeof wire.WatchResponseSchema>;
 
 /**
- * A watch under way. It yields each committed put and delete once, those of a key in their order, and waits for the
- * next one for ever. When its connection or node is lost, it goes on at another one. Leaving its `for await` ends it.
+ * An active watch. It yields each committed put and delete exactly once, in order per key, and waits indefinitely for
+ * the next event. If its connection or node fails, it resumes on another node. Leaving a `for await` loop closes it.
  *
- * Rejects where it cannot go on: with the reason `REVISION_COLLECTED` it was away for longer than the keyspace keeps
- * its history.
+ * Rejects if it cannot resume. The reason `REVISION_COLLECTED` means that it was disconnected for longer than the
+ * keyspace retains history.
  */
 export class Watch implements AsyncIterableIterator<WatchEvent> {
   readonly #course: Course;
@@ -93,7 +93,7 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
     signal?.addEventListener("abort", this.#cancel);
   }
 
-  /** @internal Resolves once a server has taken the watch on: its first message says where it begins. */
+  /** @internal Resolves once a server has accepted the watch. The first message has the start positions. */
   static async begin(
     wires: Wires,
     known: Known,
@@ -122,15 +122,15 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
     return watch;
   }
 
-  /** What was told before anybody asked for it. */
+  /** The events of the first message, buffered until they are read. */
   #first: WatchEvent[] | undefined;
 
-  /** The next event. */
+  /** Returns the next event. */
   next(): Promise<IteratorResult<WatchEvent, void>> {
     return this.#events.next();
   }
 
-  /** Ends the watch, as `close`. */
+  /** Same as `close`. */
   async return(): Promise<IteratorResult<WatchEvent, void>> {
     this.close();
     return { done: true, value: undefined };
@@ -145,14 +145,14 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
   }
 
   /**
-   * Where another watch of the same keys goes on, also in another process. Events come in bundles, and this moves
-   * behind one when the next is asked for: the last few events may come again there, and none is left out.
+   * The positions from which another watch on the same keys can resume, even in another process. They advance only
+   * after a whole batch of events has been read, so resuming may repeat the last few events but never skips one.
    */
   get positions(): readonly WatchPosition[] {
     return this.#positions;
   }
 
-  /** Ends the watch. A `next` that waits is done. */
+  /** Closes the watch. A pending `next` resolves as done. */
   close(): void {
     this.#isClosed = true;
     this.signal?.removeEventListener("abort", this.#cancel);
@@ -179,7 +179,7 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
     }
   }
 
-  /** Takes the next message, from whichever endpoint. With `patience` it is looked for that long, milliseconds. */
+  /** Receives the next message from any endpoint, retrying for at most `timeout` milliseconds. */
   async #receive(patience = Infinity): Promise<WatchEvent[]> {
     this.#course.seek();
     while (!this.#isClosed) {
@@ -194,9 +194,9 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
     return [];
   }
 
-  /** The events of the next message of the stream, or why there is none. */
+  /** Returns the events of the stream's next message, or the failure. */
   async #read(silenceMax: number): Promise<WatchEvent[] | Failure> {
-    // From the first message on, HTTP/2 keep-alives detect a frozen endpoint.
+    // After the first message, HTTP/2 keep-alives detect a frozen endpoint.
     let liveness: Liveness | undefined;
     if (this.#messages === undefined) {
       const { index, request } = this.#course.begin();
@@ -213,10 +213,10 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
     try {
       const { done, value } = await this.#messages.next();
       if (!done) return this.#course.take(value);
-      return { problem: "the stream has ended", isSent: true, isTimeout: false };
+      return { problem: "the stream ended", isSent: true, isTimeout: false };
     } catch (error) {
       if (liveness?.isFrozen) return FROZEN;
-      const problem = `nothing came within ${silenceMax / 1000} s`;
+      const problem = `no message within ${silenceMax / 1000} s`;
       return isSilent ? { problem, isSent: true, isTimeout: true } : readFailure(error as ServiceError);
     } finally {
       clearTimeout(timer);
@@ -226,8 +226,8 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
 }
 
 /**
- * The way of a watch over its streams. What a server has told moves the positions, and the next stream begins behind
- * them: so no event is lost, and none comes twice.
+ * The state of a watch across streams. Each message advances the positions, and a new stream resumes after them, so no
+ * event is lost or duplicated.
  */
 class Course {
   readonly #positions = new Map<bigint, WatchPosition>();
@@ -245,7 +245,7 @@ class Course {
     for (const it of positions) this.#positions.set(it.range, it);
   }
 
-  /** From now on a server is looked for. */
+  /** Resets the retry state before waiting for the next message. */
   seek(): void {
     this.#since = performance.now();
     this.#visited.clear();
@@ -253,7 +253,7 @@ class Course {
     this.#told = undefined;
   }
 
-  /** The endpoint of the next stream, and what to ask it for. */
+  /** Returns the endpoint index and request for the next stream. */
   begin(): { index: number; request: Uint8Array } {
     this.#index = this.known.endpoints.pick(this.#visited);
     this.#visited.add(this.#index);
@@ -269,7 +269,7 @@ class Course {
     return this.known.endpoints.others(this.#visited);
   }
 
-  /** Takes note of what was told. */
+  /** Advances the positions and returns the message's events. */
   take(message: Message): WatchEvent[] {
     this.known.endpoints.isFine(this.#index);
     for (const { range, revision, key } of message.positions) this.#positions.set(range, { range, revision, key });
@@ -277,8 +277,8 @@ class Course {
   }
 
   /**
-   * Returns the pause before the next stream, milliseconds. Throws what went wrong if there is to be none: it cannot
-   * pass, or the patience is at its end.
+   * Returns the delay before the next stream, in milliseconds. Throws the final error if the failure is permanent or
+   * the timeout has expired.
    */
   failed(failure: Failure, patience: number): number {
     const { endpoints } = this.known;
@@ -298,11 +298,11 @@ class Course {
       if (isOneNodesView(this.#told)) throw this.#error(this.#told);
     }
     if (performance.now() + longest - this.#since >= patience) throw this.#error(this.#told);
-    // Another endpoint may be well.
+    // Another endpoint may be healthy, so try it immediately.
     return hasUntried && this.#failures === 1 ? 0 : jittered(longest);
   }
 
-  /** Behind the last message. */
+  /** Returns the positions after the last message. */
   positions(): WatchPosition[] {
     return [...this.#positions.values()];
   }

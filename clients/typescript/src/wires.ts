@@ -1,4 +1,4 @@
-// The connections of a client: what is sent, and what comes back. Whether it is sent again is decided in attempts.ts.
+// The gRPC transport. The retry policy is in attempts.ts.
 import { type DescMessage, type DescMethod, fromBinary, type MessageShape } from "@bufbuild/protobuf";
 import { ChannelCredentials, Client, type ClientReadableStream, status } from "@grpc/grpc-js";
 import { MESSAGE_MAX_BYTES } from "./attempts.js";
@@ -6,15 +6,15 @@ import { ended } from "./errors.js";
 import type { Settings } from "./options.js";
 
 const CHANNEL_OPTIONS = {
-  // Nodes are connected to directly, whatever `http_proxy` says.
+  // Connect to nodes directly, ignoring `http_proxy`.
   "grpc.enable_http_proxy": 0,
-  // This client decides what is safe to send again.
+  // The client has its own retry policy, which knows what is safe to resend.
   "grpc.enable_retries": 0,
   "grpc.max_send_message_length": MESSAGE_MAX_BYTES,
   "grpc.max_receive_message_length": MESSAGE_MAX_BYTES,
   "grpc.initial_reconnect_backoff_ms": 100,
   "grpc.max_reconnect_backoff_ms": 500,
-  // A hung or cut-off server is noticed after twice that.
+  // A frozen or partitioned server is detected after the sum of these two.
   "grpc.keepalive_time_ms": 1000,
   "grpc.keepalive_timeout_ms": 1000,
 };
@@ -22,7 +22,7 @@ const CHANNEL_OPTIONS = {
 const HEALTH_CHECK = "/grpc.health.v1.Health/Check";
 const NO_RESPONSE_CODES = new Set([status.UNAVAILABLE, status.DEADLINE_EXCEEDED, status.CANCELLED]);
 
-/** The connections of a client, each made when it is first needed. */
+/** A client's gRPC channels, opened lazily. */
 export class Wires {
   readonly #clients = new Map<number, Client>();
   readonly #calls = new Set<{ cancel(): void }>();
@@ -30,7 +30,7 @@ export class Wires {
 
   constructor(private readonly settings: Settings) {}
 
-  /** Whether nothing is to be sent any more: the client is closed, or the signal says so. */
+  /** Whether the client is closed or the signal is aborted. */
   isEnded(signal?: AbortSignal): boolean {
     return this.#isClosed || (signal?.aborted ?? false);
   }
@@ -74,7 +74,7 @@ export class Wires {
     );
   }
 
-  /** Begins a stream of answers. */
+  /** Opens a server stream. */
   stream<O extends DescMessage>(
     index: number,
     method: DescMethod & { output: O },
@@ -87,14 +87,14 @@ export class Wires {
       request,
       this.settings.metadata,
     );
-    // Whoever reads is told; one that nobody reads any more fails without a word.
+    // The reader still receives errors. This listener keeps an abandoned stream from crashing the process.
     call.on("error", () => {});
     call.on("status", () => this.#calls.delete(call));
     this.#calls.add(call);
     return call;
   }
 
-  /** Ends all that is under way. */
+  /** Closes all channels and cancels calls in flight. */
   close(): void {
     this.#isClosed = true;
     for (const call of this.#calls) call.cancel();
@@ -124,6 +124,6 @@ function asBuffer(bytes: Uint8Array): Buffer {
 }
 
 function read<O extends DescMessage>(schema: O, bytes: Buffer): MessageShape<O> {
-  // Parts of a Buffer are Buffers: callers get plain arrays.
+  // Slices of a Buffer are Buffers, so convert it to give callers plain Uint8Arrays.
   return fromBinary(schema, new Uint8Array(bytes.buffer, bytes.byteOffset, bytes.length));
 }

@@ -1,4 +1,4 @@
-// A real cluster on this machine: `quorate dev` in a temporary folder, on free ports.
+// A local `quorate dev` cluster in a temporary directory, on free ports.
 import { type ChildProcess, execFileSync, spawn } from "node:child_process";
 import { existsSync, mkdtempSync, openSync, readFileSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
@@ -9,15 +9,15 @@ import { fileURLToPath } from "node:url";
 const ROOT = fileURLToPath(new URL("../../../..", import.meta.url));
 const READY_MS_MAX = 60_000;
 
-/** The server, from the variable QUORATE or as cargo has built it; undefined: there is none. */
+/** The server binary: $QUORATE, or else the one built by cargo, if any. */
 export const program = process.env.QUORATE
   ? resolve(process.env.QUORATE)
   : ["release", "debug"].map((it) => join(ROOT, "target", it, "quorate")).find(existsSync);
 
-/** Why tests with a cluster are skipped; false: they are not. */
-export const skip = program === undefined && "no server: set QUORATE to the program, or run `cargo build`";
+/** The reason for skipping tests that need a cluster, or false. */
+export const skip = program === undefined && "no server binary: set QUORATE or run `cargo build`";
 
-// The tests say themselves what the client is told.
+// Keep the caller's environment from configuring the clients under test.
 for (const name of Object.keys(process.env)) if (name.startsWith("QUORATE_")) delete process.env[name];
 
 interface Ready {
@@ -37,7 +37,7 @@ export class Cluster {
     return this.ready.endpoints;
   }
 
-  /** Takes further arguments of `quorate dev`. */
+  /** Starts a cluster. Extra arguments go to `quorate dev`. */
   static async start(...args: string[]): Promise<Cluster> {
     const folder = mkdtempSync(join(tmpdir(), "quorate-typescript-"));
     const [readyFile, logFile] = [join(folder, "ready.json"), join(folder, "log")];
@@ -51,28 +51,28 @@ export class Cluster {
     while (!existsSync(readyFile)) {
       if (child.exitCode !== null || Date.now() > giveUpAt) {
         child.kill("SIGINT");
-        throw new Error(`the cluster did not get ready: ${readFileSync(logFile, "utf8")}`);
+        throw new Error(`the cluster did not become ready: ${readFileSync(logFile, "utf8")}`);
       }
       await pause(20);
     }
     return new Cluster(folder, child, JSON.parse(readFileSync(readyFile, "utf8")));
   }
 
-  /** Ends a node without a word. */
+  /** Kills a node with SIGKILL. */
   killNode(id: number): void {
     process.kill(this.ready.nodes.find((it) => it.id === id)!.pid, "SIGKILL");
   }
 
-  /** Runs a command of `quorate` against the cluster. */
+  /** Runs a `quorate` command against the cluster. */
   run(...args: string[]): string {
     return execFileSync(program!, [...args, "--endpoints", this.endpoints.join(",")], { encoding: "utf8" });
   }
 
-  /** Ends all nodes, and removes the folder. */
+  /** Stops all nodes and removes the directory. */
   async stop(): Promise<void> {
     const exited = new Promise((done) => this.process.once("exit", done));
     this.process.kill("SIGINT");
-    // The second time nodes do not wait for those that are lost.
+    // After a second signal, nodes do not wait for nodes that were killed.
     const again = setInterval(() => this.process.kill("SIGINT"), 200);
     if (this.process.exitCode === null) await exited;
     clearInterval(again);

@@ -1,4 +1,4 @@
-// What is decided without a server: levels, options, endpoints, names of writes, retries.
+// Unit tests that need no server: levels, options, endpoint selection, request IDs and the retry policy.
 import assert from "node:assert/strict";
 import { chmodSync, mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
@@ -22,7 +22,7 @@ function refusal(reason: string, effect: Effect = "none", isRetryable = false, r
   return { ...LOST, refusal: { message: reason, reason, effect, isRetryable, retryAfter } };
 }
 
-/** A put on its way, under a clock that a test turns. */
+/** Returns the retry state of a put, with a clock that the test controls. */
 function errand({ endpoints = 1, clock = { now: 100 } } = {}): Errand {
   const addresses = Array.from({ length: endpoints }, (_, port) => `127.0.0.1:${port + 1}`);
   const put = create(Kv.method.put.input, { key: new Uint8Array([1]) });
@@ -129,7 +129,7 @@ test("endpoints are asked by turns and rest after a failure", () => {
   assert.deepEqual([pick(), pick(), pick(), pick()], [0, 1, 2, 0]);
   endpoints.rest(1);
   assert.notEqual(pick(), 1);
-  assert.equal(pick(0, 2), 1, "resting, but not visited");
+  assert.equal(pick(0, 2), 1, "avoided endpoints come before visited ones");
   clock.now += 2000;
   assert.ok([pick(), pick(), pick()].includes(1));
 });

@@ -1,22 +1,22 @@
-// What answers as a node would, or fails as it is told, and remembers what it was asked.
-import { create, fromBinary, type MessageInitShape, toBinary } from "@bufbuild/protobuf";
+// A mock node that records requests and responds or fails as scripted.
+import { create, fromBinary, type MessageInitShape, type MessageShape, toBinary } from "@bufbuild/protobuf";
 import { Metadata, Server, ServerCredentials, type ServerUnaryCall, status } from "@grpc/grpc-js";
 import { ErrorInfoSchema, StatusSchema } from "../src/proto/error_details_pb.js";
-import { Kv } from "../src/proto/quorate/v1/kv_pb.js";
+import { Kv, type RequestId } from "../src/proto/quorate/v1/kv_pb.js";
 
 type Method = "get" | "put";
 type Request<M extends Method> = (typeof Kv.method)[M]["input"] extends infer I ? I : never;
 type Call = ServerUnaryCall<unknown, unknown>;
 
 export class Node {
-  readonly requests: any[] = [];
+  readonly requests: { requestId?: RequestId }[] = [];
   endpoint = "";
   readonly #server = new Server();
 
-  /** `answer` returns an answer or an error for each get or put; undefined: none ever. */
+  /** `handler` returns the response or error for each request, or undefined to never respond. */
   static async start<M extends Method>(
     name: M,
-    answer: (call: Call) => MessageInitShape<(typeof Kv.method)[M]["output"]> | Error | undefined,
+    handler: (call: Call) => MessageInitShape<(typeof Kv.method)[M]["output"]> | Error | undefined,
   ): Promise<Node> {
     const node = new Node();
     const method = Kv.method[name];
@@ -25,7 +25,7 @@ export class Node {
       requestStream: false,
       responseStream: false,
       requestDeserialize: (bytes: Buffer) => fromBinary(method.input as Request<"get">, bytes),
-      responseSerialize: (message: any) => Buffer.from(toBinary(method.output, message)),
+      responseSerialize: (message: MessageShape<typeof method.output>) => Buffer.from(toBinary(method.output, message)),
       requestSerialize: () => Buffer.alloc(0),
       responseDeserialize: () => undefined,
     };
@@ -33,10 +33,10 @@ export class Node {
       { [name]: definition },
       {
         [name]: (call: Call, callback: (error: Error | null, answer?: unknown) => void) => {
-          node.requests.push(call.request);
-          const answered = answer(call);
-          if (answered instanceof Error) callback(answered);
-          else if (answered !== undefined) callback(null, create(method.output as any, answered as any));
+          node.requests.push(call.request as { requestId?: RequestId });
+          const result = handler(call);
+          if (result instanceof Error) callback(result);
+          else if (result !== undefined) callback(null, create(method.output, result as never));
         },
       },
     );
@@ -54,10 +54,10 @@ export class Node {
   }
 }
 
-/** As if the connection had broken. */
+/** Simulates a broken connection. */
 export const lost = (): Error => Object.assign(new Error(), { code: status.UNAVAILABLE, details: "it broke" });
 
-/** An error as nodes give it. */
+/** Returns an error in the server's format. */
 export function refusal(code: status, reason: string, info: Record<string, string>): Error {
   const detail = {
     typeUrl: "type.googleapis.com/google.rpc.ErrorInfo",

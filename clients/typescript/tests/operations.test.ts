@@ -1,4 +1,4 @@
-// The client against a real cluster, which loses its nodes in the last test.
+// Client operations against a real cluster. The last test kills its nodes.
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
 import { copyFileSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
@@ -7,10 +7,10 @@ import { join } from "node:path";
 import { after, before, describe, test } from "node:test";
 import { setTimeout as pause } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
-import { type Client, connect, type Entry, type Watch } from "../src/index.js";
+import { type Client, connect, type Entry, type QuorateError, type Watch } from "../src/index.js";
 import { Cluster, skip } from "./cluster.js";
 
-/** So many events of a watch. */
+/** Reads `count` events from a watch. */
 async function take(watch: Watch, count: number) {
   const events = [];
   while (events.length < count) {
@@ -78,7 +78,7 @@ describe("a cluster", { skip }, () => {
 
   test("a scan has all entries in order, over any number of pages", async () => {
     const keys = Array.from({ length: 50 }, (_, number) => `scan/${String(number).padStart(2, "0")}`);
-    // Some pages: one has 4 MiB at the most.
+    // Spans several pages, since a page has at most 4 MiB.
     await Promise.all(keys.map((key) => client.put(key, new Uint8Array(100_000))));
     const found = [];
     let pages = 0;
@@ -155,7 +155,7 @@ describe("a cluster", { skip }, () => {
       assert.equal(event.text, "1");
       break;
     }
-    assert.equal((await second.next()).done, true, "leaving the loop has ended it");
+    assert.equal((await second.next()).done, true, "leaving the loop closes the watch");
   });
 
   test("a watch says why it cannot begin or go on", async () => {
@@ -175,7 +175,7 @@ describe("a cluster", { skip }, () => {
     assert.deepEqual([(await client.get("leased")).text, lease.signal.aborted], ["x", false]);
     await lease.revoke();
     assert.equal((await client.get("leased")).text, undefined);
-    assert.equal(lease.signal.reason.reason, "LEASE_LOST");
+    assert.equal((lease.signal.reason as QuorateError).reason, "LEASE_LOST");
     await lease.revoke();
   });
 
@@ -206,7 +206,7 @@ describe("a cluster", { skip }, () => {
     const readme = readFileSync(new URL("../../README.md", import.meta.url), "utf8");
     const examples = [...readme.matchAll(/```js\n(.*?)```/gs)].map((it) => it[1]);
     assert.equal(examples.length, 2);
-    // Within the package, so that its name leads to it.
+    // Write the file inside the package, so that importing it by name resolves.
     const file = fileURLToPath(new URL("../example.mjs", import.meta.url));
     const env = { ...process.env, QUORATE_ENDPOINTS: cluster.endpoints.join(",") };
     for (const example of examples) {
@@ -219,7 +219,7 @@ describe("a cluster", { skip }, () => {
   });
 
   test("requests and watches go on when nodes are lost", async () => {
-    // The first request of a client goes to its first endpoint: this watch is at the node that is lost.
+    // A client's first request goes to its first endpoint, so this watch is on the node that will be killed.
     const watcher = connect({ endpoints: cluster.endpoints });
     const watch = await watcher.watch("n/");
     const [writers, writes] = [8, 30];
@@ -237,7 +237,7 @@ describe("a cluster", { skip }, () => {
       const own = events.filter((it) => it.keyText === `n/${writer}`).map((it) => it.text);
       assert.deepEqual(own, all, "each write once, in order");
     }
-    // Nothing comes twice: the next event is the next write.
+    // No duplicates: the next event is the next write.
     await client.put("n/0", "next");
     assert.equal((await take(watch, 1))[0].text, "next");
     await watcher.close();
@@ -261,7 +261,7 @@ test("a cluster with certificates is used with them", { skip }, async () => {
     await client.put("k", "v");
     assert.equal((await client.get("k")).text, "v");
     await assert.rejects(nobody.get("k"), { reason: "UNAUTHENTICATED" });
-    await assert.rejects(plain.get("k"), /give certsDir/);
+    await assert.rejects(plain.get("k"), /set certsDir/);
   } finally {
     for (const it of [client, nobody, plain]) await it.close();
     await cluster.stop();

@@ -1,4 +1,4 @@
-// Whether src/proto fits the .proto files.
+// Checks that src/proto matches the .proto files.
 import assert from "node:assert/strict";
 import { test } from "node:test";
 import { fileURLToPath } from "node:url";
@@ -9,7 +9,7 @@ import { file_quorate_v1_kv } from "../src/proto/quorate/v1/kv_pb.js";
 import { file_quorate_v1_lease } from "../src/proto/quorate/v1/lease_pb.js";
 import { file_quorate_v1_watch } from "../src/proto/quorate/v1/watch_pb.js";
 
-/** What a .proto file says, a line for each field, value and method. */
+/** Describes a .proto file with one line per field, enum value and method. */
 function linesOf(part: protobuf.ReflectionObject): string[] {
   const name = part.fullName.slice(1);
   if (part instanceof protobuf.Enum) {
@@ -23,7 +23,7 @@ function linesOf(part: protobuf.ReflectionObject): string[] {
   if (part instanceof protobuf.Field) {
     const type = part.resolvedType?.fullName.slice(1) ?? part.type;
     const label = part instanceof protobuf.MapField ? `map of ${part.keyType} to ` : part.repeated ? "repeated " : "";
-    // A field that may be absent is the only one of a oneof that is not written down.
+    // An optional field is the only member of a synthetic oneof.
     const group = part.partOf && !part.options?.proto3_optional ? `, in ${part.partOf.name}` : "";
     return [`${name}: ${label}${type} = ${part.id}${group}`];
   }
@@ -33,7 +33,7 @@ function linesOf(part: protobuf.ReflectionObject): string[] {
   return [...fields, ...methods, ...nested].flatMap(linesOf);
 }
 
-/** The same of generated code. */
+/** Describes generated code in the same format. */
 function linesOfFile(file: DescFile): string[] {
   const enumsOf = (part: DescFile | DescMessage): string[] => [
     ...(part.kind === "file" ? part.enums : part.nestedEnums).flatMap((it) =>

@@ -1,4 +1,4 @@
-// What is sent again, where, and what is said in the end: with nodes that fail as they are told.
+// Retries, failover and error reporting, against mock nodes.
 import assert from "node:assert/strict";
 import { afterEach, test } from "node:test";
 import { status } from "@grpc/grpc-js";
@@ -40,7 +40,7 @@ test("a write whose answer was lost goes elsewhere under the same name", async (
     nodes.map((it) => it.requests.length),
     [1, 1],
   );
-  assert.notEqual(nodes[0].requests[0].requestId.client, 0n);
+  assert.ok(nodes[0].requests[0].requestId?.client);
   assert.deepEqual(nodes[0].requests[0].requestId, nodes[1].requests[0].requestId);
 });
 
@@ -140,7 +140,7 @@ test("a write with a reused request ID is resent under a new client ID", async (
   const cloned = client([only]);
   await cloned.put("k", "v");
   await cloned.put("k", "v");
-  const [shared, resent, later] = only.requests.map((it) => it.requestId.client);
+  const [shared, resent, later] = only.requests.map((it) => it.requestId!.client);
   assert.notEqual(resent, shared);
   assert.equal(later, resent);
 });

@@ -1,4 +1,4 @@
-"""A client of Quorate, a distributed key-value store in which every request picks its own consistency.
+"""Client for Quorate, a distributed key-value store with per-request consistency levels.
 
 ```python
 import quorate
@@ -8,7 +8,7 @@ with quorate.connect("127.0.0.1:7450") as client:
     print(client.get("greeting").text)
 ```
 
-`quorate.aio` has the same with asyncio.
+`quorate.aio` provides the same API for asyncio.
 """
 
 from ._answers import (

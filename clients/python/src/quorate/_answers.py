@@ -1,4 +1,4 @@
-"""What requests are answered with, and how it is read off the wire."""
+"""Response types, and their conversion from protobuf messages."""
 
 from __future__ import annotations
 
@@ -31,50 +31,52 @@ __all__ = [
 
 @dataclass(frozen=True)
 class Receipt:
-    """What was really delivered."""
+    """Describes how a request was served, including the consistency level achieved."""
 
     level: str | None
-    """The level that was met, as `linearizable`; none if this version does not know it."""
+    """The level achieved, such as `linearizable`, or None if this client version does not recognize it."""
     rung: int
-    """Its place in the ladder, from 0."""
+    """The zero-based index of that level in the ladder."""
     node: int
-    """The node that served."""
+    """The ID of the node that served the request."""
     role: str
-    """As what it served: `leader`, `follower`, `primary`, `stand_in`."""
+    """The role of that node for this request, such as `leader`, or `stand_in` for a fallback node."""
     range: int
-    """The range of keys that served."""
+    """The ID of the range that served the request."""
     replicas: tuple[int, ...]
-    """Nodes known to have taken part."""
+    """The nodes known to have participated."""
     stand_ins: tuple[int, ...]
-    """Nodes that took part in the place of others."""
+    """Fallback nodes that participated in place of replicas."""
     revision: int
-    """Of the write, or of the state that was read."""
+    """The revision of the write, or of the state that was read."""
     staleness_ms: int | None
-    """The greatest age of what was read; none: no bound is known."""
+    """An upper bound on the age of the data in milliseconds, or None if no bound is known."""
     tentative: bool
-    """Values exist that the log has not committed yet."""
+    """Whether there are values that have not been committed to the log yet."""
     siblings: int
-    """Concurrent values beside the first."""
+    """The number of concurrent values in addition to the first."""
     replaced_unseen: int
-    """Committed values that a put has replaced and its client had not seen."""
+    """The number of committed values that a put replaced without its client having seen them."""
     replayed: bool
-    """The answer is that of an earlier attempt of the same request."""
+    """Whether this is the stored result of an earlier attempt of the same request."""
     failed: tuple[str, ...]
-    """Of a ladder: why the levels above the one that was met were not."""
+    """The reason why each earlier level of the ladder failed."""
     session_missing: str
-    """With `best_available`: what the session had seen and the answer may not show; empty: nothing."""
+    """With `best_available`, describes what the session has seen that the response may lack. Empty if nothing
+    is missing.
+    """
     total_us: int
-    """How long it took, as the serving node saw it, microseconds."""
+    """The latency measured by the serving node, in microseconds."""
     context: bytes = field(repr=False)
-    """What has been seen of the key: a write that is given it replaces that and nothing else."""
+    """The key's causal context. A write that passes it replaces exactly the values that were seen."""
     session_token: bytes = field(repr=False)
-    """Empty: none was given. A session remembers it by itself."""
+    """The session token, or empty if the request had none. Sessions track it automatically."""
     region: str = ""
-    """Of the node that served; empty: it has none."""
+    """The region of the serving node, or empty if it has none."""
     distance_us: int = 0
-    """The round trip to that region from the node that was asked, microseconds; 0: it is the same one."""
+    """The round-trip time from the contacted node to that region in microseconds, or 0 within one region."""
     by_lease: bool = False
-    """A linearizable read was served by the leader's lease: it rests on the clocks."""
+    """Whether a linearizable read was served under the leader's lease, which relies on clocks."""
 
 
 @dataclass(frozen=True)
@@ -83,15 +85,15 @@ class Entry:
 
     key: bytes
     value: bytes
-    """Empty if only keys were asked for."""
+    """Empty if only keys were requested."""
     revision: int
-    """Of the write that made it so: microseconds since the epoch."""
+    """The revision of the write that set this value, in microseconds since the Unix epoch."""
     expires_at: datetime | None = None
-    """After which the key may be gone; none: it stays."""
+    """The time after which the key may be deleted, or None if it does not expire."""
     dot: str = ""
-    """The name of an eventual write; empty: a committed value."""
+    """The dot (unique ID) of an eventual write, or empty for a committed value."""
     siblings: int = 0
-    """Of a row of a scan at an eventual level: values beside this one, which a get shows."""
+    """In a scan at an eventual level, the number of other concurrent values. Use a get to read them."""
 
     @property
     def text(self) -> str:
@@ -106,66 +108,69 @@ class Entry:
 
 @dataclass(frozen=True)
 class FieldValue:
-    """What a field of a map holds: of each kind that was written to it, all of that kind together."""
+    """The contents of a map field: one merged value for each type that was written to it."""
 
     values: tuple[bytes, ...] = ()
-    """Several: concurrent ones."""
+    """More than one if there were concurrent writes."""
     counter: int | None = None
     elements: frozenset[bytes] = frozenset()
     fields: Mapping[bytes, FieldValue] = field(default_factory=dict)
 
 
 Typed = Union[int, "frozenset[bytes]", Mapping[bytes, FieldValue], None]
-"""A counter's sum, a set's elements, a map's fields; none: the key is none of them."""
+"""A counter's sum, a set's elements or a map's fields, or None for a plain value."""
 
 
 @dataclass(frozen=True)
 class Got:
-    """The answer to a get. It is true if there is such a key."""
+    """The result of a get. Truthy if the key exists."""
 
     key: bytes
     value: bytes | None
-    """None: there is no such key."""
+    """The value, or None if the key does not exist."""
     revision: int
-    """Of the write that made it so; 0: there is no such key, or the value is not committed yet."""
+    """The revision of the write that set this value, or 0 if the key does not exist or the value is not
+    committed yet.
+    """
     receipt: Receipt
     expires_at: datetime | None = None
-    """After which the key may be gone; none: it stays."""
+    """The time after which the key may be deleted, or None if it does not expire."""
     siblings: tuple[Entry, ...] = ()
-    """Values that were written concurrently, beside this one."""
+    """Other values that were written concurrently with this one."""
     typed: Typed = None
-    """Of a counter, set or map: what it has come to. The value is empty then."""
+    """The current state of a counter, set or map. In that case `value` is empty."""
     partial: bool = False
-    """No replica of the key was among the nodes that were asked: there may be more than is shown."""
+    """Whether none of the queried nodes was a replica of the key, so the result may be incomplete."""
 
     def __bool__(self) -> bool:
         return self.value is not None
 
     @property
     def text(self) -> str | None:
-        """The value as text; none: there is no such key. Raises UnicodeDecodeError if it is not UTF-8."""
+        """The value as text, or None if the key does not exist. Raises UnicodeDecodeError if it is not UTF-8.
+        """
         return None if self.value is None else self.value.decode()
 
 
 @dataclass(frozen=True)
 class Written:
-    """The answer to a put."""
+    """The result of a put."""
 
     revision: int
-    """The key's new revision; 0 at eventual levels."""
+    """The key's new revision, or 0 at eventual levels."""
     dot: str
-    """The name of an eventual write; empty: it is committed."""
+    """The dot (unique ID) of an eventual write, or empty for a committed write."""
     receipt: Receipt
 
 
 @dataclass(frozen=True)
 class Deleted:
-    """The answer to a delete. It is true if there was something to delete."""
+    """The result of a delete. Truthy if a key was deleted."""
 
     deleted: int
-    """Keys that existed and are gone."""
+    """The number of keys deleted."""
     revision: int
-    """Of the delete; 0 at eventual levels."""
+    """The revision of the delete, or 0 at eventual levels."""
     receipt: Receipt
 
     def __bool__(self) -> bool:
@@ -174,13 +179,14 @@ class Deleted:
 
 @dataclass(frozen=True)
 class Swapped:
-    """The answer to a compare-and-set. It is true if the key was as expected, and is written."""
+    """The result of a compare-and-set. Truthy if the comparison succeeded and the key was written."""
 
     succeeded: bool
     revision: int
-    """The key's new revision; 0: it was not written."""
+    """The key's new revision, or 0 if it was not written."""
     current: Entry | None
-    """What is there instead of what was expected; none: no such key, or the answer is `replayed`."""
+    """The current entry if the comparison failed; None if the key does not exist or the result is `replayed`.
+    """
     receipt: Receipt
 
     def __bool__(self) -> bool:
@@ -189,21 +195,21 @@ class Swapped:
 
 @dataclass(frozen=True)
 class Updated:
-    """The answer to a change of a counter, set or map."""
+    """The result of updating a counter, set or map."""
 
     typed: Typed
-    """What the key has come to, at the node that took the change."""
+    """The resulting state on the node that accepted the update."""
     receipt: Receipt
 
 
 @dataclass(frozen=True)
 class TransactionResult:
-    """The answer to a transaction. It is true if all conditions held, so that `then` ran."""
+    """The result of a transaction. Truthy if all conditions held and `then` was executed."""
 
     succeeded: bool
     revision: int
     entries: tuple[Entry | None, ...]
-    """One for each operation that ran: what a get found; none of all others."""
+    """One item per executed operation: the entry that a get found, otherwise None."""
     receipt: Receipt
 
     def __bool__(self) -> bool:
@@ -216,7 +222,7 @@ class ScanPage:
 
     entries: tuple[Entry, ...]
     revision: int
-    """The moment that all pages show."""
+    """The revision of the snapshot that all pages are read from."""
     receipt: Receipt
 
 
@@ -225,7 +231,7 @@ class Version:
     """One version of a key."""
 
     entry: Entry
-    """Without a value if it was deleted."""
+    """Has no value if this version is a deletion."""
     deleted: bool
 
 
@@ -234,24 +240,24 @@ class History:
     """The versions of a key."""
 
     versions: tuple[Version, ...]
-    """The newest first."""
+    """Ordered from newest to oldest."""
     receipt: Receipt
 
 
 @dataclass(frozen=True)
 class Outcome:
-    """What became of a write whose answer was lost."""
+    """The outcome of a write whose response was lost."""
 
     applied: bool | None
-    """False: it was not, and never will be. None: it is too long ago for the servers to know."""
+    """False if the write was not applied and never will be. None if it is too old for the servers to know."""
     revision: int
     succeeded: bool
-    """Of compare-and-set and transactions: whether the conditions held."""
+    """For compare-and-set and transactions, whether the conditions held."""
 
 
 @dataclass(frozen=True)
 class WatchPosition:
-    """How far a watch has come in one range."""
+    """A watch's position in one range."""
 
     range: int
     revision: int
@@ -265,17 +271,17 @@ class WatchEvent:
     kind: str
     """`put` or `delete`."""
     entry: Entry
-    """The key as the event left it; of a delete the key and the revision alone."""
+    """The entry after the event. For a delete, only the key and revision are set."""
     previous: Entry | None = None
-    """What was there before, if it was asked for and is not collected yet."""
+    """The previous entry, if it was requested and has not been garbage-collected."""
     siblings: tuple[Entry, ...] = ()
-    """Values that were written concurrently, beside this one."""
+    """Other values that were written concurrently with this one."""
     typed: Typed = None
-    """Of a counter, set or map: what it has come to."""
+    """The current state of a counter, set or map."""
     tentative: bool = False
-    """It is visible in the eventual store, and not committed yet."""
+    """Whether the change is visible in the eventual store but not committed yet."""
     dots: tuple[str, ...] = ()
-    """Where tentative events were asked for: the names of the writes that this one tells of."""
+    """If tentative events were requested, the dots of the writes that this event reports."""
 
     @property
     def key(self) -> bytes:
@@ -289,7 +295,7 @@ class WatchEvent:
 
     @property
     def text(self) -> str | None:
-        """The new value as text; none: the key was deleted. Raises UnicodeDecodeError if it is not UTF-8."""
+        """The new value as text, or None for a delete. Raises UnicodeDecodeError if it is not UTF-8."""
         return self.entry.text if self.kind == "put" else None
 
 

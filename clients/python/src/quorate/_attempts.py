@@ -1,9 +1,9 @@
-"""One request through all its attempts: where each goes, how long it may take, whether another one
-may follow, and what is said when none succeeds. Nothing here waits or sends.
+"""Retry policy: the endpoint and timeout of each attempt, whether to retry, and which error to report. This
+module does no I/O.
 
-A named write may be sent any number of times, for the range knows its name; reads change nothing. The
-eventual store remembers names at one node only: there puts and deletes may be applied again, which does
-no harm, and an increment that may have arrived is never repeated.
+Reads are always safe to retry, and so are writes with a request ID, because the range deduplicates them. The
+eventual store deduplicates only per node, so puts and deletes may be applied twice there, which is harmless.
+An increment that may have been received is never retried.
 """
 
 from __future__ import annotations
@@ -20,42 +20,42 @@ from ._proto import kv_pb2 as kv
 from ._request_ids import Identity
 
 TIMEOUT_MAX_SECONDS = 3600.0
-# No server takes a larger one. A value of the greatest size fits with its key and what goes with it.
+# The server's message size limit. It fits a value of the maximum size, its key and the other fields.
 MESSAGE_MAX_BYTES = 24 << 20
-# Time of the first attempt; each that runs out of time doubles it for the next.
+# The timeout of the first attempt. It doubles after each attempt that times out.
 ATTEMPT_SECONDS = 1.0
-# A shorter attempt would only be cut off, and put an unknown outcome in the place of a clear refusal.
+# A shorter attempt would likely time out, and turn a definite rejection into an unknown outcome.
 RETRY_SECONDS_MIN = 0.05
 BACKOFF_SECONDS_FIRST = 0.005
 BACKOFF_SECONDS_MAX = 0.2
-# The longest pause that a server's suggestion is followed for.
+# The upper bound on a retry delay suggested by a server.
 RETRY_AFTER_SECONDS_MAX = 2.0
 RENAMES_MAX = 2
 
-# The range itself has decided on the name that all attempts carried, and remembers it.
+# With these reasons, the range has recorded a final result for the request ID that all attempts share.
 _DECIDED = frozenset({"COMPARE_FAILED", "ALREADY_EXISTS", "BELOW_WINDOW"})
 _NODES_TROUBLE = frozenset({"NODE_STOPPING", "CLOCK_OFFSET"})
 
 
 def check_timeout(timeout: float) -> float:
-    """Refuses times that are zero, or longer than servers take."""
+    """Rejects timeouts that are zero or exceed the server's maximum."""
     if not 0.001 <= timeout <= TIMEOUT_MAX_SECONDS:
         raise InvalidError("timeout", f"{timeout} s; allowed: 0.001 to {TIMEOUT_MAX_SECONDS:.0f}")
     return timeout
 
 
 def jittered(longest: float) -> float:
-    """Between half and whole, so that clients that failed together do not come back together."""
+    """Returns a random delay of 50 to 100% of the maximum, so that clients do not retry in lockstep."""
     return longest * random.uniform(0.5, 1.0)
 
 
 def backoff(failures: int) -> float:
-    """The pause after so many failures before this one, seconds."""
+    """Returns the exponential backoff in seconds, given the number of earlier failures."""
     return min(BACKOFF_SECONDS_FIRST * 2 ** min(failures, 16), BACKOFF_SECONDS_MAX)
 
 
 class Known:
-    """What a client learns by the way, shared by all that have its connections."""
+    """State shared by all clients that use the same connections."""
 
     def __init__(self, endpoints: Endpoints) -> None:
         self.endpoints = endpoints
@@ -65,7 +65,7 @@ class Known:
 
 
 class Errand:
-    """A request on its way."""
+    """The retry state of one request."""
 
     def __init__(
         self,
@@ -88,7 +88,7 @@ class Errand:
         self._attempts = 0
         self._timeouts = 0
         self._renames = 0
-        # Some attempt may have been applied, and no answer has said otherwise since.
+        # Whether an attempt may have been applied and no later response has ruled that out.
         self._maybe_applied = False
         self._told: Failure | None = None
         self._own_name: RequestId | None = None
@@ -97,9 +97,9 @@ class Errand:
             self._give_name()
 
     def begin(self) -> tuple[int, float]:
-        """The endpoint of the next attempt, and how many seconds it may take.
+        """Returns the endpoint index and timeout in seconds for the next attempt.
 
-        Raises what went wrong if time is up.
+        Raises the final error if the deadline has passed.
         """
         left = self.left()
         if self._attempts and left < RETRY_SECONDS_MIN:
@@ -114,13 +114,13 @@ class Errand:
         return self._known.endpoints.others(self._visited)
 
     def left(self) -> float:
-        """What remains of the timeout, in seconds."""
+        """Returns the remaining time until the deadline, in seconds."""
         return self._timeout - (self._clock() - self._started)
 
     def failed(self, failure: Failure) -> float:
-        """Takes note of a failed attempt. Returns the pause before the next one, seconds.
+        """Records a failed attempt and returns the delay before the next one, in seconds.
 
-        Raises what went wrong if there is to be none.
+        Raises the final error if the request must not be retried.
         """
         endpoints = self._known.endpoints
         has_untried = len(self._visited) < len(endpoints)
@@ -141,7 +141,7 @@ class Errand:
         if not has_untried:
             self._visited.clear()
             if self._told.is_one_nodes_view:
-                self._give_up(failure)  # One node has said so, and no other knows better.
+                self._give_up(failure)  # All endpoints were tried, and none succeeded.
         if is_renamed:
             self._renames += 1
             self._told = None
@@ -156,7 +156,7 @@ class Errand:
         return jittered(pause)
 
     def answered(self, answer: Any) -> None:
-        """Takes note of what an answer tells by the way."""
+        """Updates the shared state from a successful response."""
         self._known.endpoints.is_fine(self._index)
         receipt = answer.receipt
         self._known.identity.observe(receipt.revision)
@@ -166,11 +166,13 @@ class Errand:
             change(self.request.keyspace)
 
     def close(self) -> None:
-        """The request is not tried any more."""
+        """Releases the request ID. No further attempts follow."""
         self._finish_name()
 
     def _pick(self) -> int:
-        """The eventual store has no leaders: the node that has what this client wrote is the best one."""
+        """Picks an endpoint. The eventual store has no leaders, so it prefers the node that has this client's
+        writes.
+        """
         endpoints, request = self._known.endpoints, self.request
         fields = request.DESCRIPTOR.fields_by_name
         rungs = request.consistency.rungs if "consistency" in fields else ()
@@ -182,22 +184,24 @@ class Errand:
         return endpoints.pick_at_hand(self._visited) if is_eventual else endpoints.pick(self._visited)
 
     def _pause_after(self, failure: Failure, has_untried: bool) -> float | None:
-        """Seconds; none: there is no use in trying again."""
+        """Returns the retry delay in seconds, or None if retrying cannot help."""
         refusal = failure.refusal
         if refusal is None:
             return 0.0 if has_untried else backoff(self._attempts - 1)
         if refusal.is_retryable:
             if has_untried and refusal.reason in _NODES_TROUBLE:
                 return 0.0
-            # Of an overload the suggestion protects the server. Else a leader may be there any moment.
+            # Honor the suggested delay under overload. Otherwise retry soon: a leader may be elected at any
+            # time.
             longest = RETRY_AFTER_SECONDS_MAX if refusal.reason == "OVERLOADED" else BACKOFF_SECONDS_MAX
             return max(min(refusal.retry_after or 0.0, longest), backoff(self._attempts - 1))
         return 0.0 if has_untried and failure.is_one_nodes_view else None
 
     def _may_rename(self, failure: Failure) -> bool:
-        """Whether the write is surely not done, and its request ID is taken or too old: only this
-        client can know, because it chose the ID. `BELOW_WINDOW` with the effect `none` is different: a query
-        for the outcome closed the ID."""
+        """Whether the write can be retried under a new request ID: it was definitely not applied, and its ID
+        is reused or too old. Only this client can know that, because it chose the ID. `BELOW_WINDOW` with the
+        effect `none` does not qualify: it means that an outcome query closed the ID.
+        """
         refusal = failure.refusal
         is_too_old = (
             refusal is not None
@@ -226,7 +230,7 @@ class Errand:
             self._own_name = None
 
     def _give_up(self, last: Failure | None = None) -> NoReturn:
-        """Says what went wrong, with what all attempts together may have done."""
+        """Raises the most informative error, with the combined effect of all attempts."""
         told = self._told
         effect = Effect.NONE
         if _is_write(self.request):
@@ -240,7 +244,7 @@ class Errand:
             error.fate = replace(fate, handle=error.fate.handle)
             raise error
         raise LostError(
-            told.problem if told else "time was up",
+            told.problem if told else "timed out",
             waited=self._clock() - self._started,
             endpoints=self._known.endpoints.addresses,
             fate=fate,
@@ -254,7 +258,7 @@ def _is_reused_id(failure: Failure) -> bool:
 
 
 def has_increments(request: Any) -> bool:
-    """Whether a second application would count."""
+    """Whether the request contains an increment, and is therefore not idempotent."""
 
     def adds(change: kv.Change) -> bool:
         kind = change.WhichOneof("change")

@@ -1,4 +1,4 @@
-"""The calls of the service, by the type of their request."""
+"""Maps each request type to its gRPC method and response type."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The clock of leases: it goes on while this machine is suspended, as leases do."""
+"""The clock for leases. It keeps running while this machine is suspended, because leases expire meanwhile."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import time
 if hasattr(time, "CLOCK_BOOTTIME"):
 
     def seconds() -> float:
-        """Since some moment in the past."""
+        """Returns the seconds since an arbitrary point in the past."""
         return time.clock_gettime(time.CLOCK_BOOTTIME)
 
 else:

@@ -1,4 +1,4 @@
-"""Which endpoint to ask next, and which one to let rest."""
+"""Endpoint selection and health tracking."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ import time
 from collections.abc import Sequence
 from typing import Callable
 
-# How long an endpoint that failed is passed over while others are well.
+# How long a failed endpoint is avoided while others are healthy.
 REST_SECONDS = 1.0
 
 
 class Endpoints:
-    """What is known of a client's endpoints, by their index. Its members may be used from several threads:
-    what they lose to each other is a hint at the most."""
+    """The health of a client's endpoints, by index. Safe to use from several threads: a race loses at most a
+    hint.
+    """
 
     def __init__(self, addresses: Sequence[str], clock: Callable[[], float] = time.monotonic) -> None:
         self.addresses = tuple(addresses)
@@ -28,7 +29,7 @@ class Endpoints:
         return len(self.addresses)
 
     def pick(self, visited: set[int]) -> int:
-        """By turns, first those that are well and not visited, last any."""
+        """Picks an endpoint in round-robin order, preferring unvisited and then healthy ones."""
         order = self._from(next(self._turn) % len(self))
         for is_good in (
             lambda index: index not in visited and self._is_well(index),
@@ -41,8 +42,9 @@ class Endpoints:
         return order[0]
 
     def pick_at_hand(self, visited: set[int]) -> int:
-        """For the eventual store: always the same one, as long as it is well, so that what this client
-        writes meets what it has written."""
+        """Picks the same endpoint for as long as it is healthy, so that in the eventual store a write sees
+        this client's earlier writes.
+        """
         for index in self._from(self._at_hand):
             if index not in visited and self._is_well(index):
                 self._at_hand = index
@@ -50,12 +52,12 @@ class Endpoints:
         return self.pick(visited)
 
     def rest(self, index: int) -> None:
-        """Passes the endpoint over for a while."""
+        """Avoids the endpoint temporarily."""
         self._rest_until[index] = self._clock() + REST_SECONDS
         self._responded_at[index] = -math.inf
 
     def is_fine(self, index: int) -> None:
-        """Takes note that the endpoint answered."""
+        """Records that the endpoint served a request."""
         self._rest_until[index] = 0.0
         self.note_response(index)
 

@@ -1,4 +1,4 @@
-"""What a caller sees when a request fails: what went wrong, and what it did to the data."""
+"""Errors. Each reports why a request failed and its effect on the data."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ __all__ = [
 
 
 class Effect(str, enum.Enum):
-    """What a failed request did to the data."""
+    """The effect of a failed request on the data."""
 
     NONE = "none"
     """Nothing was changed, and nothing will be."""
     APPLIED = "applied"
-    """It took effect, though it failed."""
+    """The request took effect despite the error."""
     UNKNOWN = "unknown"
     """It may have taken effect, or may still do so."""
 
@@ -37,43 +37,44 @@ class Effect(str, enum.Enum):
 
 @dataclass(frozen=True)
 class RequestId:
-    """Names a write. Sent again under the same name, it is applied once."""
+    """Identifies a write. Retries with the same ID are applied at most once."""
 
     client: int
     sequence: int
     first_tried: int
-    """When the first attempt was made, microseconds since the epoch."""
+    """The time of the first attempt, in microseconds since the Unix epoch."""
 
 
 @dataclass(frozen=True)
 class Fate:
-    """What is known of a request that failed, over all its attempts."""
+    """The combined result of all attempts of a failed request."""
 
     effect: Effect = Effect.NONE
     request: RequestId | None = None
-    """The name that all attempts carried; none for reads."""
+    """The request ID that all attempts shared, or None for reads."""
     handle: str | None = None
-    """What to ask `outcome` with, if a server has told it."""
+    """The handle to pass to `outcome`, if the server returned one."""
     attempts: int = 0
 
 
 @dataclass(frozen=True)
 class FieldViolation:
-    """One field that a server refused."""
+    """A request field that the server rejected."""
 
     field: str
     problem: str
 
 
 class ClientError(Exception):
-    """Any failure of a request. `effect` says what it did to the data."""
+    """Base class of all errors. `effect` reports the effect on the data."""
 
     fate: Fate = Fate()
     reason: str | None = None
-    """For programs, as `NO_MAJORITY`; none if no server has given one."""
+    """A machine-readable reason such as `NO_MAJORITY`, or None if no server returned one."""
     is_retryable: bool = False
-    """Whether the same request may succeed later. If its effect is unknown, send a write with
-    `request_id=error.request`, and it is still applied once."""
+    """Whether the same request may succeed later. If the effect is unknown, retry a write with
+    `request_id=error.request` so that it is applied at most once.
+    """
 
     @property
     def effect(self) -> Effect:
@@ -82,17 +83,17 @@ class ClientError(Exception):
 
     @property
     def request(self) -> RequestId | None:
-        """The name of the write; none for reads."""
+        """The request ID of the write, or None for reads."""
         return self.fate.request
 
     @property
     def handle(self) -> str | None:
-        """What to ask `outcome` with, if a server has told it."""
+        """The handle to pass to `outcome`, if the server returned one."""
         return self.fate.handle
 
 
 class InvalidError(ClientError, ValueError):
-    """An option or argument is not valid. Nothing was sent."""
+    """An option or argument is invalid. Nothing was sent."""
 
     reason = "FIELD_INVALID"
 
@@ -103,7 +104,7 @@ class InvalidError(ClientError, ValueError):
 
 
 class ServerError(ClientError):
-    """A server answered with an error. `reason` and `metadata` say why."""
+    """A server returned an error. See `reason` and `metadata` for the cause."""
 
     def __init__(
         self,
@@ -120,40 +121,40 @@ class ServerError(ClientError):
         super().__init__(message)
         self.message = message
         self.code = code
-        """The gRPC status code, as `UNAVAILABLE`."""
+        """The gRPC status code, such as `UNAVAILABLE`."""
         self.reason = reason
         self.retry_after = retry_after
-        """When the server suggests to try again, seconds."""
+        """The retry delay suggested by the server, in seconds."""
         self.metadata = dict(metadata or {})
-        """What the reason is about: field, limit, revision, ranges, replicas, levels."""
+        """Details of the error, such as the field, limit, revision, ranges, replicas or levels."""
         self.violations = tuple(violations)
         self.fate = fate
         self.is_retryable = is_retryable
 
 
 class LostError(ClientError):
-    """No server gave an answer: none could be reached, or the time was up."""
+    """No server responded: none was reachable, or the request timed out."""
 
     is_retryable = True
 
     def __init__(self, problem: str, *, waited: float, endpoints: Sequence[str], fate: Fate) -> None:
         attempts = "1 attempt" if fate.attempts == 1 else f"{fate.attempts} attempts"
         super().__init__(
-            f"no answer within {waited:.1f} s in {attempts} at {', '.join(endpoints)}: {problem}"
+            f"no response within {waited:.1f} s in {attempts} at {', '.join(endpoints)}: {problem}"
         )
         self.problem = problem
         self.waited = waited
-        """Seconds."""
+        """The time spent on all attempts, in seconds."""
         self.fate = fate
 
 
 class LeaseLostError(ClientError):
-    """A lease cannot be relied on any more: it is over, or no keep-alive was answered in time."""
+    """The lease was revoked or has expired, or no keep-alive succeeded in time."""
 
 
 class LockTakenError(ClientError):
-    """Others held the lock for as long as it was waited for."""
+    """Timed out waiting for a lock that another client holds."""
 
 
 class LockLostError(ClientError):
-    """The lock has moved on, so nothing was written."""
+    """The lock is no longer held, so nothing was written."""

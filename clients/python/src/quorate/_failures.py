@@ -1,7 +1,4 @@
-"""What one attempt can run into, read off gRPC's statuses.
-
-What to do about it is in `_attempts`.
-"""
+"""Classifies the gRPC status of a failed attempt. The retry policy is in `_attempts`."""
 
 from __future__ import annotations
 
@@ -15,7 +12,7 @@ from ._errors import Effect, Fate, FieldViolation, ServerError
 from ._proto import error_details_pb2 as details
 from ._proto import kv_pb2 as kv
 
-# What may pass by itself, so that the same request may succeed later.
+# Transient errors: the same request may succeed later.
 PASSING = frozenset(
     {
         "NO_LEADER",
@@ -66,14 +63,15 @@ LASTING = frozenset(
 )
 
 _DETAILS_KEY = "grpc-status-details-bin"
-# gRPC says so where there is no connection that the request could have been sent on.
+# gRPC reports these when there was no connection to send the request on.
 _NOT_SENT = ("failed to connect to all addresses", "DNS resolution failed")
-# A port that hangs up before it has read a request says why, with HTTP/2's INADEQUATE_SECURITY.
+# A server that rejects a connection before reading a request explains why in an HTTP/2 GOAWAY frame with the
+# code INADEQUATE_SECURITY.
 _LAST_WORDS = re.compile(r"Error code: 12; Debug Text: ([^)]+)")
 _PASSING_CODES = frozenset({"UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED", "ABORTED"})
-# Without details: the connection broke, or time was up, and nobody knows what became of the request.
+# Without error details, these mean a broken connection or a timeout, so the outcome is unknown.
 _LOST_CODES = _PASSING_CODES - {"RESOURCE_EXHAUSTED"} | {"CANCELLED", "UNKNOWN", "INTERNAL"}
-# Without details: these are told before a request is looked at.
+# Without error details, these mean that the request was rejected before it was processed.
 _HARMLESS_CODES = frozenset(
     {
         "INVALID_ARGUMENT",
@@ -89,27 +87,28 @@ _HARMLESS_CODES = frozenset(
 
 @dataclass(frozen=True)
 class Failure:
-    """How one attempt failed."""
+    """The failure of one attempt."""
 
     problem: str
     refusal: ServerError | None = None
-    """A server answered with an error."""
+    """The error that the server returned, if any."""
     is_sent: bool = True
-    """False: the request never left this machine."""
+    """False if the request never left this machine."""
     is_timeout: bool = False
-    """It might have succeeded with more time."""
+    """Whether the attempt might have succeeded with more time."""
 
     @property
     def effect(self) -> Effect:
-        """What this attempt did to the data, as far as it alone can tell."""
+        """The effect of this attempt alone on the data."""
         if self.refusal is not None:
             return self.refusal.fate.effect
         return Effect.UNKNOWN if self.is_sent else Effect.NONE
 
     @property
     def is_one_nodes_view(self) -> bool:
-        """Another node may know better, though this one will not: it has not heard of a keyspace, or is
-        of an older version."""
+        """Whether another node might succeed: this one does not know the keyspace yet, or runs an older
+        version.
+        """
         refusal = self.refusal
         if refusal is None or refusal.fate.effect != Effect.NONE:
             return False
@@ -117,7 +116,7 @@ class Failure:
 
     @property
     def weight(self) -> int:
-        """How much it tells: a node that says why it cannot serve tells more than one that is silent."""
+        """Ranks failures for reporting. An error from a server is more informative than no response."""
         if self.refusal is None:
             return int(self.is_sent)
         if self.is_one_nodes_view:
@@ -126,8 +125,8 @@ class Failure:
 
 
 def silence(seconds: float) -> Failure:
-    """A stream on which nothing came."""
-    return Failure(f"nothing came within {seconds:.1f} s", is_timeout=True)
+    """Returns the failure for a stream that delivered no message in time."""
+    return Failure(f"no message within {seconds:.1f} s", is_timeout=True)
 
 
 def frozen(*, is_sent: bool) -> Failure:
@@ -136,8 +135,8 @@ def frozen(*, is_sent: bool) -> Failure:
 
 
 def read_failure(error: grpc.RpcError) -> Failure:
-    """Reads the error of a call, of gRPC's blocking or asyncio kind."""
-    call: Any = error  # All errors of calls have the members of a call; their type does not say so.
+    """Classifies an error from gRPC's blocking or asyncio API."""
+    call: Any = error  # Every RpcError is also a Call, but its declared type omits that.
     code: str = call.code().name
     message: str = call.details() or code
     for key, value in call.trailing_metadata() or ():
@@ -159,14 +158,14 @@ def read_failure(error: grpc.RpcError) -> Failure:
 
 
 def error_inside(error: kv.Error) -> ServerError:
-    """Reads an error inside an answer, of one operation among several."""
+    """Converts the error of one operation that is embedded in a response."""
     return _server_error(
         grpc_code_name(error.code), error.message, error.reason, error.effect, dict(error.metadata), ()
     )
 
 
 def grpc_code_name(number: int) -> str:
-    """The name of a status code: `UNAVAILABLE` of 14."""
+    """Returns the name of a status code, such as `UNAVAILABLE` for 14."""
     for code in grpc.StatusCode:
         if code.value[0] == number:
             return str(code.name)
@@ -211,10 +210,10 @@ def _server_error(
         retry_after=retry_after,
         metadata=metadata,
         violations=violations,
-        # An effect that is missing, or not known to this version, counts as unknown.
+        # Treat a missing or unrecognized effect as unknown.
         fate=Fate(
             Effect(effect) if effect in ("none", "applied") else Effect.UNKNOWN, handle=metadata.get("handle")
         ),
-        # A reason of a later version: the code must do.
+        # For a reason added by a later version, fall back to the status code.
         is_retryable=reason in PASSING if is_known else code in _PASSING_CODES,
     )

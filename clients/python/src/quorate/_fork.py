@@ -1,4 +1,4 @@
-"""Detects that this process is the child of a fork, and keeps forks and calls apart."""
+"""Fork safety: detects a forked child, and prevents forks during gRPC calls."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Levels and ladders: from their text to the wire, and back for receipts."""
+"""Parsing and formatting of consistency levels and ladders (ordered lists of fallback levels)."""
 
 from __future__ import annotations
 
@@ -36,9 +36,9 @@ _COPIES_NAMES = {copies: name for name, copies in _COPIES.items()}
 
 
 def parse_ladder(text: str) -> list[kv.Rung]:
-    """Reads `linearizable@200ms > bounded:5s > eventual:one`.
+    """Parses a ladder such as `linearizable@200ms > bounded:5s > eventual:one`.
 
-    Raises InvalidError for anything else.
+    Raises InvalidError if it is malformed.
     """
     rungs = [_parse_rung(rung.strip()) for rung in text.split(">")]
     if len(rungs) > RUNGS_MAX:
@@ -47,18 +47,18 @@ def parse_ladder(text: str) -> list[kv.Rung]:
 
 
 def parse_duration(text: str, field: str) -> float:
-    """Reads `200ms`, `5s`, `2h`. Returns seconds."""
+    """Parses a duration such as `200ms`, `5s` or `2h` into seconds."""
     match = re.fullmatch(r"([0-9]+)(ns|us|ms|s|m|h|d)", text)
     if match is None:
         raise InvalidError(
             field,
-            f"`{text}` is no duration; allowed: a whole number and ns, us, ms, s, m, h or d, as in 200ms",
+            f"`{text}` is not a duration; allowed: a whole number and ns, us, ms, s, m, h or d, as in 200ms",
         )
     return int(match[1]) * _UNITS_NANOS[match[2]] / 10**9
 
 
 def level_text(rung: kv.Rung) -> str | None:
-    """The level that a receipt names, as it is written in requests; none if it is not known here."""
+    """Formats a level in the syntax of requests. Returns None for an unrecognized level."""
     if rung.level in _NAMES:
         return _NAMES[rung.level]
     if rung.level == kv.LEVEL_BOUNDED:
@@ -91,7 +91,7 @@ def _parse_level(text: str) -> kv.Rung:
     if name != "eventual" or not is_known or is_repeated or not {"strict", "memory"}.issuperset(suffixes):
         raise InvalidError(
             "level",
-            f"`{text}` is no level; allowed: linearizable, bounded:DURATION, session, stale, eventual:R "
+            f"`{text}` is not a level; allowed: linearizable, bounded:DURATION, session, stale, eventual:R"
             "with R one of one, quorum, local, local_quorum, all or 1 to 255; for writes an eventual level "
             "may be followed by ,strict and ,memory",
         )

@@ -1,4 +1,4 @@
-"""The parts of transactions, and how keys, values and times are put on the wire."""
+"""Transaction conditions and operations, and the encoding of keys, values and TTLs."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from ._proto import kv_pb2 as kv
 __all__ = ["Compare", "Delete", "Get", "Put"]
 
 Data = Union[str, bytes]
-"""A key or value: text goes as UTF-8."""
+"""A key or value. Strings are encoded as UTF-8."""
 
 
 @dataclass(frozen=True)
 class Compare:
-    """A condition of a transaction on one key: one of `value`, `revision`, `absent`, `present`."""
+    """A transaction condition on one key. Set exactly one of `value`, `revision`, `absent` and `present`."""
 
     key: Data
     value: Data | None = None
@@ -32,7 +32,7 @@ class Put:
     key: Data
     value: Data
     ttl: float | None = None
-    """Seconds after which the key goes; none: the keyspace's default."""
+    """The time to live in seconds, or None for the keyspace's default."""
 
 
 @dataclass(frozen=True)
@@ -50,7 +50,7 @@ class Get:
 
 
 def data(value: Data, field: str = "value") -> bytes:
-    """As it is stored."""
+    """Encodes a key or value as bytes."""
     if isinstance(value, str):
         return value.encode()
     if isinstance(value, (bytes, bytearray, memoryview)):
@@ -59,11 +59,11 @@ def data(value: Data, field: str = "value") -> bytes:
 
 
 def ttl_millis(ttl: float | None) -> int:
-    """On the wire 0 means "the keyspace's default"."""
+    """Converts a TTL to milliseconds. In the protocol, 0 selects the keyspace's default."""
     if ttl is None:
         return 0
     if ttl < 0.001:
-        raise InvalidError("ttl", f"{ttl} s; allowed: 0.001 and more")
+        raise InvalidError("ttl", f"{ttl} s; allowed: 0.001 or more")
     return int(ttl * 1000)
 
 
@@ -74,11 +74,11 @@ def expect(
     absent: bool = False,
     present: bool = False,
 ) -> kv.Expect:
-    """The one state that is named."""
+    """Builds the expected state of a key. Exactly one argument must be set."""
     named = [value is not None, revision is not None, absent, present]
     if sum(named) != 1:
         raise InvalidError(
-            "expect", "name one state that the key must have: a value, a revision, absent or present"
+            "expect", "set exactly one expected state: a value, a revision, absent or present"
         )
     if value is not None:
         return kv.Expect(value=data(value))

@@ -1,4 +1,4 @@
-"""How a client is set up: arguments, the variables that stand in for them, certificates."""
+"""Client configuration: arguments, environment variables and certificates."""
 
 from __future__ import annotations
 
@@ -27,22 +27,22 @@ KEEP_ALIVE_MILLIS = 1000
 Path_ = Union[str, "os.PathLike[str]"]
 
 CHANNEL_OPTIONS = (
-    # Nodes are connected to directly, whatever `http_proxy` says.
+    # Connect to nodes directly, ignoring `http_proxy`.
     ("grpc.enable_http_proxy", 0),
     # The global pool would give a forked process the connections of its parent.
     ("grpc.use_local_subchannel_pool", 1),
-    # This client decides what is safe to send again.
+    # The client has its own retry policy, which knows what is safe to resend.
     ("grpc.enable_retries", 0),
     ("grpc.max_send_message_length", MESSAGE_MAX_BYTES),
     ("grpc.max_receive_message_length", MESSAGE_MAX_BYTES),
-    # The first one is also how long a connection may take to be made.
+    # The minimum backoff is also the connect timeout.
     ("grpc.min_reconnect_backoff_ms", CONNECT_MILLIS),
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", CONNECT_MILLIS),
-    # A hung or cut-off server is noticed after twice that.
+    # A frozen or partitioned server is detected after the sum of these two.
     ("grpc.keepalive_time_ms", KEEP_ALIVE_MILLIS),
     ("grpc.keepalive_timeout_ms", KEEP_ALIVE_MILLIS),
-    # Newer versions of gRPC go by this one instead.
+    # Newer versions of gRPC use this option instead.
     ("grpc.http2.ping_timeout_ms", KEEP_ALIVE_MILLIS),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
@@ -51,19 +51,19 @@ CHANNEL_OPTIONS = (
 
 @dataclass(frozen=True)
 class Options:
-    """What `connect` has made of its arguments."""
+    """The validated arguments of `connect`."""
 
     endpoints: tuple[str, ...]
-    """As they were given: `HOST:PORT`, perhaps with a scheme in front."""
+    """`HOST:PORT` addresses as given, with an optional scheme."""
     keyspace: str
     timeout: float
     credentials: grpc.ChannelCredentials | None
-    """Of endpoints that are not `http://` ones; none: no TLS."""
+    """TLS credentials for all endpoints except `http://` ones, or None without TLS."""
     metadata: tuple[tuple[str, str], ...]
-    """Goes with each call."""
+    """gRPC metadata sent with every call."""
 
     def target(self, index: int) -> tuple[str, grpc.ChannelCredentials | None]:
-        """Where a channel leads, and whether it has TLS."""
+        """Returns an endpoint's address and its TLS credentials, if any."""
         scheme, _, address = self.endpoints[index].rpartition("://")
         return address, None if scheme == "http" else self.credentials
 
@@ -80,7 +80,7 @@ def read_options(
     key: Path_ | None,
     access_token: str | None,
 ) -> Options:
-    """Checks the arguments of `connect`, and fills in what they leave open."""
+    """Validates the arguments of `connect` and applies defaults."""
     if endpoints is None:
         endpoints = os.environ.get("QUORATE_ENDPOINTS") or ENDPOINT_DEFAULT
     addresses = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
@@ -102,9 +102,9 @@ def read_options(
 
 
 def check_keyspace(name: str) -> str:
-    """Refuses what cannot be a keyspace's name."""
+    """Validates a keyspace name."""
     if not re.fullmatch(r"[a-z0-9_-][a-z0-9._-]{0,127}", name):
-        raise InvalidError("keyspace", f"`{name}`; allowed: 1 to 128 of a-z 0-9 . _ -, no dot first")
+        raise InvalidError("keyspace", f"`{name}`; allowed: 1 to 128 of a-z 0-9 . _ -, not starting with a dot")
     return name
 
 
@@ -116,7 +116,7 @@ def _check_endpoints(endpoints: list[str], has_tls: bool) -> tuple[str, ...]:
         if match is None or not 0 < int(match[2]) < 65536:
             raise InvalidError("endpoints", f"`{endpoint}` is not an address; allowed: HOST:PORT")
         if match[1] == "https" and not has_tls:
-            raise InvalidError("endpoints", f"`{endpoint}` needs certificates: give certs_dir, or ca")
+            raise InvalidError("endpoints", f"`{endpoint}` needs certificates: set certs_dir or ca")
     return tuple(endpoints)
 
 
@@ -124,8 +124,8 @@ def _bearer(access_token: str | None) -> tuple[tuple[str, str], ...]:
     if access_token is None:
         return ()
     if not re.fullmatch(r"[!-~]+", access_token.strip()):
-        # What it is stays out of the error.
-        raise InvalidError("access_token", "it is one line, as `quorate token create` prints it")
+        # Do not include the token in the error.
+        raise InvalidError("access_token", "must be one line, as printed by `quorate token create`")
     return (("authorization", f"Bearer {access_token.strip()}"),)
 
 
@@ -137,7 +137,7 @@ def _credentials(
     key: Path_ | None,
 ) -> grpc.ChannelCredentials | None:
     if (cert is None) != (key is None):
-        raise InvalidError("cert", "a certificate and its key are given together")
+        raise InvalidError("cert", "cert and key must be set together")
     if certs_dir is not None:
         folder = Path(certs_dir)
         ca = ca or folder / "ca.crt"
@@ -145,7 +145,7 @@ def _credentials(
             cert, key = _users_files(folder, user)
     if ca is None:
         if cert is not None:
-            raise InvalidError("ca", "the certificates of the cluster's CA are needed beside one's own")
+            raise InvalidError("ca", "a client certificate also requires the cluster's CA certificate")
         return None
     return grpc.ssl_channel_credentials(
         root_certificates=_read(Path(ca)),
@@ -155,11 +155,11 @@ def _credentials(
 
 
 def _users_files(folder: Path, user: str | None) -> tuple[Path | None, Path | None]:
-    """The certificate and key of a user, or else of the only one in the folder; none: it has none."""
+    """Returns the certificate and key of `user`, or of the only user in the directory, if there is one."""
     if user is None:
         users = sorted(it.name[len("client.") : -len(".crt")] for it in folder.glob("client.?*.crt"))
         if len(users) > 1:
-            raise InvalidError("user", f"{folder} has certificates of {', '.join(users)}: name one of them")
+            raise InvalidError("user", f"{folder} has certificates for several users: {', '.join(users)}; set user")
         if not users:
             return None, None
         user = users[0]
@@ -170,10 +170,10 @@ def _read(path: Path, *, is_secret: bool = False) -> bytes:
     try:
         with path.open("rb") as file:
             found = os.fstat(file.fileno())
-            # Where root owns a key its group may read it, which is how Kubernetes mounts secrets.
+            # A key owned by root may be group-readable, because Kubernetes mounts secrets that way.
             too_open = 0o037 if found.st_uid == 0 else 0o077
             if is_secret and os.name == "posix" and stat.S_IMODE(found.st_mode) & too_open:
-                raise InvalidError("key", f"others can read {path}: chmod 600 {path}")
+                raise InvalidError("key", f"{path} is readable by other users; run chmod 600 {path}")
             return file.read()
     except OSError as error:
         raise InvalidError("certs_dir", f"{path}: {error.strerror}") from error

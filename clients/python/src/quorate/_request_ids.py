@@ -1,9 +1,8 @@
-"""The names of a client's writes, by which servers apply each of them once.
+"""Request IDs, which servers use to deduplicate writes.
 
-A range remembers the results of a client's newest writes, a bounded number of them. A write that is
-still being tried must not fall out of that window. So between the oldest write on its way and the
-newest one there are never more than SEQUENCE_SPREAD_MAX numbers: before that, the client goes on
-under a fresh id.
+A range remembers the results of a bounded window of each client's latest writes. A write that is still being
+retried must stay in that window, so the client switches to a new client ID before the oldest in-flight write
+and the newest one are more than SEQUENCE_SPREAD_MAX sequence numbers apart.
 """
 
 from __future__ import annotations
@@ -18,24 +17,24 @@ SEQUENCE_SPREAD_MAX = 1024
 
 
 class Identity:
-    """Who a client is to the servers. May be used from several threads."""
+    """Allocates request IDs. Thread-safe."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._next = 1
         self._begin()
-        # The newest revision in any answer: a stamp that is no older than what was read is not too
-        # old for a slow local clock alone.
+        # The highest revision in any response. It is a lower bound for timestamps, so that a slow local clock
+        # does not make a request ID look too old.
         self._newest_seen = 0
 
     def _begin(self) -> None:
-        # Clones of a VM may share their random state, but hardly the time. 0 means "none".
+        # Mix in the time, because clones of a VM may share their RNG state. 0 is reserved for "no client".
         self._client = (secrets.randbits(64) ^ time.time_ns()) or 1
         self._on_their_way: set[int] = set()
         self._oldest = self._next
 
     def name_write(self) -> RequestId:
-        """Names a write that was never tried before. `finish` ends it."""
+        """Allocates the ID of a new write. Release it with `finish`."""
         with self._lock:
             if self._next - self._oldest >= SEQUENCE_SPREAD_MAX:
                 self._next = 1
@@ -47,10 +46,10 @@ class Identity:
             return RequestId(self._client, sequence, stamp)
 
     def finish(self, name: RequestId) -> None:
-        """The write is not tried any more."""
+        """Marks a write as no longer in flight."""
         with self._lock:
             if name.client != self._client:
-                return  # an id that names nothing new any more
+                return  # The client ID has been retired.
             self._on_their_way.discard(name.sequence)
             while self._oldest < self._next and self._oldest not in self._on_their_way:
                 self._oldest += 1
@@ -62,6 +61,6 @@ class Identity:
                 self._begin()
 
     def observe(self, revision: int) -> None:
-        """Takes note of a revision in an answer."""
+        """Records a revision from a response."""
         if revision > self._newest_seen:
             self._newest_seen = revision

@@ -1,4 +1,4 @@
-"""Where a watch has come to, and how it goes on after its stream was lost. Nothing here waits."""
+"""Position tracking and reconnect policy for watches. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -12,15 +12,16 @@ from ._errors import Fate, LostError
 from ._failures import Failure
 from ._proto import watch_pb2 as wire
 
-# A server says after this time how far the watch has come, if nothing happens.
+# The interval at which the server sends progress notifications on an idle watch.
 PROGRESS_SECONDS = 5.0
-# A stream that is silent for longer is lost.
+# A stream without messages for this long is considered broken.
 SILENCE_SECONDS_MAX = 3 * PROGRESS_SECONDS + 5.0
 
 
 class Course:
-    """The way of a watch over its streams. What a server has told moves the positions, and the next stream
-    begins behind them: so no event is lost, and none comes twice."""
+    """The state of a watch across streams. Each message advances the positions, and a new stream resumes
+    after them, so no event is lost or duplicated.
+    """
 
     def __init__(self, known: Known, request: wire.WatchRequest, positions: Iterable[WatchPosition]) -> None:
         self._known = known
@@ -30,14 +31,14 @@ class Course:
         self.seek()
 
     def seek(self) -> None:
-        """From now on a server is looked for."""
+        """Resets the retry state before waiting for the next message."""
         self._since = time.monotonic()
         self._visited: set[int] = set()
         self._failures = 0
         self._told: Failure | None = None
 
     def begin(self) -> tuple[int, wire.WatchRequest]:
-        """The endpoint of the next stream, and what to ask it for."""
+        """Returns the endpoint index and request for the next stream."""
         self._index = self._known.endpoints.pick(self._visited)
         self._visited.add(self._index)
         request = wire.WatchRequest()
@@ -57,7 +58,7 @@ class Course:
         self._known = known
 
     def take(self, message: wire.WatchResponse) -> list[WatchEvent]:
-        """Takes note of what was told."""
+        """Advances the positions and returns the message's events."""
         self._known.endpoints.is_fine(self._index)
         for it in message.positions:
             key = it.key if it.HasField("key") else None
@@ -65,8 +66,9 @@ class Course:
         return [watch_event(event) for event in message.events]
 
     def failed(self, failure: Failure, patience: float | None) -> float:
-        """Returns the pause before the next stream, seconds. Raises what went wrong if there is to be none:
-        it cannot pass, or the patience is at its end."""
+        """Returns the delay before the next stream, in seconds. Raises the final error if the failure is
+        permanent or the timeout has expired.
+        """
         endpoints = self._known.endpoints
         self._failures += 1
         if self._told is None or failure.weight >= self._told.weight:
@@ -86,11 +88,11 @@ class Course:
                 self._give_up(self._told)
         if patience is not None and time.monotonic() + pause - self._since >= patience:
             self._give_up(self._told)
-        # Another endpoint may be well.
+        # Another endpoint may be healthy, so try it immediately.
         return 0.0 if has_untried and self._failures == 1 else jittered(pause)
 
     def positions(self) -> tuple[WatchPosition, ...]:
-        """Behind the last message."""
+        """Returns the positions after the last message."""
         return tuple(self._positions.values())
 
     def _give_up(self, told: Failure) -> NoReturn:

@@ -1,4 +1,4 @@
-"""The operations of a client, on a real cluster."""
+"""Client operations against a real cluster."""
 
 import dataclasses
 import time
@@ -40,7 +40,7 @@ async def test_the_receipt_names_the_level_that_was_met(mixed):
             assert got.receipt.level == level
         got = await client.get("levels", level="linearizable@2s > stale")
         assert (got.receipt.level, got.receipt.rung, got.receipt.failed) == ("linearizable", 0, ())
-        with pytest.raises(quorate.InvalidError, match="`quick` is no level"):
+        with pytest.raises(quorate.InvalidError, match="`quick` is not a level"):
             await client.get("levels", level="quick")
 
 

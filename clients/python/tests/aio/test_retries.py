@@ -1,4 +1,4 @@
-"""What is sent again, where, and what is said in the end: with nodes that fail as they are told."""
+"""Retries, failover and error reporting, against mock nodes."""
 
 import time
 

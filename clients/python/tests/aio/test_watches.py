@@ -1,4 +1,4 @@
-"""Watches, on a real cluster and over a lost node."""
+"""Watches against a real cluster, including node failures."""
 
 import pytest
 

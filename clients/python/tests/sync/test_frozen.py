@@ -1,4 +1,4 @@
-# Made from aio/test_frozen.py by `generate`: change that file.
+# Generated from aio/test_frozen.py by `generate`. Do not edit.
 """A frozen endpoint, which accepts connections and never responds, does not use up a short timeout."""
 
 import socket

@@ -1,5 +1,5 @@
-# Made from aio/test_operations.py by `generate`: change that file.
-"""The operations of a client, on a real cluster."""
+# Generated from aio/test_operations.py by `generate`. Do not edit.
+"""Client operations against a real cluster."""
 
 import dataclasses
 import time
@@ -41,7 +41,7 @@ def test_the_receipt_names_the_level_that_was_met(mixed):
             assert got.receipt.level == level
         got = client.get("levels", level="linearizable@2s > stale")
         assert (got.receipt.level, got.receipt.rung, got.receipt.failed) == ("linearizable", 0, ())
-        with pytest.raises(quorate.InvalidError, match="`quick` is no level"):
+        with pytest.raises(quorate.InvalidError, match="`quick` is not a level"):
             client.get("levels", level="quick")
 
 

@@ -1,5 +1,5 @@
-# Made from aio/test_retries.py by `generate`: change that file.
-"""What is sent again, where, and what is said in the end: with nodes that fail as they are told."""
+# Generated from aio/test_retries.py by `generate`. Do not edit.
+"""Retries, failover and error reporting, against mock nodes."""
 
 import time
 

@@ -1,5 +1,5 @@
-# Made from aio/test_watches.py by `generate`: change that file.
-"""Watches, on a real cluster and over a lost node."""
+# Generated from aio/test_watches.py by `generate`. Do not edit.
+"""Watches against a real cluster, including node failures."""
 
 import pytest
 

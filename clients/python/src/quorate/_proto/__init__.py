@@ -1,1 +1,1 @@
-"""What `clients/python/generate` makes of the .proto files. Nothing here is written by hand."""
+"""Generated from the .proto files by `clients/python/generate`. Do not edit."""

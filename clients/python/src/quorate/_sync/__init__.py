@@ -1,1 +1,1 @@
-"""The client with threads: what `quorate` itself has."""
+"""The blocking client, which the `quorate` package exports."""

@@ -1,5 +1,5 @@
-# Made from aio/_client.py by `generate`: change that file.
-"""The client's operations. Where a request goes, and whether it is sent again, is in `_attempts`."""
+# Generated from aio/_client.py by `generate`. Do not edit.
+"""The client API. Endpoint selection and retries are in `_attempts`."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from ._leases import Lease, Lock
 from ._liveness import Liveness
 from ._watch import Watch
 
-# The token with which a session begins: nothing seen yet.
+# The token of a new session that has not seen anything yet.
 SESSION_BEGIN = b"\0"
 # If the timeout has room for this many attempts, a frozen endpoint is left to the attempt's own timeout.
 # Monitoring needs a call that can be cancelled, which costs gRPC's blocking API a thread.
@@ -58,21 +58,21 @@ def connect(
     key: Path_ | None = None,
     access_token: str | None = None,
 ) -> Client:
-    """A client of a cluster. Connections are made when the first request needs them, so this succeeds while
-    no server is up.
+    """Creates a client. Connections are opened lazily, so this succeeds even if no server is running.
 
-    endpoints: `HOST:PORT` of nodes, one text with commas between them or several. Any node takes any
-        request, and several survive the loss of one. Else QUORATE_ENDPOINTS, or `127.0.0.1:7450`.
-    keyspace: else QUORATE_KEYSPACE, or `default`.
-    timeout: seconds that a request may take with all its retries, at most 3600. Else QUORATE_TIMEOUT, or 5.
-    certs_dir: a folder with `ca.crt` and a user's certificate and key, for connections with TLS. Else
-        QUORATE_CERTS_DIR. The files are read once, here.
-    user: whose certificate, where the folder has several. Else QUORATE_USER.
-    ca, cert, key: the same as single files.
-    access_token: says who asks, instead of a certificate. Else QUORATE_ACCESS_TOKEN. Without TLS it goes
-        over the network as it is.
+    endpoints: `HOST:PORT` addresses of nodes, as an iterable or a comma-separated string. Any node accepts
+        any request; list several for failover. Defaults to QUORATE_ENDPOINTS, then `127.0.0.1:7450`.
+    keyspace: defaults to QUORATE_KEYSPACE, then `default`.
+    timeout: the request timeout in seconds, including retries, at most 3600. Defaults to QUORATE_TIMEOUT,
+        then 5.
+    certs_dir: a directory with `ca.crt` and a user's certificate and key, which enables TLS. Defaults to
+        QUORATE_CERTS_DIR. The files are read once, by this function.
+    user: selects a certificate if the directory has several. Defaults to QUORATE_USER.
+    ca, cert, key: paths of individual files, as an alternative to `certs_dir`.
+    access_token: authenticates the client instead of a certificate. Defaults to QUORATE_ACCESS_TOKEN. Without
+        TLS it is sent in plaintext.
 
-    Raises InvalidError.
+    Raises InvalidError if an argument is invalid.
     """
     options = read_options(
         endpoints,
@@ -89,10 +89,10 @@ def connect(
 
 
 class Link:
-    """The connections of a client, and what it has learned. All that is made from a client shares them.
+    """The connections and state that a client shares with its sessions and keyspace clients.
 
-    A forked process gets its own on first use: with the parent's client ID its writes would be taken for
-    retries, and the parent's connections and locks are unusable in it.
+    A forked process gets its own on first use: with the parent's client ID its writes would be mistaken for
+    retries, and it cannot use the parent's connections and locks.
     """
 
     def __init__(self, options: Options) -> None:
@@ -132,7 +132,7 @@ class Link:
             self.wires.close()
 
     def run(self, request: Any, timeout: float | None, request_id: RequestId | None = None) -> Any:
-        """Sends a request until it is answered, cannot succeed, or time is up."""
+        """Sends a request, and retries until it succeeds, fails permanently or times out."""
         errand = Errand(self.known, request, self.options.timeout if timeout is None else timeout, request_id)
         try:
             while True:
@@ -170,7 +170,7 @@ class Link:
 
 
 class Operations:
-    """What a client and a session have in common. See Client for what all of it takes and raises."""
+    """Operations shared by Client and Session. See Client for common arguments and errors."""
 
     _level_of_reads: str | None = None
     _token = b""
@@ -181,7 +181,7 @@ class Operations:
 
     @property
     def keyspace_name(self) -> str:
-        """The keyspace that requests go to."""
+        """The keyspace that requests are sent to."""
         return self._keyspace
 
     def get(
@@ -194,12 +194,12 @@ class Operations:
         best_available: bool = False,
         timeout: float | None = None,
     ) -> Got:
-        """Reads a key. The answer is false if there is no such key.
+        """Reads a key. The result is falsy if the key does not exist.
 
-        at: read as of this revision.
-        fence: linearizable reads also see each eventual write that a majority had acknowledged before.
-        best_available: of a session that cannot be shown all that it has seen: the best there is, instead
-            of an error. The receipt says what is missing.
+        at: read at this revision.
+        fence: make a linearizable read also see all eventual writes already acknowledged by a majority.
+        best_available: if the session guarantee cannot be met, return the best available data instead of an
+            error. The receipt reports what is missing.
         """
         name = data(key, "key")
         request = kv.GetRequest(
@@ -225,11 +225,12 @@ class Operations:
     ) -> Written:
         """Writes a key.
 
-        ttl: seconds after which the key goes. None: the keyspace's default.
-        lease: the key goes with this lease.
-        context: what the write replaces, from the receipt of a get. None: what the server sees; empty:
-            nothing, so that the value stands beside what is there.
-        request_id: the `request` of an earlier error. The write is then applied once over all attempts.
+        ttl: the time to live in seconds. Defaults to the keyspace's TTL.
+        lease: attach the key to this lease, so that it is deleted when the lease ends.
+        context: the causal context from the receipt of a get, which selects the values to replace. None
+            replaces all values that the server has seen. An empty context replaces nothing and adds a
+            sibling.
+        request_id: the `request` of an earlier error, to retry that write and apply it at most once.
         """
         request = kv.PutRequest(
             keyspace=self._keyspace,
@@ -254,10 +255,11 @@ class Operations:
         timeout: float | None = None,
         request_id: RequestId | None = None,
     ) -> Deleted:
-        """Removes a key. Removing what is not there succeeds.
+        """Deletes a key. Deleting a key that does not exist succeeds.
 
-        if_revision: only if the key has this revision; else ServerError with the reason `COMPARE_FAILED`.
-        context, request_id: as with `put`.
+        if_revision: delete only if the key has this revision, otherwise raise ServerError with the reason
+            `COMPARE_FAILED`.
+        context, request_id: see `put`.
         """
         request = kv.DeleteRequest(
             keyspace=self._keyspace,
@@ -272,8 +274,11 @@ class Operations:
     def delete_prefix(
         self, prefix: Data, *, level: str | None = None, timeout: float | None = None
     ) -> int:
-        """Removes all keys that start with `prefix`, in steps that have the timeout each. Returns how many
-        there were. Keys that are written meanwhile may stay."""
+        """Deletes all keys that start with `prefix` and returns their number.
+
+        Keys are deleted in batches, and the timeout applies to each batch. Keys written concurrently may
+        remain.
+        """
         deleted, page_token = 0, b""
         while True:
             request = kv.DeleteRequest(
@@ -301,16 +306,17 @@ class Operations:
         at: int | None = None,
         timeout: float | None = None,
     ) -> Scan:
-        """The entries of all keys that start with `prefix`, or from `start` up to `end` without it, in the
-        order of keys. Pages are read as they are needed and have the timeout each; all show one moment.
+        """Iterates in key order over the keys that start with `prefix`, or from `start` to `end` (exclusive).
 
-        limit: at most so many entries.
-        reverse: the last key first.
-        keys_only: leave the values away.
-        at: as of this revision.
+        Pages are fetched lazily from one snapshot, and the timeout applies to each page.
+
+        limit: the maximum number of entries.
+        reverse: iterate in descending order.
+        keys_only: omit the values.
+        at: read at this revision.
         """
         if limit is not None and limit < 0:
-            raise InvalidError("limit", f"{limit}; allowed: 0 and more")
+            raise InvalidError("limit", f"{limit}; allowed: 0 or more")
         request = kv.ScanRequest(
             keyspace=self._keyspace,
             prefix=data(prefix, "prefix"),
@@ -318,12 +324,12 @@ class Operations:
             end=data(end, "end"),
             reverse=reverse,
             keys_only=keys_only,
-            # 0 asks for a full page; past 32 bits the pages end first.
+            # 0 requests a full page. A page reaches its size limit long before 2^32 entries.
             limit=min(limit or 0, 2**32 - 1),
             at_revision=at or 0,
         )
         level = level or self._level_of_reads
-        self._consistency(level)  # What is wrong with it is said now, not at the first page.
+        self._consistency(level)  # Validate the level now instead of on the first page.
         return Scan(self, request, limit, level, timeout)
 
     def cas(
@@ -341,10 +347,11 @@ class Operations:
         timeout: float | None = None,
         request_id: RequestId | None = None,
     ) -> Swapped:
-        """Writes a key if it has the value `expect`, or this revision, or is absent: name one of them. The
-        answer is false if it was not so, and has what is there.
+        """Writes a key if it has the value `expect`, has the given `revision`, or is `absent`.
 
-        ttl, lease, request_id: as with `put`.
+        Set exactly one of the three. If the comparison fails, the result is falsy and has the current entry.
+
+        ttl, lease, request_id: see `put`.
         """
         request = kv.CompareAndSetRequest(
             keyspace=self._keyspace,
@@ -369,8 +376,10 @@ class Operations:
         timeout: float | None = None,
         request_id: RequestId | None = None,
     ) -> TransactionResult:
-        """Runs `then` if all conditions hold, else `otherwise`, in one step. The answer is true if they
-        held. Without conditions it is a write of several keys at once."""
+        """Atomically executes `then` if all conditions hold, and `otherwise` if not.
+
+        The result is truthy if the conditions held. Without conditions, this is an atomic multi-key write.
+        """
         request = kv.TxnRequest(
             keyspace=self._keyspace,
             compare=map(operations.compare, compare),
@@ -388,9 +397,9 @@ class Operations:
         level: str | None = None,
         timeout: float | None = None,
     ) -> History:
-        """The versions of a key, the newest first, as far as the keyspace keeps them.
+        """Returns the retained versions of a key, newest first.
 
-        limit: at most so many.
+        limit: the maximum number of versions.
         """
         request = kv.HistoryRequest(
             keyspace=self._keyspace,
@@ -408,22 +417,26 @@ class Operations:
         level: str = "eventual:quorum",
         timeout: float | None = None,
     ) -> Written:
-        """Reads all values of a key, and puts in their place what `merge` makes of them: none if there is no
-        such key, several where writes were concurrent. What is written meanwhile is not lost, but stays
-        beside the new value for the next merge. Of eventual levels; else `cas` does it."""
+        """Reads all values of a key and replaces them with the result of `merge`.
+
+        `merge` receives an empty list if the key does not exist, and several values after concurrent writes.
+        A value written in the meantime is kept as a sibling for the next merge. This requires an eventual
+        level; at other levels, use `cas`.
+        """
         read_level = level.replace(",strict", "").replace(",memory", "")
         got = self.get(key, level=read_level, timeout=timeout)
         if not (got.receipt.level or "").startswith("eventual"):
-            raise InvalidError("level", "merging is done at eventual levels; else use cas")
+            raise InvalidError("level", "merging requires an eventual level; at linearizable, use cas")
         values = [] if got.value is None else [got.value, *(it.value for it in got.siblings)]
         return self.put(key, merge(values), context=got.receipt.context, level=level, timeout=timeout)
 
     def increment(
         self, key: Data, amount: int = 1, *, level: str | None = None, timeout: float | None = None
     ) -> int:
-        """Adds to a counter, in a keyspace of counters, and returns the sum. Below zero it subtracts.
+        """Adds `amount`, which may be negative, to a counter and returns the sum. Requires a counter
+        keyspace.
 
-        An increment that may have arrived is never sent again: it ends with the effect `unknown`.
+        An increment that may have been received is never retried: it fails with the effect `unknown`.
         """
         updated = self._update(key, kv.Change(increment=amount), level, timeout)
         return updated.typed if isinstance(updated.typed, int) else 0
@@ -431,15 +444,14 @@ class Operations:
     def set_add(
         self, key: Data, *elements: Data, level: str | None = None, timeout: float | None = None
     ) -> Updated:
-        """Adds elements to a set, in a keyspace of sets."""
+        """Adds elements to a set. Requires a set keyspace."""
         change = kv.Change(add=kv.Change.Elements(elements=map(data, elements)))
         return self._update(key, change, level, timeout)
 
     def set_remove(
         self, key: Data, *elements: Data, level: str | None = None, timeout: float | None = None
     ) -> Updated:
-        """Removes elements from a set, as far as the server has seen them: an addition that is on its way
-        stays."""
+        """Removes elements from a set. A concurrent addition that the server has not seen yet is kept."""
         change = kv.Change(remove=kv.Change.Elements(elements=map(data, elements)))
         return self._update(key, change, level, timeout)
 
@@ -452,7 +464,7 @@ class Operations:
         level: str | None = None,
         timeout: float | None = None,
     ) -> Updated:
-        """Puts a value into a field of a map, in a keyspace of maps."""
+        """Sets a field of a map. Requires a map keyspace."""
         return self._update(key, _field(field, kv.Change(put=data(value))), level, timeout)
 
     def map_remove(
@@ -490,18 +502,21 @@ class Operations:
 
 
 class Client(Operations):
-    """A connection to a cluster, and a keyspace in it. Made by `quorate.connect`; closed by `close`, or
-    at the end of its `with`. It can be shared: requests do not wait for each other. After a fork,
-    the child can use it too, with its own connections and client ID.
+    """A client for one keyspace of a cluster.
 
-    Keys and values are `str`, which goes as UTF-8, or `bytes`. Answers have bytes, and `text`. Requests take
+    Create it with `quorate.connect`, and close it with `close` or `with`. It is safe for concurrent
+    use, and requests do not block each other. A forked child can keep using it, and gets its own connections
+    and client ID.
 
-    level: the consistency of this one, as `stale` or `linearizable@200ms > eventual:one`. None: the
-        keyspace's default, which is `linearizable`, and `eventual:quorum` in eventual keyspaces. The answer's
-        `receipt` says what was delivered.
-    timeout: seconds that it may take with all its retries. None: the client's.
+    Keys and values are `bytes`, or `str`, which is encoded as UTF-8. Results contain bytes and have a `text`
+    property. Requests accept these arguments:
 
-    and raise ClientError, whose `effect` says what became of the write.
+    level: the consistency level or ladder, such as `stale` or `linearizable@200ms > eventual:one`. Defaults
+        to the keyspace's level: `linearizable`, or `eventual:quorum` in eventual keyspaces. The result's
+        `receipt` reports the level achieved.
+    timeout: the timeout in seconds, including retries. Defaults to the client's timeout.
+
+    Failed requests raise ClientError, whose `effect` reports whether a write was applied.
     """
 
     _owns_link = True
@@ -513,20 +528,20 @@ class Client(Operations):
         self.close()
 
     def close(self) -> None:
-        """Closes the connections, also those of the sessions and keyspaces that it has made."""
+        """Closes the connections, which are shared with this client's sessions and keyspace clients."""
         if self._owns_link:
             self._link.close()
 
     def keyspace(self, name: str) -> Client:
-        """The same client in another keyspace. It needs no closing."""
+        """Returns a client for another keyspace that shares this one's connections. It need not be closed."""
         other = Client(self._link, check_keyspace(name))
         other._owns_link = False
         return other
 
     def session(self, token: bytes = SESSION_BEGIN) -> Session:
-        """A session: it reads what it has written and read, or newer.
+        """Starts a session, which guarantees read-your-writes and monotonic reads.
 
-        token: the `token` of an earlier one, which it takes up.
+        token: the `token` of an earlier session to resume.
         """
         return Session(self._link, self._keyspace, token)
 
@@ -544,16 +559,17 @@ class Client(Operations):
         previous: bool = False,
         tentative: bool = False,
     ) -> Watch:
-        """Watches all keys that start with `prefix`, or one `key`, or those from `start` up to `end`. Once it
-        has begun, all that is acknowledged from then on is told.
+        """Watches the keys that start with `prefix`, a single `key`, or the keys from `start` to `end`.
 
-        from_revision: also tell what has happened since then, as far as the keyspace keeps its history.
-        positions: go on where an earlier watch of the same keys had come to.
-        puts, deletes: False leaves them out.
-        previous: with each event what it has replaced.
-        tentative: also tell of eventual writes as they become visible, before they are committed. They come
-            at best: none from before the watch began or while it was away, and not all if there are many. In
-            eventual keyspaces, which commit nothing, there are no others.
+        Every write acknowledged after the watch has started is delivered.
+
+        from_revision: also deliver past events from this revision on, within the keyspace's retained history.
+        positions: resume from the positions of an earlier watch on the same keys.
+        puts, deletes: set to False to filter out these events.
+        previous: include the previous entry in each event.
+        tentative: also deliver eventual writes when they become visible, before they are committed. Delivery
+            is best effort: it omits writes from before the watch started or while it was disconnected, and
+            may drop events under load. Eventual keyspaces commit nothing, so they have only tentative events.
         """
         request = wire_watch.WatchRequest(
             keyspace=self._keyspace,
@@ -579,13 +595,17 @@ class Client(Operations):
         return watch
 
     def outcome(self, handle: str, *, timeout: float | None = None) -> Outcome:
-        """What became of a write whose answer was lost, by the `handle` of its error. If it was not applied,
-        its name is closed, so that it never will be."""
+        """Looks up the outcome of a write whose response was lost, given the `handle` of its error.
+
+        If the write was not applied, its request ID is closed so that it never will be.
+        """
         return answers.outcome(self._run(kv.OutcomeRequest(handle=handle), timeout))
 
     def lease(self, ttl: float) -> Lease:
-        """A lease that is kept alive until the end of its `with`, or until `revoke`. The keys that were
-        put with it then go at once; if this program ends without a word, after `ttl` seconds."""
+        """Grants a lease, and keeps it alive until `revoke` or the end of its `with` block.
+
+        Attached keys are deleted immediately on revocation, or after `ttl` seconds if this process dies.
+        """
         return _io.opening(self._lease(ttl))
 
     def _lease(self, ttl: float) -> Lease:
@@ -594,13 +614,14 @@ class Client(Operations):
     def lock(
         self, name: Data, value: Data = b"", *, ttl: float = 10.0, wait: float | None = None
     ) -> Lock:
-        """Takes a lock, and gives it back at the end of its `with`, or with `unlock`. The lock is the
-        key `name`; `value` says who holds it, for whoever reads that key.
+        """Acquires a lock, and holds it until `unlock` or the end of its `with` block.
 
-        ttl: seconds after which others may have it if this program ends without a word.
-        wait: seconds to wait for others, at most. None: for ever.
+        The lock is stored in the key `name`. `value` identifies the holder to readers of that key.
 
-        Raises LockTakenError if others held it for all that time.
+        ttl: the time in seconds after which the lock is released if this process dies.
+        wait: the maximum time to wait for the lock, in seconds. None waits indefinitely.
+
+        Raises LockTakenError if the wait times out.
         """
         return _io.opening(self._lock(data(name, "name"), data(value), ttl, wait))
 
@@ -609,11 +630,10 @@ class Client(Operations):
 
 
 class Session(Operations):
-    """A client that remembers what it has read and written: each request sees at least that, through any
-    node. Made by `Client.session`.
+    """A client whose requests see all of its earlier reads and writes, on any node. See `Client.session`.
 
-    Reads have the level `session` if they name none. Its requests follow each other: one that is begun
-    before another has ended may not see what that one does.
+    Reads default to the level `session`. The guarantee applies to sequential requests: concurrent requests
+    may not see each other's effects.
     """
 
     _level_of_reads = "session"
@@ -630,7 +650,7 @@ class Session(Operations):
 
     @property
     def token(self) -> bytes:
-        """What this session has seen. Another one goes on with it, also in another process."""
+        """The session token. Pass it to `Client.session` to resume the session, even in another process."""
         return self._token
 
     def _run(self, request: Any, timeout: float | None, request_id: RequestId | None = None) -> Any:
@@ -640,7 +660,7 @@ class Session(Operations):
 
 
 class Scan:
-    """The entries of a scan, one by one; `pages` has them with their receipts."""
+    """An iterable over the entries of a scan. Use `pages` to also get the receipts."""
 
     def __init__(
         self,
@@ -662,7 +682,7 @@ class Scan:
                 yield entry
 
     def pages(self) -> Iterator[ScanPage]:
-        """Page by page, each read when it is asked for."""
+        """Iterates over the pages, fetching each on demand."""
         left, page_token = self._limit, b""
         while left is None or left > 0:
             request = kv.ScanRequest()

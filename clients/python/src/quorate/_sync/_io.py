@@ -1,4 +1,4 @@
-"""What waits, with threads. `aio/_io.py` has the same for asyncio; all else is written once."""
+"""Blocking I/O primitives. `aio/_io.py` has the asyncio equivalents; all other code is shared."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ from .._options import CHANNEL_OPTIONS, Options
 
 T = TypeVar("T")
 
-# Answers of a stream that wait for their reader, at the most.
+# The maximum number of buffered responses per stream.
 STREAM_WAITING_MAX = 2
 
 
 class Wires:
-    """The connections of a client, each made when it is first needed."""
+    """A client's gRPC channels, opened lazily."""
 
     def __init__(self, options: Options) -> None:
         self._options = options
@@ -40,7 +40,7 @@ class Wires:
             calls.end()
 
     def start(self, index: int, request: Any, timeout: float) -> Any:
-        """The same without waiting: returns a future for `wait_any`."""
+        """Like `call`, but returns a future for `wait_any`."""
         method = self._method(index, request)
         return calls.track(lambda: method.future(request, timeout=timeout, metadata=self._options.metadata))
 
@@ -56,7 +56,7 @@ class Wires:
         return calls.track(lambda: method.future(b"", timeout=timeout))
 
     def stream(self, index: int, request: Any) -> Stream:
-        """Begins a stream of answers."""
+        """Opens a server stream."""
         path, answer = CALLS[type(request)]
         method = self._channel(index).unary_stream(
             path, request_serializer=type(request).SerializeToString, response_deserializer=answer.FromString
@@ -64,7 +64,7 @@ class Wires:
         return Stream(calls.track(lambda: method(request, metadata=self._options.metadata), is_stream=True))
 
     def close(self) -> None:
-        """Ends all that is under way."""
+        """Closes all channels and cancels calls in flight."""
         with self._lock:
             self._is_closed = True
             channels, self._channels = self._channels, {}
@@ -86,7 +86,7 @@ class Wires:
 
 
 class Stream:
-    """Answers that keep coming. gRPC's own iterator waits for ever, so a thread reads it."""
+    """A stream of responses. gRPC's iterator has no timeout, so a background thread reads it."""
 
     def __init__(self, call: Any) -> None:
         self._call = call
@@ -118,8 +118,10 @@ class Stream:
         return self._first
 
     def read(self, timeout: float | None) -> Any:
-        """The next answer; none: the stream has ended. Raises grpc.RpcError, or TimeoutError, after which
-        the stream goes on."""
+        """Returns the next response, or None at the end of the stream.
+
+        Raises grpc.RpcError, or TimeoutError, after which the stream remains usable.
+        """
         try:
             answer = self._answers.get(timeout=timeout)
         except queue.Empty:
@@ -130,14 +132,14 @@ class Stream:
         return answer
 
     def cancel(self) -> None:
-        """Ends it."""
+        """Cancels the stream."""
         self._is_cancelled = True
         self._call.cancel()
         self._room.release()
 
 
 class Background:
-    """Something that is done beside the program, until it ends by itself or is stopped."""
+    """A background task that runs until it returns or is stopped."""
 
     def __init__(self, run: Callable[[Background], None]) -> None:
         self._stopped = threading.Event()
@@ -145,17 +147,17 @@ class Background:
         self._thread.start()
 
     def pause(self, seconds: float) -> bool:
-        """For the one that runs. False: it is to stop."""
+        """Sleeps within the task. Returns False if the task should stop."""
         return not self._stopped.wait(max(0.0, seconds))
 
     def stop(self) -> None:
-        """Ends it, once what it has sent is answered."""
+        """Stops the task and waits for its in-flight request to finish."""
         self._stopped.set()
         self._thread.join()
 
 
 def wait_any(futures: Sequence[Any], timeout: float) -> bool:
-    """Waits until one of the futures is done. False: none is after `timeout` seconds."""
+    """Waits until one of the futures is done. Returns False after `timeout` seconds."""
     is_done = threading.Event()
     for future in futures:
         future.add_done_callback(lambda _: is_done.set())
@@ -168,7 +170,7 @@ def result(future: Any) -> Any:
 
 
 def opening(begun: T) -> T:
-    """With threads all is begun at once."""
+    """Returns its argument: the blocking API opens resources eagerly."""
     return begun
 
 

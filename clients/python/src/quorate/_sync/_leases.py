@@ -1,9 +1,9 @@
-# Made from aio/_leases.py by `generate`: change that file.
-"""Leases, which say that their keys are still needed, and locks, which are made of them.
+# Generated from aio/_leases.py by `generate`. Do not edit.
+"""Leases, which keep their keys alive while they are renewed, and locks, which are built on leases.
 
-A lease alone makes no lock. Whoever holds it may be held up past its end, wake up, and write what it had
-prepared over what the next holder has written since. Only the place that is written can tell: it is shown the
-fencing token, the revision that made the lock's key, and refuses a holder that is not the last one.
+A lease alone does not guarantee mutual exclusion: a holder can be paused past its expiry, resume, and
+overwrite the next holder's writes. The protected resource must therefore check the fencing token, which is
+the revision that created the lock's key, and reject stale holders.
 """
 
 from __future__ import annotations
@@ -24,33 +24,33 @@ if TYPE_CHECKING:
     from ._client import Client
     from ._watch import Watch
 
-# A lease is renewed when one part of these of its time is over.
+# A lease is renewed this many times per TTL.
 RENEW_PARTS = 3
-# After a keep-alive that failed, the next one waits so long.
+# The delay before retrying a failed keep-alive.
 RENEW_PAUSE_SECONDS = 0.1
-# How often it is looked whether this machine was suspended.
+# The interval between checks for whether this machine was suspended.
 LOOK_SECONDS = 1.0
-# Who waits for a lock is told when it is free. Whatever is told, it asks again after this.
+# A waiter is notified when the lock is released, but also polls at this interval.
 ASK_AGAIN_SECONDS = 2.0
 
 
 class Lease:
-    """A lease that a thread keeps alive. Made by `Client.lease`.
+    """A lease that is kept alive by a thread. Created by `Client.lease`.
 
-    It stays with the process that was granted it. In a forked child it counts as lost, and the end of its
-    `with` does not revoke it.
+    It belongs to the process that it was granted to. In a forked child it counts as lost, and leaving its
+    `with` block does not revoke it.
     """
 
     id: int
-    """What other programs name it by."""
+    """The ID by which other processes can refer to the lease."""
     ttl: float
-    """Seconds that it lives after each keep-alive."""
+    """The time to live after each keep-alive, in seconds."""
 
     def __init__(self, client: Client, granted: kv.LeaseGrantResponse, asked: float) -> None:
         self.id = granted.id
         self.ttl = granted.ttl_ms / 1000
         self._client = client
-        # Counted from before it was asked for: until then it lives for certain.
+        # Measure from before the request was sent, so that the lease is certain to be valid until then.
         self._lives_until = asked + self.ttl
         self._lost: str | None = None
         self._process = this_process()
@@ -79,18 +79,18 @@ class Lease:
 
     @property
     def is_lost(self) -> bool:
-        """Whether it cannot be relied on any more."""
+        """Whether the lease can no longer be relied on."""
         return self._is_inherited or self._lost is not None or seconds() >= self._lives_until
 
     def check(self) -> None:
-        """Raises LeaseLostError if the lease cannot be relied on any more."""
+        """Raises LeaseLostError if the lease can no longer be relied on."""
         if self._is_inherited:
             raise LeaseLostError("the lease belongs to the process that this one was forked from")
         if self.is_lost:
-            raise LeaseLostError(self._lost or "no keep-alive was answered in time")
+            raise LeaseLostError(self._lost or "no keep-alive succeeded in time")
 
     def revoke(self) -> None:
-        """Ends the lease; its keys are deleted. One that is over already is no error."""
+        """Revokes the lease and deletes its keys. Revoking a lease that has already ended succeeds."""
         if not self._is_inherited:
             self._keeper.stop()
         self._lost = self._lost or "the lease was revoked"
@@ -103,12 +103,12 @@ class Lease:
                 raise
 
     def _abandon(self) -> None:
-        """Revokes it while there is worse to be told. If this fails, it is over when its time has come."""
+        """Revokes the lease while another error is propagating. If that fails, the lease expires later."""
         with contextlib.suppress(ClientError):
             self.revoke()
 
     def _keep(self, keeper: _io.Background) -> None:
-        """Renews until that is of no use."""
+        """Renews the lease until it is lost or revoked."""
         renew_at = self._lives_until - self.ttl + self.ttl / RENEW_PARTS
         while not self._lost and not self._is_inherited:
             while seconds() < renew_at:
@@ -122,25 +122,25 @@ class Lease:
             except ClientError as error:
                 renew_at = seconds() + RENEW_PAUSE_SECONDS
                 if renew_at >= self._lives_until:
-                    self._lost = f"no keep-alive was answered in time: {error}"
+                    self._lost = f"no keep-alive succeeded in time: {error}"
                 continue
             if answer.kept[0].ttl_ms == 0:
-                self._lost = "the lease is over: it was revoked, or its time had come"
+                self._lost = "the lease was revoked or has expired"
             self._lives_until = sent + answer.kept[0].ttl_ms / 1000
             renew_at = sent + self.ttl / RENEW_PARTS
 
 
 class Lock:
-    """A lock that is held. Made by `Client.lock`.
+    """An acquired lock. Created by `Client.lock`.
 
-    What is written with `put` and `delete` of the lock itself is written only while nobody else has had it.
+    Its `put` and `delete` methods are fenced: they succeed only while the lock is still held.
     """
 
     def __init__(self, client: Client, name: bytes, lease: Lease, token: int) -> None:
         self.name = name
         self.lease = lease
         self.token = token
-        """The fencing token: it rises with each holder."""
+        """The fencing token, which increases with each holder."""
         self._client = client
 
     @classmethod
@@ -155,9 +155,9 @@ class Lock:
                     return cls(client, name, lease, taken.revision)
                 left = ASK_AGAIN_SECONDS if until is None else until - time.monotonic()
                 if left <= 0:
-                    raise LockTakenError(f"others held the lock {name!r} for {wait} s")
+                    raise LockTakenError(f"failed to acquire the lock {name!r} within {wait} s")
                 if freed is None:
-                    # It may have been given back before this could be told: it is asked for at once.
+                    # The lock may have been released before the watch started, so retry immediately.
                     freed = client.watch(key=name, puts=False)
                 else:
                     freed.next(timeout=min(left, jittered(ASK_AGAIN_SECONDS)))
@@ -175,19 +175,19 @@ class Lock:
         self.lease.__exit__(*exception)
 
     def put(self, key: Data, value: Data, *, ttl: float | None = None) -> int:
-        """Writes a key, and returns its revision. Raises LockLostError if the lock has moved on."""
+        """Writes a key and returns its revision. Raises LockLostError if the lock is no longer held."""
         return self._write(Put(key, value, ttl))
 
     def delete(self, key: Data) -> int:
-        """Removes a key. Raises LockLostError if the lock has moved on."""
+        """Deletes a key. Raises LockLostError if the lock is no longer held."""
         return self._write(Delete(key))
 
     def unlock(self) -> None:
-        """Gives the lock back."""
+        """Releases the lock."""
         self.lease.revoke()
 
     def _write(self, operation: Put | Delete) -> int:
         done = self._client.transaction([Compare(self.name, revision=self.token)], [operation])
         if not done:
-            raise LockLostError(f"the lock {self.name!r} has moved on: nothing was written")
+            raise LockLostError(f"the lock {self.name!r} is no longer held; nothing was written")
         return done.revision

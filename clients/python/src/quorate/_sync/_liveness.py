@@ -1,4 +1,4 @@
-# Made from aio/_liveness.py by `generate`: change that file.
+# Generated from aio/_liveness.py by `generate`. Do not edit.
 """Detects a frozen endpoint, one that accepts connections but never responds, within a fraction of a
 request's timeout.
 
@@ -41,7 +41,7 @@ class Liveness:
         self._delay = max(PROBE_DELAY_SECONDS_MIN, min(delay, PROBE_DELAY_SECONDS_MAX))
 
     def freezes_before(self, response: Any, timeout: float) -> bool:
-        """Waits for the future `response`, for `timeout` seconds at most. True: the endpoint is frozen."""
+        """Waits up to `timeout` seconds for the future `response`. Returns True if the endpoint is frozen."""
         until = time.monotonic() + timeout
         while not _io.wait_any([response], min(self._delay, until - time.monotonic())):
             if time.monotonic() >= until:
@@ -60,8 +60,9 @@ class Liveness:
         return not self._is_frozen([], until) and time.monotonic() < until
 
     def _is_frozen(self, responses: list[Any], until: float) -> bool:
-        """Whether another endpoint answers a health check first, although it is asked later. An endpoint
-        whose connection fails is not frozen: an attempt there fails by itself."""
+        """Whether another endpoint answers a health check first, despite being probed later. An endpoint
+        whose connection fails is not frozen, because attempts there fail promptly.
+        """
 
         def left() -> float:
             return max(0.001, until - time.monotonic())
@@ -89,7 +90,7 @@ class Liveness:
 
 
 def _has_response(probe: Any) -> bool:
-    """Any status from the server counts."""
+    """Whether the probe got a response. Any status from the server counts."""
     if probe.cancelled():
         return False
     error = probe.exception()

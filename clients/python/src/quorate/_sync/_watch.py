@@ -1,5 +1,5 @@
-# Made from aio/_watch.py by `generate`: change that file.
-"""Watches: what happens to keys, over lost connections, nodes and leaders."""
+# Generated from aio/_watch.py by `generate`. Do not edit.
+"""Watches, which stream changes to keys and resume after connection, node and leader failures."""
 
 from __future__ import annotations
 
@@ -21,11 +21,11 @@ if TYPE_CHECKING:
 
 
 class Watch:
-    """A watch under way. It yields each committed put and delete once, those of a key in their order, and
-    waits for the next one for ever. When its connection or node is lost, it goes on at another one.
+    """An active watch. It yields each committed put and delete exactly once, in order per key, and waits
+    indefinitely for the next event. If its connection or node fails, it resumes on another node.
 
-    Raises ServerError where it cannot go on: with the reason `REVISION_COLLECTED` it was away for longer
-    than the keyspace keeps its history. One reader at a time.
+    Raises ServerError if it cannot resume. The reason `REVISION_COLLECTED` means that it was disconnected for
+    longer than the keyspace retains history. Only one reader may use it at a time.
     """
 
     def __init__(self, link: Link, course: Course) -> None:
@@ -35,7 +35,7 @@ class Watch:
         self._stream: _io.Stream | None = None
         self._events: deque[WatchEvent] = deque()
         self._is_closed = False
-        # Seconds that were waited for the stream since it has said something.
+        # Seconds spent waiting since the stream's last message.
         self._waited = 0.0
 
     def __enter__(self) -> Watch:
@@ -54,7 +54,7 @@ class Watch:
         return event
 
     def next(self, timeout: float | None = None) -> WatchEvent | None:
-        """The next event; none: nothing has happened within `timeout` seconds, or the watch is closed."""
+        """Returns the next event, or None if none arrives within `timeout` seconds or the watch is closed."""
         until = None if timeout is None else time.monotonic() + timeout
         while not self._events and not self._is_closed:
             if not self._receive(until):
@@ -62,22 +62,24 @@ class Watch:
         return None if self._is_closed else self._events.popleft()
 
     def positions(self) -> tuple[WatchPosition, ...]:
-        """Where the watch has come to: another one of the same keys goes on there, also in another process,
-        if it is given them. Take them when `next` has found nothing, for events that were received but not
-        yet given out lie before them."""
+        """Returns the positions from which another watch on the same keys can resume, even in another
+        process.
+
+        Call this after `next` has returned None, because the positions are past any buffered events.
+        """
         return self._course.positions()
 
     def close(self) -> None:
-        """Ends the watch."""
+        """Closes the watch."""
         self._is_closed = True
         self._drop_stream()
 
     def _begin(self, patience: float) -> None:
-        """Waits until a server has taken the watch on: its first message says where it begins."""
+        """Waits until a server has accepted the watch. The first message has the start positions."""
         self._receive(None, patience)
 
     def _receive(self, until: float | None, patience: float | None = None) -> bool:
-        """Takes the next message, from whichever endpoint. False: it has not come until then."""
+        """Receives the next message from any endpoint. Returns False if none arrives before `until`."""
         if self._process != this_process():
             self._drop_stream()
             self._process = this_process()
@@ -101,7 +103,7 @@ class Watch:
                     if message is not None:
                         self._events.extend(self._course.take(message))
                         return True
-                    failure = Failure("the stream has ended")
+                    failure = Failure("the stream ended")
             except TimeoutError:
                 self._waited += time.monotonic() - began
                 if until is not None and time.monotonic() >= until:
@@ -120,8 +122,9 @@ class Watch:
         return False
 
     def _open(self, timeout: float, end: float) -> _io.Stream | None:
-        """Opens a stream, and waits until `end` at most for its first message. None: its endpoint is frozen.
-        From the first message on, HTTP/2 keep-alives detect that."""
+        """Opens a stream and waits until `end` for its first message. Returns None if the endpoint is frozen.
+        After the first message, HTTP/2 keep-alives detect a frozen endpoint.
+        """
         wires = self._link.wires
         index, request = self._course.begin()
         stream = self._stream = wires.stream(index, request)

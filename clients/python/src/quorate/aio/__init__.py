@@ -1,4 +1,4 @@
-"""The client with asyncio: as `quorate`, but what waits is awaited.
+"""The asyncio client. It has the same API as `quorate`, with coroutines in place of blocking calls.
 
 ```python
 import asyncio

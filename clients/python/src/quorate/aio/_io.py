@@ -1,4 +1,4 @@
-"""What waits, with asyncio. `_sync/_io.py` has the same for threads; all else is written once."""
+"""I/O primitives for asyncio. `_sync/_io.py` has the blocking equivalents; all other code is shared."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ T = TypeVar("T")
 
 
 class Wires:
-    """The connections of a client, each made when it is first needed.
+    """A client's gRPC channels, opened lazily.
 
     grpc.aio has one polling thread per process. A fork does not copy it and grpc.aio does not restart it, so
-    every call would hang in the child. There, gRPC's blocking API is used from threads instead.
+    every call would hang in the child. The child uses gRPC's blocking API from threads instead.
     """
 
     # The process in which this library first used grpc.aio.
@@ -44,7 +44,7 @@ class Wires:
         return await self.start(index, request, timeout)
 
     def start(self, index: int, request: Any, timeout: float) -> Any:
-        """The same without waiting: returns a future for `wait_any`."""
+        """Like `call`, but returns a future for `wait_any`."""
         if self._blocking is not None:
             return _from_thread(self._blocking.start(index, request, timeout))
         path, answer = CALLS[type(request)]
@@ -60,7 +60,7 @@ class Wires:
         return _as_future(self._channel(index).unary_unary(HEALTH_CHECK)(b"", timeout=timeout))
 
     def stream(self, index: int, request: Any) -> Stream:
-        """Begins a stream of answers."""
+        """Opens a server stream."""
         if self._blocking is not None:
             return Stream(_ThreadedCall(self._blocking.stream(index, request)))
         path, answer = CALLS[type(request)]
@@ -70,7 +70,7 @@ class Wires:
         return Stream(method(request, metadata=self._options.metadata))
 
     async def close(self) -> None:
-        """Ends all that is under way."""
+        """Closes all channels and cancels calls in flight."""
         self._is_closed = True
         if self._blocking is not None:
             self._blocking.close()
@@ -100,7 +100,7 @@ def _as_future(call: Any) -> asyncio.Future[Any]:
 
 
 def _from_thread(source: Any) -> asyncio.Future[Any]:
-    """The same for a future that another thread completes."""
+    """Wraps a future that another thread completes. Cancellation is propagated."""
     loop = asyncio.get_running_loop()
     future = loop.create_future()
 
@@ -146,7 +146,7 @@ class _ThreadedCall:
 
 
 class Stream:
-    """Answers that keep coming."""
+    """A stream of responses."""
 
     def __init__(self, call: Any) -> None:
         self._call = call
@@ -162,10 +162,12 @@ class Stream:
         return self._reading
 
     async def read(self, timeout: float | None) -> Any:
-        """The next answer; none: the stream has ended. Raises grpc.RpcError, or TimeoutError, after which
-        the stream goes on."""
+        """Returns the next response, or None at the end of the stream.
+
+        Raises grpc.RpcError, or TimeoutError, after which the stream remains usable.
+        """
         reading = self._next_answer()
-        # Whoever is cancelled here does not take the stream along.
+        # Cancelling the caller must not cancel the stream.
         done, _ = await asyncio.wait({reading}, timeout=timeout)
         if not done:
             raise TimeoutError
@@ -174,7 +176,7 @@ class Stream:
         return None if message is grpc.aio.EOF else message
 
     def cancel(self) -> None:
-        """Ends it."""
+        """Cancels the stream."""
         self._call.cancel()
         if self._reading is not None:
             self._reading.cancel()
@@ -182,24 +184,24 @@ class Stream:
 
 
 class Background:
-    """Something that is done beside the program, until it ends by itself or is stopped."""
+    """A background task that runs until it returns or is stopped."""
 
     def __init__(self, run: Callable[[Background], Coroutine[Any, Any, None]]) -> None:
         self._task = asyncio.ensure_future(run(self))
 
     async def pause(self, seconds: float) -> bool:
-        """For the one that runs. False: it is to stop."""
+        """Sleeps within the task. Returns False if the task should stop."""
         await asyncio.sleep(max(0.0, seconds))
         return True
 
     async def stop(self) -> None:
-        """Ends it."""
+        """Cancels the task and waits for it to finish."""
         self._task.cancel()
         await asyncio.wait({self._task})
 
 
 class Opening(Generic[T]):
-    """Something that is begun with `await`, or with `async with`, which also ends it."""
+    """A resource that is opened with `await`, or opened and closed with `async with`."""
 
     def __init__(self, begin: Coroutine[Any, Any, T]) -> None:
         self._begin = begin
@@ -217,7 +219,7 @@ class Opening(Generic[T]):
 
 
 class Watching(Opening[T]):
-    """The same, of a watch: `async for` begins it, too."""
+    """An Opening for a watch, which `async for` can also open."""
 
     async def __aiter__(self) -> AsyncIterator[WatchEvent]:
         async with self as watch:
@@ -226,7 +228,7 @@ class Watching(Opening[T]):
 
 
 async def wait_any(futures: Sequence[Any], timeout: float) -> bool:
-    """Waits until one of the futures is done. False: none is after `timeout` seconds."""
+    """Waits until one of the futures is done. Returns False after `timeout` seconds."""
     done, _ = await asyncio.wait(futures, timeout=max(0.0, timeout), return_when=asyncio.FIRST_COMPLETED)
     return bool(done)
 

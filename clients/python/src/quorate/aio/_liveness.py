@@ -40,7 +40,7 @@ class Liveness:
         self._delay = max(PROBE_DELAY_SECONDS_MIN, min(delay, PROBE_DELAY_SECONDS_MAX))
 
     async def freezes_before(self, response: Any, timeout: float) -> bool:
-        """Waits for the future `response`, for `timeout` seconds at most. True: the endpoint is frozen."""
+        """Waits up to `timeout` seconds for the future `response`. Returns True if the endpoint is frozen."""
         until = time.monotonic() + timeout
         while not await _io.wait_any([response], min(self._delay, until - time.monotonic())):
             if time.monotonic() >= until:
@@ -59,8 +59,9 @@ class Liveness:
         return not await self._is_frozen([], until) and time.monotonic() < until
 
     async def _is_frozen(self, responses: list[Any], until: float) -> bool:
-        """Whether another endpoint answers a health check first, although it is asked later. An endpoint
-        whose connection fails is not frozen: an attempt there fails by itself."""
+        """Whether another endpoint answers a health check first, despite being probed later. An endpoint
+        whose connection fails is not frozen, because attempts there fail promptly.
+        """
 
         def left() -> float:
             return max(0.001, until - time.monotonic())
@@ -88,7 +89,7 @@ class Liveness:
 
 
 def _has_response(probe: Any) -> bool:
-    """Any status from the server counts."""
+    """Whether the probe got a response. Any status from the server counts."""
     if probe.cancelled():
         return False
     error = probe.exception()
