@@ -1,8 +1,8 @@
 apiVersion: v2
 name: quorate
-description: A distributed key-value store in which every request picks its own consistency
+description: A distributed key-value store with per-request consistency levels
 type: application
-# Both are those of the program, which `packaging/build chart` writes here.
+# `packaging/build chart` sets both to the version of the binary.
 version: 0.3.0
 appVersion: 0.3.0
 kubeVersion: ">=1.25.0-0"

@@ -1,23 +1,23 @@
-# How many nodes. Three go on without one of them, five without two. Before there are fewer, the last
-# ones are drained: docs/INSTALL.md.
+# The number of nodes. Three tolerate one failure, and five tolerate two. Before scaling down, drain the
+# highest-numbered nodes; see docs/INSTALL.md.
 replicas: 3
 
 image:
-  # Where your machines get the image from that `packaging/build image` has made.
+  # The repository that serves the image built by `packaging/build image`.
   repository: quorate
-  # The version of this chart, if nothing is said.
+  # Defaults to the chart's version.
   tag: ""
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# A secret with ca.crt, node.crt and node.key, made with `quorate cert`.
+# The name of a secret with ca.crt, node.crt and node.key, created with `quorate cert`.
 certificates: quorate-certs
-# No certificates: whoever reaches a pod can read and write everything.
+# Disables TLS and authentication. Anyone who can reach a pod can read and write all data.
 insecure: false
 
 storage:
   size: 10Gi
-  # The cluster's default, if nothing is said.
+  # Defaults to the cluster's default storage class.
   className: ""
 
 resources:
@@ -27,15 +27,15 @@ resources:
   limits:
     memory: 1Gi
 
-# Further options of `quorate server`, such as --audit=admin or --etcd-listen=0.0.0.0:2379.
+# Extra flags for `quorate server`, such as --audit=admin or --etcd-listen=0.0.0.0:2379.
 options: []
-# What is logged: `info,quorate_raft=debug`, for instance.
+# The log filter, such as `info,quorate_raft=debug`.
 log: ""
 
-# Where the nodes listen. `[::]` if pods have IPv6 addresses alone.
+# The listen address. Use `[::]` for IPv6-only pods.
 listen: 0.0.0.0
 
-# How long a restarted node has to be ready before the next one is restarted, seconds.
+# Seconds that a restarted node must be ready before the next one is restarted.
 minReadySeconds: 15
 
 nodeSelector: {}
@@ -43,10 +43,11 @@ tolerations: []
 priorityClassName: ""
 podAnnotations: {}
 
-# For the Prometheus operator.
+# ServiceMonitor for the Prometheus operator.
 serviceMonitor:
   enabled: false
   labels: {}
   interval: 30s
-  # A secret with ca.crt, tls.crt and tls.key: Prometheus' own certificate, from `quorate cert create-client`.
+  # A secret with ca.crt, tls.crt and tls.key: the client certificate for Prometheus, created with `quorate
+  # cert create-client`.
   certificates: quorate-prometheus

@@ -2,7 +2,7 @@
 resources:
   - quorate.yaml
 images:
-  # Where your machines get the image that `packaging/build image` has made, and its version.
+  # Set the repository and tag of the image built by `packaging/build image`.
   - name: quorate
     newName: quorate
     newTag: 0.3.0

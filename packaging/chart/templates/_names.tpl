@@ -1,4 +1,4 @@
-{{/* What the cluster's pods are known by: it never changes, since a StatefulSet keeps it for ever. */}}
+{{/* Selector labels. Never change them: a StatefulSet's selector is immutable. */}}
 {{- define "quorate.selector" -}}
 app.kubernetes.io/name: quorate
 app.kubernetes.io/instance: {{ .Release.Name }}

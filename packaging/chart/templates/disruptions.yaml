@@ -1,4 +1,4 @@
-# Machines are emptied one node at a time, so that a majority stays.
+# Evict one node at a time, so that a majority stays available.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

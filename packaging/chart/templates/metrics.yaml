@@ -18,7 +18,7 @@ spec:
       {{- if not .Values.insecure }}
       scheme: https
       tlsConfig:
-        # All nodes have a certificate for this name; Prometheus asks them by their addresses.
+        # Prometheus scrapes pods by IP address. Every node's certificate is valid for this name.
         serverName: {{ .Release.Name }}-0.{{ .Release.Name }}.{{ .Release.Namespace }}.svc
         ca:
           secret:

@@ -11,7 +11,7 @@ spec:
   selector:
     matchLabels:
       {{- include "quorate.selector" . | nindent 6 }}
-  # A cluster is founded once all its nodes are there. Updates still go one by one.
+  # Bootstrapping requires all nodes to be running. Updates still roll one pod at a time.
   podManagementPolicy: Parallel
   minReadySeconds: {{ .Values.minReadySeconds }}
   template:
@@ -29,14 +29,14 @@ spec:
       terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
-        runAsUser: 10001
+        # On shutdown a node hands its ranges over to the others, which takes about a second.
         runAsGroup: 10001
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
       topologySpreadConstraints:
-        # One machine more or less is one node more or less.
+        # Spread the nodes over hosts, so that losing a host loses as few nodes as possible.
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: DoNotSchedule
@@ -104,7 +104,7 @@ spec:
               containerPort: 7450
             - name: http
               containerPort: 7451
-          # After a crash the log is read again, for as long as that takes.
+          # Allow up to an hour for log replay after a crash.
           startupProbe:
             httpGet:
               path: /healthz

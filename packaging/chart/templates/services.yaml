@@ -1,5 +1,5 @@
-# Gives each node a name of its own. A node that is not ready has it too: to become ready, the nodes
-# must find each other.
+# Headless service that gives each node a DNS name. It includes nodes that are not ready, because nodes
+# must find each other to become ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -19,7 +19,7 @@ spec:
       port: 7451
       targetPort: http
 ---
-# One address for clients that want one: any node that is ready answers.
+# A single address for clients, load-balanced over the ready nodes.
 apiVersion: v1
 kind: Service
 metadata:
