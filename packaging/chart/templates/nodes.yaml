@@ -25,11 +25,11 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # It hands its ranges over to the others, which takes about a second.
+      # On shutdown a node hands its ranges over to the others, which takes about a second.
       terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
-        # On shutdown a node hands its ranges over to the others, which takes about a second.
+        runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
