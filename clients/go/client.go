@@ -29,7 +29,7 @@ type Client struct {
 
 // session holds the token that records what a client has seen.
 type session struct {
-	lock  sync.Mutex
+	mu    sync.Mutex
 	token []byte
 }
 
@@ -65,8 +65,8 @@ func (c *Client) Token() []byte {
 	if c.session == nil {
 		return nil
 	}
-	c.session.lock.Lock()
-	defer c.session.lock.Unlock()
+	c.session.mu.Lock()
+	defer c.session.mu.Unlock()
 	return slices.Clone(c.session.token)
 }
 
@@ -81,13 +81,13 @@ func (c *Client) Get(ctx context.Context, key string, options ...Option) (*Got, 
 	request := &pb.GetRequest{
 		Keyspace: c.keyspace, Key: []byte(key), AtRevision: set.revision, Consistency: c.consistency(set, true),
 	}
-	answer, err := run(ctx, c, request, set.name, services.Get)
+	response, err := run(ctx, c, request, set.requestID, services.Get)
 	if err != nil {
 		return nil, err
 	}
 	got := &Got{
-		Entry: readEntry(answer.Entry), Found: answer.Found, Concurrent: readEntries(answer.Siblings),
-		Partial: answer.Partial, Receipt: readReceipt(answer.Receipt),
+		Entry: readEntry(response.Entry), Found: response.Found, Concurrent: readEntries(response.Siblings),
+		Partial: response.Partial, Receipt: readReceipt(response.Receipt),
 	}
 	got.Key = key
 	return got, nil
@@ -105,11 +105,11 @@ func (c *Client) Put(ctx context.Context, key string, value []byte, options ...O
 		Keyspace: c.keyspace, Key: []byte(key), Value: value, TtlMs: set.ttlMillis, Context: set.seen,
 		Lease: set.lease, Consistency: c.consistency(set, false),
 	}
-	answer, err := run(ctx, c, request, set.name, services.Put)
+	response, err := run(ctx, c, request, set.requestID, services.Put)
 	if err != nil {
 		return nil, err
 	}
-	return &Written{Revision: answer.Revision, Dot: answer.Dot, Receipt: readReceipt(answer.Receipt)}, nil
+	return &Written{Revision: response.Revision, Dot: response.Dot, Receipt: readReceipt(response.Receipt)}, nil
 }
 
 // Delete deletes a key. Deleting a key that does not exist succeeds.
@@ -124,12 +124,12 @@ func (c *Client) Delete(ctx context.Context, key string, options ...Option) (*De
 		Keyspace: c.keyspace, Key: []byte(key), IfRevision: set.revision, Context: set.seen,
 		Consistency: c.consistency(set, false),
 	}
-	answer, err := run(ctx, c, request, set.name, services.Delete)
+	response, err := run(ctx, c, request, set.requestID, services.Delete)
 	if err != nil {
 		return nil, err
 	}
 	return &Deleted{
-		Existed: answer.Deleted > 0, Revision: answer.Revision, Receipt: readReceipt(answer.Receipt),
+		Existed: response.Deleted > 0, Revision: response.Revision, Receipt: readReceipt(response.Receipt),
 	}, nil
 }
 
@@ -147,11 +147,11 @@ func Revision(revision uint64) Expect {
 	return Expect{&pb.Expect{State: &pb.Expect_Revision{Revision: revision}}}
 }
 
-func (it Expect) state() *pb.Expect {
-	if it.wire == nil {
+func (e Expect) state() *pb.Expect {
+	if e.wire == nil {
 		return Absent().wire
 	}
-	return it.wire
+	return e.wire
 }
 
 // CompareAndSet writes a key if it is in the expected state. A mismatch is not an error; check Swapped.Succeeded.
@@ -168,13 +168,13 @@ func (c *Client) CompareAndSet(
 		Keyspace: c.keyspace, Key: []byte(key), Expect: expect.state(), Value: value, TtlMs: set.ttlMillis,
 		Lease: set.lease, Consistency: c.consistency(set, false),
 	}
-	answer, err := run(ctx, c, request, set.name, services.CompareAndSet)
+	response, err := run(ctx, c, request, set.requestID, services.CompareAndSet)
 	if err != nil {
 		return nil, err
 	}
 	return &Swapped{
-		Succeeded: answer.Succeeded, Revision: answer.Revision, Current: readOptional(answer.Current),
-		Receipt: readReceipt(answer.Receipt),
+		Succeeded: response.Succeeded, Revision: response.Revision, Current: readOptional(response.Current),
+		Receipt: readReceipt(response.Receipt),
 	}, nil
 }
 
@@ -215,18 +215,18 @@ func (c *Client) ScanPages(ctx context.Context, prefix string, options ...Option
 				Reverse: set.reverse, KeysOnly: set.keysOnly, Limit: uint32(max(0, set.limit)),
 				AtRevision: set.revision, PageToken: pageToken, Consistency: c.consistency(set, true),
 			}
-			answer, err := run(ctx, c, request, RequestID{}, services.Scan)
+			response, err := run(ctx, c, request, RequestID{}, services.Scan)
 			if err != nil {
 				yield(nil, err)
 				return
 			}
-			entries := readEntries(answer.Entries)
+			entries := readEntries(response.Entries)
 			if left > 0 {
 				entries = entries[:min(left, len(entries))]
 				left -= len(entries)
 			}
-			page := &Page{Entries: entries, Revision: answer.AtRevision, Receipt: readReceipt(answer.Receipt)}
-			pageToken = answer.NextPageToken
+			page := &Page{Entries: entries, Revision: response.AtRevision, Receipt: readReceipt(response.Receipt)}
+			pageToken = response.NextPageToken
 			if !yield(page, nil) || len(pageToken) == 0 {
 				return
 			}
@@ -251,42 +251,42 @@ type services struct {
 }
 
 // call is a method of services.
-type call[Request, Answer any] func(services, context.Context, Request, ...grpc.CallOption) (Answer, error)
+type call[Request, Response any] func(services, context.Context, Request, ...grpc.CallOption) (Response, error)
 
 // run sends a request, and retries until it succeeds, fails permanently or times out.
-func run[Request proto.Message, Answer interface{ GetReceipt() *pb.Receipt }](
-	ctx context.Context, c *Client, request Request, name RequestID, call call[Request, Answer],
-) (Answer, error) {
-	var none Answer
+func run[Request proto.Message, Response interface{ GetReceipt() *pb.Receipt }](
+	ctx context.Context, c *Client, request Request, id RequestID, call call[Request, Response],
+) (Response, error) {
+	var none Response
 	deadline, hasDeadline := ctx.Deadline()
 	if !hasDeadline {
 		deadline = time.Now().Add(c.link.timeout)
 	}
-	errand, err := newErrand(&c.link.known, request, earlier(deadline, time.Now().Add(timeoutMax)), name)
+	retry, err := newRetryState(&c.link.shared, request, earlier(deadline, time.Now().Add(timeoutMax)), id)
 	if err != nil {
 		return none, err
 	}
-	defer errand.close()
+	defer retry.close()
 	for {
 		if cause := c.link.stopped(ctx); cause != nil {
-			return none, errand.giveUp(nil, cause)
+			return none, retry.finalError(nil, cause)
 		}
-		index, timeout, err := errand.begin()
+		index, timeout, err := retry.begin()
 		if err != nil {
 			return none, err
 		}
-		alternatives := c.link.known.endpoints.others(errand.visited)
-		endpoint := liveness{c.link, index, alternatives, probeDelay(time.Until(errand.deadline))}
-		answer, failure := attempt(ctx, endpoint, timeout, request, call)
+		alternatives := c.link.shared.endpoints.others(retry.visited)
+		endpoint := liveness{c.link, index, alternatives, probeDelay(time.Until(retry.deadline))}
+		response, failure := attempt(ctx, endpoint, timeout, request, call)
 		if failure == nil {
-			errand.answered(answer.GetReceipt())
-			c.remember(answer.GetReceipt().GetSessionToken())
-			return answer, nil
+			retry.succeeded(response.GetReceipt())
+			c.remember(response.GetReceipt().GetSessionToken())
+			return response, nil
 		}
 		if cause := c.link.stopped(ctx); cause != nil && !errors.Is(cause, context.DeadlineExceeded) {
-			return none, errand.stopped(failure, cause)
+			return none, retry.stopped(failure, cause)
 		}
-		pause, err := errand.failed(failure)
+		pause, err := retry.failed(failure)
 		if err != nil {
 			return none, err
 		}
@@ -294,9 +294,9 @@ func run[Request proto.Message, Answer interface{ GetReceipt() *pb.Receipt }](
 	}
 }
 
-func attempt[Request, Answer any](
-	ctx context.Context, endpoint liveness, timeout time.Duration, request Request, call call[Request, Answer],
-) (Answer, *failure) {
+func attempt[Request, Response any](
+	ctx context.Context, endpoint liveness, timeout time.Duration, request Request, call call[Request, Response],
+) (Response, *failure) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	ctx, abandon := context.WithCancelCause(ctx)
@@ -305,17 +305,17 @@ func attempt[Request, Answer any](
 	defer stop()
 	ctx, isSent := endpoint.link.prepare(ctx)
 	connection := endpoint.link.connections[endpoint.index]
-	answer, err := call(services{pb.NewKvClient(connection), pb.NewLeaseClient(connection)}, ctx, request)
+	response, err := call(services{pb.NewKvClient(connection), pb.NewLeaseClient(connection)}, ctx, request)
 	if err != nil {
-		return answer, readAttemptFailure(ctx, err, isSent.Load())
+		return response, readAttemptFailure(ctx, err, isSent.Load())
 	}
-	return answer, nil
+	return response, nil
 }
 
 func (c *Client) remember(token []byte) {
 	if c.session != nil && len(token) > 0 {
-		c.session.lock.Lock()
-		defer c.session.lock.Unlock()
+		c.session.mu.Lock()
+		defer c.session.mu.Unlock()
 		c.session.token = token
 	}
 }

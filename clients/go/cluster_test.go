@@ -41,12 +41,12 @@ func runTests(m *testing.M) int {
 		}
 		return m.Run()
 	}
-	folder, err := os.MkdirTemp("", "quorate-go-")
+	dir, err := os.MkdirTemp("", "quorate-go-")
 	if err != nil {
 		panic(err)
 	}
-	defer os.RemoveAll(folder)
-	if shared, err = startCluster(program, folder); err != nil {
+	defer os.RemoveAll(dir)
+	if shared, err = startCluster(program, dir); err != nil {
 		fmt.Println(err)
 		return 1
 	}
@@ -86,54 +86,54 @@ type cluster struct {
 	}
 }
 
-func startCluster(program, folder string, arguments ...string) (*cluster, error) {
-	ready, logName := filepath.Join(folder, "ready.json"), filepath.Join(folder, "log")
+func startCluster(program, dir string, arguments ...string) (*cluster, error) {
+	ready, logName := filepath.Join(dir, "ready.json"), filepath.Join(dir, "log")
 	log, err := os.Create(logName)
 	if err != nil {
 		return nil, err
 	}
 	defer log.Close()
-	arguments = append([]string{"dev", "--port", "0", "--dir", filepath.Join(folder, "data"), "--ready-file", ready},
+	arguments = append([]string{"dev", "--port", "0", "--dir", filepath.Join(dir, "data"), "--ready-file", ready},
 		arguments...)
-	it := &cluster{program: program, command: exec.Command(program, arguments...), ended: make(chan struct{})}
-	it.command.Stdout, it.command.Stderr = log, log
-	if err := it.command.Start(); err != nil {
+	c := &cluster{program: program, command: exec.Command(program, arguments...), ended: make(chan struct{})}
+	c.command.Stdout, c.command.Stderr = log, log
+	if err := c.command.Start(); err != nil {
 		return nil, err
 	}
 	go func() {
-		_ = it.command.Wait() // Any failure is in the log.
-		close(it.ended)
+		_ = c.command.Wait() // Any failure is in the log.
+		close(c.ended)
 	}()
-	for began := time.Now(); ; {
+	for started := time.Now(); ; {
 		text, err := os.ReadFile(ready)
 		if err == nil {
-			return it, json.Unmarshal(text, it)
+			return c, json.Unmarshal(text, c)
 		}
 		select {
-		case <-it.ended:
+		case <-c.ended:
 		case <-time.After(20 * time.Millisecond):
-			if time.Since(began) < readyTimeMax {
+			if time.Since(started) < readyTimeMax {
 				continue
 			}
-			it.stop()
+			c.stop()
 		}
 		text, _ = os.ReadFile(logName)
 		return nil, fmt.Errorf("the cluster did not become ready: %s", text)
 	}
 }
 
-func (it *cluster) endpoints() []string {
+func (c *cluster) endpoints() []string {
 	var endpoints []string
-	for _, node := range it.Nodes {
+	for _, node := range c.Nodes {
 		endpoints = append(endpoints, node.Endpoint)
 	}
 	return endpoints
 }
 
 // signal sends a signal to a node's process.
-func (it *cluster) signal(t *testing.T, id uint64, signal syscall.Signal) {
+func (c *cluster) signal(t *testing.T, id uint64, signal syscall.Signal) {
 	t.Helper()
-	for _, node := range it.Nodes {
+	for _, node := range c.Nodes {
 		if node.ID == id {
 			must(t, syscall.Kill(node.PID, signal))
 		}
@@ -141,20 +141,20 @@ func (it *cluster) signal(t *testing.T, id uint64, signal syscall.Signal) {
 }
 
 // stop stops all nodes. After the second signal, they do not wait for nodes that were killed.
-func (it *cluster) stop() {
+func (c *cluster) stop() {
 	for range 2 {
-		_ = it.command.Process.Signal(os.Interrupt) // It may have exited already.
+		_ = c.command.Process.Signal(os.Interrupt) // It may have exited already.
 		select {
-		case <-it.ended:
+		case <-c.ended:
 			return
 		case <-time.After(time.Second):
 		}
 	}
 	select {
-	case <-it.ended:
+	case <-c.ended:
 	case <-time.After(stopTimeMax):
-		_ = it.command.Process.Kill()
-		<-it.ended
+		_ = c.command.Process.Kill()
+		<-c.ended
 	}
 }
 
@@ -193,7 +193,7 @@ func equal[T comparable](t *testing.T, found, expected T) {
 func words(values ...any) string { return strings.TrimSpace(fmt.Sprintln(values...)) }
 
 // withTimeout returns a test context with a timeout.
-func soon(t *testing.T, timeout time.Duration) context.Context {
+func withTimeout(t *testing.T, timeout time.Duration) context.Context {
 	ctx, cancel := context.WithTimeout(t.Context(), timeout)
 	t.Cleanup(cancel)
 	return ctx

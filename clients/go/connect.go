@@ -56,9 +56,9 @@ type Options struct {
 // *Error with the reason FIELD_INVALID if an option is invalid.
 func Connect(options Options) (*Client, error) {
 	if len(options.Endpoints) == 0 {
-		options.Endpoints = strings.Split(either(os.Getenv("QUORATE_ENDPOINTS"), endpointDefault), ",")
+		options.Endpoints = strings.Split(firstNonEmpty(os.Getenv("QUORATE_ENDPOINTS"), endpointDefault), ",")
 	}
-	options.Keyspace = either(options.Keyspace, os.Getenv("QUORATE_KEYSPACE"), "default")
+	options.Keyspace = firstNonEmpty(options.Keyspace, os.Getenv("QUORATE_KEYSPACE"), "default")
 	if err := checkKeyspace(options.Keyspace); err != nil {
 		return nil, err
 	}
@@ -73,54 +73,54 @@ func Connect(options Options) (*Client, error) {
 	if options.Timeout < time.Millisecond || options.Timeout > timeoutMax {
 		return nil, invalid("timeout", "%v; allowed: 1ms to 1h", options.Timeout)
 	}
-	token := strings.TrimSpace(either(options.AccessToken, os.Getenv("QUORATE_ACCESS_TOKEN")))
+	token := strings.TrimSpace(firstNonEmpty(options.AccessToken, os.Getenv("QUORATE_ACCESS_TOKEN")))
 	if !regexp.MustCompile(`^[!-~]*$`).MatchString(token) {
 		// Do not include the token in the error.
 		return nil, invalid("access_token", "must be one line, as printed by `quorate token create`")
 	}
-	if folder := either(options.CertsDir, os.Getenv("QUORATE_CERTS_DIR")); options.TLS == nil && folder != "" {
+	if dir := firstNonEmpty(options.CertsDir, os.Getenv("QUORATE_CERTS_DIR")); options.TLS == nil && dir != "" {
 		var err error
-		if options.TLS, err = readCerts(folder, either(options.User, os.Getenv("QUORATE_USER"))); err != nil {
+		if options.TLS, err = readCerts(dir, firstNonEmpty(options.User, os.Getenv("QUORATE_USER"))); err != nil {
 			return nil, err
 		}
 	}
-	it, err := newLink(options.Endpoints, options.TLS)
+	l, err := newLink(options.Endpoints, options.TLS)
 	if err != nil {
 		return nil, err
 	}
-	it.timeout, it.accessToken = options.Timeout, token
-	return &Client{link: it, keyspace: options.Keyspace, isOwner: true}, nil
+	l.timeout, l.accessToken = options.Timeout, token
+	return &Client{link: l, keyspace: options.Keyspace, isOwner: true}, nil
 }
 
 // link holds the connections and state that a client shares with its sessions and keyspace clients.
 type link struct {
-	known       known
+	shared      sharedState
 	timeout     time.Duration
 	accessToken string
 	connections []*grpc.ClientConn
 	// Canceled when the client is closed.
-	life context.Context
-	end  context.CancelFunc
+	lifetime context.Context
+	end      context.CancelFunc
 }
 
 func newLink(addresses []string, config *tls.Config) (*link, error) {
 	if len(addresses) > endpointsMax {
 		return nil, invalid("endpoints", "%d given; allowed: 1 to %d", len(addresses), endpointsMax)
 	}
-	it := &link{}
-	it.life, it.end = context.WithCancel(context.Background())
+	l := &link{}
+	l.lifetime, l.end = context.WithCancel(context.Background())
 	checked := make([]string, len(addresses))
 	for i, address := range addresses {
 		checked[i] = strings.TrimSpace(address)
 		connection, err := newConnection(checked[i], config)
 		if err != nil {
-			it.close()
+			l.close()
 			return nil, err
 		}
-		it.connections = append(it.connections, connection)
+		l.connections = append(l.connections, connection)
 	}
-	it.known.endpoints = newEndpoints(checked)
-	return it, nil
+	l.shared.endpoints = newEndpoints(checked)
+	return l, nil
 }
 
 var endpointPattern = regexp.MustCompile(`^(?:(https?)://)?((?:[^\s:/\[\]]+|\[[0-9A-Fa-f:.]+\]):([0-9]{1,5}))$`)
@@ -148,7 +148,7 @@ func newConnection(endpoint string, config *tls.Config) (*grpc.ClientConn, error
 		// The client has its own retry policy, which knows what is safe to resend.
 		grpc.WithDisableRetry(),
 		grpc.WithDisableServiceConfig(),
-		grpc.WithStatsHandler(sentNotes{}),
+		grpc.WithStatsHandler(sentTracker{}),
 		grpc.WithDefaultCallOptions(
 			grpc.MaxCallSendMsgSize(messageBytesMax), grpc.MaxCallRecvMsgSize(messageBytesMax)),
 		grpc.WithConnectParams(grpc.ConnectParams{
@@ -165,37 +165,37 @@ func newConnection(endpoint string, config *tls.Config) (*grpc.ClientConn, error
 }
 
 // prepare returns the context for a call, and a flag that is set once the request is handed to a connection.
-func (it *link) prepare(ctx context.Context) (context.Context, *atomic.Bool) {
-	if it.accessToken != "" {
-		ctx = metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+it.accessToken)
+func (l *link) prepare(ctx context.Context) (context.Context, *atomic.Bool) {
+	if l.accessToken != "" {
+		ctx = metadata.AppendToOutgoingContext(ctx, "authorization", "Bearer "+l.accessToken)
 	}
 	isSent := new(atomic.Bool)
 	return context.WithValue(ctx, sentKey{}, isSent), isSent
 }
 
 // stopped returns an error if the client is closed or the context is done.
-func (it *link) stopped(ctx context.Context) error {
-	if it.life.Err() != nil {
+func (l *link) stopped(ctx context.Context) error {
+	if l.lifetime.Err() != nil {
 		return ErrClosed
 	}
 	return ctx.Err()
 }
 
-func (it *link) close() {
-	it.end()
-	for _, connection := range it.connections {
+func (l *link) close() {
+	l.end()
+	for _, connection := range l.connections {
 		_ = connection.Close() // Fails only if it is already closed.
 	}
 }
 
 // sentTracker is a stats handler that records whether a call's request was handed to a connection.
-type sentNotes struct{}
+type sentTracker struct{}
 
 type sentKey struct{}
 
-func (sentNotes) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context { return ctx }
+func (sentTracker) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context { return ctx }
 
-func (sentNotes) HandleRPC(ctx context.Context, event stats.RPCStats) {
+func (sentTracker) HandleRPC(ctx context.Context, event stats.RPCStats) {
 	if _, ok := event.(*stats.OutHeader); ok {
 		if isSent, ok := ctx.Value(sentKey{}).(*atomic.Bool); ok {
 			isSent.Store(true)
@@ -203,9 +203,9 @@ func (sentNotes) HandleRPC(ctx context.Context, event stats.RPCStats) {
 	}
 }
 
-func (sentNotes) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context { return ctx }
+func (sentTracker) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context { return ctx }
 
-func (sentNotes) HandleConn(context.Context, stats.ConnStats) {}
+func (sentTracker) HandleConn(context.Context, stats.ConnStats) {}
 
 var keyspacePattern = regexp.MustCompile(`^[a-z0-9_-][a-z0-9._-]{0,127}$`)
 
@@ -217,17 +217,17 @@ func checkKeyspace(name string) error {
 }
 
 // readCerts loads the CA and the certificate of user, or of the only user in the directory, if there is one.
-func readCerts(folder, user string) (*tls.Config, error) {
-	authority, err := os.ReadFile(filepath.Join(folder, "ca.crt"))
+func readCerts(dir, user string) (*tls.Config, error) {
+	authority, err := os.ReadFile(filepath.Join(dir, "ca.crt"))
 	if err != nil {
 		return nil, invalid("certs_dir", "%v", err)
 	}
 	config := &tls.Config{RootCAs: x509.NewCertPool(), MinVersion: tls.VersionTLS12}
 	if !config.RootCAs.AppendCertsFromPEM(authority) {
-		return nil, invalid("certs_dir", "%s contains no certificate", filepath.Join(folder, "ca.crt"))
+		return nil, invalid("certs_dir", "%s contains no certificate", filepath.Join(dir, "ca.crt"))
 	}
 	if user == "" {
-		found, err := usersIn(folder)
+		found, err := usersIn(dir)
 		if err != nil {
 			return nil, invalid("certs_dir", "%v", err)
 		}
@@ -236,11 +236,11 @@ func readCerts(folder, user string) (*tls.Config, error) {
 		}
 		if len(found) > 1 {
 			users := strings.Join(found, ", ")
-			return nil, invalid("user", "%s has certificates for several users: %s; set User", folder, users)
+			return nil, invalid("user", "%s has certificates for several users: %s; set User", dir, users)
 		}
 		user = found[0]
 	}
-	path := filepath.Join(folder, "client."+user)
+	path := filepath.Join(dir, "client."+user)
 	if err := checkSecret(path + ".key"); err != nil {
 		return nil, err
 	}
@@ -253,8 +253,8 @@ func readCerts(folder, user string) (*tls.Config, error) {
 }
 
 // usersIn lists the users that have a certificate in a directory.
-func usersIn(folder string) ([]string, error) {
-	entries, err := os.ReadDir(folder)
+func usersIn(dir string) ([]string, error) {
+	entries, err := os.ReadDir(dir)
 	var users []string
 	for _, entry := range entries {
 		name, isClients := strings.CutPrefix(entry.Name(), "client.")
@@ -279,7 +279,7 @@ func checkSecret(path string) error {
 }
 
 // firstNonEmpty returns the first string that is not empty.
-func either(texts ...string) string {
+func firstNonEmpty(texts ...string) string {
 	for _, text := range texts {
 		if text != "" {
 			return text

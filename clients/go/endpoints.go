@@ -7,23 +7,23 @@ import (
 )
 
 // How long a failed endpoint is avoided while others are healthy.
-const restTime = time.Second
+const avoidDuration = time.Second
 
 // endpoints tracks the health of a client's endpoints, by index.
 type endpoints struct {
 	addresses []string
 
-	lock        sync.Mutex
-	restUntil   []time.Time
+	mu          sync.Mutex
+	avoidUntil  []time.Time
 	respondedAt []time.Time
 	turn        int
-	atHand      int
+	sticky      int
 }
 
 func newEndpoints(addresses []string) *endpoints {
 	return &endpoints{
 		addresses:   addresses,
-		restUntil:   make([]time.Time, len(addresses)),
+		avoidUntil:  make([]time.Time, len(addresses)),
 		respondedAt: make([]time.Time, len(addresses)),
 	}
 }
@@ -32,19 +32,19 @@ func (e *endpoints) String() string { return strings.Join(e.addresses, ", ") }
 
 // pick selects an endpoint in round-robin order, preferring unvisited and then healthy ones.
 func (e *endpoints) pick(visited map[int]bool) int {
-	e.lock.Lock()
-	defer e.lock.Unlock()
+	e.mu.Lock()
+	defer e.mu.Unlock()
 	return e.pickNext(visited)
 }
 
 // pickSticky selects the same endpoint for as long as it is healthy, so that in the leaderless eventual store a write
 // sees this client's earlier writes.
-func (e *endpoints) pickAtHand(visited map[int]bool) int {
-	e.lock.Lock()
-	defer e.lock.Unlock()
+func (e *endpoints) pickSticky(visited map[int]bool) int {
+	e.mu.Lock()
+	defer e.mu.Unlock()
 	for step := range e.addresses {
-		if i := (e.atHand + step) % len(e.addresses); !visited[i] && e.isWell(i) {
-			e.atHand = i
+		if i := (e.sticky + step) % len(e.addresses); !visited[i] && e.isHealthy(i) {
+			e.sticky = i
 			return i
 		}
 	}
@@ -52,30 +52,30 @@ func (e *endpoints) pickAtHand(visited map[int]bool) int {
 }
 
 // markFailed avoids the endpoint temporarily.
-func (e *endpoints) rest(i int) {
-	e.lock.Lock()
-	defer e.lock.Unlock()
-	e.restUntil[i] = time.Now().Add(restTime)
+func (e *endpoints) markFailed(i int) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.avoidUntil[i] = time.Now().Add(avoidDuration)
 }
 
 // markHealthy records that the endpoint served a request.
-func (e *endpoints) isFine(i int) {
-	e.lock.Lock()
-	defer e.lock.Unlock()
-	e.restUntil[i], e.respondedAt[i] = time.Time{}, time.Now()
+func (e *endpoints) markHealthy(i int) {
+	e.mu.Lock()
+	defer e.mu.Unlock()
+	e.avoidUntil[i], e.respondedAt[i] = time.Time{}, time.Now()
 }
 
 // noteResponse records that the endpoint's process is running.
 func (e *endpoints) noteResponse(i int) {
-	e.lock.Lock()
-	defer e.lock.Unlock()
+	e.mu.Lock()
+	defer e.mu.Unlock()
 	e.respondedAt[i] = time.Now()
 }
 
 // respondedWithin reports whether the endpoint has responded to any request within the period before now.
 func (e *endpoints) respondedWithin(i int, period time.Duration) bool {
-	e.lock.Lock()
-	defer e.lock.Unlock()
+	e.mu.Lock()
+	defer e.mu.Unlock()
 	return time.Since(e.respondedAt[i]) < period
 }
 
@@ -100,7 +100,7 @@ func (e *endpoints) pickNext(visited map[int]bool) int {
 		if !visited[i] {
 			rank += 2
 		}
-		if e.isWell(i) {
+		if e.isHealthy(i) {
 			rank++
 		}
 		if rank > bestRank {
@@ -110,4 +110,4 @@ func (e *endpoints) pickNext(visited map[int]bool) int {
 	return best
 }
 
-func (e *endpoints) isWell(i int) bool { return !e.restUntil[i].After(time.Now()) }
+func (e *endpoints) isHealthy(i int) bool { return !e.avoidUntil[i].After(time.Now()) }

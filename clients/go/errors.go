@@ -72,12 +72,12 @@ func invalid(field, format string, arguments ...any) *Error {
 }
 
 // Transient errors: the same request may succeed later.
-var passingReasons = []string{
+var transientReasons = []string{
 	"NO_LEADER", "NO_MAJORITY", "NOT_CAUGHT_UP", "NOT_CONVERGED", "STALENESS_EXCEEDED", "TIMED_OUT", "OVERLOADED",
 	"CLOCK_OFFSET", "NODE_STOPPING", "HOLDERS_MISSING", "RANGE_MOVED",
 }
 
-var lastingReasons = []string{
+var permanentReasons = []string{
 	"KEY_EMPTY", "KEY_TOO_LONG", "VALUE_TOO_LONG", "FIELD_INVALID", "KEYSPACE_NOT_FOUND", "KEYSPACE_EXISTS",
 	"LEVEL_NOT_SERVED", "COMPARE_FAILED", "ALREADY_EXISTS", "RANGES_SPANNED", "REVISION_COLLECTED",
 	"REVISION_FUTURE", "PAGE_TOKEN_MISMATCH", "QUOTA_EXCEEDED", "SCHEMA_VIOLATED", "BELOW_WINDOW", "DATA_LOSS",
@@ -87,7 +87,7 @@ var lastingReasons = []string{
 }
 
 var (
-	passingCodes = []codes.Code{
+	transientCodes = []codes.Code{
 		codes.Unavailable, codes.DeadlineExceeded, codes.ResourceExhausted, codes.Aborted,
 	}
 	// Without error details, these mean a broken connection or a timeout, so the outcome is unknown.
@@ -95,7 +95,7 @@ var (
 		codes.Unavailable, codes.DeadlineExceeded, codes.Aborted, codes.Canceled, codes.Unknown, codes.Internal,
 	}
 	// Without error details, these mean that the request was rejected before it was processed.
-	harmlessCodes = []codes.Code{
+	noEffectCodes = []codes.Code{
 		codes.InvalidArgument, codes.NotFound, codes.PermissionDenied, codes.Unauthenticated,
 		codes.FailedPrecondition, codes.AlreadyExists, codes.Unimplemented,
 	}
@@ -105,7 +105,7 @@ var (
 type failure struct {
 	problem string
 	// The error that the server returned, or nil if there was no response.
-	refusal *Error
+	rejection *Error
 	// False if the request never left this machine.
 	isSent bool
 	// Whether the attempt might have succeeded with more time.
@@ -115,51 +115,51 @@ type failure struct {
 }
 
 func readFailure(err error, isSent bool) *failure {
-	answer := status.Convert(err)
-	it := &failure{problem: answer.Message(), isSent: isSent}
-	refusal := &Error{Message: answer.Message(), Code: answer.Code(), Effect: EffectUnknown}
-	refusal.Retryable = slices.Contains(passingCodes, answer.Code())
-	for _, detail := range answer.Details() {
+	st := status.Convert(err)
+	f := &failure{problem: st.Message(), isSent: isSent}
+	rejection := &Error{Message: st.Message(), Code: st.Code(), Effect: EffectUnknown}
+	rejection.Retryable = slices.Contains(transientCodes, st.Code())
+	for _, detail := range st.Details() {
 		switch detail := detail.(type) {
 		case *errdetails.RetryInfo:
-			it.retryAfter = detail.RetryDelay.AsDuration()
+			f.retryAfter = detail.RetryDelay.AsDuration()
 		case *errdetails.ErrorInfo:
-			refusal.Reason = detail.Reason
-			refusal.Metadata = detail.Metadata
+			rejection.Reason = detail.Reason
+			rejection.Metadata = detail.Metadata
 			// Treat a missing or unrecognized effect as unknown.
 			if effect := Effect(detail.Metadata["effect"]); effect == EffectNone || effect == EffectApplied {
-				refusal.Effect = effect
+				rejection.Effect = effect
 			}
-			delete(refusal.Metadata, "effect")
+			delete(rejection.Metadata, "effect")
 			// For a reason added by a later version, fall back to the status code.
-			if slices.Contains(passingReasons, detail.Reason) || slices.Contains(lastingReasons, detail.Reason) {
-				refusal.Retryable = slices.Contains(passingReasons, detail.Reason)
+			if slices.Contains(transientReasons, detail.Reason) || slices.Contains(permanentReasons, detail.Reason) {
+				rejection.Retryable = slices.Contains(transientReasons, detail.Reason)
 			}
 		}
 	}
-	farewell := farewellIn(answer.Message())
+	goAway := goAwayError(st.Message())
 	switch {
-	case farewell != nil:
-		it.refusal = farewell
-	case refusal.Reason != "":
-		it.refusal, it.isTimeout = refusal, refusal.Reason == "TIMED_OUT"
-	case slices.Contains(lostCodes, answer.Code()):
-		it.isTimeout = answer.Code() == codes.DeadlineExceeded || answer.Code() == codes.Canceled
+	case goAway != nil:
+		f.rejection = goAway
+	case rejection.Reason != "":
+		f.rejection, f.isTimeout = rejection, rejection.Reason == "TIMED_OUT"
+	case slices.Contains(lostCodes, st.Code()):
+		f.isTimeout = st.Code() == codes.DeadlineExceeded || st.Code() == codes.Canceled
 	default: // From a proxy, or from the gRPC library on either side.
-		if !isSent || slices.Contains(harmlessCodes, answer.Code()) {
-			refusal.Effect = EffectNone
+		if !isSent || slices.Contains(noEffectCodes, st.Code()) {
+			rejection.Effect = EffectNone
 		}
-		it.refusal = refusal
+		f.rejection = rejection
 	}
-	return it
+	return f
 }
 
 // effect returns the effect of this attempt alone on the data.
-func (it *failure) effect() Effect {
+func (f *failure) effect() Effect {
 	switch {
-	case it.refusal != nil:
-		return it.refusal.Effect
-	case it.isSent:
+	case f.rejection != nil:
+		return f.rejection.Effect
+	case f.isSent:
 		return EffectUnknown
 	}
 	return EffectNone
@@ -167,36 +167,36 @@ func (it *failure) effect() Effect {
 
 // isNodeSpecific reports whether another node might succeed: this one does not know the keyspace yet, or runs an older
 // version.
-func (it *failure) isOneNodesView() bool {
-	return it.refusal != nil && it.refusal.Effect == EffectNone && (it.refusal.Reason == "KEYSPACE_NOT_FOUND" ||
-		it.refusal.Reason == "NOT_IMPLEMENTED" || it.refusal.Code == codes.Unimplemented)
+func (f *failure) isNodeSpecific() bool {
+	return f.rejection != nil && f.rejection.Effect == EffectNone && (f.rejection.Reason == "KEYSPACE_NOT_FOUND" ||
+		f.rejection.Reason == "NOT_IMPLEMENTED" || f.rejection.Code == codes.Unimplemented)
 }
 
 // priority ranks failures for reporting. An error from a server is more informative than no response.
-func (it *failure) weight() int {
+func (f *failure) priority() int {
 	switch {
-	case it.refusal == nil && !it.isSent:
+	case f.rejection == nil && !f.isSent:
 		return 0
-	case it.refusal == nil:
+	case f.rejection == nil:
 		return 1
-	case it.isOneNodesView():
+	case f.isNodeSpecific():
 		return 4
-	case it.isTimeout:
+	case f.isTimeout:
 		return 2
 	}
 	return 3
 }
 
 // toError converts the failure into the error returned to the caller.
-func (it *failure) toError(attempts int, waited time.Duration, endpoints string) *Error {
-	if it.refusal != nil {
-		err := *it.refusal
+func (f *failure) toError(attempts int, waited time.Duration, endpoints string) *Error {
+	if f.rejection != nil {
+		err := *f.rejection
 		err.Attempts = attempts
 		return &err
 	}
 	return &Error{
 		Message: fmt.Sprintf("no response within %.1f s in %d attempt(s) at %s: %s",
-			waited.Seconds(), attempts, endpoints, it.problem),
+			waited.Seconds(), attempts, endpoints, f.problem),
 		Retryable: true,
 		Effect:    EffectNone,
 		Attempts:  attempts,

@@ -23,42 +23,44 @@ import (
 // node is a mock node that records puts and responds or fails as scripted.
 type node struct {
 	pb.UnimplementedKvServer
-	answer   func(context.Context) error
+	handler  func(context.Context) error
 	endpoint string
 	server   *grpc.Server
 
-	lock sync.Mutex
+	mu   sync.Mutex
 	puts []*pb.PutRequest
 }
 
-func startNode(t *testing.T, answer func(context.Context) error) *node {
+func startNode(t *testing.T, handler func(context.Context) error) *node {
 	t.Helper()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	must(t, err)
-	it := &node{answer: answer, endpoint: listener.Addr().String(), server: grpc.NewServer()}
-	pb.RegisterKvServer(it.server, it)
-	go func() { _ = it.server.Serve(listener) }() // Returns after Stop.
-	t.Cleanup(it.server.Stop)
-	return it
+	n := &node{handler: handler, endpoint: listener.Addr().String(), server: grpc.NewServer()}
+	pb.RegisterKvServer(n.server, n)
+	go func() { _ = n.server.Serve(listener) }() // Returns after Stop.
+	t.Cleanup(n.server.Stop)
+	return n
 }
 
-func (it *node) Put(ctx context.Context, request *pb.PutRequest) (*pb.PutResponse, error) {
-	it.lock.Lock()
-	it.puts = append(it.puts, request)
-	it.lock.Unlock()
-	return &pb.PutResponse{Revision: 7}, it.answer(ctx)
+func (n *node) Put(ctx context.Context, request *pb.PutRequest) (*pb.PutResponse, error) {
+	n.mu.Lock()
+	n.puts = append(n.puts, request)
+	n.mu.Unlock()
+	return &pb.PutResponse{Revision: 7}, n.handler(ctx)
 }
 
 // received returns the puts received so far.
-func (it *node) received() []*pb.PutRequest {
-	it.lock.Lock()
-	defer it.lock.Unlock()
-	return slices.Clone(it.puts)
+func (n *node) received() []*pb.PutRequest {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return slices.Clone(n.puts)
 }
 
-func well(context.Context) error { return nil }
+func succeed(context.Context) error { return nil }
 
-func lose(context.Context) error { return status.Error(codes.Unavailable, "the connection broke") }
+func dropConnection(context.Context) error {
+	return status.Error(codes.Unavailable, "the connection broke")
+}
 
 func hang(ctx context.Context) error {
 	<-ctx.Done()
@@ -66,51 +68,51 @@ func hang(ctx context.Context) error {
 }
 
 // reject returns an error in the server's format.
-func refuse(reason string, effect Effect) error {
-	answer, err := status.New(codes.Unavailable, reason).WithDetails(&errdetails.ErrorInfo{
+func reject(reason string, effect Effect) error {
+	st, err := status.New(codes.Unavailable, reason).WithDetails(&errdetails.ErrorInfo{
 		Reason: reason, Domain: "quorate", Metadata: map[string]string{"effect": string(effect), "field": "key"},
 	})
 	if err != nil {
 		panic(err)
 	}
-	return answer.Err()
+	return st.Err()
 }
 
-func TestAWriteWhoseAnswerWasLostGoesElsewhereUnderTheSameName(t *testing.T) {
-	for _, failure := range []func(context.Context) error{lose, hang} {
-		first, second := startNode(t, failure), startNode(t, well)
+func TestLostWriteIsRetriedOnAnotherNodeWithTheSameRequestID(t *testing.T) {
+	for _, failure := range []func(context.Context) error{dropConnection, hang} {
+		first, second := startNode(t, failure), startNode(t, succeed)
 		client := connectTo(t, Options{Endpoints: []string{first.endpoint, second.endpoint}})
 		written, err := client.Put(t.Context(), "k", []byte("v"))
 		must(t, err)
 		equal(t, written.Revision, 7)
-		equal(t, len(first.asked())+len(second.asked()), 2)
-		equal(t, first.asked()[0].RequestId.String(), second.asked()[0].RequestId.String())
-		equal(t, first.asked()[0].RequestId.Client != 0, true)
+		equal(t, len(first.received())+len(second.received()), 2)
+		equal(t, first.received()[0].RequestId.String(), second.received()[0].RequestId.String())
+		equal(t, first.received()[0].RequestId.Client != 0, true)
 	}
 }
 
-func TestALostWriteCanBeTakenUpUnderItsName(t *testing.T) {
-	broken, fine := startNode(t, lose), startNode(t, well)
+func TestCallerCanRetryALostWriteWithItsRequestID(t *testing.T) {
+	broken, healthyNode := startNode(t, dropConnection), startNode(t, succeed)
 	_, err := connectTo(t, Options{Endpoints: []string{broken.endpoint}, Timeout: 200 * time.Millisecond}).
 		Put(t.Context(), "k", []byte("v"))
 	lost := failed(t, err)
 	equal(t, words(lost.Effect, lost.Retryable, errors.Is(err, context.DeadlineExceeded)), "unknown true true")
-	equal(t, lost.Attempts, len(broken.asked()))
+	equal(t, lost.Attempts, len(broken.received()))
 	equal(t, lost.Attempts > 1, true)
-	_, err = connectTo(t, Options{Endpoints: []string{fine.endpoint}}).Put(t.Context(), "k", []byte("v"), As(lost.Request))
+	_, err = connectTo(t, Options{Endpoints: []string{healthyNode.endpoint}}).Put(t.Context(), "k", []byte("v"), As(lost.Request))
 	must(t, err)
-	equal(t, fine.asked()[0].RequestId.String(), broken.asked()[0].RequestId.String())
+	equal(t, healthyNode.received()[0].RequestId.String(), broken.received()[0].RequestId.String())
 }
 
-func TestWhereNothingListensNothingWasApplied(t *testing.T) {
-	gone := startNode(t, well)
+func TestUnreachableEndpointHasNoEffect(t *testing.T) {
+	gone := startNode(t, succeed)
 	gone.server.Stop()
 	_, err := connectTo(t, Options{Endpoints: []string{gone.endpoint}}).
-		Put(soon(t, 300*time.Millisecond), "k", []byte("v"))
+		Put(withTimeout(t, 300*time.Millisecond), "k", []byte("v"))
 	equal(t, words(failed(t, err).Effect, failed(t, err).Retryable), "none true")
 }
 
-func TestACallerThatGivesUpIsToldWhatMayHaveHappened(t *testing.T) {
+func TestCanceledRequestReportsItsEffect(t *testing.T) {
 	only := startNode(t, hang)
 	client := connectTo(t, Options{Endpoints: []string{only.endpoint}})
 	ctx, cancel := context.WithCancel(t.Context())
@@ -119,41 +121,41 @@ func TestACallerThatGivesUpIsToldWhatMayHaveHappened(t *testing.T) {
 	equal(t, words(failed(t, err).Effect, errors.Is(err, context.Canceled)), "unknown true")
 	_, err = client.Put(ctx, "k", []byte("v"))
 	equal(t, words(failed(t, err).Effect, errors.Is(err, context.Canceled)), "none true")
-	equal(t, len(only.asked()), 1)
+	equal(t, len(only.received()), 1)
 }
 
-func TestARefusalThatMayPassIsTriedAgainAndAnotherOneIsTold(t *testing.T) {
+func TestTransientErrorsAreRetriedAndPermanentOnesReturned(t *testing.T) {
 	reasons := []string{"NO_LEADER", "NO_LEADER", "KEY_TOO_LONG"}
 	only := startNode(t, func(context.Context) error {
 		reason := reasons[0]
 		reasons = reasons[1:]
-		return refuse(reason, EffectNone)
+		return reject(reason, EffectNone)
 	})
 	_, err := connectTo(t, Options{Endpoints: []string{only.endpoint}}).Put(t.Context(), "k", []byte("v"))
-	told := failed(t, err)
-	equal(t, words(told.Reason, told.Effect, told.Metadata, told.Attempts), "KEY_TOO_LONG none map[field:key] 3")
+	reported := failed(t, err)
+	equal(t, words(reported.Reason, reported.Effect, reported.Metadata, reported.Attempts), "KEY_TOO_LONG none map[field:key] 3")
 }
 
-func TestTheAccessTokenGoesWithEachCallAndNoCallThroughAProxy(t *testing.T) {
+func TestAccessTokenIsSentAndProxiesAreIgnored(t *testing.T) {
 	for _, name := range []string{"http_proxy", "https_proxy", "HTTP_PROXY", "HTTPS_PROXY"} {
 		t.Setenv(name, "http://127.0.0.1:1")
 	}
-	var shown []string
+	var headers []string
 	only := startNode(t, func(ctx context.Context) error {
-		shown = metadata.ValueFromIncomingContext(ctx, "authorization")
+		headers = metadata.ValueFromIncomingContext(ctx, "authorization")
 		return nil
 	})
 	client := connectTo(t, Options{Endpoints: []string{only.endpoint}, AccessToken: "qt_1_secret\n"})
 	_, err := client.Put(t.Context(), "k", nil)
 	must(t, err)
-	equal(t, fmt.Sprint(shown), "[Bearer qt_1_secret]")
+	equal(t, fmt.Sprint(headers), "[Bearer qt_1_secret]")
 }
 
 func TestAWriteWithAReusedRequestIDIsResentUnderANewClientID(t *testing.T) {
 	var isRejected atomic.Bool
 	only := startNode(t, func(context.Context) error {
 		if isRejected.CompareAndSwap(false, true) {
-			return refuse("REQUEST_ID_REUSED", EffectNone)
+			return reject("REQUEST_ID_REUSED", EffectNone)
 		}
 		return nil
 	})
@@ -162,25 +164,25 @@ func TestAWriteWithAReusedRequestIDIsResentUnderANewClientID(t *testing.T) {
 		_, err := client.Put(t.Context(), "k", []byte("v"))
 		must(t, err)
 	}
-	puts := only.asked()
+	puts := only.received()
 	equal(t, len(puts), 3)
 	equal(t, puts[1].RequestId.Client != puts[0].RequestId.Client, true)
 	equal(t, puts[2].RequestId.Client, puts[1].RequestId.Client)
 }
 
 func TestAWriteWithAReusedRequestIDIsNotResentIfItMayHaveBeenApplied(t *testing.T) {
-	first := startNode(t, lose)
-	second := startNode(t, func(context.Context) error { return refuse("REQUEST_ID_REUSED", EffectNone) })
+	first := startNode(t, dropConnection)
+	second := startNode(t, func(context.Context) error { return reject("REQUEST_ID_REUSED", EffectNone) })
 	client := connectTo(t, Options{Endpoints: []string{first.endpoint, second.endpoint}})
 	_, err := client.Put(t.Context(), "k", []byte("v"))
-	equal(t, words(failed(t, err).Reason, failed(t, err).Effect, len(second.asked())), "REQUEST_ID_REUSED unknown 1")
+	equal(t, words(failed(t, err).Reason, failed(t, err).Effect, len(second.received())), "REQUEST_ID_REUSED unknown 1")
 }
 
 func TestASlowRequestAtARunningEndpointIsNotAbandoned(t *testing.T) {
 	first := startNode(t, func(context.Context) error { time.Sleep(700 * time.Millisecond); return nil })
-	second := startNode(t, well)
+	second := startNode(t, succeed)
 	client := connectTo(t, Options{Endpoints: []string{first.endpoint, second.endpoint}})
 	_, err := client.Put(t.Context(), "k", []byte("v"))
 	must(t, err)
-	equal(t, len(second.asked()), 0)
+	equal(t, len(second.received()), 0)
 }

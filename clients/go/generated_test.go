@@ -15,16 +15,16 @@ import (
 	pb "quorate/internal/proto"
 )
 
-func TestTheGeneratedCodeFitsTheProtoFiles(t *testing.T) {
+func TestGeneratedCodeMatchesTheProtoFiles(t *testing.T) {
 	protoc, err := exec.LookPath("protoc")
 	if err != nil {
 		t.Skip("protoc is not installed (Debian: protobuf-compiler)")
 	}
-	for _, made := range []protoreflect.FileDescriptor{
+	for _, generated := range []protoreflect.FileDescriptor{
 		pb.File_quorate_v1_kv_proto, pb.File_quorate_v1_lease_proto, pb.File_quorate_v1_watch_proto,
 	} {
 		out := filepath.Join(t.TempDir(), "descriptors")
-		text, err := exec.Command(protoc, "-I../../proto/proto", "--descriptor_set_out="+out, made.Path()).CombinedOutput()
+		text, err := exec.Command(protoc, "-I../../proto/proto", "--descriptor_set_out="+out, generated.Path()).CombinedOutput()
 		if err != nil {
 			t.Fatalf("%v: %s", err, text)
 		}
@@ -32,18 +32,18 @@ func TestTheGeneratedCodeFitsTheProtoFiles(t *testing.T) {
 		must(t, err)
 		var expected descriptorpb.FileDescriptorSet
 		must(t, proto.Unmarshal(bytes, &expected))
-		if !proto.Equal(protodesc.ToFileDescriptorProto(made), expected.File[0]) {
-			t.Errorf("%s has changed: run clients/go/generate", made.Path())
+		if !proto.Equal(protodesc.ToFileDescriptorProto(generated), expected.File[0]) {
+			t.Errorf("%s has changed: run clients/go/generate", generated.Path())
 		}
 	}
 }
 
-func TestTheExampleOfTheReadmeIsTheOneThatRuns(t *testing.T) {
+func TestReadmeExampleMatchesTheTestedExample(t *testing.T) {
 	readme, err := os.ReadFile("README.md")
 	must(t, err)
 	_, rest, _ := strings.Cut(string(readme), "```go\n")
-	example, _, isThere := strings.Cut(rest, "```")
-	equal(t, isThere, true)
+	example, _, ok := strings.Cut(rest, "```")
+	equal(t, ok, true)
 	tested, err := os.ReadFile("example_test.go")
 	must(t, err)
 	_, body, _ := strings.Cut(string(tested), "func Example() {\n")

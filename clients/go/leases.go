@@ -11,13 +11,13 @@ import (
 
 const (
 	// A lease is renewed this many times per TTL.
-	renewParts = 3
+	renewalsPerTTL = 3
 	// The delay before retrying a failed keep-alive.
-	renewPause = 100 * time.Millisecond
+	renewRetryDelay = 100 * time.Millisecond
 	// The interval between checks for whether this machine was suspended.
-	lookTime = time.Second
+	suspendCheckInterval = time.Second
 	// A waiter is notified when the lock is released, but also polls at this interval.
-	askAgainTime = 2 * time.Second
+	lockPollInterval = 2 * time.Second
 )
 
 // ErrLost means that a lease has ended, or that a lock may have passed to another holder.
@@ -33,9 +33,9 @@ type Lease struct {
 	client  *Client
 	cancel  context.CancelFunc
 	stopped chan struct{}
-	over    chan struct{}
+	done    chan struct{}
 
-	lock    sync.Mutex
+	mu      sync.Mutex
 	renewed time.Time
 }
 
@@ -46,47 +46,47 @@ func (c *Client) Lease(ctx context.Context, ttl time.Duration) (*Lease, error) {
 		return nil, invalid("ttl", "%v; allowed: 1ms or more", ttl)
 	}
 	// Measure from before the request was sent, so that the lease is certain to be valid until then.
-	asked := time.Now()
+	requestedAt := time.Now()
 	request := &pb.LeaseGrantRequest{Keyspace: c.keyspace, TtlMs: uint64(ttl.Milliseconds())}
-	answer, err := run(ctx, c, request, RequestID{}, services.Grant)
+	response, err := run(ctx, c, request, RequestID{}, services.Grant)
 	if err != nil {
 		return nil, err
 	}
-	keepContext, cancel := context.WithCancel(c.link.life)
-	it := &Lease{
-		ID: answer.Id, TTL: time.Duration(answer.TtlMs) * time.Millisecond, client: c, cancel: cancel,
-		stopped: make(chan struct{}), over: make(chan struct{}), renewed: asked,
+	keepContext, cancel := context.WithCancel(c.link.lifetime)
+	lease := &Lease{
+		ID: response.Id, TTL: time.Duration(response.TtlMs) * time.Millisecond, client: c, cancel: cancel,
+		stopped: make(chan struct{}), done: make(chan struct{}), renewed: requestedAt,
 	}
 	go func() {
-		defer close(it.stopped)
-		defer close(it.over)
-		it.keep(keepContext)
+		defer close(lease.stopped)
+		defer close(lease.done)
+		lease.keepAlive(keepContext)
 	}()
-	return it, nil
+	return lease, nil
 }
 
 // Done returns a channel that is closed when the lease is revoked or found to be lost.
-func (it *Lease) Done() <-chan struct{} { return it.over }
+func (l *Lease) Done() <-chan struct{} { return l.done }
 
 // Err returns ErrLost if the lease can no longer be relied on.
-func (it *Lease) Err() error {
+func (l *Lease) Err() error {
 	select {
-	case <-it.over:
+	case <-l.done:
 		return ErrLost
 	default:
 	}
-	if it.left() <= 0 {
+	if l.remaining() <= 0 {
 		return ErrLost
 	}
 	return nil
 }
 
 // Revoke revokes the lease and deletes its keys. Revoking a lease that has already ended succeeds.
-func (it *Lease) Revoke(ctx context.Context) error {
-	it.cancel()
-	<-it.stopped
-	request := &pb.LeaseRevokeRequest{Keyspace: it.client.keyspace, Id: it.ID}
-	_, err := run(ctx, it.client, request, RequestID{}, services.Revoke)
+func (l *Lease) Revoke(ctx context.Context) error {
+	l.cancel()
+	<-l.stopped
+	request := &pb.LeaseRevokeRequest{Keyspace: l.client.keyspace, Id: l.ID}
+	_, err := run(ctx, l.client, request, RequestID{}, services.Revoke)
 	var failure *Error
 	if errors.As(err, &failure) && failure.Reason == "LEASE_NOT_FOUND" {
 		return nil
@@ -96,46 +96,46 @@ func (it *Lease) Revoke(ctx context.Context) error {
 
 // remaining returns how long the lease is certain to stay valid without renewal. The monotonic clock stops during
 // suspend and the wall clock can be adjusted, so it uses whichever shows more elapsed time.
-func (it *Lease) left() time.Duration {
-	it.lock.Lock()
-	defer it.lock.Unlock()
+func (l *Lease) remaining() time.Duration {
+	l.mu.Lock()
+	defer l.mu.Unlock()
 	now := time.Now()
-	return it.TTL - max(now.Sub(it.renewed), now.Round(0).Sub(it.renewed.Round(0)))
+	return l.TTL - max(now.Sub(l.renewed), now.Round(0).Sub(l.renewed.Round(0)))
 }
 
 // keepAlive renews the lease until it is lost or revoked.
-func (it *Lease) keep(ctx context.Context) {
-	pause := it.TTL / renewParts
+func (l *Lease) keepAlive(ctx context.Context) {
+	pause := l.TTL / renewalsPerTTL
 	for {
-		for until := time.Now().Add(pause); ctx.Err() == nil && time.Now().Before(until) && it.left() > 0; {
-			wait(ctx, min(lookTime, time.Until(until), it.left()))
+		for until := time.Now().Add(pause); ctx.Err() == nil && time.Now().Before(until) && l.remaining() > 0; {
+			wait(ctx, min(suspendCheckInterval, time.Until(until), l.remaining()))
 		}
-		left := it.left()
-		if ctx.Err() != nil || left <= 0 {
+		remaining := l.remaining()
+		if ctx.Err() != nil || remaining <= 0 {
 			return
 		}
-		asked := time.Now()
-		request := &pb.LeaseKeepAliveRequest{Keyspace: it.client.keyspace, Ids: []uint64{it.ID}}
-		renewContext, cancel := context.WithTimeout(ctx, min(left, it.client.link.timeout))
-		answer, err := run(renewContext, it.client, request, RequestID{}, services.Renew)
+		requestedAt := time.Now()
+		request := &pb.LeaseKeepAliveRequest{Keyspace: l.client.keyspace, Ids: []uint64{l.ID}}
+		renewContext, cancel := context.WithTimeout(ctx, min(remaining, l.client.link.timeout))
+		response, err := run(renewContext, l.client, request, RequestID{}, services.Renew)
 		cancel()
 		if err != nil {
-			pause = renewPause
+			pause = renewRetryDelay
 			continue
 		}
-		if len(answer.Kept) == 0 || answer.Kept[0].TtlMs == 0 {
+		if len(response.Kept) == 0 || response.Kept[0].TtlMs == 0 {
 			return // The lease was revoked or has expired.
 		}
-		it.lock.Lock()
-		it.renewed = asked
-		it.lock.Unlock()
-		pause = it.TTL / renewParts
+		l.mu.Lock()
+		l.renewed = requestedAt
+		l.mu.Unlock()
+		pause = l.TTL / renewalsPerTTL
 	}
 }
 
 // abandon revokes the lease while another error is being returned. If that fails, the lease expires later.
-func (it *Lease) abandon(ctx context.Context) {
-	_ = it.Revoke(context.WithoutCancel(ctx))
+func (l *Lease) abandon(ctx context.Context) {
+	_ = l.Revoke(context.WithoutCancel(ctx))
 }
 
 // Lock is an acquired lock, stored as a key attached to a lease.
@@ -159,7 +159,7 @@ func (c *Client) Lock(ctx context.Context, name string, value []byte, ttl time.D
 	if err != nil {
 		return nil, err
 	}
-	token, err := c.take(ctx, name, value, lease)
+	token, err := c.acquire(ctx, name, value, lease)
 	if err != nil {
 		lease.abandon(ctx)
 		return nil, err
@@ -167,8 +167,8 @@ func (c *Client) Lock(ctx context.Context, name string, value []byte, ttl time.D
 	return &Lock{Name: name, Token: token, Lease: lease, client: c}, nil
 }
 
-func (c *Client) take(ctx context.Context, name string, value []byte, lease *Lease) (uint64, error) {
-	var freed *Watch
+func (c *Client) acquire(ctx context.Context, name string, value []byte, lease *Lease) (uint64, error) {
+	var releases *Watch
 	for {
 		swapped, err := c.CompareAndSet(ctx, name, Absent(), value, WithLease(lease))
 		if err != nil {
@@ -177,46 +177,46 @@ func (c *Client) take(ctx context.Context, name string, value []byte, lease *Lea
 		if swapped.Succeeded {
 			return swapped.Revision, nil
 		}
-		if freed == nil {
+		if releases == nil {
 			// The lock may have been released before the watch started, so retry immediately.
-			if freed, err = c.Watch(ctx, name, OneKey()); err != nil {
+			if releases, err = c.Watch(ctx, name, OneKey()); err != nil {
 				return 0, err
 			}
-			defer freed.Close()
+			defer releases.Close()
 			continue
 		}
-		waitContext, cancel := context.WithTimeout(ctx, jittered(askAgainTime))
+		waitContext, cancel := context.WithTimeout(ctx, jittered(lockPollInterval))
 		for event := (Event{}); err == nil && !event.Deleted; {
-			event, err = freed.Next(waitContext)
+			event, err = releases.Next(waitContext)
 		}
-		isPatient := waitContext.Err() == nil
+		hasTimeLeft := waitContext.Err() == nil
 		cancel()
 		if ctx.Err() != nil {
 			return 0, ctx.Err()
 		}
-		if err != nil && isPatient { // The watch failed permanently.
+		if err != nil && hasTimeLeft { // The watch failed permanently.
 			return 0, err
 		}
 	}
 }
 
 // Put writes a key and returns its revision. If the lock is no longer held, it writes nothing and returns ErrLost.
-func (it *Lock) Put(ctx context.Context, key string, value []byte) (uint64, error) {
-	return it.write(ctx, OpPut(key, value))
+func (l *Lock) Put(ctx context.Context, key string, value []byte) (uint64, error) {
+	return l.write(ctx, OpPut(key, value))
 }
 
 // Delete deletes a key and returns the revision of the delete. If the lock is no longer held, it deletes nothing and
 // returns ErrLost.
-func (it *Lock) Delete(ctx context.Context, key string) (uint64, error) {
-	return it.write(ctx, OpDelete(key))
+func (l *Lock) Delete(ctx context.Context, key string) (uint64, error) {
+	return l.write(ctx, OpDelete(key))
 }
 
 // Unlock releases the lock.
-func (it *Lock) Unlock(ctx context.Context) error { return it.Lease.Revoke(ctx) }
+func (l *Lock) Unlock(ctx context.Context) error { return l.Lease.Revoke(ctx) }
 
-func (it *Lock) write(ctx context.Context, operation Operation) (uint64, error) {
-	done, err := it.client.Transact(ctx, Transaction{
-		If:   []Condition{{it.Name, Revision(it.Token)}},
+func (l *Lock) write(ctx context.Context, operation Operation) (uint64, error) {
+	done, err := l.client.Transact(ctx, Transaction{
+		If:   []Condition{{l.Name, Revision(l.Token)}},
 		Then: []Operation{operation},
 	})
 	if err != nil {

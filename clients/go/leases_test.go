@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-func TestKeysGoWithTheirLease(t *testing.T) {
+func TestLeaseIsKeptAliveAndRevokingItDeletesItsKeys(t *testing.T) {
 	t.Parallel()
 	client, ctx := connect(t), t.Context()
 	lease, err := client.Lease(ctx, time.Second)
@@ -29,7 +29,7 @@ func TestKeysGoWithTheirLease(t *testing.T) {
 	must(t, lease.Revoke(ctx))
 }
 
-func TestALeaseThatOthersEndIsLost(t *testing.T) {
+func TestLeaseRevokedByAnotherClientIsReportedAsLost(t *testing.T) {
 	t.Parallel()
 	client, ctx := connect(t), t.Context()
 	lease, err := client.Lease(ctx, time.Second)
@@ -44,21 +44,21 @@ func TestALeaseThatOthersEndIsLost(t *testing.T) {
 	}
 }
 
-func TestALockIsHeldByOneAfterTheOther(t *testing.T) {
+func TestLockIsExclusiveAndFencesStaleHolders(t *testing.T) {
 	t.Parallel()
 	client, ctx := connect(t), t.Context()
 	first, err := client.Lock(ctx, "lock", []byte("first"), 10*time.Second)
 	must(t, err)
 	_, err = first.Put(ctx, "guarded", []byte("1"))
 	must(t, err)
-	_, err = client.Lock(soon(t, 200*time.Millisecond), "lock", nil, 10*time.Second)
+	_, err = client.Lock(withTimeout(t, 200*time.Millisecond), "lock", nil, 10*time.Second)
 	equal(t, errors.Is(err, context.DeadlineExceeded), true)
 
 	time.AfterFunc(100*time.Millisecond, func() { _ = first.Unlock(ctx) })
-	began := time.Now()
+	started := time.Now()
 	second, err := client.Lock(ctx, "lock", []byte("second"), 10*time.Second)
 	must(t, err)
-	equal(t, time.Since(began) > 90*time.Millisecond, true)
+	equal(t, time.Since(started) > 90*time.Millisecond, true)
 	equal(t, second.Token > first.Token, true)
 	_, err = first.Put(ctx, "guarded", []byte("late"))
 	equal(t, err, ErrLost)

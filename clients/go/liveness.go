@@ -43,18 +43,18 @@ func probeDelay(left time.Duration) time.Duration {
 }
 
 // monitor calls abandon with errFrozen once the endpoint is frozen, unless stop is called first.
-func (it liveness) monitor(ctx context.Context, abandon context.CancelCauseFunc) (stop func()) {
-	if len(it.alternatives) == 0 {
+func (l liveness) monitor(ctx context.Context, abandon context.CancelCauseFunc) (stop func()) {
+	if len(l.alternatives) == 0 {
 		return func() {}
 	}
 	ctx, cancel := context.WithCancel(ctx)
-	timer := time.AfterFunc(it.delay, func() {
+	timer := time.AfterFunc(l.delay, func() {
 		for ctx.Err() == nil {
-			if !it.link.known.endpoints.respondedWithin(it.index, it.delay) && it.isFrozen(ctx) {
+			if !l.link.shared.endpoints.respondedWithin(l.index, l.delay) && l.isFrozen(ctx) {
 				abandon(errFrozen)
 				return
 			}
-			wait(ctx, it.delay)
+			wait(ctx, l.delay)
 		}
 	})
 	return func() {
@@ -65,14 +65,14 @@ func (it liveness) monitor(ctx context.Context, abandon context.CancelCauseFunc)
 
 // isFrozen reports whether another endpoint answers a health check first, despite being probed later. An endpoint whose
 // connection fails is not frozen, because attempts there fail promptly.
-func (it liveness) isFrozen(ctx context.Context) bool {
+func (l liveness) isFrozen(ctx context.Context) bool {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	verdicts := make(chan bool, len(it.alternatives))
-	timer := time.AfterFunc(it.delay, func() {
-		for _, other := range it.alternatives {
+	verdicts := make(chan bool, len(l.alternatives))
+	timer := time.AfterFunc(l.delay, func() {
+		for _, other := range l.alternatives {
 			go func() {
-				if it.probe(ctx, other) {
+				if l.probe(ctx, other) {
 					verdicts <- true
 					cancel()
 				}
@@ -80,18 +80,18 @@ func (it liveness) isFrozen(ctx context.Context) bool {
 		}
 	})
 	defer timer.Stop()
-	return !it.probe(ctx, it.index) && len(verdicts) > 0
+	return !l.probe(ctx, l.index) && len(verdicts) > 0
 }
 
 // probe sends a health check. Any status from the server counts as a response.
-func (it liveness) probe(ctx context.Context, index int) bool {
-	ctx, _ = it.link.prepare(ctx) // Whether the attempt was sent must not depend on this call.
-	err := it.link.connections[index].Invoke(ctx, healthCheckMethod, &emptypb.Empty{}, &emptypb.Empty{})
+func (l liveness) probe(ctx context.Context, index int) bool {
+	ctx, _ = l.link.prepare(ctx) // Whether the attempt was sent must not depend on this call.
+	err := l.link.connections[index].Invoke(ctx, healthCheckMethod, &emptypb.Empty{}, &emptypb.Empty{})
 	switch status.Code(err) {
 	case codes.Unavailable, codes.DeadlineExceeded, codes.Canceled:
 		return false
 	}
-	it.link.known.endpoints.noteResponse(index)
+	l.link.shared.endpoints.noteResponse(index)
 	return true
 }
 

@@ -21,23 +21,23 @@ func startRelay(t *testing.T, target string) *relay {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	must(t, err)
 	t.Cleanup(func() { _ = listener.Close() })
-	it := &relay{endpoint: listener.Addr().String()}
+	r := &relay{endpoint: listener.Addr().String()}
 	go func() {
 		for inbound, err := listener.Accept(); err == nil; inbound, err = listener.Accept() {
 			if outbound, err := net.Dial("tcp", target); err == nil {
-				go it.forward(inbound, outbound)
-				go it.forward(outbound, inbound)
+				go r.forward(inbound, outbound)
+				go r.forward(outbound, inbound)
 			}
 		}
 	}()
-	return it
+	return r
 }
 
-func (it *relay) forward(from, to net.Conn) {
+func (r *relay) forward(from, to net.Conn) {
 	defer to.Close()
 	buffer := make([]byte, 4096)
 	for count, err := from.Read(buffer); err == nil; count, err = from.Read(buffer) {
-		if !it.isFrozen.Load() {
+		if !r.isFrozen.Load() {
 			_, _ = to.Write(buffer[:count]) // The other direction notices a broken connection.
 		}
 	}
@@ -45,7 +45,7 @@ func (it *relay) forward(from, to net.Conn) {
 
 func TestAFrozenEndpointDoesNotUseUpAShortTimeout(t *testing.T) {
 	for _, isEstablished := range []bool{false, true} {
-		running := startNode(t, well)
+		running := startNode(t, succeed)
 		first := startRelay(t, running.endpoint)
 		client := connectTo(t, Options{Endpoints: []string{first.endpoint, running.endpoint}})
 		if isEstablished {
@@ -54,7 +54,7 @@ func TestAFrozenEndpointDoesNotUseUpAShortTimeout(t *testing.T) {
 		}
 		first.isFrozen.Store(true)
 		for range 2 {
-			_, err := client.Put(soon(t, shortTimeout), "k", []byte("v"))
+			_, err := client.Put(withTimeout(t, shortTimeout), "k", []byte("v"))
 			must(t, err)
 		}
 	}
@@ -63,7 +63,7 @@ func TestAFrozenEndpointDoesNotUseUpAShortTimeout(t *testing.T) {
 func TestAWatchBeginsAndContinuesAlthoughAnEndpointIsFrozen(t *testing.T) {
 	for _, isEstablished := range []bool{false, true} {
 		writer := connect(t)
-		running := writer.link.known.endpoints.addresses[0]
+		running := writer.link.shared.endpoints.addresses[0]
 		first := startRelay(t, running)
 		first.isFrozen.Store(!isEstablished)
 		options := Options{Endpoints: []string{first.endpoint, running}, Keyspace: writer.keyspace, Timeout: shortTimeout}
@@ -71,7 +71,7 @@ func TestAWatchBeginsAndContinuesAlthoughAnEndpointIsFrozen(t *testing.T) {
 		first.isFrozen.Store(true)
 		_, err := writer.Put(t.Context(), "frozen/k", []byte("v"))
 		must(t, err)
-		_, err = watch.Next(soon(t, 8*time.Second))
+		_, err = watch.Next(withTimeout(t, 8*time.Second))
 		must(t, err)
 	}
 }

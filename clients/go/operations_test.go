@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-func TestWhatIsPutIsReadAndDeleted(t *testing.T) {
+func TestPutGetAndDelete(t *testing.T) {
 	client, ctx := connect(t), t.Context()
 	written, err := client.Put(ctx, "ops/a", []byte("1"), TTL(time.Hour))
 	must(t, err)
@@ -35,7 +35,7 @@ func TestWhatIsPutIsReadAndDeleted(t *testing.T) {
 	equal(t, got.Found, false)
 }
 
-func TestACompareAndSetWritesWhatIsAsExpected(t *testing.T) {
+func TestCompareAndSetWritesOnlyOnAMatch(t *testing.T) {
 	client, ctx := connect(t), t.Context()
 	for _, step := range []struct {
 		expect  Expect
@@ -56,7 +56,7 @@ func TestACompareAndSetWritesWhatIsAsExpected(t *testing.T) {
 	}
 }
 
-func TestATransactionIsDoneInOneStepOrNotAtAll(t *testing.T) {
+func TestTransactionIsAtomic(t *testing.T) {
 	client, ctx := connect(t), t.Context()
 	transaction := Transaction{
 		If:   []Condition{{"txn/a", Absent()}},
@@ -75,7 +75,7 @@ func TestATransactionIsDoneInOneStepOrNotAtAll(t *testing.T) {
 	equal(t, words(done.Entries[0] == nil, string(done.Entries[1].Value), done.Entries[2] == nil), "true 1 true")
 }
 
-func TestTheReceiptNamesTheLevelThatWasMet(t *testing.T) {
+func TestReceiptReportsTheLevelAchieved(t *testing.T) {
 	client, ctx := connect(t), t.Context()
 	written, err := client.Put(ctx, "level", []byte("v"), Level("eventual:quorum"))
 	must(t, err)
@@ -89,7 +89,7 @@ func TestTheReceiptNamesTheLevelThatWasMet(t *testing.T) {
 	}
 }
 
-func TestWhatHasNotSeenEachOtherStandsSideBySide(t *testing.T) {
+func TestConcurrentValuesAreSiblingsUntilMerged(t *testing.T) {
 	client, ctx := connect(t), t.Context()
 	level := Level("eventual:all")
 	for _, value := range []string{"1", "2"} {
@@ -106,7 +106,7 @@ func TestWhatHasNotSeenEachOtherStandsSideBySide(t *testing.T) {
 	equal(t, words(string(got.Value), len(got.Concurrent)), "3 0")
 }
 
-func TestASessionSeesWhatItHasWritten(t *testing.T) {
+func TestSessionReadsItsOwnWrites(t *testing.T) {
 	client, ctx := connect(t), t.Context()
 	session := client.Session(nil)
 	for number := range 20 {
@@ -122,7 +122,7 @@ func TestASessionSeesWhatItHasWritten(t *testing.T) {
 	equal(t, client.Token() == nil, true)
 }
 
-func TestAScanGoesOverItsPages(t *testing.T) {
+func TestScanSpansMultiplePages(t *testing.T) {
 	client, ctx := connect(t), t.Context()
 	large := bytes.Repeat([]byte("v"), 900<<10)
 	for _, key := range []string{"a", "b", "c", "d", "e", "f"} {
@@ -136,7 +136,7 @@ func TestAScanGoesOverItsPages(t *testing.T) {
 		pages++
 	}
 	equal(t, pages > 1, true)
-	for _, it := range []struct {
+	for _, tc := range []struct {
 		prefix   string
 		options  []Option
 		expected string
@@ -148,22 +148,22 @@ func TestAScanGoesOverItsPages(t *testing.T) {
 		{"", []Option{Between("scan/b", "scan/d"), KeysOnly()}, "bc"},
 	} {
 		found := ""
-		for entry, err := range client.Scan(ctx, it.prefix, it.options...) {
+		for entry, err := range client.Scan(ctx, tc.prefix, tc.options...) {
 			must(t, err)
 			found += strings.TrimPrefix(entry.Key, "scan/")
 		}
-		equal(t, found, it.expected)
+		equal(t, found, tc.expected)
 	}
 	for range client.Scan(ctx, "scan/") {
 		break
 	}
 }
 
-func TestWhatCannotBeIsRefused(t *testing.T) {
+func TestInvalidRequestsAreRejected(t *testing.T) {
 	client, ctx := connect(t), t.Context()
 	nowhere, err := client.Keyspace("nowhere")
 	must(t, err)
-	for _, it := range []struct {
+	for _, tc := range []struct {
 		get    func() (*Got, error)
 		reason string
 	}{
@@ -172,8 +172,8 @@ func TestWhatCannotBeIsRefused(t *testing.T) {
 		{func() (*Got, error) { return client.Get(ctx, "") }, "KEY_EMPTY"},
 		{func() (*Got, error) { return nowhere.Get(ctx, "k") }, "KEYSPACE_NOT_FOUND"},
 	} {
-		_, err := it.get()
-		equal(t, words(failed(t, err).Reason, failed(t, err).Effect), it.reason+" none")
+		_, err := tc.get()
+		equal(t, words(failed(t, err).Reason, failed(t, err).Effect), tc.reason+" none")
 	}
 }
 

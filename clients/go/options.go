@@ -9,9 +9,9 @@ import (
 
 // Option configures one request. Each option lists the methods that accept it; other methods return an error.
 type Option struct {
-	name  string
-	takes methods
-	set   func(*settings) error
+	name    string
+	methods methods
+	set     func(*settings) error
 }
 
 type methods uint
@@ -40,7 +40,7 @@ type settings struct {
 	ttlMillis     uint64
 	lease         uint64
 	seen          []byte
-	name          RequestID
+	requestID     RequestID
 	start, end    string
 	limit         int
 	reverse       bool
@@ -51,24 +51,24 @@ type settings struct {
 }
 
 func readOptions(method methods, options []Option) (*settings, error) {
-	it := &settings{limit: -1}
+	s := &settings{limit: -1}
 	for _, option := range options {
-		if option.takes&method == 0 {
+		if option.methods&method == 0 {
 			return nil, invalid("option", "%s is not valid for %s", option.name, methodNames[method])
 		}
-		if err := option.set(it); err != nil {
+		if err := option.set(s); err != nil {
 			return nil, err
 		}
 	}
-	return it, nil
+	return s, nil
 }
 
 // Level sets the consistency level or ladder, such as `stale` or `linearizable@200ms > eventual:one`. The default is
 // the keyspace's level: linearizable, or eventual:quorum in eventual keyspaces. The receipt reports the level achieved.
 // For all methods except Watch.
 func Level(ladder string) Option {
-	return Option{"Level", ^watches, func(it *settings) (err error) {
-		it.rungs, err = parseLadder(ladder)
+	return Option{"Level", ^watches, func(s *settings) (err error) {
+		s.rungs, err = parseLadder(ladder)
 		return err
 	}}
 }
@@ -76,101 +76,104 @@ func Level(ladder string) Option {
 // Fence makes a linearizable request see all eventual writes of the key already acknowledged by a majority. For Get,
 // Put, Delete and CompareAndSet.
 func Fence() Option {
-	return Option{"Fence", gets | puts | deletes | swaps, func(it *settings) error { it.fence = true; return nil }}
+	return Option{"Fence", gets | puts | deletes | swaps, func(s *settings) error { s.fence = true; return nil }}
 }
 
 // BestAvailable returns the best available data instead of an error if the session guarantee cannot be met. The receipt
 // reports what is missing. For Get.
 func BestAvailable() Option {
-	return Option{"BestAvailable", gets, func(it *settings) error { it.bestAvailable = true; return nil }}
+	return Option{"BestAvailable", gets, func(s *settings) error { s.bestAvailable = true; return nil }}
 }
 
 // At reads at the given revision. For Get and Scan.
 func At(revision uint64) Option {
-	return Option{"At", gets | scans, func(it *settings) error { it.revision = revision; return nil }}
+	return Option{"At", gets | scans, func(s *settings) error { s.revision = revision; return nil }}
 }
 
 // TTL sets the key's time to live, at least 1 ms. The default is the keyspace's TTL. For Put and CompareAndSet.
 func TTL(ttl time.Duration) Option {
-	return Option{"TTL", puts | swaps, func(it *settings) error {
+	return Option{"TTL", puts | swaps, func(s *settings) error {
 		if ttl < time.Millisecond {
 			return invalid("ttl", "%v; allowed: 1ms or more", ttl)
 		}
-		it.ttlMillis = uint64(ttl.Milliseconds())
+		s.ttlMillis = uint64(ttl.Milliseconds())
 		return nil
 	}}
 }
 
 // WithLease attaches the key to a lease, so that it is deleted when the lease ends. For Put and CompareAndSet.
 func WithLease(lease *Lease) Option {
-	return Option{"WithLease", puts | swaps, func(it *settings) error { it.lease = lease.ID; return nil }}
+	return Option{"WithLease", puts | swaps, func(s *settings) error { s.lease = lease.ID; return nil }}
 }
 
 // Seen makes a write replace exactly the values seen by the get that returned this Receipt.Context. An empty context
 // replaces nothing and adds a sibling. By default, a write replaces all values that the server has seen. For Put and
 // Delete.
 func Seen(context []byte) Option {
-	return Option{"Seen", puts | deletes, func(it *settings) error {
-		it.seen = append([]byte{}, context...) // Never nil, which would mean the default.
+	return Option{"Seen", puts | deletes, func(s *settings) error {
+		s.seen = append([]byte{}, context...) // Never nil, which would mean the default.
 		return nil
 	}}
 }
 
 // As retries a write under the Request ID of an earlier error, so that it is applied at most once. For Put, Delete,
 // CompareAndSet and Transact.
-func As(name RequestID) Option {
-	return Option{"As", puts | deletes | swaps | transactions, func(it *settings) error { it.name = name; return nil }}
+func As(id RequestID) Option {
+	return Option{"As", puts | deletes | swaps | transactions, func(s *settings) error {
+		s.requestID = id
+		return nil
+	}}
 }
 
 // IfRevision deletes the key only if it has this revision, and otherwise fails with the reason COMPARE_FAILED. For
 // Delete.
 func IfRevision(revision uint64) Option {
-	return Option{"IfRevision", deletes, func(it *settings) error { it.revision = revision; return nil }}
+	return Option{"IfRevision", deletes, func(s *settings) error { s.revision = revision; return nil }}
 }
 
 // Between selects the keys in [start, end). An empty end means no upper bound. Use it with an empty prefix. For Scan,
 // ScanPages and Watch.
 func Between(start, end string) Option {
-	return Option{"Between", scans | watches, func(it *settings) error { it.start, it.end = start, end; return nil }}
+	return Option{"Between", scans | watches, func(s *settings) error { s.start, s.end = start, end; return nil }}
 }
 
 // Limit sets the maximum number of entries. For Scan and ScanPages.
 func Limit(entries int) Option {
-	return Option{"Limit", scans, func(it *settings) error {
+	return Option{"Limit", scans, func(s *settings) error {
 		if entries < 0 || entries > math.MaxInt32 {
 			return invalid("limit", "%d; allowed: 0 to %d", entries, math.MaxInt32)
 		}
-		it.limit = entries
+		s.limit = entries
 		return nil
 	}}
 }
 
 // Reverse iterates in descending key order. For Scan and ScanPages.
 func Reverse() Option {
-	return Option{"Reverse", scans, func(it *settings) error { it.reverse = true; return nil }}
+	return Option{"Reverse", scans, func(s *settings) error { s.reverse = true; return nil }}
 }
 
 // KeysOnly omits the values. For Scan and ScanPages.
 func KeysOnly() Option {
-	return Option{"KeysOnly", scans, func(it *settings) error { it.keysOnly = true; return nil }}
+	return Option{"KeysOnly", scans, func(s *settings) error { s.keysOnly = true; return nil }}
 }
 
 // OneKey watches a single key instead of a prefix. For Watch.
 func OneKey() Option {
-	return Option{"OneKey", watches, func(it *settings) error { it.oneKey = true; return nil }}
+	return Option{"OneKey", watches, func(s *settings) error { s.oneKey = true; return nil }}
 }
 
 // From also delivers past events from this revision on, within the keyspace's retained history. For Watch.
 func From(revision uint64) Option {
-	return Option{"From", watches, func(it *settings) error { it.revision = revision; return nil }}
+	return Option{"From", watches, func(s *settings) error { s.revision = revision; return nil }}
 }
 
 // After resumes from the positions of an earlier watch on the same keys. For Watch.
 func After(positions []Position) Option {
-	return Option{"After", watches, func(it *settings) error { it.positions = positions; return nil }}
+	return Option{"After", watches, func(s *settings) error { s.positions = positions; return nil }}
 }
 
 // Previous includes the previous entry in each event. For Watch.
 func Previous() Option {
-	return Option{"Previous", watches, func(it *settings) error { it.previous = true; return nil }}
+	return Option{"Previous", watches, func(s *settings) error { s.previous = true; return nil }}
 }

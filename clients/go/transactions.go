@@ -71,15 +71,17 @@ func (c *Client) Transact(ctx context.Context, transaction Transaction, options 
 			Key: []byte(condition.Key), Expect: condition.Expect.state(),
 		})
 	}
-	answer, err := run(ctx, c, request, set.name, services.Txn)
+	response, err := run(ctx, c, request, set.requestID, services.Txn)
 	if err != nil {
 		return nil, err
 	}
-	it := &Transacted{Succeeded: answer.Succeeded, Revision: answer.Revision, Receipt: readReceipt(answer.Receipt)}
-	for _, result := range answer.Results {
-		it.Entries = append(it.Entries, readOptional(result.Entry))
+	transacted := &Transacted{
+		Succeeded: response.Succeeded, Revision: response.Revision, Receipt: readReceipt(response.Receipt),
 	}
-	return it, nil
+	for _, result := range response.Results {
+		transacted.Entries = append(transacted.Entries, readOptional(result.Entry))
+	}
+	return transacted, nil
 }
 
 func operationsOf(operations []Operation) []*pb.Operation {
@@ -92,7 +94,7 @@ func operationsOf(operations []Operation) []*pb.Operation {
 
 // writesAny reports whether a transaction may write something.
 func writesAny(request *pb.TxnRequest) bool {
-	return slices.ContainsFunc(slices.Concat(request.Then, request.Otherwise), func(it *pb.Operation) bool {
-		return it.GetGet() == nil
+	return slices.ContainsFunc(slices.Concat(request.Then, request.Otherwise), func(op *pb.Operation) bool {
+		return op.GetGet() == nil
 	})
 }

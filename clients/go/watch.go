@@ -18,7 +18,7 @@ const (
 	// The interval at which the server sends progress notifications on an idle watch.
 	progressTime = 2 * time.Second
 	// A stream without messages for this long is considered broken.
-	silenceMax = 3 * progressTime
+	idleTimeoutMax = 3 * progressTime
 )
 
 // Watch is an active watch. It delivers each committed put and delete exactly once, in order per key. If its connection
@@ -60,15 +60,15 @@ func (c *Client) Watch(ctx context.Context, prefix string, options ...Option) (*
 		messages: make(chan *pb.WatchResponse), cancel: cancel, ended: make(chan struct{}),
 		positions: map[uint64]Position{},
 	}
-	course := &course{link: c.link, request: request, positions: map[uint64]Position{}, patience: c.link.timeout}
+	state := &watchState{link: c.link, request: request, positions: map[uint64]Position{}, timeout: c.link.timeout}
 	for _, position := range set.positions {
-		watch.positions[position.Range], course.positions[position.Range] = position, position
+		watch.positions[position.Range], state.positions[position.Range] = position, position
 	}
-	course.seek()
+	state.resetRetries()
 	go func() {
 		defer close(watch.ended)
 		defer cancel()
-		watch.err = course.run(watchContext, watch.messages)
+		watch.err = state.run(watchContext, watch.messages)
 	}()
 	if err := watch.receive(ctx); err != nil { // The first message has the start positions.
 		watch.Close()
@@ -91,7 +91,7 @@ func (w *Watch) Next(ctx context.Context) (Event, error) {
 	}
 	event := readEvent(w.events[0])
 	w.events = w.events[1:]
-	w.arrive()
+	w.advance()
 	return event, nil
 }
 
@@ -131,7 +131,7 @@ func (w *Watch) receive(ctx context.Context) error {
 	select {
 	case message := <-w.messages:
 		w.events, w.reached = message.Events, message.Positions
-		w.arrive()
+		w.advance()
 		return nil
 	case <-w.ended:
 		if w.isClosed.Load() {
@@ -144,7 +144,7 @@ func (w *Watch) receive(ctx context.Context) error {
 }
 
 // advance updates the positions once all events before them have been delivered.
-func (w *Watch) arrive() {
+func (w *Watch) advance() {
 	if len(w.events) == 0 {
 		move(w.positions, w.reached)
 		w.reached = nil
@@ -153,34 +153,34 @@ func (w *Watch) arrive() {
 
 // watchState is the state of a watch across streams. Each message advances the positions, and a new stream resumes
 // after them, so no event is lost or duplicated.
-type course struct {
+type watchState struct {
 	link      *link
 	request   *pb.WatchRequest
 	positions map[uint64]Position
 	// The maximum time to find a server. It is 0 (no limit) once a server has accepted the watch.
-	patience time.Duration
+	timeout time.Duration
 
 	since    time.Time
 	visited  map[int]bool
 	failures int
-	told     *failure
+	best     *failure
 }
 
 // resetRetries resets the retry state before waiting for the next message.
-func (it *course) seek() {
-	it.since, it.visited, it.failures, it.told = time.Now(), map[int]bool{}, 0, nil
+func (w *watchState) resetRetries() {
+	w.since, w.visited, w.failures, w.best = time.Now(), map[int]bool{}, 0, nil
 }
 
 // run forwards messages from successive streams, and returns the error that ended the watch.
-func (it *course) run(ctx context.Context, messages chan<- *pb.WatchResponse) error {
+func (w *watchState) run(ctx context.Context, messages chan<- *pb.WatchResponse) error {
 	for {
-		index := it.link.known.endpoints.pick(it.visited)
-		it.visited[index] = true
-		failure := it.follow(ctx, index, messages)
-		if err := it.link.stopped(ctx); err != nil {
+		index := w.link.shared.endpoints.pick(w.visited)
+		w.visited[index] = true
+		failure := w.follow(ctx, index, messages)
+		if err := w.link.stopped(ctx); err != nil {
 			return err
 		}
-		pause, err := it.failed(index, failure)
+		pause, err := w.failed(index, failure)
 		if err != nil {
 			return err
 		}
@@ -189,51 +189,51 @@ func (it *course) run(ctx context.Context, messages chan<- *pb.WatchResponse) er
 }
 
 // follow reads one stream until it fails.
-func (it *course) follow(ctx context.Context, index int, messages chan<- *pb.WatchResponse) *failure {
-	request := proto.Clone(it.request).(*pb.WatchRequest)
-	for _, position := range it.positions {
+func (w *watchState) follow(ctx context.Context, index int, messages chan<- *pb.WatchResponse) *failure {
+	request := proto.Clone(w.request).(*pb.WatchRequest)
+	for _, position := range w.positions {
 		request.Positions = append(request.Positions, &pb.WatchPosition{
 			Range: position.Range, Revision: position.Revision, Key: position.Key,
 		})
 	}
 	// A healthy node sends the first message immediately.
-	silence := min(attemptTime<<min(it.failures, 16), silenceMax)
+	idleTimeout := min(attemptTime<<min(w.failures, 16), idleTimeoutMax)
 	streamContext, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	endpoints := it.link.known.endpoints
-	opening := liveness{it.link, index, endpoints.others(it.visited), probeDelayMax}
-	if it.patience > 0 {
-		opening.delay = probeDelay(it.patience - time.Since(it.since))
+	endpoints := w.link.shared.endpoints
+	opening := liveness{w.link, index, endpoints.others(w.visited), probeDelayMax}
+	if w.timeout > 0 {
+		opening.delay = probeDelay(w.timeout - time.Since(w.since))
 	}
 	stopOpening := opening.monitor(streamContext, cancel)
 	defer stopOpening()
-	open := liveness{it.link, index, endpoints.others(map[int]bool{index: true}), probeDelayOfStreams}
+	open := liveness{w.link, index, endpoints.others(map[int]bool{index: true}), probeDelayOfStreams}
 	stopOpen := open.monitor(streamContext, cancel)
 	defer stopOpen()
-	var isSilent atomic.Bool
-	timer := time.AfterFunc(silence, func() { isSilent.Store(true); cancel(nil) })
+	var isIdle atomic.Bool
+	timer := time.AfterFunc(idleTimeout, func() { isIdle.Store(true); cancel(nil) })
 	defer timer.Stop()
-	callContext, isSent := it.link.prepare(streamContext)
-	stream, err := pb.NewWatchClient(it.link.connections[index]).Watch(callContext, request)
+	callContext, isSent := w.link.prepare(streamContext)
+	stream, err := pb.NewWatchClient(w.link.connections[index]).Watch(callContext, request)
 	for err == nil {
 		var message *pb.WatchResponse
-		timer.Reset(silence)
+		timer.Reset(idleTimeout)
 		if message, err = stream.Recv(); err != nil {
 			break
 		}
 		timer.Stop() // A slow reader must not time out the stream.
 		stopOpening()
-		it.take(index, message)
-		silence = silenceMax
+		w.recordMessage(index, message)
+		idleTimeout = idleTimeoutMax
 		select {
 		case messages <- message:
-		case <-it.link.life.Done():
+		case <-w.link.lifetime.Done():
 		case <-ctx.Done(): // The watch's context, not the stream's: a stream failure must not drop the message.
 		}
 	}
 	switch {
-	case isSilent.Load():
-		return &failure{problem: fmt.Sprintf("no message within %v", silence), isSent: true, isTimeout: true}
+	case isIdle.Load():
+		return &failure{problem: fmt.Sprintf("no message within %v", idleTimeout), isSent: true, isTimeout: true}
 	case errors.Is(err, io.EOF):
 		return &failure{problem: "the stream ended", isSent: true}
 	}
@@ -241,56 +241,56 @@ func (it *course) follow(ctx context.Context, index int, messages chan<- *pb.Wat
 }
 
 // recordMessage advances the positions and resets the retry state.
-func (it *course) take(index int, message *pb.WatchResponse) {
-	it.link.known.endpoints.isFine(index)
-	move(it.positions, message.Positions)
-	it.patience = 0
-	it.seek()
+func (w *watchState) recordMessage(index int, message *pb.WatchResponse) {
+	w.link.shared.endpoints.markHealthy(index)
+	move(w.positions, message.Positions)
+	w.timeout = 0
+	w.resetRetries()
 }
 
 // failed returns the delay before the next stream, or the final error if the failure is permanent or the timeout has
 // expired.
-func (it *course) failed(index int, last *failure) (time.Duration, error) {
-	endpoints := it.link.known.endpoints
-	it.failures++
-	if it.told == nil || last.weight() >= it.told.weight() {
-		it.told = last
+func (w *watchState) failed(index int, last *failure) (time.Duration, error) {
+	endpoints := w.link.shared.endpoints
+	w.failures++
+	if w.best == nil || last.priority() >= w.best.priority() {
+		w.best = last
 	}
-	hasUntried := len(it.visited) < len(endpoints.addresses)
-	pause := backoff(it.failures - 1)
-	if last.refusal != nil {
-		if hasUntried && last.isOneNodesView() {
+	hasUntried := len(w.visited) < len(endpoints.addresses)
+	pause := backoff(w.failures - 1)
+	if last.rejection != nil {
+		if hasUntried && last.isNodeSpecific() {
 			return 0, nil
 		}
-		if !last.refusal.Retryable {
-			return 0, it.giveUp(last)
+		if !last.rejection.Retryable {
+			return 0, w.finalError(last)
 		}
 		pause = min(max(last.retryAfter, pause), retryAfterMax)
 	}
-	endpoints.rest(index)
+	endpoints.markFailed(index)
 	if !hasUntried {
-		clear(it.visited)
-		if it.told.isOneNodesView() {
-			return 0, it.giveUp(it.told)
+		clear(w.visited)
+		if w.best.isNodeSpecific() {
+			return 0, w.finalError(w.best)
 		}
 	}
-	if it.patience > 0 && time.Since(it.since)+pause >= it.patience {
-		return 0, it.giveUp(it.told)
+	if w.timeout > 0 && time.Since(w.since)+pause >= w.timeout {
+		return 0, w.finalError(w.best)
 	}
-	if hasUntried && it.failures == 1 {
+	if hasUntried && w.failures == 1 {
 		return 0, nil // Another endpoint may be healthy.
 	}
 	return jittered(pause), nil
 }
 
-func (it *course) giveUp(told *failure) error {
-	err := told.told(it.failures, time.Since(it.since), it.link.known.endpoints.String())
+func (w *watchState) finalError(best *failure) error {
+	err := best.toError(w.failures, time.Since(w.since), w.link.shared.endpoints.String())
 	err.Effect = EffectNone
 	return err
 }
 
 func move(positions map[uint64]Position, reached []*pb.WatchPosition) {
-	for _, it := range reached {
-		positions[it.Range] = Position{Range: it.Range, Revision: it.Revision, Key: it.Key}
+	for _, position := range reached {
+		positions[position.Range] = Position{Range: position.Range, Revision: position.Revision, Key: position.Key}
 	}
 }

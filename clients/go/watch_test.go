@@ -19,8 +19,8 @@ func startWatch(t *testing.T, client *Client, prefix string, options ...Option) 
 
 func expectEvents(t *testing.T, watch *Watch, expected ...string) {
 	t.Helper()
-	for _, it := range expected {
-		event, err := watch.Next(soon(t, 10*time.Second))
+	for _, want := range expected {
+		event, err := watch.Next(withTimeout(t, 10*time.Second))
 		must(t, err)
 		found := event.Key + "=" + string(event.Value)
 		if event.Deleted {
@@ -29,17 +29,17 @@ func expectEvents(t *testing.T, watch *Watch, expected ...string) {
 		if event.Previous != nil {
 			found += " was " + string(event.Previous.Value)
 		}
-		equal(t, found, it)
+		equal(t, found, want)
 	}
-	_, err := watch.Next(soon(t, 50*time.Millisecond))
+	_, err := watch.Next(withTimeout(t, 50*time.Millisecond))
 	equal(t, errors.Is(err, context.DeadlineExceeded), true)
 }
 
-func TestAWatchTellsAllThatHappensOnceItHasBegun(t *testing.T) {
+func TestWatchDeliversAllEventsAfterItStarts(t *testing.T) {
 	client, ctx := connect(t), t.Context()
 	watch := startWatch(t, client, "watch/", Previous())
-	for _, it := range []string{"watch/a=1", "watch/a=2", "elsewhere=3"} {
-		_, err := client.Put(ctx, it[:len(it)-2], []byte(it[len(it)-1:]))
+	for _, pair := range []string{"watch/a=1", "watch/a=2", "elsewhere=3"} {
+		_, err := client.Put(ctx, pair[:len(pair)-2], []byte(pair[len(pair)-1:]))
 		must(t, err)
 	}
 	_, err := client.Delete(ctx, "watch/a")
@@ -47,7 +47,7 @@ func TestAWatchTellsAllThatHappensOnceItHasBegun(t *testing.T) {
 	expectEvents(t, watch, "watch/a=1", "watch/a=2 was 1", "watch/a deleted was 2")
 }
 
-func TestAWatchBeginsInThePastOrWhereAnotherOneEnded(t *testing.T) {
+func TestWatchStartsFromARevisionOrFromSavedPositions(t *testing.T) {
 	client, ctx := connect(t), t.Context()
 	first, err := client.Put(ctx, "past", []byte("1"))
 	must(t, err)
@@ -60,7 +60,7 @@ func TestAWatchBeginsInThePastOrWhereAnotherOneEnded(t *testing.T) {
 	expectEvents(t, startWatch(t, client, "past", After(watch.Positions()), OneKey()), "past=3")
 }
 
-func TestAWatchEndsWithItsClientAndByItself(t *testing.T) {
+func TestWatchEndsWhenItOrItsClientIsClosed(t *testing.T) {
 	client := connect(t)
 	watch := startWatch(t, client, "quiet/")
 	time.AfterFunc(20*time.Millisecond, watch.Close)
@@ -75,14 +75,14 @@ func TestAWatchEndsWithItsClientAndByItself(t *testing.T) {
 	equal(t, errors.Is(err, ErrClosed), true)
 }
 
-func TestAWatchThatCannotBeginSaysWhy(t *testing.T) {
+func TestWatchReportsWhyItCannotStart(t *testing.T) {
 	nowhere, err := connect(t).Keyspace("nowhere")
 	must(t, err)
 	_, err = nowhere.Watch(t.Context(), "k")
 	equal(t, failed(t, err).Reason, "KEYSPACE_NOT_FOUND")
 }
 
-func TestRequestsAndWatchesGoOnWhenNodesAreLost(t *testing.T) {
+func TestRequestsAndWatchesSurviveNodeFailures(t *testing.T) {
 	t.Parallel()
 	if shared == nil {
 		t.Skip(noProgram)
@@ -110,12 +110,12 @@ func TestRequestsAndWatchesGoOnWhenNodesAreLost(t *testing.T) {
 	equal(t, words(string(got.Value), got.Receipt.Level, got.Receipt.Rung), "56 stale 1")
 	_, err = client.Put(ctx, "n/0", []byte("still here"), Level("eventual:one"))
 	must(t, err)
-	_, err = client.Put(soon(t, 500*time.Millisecond), "n/0", []byte("in vain"))
+	_, err = client.Put(withTimeout(t, 500*time.Millisecond), "n/0", []byte("in vain"))
 	equal(t, failed(t, err).Retryable, true)
 	equal(t, failed(t, err).Effect == EffectApplied, false)
 }
 
-func TestAWatchLeavesANodeThatHangs(t *testing.T) {
+func TestWatchFailsOverFromAFrozenNode(t *testing.T) {
 	t.Parallel()
 	connect(t)
 	hung := shared.Nodes[2]
@@ -126,12 +126,12 @@ func TestAWatchLeavesANodeThatHangs(t *testing.T) {
 	_, err := client.Put(t.Context(), "hung", []byte("well"))
 	must(t, err)
 	expectEvents(t, watch, "hung=well")
-	began := time.Now()
+	started := time.Now()
 	startWatch(t, connectTo(t, Options{Endpoints: []string{hung.Endpoint, shared.Nodes[0].Endpoint}}), "hung")
-	equal(t, time.Since(began) < 3*time.Second, true)
+	equal(t, time.Since(started) < 3*time.Second, true)
 }
 
-func TestAClusterWithCertificatesIsUsedWithThem(t *testing.T) {
+func TestSecureClusterRequiresCertificates(t *testing.T) {
 	t.Parallel()
 	if shared == nil {
 		t.Skip(noProgram)

@@ -9,30 +9,30 @@ import { fileURLToPath } from "node:url";
 const TOOLS = ["@bufbuild/buf@1.76.0", "@bufbuild/protoc-gen-es@2.13.0", "@bufbuild/protobuf@2.13.0"];
 
 const here = fileURLToPath(new URL(".", import.meta.url));
-const folder = mkdtempSync(join(tmpdir(), "quorate-generate-"));
+const dir = mkdtempSync(join(tmpdir(), "quorate-generate-"));
 try {
   const run = (program, ...args) =>
     execFileSync(program, args, {
-      cwd: folder,
+      cwd: dir,
       stdio: "inherit",
       env: {
         ...process.env,
-        PATH: join(folder, "node_modules", ".bin") + delimiter + process.env.PATH,
-        BUF_CACHE_DIR: join(folder, "cache"),
+        PATH: join(dir, "node_modules", ".bin") + delimiter + process.env.PATH,
+        BUF_CACHE_DIR: join(dir, "cache"),
       },
     });
-  writeFileSync(join(folder, "package.json"), "{}");
+  writeFileSync(join(dir, "package.json"), "{}");
   run("npm", "install", "--silent", "--ignore-scripts", ...TOOLS);
 
-  const quorate = join(folder, "proto", "quorate", "v1");
+  const quorate = join(dir, "proto", "quorate", "v1");
   for (const name of ["kv.proto", "lease.proto", "watch.proto"]) {
     cpSync(join(here, "../../proto/proto/quorate/v1", name), join(quorate, name));
   }
-  cpSync(join(here, "error_details.proto"), join(folder, "proto", "error_details.proto"));
+  cpSync(join(here, "error_details.proto"), join(dir, "proto", "error_details.proto"));
   const out = join(here, "src", "proto");
   const plugin = { local: "protoc-gen-es", out, opt: ["target=ts", "import_extension=js"] };
   rmSync(out, { recursive: true, force: true });
   run("buf", "generate", "proto", "--template", JSON.stringify({ version: "v2", plugins: [plugin] }));
 } finally {
-  rmSync(folder, { recursive: true, force: true });
+  rmSync(dir, { recursive: true, force: true });
 }

@@ -47,31 +47,31 @@ def find_program() -> Path | None:
     if os.environ.get("QUORATE"):
         return Path(os.environ["QUORATE"]).resolve()
     built = (ROOT / "target" / profile / "quorate" for profile in ("release", "debug"))
-    return next((it for it in built if it.exists()), None)
+    return next((item for item in built if item.exists()), None)
 
 
 class Cluster:
     """A three-node `quorate dev` cluster in its own directory, on free ports."""
 
-    def __init__(self, program: Path, folder: Path, *arguments: str) -> None:
+    def __init__(self, program: Path, directory: Path, *arguments: str) -> None:
         self.program = program
-        ready_file, log_file = folder / "ready.json", folder / "log"
+        ready_file, log_file = directory / "ready.json", directory / "log"
         command = [
             program,
             "dev",
             "--port",
             "0",
             "--dir",
-            folder / "data",
+            directory / "data",
             "--ready-file",
             ready_file,
             *arguments,
         ]
         with log_file.open("wb") as log:
             self._process = subprocess.Popen(command, stdout=log, stderr=log, stdin=subprocess.DEVNULL)
-        give_up_at = time.monotonic() + READY_SECONDS_MAX
+        deadline = time.monotonic() + READY_SECONDS_MAX
         while not ready_file.exists():
-            if self._process.poll() is not None or time.monotonic() > give_up_at:
+            if self._process.poll() is not None or time.monotonic() > deadline:
                 self.stop()
                 pytest.fail(f"the cluster did not become ready: {log_file.read_text(errors='replace')}")
             time.sleep(0.02)
@@ -80,12 +80,12 @@ class Cluster:
 
     def kill_node(self, node: int) -> None:
         """Kills a node with SIGKILL."""
-        os.kill(next(it["pid"] for it in self.ready["nodes"] if it["id"] == node), signal.SIGKILL)
+        os.kill(next(item["pid"] for item in self.ready["nodes"] if item["id"] == node), signal.SIGKILL)
 
     @contextlib.contextmanager
     def frozen(self, endpoint: str) -> Iterator[None]:
         """Stops a node's process for a while: its port accepts connections, and nothing responds."""
-        pid = next(it["pid"] for it in self.ready["nodes"] if it["endpoint"] == endpoint)
+        pid = next(item["pid"] for item in self.ready["nodes"] if item["endpoint"] == endpoint)
         os.kill(pid, signal.SIGSTOP)
         try:
             yield
@@ -126,23 +126,23 @@ def cluster(program: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator
     try:
         for kind in ("counter", "set", "map"):
             cluster.run("keyspace", "create", f"{kind}s", "--mode", "eventual", "--conflict", kind)
-        for folder in ("aio", "sync"):
+        for directory in ("aio", "sync"):
             for mode in ("mixed", "strong", "eventual"):
-                cluster.run("keyspace", "create", f"{folder}-{mode}", "--mode", mode)
+                cluster.run("keyspace", "create", f"{directory}-{mode}", "--mode", mode)
         yield cluster
     finally:
         cluster.stop()
 
 
-def _place(mode: str) -> Any:
-    def place(cluster: Cluster, request: pytest.FixtureRequest) -> dict[str, Any]:
+def _connect_arguments(mode: str) -> Any:
+    def arguments(cluster: Cluster, request: pytest.FixtureRequest) -> dict[str, Any]:
         return {"endpoints": cluster.endpoints, "keyspace": f"{request.path.parent.name}-{mode}"}
 
-    return pytest.fixture(place, name=mode)
+    return pytest.fixture(arguments, name=mode)
 
 
 # The arguments of `connect` for a keyspace of each mode.
-mixed, strong, eventual = map(_place, ("mixed", "strong", "eventual"))
+mixed, strong, eventual = map(_connect_arguments, ("mixed", "strong", "eventual"))
 
 
 @pytest.fixture
@@ -155,20 +155,20 @@ def start_cluster(program: Path, tmp_path: Path) -> Iterator[Callable[..., Clust
         return clusters[-1]
 
     yield start
-    for it in clusters:
-        it.stop(at_once=True)
+    for item in clusters:
+        item.stop(at_once=True)
 
 
-class Node:
+class MockNode:
     """A mock node that records requests and responds or fails as scripted."""
 
-    def __init__(self, answer: Callable[[Any, grpc.ServicerContext], Any]) -> None:
+    def __init__(self, handler: Callable[[Any, grpc.ServicerContext], Any]) -> None:
         self.requests: list[Any] = []
         by_path = {path: (request, response) for request, (path, response) in CALLS.items()}
 
-        def take(request: Any, context: grpc.ServicerContext) -> Any:
+        def handle(request: Any, context: grpc.ServicerContext) -> Any:
             self.requests.append(request)
-            return answer(request, context)
+            return handler(request, context)
 
         class Handler(grpc.GenericRpcHandler):
             def service(self, call: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler | None:
@@ -176,7 +176,7 @@ class Node:
                     return None
                 request, response = by_path[call.method]
                 return grpc.unary_unary_rpc_method_handler(
-                    take, request.FromString, response.SerializeToString
+                    handle, request.FromString, response.SerializeToString
                 )
 
         self._server = grpc.server(futures.ThreadPoolExecutor(4), handlers=[Handler()])
@@ -188,20 +188,20 @@ class Node:
 
 
 @pytest.fixture
-def node() -> Iterator[Callable[..., Node]]:
+def node() -> Iterator[Callable[..., MockNode]]:
     """Starts mock nodes, and stops them after the test."""
-    nodes: list[Node] = []
+    nodes: list[MockNode] = []
 
-    def start(answer: Callable[[Any, grpc.ServicerContext], Any]) -> Node:
-        nodes.append(Node(answer))
+    def start(handler: Callable[[Any, grpc.ServicerContext], Any]) -> MockNode:
+        nodes.append(MockNode(handler))
         return nodes[-1]
 
     yield start
-    for it in nodes:
-        it.stop()
+    for item in nodes:
+        item.stop()
 
 
-def refuse(context: grpc.ServicerContext, code: grpc.StatusCode, reason: str, **metadata: str) -> None:
+def fail_with(context: grpc.ServicerContext, code: grpc.StatusCode, reason: str, **metadata: str) -> None:
     """Fails a call with an error in the server's format."""
     info = details.ErrorInfo(reason=reason, domain="quorate", metadata=metadata)
     detail = details.Detail(
@@ -212,6 +212,6 @@ def refuse(context: grpc.ServicerContext, code: grpc.StatusCode, reason: str, **
     context.abort(code, reason)
 
 
-@pytest.fixture(name="refuse")
-def _refuse() -> Callable[..., None]:
-    return refuse
+@pytest.fixture(name="fail_with")
+def _fail_with() -> Callable[..., None]:
+    return fail_with

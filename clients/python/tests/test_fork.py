@@ -64,7 +64,7 @@ def test_every_write_of_forked_workers_is_stored(run, is_used):
 
 
 @pytest.mark.parametrize("is_used", [False, True])
-def test_the_same_with_asyncio(run, is_used):
+def test_every_write_of_forked_asyncio_workers_is_stored(run, is_used):
     run(f"""
         client, loop = quorate.aio.connect(ENDPOINTS), asyncio.new_event_loop()
         if {is_used}:
@@ -99,7 +99,7 @@ def test_one_of_three_forked_workers_gets_a_lock(run):
     """)
 
 
-def test_a_child_leaves_the_lock_of_its_parent_alone_and_continues_a_watch(run):
+def test_child_does_not_release_the_parent_lock_and_resumes_a_watch(run):
     run("""
         client = quorate.connect(ENDPOINTS)
 

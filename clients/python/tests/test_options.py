@@ -9,13 +9,13 @@ def options(*arguments, **named):
     return connect(*arguments, **named)._link.options
 
 
-def test_defaults_are_those_of_a_cluster_on_this_machine():
+def test_defaults_match_a_local_cluster():
     found = options()
     assert (found.endpoints, found.keyspace, found.timeout) == (("127.0.0.1:7450",), "default", 5.0)
     assert (found.credentials, found.metadata) == (None, ())
 
 
-def test_variables_stand_in_for_what_is_not_said(monkeypatch):
+def test_environment_variables_provide_defaults(monkeypatch):
     monkeypatch.setenv("QUORATE_ENDPOINTS", "a:1, b:2")
     monkeypatch.setenv("QUORATE_KEYSPACE", "orders")
     monkeypatch.setenv("QUORATE_TIMEOUT", "200ms")
@@ -23,8 +23,8 @@ def test_variables_stand_in_for_what_is_not_said(monkeypatch):
     found = options()
     assert (found.endpoints, found.keyspace, found.timeout) == (("a:1", "b:2"), "orders", 0.2)
     assert found.metadata == (("authorization", "Bearer secret"),)
-    said = options(["c:3"], keyspace="docs", timeout=1)
-    assert (said.endpoints, said.keyspace, said.timeout) == (("c:3",), "docs", 1)
+    explicit = options(["c:3"], keyspace="docs", timeout=1)
+    assert (explicit.endpoints, explicit.keyspace, explicit.timeout) == (("c:3",), "docs", 1)
 
 
 @pytest.mark.parametrize(
@@ -46,13 +46,13 @@ def test_variables_stand_in_for_what_is_not_said(monkeypatch):
         ({"certs_dir": "/nowhere"}, "certs_dir"),
     ],
 )
-def test_what_cannot_be_is_refused_at_once(named, field):
-    with pytest.raises(InvalidError) as refused:
+def test_invalid_options_are_rejected(named, field):
+    with pytest.raises(InvalidError) as rejected:
         connect(**named)
-    assert refused.value.field == field
+    assert rejected.value.field == field
 
 
-def test_the_only_user_of_a_folder_is_taken_and_one_of_several_is_named(tmp_path):
+def test_user_is_required_only_if_there_are_several_certificates(tmp_path):
     for name in ("ca.crt", "client.ada.crt", "client.ada.key"):
         (tmp_path / name).write_text("certificate")
         (tmp_path / name).chmod(0o600)

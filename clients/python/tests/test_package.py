@@ -17,24 +17,24 @@ ROOT = PYTHON_DIR.parents[1]
 README = (PYTHON_DIR / "README.md").read_text(encoding="utf-8")
 
 
-def test_the_generated_messages_fit_the_proto_files(tmp_path):
+def test_generated_code_matches_the_proto_files(tmp_path):
     protoc = pytest.importorskip("grpc_tools.protoc", reason="grpcio-tools is not installed")
     from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
-    for folder, name, module in [
+    for directory, name, module in [
         (ROOT / "proto" / "proto", "quorate/v1/kv.proto", kv_pb2),
         (ROOT / "proto" / "proto", "quorate/v1/watch.proto", watch_pb2),
         (PYTHON_DIR, "error_details.proto", error_details_pb2),
     ]:
         out = tmp_path / "descriptors"
-        assert protoc.main(["protoc", f"-I{folder}", f"--descriptor_set_out={out}", name]) == 0
+        assert protoc.main(["protoc", f"-I{directory}", f"--descriptor_set_out={out}", name]) == 0
         expected = FileDescriptorSet.FromString(out.read_bytes()).file[0]
         committed = FileDescriptorProto.FromString(module.DESCRIPTOR.serialized_pb)
         names = re.compile(r' *json_name: ".*"\n')
         assert names.sub("", str(committed)) == names.sub("", str(expected)), "run clients/python/generate"
 
 
-def test_the_code_without_asyncio_fits_the_code_with_it():
+def test_generated_sync_code_is_up_to_date():
     for path, text in runpy.run_path(str(PYTHON_DIR / "generate"))["sync_files"]().items():
         assert path.read_text(encoding="utf-8") == text, "run clients/python/generate"
 
@@ -43,7 +43,7 @@ EXAMPLES = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
 
 
 @pytest.mark.parametrize("number", range(len(EXAMPLES)))
-def test_the_examples_of_the_readme_run(cluster, number):
+def test_readme_examples_print_the_expected_output(cluster, number):
     """Runs each example separately, and compares its output with its comments."""
     example = EXAMPLES[number]
     environment = {**os.environ, "QUORATE_ENDPOINTS": ",".join(cluster.endpoints)}
@@ -53,16 +53,16 @@ def test_the_examples_of_the_readme_run(cluster, number):
     assert done.stdout.splitlines() == printed
 
 
-def test_a_cluster_with_certificates_is_used_with_them(start_cluster):
+def test_secure_cluster_requires_certificates(start_cluster):
     cluster = start_cluster("--secure", "--nodes", "1")
     certs_dir = Path(cluster.ready["certs"])
     with quorate.connect(cluster.endpoints, certs_dir=certs_dir) as client:
         client.put("k", "v")
         assert client.get("k").text == "v"
     with quorate.connect(cluster.endpoints, ca=certs_dir / "ca.crt") as nobody:
-        with pytest.raises(quorate.ServerError) as refusal:
+        with pytest.raises(quorate.ServerError) as rejection:
             nobody.get("k")
-        assert refusal.value.reason == "UNAUTHENTICATED"
+        assert rejection.value.reason == "UNAUTHENTICATED"
     with (
         quorate.connect(cluster.endpoints, timeout=0.5) as plain,
         pytest.raises(quorate.ClientError, match=r"TLS|GOAWAY"),

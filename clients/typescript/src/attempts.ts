@@ -5,8 +5,8 @@
 // eventual store deduplicates only per node, so puts and deletes may be applied twice there, which is harmless.
 import { create, type DescMethodUnary, type Message, toBinary } from "@bufbuild/protobuf";
 import type { Endpoints } from "./endpoints.js";
-import { type Effect, ended, invalid, QuorateError, type RequestId } from "./errors.js";
-import { effectOf, type Failure, isOneNodesView, tellingMore } from "./failures.js";
+import { type Effect, abortError, invalid, QuorateError, type RequestId } from "./errors.js";
+import { effectOf, type Failure, isNodeSpecific, moreInformative } from "./failures.js";
 import type { Target } from "./liveness.js";
 import { type Consistency, Level, type Receipt, RequestIdSchema } from "./proto/quorate/v1/kv_pb.js";
 import { Identity } from "./request-ids.js";
@@ -22,11 +22,11 @@ const BACKOFF_MS_FIRST = 5;
 const BACKOFF_MS_MAX = 200;
 /** The upper bound on a retry delay suggested by a server. */
 export const RETRY_AFTER_MS_MAX = 2000;
-const RENAMES_MAX = 2;
+const ID_CHANGES_MAX = 2;
 
 // With these reasons, the range has recorded a final result for the request ID that all attempts share.
 const DECIDED = new Set(["COMPARE_FAILED", "ALREADY_EXISTS", "BELOW_WINDOW"]);
-const NODES_TROUBLE = new Set(["NODE_STOPPING", "CLOCK_OFFSET"]);
+const NODE_FAULTS = new Set(["NODE_STOPPING", "CLOCK_OFFSET"]);
 
 /** Rejects timeouts that are zero or exceed the server's maximum. */
 export function checkTimeout(timeout: number): number {
@@ -35,8 +35,8 @@ export function checkTimeout(timeout: number): number {
 }
 
 /** Returns a random delay of 50 to 100% of the maximum, so that clients do not retry in lockstep. */
-export function jittered(longest: number): number {
-  return longest * (0.5 + Math.random() / 2);
+export function jittered(maxDelay: number): number {
+  return maxDelay * (0.5 + Math.random() / 2);
 }
 
 /** Returns the exponential backoff in milliseconds, given the number of earlier failures. */
@@ -45,7 +45,7 @@ export function backoff(failures: number): number {
 }
 
 /** State shared by all clients that use the same connections. */
-export class Known {
+export class SharedState {
   readonly identity = new Identity();
   /** Keyspaces whose default level is an eventual one. */
   readonly eventualKeyspaces = new Set<string>();
@@ -57,7 +57,7 @@ export class Known {
 type Request = Message & { keyspace?: string; consistency?: Consistency; requestId?: RequestId };
 
 /** The retry state of one request. */
-export class Errand {
+export class RetryState {
   /** The serialized request. */
   bytes!: Uint8Array;
   readonly #request: Request;
@@ -67,16 +67,16 @@ export class Errand {
   #index = 0;
   #attempts = 0;
   #timeouts = 0;
-  #renames = 0;
+  #idChanges = 0;
   /** Whether an attempt may have been applied and no later response has ruled that out. */
   #maybeApplied = false;
-  #told: Failure | undefined;
+  #bestFailure: Failure | undefined;
   /** The request ID, if it was allocated here and must be released. */
-  #ownName: RequestId | undefined;
+  #ownId: RequestId | undefined;
 
   /** A request is a write if it has a `requestId` field. */
   constructor(
-    private readonly known: Known,
+    private readonly shared: SharedState,
     private readonly method: DescMethodUnary,
     request: Message,
     private readonly timeout: number,
@@ -86,7 +86,7 @@ export class Errand {
     this.#request = request;
     this.#isWrite = "requestId" in method.input.field;
     this.#started = clock();
-    this.#seal();
+    this.#serialize();
   }
 
   /** Returns the endpoint and timeout in milliseconds for the next attempt. Throws if the deadline has passed. */
@@ -101,7 +101,7 @@ export class Errand {
 
   /** Returns the target of the current attempt. */
   target(): Target {
-    return { index: this.#index, alternatives: this.known.endpoints.others(this.#visited), left: this.#left() };
+    return { index: this.#index, alternatives: this.shared.endpoints.others(this.#visited), left: this.#left() };
   }
 
   /**
@@ -109,60 +109,60 @@ export class Errand {
    * request must not be retried.
    */
   failed(failure: Failure): number {
-    const { endpoints } = this.known;
-    const { refusal } = failure;
+    const { endpoints } = this.shared;
+    const { rejection } = failure;
     const hasUntried = this.#visited.size < endpoints.count;
-    const pause = this.#pauseAfter(failure, hasUntried);
-    const isRenamed = pause === undefined && this.#mayRename(failure);
-    if (this.#ownName !== undefined && (isRenamed || isReusedId(failure))) this.known.identity.retire(this.#ownName);
-    if (pause === undefined && refusal?.effect === "none" && DECIDED.has(refusal.reason)) {
+    const delay = this.#retryDelay(failure, hasUntried);
+    const needsNewId = delay === undefined && this.#canReassignId(failure);
+    if (this.#ownId !== undefined && (needsNewId || isReusedId(failure))) this.shared.identity.retire(this.#ownId);
+    if (delay === undefined && rejection?.effect === "none" && DECIDED.has(rejection.reason)) {
       this.#maybeApplied = false;
-    } else if (!isRenamed) {
+    } else if (!needsNewId) {
       this.#maybeApplied ||= effectOf(failure) !== "none";
     }
-    if (pause !== undefined && (refusal === undefined || NODES_TROUBLE.has(refusal.reason))) {
-      endpoints.rest(this.#index);
+    if (delay !== undefined && (rejection === undefined || NODE_FAULTS.has(rejection.reason))) {
+      endpoints.markFailed(this.#index);
     }
     if (failure.isTimeout) this.#timeouts++;
-    this.#told = tellingMore(this.#told, failure);
+    this.#bestFailure = moreInformative(this.#bestFailure, failure);
     if (!hasUntried) {
       this.#visited.clear();
       // All endpoints were tried, and none succeeded.
-      if (isOneNodesView(this.#told)) throw this.#error(failure);
+      if (isNodeSpecific(this.#bestFailure)) throw this.#error(failure);
     }
-    if (isRenamed) {
-      this.#renames++;
-      this.#told = undefined;
+    if (needsNewId) {
+      this.#idChanges++;
+      this.#bestFailure = undefined;
       this.close();
       this.#request.requestId = undefined;
-      this.#seal();
+      this.#serialize();
       return 0;
     }
-    if (pause === undefined || (pause > 0 && pause + RETRY_MS_MIN >= this.#left())) throw this.#error(failure);
-    return jittered(pause);
+    if (delay === undefined || (delay > 0 && delay + RETRY_MS_MIN >= this.#left())) throw this.#error(failure);
+    return jittered(delay);
   }
 
   /** Updates the shared state from a successful response. */
-  answered(receipt: Receipt | undefined): void {
-    this.known.endpoints.isFine(this.#index);
+  succeeded(receipt: Receipt | undefined): void {
+    this.shared.endpoints.markHealthy(this.#index);
     if (receipt === undefined) return;
-    this.known.identity.observe(receipt.revision);
+    this.shared.identity.observe(receipt.revision);
     if (this.#request.consistency?.rungs.length) return;
-    const { eventualKeyspaces } = this.known;
+    const { eventualKeyspaces } = this.shared;
     if (receipt.level?.level === Level.EVENTUAL) eventualKeyspaces.add(this.#request.keyspace ?? "");
     else eventualKeyspaces.delete(this.#request.keyspace ?? "");
   }
 
   /** Returns the error for an aborted request. `failure` is the result of the interrupted attempt. */
-  ended(signal: AbortSignal | undefined, failure?: Failure): QuorateError {
+  abortError(signal: AbortSignal | undefined, failure?: Failure): QuorateError {
     if (failure !== undefined) this.#maybeApplied ||= effectOf(failure) !== "none";
-    return ended(signal, this.#fate(failure));
+    return abortError(signal, this.#outcome(failure));
   }
 
   /** Releases the request ID. No further attempts follow. */
   close(): void {
-    if (this.#ownName !== undefined) this.known.identity.finish(this.#ownName);
-    this.#ownName = undefined;
+    if (this.#ownId !== undefined) this.shared.identity.finish(this.#ownId);
+    this.#ownId = undefined;
   }
 
   #left(): number {
@@ -170,10 +170,10 @@ export class Errand {
   }
 
   /** Allocates a request ID for a write that has none, and serializes the request. */
-  #seal(): void {
+  #serialize(): void {
     if (this.#isWrite && this.#request.requestId === undefined) {
-      this.#ownName = this.known.identity.nameWrite();
-      this.#request.requestId = create(RequestIdSchema, this.#ownName);
+      this.#ownId = this.shared.identity.allocate();
+      this.#request.requestId = create(RequestIdSchema, this.#ownId);
     }
     this.bytes = toBinary(this.method.input, this.#request);
     if (this.bytes.length > MESSAGE_MAX_BYTES) {
@@ -188,20 +188,20 @@ export class Errand {
     const isEventual =
       rungs.length > 0
         ? rungs.every((rung) => rung.level === Level.EVENTUAL)
-        : this.known.eventualKeyspaces.has(this.#request.keyspace ?? "");
-    const { endpoints } = this.known;
-    return isEventual ? endpoints.pickAtHand(this.#visited) : endpoints.pick(this.#visited);
+        : this.shared.eventualKeyspaces.has(this.#request.keyspace ?? "");
+    const { endpoints } = this.shared;
+    return isEventual ? endpoints.pickSticky(this.#visited) : endpoints.pick(this.#visited);
   }
 
   /** Returns the retry delay in milliseconds, or undefined if retrying cannot help. */
-  #pauseAfter(failure: Failure, hasUntried: boolean): number | undefined {
-    const { refusal } = failure;
-    if (refusal === undefined) return hasUntried ? 0 : backoff(this.#attempts - 1);
-    if (!refusal.isRetryable) return hasUntried && isOneNodesView(failure) ? 0 : undefined;
-    if (hasUntried && NODES_TROUBLE.has(refusal.reason)) return 0;
+  #retryDelay(failure: Failure, hasUntried: boolean): number | undefined {
+    const { rejection } = failure;
+    if (rejection === undefined) return hasUntried ? 0 : backoff(this.#attempts - 1);
+    if (!rejection.isRetryable) return hasUntried && isNodeSpecific(failure) ? 0 : undefined;
+    if (hasUntried && NODE_FAULTS.has(rejection.reason)) return 0;
     // Honor the suggested delay under overload. Otherwise retry soon: a leader may be elected at any time.
-    const longest = refusal.reason === "OVERLOADED" ? RETRY_AFTER_MS_MAX : BACKOFF_MS_MAX;
-    return Math.max(Math.min(refusal.retryAfter ?? 0, longest), backoff(this.#attempts - 1));
+    const maxDelay = rejection.reason === "OVERLOADED" ? RETRY_AFTER_MS_MAX : BACKOFF_MS_MAX;
+    return Math.max(Math.min(rejection.retryAfter ?? 0, maxDelay), backoff(this.#attempts - 1));
   }
 
   /**
@@ -209,49 +209,49 @@ export class Errand {
    * old. Only this client can know that, because it chose the ID. `BELOW_WINDOW` with the effect `none` does not
    * qualify: it means that an outcome query closed the ID.
    */
-  #mayRename(failure: Failure): boolean {
-    const isTooOld = failure.refusal?.reason === "BELOW_WINDOW" && failure.refusal.effect !== "none";
+  #canReassignId(failure: Failure): boolean {
+    const isTooOld = failure.rejection?.reason === "BELOW_WINDOW" && failure.rejection.effect !== "none";
     return (
       (isTooOld || isReusedId(failure)) &&
-      this.#ownName !== undefined &&
+      this.#ownId !== undefined &&
       !this.#maybeApplied &&
-      this.#renames < RENAMES_MAX
+      this.#idChanges < ID_CHANGES_MAX
     );
   }
 
   /** Returns the combined result of all attempts. */
-  #fate(last?: Failure): { effect: Effect; requestId?: RequestId; attempts: number } {
+  #outcome(last?: Failure): { effect: Effect; requestId?: RequestId; attempts: number } {
     const attempts = this.#attempts;
     if (!this.#isWrite) return { effect: "none", attempts };
-    const effect = last?.refusal?.effect === "applied" ? "applied" : this.#maybeApplied ? "unknown" : "none";
+    const effect = last?.rejection?.effect === "applied" ? "applied" : this.#maybeApplied ? "unknown" : "none";
     const { client, sequence, firstTried } = this.#request.requestId!;
     return { effect, requestId: { client, sequence, firstTried }, attempts };
   }
 
   #error(last?: Failure): QuorateError {
-    const refusal = this.#told?.refusal;
-    if (refusal !== undefined) return new QuorateError(refusal.message, { ...refusal, ...this.#fate(last) });
+    const rejection = this.#bestFailure?.rejection;
+    if (rejection !== undefined) return new QuorateError(rejection.message, { ...rejection, ...this.#outcome(last) });
     const waited = this.clock() - this.#started;
-    return noAnswer(this.#told?.problem ?? "timed out", waited, this.known.endpoints, this.#fate(last));
+    return noResponse(this.#bestFailure?.problem ?? "timed out", waited, this.shared.endpoints, this.#outcome(last));
   }
 }
 
 /** Whether the server rejected the attempt because its request ID belongs to a different write. */
-function isReusedId({ refusal }: Failure): boolean {
-  return refusal?.reason === "REQUEST_ID_REUSED" && refusal.effect === "none";
+function isReusedId({ rejection }: Failure): boolean {
+  return rejection?.reason === "REQUEST_ID_REUSED" && rejection.effect === "none";
 }
 
 /** Returns the error for a request that no server responded to. `waited` is in milliseconds. */
-export function noAnswer(
+export function noResponse(
   problem: string,
   waited: number,
   endpoints: Endpoints,
-  fate: { effect?: Effect; requestId?: RequestId; attempts: number },
+  outcome: { effect?: Effect; requestId?: RequestId; attempts: number },
 ): QuorateError {
-  const attempts = fate.attempts === 1 ? "1 attempt" : `${fate.attempts} attempts`;
+  const attempts = outcome.attempts === 1 ? "1 attempt" : `${outcome.attempts} attempts`;
   const seconds = (waited / 1000).toFixed(1);
   return new QuorateError(
     `no response within ${seconds} s in ${attempts} at ${endpoints.addresses.join(", ")}: ${problem}`,
-    { ...fate, reason: "NO_ANSWER", isRetryable: true },
+    { ...outcome, reason: "NO_ANSWER", isRetryable: true },
   );
 }

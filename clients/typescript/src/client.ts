@@ -1,17 +1,17 @@
 // The client API. Endpoint selection and retries are in attempts.ts.
 import type { DescMessage, DescMethodUnary, MessageInitShape } from "@bufbuild/protobuf";
-import { type Deleted, Entry, Got, readReceipt, type ScanPage, type Swapped, type Written } from "./answers.js";
+import { type Deleted, Entry, Got, readReceipt, type ScanPage, type Swapped, type Written } from "./responses.js";
 import { invalid, type RequestId } from "./errors.js";
 import { Lease, Lock, type LockOptions } from "./leases.js";
 import { parseLadder } from "./levels.js";
-import { type Answer, Link } from "./link.js";
+import { type RpcResponse, Link } from "./link.js";
 import { type ConnectOptions, checkKeyspace, readOptions } from "./options.js";
 import { type ConsistencySchema, type ExpectSchema, Kv } from "./proto/quorate/v1/kv_pb.js";
 import { type Data, data, ttlMillis } from "./values.js";
 import { Watch, type WatchOptions } from "./watch.js";
 
 /** The token of a new session that has not seen anything yet. */
-const SESSION_BEGIN = new Uint8Array(1);
+const NEW_SESSION_TOKEN = new Uint8Array(1);
 
 /** Options common to all requests. */
 export interface RequestOptions {
@@ -205,7 +205,7 @@ abstract class Operations {
     method: DescMethodUnary<I, O>,
     request: MessageInitShape<I>,
     options: RequestOptions,
-  ): Promise<Answer<O>> {
+  ): Promise<RpcResponse<O>> {
     return this.link.run(method, request, options);
   }
 }
@@ -217,7 +217,7 @@ abstract class Operations {
 export class Client extends Operations {
   /** Closes the connections, which are shared with its sessions and keyspace clients. Requests in flight fail. */
   async close(): Promise<void> {
-    this.link.wires.close();
+    this.link.transport.close();
   }
 
   async [Symbol.asyncDispose](): Promise<void> {
@@ -233,7 +233,7 @@ export class Client extends Operations {
    * Starts a session, which guarantees read-your-writes and monotonic reads on any node. Pass the `token` of an earlier
    * session to resume it.
    */
-  session(token: Uint8Array = SESSION_BEGIN): Session {
+  session(token: Uint8Array = NEW_SESSION_TOKEN): Session {
     return new Session(this.link, this.keyspaceName, token);
   }
 
@@ -242,8 +242,8 @@ export class Client extends Operations {
    * promise resolves is delivered.
    */
   watch(prefix: Data = "", options: WatchOptions = {}): Promise<Watch> {
-    const { wires, known, settings } = this.link;
-    return Watch.begin(wires, known, this.keyspaceName, prefix, options, settings.timeout);
+    const { transport, shared, settings } = this.link;
+    return Watch.begin(transport, shared, this.keyspaceName, prefix, options, settings.timeout);
   }
 
   /**
@@ -288,14 +288,14 @@ export class Session extends Operations {
     method: DescMethodUnary<I, O>,
     request: MessageInitShape<I>,
     options: RequestOptions,
-  ): Promise<Answer<O>> {
-    const answer = await super.run(method, request, options);
-    if (answer.receipt?.sessionToken.length) this.sessionToken = answer.receipt.sessionToken;
-    return answer;
+  ): Promise<RpcResponse<O>> {
+    const response = await super.run(method, request, options);
+    if (response.receipt?.sessionToken.length) this.sessionToken = response.receipt.sessionToken;
+    return response;
   }
 }
 
-type ReadPage = (pageToken: Uint8Array, left: number) => Promise<Answer<typeof Kv.method.scan.output>>;
+type ReadPage = (pageToken: Uint8Array, left: number) => Promise<RpcResponse<typeof Kv.method.scan.output>>;
 
 /** An iterable over the entries of a scan. Use `pages` to also get the receipts. */
 export class Scan implements AsyncIterable<Entry> {
@@ -314,12 +314,12 @@ export class Scan implements AsyncIterable<Entry> {
     let left = this.limit;
     let pageToken: Uint8Array = new Uint8Array();
     while (left > 0) {
-      const answer = await this.read(pageToken, left);
-      const entries = answer.entries.slice(0, left).map((it) => new Entry(it));
-      yield { entries, revision: answer.atRevision, receipt: readReceipt(answer.receipt) };
-      if (answer.nextPageToken.length === 0) return;
+      const response = await this.read(pageToken, left);
+      const entries = response.entries.slice(0, left).map((item) => new Entry(item));
+      yield { entries, revision: response.atRevision, receipt: readReceipt(response.receipt) };
+      if (response.nextPageToken.length === 0) return;
       left -= entries.length;
-      pageToken = answer.nextPageToken;
+      pageToken = response.nextPageToken;
     }
   }
 }

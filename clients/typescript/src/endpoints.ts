@@ -1,20 +1,20 @@
 // Endpoint selection and health tracking.
 
 /** How long a failed endpoint is avoided while others are healthy. */
-const REST_MS = 1000;
+const AVOID_MS = 1000;
 
 /** The health of a client's endpoints, by index. */
 export class Endpoints {
-  readonly #restUntil: number[];
+  readonly #avoidUntil: number[];
   readonly #respondedAt: number[];
   #turn = 0;
-  #atHand = 0;
+  #sticky = 0;
 
   constructor(
     readonly addresses: readonly string[],
     private readonly clock: () => number = () => performance.now(),
   ) {
-    this.#restUntil = addresses.map(() => 0);
+    this.#avoidUntil = addresses.map(() => 0);
     this.#respondedAt = addresses.map(() => -Infinity);
   }
 
@@ -26,9 +26,9 @@ export class Endpoints {
   pick(visited: ReadonlySet<number>): number {
     const order = this.#from(this.#turn++ % this.count);
     return (
-      order.find((index) => !visited.has(index) && this.#isWell(index)) ??
+      order.find((index) => !visited.has(index) && this.#isHealthy(index)) ??
       order.find((index) => !visited.has(index)) ??
-      order.find((index) => this.#isWell(index)) ??
+      order.find((index) => this.#isHealthy(index)) ??
       order[0]
     );
   }
@@ -37,21 +37,21 @@ export class Endpoints {
    * Picks the same endpoint for as long as it is healthy, so that in the eventual store a write sees this client's
    * earlier writes.
    */
-  pickAtHand(visited: ReadonlySet<number>): number {
-    const found = this.#from(this.#atHand).find((index) => !visited.has(index) && this.#isWell(index));
+  pickSticky(visited: ReadonlySet<number>): number {
+    const found = this.#from(this.#sticky).find((index) => !visited.has(index) && this.#isHealthy(index));
     if (found === undefined) return this.pick(visited);
-    this.#atHand = found;
+    this.#sticky = found;
     return found;
   }
 
   /** Avoids the endpoint temporarily. */
-  rest(index: number): void {
-    this.#restUntil[index] = this.clock() + REST_MS;
+  markFailed(index: number): void {
+    this.#avoidUntil[index] = this.clock() + AVOID_MS;
   }
 
   /** Records that the endpoint served a request. */
-  isFine(index: number): void {
-    this.#restUntil[index] = 0;
+  markHealthy(index: number): void {
+    this.#avoidUntil[index] = 0;
     this.noteResponse(index);
   }
 
@@ -70,8 +70,8 @@ export class Endpoints {
     return this.#from(0).filter((index) => !visited.has(index));
   }
 
-  #isWell(index: number): boolean {
-    return this.#restUntil[index] <= this.clock();
+  #isHealthy(index: number): boolean {
+    return this.#avoidUntil[index] <= this.clock();
   }
 
   #from(first: number): number[] {

@@ -72,8 +72,8 @@ export function invalid(field: string, problem: string): QuorateError {
 }
 
 /** Returns the error for a request or watch that was aborted by its signal, or by closing the client. */
-export function ended(signal: AbortSignal | undefined, fate: Omit<ErrorDetails, "reason"> = {}): QuorateError {
+export function abortError(signal: AbortSignal | undefined, outcome: Omit<ErrorDetails, "reason"> = {}): QuorateError {
   return signal?.aborted
-    ? new QuorateError("the operation was aborted", { ...fate, reason: "ABORTED", cause: signal.reason })
-    : new QuorateError("the client is closed", { ...fate, reason: "CLOSED" });
+    ? new QuorateError("the operation was aborted", { ...outcome, reason: "ABORTED", cause: signal.reason })
+    : new QuorateError("the client is closed", { ...outcome, reason: "CLOSED" });
 }

@@ -5,7 +5,7 @@ import type { Effect, ErrorDetails } from "./errors.js";
 import { ErrorInfoSchema, RetryInfoSchema, StatusSchema } from "./proto/error_details_pb.js";
 
 // Transient errors: the same request may succeed later.
-const PASSING = new Set([
+const TRANSIENT = new Set([
   "NO_LEADER",
   "NO_MAJORITY",
   "NOT_CAUGHT_UP",
@@ -18,7 +18,7 @@ const PASSING = new Set([
   "HOLDERS_MISSING",
   "RANGE_MOVED",
 ]);
-const LASTING = new Set([
+const PERMANENT = new Set([
   "KEY_EMPTY",
   "KEY_TOO_LONG",
   "VALUE_TOO_LONG",
@@ -50,7 +50,7 @@ const LASTING = new Set([
   "NOT_IMPLEMENTED",
 ]);
 
-const PASSING_CODES = new Set([
+const TRANSIENT_CODES = new Set([
   status.UNAVAILABLE,
   status.DEADLINE_EXCEEDED,
   status.RESOURCE_EXHAUSTED,
@@ -66,7 +66,7 @@ const LOST_CODES = new Set([
   status.INTERNAL,
 ]);
 // Without error details, these mean that the request was rejected before it was processed.
-const HARMLESS_CODES = new Set([
+const NO_EFFECT_CODES = new Set([
   status.INVALID_ARGUMENT,
   status.NOT_FOUND,
   status.PERMISSION_DENIED,
@@ -82,7 +82,7 @@ const NOT_SENT = /^No connection established|^Name resolution failed|Waiting for
 const INSECURE = "Protocol not secure enough";
 
 /** An error returned by a server. */
-export interface Refusal extends ErrorDetails {
+export interface Rejection extends ErrorDetails {
   message: string;
   effect: Effect;
   isRetryable: boolean;
@@ -92,7 +92,7 @@ export interface Refusal extends ErrorDetails {
 export interface Failure {
   problem: string;
   /** The error that the server returned, if any. */
-  refusal?: Refusal;
+  rejection?: Rejection;
   /** False if the request never left this machine. */
   isSent: boolean;
   /** Whether the attempt might have succeeded with more time. */
@@ -101,47 +101,47 @@ export interface Failure {
 
 /** The effect of this attempt alone on the data. */
 export function effectOf(failure: Failure): Effect {
-  return failure.refusal?.effect ?? (failure.isSent ? "unknown" : "none");
+  return failure.rejection?.effect ?? (failure.isSent ? "unknown" : "none");
 }
 
 /** Whether another node might succeed: this one does not know the keyspace yet, or runs an older version. */
-export function isOneNodesView({ refusal }: Failure): boolean {
-  const views = ["KEYSPACE_NOT_FOUND", "NOT_IMPLEMENTED", "UNIMPLEMENTED"];
-  return refusal?.effect === "none" && views.includes(refusal.reason);
+export function isNodeSpecific({ rejection }: Failure): boolean {
+  const reasons = ["KEYSPACE_NOT_FOUND", "NOT_IMPLEMENTED", "UNIMPLEMENTED"];
+  return rejection?.effect === "none" && reasons.includes(rejection.reason);
 }
 
 /** Returns the more informative failure. An error from a server is more informative than no response. */
-export function tellingMore(before: Failure | undefined, now: Failure): Failure {
-  return before === undefined || weight(now) >= weight(before) ? now : before;
+export function moreInformative(before: Failure | undefined, now: Failure): Failure {
+  return before === undefined || priority(now) >= priority(before) ? now : before;
 }
 
 /** Classifies the error of a gRPC call. */
 export function readFailure(error: ServiceError): Failure {
-  const told = error.details || error.message;
-  const problem = told === INSECURE ? "the server requires TLS: set certsDir" : told;
+  const text = error.details || error.message;
+  const problem = text === INSECURE ? "the server requires TLS: set certsDir" : text;
   const isTimeout = error.code === status.DEADLINE_EXCEEDED || error.code === status.CANCELLED;
   const details = error.metadata?.get("grpc-status-details-bin")[0];
-  const refusal = details instanceof Uint8Array ? readRefusal(error.code, problem, details) : undefined;
-  if (refusal !== undefined) {
-    return { problem, refusal, isSent: true, isTimeout: refusal.reason === "TIMED_OUT" };
+  const rejection = details instanceof Uint8Array ? readRejection(error.code, problem, details) : undefined;
+  if (rejection !== undefined) {
+    return { problem, rejection, isSent: true, isTimeout: rejection.reason === "TIMED_OUT" };
   }
   if (LOST_CODES.has(error.code)) return { problem, isSent: !NOT_SENT.test(problem), isTimeout };
   // From a proxy, or from the gRPC library on either side.
-  const effect = HARMLESS_CODES.has(error.code) ? "none" : "unknown";
-  const isRetryable = PASSING_CODES.has(error.code);
+  const effect = NO_EFFECT_CODES.has(error.code) ? "none" : "unknown";
+  const isRetryable = TRANSIENT_CODES.has(error.code);
   const reason = status[error.code] ?? "UNKNOWN";
-  return { problem, refusal: { message: problem, reason, effect, isRetryable }, isSent: true, isTimeout: false };
+  return { problem, rejection: { message: problem, reason, effect, isRetryable }, isSent: true, isTimeout: false };
 }
 
-function weight(failure: Failure): number {
-  if (failure.refusal === undefined) return failure.isSent ? 1 : 0;
-  if (isOneNodesView(failure)) return 4;
+function priority(failure: Failure): number {
+  if (failure.rejection === undefined) return failure.isSent ? 1 : 0;
+  if (isNodeSpecific(failure)) return 4;
   return failure.isTimeout ? 2 : 3;
 }
 
 /** Returns undefined if the details are not from a Quorate node. */
-function readRefusal(code: status, message: string, bytes: Uint8Array): Refusal | undefined {
-  let refusal: Refusal | undefined;
+function readRejection(code: status, message: string, bytes: Uint8Array): Rejection | undefined {
+  let rejection: Rejection | undefined;
   let retryAfter: number | undefined;
   for (const detail of fromBinary(StatusSchema, bytes).details) {
     if (detail.typeUrl.endsWith("/google.rpc.RetryInfo")) {
@@ -151,17 +151,17 @@ function readRefusal(code: status, message: string, bytes: Uint8Array): Refusal 
     if (!detail.typeUrl.endsWith("/google.rpc.ErrorInfo")) continue;
     const info = fromBinary(ErrorInfoSchema, detail.value);
     const { effect, ...metadata } = info.metadata;
-    const isKnown = PASSING.has(info.reason) || LASTING.has(info.reason);
-    refusal = {
+    const isKnown = TRANSIENT.has(info.reason) || PERMANENT.has(info.reason);
+    rejection = {
       message,
       reason: info.reason || status[code],
       // Treat a missing or unrecognized effect as unknown.
       effect: effect === "none" || effect === "applied" ? effect : "unknown",
       // For a reason added by a later version, fall back to the status code.
-      isRetryable: isKnown ? PASSING.has(info.reason) : PASSING_CODES.has(code),
+      isRetryable: isKnown ? TRANSIENT.has(info.reason) : TRANSIENT_CODES.has(code),
       handle: metadata.handle,
       metadata,
     };
   }
-  return refusal && { ...refusal, retryAfter };
+  return rejection && { ...rejection, retryAfter };
 }

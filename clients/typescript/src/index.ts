@@ -1,5 +1,5 @@
 // Client for Quorate, a distributed key-value store with per-request consistency levels. Start with `connect`.
-export type { Deleted, Entry, Got, Receipt, ScanPage, Swapped, Written } from "./answers.js";
+export type { Deleted, Entry, Got, Receipt, ScanPage, Swapped, Written } from "./responses.js";
 export {
   type Client,
   type CompareAndSetOptions,

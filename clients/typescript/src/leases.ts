@@ -16,14 +16,14 @@ import { type Data, data, ttlMillis } from "./values.js";
 import type { Watch } from "./watch.js";
 
 /** A lease is renewed this many times per TTL. */
-const RENEW_PARTS = 3;
+const RENEWALS_PER_TTL = 3;
 /** The delay before retrying a failed keep-alive. */
-const RENEW_PAUSE_MS = 100;
+const RENEW_RETRY_MS = 100;
 /** The interval between checks for whether this machine was suspended. */
-const LOOK_MS = 1000;
+const SUSPEND_CHECK_MS = 1000;
 const LOCK_TTL_MS_DEFAULT = 10_000;
 /** A waiter is notified when the lock is released, but also polls at this interval. */
-const ASK_AGAIN_MS = 2000;
+const LOCK_POLL_MS = 2000;
 
 const started = uptime() * 1000 - performance.now();
 let suspended = 0;
@@ -41,7 +41,7 @@ function now(): number {
 /** A lease that is renewed in the background. Created by `Client.lease`. It does not keep the process running. */
 export class Lease {
   readonly #lost = new AbortController();
-  #livesUntil: number;
+  #expiresAt: number;
 
   private constructor(
     private readonly link: Link,
@@ -50,24 +50,24 @@ export class Lease {
     readonly id: bigint,
     /** The time to live after each keep-alive, in milliseconds. */
     readonly ttl: number,
-    asked: number,
+    requestedAt: number,
   ) {
     // Measure from before the request was sent, so that the lease is certain to be valid until then.
-    this.#livesUntil = asked + ttl;
-    void this.#keep(asked + ttl / RENEW_PARTS);
+    this.#expiresAt = requestedAt + ttl;
+    void this.#keepAlive(requestedAt + ttl / RENEWALS_PER_TTL);
   }
 
   /** @internal */
   static async grant(link: Link, keyspace: string, ttl: number, signal?: AbortSignal): Promise<Lease> {
-    const asked = now();
+    const requestedAt = now();
     const request = { keyspace, ttlMs: ttlMillis(ttl) };
     const { id, ttlMs } = await link.run(Service.method.grant, request, { signal });
-    return new Lease(link, keyspace, id, Number(ttlMs), asked);
+    return new Lease(link, keyspace, id, Number(ttlMs), requestedAt);
   }
 
   /** Aborted, with a reason, when the lease can no longer be relied on. Pass it to requests that need the lease. */
   get signal(): AbortSignal {
-    if (now() >= this.#livesUntil) this.#lose("no keep-alive succeeded in time");
+    if (now() >= this.#expiresAt) this.#lose("no keep-alive succeeded in time");
     return this.#lost.signal;
   }
 
@@ -91,25 +91,25 @@ export class Lease {
   }
 
   /** Renews the lease until it is lost or revoked. */
-  async #keep(renewAt: number): Promise<void> {
+  async #keepAlive(renewAt: number): Promise<void> {
     const options = { signal: this.#lost.signal, ref: false };
     while (!this.signal.aborted) {
       if (now() < renewAt) {
-        await pause(Math.min(LOOK_MS, renewAt - now()), undefined, options).catch(() => {});
+        await pause(Math.min(SUSPEND_CHECK_MS, renewAt - now()), undefined, options).catch(() => {});
         continue;
       }
       const sent = now();
-      const timeout = Math.max(1, Math.min(this.#livesUntil - sent, this.link.settings.timeout));
+      const timeout = Math.max(1, Math.min(this.#expiresAt - sent, this.link.settings.timeout));
       const request = { keyspace: this.keyspace, ids: [this.id] };
       try {
         const { kept } = await this.link.run(Service.method.renew, request, { timeout, signal: options.signal });
         const ttl = Number(kept[0].ttlMs);
         if (ttl === 0) this.#lose("it was revoked, or has expired");
-        this.#livesUntil = sent + ttl;
-        renewAt = sent + this.ttl / RENEW_PARTS;
+        this.#expiresAt = sent + ttl;
+        renewAt = sent + this.ttl / RENEWALS_PER_TTL;
       } catch (error) {
         if ((error as QuorateError).reason === "CLOSED") this.#lose("the client is closed");
-        renewAt = now() + RENEW_PAUSE_MS;
+        renewAt = now() + RENEW_RETRY_MS;
       }
     }
   }
@@ -147,11 +147,11 @@ export class Lock {
     const until = performance.now() + wait;
     const lease = await client.lease(ttl, { signal });
     let watch: Watch | undefined;
-    let told: Promise<void> | undefined;
+    let nextEvent: Promise<void> | undefined;
     try {
       for (;;) {
-        const taken = await client.compareAndSet(key, value, { absent: true, lease, signal });
-        if (taken.succeeded) return new Lock(link, client.keyspaceName, key, lease, taken.revision);
+        const swapped = await client.compareAndSet(key, value, { absent: true, lease, signal });
+        if (swapped.succeeded) return new Lock(link, client.keyspaceName, key, lease, swapped.revision);
         const left = until - performance.now();
         if (left <= 0) {
           const message = `failed to acquire the lock within ${wait} ms`;
@@ -162,10 +162,10 @@ export class Lock {
           watch = await client.watch("", { key, signal });
           continue;
         }
-        told ??= watch.next().then(() => {
-          told = undefined;
+        nextEvent ??= watch.next().then(() => {
+          nextEvent = undefined;
         });
-        await Promise.race([told, pause(Math.min(left, jittered(ASK_AGAIN_MS)), undefined, { ref: false })]);
+        await Promise.race([nextEvent, pause(Math.min(left, jittered(LOCK_POLL_MS)), undefined, { ref: false })]);
       }
     } catch (error) {
       // Report the original error. If revoking fails, the lease expires later.

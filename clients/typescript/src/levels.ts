@@ -90,10 +90,10 @@ function wholeMillis(text: string): number {
 }
 
 function durationText(millis: number): string {
-  const unit = (["d", "h", "m", "s"] as const).find((it) => millis % UNITS_MS[it] === 0) ?? "ms";
+  const unit = (["d", "h", "m", "s"] as const).find((item) => millis % UNITS_MS[item] === 0) ?? "ms";
   return `${millis / UNITS_MS[unit]}${unit}`;
 }
 
 function nameOf<T>(names: ReadonlyMap<string, T>, value: T): string | undefined {
-  return [...names].find((it) => it[1] === value)?.[0];
+  return [...names].find((item) => item[1] === value)?.[0];
 }

@@ -8,23 +8,23 @@ import {
   type MessageShape,
 } from "@bufbuild/protobuf";
 import type { ServiceError } from "@grpc/grpc-js";
-import { Errand, Known } from "./attempts.js";
+import { RetryState, SharedState } from "./attempts.js";
 import { Endpoints } from "./endpoints.js";
 import { readFailure } from "./failures.js";
 import { FROZEN, Liveness } from "./liveness.js";
 import type { Settings } from "./options.js";
 import type { Receipt } from "./proto/quorate/v1/kv_pb.js";
-import { Wires } from "./wires.js";
+import { Transport } from "./transport.js";
 
-export type Answer<O extends DescMessage> = MessageShape<O> & { receipt?: Receipt };
+export type RpcResponse<O extends DescMessage> = MessageShape<O> & { receipt?: Receipt };
 
 export class Link {
-  readonly wires: Wires;
-  readonly known: Known;
+  readonly transport: Transport;
+  readonly shared: SharedState;
 
   constructor(readonly settings: Settings) {
-    this.wires = new Wires(settings);
-    this.known = new Known(new Endpoints(settings.endpoints));
+    this.transport = new Transport(settings);
+    this.shared = new SharedState(new Endpoints(settings.endpoints));
   }
 
   /** Sends a request, and retries until it succeeds, fails permanently or times out. */
@@ -32,28 +32,28 @@ export class Link {
     method: DescMethodUnary<I, O>,
     request: MessageInitShape<I>,
     { timeout = this.settings.timeout, signal }: { timeout?: number; signal?: AbortSignal } = {},
-  ): Promise<Answer<O>> {
-    const errand = new Errand(this.known, method, create(method.input, request), timeout);
+  ): Promise<RpcResponse<O>> {
+    const retry = new RetryState(this.shared, method, create(method.input, request), timeout);
     try {
-      while (!this.wires.isEnded(signal)) {
-        const { index, timeout } = errand.begin();
+      while (!this.transport.isEnded(signal)) {
+        const { index, timeout } = retry.begin();
         let liveness: Liveness | undefined;
         try {
-          const call = this.wires.call(index, method, errand.bytes, timeout, signal);
-          liveness = new Liveness(this.wires, this.known.endpoints, errand.target(), call.cancel);
-          const answer = (await call.answer.finally(() => liveness?.stop())) as Answer<O>;
-          errand.answered(answer.receipt);
-          return answer;
+          const call = this.transport.call(index, method, retry.bytes, timeout, signal);
+          liveness = new Liveness(this.transport, this.shared.endpoints, retry.target(), call.cancel);
+          const response = (await call.response.finally(() => liveness?.stop())) as RpcResponse<O>;
+          retry.succeeded(response.receipt);
+          return response;
         } catch (error) {
           const failure = liveness?.isFrozen ? FROZEN : readFailure(error as ServiceError);
-          if (this.wires.isEnded(signal)) throw errand.ended(signal, failure);
+          if (this.transport.isEnded(signal)) throw retry.abortError(signal, failure);
           // If the signal interrupts the delay, the loop condition ends the request.
-          await pause(errand.failed(failure), undefined, { signal }).catch(() => {});
+          await pause(retry.failed(failure), undefined, { signal }).catch(() => {});
         }
       }
-      throw errand.ended(signal);
+      throw retry.abortError(signal);
     } finally {
-      errand.close();
+      retry.close();
     }
   }
 }

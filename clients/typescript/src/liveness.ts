@@ -4,7 +4,7 @@
 // unanswered while another endpoint answers one.
 import type { Endpoints } from "./endpoints.js";
 import type { Failure } from "./failures.js";
-import type { Wires } from "./wires.js";
+import type { Transport } from "./transport.js";
 
 /**
  * The probe delay is how long an attempt waits before its endpoint is sent a health check, and how long the endpoint
@@ -38,7 +38,7 @@ export class Liveness {
   readonly #probes: { cancel(): void }[] = [];
 
   constructor(
-    private readonly wires: Wires,
+    private readonly transport: Transport,
     private readonly endpoints: Endpoints,
     private readonly target: Target,
     private readonly abandon: () => void,
@@ -75,8 +75,8 @@ export class Liveness {
   }
 
   #probe(index: number, done: (hasResponded: boolean) => void): void {
-    if (this.wires.isEnded()) return;
-    const probe = this.wires.probe(index, (hasResponded) => {
+    if (this.transport.isEnded()) return;
+    const probe = this.transport.probe(index, (hasResponded) => {
       if (hasResponded) this.endpoints.noteResponse(index);
       if (this.#probes.includes(probe)) done(hasResponded);
     });

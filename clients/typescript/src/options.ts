@@ -59,7 +59,7 @@ export function readOptions(options: ConnectOptions, env: NodeJS.ProcessEnv = pr
   const credentials = certsDir === undefined ? undefined : readCredentials(certsDir, options.user || env.QUORATE_USER);
   return {
     endpoints: checkEndpoints(
-      addresses.map((it) => it.trim()),
+      addresses.map((item) => item.trim()),
       credentials !== undefined,
     ),
     keyspace: checkKeyspace(options.keyspace ?? (env.QUORATE_KEYSPACE || "default")),
@@ -102,14 +102,14 @@ function bearer(accessToken: string | undefined): Metadata {
   return metadata;
 }
 
-function readCredentials(folder: string, user: string | undefined): ChannelCredentials {
+function readCredentials(dir: string, user: string | undefined): ChannelCredentials {
   try {
-    const ca = readFileSync(join(folder, "ca.crt"));
-    const name = user || onlyUser(folder);
+    const ca = readFileSync(join(dir, "ca.crt"));
+    const name = user || onlyUser(dir);
     if (name === undefined) return ChannelCredentials.createSsl(ca);
-    const key = join(folder, `client.${name}.key`);
+    const key = join(dir, `client.${name}.key`);
     checkSecret(key);
-    return ChannelCredentials.createSsl(ca, readFileSync(key), readFileSync(join(folder, `client.${name}.crt`)));
+    return ChannelCredentials.createSsl(ca, readFileSync(key), readFileSync(join(dir, `client.${name}.crt`)));
   } catch (error) {
     if (error instanceof QuorateError) throw error;
     throw invalid("certsDir", (error as Error).message);
@@ -117,10 +117,10 @@ function readCredentials(folder: string, user: string | undefined): ChannelCrede
 }
 
 /** Returns the only user with a certificate in the directory, or undefined if there is none. */
-function onlyUser(folder: string): string | undefined {
-  const users = readdirSync(folder).flatMap((file) => /^client\.(.+)\.crt$/.exec(file)?.[1] ?? []);
+function onlyUser(dir: string): string | undefined {
+  const users = readdirSync(dir).flatMap((file) => /^client\.(.+)\.crt$/.exec(file)?.[1] ?? []);
   if (users.length > 1) {
-    throw invalid("user", `${folder} has certificates for several users: ${users.sort().join(", ")}; set user`);
+    throw invalid("user", `${dir} has certificates for several users: ${users.sort().join(", ")}; set user`);
   }
   return users[0];
 }

@@ -12,7 +12,7 @@ export class Identity {
   #client = 0n;
   #next = 1n;
   #oldest = 1n;
-  readonly #onTheirWay = new Set<bigint>();
+  readonly #inFlight = new Set<bigint>();
   /** The highest revision in any response. It keeps a slow local clock from making a request ID look too old. */
   #newestSeen = 0n;
 
@@ -21,25 +21,25 @@ export class Identity {
   }
 
   /** Allocates the ID of a new write. Release it with `finish`. */
-  nameWrite(): RequestId {
+  allocate(): RequestId {
     if (this.#next - this.#oldest >= SEQUENCE_SPREAD_MAX) this.#begin();
     const sequence = this.#next++;
-    this.#onTheirWay.add(sequence);
+    this.#inFlight.add(sequence);
     const now = BigInt(Date.now()) * 1000n;
     const firstTried = now > this.#newestSeen ? now : this.#newestSeen;
     return { client: this.#client, sequence, firstTried };
   }
 
   /** Marks a write as no longer in flight. */
-  finish(name: RequestId): void {
-    if (name.client !== this.#client) return; // The client ID has been retired.
-    this.#onTheirWay.delete(name.sequence);
-    while (this.#oldest < this.#next && !this.#onTheirWay.has(this.#oldest)) this.#oldest++;
+  finish(id: RequestId): void {
+    if (id.client !== this.#client) return; // The client ID has been retired.
+    this.#inFlight.delete(id.sequence);
+    while (this.#oldest < this.#next && !this.#inFlight.has(this.#oldest)) this.#oldest++;
   }
 
   /** Another process may share the client ID of this write: later writes get a new one. */
-  retire(name: RequestId): void {
-    if (name.client === this.#client) this.#begin();
+  retire(id: RequestId): void {
+    if (id.client === this.#client) this.#begin();
   }
 
   /** Records a revision from a response. */
@@ -51,6 +51,6 @@ export class Identity {
     // Mix in the time, because clones of a VM may share their RNG state. 0 is reserved for "no client".
     this.#client = (randomBytes(8).readBigUInt64LE() ^ process.hrtime.bigint()) || 1n;
     this.#next = this.#oldest = 1n;
-    this.#onTheirWay.clear();
+    this.#inFlight.clear();
   }
 }

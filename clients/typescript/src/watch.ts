@@ -2,17 +2,17 @@
 import { setTimeout as pause } from "node:timers/promises";
 import { create, type MessageInitShape, type MessageShape, toBinary } from "@bufbuild/protobuf";
 import type { ClientReadableStream, ServiceError } from "@grpc/grpc-js";
-import { Entry } from "./answers.js";
-import { backoff, jittered, type Known, noAnswer, RETRY_AFTER_MS_MAX } from "./attempts.js";
-import { ended, QuorateError } from "./errors.js";
-import { type Failure, isOneNodesView, readFailure, tellingMore } from "./failures.js";
+import { Entry } from "./responses.js";
+import { backoff, jittered, type SharedState, noResponse, RETRY_AFTER_MS_MAX } from "./attempts.js";
+import { abortError, QuorateError } from "./errors.js";
+import { type Failure, isNodeSpecific, readFailure, moreInformative } from "./failures.js";
 import { FROZEN, Liveness } from "./liveness.js";
 import * as wire from "./proto/quorate/v1/watch_pb.js";
 import { type Data, data } from "./values.js";
-import type { Wires } from "./wires.js";
+import type { Transport } from "./transport.js";
 
 /** A stream without messages for this long is considered broken. The server reports progress every 5 s. */
-const SILENCE_MS_MAX = 20_000;
+const IDLE_MS_MAX = 20_000;
 
 /** A watch's position in one range. */
 export interface WatchPosition {
@@ -52,7 +52,7 @@ export class WatchEvent {
     this.kind = event.kind === wire.WatchEvent_Kind.DELETE ? "delete" : "put";
     this.entry = new Entry(event.entry!);
     this.previous = event.previous && new Entry(event.previous);
-    this.siblings = event.siblings.map((it) => new Entry(it));
+    this.siblings = event.siblings.map((item) => new Entry(item));
   }
 
   /** The key as text. Throws a TypeError if it is not UTF-8. */
@@ -76,7 +76,7 @@ type Message = MessageShape<typeof wire.WatchResponseSchema>;
  * keyspace retains history.
  */
 export class Watch implements AsyncIterableIterator<WatchEvent> {
-  readonly #course: Course;
+  readonly #state: WatchState;
   readonly #events: AsyncGenerator<WatchEvent, void, void>;
   #stream: ClientReadableStream<Message> | undefined;
   #messages: AsyncIterator<Message> | undefined;
@@ -84,23 +84,23 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
   #isClosed = false;
 
   private constructor(
-    private readonly wires: Wires,
-    course: Course,
+    private readonly transport: Transport,
+    state: WatchState,
     private readonly signal: AbortSignal | undefined,
   ) {
-    this.#course = course;
+    this.#state = state;
     this.#events = this.#follow();
     signal?.addEventListener("abort", this.#cancel);
   }
 
   /** @internal Resolves once a server has accepted the watch. The first message has the start positions. */
   static async begin(
-    wires: Wires,
-    known: Known,
+    transport: Transport,
+    shared: SharedState,
     keyspace: string,
     prefix: Data,
     options: WatchOptions,
-    patience: number,
+    timeout: number,
   ): Promise<Watch> {
     const request = {
       keyspace,
@@ -111,14 +111,14 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
       fromRevision: options.from,
       previous: options.previous,
     };
-    const watch = new Watch(wires, new Course(known, request, options.positions ?? []), options.signal);
+    const watch = new Watch(transport, new WatchState(shared, request, options.positions ?? []), options.signal);
     try {
-      watch.#first = await watch.#receive(patience);
+      watch.#first = await watch.#receive(timeout);
     } catch (error) {
       watch.close();
       throw error;
     }
-    watch.#positions = watch.#course.positions();
+    watch.#positions = watch.#state.positions();
     return watch;
   }
 
@@ -171,7 +171,7 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
           if (this.#isClosed) return;
           yield event;
         }
-        this.#positions = this.#course.positions();
+        this.#positions = this.#state.positions();
         events = await this.#receive();
       }
     } finally {
@@ -180,44 +180,44 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
   }
 
   /** Receives the next message from any endpoint, retrying for at most `timeout` milliseconds. */
-  async #receive(patience = Infinity): Promise<WatchEvent[]> {
-    this.#course.seek();
+  async #receive(timeout = Infinity): Promise<WatchEvent[]> {
+    this.#state.resetRetries();
     while (!this.#isClosed) {
-      if (this.wires.isEnded(this.signal)) throw ended(this.signal);
-      const failure = await this.#read(Math.min(SILENCE_MS_MAX, patience));
+      if (this.transport.isEnded(this.signal)) throw abortError(this.signal);
+      const failure = await this.#read(Math.min(IDLE_MS_MAX, timeout));
       if (Array.isArray(failure)) return failure;
       this.#messages = undefined;
       this.#cancel();
-      if (this.#isClosed || this.wires.isEnded(this.signal)) continue;
-      await pause(this.#course.failed(failure, patience), undefined, { signal: this.signal }).catch(() => {});
+      if (this.#isClosed || this.transport.isEnded(this.signal)) continue;
+      await pause(this.#state.failed(failure, timeout), undefined, { signal: this.signal }).catch(() => {});
     }
     return [];
   }
 
   /** Returns the events of the stream's next message, or the failure. */
-  async #read(silenceMax: number): Promise<WatchEvent[] | Failure> {
+  async #read(idleMax: number): Promise<WatchEvent[] | Failure> {
     // After the first message, HTTP/2 keep-alives detect a frozen endpoint.
     let liveness: Liveness | undefined;
     if (this.#messages === undefined) {
-      const { index, request } = this.#course.begin();
-      this.#stream = this.wires.stream(index, wire.Watch.method.watch, request);
+      const { index, request } = this.#state.begin();
+      this.#stream = this.transport.stream(index, wire.Watch.method.watch, request);
       this.#messages = this.#stream[Symbol.asyncIterator]();
-      const target = { index, alternatives: this.#course.alternatives(), left: silenceMax };
-      liveness = new Liveness(this.wires, this.#course.known.endpoints, target, this.#cancel);
+      const target = { index, alternatives: this.#state.alternatives(), left: idleMax };
+      liveness = new Liveness(this.transport, this.#state.shared.endpoints, target, this.#cancel);
     }
-    let isSilent = false;
+    let isIdle = false;
     const timer = setTimeout(() => {
-      isSilent = true;
+      isIdle = true;
       this.#cancel();
-    }, silenceMax);
+    }, idleMax);
     try {
-      const { done, value } = await this.#messages.next();
-      if (!done) return this.#course.take(value);
+      const next = await this.#messages.next();
+      if (!next.done) return this.#state.recordMessage(next.value);
       return { problem: "the stream ended", isSent: true, isTimeout: false };
     } catch (error) {
       if (liveness?.isFrozen) return FROZEN;
-      const problem = `no message within ${silenceMax / 1000} s`;
-      return isSilent ? { problem, isSent: true, isTimeout: true } : readFailure(error as ServiceError);
+      const problem = `no message within ${idleMax / 1000} s`;
+      return isIdle ? { problem, isSent: true, isTimeout: true } : readFailure(error as ServiceError);
     } finally {
       clearTimeout(timer);
       liveness?.stop();
@@ -229,33 +229,33 @@ export class Watch implements AsyncIterableIterator<WatchEvent> {
  * The state of a watch across streams. Each message advances the positions, and a new stream resumes after them, so no
  * event is lost or duplicated.
  */
-class Course {
+class WatchState {
   readonly #positions = new Map<bigint, WatchPosition>();
   readonly #visited = new Set<number>();
   #index = 0;
   #since = 0;
   #failures = 0;
-  #told: Failure | undefined;
+  #bestFailure: Failure | undefined;
 
   constructor(
-    readonly known: Known,
+    readonly shared: SharedState,
     private readonly request: MessageInitShape<typeof wire.WatchRequestSchema>,
     positions: readonly WatchPosition[],
   ) {
-    for (const it of positions) this.#positions.set(it.range, it);
+    for (const item of positions) this.#positions.set(item.range, item);
   }
 
   /** Resets the retry state before waiting for the next message. */
-  seek(): void {
+  resetRetries(): void {
     this.#since = performance.now();
     this.#visited.clear();
     this.#failures = 0;
-    this.#told = undefined;
+    this.#bestFailure = undefined;
   }
 
   /** Returns the endpoint index and request for the next stream. */
   begin(): { index: number; request: Uint8Array } {
-    this.#index = this.known.endpoints.pick(this.#visited);
+    this.#index = this.shared.endpoints.pick(this.#visited);
     this.#visited.add(this.#index);
     const request = create(wire.WatchRequestSchema, {
       ...this.request,
@@ -266,40 +266,40 @@ class Course {
 
   /** The endpoints that have not been tried since the last message. */
   alternatives(): number[] {
-    return this.known.endpoints.others(this.#visited);
+    return this.shared.endpoints.others(this.#visited);
   }
 
   /** Advances the positions and returns the message's events. */
-  take(message: Message): WatchEvent[] {
-    this.known.endpoints.isFine(this.#index);
+  recordMessage(message: Message): WatchEvent[] {
+    this.shared.endpoints.markHealthy(this.#index);
     for (const { range, revision, key } of message.positions) this.#positions.set(range, { range, revision, key });
-    return message.events.map((it) => new WatchEvent(it));
+    return message.events.map((item) => new WatchEvent(item));
   }
 
   /**
    * Returns the delay before the next stream, in milliseconds. Throws the final error if the failure is permanent or
    * the timeout has expired.
    */
-  failed(failure: Failure, patience: number): number {
-    const { endpoints } = this.known;
-    const { refusal } = failure;
+  failed(failure: Failure, timeout: number): number {
+    const { endpoints } = this.shared;
+    const { rejection } = failure;
     this.#failures++;
-    this.#told = tellingMore(this.#told, failure);
+    this.#bestFailure = moreInformative(this.#bestFailure, failure);
     const hasUntried = this.#visited.size < endpoints.count;
-    let longest = backoff(this.#failures - 1);
-    if (refusal !== undefined) {
-      if (hasUntried && isOneNodesView(failure)) return 0;
-      if (!refusal.isRetryable) throw this.#error(failure);
-      longest = Math.min(refusal.retryAfter ?? longest, RETRY_AFTER_MS_MAX);
+    let maxDelay = backoff(this.#failures - 1);
+    if (rejection !== undefined) {
+      if (hasUntried && isNodeSpecific(failure)) return 0;
+      if (!rejection.isRetryable) throw this.#error(failure);
+      maxDelay = Math.min(rejection.retryAfter ?? maxDelay, RETRY_AFTER_MS_MAX);
     }
-    endpoints.rest(this.#index);
+    endpoints.markFailed(this.#index);
     if (!hasUntried) {
       this.#visited.clear();
-      if (isOneNodesView(this.#told)) throw this.#error(this.#told);
+      if (isNodeSpecific(this.#bestFailure)) throw this.#error(this.#bestFailure);
     }
-    if (performance.now() + longest - this.#since >= patience) throw this.#error(this.#told);
+    if (performance.now() + maxDelay - this.#since >= timeout) throw this.#error(this.#bestFailure);
     // Another endpoint may be healthy, so try it immediately.
-    return hasUntried && this.#failures === 1 ? 0 : jittered(longest);
+    return hasUntried && this.#failures === 1 ? 0 : jittered(maxDelay);
   }
 
   /** Returns the positions after the last message. */
@@ -307,9 +307,9 @@ class Course {
     return [...this.#positions.values()];
   }
 
-  #error({ refusal, problem }: Failure): QuorateError {
-    const fate = { effect: "none", attempts: this.#failures } as const;
-    if (refusal !== undefined) return new QuorateError(refusal.message, { ...refusal, ...fate });
-    return noAnswer(problem, performance.now() - this.#since, this.known.endpoints, fate);
+  #error({ rejection, problem }: Failure): QuorateError {
+    const outcome = { effect: "none", attempts: this.#failures } as const;
+    if (rejection !== undefined) return new QuorateError(rejection.message, { ...rejection, ...outcome });
+    return noResponse(problem, performance.now() - this.#since, this.shared.endpoints, outcome);
   }
 }

@@ -12,7 +12,7 @@ const READY_MS_MAX = 60_000;
 /** The server binary: $QUORATE, or else the one built by cargo, if any. */
 export const program = process.env.QUORATE
   ? resolve(process.env.QUORATE)
-  : ["release", "debug"].map((it) => join(ROOT, "target", it, "quorate")).find(existsSync);
+  : ["release", "debug"].map((item) => join(ROOT, "target", item, "quorate")).find(existsSync);
 
 /** The reason for skipping tests that need a cluster, or false. */
 export const skip = program === undefined && "no server binary: set QUORATE or run `cargo build`";
@@ -28,7 +28,7 @@ interface Ready {
 
 export class Cluster {
   private constructor(
-    private readonly folder: string,
+    private readonly dir: string,
     private readonly process: ChildProcess,
     readonly ready: Ready,
   ) {}
@@ -39,28 +39,28 @@ export class Cluster {
 
   /** Starts a cluster. Extra arguments go to `quorate dev`. */
   static async start(...args: string[]): Promise<Cluster> {
-    const folder = mkdtempSync(join(tmpdir(), "quorate-typescript-"));
-    const [readyFile, logFile] = [join(folder, "ready.json"), join(folder, "log")];
+    const dir = mkdtempSync(join(tmpdir(), "quorate-typescript-"));
+    const [readyFile, logFile] = [join(dir, "ready.json"), join(dir, "log")];
     const log = openSync(logFile, "w");
-    const all = ["dev", "--port", "0", "--dir", join(folder, "data"), "--ready-file", readyFile, ...args];
+    const all = ["dev", "--port", "0", "--dir", join(dir, "data"), "--ready-file", readyFile, ...args];
     const child = spawn(program!, all, { stdio: ["ignore", log, log] });
     const stopped = () => child.kill("SIGINT");
     process.once("exit", stopped);
     child.once("exit", () => process.off("exit", stopped));
-    const giveUpAt = Date.now() + READY_MS_MAX;
+    const deadline = Date.now() + READY_MS_MAX;
     while (!existsSync(readyFile)) {
-      if (child.exitCode !== null || Date.now() > giveUpAt) {
+      if (child.exitCode !== null || Date.now() > deadline) {
         child.kill("SIGINT");
         throw new Error(`the cluster did not become ready: ${readFileSync(logFile, "utf8")}`);
       }
       await pause(20);
     }
-    return new Cluster(folder, child, JSON.parse(readFileSync(readyFile, "utf8")));
+    return new Cluster(dir, child, JSON.parse(readFileSync(readyFile, "utf8")) as Ready);
   }
 
   /** Kills a node with SIGKILL. */
   killNode(id: number): void {
-    process.kill(this.ready.nodes.find((it) => it.id === id)!.pid, "SIGKILL");
+    process.kill(this.ready.nodes.find((item) => item.id === id)!.pid, "SIGKILL");
   }
 
   /** Runs a `quorate` command against the cluster. */
@@ -76,6 +76,6 @@ export class Cluster {
     const again = setInterval(() => this.process.kill("SIGINT"), 200);
     if (this.process.exitCode === null) await exited;
     clearInterval(again);
-    rmSync(this.folder, { recursive: true, force: true });
+    rmSync(this.dir, { recursive: true, force: true });
   }
 }

@@ -40,7 +40,7 @@ describe("a cluster", { skip }, () => {
     await cluster?.stop();
   });
 
-  test("what is put is got, until it is deleted", async () => {
+  test("put get and delete", async () => {
     const written = await client.put("k", "ü");
     const got = await client.get("k");
     assert.deepEqual([got.text, got.value, got.revision], ["ü", new Uint8Array([0xc3, 0xbc]), written.revision]);
@@ -59,14 +59,14 @@ describe("a cluster", { skip }, () => {
     assert.equal((await client.get("empty")).text, "");
   });
 
-  test("a key goes when its time has come", async () => {
+  test("TTL sets the expiry time", async () => {
     const before = Date.now();
     await client.put("brief", "x", { ttl: 60_000 });
     const { expiresAt } = await client.get("brief");
     assert.ok(expiresAt && Math.abs(expiresAt.getTime() - before - 60_000) < 10_000);
   });
 
-  test("a compare-and-set writes only what is as expected", async () => {
+  test("compare and set writes only on a match", async () => {
     const first = await client.compareAndSet("cas", "1", { absent: true });
     assert.equal(first.succeeded, true);
     const second = await client.compareAndSet("cas", "2", { absent: true });
@@ -84,7 +84,7 @@ describe("a cluster", { skip }, () => {
     let pages = 0;
     for await (const page of client.scan("scan/").pages()) {
       pages++;
-      found.push(...page.entries.map((it) => it.keyText));
+      found.push(...page.entries.map((item) => item.keyText));
       assert.equal(page.receipt.level, "linearizable");
     }
     assert.deepEqual(found, keys);
@@ -96,7 +96,7 @@ describe("a cluster", { skip }, () => {
     assert.deepEqual(await textsOf(client.scan("scan/", { limit: 0 })), []);
   });
 
-  test("a session sees what it has written, at any level, also in another process", async () => {
+  test("session reads its own writes at any level and can be resumed", async () => {
     const session = client.session();
     for (let number = 0; number < 10; number++) {
       await session.put("mine", String(number), { level: number % 2 ? "eventual:one" : "linearizable" });
@@ -107,18 +107,18 @@ describe("a cluster", { skip }, () => {
     await assert.rejects(client.session(new Uint8Array([9])).get("mine"), { reason: "TOKEN_INVALID" });
   });
 
-  test("what did not see each other stands side by side", async () => {
+  test("concurrent values are siblings until merged", async () => {
     await client.put("title", "A", { level: "eventual:quorum" });
     await client.put("title", "B", { level: "eventual:quorum", context: new Uint8Array() });
     const got = await client.get("title", { level: "eventual:quorum" });
-    assert.deepEqual([got.text, ...got.siblings.map((it) => it.text)].sort(), ["A", "B"]);
+    assert.deepEqual([got.text, ...got.siblings.map((item) => item.text)].sort(), ["A", "B"]);
     const { context } = got.receipt;
     await client.put("title", "C", { level: "eventual:quorum", context });
     const merged = await client.get("title", { level: "eventual:quorum" });
     assert.deepEqual([merged.text, merged.siblings], ["C", []]);
   });
 
-  test("a watch tells all that happens once it has begun", async () => {
+  test("watch delivers all events after it starts", async () => {
     const watch = await client.watch("watch/", { previous: true });
     const first = await client.put("watch/a", "1");
     await client.put("watch/a", "2");
@@ -126,7 +126,7 @@ describe("a cluster", { skip }, () => {
     await client.delete("watch/a");
     const events = await take(watch, 3);
     assert.deepEqual(
-      events.map((it) => [it.kind, it.keyText, it.text, it.previous?.text]),
+      events.map((item) => [item.kind, item.keyText, item.text, item.previous?.text]),
       [
         ["put", "watch/a", "1", undefined],
         ["put", "watch/a", "2", "1"],
@@ -139,13 +139,13 @@ describe("a cluster", { skip }, () => {
 
     const later = await client.watch("", { key: "watch/a", from: first.revision });
     assert.deepEqual(
-      (await take(later, 3)).map((it) => it.text),
+      (await take(later, 3)).map((item) => item.text),
       ["1", "2", undefined],
     );
     later.close();
   });
 
-  test("a watch goes on where another one has ended", async () => {
+  test("watch resumes from saved positions", async () => {
     const first = await client.watch("on/");
     const { positions } = first;
     first.close();
@@ -158,7 +158,7 @@ describe("a cluster", { skip }, () => {
     assert.equal((await second.next()).done, true, "leaving the loop closes the watch");
   });
 
-  test("a watch says why it cannot begin or go on", async () => {
+  test("watch reports why it cannot start or continue", async () => {
     await assert.rejects(client.keyspace("nowhere").watch(), { reason: "KEYSPACE_NOT_FOUND" });
     const controller = new AbortController();
     const watch = await client.watch("quiet/", { signal: controller.signal });
@@ -168,7 +168,7 @@ describe("a cluster", { skip }, () => {
     await assert.rejects(client.watch("quiet/", { signal: controller.signal }), { reason: "ABORTED" });
   });
 
-  test("a lease is kept alive, and takes its keys along when it ends", async () => {
+  test("lease is kept alive and revoking it deletes its keys", async () => {
     const lease = await client.lease(1000);
     await client.put("leased", "x", { lease });
     await pause(1500);
@@ -179,14 +179,14 @@ describe("a cluster", { skip }, () => {
     await lease.revoke();
   });
 
-  test("a lease that others have revoked is noticed", async () => {
+  test("lease revoked by another client is reported as lost", async () => {
     const lease = await client.lease(1000);
     cluster.run("lease", "revoke", lease.id.toString(16));
     await new Promise((lost) => lease.signal.addEventListener("abort", lost));
     await assert.rejects(client.put("leased", "x", { lease }), { reason: "LEASE_NOT_FOUND" });
   });
 
-  test("a lock has one holder, and a former one writes nothing", async () => {
+  test("lock is exclusive and fences stale holders", async () => {
     const first = await client.lock("lock", { value: "me" });
     assert.equal((await client.get("lock")).text, "me");
     await first.put("guarded", "1");
@@ -202,7 +202,7 @@ describe("a cluster", { skip }, () => {
     await second.unlock();
   });
 
-  test("the examples of the README print what they say", () => {
+  test("readme examples print the expected output", () => {
     const readme = readFileSync(new URL("../../README.md", import.meta.url), "utf8");
     const examples = [...readme.matchAll(/```js\n(.*?)```/gs)].map((it) => it[1]);
     assert.equal(examples.length, 2);
@@ -212,18 +212,18 @@ describe("a cluster", { skip }, () => {
     for (const example of examples) {
       writeFileSync(file, example);
       const printed = execFileSync(process.execPath, [file], { env, encoding: "utf8" });
-      const promised = [...example.matchAll(/console\.log\(.*\); \/\/ (.*)\n/g)].map((it) => `${it[1]}\n`);
+      const promised = [...example.matchAll(/console\.log\(.*\); \/\/ (.*)\n/g)].map((item) => `${item[1]}\n`);
       assert.equal(printed, promised.join(""));
     }
     rmSync(file);
   });
 
-  test("requests and watches go on when nodes are lost", async () => {
+  test("requests and watches survive node failures", async () => {
     // A client's first request goes to its first endpoint, so this watch is on the node that will be killed.
     const watcher = connect({ endpoints: cluster.endpoints });
     const watch = await watcher.watch("n/");
     const [writers, writes] = [8, 30];
-    const told = take(watch, writers * writes);
+    const delivered = take(watch, writers * writes);
     const write = async (_: unknown, writer: number) => {
       for (let number = 0; number < writes; number++) {
         if (writer === 0 && number === 10) cluster.killNode(1);
@@ -231,10 +231,10 @@ describe("a cluster", { skip }, () => {
       }
     };
     await Promise.all(Array.from({ length: writers }, write));
-    const events = await told;
+    const events = await delivered;
     const all = Array.from({ length: writes }, (_, number) => String(number));
     for (let writer = 0; writer < writers; writer++) {
-      const own = events.filter((it) => it.keyText === `n/${writer}`).map((it) => it.text);
+      const own = events.filter((item) => item.keyText === `n/${writer}`).map((item) => item.text);
       assert.deepEqual(own, all, "each write once, in order");
     }
     // No duplicates: the next event is the next write.
@@ -250,20 +250,20 @@ describe("a cluster", { skip }, () => {
   });
 });
 
-test("a cluster with certificates is used with them", { skip }, async () => {
+test("secure cluster requires certificates", { skip }, async () => {
   const cluster = await Cluster.start("--secure", "--nodes", "1");
   const { endpoints } = cluster;
   const certsDir = cluster.ready.certs!;
   const caAlone = mkdtempSync(join(tmpdir(), "quorate-typescript-"));
   copyFileSync(join(certsDir, "ca.crt"), join(caAlone, "ca.crt"));
-  const [client, nobody, plain] = [{ certsDir }, { certsDir: caAlone }, {}].map((it) => connect({ endpoints, ...it }));
+  const [client, nobody, plain] = [{ certsDir }, { certsDir: caAlone }, {}].map((item) => connect({ endpoints, ...item }));
   try {
     await client.put("k", "v");
     assert.equal((await client.get("k")).text, "v");
     await assert.rejects(nobody.get("k"), { reason: "UNAUTHENTICATED" });
     await assert.rejects(plain.get("k"), /set certsDir/);
   } finally {
-    for (const it of [client, nobody, plain]) await it.close();
+    for (const item of [client, nobody, plain]) await item.close();
     await cluster.stop();
     rmSync(caAlone, { recursive: true });
   }

@@ -16,8 +16,8 @@ function linesOf(part: protobuf.ReflectionObject): string[] {
     return Object.entries(part.values).map(([value, number]) => `${name}: ${value} = ${number}`);
   }
   if (part instanceof protobuf.Method) {
-    const stream = (it: boolean | undefined) => (it ? "stream " : "");
-    const [input, output] = [part.resolvedRequestType!, part.resolvedResponseType!].map((it) => it.fullName.slice(1));
+    const stream = (item: boolean | undefined) => (item ? "stream " : "");
+    const [input, output] = [part.resolvedRequestType!, part.resolvedResponseType!].map((item) => item.fullName.slice(1));
     return [`${name}: ${stream(part.requestStream)}${input} to ${stream(part.responseStream)}${output}`];
   }
   if (part instanceof protobuf.Field) {
@@ -36,19 +36,19 @@ function linesOf(part: protobuf.ReflectionObject): string[] {
 /** Describes generated code in the same format. */
 function linesOfFile(file: DescFile): string[] {
   const enumsOf = (part: DescFile | DescMessage): string[] => [
-    ...(part.kind === "file" ? part.enums : part.nestedEnums).flatMap((it) =>
-      it.values.map((value) => `${it.typeName}: ${value.name} = ${value.number}`),
+    ...(part.kind === "file" ? part.enums : part.nestedEnums).flatMap((item) =>
+      item.values.map((value) => `${item.typeName}: ${value.name} = ${value.number}`),
     ),
     ...(part.kind === "file" ? part.messages : part.nestedMessages).flatMap(enumsOf),
   ];
   const fieldsOf = (message: DescMessage): string[] => [
-    ...message.fields.map((it) => `${message.typeName}.${it.name}: ${typeOf(it)} = ${it.number}${groupOf(it)}`),
+    ...message.fields.map((item) => `${message.typeName}.${item.name}: ${typeOf(item)} = ${item.number}${groupOf(item)}`),
     ...message.nestedMessages.flatMap(fieldsOf),
   ];
   const methods = file.services.flatMap((service) =>
     service.methods.map(({ name, methodKind, input, output }) => {
-      const [sent, answered] = [/client|bidi/, /server|bidi/].map((it) => (it.test(methodKind) ? "stream " : ""));
-      return `${service.typeName}.${name}: ${sent}${input.typeName} to ${answered}${output.typeName}`;
+      const [sent, received] = [/client|bidi/, /server|bidi/].map((item) => (item.test(methodKind) ? "stream " : ""));
+      return `${service.typeName}.${name}: ${sent}${input.typeName} to ${received}${output.typeName}`;
     }),
   );
   return [...enumsOf(file), ...file.messages.flatMap(fieldsOf), ...methods];
@@ -62,15 +62,15 @@ function typeOf(field: DescField): string {
 
 const groupOf = (field: DescField): string => (field.oneof ? `, in ${field.oneof.name}` : "");
 
-test("the generated code fits the .proto files", () => {
+test("generated code matches the proto files", () => {
   const root = new protobuf.Root();
-  const folder = fileURLToPath(new URL("../../../../proto/proto/", import.meta.url));
-  root.resolvePath = (_, path) => (path.startsWith("quorate/") ? folder + path : path);
+  const dir = fileURLToPath(new URL("../../../../proto/proto/", import.meta.url));
+  root.resolvePath = (_, path) => (path.startsWith("quorate/") ? dir + path : path);
   const own = fileURLToPath(new URL("../../error_details.proto", import.meta.url));
-  const names = ["kv", "lease", "watch"].map((it) => `quorate/v1/${it}.proto`);
+  const names = ["kv", "lease", "watch"].map((item) => `quorate/v1/${item}.proto`);
   root.loadSync([...names, own], { keepCase: true }).resolveAll();
   const files = [file_quorate_v1_kv, file_quorate_v1_lease, file_quorate_v1_watch, file_error_details];
-  const made = files.flatMap(linesOfFile);
-  assert.ok(made.length > 300, `${made.length} lines`);
-  assert.deepEqual(made.sort(), linesOf(root).sort(), "run `npm run generate`");
+  const generated = files.flatMap(linesOfFile);
+  assert.ok(generated.length > 300, `${generated.length} lines`);
+  assert.deepEqual(generated.sort(), linesOf(root).sort(), "run `npm run generate`");
 });

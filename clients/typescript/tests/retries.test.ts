@@ -3,25 +3,25 @@ import assert from "node:assert/strict";
 import { afterEach, test } from "node:test";
 import { status } from "@grpc/grpc-js";
 import { type Client, connect, QuorateError } from "../src/index.js";
-import { lost, Node, refusal } from "./node.js";
+import { lost, MockNode, rejection } from "./mock-node.js";
 
-const started: { nodes: Node[]; clients: Client[] } = { nodes: [], clients: [] };
+const started: { nodes: MockNode[]; clients: Client[] } = { nodes: [], clients: [] };
 
 afterEach(async () => {
   for (const client of started.clients.splice(0)) await client.close();
   for (const node of started.nodes.splice(0)) node.stop();
 });
 
-const start: typeof Node.start = async (method, answer) => {
-  const node = await Node.start(method, answer);
+const start: typeof MockNode.start = async (method, handler) => {
+  const node = await MockNode.start(method, handler);
   started.nodes.push(node);
   return node;
 };
 
-function client(nodes: Node[], options = {}): Client {
-  const made = connect({ endpoints: nodes.map((it) => it.endpoint), ...options });
-  started.clients.push(made);
-  return made;
+function client(nodes: MockNode[], options = {}): Client {
+  const created = connect({ endpoints: nodes.map((item) => item.endpoint), ...options });
+  started.clients.push(created);
+  return created;
 }
 
 async function failureOf(request: Promise<unknown>): Promise<QuorateError> {
@@ -33,60 +33,60 @@ async function failureOf(request: Promise<unknown>): Promise<QuorateError> {
   return error;
 }
 
-test("a write whose answer was lost goes elsewhere under the same name", async () => {
+test("lost write is retried on another node with the same request ID", async () => {
   const nodes = [await start("put", lost), await start("put", () => ({ revision: 7n }))];
   assert.equal((await client(nodes).put("k", "v")).revision, 7n);
   assert.deepEqual(
-    nodes.map((it) => it.requests.length),
+    nodes.map((item) => item.requests.length),
     [1, 1],
   );
   assert.ok(nodes[0].requests[0].requestId?.client);
   assert.deepEqual(nodes[0].requests[0].requestId, nodes[1].requests[0].requestId);
 });
 
-test("a lost write can be taken up under its name", async () => {
-  const [broken, well] = [await start("put", lost), await start("put", () => ({ revision: 7n }))];
+test("caller can retry a lost write with its request ID", async () => {
+  const [broken, healthy] = [await start("put", lost), await start("put", () => ({ revision: 7n }))];
   const failure = await failureOf(client([broken]).put("k", "v", { timeout: 200 }));
   assert.deepEqual([failure.reason, failure.effect, failure.isRetryable], ["NO_ANSWER", "unknown", true]);
   assert.ok(failure.attempts > 1);
   assert.equal(failure.attempts, broken.requests.length);
-  await client([well]).put("k", "v", { requestId: failure.requestId });
-  assert.deepEqual(well.requests[0].requestId, broken.requests[0].requestId);
+  await client([healthy]).put("k", "v", { requestId: failure.requestId });
+  assert.deepEqual(healthy.requests[0].requestId, broken.requests[0].requestId);
 });
 
-test("where nothing listens nothing was applied", async () => {
+test("unreachable endpoint has no effect", async () => {
   const gone = await start("put", lost);
   gone.stop();
-  const began = performance.now();
+  const startedAt = performance.now();
   const failure = await failureOf(client([gone]).put("k", "v", { timeout: 500 }));
-  assert.ok(performance.now() - began < 1000);
+  assert.ok(performance.now() - startedAt < 1000);
   assert.deepEqual([failure.reason, failure.effect], ["NO_ANSWER", "none"]);
   assert.ok(failure.message.includes(gone.endpoint));
 });
 
-test("a node that hangs is left after a second", async () => {
+test("hung request fails over after the attempt timeout", async () => {
   const nodes = [await start("get", () => undefined), await start("get", () => ({}))];
   assert.equal((await client(nodes).get("k")).value, undefined);
   assert.equal(nodes[1].requests.length, 1);
 });
 
-test("a refusal that may pass is tried again, and another one is told", async () => {
+test("transient errors are retried and permanent ones returned", async () => {
   const reasons = ["NO_LEADER", "NO_LEADER", "KEY_TOO_LONG"];
   const only = await start("put", () =>
-    refusal(status.UNAVAILABLE, reasons.shift()!, { effect: "none", field: "key" }),
+    rejection(status.UNAVAILABLE, reasons.shift()!, { effect: "none", field: "key" }),
   );
   const failure = await failureOf(client([only]).put("k", "v"));
   assert.deepEqual([failure.reason, failure.effect, failure.attempts], ["KEY_TOO_LONG", "none", 3]);
   assert.deepEqual(failure.metadata, { field: "key" });
 });
 
-test("a signal ends a request at once, and the error says what became of it", async () => {
+test("signal aborts a request and the error reports its effect", async () => {
   const [hanging, broken] = [await start("put", () => undefined), await start("put", lost)];
   const reason = new Error("enough");
-  const begun = new AbortController();
-  const request = client([hanging]).put("k", "v", { signal: begun.signal });
+  const controller = new AbortController();
+  const request = client([hanging]).put("k", "v", { signal: controller.signal });
   while (hanging.requests.length === 0) await new Promise(setImmediate);
-  begun.abort(reason);
+  controller.abort(reason);
   const failure = await failureOf(request);
   assert.deepEqual([failure.name, failure.reason, failure.effect], ["AbortError", "ABORTED", "unknown"]);
   assert.equal(failure.cause, reason);
@@ -110,29 +110,29 @@ test("no request goes through a proxy", async () => {
   }
 });
 
-test("the access token goes with each call", async () => {
-  const shown: unknown[] = [];
+test("access token is sent with each call", async () => {
+  const headers: unknown[] = [];
   const only = await start("get", (call) => {
-    shown.push(...call.metadata.get("authorization"));
+    headers.push(...call.metadata.get("authorization"));
     return {};
   });
   await client([only], { accessToken: "qt_1_secret\n" }).get("k");
-  assert.deepEqual(shown, ["Bearer qt_1_secret"]);
+  assert.deepEqual(headers, ["Bearer qt_1_secret"]);
 });
 
-test("a closed client says so, also of what was under way", async () => {
+test("closing a client fails new and in-flight requests", async () => {
   const only = await start("put", () => undefined);
   const closed = client([only]);
   const request = failureOf(closed.put("k", "v"));
   while (only.requests.length === 0) await new Promise(setImmediate);
   await closed.close();
-  const underWay = await request;
-  assert.deepEqual([underWay.reason, underWay.effect], ["CLOSED", "unknown"]);
+  const inFlight = await request;
+  assert.deepEqual([inFlight.reason, inFlight.effect], ["CLOSED", "unknown"]);
   const after = await failureOf(closed.put("k", "v"));
   assert.deepEqual([after.reason, after.effect], ["CLOSED", "none"]);
 });
 
-const reused = () => refusal(status.FAILED_PRECONDITION, "REQUEST_ID_REUSED", { effect: "none" });
+const reused = () => rejection(status.FAILED_PRECONDITION, "REQUEST_ID_REUSED", { effect: "none" });
 
 test("a write with a reused request ID is resent under a new client ID", async () => {
   const errors = [reused()];
@@ -140,7 +140,7 @@ test("a write with a reused request ID is resent under a new client ID", async (
   const cloned = client([only]);
   await cloned.put("k", "v");
   await cloned.put("k", "v");
-  const [shared, resent, later] = only.requests.map((it) => it.requestId!.client);
+  const [shared, resent, later] = only.requests.map((item) => item.requestId!.client);
   assert.notEqual(resent, shared);
   assert.equal(later, resent);
 });

@@ -11,7 +11,21 @@ with quorate.connect("127.0.0.1:7450") as client:
 `quorate.aio` provides the same API for asyncio.
 """
 
-from ._answers import (
+from ._errors import (
+    ClientError,
+    Effect,
+    Fate,
+    FieldViolation,
+    InvalidError,
+    LeaseLostError,
+    LockLostError,
+    LockTakenError,
+    LostError,
+    RequestId,
+    ServerError,
+)
+from ._operations import Compare, Delete, Get, Put
+from ._responses import (
     Deleted,
     Entry,
     FieldValue,
@@ -28,20 +42,6 @@ from ._answers import (
     WatchPosition,
     Written,
 )
-from ._errors import (
-    ClientError,
-    Effect,
-    Fate,
-    FieldViolation,
-    InvalidError,
-    LeaseLostError,
-    LockLostError,
-    LockTakenError,
-    LostError,
-    RequestId,
-    ServerError,
-)
-from ._operations import Compare, Delete, Get, Put
 from ._sync._client import Client, Scan, Session, connect
 from ._sync._leases import Lease, Lock
 from ._sync._watch import Watch

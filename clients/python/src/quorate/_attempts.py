@@ -30,11 +30,11 @@ BACKOFF_SECONDS_FIRST = 0.005
 BACKOFF_SECONDS_MAX = 0.2
 # The upper bound on a retry delay suggested by a server.
 RETRY_AFTER_SECONDS_MAX = 2.0
-RENAMES_MAX = 2
+ID_CHANGES_MAX = 2
 
 # With these reasons, the range has recorded a final result for the request ID that all attempts share.
 _DECIDED = frozenset({"COMPARE_FAILED", "ALREADY_EXISTS", "BELOW_WINDOW"})
-_NODES_TROUBLE = frozenset({"NODE_STOPPING", "CLOCK_OFFSET"})
+_NODE_FAULTS = frozenset({"NODE_STOPPING", "CLOCK_OFFSET"})
 
 
 def check_timeout(timeout: float) -> float:
@@ -44,9 +44,9 @@ def check_timeout(timeout: float) -> float:
     return timeout
 
 
-def jittered(longest: float) -> float:
+def jittered(max_delay: float) -> float:
     """Returns a random delay of 50 to 100% of the maximum, so that clients do not retry in lockstep."""
-    return longest * random.uniform(0.5, 1.0)
+    return max_delay * random.uniform(0.5, 1.0)
 
 
 def backoff(failures: int) -> float:
@@ -54,7 +54,7 @@ def backoff(failures: int) -> float:
     return min(BACKOFF_SECONDS_FIRST * 2 ** min(failures, 16), BACKOFF_SECONDS_MAX)
 
 
-class Known:
+class SharedState:
     """State shared by all clients that use the same connections."""
 
     def __init__(self, endpoints: Endpoints) -> None:
@@ -64,12 +64,12 @@ class Known:
         self.eventual_keyspaces: set[str] = set()
 
 
-class Errand:
+class RetryState:
     """The retry state of one request."""
 
     def __init__(
         self,
-        known: Known,
+        shared: SharedState,
         request: Any,
         timeout: float,
         request_id: RequestId | None = None,
@@ -79,7 +79,7 @@ class Errand:
         if request.ByteSize() > MESSAGE_MAX_BYTES:
             raise InvalidError("request", f"{request.ByteSize()} bytes; allowed: {MESSAGE_MAX_BYTES}")
         self.request = request
-        self._known = known
+        self._shared = shared
         self._clock = clock
         self._timeout = check_timeout(timeout)
         self._started = clock()
@@ -87,14 +87,14 @@ class Errand:
         self._index = 0
         self._attempts = 0
         self._timeouts = 0
-        self._renames = 0
+        self._id_changes = 0
         # Whether an attempt may have been applied and no later response has ruled that out.
         self._maybe_applied = False
-        self._told: Failure | None = None
-        self._own_name: RequestId | None = None
-        self._name = request_id
+        self._best_failure: Failure | None = None
+        self._own_id: RequestId | None = None
+        self._request_id = request_id
         if _is_write(request) and "request_id" in request.DESCRIPTOR.fields_by_name:
-            self._give_name()
+            self._assign_id()
 
     def begin(self) -> tuple[int, float]:
         """Returns the endpoint index and timeout in seconds for the next attempt.
@@ -103,7 +103,7 @@ class Errand:
         """
         left = self.left()
         if self._attempts and left < RETRY_SECONDS_MIN:
-            self._give_up()
+            self._raise_final_error()
         self._index = self._pick()
         self._visited.add(self._index)
         self._attempts += 1
@@ -111,7 +111,7 @@ class Errand:
 
     def alternatives(self) -> list[int]:
         """The endpoints that the request has not been sent to yet."""
-        return self._known.endpoints.others(self._visited)
+        return self._shared.endpoints.others(self._visited)
 
     def left(self) -> float:
         """Returns the remaining time until the deadline, in seconds."""
@@ -122,139 +122,146 @@ class Errand:
 
         Raises the final error if the request must not be retried.
         """
-        endpoints = self._known.endpoints
+        endpoints = self._shared.endpoints
         has_untried = len(self._visited) < len(endpoints)
-        pause = self._pause_after(failure, has_untried)
-        is_renamed = pause is None and self._may_rename(failure)
-        refusal = failure.refusal
-        if self._own_name is not None and (is_renamed or _is_reused_id(failure)):
-            self._known.identity.retire(self._own_name)
-        if pause is None and refusal and refusal.reason in _DECIDED and refusal.fate.effect == Effect.NONE:
+        delay = self._retry_delay(failure, has_untried)
+        needs_new_id = delay is None and self._can_reassign_id(failure)
+        rejection = failure.rejection
+        if self._own_id is not None and (needs_new_id or _is_reused_id(failure)):
+            self._shared.identity.retire(self._own_id)
+        if (
+            delay is None
+            and rejection
+            and rejection.reason in _DECIDED
+            and rejection.fate.effect == Effect.NONE
+        ):
             self._maybe_applied = False
-        elif not is_renamed:
+        elif not needs_new_id:
             self._maybe_applied = self._maybe_applied or failure.effect != Effect.NONE
-        if pause is not None and (refusal is None or refusal.reason in _NODES_TROUBLE):
-            endpoints.rest(self._index)
+        if delay is not None and (rejection is None or rejection.reason in _NODE_FAULTS):
+            endpoints.mark_failed(self._index)
         self._timeouts += failure.is_timeout
-        if self._told is None or failure.weight >= self._told.weight:
-            self._told = failure
+        if self._best_failure is None or failure.priority >= self._best_failure.priority:
+            self._best_failure = failure
         if not has_untried:
             self._visited.clear()
-            if self._told.is_one_nodes_view:
-                self._give_up(failure)  # All endpoints were tried, and none succeeded.
-        if is_renamed:
-            self._renames += 1
-            self._told = None
-            self._finish_name()
-            self._name = None
-            self._give_name()
+            if self._best_failure.is_node_specific:
+                self._raise_final_error(failure)  # All endpoints were tried, and none succeeded.
+        if needs_new_id:
+            self._id_changes += 1
+            self._best_failure = None
+            self._release_id()
+            self._request_id = None
+            self._assign_id()
             return 0.0
-        if pause is None or (self._maybe_applied and has_increments(self.request)):
-            self._give_up(failure)
-        if pause and pause + RETRY_SECONDS_MIN >= self.left():
-            self._give_up(failure)
-        return jittered(pause)
+        if delay is None or (self._maybe_applied and has_increments(self.request)):
+            self._raise_final_error(failure)
+        if delay and delay + RETRY_SECONDS_MIN >= self.left():
+            self._raise_final_error(failure)
+        return jittered(delay)
 
-    def answered(self, answer: Any) -> None:
+    def succeeded(self, response: Any) -> None:
         """Updates the shared state from a successful response."""
-        self._known.endpoints.is_fine(self._index)
-        receipt = answer.receipt
-        self._known.identity.observe(receipt.revision)
+        self._shared.endpoints.mark_healthy(self._index)
+        receipt = response.receipt
+        self._shared.identity.observe(receipt.revision)
         if "consistency" in self.request.DESCRIPTOR.fields_by_name and not self.request.consistency.rungs:
-            keyspaces = self._known.eventual_keyspaces
+            keyspaces = self._shared.eventual_keyspaces
             change = keyspaces.add if receipt.level.level == kv.LEVEL_EVENTUAL else keyspaces.discard
             change(self.request.keyspace)
 
     def close(self) -> None:
         """Releases the request ID. No further attempts follow."""
-        self._finish_name()
+        self._release_id()
 
     def _pick(self) -> int:
         """Picks an endpoint. The eventual store has no leaders, so it prefers the node that has this client's
         writes.
         """
-        endpoints, request = self._known.endpoints, self.request
+        endpoints, request = self._shared.endpoints, self.request
         fields = request.DESCRIPTOR.fields_by_name
         rungs = request.consistency.rungs if "consistency" in fields else ()
         is_eventual = (
             all(rung.level == kv.LEVEL_EVENTUAL for rung in rungs)
             if rungs
-            else "keyspace" in fields and request.keyspace in self._known.eventual_keyspaces
+            else "keyspace" in fields and request.keyspace in self._shared.eventual_keyspaces
         )
-        return endpoints.pick_at_hand(self._visited) if is_eventual else endpoints.pick(self._visited)
+        return endpoints.pick_sticky(self._visited) if is_eventual else endpoints.pick(self._visited)
 
-    def _pause_after(self, failure: Failure, has_untried: bool) -> float | None:
+    def _retry_delay(self, failure: Failure, has_untried: bool) -> float | None:
         """Returns the retry delay in seconds, or None if retrying cannot help."""
-        refusal = failure.refusal
-        if refusal is None:
+        rejection = failure.rejection
+        if rejection is None:
             return 0.0 if has_untried else backoff(self._attempts - 1)
-        if refusal.is_retryable:
-            if has_untried and refusal.reason in _NODES_TROUBLE:
+        if rejection.is_retryable:
+            if has_untried and rejection.reason in _NODE_FAULTS:
                 return 0.0
             # Honor the suggested delay under overload. Otherwise retry soon: a leader may be elected at any
             # time.
-            longest = RETRY_AFTER_SECONDS_MAX if refusal.reason == "OVERLOADED" else BACKOFF_SECONDS_MAX
-            return max(min(refusal.retry_after or 0.0, longest), backoff(self._attempts - 1))
-        return 0.0 if has_untried and failure.is_one_nodes_view else None
+            max_delay = RETRY_AFTER_SECONDS_MAX if rejection.reason == "OVERLOADED" else BACKOFF_SECONDS_MAX
+            return max(min(rejection.retry_after or 0.0, max_delay), backoff(self._attempts - 1))
+        return 0.0 if has_untried and failure.is_node_specific else None
 
-    def _may_rename(self, failure: Failure) -> bool:
+    def _can_reassign_id(self, failure: Failure) -> bool:
         """Whether the write can be retried under a new request ID: it was definitely not applied, and its ID
         is reused or too old. Only this client can know that, because it chose the ID. `BELOW_WINDOW` with the
         effect `none` does not qualify: it means that an outcome query closed the ID.
         """
-        refusal = failure.refusal
+        rejection = failure.rejection
         is_too_old = (
-            refusal is not None
-            and refusal.reason == "BELOW_WINDOW"
-            and refusal.fate.effect != Effect.NONE
+            rejection is not None
+            and rejection.reason == "BELOW_WINDOW"
+            and rejection.fate.effect != Effect.NONE
             and not has_increments(self.request)
         )
         return (
             (is_too_old or _is_reused_id(failure))
-            and self._own_name is not None
+            and self._own_id is not None
             and not self._maybe_applied
-            and self._renames < RENAMES_MAX
+            and self._id_changes < ID_CHANGES_MAX
         )
 
-    def _give_name(self) -> None:
-        if self._name is None:
-            self._name = self._own_name = self._known.identity.name_write()
-        name = self._name
+    def _assign_id(self) -> None:
+        if self._request_id is None:
+            self._request_id = self._own_id = self._shared.identity.allocate()
+        request_id = self._request_id
         self.request.request_id.CopyFrom(
-            kv.RequestId(client=name.client, sequence=name.sequence, first_tried=name.first_tried)
+            kv.RequestId(
+                client=request_id.client, sequence=request_id.sequence, first_tried=request_id.first_tried
+            )
         )
 
-    def _finish_name(self) -> None:
-        if self._own_name is not None:
-            self._known.identity.finish(self._own_name)
-            self._own_name = None
+    def _release_id(self) -> None:
+        if self._own_id is not None:
+            self._shared.identity.finish(self._own_id)
+            self._own_id = None
 
-    def _give_up(self, last: Failure | None = None) -> NoReturn:
+    def _raise_final_error(self, last: Failure | None = None) -> NoReturn:
         """Raises the most informative error, with the combined effect of all attempts."""
-        told = self._told
+        best = self._best_failure
         effect = Effect.NONE
         if _is_write(self.request):
             if last is not None and last.effect == Effect.APPLIED:
                 effect = Effect.APPLIED
             elif self._maybe_applied:
                 effect = Effect.UNKNOWN
-        fate = Fate(effect, request=self._name, attempts=self._attempts)
-        if told is not None and told.refusal is not None:
-            error: ServerError = told.refusal
+        fate = Fate(effect, request=self._request_id, attempts=self._attempts)
+        if best is not None and best.rejection is not None:
+            error: ServerError = best.rejection
             error.fate = replace(fate, handle=error.fate.handle)
             raise error
         raise LostError(
-            told.problem if told else "timed out",
+            best.problem if best else "timed out",
             waited=self._clock() - self._started,
-            endpoints=self._known.endpoints.addresses,
+            endpoints=self._shared.endpoints.addresses,
             fate=fate,
         )
 
 
 def _is_reused_id(failure: Failure) -> bool:
     """Whether the server rejected the attempt because its request ID belongs to a different write."""
-    refusal = failure.refusal
-    return refusal is not None and refusal.reason == "REQUEST_ID_REUSED" and failure.effect == Effect.NONE
+    rejection = failure.rejection
+    return rejection is not None and rejection.reason == "REQUEST_ID_REUSED" and failure.effect == Effect.NONE
 
 
 def has_increments(request: Any) -> bool:
@@ -263,7 +270,7 @@ def has_increments(request: Any) -> bool:
     def adds(change: kv.Change) -> bool:
         kind = change.WhichOneof("change")
         return kind == "increment" or (
-            kind == "fields" and any(adds(it.change) for it in change.fields.fields)
+            kind == "fields" and any(adds(item.change) for item in change.fields.fields)
         )
 
     return isinstance(request, kv.UpdateRequest) and adds(request.change)

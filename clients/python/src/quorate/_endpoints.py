@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import Callable
 
 # How long a failed endpoint is avoided while others are healthy.
-REST_SECONDS = 1.0
+AVOID_SECONDS = 1.0
 
 
 class Endpoints:
@@ -20,10 +20,10 @@ class Endpoints:
     def __init__(self, addresses: Sequence[str], clock: Callable[[], float] = time.monotonic) -> None:
         self.addresses = tuple(addresses)
         self._clock = clock
-        self._rest_until = [0.0] * len(addresses)
+        self._avoid_until = [0.0] * len(addresses)
         self._responded_at = [-math.inf] * len(addresses)
         self._turn = itertools.count()
-        self._at_hand = 0
+        self._sticky = 0
 
     def __len__(self) -> int:
         return len(self.addresses)
@@ -32,33 +32,33 @@ class Endpoints:
         """Picks an endpoint in round-robin order, preferring unvisited and then healthy ones."""
         order = self._from(next(self._turn) % len(self))
         for is_good in (
-            lambda index: index not in visited and self._is_well(index),
+            lambda index: index not in visited and self._is_healthy(index),
             lambda index: index not in visited,
-            self._is_well,
+            self._is_healthy,
         ):
             for index in order:
                 if is_good(index):
                     return index
         return order[0]
 
-    def pick_at_hand(self, visited: set[int]) -> int:
+    def pick_sticky(self, visited: set[int]) -> int:
         """Picks the same endpoint for as long as it is healthy, so that in the eventual store a write sees
         this client's earlier writes.
         """
-        for index in self._from(self._at_hand):
-            if index not in visited and self._is_well(index):
-                self._at_hand = index
+        for index in self._from(self._sticky):
+            if index not in visited and self._is_healthy(index):
+                self._sticky = index
                 return index
         return self.pick(visited)
 
-    def rest(self, index: int) -> None:
+    def mark_failed(self, index: int) -> None:
         """Avoids the endpoint temporarily."""
-        self._rest_until[index] = self._clock() + REST_SECONDS
+        self._avoid_until[index] = self._clock() + AVOID_SECONDS
         self._responded_at[index] = -math.inf
 
-    def is_fine(self, index: int) -> None:
+    def mark_healthy(self, index: int) -> None:
         """Records that the endpoint served a request."""
-        self._rest_until[index] = 0.0
+        self._avoid_until[index] = 0.0
         self.note_response(index)
 
     def note_response(self, index: int) -> None:
@@ -73,8 +73,8 @@ class Endpoints:
         """The endpoints that are not among `visited`."""
         return [index for index in range(len(self)) if index not in visited]
 
-    def _is_well(self, index: int) -> bool:
-        return self._rest_until[index] <= self._clock()
+    def _is_healthy(self, index: int) -> bool:
+        return self._avoid_until[index] <= self._clock()
 
     def _from(self, first: int) -> list[int]:
         return [(first + step) % len(self) for step in range(len(self))]

@@ -13,7 +13,7 @@ from ._proto import error_details_pb2 as details
 from ._proto import kv_pb2 as kv
 
 # Transient errors: the same request may succeed later.
-PASSING = frozenset(
+TRANSIENT = frozenset(
     {
         "NO_LEADER",
         "NO_MAJORITY",
@@ -28,7 +28,7 @@ PASSING = frozenset(
         "RANGE_MOVED",
     }
 )
-LASTING = frozenset(
+PERMANENT = frozenset(
     {
         "KEY_EMPTY",
         "KEY_TOO_LONG",
@@ -67,12 +67,12 @@ _DETAILS_KEY = "grpc-status-details-bin"
 _NOT_SENT = ("failed to connect to all addresses", "DNS resolution failed")
 # A server that rejects a connection before reading a request explains why in an HTTP/2 GOAWAY frame with the
 # code INADEQUATE_SECURITY.
-_LAST_WORDS = re.compile(r"Error code: 12; Debug Text: ([^)]+)")
-_PASSING_CODES = frozenset({"UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED", "ABORTED"})
+_GOAWAY_REASON = re.compile(r"Error code: 12; Debug Text: ([^)]+)")
+_TRANSIENT_CODES = frozenset({"UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED", "ABORTED"})
 # Without error details, these mean a broken connection or a timeout, so the outcome is unknown.
-_LOST_CODES = _PASSING_CODES - {"RESOURCE_EXHAUSTED"} | {"CANCELLED", "UNKNOWN", "INTERNAL"}
+_LOST_CODES = _TRANSIENT_CODES - {"RESOURCE_EXHAUSTED"} | {"CANCELLED", "UNKNOWN", "INTERNAL"}
 # Without error details, these mean that the request was rejected before it was processed.
-_HARMLESS_CODES = frozenset(
+_NO_EFFECT_CODES = frozenset(
     {
         "INVALID_ARGUMENT",
         "NOT_FOUND",
@@ -90,7 +90,7 @@ class Failure:
     """The failure of one attempt."""
 
     problem: str
-    refusal: ServerError | None = None
+    rejection: ServerError | None = None
     """The error that the server returned, if any."""
     is_sent: bool = True
     """False if the request never left this machine."""
@@ -100,31 +100,33 @@ class Failure:
     @property
     def effect(self) -> Effect:
         """The effect of this attempt alone on the data."""
-        if self.refusal is not None:
-            return self.refusal.fate.effect
+        if self.rejection is not None:
+            return self.rejection.fate.effect
         return Effect.UNKNOWN if self.is_sent else Effect.NONE
 
     @property
-    def is_one_nodes_view(self) -> bool:
+    def is_node_specific(self) -> bool:
         """Whether another node might succeed: this one does not know the keyspace yet, or runs an older
         version.
         """
-        refusal = self.refusal
-        if refusal is None or refusal.fate.effect != Effect.NONE:
+        rejection = self.rejection
+        if rejection is None or rejection.fate.effect != Effect.NONE:
             return False
-        return refusal.reason in ("KEYSPACE_NOT_FOUND", "NOT_IMPLEMENTED") or refusal.code == "UNIMPLEMENTED"
+        return (
+            rejection.reason in ("KEYSPACE_NOT_FOUND", "NOT_IMPLEMENTED") or rejection.code == "UNIMPLEMENTED"
+        )
 
     @property
-    def weight(self) -> int:
+    def priority(self) -> int:
         """Ranks failures for reporting. An error from a server is more informative than no response."""
-        if self.refusal is None:
+        if self.rejection is None:
             return int(self.is_sent)
-        if self.is_one_nodes_view:
+        if self.is_node_specific:
             return 4
         return 2 if self.is_timeout else 3
 
 
-def silence(seconds: float) -> Failure:
+def idle_timeout(seconds: float) -> Failure:
     """Returns the failure for a stream that delivered no message in time."""
     return Failure(f"no message within {seconds:.1f} s", is_timeout=True)
 
@@ -141,23 +143,23 @@ def read_failure(error: grpc.RpcError) -> Failure:
     message: str = call.details() or code
     for key, value in call.trailing_metadata() or ():
         if key == _DETAILS_KEY:
-            refusal = _refusal(code, message, details.Status.FromString(value))
-            if refusal is not None:
-                return Failure(message, refusal, is_timeout=refusal.reason == "TIMED_OUT")
+            rejection = _read_rejection(code, message, details.Status.FromString(value))
+            if rejection is not None:
+                return Failure(message, rejection, is_timeout=rejection.reason == "TIMED_OUT")
     if code == "UNAVAILABLE" and message.startswith(_NOT_SENT):
         return Failure(message, is_sent=False)
-    last_words = _LAST_WORDS.search(message)
-    if last_words is not None:
-        return Failure(message, ServerError(last_words[1], code="PERMISSION_DENIED"))
+    goaway = _GOAWAY_REASON.search(message)
+    if goaway is not None:
+        return Failure(message, ServerError(goaway[1], code="PERMISSION_DENIED"))
     if code in _LOST_CODES:
         return Failure(message, is_timeout=code in ("DEADLINE_EXCEEDED", "CANCELLED"))
     # From a proxy, or from the gRPC library on either side.
-    effect = Effect.NONE if code in _HARMLESS_CODES else Effect.UNKNOWN
+    effect = Effect.NONE if code in _NO_EFFECT_CODES else Effect.UNKNOWN
     fate = Fate(effect)
-    return Failure(message, ServerError(message, code=code, fate=fate, is_retryable=code in _PASSING_CODES))
+    return Failure(message, ServerError(message, code=code, fate=fate, is_retryable=code in _TRANSIENT_CODES))
 
 
-def error_inside(error: kv.Error) -> ServerError:
+def embedded_error(error: kv.Error) -> ServerError:
     """Converts the error of one operation that is embedded in a response."""
     return _server_error(
         grpc_code_name(error.code), error.message, error.reason, error.effect, dict(error.metadata), ()
@@ -172,7 +174,7 @@ def grpc_code_name(number: int) -> str:
     return "UNKNOWN"
 
 
-def _refusal(code: str, message: str, status: details.Status) -> ServerError | None:
+def _read_rejection(code: str, message: str, status: details.Status) -> ServerError | None:
     info: details.ErrorInfo | None = None
     retry_after: float | None = None
     violations: list[FieldViolation] = []
@@ -184,8 +186,8 @@ def _refusal(code: str, message: str, status: details.Status) -> ServerError | N
             delay = details.RetryInfo.FromString(detail.value).retry_delay
             retry_after = delay.seconds + delay.nanos / 10**9
         elif kind == "google.rpc.BadRequest":
-            refused = details.BadRequest.FromString(detail.value).field_violations
-            violations += [FieldViolation(it.field, it.description) for it in refused]
+            invalid = details.BadRequest.FromString(detail.value).field_violations
+            violations += [FieldViolation(item.field, item.description) for item in invalid]
     if info is None:
         return None
     metadata = dict(info.metadata)
@@ -202,7 +204,7 @@ def _server_error(
     violations: list[FieldViolation] | tuple[()],
     retry_after: float | None = None,
 ) -> ServerError:
-    is_known = reason in PASSING or reason in LASTING
+    is_known = reason in TRANSIENT or reason in PERMANENT
     return ServerError(
         message,
         code=code,
@@ -215,5 +217,5 @@ def _server_error(
             Effect(effect) if effect in ("none", "applied") else Effect.UNKNOWN, handle=metadata.get("handle")
         ),
         # For a reason added by a later version, fall back to the status code.
-        is_retryable=reason in PASSING if is_known else code in _PASSING_CODES,
+        is_retryable=reason in TRANSIENT if is_known else code in _TRANSIENT_CODES,
     )

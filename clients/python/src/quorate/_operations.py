@@ -77,9 +77,7 @@ def expect(
     """Builds the expected state of a key. Exactly one argument must be set."""
     named = [value is not None, revision is not None, absent, present]
     if sum(named) != 1:
-        raise InvalidError(
-            "expect", "set exactly one expected state: a value, a revision, absent or present"
-        )
+        raise InvalidError("expect", "set exactly one expected state: a value, a revision, absent or present")
     if value is not None:
         return kv.Expect(value=data(value))
     if revision is not None:

@@ -93,7 +93,7 @@ def read_options(
         access_token = os.environ.get("QUORATE_ACCESS_TOKEN") or None
     credentials = _credentials(certs_dir, user or os.environ.get("QUORATE_USER") or None, ca, cert, key)
     return Options(
-        endpoints=_check_endpoints([it.strip() for it in addresses], credentials is not None),
+        endpoints=_check_endpoints([item.strip() for item in addresses], credentials is not None),
         keyspace=check_keyspace(keyspace or os.environ.get("QUORATE_KEYSPACE") or KEYSPACE_DEFAULT),
         timeout=check_timeout(timeout),
         credentials=credentials,
@@ -104,7 +104,9 @@ def read_options(
 def check_keyspace(name: str) -> str:
     """Validates a keyspace name."""
     if not re.fullmatch(r"[a-z0-9_-][a-z0-9._-]{0,127}", name):
-        raise InvalidError("keyspace", f"`{name}`; allowed: 1 to 128 of a-z 0-9 . _ -, not starting with a dot")
+        raise InvalidError(
+            "keyspace", f"`{name}`; allowed: 1 to 128 of a-z 0-9 . _ -, not starting with a dot"
+        )
     return name
 
 
@@ -139,10 +141,10 @@ def _credentials(
     if (cert is None) != (key is None):
         raise InvalidError("cert", "cert and key must be set together")
     if certs_dir is not None:
-        folder = Path(certs_dir)
-        ca = ca or folder / "ca.crt"
+        directory = Path(certs_dir)
+        ca = ca or directory / "ca.crt"
         if cert is None:
-            cert, key = _users_files(folder, user)
+            cert, key = _user_files(directory, user)
     if ca is None:
         if cert is not None:
             raise InvalidError("ca", "a client certificate also requires the cluster's CA certificate")
@@ -154,16 +156,18 @@ def _credentials(
     )
 
 
-def _users_files(folder: Path, user: str | None) -> tuple[Path | None, Path | None]:
+def _user_files(directory: Path, user: str | None) -> tuple[Path | None, Path | None]:
     """Returns the certificate and key of `user`, or of the only user in the directory, if there is one."""
     if user is None:
-        users = sorted(it.name[len("client.") : -len(".crt")] for it in folder.glob("client.?*.crt"))
+        users = sorted(item.name[len("client.") : -len(".crt")] for item in directory.glob("client.?*.crt"))
         if len(users) > 1:
-            raise InvalidError("user", f"{folder} has certificates for several users: {', '.join(users)}; set user")
+            raise InvalidError(
+                "user", f"{directory} has certificates for several users: {', '.join(users)}; set user"
+            )
         if not users:
             return None, None
         user = users[0]
-    return folder / f"client.{user}.crt", folder / f"client.{user}.key"
+    return directory / f"client.{user}.crt", directory / f"client.{user}.key"
 
 
 def _read(path: Path, *, is_secret: bool = False) -> bytes:

@@ -22,43 +22,43 @@ class Identity:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._next = 1
-        self._begin()
+        self._new_client_id()
         # The highest revision in any response. It is a lower bound for timestamps, so that a slow local clock
         # does not make a request ID look too old.
         self._newest_seen = 0
 
-    def _begin(self) -> None:
+    def _new_client_id(self) -> None:
         # Mix in the time, because clones of a VM may share their RNG state. 0 is reserved for "no client".
         self._client = (secrets.randbits(64) ^ time.time_ns()) or 1
-        self._on_their_way: set[int] = set()
+        self._in_flight: set[int] = set()
         self._oldest = self._next
 
-    def name_write(self) -> RequestId:
+    def allocate(self) -> RequestId:
         """Allocates the ID of a new write. Release it with `finish`."""
         with self._lock:
             if self._next - self._oldest >= SEQUENCE_SPREAD_MAX:
                 self._next = 1
-                self._begin()
+                self._new_client_id()
             sequence = self._next
             self._next += 1
-            self._on_their_way.add(sequence)
-            stamp = max(time.time_ns() // 1000, self._newest_seen)
-            return RequestId(self._client, sequence, stamp)
+            self._in_flight.add(sequence)
+            timestamp = max(time.time_ns() // 1000, self._newest_seen)
+            return RequestId(self._client, sequence, timestamp)
 
-    def finish(self, name: RequestId) -> None:
+    def finish(self, request_id: RequestId) -> None:
         """Marks a write as no longer in flight."""
         with self._lock:
-            if name.client != self._client:
+            if request_id.client != self._client:
                 return  # The client ID has been retired.
-            self._on_their_way.discard(name.sequence)
-            while self._oldest < self._next and self._oldest not in self._on_their_way:
+            self._in_flight.discard(request_id.sequence)
+            while self._oldest < self._next and self._oldest not in self._in_flight:
                 self._oldest += 1
 
-    def retire(self, name: RequestId) -> None:
+    def retire(self, request_id: RequestId) -> None:
         """Another process may share the client ID of this write: later writes get a new one."""
         with self._lock:
-            if name.client == self._client:
-                self._begin()
+            if request_id.client == self._client:
+                self._new_client_id()
 
     def observe(self, revision: int) -> None:
         """Records a revision from a response."""

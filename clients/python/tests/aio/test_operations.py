@@ -8,7 +8,7 @@ import pytest
 import quorate.aio
 
 
-async def test_a_key_is_put_read_and_deleted(mixed):
+async def test_put_get_and_delete(mixed):
     async with quorate.aio.connect(**mixed) as client:
         written = await client.put("greeting", "hello")
         got = await client.get("greeting")
@@ -32,7 +32,7 @@ async def test_keys_and_values_are_any_bytes(mixed):
             await client.delete(key)
 
 
-async def test_the_receipt_names_the_level_that_was_met(mixed):
+async def test_receipt_reports_the_level_achieved(mixed):
     async with quorate.aio.connect(**mixed) as client:
         await client.put("levels", "1")
         for level in ["linearizable", "stale", "bounded:5s", "eventual:one", "eventual:quorum", "eventual:2"]:
@@ -51,46 +51,50 @@ async def test_old_versions_stay_readable(mixed):
         await client.delete("history")
         assert (await client.get("history", at=first.revision)).text == "1"
         versions = (await client.history("history")).versions
-        assert [(it.entry.text, it.deleted) for it in versions] == [("", True), ("2", False), ("1", False)]
+        assert [(item.entry.text, item.deleted) for item in versions] == [
+            ("", True),
+            ("2", False),
+            ("1", False),
+        ]
 
 
-async def test_a_scan_goes_over_pages_at_one_revision(mixed):
+async def test_scan_spans_multiple_pages(mixed):
     async with quorate.aio.connect(**mixed) as client:
         puts = [quorate.Put(f"scan/{number:05}", "x" * 1000) for number in range(5000)]
         await client.transaction(then=puts)
         keys, pages = [], 0
         async for page in client.scan("scan/").pages():
-            keys += [it.key_text for it in page.entries]
+            keys += [item.key_text for item in page.entries]
             pages += 1
             await client.put("scan/99999", "written meanwhile")
-        assert keys == [it.key for it in puts]
+        assert keys == [item.key for item in puts]
         assert pages > 1
-        newest = [it.key_text async for it in client.scan("scan/", reverse=True, limit=2, keys_only=True)]
+        newest = [item.key_text async for item in client.scan("scan/", reverse=True, limit=2, keys_only=True)]
         assert newest == ["scan/99999", "scan/04999"]
-        between = [it.key_text async for it in client.scan(start="scan/00001", end="scan/00003")]
+        between = [item.key_text async for item in client.scan(start="scan/00001", end="scan/00003")]
         assert between == ["scan/00001", "scan/00002"]
-        assert [it async for it in client.scan("scan/", limit=0)] == []
+        assert [item async for item in client.scan("scan/", limit=0)] == []
         assert await client.delete_prefix("scan/") == 5001
 
 
-async def test_a_key_is_written_if_it_is_as_expected(mixed):
+async def test_compare_and_set(mixed):
     async with quorate.aio.connect(**mixed) as client:
         first = await client.cas("leader", "me", absent=True)
         assert first
-        refused = await client.cas("leader", "you", absent=True)
-        assert not refused
-        assert refused.current.text == "me"
+        rejected = await client.cas("leader", "you", absent=True)
+        assert not rejected
+        assert rejected.current.text == "me"
         assert await client.cas("leader", "you", revision=first.revision)
         assert await client.cas("leader", "them", expect="you")
         with pytest.raises(quorate.InvalidError):
             await client.cas("leader", "you")
-        with pytest.raises(quorate.ServerError) as refusal:
+        with pytest.raises(quorate.ServerError) as rejection:
             await client.delete("leader", if_revision=first.revision)
-        assert (refusal.value.reason, refusal.value.effect) == ("COMPARE_FAILED", quorate.Effect.NONE)
+        assert (rejection.value.reason, rejection.value.effect) == ("COMPARE_FAILED", quorate.Effect.NONE)
         await client.delete("leader")
 
 
-async def test_a_transaction_does_all_or_nothing(mixed):
+async def test_transaction_is_atomic(mixed):
     async with quorate.aio.connect(**mixed) as client:
         await client.put("account/a", "10")
         conditions = [quorate.Compare("account/a", value="10"), quorate.Compare("account/b", absent=True)]
@@ -103,7 +107,7 @@ async def test_a_transaction_does_all_or_nothing(mixed):
         assert again.entries[1] is None
 
 
-async def test_a_session_reads_what_it_has_written_at_any_node(mixed):
+async def test_session_reads_its_own_writes_on_any_node(mixed):
     async with quorate.aio.connect(**mixed) as client:
         async with client.session() as session:
             for number in range(20):
@@ -112,15 +116,15 @@ async def test_a_session_reads_what_it_has_written_at_any_node(mixed):
                 assert (got.text, got.receipt.level) == (str(number), "session")
             token = session.token
         assert (await client.session(token).get("session")).text == "19"
-        assert [it.text async for it in client.session(token).scan("session")] == ["19"]
+        assert [item.text async for item in client.session(token).scan("session")] == ["19"]
 
 
-async def test_concurrent_values_stand_beside_each_other_until_they_are_merged(eventual):
+async def test_concurrent_values_are_siblings_until_merged(eventual):
     async with quorate.aio.connect(**eventual) as client:
         await client.put("title", "Plan A")
         await client.put("title", "Plan B", context=b"")
         got = await client.get("title")
-        assert {got.text, *(it.text for it in got.siblings)} == {"Plan A", "Plan B"}
+        assert {got.text, *(item.text for item in got.siblings)} == {"Plan A", "Plan B"}
         await client.read_modify_write("title", lambda values: b" and ".join(sorted(values)))
         got = await client.get("title")
         assert (got.text, got.siblings) == ("Plan A and Plan B", ())
@@ -142,7 +146,7 @@ async def test_counters_sets_and_maps(mixed):
         assert (await people.get(name)).typed == {b"email": quorate.FieldValue(values=(b"ada@example.org",))}
 
 
-async def test_errors_say_what_is_wrong_and_what_it_did(mixed):
+async def test_errors_report_reason_and_effect(mixed):
     async with quorate.aio.connect(**mixed) as client:
         for call, reason in [
             (lambda: client.put("", "v"), "KEY_EMPTY"),
@@ -152,15 +156,15 @@ async def test_errors_say_what_is_wrong_and_what_it_did(mixed):
             (lambda: client.get("k", at=2**60), "REVISION_FUTURE"),
             (lambda: client.put("k", "v", level="stale"), "FIELD_INVALID"),
         ]:
-            with pytest.raises(quorate.ServerError) as refusal:
+            with pytest.raises(quorate.ServerError) as rejection:
                 await call()
-            error = refusal.value
+            error = rejection.value
             assert (error.reason, error.effect, error.is_retryable) == (reason, quorate.Effect.NONE, False)
         with pytest.raises(quorate.InvalidError, match="allowed: 25165824"):
             await client.put("k", b"v" * (24 << 20))
 
 
-async def test_what_became_of_a_write_is_told_by_its_handle(mixed):
+async def test_outcome_is_looked_up_by_handle(mixed):
     async with quorate.aio.connect(**mixed) as client:
         first = quorate.RequestId(client=7, sequence=1, first_tried=time.time_ns() // 1000)
         second = dataclasses.replace(first, sequence=2)
@@ -171,12 +175,12 @@ async def test_what_became_of_a_write_is_told_by_its_handle(mixed):
         applied = await client.outcome(f"{handle}{first.sequence}")
         assert (applied.applied, applied.revision) == (True, written.revision)
         assert (await client.outcome(f"{handle}{second.sequence}")).applied is False
-        with pytest.raises(quorate.ServerError) as refusal:
+        with pytest.raises(quorate.ServerError) as rejection:
             await client.put("named", "2", request_id=second)
-        assert refusal.value.effect == quorate.Effect.NONE
+        assert rejection.value.effect == quorate.Effect.NONE
 
 
-async def test_a_lease_takes_its_keys_along(strong):
+async def test_revoking_a_lease_deletes_its_keys(strong):
     async with quorate.aio.connect(**strong) as client:
         async with client.lease(ttl=10) as lease:
             await client.put("workers/7", "here", lease=lease)
@@ -197,7 +201,7 @@ async def test_a_lease_is_kept_alive(strong):
             assert await client.get("short")
 
 
-async def test_a_lock_has_one_holder_and_guards_what_is_written(strong):
+async def test_lock_is_exclusive_and_fences_stale_holders(strong):
     async with quorate.aio.connect(**strong) as client:
         async with client.lock("lock", "me") as lock:
             assert await lock.put("state", "done") > lock.token

@@ -9,12 +9,12 @@ import quorate.aio
 from quorate._proto import kv_pb2 as kv
 
 
-def lose(request, context):
+def drop_connection(request, context):
     context.abort(grpc.StatusCode.UNAVAILABLE, "the connection broke")
 
 
-async def test_a_write_whose_answer_was_lost_goes_elsewhere_under_the_same_name(node):
-    first, second = node(lose), node(lambda request, context: kv.PutResponse(revision=7))
+async def test_lost_write_is_retried_on_another_node_with_the_same_request_id(node):
+    first, second = node(drop_connection), node(lambda request, context: kv.PutResponse(revision=7))
     async with quorate.aio.connect([first.endpoint, second.endpoint]) as client:
         assert (await client.put("k", "v")).revision == 7
     assert len(first.requests) == len(second.requests) == 1
@@ -22,8 +22,8 @@ async def test_a_write_whose_answer_was_lost_goes_elsewhere_under_the_same_name(
     assert first.requests[0].request_id.client != 0
 
 
-async def test_an_increment_that_may_have_arrived_is_not_repeated(node):
-    first, second = node(lose), node(lambda request, context: kv.UpdateResponse())
+async def test_increment_that_may_have_been_received_is_not_retried(node):
+    first, second = node(drop_connection), node(lambda request, context: kv.UpdateResponse())
     async with quorate.aio.connect([first.endpoint, second.endpoint]) as client:
         with pytest.raises(quorate.LostError) as failure:
             await client.increment("k")
@@ -32,31 +32,31 @@ async def test_an_increment_that_may_have_arrived_is_not_repeated(node):
     assert not second.requests
 
 
-async def test_a_lost_write_can_be_taken_up_under_its_name(node):
-    broken, well = node(lose), node(lambda request, context: kv.PutResponse(revision=7))
+async def test_caller_can_retry_a_lost_write_with_its_request_id(node):
+    broken, healthy = node(drop_connection), node(lambda request, context: kv.PutResponse(revision=7))
     async with quorate.aio.connect(broken.endpoint) as client:
         with pytest.raises(quorate.LostError) as failure:
             await client.put("k", "v", timeout=0.2)
     assert failure.value.effect == quorate.Effect.UNKNOWN
     assert failure.value.fate.attempts == len(broken.requests) > 1
-    async with quorate.aio.connect(well.endpoint) as client:
+    async with quorate.aio.connect(healthy.endpoint) as client:
         await client.put("k", "v", request_id=failure.value.request)
-    assert well.requests[0].request_id == broken.requests[0].request_id
+    assert healthy.requests[0].request_id == broken.requests[0].request_id
 
 
-async def test_where_nothing_listens_nothing_was_applied(node):
-    gone = node(lose)
+async def test_unreachable_endpoint_has_no_effect(node):
+    gone = node(drop_connection)
     gone.stop()
     async with quorate.aio.connect(gone.endpoint) as client:
-        began = time.monotonic()
+        started = time.monotonic()
         with pytest.raises(quorate.LostError) as failure:
             await client.put("k", "v", timeout=0.5)
-        assert time.monotonic() - began < 1
+        assert time.monotonic() - started < 1
     assert failure.value.effect == quorate.Effect.NONE
     assert gone.endpoint in str(failure.value)
 
 
-async def test_a_node_that_hangs_is_left_after_a_second(node):
+async def test_hung_request_fails_over_after_the_attempt_timeout(node):
     def hang(request, context):
         while context.is_active():
             time.sleep(0.02)
@@ -67,13 +67,13 @@ async def test_a_node_that_hangs_is_left_after_a_second(node):
     assert len(second.requests) == 1
 
 
-async def test_a_refusal_that_may_pass_is_tried_again_and_another_one_is_told(node, refuse):
-    answers = ["NO_LEADER", "NO_LEADER", "KEY_TOO_LONG"]
+async def test_transient_errors_are_retried_and_permanent_ones_returned(node, fail_with):
+    reasons = ["NO_LEADER", "NO_LEADER", "KEY_TOO_LONG"]
 
-    def answer(request, context):
-        refuse(context, grpc.StatusCode.UNAVAILABLE, answers.pop(0), effect="none", field="key")
+    def handler(request, context):
+        fail_with(context, grpc.StatusCode.UNAVAILABLE, reasons.pop(0), effect="none", field="key")
 
-    only = node(answer)
+    only = node(handler)
     async with quorate.aio.connect(only.endpoint) as client:
         with pytest.raises(quorate.ServerError) as failure:
             await client.put("k", "v")
@@ -92,20 +92,20 @@ async def test_no_request_goes_through_a_proxy(node, monkeypatch):
         assert not await client.get("k")
 
 
-async def test_the_access_token_goes_with_each_call(node):
-    shown = []
+async def test_access_token_is_sent_with_each_call(node):
+    headers = []
 
-    def answer(request, context):
-        shown.append(dict(context.invocation_metadata()).get("authorization"))
+    def handler(request, context):
+        headers.append(dict(context.invocation_metadata()).get("authorization"))
         return kv.GetResponse()
 
-    only = node(answer)
+    only = node(handler)
     async with quorate.aio.connect(only.endpoint, access_token="qt_1_secret\n") as client:
         await client.get("k")
-    assert shown == ["Bearer qt_1_secret"]
+    assert headers == ["Bearer qt_1_secret"]
 
 
-async def test_a_closed_client_says_so(node):
+async def test_closed_client_rejects_requests(node):
     only = node(lambda request, context: kv.GetResponse())
     client = quorate.aio.connect(only.endpoint)
     await client.close()
@@ -113,25 +113,25 @@ async def test_a_closed_client_says_so(node):
         await client.get("k")
 
 
-async def test_a_write_with_a_reused_request_id_is_resent_under_a_new_client_id(node, refuse):
+async def test_a_write_with_a_reused_request_id_is_resent_under_a_new_client_id(node, fail_with):
     def reject_first(request, context):
         if len(only.requests) == 1:
-            refuse(context, grpc.StatusCode.FAILED_PRECONDITION, "REQUEST_ID_REUSED", effect="none")
+            fail_with(context, grpc.StatusCode.FAILED_PRECONDITION, "REQUEST_ID_REUSED", effect="none")
         return kv.UpdateResponse()
 
     only = node(reject_first)
     async with quorate.aio.connect(only.endpoint) as client:
         await client.increment("k")
         await client.increment("k")
-    shared, resent, later = (it.request_id.client for it in only.requests)
+    shared, resent, later = (item.request_id.client for item in only.requests)
     assert shared != resent == later
 
 
-async def test_a_write_with_a_reused_request_id_is_not_resent_if_it_may_have_been_applied(node, refuse):
+async def test_a_write_with_a_reused_request_id_is_not_resent_if_it_may_have_been_applied(node, fail_with):
     def reject(request, context):
-        refuse(context, grpc.StatusCode.FAILED_PRECONDITION, "REQUEST_ID_REUSED", effect="none")
+        fail_with(context, grpc.StatusCode.FAILED_PRECONDITION, "REQUEST_ID_REUSED", effect="none")
 
-    first, second = node(lose), node(reject)
+    first, second = node(drop_connection), node(reject)
     async with quorate.aio.connect([first.endpoint, second.endpoint]) as client:
         with pytest.raises(quorate.ServerError) as failure:
             await client.put("k", "v")
@@ -144,7 +144,7 @@ async def test_a_slow_request_at_a_running_endpoint_is_not_abandoned(node):
         time.sleep(0.7)
         return kv.PutResponse(revision=7)
 
-    first, second = node(slowly), node(lose)
+    first, second = node(slowly), node(drop_connection)
     async with quorate.aio.connect([first.endpoint, second.endpoint]) as client:
         assert (await client.put("k", "v", timeout=2)).revision == 7
     assert not second.requests

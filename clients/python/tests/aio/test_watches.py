@@ -5,7 +5,7 @@ import pytest
 import quorate.aio
 
 
-async def test_a_watch_tells_all_that_happens_once_it_has_begun(mixed):
+async def test_watch_delivers_all_events_after_it_starts(mixed):
     async with quorate.aio.connect(**mixed) as client:
         async with client.watch("watch/", previous=True) as watch:
             await client.put("watch/a", "1")
@@ -13,18 +13,18 @@ async def test_a_watch_tells_all_that_happens_once_it_has_begun(mixed):
             await client.put("elsewhere", "3")
             await client.delete("watch/a")
             events = [await watch.next(timeout=5) for _ in range(3)]
-            assert [(it.kind, it.key_text, it.text) for it in events] == [
+            assert [(item.kind, item.key_text, item.text) for item in events] == [
                 ("put", "watch/a", "1"),
                 ("put", "watch/a", "2"),
                 ("delete", "watch/a", None),
             ]
-            assert [it.previous and it.previous.text for it in events] == [None, "1", "2"]
+            assert [item.previous and item.previous.text for item in events] == [None, "1", "2"]
             assert await watch.next(timeout=0.05) is None
             await client.put("watch/a", "4")
             assert (await watch.next(timeout=5)).text == "4"
 
 
-async def test_a_watch_begins_in_the_past_or_where_another_one_ended(mixed):
+async def test_watch_starts_from_a_revision_or_from_saved_positions(mixed):
     async with quorate.aio.connect(**mixed) as client:
         first = await client.put("past", "1")
         await client.put("past", "2")
@@ -38,11 +38,11 @@ async def test_a_watch_begins_in_the_past_or_where_another_one_ended(mixed):
             break
 
 
-async def test_eventual_writes_are_told_before_they_are_committed(mixed, eventual):
+async def test_tentative_events_precede_committed_ones(mixed, eventual):
     async with quorate.aio.connect(**mixed) as client, client.watch(key="soon", tentative=True) as watch:
         written = await client.put("soon", "1", level="eventual:one")
         events = [await watch.next(timeout=5) for _ in range(2)]
-        assert [(it.text, it.tentative, it.dots) for it in events] == [
+        assert [(item.text, item.tentative, item.dots) for item in events] == [
             ("1", True, (written.dot,)),
             ("1", False, (written.dot,)),
         ]
@@ -51,15 +51,15 @@ async def test_eventual_writes_are_told_before_they_are_committed(mixed, eventua
         assert (await watch.next(timeout=5)).text == "1"
 
 
-async def test_a_watch_that_cannot_begin_says_why(mixed):
+async def test_watch_reports_why_it_cannot_start(mixed):
     async with quorate.aio.connect(**mixed) as client:
-        with pytest.raises(quorate.ServerError) as refusal:
+        with pytest.raises(quorate.ServerError) as rejection:
             async with client.keyspace("nowhere").watch("k"):
                 pass
-        assert refusal.value.reason == "KEYSPACE_NOT_FOUND"
+        assert rejection.value.reason == "KEYSPACE_NOT_FOUND"
 
 
-async def test_requests_and_watches_go_on_when_a_node_is_lost(start_cluster):
+async def test_requests_and_watches_survive_node_failures(start_cluster):
     cluster = start_cluster()
     async with quorate.aio.connect(cluster.endpoints) as client:
         async with client.watch("n/") as watch:
@@ -69,7 +69,7 @@ async def test_requests_and_watches_go_on_when_a_node_is_lost(start_cluster):
                 written = await client.put(f"n/{number % 7}", str(number))
                 assert written.receipt.node != 1 or number < 20
             events = [await watch.next(timeout=10) for _ in range(60)]
-            assert [it.text for it in events] == [str(number) for number in range(60)]
+            assert [item.text for item in events] == [str(number) for number in range(60)]
             assert await watch.next(timeout=0.05) is None
 
         cluster.kill_node(2)

@@ -9,7 +9,7 @@ import pytest
 import quorate
 
 
-def test_a_key_is_put_read_and_deleted(mixed):
+def test_put_get_and_delete(mixed):
     with quorate.connect(**mixed) as client:
         written = client.put("greeting", "hello")
         got = client.get("greeting")
@@ -33,7 +33,7 @@ def test_keys_and_values_are_any_bytes(mixed):
             client.delete(key)
 
 
-def test_the_receipt_names_the_level_that_was_met(mixed):
+def test_receipt_reports_the_level_achieved(mixed):
     with quorate.connect(**mixed) as client:
         client.put("levels", "1")
         for level in ["linearizable", "stale", "bounded:5s", "eventual:one", "eventual:quorum", "eventual:2"]:
@@ -52,46 +52,50 @@ def test_old_versions_stay_readable(mixed):
         client.delete("history")
         assert (client.get("history", at=first.revision)).text == "1"
         versions = (client.history("history")).versions
-        assert [(it.entry.text, it.deleted) for it in versions] == [("", True), ("2", False), ("1", False)]
+        assert [(item.entry.text, item.deleted) for item in versions] == [
+            ("", True),
+            ("2", False),
+            ("1", False),
+        ]
 
 
-def test_a_scan_goes_over_pages_at_one_revision(mixed):
+def test_scan_spans_multiple_pages(mixed):
     with quorate.connect(**mixed) as client:
         puts = [quorate.Put(f"scan/{number:05}", "x" * 1000) for number in range(5000)]
         client.transaction(then=puts)
         keys, pages = [], 0
         for page in client.scan("scan/").pages():
-            keys += [it.key_text for it in page.entries]
+            keys += [item.key_text for item in page.entries]
             pages += 1
             client.put("scan/99999", "written meanwhile")
-        assert keys == [it.key for it in puts]
+        assert keys == [item.key for item in puts]
         assert pages > 1
-        newest = [it.key_text for it in client.scan("scan/", reverse=True, limit=2, keys_only=True)]
+        newest = [item.key_text for item in client.scan("scan/", reverse=True, limit=2, keys_only=True)]
         assert newest == ["scan/99999", "scan/04999"]
-        between = [it.key_text for it in client.scan(start="scan/00001", end="scan/00003")]
+        between = [item.key_text for item in client.scan(start="scan/00001", end="scan/00003")]
         assert between == ["scan/00001", "scan/00002"]
-        assert [it for it in client.scan("scan/", limit=0)] == []
+        assert [item for item in client.scan("scan/", limit=0)] == []
         assert client.delete_prefix("scan/") == 5001
 
 
-def test_a_key_is_written_if_it_is_as_expected(mixed):
+def test_compare_and_set(mixed):
     with quorate.connect(**mixed) as client:
         first = client.cas("leader", "me", absent=True)
         assert first
-        refused = client.cas("leader", "you", absent=True)
-        assert not refused
-        assert refused.current.text == "me"
+        rejected = client.cas("leader", "you", absent=True)
+        assert not rejected
+        assert rejected.current.text == "me"
         assert client.cas("leader", "you", revision=first.revision)
         assert client.cas("leader", "them", expect="you")
         with pytest.raises(quorate.InvalidError):
             client.cas("leader", "you")
-        with pytest.raises(quorate.ServerError) as refusal:
+        with pytest.raises(quorate.ServerError) as rejection:
             client.delete("leader", if_revision=first.revision)
-        assert (refusal.value.reason, refusal.value.effect) == ("COMPARE_FAILED", quorate.Effect.NONE)
+        assert (rejection.value.reason, rejection.value.effect) == ("COMPARE_FAILED", quorate.Effect.NONE)
         client.delete("leader")
 
 
-def test_a_transaction_does_all_or_nothing(mixed):
+def test_transaction_is_atomic(mixed):
     with quorate.connect(**mixed) as client:
         client.put("account/a", "10")
         conditions = [quorate.Compare("account/a", value="10"), quorate.Compare("account/b", absent=True)]
@@ -104,7 +108,7 @@ def test_a_transaction_does_all_or_nothing(mixed):
         assert again.entries[1] is None
 
 
-def test_a_session_reads_what_it_has_written_at_any_node(mixed):
+def test_session_reads_its_own_writes_on_any_node(mixed):
     with quorate.connect(**mixed) as client:
         with client.session() as session:
             for number in range(20):
@@ -113,15 +117,15 @@ def test_a_session_reads_what_it_has_written_at_any_node(mixed):
                 assert (got.text, got.receipt.level) == (str(number), "session")
             token = session.token
         assert (client.session(token).get("session")).text == "19"
-        assert [it.text for it in client.session(token).scan("session")] == ["19"]
+        assert [item.text for item in client.session(token).scan("session")] == ["19"]
 
 
-def test_concurrent_values_stand_beside_each_other_until_they_are_merged(eventual):
+def test_concurrent_values_are_siblings_until_merged(eventual):
     with quorate.connect(**eventual) as client:
         client.put("title", "Plan A")
         client.put("title", "Plan B", context=b"")
         got = client.get("title")
-        assert {got.text, *(it.text for it in got.siblings)} == {"Plan A", "Plan B"}
+        assert {got.text, *(item.text for item in got.siblings)} == {"Plan A", "Plan B"}
         client.read_modify_write("title", lambda values: b" and ".join(sorted(values)))
         got = client.get("title")
         assert (got.text, got.siblings) == ("Plan A and Plan B", ())
@@ -143,7 +147,7 @@ def test_counters_sets_and_maps(mixed):
         assert (people.get(name)).typed == {b"email": quorate.FieldValue(values=(b"ada@example.org",))}
 
 
-def test_errors_say_what_is_wrong_and_what_it_did(mixed):
+def test_errors_report_reason_and_effect(mixed):
     with quorate.connect(**mixed) as client:
         for call, reason in [
             (lambda: client.put("", "v"), "KEY_EMPTY"),
@@ -153,15 +157,15 @@ def test_errors_say_what_is_wrong_and_what_it_did(mixed):
             (lambda: client.get("k", at=2**60), "REVISION_FUTURE"),
             (lambda: client.put("k", "v", level="stale"), "FIELD_INVALID"),
         ]:
-            with pytest.raises(quorate.ServerError) as refusal:
+            with pytest.raises(quorate.ServerError) as rejection:
                 call()
-            error = refusal.value
+            error = rejection.value
             assert (error.reason, error.effect, error.is_retryable) == (reason, quorate.Effect.NONE, False)
         with pytest.raises(quorate.InvalidError, match="allowed: 25165824"):
             client.put("k", b"v" * (24 << 20))
 
 
-def test_what_became_of_a_write_is_told_by_its_handle(mixed):
+def test_outcome_is_looked_up_by_handle(mixed):
     with quorate.connect(**mixed) as client:
         first = quorate.RequestId(client=7, sequence=1, first_tried=time.time_ns() // 1000)
         second = dataclasses.replace(first, sequence=2)
@@ -172,12 +176,12 @@ def test_what_became_of_a_write_is_told_by_its_handle(mixed):
         applied = client.outcome(f"{handle}{first.sequence}")
         assert (applied.applied, applied.revision) == (True, written.revision)
         assert (client.outcome(f"{handle}{second.sequence}")).applied is False
-        with pytest.raises(quorate.ServerError) as refusal:
+        with pytest.raises(quorate.ServerError) as rejection:
             client.put("named", "2", request_id=second)
-        assert refusal.value.effect == quorate.Effect.NONE
+        assert rejection.value.effect == quorate.Effect.NONE
 
 
-def test_a_lease_takes_its_keys_along(strong):
+def test_revoking_a_lease_deletes_its_keys(strong):
     with quorate.connect(**strong) as client:
         with client.lease(ttl=10) as lease:
             client.put("workers/7", "here", lease=lease)
@@ -198,7 +202,7 @@ def test_a_lease_is_kept_alive(strong):
             assert client.get("short")
 
 
-def test_a_lock_has_one_holder_and_guards_what_is_written(strong):
+def test_lock_is_exclusive_and_fences_stale_holders(strong):
     with quorate.connect(**strong) as client:
         with client.lock("lock", "me") as lock:
             assert lock.put("state", "done") > lock.token

@@ -10,12 +10,12 @@ import quorate
 from quorate._proto import kv_pb2 as kv
 
 
-def lose(request, context):
+def drop_connection(request, context):
     context.abort(grpc.StatusCode.UNAVAILABLE, "the connection broke")
 
 
-def test_a_write_whose_answer_was_lost_goes_elsewhere_under_the_same_name(node):
-    first, second = node(lose), node(lambda request, context: kv.PutResponse(revision=7))
+def test_lost_write_is_retried_on_another_node_with_the_same_request_id(node):
+    first, second = node(drop_connection), node(lambda request, context: kv.PutResponse(revision=7))
     with quorate.connect([first.endpoint, second.endpoint]) as client:
         assert (client.put("k", "v")).revision == 7
     assert len(first.requests) == len(second.requests) == 1
@@ -23,8 +23,8 @@ def test_a_write_whose_answer_was_lost_goes_elsewhere_under_the_same_name(node):
     assert first.requests[0].request_id.client != 0
 
 
-def test_an_increment_that_may_have_arrived_is_not_repeated(node):
-    first, second = node(lose), node(lambda request, context: kv.UpdateResponse())
+def test_increment_that_may_have_been_received_is_not_retried(node):
+    first, second = node(drop_connection), node(lambda request, context: kv.UpdateResponse())
     with quorate.connect([first.endpoint, second.endpoint]) as client:
         with pytest.raises(quorate.LostError) as failure:
             client.increment("k")
@@ -33,31 +33,31 @@ def test_an_increment_that_may_have_arrived_is_not_repeated(node):
     assert not second.requests
 
 
-def test_a_lost_write_can_be_taken_up_under_its_name(node):
-    broken, well = node(lose), node(lambda request, context: kv.PutResponse(revision=7))
+def test_caller_can_retry_a_lost_write_with_its_request_id(node):
+    broken, healthy = node(drop_connection), node(lambda request, context: kv.PutResponse(revision=7))
     with quorate.connect(broken.endpoint) as client:
         with pytest.raises(quorate.LostError) as failure:
             client.put("k", "v", timeout=0.2)
     assert failure.value.effect == quorate.Effect.UNKNOWN
     assert failure.value.fate.attempts == len(broken.requests) > 1
-    with quorate.connect(well.endpoint) as client:
+    with quorate.connect(healthy.endpoint) as client:
         client.put("k", "v", request_id=failure.value.request)
-    assert well.requests[0].request_id == broken.requests[0].request_id
+    assert healthy.requests[0].request_id == broken.requests[0].request_id
 
 
-def test_where_nothing_listens_nothing_was_applied(node):
-    gone = node(lose)
+def test_unreachable_endpoint_has_no_effect(node):
+    gone = node(drop_connection)
     gone.stop()
     with quorate.connect(gone.endpoint) as client:
-        began = time.monotonic()
+        started = time.monotonic()
         with pytest.raises(quorate.LostError) as failure:
             client.put("k", "v", timeout=0.5)
-        assert time.monotonic() - began < 1
+        assert time.monotonic() - started < 1
     assert failure.value.effect == quorate.Effect.NONE
     assert gone.endpoint in str(failure.value)
 
 
-def test_a_node_that_hangs_is_left_after_a_second(node):
+def test_hung_request_fails_over_after_the_attempt_timeout(node):
     def hang(request, context):
         while context.is_active():
             time.sleep(0.02)
@@ -68,13 +68,13 @@ def test_a_node_that_hangs_is_left_after_a_second(node):
     assert len(second.requests) == 1
 
 
-def test_a_refusal_that_may_pass_is_tried_again_and_another_one_is_told(node, refuse):
-    answers = ["NO_LEADER", "NO_LEADER", "KEY_TOO_LONG"]
+def test_transient_errors_are_retried_and_permanent_ones_returned(node, fail_with):
+    reasons = ["NO_LEADER", "NO_LEADER", "KEY_TOO_LONG"]
 
-    def answer(request, context):
-        refuse(context, grpc.StatusCode.UNAVAILABLE, answers.pop(0), effect="none", field="key")
+    def handler(request, context):
+        fail_with(context, grpc.StatusCode.UNAVAILABLE, reasons.pop(0), effect="none", field="key")
 
-    only = node(answer)
+    only = node(handler)
     with quorate.connect(only.endpoint) as client:
         with pytest.raises(quorate.ServerError) as failure:
             client.put("k", "v")
@@ -93,20 +93,20 @@ def test_no_request_goes_through_a_proxy(node, monkeypatch):
         assert not client.get("k")
 
 
-def test_the_access_token_goes_with_each_call(node):
-    shown = []
+def test_access_token_is_sent_with_each_call(node):
+    headers = []
 
-    def answer(request, context):
-        shown.append(dict(context.invocation_metadata()).get("authorization"))
+    def handler(request, context):
+        headers.append(dict(context.invocation_metadata()).get("authorization"))
         return kv.GetResponse()
 
-    only = node(answer)
+    only = node(handler)
     with quorate.connect(only.endpoint, access_token="qt_1_secret\n") as client:
         client.get("k")
-    assert shown == ["Bearer qt_1_secret"]
+    assert headers == ["Bearer qt_1_secret"]
 
 
-def test_a_closed_client_says_so(node):
+def test_closed_client_rejects_requests(node):
     only = node(lambda request, context: kv.GetResponse())
     client = quorate.connect(only.endpoint)
     client.close()
@@ -114,25 +114,25 @@ def test_a_closed_client_says_so(node):
         client.get("k")
 
 
-def test_a_write_with_a_reused_request_id_is_resent_under_a_new_client_id(node, refuse):
+def test_a_write_with_a_reused_request_id_is_resent_under_a_new_client_id(node, fail_with):
     def reject_first(request, context):
         if len(only.requests) == 1:
-            refuse(context, grpc.StatusCode.FAILED_PRECONDITION, "REQUEST_ID_REUSED", effect="none")
+            fail_with(context, grpc.StatusCode.FAILED_PRECONDITION, "REQUEST_ID_REUSED", effect="none")
         return kv.UpdateResponse()
 
     only = node(reject_first)
     with quorate.connect(only.endpoint) as client:
         client.increment("k")
         client.increment("k")
-    shared, resent, later = (it.request_id.client for it in only.requests)
+    shared, resent, later = (item.request_id.client for item in only.requests)
     assert shared != resent == later
 
 
-def test_a_write_with_a_reused_request_id_is_not_resent_if_it_may_have_been_applied(node, refuse):
+def test_a_write_with_a_reused_request_id_is_not_resent_if_it_may_have_been_applied(node, fail_with):
     def reject(request, context):
-        refuse(context, grpc.StatusCode.FAILED_PRECONDITION, "REQUEST_ID_REUSED", effect="none")
+        fail_with(context, grpc.StatusCode.FAILED_PRECONDITION, "REQUEST_ID_REUSED", effect="none")
 
-    first, second = node(lose), node(reject)
+    first, second = node(drop_connection), node(reject)
     with quorate.connect([first.endpoint, second.endpoint]) as client:
         with pytest.raises(quorate.ServerError) as failure:
             client.put("k", "v")
@@ -145,7 +145,7 @@ def test_a_slow_request_at_a_running_endpoint_is_not_abandoned(node):
         time.sleep(0.7)
         return kv.PutResponse(revision=7)
 
-    first, second = node(slowly), node(lose)
+    first, second = node(slowly), node(drop_connection)
     with quorate.connect([first.endpoint, second.endpoint]) as client:
         assert (client.put("k", "v", timeout=2)).revision == 7
     assert not second.requests

@@ -6,7 +6,7 @@ import pytest
 import quorate
 
 
-def test_a_watch_tells_all_that_happens_once_it_has_begun(mixed):
+def test_watch_delivers_all_events_after_it_starts(mixed):
     with quorate.connect(**mixed) as client:
         with client.watch("watch/", previous=True) as watch:
             client.put("watch/a", "1")
@@ -14,18 +14,18 @@ def test_a_watch_tells_all_that_happens_once_it_has_begun(mixed):
             client.put("elsewhere", "3")
             client.delete("watch/a")
             events = [watch.next(timeout=5) for _ in range(3)]
-            assert [(it.kind, it.key_text, it.text) for it in events] == [
+            assert [(item.kind, item.key_text, item.text) for item in events] == [
                 ("put", "watch/a", "1"),
                 ("put", "watch/a", "2"),
                 ("delete", "watch/a", None),
             ]
-            assert [it.previous and it.previous.text for it in events] == [None, "1", "2"]
+            assert [item.previous and item.previous.text for item in events] == [None, "1", "2"]
             assert watch.next(timeout=0.05) is None
             client.put("watch/a", "4")
             assert (watch.next(timeout=5)).text == "4"
 
 
-def test_a_watch_begins_in_the_past_or_where_another_one_ended(mixed):
+def test_watch_starts_from_a_revision_or_from_saved_positions(mixed):
     with quorate.connect(**mixed) as client:
         first = client.put("past", "1")
         client.put("past", "2")
@@ -39,11 +39,11 @@ def test_a_watch_begins_in_the_past_or_where_another_one_ended(mixed):
             break
 
 
-def test_eventual_writes_are_told_before_they_are_committed(mixed, eventual):
+def test_tentative_events_precede_committed_ones(mixed, eventual):
     with quorate.connect(**mixed) as client, client.watch(key="soon", tentative=True) as watch:
         written = client.put("soon", "1", level="eventual:one")
         events = [watch.next(timeout=5) for _ in range(2)]
-        assert [(it.text, it.tentative, it.dots) for it in events] == [
+        assert [(item.text, item.tentative, item.dots) for item in events] == [
             ("1", True, (written.dot,)),
             ("1", False, (written.dot,)),
         ]
@@ -52,15 +52,15 @@ def test_eventual_writes_are_told_before_they_are_committed(mixed, eventual):
         assert (watch.next(timeout=5)).text == "1"
 
 
-def test_a_watch_that_cannot_begin_says_why(mixed):
+def test_watch_reports_why_it_cannot_start(mixed):
     with quorate.connect(**mixed) as client:
-        with pytest.raises(quorate.ServerError) as refusal:
+        with pytest.raises(quorate.ServerError) as rejection:
             with client.keyspace("nowhere").watch("k"):
                 pass
-        assert refusal.value.reason == "KEYSPACE_NOT_FOUND"
+        assert rejection.value.reason == "KEYSPACE_NOT_FOUND"
 
 
-def test_requests_and_watches_go_on_when_a_node_is_lost(start_cluster):
+def test_requests_and_watches_survive_node_failures(start_cluster):
     cluster = start_cluster()
     with quorate.connect(cluster.endpoints) as client:
         with client.watch("n/") as watch:
@@ -70,7 +70,7 @@ def test_requests_and_watches_go_on_when_a_node_is_lost(start_cluster):
                 written = client.put(f"n/{number % 7}", str(number))
                 assert written.receipt.node != 1 or number < 20
             events = [watch.next(timeout=10) for _ in range(60)]
-            assert [it.text for it in events] == [str(number) for number in range(60)]
+            assert [item.text for item in events] == [str(number) for number in range(60)]
             assert watch.next(timeout=0.05) is None
 
         cluster.kill_node(2)

@@ -8,9 +8,19 @@ from typing import Any, Callable
 
 import grpc
 
-from .. import _answers as answers
 from .. import _operations as operations
-from .._answers import (
+from .. import _responses as responses
+from .._attempts import RetryState, SharedState, has_increments
+from .._endpoints import Endpoints
+from .._errors import ClientError, InvalidError, RequestId
+from .._failures import Failure, frozen, read_failure
+from .._fork import Process, leak, this_process
+from .._levels import parse_ladder
+from .._operations import Compare, Data, Delete, Get, Put, data, ttl_millis
+from .._options import Options, Path_, check_keyspace, read_options
+from .._proto import kv_pb2 as kv
+from .._proto import watch_pb2 as wire_watch
+from .._responses import (
     Deleted,
     Entry,
     Got,
@@ -23,24 +33,14 @@ from .._answers import (
     WatchPosition,
     Written,
 )
-from .._attempts import Errand, Known, has_increments
-from .._endpoints import Endpoints
-from .._errors import ClientError, InvalidError, RequestId
-from .._failures import Failure, frozen, read_failure
-from .._fork import Process, leak, this_process
-from .._levels import parse_ladder
-from .._operations import Compare, Data, Delete, Get, Put, data, ttl_millis
-from .._options import Options, Path_, check_keyspace, read_options
-from .._proto import kv_pb2 as kv
-from .._proto import watch_pb2 as wire_watch
-from .._watching import Course
+from .._watch_state import WatchState
 from . import _io
 from ._leases import Lease, Lock
 from ._liveness import Liveness
 from ._watch import Watch
 
 # The token of a new session that has not seen anything yet.
-SESSION_BEGIN = b"\0"
+NEW_SESSION_TOKEN = b"\0"
 # If the timeout has room for this many attempts, a frozen endpoint is left to the attempt's own timeout.
 # Monitoring needs a call that can be cancelled, which costs gRPC's blocking API a thread.
 UNMONITORED_ATTEMPTS_MIN = 4
@@ -98,7 +98,7 @@ class Link:
     def __init__(self, options: Options) -> None:
         self.options = options
         self._is_closed = False
-        self._by_process: dict[Process, tuple[_io.Wires, Known]] = {}
+        self._by_process: dict[Process, tuple[_io.Transport, SharedState]] = {}
 
     def __del__(self, this_process: Callable[[], Process] = this_process) -> None:
         # As a default argument the function outlives its module at interpreter exit.
@@ -107,21 +107,21 @@ class Link:
                 leak(state)
 
     @property
-    def wires(self) -> _io.Wires:
+    def transport(self) -> _io.Transport:
         return self._state()[0]
 
     @property
-    def known(self) -> Known:
+    def shared(self) -> SharedState:
         return self._state()[1]
 
-    def _state(self) -> tuple[_io.Wires, Known]:
+    def _state(self) -> tuple[_io.Transport, SharedState]:
         process = this_process()
         state = self._by_process.get(process)
         if state is None:
             if self._is_closed:
                 raise ClientError("the client is closed")
             # No lock: a fork could copy it while it is held. `setdefault` is atomic.
-            state = _io.Wires(self.options), Known(Endpoints(self.options.endpoints))
+            state = _io.Transport(self.options), SharedState(Endpoints(self.options.endpoints))
             state = self._by_process.setdefault(process, state)
         return state
 
@@ -129,38 +129,40 @@ class Link:
         """Closes the connections of this process."""
         self._is_closed = True
         if this_process() in self._by_process:
-            self.wires.close()
+            self.transport.close()
 
     def run(self, request: Any, timeout: float | None, request_id: RequestId | None = None) -> Any:
         """Sends a request, and retries until it succeeds, fails permanently or times out."""
-        errand = Errand(self.known, request, self.options.timeout if timeout is None else timeout, request_id)
+        retry = RetryState(
+            self.shared, request, self.options.timeout if timeout is None else timeout, request_id
+        )
         try:
             while True:
                 try:
-                    answer = self._attempt(errand)
+                    response = self._attempt(retry)
                 except grpc.RpcError as error:
-                    answer = read_failure(error)
-                if not isinstance(answer, Failure):
-                    errand.answered(answer)
-                    return answer
-                _io.pause(errand.failed(answer))
+                    response = read_failure(error)
+                if not isinstance(response, Failure):
+                    retry.succeeded(response)
+                    return response
+                _io.pause(retry.failed(response))
         finally:
-            errand.close()
+            retry.close()
 
-    def _attempt(self, errand: Errand) -> Any:
+    def _attempt(self, retry: RetryState) -> Any:
         """The response to one attempt, or a Failure if its endpoint is frozen. Raises grpc.RpcError."""
-        wires, known = self._state()
-        index, seconds = errand.begin()
-        alternatives = errand.alternatives()
-        is_safe_to_resend = not has_increments(errand.request)
-        if not alternatives or (is_safe_to_resend and seconds * UNMONITORED_ATTEMPTS_MIN <= errand.left()):
-            return wires.call(index, errand.request, seconds)
-        liveness = Liveness(wires, known.endpoints, index, alternatives, errand.left())
+        transport, shared = self._state()
+        index, seconds = retry.begin()
+        alternatives = retry.alternatives()
+        is_safe_to_resend = not has_increments(retry.request)
+        if not alternatives or (is_safe_to_resend and seconds * UNMONITORED_ATTEMPTS_MIN <= retry.left()):
+            return transport.call(index, retry.request, seconds)
+        liveness = Liveness(transport, shared.endpoints, index, alternatives, retry.left())
         if not is_safe_to_resend:
             if not liveness.check(seconds):
                 return frozen(is_sent=False)
-            return wires.call(index, errand.request, max(0.001, min(seconds, errand.left())))
-        response = wires.start(index, errand.request, seconds)
+            return transport.call(index, retry.request, max(0.001, min(seconds, retry.left())))
+        response = transport.start(index, retry.request, seconds)
         try:
             if liveness.freezes_before(response, seconds):
                 return frozen(is_sent=True)
@@ -172,7 +174,7 @@ class Link:
 class Operations:
     """Operations shared by Client and Session. See Client for common arguments and errors."""
 
-    _level_of_reads: str | None = None
+    _read_level: str | None = None
     _token = b""
 
     def __init__(self, link: Link, keyspace: str) -> None:
@@ -206,9 +208,9 @@ class Operations:
             keyspace=self._keyspace,
             key=name,
             at_revision=at or 0,
-            consistency=self._consistency(level or self._level_of_reads, fence, best_available),
+            consistency=self._consistency(level or self._read_level, fence, best_available),
         )
-        return answers.got(name, self._run(request, timeout))
+        return responses.got(name, self._run(request, timeout))
 
     def put(
         self,
@@ -241,8 +243,8 @@ class Operations:
             context=context,
             consistency=self._consistency(level, fence),
         )
-        answer: kv.PutResponse = self._run(request, timeout, request_id)
-        return Written(answer.revision, answer.dot, answers.receipt(answer.receipt))
+        response: kv.PutResponse = self._run(request, timeout, request_id)
+        return Written(response.revision, response.dot, responses.receipt(response.receipt))
 
     def delete(
         self,
@@ -268,8 +270,8 @@ class Operations:
             context=context,
             consistency=self._consistency(level, fence),
         )
-        answer: kv.DeleteResponse = self._run(request, timeout, request_id)
-        return Deleted(answer.deleted, answer.revision, answers.receipt(answer.receipt))
+        response: kv.DeleteResponse = self._run(request, timeout, request_id)
+        return Deleted(response.deleted, response.revision, responses.receipt(response.receipt))
 
     def delete_prefix(
         self, prefix: Data, *, level: str | None = None, timeout: float | None = None
@@ -288,8 +290,8 @@ class Operations:
                 page_token=page_token,
                 consistency=self._consistency(level),
             )
-            answer: kv.DeleteResponse = self._run(request, timeout)
-            deleted, page_token = deleted + answer.deleted, answer.next_page_token
+            response: kv.DeleteResponse = self._run(request, timeout)
+            deleted, page_token = deleted + response.deleted, response.next_page_token
             if not page_token:
                 return deleted
 
@@ -328,7 +330,7 @@ class Operations:
             limit=min(limit or 0, 2**32 - 1),
             at_revision=at or 0,
         )
-        level = level or self._level_of_reads
+        level = level or self._read_level
         self._consistency(level)  # Validate the level now instead of on the first page.
         return Scan(self, request, limit, level, timeout)
 
@@ -362,9 +364,9 @@ class Operations:
             lease=_lease_id(lease),
             consistency=self._consistency(level, fence),
         )
-        answer: kv.CompareAndSetResponse = self._run(request, timeout, request_id)
-        current = answers.entry(answer.current) if answer.HasField("current") else None
-        return Swapped(answer.succeeded, answer.revision, current, answers.receipt(answer.receipt))
+        response: kv.CompareAndSetResponse = self._run(request, timeout, request_id)
+        current = responses.entry(response.current) if response.HasField("current") else None
+        return Swapped(response.succeeded, response.revision, current, responses.receipt(response.receipt))
 
     def transaction(
         self,
@@ -387,7 +389,7 @@ class Operations:
             otherwise=map(operations.operation, otherwise),
             consistency=self._consistency(level),
         )
-        return answers.transaction_result(self._run(request, timeout, request_id))
+        return responses.transaction_result(self._run(request, timeout, request_id))
 
     def history(
         self,
@@ -405,9 +407,9 @@ class Operations:
             keyspace=self._keyspace,
             key=data(key, "key"),
             limit=limit or 0,
-            consistency=self._consistency(level or self._level_of_reads),
+            consistency=self._consistency(level or self._read_level),
         )
-        return answers.history(self._run(request, timeout))
+        return responses.history(self._run(request, timeout))
 
     def read_modify_write(
         self,
@@ -427,7 +429,7 @@ class Operations:
         got = self.get(key, level=read_level, timeout=timeout)
         if not (got.receipt.level or "").startswith("eventual"):
             raise InvalidError("level", "merging requires an eventual level; at linearizable, use cas")
-        values = [] if got.value is None else [got.value, *(it.value for it in got.siblings)]
+        values = [] if got.value is None else [got.value, *(item.value for item in got.siblings)]
         return self.put(key, merge(values), context=got.receipt.context, level=level, timeout=timeout)
 
     def increment(
@@ -482,8 +484,8 @@ class Operations:
             change=change,
             consistency=self._consistency(level),
         )
-        answer: kv.UpdateResponse = self._run(request, timeout)
-        return Updated(answers.typed(answer.typed), answers.receipt(answer.receipt))
+        response: kv.UpdateResponse = self._run(request, timeout)
+        return Updated(responses.typed(response.typed), responses.receipt(response.receipt))
 
     def _consistency(
         self, level: str | None, fence: bool = False, best_available: bool = False
@@ -538,7 +540,7 @@ class Client(Operations):
         other._owns_link = False
         return other
 
-    def session(self, token: bytes = SESSION_BEGIN) -> Session:
+    def session(self, token: bytes = NEW_SESSION_TOKEN) -> Session:
         """Starts a session, which guarantees read-your-writes and monotonic reads.
 
         token: the `token` of an earlier session to resume.
@@ -586,7 +588,7 @@ class Client(Operations):
         return _io.watching(self._watch(request, positions))
 
     def _watch(self, request: wire_watch.WatchRequest, positions: Iterable[WatchPosition]) -> Watch:
-        watch = Watch(self._link, Course(self._link.known, request, positions))
+        watch = Watch(self._link, WatchState(self._link.shared, request, positions))
         try:
             watch._begin(self._link.options.timeout)
         except BaseException:
@@ -599,7 +601,7 @@ class Client(Operations):
 
         If the write was not applied, its request ID is closed so that it never will be.
         """
-        return answers.outcome(self._run(kv.OutcomeRequest(handle=handle), timeout))
+        return responses.outcome(self._run(kv.OutcomeRequest(handle=handle), timeout))
 
     def lease(self, ttl: float) -> Lease:
         """Grants a lease, and keeps it alive until `revoke` or the end of its `with` block.
@@ -626,7 +628,7 @@ class Client(Operations):
         return _io.opening(self._lock(data(name, "name"), data(value), ttl, wait))
 
     def _lock(self, name: bytes, value: bytes, ttl: float, wait: float | None) -> Lock:
-        return Lock._take(self, name, value, ttl, wait)
+        return Lock._acquire(self, name, value, ttl, wait)
 
 
 class Session(Operations):
@@ -636,7 +638,7 @@ class Session(Operations):
     may not see each other's effects.
     """
 
-    _level_of_reads = "session"
+    _read_level = "session"
 
     def __init__(self, link: Link, keyspace: str, token: bytes) -> None:
         super().__init__(link, keyspace)
@@ -654,9 +656,9 @@ class Session(Operations):
         return self._token
 
     def _run(self, request: Any, timeout: float | None, request_id: RequestId | None = None) -> Any:
-        answer = super()._run(request, timeout, request_id)
-        self._token = answer.receipt.session_token or self._token
-        return answer
+        response = super()._run(request, timeout, request_id)
+        self._token = response.receipt.session_token or self._token
+        return response
 
 
 class Scan:
@@ -691,10 +693,10 @@ class Scan:
             consistency = self._operations._consistency(self._level)
             if consistency is not None:
                 request.consistency.CopyFrom(consistency)
-            answer: kv.ScanResponse = self._operations._run(request, self._timeout)
-            entries = tuple(map(answers.entry, answer.entries))[:left]
-            yield ScanPage(entries, answer.at_revision, answers.receipt(answer.receipt))
-            left, page_token = None if left is None else left - len(entries), answer.next_page_token
+            response: kv.ScanResponse = self._operations._run(request, self._timeout)
+            entries = tuple(map(responses.entry, response.entries))[:left]
+            yield ScanPage(entries, response.at_revision, responses.receipt(response.receipt))
+            left, page_token = None if left is None else left - len(entries), response.next_page_token
             if not page_token:
                 return
 

@@ -22,7 +22,7 @@ T = TypeVar("T")
 STREAM_WAITING_MAX = 2
 
 
-class Wires:
+class Transport:
     """A client's gRPC channels, opened lazily."""
 
     def __init__(self, options: Options) -> None:
@@ -45,9 +45,11 @@ class Wires:
         return calls.track(lambda: method.future(request, timeout=timeout, metadata=self._options.metadata))
 
     def _method(self, index: int, request: Any) -> Any:
-        path, answer = CALLS[type(request)]
+        path, response = CALLS[type(request)]
         return self._channel(index).unary_unary(
-            path, request_serializer=type(request).SerializeToString, response_deserializer=answer.FromString
+            path,
+            request_serializer=type(request).SerializeToString,
+            response_deserializer=response.FromString,
         )
 
     def probe(self, index: int, timeout: float) -> Any:
@@ -57,9 +59,11 @@ class Wires:
 
     def stream(self, index: int, request: Any) -> Stream:
         """Opens a server stream."""
-        path, answer = CALLS[type(request)]
+        path, response = CALLS[type(request)]
         method = self._channel(index).unary_stream(
-            path, request_serializer=type(request).SerializeToString, response_deserializer=answer.FromString
+            path,
+            request_serializer=type(request).SerializeToString,
+            response_deserializer=response.FromString,
         )
         return Stream(calls.track(lambda: method(request, metadata=self._options.metadata), is_stream=True))
 
@@ -90,8 +94,8 @@ class Stream:
 
     def __init__(self, call: Any) -> None:
         self._call = call
-        self._answers: queue.SimpleQueue[Any] = queue.SimpleQueue()
-        self._room = threading.Semaphore(STREAM_WAITING_MAX)
+        self._responses: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        self._capacity = threading.Semaphore(STREAM_WAITING_MAX)
         self._is_cancelled = False
         self._first: Future[None] = Future()
         threading.Thread(target=self._receive, name="quorate-watch", daemon=True).start()
@@ -99,17 +103,17 @@ class Stream:
     def _receive(self) -> None:
         last: Any = None
         try:
-            for answer in self._call:
-                self._room.acquire()
+            for response in self._call:
+                self._capacity.acquire()
                 if self._is_cancelled:
                     return
-                self._put(answer)
+                self._put(response)
         except grpc.RpcError as error:
             last = error
         self._put(last)
 
-    def _put(self, answer: Any) -> None:
-        self._answers.put(answer)
+    def _put(self, response: Any) -> None:
+        self._responses.put(response)
         if not self._first.done():
             self._first.set_result(None)
 
@@ -123,19 +127,19 @@ class Stream:
         Raises grpc.RpcError, or TimeoutError, after which the stream remains usable.
         """
         try:
-            answer = self._answers.get(timeout=timeout)
+            response = self._responses.get(timeout=timeout)
         except queue.Empty:
             raise TimeoutError from None
-        if isinstance(answer, grpc.RpcError):
-            raise answer
-        self._room.release()
-        return answer
+        if isinstance(response, grpc.RpcError):
+            raise response
+        self._capacity.release()
+        return response
 
     def cancel(self) -> None:
         """Cancels the stream."""
         self._is_cancelled = True
         self._call.cancel()
-        self._room.release()
+        self._capacity.release()
 
 
 class Background:
@@ -165,13 +169,13 @@ def wait_any(futures: Sequence[Any], timeout: float) -> bool:
 
 
 def result(future: Any) -> Any:
-    """Waits for a future of `Wires`. Raises grpc.RpcError."""
+    """Waits for a future of `Transport`. Raises grpc.RpcError."""
     return future.result()
 
 
-def opening(begun: T) -> T:
+def opening(opened: T) -> T:
     """Returns its argument: the blocking API opens resources eagerly."""
-    return begun
+    return opened
 
 
 watching = opening

@@ -25,13 +25,13 @@ if TYPE_CHECKING:
     from ._watch import Watch
 
 # A lease is renewed this many times per TTL.
-RENEW_PARTS = 3
+RENEWALS_PER_TTL = 3
 # The delay before retrying a failed keep-alive.
-RENEW_PAUSE_SECONDS = 0.1
+RENEW_RETRY_SECONDS = 0.1
 # The interval between checks for whether this machine was suspended.
-LOOK_SECONDS = 1.0
+SUSPEND_CHECK_SECONDS = 1.0
 # A waiter is notified when the lock is released, but also polls at this interval.
-ASK_AGAIN_SECONDS = 2.0
+LOCK_POLL_SECONDS = 2.0
 
 
 class Lease:
@@ -46,21 +46,21 @@ class Lease:
     ttl: float
     """The time to live after each keep-alive, in seconds."""
 
-    def __init__(self, client: Client, granted: kv.LeaseGrantResponse, asked: float) -> None:
+    def __init__(self, client: Client, granted: kv.LeaseGrantResponse, requested_at: float) -> None:
         self.id = granted.id
         self.ttl = granted.ttl_ms / 1000
         self._client = client
         # Measure from before the request was sent, so that the lease is certain to be valid until then.
-        self._lives_until = asked + self.ttl
+        self._expires_at = requested_at + self.ttl
         self._lost: str | None = None
         self._process = this_process()
-        self._keeper = _io.Background(self._keep)
+        self._renewer = _io.Background(self._keep_alive)
 
     @classmethod
     def _grant(cls, client: Client, ttl: float) -> Lease:
-        asked = seconds()
+        requested_at = seconds()
         request = kv.LeaseGrantRequest(keyspace=client.keyspace_name, ttl_ms=int(ttl * 1000))
-        return cls(client, client._run(request, None), asked)
+        return cls(client, client._run(request, None), requested_at)
 
     def __enter__(self) -> Lease:
         return self
@@ -80,7 +80,7 @@ class Lease:
     @property
     def is_lost(self) -> bool:
         """Whether the lease can no longer be relied on."""
-        return self._is_inherited or self._lost is not None or seconds() >= self._lives_until
+        return self._is_inherited or self._lost is not None or seconds() >= self._expires_at
 
     def check(self) -> None:
         """Raises LeaseLostError if the lease can no longer be relied on."""
@@ -92,7 +92,7 @@ class Lease:
     def revoke(self) -> None:
         """Revokes the lease and deletes its keys. Revoking a lease that has already ended succeeds."""
         if not self._is_inherited:
-            self._keeper.stop()
+            self._renewer.stop()
         self._lost = self._lost or "the lease was revoked"
         try:
             self._client._run(
@@ -107,27 +107,27 @@ class Lease:
         with contextlib.suppress(ClientError):
             self.revoke()
 
-    def _keep(self, keeper: _io.Background) -> None:
+    def _keep_alive(self, renewer: _io.Background) -> None:
         """Renews the lease until it is lost or revoked."""
-        renew_at = self._lives_until - self.ttl + self.ttl / RENEW_PARTS
+        renew_at = self._expires_at - self.ttl + self.ttl / RENEWALS_PER_TTL
         while not self._lost and not self._is_inherited:
             while seconds() < renew_at:
-                if not keeper.pause(min(LOOK_SECONDS, renew_at - seconds())):
+                if not renewer.pause(min(SUSPEND_CHECK_SECONDS, renew_at - seconds())):
                     return
             sent = seconds()
-            left = max(0.001, self._lives_until - sent)
+            left = max(0.001, self._expires_at - sent)
             request = kv.LeaseKeepAliveRequest(keyspace=self._client.keyspace_name, ids=[self.id])
             try:
-                answer = self._client._run(request, min(left, self._client._link.options.timeout))
+                response = self._client._run(request, min(left, self._client._link.options.timeout))
             except ClientError as error:
-                renew_at = seconds() + RENEW_PAUSE_SECONDS
-                if renew_at >= self._lives_until:
+                renew_at = seconds() + RENEW_RETRY_SECONDS
+                if renew_at >= self._expires_at:
                     self._lost = f"no keep-alive succeeded in time: {error}"
                 continue
-            if answer.kept[0].ttl_ms == 0:
+            if response.kept[0].ttl_ms == 0:
                 self._lost = "the lease was revoked or has expired"
-            self._lives_until = sent + answer.kept[0].ttl_ms / 1000
-            renew_at = sent + self.ttl / RENEW_PARTS
+            self._expires_at = sent + response.kept[0].ttl_ms / 1000
+            renew_at = sent + self.ttl / RENEWALS_PER_TTL
 
 
 class Lock:
@@ -144,29 +144,31 @@ class Lock:
         self._client = client
 
     @classmethod
-    def _take(cls, client: Client, name: bytes, value: bytes, ttl: float, wait: float | None) -> Lock:
+    def _acquire(
+        cls, client: Client, name: bytes, value: bytes, ttl: float, wait: float | None
+    ) -> Lock:
         until = None if wait is None else time.monotonic() + wait
         lease = Lease._grant(client, ttl)
-        freed: Watch | None = None
+        releases: Watch | None = None
         try:
             while True:
-                taken = client.cas(name, value, absent=True, lease=lease)
-                if taken:
-                    return cls(client, name, lease, taken.revision)
-                left = ASK_AGAIN_SECONDS if until is None else until - time.monotonic()
+                swapped = client.cas(name, value, absent=True, lease=lease)
+                if swapped:
+                    return cls(client, name, lease, swapped.revision)
+                left = LOCK_POLL_SECONDS if until is None else until - time.monotonic()
                 if left <= 0:
                     raise LockTakenError(f"failed to acquire the lock {name!r} within {wait} s")
-                if freed is None:
+                if releases is None:
                     # The lock may have been released before the watch started, so retry immediately.
-                    freed = client.watch(key=name, puts=False)
+                    releases = client.watch(key=name, puts=False)
                 else:
-                    freed.next(timeout=min(left, jittered(ASK_AGAIN_SECONDS)))
+                    releases.next(timeout=min(left, jittered(LOCK_POLL_SECONDS)))
         except BaseException:
             lease._abandon()
             raise
         finally:
-            if freed is not None:
-                freed.close()
+            if releases is not None:
+                releases.close()
 
     def __enter__(self) -> Lock:
         return self

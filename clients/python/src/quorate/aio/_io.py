@@ -12,17 +12,17 @@ from typing import Any, Callable, Generic, TypeVar
 import grpc
 import grpc.aio
 
-from .._answers import WatchEvent
 from .._calls import CALLS, HEALTH_CHECK
 from .._errors import ClientError
 from .._fork import Process, this_process
 from .._options import CHANNEL_OPTIONS, Options
+from .._responses import WatchEvent
 from .._sync import _io as blocking
 
 T = TypeVar("T")
 
 
-class Wires:
+class Transport:
     """A client's gRPC channels, opened lazily.
 
     grpc.aio has one polling thread per process. A fork does not copy it and grpc.aio does not restart it, so
@@ -36,8 +36,8 @@ class Wires:
         self._options = options
         self._channels: dict[int, grpc.aio.Channel] = {}
         self._is_closed = False
-        has_poller = Wires._poller_process in (None, this_process())
-        self._blocking = None if has_poller else blocking.Wires(options)
+        has_poller = Transport._poller_process in (None, this_process())
+        self._blocking = None if has_poller else blocking.Transport(options)
 
     async def call(self, index: int, request: Any, timeout: float) -> Any:
         """Sends a request to an endpoint. Raises grpc.RpcError."""
@@ -47,9 +47,11 @@ class Wires:
         """Like `call`, but returns a future for `wait_any`."""
         if self._blocking is not None:
             return _from_thread(self._blocking.start(index, request, timeout))
-        path, answer = CALLS[type(request)]
+        path, response = CALLS[type(request)]
         method = self._channel(index).unary_unary(
-            path, request_serializer=type(request).SerializeToString, response_deserializer=answer.FromString
+            path,
+            request_serializer=type(request).SerializeToString,
+            response_deserializer=response.FromString,
         )
         return _as_future(method(request, timeout=timeout, metadata=self._options.metadata))
 
@@ -63,9 +65,11 @@ class Wires:
         """Opens a server stream."""
         if self._blocking is not None:
             return Stream(_ThreadedCall(self._blocking.stream(index, request)))
-        path, answer = CALLS[type(request)]
+        path, response = CALLS[type(request)]
         method = self._channel(index).unary_stream(
-            path, request_serializer=type(request).SerializeToString, response_deserializer=answer.FromString
+            path,
+            request_serializer=type(request).SerializeToString,
+            response_deserializer=response.FromString,
         )
         return Stream(method(request, metadata=self._options.metadata))
 
@@ -82,7 +86,7 @@ class Wires:
         if self._is_closed:
             raise ClientError("the client is closed")
         if index not in self._channels:
-            Wires._poller_process = this_process()
+            Transport._poller_process = this_process()
             target, credentials = self._options.target(index)
             self._channels[index] = (
                 grpc.aio.insecure_channel(target, options=CHANNEL_OPTIONS)
@@ -154,9 +158,9 @@ class Stream:
 
     def first(self) -> Any:
         """A future that is done once the first `read` would not wait."""
-        return self._next_answer()
+        return self._next_response()
 
-    def _next_answer(self) -> asyncio.Future[Any]:
+    def _next_response(self) -> asyncio.Future[Any]:
         if self._reading is None:
             self._reading = asyncio.ensure_future(self._call.read())
         return self._reading
@@ -166,7 +170,7 @@ class Stream:
 
         Raises grpc.RpcError, or TimeoutError, after which the stream remains usable.
         """
-        reading = self._next_answer()
+        reading = self._next_response()
         # Cancelling the caller must not cancel the stream.
         done, _ = await asyncio.wait({reading}, timeout=timeout)
         if not done:
@@ -234,7 +238,7 @@ async def wait_any(futures: Sequence[Any], timeout: float) -> bool:
 
 
 async def result(future: Any) -> Any:
-    """Waits for a future of `Wires`. Raises grpc.RpcError."""
+    """Waits for a future of `Transport`. Raises grpc.RpcError."""
     return await future
 
 

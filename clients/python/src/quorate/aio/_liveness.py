@@ -30,9 +30,9 @@ class Liveness:
     """Monitors the endpoint of one attempt of a request that has `left` seconds of its timeout."""
 
     def __init__(
-        self, wires: _io.Wires, endpoints: Endpoints, index: int, alternatives: list[int], left: float
+        self, transport: _io.Transport, endpoints: Endpoints, index: int, alternatives: list[int], left: float
     ) -> None:
-        self._wires = wires
+        self._transport = transport
         self._endpoints = endpoints
         self._index = index
         self._alternatives = alternatives
@@ -66,26 +66,26 @@ class Liveness:
         def left() -> float:
             return max(0.001, until - time.monotonic())
 
-        probe = self._wires.probe(self._index, left())
+        probe = self._transport.probe(self._index, left())
         own, others = [probe, *responses], []
         try:
             if not await _io.wait_any(own, min(self._delay, left())):
-                others = [self._wires.probe(index, left()) for index in self._alternatives]
+                others = [self._transport.probe(index, left()) for index in self._alternatives]
             while others and await _io.wait_any(own + others, left()):
-                done = [it for it in others if it.done()]
-                if any(it.done() for it in own):
+                done = [item for item in others if item.done()]
+                if any(item.done() for item in own):
                     break
                 if any(map(_has_response, done)):
                     return True
-                others = [it for it in others if it not in done]
+                others = [item for item in others if item not in done]
             # No alternative is left, so only the endpoint itself can end the wait.
             await _io.wait_any(own, left())
             if probe.done() and _has_response(probe):
                 self._endpoints.note_response(self._index)
             return False
         finally:
-            for it in (probe, *others):
-                it.cancel()
+            for item in (probe, *others):
+                item.cancel()
 
 
 def _has_response(probe: Any) -> bool:

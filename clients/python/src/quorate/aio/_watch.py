@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 
 import grpc
 
-from .._answers import WatchEvent, WatchPosition
-from .._failures import Failure, frozen, read_failure, silence
+from .._failures import Failure, frozen, idle_timeout, read_failure
 from .._fork import leak, this_process
-from .._watching import SILENCE_SECONDS_MAX, Course
+from .._responses import WatchEvent, WatchPosition
+from .._watch_state import IDLE_SECONDS_MAX, WatchState
 from . import _io
 from ._liveness import Liveness
 
@@ -27,10 +27,10 @@ class Watch:
     longer than the keyspace retains history. Only one reader may use it at a time.
     """
 
-    def __init__(self, link: Link, course: Course) -> None:
+    def __init__(self, link: Link, state: WatchState) -> None:
         self._link = link
         self._process = this_process()
-        self._course = course
+        self._state = state
         self._stream: _io.Stream | None = None
         self._events: deque[WatchEvent] = deque()
         self._is_closed = False
@@ -66,56 +66,56 @@ class Watch:
 
         Call this after `next` has returned None, because the positions are past any buffered events.
         """
-        return self._course.positions()
+        return self._state.positions()
 
     async def close(self) -> None:
         """Closes the watch."""
         self._is_closed = True
         self._drop_stream()
 
-    async def _begin(self, patience: float) -> None:
+    async def _begin(self, timeout: float) -> None:
         """Waits until a server has accepted the watch. The first message has the start positions."""
-        await self._receive(None, patience)
+        await self._receive(None, timeout)
 
-    async def _receive(self, until: float | None, patience: float | None = None) -> bool:
+    async def _receive(self, until: float | None, timeout: float | None = None) -> bool:
         """Receives the next message from any endpoint. Returns False if none arrives before `until`."""
         if self._process != this_process():
             self._drop_stream()
             self._process = this_process()
-            self._course.rebind(self._link.known)
-        self._course.seek()
-        silence_max = min(SILENCE_SECONDS_MAX, patience or SILENCE_SECONDS_MAX)
+            self._state.rebind(self._link.shared)
+        self._state.reset_retries()
+        idle_max = min(IDLE_SECONDS_MAX, timeout or IDLE_SECONDS_MAX)
         while not self._is_closed:
-            began = time.monotonic()
+            started = time.monotonic()
             try:
                 if self._stream is None:
                     self._waited = 0.0
-                end = began + silence_max - self._waited
+                end = started + idle_max - self._waited
                 if until is not None:
                     end = min(end, until)
-                stream = self._stream or await self._open(silence_max, end)
+                stream = self._stream or await self._open(idle_max, end)
                 if stream is None:
                     failure = frozen(is_sent=True)
                 else:
                     message = await stream.read(max(0.0, end - time.monotonic()))
                     self._waited = 0.0
                     if message is not None:
-                        self._events.extend(self._course.take(message))
+                        self._events.extend(self._state.record_message(message))
                         return True
                     failure = Failure("the stream ended")
             except TimeoutError:
-                self._waited += time.monotonic() - began
+                self._waited += time.monotonic() - started
                 if until is not None and time.monotonic() >= until:
                     return False
-                if self._waited < silence_max:
+                if self._waited < idle_max:
                     continue
-                failure = silence(silence_max)
+                failure = idle_timeout(idle_max)
             except grpc.RpcError as error:
                 failure = read_failure(error)
             if self._is_closed:
                 break
             self._drop_stream()
-            await _io.pause(self._course.failed(failure, patience))
+            await _io.pause(self._state.failed(failure, timeout))
             if until is not None and time.monotonic() >= until:
                 return False
         return False
@@ -124,13 +124,13 @@ class Watch:
         """Opens a stream and waits until `end` for its first message. Returns None if the endpoint is frozen.
         After the first message, HTTP/2 keep-alives detect a frozen endpoint.
         """
-        wires = self._link.wires
-        index, request = self._course.begin()
-        stream = self._stream = wires.stream(index, request)
-        alternatives = self._course.alternatives()
+        transport = self._link.transport
+        index, request = self._state.begin()
+        stream = self._stream = transport.stream(index, request)
+        alternatives = self._state.alternatives()
         if not alternatives:
             return stream
-        liveness = Liveness(wires, self._link.known.endpoints, index, alternatives, timeout)
+        liveness = Liveness(transport, self._link.shared.endpoints, index, alternatives, timeout)
         is_frozen = await liveness.freezes_before(stream.first(), end - time.monotonic())
         return None if is_frozen or self._is_closed else stream
 

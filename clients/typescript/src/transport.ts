@@ -2,7 +2,7 @@
 import { type DescMessage, type DescMethod, fromBinary, type MessageShape } from "@bufbuild/protobuf";
 import { ChannelCredentials, Client, type ClientReadableStream, status } from "@grpc/grpc-js";
 import { MESSAGE_MAX_BYTES } from "./attempts.js";
-import { ended } from "./errors.js";
+import { abortError } from "./errors.js";
 import type { Settings } from "./options.js";
 
 const CHANNEL_OPTIONS = {
@@ -23,7 +23,7 @@ const HEALTH_CHECK = "/grpc.health.v1.Health/Check";
 const NO_RESPONSE_CODES = new Set([status.UNAVAILABLE, status.DEADLINE_EXCEEDED, status.CANCELLED]);
 
 /** A client's gRPC channels, opened lazily. */
-export class Wires {
+export class Transport {
   readonly #clients = new Map<number, Client>();
   readonly #calls = new Set<{ cancel(): void }>();
   #isClosed = false;
@@ -42,10 +42,10 @@ export class Wires {
     request: Uint8Array,
     timeout: number,
     signal?: AbortSignal,
-  ): { answer: Promise<MessageShape<O>>; cancel(): void } {
+  ): { response: Promise<MessageShape<O>>; cancel: () => void } {
     const client = this.#client(index);
     let cancel!: () => void;
-    const answer = new Promise<MessageShape<O>>((resolve, reject) => {
+    const response = new Promise<MessageShape<O>>((resolve, reject) => {
       const call = client.makeUnaryRequest(
         pathOf(method),
         asBuffer,
@@ -53,10 +53,10 @@ export class Wires {
         request,
         this.settings.metadata,
         { deadline: Date.now() + timeout },
-        (error, answer) => {
+        (error, response) => {
           this.#calls.delete(call);
           signal?.removeEventListener("abort", cancel);
-          if (error === null) resolve(answer!);
+          if (error === null) resolve(response!);
           else reject(error);
         },
       );
@@ -64,7 +64,7 @@ export class Wires {
       this.#calls.add(call);
       signal?.addEventListener("abort", cancel);
     });
-    return { answer, cancel };
+    return { response, cancel };
   }
 
   /** Sends a health check. Any status from the server counts as a response. */
@@ -103,7 +103,7 @@ export class Wires {
   }
 
   #client(index: number): Client {
-    if (this.#isClosed) throw ended(undefined);
+    if (this.#isClosed) throw abortError(undefined);
     let client = this.#clients.get(index);
     if (client === undefined) {
       const [address, scheme] = this.settings.endpoints[index].split("://").reverse();

@@ -147,8 +147,7 @@ class Got:
 
     @property
     def text(self) -> str | None:
-        """The value as text, or None if the key does not exist. Raises UnicodeDecodeError if it is not UTF-8.
-        """
+        """The value as text, or None for a missing key. Raises UnicodeDecodeError if it is not UTF-8."""
         return None if self.value is None else self.value.decode()
 
 
@@ -355,12 +354,12 @@ def got(key: bytes, wire: kv.GetResponse) -> Got:
 
 
 def transaction_result(wire: kv.TxnResponse) -> TransactionResult:
-    entries = (entry(it.entry) if it.HasField("entry") else None for it in wire.results)
+    entries = (entry(item.entry) if item.HasField("entry") else None for item in wire.results)
     return TransactionResult(wire.succeeded, wire.revision, tuple(entries), receipt(wire.receipt))
 
 
 def history(wire: kv.HistoryResponse) -> History:
-    versions = (Version(entry(it.version), it.deleted) for it in wire.entries)
+    versions = (Version(entry(item.version), item.deleted) for item in wire.entries)
     return History(tuple(versions), receipt(wire.receipt))
 
 
@@ -392,13 +391,13 @@ def watch_event(wire: wire_watch.WatchEvent) -> WatchEvent:
 
 def _fields(wire: Iterable[kv.TypedValue.Field]) -> dict[bytes, FieldValue]:
     return {
-        it.name: FieldValue(
-            values=tuple(it.values),
-            counter=it.counter if it.HasField("counter") else None,
-            elements=frozenset(it.elements),
-            fields=_fields(it.fields),
+        item.name: FieldValue(
+            values=tuple(item.values),
+            counter=item.counter if item.HasField("counter") else None,
+            elements=frozenset(item.elements),
+            fields=_fields(item.fields),
         )
-        for it in wire
+        for item in wire
     }
 
 

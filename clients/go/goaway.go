@@ -19,7 +19,7 @@ const (
 	frameHeadBytes     = 9
 	frameGoAway        = 7
 	inadequateSecurity = 12
-	farewellMark       = "the server closed the connection: "
+	goAwayPrefix       = "the server closed the connection: "
 )
 
 var emptySettings = []byte{0, 0, 0, 4, 0, 0, 0, 0, 0}
@@ -39,22 +39,22 @@ type plainConnection struct {
 	hasRead bool
 }
 
-func (it *plainConnection) Read(buffer []byte) (int, error) {
-	count, err := it.Conn.Read(buffer)
-	if !it.hasRead && count > 0 {
-		it.hasRead = true
-		if text := readFarewell(buffer[:count]); text != "" {
-			return 0, errors.New(farewellMark + text)
+func (p *plainConnection) Read(buffer []byte) (int, error) {
+	count, err := p.Conn.Read(buffer)
+	if !p.hasRead && count > 0 {
+		p.hasRead = true
+		if text := readGoAway(buffer[:count]); text != "" {
+			return 0, errors.New(goAwayPrefix + text)
 		}
 	}
 	return count, err
 }
 
 // readGoAway returns the explanation if the first bytes from the server are such a rejection, and "" otherwise.
-func readFarewell(sent []byte) string {
-	frame, isThere := bytes.CutPrefix(sent, emptySettings)
+func readGoAway(sent []byte) string {
+	frame, ok := bytes.CutPrefix(sent, emptySettings)
 	const textAt = frameHeadBytes + 8 // After the last stream ID and the error code.
-	if !isThere || len(frame) < textAt || frame[3] != frameGoAway ||
+	if !ok || len(frame) < textAt || frame[3] != frameGoAway ||
 		binary.BigEndian.Uint32(frame[textAt-4:]) != inadequateSecurity {
 		return ""
 	}
@@ -62,9 +62,9 @@ func readFarewell(sent []byte) string {
 }
 
 // goAwayError extracts the explanation from a gRPC error message. It returns nil if there is none.
-func farewellIn(message string) *Error {
-	_, text, isThere := strings.Cut(message, farewellMark)
-	if !isThere {
+func goAwayError(message string) *Error {
+	_, text, ok := strings.Cut(message, goAwayPrefix)
+	if !ok {
 		return nil
 	}
 	return &Error{Message: strings.TrimRight(text, `"\`), Code: codes.PermissionDenied, Effect: EffectNone}

@@ -163,7 +163,7 @@ func readReceipt(wire *pb.Receipt) Receipt {
 }
 
 func readEntry(wire *pb.KeyValue) Entry {
-	it := Entry{
+	entry := Entry{
 		Key:      string(wire.GetKey()),
 		Value:    wire.GetValue(),
 		Revision: wire.GetRevision(),
@@ -171,9 +171,9 @@ func readEntry(wire *pb.KeyValue) Entry {
 		Siblings: int(wire.GetSiblings()),
 	}
 	if wire.GetExpiresAt() != 0 {
-		it.ExpiresAt = time.UnixMicro(int64(wire.GetExpiresAt()))
+		entry.ExpiresAt = time.UnixMicro(int64(wire.GetExpiresAt()))
 	}
-	return it
+	return entry
 }
 
 func readEntries(wire []*pb.KeyValue) []Entry {

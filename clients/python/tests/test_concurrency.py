@@ -11,7 +11,7 @@ import pytest
 import quorate.aio
 
 
-def test_a_watch_leaves_a_node_that_hangs(cluster):
+def test_watch_fails_over_from_a_frozen_node(cluster):
     hung = cluster.ready["nodes"][2]
     with (
         quorate.connect([hung["endpoint"], cluster.endpoints[0]]) as client,
@@ -20,21 +20,21 @@ def test_a_watch_leaves_a_node_that_hangs(cluster):
         os.kill(hung["pid"], signal.SIGSTOP)
         try:
             client.put("hung", "well")
-            began = time.monotonic()
+            started = time.monotonic()
             assert watch.next(timeout=15).text == "well"
-            assert time.monotonic() - began < 10
+            assert time.monotonic() - started < 10
         finally:
             os.kill(hung["pid"], signal.SIGCONT)
 
 
-def test_a_watch_that_is_closed_ends_for_its_reader(cluster):
+def test_closing_a_watch_ends_iteration(cluster):
     with quorate.connect(cluster.endpoints) as client:
         watch = client.watch("quiet/")
         threading.Timer(0.1, watch.close).start()
         assert list(watch) == []
 
 
-def test_a_client_that_is_closed_ends_its_watches(cluster):
+def test_closing_a_client_ends_its_watches(cluster):
     client = quorate.connect(cluster.endpoints)
     watch = client.watch("quiet/")
     threading.Timer(0.1, client.close).start()
@@ -42,10 +42,10 @@ def test_a_client_that_is_closed_ends_its_watches(cluster):
         next(watch)
 
 
-async def test_the_same_with_asyncio(cluster):
+async def test_closing_an_asyncio_watch_or_client_ends_pending_reads(cluster):
     client = quorate.aio.connect(cluster.endpoints)
     closed, left = await client.watch("quiet/"), await client.watch("quiet/")
-    reading = [asyncio.ensure_future(it.next()) for it in (closed, left)]
+    reading = [asyncio.ensure_future(item.next()) for item in (closed, left)]
     await asyncio.sleep(0.1)
     await closed.close()
     assert await reading[0] is None
@@ -54,7 +54,7 @@ async def test_the_same_with_asyncio(cluster):
         await reading[1]
 
 
-async def test_whoever_gives_up_waiting_loses_no_event(cluster):
+async def test_cancelling_next_loses_no_events(cluster):
     async with quorate.aio.connect(cluster.endpoints) as client, client.watch("patience/") as watch:
         puts = [asyncio.ensure_future(client.put("patience/k", str(number))) for number in range(50)]
         revisions = []
@@ -66,8 +66,8 @@ async def test_whoever_gives_up_waiting_loses_no_event(cluster):
         assert revisions == sorted([(await put).revision for put in puts])
 
 
-async def test_many_requests_are_under_way_at_once(cluster):
+async def test_concurrent_requests_succeed(cluster):
     async with quorate.aio.connect(cluster.endpoints) as client:
         written = await asyncio.gather(*(client.put(f"many/{number}", "v") for number in range(200)))
-        assert len({it.revision for it in written}) == 200
+        assert len({item.revision for item in written}) == 200
         assert await client.delete_prefix("many/") == 200

@@ -13,7 +13,7 @@ import (
 	pb "quorate/internal/proto"
 )
 
-func TestLevelsComeBackFromTheWireAsTheyWere(t *testing.T) {
+func TestLevelsRoundTripThroughProtobuf(t *testing.T) {
 	for _, text := range []string{
 		"linearizable", "session", "stale", "bounded:5s", "bounded:1500ms", "eventual:local_quorum", "eventual:local",
 		"eventual:quorum,strict,memory", "eventual:3",
@@ -27,7 +27,7 @@ func TestLevelsComeBackFromTheWireAsTheyWere(t *testing.T) {
 	equal(t, words(len(rungs), rungs[0].BudgetMs, rungs[1].BudgetMs), "2 200 0")
 }
 
-func TestWhatIsNoLevelIsRefused(t *testing.T) {
+func TestInvalidLevelsAreRejected(t *testing.T) {
 	for _, text := range []string{
 		"", "fast", "linearizable@", "stale@0ms", "stale >", "bounded", "bounded:0s", "bounded:5", "bounded:50d",
 		"bounded:999999999999999999d", "eventual", "eventual:0", "eventual:256", "eventual:+1", "eventual:one,quick",
@@ -39,20 +39,20 @@ func TestWhatIsNoLevelIsRefused(t *testing.T) {
 	}
 }
 
-func TestVariablesStandInForWhatIsNotSaid(t *testing.T) {
+func TestEnvironmentVariablesProvideDefaults(t *testing.T) {
 	t.Setenv("QUORATE_ENDPOINTS", "a:1, b:2")
 	t.Setenv("QUORATE_KEYSPACE", "orders")
 	t.Setenv("QUORATE_TIMEOUT", "200ms")
 	t.Setenv("QUORATE_ACCESS_TOKEN", "secret")
 	found := connectTo(t, Options{})
-	equal(t, words(found.link.known.endpoints, found.keyspace, found.link.timeout), "a:1, b:2 orders 200ms")
+	equal(t, words(found.link.shared.endpoints, found.keyspace, found.link.timeout), "a:1, b:2 orders 200ms")
 	equal(t, found.link.accessToken, "secret")
-	said := connectTo(t, Options{Endpoints: []string{"c:3"}, Keyspace: "docs", Timeout: time.Second})
-	equal(t, words(said.link.known.endpoints, said.keyspace, said.link.timeout), "c:3 docs 1s")
+	explicit := connectTo(t, Options{Endpoints: []string{"c:3"}, Keyspace: "docs", Timeout: time.Second})
+	equal(t, words(explicit.link.shared.endpoints, explicit.keyspace, explicit.link.timeout), "c:3 docs 1s")
 }
 
-func TestOptionsThatCannotBeAreRefused(t *testing.T) {
-	for _, it := range []struct {
+func TestInvalidOptionsAreRejected(t *testing.T) {
+	for _, tc := range []struct {
 		options Options
 		field   string
 	}{
@@ -67,12 +67,12 @@ func TestOptionsThatCannotBeAreRefused(t *testing.T) {
 		{Options{AccessToken: "two\nlines"}, "access_token"},
 		{Options{CertsDir: filepath.Join(t.TempDir(), "nowhere")}, "certs_dir"},
 	} {
-		_, err := Connect(it.options)
-		equal(t, words(failed(t, err).Reason, failed(t, err).Metadata["field"]), "FIELD_INVALID "+it.field)
+		_, err := Connect(tc.options)
+		equal(t, words(failed(t, err).Reason, failed(t, err).Metadata["field"]), "FIELD_INVALID "+tc.field)
 	}
 }
 
-func TestAKeyThatOthersCanReadIsRefused(t *testing.T) {
+func TestWorldReadableKeyIsRejected(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "client.ada.key")
 	must(t, os.WriteFile(path, nil, 0o600))
 	must(t, checkSecret(path))
@@ -80,50 +80,50 @@ func TestAKeyThatOthersCanReadIsRefused(t *testing.T) {
 	equal(t, strings.Contains(fmt.Sprint(checkSecret(path)), "chmod 600"), true)
 }
 
-func TestEndpointsAreAskedByTurnsAndRestAfterAFailure(t *testing.T) {
+func TestEndpointsArePickedRoundRobinAndAvoidedAfterAFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		it := newEndpoints([]string{"a:1", "b:2", "c:3"})
-		equal(t, words(it.pick(nil), it.pick(nil), it.pick(nil), it.pick(nil)), "0 1 2 0")
-		it.rest(1)
-		equal(t, it.pick(nil) != 1, true)
-		equal(t, it.pick(map[int]bool{0: true, 2: true}), 1)
-		time.Sleep(restTime)
-		found := map[int]bool{it.pick(nil): true, it.pick(nil): true, it.pick(nil): true}
+		e := newEndpoints([]string{"a:1", "b:2", "c:3"})
+		equal(t, words(e.pick(nil), e.pick(nil), e.pick(nil), e.pick(nil)), "0 1 2 0")
+		e.markFailed(1)
+		equal(t, e.pick(nil) != 1, true)
+		equal(t, e.pick(map[int]bool{0: true, 2: true}), 1)
+		time.Sleep(avoidDuration)
+		found := map[int]bool{e.pick(nil): true, e.pick(nil): true, e.pick(nil): true}
 		equal(t, found[1], true)
 
-		equal(t, words(it.pickAtHand(nil), it.pickAtHand(nil)), "0 0")
-		it.rest(0)
-		equal(t, it.pickAtHand(nil), 1)
-		it.isFine(0)
-		equal(t, it.pickAtHand(nil), 1)
+		equal(t, words(e.pickSticky(nil), e.pickSticky(nil)), "0 0")
+		e.markFailed(0)
+		equal(t, e.pickSticky(nil), 1)
+		e.markHealthy(0)
+		equal(t, e.pickSticky(nil), 1)
 	})
 }
 
-func TestAWriteOnItsWayNeverFallsBehindTheWindow(t *testing.T) {
-	it := &identity{}
-	slow := it.nameWrite()
+func TestInFlightWriteStaysInTheDeduplicationWindow(t *testing.T) {
+	ids := &identity{}
+	slow := ids.allocate()
 	for range sequenceSpreadMax - 1 {
-		name := it.nameWrite()
+		name := ids.allocate()
 		equal(t, name.Client, slow.Client)
-		it.finish(name)
+		ids.finish(name)
 	}
-	fresh := it.nameWrite()
+	fresh := ids.allocate()
 	equal(t, fresh.Client != slow.Client && fresh.Sequence == 1, true)
-	it.finish(slow)
-	it.finish(fresh)
+	ids.finish(slow)
+	ids.finish(fresh)
 	for range 2 * sequenceSpreadMax {
-		name := it.nameWrite()
+		name := ids.allocate()
 		equal(t, name.Client, fresh.Client)
-		it.finish(name)
+		ids.finish(name)
 	}
 }
 
-func TestANameIsNoOlderThanWhatWasRead(t *testing.T) {
-	it := &identity{}
-	ahead := it.nameWrite().FirstTried + 60_000_000
-	it.observe(ahead)
-	it.observe(5)
-	equal(t, it.nameWrite().FirstTried, ahead)
+func TestRequestTimestampIsAtLeastTheHighestRevisionSeen(t *testing.T) {
+	ids := &identity{}
+	ahead := ids.allocate().FirstTried + 60_000_000
+	ids.observe(ahead)
+	ids.observe(5)
+	equal(t, ids.allocate().FirstTried, ahead)
 }
 
 var (
@@ -131,26 +131,28 @@ var (
 	notSent = &failure{problem: "refused"}
 )
 
-func refusal(reason string, effect Effect) *failure { return readFailure(refuse(reason, effect), true) }
+func rejection(reason string, effect Effect) *failure {
+	return readFailure(reject(reason, effect), true)
+}
 
 // try starts an attempt and records the given failure.
-func try(t *testing.T, it *errand, failure *failure) (time.Duration, error) {
+func try(t *testing.T, r *retryState, failure *failure) (time.Duration, error) {
 	t.Helper()
-	_, _, err := it.begin()
+	_, _, err := r.begin()
 	must(t, err)
-	return it.failed(failure)
+	return r.failed(failure)
 }
 
-func newPut(t *testing.T, endpoints int) *errand {
+func newPut(t *testing.T, endpoints int) *retryState {
 	t.Helper()
-	known := &known{endpoints: newEndpoints(make([]string, endpoints))}
-	it, err := newErrand(known, &pb.PutRequest{Key: []byte("k")}, time.Now().Add(5*time.Second), RequestID{})
+	shared := &sharedState{endpoints: newEndpoints(make([]string, endpoints))}
+	r, err := newRetryState(shared, &pb.PutRequest{Key: []byte("k")}, time.Now().Add(5*time.Second), RequestID{})
 	must(t, err)
-	return it
+	return r
 }
 
-func TestDoubtEndsWithADecisionOfTheRangeAndNothingLess(t *testing.T) {
-	for _, it := range []struct {
+func TestOnlyAFinalResultFromTheRangeResolvesAnUnknownEffect(t *testing.T) {
+	for _, tc := range []struct {
 		first  *failure
 		reason string
 		effect Effect
@@ -160,17 +162,17 @@ func TestDoubtEndsWithADecisionOfTheRangeAndNothingLess(t *testing.T) {
 		{lost, "COMPARE_FAILED", EffectNone},
 	} {
 		put := newPut(t, 1)
-		_, err := try(t, put, it.first)
+		_, err := try(t, put, tc.first)
 		must(t, err)
-		_, err = try(t, put, refusal(it.reason, EffectNone))
-		equal(t, words(failed(t, err).Reason, failed(t, err).Effect), words(it.reason, it.effect))
+		_, err = try(t, put, rejection(tc.reason, EffectNone))
+		equal(t, words(failed(t, err).Reason, failed(t, err).Effect), words(tc.reason, tc.effect))
 	}
 }
 
-func TestOnlyAWriteThatIsSurelyNotDoneTakesANewName(t *testing.T) {
-	below, put := refusal("BELOW_WINDOW", EffectUnknown), newPut(t, 1)
-	for sequence := range renamesMax {
-		equal(t, put.name.Sequence, uint64(sequence+1))
+func TestRequestIDChangesOnlyIfTheWriteWasNotApplied(t *testing.T) {
+	below, put := rejection("BELOW_WINDOW", EffectUnknown), newPut(t, 1)
+	for sequence := range idChangesMax {
+		equal(t, put.requestID.Sequence, uint64(sequence+1))
 		pause, err := try(t, put, below)
 		must(t, err)
 		equal(t, pause, 0)
@@ -185,25 +187,25 @@ func TestOnlyAWriteThatIsSurelyNotDoneTakesANewName(t *testing.T) {
 	equal(t, failed(t, err).Effect, EffectUnknown)
 }
 
-func TestWhatAServerSuggestsIsFollowedWithinBounds(t *testing.T) {
-	for _, it := range []struct {
-		reason             string
-		suggested, longest time.Duration
+func TestSuggestedRetryDelayIsCapped(t *testing.T) {
+	for _, tc := range []struct {
+		reason              string
+		suggested, maxDelay time.Duration
 	}{
 		{"OVERLOADED", 700 * time.Millisecond, 700 * time.Millisecond},
 		{"OVERLOADED", time.Minute, retryAfterMax},
 		{"NO_LEADER", 700 * time.Millisecond, backoffMax},
 	} {
-		failure := refusal(it.reason, EffectNone)
-		failure.retryAfter = it.suggested
+		failure := rejection(tc.reason, EffectNone)
+		failure.retryAfter = tc.suggested
 		pause, err := try(t, newPut(t, 2), failure)
 		must(t, err)
-		equal(t, pause >= it.longest/2 && pause <= it.longest, true)
+		equal(t, pause >= tc.maxDelay/2 && pause <= tc.maxDelay, true)
 	}
 }
 
-func TestAKeyspaceThatOneNodeDoesNotKnowIsAskedForElsewhere(t *testing.T) {
-	put, unknown := newPut(t, 2), refusal("KEYSPACE_NOT_FOUND", EffectNone)
+func TestUnknownKeyspaceIsRetriedOnAnotherNode(t *testing.T) {
+	put, unknown := newPut(t, 2), rejection("KEYSPACE_NOT_FOUND", EffectNone)
 	pause, err := try(t, put, unknown)
 	must(t, err)
 	equal(t, pause, 0)
@@ -211,7 +213,7 @@ func TestAKeyspaceThatOneNodeDoesNotKnowIsAskedForElsewhere(t *testing.T) {
 	equal(t, failed(t, err).Attempts, 2)
 }
 
-func TestAttemptsGetLongerAndAnAnswerSaysMoreThanSilence(t *testing.T) {
+func TestTimeoutDoublesAndServerErrorsTakePriority(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		put := newPut(t, 1)
 		_, timeout, err := put.begin()
@@ -223,7 +225,7 @@ func TestAttemptsGetLongerAndAnAnswerSaysMoreThanSilence(t *testing.T) {
 		_, timeout, err = put.begin()
 		must(t, err)
 		equal(t, timeout, 2*time.Second)
-		_, err = put.failed(refusal("NO_MAJORITY", EffectNone))
+		_, err = put.failed(rejection("NO_MAJORITY", EffectNone))
 		must(t, err)
 		_, err = try(t, put, lost)
 		must(t, err)

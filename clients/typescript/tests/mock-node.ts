@@ -8,7 +8,7 @@ type Method = "get" | "put";
 type Request<M extends Method> = (typeof Kv.method)[M]["input"] extends infer I ? I : never;
 type Call = ServerUnaryCall<unknown, unknown>;
 
-export class Node {
+export class MockNode {
   readonly requests: { requestId?: RequestId }[] = [];
   endpoint = "";
   readonly #server = new Server();
@@ -17,8 +17,8 @@ export class Node {
   static async start<M extends Method>(
     name: M,
     handler: (call: Call) => MessageInitShape<(typeof Kv.method)[M]["output"]> | Error | undefined,
-  ): Promise<Node> {
-    const node = new Node();
+  ): Promise<MockNode> {
+    const node = new MockNode();
     const method = Kv.method[name];
     const definition = {
       path: `/quorate.v1.Kv/${method.name}`,
@@ -32,7 +32,7 @@ export class Node {
     node.#server.addService(
       { [name]: definition },
       {
-        [name]: (call: Call, callback: (error: Error | null, answer?: unknown) => void) => {
+        [name]: (call: Call, callback: (error: Error | null, response?: unknown) => void) => {
           node.requests.push(call.request as { requestId?: RequestId });
           const result = handler(call);
           if (result instanceof Error) callback(result);
@@ -58,7 +58,7 @@ export class Node {
 export const lost = (): Error => Object.assign(new Error(), { code: status.UNAVAILABLE, details: "it broke" });
 
 /** Returns an error in the server's format. */
-export function refusal(code: status, reason: string, info: Record<string, string>): Error {
+export function rejection(code: status, reason: string, info: Record<string, string>): Error {
   const detail = {
     typeUrl: "type.googleapis.com/google.rpc.ErrorInfo",
     value: toBinary(ErrorInfoSchema, create(ErrorInfoSchema, { reason, domain: "quorate", metadata: info })),

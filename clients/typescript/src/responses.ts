@@ -106,7 +106,7 @@ export class Got {
     this.value = wire.found ? (wire.entry?.value ?? new Uint8Array()) : undefined;
     this.revision = wire.entry?.revision ?? 0n;
     this.expiresAt = time(wire.entry?.expiresAt ?? 0n);
-    this.siblings = wire.siblings.map((it) => new Entry(it));
+    this.siblings = wire.siblings.map((item) => new Entry(item));
     this.partial = wire.partial;
     this.receipt = readReceipt(wire.receipt);
   }

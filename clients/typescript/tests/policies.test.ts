@@ -5,7 +5,7 @@ import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { test } from "node:test";
 import { create } from "@bufbuild/protobuf";
-import { Errand, Known } from "../src/attempts.js";
+import { RetryState, SharedState } from "../src/attempts.js";
 import { Endpoints } from "../src/endpoints.js";
 import type { Effect } from "../src/errors.js";
 import type { Failure } from "../src/failures.js";
@@ -18,15 +18,15 @@ import { Identity, SEQUENCE_SPREAD_MAX } from "../src/request-ids.js";
 const LOST: Failure = { problem: "reset", isSent: true, isTimeout: false };
 const NOT_SENT: Failure = { problem: "refused", isSent: false, isTimeout: false };
 
-function refusal(reason: string, effect: Effect = "none", isRetryable = false, retryAfter?: number): Failure {
-  return { ...LOST, refusal: { message: reason, reason, effect, isRetryable, retryAfter } };
+function rejection(reason: string, effect: Effect = "none", isRetryable = false, retryAfter?: number): Failure {
+  return { ...LOST, rejection: { message: reason, reason, effect, isRetryable, retryAfter } };
 }
 
 /** Returns the retry state of a put, with a clock that the test controls. */
-function errand({ endpoints = 1, clock = { now: 100 } } = {}): Errand {
+function newRetryState({ endpoints = 1, clock = { now: 100 } } = {}): RetryState {
   const addresses = Array.from({ length: endpoints }, (_, port) => `127.0.0.1:${port + 1}`);
   const put = create(Kv.method.put.input, { key: new Uint8Array([1]) });
-  return new Errand(new Known(new Endpoints(addresses)), Kv.method.put, put, 5000, () => clock.now);
+  return new RetryState(new SharedState(new Endpoints(addresses)), Kv.method.put, put, 5000, () => clock.now);
 }
 
 function isInvalid(field: string) {
@@ -34,7 +34,7 @@ function isInvalid(field: string) {
     error instanceof QuorateError && error.reason === "FIELD_INVALID" && error.metadata.field === field;
 }
 
-test("levels come back from the wire as they were", () => {
+test("levels round trip through protobuf", () => {
   for (const text of [
     "linearizable",
     "session",
@@ -50,12 +50,12 @@ test("levels come back from the wire as they were", () => {
   }
   const ladder = parseLadder("linearizable@200ms > eventual:one");
   assert.deepEqual(
-    ladder.map((it) => it.budgetMs),
+    ladder.map((item) => item.budgetMs),
     [200, undefined],
   );
 });
 
-test("what is no level is refused before anything is sent", () => {
+test("invalid levels are rejected", () => {
   for (const text of [
     "",
     "fast",
@@ -77,7 +77,7 @@ test("what is no level is refused before anything is sent", () => {
   }
 });
 
-test("durations are read as the command line reads them", () => {
+test("durations use the CLI syntax", () => {
   const read = ["200ms", "5s", "2m", "1h"].map((text) => parseDuration(text, "timeout"));
   assert.deepEqual(read, [200, 5000, 120_000, 3_600_000]);
   for (const text of ["5", "-5s", "1.5s", "s"]) {
@@ -89,11 +89,11 @@ test("options come from arguments, variables, or have a default", () => {
   const { endpoints, keyspace, timeout, credentials } = readOptions({}, {});
   assert.deepEqual([endpoints, keyspace, timeout, credentials], [["127.0.0.1:7450"], "default", 5000, undefined]);
   const env = { QUORATE_ENDPOINTS: "a:1, [::1]:2", QUORATE_KEYSPACE: "docs", QUORATE_TIMEOUT: "2m" };
-  const told = readOptions({ keyspace: "other" }, env);
-  assert.deepEqual([told.endpoints, told.keyspace, told.timeout], [["a:1", "[::1]:2"], "other", 120_000]);
+  const explicit = readOptions({ keyspace: "other" }, env);
+  assert.deepEqual([explicit.endpoints, explicit.keyspace, explicit.timeout], [["a:1", "[::1]:2"], "other", 120_000]);
 });
 
-test("options that are wrong are refused by name", () => {
+test("invalid options are rejected with the field name", () => {
   for (const [options, field] of [
     [{ endpoints: [] }, "endpoints"],
     [{ endpoints: "nowhere" }, "endpoints"],
@@ -109,7 +109,7 @@ test("options that are wrong are refused by name", () => {
   }
 });
 
-test("a key that others can read is refused, and several users need a name", () => {
+test("world-readable keys and ambiguous users are rejected", () => {
   const certsDir = mkdtempSync(join(tmpdir(), "quorate-typescript-"));
   try {
     for (const file of ["ca.crt", "client.ada.crt", "client.ada.key"]) writeFileSync(join(certsDir, file), "");
@@ -122,153 +122,153 @@ test("a key that others can read is refused, and several users need a name", () 
   }
 });
 
-test("endpoints are asked by turns and rest after a failure", () => {
+test("endpoints are picked round robin and avoided after a failure", () => {
   const clock = { now: 100 };
   const endpoints = new Endpoints(["a:1", "b:2", "c:3"], () => clock.now);
   const pick = (...visited: number[]) => endpoints.pick(new Set(visited));
   assert.deepEqual([pick(), pick(), pick(), pick()], [0, 1, 2, 0]);
-  endpoints.rest(1);
+  endpoints.markFailed(1);
   assert.notEqual(pick(), 1);
   assert.equal(pick(0, 2), 1, "avoided endpoints come before visited ones");
   clock.now += 2000;
   assert.ok([pick(), pick(), pick()].includes(1));
 });
 
-test("the eventual store is asked at one endpoint until it fails", () => {
+test("eventual requests stick to one endpoint until it fails", () => {
   const endpoints = new Endpoints(["a:1", "b:2"], () => 100);
-  const pick = () => endpoints.pickAtHand(new Set());
+  const pick = () => endpoints.pickSticky(new Set());
   assert.deepEqual([pick(), pick()], [0, 0]);
-  endpoints.rest(0);
+  endpoints.markFailed(0);
   assert.deepEqual([pick(), pick()], [1, 1]);
-  endpoints.isFine(0);
+  endpoints.markHealthy(0);
   assert.equal(pick(), 1);
 });
 
-test("a write on its way never falls behind the window", () => {
+test("in-flight write stays in the deduplication window", () => {
   const identity = new Identity();
-  const slow = identity.nameWrite();
+  const slow = identity.allocate();
   for (let count = 1n; count < SEQUENCE_SPREAD_MAX; count++) {
-    assert.equal(identity.nameWrite().client, slow.client);
+    assert.equal(identity.allocate().client, slow.client);
   }
-  const fresh = identity.nameWrite();
+  const fresh = identity.allocate();
   assert.notEqual(fresh.client, slow.client);
   assert.equal(fresh.sequence, 1n);
   identity.finish(slow);
-  assert.equal(identity.nameWrite().client, fresh.client);
+  assert.equal(identity.allocate().client, fresh.client);
 });
 
-test("finished writes make room in any order", () => {
+test("writes can finish in any order", () => {
   const identity = new Identity();
-  const first = identity.nameWrite();
+  const first = identity.allocate();
   identity.finish(first);
   for (let round = 0; round < 5; round++) {
-    const names = Array.from({ length: Number(SEQUENCE_SPREAD_MAX) }, () => identity.nameWrite());
-    for (const name of names.reverse()) identity.finish(name);
+    const ids = Array.from({ length: Number(SEQUENCE_SPREAD_MAX) }, () => identity.allocate());
+    for (const id of ids.reverse()) identity.finish(id);
   }
-  assert.equal(identity.nameWrite().client, first.client);
+  assert.equal(identity.allocate().client, first.client);
 });
 
-test("a name is no older than what was read", () => {
+test("request timestamp is at least the highest revision seen", () => {
   const identity = new Identity();
-  const ahead = identity.nameWrite().firstTried + 60_000_000n;
+  const ahead = identity.allocate().firstTried + 60_000_000n;
   identity.observe(ahead);
   identity.observe(5n);
-  assert.equal(identity.nameWrite().firstTried, ahead);
+  assert.equal(identity.allocate().firstTried, ahead);
 });
 
-test("a lost attempt goes elsewhere at once, and then backs off", () => {
-  const course = errand({ endpoints: 2 });
-  const first = course.begin().index;
-  assert.equal(course.failed(LOST), 0);
-  assert.notEqual(course.begin().index, first);
+test("lost attempt fails over immediately then backs off", () => {
+  const retry = newRetryState({ endpoints: 2 });
+  const first = retry.begin().index;
+  assert.equal(retry.failed(LOST), 0);
+  assert.notEqual(retry.begin().index, first);
   const pauses = Array.from({ length: 12 }, () => {
-    const pause = course.failed(LOST);
-    course.begin();
+    const pause = retry.failed(LOST);
+    retry.begin();
     return pause;
   });
   assert.ok(Math.max(...pauses) >= 100 && Math.max(...pauses) <= 200);
 });
 
-test("an attempt that was too short is given twice the time", () => {
+test("attempt timeout doubles after a timeout", () => {
   const clock = { now: 100 };
-  const course = errand({ clock });
-  assert.equal(course.begin().timeout, 1000);
-  course.failed({ ...LOST, isTimeout: true });
+  const retry = newRetryState({ clock });
+  assert.equal(retry.begin().timeout, 1000);
+  retry.failed({ ...LOST, isTimeout: true });
   clock.now += 1000;
-  assert.equal(course.begin().timeout, 2000);
+  assert.equal(retry.begin().timeout, 2000);
   clock.now += 3990;
-  assert.throws(() => course.begin(), { reason: "NO_ANSWER", effect: "unknown" });
+  assert.throws(() => retry.begin(), { reason: "NO_ANSWER", effect: "unknown" });
 });
 
-test("a connection that was never made changes nothing", () => {
-  const course = errand();
-  course.begin();
-  course.failed(NOT_SENT);
-  course.begin();
-  assert.throws(() => course.failed(refusal("VALUE_TOO_LONG")), { reason: "VALUE_TOO_LONG", effect: "none" });
+test("failed connection has no effect", () => {
+  const retry = newRetryState();
+  retry.begin();
+  retry.failed(NOT_SENT);
+  retry.begin();
+  assert.throws(() => retry.failed(rejection("VALUE_TOO_LONG")), { reason: "VALUE_TOO_LONG", effect: "none" });
 });
 
-test("doubt ends with a decision of the range and nothing less", () => {
+test("only a final result from the range resolves an unknown effect", () => {
   for (const [reason, effect] of [
     ["COMPARE_FAILED", "none"],
     ["VALUE_TOO_LONG", "unknown"],
   ]) {
-    const course = errand();
-    course.begin();
-    course.failed(LOST);
-    course.begin();
-    assert.throws(() => course.failed(refusal(reason)), { reason, effect });
+    const retry = newRetryState();
+    retry.begin();
+    retry.failed(LOST);
+    retry.begin();
+    assert.throws(() => retry.failed(rejection(reason)), { reason, effect });
   }
 });
 
-test("only a write that is surely not done takes a new name", () => {
-  const below = refusal("BELOW_WINDOW", "unknown");
-  const course = errand();
+test("request ID changes only if the write was not applied", () => {
+  const below = rejection("BELOW_WINDOW", "unknown");
+  const retry = newRetryState();
   const sent = new Set<string>();
   for (let attempt = 0; attempt < 2; attempt++) {
-    course.begin();
-    sent.add(String(course.bytes));
-    assert.equal(course.failed(below), 0);
+    retry.begin();
+    sent.add(String(retry.bytes));
+    assert.equal(retry.failed(below), 0);
   }
-  course.begin();
-  assert.throws(() => course.failed(below), { reason: "BELOW_WINDOW" });
+  retry.begin();
+  assert.throws(() => retry.failed(below), { reason: "BELOW_WINDOW" });
   assert.equal(sent.size, 2);
 
-  const afterLoss = errand();
+  const afterLoss = newRetryState();
   afterLoss.begin();
   afterLoss.failed(LOST);
   afterLoss.begin();
   assert.throws(() => afterLoss.failed(below), { effect: "unknown" });
 });
 
-test("what a server suggests is followed within bounds", () => {
-  for (const [reason, suggested, longest] of [
+test("suggested retry delay is capped", () => {
+  for (const [reason, suggested, maxDelay] of [
     ["OVERLOADED", 700, 700],
     ["OVERLOADED", 60_000, 2000],
     ["NO_LEADER", 700, 200],
   ] as const) {
-    const course = errand({ endpoints: 2 });
-    course.begin();
-    const pause = course.failed(refusal(reason, "none", true, suggested));
-    assert.ok(pause >= longest / 2 && pause <= longest, `${reason}: ${pause}`);
+    const retry = newRetryState({ endpoints: 2 });
+    retry.begin();
+    const pause = retry.failed(rejection(reason, "none", true, suggested));
+    assert.ok(pause >= maxDelay / 2 && pause <= maxDelay, `${reason}: ${pause}`);
   }
 });
 
-test("a keyspace that one node does not know is asked for elsewhere", () => {
-  const course = errand({ endpoints: 2 });
-  course.begin();
-  assert.equal(course.failed(refusal("KEYSPACE_NOT_FOUND")), 0);
-  course.begin();
-  assert.throws(() => course.failed(refusal("KEYSPACE_NOT_FOUND")), { reason: "KEYSPACE_NOT_FOUND" });
+test("unknown keyspace is retried on another node", () => {
+  const retry = newRetryState({ endpoints: 2 });
+  retry.begin();
+  assert.equal(retry.failed(rejection("KEYSPACE_NOT_FOUND")), 0);
+  retry.begin();
+  assert.throws(() => retry.failed(rejection("KEYSPACE_NOT_FOUND")), { reason: "KEYSPACE_NOT_FOUND" });
 });
 
-test("an answer says more than silence", () => {
+test("server error takes priority over no response", () => {
   const clock = { now: 100 };
-  const course = errand({ clock });
-  for (const failure of [NOT_SENT, refusal("NO_MAJORITY", "none", true), LOST]) {
-    course.begin();
-    course.failed(failure);
+  const retry = newRetryState({ clock });
+  for (const failure of [NOT_SENT, rejection("NO_MAJORITY", "none", true), LOST]) {
+    retry.begin();
+    retry.failed(failure);
   }
   clock.now += 5000;
-  assert.throws(() => course.begin(), { reason: "NO_MAJORITY", effect: "unknown" });
+  assert.throws(() => retry.begin(), { reason: "NO_MAJORITY", effect: "unknown" });
 });
