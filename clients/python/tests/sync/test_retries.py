@@ -39,7 +39,9 @@ def test_caller_can_retry_a_lost_write_with_its_request_id(node):
         with pytest.raises(quorate.LostError) as failure:
             client.put("k", "v", timeout=0.2)
     assert failure.value.effect == quorate.Effect.UNKNOWN
-    assert failure.value.fate.attempts == len(broken.requests) > 1
+    # The last attempt may time out before it reaches the node.
+    assert failure.value.fate.attempts - len(broken.requests) in (0, 1)
+    assert len(broken.requests) > 1
     with quorate.connect(healthy.endpoint) as client:
         client.put("k", "v", request_id=failure.value.request)
     assert healthy.requests[0].request_id == broken.requests[0].request_id
