@@ -4,7 +4,7 @@
 //! driven by `create`). Passes are stored as checksummed, optionally encrypted objects (`seal`,
 //! `store`) in an [`Archive`]. [`restore`] replays them up to a point in time, [`salvage`] reads
 //! the data directories of a lost cluster, and [`etcd`] reads from etcd. All three write through
-//! `filling`. `docs/FORMAT-BACKUP.md` describes the format.
+//! `filling`. `docs/internals/format-backup.md` describes the format.
 //!
 //! Not in this crate: how a replica reads and loads pages (`quorate-server`), and argument parsing
 //! and output (the command line).

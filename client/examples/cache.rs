@@ -1,6 +1,7 @@
 //! A read-through cache in front of a slow backend.
 //!
-//! After `quorate dev` and the commands of `docs/uses/cache.md`: `cargo run -p quorate-client --example cache`.
+//! After `quorate dev` and the commands of `docs/guide/uses/cache.md`:
+//! `cargo run -p quorate-client --example cache`.
 
 use std::error::Error;
 use std::io::Write;

@@ -1,6 +1,6 @@
 //! A service that watches its settings and keeps the last known values while no node responds.
 //!
-//! After `quorate dev` and the commands of `docs/uses/configuration.md`:
+//! After `quorate dev` and the commands of `docs/guide/uses/configuration.md`:
 //! `cargo run -p quorate-client --example configuration`.
 
 use std::error::Error;

@@ -1,6 +1,7 @@
 //! A device that reports every ten minutes, with hourly summaries computed by the replicas.
 //!
-//! After `quorate dev` and the commands of `docs/uses/devices.md`: `cargo run -p quorate-client --example devices`.
+//! After `quorate dev` and the commands of `docs/guide/uses/devices.md`:
+//! `cargo run -p quorate-client --example devices`.
 
 use std::collections::BTreeMap;
 use std::error::Error;

@@ -1,6 +1,7 @@
 //! Login sessions that expire automatically and can all be revoked for one user.
 //!
-//! After `quorate dev` and the commands of `docs/uses/sessions.md`: `cargo run -p quorate-client --example sessions`.
+//! After `quorate dev` and the commands of `docs/guide/uses/sessions.md`:
+//! `cargo run -p quorate-client --example sessions`.
 
 use std::error::Error;
 use std::io::Write;

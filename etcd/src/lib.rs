@@ -3,7 +3,7 @@
 //!
 //! A request becomes an `EtcdCall`, which a local or remote replica of the keyspace's single range serves
 //! (`replica`). Changes go to the leader, and the state machine implements their semantics
-//! (`quorate_raft::machine::etcd`). docs/ETCD.md lists what is supported.
+//! (`quorate_raft::machine::etcd`). docs/reference/etcd.md lists what is supported.
 
 #![recursion_limit = "256"]
 

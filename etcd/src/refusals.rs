@@ -27,11 +27,11 @@ const INSTEAD: &[(&str, &str)] = &[
     ),
     (
         "Downgrade",
-        "nodes run Quorate releases, not etcd releases; see docs/OPERATIONS.md",
+        "nodes run Quorate releases, not etcd releases; see docs/guide/operations.md",
     ),
 ];
 /// The advice for all other unsupported calls.
-const SEE_LIST: &str = "see docs/ETCD.md for the supported calls";
+const SEE_LIST: &str = "see docs/reference/etcd.md for the supported calls";
 
 /// Returns the error for an unsupported etcd method.
 pub(super) fn not_served(method: &str) -> Status {
@@ -87,7 +87,7 @@ mod tests {
         let of = |path| no_such_call(path).message().to_owned();
         assert!(of("/quorate.v1.Kv/Get").contains("--listen"));
         assert!(of("/other.Service/Call").contains("other.Service"));
-        assert!(of("/").contains("docs/ETCD.md"));
+        assert!(of("/").contains("docs/reference/etcd.md"));
         assert!(not_served("MemberAdd").message().contains("--join"));
     }
 }

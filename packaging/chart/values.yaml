@@ -1,5 +1,5 @@
 # The number of nodes. Three tolerate one failure, and five tolerate two. Before scaling down, drain the
-# highest-numbered nodes; see docs/INSTALL.md.
+# highest-numbered nodes; see docs/guide/install.md.
 replicas: 3
 
 image:

@@ -312,7 +312,7 @@ async fn a_flipped_bit_never_makes_wrong_data() {
 /// Zeros simulate a block that the disk lost, or that a copy of the file omitted.
 #[tokio::test]
 async fn a_block_of_zeros_is_damage() {
-    // See docs/FORMAT-ENGINE.md: every block after the first is followed by its checksum.
+    // See docs/internals/format-engine.md: every block after the first is followed by its checksum.
     const FIRST_BYTES: usize = 4096;
     const BLOCK_BYTES: usize = 4100;
     let (disk, model) = filled().await;
@@ -352,7 +352,7 @@ async fn a_block_of_zeros_is_damage() {
 /// stale.
 #[tokio::test]
 async fn an_engine_with_a_block_that_is_older_than_the_rest_is_opened_or_refused() {
-    // See docs/FORMAT-ENGINE.md: every block after the first is followed by its checksum.
+    // See docs/internals/format-engine.md: every block after the first is followed by its checksum.
     const FIRST_BYTES: usize = 4096;
     const BLOCK_BYTES: usize = 4100;
     let (disk, mut model) = filled().await;

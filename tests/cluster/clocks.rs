@@ -36,11 +36,9 @@ async fn a_leader_an_hour_ahead_says_so_and_ends_no_key() {
         let node = nodes.iter().find(|node| node["id"] == leader).unwrap();
         node["trouble"].as_str().unwrap().to_owned()
     };
-    wait_until(
-        "the clock alarm",
-        READY_MAX,
-        async || trouble().await.contains(&said),
-    )
+    wait_until("the clock alarm", READY_MAX, async || {
+        trouble().await.contains(&said)
+    })
     .await;
     tokio::time::sleep(EXPIRY_PASSES).await;
     let kept = cluster.expect(0, &["get", "lives"]).await;

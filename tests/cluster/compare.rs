@@ -89,7 +89,10 @@ async fn a_comparison_shows_who_is_served_on_which_side() {
     );
     let samples = std::fs::read_to_string(dir.join("samples.jsonl")).unwrap();
     assert!(samples.lines().count() > 500, "{samples}");
-    assert!(!dir.join("data").exists(), "a successful run must remove its data");
+    assert!(
+        !dir.join("data").exists(),
+        "a successful run must remove its data"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -77,7 +77,10 @@ async fn two_thousand_files_are_one_step_and_come_back_byte_for_byte() {
     let mut all = Box::pin(cluster.client().scan_all(ScanOptions::prefix("app/")));
     let mut found = 0;
     while let Some(entry) = all.try_next().await.unwrap() {
-        assert_eq!(entry.revision.0, revision, "all keys of a step must share a revision");
+        assert_eq!(
+            entry.revision.0, revision,
+            "all keys of a step must share a revision"
+        );
         found += 1;
     }
     assert_eq!(found, FILES);
@@ -370,7 +373,11 @@ async fn a_step_that_is_killed_is_there_as_a_whole_or_not_at_all() {
             child.kill().await.unwrap();
         }
         let found = generations(&cluster).await;
-        assert_eq!(found.len(), 1, "round {round}: partially applied step: {found:?}");
+        assert_eq!(
+            found.len(),
+            1,
+            "round {round}: partially applied step: {found:?}"
+        );
         assert_eq!(found.values().sum::<usize>(), FILES_KILLED);
         if found.contains_key(&round.to_string()) {
             made += 1

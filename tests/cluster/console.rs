@@ -122,7 +122,12 @@ async fn changes_by_keyboard(browser: &mut Browser, console: &str, cluster: &Clu
             .await
             .is_ok_and(|got| got.entry.is_some() && got.siblings.is_empty())
     };
-    wait_until("the siblings to be resolved", Duration::from_secs(30), is_one).await;
+    wait_until(
+        "the siblings to be resolved",
+        Duration::from_secs(30),
+        is_one,
+    )
+    .await;
     docs.put("title", "while it is watched").await.unwrap();
     browser.shows("while it is watched");
 }

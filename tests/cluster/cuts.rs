@@ -58,7 +58,10 @@ async fn outcome(client: &Client, handle: RequestHandle) -> OutcomeState {
     loop {
         match client.outcome(handle).await {
             Ok(told) => return told.state,
-            Err(error) => assert!(Instant::now() < deadline, "failed to query the outcome: {error}"),
+            Err(error) => assert!(
+                Instant::now() < deadline,
+                "failed to query the outcome: {error}"
+            ),
         }
         tokio::time::sleep(POLL).await;
     }
@@ -94,7 +97,10 @@ async fn counter(client: &Client) -> u64 {
     loop {
         match client.get("counter").await {
             Ok(got) => return got.entry.map_or(0, |entry| number(&entry.value)),
-            Err(error) => assert!(Instant::now() < deadline, "failed to read the counter: {error}"),
+            Err(error) => assert!(
+                Instant::now() < deadline,
+                "failed to read the counter: {error}"
+            ),
         }
         tokio::time::sleep(POLL).await;
     }

@@ -1,5 +1,5 @@
-//! Runs every command in `docs/CONFIGURATION.md` and `docs/SQL.md`, in order and against one cluster, and
-//! compares its output with the page.
+//! Runs every command in `docs/guide/configuration.md` and `docs/guide/sql.md`, in order and against one
+//! cluster, and compares its output with the page.
 //!
 //! A command ending in `&` runs in the background, must print what the page shows, and must not fail. A
 //! missing program fails the test. The reader's own programs (a server, a proxy) are replaced by stubs.
@@ -15,8 +15,8 @@ use tokio::process::{Child, Command};
 use crate::harness::{BINARY, Cluster, finish, process_id, program};
 use crate::page::{Shown, Step, masked, named_commands, steps};
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/CONFIGURATION.md");
-const SQL_PAGE: &str = include_str!("../../docs/SQL.md");
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/guide/configuration.md");
+const SQL_PAGE: &str = include_str!("../../docs/guide/sql.md");
 /// Timeout for one command, allowing for a busy machine.
 const STEP_MAX: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(20);

@@ -39,7 +39,10 @@ async fn a_file_has_each_change_once_over_kills_splits_and_merges() {
         let is_it = |line: &Value| {
             line["type"] == "resolved" && line["revision"].as_u64() >= Some(revision)
         };
-        wait_until("a resolved marker", READY_MAX, async || lines(&file).iter().any(is_it)).await;
+        wait_until("a resolved marker", READY_MAX, async || {
+            lines(&file).iter().any(is_it)
+        })
+        .await;
     };
     let mut written = Vec::new();
     for change in ["split", "merge", "split"] {

@@ -49,7 +49,10 @@ async fn what_belongs_to_others_is_refused_by_name() {
     let port = refuses(&port).await;
     let listen = cluster.node(1).listen.to_string();
     assert!(port.stderr.contains(&listen), "{port:?}");
-    assert!(!cluster.dir().join("other").exists(), "a directory was created");
+    assert!(
+        !cluster.dir().join("other").exists(),
+        "a directory was created"
+    );
 
     assert!(cluster.node(1).terminate().await.success());
     let before = listing(&dir);
@@ -166,7 +169,11 @@ async fn a_local_cluster_starts_again_on_the_same_ports() {
             .stdout(std::process::Stdio::null());
         let mut child = dev.spawn().unwrap();
         wait_until("the ready file", READY_MAX, async || {
-            assert_eq!(child.try_wait().unwrap(), None, "round {round}: dev exited early");
+            assert_eq!(
+                child.try_wait().unwrap(),
+                None,
+                "round {round}: dev exited early"
+            );
             ready.exists()
         })
         .await;

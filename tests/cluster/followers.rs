@@ -57,13 +57,17 @@ async fn a_follower_that_was_away_for_long_catches_up() {
     let committed = applied_at(&cluster, leader).await;
     cluster.node(away).start();
     let http = cluster.node(away).http;
-    wait_until("the follower to report that it has caught up", READY_MAX, async || {
-        let probe = "GET /readyz?caught-up HTTP/1.1\r\nhost: node";
-        std::net::TcpStream::connect(http).is_ok()
-            && crate::console::ask(http, probe)
-                .await
-                .starts_with("HTTP/1.1 200")
-    })
+    wait_until(
+        "the follower to report that it has caught up",
+        READY_MAX,
+        async || {
+            let probe = "GET /readyz?caught-up HTTP/1.1\r\nhost: node";
+            std::net::TcpStream::connect(http).is_ok()
+                && crate::console::ask(http, probe)
+                    .await
+                    .starts_with("HTTP/1.1 200")
+        },
+    )
     .await;
     let here = crate::console::ask(http, "GET /debug/ranges HTTP/1.1\r\nhost: node").await;
     let here: serde_json::Value =

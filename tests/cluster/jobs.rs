@@ -69,9 +69,11 @@ async fn start(cluster: &Cluster, arguments: &[&str], script: &str, count: usize
 }
 
 async fn started(cluster: &Cluster, count: usize) {
-    wait_until("the processes to start", Duration::from_secs(20), async || {
-        pids(cluster).len() >= count
-    })
+    wait_until(
+        "the processes to start",
+        Duration::from_secs(20),
+        async || pids(cluster).len() >= count,
+    )
     .await;
 }
 
@@ -178,7 +180,10 @@ async fn what_is_left_behind_ends(cluster: &Cluster, lock: &[&str]) {
     assert!(!pids(cluster).into_iter().any(is_running));
     let daemon = std::fs::read_to_string(cluster.dir().join("daemon")).unwrap();
     let daemon: u32 = daemon.trim().parse().unwrap();
-    assert!(is_running(daemon), "a process in its own session must survive");
+    assert!(
+        is_running(daemon),
+        "a process in its own session must survive"
+    );
     signal(daemon, "KILL");
 }
 
@@ -190,7 +195,10 @@ async fn a_restart_ends_the_old_one(cluster: &Cluster) {
     let old = pids(cluster);
     cluster.expect(0, &["put", "app/level", "2"]).await;
     started(cluster, before + 4).await;
-    assert!(!old.into_iter().any(is_running), "the old processes are still running");
+    assert!(
+        !old.into_iter().any(is_running),
+        "the old processes are still running"
+    );
     signal(child.id().unwrap(), "TERM");
     assert_eq!(code(child).await.0, 0, "expected a clean exit on SIGTERM");
     all_ended(&pids(cluster)).await;

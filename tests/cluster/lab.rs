@@ -72,7 +72,10 @@ async fn a_run_records_proves_its_faults_and_judges() {
         .await
         .unwrap();
     assert_eq!(again.status.code(), Some(0), "{again:?}");
-    assert!(!dir.join("data").exists(), "a successful run must remove its data");
+    assert!(
+        !dir.join("data").exists(),
+        "a successful run must remove its data"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -174,7 +177,10 @@ async fn a_run_that_is_interrupted_keeps_what_it_recorded() {
     let id = child.id().unwrap();
     signal(id, "INT");
     let ended = tokio::time::timeout(RUN_MAX, child.wait()).await;
-    assert_eq!(ended.expect("the run did not exit").unwrap().code(), Some(2));
+    assert_eq!(
+        ended.expect("the run did not exit").unwrap().code(),
+        Some(2)
+    );
     let results = results(&dir);
     assert_eq!(results["outcome"], "open", "{results}");
     assert_eq!(results["check"]["verdict"], "valid", "{results}");
@@ -269,7 +275,10 @@ async fn an_interrupted_run_leaves_no_namespaces_and_touches_no_others() {
     assert!(!during.contains(left), "{during}");
     signal(id, "INT");
     let ended = tokio::time::timeout(RUN_MAX, child.wait()).await;
-    assert_eq!(ended.expect("the run did not exit").unwrap().code(), Some(2));
+    assert_eq!(
+        ended.expect("the run did not exit").unwrap().code(),
+        Some(2)
+    );
     let after = namespaces_and_links().unwrap();
     ip(&["netns", "del", &others]);
     assert!(!after.contains(&format!("quorate-lab-{id}")), "{after}");

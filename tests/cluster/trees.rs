@@ -62,11 +62,7 @@ fn assert_equal(one: &Path, other: &Path) {
             "{name:?} differs or is missing"
         );
     }
-    assert_eq!(
-        one.len(),
-        other.len(),
-        "the export contains extra files"
-    );
+    assert_eq!(one.len(), other.len(), "the export contains extra files");
 }
 
 fn count(ran: &Ran, name: &str) -> u64 {

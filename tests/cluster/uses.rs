@@ -1,5 +1,5 @@
-//! Runs the commands in `docs/uses/` and `docs/INDEXES.md`, then their example programs, and checks the
-//! output.
+//! Runs the commands in `docs/guide/uses/` and `docs/guide/indexes.md`, then their example programs, and
+//! checks the output.
 
 #![allow(dead_code, reason = "each program has a `main`")]
 
@@ -16,11 +16,11 @@ use crate::documented::follow;
 use crate::harness::Cluster;
 
 const PAGES: [&str; 5] = [
-    include_str!("../../docs/INDEXES.md"),
-    include_str!("../../docs/uses/sessions.md"),
-    include_str!("../../docs/uses/cache.md"),
-    include_str!("../../docs/uses/configuration.md"),
-    include_str!("../../docs/uses/devices.md"),
+    include_str!("../../docs/guide/indexes.md"),
+    include_str!("../../docs/guide/uses/sessions.md"),
+    include_str!("../../docs/guide/uses/cache.md"),
+    include_str!("../../docs/guide/uses/configuration.md"),
+    include_str!("../../docs/guide/uses/devices.md"),
 ];
 const PRINTED: &str = "\
 open: true

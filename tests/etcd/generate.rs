@@ -137,7 +137,7 @@ impl Dice {
             min_create_revision: self.maybe_revision(8),
             max_create_revision: self.maybe_revision(8),
         };
-        // In this case etcd applies the limit before sorting (docs/ETCD.md).
+        // In this case etcd applies the limit before sorting (docs/reference/etcd.md).
         if range.sort_order == 0 && range.limit > 0 {
             range.sort_target = 0;
         }
@@ -204,8 +204,8 @@ impl Dice {
         }
     }
 
-    /// Omits two cases that only etcd accepts (docs/ETCD.md): open-ended deletes combined with puts,
-    /// and keys that one nested transaction puts and the next deletes.
+    /// Omits two cases that only etcd accepts (docs/reference/etcd.md): open-ended deletes combined with
+    /// puts, and keys that one nested transaction puts and the next deletes.
     fn branch(&mut self, depth: u64) -> Vec<RequestOp> {
         let many = self.below(4);
         let mut inner = depth;

@@ -154,7 +154,10 @@ async fn elections(channel: &Channel, (one, other): (i64, i64)) {
     let mut seen = Vec::new();
     while seen.last().is_none_or(|value: &Bytes| value != "b") {
         let told = tokio::time::timeout(WITHIN, observed.message()).await;
-        let told = told.expect("a notification of the new leader").unwrap().unwrap();
+        let told = told
+            .expect("a notification of the new leader")
+            .unwrap()
+            .unwrap();
         seen.push(told.kv.unwrap().value);
     }
     assert!(seen.iter().any(|value| value.starts_with(b"a")), "{seen:?}");

@@ -1,7 +1,7 @@
 //! Tests Quorate's etcd v3 API by sending the same requests to a real etcd and comparing responses.
 //!
 //! The ignored tests need the etcd binaries, in PATH or named by `$QUORATE_ETCD`, `$QUORATE_ETCDCTL`
-//! and `$QUORATE_ETCDUTL`. docs/ETCD.md lists the intentional differences.
+//! and `$QUORATE_ETCDUTL`. docs/reference/etcd.md lists the intentional differences.
 
 mod auth;
 mod clients;

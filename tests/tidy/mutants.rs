@@ -40,7 +40,7 @@ fn every_mistake_has_cells() {
 
 #[test]
 fn every_mistake_has_a_row_in_the_document() {
-    let document = read("docs/MUTANTS.md");
+    let document = read("docs/internals/planted-bugs.md");
     let without: Vec<String> = planted()
         .into_iter()
         .filter(|name| !document.contains(&format!("| `{name}` |")))

@@ -329,7 +329,7 @@ fn dependencies_point_one_way() {
         offenders.extend(strangers.map(|to| format!("{name} -> {to}")));
     }
     report(
-        "move what is needed down, or hand it in from above: see docs/ARCHITECTURE.md",
+        "move what is needed down, or hand it in from above: see docs/internals/architecture.md",
         offenders,
     );
 }

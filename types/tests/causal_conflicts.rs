@@ -1,4 +1,4 @@
-//! Runs the examples of `docs/CONFLICTS.md`: each code block is a script over three replicas.
+//! Runs the examples of `docs/reference/conflicts.md`: each code block is a script over three replicas.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +8,7 @@ use quorate_types::causal::{
 };
 use quorate_types::{Actor, ConflictPolicy, Timestamp};
 
-const PAGE: &str = include_str!("../../docs/CONFLICTS.md");
+const PAGE: &str = include_str!("../../docs/reference/conflicts.md");
 const KEY: Bytes = Bytes::from_static(b"key");
 
 struct Script {
@@ -24,7 +24,10 @@ struct Script {
 #[test]
 fn the_examples_of_the_page_on_conflicts_hold() {
     let scripts: Vec<&str> = PAGE.split("```").skip(1).step_by(2).collect();
-    assert!(scripts.len() >= 12, "CONFLICTS.md has too few examples");
+    assert!(
+        scripts.len() >= 12,
+        "docs/reference/conflicts.md has too few examples"
+    );
     for text in scripts {
         let mut script = Script::new();
         for line in text.lines().filter(|line| !line.is_empty()) {

@@ -1,7 +1,7 @@
 //! Exports a range's durable state as checksummed chunks.
 //!
 //! The chunks carry a stream of items. Chunk boundaries are independent of item boundaries, so a
-//! large value does not need a large chunk. `docs/FORMAT-ENGINE.md` describes the format. Sending
+//! large value does not need a large chunk. `docs/internals/format-engine.md` describes the format. Sending
 //! the chunks is up to the caller.
 
 use std::fmt;

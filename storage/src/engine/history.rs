@@ -7,7 +7,7 @@
 //! A run is named by a revision that is at or above the revisions at which its versions were
 //! superseded (their "endings"), and above the names of the range's earlier runs. A version that
 //! was live at revision t is therefore in a run above t, and a run at or below the floor can be
-//! removed as a whole. `docs/FORMAT-ENGINE.md` describes the format.
+//! removed as a whole. `docs/internals/format-engine.md` describes the format.
 
 use std::ops::Bound;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Encoding and checksums of the records in the engine's tables.
 //!
 //! Each checksum covers both the record and the key it is stored under, and is verified on
-//! decoding. `docs/FORMAT-ENGINE.md` describes the format.
+//! decoding. `docs/internals/format-engine.md` describes the format.
 
 use bytes::Bytes;
 use quorate_types::Author;

@@ -1,4 +1,4 @@
-//! Encoding of segment headers and batch headers; records are in `record`. `docs/FORMAT-LOG.md` is
+//! Encoding of segment headers and batch headers; records are in `record`. `docs/internals/format-log.md` is
 //! the reference. Numbers are little-endian.
 
 use super::{LogError, LogIdentity};

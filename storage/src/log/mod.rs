@@ -3,7 +3,7 @@
 //!
 //! The log stores the entries, votes, truncations and purges of many groups, and reads entries
 //! back. Payloads are opaque to it, and it knows nothing of consensus or state machines.
-//! `docs/FORMAT-LOG.md` describes the file format.
+//! `docs/internals/format-log.md` describes the file format.
 //!
 //! - [`NodeLog`] opens a directory and provides a [`GroupLog`] per group.
 //! - `queue` holds pending requests, and `commit` is the worker.

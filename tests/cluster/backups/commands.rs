@@ -275,7 +275,11 @@ async fn a_killed_backup_goes_on_though_its_keyspace_keeps_no_history() {
     )
     .await;
     let stored: usize = files(Path::new(&dir)).values().map(Vec::len).sum();
-    assert_eq!(stored >> 20, usize::from(KEYS), "each value must be stored once");
+    assert_eq!(
+        stored >> 20,
+        usize::from(KEYS),
+        "each value must be stored once"
+    );
     let preview = run(
         &cluster,
         0,

@@ -109,7 +109,7 @@ impl Index {
         terms
     }
 
-    /// Encodes the definition for the engine's files; see docs/FORMAT-ENGINE.md.
+    /// Encodes the definition for the engine's files; see docs/internals/format-engine.md.
     pub fn encode(&self) -> Vec<u8> {
         let mut encoded = Vec::new();
         encoded.put_u64_le(self.id);

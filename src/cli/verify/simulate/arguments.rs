@@ -26,7 +26,7 @@ eventual keyspace), transactions, sessions, watches, locks, fences, sets, batche
 index, eventual-index, unique. By default, each seed picks some of them.
 
 Runs are deterministic: the same seed produces the same run. A failing run is shrunk, and the
-command that replays it is printed. See docs/SIMULATION.md for how to debug a seed.
+command that replays it is printed. See docs/internals/simulation.md for how to debug a seed.
 
 Exit codes: 0 no problems found, 1 problems found, 2 usage error.")]
 pub(in crate::cli) struct SimulateArgs {
