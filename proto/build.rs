@@ -37,13 +37,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     for file in public.file.iter().chain(&etcd.file) {
         for service in &file.service {
             let service_path = format!("/{}.{}", file.package(), service.name());
-            let of_etcd = if file.package() == "quorate.v1" {
+            let prefix = if file.package() == "quorate.v1" {
                 ""
             } else {
                 "Etcd"
             };
             rpcs.extend(service.method.iter().map(|method| {
-                let name = format!("{of_etcd}{}{}", service.name(), method.name());
+                let name = format!("{prefix}{}{}", service.name(), method.name());
                 let path = format!("{service_path}/{}", method.name());
                 (name, path, method.server_streaming())
             }));

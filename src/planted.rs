@@ -7,11 +7,11 @@
 use quorate_types::planted::Bug;
 
 /// A named planted bug.
-pub struct Plant {
+pub struct PlantedBug {
     /// The name on the command line.
     pub name: &'static str,
     /// A one-line description.
-    pub what: &'static str,
+    pub description: &'static str,
     /// The bug that the name enables.
     pub bug: Bug,
 }
@@ -21,7 +21,7 @@ pub struct Plant {
 /// # Errors
 ///
 /// Returns a message that lists the known names.
-pub fn named(name: &str) -> Result<Bug, String> {
+pub fn by_name(name: &str) -> Result<Bug, String> {
     let all = || TABLE.iter().chain(SIMULATED);
     let found = all().find(|plant| plant.name == name);
     found.map(|plant| plant.bug).ok_or_else(|| {
@@ -30,12 +30,16 @@ pub fn named(name: &str) -> Result<Bug, String> {
     })
 }
 
-const fn plant(name: &'static str, what: &'static str, bug: Bug) -> Plant {
-    Plant { name, what, bug }
+const fn plant(name: &'static str, description: &'static str, bug: Bug) -> PlantedBug {
+    PlantedBug {
+        name,
+        description,
+        bug,
+    }
 }
 
 /// Bugs that the lab must detect with real processes.
-pub const TABLE: &[Plant] = &[
+pub const TABLE: &[PlantedBug] = &[
     plant(
         "read-from-deposed-leader",
         "a node that believes it is leader serves linearizable reads without asking a majority",
@@ -99,7 +103,7 @@ pub const TABLE: &[Plant] = &[
     plant(
         "retry-applied-twice",
         "a retry of a committed write is applied again despite its request ID",
-        Bug::ForgetNames,
+        Bug::ForgetRequestIds,
     ),
     plant(
         "closed-past-ceiling",
@@ -184,7 +188,7 @@ pub const TABLE: &[Plant] = &[
     plant(
         "hint-replayed-after-delete",
         "a late copy of a replaced write resurrects it",
-        Bug::AcceptTheDead,
+        Bug::AcceptReplaced,
     ),
     plant(
         "hint-deleted-on-duplicate-ack",
@@ -194,7 +198,7 @@ pub const TABLE: &[Plant] = &[
     plant(
         "hint-not-kept",
         "a stand-in counts toward the quorum but stores no hint",
-        Bug::HintsUnkept,
+        Bug::HintsNotStored,
     ),
     plant(
         "read-repair-with-older-value",
@@ -224,7 +228,7 @@ pub const TABLE: &[Plant] = &[
     plant(
         "retry-with-new-dot",
         "a retry at the same coordinator gets a new dot",
-        Bug::RenameRetries,
+        Bug::NewDotOnRetry,
     ),
     plant(
         "repair-clock-newer",
@@ -239,7 +243,7 @@ pub const TABLE: &[Plant] = &[
     plant(
         "dots-reused-after-restart",
         "each incarnation of a node reuses the dots of the previous one",
-        Bug::StartAgain,
+        Bug::ReuseIncarnation,
     ),
     plant(
         "eventual-ack-from-memory",
@@ -259,13 +263,13 @@ pub const TABLE: &[Plant] = &[
     plant(
         "watch-forgets-place",
         "a resumed watch ignores its position and starts at the present",
-        Bug::WatchForgetsPlaces,
+        Bug::WatchForgetsPositions,
     ),
 ];
 
 /// Bugs that only a simulation can trigger. They need a disk that lies once, messages redelivered after a
 /// restart, clock jumps, or simultaneous events.
-pub const SIMULATED: &[Plant] = &[
+pub const SIMULATED: &[PlantedBug] = &[
     plant(
         "fsync-lies-once",
         "one sync per incarnation succeeds without persisting its data, and no later sync persists it",
@@ -274,7 +278,7 @@ pub const SIMULATED: &[Plant] = &[
     plant(
         "calls-numbered-again",
         "each incarnation reuses call numbers, and takes responses to earlier calls for its own",
-        Bug::CallsNumberedAgain,
+        Bug::ReuseCallNumbers,
     ),
     plant(
         "lease-by-wall-clock",
@@ -294,7 +298,7 @@ pub const SIMULATED: &[Plant] = &[
     plant(
         "replica-number-again",
         "a replica that returns to a node reuses the ID of the one that left it",
-        Bug::NumberAgain,
+        Bug::ReuseReplicaNumber,
     ),
     plant(
         "index-after-value",
@@ -318,12 +322,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_name_is_a_bug_of_its_own() {
-        let all: Vec<&Plant> = TABLE.iter().chain(SIMULATED).collect();
-        for (at, plant) in all.iter().enumerate() {
-            let mut earlier = all[..at].iter();
-            let twin = earlier.find(|one| one.name == plant.name || one.bug == plant.bug);
-            assert!(twin.is_none(), "{} and {}", plant.name, twin.unwrap().name);
+    fn names_and_bugs_are_unique() {
+        let all: Vec<&PlantedBug> = TABLE.iter().chain(SIMULATED).collect();
+        for (index, plant) in all.iter().enumerate() {
+            let mut earlier = all[..index].iter();
+            let duplicate =
+                earlier.find(|other| other.name == plant.name || other.bug == plant.bug);
+            assert!(
+                duplicate.is_none(),
+                "{} and {}",
+                plant.name,
+                duplicate.unwrap().name
+            );
         }
     }
 }

@@ -9,7 +9,7 @@ use quorate_proto::v1::SavedCatalog;
 use quorate_types::Timestamp;
 use quorate_types::hex;
 
-use crate::seal::{self, Key};
+use crate::envelope::{self, Key};
 use crate::store::Store;
 use crate::{BackupError, Observer};
 
@@ -17,9 +17,9 @@ const MANIFEST: &str = ".manifest";
 const CHUNK: &str = ".rows";
 const DRAFT: &str = "draft";
 /// Maximum number of concurrent requests for small objects.
-const REQUESTS_MAX: usize = 16;
+const CONCURRENT_REQUESTS_MAX: usize = 16;
 /// The pattern of a backup ID. Each 0 stands for a digit.
-const ID_SHAPE: &str = "00000000T000000.000000Z";
+const ID_PATTERN: &str = "00000000T000000.000000Z";
 
 /// A directory or bucket that holds backups.
 pub struct Archive {
@@ -39,10 +39,10 @@ pub struct Backup {
 }
 
 /// A backup's ID and the result of reading it. `None` if its first pass has not finished.
-pub type Listed = (String, Result<Option<Backup>, BackupError>);
+pub type BackupListing = (String, Result<Option<Backup>, BackupError>);
 
 /// Formats a time as a backup ID. IDs sort chronologically.
-pub(crate) fn id_at(time: Timestamp) -> String {
+pub(crate) fn backup_id_at(time: Timestamp) -> String {
     time.to_rfc3339().replace(['-', ':'], "")
 }
 
@@ -51,14 +51,14 @@ fn manifest_name(id: &str, number: u64) -> String {
 }
 
 impl Archive {
-    /// Opens a directory, or an `s3://`, `gs://` or `az://` URL. If `makes` is set, creates a
+    /// Opens a directory, or an `s3://`, `gs://` or `az://` URL. If `create_dir` is set, creates a
     /// missing directory.
     ///
     /// # Errors
     /// The location cannot be used.
-    pub fn open(url: &str, key: Option<Key>, makes: bool) -> Result<Archive, BackupError> {
+    pub fn open(url: &str, key: Option<Key>, create_dir: bool) -> Result<Archive, BackupError> {
         Ok(Archive {
-            store: Store::open(url, makes)?,
+            store: Store::open(url, create_dir)?,
             key,
         })
     }
@@ -76,24 +76,24 @@ impl Archive {
         let Some(sealed) = self.store.get(name).await? else {
             return Ok(None);
         };
-        let message = M::decode(seal::open(name, &sealed, self.key.as_ref())?)
-            .map_err(|error| BackupError::damaged(name, error))?;
-        Ok(Some((message, seal::checksum_of(&sealed))))
+        let message = M::decode(envelope::open(name, &sealed, self.key.as_ref())?)
+            .map_err(|error| BackupError::corrupt(name, error))?;
+        Ok(Some((message, envelope::checksum_hex(&sealed))))
     }
 
     fn sealed(&self, name: &str, message: &impl Message) -> bytes::Bytes {
-        seal::seal(name, message.encode_to_vec(), self.key.as_ref())
+        envelope::seal(name, message.encode_to_vec(), self.key.as_ref())
     }
 
     async fn manifest(&self, id: &str, number: u64) -> Result<Manifest, BackupError> {
         let name = manifest_name(id, number);
         match self.read::<Manifest>(&name).await? {
             Some((manifest, _)) if manifest.number == number => Ok(manifest),
-            Some(_) => Err(BackupError::damaged(
+            Some(_) => Err(BackupError::corrupt(
                 name,
                 "does not match the expected object",
             )),
-            None => Err(BackupError::damaged(name, "the object is missing")),
+            None => Err(BackupError::corrupt(name, "the object is missing")),
         }
     }
 
@@ -104,7 +104,7 @@ impl Archive {
         last: u64,
     ) -> impl Stream<Item = Result<Manifest, BackupError>> + 'a {
         // Complete each group of requests, so that none is left suspended while the consumer works.
-        let groups = stream::iter(0..=last).chunks(REQUESTS_MAX);
+        let groups = stream::iter(0..=last).chunks(CONCURRENT_REQUESTS_MAX);
         let read = groups.then(move |numbers| {
             futures::future::join_all(numbers.into_iter().map(|number| self.manifest(id, number)))
         });
@@ -114,12 +114,12 @@ impl Archive {
     pub(crate) async fn chunk(&self, id: &str, chunk: &ChunkRef) -> Result<Chunk, BackupError> {
         let name = format!("{id}/{}", chunk.name);
         match self.read(&name).await? {
-            Some((found, sum)) if sum == chunk.sha256 => Ok(found),
-            Some(_) => Err(BackupError::damaged(
+            Some((found, checksum)) if checksum == chunk.sha256 => Ok(found),
+            Some(_) => Err(BackupError::corrupt(
                 name,
                 "does not match the expected object",
             )),
-            None => Err(BackupError::damaged(name, "the object is missing")),
+            None => Err(BackupError::corrupt(name, "the object is missing")),
         }
     }
 
@@ -129,10 +129,13 @@ impl Archive {
         pass: u64,
         chunk: &Chunk,
     ) -> Result<ChunkRef, BackupError> {
-        let name = format!("{pass:010}-{}{CHUNK}", hex::encode(&seal::random::<12>()));
+        let name = format!(
+            "{pass:010}-{}{CHUNK}",
+            hex::encode(&envelope::random::<12>())
+        );
         let path = format!("{id}/{name}");
         let sealed = self.sealed(&path, chunk);
-        let sha256 = seal::checksum_of(&sealed);
+        let sha256 = envelope::checksum_hex(&sealed);
         self.store.put(&path, sealed).await?;
         let keyspaces: BTreeSet<u64> = chunk
             .items
@@ -160,7 +163,7 @@ impl Archive {
     /// its work.
     pub(crate) async fn draft(&self, id: &str) -> Result<Option<Draft>, BackupError> {
         match self.read(&format!("{id}/{DRAFT}")).await {
-            Err(BackupError::Damaged { .. }) => Ok(None),
+            Err(BackupError::Corrupt { .. }) => Ok(None),
             found => Ok(found?.map(|(draft, _)| draft)),
         }
     }
@@ -180,7 +183,9 @@ impl Archive {
     /// Lists backup IDs, oldest first. Ignores names that are not backup IDs.
     pub(crate) async fn ids(&self) -> Result<Vec<String>, BackupError> {
         let mut names = self.store.list("").await?;
-        names.retain(|name| name.replace(|sign: char| sign.is_ascii_digit(), "0") == ID_SHAPE);
+        names.retain(|name| {
+            name.replace(|character: char| character.is_ascii_digit(), "0") == ID_PATTERN
+        });
         Ok(names)
     }
 
@@ -210,7 +215,7 @@ impl Archive {
     ///
     /// # Errors
     /// The location cannot be listed.
-    pub async fn list(&self) -> Result<Vec<Listed>, BackupError> {
+    pub async fn list(&self) -> Result<Vec<BackupListing>, BackupError> {
         let mut listed = Vec::new();
         for id in self.ids().await? {
             let found = self.backup(&id).await;
@@ -231,17 +236,17 @@ impl Archive {
         at: Option<Timestamp>,
         keyspaces: &[&String],
     ) -> Result<Backup, BackupError> {
-        let (mut moments, mut fitting) = (Vec::new(), Vec::new());
-        for known in self
+        let (mut restore_points, mut candidates) = (Vec::new(), Vec::new());
+        for backup_id in self
             .ids()
             .await?
             .iter()
             .rev()
-            .filter(|known| id.is_none_or(|id| id == *known))
+            .filter(|backup_id| id.is_none_or(|id| id == *backup_id))
         {
-            let found = match self.backup(known).await {
-                Err(BackupError::Damaged { .. } | BackupError::Refused { .. })
-                    if !fitting.is_empty() =>
+            let found = match self.backup(backup_id).await {
+                Err(BackupError::Corrupt { .. } | BackupError::Refused { .. })
+                    if !candidates.is_empty() =>
                 {
                     None
                 }
@@ -249,20 +254,20 @@ impl Archive {
             };
             let Some(backup) = found else { continue };
             let spans = &backup.last.spans;
-            moments.extend(spans.iter().flat_map(|span| [span.from, span.through]));
+            restore_points.extend(spans.iter().flat_map(|span| [span.from, span.through]));
             if at.is_none_or(|at| {
                 spans
                     .iter()
                     .any(|span| (span.from..=span.through).contains(&at.0))
             }) {
-                fitting.push(backup);
+                candidates.push(backup);
             }
         }
         let has_all = |chosen: &[String]| {
             chosen.is_empty()
                 || !keyspaces.is_empty() && keyspaces.iter().all(|name| chosen.contains(name))
         };
-        if let Some(best) = fitting
+        if let Some(best) = candidates
             .into_iter()
             .max_by_key(|backup| (has_all(&backup.last.chosen), backup.last.through))
         {
@@ -272,7 +277,9 @@ impl Archive {
         let nearest = at.and_then(|at| {
             Some((
                 at,
-                moments.into_iter().min_by_key(|one| one.abs_diff(at.0))?,
+                restore_points
+                    .into_iter()
+                    .min_by_key(|point| point.abs_diff(at.0))?,
             ))
         });
         Err(match nearest {
@@ -295,25 +302,25 @@ impl Archive {
     /// Reads and decodes all of a backup.
     ///
     /// # Errors
-    /// [`BackupError::Damaged`] names the first corrupt object.
+    /// [`BackupError::Corrupt`] names the first corrupt object.
     pub async fn verify(
         &self,
         backup: &Backup,
         observer: &dyn Observer,
     ) -> Result<(), BackupError> {
-        let tell = |chunk: Chunk| {
+        let report_progress = |chunk: Chunk| {
             let rows = chunk
                 .items
                 .iter()
                 .filter_map(|item| Some(item.page.as_ref()?.rows.len() as u64));
-            observer.advanced(rows.sum(), chunk.encoded_len() as u64);
+            observer.on_progress(rows.sum(), chunk.encoded_len() as u64);
         };
         let mut manifests = Box::pin(self.manifests(&backup.id, backup.last.number));
         while let Some(manifest) = manifests.try_next().await? {
             for chunk in &manifest.chunks {
-                tell(self.chunk(&backup.id, chunk).await?);
+                report_progress(self.chunk(&backup.id, chunk).await?);
             }
-            tell(manifest.rest.unwrap_or_default());
+            report_progress(manifest.rest.unwrap_or_default());
         }
         Ok(())
     }
@@ -324,20 +331,21 @@ impl Archive {
     /// # Errors
     /// The location cannot be read. Corrupt backups are not an error, and never expire.
     pub async fn expired(&self, before: Timestamp) -> Result<Vec<String>, BackupError> {
-        let (mut whole, mut expired) = (Vec::new(), Vec::new());
+        let (mut complete, mut expired) = (Vec::new(), Vec::new());
         for (id, found) in self.list().await?.into_iter().rev() {
             match found {
-                Ok(Some(backup)) => whole.push(backup),
+                Ok(Some(backup)) => complete.push(backup),
                 // Unless a later backup is complete, this one may still be in progress.
-                Ok(None) if !whole.is_empty() && id < id_at(before) => expired.push(id),
-                Ok(None) | Err(BackupError::Damaged { .. }) => {}
+                Ok(None) if !complete.is_empty() && id < backup_id_at(before) => expired.push(id),
+                Ok(None) | Err(BackupError::Corrupt { .. }) => {}
                 Err(error) => return Err(error),
             }
         }
-        whole.sort_by_key(|backup| backup.last.through);
-        let mut kinds = BTreeSet::new();
-        for Backup { id, last, catalog } in whole.into_iter().rev() {
-            if !kinds.insert((catalog.cluster_id, last.chosen)) && last.through < before.0 {
+        complete.sort_by_key(|backup| backup.last.through);
+        let mut seen_selections = BTreeSet::new();
+        for Backup { id, last, catalog } in complete.into_iter().rev() {
+            if !seen_selections.insert((catalog.cluster_id, last.chosen)) && last.through < before.0
+            {
                 expired.push(id);
             }
         }

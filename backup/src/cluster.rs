@@ -10,23 +10,23 @@ use tokio::time::Instant;
 
 use crate::BackupError;
 
-const PATIENCE: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_millis(200);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Retries a request on retryable errors, for up to a minute.
-pub(crate) async fn patiently<T, F: Future<Output = Result<T, ClientError>>>(
-    doing: &str,
-    ask: impl Fn() -> F,
+pub(crate) async fn with_retries<T, F: Future<Output = Result<T, ClientError>>>(
+    action: &str,
+    send: impl Fn() -> F,
 ) -> Result<T, BackupError> {
-    let until = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
-        match ask().await {
-            Err(error) if error.is_retryable() && Instant::now() < until => {
-                tokio::time::sleep(PAUSE).await
+        match send().await {
+            Err(error) if error.is_retryable() && Instant::now() < deadline => {
+                tokio::time::sleep(RETRY_DELAY).await
             }
-            asked => {
-                return asked.map_err(|source| BackupError::Client {
-                    doing: doing.to_owned(),
+            result => {
+                return result.map_err(|source| BackupError::Client {
+                    action: action.to_owned(),
                     source,
                 });
             }
@@ -36,14 +36,16 @@ pub(crate) async fn patiently<T, F: Future<Output = Result<T, ClientError>>>(
 
 /// Surveys the cluster at the start of a job. Does not retry, so that a wrong address fails fast.
 pub(crate) async fn survey(admin: &Admin) -> Result<v1::SurveyResponse, BackupError> {
-    let asked = admin.survey(v1::SurveyRequest {}).await;
-    asked.map_err(|source| BackupError::Client {
-        doing: "query the cluster".to_owned(),
+    let result = admin.survey(v1::SurveyRequest {}).await;
+    result.map_err(|source| BackupError::Client {
+        action: "query the cluster".to_owned(),
         source,
     })
 }
 
-pub(crate) fn options_of(keyspace: &v1::SavedKeyspace) -> Result<KeyspaceOptions, BackupError> {
+pub(crate) fn keyspace_options(
+    keyspace: &v1::SavedKeyspace,
+) -> Result<KeyspaceOptions, BackupError> {
     let options = from_wire(
         &keyspace.options.clone().unwrap_or_default(),
         KeyspaceOptions::default(),

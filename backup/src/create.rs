@@ -10,22 +10,22 @@ use quorate_proto::v1::{self, SavedCatalog};
 use quorate_types::{Reason, Timestamp, chain, stable_hash};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::archive::id_at;
-use crate::cluster::{patiently, survey};
-use crate::pass::{Pass, RANGES_AT_ONCE, Seen, parts};
+use crate::archive::backup_id_at;
+use crate::cluster::{survey, with_retries};
+use crate::pass::{CONCURRENT_RANGES_MAX, Pass, ReplicaCursors, parts};
 use crate::{Archive, Backup, BackupError, Observer};
 
 /// How often to tell the cluster which history to retain.
-const KEEP_INTERVAL: Duration = Duration::from_secs(60);
+const RETENTION_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum time for ranges without history to start retaining it.
-const HISTORY_BEGIN: Duration = Duration::from_millis(500);
+const HISTORY_START_DELAY: Duration = Duration::from_millis(500);
 /// Maximum attempts at a pass when the cluster or the backup changes concurrently.
 const ATTEMPTS_MAX: u32 = 8;
 /// A continuous backup reports its lag when it exceeds this.
-const LAG_TOLD: Duration = Duration::from_secs(10);
+const LAG_WARN_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// Backs up one cluster to one location.
-pub struct Saver<'a> {
+pub struct BackupWriter<'a> {
     /// The client for the cluster to back up.
     pub admin: Admin,
     /// The backup location.
@@ -40,44 +40,44 @@ pub struct Saver<'a> {
     pub observer: &'a dyn Observer,
 }
 
-/// The result of [`Saver::create`].
+/// The result of [`BackupWriter::create`].
 #[derive(Debug)]
-pub struct Saved {
+pub struct BackupResult {
     /// The backup, including the new pass.
     pub backup: Backup,
     /// The backup's previous last pass, or `None` if the backup is new.
-    pub before: Option<Manifest>,
+    pub previous: Option<Manifest>,
 }
 
 /// A backup that passes are being appended to.
 #[derive(Default)]
-struct Growing {
+struct ActiveBackup {
     id: String,
     cluster_id: u64,
     backup: Option<Backup>,
     draft: Option<Draft>,
     /// `None` if the last pass was not made by this process.
-    seen: Option<Seen>,
-    kept: v1::KeepHistoryRequest,
-    kept_at: Option<Instant>,
+    cursors: Option<ReplicaCursors>,
+    retention: v1::KeepHistoryRequest,
+    retention_sent_at: Option<Instant>,
 }
 
-impl Saver<'_> {
+impl BackupWriter<'_> {
     /// Saves every write acknowledged before the call: incrementally if there is a recent backup of
     /// the same keyspaces, otherwise in full. Resumes an interrupted call.
     ///
     /// # Errors
     /// See [`BackupError`]. Existing backups are unaffected.
-    pub async fn create(&self) -> Result<Saved, BackupError> {
-        let mut growing = self.find(self.full_every, "create").await?;
-        let before = growing.backup.as_ref().map(|backup| backup.last.clone());
-        if growing.draft.is_some() {
-            self.add_pass(&mut growing).await?;
-            growing.seen = None;
+    pub async fn create(&self) -> Result<BackupResult, BackupError> {
+        let mut active = self.find_or_create(self.full_every, "create").await?;
+        let previous = active.backup.as_ref().map(|backup| backup.last.clone());
+        if active.draft.is_some() {
+            self.add_pass(&mut active).await?;
+            active.cursors = None;
         }
-        let backup = self.add_pass(&mut growing).await?;
-        self.release(growing).await;
-        Ok(Saved { backup, before })
+        let backup = self.add_pass(&mut active).await?;
+        self.release_retention(active).await;
+        Ok(BackupResult { backup, previous })
     }
 
     /// Appends a pass at the interval `every` until the future is dropped. After the first
@@ -86,114 +86,126 @@ impl Saver<'_> {
     /// # Errors
     /// The first pass fails, or a later one fails with a permanent error.
     pub async fn follow(&self, every: Duration) -> Result<Infallible, BackupError> {
-        let mut growing = self.find(self.full_every, "follow").await?;
-        let mut backup = self.add_pass(&mut growing).await?;
+        let mut active = self.find_or_create(self.full_every, "follow").await?;
+        let mut backup = self.add_pass(&mut active).await?;
         loop {
             let from = Timestamp(backup.last.through).to_rfc3339();
-            self.observer.remark(&format!(
+            self.observer.on_message(&format!(
                 "following: backup {} can restore any time since {from}",
                 backup.id
             ));
-            let begun = backup.last.spans.first().map_or(0, |span| span.from);
-            let age = Duration::from_micros(backup.last.through.saturating_sub(begun));
+            let started = backup.last.spans.first().map_or(0, |span| span.from);
+            let age = Duration::from_micros(backup.last.through.saturating_sub(started));
             // Keep appending to the old backup until the new one has caught up.
             let next = tokio::select! {
-                error = self.keep_up(&mut growing, every) => return Err(error),
-                next = self.successor(self.full_every.saturating_sub(age).max(every)) => next,
+                error = self.append_passes(&mut active, every) => return Err(error),
+                next = self.start_next_backup(self.full_every.saturating_sub(age).max(every)) => next,
             };
-            self.release(growing).await;
-            (growing, backup) = next;
+            self.release_retention(active).await;
+            (active, backup) = next;
         }
     }
 
-    async fn keep_up(&self, growing: &mut Growing, every: Duration) -> BackupError {
-        let mut begun = Instant::now();
+    async fn append_passes(&self, active: &mut ActiveBackup, every: Duration) -> BackupError {
+        let mut started = Instant::now();
         // The last pass reflects the state at its start, so its duration counts as lag.
-        let took = growing.backup.as_ref().map_or(0, |backup| {
+        let duration_us = active.backup.as_ref().map_or(0, |backup| {
             backup.last.ended.saturating_sub(backup.last.through)
         });
-        let mut saved_at = begun
-            .checked_sub(Duration::from_micros(took))
-            .unwrap_or(begun);
+        let mut saved_at = started
+            .checked_sub(Duration::from_micros(duration_us))
+            .unwrap_or(started);
         loop {
-            sleep_until(begun + every).await;
-            begun = Instant::now();
-            let added = self.add_pass(growing).await;
+            sleep_until(started + every).await;
+            started = Instant::now();
+            let added = self.add_pass(active).await;
             let lag = saved_at.elapsed().as_secs();
             match added {
                 Ok(_) => {
-                    if lag > LAG_TOLD.max(2 * every).as_secs() {
+                    if lag > LAG_WARN_THRESHOLD.max(2 * every).as_secs() {
                         self.observer
-                            .remark(&format!("the backup was {lag} s behind"));
+                            .on_message(&format!("the backup was {lag} s behind"));
                     }
-                    saved_at = begun;
+                    saved_at = started;
                 }
-                Err(error) if may_pass(&error) => self
+                Err(error) if is_transient(&error) => self
                     .observer
-                    .remark(&format!("{}; {lag} s behind, retrying", chain(&error))),
+                    .on_message(&format!("{}; {lag} s behind, retrying", chain(&error))),
                 Err(error) => return error,
             }
         }
     }
 
     /// Waits for `wait`, then starts a new backup. Retries until it succeeds.
-    async fn successor(&self, mut wait: Duration) -> (Growing, Backup) {
+    async fn start_next_backup(&self, mut wait: Duration) -> (ActiveBackup, Backup) {
         loop {
             sleep(wait).await;
-            let made = async {
-                let mut growing = self.find(Duration::ZERO, "follow").await?;
-                self.add_pass(&mut growing).await?;
-                let backup = self.add_pass(&mut growing).await?;
-                Ok::<_, BackupError>((growing, backup))
+            let result = async {
+                let mut active = self.find_or_create(Duration::ZERO, "follow").await?;
+                self.add_pass(&mut active).await?;
+                let backup = self.add_pass(&mut active).await?;
+                Ok::<_, BackupError>((active, backup))
             };
-            match made.await {
-                Ok(made) => return made,
+            match result.await {
+                Ok(result) => return result,
                 Err(error) => self
                     .observer
-                    .remark(&format!("failed to start a new backup: {}", chain(&error))),
+                    .on_message(&format!("failed to start a new backup: {}", chain(&error))),
             }
-            wait = KEEP_INTERVAL;
+            wait = RETENTION_INTERVAL;
         }
     }
 
     /// Returns the newest backup of this cluster and these keyspaces if it is younger than
     /// `age_max` or unfinished, and otherwise a new one.
-    async fn find(&self, age_max: Duration, role: &str) -> Result<Growing, BackupError> {
-        let found = survey(&self.admin).await?;
-        let (now, catalog) = (Timestamp(found.now), found.catalog.unwrap_or_default());
-        if let Some(name) = self
-            .keyspaces
-            .iter()
-            .find(|name| catalog.keyspaces.iter().all(|one| one.name != **name))
-        {
+    async fn find_or_create(
+        &self,
+        age_max: Duration,
+        role: &str,
+    ) -> Result<ActiveBackup, BackupError> {
+        let survey_response = survey(&self.admin).await?;
+        let (now, catalog) = (
+            Timestamp(survey_response.now),
+            survey_response.catalog.unwrap_or_default(),
+        );
+        if let Some(name) = self.keyspaces.iter().find(|name| {
+            catalog
+                .keyspaces
+                .iter()
+                .all(|keyspace| keyspace.name != **name)
+        }) {
             return Err(BackupError::NotFound {
                 problem: format!("keyspace {name} not found"),
                 hint: "`quorate keyspace list` lists the keyspaces".to_owned(),
             });
         }
-        let mut growing = Growing {
-            id: id_at(now),
+        let mut active = ActiveBackup {
+            id: backup_id_at(now),
             cluster_id: catalog.cluster_id,
-            ..Growing::default()
+            ..ActiveBackup::default()
         };
         // A cluster of the first release has no ID, so it cannot be matched to a backup.
-        let is_ours = |pass: &Manifest, of: &SavedCatalog| {
+        let is_ours = |pass: &Manifest, saved_catalog: &SavedCatalog| {
             pass.chosen == self.keyspaces
-                && of.cluster_id == catalog.cluster_id
-                && of.cluster_id != 0
+                && saved_catalog.cluster_id == catalog.cluster_id
+                && saved_catalog.cluster_id != 0
         };
         for id in self.archive.ids().await?.into_iter().rev() {
             let backup = match self.archive.backup(&id).await {
-                Err(error @ BackupError::Damaged { .. }) => {
+                Err(error @ BackupError::Corrupt { .. }) => {
                     self.observer
-                        .remark(&format!("{error}; starting a new backup"));
+                        .on_message(&format!("{error}; starting a new backup"));
                     break;
                 }
-                found => found?,
+                survey_response => survey_response?,
             };
             let next = backup.as_ref().map_or(0, |backup| backup.last.number + 1);
             let is_next = |pass: &Manifest| {
-                pass.number == next && pass.catalog.as_ref().is_some_and(|of| is_ours(pass, of))
+                pass.number == next
+                    && pass
+                        .catalog
+                        .as_ref()
+                        .is_some_and(|saved_catalog| is_ours(pass, saved_catalog))
             };
             let draft = self
                 .archive
@@ -203,21 +215,21 @@ impl Saver<'_> {
             if backup.as_ref().map_or(draft.is_some(), |backup| {
                 is_ours(&backup.last, &backup.catalog)
             }) {
-                if backup.is_none() || id > id_at(now.saturating_sub(age_max)) {
-                    (growing.id, growing.backup, growing.draft) = (id, backup, draft);
+                if backup.is_none() || id > backup_id_at(now.saturating_sub(age_max)) {
+                    (active.id, active.backup, active.draft) = (id, backup, draft);
                 }
                 break;
             }
         }
-        growing.kept.holder = stable_hash(format!("{role} {}", growing.id).as_bytes());
-        Ok(growing)
+        active.retention.holder = stable_hash(format!("{role} {}", active.id).as_bytes());
+        Ok(active)
     }
 
-    async fn add_pass(&self, growing: &mut Growing) -> Result<Backup, BackupError> {
+    async fn add_pass(&self, active: &mut ActiveBackup) -> Result<Backup, BackupError> {
         for _ in 1..ATTEMPTS_MAX {
-            match self.try_pass(growing).await {
-                Err(BackupError::Raced { .. }) => {
-                    (growing.backup, growing.seen) = (self.archive.backup(&growing.id).await?, None)
+            match self.try_pass(active).await {
+                Err(BackupError::ConcurrentWrite { .. }) => {
+                    (active.backup, active.cursors) = (self.archive.backup(&active.id).await?, None)
                 }
                 Err(error)
                     if matches!(
@@ -225,35 +237,35 @@ impl Saver<'_> {
                         Some(Reason::RevisionCollected | Reason::KeyspaceNotFound)
                     ) =>
                 {
-                    sleep(HISTORY_BEGIN).await
+                    sleep(HISTORY_START_DELAY).await
                 }
                 done => return done,
             }
         }
-        self.try_pass(growing).await
+        self.try_pass(active).await
     }
 
-    async fn try_pass(&self, growing: &mut Growing) -> Result<Backup, BackupError> {
-        let begun = Instant::now();
+    async fn try_pass(&self, active: &mut ActiveBackup) -> Result<Backup, BackupError> {
+        let started = Instant::now();
         let mut draft = Draft {
-            manifest: Some(self.begin(growing).await?),
+            manifest: Some(self.next_manifest(active).await?),
             ..Draft::default()
         };
         let now = draft.manifest.as_ref().map_or(0, |pass| pass.through);
-        if let Some(earlier) = growing.draft.take() {
+        if let Some(earlier) = active.draft.take() {
             self.observer
-                .remark(&format!("resuming interrupted backup {}", growing.id));
+                .on_message(&format!("resuming interrupted backup {}", active.id));
             draft = earlier;
         }
-        let (before, seen) = (
-            growing.backup.as_ref(),
-            growing.seen.clone().unwrap_or_default(),
+        let (previous, cursors) = (
+            active.backup.as_ref(),
+            active.cursors.clone().unwrap_or_default(),
         );
-        let (mut last, seen) = tokio::select! {
-            read = Pass::run(self, &growing.id, before, draft, &seen) => read?,
-            error = self.keep_keeping(&growing.kept) => return Err(error),
+        let (mut last, cursors) = tokio::select! {
+            read = Pass::run(self, &active.id, previous, draft, &cursors) => read?,
+            error = self.renew_retention(&active.retention) => return Err(error),
         };
-        last.ended = Timestamp(now).saturating_add(begun.elapsed()).0;
+        last.ended = Timestamp(now).saturating_add(started.elapsed()).0;
         let through = last.through;
         match last.spans.last_mut() {
             Some(span) if last.floor <= span.through => span.through = through,
@@ -267,91 +279,96 @@ impl Saver<'_> {
             }),
         }
         let catalog = last.catalog.clone().unwrap_or_default();
-        if let Some(same) = before.filter(|before| before.catalog == catalog) {
+        if let Some(same) = previous.filter(|previous| previous.catalog == catalog) {
             (last.catalog, last.catalog_of) = (None, same.last.catalog_of);
         }
-        self.archive.add_manifest(&growing.id, &last).await?;
+        self.archive.add_manifest(&active.id, &last).await?;
         let backup = Backup {
-            id: growing.id.clone(),
+            id: active.id.clone(),
             last,
             catalog,
         };
-        (growing.backup, growing.seen) = (Some(backup.clone()), Some(seen));
+        (active.backup, active.cursors) = (Some(backup.clone()), Some(cursors));
         if !backup.last.chunks.is_empty() {
             // Ignore failure: a leftover draft belongs to a committed pass and is skipped.
-            let _ = self.archive.set_draft(&growing.id, None).await;
+            let _ = self.archive.set_draft(&active.id, None).await;
         }
         Ok(backup)
     }
 
     /// The manifest of the next pass, without its pages.
-    async fn begin(&self, growing: &mut Growing) -> Result<Manifest, BackupError> {
-        let found = survey(&self.admin).await?;
-        let mut catalog = found.catalog.unwrap_or_default();
-        if catalog.cluster_id != growing.cluster_id {
+    async fn next_manifest(&self, active: &mut ActiveBackup) -> Result<Manifest, BackupError> {
+        let survey_response = survey(&self.admin).await?;
+        let mut catalog = survey_response.catalog.unwrap_or_default();
+        if catalog.cluster_id != active.cluster_id {
             return Err(BackupError::refused(
                 "the cluster ID has changed since the backup started",
                 "run the command again to back up the new cluster",
             ));
         }
-        let before = growing.backup.as_ref().map(|backup| &backup.last);
-        let number = before.map_or(0, |last| last.number + 1);
-        let drafted = growing
+        let previous = active.backup.as_ref().map(|backup| &backup.last);
+        let number = previous.map_or(0, |last| last.number + 1);
+        let drafted = active
             .draft
             .as_ref()
             .and_then(|draft| draft.manifest.as_ref());
-        let needed = before.or(drafted).map_or(found.now, |pass| pass.through);
+        let retain_from = previous
+            .or(drafted)
+            .map_or(survey_response.now, |pass| pass.through);
         let Manifest {
             through,
             spans,
             rows,
             bytes,
             ..
-        } = before.cloned().unwrap_or_default();
+        } = previous.cloned().unwrap_or_default();
         let mut pass = Manifest {
             number,
             spans,
             rows,
             bytes,
             catalog_of: number,
-            through: found.now.max(through + 1),
+            through: survey_response.now.max(through + 1),
             chosen: self.keyspaces.clone(),
-            all_leases: growing.seen.is_none(),
-            left_out: self.narrow(&mut catalog),
+            all_leases: active.cursors.is_none(),
+            left_out: self.filter_catalog(&mut catalog),
             ..Manifest::default()
         };
         let incarnations: Vec<u64> = catalog
             .keyspaces
             .iter()
-            .map(|one| one.incarnation)
+            .map(|keyspace| keyspace.incarnation)
             .collect();
-        let is_other = incarnations != growing.kept.incarnations;
-        if is_other
-            || growing
-                .kept_at
-                .is_none_or(|at| at.elapsed() >= KEEP_INTERVAL)
+        let keyspaces_changed = incarnations != active.retention.incarnations;
+        if keyspaces_changed
+            || active
+                .retention_sent_at
+                .is_none_or(|at| at.elapsed() >= RETENTION_INTERVAL)
         {
-            let kept = v1::KeepHistoryRequest {
-                holder: growing.kept.holder,
+            let retention = v1::KeepHistoryRequest {
+                holder: active.retention.holder,
                 incarnations,
-                from: needed,
+                from: retain_from,
             };
-            self.keep(&kept).await?;
-            (growing.kept, growing.kept_at) = (kept, Some(Instant::now()));
+            self.retain_history(&retention).await?;
+            (active.retention, active.retention_sent_at) = (retention, Some(Instant::now()));
         }
-        let has_none = |one: &v1::SavedKeyspace| {
-            one.options
+        let has_no_history = |keyspace: &v1::SavedKeyspace| {
+            keyspace
+                .options
                 .as_ref()
                 .is_some_and(|options| options.history_ms == Some(0))
         };
-        if is_other && catalog.keyspaces.iter().any(has_none) {
-            sleep(HISTORY_BEGIN).await;
-            pass.through = pass
-                .through
-                .max(Timestamp(found.now).saturating_add(HISTORY_BEGIN).0);
+        if keyspaces_changed && catalog.keyspaces.iter().any(has_no_history) {
+            sleep(HISTORY_START_DELAY).await;
+            pass.through = pass.through.max(
+                Timestamp(survey_response.now)
+                    .saturating_add(HISTORY_START_DELAY)
+                    .0,
+            );
         }
-        if growing.seen.is_none() {
-            self.settle(&catalog, &mut pass).await?;
+        if active.cursors.is_none() {
+            self.cover_acknowledged_writes(&catalog, &mut pass).await?;
         }
         Ok(Manifest {
             catalog: Some(catalog),
@@ -361,35 +378,43 @@ impl Saver<'_> {
 
     /// Reduces the catalog to the data to back up, and returns descriptions of anything that has to
     /// be omitted.
-    fn narrow(&self, catalog: &mut SavedCatalog) -> Vec<String> {
+    fn filter_catalog(&self, catalog: &mut SavedCatalog) -> Vec<String> {
         let mut left_out = Vec::new();
         if !self.keyspaces.is_empty() {
             catalog
                 .keyspaces
-                .retain(|one| self.keyspaces.contains(&one.name));
+                .retain(|keyspace| self.keyspaces.contains(&keyspace.name));
             catalog.users = None;
         } else if catalog.users.is_none() {
             left_out.push("users and roles: only a cluster-wide admin may read them".to_owned());
         }
-        let closed = catalog.keyspaces.extract_if(.., |one| one.is_closed);
-        left_out.extend(closed.map(|one| format!("keyspace {}: it is being restored", one.name)));
+        let closed = catalog
+            .keyspaces
+            .extract_if(.., |keyspace| keyspace.is_closed);
+        left_out.extend(
+            closed.map(|keyspace| format!("keyspace {}: it is being restored", keyspace.name)),
+        );
         left_out
     }
 
     /// Raises a pass's revision until it covers every acknowledged write, regardless of clock skew.
-    async fn settle(&self, catalog: &SavedCatalog, pass: &mut Manifest) -> Result<(), BackupError> {
+    async fn cover_acknowledged_writes(
+        &self,
+        catalog: &SavedCatalog,
+        pass: &mut Manifest,
+    ) -> Result<(), BackupError> {
         let mut is_unsure = false;
-        for some in parts(catalog).chunks(RANGES_AT_ONCE) {
-            let asked = some.iter().map(|(_, read)| {
+        for batch in parts(catalog).chunks(CONCURRENT_RANGES_MAX) {
+            let requests = batch.iter().map(|(_, read)| {
                 let request = v1::SettleRequest {
                     keyspace: read.keyspace.clone(),
                     position: read.from.clone().unwrap_or_default().position,
                 };
-                patiently("reach all ranges", move || {
+                with_retries("reach all ranges", move || {
                     self.admin.settle(request.clone())
                 })
             });
-            for settled in try_join_all(asked).await? {
+            for settled in try_join_all(requests).await? {
                 pass.through = pass.through.max(settled.revision);
                 is_unsure |= settled.is_unsure;
             }
@@ -398,43 +423,43 @@ impl Saver<'_> {
         Ok(())
     }
 
-    async fn keep(&self, request: &v1::KeepHistoryRequest) -> Result<(), BackupError> {
-        patiently("retain history", || {
+    async fn retain_history(&self, request: &v1::KeepHistoryRequest) -> Result<(), BackupError> {
+        with_retries("retain history", || {
             self.admin.keep_history(request.clone())
         })
         .await
         .map(drop)
     }
 
-    async fn keep_keeping(&self, request: &v1::KeepHistoryRequest) -> BackupError {
+    async fn renew_retention(&self, request: &v1::KeepHistoryRequest) -> BackupError {
         loop {
-            sleep(KEEP_INTERVAL).await;
-            if let Err(error) = self.keep(request).await {
+            sleep(RETENTION_INTERVAL).await;
+            if let Err(error) = self.retain_history(request).await {
                 return error;
             }
         }
     }
 
-    async fn release(&self, growing: Growing) {
+    async fn release_retention(&self, active: ActiveBackup) {
         // Ignore failure: the retention also expires by itself.
         let _ = self
             .admin
             .keep_history(v1::KeepHistoryRequest {
                 incarnations: Vec::new(),
-                ..growing.kept
+                ..active.retention
             })
             .await;
     }
 }
 
-fn may_pass(error: &BackupError) -> bool {
+fn is_transient(error: &BackupError) -> bool {
     match error {
         BackupError::Client { source, .. } => !matches!(
             source.code(),
             tonic::Code::Unauthenticated | tonic::Code::PermissionDenied
         ),
-        BackupError::Outside { .. } | BackupError::Raced { .. } => true,
-        BackupError::Damaged { .. }
+        BackupError::External { .. } | BackupError::ConcurrentWrite { .. } => true,
+        BackupError::Corrupt { .. }
         | BackupError::NotFound { .. }
         | BackupError::Refused { .. }
         | BackupError::Exists { .. } => false,

@@ -10,22 +10,22 @@ use quorate_types::Reason;
 #[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum BackupError {
     /// Accessing a file, an object store or etcd failed.
-    #[error("cannot {doing}")]
-    Outside {
-        doing: String,
+    #[error("cannot {action}")]
+    External {
+        action: String,
         #[source]
         source: Box<dyn Error + Send + Sync>,
     },
     /// A request to the cluster failed.
-    #[error("cannot {doing}")]
+    #[error("cannot {action}")]
     Client {
-        doing: String,
+        action: String,
         #[source]
         source: ClientError,
     },
     /// An object or file is corrupt. None of its data was used.
     #[error("{name} is corrupt: {problem}")]
-    Damaged { name: String, problem: String },
+    Corrupt { name: String, problem: String },
     /// A backup, keyspace or restore point does not exist.
     #[error("{problem}")]
     NotFound { problem: String, hint: String },
@@ -37,22 +37,22 @@ pub enum BackupError {
     Exists { name: String },
     /// Another process wrote the object first.
     #[error("a concurrent backup has already written {name}")]
-    Raced { name: String },
+    ConcurrentWrite { name: String },
 }
 
 impl BackupError {
     /// Returns a `map_err` adapter for failures outside the cluster.
-    pub fn outside<E: Into<Box<dyn Error + Send + Sync>>>(
-        doing: impl Into<String>,
+    pub fn external<E: Into<Box<dyn Error + Send + Sync>>>(
+        action: impl Into<String>,
     ) -> impl FnOnce(E) -> Self {
-        move |source| Self::Outside {
-            doing: doing.into(),
+        move |source| Self::External {
+            action: action.into(),
             source: source.into(),
         }
     }
 
-    pub(crate) fn damaged(name: impl ToString, problem: impl ToString) -> Self {
-        Self::Damaged {
+    pub(crate) fn corrupt(name: impl ToString, problem: impl ToString) -> Self {
+        Self::Corrupt {
             name: name.to_string(),
             problem: problem.to_string(),
         }
@@ -76,7 +76,7 @@ impl BackupError {
     /// A suggestion for fixing the problem.
     pub fn hint(&self) -> Option<String> {
         Some(match self {
-            Self::Raced { .. } => {
+            Self::ConcurrentWrite { .. } => {
                 "while a continuous backup is running, use `quorate backup create --full` to start a separate one".to_owned()
             }
             Self::NotFound { hint, .. } => hint.clone(),
@@ -90,7 +90,7 @@ impl BackupError {
             Self::Client { source, .. } if source.is_retryable() => {
                 "check `quorate status`, then run the same command again".to_owned()
             }
-            Self::Client { .. } | Self::Outside { .. } | Self::Damaged { .. } => return None,
+            Self::Client { .. } | Self::External { .. } | Self::Corrupt { .. } => return None,
         })
     }
 }

@@ -11,23 +11,23 @@ use quorate_proto::internal::{Chunk, Draft, Manifest, Part, chunk::Item};
 use quorate_proto::v1::{self, ReadRowsRequest, RowCursor, SavedCatalog, SavedPage};
 use tokio::time::Instant;
 
-use crate::cluster::patiently;
-use crate::{Backup, BackupError, Saver};
+use crate::cluster::with_retries;
+use crate::{Backup, BackupError, BackupWriter};
 
 /// Target chunk size. The page that reaches it ends the chunk.
 const CHUNK_BYTES: usize = 8 << 20;
 /// Maximum size of the pages stored inline in a manifest.
-const REST_BYTES_MAX: usize = 64 << 10;
+const INLINE_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of ranges queried concurrently.
-pub(crate) const RANGES_AT_ONCE: usize = 16;
+pub(crate) const CONCURRENT_RANGES_MAX: usize = 16;
 
 /// For each range without a log, the cursor up to which changes are saved. Keyed by keyspace
 /// incarnation and part number.
-pub(crate) type Seen = BTreeMap<(u64, u32), v1::ReplicaCursor>;
+pub(crate) type ReplicaCursors = BTreeMap<(u64, u32), v1::ReplicaCursor>;
 
 /// The ranges of all keyspaces, each with the request for its first page.
 pub(crate) fn parts(catalog: &SavedCatalog) -> Vec<(Part, ReadRowsRequest)> {
-    let (open, mut parts) = (Bytes::new(), Vec::new());
+    let (unbounded, mut parts) = (Bytes::new(), Vec::new());
     for v1::SavedKeyspace {
         name,
         incarnation,
@@ -35,10 +35,10 @@ pub(crate) fn parts(catalog: &SavedCatalog) -> Vec<(Part, ReadRowsRequest)> {
         ..
     } in &catalog.keyspaces
     {
-        let bounds = [&open]
+        let bounds = [&unbounded]
             .into_iter()
             .chain(cuts)
-            .zip(cuts.iter().chain([&open]));
+            .zip(cuts.iter().chain([&unbounded]));
         for (number, (start, end)) in (0..).zip(bounds) {
             let request = ReadRowsRequest {
                 keyspace: Some(v1::KeyspaceRef {
@@ -66,10 +66,10 @@ pub(crate) fn parts(catalog: &SavedCatalog) -> Vec<(Part, ReadRowsRequest)> {
 
 /// A pass in progress.
 pub(crate) struct Pass<'a> {
-    saver: &'a Saver<'a>,
+    writer: &'a BackupWriter<'a>,
     id: &'a str,
     manifest: Manifest,
-    seen: Seen,
+    cursors: ReplicaCursors,
     chunk: Chunk,
     chunk_bytes: usize,
     /// The earliest time at which the rate limit allows the next read.
@@ -80,49 +80,53 @@ impl<'a> Pass<'a> {
     /// Reads the pages that `draft` does not cover yet, and stores their chunks. The caller
     /// completes and writes the manifest.
     pub(crate) async fn run(
-        saver: &'a Saver<'a>,
+        writer: &'a BackupWriter<'a>,
         id: &'a str,
-        before: Option<&Backup>,
+        previous: Option<&Backup>,
         draft: Draft,
-        seen: &Seen,
-    ) -> Result<(Manifest, Seen), BackupError> {
+        cursors: &ReplicaCursors,
+    ) -> Result<(Manifest, ReplicaCursors), BackupError> {
         let manifest = draft.manifest.unwrap_or_default();
         let mut parts = manifest.catalog.as_ref().map(parts).unwrap_or_default();
         for (part, request) in &mut parts {
-            let has_it = |backup: &&Backup| {
+            let has_keyspace = |backup: &&Backup| {
                 backup
                     .catalog
                     .keyspaces
                     .iter()
-                    .any(|one| one.incarnation == part.incarnation)
+                    .any(|keyspace| keyspace.incarnation == part.incarnation)
             };
-            request.after = before
-                .filter(has_it)
+            request.after = previous
+                .filter(has_keyspace)
                 .map_or(0, |backup| backup.last.through);
             (request.through, request.all_leases) = (manifest.through, manifest.all_leases);
-            request.seen = seen.get(&(part.incarnation, part.number)).copied();
+            request.seen = cursors.get(&(part.incarnation, part.number)).copied();
         }
         let mut done = draft.parts_done;
-        let left = parts.get_mut(done as usize..).unwrap_or_default();
-        if let (Some((_, request)), Some(cursor)) = (left.first_mut(), draft.cursor) {
+        let remaining = parts.get_mut(done as usize..).unwrap_or_default();
+        if let (Some((_, request)), Some(cursor)) = (remaining.first_mut(), draft.cursor) {
             request.from = Some(cursor);
         }
         let mut pass = Pass {
-            saver,
+            writer,
             id,
             manifest,
-            seen: Seen::new(),
+            cursors: ReplicaCursors::new(),
             chunk: Chunk::default(),
             chunk_bytes: 0,
             next_read: Instant::now(),
         };
         // Incremental passes read ranges concurrently, since most have few changes. In a full pass
         // that would only cause bursts.
-        for some in left.chunks(if before.is_some() { RANGES_AT_ONCE } else { 1 }) {
-            let firsts =
-                try_join_all(some.iter().map(|(_, request)| pass.read(request.clone()))).await?;
-            for ((part, request), mut page) in some.iter().zip(firsts) {
-                while let Some(from) = pass.take(*part, page, request.after == 0, done).await? {
+        for batch in remaining.chunks(if previous.is_some() {
+            CONCURRENT_RANGES_MAX
+        } else {
+            1
+        }) {
+            let first_pages =
+                try_join_all(batch.iter().map(|(_, request)| pass.read(request.clone()))).await?;
+            for ((part, request), mut page) in batch.iter().zip(first_pages) {
+                while let Some(from) = pass.add_page(*part, page, request.after == 0, done).await? {
                     page = pass
                         .read(ReadRowsRequest {
                             from: Some(from),
@@ -133,7 +137,7 @@ impl<'a> Pass<'a> {
                 done += 1;
             }
         }
-        if pass.chunk_bytes > REST_BYTES_MAX {
+        if pass.chunk_bytes > INLINE_BYTES_MAX {
             pass.store_chunk().await?;
         }
         Ok((
@@ -141,21 +145,21 @@ impl<'a> Pass<'a> {
                 rest: Some(pass.chunk),
                 ..pass.manifest
             },
-            pass.seen,
+            pass.cursors,
         ))
     }
 
     async fn read(&self, request: ReadRowsRequest) -> Result<SavedPage, BackupError> {
         tokio::time::sleep_until(self.next_read).await;
-        let doing = format!(
+        let action = format!(
             "read keyspace {}",
             request.keyspace.clone().unwrap_or_default().name
         );
-        patiently(&doing, || self.saver.admin.read_rows(request.clone())).await
+        with_retries(&action, || self.writer.admin.read_rows(request.clone())).await
     }
 
     /// Adds a page to the pass, and returns the cursor of the range's next page, if any.
-    async fn take(
+    async fn add_page(
         &mut self,
         part: Part,
         mut page: SavedPage,
@@ -163,10 +167,10 @@ impl<'a> Pass<'a> {
         parts_done: u32,
     ) -> Result<Option<RowCursor>, BackupError> {
         let next = page.next.take();
-        self.seen.extend(
+        self.cursors.extend(
             page.seen
                 .take()
-                .map(|seen| ((part.incarnation, part.number), seen)),
+                .map(|cursors| ((part.incarnation, part.number), cursors)),
         );
         self.manifest
             .copied
@@ -176,12 +180,13 @@ impl<'a> Pass<'a> {
             return Ok(next);
         }
         let (rows, bytes) = (page.rows.len() as u64, page.encoded_len());
-        self.saver.observer.advanced(rows, bytes as u64);
+        self.writer.observer.on_progress(rows, bytes as u64);
         self.manifest.rows += rows;
         self.manifest.bytes += bytes as u64;
-        if self.saver.bytes_per_second > 0 {
-            let takes = Duration::from_secs_f64(bytes as f64 / self.saver.bytes_per_second as f64);
-            self.next_read = (self.next_read + takes).max(Instant::now());
+        if self.writer.bytes_per_second > 0 {
+            let read_time =
+                Duration::from_secs_f64(bytes as f64 / self.writer.bytes_per_second as f64);
+            self.next_read = (self.next_read + read_time).max(Instant::now());
         }
         self.chunk.items.push(Item {
             part: Some(part),
@@ -195,7 +200,7 @@ impl<'a> Pass<'a> {
                 parts_done: parts_done + u32::from(next.is_none()),
                 cursor: next.clone(),
             };
-            self.saver.archive.set_draft(self.id, Some(&draft)).await?;
+            self.writer.archive.set_draft(self.id, Some(&draft)).await?;
         }
         Ok(next)
     }
@@ -203,7 +208,7 @@ impl<'a> Pass<'a> {
     async fn store_chunk(&mut self) -> Result<(), BackupError> {
         let chunk = std::mem::take(&mut self.chunk);
         self.manifest.chunks.push(
-            self.saver
+            self.writer
                 .archive
                 .add_chunk(self.id, self.manifest.number, &chunk)
                 .await?,

@@ -16,7 +16,7 @@ use crate::BackupError;
 /// Maximum attempts to create an object when the outcome is uncertain. `object_store` itself
 /// retries only requests that are safe to repeat.
 const CREATE_ATTEMPTS: u32 = 5;
-const CREATE_PAUSE: Duration = Duration::from_millis(200);
+const CREATE_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// A directory or bucket that holds objects.
 pub(crate) struct Store {
@@ -27,13 +27,13 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    /// Opens a store, with credentials from each provider's usual environment variables. If `makes`
+    /// Opens a store, with credentials from each provider's usual environment variables. If `create_dir`
     /// is set, creates a missing directory with mode 0700.
-    pub(crate) fn open(url: &str, makes: bool) -> Result<Store, BackupError> {
+    pub(crate) fn open(url: &str, create_dir: bool) -> Result<Store, BackupError> {
         fn boxed(store: impl ObjectStore) -> Box<dyn ObjectStore> {
             Box::new(store)
         }
-        quorate_tls::lend_cryptography();
+        quorate_tls::install_crypto_provider();
         let (scheme, rest) = url.split_once("://").unwrap_or(("file", url));
         let mut root = Path::from(rest.split_once('/').map_or("", |(_, path)| path));
         let objects = match &*scheme.to_ascii_lowercase() {
@@ -47,17 +47,17 @@ impl Store {
                 .build()
                 .map(boxed),
             "file" => {
-                if makes {
-                    let made = std::fs::DirBuilder::new()
+                if create_dir {
+                    let result = std::fs::DirBuilder::new()
                         .recursive(true)
                         .mode(0o700)
                         .create(rest);
-                    made.map_err(BackupError::outside(format!("create {rest}")))?;
+                    result.map_err(BackupError::external(format!("create {rest}")))?;
                 }
-                std::fs::read_dir(rest).map_err(BackupError::outside(format!("read {rest}")))?;
+                std::fs::read_dir(rest).map_err(BackupError::external(format!("read {rest}")))?;
                 root = Path::default();
                 LocalFileSystem::new_with_prefix(rest)
-                    .map(|folder| boxed(folder.with_fsync(true).with_automatic_cleanup(true)))
+                    .map(|dir| boxed(dir.with_fsync(true).with_automatic_cleanup(true)))
             }
             _ => {
                 return Err(BackupError::refused(
@@ -66,7 +66,7 @@ impl Store {
                 ));
             }
         };
-        let objects = objects.map_err(BackupError::outside(format!("use {url}")))?;
+        let objects = objects.map_err(BackupError::external(format!("use {url}")))?;
         Ok(Store {
             objects,
             root,
@@ -80,8 +80,8 @@ impl Store {
 
     /// Keeps only the error's message, because `object_store` messages already include their
     /// sources.
-    fn failed(&self, doing: &str, name: &str, error: &Error) -> BackupError {
-        BackupError::outside(format!("{doing} {}/{name}", self.url))(error.to_string())
+    fn store_error(&self, action: &str, name: &str, error: &Error) -> BackupError {
+        BackupError::external(format!("{action} {}/{name}", self.url))(error.to_string())
     }
 
     /// Reads an object. Returns `None` if it does not exist.
@@ -89,7 +89,7 @@ impl Store {
         match async { self.objects.get(&self.path(name)).await?.bytes().await }.await {
             Ok(bytes) => Ok(Some(bytes)),
             Err(Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(self.failed("read", name, &error)),
+            Err(error) => Err(self.store_error("read", name, &error)),
         }
     }
 
@@ -97,10 +97,10 @@ impl Store {
     pub(crate) async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BackupError> {
         let put = self.objects.put(&self.path(name), bytes.into()).await;
         put.map(drop)
-            .map_err(|error| self.failed("write", name, &error))
+            .map_err(|error| self.store_error("write", name, &error))
     }
 
-    /// Like `put`, but fails with [`BackupError::Raced`] if a different object has the name.
+    /// Like `put`, but fails with [`BackupError::ConcurrentWrite`] if a different object has the name.
     pub(crate) async fn create(&self, name: &str, bytes: Bytes) -> Result<(), BackupError> {
         let mut attempts = 1;
         loop {
@@ -115,35 +115,35 @@ impl Store {
             let Err(error) = put else { return Ok(()) };
             match self.get(name).await? {
                 // The write succeeded, and only the response was lost.
-                Some(there) if there == bytes => return Ok(()),
+                Some(existing) if existing == bytes => return Ok(()),
                 Some(_) => {
-                    return Err(BackupError::Raced {
+                    return Err(BackupError::ConcurrentWrite {
                         name: name.to_owned(),
                     });
                 }
                 None if attempts == CREATE_ATTEMPTS => {
-                    return Err(self.failed("write", name, &error));
+                    return Err(self.store_error("write", name, &error));
                 }
                 None => attempts += 1,
             }
-            tokio::time::sleep(CREATE_PAUSE).await;
+            tokio::time::sleep(CREATE_RETRY_DELAY).await;
         }
     }
 
     pub(crate) async fn delete(&self, name: &str) -> Result<(), BackupError> {
         match self.objects.delete(&self.path(name)).await {
             Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(self.failed("remove", name, &error)),
+            Err(error) => Err(self.store_error("remove", name, &error)),
         }
     }
 
     /// Lists the objects and subdirectories in a directory, sorted by name.
-    pub(crate) async fn list(&self, folder: &str) -> Result<Vec<String>, BackupError> {
+    pub(crate) async fn list(&self, dir: &str) -> Result<Vec<String>, BackupError> {
         let listed = self
             .objects
-            .list_with_delimiter(Some(&self.path(folder)))
+            .list_with_delimiter(Some(&self.path(dir)))
             .await;
-        let listed = listed.map_err(|error| self.failed("list", folder, &error))?;
+        let listed = listed.map_err(|error| self.store_error("list", dir, &error))?;
         let paths = listed
             .objects
             .iter()

@@ -19,13 +19,13 @@ async fn page(pages: &Client, path: &'static str) -> Result<(Bytes, bool), Box<d
     if let Some(entry) = cached.ok().and_then(|got| got.entry) {
         return Ok((entry.value, true));
     }
-    let made = Bytes::from(format!("<h1>{path}</h1>"));
+    let rendered = Bytes::from(format!("<h1>{path}</h1>"));
     let write = WriteOptions {
         ladder: Some("eventual:one,memory".parse()?),
         ..WriteOptions::default()
     };
-    let _ = pages.put_with(path, made.clone(), write).await;
-    Ok((made, false))
+    let _ = pages.put_with(path, rendered.clone(), write).await;
+    Ok((rendered, false))
 }
 
 /// Requests the same page twice.

@@ -34,16 +34,16 @@ async fn hours(
     options.summarize = vec!["$.bar".to_owned()];
     options.scan = ScanOptions::prefix(format!("{device}/"));
     options.scan.read.ladder = Some(LEVEL.parse()?);
-    let mut hours: BTreeMap<Bytes, Summary> = BTreeMap::new();
+    let mut summaries: BTreeMap<Bytes, Summary> = BTreeMap::new();
     loop {
         let page = readings.aggregate(options.clone()).await?;
         for group in page.groups {
             let hour = group.terms[0].clone().ok_or("a key without a time")?;
-            let known = hours.entry(hour.into_text()).or_default();
-            known.join(&group.summaries[0]);
+            let summary = summaries.entry(hour.into_text()).or_default();
+            summary.join(&group.summaries[0]);
         }
         if page.next_page_token.is_empty() {
-            return Ok(hours);
+            return Ok(summaries);
         }
         options.scan.page_token = page.next_page_token;
     }

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 const TTL: Duration = Duration::from_secs(30);
 const IN_FLIGHT: usize = 256;
-const IDS_A_REQUEST: usize = 1_000;
+const IDS_PER_REQUEST: usize = 1_000;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -30,25 +30,29 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         ..ClientOptions::default()
     })?;
     let ids: Vec<LeaseId> = (1..=leases.parse()?).map(LeaseId).collect();
-    let began = Instant::now();
-    make(&client, &ids).await?;
-    println!("{} leases with keys in {:.1?}", ids.len(), began.elapsed());
-    let until = Instant::now() + Duration::from_secs(seconds.parse()?);
+    let started = Instant::now();
+    grant_all(&client, &ids).await?;
+    println!(
+        "{} leases with keys in {:.1?}",
+        ids.len(),
+        started.elapsed()
+    );
+    let deadline = Instant::now() + Duration::from_secs(seconds.parse()?);
     let mut rounds = 0;
-    while Instant::now() < until {
-        let begun = Instant::now();
-        keep(&client, &ids).await?;
+    while Instant::now() < deadline {
+        let round_started = Instant::now();
+        renew_all(&client, &ids).await?;
         rounds += 1;
-        println!("round {rounds}: renewed in {:.1?}", begun.elapsed());
-        tokio::time::sleep_until(begun + TTL / 3).await;
+        println!("round {rounds}: renewed in {:.1?}", round_started.elapsed());
+        tokio::time::sleep_until(round_started + TTL / 3).await;
     }
     let last = Instant::now();
-    keep(&client, &ids).await?;
+    renew_all(&client, &ids).await?;
     println!("stopped renewing");
     loop {
-        let left = count(&client).await?;
-        println!("{:.1?}: {left} keys", last.elapsed());
-        if left == 0 {
+        let remaining = count(&client).await?;
+        println!("{:.1?}: {remaining} keys", last.elapsed());
+        if remaining == 0 {
             return Ok(());
         }
         tokio::time::sleep(Duration::from_secs(if last.elapsed() < TTL {
@@ -61,10 +65,10 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 }
 
 /// Grants leases in waves and renews the earlier ones, because granting all takes longer than the TTL.
-async fn make(client: &Client, ids: &[LeaseId]) -> Result<(), quorate_client::ClientError> {
+async fn grant_all(client: &Client, ids: &[LeaseId]) -> Result<(), quorate_client::ClientError> {
     let pipeline = client.pipeline();
     for (wave, chunk) in ids.chunks(20_000).enumerate() {
-        let makes = chunk.iter().map(|id| {
+        let grants = chunk.iter().map(|id| {
             let pipeline = pipeline.clone();
             async move {
                 pipeline.grant_lease(TTL, Some(*id)).await?;
@@ -77,22 +81,22 @@ async fn make(client: &Client, ids: &[LeaseId]) -> Result<(), quorate_client::Cl
                     .await
             }
         });
-        let made = stream::iter(makes).buffer_unordered(IN_FLIGHT);
-        made.try_for_each(|_| async { Ok(()) }).await?;
-        keep(client, &ids[..wave * 20_000]).await?;
+        let granted = stream::iter(grants).buffer_unordered(IN_FLIGHT);
+        granted.try_for_each(|_| async { Ok(()) }).await?;
+        renew_all(client, &ids[..wave * 20_000]).await?;
     }
     Ok(())
 }
 
-async fn keep(client: &Client, ids: &[LeaseId]) -> Result<(), quorate_client::ClientError> {
-    let keeps = ids
-        .chunks(IDS_A_REQUEST)
+async fn renew_all(client: &Client, ids: &[LeaseId]) -> Result<(), quorate_client::ClientError> {
+    let renewals = ids
+        .chunks(IDS_PER_REQUEST)
         .map(|chunk| client.renew_leases(chunk, None));
-    let kept = stream::iter(keeps).buffer_unordered(8);
+    let renewed = stream::iter(renewals).buffer_unordered(8);
     let lost = |ttls: &Vec<Option<Duration>>| ttls.iter().filter(|ttl| ttl.is_none()).count();
-    let lost: usize = kept
+    let lost: usize = renewed
         .map_ok(|ttls| lost(&ttls))
-        .try_fold(0, |all, one| async move { Ok(all + one) })
+        .try_fold(0, |total, one| async move { Ok(total + one) })
         .await?;
     if lost > 0 {
         println!("{lost} leases have expired");
@@ -106,5 +110,6 @@ async fn count(client: &Client) -> Result<usize, quorate_client::ClientError> {
         ..ScanOptions::prefix("leased/")
     };
     let rows = client.scan_all(options);
-    rows.try_fold(0, |all, _| async move { Ok(all + 1) }).await
+    rows.try_fold(0, |total, _| async move { Ok(total + 1) })
+        .await
 }

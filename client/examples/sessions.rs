@@ -37,8 +37,8 @@ async fn is_open(sessions: &Client, name: &str) -> Result<bool, Box<dyn Error>> 
 
 /// Ends all of the user's sessions that started before the call, and returns their number.
 async fn sign_out_everywhere(sessions: &Client, user: &str) -> Result<usize, ClientError> {
-    let of_user = QueryOptions::equal("by-user", Term::text(user));
-    let open: Vec<_> = sessions.query_all(of_user).try_collect().await?;
+    let user_query = QueryOptions::equal("by-user", Term::text(user));
+    let open: Vec<_> = sessions.query_all(user_query).try_collect().await?;
     for session in &open {
         sessions.delete(session.key.clone()).await?;
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_proto::v1;
 use quorate_proto::v1::change_access_request::Change;
 
-use crate::admin::{Admin, Repeat};
+use crate::admin::{Admin, RetryPolicy};
 use crate::endpoints::Endpoint;
 use crate::error::ClientError;
 
@@ -17,9 +17,9 @@ impl Admin {
     /// See [`ClientError`].
     pub async fn access(&self) -> Result<v1::ShowAccessResponse, ClientError> {
         let request = v1::ShowAccessRequest {};
-        self.ask_of(
+        self.call_service(
             Endpoint::access,
-            Repeat::Freely,
+            RetryPolicy::Always,
             request,
             async |mut access, request| access.show_access(request).await,
         )
@@ -36,9 +36,9 @@ impl Admin {
         let request = v1::ChangeAccessRequest {
             change: Some(change),
         };
-        let changed = self.ask_of(
+        let changed = self.call_service(
             Endpoint::access,
-            Repeat::IfUndone,
+            RetryPolicy::IfNotApplied,
             request,
             async |mut access, request| access.change_access(request).await,
         );
@@ -63,9 +63,9 @@ impl Admin {
             valid_for_ms: valid_for.map_or(0, millis),
             label: label.to_owned(),
         };
-        self.ask_of(
+        self.call_service(
             Endpoint::access,
-            Repeat::IfUndone,
+            RetryPolicy::IfNotApplied,
             request,
             async |mut access, request| access.create_token(request).await,
         )
@@ -87,9 +87,9 @@ impl Admin {
             user: user.to_owned(),
             password: password.to_owned(),
         };
-        self.ask_of(
+        self.call_service(
             Endpoint::access,
-            Repeat::Freely,
+            RetryPolicy::Always,
             request,
             async |mut access, request| access.login(request).await,
         )

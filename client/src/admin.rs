@@ -15,16 +15,16 @@ use quorate_types::{Effect, KeyspaceOptions, PrefixQuota, Splitting, validate_ke
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::carrier::Carrier;
+use crate::auth_channel::AuthChannel;
 use crate::client::Client;
 use crate::endpoints::{Endpoint, Visited};
 use crate::environment;
 use crate::error::{ClientError, Fate, LostError};
+use crate::error_priority::BestFailure;
 use crate::failure::Failure;
 use crate::limits::{BACKOFF_MAX, RETRY_TIME_MIN};
 use crate::liveness::Liveness;
-use crate::retry::{Course, Next};
-use crate::telling::Telling;
+use crate::retry::{RetryDecision, RetryState};
 
 /// Changes to a keyspace's options. A field that is `None` stays unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -61,7 +61,7 @@ pub struct Upkeep {
 
 /// Wire form of `splitting`. The default is sent as empty, because older servers do not know the
 /// field.
-fn said(splitting: Splitting) -> String {
+fn splitting_to_wire(splitting: Splitting) -> String {
     match splitting {
         Splitting::ByHand => String::new(),
         Splitting::Auto | Splitting::Never => splitting.to_string(),
@@ -69,7 +69,7 @@ fn said(splitting: Splitting) -> String {
 }
 
 /// Fails if the geography was not stored: an older server ignores fields that it does not know.
-fn has_geography(keyspace: v1::Keyspace) -> Result<v1::Keyspace, ClientError> {
+fn require_geography(keyspace: v1::Keyspace) -> Result<v1::Keyspace, ClientError> {
     if keyspace.geography.is_none() {
         return Err(ClientError::malformed(
             "the keyspace's geography, which older versions do not store",
@@ -86,9 +86,9 @@ pub struct Admin {
 
 /// Whether a request may be retried after its response was lost.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Repeat {
-    Freely,
-    IfUndone,
+pub(crate) enum RetryPolicy {
+    Always,
+    IfNotApplied,
 }
 
 impl Admin {
@@ -121,11 +121,11 @@ impl Admin {
         options: &KeyspaceOptions,
         splitting: Splitting,
     ) -> Result<v1::Keyspace, ClientError> {
-        let upkeep = Upkeep {
+        let maintenance = Upkeep {
             splitting,
             ..Upkeep::default()
         };
-        self.create_keyspace_with(name, options, upkeep).await
+        self.create_keyspace_with(name, options, maintenance).await
     }
 
     /// Creates a keyspace and applies its maintenance settings in the same step.
@@ -137,30 +137,32 @@ impl Admin {
         &self,
         name: &str,
         options: &KeyspaceOptions,
-        upkeep: Upkeep,
+        maintenance: Upkeep,
     ) -> Result<v1::Keyspace, ClientError> {
         validate_keyspace_name(name)?;
         options.validate()?;
         let request = v1::CreateKeyspaceRequest {
             name: name.to_owned(),
             options: Some(to_wire(options)),
-            split: said(upkeep.splitting),
-            together: Some(upkeep.together).filter(|separator| !separator.is_empty()),
-            evict_above_bytes: Some(upkeep.evict_above_bytes).filter(|bytes| *bytes > 0),
-            geography: upkeep.geography.clone(),
+            split: splitting_to_wire(maintenance.splitting),
+            together: Some(maintenance.together).filter(|separator| !separator.is_empty()),
+            evict_above_bytes: Some(maintenance.evict_above_bytes).filter(|bytes| *bytes > 0),
+            geography: maintenance.geography.clone(),
         };
-        let answer = self
-            .ask(Repeat::IfUndone, request, async |mut admin, request| {
-                admin.create_keyspace(request).await
-            })
+        let response = self
+            .call(
+                RetryPolicy::IfNotApplied,
+                request,
+                async |mut admin, request| admin.create_keyspace(request).await,
+            )
             .await?;
-        let made = answer
+        let keyspace = response
             .keyspace
             .ok_or_else(|| ClientError::malformed("a keyspace"))?;
-        if upkeep.geography.is_some() {
-            has_geography(made)
+        if maintenance.geography.is_some() {
+            require_geography(keyspace)
         } else {
-            Ok(made)
+            Ok(keyspace)
         }
     }
 
@@ -261,17 +263,17 @@ impl Admin {
             geography: Some(geography),
             ..v1::AlterKeyspaceRequest::default()
         };
-        has_geography(self.alter(request).await?)
+        require_geography(self.alter(request).await?)
     }
 
     async fn alter(&self, request: v1::AlterKeyspaceRequest) -> Result<v1::Keyspace, ClientError> {
         // Setting options is idempotent.
-        let answer = self
-            .ask(Repeat::Freely, request, async |mut admin, request| {
+        let response = self
+            .call(RetryPolicy::Always, request, async |mut admin, request| {
                 admin.alter_keyspace(request).await
             })
             .await?;
-        answer
+        response
             .keyspace
             .ok_or_else(|| ClientError::malformed("a keyspace"))
     }
@@ -286,9 +288,11 @@ impl Admin {
         let request = v1::DropKeyspaceRequest {
             name: name.to_owned(),
         };
-        self.ask(Repeat::IfUndone, request, async |mut admin, request| {
-            admin.drop_keyspace(request).await
-        })
+        self.call(
+            RetryPolicy::IfNotApplied,
+            request,
+            async |mut admin, request| admin.drop_keyspace(request).await,
+        )
         .await
         .map(|_| ())
     }
@@ -315,11 +319,11 @@ impl Admin {
 
     async fn keyspaces_named(&self, name: String) -> Result<Vec<v1::Keyspace>, ClientError> {
         let request = v1::ListKeyspacesRequest { name };
-        self.ask(Repeat::Freely, request, async |mut admin, request| {
+        self.call(RetryPolicy::Always, request, async |mut admin, request| {
             admin.list_keyspaces(request).await
         })
         .await
-        .map(|answer| answer.keyspaces)
+        .map(|response| response.keyspaces)
     }
 
     /// Returns the status of all nodes, as the responding node sees it.
@@ -329,7 +333,7 @@ impl Admin {
     /// See [`ClientError`].
     pub async fn status(&self) -> Result<v1::StatusResponse, ClientError> {
         let request = v1::StatusRequest {};
-        self.ask(Repeat::Freely, request, async |mut admin, request| {
+        self.call(RetryPolicy::Always, request, async |mut admin, request| {
             admin.status(request).await
         })
         .await
@@ -343,7 +347,7 @@ impl Admin {
     /// See [`ClientError`].
     pub async fn advise(&self) -> Result<v1::AdviseResponse, ClientError> {
         let request = v1::AdviseRequest {};
-        self.ask(Repeat::Freely, request, async |mut admin, request| {
+        self.call(RetryPolicy::Always, request, async |mut admin, request| {
             admin.advise(request).await
         })
         .await
@@ -365,11 +369,11 @@ impl Admin {
             hash,
             sizes: false,
         };
-        self.ask(Repeat::Freely, request, async |mut admin, request| {
+        self.call(RetryPolicy::Always, request, async |mut admin, request| {
             admin.ranges(request).await
         })
         .await
-        .map(|answer| answer.ranges)
+        .map(|response| response.ranges)
     }
 
     /// Returns each node's share of the placement ring.
@@ -379,11 +383,11 @@ impl Admin {
     /// See [`ClientError`].
     pub async fn ring(&self) -> Result<Vec<v1::RingShare>, ClientError> {
         let request = v1::RingRequest {};
-        self.ask(Repeat::Freely, request, async |mut admin, request| {
+        self.call(RetryPolicy::Always, request, async |mut admin, request| {
             admin.ring(request).await
         })
         .await
-        .map(|answer| answer.shares)
+        .map(|response| response.shares)
     }
 
     /// Makes the responding node transfer leadership of all its ranges to other nodes.
@@ -393,9 +397,11 @@ impl Admin {
     /// See [`ClientError`]. If the response was lost, some or all transfers may have happened.
     pub async fn hand_over(&self) -> Result<v1::HandOverResponse, ClientError> {
         let request = v1::HandOverRequest {};
-        self.ask(Repeat::IfUndone, request, async |mut admin, request| {
-            admin.hand_over(request).await
-        })
+        self.call(
+            RetryPolicy::IfNotApplied,
+            request,
+            async |mut admin, request| admin.hand_over(request).await,
+        )
         .await
     }
 
@@ -414,7 +420,7 @@ impl Admin {
             keyspace: keyspace.to_owned(),
             key,
         };
-        self.ask(Repeat::Freely, request, async |mut admin, request| {
+        self.call(RetryPolicy::Always, request, async |mut admin, request| {
             admin.explain(request).await
         })
         .await
@@ -434,9 +440,11 @@ impl Admin {
     ) -> Result<Option<v1::ReplaceNodeProgress>, ClientError> {
         let request = v1::ReplaceNodeRequest { node, with };
         let mut steps: Streaming<v1::ReplaceNodeProgress> = self
-            .ask(Repeat::IfUndone, request, async |mut admin, request| {
-                admin.replace_node(request).await
-            })
+            .call(
+                RetryPolicy::IfNotApplied,
+                request,
+                async |mut admin, request| admin.replace_node(request).await,
+            )
             .await?;
         let mut last = None;
         loop {
@@ -449,7 +457,7 @@ impl Admin {
                 Err(status) => {
                     let failure = Failure::from_status(&status);
                     let effect = failure.effect();
-                    return Err(self.told(failure, Instant::now(), 1, effect));
+                    return Err(self.to_client_error(failure, Instant::now(), 1, effect));
                 }
             }
         }
@@ -468,7 +476,7 @@ impl Admin {
         to: u64,
     ) -> Result<v1::MoveRangeResponse, ClientError> {
         let request = v1::MoveRangeRequest { range, from, to };
-        self.ask(Repeat::Freely, request, async |mut admin, request| {
+        self.call(RetryPolicy::Always, request, async |mut admin, request| {
             admin.move_range(request).await
         })
         .await
@@ -489,7 +497,7 @@ impl Admin {
             keyspace: keyspace.to_owned(),
             key: key.into(),
         };
-        self.ask(Repeat::Freely, request, async |mut admin, request| {
+        self.call(RetryPolicy::Always, request, async |mut admin, request| {
             admin.split_range(request).await
         })
         .await
@@ -510,7 +518,7 @@ impl Admin {
             keyspace: keyspace.to_owned(),
             key: key.into(),
         };
-        self.ask(Repeat::Freely, request, async |mut admin, request| {
+        self.call(RetryPolicy::Always, request, async |mut admin, request| {
             admin.merge_range(request).await
         })
         .await
@@ -528,7 +536,7 @@ impl Admin {
         cancel: bool,
     ) -> Result<v1::DrainNodeResponse, ClientError> {
         let request = v1::DrainNodeRequest { node, cancel };
-        self.ask(Repeat::Freely, request, async |mut admin, request| {
+        self.call(RetryPolicy::Always, request, async |mut admin, request| {
             admin.drain_node(request).await
         })
         .await
@@ -542,10 +550,10 @@ impl Admin {
     /// See [`ClientError`]; `FIELD_INVALID` reports what the node still holds.
     pub async fn remove_node(&self, node: u64, force: bool) -> Result<(), ClientError> {
         let request = v1::RemoveNodeRequest { node, force };
-        let asked = self.ask(Repeat::Freely, request, async |mut admin, request| {
+        let response = self.call(RetryPolicy::Always, request, async |mut admin, request| {
             admin.remove_node(request).await
         });
-        asked.await.map(drop)
+        response.await.map(drop)
     }
 
     /// Finalizes an upgrade: enables all features that every node supports, and returns the cluster
@@ -556,10 +564,10 @@ impl Admin {
     /// See [`ClientError`]; `FIELD_INVALID` names the nodes that do not respond.
     pub async fn finish_upgrade(&self) -> Result<u32, ClientError> {
         let request = v1::FinishUpgradeRequest {};
-        let asked = self.ask(Repeat::Freely, request, async |mut admin, request| {
+        let response = self.call(RetryPolicy::Always, request, async |mut admin, request| {
             admin.finish_upgrade(request).await
         });
-        Ok(asked.await?.cluster_version)
+        Ok(response.await?.cluster_version)
     }
 
     /// Runs anti-entropy repair now on the eventual store of `keyspace`, or of all keyspaces if it
@@ -577,7 +585,7 @@ impl Admin {
             keyspace: keyspace.to_owned(),
         };
         let mut steps: Streaming<v1::RepairProgress> = self
-            .ask(Repeat::Freely, request, async |mut admin, request| {
+            .call(RetryPolicy::Always, request, async |mut admin, request| {
                 admin.repair(request).await
             })
             .await?;
@@ -587,30 +595,31 @@ impl Admin {
                 Ok(None) => return Ok(()),
                 Err(status) => {
                     let failure = Failure::from_status(&status);
-                    return Err(self.told(failure, Instant::now(), 1, Effect::None));
+                    return Err(self.to_client_error(failure, Instant::now(), 1, Effect::None));
                 }
             }
         }
     }
 
-    pub(crate) async fn ask<Q, A, F>(
+    pub(crate) async fn call<Q, A, F>(
         &self,
-        repeat: Repeat,
+        policy: RetryPolicy,
         request: Q,
         send: F,
     ) -> Result<A, ClientError>
     where
         Q: Clone,
-        F: AsyncFn(AdminClient<Carrier>, Request<Q>) -> Result<Response<A>, Status>,
+        F: AsyncFn(AdminClient<AuthChannel>, Request<Q>) -> Result<Response<A>, Status>,
     {
-        self.ask_of(Endpoint::admin, repeat, request, send).await
+        self.call_service(Endpoint::admin, policy, request, send)
+            .await
     }
 
     /// Sends a request to one endpoint after another until one responds.
-    pub(crate) async fn ask_of<S, Q, A, F>(
+    pub(crate) async fn call_service<S, Q, A, F>(
         &self,
         service: fn(&Endpoint) -> S,
-        repeat: Repeat,
+        policy: RetryPolicy,
         request: Q,
         send: F,
     ) -> Result<A, ClientError>
@@ -621,63 +630,70 @@ impl Admin {
         let shared = &self.client.shared;
         let started = Instant::now();
         let mut visited = Visited::default();
-        let mut course = Course::default();
-        let mut telling = Telling::default();
+        let mut retry_state = RetryState::default();
+        let mut best_failure = BestFailure::default();
         loop {
-            let left = shared.timeout.saturating_sub(started.elapsed());
+            let remaining = shared.timeout.saturating_sub(started.elapsed());
             let index = shared.endpoints.pick(None, visited);
             visited.add(index);
-            let liveness = Liveness::new(shared, index, visited, left);
-            let checked = match repeat {
-                Repeat::Freely => Ok(()),
-                Repeat::IfUndone => liveness.check(left).await,
+            let liveness = Liveness::new(shared, index, visited, remaining);
+            let checked = match policy {
+                RetryPolicy::Always => Ok(()),
+                RetryPolicy::IfNotApplied => liveness.check(remaining).await,
             };
-            let left = shared.timeout.saturating_sub(started.elapsed());
+            let remaining = shared.timeout.saturating_sub(started.elapsed());
             let mut call = Request::new(request.clone());
-            call.set_timeout(left);
-            let sent = within(left, send(service(shared.endpoints.get(index)), call));
-            let result = match (checked, repeat) {
+            call.set_timeout(remaining);
+            let sent = with_timeout(remaining, send(service(shared.endpoints.get(index)), call));
+            let result = match (checked, policy) {
                 (Err(failure), _) => Err(failure),
-                (Ok(()), Repeat::Freely) => liveness.monitor(sent).await,
-                (Ok(()), Repeat::IfUndone) => sent.await,
+                (Ok(()), RetryPolicy::Always) => liveness.monitor(sent).await,
+                (Ok(()), RetryPolicy::IfNotApplied) => sent.await,
             };
             let failure = match result {
-                Ok(answer) => {
-                    shared.endpoints.is_well(index);
-                    return Ok(answer);
+                Ok(response) => {
+                    shared.endpoints.mark_healthy(index);
+                    return Ok(response);
                 }
                 Err(failure) => failure,
             };
-            let untried = visited.leaves_any_of(shared.endpoints.len());
-            telling.note(&failure);
-            let is_view = telling.is_one_nodes_view();
-            let next = match course.after(&failure, untried, false) {
+            let untried = visited.has_unvisited(shared.endpoints.len());
+            best_failure.record(&failure);
+            let is_node_local = best_failure.is_node_local_error();
+            let next = match retry_state.on_failure(&failure, untried, false) {
                 // A change was rejected against the cluster's latest state. For other requests, all
                 // endpoints have been tried.
-                _ if is_view && (repeat == Repeat::IfUndone || !untried) => Next::GiveUp,
+                _ if is_node_local && (policy == RetryPolicy::IfNotApplied || !untried) => {
+                    RetryDecision::GiveUp
+                }
                 next => next,
             };
-            let is_safe = repeat == Repeat::Freely || failure.effect() == Effect::None;
-            let left = shared.timeout.saturating_sub(started.elapsed());
+            let is_safe = policy == RetryPolicy::Always || failure.effect() == Effect::None;
+            let remaining = shared.timeout.saturating_sub(started.elapsed());
             match next {
-                Next::Retry {
+                RetryDecision::Retry {
                     pause,
-                    rest_endpoint,
-                } if is_safe && shared.retries && pause + RETRY_TIME_MIN < left => {
+                    avoid_endpoint: rest_endpoint,
+                } if is_safe && shared.retries && pause + RETRY_TIME_MIN < remaining => {
                     if rest_endpoint {
-                        shared.endpoints.rest(index);
+                        shared.endpoints.mark_unhealthy(index);
                     }
                     tokio::time::sleep(environment::jittered(pause)).await;
                 }
-                Next::Retry { .. } | Next::Rename | Next::GiveUp => {
-                    let changes = repeat == Repeat::IfUndone;
-                    let effect = if changes {
+                RetryDecision::Retry { .. } | RetryDecision::ReassignId | RetryDecision::GiveUp => {
+                    let is_mutation = policy == RetryPolicy::IfNotApplied;
+                    let effect = if is_mutation {
                         failure.effect()
                     } else {
                         Effect::None
                     };
-                    let failure = telling.take().unwrap_or(failure);
-                    return Err(self.told(failure, started, course.failures, effect));
+                    let failure = best_failure.take().unwrap_or(failure);
+                    return Err(self.to_client_error(
+                        failure,
+                        started,
+                        retry_state.failures,
+                        effect,
+                    ));
                 }
             }
             if !untried {
@@ -687,7 +703,7 @@ impl Admin {
     }
 
     /// Converts a failure into the error returned to the caller.
-    fn told(
+    fn to_client_error(
         &self,
         failure: Failure,
         started: Instant,
@@ -718,12 +734,12 @@ impl Admin {
     }
 }
 
-async fn within<A>(
+async fn with_timeout<A>(
     timeout: Duration,
     sent: impl Future<Output = Result<Response<A>, Status>>,
 ) -> Result<A, Failure> {
     match tokio::time::timeout(timeout, sent).await {
-        Ok(Ok(answer)) => Ok(answer.into_inner()),
+        Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(Failure::from_status(&status)),
         Err(_) => Err(Failure::Lost {
             problem: format!("no response within {timeout:?}"),

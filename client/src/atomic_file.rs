@@ -32,19 +32,19 @@ pub fn replace(path: &Path, bytes: &[u8], permissions: Option<Permissions>) -> i
     let mut name = OsString::from(".");
     name.push(path.file_name().unwrap_or_default());
     name.push(format!(".partial-{}", std::process::id()));
-    let partial = path.with_file_name(name);
+    let temp_path = path.with_file_name(name);
     let permissions = old.map(|old| old.permissions()).or(permissions);
-    write(&partial, bytes, permissions)
-        .and_then(|()| fs::rename(&partial, path))
+    write(&temp_path, bytes, permissions)
+        .and_then(|()| fs::rename(&temp_path, path))
         .inspect_err(|_| {
             // Best effort: the caller gets the first error.
-            let _ = fs::remove_file(&partial);
+            let _ = fs::remove_file(&temp_path);
         })?;
-    let folder = path.parent().filter(|it| !it.as_os_str().is_empty());
-    File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+    let dir = path.parent().filter(|it| !it.as_os_str().is_empty());
+    File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
 }
 
-fn write(partial: &Path, bytes: &[u8], permissions: Option<Permissions>) -> io::Result<()> {
+fn write(temp_path: &Path, bytes: &[u8], permissions: Option<Permissions>) -> io::Result<()> {
     // Start with mode 0600, so that unauthorized users cannot open the file even briefly.
     let mode = if permissions.is_some() { 0o600 } else { 0o666 };
     let mut file = OpenOptions::new()
@@ -52,7 +52,7 @@ fn write(partial: &Path, bytes: &[u8], permissions: Option<Permissions>) -> io::
         .create(true)
         .truncate(true)
         .mode(mode)
-        .open(partial)?;
+        .open(temp_path)?;
     if let Some(permissions) = permissions {
         file.set_permissions(permissions)?;
     }
@@ -73,23 +73,23 @@ mod tests {
     }
 
     #[test]
-    fn a_file_keeps_its_permissions_and_nothing_is_left_beside() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("out");
+    fn replace_keeps_permissions_and_leaves_no_temp_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("out");
         replace(&path, b"1", Some(Permissions::from_mode(0o600))).unwrap();
         assert_eq!(mode(&path), 0o600);
         fs::set_permissions(&path, Permissions::from_mode(0o640)).unwrap();
         replace(&path, b"22", Some(Permissions::from_mode(0o600))).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"22");
         assert_eq!(mode(&path), 0o640);
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
-        replace(&folder.path().join("none/out"), b"", None).unwrap_err();
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+        replace(&dir.path().join("none/out"), b"", None).unwrap_err();
     }
 
     #[test]
-    fn a_link_stays_and_what_is_no_file_is_written_to() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, link) = (folder.path().join("file"), folder.path().join("link"));
+    fn symlinks_are_kept_and_special_files_are_written_directly() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, link) = (dir.path().join("file"), dir.path().join("link"));
         fs::write(&path, "old").unwrap();
         symlink(&path, &link).unwrap();
         replace(&link, b"new", None).unwrap();

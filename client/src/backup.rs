@@ -2,20 +2,20 @@
 
 use quorate_proto::v1;
 
-use crate::admin::{Admin, Repeat};
+use crate::admin::{Admin, RetryPolicy};
 use crate::endpoints::Endpoint;
 use crate::error::ClientError;
 
 macro_rules! calls {
-    ($($(#[$doc:meta])* $name:ident($request:ident) -> $answer:ident;)+) => {
+    ($($(#[$doc:meta])* $name:ident($request:ident) -> $response:ident;)+) => {
         impl Admin {$(
             $(#[$doc])*
             ///
             /// # Errors
             ///
             /// See [`ClientError`]. The call is safe to retry.
-            pub async fn $name(&self, request: v1::$request) -> Result<v1::$answer, ClientError> {
-                self.ask_of(Endpoint::backup, Repeat::Freely, request, async |mut backup, request| {
+            pub async fn $name(&self, request: v1::$request) -> Result<v1::$response, ClientError> {
+                self.call_service(Endpoint::backup, RetryPolicy::Always, request, async |mut backup, request| {
                     backup.$name(request).await
                 })
                 .await

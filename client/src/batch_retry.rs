@@ -8,11 +8,11 @@ use quorate_types::{Effect, Reason};
 
 use crate::failure::{Failure, error_from_wire};
 use crate::request::{Request, Response};
-use crate::retry::is_passing;
+use crate::retry::is_transient;
 
 /// Returns a retryable error from a batch response, if any. Prefers one whose operation may have
 /// had an effect.
-pub(crate) fn unfinished(response: &Response) -> Option<Failure> {
+pub(crate) fn retryable_failure(response: &Response) -> Option<Failure> {
     let Response::Batch(batch) = response else {
         return None;
     };
@@ -22,7 +22,7 @@ pub(crate) fn unfinished(response: &Response) -> Option<Failure> {
         .filter_map(|result| result.error.clone());
     errors
         .map(error_from_wire)
-        .filter(is_passing)
+        .filter(is_transient)
         .max_by_key(|error| error.fate.effect != Effect::None)
         .map(|error| Failure::Refused(Box::new(error)))
 }
@@ -37,7 +37,7 @@ pub(crate) fn has_reused_id(response: &Response) -> bool {
 }
 
 /// Marks the effect of failed writes as unknown, because an earlier attempt may have applied them.
-pub(crate) fn cast_doubt(request: &Request, response: &mut Response) {
+pub(crate) fn mark_effects_unknown(request: &Request, response: &mut Response) {
     let (Request::Batch(request), Response::Batch(response)) = (request, response) else {
         return;
     };

@@ -9,14 +9,14 @@ use quorate_proto::v1;
 use quorate_types::{ClientId, NodeId, RangeId, Revision, validate_keyspace_name};
 
 use crate::admin::Admin;
-use crate::carrier::{Bearer, InProcess, Way};
+use crate::auth_channel::{Bearer, InProcess, Transport};
 use crate::endpoints::Endpoints;
 use crate::environment;
 use crate::error::ClientError;
 use crate::leader_cache::Routes;
 use crate::limits::ATTEMPT_TIMEOUT;
 use crate::options::{ClientOptions, TlsOptions};
-use crate::pipeline::{Lanes, Pipeline};
+use crate::pipeline::{Pipeline, PipelineStreams};
 use crate::request::{self, Request, Response};
 use crate::request_ids::Identity;
 use crate::session::Session;
@@ -29,12 +29,12 @@ pub struct Client {
     pub(crate) identity: Arc<Identity>,
     pub(crate) keyspace: Arc<str>,
     /// If set, requests use pipeline streams instead of unary calls.
-    pub(crate) lanes: Option<Arc<Lanes>>,
+    pub(crate) streams: Option<Arc<PipelineStreams>>,
 }
 
 /// The stores that may serve a request. A ladder may include both.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Planes {
+pub(crate) struct TargetStores {
     pub(crate) eventual: bool,
     pub(crate) strong: bool,
 }
@@ -77,7 +77,7 @@ impl Client {
     fn open(options: ClientOptions, tls: Option<&TlsOptions>) -> Result<Self, ClientError> {
         options.validate()?;
         let endpoints = Endpoints::prepare(&options, tls)?;
-        Ok(Self::over(options, endpoints))
+        Ok(Self::from_endpoints(options, endpoints))
     }
 
     /// Creates a client for services in this process, as the console uses. Ignores
@@ -92,13 +92,16 @@ impl Client {
         services: Arc<dyn InProcess>,
     ) -> Result<Self, ClientError> {
         options.validate()?;
-        Ok(Self::over(options, Endpoints::over(Way::Process(services))))
+        Ok(Self::from_endpoints(
+            options,
+            Endpoints::from_transport(Transport::Process(services)),
+        ))
     }
 
-    fn over(options: ClientOptions, endpoints: Endpoints) -> Self {
+    fn from_endpoints(options: ClientOptions, endpoints: Endpoints) -> Self {
         let identity = match options.client_id {
             Some(client_id) => Identity::fixed(client_id, options.first_sequence),
-            None => Identity::new(environment::draw_client_id(), options.first_sequence),
+            None => Identity::new(environment::random_client_id(), options.first_sequence),
         };
         Self {
             shared: Arc::new(Shared {
@@ -110,7 +113,7 @@ impl Client {
             }),
             identity: Arc::new(identity),
             keyspace: options.keyspace.into(),
-            lanes: None,
+            streams: None,
         }
     }
 
@@ -124,15 +127,15 @@ impl Client {
         let shared = &self.shared;
         Ok(Self {
             shared: Arc::new(Shared {
-                endpoints: shared.endpoints.showing(&Bearer::new(token)?),
+                endpoints: shared.endpoints.with_bearer(&Bearer::new(token)?),
                 routes: Routes::default(),
                 timeout: shared.timeout,
                 attempt_timeout: shared.attempt_timeout,
                 retries: shared.retries,
             }),
-            identity: Arc::new(self.identity.sibling()),
+            identity: Arc::new(self.identity.fork()),
             keyspace: self.keyspace.clone(),
-            lanes: None,
+            streams: None,
         })
     }
 
@@ -181,10 +184,10 @@ impl Client {
     /// Returns a client that multiplexes requests over one bidirectional stream per endpoint. Each
     /// pipeline has its own streams and client ID.
     pub fn pipeline(&self) -> Pipeline {
-        let lanes = Lanes::new(self.shared.endpoints.len());
+        let streams = PipelineStreams::new(self.shared.endpoints.len());
         Pipeline::new(Self {
-            identity: Arc::new(self.identity.sibling()),
-            lanes: Some(Arc::new(lanes)),
+            identity: Arc::new(self.identity.fork()),
+            streams: Some(Arc::new(streams)),
             ..self.clone()
         })
     }
@@ -201,24 +204,24 @@ impl Client {
     }
 
     /// Which stores may serve the request, as far as is known.
-    pub(crate) fn planes_of(&self, request: &Request) -> Planes {
+    pub(crate) fn target_stores(&self, request: &Request) -> TargetStores {
         let rungs = request::rungs(request);
-        let by_default =
+        let is_eventual_by_default =
             || request::keyspace_name(request).is_some_and(|it| self.shared.routes.is_eventual(it));
-        Planes {
+        TargetStores {
             eventual: match rungs {
-                [] => matches!(request, Request::Update(_)) || by_default(),
+                [] => matches!(request, Request::Update(_)) || is_eventual_by_default(),
                 rungs => rungs.iter().any(is_eventual),
             },
             strong: match rungs {
-                [] => !by_default(),
+                [] => !is_eventual_by_default(),
                 rungs => !rungs.iter().all(is_eventual),
             },
         }
     }
 
     /// Updates the routing cache and the endpoint's health from a response.
-    pub(crate) fn learn_from(
+    pub(crate) fn update_routes(
         &self,
         request: &Request,
         response: &Response,
@@ -226,7 +229,7 @@ impl Client {
         index: usize,
     ) {
         let shared = &self.shared;
-        shared.endpoints.is_well(index);
+        shared.endpoints.mark_healthy(index);
         let Some(receipt) = request::receipt_of(response) else {
             return;
         };
@@ -237,78 +240,78 @@ impl Client {
             request::rungs(request).is_empty(),
             request::keyspace_name(request),
         ) {
-            shared.routes.note_default(keyspace, eventual);
+            shared.routes.record_default_store(keyspace, eventual);
         }
         // A node that serves an eventual request is not necessarily the leader.
         if receipt.role() == v1::Role::Leader && range.0 != 0 && !eventual {
-            shared.routes.note_leader(range, NodeId(receipt.node));
+            shared.routes.record_leader(range, NodeId(receipt.node));
         }
         if expected == Some(range) {
             return;
         }
         // A transaction has several keys, and it is not known here which of them the range holds.
-        let tells = range.0 != 0 && !matches!(request, Request::Txn(_));
+        let identifies_range = range.0 != 0 && !matches!(request, Request::Txn(_));
         match (expected, request::routing(request)) {
-            (_, Some((keyspace, key))) if tells && shared.routes.note_key(keyspace, key, range) => {
-            }
-            (Some(_), Some((keyspace, _))) if tells => {
+            (_, Some((keyspace, key)))
+                if identifies_range && shared.routes.record_key(keyspace, key, range) => {}
+            (Some(_), Some((keyspace, _))) if identifies_range => {
                 shared.routes.forget_keyspace(keyspace);
             }
-            (None, Some(_)) if shared.routes.is_lesson_due(shared.endpoints.now_millis()) => {
-                self.spawn_lesson(request);
+            (None, Some(_)) if shared.routes.is_refresh_due(shared.endpoints.now_millis()) => {
+                self.spawn_route_refresh(request);
             }
             _ => {}
         }
     }
 
     /// Refreshes the routes of the request's keyspace, unless that was tried recently.
-    pub(crate) fn learn_in_background(&self, request: &Request) {
+    pub(crate) fn refresh_routes_in_background(&self, request: &Request) {
         let shared = &self.shared;
-        if shared.routes.take_lesson(shared.endpoints.now_millis()) {
-            self.spawn_lesson(request);
+        if shared.routes.claim_refresh(shared.endpoints.now_millis()) {
+            self.spawn_route_refresh(request);
         }
     }
 
-    fn spawn_lesson(&self, request: &Request) {
+    fn spawn_route_refresh(&self, request: &Request) {
         if let Some((keyspace, _)) = request::routing(request) {
-            let lesson = learn(Arc::downgrade(&self.shared), keyspace.to_owned());
-            tokio::spawn(lesson);
+            let refresh = refresh_routes(Arc::downgrade(&self.shared), keyspace.to_owned());
+            tokio::spawn(refresh);
         }
     }
 }
 
 /// Fetches each endpoint's node ID and the keyspace's ranges. Failures are ignored: requests work
 /// without routes, and the refresh is repeated later.
-async fn learn(shared: Weak<Shared>, keyspace: String) {
+async fn refresh_routes(shared: Weak<Shared>, keyspace: String) {
     let Some(shared) = shared.upgrade() else {
         return;
     };
-    let introductions = shared.endpoints.strangers().into_iter().map(|index| {
+    let node_ids = shared.endpoints.unidentified().into_iter().map(|index| {
         let mut admin = shared.endpoints.get(index).admin();
         async move {
             let status = admin.status(v1::StatusRequest {});
-            let answer = tokio::time::timeout(ATTEMPT_TIMEOUT, status)
+            let response = tokio::time::timeout(ATTEMPT_TIMEOUT, status)
                 .await
                 .ok()?
                 .ok()?;
-            Some((index, NodeId(answer.into_inner().answered_by)))
+            Some((index, NodeId(response.into_inner().answered_by)))
         }
     });
-    for (index, node) in futures::future::join_all(introductions)
+    for (index, node) in futures::future::join_all(node_ids)
         .await
         .into_iter()
         .flatten()
     {
-        shared.endpoints.introduce(index, node);
+        shared.endpoints.set_node_id(index, node);
     }
     let index = shared
         .endpoints
         .pick(None, crate::endpoints::Visited::default());
     let mut admin = shared.endpoints.get(index).admin();
     let list = admin.list_keyspaces(v1::ListKeyspacesRequest { name: keyspace });
-    if let Ok(Ok(answer)) = tokio::time::timeout(ATTEMPT_TIMEOUT, list).await {
-        for keyspace in &answer.into_inner().keyspaces {
-            shared.routes.note_keyspace(keyspace);
+    if let Ok(Ok(response)) = tokio::time::timeout(ATTEMPT_TIMEOUT, list).await {
+        for keyspace in &response.into_inner().keyspaces {
+            shared.routes.record_keyspace(keyspace);
         }
     }
 }

@@ -12,13 +12,13 @@ use quorate_proto::v1::backup_client::BackupClient;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::lease_client::LeaseClient;
 use quorate_proto::v1::watch_client::WatchClient;
-use quorate_tls::{Connector, Credentials, Gathered, Holder, tcp_connector};
+use quorate_tls::{CertificateOwner, CoalescingConnector, Connector, Credentials, tcp_connector};
 use quorate_types::limits::MESSAGE_MAX_BYTES;
 use quorate_types::{FieldError, NodeId};
 use tokio::time::Instant;
 use tonic::transport::Endpoint as Dialer;
 
-use crate::carrier::{Bearer, Carrier, Way};
+use crate::auth_channel::{AuthChannel, Bearer, Transport};
 use crate::limits::{
     CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, ENDPOINT_REST, KEEP_ALIVE, STREAM_WINDOW_BYTES,
 };
@@ -28,22 +28,22 @@ use crate::options::{ClientOptions, TlsOptions};
 #[derive(Debug)]
 pub(crate) struct Endpoints {
     all: Vec<Endpoint>,
-    turn: AtomicUsize,
+    next_index: AtomicUsize,
     /// The sticky endpoint for requests that any node can serve equally well.
-    at_hand: AtomicUsize,
+    sticky_index: AtomicUsize,
     /// Times are stored as milliseconds since this instant.
-    born: Instant,
+    created_at: Instant,
 }
 
 /// One configured node address.
 #[derive(Debug)]
 pub(crate) struct Endpoint {
     address: String,
-    channels: Vec<Way>,
+    channels: Vec<Transport>,
     bearer: Option<Bearer>,
-    turn: AtomicUsize,
+    next_index: AtomicUsize,
     /// The endpoint is avoided until this time if others are healthy. 0 if it is healthy.
-    rests_until_millis: AtomicU64,
+    avoid_until_millis: AtomicU64,
     /// When it last responded; 0: never.
     responded_at_millis: AtomicU64,
     /// The ID of the node at this address. 0 if unknown.
@@ -64,7 +64,7 @@ impl Visited {
     }
 
     /// Whether there are endpoints among `count` that were not visited.
-    pub(crate) fn leaves_any_of(self, count: usize) -> bool {
+    pub(crate) fn has_unvisited(self, count: usize) -> bool {
         (0..count).any(|index| !self.has(index))
     }
 }
@@ -79,29 +79,29 @@ impl Endpoints {
         options: &ClientOptions,
         tls: Option<&TlsOptions>,
     ) -> Result<Self, FieldError> {
-        let secure = tls.map(secure).transpose()?;
+        let tls_connector = tls.map(tls_connector).transpose()?;
         let count = options.connections_per_endpoint;
-        let open = |address: &String| Endpoint::prepare(address, secure.as_ref(), count);
+        let open = |address: &String| Endpoint::prepare(address, tls_connector.as_ref(), count);
         let all = options.endpoints.iter().map(open);
-        Ok(Self::of(all.collect::<Result<_, _>>()?))
+        Ok(Self::from_list(all.collect::<Result<_, _>>()?))
     }
 
     /// The same endpoints and connections, sending a token with each call.
-    pub(crate) fn showing(&self, bearer: &Bearer) -> Self {
-        Self::of(self.all.iter().map(|it| it.showing(bearer)).collect())
+    pub(crate) fn with_bearer(&self, bearer: &Bearer) -> Self {
+        Self::from_list(self.all.iter().map(|it| it.with_bearer(bearer)).collect())
     }
 
     /// A single endpoint without an address.
-    pub(crate) fn over(way: Way) -> Self {
-        Self::of(vec![Endpoint::new("this node", vec![way], None)])
+    pub(crate) fn from_transport(transport: Transport) -> Self {
+        Self::from_list(vec![Endpoint::new("this node", vec![transport], None)])
     }
 
-    fn of(all: Vec<Endpoint>) -> Self {
+    fn from_list(all: Vec<Endpoint>) -> Self {
         Self {
             all,
-            turn: AtomicUsize::new(0),
-            at_hand: AtomicUsize::new(0),
-            born: Instant::now(),
+            next_index: AtomicUsize::new(0),
+            sticky_index: AtomicUsize::new(0),
+            created_at: Instant::now(),
         }
     }
 
@@ -122,59 +122,60 @@ impl Endpoints {
     /// round robin, starting with healthy, untried endpoints and falling back to any.
     pub(crate) fn pick(&self, preferred: Option<NodeId>, visited: Visited) -> usize {
         let now = self.now_millis();
-        let good = |index: usize| !visited.has(index) && !self.all[index].rests_at(now);
+        let is_usable = |index: usize| !visited.has(index) && !self.all[index].is_avoided_at(now);
         if let Some(index) = preferred.and_then(|node| self.index_of(node))
-            && good(index)
+            && is_usable(index)
         {
             return index;
         }
-        let first = self.turn.fetch_add(1, Ordering::Relaxed) % self.all.len();
-        let in_turn = || (0..self.all.len()).map(|step| (first + step) % self.all.len());
-        in_turn()
-            .find(|index| good(*index))
-            .or_else(|| in_turn().find(|index| !visited.has(*index)))
-            .or_else(|| in_turn().find(|index| !self.all[*index].rests_at(now)))
+        let first = self.next_index.fetch_add(1, Ordering::Relaxed) % self.all.len();
+        let round_robin = || (0..self.all.len()).map(|step| (first + step) % self.all.len());
+        round_robin()
+            .find(|index| is_usable(*index))
+            .or_else(|| round_robin().find(|index| !visited.has(*index)))
+            .or_else(|| round_robin().find(|index| !self.all[*index].is_avoided_at(now)))
             .unwrap_or(first)
     }
 
     /// Picks the endpoint for an eventual request. It stays the same while it is healthy, so that
     /// this client's writes see its earlier writes. Starts with the first configured endpoint.
-    pub(crate) fn pick_at_hand(&self, visited: Visited) -> usize {
+    pub(crate) fn pick_sticky(&self, visited: Visited) -> usize {
         let now = self.now_millis();
-        let first = self.at_hand.load(Ordering::Relaxed);
-        let good = |index: &usize| !visited.has(*index) && !self.all[*index].rests_at(now);
-        let mut in_turn = (0..self.all.len()).map(|step| (first + step) % self.all.len());
-        let Some(index) = in_turn.find(good) else {
+        let first = self.sticky_index.load(Ordering::Relaxed);
+        let is_usable =
+            |index: &usize| !visited.has(*index) && !self.all[*index].is_avoided_at(now);
+        let mut round_robin = (0..self.all.len()).map(|step| (first + step) % self.all.len());
+        let Some(index) = round_robin.find(is_usable) else {
             return self.pick(None, visited);
         };
         if index != first {
-            self.at_hand.store(index, Ordering::Relaxed);
+            self.sticky_index.store(index, Ordering::Relaxed);
         }
         index
     }
 
     /// Avoids the endpoint for a while, and forgets its node ID: another node may take over the
     /// address.
-    pub(crate) fn rest(&self, index: usize) {
-        let rest_millis = millis(ENDPOINT_REST);
+    pub(crate) fn mark_unhealthy(&self, index: usize) {
+        let avoid_millis = millis(ENDPOINT_REST);
         let endpoint = &self.all[index];
-        let until = self.now_millis().saturating_add(rest_millis);
-        endpoint.rests_until_millis.store(until, Ordering::Relaxed);
+        let until = self.now_millis().saturating_add(avoid_millis);
+        endpoint.avoid_until_millis.store(until, Ordering::Relaxed);
         endpoint.responded_at_millis.store(0, Ordering::Relaxed);
         endpoint.node.store(0, Ordering::Relaxed);
     }
 
     /// Marks the endpoint as healthy after a response.
-    pub(crate) fn is_well(&self, index: usize) {
-        self.note_response(index);
+    pub(crate) fn mark_healthy(&self, index: usize) {
+        self.record_response(index);
         let endpoint = &self.all[index];
-        if endpoint.rests_until_millis.load(Ordering::Relaxed) != 0 {
-            endpoint.rests_until_millis.store(0, Ordering::Relaxed);
+        if endpoint.avoid_until_millis.load(Ordering::Relaxed) != 0 {
+            endpoint.avoid_until_millis.store(0, Ordering::Relaxed);
         }
     }
 
     /// Records that the endpoint's process is running.
-    pub(crate) fn note_response(&self, index: usize) {
+    pub(crate) fn record_response(&self, index: usize) {
         let responded_at = &self.all[index].responded_at_millis;
         responded_at.store(self.now_millis(), Ordering::Relaxed);
     }
@@ -186,144 +187,148 @@ impl Endpoints {
     }
 
     /// Healthy endpoints whose node ID is unknown.
-    pub(crate) fn strangers(&self) -> Vec<usize> {
+    pub(crate) fn unidentified(&self) -> Vec<usize> {
         let now = self.now_millis();
-        let is_stranger = |index: &usize| {
+        let is_unidentified = |index: &usize| {
             let endpoint = &self.all[*index];
-            endpoint.node.load(Ordering::Relaxed) == 0 && !endpoint.rests_at(now)
+            endpoint.node.load(Ordering::Relaxed) == 0 && !endpoint.is_avoided_at(now)
         };
-        (0..self.all.len()).filter(is_stranger).collect()
+        (0..self.all.len()).filter(is_unidentified).collect()
     }
 
     /// Records the endpoint's node ID.
-    pub(crate) fn introduce(&self, index: usize, node: NodeId) {
+    pub(crate) fn set_node_id(&self, index: usize, node: NodeId) {
         self.all[index].node.store(node.0, Ordering::Relaxed);
     }
 
     fn index_of(&self, node: NodeId) -> Option<usize> {
-        let is_it = |endpoint: &Endpoint| endpoint.node.load(Ordering::Relaxed) == node.0;
-        self.all.iter().position(is_it)
+        let has_id = |endpoint: &Endpoint| endpoint.node.load(Ordering::Relaxed) == node.0;
+        self.all.iter().position(has_id)
     }
 
     /// Milliseconds since this client was created; never 0, which means "none".
     pub(crate) fn now_millis(&self) -> u64 {
-        millis(self.born.elapsed()).saturating_add(1)
+        millis(self.created_at.elapsed()).saturating_add(1)
     }
 }
 
 impl Endpoint {
     fn prepare(
         address: &str,
-        secure: Option<&Connector>,
+        tls_connector: Option<&Connector>,
         connections: usize,
     ) -> Result<Self, FieldError> {
         let dialer = dialer(address)?;
-        let secure = match address.split_once("://") {
-            Some(("https", _)) if secure.is_none() => {
+        let tls_connector = match address.split_once("://") {
+            Some(("https", _)) if tls_connector.is_none() => {
                 let problem = format!(
                     "`{address}` needs certificates: `Client::connect_with_tls` takes their directory"
                 );
                 return Err(FieldError::new("endpoints", problem));
             }
             Some(("http", _)) => None,
-            Some(_) | None => secure,
+            Some(_) | None => tls_connector,
         };
         let origin = dialer.uri().to_string().replacen("http://", "https://", 1);
         let origin = origin
             .parse()
-            .map_err(|_| refused(address, "is not an address"))?;
+            .map_err(|_| invalid_address(address, "is not an address"))?;
         let secure_dialer = dialer.clone().origin(origin);
-        let connect = || match secure {
+        let connect = || match tls_connector {
             // The connector has its own timeouts for TCP and for the handshake.
-            Some(secure) => secure_dialer.connect_with_connector_lazy(Gathered(secure.clone())),
+            Some(tls_connector) => secure_dialer
+                .connect_with_connector_lazy(CoalescingConnector(tls_connector.clone())),
             None => dialer
                 .clone()
                 .connect_timeout(CONNECT_TIMEOUT)
-                .connect_with_connector_lazy(Gathered(tcp_connector(CONNECT_TIMEOUT))),
+                .connect_with_connector_lazy(CoalescingConnector(tcp_connector(CONNECT_TIMEOUT))),
         };
-        let channels = (0..connections).map(|_| Way::Network(connect()));
+        let channels = (0..connections).map(|_| Transport::Network(connect()));
         Ok(Self::new(address, channels.collect(), None))
     }
 
     /// The same connections, with another token.
-    fn showing(&self, bearer: &Bearer) -> Self {
+    fn with_bearer(&self, bearer: &Bearer) -> Self {
         Self::new(&self.address, self.channels.clone(), Some(bearer.clone()))
     }
 
-    fn new(address: &str, channels: Vec<Way>, bearer: Option<Bearer>) -> Self {
+    fn new(address: &str, channels: Vec<Transport>, bearer: Option<Bearer>) -> Self {
         Self {
             address: address.to_owned(),
             channels,
             bearer,
-            turn: AtomicUsize::new(0),
-            rests_until_millis: AtomicU64::new(0),
+            next_index: AtomicUsize::new(0),
+            avoid_until_millis: AtomicU64::new(0),
             responded_at_millis: AtomicU64::new(0),
             node: AtomicU64::new(0),
         }
     }
 
-    fn rests_at(&self, now_millis: u64) -> bool {
-        self.rests_until_millis.load(Ordering::Relaxed) > now_millis
+    fn is_avoided_at(&self, now_millis: u64) -> bool {
+        self.avoid_until_millis.load(Ordering::Relaxed) > now_millis
     }
 
     /// The key-value service, over the next of this endpoint's connections.
-    pub(crate) fn kv(&self) -> KvClient<Carrier> {
+    pub(crate) fn kv(&self) -> KvClient<AuthChannel> {
         KvClient::new(self.channel())
             .max_decoding_message_size(MESSAGE_MAX_BYTES)
             .max_encoding_message_size(MESSAGE_MAX_BYTES)
     }
 
     /// The admin service, over the next of this endpoint's connections.
-    pub(crate) fn admin(&self) -> AdminClient<Carrier> {
+    pub(crate) fn admin(&self) -> AdminClient<AuthChannel> {
         AdminClient::new(self.channel())
             .max_decoding_message_size(MESSAGE_MAX_BYTES)
             .max_encoding_message_size(MESSAGE_MAX_BYTES)
     }
 
     /// Users and roles, over the next of this endpoint's connections.
-    pub(crate) fn access(&self) -> AccessClient<Carrier> {
+    pub(crate) fn access(&self) -> AccessClient<AuthChannel> {
         AccessClient::new(self.channel())
             .max_decoding_message_size(MESSAGE_MAX_BYTES)
             .max_encoding_message_size(MESSAGE_MAX_BYTES)
     }
 
     /// Backups and restores, over the next of this endpoint's connections.
-    pub(crate) fn backup(&self) -> BackupClient<Carrier> {
+    pub(crate) fn backup(&self) -> BackupClient<AuthChannel> {
         BackupClient::new(self.channel())
             .max_decoding_message_size(MESSAGE_MAX_BYTES)
             .max_encoding_message_size(MESSAGE_MAX_BYTES)
     }
 
     /// Watches, over the next of this endpoint's connections.
-    pub(crate) fn watch(&self) -> WatchClient<Carrier> {
+    pub(crate) fn watch(&self) -> WatchClient<AuthChannel> {
         WatchClient::new(self.channel())
             .max_decoding_message_size(MESSAGE_MAX_BYTES)
             .max_encoding_message_size(MESSAGE_MAX_BYTES)
     }
 
     /// Leases, over the next of this endpoint's connections.
-    pub(crate) fn lease(&self) -> LeaseClient<Carrier> {
+    pub(crate) fn lease(&self) -> LeaseClient<AuthChannel> {
         LeaseClient::new(self.channel())
             .max_decoding_message_size(MESSAGE_MAX_BYTES)
             .max_encoding_message_size(MESSAGE_MAX_BYTES)
     }
 
     /// The next of this endpoint's connections.
-    pub(crate) fn channel(&self) -> Carrier {
-        let turn = match self.channels.len() {
+    pub(crate) fn channel(&self) -> AuthChannel {
+        let next_index = match self.channels.len() {
             1 => 0,
-            count => self.turn.fetch_add(1, Ordering::Relaxed) % count,
+            count => self.next_index.fetch_add(1, Ordering::Relaxed) % count,
         };
-        Carrier {
-            channel: self.channels[turn].clone(),
+        AuthChannel {
+            channel: self.channels[next_index].clone(),
             bearer: self.bearer.clone(),
         }
     }
 }
 
 /// Builds the TLS connector.
-fn secure(options: &TlsOptions) -> Result<Connector, FieldError> {
-    let holder = options.user.clone().map_or(Holder::AnyUser, Holder::User);
+fn tls_connector(options: &TlsOptions) -> Result<Connector, FieldError> {
+    let holder = options
+        .user
+        .clone()
+        .map_or(CertificateOwner::AnyUser, CertificateOwner::User);
     let credentials = Credentials::open(&options.certs_dir, holder).map_err(|error| {
         let problem = format!("{error}; {}", error.hint());
         FieldError::new("certs_dir", problem)
@@ -331,7 +336,7 @@ fn secure(options: &TlsOptions) -> Result<Connector, FieldError> {
     Ok(Connector::to_servers(credentials, CONNECT_TIMEOUT))
 }
 
-fn refused(address: &str, problem: &str) -> FieldError {
+fn invalid_address(address: &str, problem: &str) -> FieldError {
     let problem = format!("`{address}` {problem}; allowed: HOST:PORT");
     FieldError::new("endpoints", problem)
 }
@@ -342,9 +347,9 @@ fn dialer(address: &str) -> Result<Dialer, FieldError> {
     let authority = authority.or_else(|| address.strip_prefix("https://"));
     let authority = authority.unwrap_or(address);
     let dialer = Dialer::from_shared(format!("http://{authority}"))
-        .map_err(|_| refused(address, "is not an address"))?;
+        .map_err(|_| invalid_address(address, "is not an address"))?;
     if dialer.uri().port_u16().is_none() {
-        return Err(refused(address, "has no port"));
+        return Err(invalid_address(address, "has no port"));
     }
     Ok(dialer
         .http2_keep_alive_interval(KEEP_ALIVE)
@@ -373,7 +378,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn endpoints_are_asked_by_turns() {
+    async fn endpoints_are_picked_round_robin() {
         let endpoints = three();
         let picks: Vec<_> = (0..4)
             .map(|_| endpoints.pick(None, Visited::default()))
@@ -382,49 +387,49 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_preferred_node_is_asked_while_it_is_well_and_new() {
+    async fn preferred_node_is_picked_while_healthy_and_untried() {
         let endpoints = three();
-        endpoints.introduce(2, NodeId(9));
+        endpoints.set_node_id(2, NodeId(9));
         for _ in 0..3 {
             assert_eq!(endpoints.pick(Some(NodeId(9)), Visited::default()), 2);
         }
         let mut visited = Visited::default();
         visited.add(2);
         assert_ne!(endpoints.pick(Some(NodeId(9)), visited), 2);
-        endpoints.rest(2);
+        endpoints.mark_unhealthy(2);
         assert_ne!(endpoints.pick(Some(NodeId(9)), Visited::default()), 2);
         assert_ne!(endpoints.pick(Some(NodeId(4)), Visited::default()), 2);
     }
 
     #[tokio::test]
-    async fn who_rests_is_asked_last_and_comes_back() {
+    async fn unhealthy_endpoint_is_picked_last_until_it_recovers() {
         let endpoints = three();
-        endpoints.rest(0);
-        endpoints.rest(1);
+        endpoints.mark_unhealthy(0);
+        endpoints.mark_unhealthy(1);
         assert_eq!(endpoints.pick(None, Visited::default()), 2);
         let mut visited = Visited::default();
         visited.add(2);
-        assert!(visited.leaves_any_of(3));
+        assert!(visited.has_unvisited(3));
         assert_ne!(
             endpoints.pick(None, visited),
             2,
             "avoided endpoints come before visited ones"
         );
-        endpoints.is_well(0);
+        endpoints.mark_healthy(0);
         assert_eq!(endpoints.pick(None, visited), 0);
         visited.add(0);
         visited.add(1);
-        assert!(!visited.leaves_any_of(3));
+        assert!(!visited.has_unvisited(3));
     }
 
     #[tokio::test]
-    async fn the_endpoint_at_hand_is_kept_until_it_fails() {
+    async fn sticky_endpoint_is_kept_until_it_fails() {
         let endpoints = three();
-        let pick = || endpoints.pick_at_hand(Visited::default());
+        let pick = || endpoints.pick_sticky(Visited::default());
         assert_eq!([pick(), pick()], [0, 0]);
-        endpoints.rest(0);
+        endpoints.mark_unhealthy(0);
         assert_eq!([pick(), pick()], [1, 1]);
-        endpoints.is_well(0);
+        endpoints.mark_healthy(0);
         assert_eq!(
             pick(),
             1,
@@ -432,14 +437,14 @@ mod tests {
         );
         let mut visited = Visited::default();
         visited.add(1);
-        assert_eq!(endpoints.pick_at_hand(visited), 2);
+        assert_eq!(endpoints.pick_sticky(visited), 2);
     }
 
     #[tokio::test]
     async fn addresses_are_checked_before_anything_is_sent() {
         for address in ["", "no spaces:1", "host", "127.0.0.1:99999", "a b"] {
-            let refused = dialer(address).err();
-            assert!(refused.is_some(), "{address:?}");
+            let invalid_address = dialer(address).err();
+            assert!(invalid_address.is_some(), "{address:?}");
         }
         for address in [
             "localhost:7450",

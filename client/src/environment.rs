@@ -22,8 +22,8 @@ pub(crate) fn uptime() -> Option<Duration> {
 }
 
 /// A random client ID, unique with high probability. Never 0, which means "none".
-pub(crate) fn draw_client_id() -> ClientId {
-    ClientId(draw().max(1))
+pub(crate) fn random_client_id() -> ClientId {
+    ClientId(random_u64().max(1))
 }
 
 /// A uniformly random duration between half of `longest` and `longest`, so that clients that failed
@@ -31,15 +31,15 @@ pub(crate) fn draw_client_id() -> ClientId {
 pub(crate) fn jittered(longest: Duration) -> Duration {
     let half = longest / 2;
     let span_nanos = u64::try_from(half.as_nanos()).unwrap_or(u64::MAX).max(1);
-    half + Duration::from_nanos(draw() % span_nanos)
+    half + Duration::from_nanos(random_u64() % span_nanos)
 }
 
 /// 64 random bits. `RandomState` is seeded by the operating system and differs in each instance;
 /// the counter distinguishes calls that share a seed.
-fn draw() -> u64 {
-    static DRAWS: AtomicU64 = AtomicU64::new(0);
+fn random_u64() -> u64 {
+    static COUNTER: AtomicU64 = AtomicU64::new(0);
     let mut hasher = RandomState::new().build_hasher();
-    hasher.write_u64(DRAWS.fetch_add(1, Ordering::Relaxed));
+    hasher.write_u64(COUNTER.fetch_add(1, Ordering::Relaxed));
     hasher.write_u128(since_epoch().as_nanos());
     hasher.finish()
 }
@@ -60,18 +60,18 @@ mod tests {
 
     #[test]
     fn client_ids_differ_and_are_never_zero() {
-        let drawn: std::collections::HashSet<_> = (0..1000).map(|_| draw_client_id()).collect();
-        assert_eq!(drawn.len(), 1000);
-        assert!(!drawn.contains(&ClientId(0)));
+        let sampled: std::collections::HashSet<_> = (0..1000).map(|_| random_client_id()).collect();
+        assert_eq!(sampled.len(), 1000);
+        assert!(!sampled.contains(&ClientId(0)));
     }
 
     #[test]
-    fn jitter_stays_between_half_and_whole() {
+    fn jitter_is_between_half_and_full_delay() {
         let longest = Duration::from_millis(10);
         for _ in 0..1000 {
-            let drawn = jittered(longest);
-            assert!(drawn >= longest / 2, "{drawn:?}");
-            assert!(drawn <= longest, "{drawn:?}");
+            let sampled = jittered(longest);
+            assert!(sampled >= longest / 2, "{sampled:?}");
+            assert!(sampled <= longest, "{sampled:?}");
         }
     }
 }

@@ -158,7 +158,7 @@ impl ClientError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Invalid(_) => false,
-            Self::Server(error) => crate::retry::is_passing(error),
+            Self::Server(error) => crate::retry::is_transient(error),
             Self::Lost(_) => true,
         }
     }

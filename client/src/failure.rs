@@ -58,7 +58,7 @@ impl Failure {
         }
         if is_connect_error(status) {
             return Self::NotSent {
-                problem: deepest_problem(status),
+                problem: root_cause(status),
             };
         }
         match status.code() {
@@ -69,13 +69,13 @@ impl Failure {
             | Code::Aborted
             | Code::Internal
             | Code::Unavailable => Self::Lost {
-                problem: deepest_problem(status),
+                problem: root_cause(status),
                 timed_out: matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled),
             },
             // The server closed the connection before reading any request, and gave a reason.
             Code::PermissionDenied if status.source().is_some() => {
-                let problem = deepest_problem(status);
-                Self::Refused(Box::new(bare_error(status.code(), last_words(&problem))))
+                let problem = root_cause(status);
+                Self::Refused(Box::new(bare_error(status.code(), close_reason(&problem))))
             }
             code => Self::Refused(Box::new(bare_error(code, status.message()))),
         }
@@ -189,7 +189,7 @@ fn is_connect_error(status: &Status) -> bool {
 }
 
 /// The innermost cause is the most informative: "Connection refused", not "transport error".
-fn deepest_problem(status: &Status) -> String {
+fn root_cause(status: &Status) -> String {
     let mut problem = status.message().to_owned();
     let mut source = status.source();
     while let Some(error) = source {
@@ -204,7 +204,7 @@ fn deepest_problem(status: &Status) -> String {
 
 /// Extracts the server's reason for closing the connection, which the library quotes after its own
 /// message.
-fn last_words(problem: &str) -> &str {
+fn close_reason(problem: &str) -> &str {
     let quoted = problem.split_once("(b\"").map(|(_, quoted)| quoted);
     let quoted = quoted.and_then(|quoted| quoted.strip_suffix("\")"));
     quoted.unwrap_or(problem)
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn an_effect_that_is_not_told_is_unknown() {
+    fn missing_effect_is_unknown() {
         let mut details = ErrorDetails::new();
         details.set_error_info("INTERNAL", "quorate", []);
         let status = Status::with_error_details(Code::Internal, "oops", details);
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn an_in_band_error_says_the_same_as_a_status() {
+    fn in_band_error_decodes_like_a_status() {
         let wire = v1::Error {
             code: Code::InvalidArgument as u32,
             message: "key: longer than 4096 bytes".to_owned(),
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bare_status_of_the_transport_is_a_loss() {
+    fn transport_status_is_a_lost_attempt() {
         for code in [Code::Unavailable, Code::Cancelled, Code::Internal] {
             let failure = Failure::from_status(&Status::new(code, "h2 protocol error"));
             assert!(matches!(failure, Failure::Lost { .. }), "{code:?}");

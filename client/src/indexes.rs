@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use quorate_proto::v1::{self, index::State};
 
-use crate::admin::{Admin, Repeat};
+use crate::admin::{Admin, RetryPolicy};
 use crate::error::ClientError;
 
 /// Polling interval while an index is being built.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The definition of an index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -55,10 +55,10 @@ impl Admin {
                 ..v1::Index::default()
             }),
         };
-        let answer = self.ask(Repeat::Freely, request, async |mut admin, request| {
+        let response = self.call(RetryPolicy::Always, request, async |mut admin, request| {
             admin.create_index(request).await
         });
-        let index = answer.await?.index;
+        let index = response.await?.index;
         index.ok_or_else(|| ClientError::malformed("an index"))
     }
 
@@ -71,18 +71,18 @@ impl Admin {
     pub async fn await_index(
         &self,
         keyspace: &str,
-        made: &v1::Index,
+        created: &v1::Index,
         mut progress: impl FnMut(&v1::Index),
     ) -> Result<Option<v1::Index>, ClientError> {
         loop {
             let all = self.list_indexes(keyspace).await?;
-            match all.into_iter().find(|index| index.id == made.id) {
+            match all.into_iter().find(|index| index.id == created.id) {
                 Some(index) if matches!(index.state(), State::Building | State::Checking) => {
                     progress(&index);
                 }
                 finished => return Ok(finished),
             }
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -95,10 +95,10 @@ impl Admin {
         let request = v1::ListIndexesRequest {
             keyspace: keyspace.to_owned(),
         };
-        let answer = self.ask(Repeat::Freely, request, async |mut admin, request| {
+        let response = self.call(RetryPolicy::Always, request, async |mut admin, request| {
             admin.list_indexes(request).await
         });
-        Ok(answer.await?.indexes)
+        Ok(response.await?.indexes)
     }
 
     /// Drops an index. The indexed keys are not affected.
@@ -111,9 +111,11 @@ impl Admin {
             keyspace: keyspace.to_owned(),
             name: name.to_owned(),
         };
-        let answer = self.ask(Repeat::IfUndone, request, async |mut admin, request| {
-            admin.drop_index(request).await
-        });
-        answer.await.map(drop)
+        let response = self.call(
+            RetryPolicy::IfNotApplied,
+            request,
+            async |mut admin, request| admin.drop_index(request).await,
+        );
+        response.await.map(drop)
     }
 }

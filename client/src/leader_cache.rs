@@ -8,7 +8,7 @@ use parking_lot::RwLock;
 use quorate_proto::v1;
 use quorate_types::{Mode, NodeId, Partitioning, RangeId};
 
-use crate::key_hulls::KeyHulls;
+use crate::key_bounds::KeyBounds;
 use crate::limits::{LEARN_AFTER_REQUESTS, LEARN_PAUSE};
 
 /// The routes that one client has learned.
@@ -19,8 +19,8 @@ pub(crate) struct Routes {
     /// Keyspaces whose default level is an eventual one.
     eventual: RwLock<HashSet<String>>,
     /// Number of requests whose range was unknown.
-    lost_ways: AtomicU64,
-    next_lesson_millis: AtomicU64,
+    misses: AtomicU64,
+    next_refresh_millis: AtomicU64,
 }
 
 #[derive(Debug)]
@@ -29,7 +29,7 @@ struct KeyspaceRoute {
     /// In the order of buckets, or of keys.
     ranges: Vec<RangeId>,
     /// Learned key bounds, used if an ordered keyspace has several ranges.
-    hulls: KeyHulls,
+    bounds: KeyBounds,
 }
 
 impl KeyspaceRoute {
@@ -38,12 +38,12 @@ impl KeyspaceRoute {
         match self.partitioning.bucket_of(key) {
             Some(bucket) => self.ranges.get(usize::from(bucket)).copied(),
             None if self.ranges.len() == 1 => self.ranges.first().copied(),
-            None => self.hulls.range_of(key),
+            None => self.bounds.range_of(key),
         }
     }
 
     /// Whether range bounds must be learned from responses.
-    fn has_several_ordered(&self) -> bool {
+    fn has_multiple_ordered_ranges(&self) -> bool {
         self.partitioning == Partitioning::Ordered && self.ranges.len() != 1
     }
 
@@ -56,7 +56,7 @@ impl KeyspaceRoute {
             Partitioning::Hash(_) | Partitioning::Ordered => Some(Self {
                 partitioning,
                 ranges,
-                hulls: KeyHulls::default(),
+                bounds: KeyBounds::default(),
             }),
         }
     }
@@ -70,13 +70,13 @@ impl Routes {
 
     /// Records that a range served a key. Returns false unless the keyspace has several ordered
     /// ranges.
-    pub(crate) fn note_key(&self, keyspace: &str, key: &[u8], range: RangeId) -> bool {
+    pub(crate) fn record_key(&self, keyspace: &str, key: &[u8], range: RangeId) -> bool {
         let mut keyspaces = self.keyspaces.write();
         let route = keyspaces.get_mut(keyspace);
-        let Some(route) = route.filter(|route| route.has_several_ordered()) else {
+        let Some(route) = route.filter(|route| route.has_multiple_ordered_ranges()) else {
             return false;
         };
-        route.hulls.note(key, range);
+        route.bounds.record(key, range);
         true
     }
 
@@ -86,7 +86,7 @@ impl Routes {
     }
 
     /// Records the node that served as leader.
-    pub(crate) fn note_leader(&self, range: RangeId, node: NodeId) {
+    pub(crate) fn record_leader(&self, range: RangeId, node: NodeId) {
         if self.leader_of(range) != Some(node) {
             self.leaders.write().insert(range, node);
         }
@@ -98,15 +98,15 @@ impl Routes {
     }
 
     /// Records a keyspace's layout. Known leaders are kept, because range IDs are never reused.
-    pub(crate) fn note_keyspace(&self, keyspace: &v1::Keyspace) {
+    pub(crate) fn record_keyspace(&self, keyspace: &v1::Keyspace) {
         let options = keyspace.options.as_ref();
         if let Some(mode) = options.and_then(|options| options.mode.parse::<Mode>().ok()) {
-            self.note_default(&keyspace.name, mode == Mode::Eventual);
+            self.record_default_store(&keyspace.name, mode == Mode::Eventual);
         }
         if let Some(mut route) = KeyspaceRoute::from_wire(keyspace) {
             let mut keyspaces = self.keyspaces.write();
             if let Some(known) = keyspaces.remove(&keyspace.name) {
-                route.hulls = known.hulls;
+                route.bounds = known.bounds;
             }
             keyspaces.insert(keyspace.name.clone(), route);
         }
@@ -118,7 +118,7 @@ impl Routes {
     }
 
     /// Records which store serves requests without a level.
-    pub(crate) fn note_default(&self, keyspace: &str, eventual: bool) {
+    pub(crate) fn record_default_store(&self, keyspace: &str, eventual: bool) {
         if self.is_eventual(keyspace) == eventual {
             return;
         }
@@ -137,20 +137,20 @@ impl Routes {
 
     /// Counts a cache miss and returns whether to refresh routes: there were enough misses, and no
     /// recent refresh. Returns true to only one caller, which must do the refresh.
-    pub(crate) fn is_lesson_due(&self, now_millis: u64) -> bool {
-        if self.lost_ways.fetch_add(1, Ordering::Relaxed) < LEARN_AFTER_REQUESTS {
+    pub(crate) fn is_refresh_due(&self, now_millis: u64) -> bool {
+        if self.misses.fetch_add(1, Ordering::Relaxed) < LEARN_AFTER_REQUESTS {
             return false;
         }
-        self.take_lesson(now_millis)
+        self.claim_refresh(now_millis)
     }
 
     /// Claims the next route refresh, unless one started recently.
-    pub(crate) fn take_lesson(&self, now_millis: u64) -> bool {
-        let due = self.next_lesson_millis.load(Ordering::Relaxed);
+    pub(crate) fn claim_refresh(&self, now_millis: u64) -> bool {
+        let due = self.next_refresh_millis.load(Ordering::Relaxed);
         let pause = u64::try_from(LEARN_PAUSE.as_millis()).unwrap_or(u64::MAX);
         now_millis >= due
             && self
-                .next_lesson_millis
+                .next_refresh_millis
                 .compare_exchange(
                     due,
                     now_millis + pause,
@@ -179,17 +179,17 @@ mod tests {
     }
 
     #[test]
-    fn keys_find_their_range_where_it_can_be_told() {
+    fn keys_map_to_known_ranges() {
         let routes = Routes::default();
-        routes.note_keyspace(&keyspace("one", "ordered", vec![7]));
-        routes.note_keyspace(&keyspace("two", "ordered", vec![8, 9]));
-        routes.note_keyspace(&keyspace("four", "hash(4)", vec![20, 21, 22, 23]));
-        routes.note_keyspace(&keyspace("odd", "hash(4)", vec![1, 2]));
-        routes.note_keyspace(&keyspace("new", "spiral", vec![1]));
+        routes.record_keyspace(&keyspace("one", "ordered", vec![7]));
+        routes.record_keyspace(&keyspace("two", "ordered", vec![8, 9]));
+        routes.record_keyspace(&keyspace("four", "hash(4)", vec![20, 21, 22, 23]));
+        routes.record_keyspace(&keyspace("odd", "hash(4)", vec![1, 2]));
+        routes.record_keyspace(&keyspace("new", "spiral", vec![1]));
         assert_eq!(routes.range_of("one", b"k"), Some(RangeId(7)));
-        assert!(!routes.note_key("one", b"k", RangeId(7)));
+        assert!(!routes.record_key("one", b"k", RangeId(7)));
         for (key, range) in [("a", 8), ("f", 8), ("m", 9)] {
-            assert!(routes.note_key("two", key.as_bytes(), RangeId(range)));
+            assert!(routes.record_key("two", key.as_bytes(), RangeId(range)));
         }
         assert_eq!(routes.range_of("two", b"c"), Some(RangeId(8)));
         for unknown in ["two", "odd", "new", "none"] {
@@ -202,11 +202,11 @@ mod tests {
     }
 
     #[test]
-    fn lessons_are_rare() {
+    fn route_refreshes_are_rate_limited() {
         let routes = Routes::default();
-        let due = (0..100).filter(|_| routes.is_lesson_due(5)).count();
+        let due = (0..100).filter(|_| routes.is_refresh_due(5)).count();
         assert_eq!(due, 1);
-        assert!(!routes.is_lesson_due(6));
-        assert!(routes.is_lesson_due(5 + 2000));
+        assert!(!routes.is_refresh_due(6));
+        assert!(routes.is_refresh_due(5 + 2000));
     }
 }

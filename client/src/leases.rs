@@ -13,27 +13,27 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::answer::{Receipt, receipt};
-use crate::attempts::Call;
+use crate::attempts::CallOptions;
 use crate::client::Client;
 use crate::environment;
 use crate::error::ClientError;
 use crate::options::WriteOptions;
 use crate::request::{Request, Response};
+use crate::response::{Receipt, receipt};
 
 /// A keeper renews a lease this many times per TTL.
-const RENEW_PARTS: u32 = 3;
+const RENEWALS_PER_TTL: u32 = 3;
 /// Delay before retrying a failed keep-alive.
-const RENEW_PAUSE: Duration = Duration::from_millis(100);
+const RENEW_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How often a keeper checks whether this machine was suspended.
-const LOOK_PAUSE: Duration = Duration::from_secs(1);
+const SUSPEND_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Shortest detectable suspension. Smaller differences are due to the resolution of the uptime.
 const SUSPENDED_MIN: Duration = Duration::from_millis(100);
 /// Minimum timeout of a keep-alive.
 const RENEW_TIMEOUT_MIN: Duration = Duration::from_millis(1);
 
 /// Maximum number of ranges queried concurrently when listing leases.
-const RANGES_ASKED_MAX: usize = 16;
+const CONCURRENT_RANGES_MAX: usize = 16;
 
 /// A lease that was granted.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -112,7 +112,7 @@ impl Client {
         ttl: Duration,
         id: Option<LeaseId>,
     ) -> Result<Granted, ClientError> {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let request = Request::LeaseGrant(v1::LeaseGrantRequest {
             keyspace: self.keyspace.to_string(),
             id: id.map_or(0, |id| id.0),
@@ -120,15 +120,15 @@ impl Client {
             ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
             request_id: None,
         });
-        match self.run(request, Call::default()).await? {
-            Response::LeaseGrant(answer) => {
-                let ttl = Duration::from_millis(answer.ttl_ms);
+        match self.run(request, CallOptions::default()).await? {
+            Response::LeaseGrant(response) => {
+                let ttl = Duration::from_millis(response.ttl_ms);
                 Ok(Granted {
-                    id: LeaseId(answer.id),
+                    id: LeaseId(response.id),
                     ttl,
-                    revision: Revision(answer.revision),
-                    lives_until: asked + ttl,
-                    receipt: receipt(answer.receipt),
+                    revision: Revision(response.revision),
+                    lives_until: requested_at + ttl,
+                    receipt: receipt(response.receipt),
                 })
             }
             _ => Err(ClientError::malformed("a lease grant response")),
@@ -146,10 +146,10 @@ impl Client {
             id: id.0,
             request_id: None,
         });
-        match self.run(request, Call::default()).await? {
-            Response::LeaseRevoke(answer) => Ok(Revoked {
-                deleted: answer.deleted,
-                receipt: receipt(answer.receipt),
+        match self.run(request, CallOptions::default()).await? {
+            Response::LeaseRevoke(response) => Ok(Revoked {
+                deleted: response.deleted,
+                receipt: receipt(response.receipt),
             }),
             _ => Err(ClientError::malformed("a lease revoke response")),
         }
@@ -167,14 +167,14 @@ impl Client {
             keys,
             ..v1::LeaseShowRequest::default()
         });
-        match self.run(request, Call::read(None)).await? {
-            Response::LeaseShow(answer) => Ok(LeaseShown {
+        match self.run(request, CallOptions::read(None)).await? {
+            Response::LeaseShow(response) => Ok(LeaseShown {
                 id,
-                ttl: Duration::from_millis(answer.ttl_ms),
-                remaining: Duration::from_millis(answer.remaining_ms),
-                granted: Revision(answer.granted),
-                keys: answer.keys,
-                receipt: receipt(answer.receipt),
+                ttl: Duration::from_millis(response.ttl_ms),
+                remaining: Duration::from_millis(response.remaining_ms),
+                granted: Revision(response.granted),
+                keys: response.keys,
+                receipt: receipt(response.receipt),
             }),
             _ => Err(ClientError::malformed("a lease")),
         }
@@ -191,19 +191,21 @@ impl Client {
         let name = self.keyspace.to_string();
         let keyspace = self.admin().keyspace(&name).await?.unwrap_or_default();
         let ranges = stream::iter(keyspace.ranges).map(|range| self.leases_in(range));
-        let mut ranges = ranges.buffer_unordered(RANGES_ASKED_MAX);
+        let mut ranges = ranges.buffer_unordered(CONCURRENT_RANGES_MAX);
         let mut leases: BTreeMap<(u64, u64), LeaseListed> = BTreeMap::new();
-        while let Some(held) = ranges.try_next().await? {
-            for held in held {
+        while let Some(records) = ranges.try_next().await? {
+            for records in records {
                 let listed = LeaseListed {
-                    id: LeaseId(held.id),
+                    id: LeaseId(records.id),
                     ttl: None,
                     keys: Vec::new(),
                 };
-                let lease = leases.entry((held.id, held.granted)).or_insert(listed);
-                lease.keys.extend(held.keys);
-                if held.ttl_ms > 0 {
-                    lease.ttl = Some(Duration::from_millis(held.ttl_ms));
+                let lease = leases
+                    .entry((records.id, records.granted))
+                    .or_insert(listed);
+                lease.keys.extend(records.keys);
+                if records.ttl_ms > 0 {
+                    lease.ttl = Some(Duration::from_millis(records.ttl_ms));
                 }
             }
         }
@@ -216,7 +218,7 @@ impl Client {
 
     /// Reads one range's lease records, page by page.
     async fn leases_in(&self, range: u64) -> Result<Vec<v1::LeaseHeld>, ClientError> {
-        let mut held = Vec::new();
+        let mut records = Vec::new();
         let mut next = Some(0);
         while let Some(from) = next {
             let request = Request::LeaseShow(v1::LeaseShowRequest {
@@ -226,7 +228,7 @@ impl Client {
                 all: true,
                 ..v1::LeaseShowRequest::default()
             });
-            let page = match self.run(request, Call::read(None)).await? {
+            let page = match self.run(request, CallOptions::read(None)).await? {
                 Response::LeaseShow(page) if page.all => page,
                 Response::LeaseShow(_) => {
                     let problem = "a node is too old to list leases; upgrade all nodes";
@@ -235,9 +237,9 @@ impl Client {
                 _ => return Err(ClientError::malformed("a list of leases")),
             };
             next = (page.next > from).then_some(page.next);
-            held.extend(page.held);
+            records.extend(page.held);
         }
-        Ok(held)
+        Ok(records)
     }
 
     /// Sends one keep-alive, which resets each lease to its full TTL. Returns each lease's TTL,
@@ -263,12 +265,12 @@ impl Client {
             timeout,
             ..WriteOptions::default()
         };
-        match self.run(request, Call::write(&options)).await? {
-            Response::LeaseKeepAlive(answer) if answer.kept.len() == ids.len() => {
+        match self.run(request, CallOptions::write(&options)).await? {
+            Response::LeaseKeepAlive(response) if response.kept.len() == ids.len() => {
                 let ttl = |kept: &v1::LeaseKept| {
                     (kept.ttl_ms > 0).then(|| Duration::from_millis(kept.ttl_ms))
                 };
-                Ok(answer.kept.iter().map(ttl).collect())
+                Ok(response.kept.iter().map(ttl).collect())
             }
             _ => Err(ClientError::malformed("a keep-alive response")),
         }
@@ -277,36 +279,43 @@ impl Client {
     /// Renews a lease in the background until it is lost or the keeper is dropped. Dropping the
     /// keeper does not revoke the lease; use [`Client::revoke_lease`] to end it immediately.
     pub fn keep_lease(&self, granted: &Granted) -> LeaseKeeper {
-        let (tell, lost) = watch::channel(None);
+        let (lost_tx, lost) = watch::channel(None);
         let client = self.clone();
         let (id, ttl, until) = (granted.id, granted.ttl, granted.lives_until);
         let task = tokio::spawn(async move {
-            let why = client.keep(id, ttl, until).await;
-            tell.send_replace(Some(why));
+            let reason = client.renew_until_lost(id, ttl, until).await;
+            lost_tx.send_replace(Some(reason));
         });
         LeaseKeeper { lost, task }
     }
 
     /// Renews the lease until it is lost, and returns the reason.
-    async fn keep(&self, id: LeaseId, ttl: Duration, mut lives_until: Instant) -> LeaseLost {
-        let step = ttl / RENEW_PARTS;
-        let mut next = lives_until.checked_sub(ttl - step).unwrap_or(lives_until);
+    async fn renew_until_lost(
+        &self,
+        id: LeaseId,
+        ttl: Duration,
+        mut lives_until: Instant,
+    ) -> LeaseLost {
+        let interval = ttl / RENEWALS_PER_TTL;
+        let mut next = lives_until
+            .checked_sub(ttl - interval)
+            .unwrap_or(lives_until);
         loop {
             let suspended = wait_until(next).await;
             lives_until = lives_until.checked_sub(suspended).unwrap_or(next);
             let sent = Instant::now();
-            let left = lives_until.saturating_duration_since(sent);
-            let timeout = left.clamp(RENEW_TIMEOUT_MIN, self.timeout());
+            let remaining = lives_until.saturating_duration_since(sent);
+            let timeout = remaining.clamp(RENEW_TIMEOUT_MIN, self.timeout());
             match self.renew_leases(&[id], Some(timeout)).await.as_deref() {
                 Ok([Some(ttl)]) => {
                     lives_until = sent + *ttl;
-                    next = sent + step;
+                    next = sent + interval;
                 }
                 Ok(_) => return LeaseLost::Over,
-                Err(error) if Instant::now() + RENEW_PAUSE >= lives_until => {
+                Err(error) if Instant::now() + RENEW_RETRY_DELAY >= lives_until => {
                     return LeaseLost::Silence(error.clone());
                 }
-                Err(_) => next = Instant::now() + RENEW_PAUSE,
+                Err(_) => next = Instant::now() + RENEW_RETRY_DELAY,
             }
         }
     }
@@ -316,11 +325,11 @@ impl Client {
 /// suspended. `Instant` stops during suspension, but leases keep expiring.
 async fn wait_until(until: Instant) -> Duration {
     loop {
-        let (began, up) = (Instant::now(), environment::uptime());
-        tokio::time::sleep_until(until.min(began + LOOK_PAUSE)).await;
-        let passed = environment::uptime().zip(up);
-        let passed = passed.map_or(Duration::ZERO, |(now, then)| now.saturating_sub(then));
-        let suspended = passed.saturating_sub(began.elapsed());
+        let (started, uptime) = (Instant::now(), environment::uptime());
+        tokio::time::sleep_until(until.min(started + SUSPEND_CHECK_INTERVAL)).await;
+        let elapsed = environment::uptime().zip(uptime);
+        let elapsed = elapsed.map_or(Duration::ZERO, |(now, then)| now.saturating_sub(then));
+        let suspended = elapsed.saturating_sub(started.elapsed());
         if suspended >= SUSPENDED_MIN {
             return suspended;
         }
@@ -342,7 +351,7 @@ impl LeaseKeeper {
     /// can reject writes that are already in flight.
     pub async fn lost(&mut self) -> LeaseLost {
         match self.lost.wait_for(Option::is_some).await {
-            Ok(why) => why.clone().unwrap_or(LeaseLost::Over),
+            Ok(reason) => reason.clone().unwrap_or(LeaseLost::Over),
             Err(_) => LeaseLost::Over,
         }
     }

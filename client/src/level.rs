@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ladders_survive_the_wire() {
+    fn ladders_round_trip() {
         for text in [
             "linearizable",
             "bounded:5s",
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_said_is_nothing_sent() {
+    fn default_consistency_is_omitted() {
         assert_eq!(consistency(None, &Bytes::new(), false, false), Ok(None));
         let with_token = consistency(None, &Bytes::from_static(b"t"), false, false)
             .unwrap()
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn times_that_the_wire_cannot_say_are_refused() {
+    fn unencodable_durations_are_rejected() {
         let ladder = Ladder::from(Level::Bounded(Duration::from_micros(10)));
         let refused = consistency(Some(&ladder), &Bytes::new(), false, false).unwrap_err();
         assert_eq!(refused.field, "consistency.rungs.staleness_max_ms");

@@ -239,23 +239,23 @@
 
 mod access;
 mod admin;
-mod answer;
 #[doc(hidden)]
 pub mod atomic_file;
 mod attempts;
+mod auth_channel;
 mod backup;
 mod batch_retry;
 pub mod cached;
-mod carrier;
 mod client;
 pub mod config;
 mod endpoints;
 mod environment;
 mod error;
+mod error_priority;
 mod failure;
 pub mod flags;
 mod indexes;
-mod key_hulls;
+mod key_bounds;
 mod leader_cache;
 mod leases;
 mod level;
@@ -270,11 +270,11 @@ mod queries;
 mod reads;
 mod request;
 mod request_ids;
+mod response;
 mod retry;
 mod scans;
 mod session;
 mod stream;
-mod telling;
 mod typed;
 mod unary;
 mod updates;
@@ -282,11 +282,7 @@ mod watch;
 mod writes;
 
 pub use admin::{Admin, KeyspaceChange, Upkeep};
-pub use answer::{
-    AuthoredHistory, BatchDone, CasOutcome, Deleted, Entry, Got, History, HistoryEntry, Micros,
-    OperationDone, Outcome, OutcomeState, Receipt, Role, ScanPage, TxnOutcome, Updated, Written,
-};
-pub use carrier::InProcess;
+pub use auth_channel::InProcess;
 pub use client::Client;
 pub use error::{ClientError, Fate, FieldViolation, LostError, ServerError};
 pub use indexes::IndexOptions;
@@ -298,6 +294,10 @@ pub use options::{ClientOptions, ReadOptions, ScanOptions, TlsOptions, WriteOpti
 pub use pipeline::Pipeline;
 pub use queries::{AggregateOptions, AggregatePage, Group, QueryOptions, QueryPage};
 pub use request::{Request, Response};
+pub use response::{
+    AuthoredHistory, BatchDone, CasOutcome, Deleted, Entry, Got, History, HistoryEntry, Micros,
+    OperationDone, Outcome, OutcomeState, Receipt, Role, ScanPage, TxnOutcome, Updated, Written,
+};
 pub use session::{SESSION_BEGIN, Session};
 pub use tonic::Code;
 pub use typed::{Change, FieldValue, TypedValue};

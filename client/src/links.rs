@@ -3,7 +3,7 @@
 use quorate_proto::v1;
 use quorate_proto::v1::link_step_request::Step;
 
-use crate::admin::{Admin, Repeat};
+use crate::admin::{Admin, RetryPolicy};
 use crate::error::ClientError;
 
 impl Admin {
@@ -18,10 +18,12 @@ impl Admin {
         &self,
         request: v1::CreateLinkRequest,
     ) -> Result<v1::Link, ClientError> {
-        let answer = self.ask(Repeat::IfUndone, request, async |mut admin, request| {
-            admin.create_link(request).await
-        });
-        answer
+        let response = self.call(
+            RetryPolicy::IfNotApplied,
+            request,
+            async |mut admin, request| admin.create_link(request).await,
+        );
+        response
             .await?
             .link
             .ok_or_else(|| ClientError::malformed("a link"))
@@ -33,12 +35,12 @@ impl Admin {
     ///
     /// See [`ClientError`].
     pub async fn list_links(&self) -> Result<Vec<v1::LinkStatus>, ClientError> {
-        let answer = self.ask(
-            Repeat::Freely,
+        let response = self.call(
+            RetryPolicy::Always,
             v1::ListLinksRequest {},
             async |mut admin, request| admin.list_links(request).await,
         );
-        Ok(answer.await?.links)
+        Ok(response.await?.links)
     }
 
     /// Drops a link, or promotes a read-only copy. The keys are kept.
@@ -51,9 +53,11 @@ impl Admin {
         &self,
         request: v1::DropLinkRequest,
     ) -> Result<v1::DropLinkResponse, ClientError> {
-        self.ask(Repeat::IfUndone, request, async |mut admin, request| {
-            admin.drop_link(request).await
-        })
+        self.call(
+            RetryPolicy::IfNotApplied,
+            request,
+            async |mut admin, request| admin.drop_link(request).await,
+        )
         .await
     }
 
@@ -67,11 +71,11 @@ impl Admin {
         &self,
         request: v1::LinkStepRequest,
     ) -> Result<v1::LinkStepResponse, ClientError> {
-        let repeat = match request.step {
-            Some(Step::Write(_)) => Repeat::IfUndone,
-            Some(_) | None => Repeat::Freely,
+        let policy = match request.step {
+            Some(Step::Write(_)) => RetryPolicy::IfNotApplied,
+            Some(_) | None => RetryPolicy::Always,
         };
-        self.ask(repeat, request, async |mut admin, request| {
+        self.call(policy, request, async |mut admin, request| {
             admin.link_step(request).await
         })
         .await

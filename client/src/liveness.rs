@@ -36,15 +36,15 @@ pub(crate) struct Liveness<'a> {
 }
 
 impl<'a> Liveness<'a> {
-    /// For an attempt at endpoint `index` of a request that has `left` of its timeout.
+    /// For an attempt at endpoint `index` of a request that has `remaining` of its timeout.
     pub(crate) fn new(
         shared: &'a Shared,
         index: usize,
         mut visited: Visited,
-        left: Duration,
+        remaining: Duration,
     ) -> Self {
         visited.add(index);
-        let delay = (left / PROBES_PER_DEADLINE)
+        let delay = (remaining / PROBES_PER_DEADLINE)
             .min(shared.attempt_timeout / PROBES_PER_ATTEMPT)
             .max(PROBE_DELAY_MIN);
         Self {
@@ -89,7 +89,7 @@ impl<'a> Liveness<'a> {
     }
 
     fn has_alternative(self) -> bool {
-        self.shared.retries && self.visited.leaves_any_of(self.shared.endpoints.len())
+        self.shared.retries && self.visited.has_unvisited(self.shared.endpoints.len())
     }
 
     async fn until_frozen(self) {
@@ -142,7 +142,7 @@ impl<'a> Liveness<'a> {
         let has_responded = poll_fn(|task| channel.poll_ready(task)).await.is_ok()
             && channel.call(request).await.is_ok();
         if has_responded {
-            endpoints.note_response(index);
+            endpoints.record_response(index);
         }
         has_responded
     }

@@ -14,21 +14,21 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::answer::{CasOutcome, Receipt, Written};
 use crate::client::Client;
 use crate::environment;
 use crate::error::ClientError;
 use crate::leases::{Granted, LeaseKeeper, LeaseLost};
 use crate::operation::{Expect, Operation, Txn};
 use crate::options::{ReadOptions, WriteOptions};
+use crate::response::{CasOutcome, Receipt, Written};
 use crate::watch::{Watch, WatchOptions};
 
 /// Polling interval of a waiter that has no watch to notify it when the lock is released.
-const ASK_AGAIN_UNTOLD: Duration = Duration::from_millis(200);
+const POLL_INTERVAL_WITHOUT_WATCH: Duration = Duration::from_millis(200);
 /// Polling interval of a waiter with a watch, in case the watch's node is partitioned.
-const ASK_AGAIN_TOLD: Duration = Duration::from_secs(2);
+const POLL_INTERVAL_WITH_WATCH: Duration = Duration::from_secs(2);
 /// Timeout for starting the watch on a lock.
-const BEGIN_MAX: Duration = Duration::from_secs(1);
+const WATCH_START_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Identifies one acquisition of a lock. Fenced writes are conditional on it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ pub struct HeldLock {
     pub lease: Granted,
     client: Client,
     keeper: LeaseKeeper,
-    key: KeyFollower,
+    key: KeyWatcher,
 }
 
 /// The result of a fenced write.
@@ -86,15 +86,15 @@ impl Client {
         wait: Duration,
     ) -> Result<Option<HeldLock>, ClientError> {
         let (name, value) = (name.into(), value.into());
-        let until = Instant::now() + wait;
+        let deadline = Instant::now() + wait;
         let lease = self.grant_lease(ttl, None).await?;
         let keeper = self.keep_lease(&lease);
-        let taken = self.wait_for(&name, &value, &lease, until).await;
-        if let Ok(Some(written)) = taken {
+        let acquired = self.acquire(&name, &value, &lease, deadline).await;
+        if let Ok(Some(written)) = acquired {
             let token = written.revision;
             let fence = Fence { name, token };
             return Ok(Some(HeldLock {
-                key: KeyFollower::follow(self, &fence),
+                key: KeyWatcher::follow(self, &fence),
                 fence,
                 lease,
                 client: self.clone(),
@@ -103,30 +103,31 @@ impl Client {
         }
         // If revocation fails, the lease expires anyway.
         let _ = self.revoke_lease(lease.id).await;
-        taken.map(|_| None)
+        acquired.map(|_| None)
     }
 
-    async fn wait_for(
+    async fn acquire(
         &self,
         name: &Bytes,
         value: &Bytes,
         lease: &Granted,
-        until: Instant,
+        deadline: Instant,
     ) -> Result<Option<Written>, ClientError> {
-        let mut freed = Freed::default();
+        let mut waiter = ReleaseWaiter::default();
         loop {
             let options = WriteOptions {
                 lease: Some(lease.id),
                 ..WriteOptions::default()
             };
-            let taken = self.compare_and_set(name.clone(), Expect::Absent, value.clone(), options);
-            if let CasOutcome::Done(written) = taken.await? {
+            let acquired =
+                self.compare_and_set(name.clone(), Expect::Absent, value.clone(), options);
+            if let CasOutcome::Done(written) = acquired.await? {
                 return Ok(Some(written));
             }
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 return Ok(None);
             }
-            freed.wait(self, name, until).await;
+            waiter.wait(self, name, deadline).await;
         }
     }
 
@@ -181,27 +182,27 @@ impl Client {
         if done.succeeded {
             return Ok(Fenced::Done { revision, receipt });
         }
-        let there = done.results.into_iter().find_map(|result| result.entry);
-        let token = there.map(|entry| entry.revision);
+        let current = done.results.into_iter().find_map(|result| result.entry);
+        let token = current.map(|entry| entry.revision);
         Ok(Fenced::MovedOn { token, receipt })
     }
 }
 
 /// Notifies a waiter that a lock may be free.
 #[derive(Debug, Default)]
-struct Freed {
+struct ReleaseWaiter {
     /// Watches for deletes of the lock's key.
     watch: Option<Watch>,
 }
 
-impl Freed {
+impl ReleaseWaiter {
     /// Waits until it is worth trying to acquire the lock again.
-    async fn wait(&mut self, client: &Client, name: &Bytes, until: Instant) {
+    async fn wait(&mut self, client: &Client, name: &Bytes, deadline: Instant) {
         let now = Instant::now();
         if let Some(watch) = &mut self.watch {
-            let again = now + environment::jittered(ASK_AGAIN_TOLD);
-            let told = tokio::time::timeout_at(again.min(until), watch.next()).await;
-            if let Ok(Err(_)) = told {
+            let retry_at = now + environment::jittered(POLL_INTERVAL_WITH_WATCH);
+            let event = tokio::time::timeout_at(retry_at.min(deadline), watch.next()).await;
+            if let Ok(Err(_)) = event {
                 self.watch = None;
             }
             return;
@@ -210,14 +211,17 @@ impl Freed {
             no_puts: true,
             ..WatchOptions::key(name.clone())
         };
-        let begun =
-            tokio::time::timeout_at(until.min(now + BEGIN_MAX), client.watch(options)).await;
-        match begun {
+        let started = tokio::time::timeout_at(
+            deadline.min(now + WATCH_START_TIMEOUT),
+            client.watch(options),
+        )
+        .await;
+        match started {
             // The lock may have been released before the watch started, so retry immediately.
             Ok(Ok(watch)) => self.watch = Some(watch),
             Ok(Err(_)) | Err(_) => {
-                let again = now + environment::jittered(ASK_AGAIN_UNTOLD);
-                tokio::time::sleep_until(again.min(until)).await;
+                let retry_at = now + environment::jittered(POLL_INTERVAL_WITHOUT_WATCH);
+                tokio::time::sleep_until(retry_at.min(deadline)).await;
             }
         }
     }
@@ -226,26 +230,26 @@ impl Freed {
 /// Watches the key of a held lock. Other clients can delete or overwrite it while its lease is
 /// valid.
 #[derive(Debug)]
-struct KeyFollower {
+struct KeyWatcher {
     moved_on: watch::Receiver<bool>,
     task: JoinHandle<()>,
 }
 
-impl KeyFollower {
+impl KeyWatcher {
     fn follow(client: &Client, fence: &Fence) -> Self {
-        let (tell, moved_on) = watch::channel(false);
+        let (changed_tx, moved_on) = watch::channel(false);
         let (client, fence) = (client.clone(), fence.clone());
         let task = tokio::spawn(async move {
             while !client.has_moved_on(&fence).await {
-                tokio::time::sleep(environment::jittered(ASK_AGAIN_TOLD)).await;
+                tokio::time::sleep(environment::jittered(POLL_INTERVAL_WITH_WATCH)).await;
             }
-            tell.send_replace(true);
+            changed_tx.send_replace(true);
         });
         Self { moved_on, task }
     }
 }
 
-impl Drop for KeyFollower {
+impl Drop for KeyWatcher {
     fn drop(&mut self) {
         self.task.abort();
     }
@@ -285,7 +289,7 @@ impl HeldLock {
     /// overwritten its key ([`has_moved_on`](Self::has_moved_on)).
     pub async fn lost(&mut self) -> LeaseLost {
         tokio::select! {
-            why = self.keeper.lost() => why,
+            reason = self.keeper.lost() => reason,
             Ok(_) = self.key.moved_on.wait_for(|moved_on| *moved_on) => LeaseLost::Over,
         }
     }

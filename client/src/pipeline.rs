@@ -13,13 +13,13 @@ use parking_lot::Mutex;
 use quorate_proto::v1::kv_client::KvClient;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::attempts::Call;
-use crate::carrier::Carrier;
+use crate::attempts::CallOptions;
+use crate::auth_channel::AuthChannel;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::limits::{PIPELINE_IN_FLIGHT_MAX, PIPELINE_IN_FLIGHT_MAX_KIB};
 use crate::request::{Request, Response, payload_bytes};
-use crate::stream::Lane;
+use crate::stream::PipelineStream;
 
 /// A client whose requests share streams. It offers all operations of [`Client`].
 #[derive(Clone, Debug)]
@@ -40,7 +40,7 @@ impl Pipeline {
     ///
     /// See [`ClientError`].
     pub async fn send(&self, request: Request) -> Result<Response, ClientError> {
-        self.client.run(request, Call::default()).await
+        self.client.run(request, CallOptions::default()).await
     }
 }
 
@@ -54,8 +54,8 @@ impl Deref for Pipeline {
 
 /// The streams of one pipeline, by endpoint.
 #[derive(Debug)]
-pub(crate) struct Lanes {
-    lanes: Vec<Mutex<Option<Arc<Lane>>>>,
+pub(crate) struct PipelineStreams {
+    streams: Vec<Mutex<Option<Arc<PipelineStream>>>>,
     requests: Semaphore,
     kib: Semaphore,
 }
@@ -66,10 +66,10 @@ pub(crate) struct Admission<'a> {
     _kib: SemaphorePermit<'a>,
 }
 
-impl Lanes {
+impl PipelineStreams {
     pub(crate) fn new(endpoints: usize) -> Self {
         Self {
-            lanes: (0..endpoints).map(|_| Mutex::new(None)).collect(),
+            streams: (0..endpoints).map(|_| Mutex::new(None)).collect(),
             requests: Semaphore::new(PIPELINE_IN_FLIGHT_MAX),
             kib: Semaphore::new(PIPELINE_IN_FLIGHT_MAX_KIB as usize),
         }
@@ -92,7 +92,7 @@ impl Lanes {
                 _kib: kib,
             });
         }
-        let places = async {
+        let permits = async {
             let request = self.requests.acquire().await.ok()?;
             let kib = self.kib.acquire_many(kib).await.ok()?;
             Some(Admission {
@@ -100,15 +100,19 @@ impl Lanes {
                 _kib: kib,
             })
         };
-        tokio::time::timeout(timeout, places).await.ok().flatten()
+        tokio::time::timeout(timeout, permits).await.ok().flatten()
     }
 
     /// The endpoint's stream; a new one if there is none, or the last one has ended.
-    pub(crate) fn lane(&self, index: usize, kv: impl FnOnce() -> KvClient<Carrier>) -> Arc<Lane> {
-        let mut slot = self.lanes[index].lock();
+    pub(crate) fn get_or_open(
+        &self,
+        index: usize,
+        kv: impl FnOnce() -> KvClient<AuthChannel>,
+    ) -> Arc<PipelineStream> {
+        let mut slot = self.streams[index].lock();
         match &*slot {
             Some(lane) if !lane.has_ended() => Arc::clone(lane),
-            _ => Arc::clone(slot.insert(Arc::new(Lane::open(kv())))),
+            _ => Arc::clone(slot.insert(Arc::new(PipelineStream::open(kv())))),
         }
     }
 }

@@ -7,12 +7,12 @@ use quorate_proto::v1;
 use quorate_types::query::{Summary, Term, TermSpan};
 use quorate_types::{FieldError, Revision};
 
-use crate::answer::{Entry, Receipt, receipt};
-use crate::attempts::Call;
+use crate::attempts::CallOptions;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::options::ScanOptions;
 use crate::request::{Request, Response};
+use crate::response::{Entry, Receipt, receipt};
 
 /// Options for one index query.
 #[derive(Clone, Debug, Default)]
@@ -128,8 +128,11 @@ impl Client {
             first_values: options.first_values,
             index_id: 0,
         });
-        let page = match self.run(request, Call::read(scan.read.timeout)).await? {
-            Response::Query(answer) => query_page(answer),
+        let page = match self
+            .run(request, CallOptions::read(scan.read.timeout))
+            .await?
+        {
+            Response::Query(response) => query_page(response),
             _ => None,
         };
         page.ok_or_else(|| ClientError::malformed("a query response"))
@@ -171,8 +174,11 @@ impl Client {
             page_token: scan.page_token,
             consistency: scan.read.consistency()?,
         });
-        let page = match self.run(request, Call::read(scan.read.timeout)).await? {
-            Response::Aggregate(answer) => aggregate_page(answer).ok(),
+        let page = match self
+            .run(request, CallOptions::read(scan.read.timeout))
+            .await?
+        {
+            Response::Aggregate(response) => aggregate_page(response).ok(),
             _ => None,
         };
         page.ok_or_else(|| ClientError::malformed("an aggregate response"))

@@ -6,12 +6,12 @@ use bytes::Bytes;
 use quorate_proto::v1;
 use quorate_types::{RequestHandle, Revision};
 
-use crate::answer::{AuthoredHistory, Got, History, Outcome, Receipt, outcome, receipt};
-use crate::attempts::Call;
+use crate::attempts::CallOptions;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::options::ReadOptions;
 use crate::request::{Request, Response};
+use crate::response::{AuthoredHistory, Got, History, Outcome, Receipt, outcome, receipt};
 
 impl Client {
     /// Reads a key at the keyspace's default level.
@@ -40,8 +40,11 @@ impl Client {
             consistency: options.consistency()?,
             at_revision: options.at.unwrap_or(Revision::ZERO).0,
         });
-        match self.run(request, Call::read(options.timeout)).await? {
-            Response::Get(answer) => Ok(answer.into()),
+        match self
+            .run(request, CallOptions::read(options.timeout))
+            .await?
+        {
+            Response::Get(response) => Ok(response.into()),
             _ => Err(ClientError::malformed("a get response")),
         }
     }
@@ -89,8 +92,11 @@ impl Client {
             limit,
             consistency: options.consistency()?,
         });
-        match self.run(request, Call::read(options.timeout)).await? {
-            Response::History(answer) => Ok(answer.into()),
+        match self
+            .run(request, CallOptions::read(options.timeout))
+            .await?
+        {
+            Response::History(response) => Ok(response.into()),
             _ => Err(ClientError::malformed("a history response")),
         }
     }
@@ -107,12 +113,12 @@ impl Client {
         token: impl Into<Bytes>,
         timeout: Option<Duration>,
     ) -> Result<Receipt, ClientError> {
-        let named = v1::AwaitConvergedRequest {
+        let request = v1::AwaitConvergedRequest {
             keyspace: self.keyspace.to_string(),
             session_token: token.into(),
             ..v1::AwaitConvergedRequest::default()
         };
-        self.converged(named, timeout).await
+        self.converged(request, timeout).await
     }
 
     /// Like [`await_converged`](Self::await_converged), for the writes that one read of a key has
@@ -127,22 +133,22 @@ impl Client {
         context: impl Into<Bytes>,
         timeout: Option<Duration>,
     ) -> Result<Receipt, ClientError> {
-        let named = v1::AwaitConvergedRequest {
+        let request = v1::AwaitConvergedRequest {
             keyspace: self.keyspace.to_string(),
             key: key.into(),
             context: context.into(),
             ..v1::AwaitConvergedRequest::default()
         };
-        self.converged(named, timeout).await
+        self.converged(request, timeout).await
     }
 
     async fn converged(
         &self,
-        named: v1::AwaitConvergedRequest,
+        request: v1::AwaitConvergedRequest,
         timeout: Option<Duration>,
     ) -> Result<Receipt, ClientError> {
-        let call = Call::read(timeout);
-        match self.run(Request::AwaitConverged(named), call).await? {
+        let call = CallOptions::read(timeout);
+        match self.run(Request::AwaitConverged(request), call).await? {
             Response::AwaitConverged(done) => Ok(receipt(done.receipt)),
             _ => Err(ClientError::malformed("a convergence response")),
         }
@@ -158,9 +164,9 @@ impl Client {
         let request = Request::Outcome(v1::OutcomeRequest {
             handle: handle.to_string(),
         });
-        match self.run(request, Call::default()).await? {
-            Response::Outcome(answer) => {
-                outcome(answer).ok_or_else(|| ClientError::malformed("a known outcome"))
+        match self.run(request, CallOptions::default()).await? {
+            Response::Outcome(response) => {
+                outcome(response).ok_or_else(|| ClientError::malformed("a known outcome"))
             }
             _ => Err(ClientError::malformed("an outcome")),
         }

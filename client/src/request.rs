@@ -57,7 +57,7 @@ pub(crate) fn rungs(request: &Request) -> &[v1::Rung] {
 }
 
 /// The request ID field of a write.
-pub(crate) fn name_of(request: &mut Request) -> Option<&mut Option<v1::RequestId>> {
+pub(crate) fn request_id_mut(request: &mut Request) -> Option<&mut Option<v1::RequestId>> {
     match request {
         Request::Put(put) => Some(&mut put.request_id),
         Request::Delete(delete) => Some(&mut delete.request_id),
@@ -80,7 +80,7 @@ pub(crate) fn name_of(request: &mut Request) -> Option<&mut Option<v1::RequestId
 }
 
 /// The request's keyspace field.
-pub(crate) fn keyspace_of(request: &mut Request) -> Option<&mut String> {
+pub(crate) fn keyspace_mut(request: &mut Request) -> Option<&mut String> {
     match request {
         Request::Get(get) => Some(&mut get.keyspace),
         Request::Put(put) => Some(&mut put.keyspace),
@@ -93,9 +93,9 @@ pub(crate) fn keyspace_of(request: &mut Request) -> Option<&mut String> {
         Request::Txn(txn) => Some(&mut txn.keyspace),
         Request::Update(update) => Some(&mut update.keyspace),
         Request::History(history) => Some(&mut history.keyspace),
-        Request::AwaitConverged(named) => Some(&mut named.keyspace),
+        Request::AwaitConverged(wait) => Some(&mut wait.keyspace),
         Request::LeaseGrant(grant) => Some(&mut grant.keyspace),
-        Request::LeaseKeepAlive(kept) => Some(&mut kept.keyspace),
+        Request::LeaseKeepAlive(keep_alive) => Some(&mut keep_alive.keyspace),
         Request::LeaseRevoke(revoke) => Some(&mut revoke.keyspace),
         Request::LeaseShow(show) => Some(&mut show.keyspace),
         Request::Outcome(_) => None,
@@ -116,9 +116,9 @@ pub(crate) fn keyspace_name(request: &Request) -> Option<&str> {
         Request::Txn(txn) => &txn.keyspace,
         Request::Update(update) => &update.keyspace,
         Request::History(history) => &history.keyspace,
-        Request::AwaitConverged(named) => &named.keyspace,
+        Request::AwaitConverged(wait) => &wait.keyspace,
         Request::LeaseGrant(grant) => &grant.keyspace,
-        Request::LeaseKeepAlive(kept) => &kept.keyspace,
+        Request::LeaseKeepAlive(keep_alive) => &keep_alive.keyspace,
         Request::LeaseRevoke(revoke) => &revoke.keyspace,
         Request::LeaseShow(show) => &show.keyspace,
         Request::Outcome(_) => return None,
@@ -167,14 +167,14 @@ fn operation_key(operation: &v1::Operation) -> Option<&Bytes> {
 
 /// Size of the request's keys and values, for the in-flight limit.
 pub(crate) fn payload_bytes(request: &Request) -> usize {
-    let of_all = |operations: &[v1::Operation]| operations.iter().map(operation_bytes).sum();
+    let total_bytes = |operations: &[v1::Operation]| operations.iter().map(operation_bytes).sum();
     match request {
         Request::Put(put) => put.key.len() + put.value.len(),
         Request::CompareAndSet(cas) => cas.key.len() + cas.value.len(),
-        Request::Batch(batch) => of_all(&batch.operations),
+        Request::Batch(batch) => total_bytes(&batch.operations),
         Request::Txn(txn) => {
-            let then: usize = of_all(&txn.then);
-            let otherwise: usize = of_all(&txn.otherwise);
+            let then: usize = total_bytes(&txn.then);
+            let otherwise: usize = total_bytes(&txn.otherwise);
             then + otherwise
         }
         Request::Update(update) => update.key.len() + changes::bytes_of(update.change.as_ref()),
@@ -218,7 +218,7 @@ pub(crate) fn receipt_of(response: &Response) -> Option<&v1::Receipt> {
         Response::AwaitConverged(done) => done.receipt.as_ref(),
         Response::Update(update) => update.receipt.as_ref(),
         Response::LeaseGrant(grant) => grant.receipt.as_ref(),
-        Response::LeaseKeepAlive(kept) => kept.receipt.as_ref(),
+        Response::LeaseKeepAlive(keep_alive) => keep_alive.receipt.as_ref(),
         Response::LeaseRevoke(revoke) => revoke.receipt.as_ref(),
         Response::LeaseShow(show) => show.receipt.as_ref(),
         Response::Error(_) => None,

@@ -34,10 +34,10 @@ pub(crate) struct Identity {
 #[derive(Debug)]
 struct Sequence {
     client: ClientId,
-    /// The number of the first of `on_their_way`.
+    /// The number of the first of `in_flight`.
     oldest: u64,
     /// For each write from the oldest unfinished one to the newest, whether it is still in flight.
-    on_their_way: VecDeque<bool>,
+    in_flight: VecDeque<bool>,
 }
 
 impl Sequence {
@@ -45,16 +45,16 @@ impl Sequence {
         Self {
             client,
             oldest: first,
-            on_their_way: VecDeque::new(),
+            in_flight: VecDeque::new(),
         }
     }
 
     fn next(&mut self) -> (ClientId, u64) {
-        if self.on_their_way.len() >= SEQUENCE_SPREAD_MAX {
-            *self = Self::new(environment::draw_client_id(), 1);
+        if self.in_flight.len() >= SEQUENCE_SPREAD_MAX {
+            *self = Self::new(environment::random_client_id(), 1);
         }
-        let number = self.oldest + self.on_their_way.len() as u64;
-        self.on_their_way.push_back(true);
+        let number = self.oldest + self.in_flight.len() as u64;
+        self.in_flight.push_back(true);
         (self.client, number)
     }
 
@@ -62,11 +62,11 @@ impl Sequence {
         if client != self.client {
             return; // this client ID has been retired
         }
-        let place = usize::try_from(number - self.oldest)
+        let index = usize::try_from(number - self.oldest)
             .expect("an in-flight sequence number is within the spread of the oldest one");
-        self.on_their_way[place] = false;
-        while self.on_their_way.front() == Some(&false) {
-            self.on_their_way.pop_front();
+        self.in_flight[index] = false;
+        while self.in_flight.front() == Some(&false) {
+            self.in_flight.pop_front();
             self.oldest += 1;
         }
     }
@@ -74,12 +74,12 @@ impl Sequence {
 
 /// The request ID of a write in flight. Once dropped, the write may leave the deduplication window.
 #[derive(Debug)]
-pub(crate) struct Name {
+pub(crate) struct RequestIdGuard {
     identity: Arc<Identity>,
     wire: v1::RequestId,
 }
 
-impl Name {
+impl RequestIdGuard {
     /// The wire form of the request ID.
     pub(crate) fn wire(&self) -> v1::RequestId {
         self.wire
@@ -90,13 +90,13 @@ impl Name {
     pub(crate) fn retire_client_id(&self) {
         let mut sequence = self.identity.sequence.lock();
         if !self.identity.is_fixed && sequence.client.0 == self.wire.client {
-            let next = sequence.oldest + sequence.on_their_way.len() as u64;
-            *sequence = Sequence::new(environment::draw_client_id(), next);
+            let next = sequence.oldest + sequence.in_flight.len() as u64;
+            *sequence = Sequence::new(environment::random_client_id(), next);
         }
     }
 }
 
-impl Drop for Name {
+impl Drop for RequestIdGuard {
     fn drop(&mut self) {
         let client = ClientId(self.wire.client);
         self.identity
@@ -129,10 +129,10 @@ impl Identity {
     }
 
     /// Creates an identity with a new client ID and the same highest seen revision.
-    pub(crate) fn sibling(&self) -> Self {
-        let sibling = Self::new(environment::draw_client_id(), 1);
-        sibling.observe(Revision(self.newest_seen.load(Ordering::Relaxed)));
-        sibling
+    pub(crate) fn fork(&self) -> Self {
+        let fork = Self::new(environment::random_client_id(), 1);
+        fork.observe(Revision(self.newest_seen.load(Ordering::Relaxed)));
+        fork
     }
 
     /// The current client ID.
@@ -141,20 +141,20 @@ impl Identity {
     }
 
     /// Allocates a request ID for a new write.
-    pub(crate) fn name_write(self: &Arc<Self>) -> Name {
+    pub(crate) fn next_request_id(self: &Arc<Self>) -> RequestIdGuard {
         let (client, sequence) = self.sequence.lock().next();
-        Name {
+        RequestIdGuard {
             identity: Arc::clone(self),
             wire: v1::RequestId {
                 client: client.0,
                 sequence,
-                first_tried: self.stamp(),
+                first_tried: self.timestamp(),
             },
         }
     }
 
     /// The timestamp for a first attempt made now.
-    pub(crate) fn stamp(&self) -> u64 {
+    pub(crate) fn timestamp(&self) -> u64 {
         let seen = self.newest_seen.load(Ordering::Relaxed);
         environment::wall_clock().0.max(seen)
     }
@@ -169,10 +169,10 @@ impl Identity {
 }
 
 /// Converts a request ID from its wire form.
-pub(crate) fn request_id(name: &v1::RequestId) -> RequestId {
+pub(crate) fn request_id(wire: &v1::RequestId) -> RequestId {
     RequestId {
-        client: ClientId(name.client),
-        sequence: name.sequence,
+        client: ClientId(wire.client),
+        sequence: wire.sequence,
     }
 }
 
@@ -181,26 +181,26 @@ mod tests {
     use crate::request_ids::*;
 
     #[test]
-    fn names_count_up_and_stamps_follow_what_was_seen() {
+    fn sequence_increases_and_timestamps_follow_seen_revisions() {
         let identity = Arc::new(Identity::new(ClientId(7), 1));
-        let first = identity.name_write().wire();
+        let first = identity.next_request_id().wire();
         assert_eq!((first.client, first.sequence), (7, 1));
         let ahead = Revision(first.first_tried + 60_000_000);
         identity.observe(ahead);
         identity.observe(Revision(5));
-        let second = identity.name_write().wire();
+        let second = identity.next_request_id().wire();
         assert_eq!((second.client, second.sequence), (7, 2));
         assert_eq!(second.first_tried, ahead.0);
     }
 
     #[test]
-    fn a_write_on_its_way_never_falls_behind_the_window() {
+    fn in_flight_write_stays_in_the_dedup_window() {
         let identity = Arc::new(Identity::new(ClientId(7), 1));
-        let slow = identity.name_write();
+        let slow = identity.next_request_id();
         for _ in 1..SEQUENCE_SPREAD_MAX {
-            assert_eq!(identity.name_write().wire().client, 7);
+            assert_eq!(identity.next_request_id().wire().client, 7);
         }
-        let fresh = identity.name_write();
+        let fresh = identity.next_request_id();
         assert_ne!(fresh.wire().client, 7);
         assert_eq!(fresh.wire().sequence, 1);
         drop(slow);
@@ -213,17 +213,17 @@ mod tests {
     }
 
     #[test]
-    fn finished_writes_make_room_in_any_order() {
+    fn writes_can_finish_in_any_order() {
         let identity = Arc::new(Identity::new(ClientId(7), 100));
         for _ in 0..10 {
-            let mut names: Vec<_> = (0..SEQUENCE_SPREAD_MAX)
-                .map(|_| identity.name_write())
+            let mut ids: Vec<_> = (0..SEQUENCE_SPREAD_MAX)
+                .map(|_| identity.next_request_id())
                 .collect();
-            names.rotate_left(SEQUENCE_SPREAD_MAX / 3);
-            drop(names);
+            ids.rotate_left(SEQUENCE_SPREAD_MAX / 3);
+            drop(ids);
         }
         let expected = 100 + 10 * SEQUENCE_SPREAD_MAX as u64;
-        assert_eq!(identity.name_write().wire().sequence, expected);
+        assert_eq!(identity.next_request_id().wire().sequence, expected);
         assert_eq!(identity.client(), ClientId(7));
     }
 }

@@ -10,80 +10,91 @@ use quorate_types::{Effect, Reason};
 use tonic::Code;
 
 use crate::error::ServerError;
+use crate::error_priority::is_node_local_error;
 use crate::failure::Failure;
 use crate::limits::{BACKOFF_FIRST, BACKOFF_MAX, RENAMES_MAX, RETRY_AFTER_MAX};
-use crate::telling::is_one_nodes_view;
 
 /// What to do next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Next {
+pub(crate) enum RetryDecision {
     /// Retry after a pause.
     Retry {
         /// The pause, before jitter is applied.
         pause: Duration,
         /// The endpoint or its connection caused the failure, so avoid it for a while.
-        rest_endpoint: bool,
+        avoid_endpoint: bool,
     },
     /// The write was certainly not applied, and its request ID is too old or taken: resend with a
     /// new ID.
-    Rename,
+    ReassignId,
     /// Return the error to the caller.
     GiveUp,
 }
 
 /// The retry state of one request.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Course {
+pub(crate) struct RetryState {
     /// Attempts that failed.
     pub(crate) failures: u32,
     /// An attempt may have been applied, and no later response has ruled that out.
     pub(crate) maybe_applied: bool,
     /// How often the write got a new request ID.
-    pub(crate) renames: u32,
+    pub(crate) id_reassignments: u32,
 }
 
-impl Course {
+impl RetryState {
     /// Records a failed attempt and decides the next step. `untried` is whether an untried endpoint
-    /// remains. `own_name` is whether this client generated the request ID and may replace it (an
+    /// remains. `is_generated_id` is whether this client generated the request ID and may replace it (an
     /// ID from the caller may have been used before).
-    pub(crate) fn after(&mut self, failure: &Failure, untried: bool, own_name: bool) -> Next {
-        let next = self.decide(failure, untried, own_name);
+    pub(crate) fn on_failure(
+        &mut self,
+        failure: &Failure,
+        untried: bool,
+        is_generated_id: bool,
+    ) -> RetryDecision {
+        let next = self.decide(failure, untried, is_generated_id);
         self.failures += 1;
         match next {
-            Next::Rename => self.renames += 1,
-            Next::GiveUp if is_settled(failure) => self.maybe_applied = false,
-            Next::GiveUp | Next::Retry { .. } => {
+            RetryDecision::ReassignId => self.id_reassignments += 1,
+            RetryDecision::GiveUp if is_final_rejection(failure) => self.maybe_applied = false,
+            RetryDecision::GiveUp | RetryDecision::Retry { .. } => {
                 self.maybe_applied |= failure.effect() != Effect::None;
             }
         }
         next
     }
 
-    fn decide(&self, failure: &Failure, untried: bool, own_name: bool) -> Next {
+    fn decide(&self, failure: &Failure, untried: bool, is_generated_id: bool) -> RetryDecision {
         match failure {
-            Failure::NotSent { .. } | Failure::Lost { .. } => Next::Retry {
+            Failure::NotSent { .. } | Failure::Lost { .. } => RetryDecision::Retry {
                 pause: if untried {
                     Duration::ZERO
                 } else {
                     self.backoff()
                 },
-                rest_endpoint: true,
+                avoid_endpoint: true,
             },
-            Failure::Refused(error) if self.is_too_old_a_name(error, own_name) => Next::Rename,
-            // No attempt was applied: this one was rejected, and so was any earlier one.
-            Failure::Refused(_) if is_reused_id(failure) && self.may_rename(own_name) => {
-                Next::Rename
+            Failure::Refused(error) if self.is_expired_id(error, is_generated_id) => {
+                RetryDecision::ReassignId
             }
-            Failure::Refused(error) if is_passing(error) => Next::Retry {
+            // No attempt was applied: this one was rejected, and so was any earlier one.
+            Failure::Refused(_)
+                if is_reused_id(failure) && self.may_reassign_id(is_generated_id) =>
+            {
+                RetryDecision::ReassignId
+            }
+            Failure::Refused(error) if is_transient(error) => RetryDecision::Retry {
                 pause: self.pause_after(error, untried),
-                rest_endpoint: is_the_nodes_trouble(error),
+                avoid_endpoint: is_node_specific(error),
             },
             // The keyspace may just have been created through another node.
-            Failure::Refused(error) if untried && is_one_nodes_view(error) => Next::Retry {
-                pause: Duration::ZERO,
-                rest_endpoint: false,
-            },
-            Failure::Refused(_) => Next::GiveUp,
+            Failure::Refused(error) if untried && is_node_local_error(error) => {
+                RetryDecision::Retry {
+                    pause: Duration::ZERO,
+                    avoid_endpoint: false,
+                }
+            }
+            Failure::Refused(_) => RetryDecision::GiveUp,
         }
     }
 
@@ -92,18 +103,18 @@ impl Course {
     /// sent it once, and keeps its writes within the window (see `request_ids`). An effect of
     /// `none` is different: an outcome query closed the ID, and its caller was told that the write
     /// was not applied.
-    fn is_too_old_a_name(&self, error: &ServerError, own_name: bool) -> bool {
+    fn is_expired_id(&self, error: &ServerError, is_generated_id: bool) -> bool {
         error.reason == Some(Reason::BelowWindow)
             && error.fate.effect != Effect::None
-            && self.may_rename(own_name)
+            && self.may_reassign_id(is_generated_id)
     }
 
-    fn may_rename(&self, own_name: bool) -> bool {
-        own_name && !self.maybe_applied && self.renames < RENAMES_MAX
+    fn may_reassign_id(&self, is_generated_id: bool) -> bool {
+        is_generated_id && !self.maybe_applied && self.id_reassignments < RENAMES_MAX
     }
 
     fn pause_after(&self, error: &ServerError, untried: bool) -> Duration {
-        if is_the_nodes_trouble(error) && untried {
+        if is_node_specific(error) && untried {
             return Duration::ZERO;
         }
         let suggested = error.retry_after.unwrap_or_default();
@@ -132,7 +143,7 @@ pub(crate) fn is_reused_id(failure: &Failure) -> bool {
 }
 
 /// Whether a server error is transient.
-pub(crate) fn is_passing(error: &ServerError) -> bool {
+pub(crate) fn is_transient(error: &ServerError) -> bool {
     match error.reason {
         Some(
             Reason::NoLeader
@@ -191,7 +202,7 @@ pub(crate) fn is_passing(error: &ServerError) -> bool {
 
 /// Whether the range has recorded a final rejection of the request ID. If so, no attempt was or
 /// will be applied.
-fn is_settled(failure: &Failure) -> bool {
+fn is_final_rejection(failure: &Failure) -> bool {
     match failure {
         Failure::Refused(error) => {
             let decided = matches!(
@@ -205,7 +216,7 @@ fn is_settled(failure: &Failure) -> bool {
 }
 
 /// Whether the error is specific to this node, so that another node may succeed.
-fn is_the_nodes_trouble(error: &ServerError) -> bool {
+fn is_node_specific(error: &ServerError) -> bool {
     matches!(
         error.reason,
         Some(Reason::NodeStopping | Reason::ClockOffset)
@@ -242,18 +253,18 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_attempt_goes_elsewhere_at_once_and_then_backs_off() {
-        let mut course = Course::default();
-        let at_once = Next::Retry {
+    fn lost_attempt_fails_over_immediately_then_backs_off() {
+        let mut state = RetryState::default();
+        let at_once = RetryDecision::Retry {
             pause: Duration::ZERO,
-            rest_endpoint: true,
+            avoid_endpoint: true,
         };
-        assert_eq!(course.after(&lost(), true, true), at_once);
-        assert!(course.maybe_applied);
+        assert_eq!(state.on_failure(&lost(), true, true), at_once);
+        assert!(state.maybe_applied);
         let mut pauses = Vec::new();
         for _ in 0..12 {
-            match course.after(&lost(), false, true) {
-                Next::Retry { pause, .. } => pauses.push(pause),
+            match state.on_failure(&lost(), false, true) {
+                RetryDecision::Retry { pause, .. } => pauses.push(pause),
                 other => panic!("{other:?}"),
             }
         }
@@ -263,59 +274,73 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_never_made_changes_nothing() {
-        let mut course = Course::default();
+    fn unsent_attempt_has_no_effect() {
+        let mut state = RetryState::default();
         let not_sent = Failure::NotSent {
             problem: "refused".to_owned(),
         };
-        course.after(&not_sent, true, true);
-        assert!(!course.maybe_applied);
+        state.on_failure(&not_sent, true, true);
+        assert!(!state.maybe_applied);
     }
 
     #[test]
-    fn only_a_write_surely_not_done_takes_a_new_name() {
+    fn only_an_unapplied_write_gets_a_new_id() {
         let below = refusal(Reason::BelowWindow, Effect::Unknown);
-        let mut stubborn = Course::default();
+        let mut repeated = RetryState::default();
         for _ in 0..RENAMES_MAX {
-            assert_eq!(stubborn.after(&below, true, true), Next::Rename);
-            assert!(!stubborn.maybe_applied);
+            assert_eq!(
+                repeated.on_failure(&below, true, true),
+                RetryDecision::ReassignId
+            );
+            assert!(!repeated.maybe_applied);
         }
-        assert_eq!(stubborn.after(&below, true, true), Next::GiveUp);
+        assert_eq!(
+            repeated.on_failure(&below, true, true),
+            RetryDecision::GiveUp
+        );
 
-        let mut brought = Course::default();
-        assert_eq!(brought.after(&below, true, false), Next::GiveUp);
+        let mut caller_id = RetryState::default();
+        assert_eq!(
+            caller_id.on_failure(&below, true, false),
+            RetryDecision::GiveUp
+        );
         assert!(
-            brought.maybe_applied,
+            caller_id.maybe_applied,
             "the caller may have used its request ID before"
         );
 
-        let mut after_loss = Course::default();
-        after_loss.after(&lost(), true, true);
-        assert_eq!(after_loss.after(&below, true, true), Next::GiveUp);
+        let mut after_loss = RetryState::default();
+        after_loss.on_failure(&lost(), true, true);
+        assert_eq!(
+            after_loss.on_failure(&below, true, true),
+            RetryDecision::GiveUp
+        );
         assert!(after_loss.maybe_applied);
     }
 
     #[test]
-    fn a_closed_name_is_not_taken_up_again() {
+    fn closed_request_id_is_not_retried() {
         let closed = refusal(Reason::BelowWindow, Effect::None);
-        let mut course = Course::default();
-        course.after(&lost(), true, true);
-        assert_eq!(course.after(&closed, true, true), Next::GiveUp);
-        assert!(!course.maybe_applied, "closed means never applied");
+        let mut state = RetryState::default();
+        state.on_failure(&lost(), true, true);
+        assert_eq!(state.on_failure(&closed, true, true), RetryDecision::GiveUp);
+        assert!(!state.maybe_applied, "closed means never applied");
     }
 
     #[test]
-    fn doubt_ends_with_a_decision_of_the_range_and_nothing_less() {
-        for (reason, doubt) in [(Reason::CompareFailed, false), (Reason::ValueTooLong, true)] {
-            let mut course = Course::default();
-            course.after(&lost(), true, true);
-            course.after(&refusal(reason, Effect::None), true, true);
-            assert_eq!(course.maybe_applied, doubt, "{reason}");
+    fn only_a_final_rejection_clears_an_unknown_effect() {
+        for (reason, maybe_applied) in
+            [(Reason::CompareFailed, false), (Reason::ValueTooLong, true)]
+        {
+            let mut state = RetryState::default();
+            state.on_failure(&lost(), true, true);
+            state.on_failure(&refusal(reason, Effect::None), true, true);
+            assert_eq!(state.maybe_applied, maybe_applied, "{reason}");
         }
     }
 
     #[test]
-    fn suggestions_are_followed_within_bounds() {
+    fn retry_after_is_followed_within_bounds() {
         let with_hint = |reason, hint| match refusal(reason, Effect::None) {
             Failure::Refused(mut error) => {
                 error.retry_after = Some(hint);
@@ -323,8 +348,9 @@ mod tests {
             }
             other => other,
         };
-        let pause = |failure: &Failure| match Course::default().after(failure, true, true) {
-            Next::Retry { pause, .. } => pause,
+        let pause = |failure: &Failure| match RetryState::default().on_failure(failure, true, true)
+        {
+            RetryDecision::Retry { pause, .. } => pause,
             other => panic!("{other:?}"),
         };
         let hint = Duration::from_millis(700);
@@ -337,33 +363,39 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_pass_is_told_at_once() {
+    fn permanent_errors_are_not_retried() {
         for reason in [Reason::KeyTooLong, Reason::LevelNotServed, Reason::DataLoss] {
-            let next = Course::default().after(&refusal(reason, Effect::None), true, true);
-            assert_eq!(next, Next::GiveUp, "{reason}");
+            let next = RetryState::default().on_failure(&refusal(reason, Effect::None), true, true);
+            assert_eq!(next, RetryDecision::GiveUp, "{reason}");
         }
     }
 
     #[test]
-    fn a_keyspace_that_one_node_does_not_know_is_asked_for_elsewhere() {
+    fn unknown_keyspace_is_retried_on_other_nodes() {
         let missing = refusal(Reason::KeyspaceNotFound, Effect::None);
-        let elsewhere = Next::Retry {
+        let elsewhere = RetryDecision::Retry {
             pause: Duration::ZERO,
-            rest_endpoint: false,
+            avoid_endpoint: false,
         };
-        let mut course = Course::default();
-        assert_eq!(course.after(&missing, true, true), elsewhere);
-        assert_eq!(course.after(&missing, false, true), Next::GiveUp);
-        assert!(!course.maybe_applied);
+        let mut state = RetryState::default();
+        assert_eq!(state.on_failure(&missing, true, true), elsewhere);
+        assert_eq!(
+            state.on_failure(&missing, false, true),
+            RetryDecision::GiveUp
+        );
+        assert!(!state.maybe_applied);
     }
 
     #[test]
-    fn a_stopping_node_is_left_at_once() {
-        let next =
-            Course::default().after(&refusal(Reason::NodeStopping, Effect::None), true, true);
-        let expected = Next::Retry {
+    fn stopping_node_causes_immediate_failover() {
+        let next = RetryState::default().on_failure(
+            &refusal(Reason::NodeStopping, Effect::None),
+            true,
+            true,
+        );
+        let expected = RetryDecision::Retry {
             pause: Duration::ZERO,
-            rest_endpoint: true,
+            avoid_endpoint: true,
         };
         assert_eq!(next, expected);
     }

@@ -5,12 +5,12 @@ use futures::stream::{self, Stream, StreamExt, TryStreamExt};
 use quorate_proto::v1;
 use quorate_types::Revision;
 
-use crate::answer::{Entry, ScanPage};
-use crate::attempts::Call;
+use crate::attempts::CallOptions;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::options::ScanOptions;
 use crate::request::{Request, Response};
+use crate::response::{Entry, ScanPage};
 
 impl Client {
     /// Reads one page of a scan.
@@ -47,8 +47,11 @@ impl Client {
             consistency: options.read.consistency()?,
             snapshot_with: others,
         });
-        match self.run(request, Call::read(options.read.timeout)).await? {
-            Response::Scan(answer) => Ok(answer.into()),
+        match self
+            .run(request, CallOptions::read(options.read.timeout))
+            .await?
+        {
+            Response::Scan(response) => Ok(response.into()),
             _ => Err(ClientError::malformed("a scan response")),
         }
     }

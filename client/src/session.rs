@@ -4,11 +4,11 @@
 use bytes::Bytes;
 use quorate_types::{Ladder, Level};
 
-use crate::answer::{CasOutcome, Deleted, Got, Receipt, Written};
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::operation::Expect;
 use crate::options::{ReadOptions, WriteOptions};
+use crate::response::{CasOutcome, Deleted, Got, Receipt, Written};
 
 /// The token with which a session begins: nothing seen yet.
 pub const SESSION_BEGIN: Bytes = Bytes::from_static(&[0]);

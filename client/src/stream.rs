@@ -15,16 +15,16 @@ use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
-use crate::carrier::Carrier;
+use crate::auth_channel::AuthChannel;
 use crate::failure::Failure;
 use crate::limits::{ATTEMPT_GRACE, PIPELINE_IN_FLIGHT_MAX};
 use crate::request::{Request, Response};
 
-type Answer = Result<Response, Failure>;
+type CallResult = Result<Response, Failure>;
 
 /// A stream, open or opening. Ends when dropped.
 #[derive(Debug)]
-pub(crate) struct Lane {
+pub(crate) struct PipelineStream {
     outgoing: mpsc::Sender<v1::PipelineRequest>,
     callers: Arc<Callers>,
     reader: JoinHandle<()>,
@@ -37,45 +37,45 @@ struct Callers(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     next_id: u64,
-    waiting: HashMap<u64, oneshot::Sender<Answer>>,
+    waiting: HashMap<u64, oneshot::Sender<CallResult>>,
     /// The stream has ended and accepts no more callers.
     ended: bool,
 }
 
 /// A caller's registration. It is removed on drop, so that a late response is discarded.
-struct Place<'a> {
+struct Registration<'a> {
     callers: &'a Callers,
     id: u64,
 }
 
-impl Drop for Place<'_> {
+impl Drop for Registration<'_> {
     fn drop(&mut self) {
         self.callers.0.lock().waiting.remove(&self.id);
     }
 }
 
 impl Callers {
-    fn join(&self) -> Result<(Place<'_>, oneshot::Receiver<Answer>), Failure> {
+    fn register(&self) -> Result<(Registration<'_>, oneshot::Receiver<CallResult>), Failure> {
         let mut state = self.0.lock();
         if state.ended {
             return Err(ended_before_sending());
         }
-        let (caller, answer) = oneshot::channel();
+        let (caller, result) = oneshot::channel();
         state.next_id += 1;
         let id = state.next_id;
         state.waiting.insert(id, caller);
-        Ok((Place { callers: self, id }, answer))
+        Ok((Registration { callers: self, id }, result))
     }
 
-    fn answer(&self, id: u64, answer: Answer) {
+    fn complete(&self, id: u64, result: CallResult) {
         let caller = self.0.lock().waiting.remove(&id);
         if let Some(caller) = caller {
             // Sending fails only if the caller has just gone away.
-            let _ = caller.send(answer);
+            let _ = caller.send(result);
         }
     }
 
-    fn end(&self, failure: &Failure) {
+    fn fail_all(&self, failure: &Failure) {
         let waiting = {
             let mut state = self.0.lock();
             state.ended = true;
@@ -87,9 +87,9 @@ impl Callers {
     }
 }
 
-impl Lane {
+impl PipelineStream {
     /// Begins to open a stream; requests may be sent at once.
-    pub(crate) fn open(kv: KvClient<Carrier>) -> Self {
+    pub(crate) fn open(kv: KvClient<AuthChannel>) -> Self {
         let (outgoing, requests) = mpsc::channel(PIPELINE_IN_FLIGHT_MAX);
         let callers = Arc::new(Callers::default());
         let reader = tokio::spawn(run(kv, requests, Arc::clone(&callers)));
@@ -106,10 +106,10 @@ impl Lane {
     }
 
     /// Sends the request and waits up to `timeout` for its response.
-    pub(crate) async fn call(&self, request: Request, timeout: Duration) -> Answer {
-        let (place, answer) = self.callers.join()?;
+    pub(crate) async fn call(&self, request: Request, timeout: Duration) -> CallResult {
+        let (registration, result) = self.callers.register()?;
         let message = v1::PipelineRequest {
-            id: place.id,
+            id: registration.id,
             request: Some(request),
             timeout_ms: u32::try_from(timeout.as_millis())
                 .unwrap_or(u32::MAX)
@@ -119,10 +119,10 @@ impl Lane {
             if self.outgoing.send(message).await.is_err() {
                 return Err(ended_before_sending());
             }
-            answer.await.unwrap_or_else(|_| Err(ended()))
+            result.await.unwrap_or_else(|_| Err(ended()))
         };
         match tokio::time::timeout(timeout + ATTEMPT_GRACE, exchange).await {
-            Ok(answer) => answer,
+            Ok(result) => result,
             Err(_) => Err(Failure::Lost {
                 problem: format!("no response within {timeout:?}"),
                 timed_out: true,
@@ -131,7 +131,7 @@ impl Lane {
     }
 }
 
-impl Drop for Lane {
+impl Drop for PipelineStream {
     fn drop(&mut self) {
         self.reader.abort();
     }
@@ -139,11 +139,11 @@ impl Drop for Lane {
 
 /// Opens the stream and dispatches responses until it ends.
 async fn run(
-    mut kv: KvClient<Carrier>,
+    mut kv: KvClient<AuthChannel>,
     requests: mpsc::Receiver<v1::PipelineRequest>,
     callers: Arc<Callers>,
 ) {
-    let mut answers = match kv.pipeline(ReceiverStream::new(requests)).await {
+    let mut responses = match kv.pipeline(ReceiverStream::new(requests)).await {
         Ok(response) => response.into_inner(),
         // If the caller may not open the stream, none of its requests was executed.
         Err(status)
@@ -152,20 +152,20 @@ async fn run(
                 Code::Unauthenticated | Code::PermissionDenied
             ) =>
         {
-            return callers.end(&Failure::from_status(&status));
+            return callers.fail_all(&Failure::from_status(&status));
         }
-        Err(status) => return callers.end(&stream_failure(&status)),
+        Err(status) => return callers.fail_all(&stream_failure(&status)),
     };
     loop {
-        match answers.message().await {
-            Ok(Some(message)) => callers.answer(message.id, read(message.response)),
-            Ok(None) => return callers.end(&ended()),
-            Err(status) => return callers.end(&stream_failure(&status)),
+        match responses.message().await {
+            Ok(Some(message)) => callers.complete(message.id, decode_response(message.response)),
+            Ok(None) => return callers.fail_all(&ended()),
+            Err(status) => return callers.fail_all(&stream_failure(&status)),
         }
     }
 }
 
-fn read(response: Option<Response>) -> Answer {
+fn decode_response(response: Option<Response>) -> CallResult {
     match response {
         Some(Response::Error(error)) => Err(Failure::from_wire(error)),
         Some(response) => Ok(response),

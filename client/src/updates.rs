@@ -7,12 +7,12 @@ use bytes::Bytes;
 use quorate_proto::{changes, v1};
 use quorate_types::{Ack, FieldError, Ladder, Level, Rung};
 
-use crate::answer::{Entry, Updated, Written};
-use crate::attempts::Call;
+use crate::attempts::CallOptions;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::options::{ReadOptions, WriteOptions};
 use crate::request::{Request, Response};
+use crate::response::{Entry, Updated, Written};
 use crate::typed::Change;
 
 impl Client {
@@ -39,8 +39,8 @@ impl Client {
             context: options.context.clone(),
             request_id: None,
         });
-        match self.run(request, Call::write(&options)).await? {
-            Response::Update(answer) => Ok(answer.into()),
+        match self.run(request, CallOptions::write(&options)).await? {
+            Response::Update(response) => Ok(response.into()),
             _ => Err(ClientError::malformed("an update response")),
         }
     }

@@ -15,22 +15,22 @@ use quorate_types::{FieldError, RangeId, Revision};
 use tokio::time::Instant;
 use tonic::Streaming;
 
-use crate::answer::Entry;
 use crate::client::Client;
 use crate::endpoints::Visited;
 use crate::environment;
 use crate::error::{ClientError, Fate, LostError};
+use crate::error_priority::{BestFailure, is_node_local_error};
 use crate::failure::Failure;
 use crate::limits::{BACKOFF_FIRST, BACKOFF_MAX, RETRY_AFTER_MAX};
 use crate::liveness::Liveness;
-use crate::retry::is_passing;
-use crate::telling::{Telling, is_one_nodes_view};
+use crate::response::Entry;
+use crate::retry::is_transient;
 use crate::typed::{TypedValue, typed_value};
 
 /// Default interval between a server's progress notifications.
 pub const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
 /// Another endpoint is tried after a stream is silent for three progress intervals plus this time.
-const SILENCE_GRACE: Duration = Duration::from_secs(5);
+const IDLE_GRACE: Duration = Duration::from_secs(5);
 
 /// Options for a watch.
 #[derive(Clone, Debug, Default)]
@@ -91,9 +91,9 @@ impl WatchOptions {
         }
     }
 
-    fn silence_max(&self) -> Duration {
+    fn idle_timeout(&self) -> Duration {
         let interval = self.progress_interval.unwrap_or(PROGRESS_INTERVAL_DEFAULT);
-        interval.saturating_mul(3).saturating_add(SILENCE_GRACE)
+        interval.saturating_mul(3).saturating_add(IDLE_GRACE)
     }
 }
 
@@ -177,29 +177,29 @@ pub struct Watch {
     stream: Option<Streaming<v1::WatchResponse>>,
     /// The endpoint of the stream.
     index: usize,
-    waiting: VecDeque<WatchEvent>,
+    buffered: VecDeque<WatchEvent>,
     complete: Revision,
-    trying: Trying,
+    reconnect: Reconnect,
 }
 
 /// The retry state while looking for a server.
 #[derive(Debug)]
-struct Trying {
+struct Reconnect {
     /// When the wait for the next message began.
     since: Instant,
     visited: Visited,
     attempts: u32,
     /// The failure to report if no server responds.
-    telling: Telling,
+    best_failure: BestFailure,
 }
 
-impl Trying {
+impl Reconnect {
     fn begin() -> Self {
         Self {
             since: Instant::now(),
             visited: Visited::default(),
             attempts: 0,
-            telling: Telling::default(),
+            best_failure: BestFailure::default(),
         }
     }
 
@@ -232,9 +232,9 @@ impl Client {
             options,
             stream: None,
             index: 0,
-            waiting: VecDeque::new(),
+            buffered: VecDeque::new(),
             complete: Revision::ZERO,
-            trying: Trying::begin(),
+            reconnect: Reconnect::begin(),
         };
         if watch
             .options
@@ -245,8 +245,8 @@ impl Client {
             return Err(FieldError::new("progress_interval", problem).into());
         }
         // The first message has the positions, and no events.
-        let patience = self.timeout();
-        watch.message(Some(patience)).await?;
+        let timeout = self.timeout();
+        watch.next_message(Some(timeout)).await?;
         Ok(watch)
     }
 }
@@ -260,16 +260,16 @@ impl Watch {
     /// An error ends the watch; transient errors are retried. `REVISION_COLLECTED` means that the
     /// watch was disconnected for longer than history is retained.
     pub async fn next_batch(&mut self) -> Result<WatchBatch, ClientError> {
-        if !self.waiting.is_empty() {
+        if !self.buffered.is_empty() {
             return Ok(WatchBatch {
-                events: std::mem::take(&mut self.waiting).into(),
+                events: std::mem::take(&mut self.buffered).into(),
                 complete: self.complete,
                 settled: Vec::new(),
                 skipped: 0,
             });
         }
-        let patience = self.options.patience;
-        self.message(patience).await
+        let timeout = self.options.patience;
+        self.next_message(timeout).await
     }
 
     /// Returns the next event. Only [`Watch::next_batch`] reports settled and skipped tentative
@@ -280,11 +280,11 @@ impl Watch {
     /// As [`Watch::next_batch`].
     pub async fn next(&mut self) -> Result<WatchEvent, ClientError> {
         loop {
-            if let Some(event) = self.waiting.pop_front() {
+            if let Some(event) = self.buffered.pop_front() {
                 return Ok(event);
             }
-            let patience = self.options.patience;
-            self.waiting = self.message(patience).await?.events.into();
+            let timeout = self.options.patience;
+            self.buffered = self.next_message(timeout).await?.events.into();
         }
     }
 
@@ -309,62 +309,63 @@ impl Watch {
     }
 
     /// Receives the next message, from any endpoint.
-    async fn message(&mut self, patience: Option<Duration>) -> Result<WatchBatch, ClientError> {
-        self.trying = Trying::begin();
+    async fn next_message(&mut self, timeout: Option<Duration>) -> Result<WatchBatch, ClientError> {
+        self.reconnect = Reconnect::begin();
         loop {
-            let failure = match self.attempt(patience).await {
-                Ok(message) => return Ok(self.take(message)),
+            let failure = match self.attempt(timeout).await {
+                Ok(message) => return Ok(self.on_message(message)),
                 Err(failure) => failure,
             };
             self.stream = None;
-            self.trying.attempts += 1;
-            self.trying.telling.note(&failure);
+            self.reconnect.attempts += 1;
+            self.reconnect.best_failure.record(&failure);
             let endpoints = &self.client.shared.endpoints;
-            self.trying.visited.add(self.index);
-            let untried = self.trying.visited.leaves_any_of(endpoints.len());
+            self.reconnect.visited.add(self.index);
+            let untried = self.reconnect.visited.has_unvisited(endpoints.len());
             let pause = match &failure {
-                Failure::Refused(error) if untried && is_one_nodes_view(error) => Duration::ZERO,
-                Failure::Refused(error) if !is_passing(error) => {
+                Failure::Refused(error) if untried && is_node_local_error(error) => Duration::ZERO,
+                Failure::Refused(error) if !is_transient(error) => {
                     return Err(ClientError::Server(error.clone()));
                 }
-                Failure::Refused(error) => error.retry_after.unwrap_or(self.trying.pause()),
-                Failure::NotSent { .. } | Failure::Lost { .. } => self.trying.pause(),
+                Failure::Refused(error) => error.retry_after.unwrap_or(self.reconnect.pause()),
+                Failure::NotSent { .. } | Failure::Lost { .. } => self.reconnect.pause(),
             };
             if !pause.is_zero() {
-                endpoints.rest(self.index);
+                endpoints.mark_unhealthy(self.index);
             }
             if !untried {
-                self.trying.visited = Visited::default();
-                if self.trying.telling.is_one_nodes_view() {
-                    return Err(self.given_up(failure, self.trying.since.elapsed()));
+                self.reconnect.visited = Visited::default();
+                if self.reconnect.best_failure.is_node_local_error() {
+                    return Err(self.final_error(failure, self.reconnect.since.elapsed()));
                 }
             }
             let pause = environment::jittered(pause.min(RETRY_AFTER_MAX));
-            let waited = self.trying.since.elapsed();
-            if patience.is_some_and(|patience| waited + pause >= patience) {
-                return Err(self.given_up(failure, waited));
+            let waited = self.reconnect.since.elapsed();
+            if timeout.is_some_and(|timeout| waited + pause >= timeout) {
+                return Err(self.final_error(failure, waited));
             }
             // After the first failure, try another endpoint without a pause.
-            if !untried || self.trying.attempts > 1 {
+            if !untried || self.reconnect.attempts > 1 {
                 tokio::time::sleep(pause).await;
             }
         }
     }
 
-    async fn attempt(&mut self, patience: Option<Duration>) -> Result<v1::WatchResponse, Failure> {
-        let left = patience.map(|patience| patience.saturating_sub(self.trying.since.elapsed()));
-        let silence_max = self.options.silence_max();
-        let time = left.map_or(silence_max, |left| left.min(silence_max));
+    async fn attempt(&mut self, timeout: Option<Duration>) -> Result<v1::WatchResponse, Failure> {
+        let remaining =
+            timeout.map(|timeout| timeout.saturating_sub(self.reconnect.since.elapsed()));
+        let idle_timeout = self.options.idle_timeout();
+        let wait_max = remaining.map_or(idle_timeout, |remaining| remaining.min(idle_timeout));
         let silent = |_| Failure::Lost {
-            problem: format!("no message within {time:?}"),
+            problem: format!("no message within {wait_max:?}"),
             timed_out: true,
         };
         let shared = self.client.shared.clone();
         let is_opening = self.stream.is_none();
         if is_opening {
-            self.index = shared.endpoints.pick(None, self.trying.visited);
+            self.index = shared.endpoints.pick(None, self.reconnect.visited);
         }
-        let liveness = Liveness::new(&shared, self.index, self.trying.visited, time);
+        let liveness = Liveness::new(&shared, self.index, self.reconnect.visited, wait_max);
         let next = async {
             let stream = match &mut self.stream {
                 Some(stream) => stream,
@@ -385,7 +386,7 @@ impl Watch {
                 Err(status) => Err(Failure::from_status(&status)),
             }
         };
-        let next = async { tokio::time::timeout(time, next).await.map_err(silent)? };
+        let next = async { tokio::time::timeout(wait_max, next).await.map_err(silent)? };
         // On an open stream silence is normal; HTTP/2 keep-alives detect a frozen endpoint there.
         if is_opening {
             liveness.monitor(next).await
@@ -413,8 +414,8 @@ impl Watch {
         }
     }
 
-    fn take(&mut self, message: v1::WatchResponse) -> WatchBatch {
-        self.client.shared.endpoints.is_well(self.index);
+    fn on_message(&mut self, message: v1::WatchResponse) -> WatchBatch {
+        self.client.shared.endpoints.mark_healthy(self.index);
         for position in message.positions {
             self.positions.insert(position.range, position);
         }
@@ -427,8 +428,8 @@ impl Watch {
         }
     }
 
-    fn given_up(&mut self, failure: Failure, waited: Duration) -> ClientError {
-        let failure = self.trying.telling.take().unwrap_or(failure);
+    fn final_error(&mut self, failure: Failure, waited: Duration) -> ClientError {
+        let failure = self.reconnect.best_failure.take().unwrap_or(failure);
         if let Failure::Refused(error) = failure {
             return ClientError::Server(error);
         }
@@ -438,7 +439,7 @@ impl Watch {
             problem: failure.problem(),
             endpoints: self.client.shared.endpoints.addresses(),
             fate: Fate {
-                attempts: self.trying.attempts,
+                attempts: self.reconnect.attempts,
                 ..Fate::UNTOUCHED
             },
         }))

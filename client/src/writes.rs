@@ -4,14 +4,16 @@ use bytes::Bytes;
 use quorate_proto::v1;
 use quorate_types::Revision;
 
-use crate::answer::{BatchDone, CasOutcome, Deleted, OperationDone, TxnOutcome, Written, receipt};
-use crate::attempts::Call;
+use crate::attempts::CallOptions;
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::failure::error_from_wire;
 use crate::operation::{Expect, Operation, Txn, operations_into_wire, ttl_millis};
 use crate::options::WriteOptions;
 use crate::request::{Request, Response};
+use crate::response::{
+    BatchDone, CasOutcome, Deleted, OperationDone, TxnOutcome, Written, receipt,
+};
 
 impl Client {
     /// Writes a key at the keyspace's default level.
@@ -49,8 +51,8 @@ impl Client {
             context: options.context.clone(),
             lease: options.lease.map_or(0, |id| id.0),
         });
-        match self.run(request, Call::write(&options)).await? {
-            Response::Put(answer) => Ok(answer.into()),
+        match self.run(request, CallOptions::write(&options)).await? {
+            Response::Put(response) => Ok(response.into()),
             _ => Err(ClientError::malformed("a put response")),
         }
     }
@@ -100,10 +102,10 @@ impl Client {
         options: &WriteOptions,
     ) -> Result<Deleted, ClientError> {
         match self
-            .run(Request::Delete(request), Call::write(options))
+            .run(Request::Delete(request), CallOptions::write(options))
             .await?
         {
-            Response::Delete(answer) => Ok(answer.into()),
+            Response::Delete(response) => Ok(response.into()),
             _ => Err(ClientError::malformed("a delete response")),
         }
     }
@@ -144,8 +146,8 @@ impl Client {
             request_id: None,
             lease: options.lease.map_or(0, |id| id.0),
         });
-        match self.run(request, Call::write(&options)).await? {
-            Response::CompareAndSet(answer) => Ok(answer.into()),
+        match self.run(request, CallOptions::write(&options)).await? {
+            Response::CompareAndSet(response) => Ok(response.into()),
             _ => Err(ClientError::malformed("a compare-and-set response")),
         }
     }
@@ -170,8 +172,8 @@ impl Client {
             consistency: options.consistency()?,
             request_id: None,
         });
-        match self.run(request, Call::write(&options)).await? {
-            Response::Txn(answer) => Ok(answer.into()),
+        match self.run(request, CallOptions::write(&options)).await? {
+            Response::Txn(response) => Ok(response.into()),
             _ => Err(ClientError::malformed("a transaction response")),
         }
     }
@@ -202,10 +204,10 @@ impl Client {
             consistency: options.consistency()?,
             request_id: None,
         });
-        match self.run(request, Call::write(&options)).await? {
-            Response::Batch(answer) => Ok(BatchDone {
-                results: answer.results.into_iter().map(operation_done).collect(),
-                receipt: receipt(answer.receipt),
+        match self.run(request, CallOptions::write(&options)).await? {
+            Response::Batch(response) => Ok(BatchDone {
+                results: response.results.into_iter().map(operation_done).collect(),
+                receipt: receipt(response.receipt),
             }),
             _ => Err(ClientError::malformed("a batch response")),
         }

@@ -4,9 +4,10 @@
 //! node works from a cached copy. No I/O.
 
 pub mod access;
+pub mod colocation;
 pub mod eviction;
+pub mod history_retention;
 pub mod indexes;
-pub mod kept_history;
 pub mod links;
 pub mod merges;
 pub mod moves;
@@ -15,7 +16,6 @@ pub mod regions;
 pub mod replica_ids;
 pub mod restores;
 pub mod splits;
-pub mod together;
 pub mod version;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -32,7 +32,7 @@ use quorate_types::{
 use crate::catalog::access::view::AccessView;
 use crate::catalog::indexes::IndexView;
 use crate::catalog::regions::Geography;
-use crate::catalog::replica_ids::{incarnation_in, replica_in};
+use crate::catalog::replica_ids::{new_keyspace_incarnation, replica_id_in};
 use crate::catalog::restores::Restore;
 use crate::catalog::splits::Lineage;
 
@@ -67,10 +67,10 @@ pub enum CatalogError {
     #[error("keyspace {0:?} does not exist")]
     KeyspaceMissing(String),
     /// More replicas than nodes.
-    #[error("{wanted} replicas requested, but only {nodes} nodes are available")]
+    #[error("{requested} replicas requested, but only {nodes} nodes are available")]
     TooFewNodes {
         /// The replication factor.
-        wanted: u8,
+        requested: u8,
         /// The number of nodes that accept ranges.
         nodes: usize,
     },
@@ -81,20 +81,20 @@ pub enum CatalogError {
     #[error("{0}")]
     Refused(String),
     /// The change is not allowed because of one request field.
-    #[error("{why}")]
+    #[error("{reason}")]
     Field {
         /// The field's name on the wire.
         field: &'static str,
         /// Why the field was rejected.
-        why: String,
+        reason: String,
     },
 }
 
 impl CatalogError {
     /// Attributes a `Refused` error to a request field. Other errors are unchanged.
-    pub fn of_field(field: &'static str) -> impl Fn(CatalogError) -> CatalogError {
+    pub fn for_field(field: &'static str) -> impl Fn(CatalogError) -> CatalogError {
         move |error| match error {
-            CatalogError::Refused(why) => CatalogError::Field { field, why },
+            CatalogError::Refused(reason) => CatalogError::Field { field, reason },
             other => other,
         }
     }
@@ -114,7 +114,7 @@ pub struct KeyspaceView {
     /// Whether its ranges are split automatically, manually or never.
     pub splitting: Splitting,
     /// Keys that are equal up to this separator stay in one range. Empty if unset.
-    pub together: String,
+    pub colocation_separator: String,
     /// Its secondary indexes.
     pub indexes: Vec<IndexView>,
     /// The oldest keys are evicted while keys and values exceed this size. 0 disables eviction.
@@ -128,7 +128,7 @@ pub struct KeyspaceView {
     /// Its ranges in the order of their intervals (and buckets).
     pub ranges: Vec<RangeView>,
     /// Ranges that do not serve requests: they wait for a parent to end, or have ended.
-    pub aside: Vec<RangeView>,
+    pub inactive_ranges: Vec<RangeView>,
 }
 
 /// A range and its replicas.
@@ -143,7 +143,7 @@ pub struct RangeView {
     /// The bucket, in hash-partitioned keyspaces.
     pub bucket: u32,
     /// The replica IDs of the group's initial members: see [`CatalogView::replica_id`].
-    pub founders: Vec<u64>,
+    pub initial_replica_ids: Vec<u64>,
     /// The state of replica moves between nodes.
     pub moves: wire::RangeMoves,
     /// The range's ancestors, and any split or merge in progress.
@@ -203,19 +203,19 @@ impl CatalogView {
             let options = keyspace.options.clone().unwrap_or_default();
             let options = from_wire(&options, KeyspaceOptions::default())?;
             keyspaces.push(KeyspaceView {
-                indexes: indexes::of_keyspace(keyspace, &options)?,
+                indexes: indexes::index_views(keyspace, &options)?,
                 evict_above_bytes: keyspace.evict_above_bytes,
-                geography: Geography::of(keyspace),
+                geography: Geography::from_keyspace(keyspace),
                 link: keyspace.link.clone(),
                 id: KeyspaceId(keyspace.id),
                 name: keyspace.name.clone(),
                 options,
                 incarnation: keyspace.incarnation,
                 splitting: keyspace.split.parse().unwrap_or_default(),
-                together: keyspace.together.clone(),
-                restore: restores::of_keyspace(&wire, keyspace.id),
+                colocation_separator: keyspace.together.clone(),
+                restore: restores::restore_record(&wire, keyspace.id),
                 ranges: Vec::new(),
-                aside: Vec::new(),
+                inactive_ranges: Vec::new(),
             });
         }
         let position: HashMap<u32, usize> = keyspaces
@@ -223,16 +223,16 @@ impl CatalogView {
             .enumerate()
             .map(|(i, k)| (k.id.0, i))
             .collect();
-        let begun = splits::begun_after(&wire, ended);
+        let started_successors = splits::started_successors(&wire, ended);
         for range in &wire.ranges {
             let Some(&i) = position.get(&range.keyspace) else {
                 continue;
             };
-            let lineage = Lineage::of(range);
-            let list = if lineage.serves(RangeId(range.id), &begun) {
+            let lineage = Lineage::from_range(range);
+            let list = if lineage.serves(RangeId(range.id), &started_successors) {
                 &mut keyspaces[i].ranges
             } else {
-                &mut keyspaces[i].aside
+                &mut keyspaces[i].inactive_ranges
             };
             list.push(RangeView {
                 id: RangeId(range.id),
@@ -242,7 +242,7 @@ impl CatalogView {
                 },
                 replicas: range.replicas.iter().copied().map(NodeId).collect(),
                 bucket: range.bucket,
-                founders: range.founders.clone(),
+                initial_replica_ids: range.founders.clone(),
                 moves: range.moves.clone().unwrap_or_default(),
                 lineage,
             });
@@ -334,8 +334,11 @@ impl CatalogView {
     pub fn range(&self, id: RangeId) -> Option<(&KeyspaceView, &RangeView)> {
         let (keyspace, range) = *self.by_range.get(&id)?;
         let keyspace = &self.keyspaces[keyspace];
-        let aside = || &keyspace.aside[range - keyspace.ranges.len()];
-        Some((keyspace, keyspace.ranges.get(range).unwrap_or_else(aside)))
+        let inactive_ranges = || &keyspace.inactive_ranges[range - keyspace.ranges.len()];
+        Some((
+            keyspace,
+            keyspace.ranges.get(range).unwrap_or_else(inactive_ranges),
+        ))
     }
 
     /// Whether a range exists and currently serves its keys.
@@ -380,12 +383,12 @@ impl CatalogView {
 
     /// The ring of all nodes.
     pub fn ring(&self) -> Ring {
-        self.ring_of(|_| true)
+        self.filtered_ring(|_| true)
     }
 
-    /// The ring of the nodes that are not removed and satisfy `takes`.
-    fn ring_of(&self, takes: impl Fn(&NodeView) -> bool) -> Ring {
-        let present = self.nodes.iter().filter(|n| !n.removed && takes(n));
+    /// The ring of the nodes that are not removed and satisfy `is_eligible`.
+    fn filtered_ring(&self, is_eligible: impl Fn(&NodeView) -> bool) -> Ring {
+        let present = self.nodes.iter().filter(|n| !n.removed && is_eligible(n));
         Ring::new(present.map(|n| RingNode {
             id: n.id,
             zone: n.zone.clone(),
@@ -397,7 +400,7 @@ impl CatalogView {
 impl KeyspaceView {
     /// All ranges, including those that do not serve yet or no longer serve.
     pub fn all_ranges(&self) -> impl Iterator<Item = &RangeView> {
-        self.ranges.iter().chain(&self.aside)
+        self.ranges.iter().chain(&self.inactive_ranges)
     }
 
     /// The range of a user key, and the encoded key.
@@ -471,22 +474,22 @@ pub(crate) fn with_ranges(
     if base.keyspaces.iter().any(|k| k.name == name) {
         return Err(CatalogError::KeyspaceExists(name.to_string()));
     }
-    let ring = CatalogView::new(base.clone())?.ring_of(|node| !node.draining);
+    let ring = CatalogView::new(base.clone())?.filtered_ring(|node| !node.draining);
     if ring.nodes().len() < usize::from(options.replication) {
         let nodes = ring.nodes().len();
         return Err(CatalogError::TooFewNodes {
-            wanted: options.replication,
+            requested: options.replication,
             nodes,
         });
     }
-    let mut next = advance(base);
+    let mut next = next_epoch(base);
     let id = KeyspaceId(next.next_keyspace);
     next.next_keyspace += 1;
     next.keyspaces.push(wire::CatalogKeyspace {
         id: id.0,
         name: name.to_string(),
         options: Some(to_wire(options)),
-        incarnation: incarnation_in(&next),
+        incarnation: new_keyspace_incarnation(&next),
         ..wire::CatalogKeyspace::default()
     });
     for (bucket, interval) in (0..options.partitioning.buckets())
@@ -505,7 +508,7 @@ pub(crate) fn with_ranges(
             founders: placement
                 .primaries
                 .iter()
-                .map(|node| replica_in(base, *node, 0))
+                .map(|node| replica_id_in(base, *node, 0))
                 .collect(),
             bucket: bucket.into(),
             ..wire::CatalogRange::default()
@@ -514,7 +517,7 @@ pub(crate) fn with_ranges(
     if next.ranges.len() > RANGES_MAX {
         return Err(CatalogError::TooManyRanges);
     }
-    regions::place_new(&mut next, name)?;
+    regions::place_new_keyspace(&mut next, name)?;
     Ok(next)
 }
 
@@ -525,28 +528,31 @@ pub fn with_options(
     name: &str,
     options: &KeyspaceOptions,
 ) -> Result<wire::Catalog, CatalogError> {
-    splits::fit(base, name, options)?;
-    let mut next = advance(base);
-    keyspace_in(&mut next, name)?.options = Some(to_wire(options));
+    splits::check_options_fit(base, name, options)?;
+    let mut next = next_epoch(base);
+    keyspace_mut(&mut next, name)?.options = Some(to_wire(options));
     Ok(next)
 }
 
 /// A keyspace of a catalog that is being changed.
-pub(crate) fn keyspace_in<'a>(
+pub(crate) fn keyspace_mut<'a>(
     next: &'a mut wire::Catalog,
     name: &str,
 ) -> Result<&'a mut wire::CatalogKeyspace, CatalogError> {
-    let keyspace = next.keyspaces.iter_mut().find(|known| known.name == name);
+    let keyspace = next
+        .keyspaces
+        .iter_mut()
+        .find(|existing| existing.name == name);
     keyspace.ok_or_else(|| CatalogError::KeyspaceMissing(name.to_owned()))
 }
 
 /// The next catalog, without a keyspace and its ranges.
 pub fn without_keyspace(base: &wire::Catalog, name: &str) -> Result<wire::Catalog, CatalogError> {
     if name == KEYSPACE_DEFAULT {
-        let why = format!("keyspace {KEYSPACE_DEFAULT:?} always exists and cannot be dropped");
-        return Err(CatalogError::Refused(why));
+        let reason = format!("keyspace {KEYSPACE_DEFAULT:?} always exists and cannot be dropped");
+        return Err(CatalogError::Refused(reason));
     }
-    let mut next = advance(base);
+    let mut next = next_epoch(base);
     let missing = || CatalogError::KeyspaceMissing(name.to_string());
     let found = base.keyspaces.iter().find(|k| k.name == name);
     let found = found.ok_or_else(missing)?;
@@ -559,7 +565,7 @@ pub fn without_keyspace(base: &wire::Catalog, name: &str) -> Result<wire::Catalo
 pub(crate) fn remove_keyspace(next: &mut wire::Catalog, id: u32) {
     next.keyspaces.retain(|k| k.id != id);
     next.ranges.retain(|r| r.keyspace != id);
-    restores::set(next, id, None);
+    restores::set_restore_record(next, id, None);
 }
 
 /// The next catalog, with `node` registered as given. `None` if it already is, or was removed.
@@ -567,11 +573,11 @@ pub fn with_node(base: &wire::Catalog, node: &wire::CatalogNode) -> Option<wire:
     if is_registered(base, node) {
         return None;
     }
-    let mut next = advance(base);
+    let mut next = next_epoch(base);
     match next.nodes.iter_mut().find(|n| n.id == node.id) {
         // A removed identity stays removed.
-        Some(known) if known.removed => return None,
-        Some(known) => *known = registered_as(known, node),
+        Some(existing) if existing.removed => return None,
+        Some(existing) => *existing = merge_registration(existing, node),
         None => next.nodes.push(node.clone()),
     }
     Some(next)
@@ -580,18 +586,18 @@ pub fn with_node(base: &wire::Catalog, node: &wire::CatalogNode) -> Option<wire:
 /// Whether a node is registered as given.
 pub fn is_registered(base: &wire::Catalog, node: &wire::CatalogNode) -> bool {
     let mut nodes = base.nodes.iter();
-    nodes.any(|known| known.id == node.id && *known == registered_as(known, node))
+    nodes.any(|existing| existing.id == node.id && *existing == merge_registration(existing, node))
 }
 
 /// Combines the fields that a node reports with those that operators set.
-fn registered_as(known: &wire::CatalogNode, node: &wire::CatalogNode) -> wire::CatalogNode {
+fn merge_registration(existing: &wire::CatalogNode, node: &wire::CatalogNode) -> wire::CatalogNode {
     wire::CatalogNode {
-        draining: known.draining,
+        draining: existing.draining,
         ..node.clone()
     }
 }
 
-/// The next catalog, where node `with` replaces node `old` in one range.
+/// The next catalog, where node `replacement` replaces node `old` in one range.
 ///
 /// # Errors
 /// [`CatalogError::Refused`] while the range is moving a replica, splitting or merging.
@@ -599,7 +605,7 @@ pub fn with_replica_replaced(
     base: &wire::Catalog,
     range: RangeId,
     old: NodeId,
-    with: NodeId,
+    replacement: NodeId,
 ) -> Result<wire::Catalog, CatalogError> {
     let view = CatalogView::new(base.clone())?;
     if let Some(current) = view.moves(range).current {
@@ -608,39 +614,39 @@ pub fn with_replica_replaced(
             current.from, current.to
         )));
     }
-    splits::stays(base, range)?;
-    let mut next = advance(base);
+    splits::check_not_changing(base, range)?;
+    let mut next = next_epoch(base);
     let mut is_new = false;
     let mut replace = |list: &mut Vec<u64>| {
         for member in list.iter_mut().filter(|m| **m == old.0) {
-            *member = with.0;
+            *member = replacement.0;
             is_new = true;
         }
     };
     if range == RangeId::META {
         replace(&mut next.meta_voters);
     }
-    for known in next.ranges.iter_mut().filter(|r| r.id == range.0) {
-        replace(&mut known.replicas);
+    for existing in next.ranges.iter_mut().filter(|r| r.id == range.0) {
+        replace(&mut existing.replicas);
     }
     if is_new {
-        moves::number_replacement(&mut next, range, with);
+        moves::assign_replacement_number(&mut next, range, replacement);
     }
     Ok(next)
 }
 
 /// The next catalog, where a node is marked as permanently removed.
 pub fn with_node_removed(base: &wire::Catalog, node: NodeId) -> wire::Catalog {
-    let mut next = advance(base);
-    for known in next.nodes.iter_mut().filter(|n| n.id == node.0) {
-        known.removed = true;
+    let mut next = next_epoch(base);
+    for existing in next.nodes.iter_mut().filter(|n| n.id == node.0) {
+        existing.removed = true;
     }
-    moves::forget_leaving(&mut next, node);
+    moves::clear_handoffs(&mut next, node);
     next
 }
 
 /// A copy of the catalog with the next epoch. Every change starts with it.
-pub fn advance(base: &wire::Catalog) -> wire::Catalog {
+pub fn next_epoch(base: &wire::Catalog) -> wire::Catalog {
     wire::Catalog {
         epoch: base.epoch + 1,
         ..base.clone()
@@ -651,13 +657,13 @@ pub fn advance(base: &wire::Catalog) -> wire::Catalog {
 ///
 /// # Errors
 /// The first error that `change` returns.
-pub fn in_one_change<T>(
+pub fn apply_batch<T>(
     base: &wire::Catalog,
-    things: &[T],
+    items: &[T],
     change: impl Fn(&wire::Catalog, &T) -> Result<wire::Catalog, CatalogError>,
 ) -> Result<wire::Catalog, CatalogError> {
-    let mut things = things.iter();
-    let next = things.try_fold(base.clone(), |next, thing| change(&next, thing))?;
+    let mut items = items.iter();
+    let next = items.try_fold(base.clone(), |next, item| change(&next, item))?;
     Ok(wire::Catalog {
         epoch: base.epoch + 1,
         ..next
@@ -711,7 +717,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn names_are_unique_and_default_stays() {
+    fn names_are_unique_and_default_cannot_be_dropped() {
         let base = first_catalog("c", nodes(3), &[]).unwrap();
         let again = with_keyspace(&base, "default", &KeyspaceOptions::default());
         assert_eq!(again, Err(CatalogError::KeyspaceExists("default".into())));
@@ -722,7 +728,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_node_that_starts_again_is_still_to_be_drained() {
+    fn draining_flag_survives_reregistration() {
         let mut base = first_catalog("c", nodes(3), &[]).unwrap();
         base.nodes[1].draining = true;
         let mut me = nodes(3)[1].clone();

@@ -15,7 +15,7 @@ use quorate_types::NodeId;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 
 /// Heartbeats of each peer that are kept.
-const SAMPLES_KEPT: usize = 10;
+const SAMPLES_MAX: usize = 10;
 /// Two clocks drift apart by at most one part in this many (100 ppm).
 const DRIFT_DIVISOR: u32 = 10_000;
 /// The longest delay assumed of a heartbeat without a round trip: the first ones after a start, and all
@@ -34,7 +34,7 @@ pub struct Offset {
 impl Offset {
     /// The value within the bounds that is nearest to zero: the part of the offset that delay cannot
     /// explain.
-    pub fn certain(self) -> i64 {
+    pub fn min_magnitude(self) -> i64 {
         0.clamp(self.lower, self.upper)
     }
 
@@ -69,25 +69,25 @@ impl Sample {
 /// The comparison of this node's clock with those of all nodes. All values are microseconds to add
 /// to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Verdict {
+pub struct ClockEstimate {
     /// Gives the time that most clocks agree on. Zero unless this clock was found to be out of bounds
     /// with certainty. Zero also if two clocks differ and there is no third.
     pub correction: i64,
     /// Gives a time that at least half of the clocks have reached, for expiry and garbage collection.
     /// Zero if that is within bounds.
-    pub cautious: i64,
+    pub conservative: i64,
     /// Gives a time that no node's corrected clock has passed, for the age of data.
     pub latest: i64,
     /// Gives a time that every node's clock has reached, for the end of a read lease.
     pub earliest: i64,
     /// The least distance between two halves of the clocks, if it is out of bounds; otherwise zero.
-    pub undecided: i64,
+    pub disagreement: i64,
 }
 
-impl Verdict {
+impl ClockEstimate {
     /// Whether a clock is known to be wrong: this one, or one of two halves.
     pub fn is_alarming(&self) -> bool {
-        self.correction != 0 || self.undecided != 0
+        self.correction != 0 || self.disagreement != 0
     }
 }
 
@@ -133,21 +133,21 @@ impl Peer {
 
 /// The peers' clocks, as their heartbeats show them.
 #[derive(Debug, Default)]
-pub struct Clocks {
+pub struct PeerClocks {
     peers: BTreeMap<NodeId, Peer>,
-    verdict: Verdict,
+    clock_estimate: ClockEstimate,
 }
 
-impl Clocks {
+impl PeerClocks {
     /// Records a heartbeat.
-    pub fn hear(&mut self, peer: NodeId, sample: Sample) {
+    pub fn record(&mut self, peer: NodeId, sample: Sample) {
         let peer = self.peers.entry(peer).or_default();
         peer.samples.push_back(sample);
-        if peer.samples.len() > SAMPLES_KEPT {
+        if peer.samples.len() > SAMPLES_MAX {
             peer.samples.pop_front();
         }
         peer.estimate(sample.received);
-        self.verdict = self.evaluate();
+        self.clock_estimate = self.evaluate();
     }
 
     /// Forgets all nodes but `peers`, and widens the offsets by the drift up to `now`.
@@ -156,19 +156,20 @@ impl Clocks {
         self.estimate_all(now);
     }
 
-    /// This node's clock has jumped ahead by `by` microseconds; back, if that is negative.
-    pub fn own_jumped(&mut self, by: i64, now: Duration) {
+    /// This node's clock has jumped ahead by `jump_micros` microseconds; back, if that is negative.
+    pub fn on_local_jump(&mut self, jump_micros: i64, now: Duration) {
         for sample in self.peers.values_mut().flat_map(|peer| &mut peer.samples) {
-            sample.difference = sample.difference.saturating_sub(by);
+            sample.difference = sample.difference.saturating_sub(jump_micros);
         }
-        if self.verdict.correction != 0 {
-            self.verdict.correction = self.verdict.correction.saturating_sub(by);
+        if self.clock_estimate.correction != 0 {
+            self.clock_estimate.correction =
+                self.clock_estimate.correction.saturating_sub(jump_micros);
         }
         self.estimate_all(now);
     }
 
     /// Whether any peer's clock is known.
-    pub fn are_known(&self) -> bool {
+    pub fn has_samples(&self) -> bool {
         !self.peers.is_empty()
     }
 
@@ -178,15 +179,15 @@ impl Clocks {
     }
 
     /// The largest certain distance to any peer's clock, microseconds.
-    pub fn farthest(&self) -> u64 {
-        let distances = self.peers.values().map(|peer| peer.offset.certain());
+    pub fn max_offset(&self) -> u64 {
+        let distances = self.peers.values().map(|peer| peer.offset.min_magnitude());
         distances.map(i64::unsigned_abs).max().unwrap_or(0)
     }
 
-    /// As [`Verdict::latest`], for revisions that `leader` assigns. Delay can hide from a leader that its
+    /// As [`ClockEstimate::latest`], for revisions that `leader` assigns. Delay can hide from a leader that its
     /// clock is ahead, so it counts as corrected only if it is certainly ahead of the others.
-    pub fn latest_with(&self, leader: NodeId) -> i64 {
-        let latest = self.verdict.latest;
+    pub fn latest_for_leader(&self, leader: NodeId) -> i64 {
+        let latest = self.clock_estimate.latest;
         match self.peers.get(&leader) {
             Some(peer) if peer.offset.lower <= latest => latest.max(peer.latest()),
             Some(_) | None => latest,
@@ -194,15 +195,15 @@ impl Clocks {
     }
 
     /// The current verdict.
-    pub fn verdict(&self) -> Verdict {
-        self.verdict
+    pub fn clock_estimate(&self) -> ClockEstimate {
+        self.clock_estimate
     }
 
     fn estimate_all(&mut self, now: Duration) {
         for peer in self.peers.values_mut() {
             peer.estimate(now);
         }
-        self.verdict = self.evaluate();
+        self.clock_estimate = self.evaluate();
     }
 
     /// One value of each clock, this node's included, in ascending order.
@@ -212,7 +213,7 @@ impl Clocks {
         values
     }
 
-    fn evaluate(&self) -> Verdict {
+    fn evaluate(&self) -> ClockEstimate {
         let lowers = self.sorted(|peer| peer.offset.lower);
         let uppers = self.sorted(|peer| peer.offset.upper);
         let latests = self.sorted(Peer::latest);
@@ -223,41 +224,41 @@ impl Clocks {
             lower: lowers[low],
             upper: uppers[high],
         };
-        let undecided = beyond_bounds(lowers[high].saturating_sub(uppers[low]).max(0));
-        let previous = self.verdict.correction;
-        let correction = if is_far(median.certain()) {
+        let disagreement = zero_if_within_bounds(lowers[high].saturating_sub(uppers[low]).max(0));
+        let previous = self.clock_estimate.correction;
+        let correction = if exceeds_max_offset(median.min_magnitude()) {
             // The early end: revisions never fall, so one from the future would stay.
             0.clamp(lowers[low], lowers[high])
-        } else if undecided == 0 && (median.lower..=median.upper).contains(&previous) {
+        } else if disagreement == 0 && (median.lower..=median.upper).contains(&previous) {
             // Delay that begins later does not show that a wrong clock is right again.
             previous
         } else {
             0
         };
-        let correction = beyond_bounds(correction);
+        let correction = zero_if_within_bounds(correction);
         let bound = micros(CLOCK_OFFSET_MAX);
         // A clock that is more than the bound ahead of the median corrects itself.
         let observed = latests[last].min(latests[high].saturating_add(bound));
-        let verdict = Verdict {
+        let clock_estimate = ClockEstimate {
             correction,
-            cautious: beyond_bounds(median.lower),
+            conservative: zero_if_within_bounds(median.lower),
             latest: observed.max(correction.saturating_add(bound)),
             earliest: lowers[0],
-            undecided,
+            disagreement,
         };
         debug_assert!(
             correction == 0 || (median.lower..=median.upper).contains(&correction),
             "one wrong clock has no effect: a correction must lead to the median"
         );
         debug_assert!(
-            verdict.earliest <= verdict.latest,
+            clock_estimate.earliest <= clock_estimate.latest,
             "a clock offset is an interval: read leases use its early end, ages its late end"
         );
         debug_assert!(
-            verdict.cautious <= verdict.latest,
+            clock_estimate.conservative <= clock_estimate.latest,
             "a clock offset is an interval: expiry uses its early end, ages its late end"
         );
-        verdict
+        clock_estimate
     }
 }
 
@@ -265,12 +266,16 @@ fn micros(duration: Duration) -> i64 {
     i64::try_from(duration.as_micros()).unwrap_or(i64::MAX)
 }
 
-fn beyond_bounds(offset: i64) -> i64 {
-    if is_far(offset) { offset } else { 0 }
+fn zero_if_within_bounds(offset: i64) -> i64 {
+    if exceeds_max_offset(offset) {
+        offset
+    } else {
+        0
+    }
 }
 
 /// Whether an offset exceeds the maximum allowed between clocks.
-pub fn is_far(offset: i64) -> bool {
+pub fn exceeds_max_offset(offset: i64) -> bool {
     u128::from(offset.unsigned_abs()) > CLOCK_OFFSET_MAX.as_micros()
 }
 
@@ -292,54 +297,61 @@ mod tests {
     }
 
     /// Replaces all samples of both peers.
-    fn fill(clocks: &mut Clocks, sample: Sample) -> Verdict {
-        for peer in PEERS.repeat(SAMPLES_KEPT) {
-            clocks.hear(peer, sample);
+    fn fill(clocks: &mut PeerClocks, sample: Sample) -> ClockEstimate {
+        for peer in PEERS.repeat(SAMPLES_MAX) {
+            clocks.record(peer, sample);
         }
-        clocks.verdict()
+        clocks.clock_estimate()
     }
 
-    fn with_offsets(offsets: &[i64]) -> Clocks {
-        let mut clocks = Clocks::default();
+    fn with_offsets(offsets: &[i64]) -> PeerClocks {
+        let mut clocks = PeerClocks::default();
         for (peer, offset) in (1..).map(NodeId).zip(offsets) {
-            clocks.hear(peer, sample(*offset, 0, 0));
+            clocks.record(peer, sample(*offset, 0, 0));
         }
         clocks
     }
 
-    fn verdict(offsets: &[i64]) -> (i64, i64, i64) {
-        let verdict = with_offsets(offsets).verdict();
-        (verdict.correction, verdict.cautious, verdict.undecided)
+    fn clock_estimate(offsets: &[i64]) -> (i64, i64, i64) {
+        let clock_estimate = with_offsets(offsets).clock_estimate();
+        (
+            clock_estimate.correction,
+            clock_estimate.conservative,
+            clock_estimate.disagreement,
+        )
     }
 
     #[test]
-    fn most_clocks_are_right() {
-        assert_eq!(verdict(&[]), (0, 0, 0));
-        assert_eq!(verdict(&[400_000, -400_000]), (0, 0, 0));
+    fn majority_of_clocks_determines_the_correction() {
+        assert_eq!(clock_estimate(&[]), (0, 0, 0));
+        assert_eq!(clock_estimate(&[400_000, -400_000]), (0, 0, 0));
         // One of the others is wrong, then this one.
-        assert_eq!(verdict(&[HOUR, 0]), (0, 0, 0));
-        assert_eq!(verdict(&[-HOUR, -HOUR]), (-HOUR, -HOUR, 0));
-        assert_eq!(verdict(&[HOUR, HOUR + 9]), (HOUR, HOUR, 0));
-        assert_eq!(verdict(&[-HOUR, -HOUR, 0, -HOUR]), (-HOUR, -HOUR, 0));
+        assert_eq!(clock_estimate(&[HOUR, 0]), (0, 0, 0));
+        assert_eq!(clock_estimate(&[-HOUR, -HOUR]), (-HOUR, -HOUR, 0));
+        assert_eq!(clock_estimate(&[HOUR, HOUR + 9]), (HOUR, HOUR, 0));
+        assert_eq!(clock_estimate(&[-HOUR, -HOUR, 0, -HOUR]), (-HOUR, -HOUR, 0));
     }
 
     #[test]
-    fn of_two_that_differ_none_is_right_and_the_later_one_decides_nothing() {
-        assert_eq!(verdict(&[HOUR]), (0, 0, HOUR));
-        assert_eq!(verdict(&[-HOUR]), (0, -HOUR, HOUR));
-        assert_eq!(verdict(&[-HOUR, -HOUR, 0]), (0, -HOUR, HOUR));
+    fn evenly_split_clocks_are_not_corrected() {
+        assert_eq!(clock_estimate(&[HOUR]), (0, 0, HOUR));
+        assert_eq!(clock_estimate(&[-HOUR]), (0, -HOUR, HOUR));
+        assert_eq!(clock_estimate(&[-HOUR, -HOUR, 0]), (0, -HOUR, HOUR));
     }
 
     #[test]
     fn delay_in_either_direction_is_not_an_offset() {
         for (inbound, outbound) in [(1_800, 0), (0, 1_800), (900, 900), (60_000, 5)] {
-            let mut clocks = Clocks::default();
-            let verdict = fill(&mut clocks, sample(0, inbound * MS, outbound * MS));
-            assert!(!verdict.is_alarming(), "{verdict:?}");
-            assert_eq!(clocks.farthest(), 0);
-            assert_eq!(verdict.cautious, -beyond_bounds(inbound * MS));
-            assert_eq!(verdict.earliest, -inbound * MS);
-            assert_eq!(verdict.latest, outbound.max(500) * MS);
+            let mut clocks = PeerClocks::default();
+            let clock_estimate = fill(&mut clocks, sample(0, inbound * MS, outbound * MS));
+            assert!(!clock_estimate.is_alarming(), "{clock_estimate:?}");
+            assert_eq!(clocks.max_offset(), 0);
+            assert_eq!(
+                clock_estimate.conservative,
+                -zero_if_within_bounds(inbound * MS)
+            );
+            assert_eq!(clock_estimate.earliest, -inbound * MS);
+            assert_eq!(clock_estimate.latest, outbound.max(500) * MS);
         }
     }
 
@@ -350,8 +362,11 @@ mod tests {
                 round_trip: None,
                 ..sample(difference, 0, 0)
             };
-            let verdict = fill(&mut Clocks::default(), sample);
-            (verdict.correction, verdict.latest - verdict.correction)
+            let clock_estimate = fill(&mut PeerClocks::default(), sample);
+            (
+                clock_estimate.correction,
+                clock_estimate.latest - clock_estimate.correction,
+            )
         };
         assert_eq!(unmeasured(-1_800 * MS), (0, 500 * MS));
         assert_eq!(unmeasured(1_800 * MS), (1_800 * MS, 500 * MS));
@@ -360,7 +375,7 @@ mod tests {
 
     #[test]
     fn a_correction_outlasts_delay_and_ends_when_the_clock_is_right() {
-        let mut clocks = Clocks::default();
+        let mut clocks = PeerClocks::default();
         let mut correction = |sample| fill(&mut clocks, sample).correction;
         assert_eq!(correction(sample(-2_000 * MS, 0, 0)), -2_000 * MS);
         assert_eq!(correction(sample(-2_000 * MS, 0, 3_000 * MS)), -2_000 * MS);
@@ -369,10 +384,10 @@ mod tests {
 
     #[test]
     fn one_heartbeat_shows_that_a_peers_clock_was_set() {
-        let mut clocks = Clocks::default();
+        let mut clocks = PeerClocks::default();
         fill(&mut clocks, sample(0, 75 * MS, 75 * MS));
-        clocks.hear(PEERS[0], sample(-400 * MS, 75 * MS, 75 * MS));
-        assert_eq!(clocks.farthest(), 325_000);
+        clocks.record(PEERS[0], sample(-400 * MS, 75 * MS, 75 * MS));
+        assert_eq!(clocks.max_offset(), 325_000);
     }
 
     #[test]
@@ -386,25 +401,25 @@ mod tests {
     #[test]
     fn a_leader_that_may_be_ahead_makes_data_older() {
         let mut clocks = with_offsets(&[0, HOUR]);
-        assert_eq!(clocks.latest_with(PEERS[1]), 500 * MS);
+        assert_eq!(clocks.latest_for_leader(PEERS[1]), 500 * MS);
         clocks = with_offsets(&[0]);
-        clocks.hear(PEERS[1], sample(1_500 * MS, 1_800 * MS, 0));
-        assert_eq!(clocks.latest_with(PEERS[0]), 500 * MS);
-        assert_eq!(clocks.latest_with(PEERS[1]), 1_500 * MS);
+        clocks.record(PEERS[1], sample(1_500 * MS, 1_800 * MS, 0));
+        assert_eq!(clocks.latest_for_leader(PEERS[0]), 500 * MS);
+        assert_eq!(clocks.latest_for_leader(PEERS[1]), 1_500 * MS);
     }
 
     #[test]
-    fn late_beats_and_own_jumps_change_no_verdict() {
-        let mut clocks = Clocks::default();
+    fn late_heartbeats_and_local_jumps_are_compensated() {
+        let mut clocks = PeerClocks::default();
         for delay in [5, 900_000, 2_000_000] {
-            clocks.hear(PEERS[0], sample(0, delay, 0));
-            clocks.hear(PEERS[1], sample(0, delay, 0));
+            clocks.record(PEERS[0], sample(0, delay, 0));
+            clocks.record(PEERS[1], sample(0, delay, 0));
         }
-        let before = clocks.verdict();
-        assert_eq!((before.correction, before.cautious), (0, 0));
-        clocks.own_jumped(HOUR, Duration::ZERO);
-        assert_eq!(clocks.verdict().correction, -HOUR - 5);
-        clocks.own_jumped(-HOUR, Duration::ZERO);
-        assert_eq!(clocks.verdict(), before);
+        let before = clocks.clock_estimate();
+        assert_eq!((before.correction, before.conservative), (0, 0));
+        clocks.on_local_jump(HOUR, Duration::ZERO);
+        assert_eq!(clocks.clock_estimate().correction, -HOUR - 5);
+        clocks.on_local_jump(-HOUR, Duration::ZERO);
+        assert_eq!(clocks.clock_estimate(), before);
     }
 }

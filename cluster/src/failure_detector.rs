@@ -15,7 +15,7 @@ use std::time::Duration;
 use quorate_types::NodeId;
 
 /// Interval between a node's heartbeats.
-pub const BEAT_INTERVAL: Duration = Duration::from_millis(100);
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of heartbeat intervals kept per peer.
 const INTERVALS_MAX: usize = 64;
 /// Cap on a recorded interval: an outage says little about later intervals.
@@ -31,20 +31,20 @@ pub const PHI_MAX_DEFAULT: f64 = 8.0;
 /// The allowed values of the phi threshold.
 pub const PHI_MAX_BOUNDS: std::ops::RangeInclusive<f64> = 1.0..=100.0;
 /// Cap on the reported phi.
-const PHI_SHOWN_MAX: f64 = 999.0;
+const PHI_REPORTED_MAX: f64 = 999.0;
 /// Maximum number of recoveries recorded per peer.
-const RETURNS_MAX: usize = 16;
+const RECOVERIES_MAX: usize = 16;
 /// How long a recovery counts as recent.
-const RETURNS_WINDOW: Duration = Duration::from_secs(60);
+const RECOVERIES_WINDOW: Duration = Duration::from_secs(60);
 /// A peer with this many recoveries in the window is flapping.
-const FLAPPING_RETURNS: usize = 3;
+const FLAPPING_RECOVERIES: usize = 3;
 /// A flapping peer must stay healthy for this long. The time doubles with each further recovery.
 const STEADY_AFTER: Duration = Duration::from_secs(5);
 /// Upper limit on that time.
 const STEADY_AFTER_MAX: Duration = Duration::from_secs(60);
 /// A gap this long in this node's own activity means that it was paused, so missed heartbeats say
 /// nothing about its peers.
-const OWN_PAUSE_MIN: Duration = Duration::from_millis(300);
+const LOCAL_PAUSE_MIN: Duration = Duration::from_millis(300);
 
 /// A peer as this node sees it.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -56,78 +56,80 @@ pub struct PeerLiveness {
     /// Whether the peer is reachable and has not flapped recently.
     pub steady: bool,
     /// How often the peer recovered within the last minute.
-    pub returns: usize,
+    pub recoveries: usize,
 }
 
 /// All peers of one node.
 #[derive(Debug)]
-pub struct Liveness {
+pub struct FailureDetector {
     /// How many standard deviations above the mean a silence may last.
     deviations_max: f64,
     /// When this node was last active.
-    at_work: Duration,
+    last_active: Duration,
     peers: BTreeMap<NodeId, Peer>,
 }
 
 #[derive(Debug)]
 struct Peer {
-    heard: Duration,
+    last_heartbeat: Duration,
     /// The peer becomes unreachable at this time unless a heartbeat arrives first.
-    away_at: Duration,
+    unreachable_at: Duration,
     intervals: VecDeque<f64>,
     /// The times of its recent recoveries.
-    returns: VecDeque<Duration>,
+    recoveries: VecDeque<Duration>,
     steady_at: Duration,
 }
 
-impl Liveness {
+impl FailureDetector {
     /// Suspects a peer whose phi is above `phi_max`.
-    pub fn new(phi_max: f64) -> Liveness {
+    pub fn new(phi_max: f64) -> FailureDetector {
         let (low, high) = (*PHI_MAX_BOUNDS.start(), *PHI_MAX_BOUNDS.end());
-        Liveness {
+        FailureDetector {
             deviations_max: deviations_at(phi_max.clamp(low, high)),
-            at_work: Duration::ZERO,
+            last_active: Duration::ZERO,
             peers: BTreeMap::new(),
         }
     }
 
     /// Records a heartbeat. Returns whether the peer was unreachable before.
-    pub fn beat(&mut self, node: NodeId, now: Duration) -> bool {
-        self.work(now);
+    pub fn record_heartbeat(&mut self, node: NodeId, now: Duration) -> bool {
+        self.record_activity(now);
         let deviations_max = self.deviations_max;
         let Some(peer) = self.peers.get_mut(&node) else {
             self.peers.insert(node, Peer::new(now, deviations_max));
             return false;
         };
-        let was_away = now >= peer.away_at;
-        if was_away {
-            peer.came_back(now);
+        let was_unreachable = now >= peer.unreachable_at;
+        if was_unreachable {
+            peer.record_recovery(now);
         }
-        peer.heard_again(now, deviations_max);
-        was_away
+        peer.record_interval(now, deviations_max);
+        was_unreachable
     }
 
     /// Records that this node is active. After a long pause, extends its peers' deadlines by that
     /// pause.
-    pub fn work(&mut self, now: Duration) {
-        let idle = now.saturating_sub(self.at_work);
-        self.at_work = now;
-        if idle < OWN_PAUSE_MIN {
+    pub fn record_activity(&mut self, now: Duration) {
+        let idle = now.saturating_sub(self.last_active);
+        self.last_active = now;
+        if idle < LOCAL_PAUSE_MIN {
             return;
         }
         for peer in self.peers.values_mut() {
             // A peer that was already unreachable stays unreachable.
-            if peer.away_at > now.saturating_sub(idle) {
-                peer.heard = (peer.heard + idle).min(now);
-                peer.away_at += idle;
+            if peer.unreachable_at > now.saturating_sub(idle) {
+                peer.last_heartbeat = (peer.last_heartbeat + idle).min(now);
+                peer.unreachable_at += idle;
             }
         }
     }
 
     /// Whether a peer is considered alive.
     pub fn is_reachable(&mut self, node: NodeId, now: Duration) -> bool {
-        self.work(now);
-        self.peers.get(&node).is_some_and(|peer| now < peer.away_at)
+        self.record_activity(now);
+        self.peers
+            .get(&node)
+            .is_some_and(|peer| now < peer.unreachable_at)
     }
 
     /// Whether a peer is reachable and not flapping.
@@ -137,20 +139,23 @@ impl Liveness {
 
     /// Whether a peer is steady and has not just recovered. After a partition, other nodes may
     /// reach it seconds later than this one.
-    pub fn has_stayed(&mut self, node: NodeId, now: Duration) -> bool {
-        let came_back = self.peers.get(&node).and_then(|peer| peer.returns.back());
-        came_back.is_none_or(|at| now >= *at + STEADY_AFTER) && self.is_steady(node, now)
+    pub fn is_stable(&mut self, node: NodeId, now: Duration) -> bool {
+        let last_recovery = self
+            .peers
+            .get(&node)
+            .and_then(|peer| peer.recoveries.back());
+        last_recovery.is_none_or(|at| now >= *at + STEADY_AFTER) && self.is_steady(node, now)
     }
 
     /// Returns a peer's current state.
-    pub fn look(&mut self, node: NodeId, now: Duration) -> PeerLiveness {
+    pub fn peer_state(&mut self, node: NodeId, now: Duration) -> PeerLiveness {
         let (reachable, steady) = (self.is_reachable(node, now), self.is_steady(node, now));
         let peer = self.peers.get(&node);
         PeerLiveness {
-            phi: peer.map_or(PHI_SHOWN_MAX, |peer| peer.phi(now)),
+            phi: peer.map_or(PHI_REPORTED_MAX, |peer| peer.phi(now)),
             reachable,
             steady,
-            returns: peer.map_or(0, |peer| peer.recent_returns(now)),
+            recoveries: peer.map_or(0, |peer| peer.recent_recoveries(now)),
         }
     }
 }
@@ -158,35 +163,35 @@ impl Liveness {
 impl Peer {
     fn new(now: Duration, deviations_max: f64) -> Peer {
         let mut peer = Peer {
-            heard: now,
-            away_at: now,
-            intervals: VecDeque::from([BEAT_INTERVAL.as_secs_f64()]),
-            returns: VecDeque::new(),
+            last_heartbeat: now,
+            unreachable_at: now,
+            intervals: VecDeque::from([HEARTBEAT_INTERVAL.as_secs_f64()]),
+            recoveries: VecDeque::new(),
             steady_at: now,
         };
-        peer.expect(deviations_max);
+        peer.update_deadline(deviations_max);
         peer
     }
 
-    fn heard_again(&mut self, now: Duration, deviations_max: f64) {
-        let interval = now.saturating_sub(self.heard).min(INTERVAL_MAX);
+    fn record_interval(&mut self, now: Duration, deviations_max: f64) {
+        let interval = now.saturating_sub(self.last_heartbeat).min(INTERVAL_MAX);
         if self.intervals.len() == INTERVALS_MAX {
             self.intervals.pop_front();
         }
         self.intervals.push_back(interval.as_secs_f64());
-        self.heard = now;
-        self.expect(deviations_max);
+        self.last_heartbeat = now;
+        self.update_deadline(deviations_max);
     }
 
     /// Computes the deadline for the next heartbeat.
-    fn expect(&mut self, deviations_max: f64) {
-        let (mean, deviation) = self.rhythm();
+    fn update_deadline(&mut self, deviations_max: f64) {
+        let (mean, deviation) = self.interval_stats();
         let silence = Duration::from_secs_f64(mean + deviations_max * deviation);
-        self.away_at = self.heard + silence.min(SILENCE_MAX);
+        self.unreachable_at = self.last_heartbeat + silence.min(SILENCE_MAX);
     }
 
     /// Mean and standard deviation of the heartbeat intervals, in seconds.
-    fn rhythm(&self) -> (f64, f64) {
+    fn interval_stats(&self) -> (f64, f64) {
         let count = self.intervals.len() as f64;
         let mean = self.intervals.iter().sum::<f64>() / count;
         let squares: f64 = self.intervals.iter().map(|it| (it - mean).powi(2)).sum();
@@ -195,28 +200,28 @@ impl Peer {
     }
 
     fn phi(&self, now: Duration) -> f64 {
-        let (mean, deviation) = self.rhythm();
-        let silence = now.saturating_sub(self.heard).as_secs_f64();
-        phi_at((silence - mean) / deviation).min(PHI_SHOWN_MAX)
+        let (mean, deviation) = self.interval_stats();
+        let silence = now.saturating_sub(self.last_heartbeat).as_secs_f64();
+        phi_at((silence - mean) / deviation).min(PHI_REPORTED_MAX)
     }
 
-    fn came_back(&mut self, now: Duration) {
-        if self.returns.len() == RETURNS_MAX {
-            self.returns.pop_front();
+    fn record_recovery(&mut self, now: Duration) {
+        if self.recoveries.len() == RECOVERIES_MAX {
+            self.recoveries.pop_front();
         }
-        self.returns.push_back(now);
-        let returns = self.recent_returns(now);
-        if returns >= FLAPPING_RETURNS {
-            let doublings = u32::try_from(returns - FLAPPING_RETURNS).unwrap_or(u32::MAX);
+        self.recoveries.push_back(now);
+        let recoveries = self.recent_recoveries(now);
+        if recoveries >= FLAPPING_RECOVERIES {
+            let doublings = u32::try_from(recoveries - FLAPPING_RECOVERIES).unwrap_or(u32::MAX);
             let factor = 2_u32.saturating_pow(doublings);
-            let well = STEADY_AFTER.saturating_mul(factor).min(STEADY_AFTER_MAX);
-            self.steady_at = now + well;
+            let penalty = STEADY_AFTER.saturating_mul(factor).min(STEADY_AFTER_MAX);
+            self.steady_at = now + penalty;
         }
     }
 
-    fn recent_returns(&self, now: Duration) -> usize {
-        let since = now.saturating_sub(RETURNS_WINDOW);
-        self.returns.iter().filter(|at| **at >= since).count()
+    fn recent_recoveries(&self, now: Duration) -> usize {
+        let since = now.saturating_sub(RECOVERIES_WINDOW);
+        self.recoveries.iter().filter(|at| **at >= since).count()
     }
 }
 
@@ -258,21 +263,21 @@ mod tests {
     }
 
     /// Sends a heartbeat every 100 ms from `from` up to, but excluding, `until`.
-    fn beats(liveness: &mut Liveness, from: u64, until: u64) {
+    fn send_heartbeats(liveness: &mut FailureDetector, from: u64, until: u64) {
         for at in (from..until).step_by(100) {
-            liveness.beat(PEER, ms(at));
+            liveness.record_heartbeat(PEER, ms(at));
         }
     }
 
     /// Keeps the node active without any heartbeats.
-    fn silence(liveness: &mut Liveness, from: u64, until: u64) {
+    fn silence(liveness: &mut FailureDetector, from: u64, until: u64) {
         for at in (from..until).step_by(100) {
-            liveness.work(ms(at));
+            liveness.record_activity(ms(at));
         }
     }
 
     #[test]
-    fn phi_is_the_logarithm_of_the_chance() {
+    fn phi_matches_the_normal_distribution() {
         // From a table of the normal distribution: beyond 0, 2.326, 3.719 deviations lie 50 %,
         // 1 % and 0.01 %. The approximation is a few percent off, far out.
         for (deviations, phi) in [(0.0, 0.301), (2.326, 2.0), (3.719, 4.0)] {
@@ -285,57 +290,57 @@ mod tests {
     }
 
     #[test]
-    fn a_regular_peer_is_away_after_600_ms() {
-        let mut liveness = Liveness::new(PHI_MAX_DEFAULT);
-        beats(&mut liveness, 0, 10_000);
+    fn regular_peer_is_unreachable_after_600_ms() {
+        let mut liveness = FailureDetector::new(PHI_MAX_DEFAULT);
+        send_heartbeats(&mut liveness, 0, 10_000);
         silence(&mut liveness, 10_000, 10_400);
         assert!(liveness.is_reachable(PEER, ms(9_900 + 590)));
         assert!(!liveness.is_reachable(PEER, ms(9_900 + 610)));
-        assert!(!liveness.look(PEER, ms(9_900 + 610)).steady);
-        assert!(liveness.look(PEER, ms(9_900 + 610)).phi > PHI_MAX_DEFAULT);
+        assert!(!liveness.peer_state(PEER, ms(9_900 + 610)).steady);
+        assert!(liveness.peer_state(PEER, ms(9_900 + 610)).phi > PHI_MAX_DEFAULT);
     }
 
     #[test]
-    fn who_was_never_heard_is_away() {
-        let mut liveness = Liveness::new(PHI_MAX_DEFAULT);
+    fn peer_without_heartbeats_is_unreachable() {
+        let mut liveness = FailureDetector::new(PHI_MAX_DEFAULT);
         assert!(!liveness.is_reachable(PEER, ms(0)));
-        assert_eq!(liveness.look(PEER, ms(0)).phi, PHI_SHOWN_MAX);
-        assert!(!liveness.beat(PEER, ms(0)));
+        assert_eq!(liveness.peer_state(PEER, ms(0)).phi, PHI_REPORTED_MAX);
+        assert!(!liveness.record_heartbeat(PEER, ms(0)));
         assert!(liveness.is_steady(PEER, ms(0)));
     }
 
     #[test]
-    fn who_comes_back_has_stayed_after_five_seconds() {
-        let mut liveness = Liveness::new(PHI_MAX_DEFAULT);
-        beats(&mut liveness, 0, 1_000);
-        assert!(liveness.has_stayed(PEER, ms(1_000)));
+    fn recovered_peer_is_stable_after_five_seconds() {
+        let mut liveness = FailureDetector::new(PHI_MAX_DEFAULT);
+        send_heartbeats(&mut liveness, 0, 1_000);
+        assert!(liveness.is_stable(PEER, ms(1_000)));
         silence(&mut liveness, 1_000, 3_000);
-        assert!(!liveness.has_stayed(PEER, ms(3_000)));
-        beats(&mut liveness, 3_000, 8_000);
-        assert!(liveness.is_steady(PEER, ms(7_999)) && !liveness.has_stayed(PEER, ms(7_999)));
-        assert!(liveness.has_stayed(PEER, ms(8_000)));
+        assert!(!liveness.is_stable(PEER, ms(3_000)));
+        send_heartbeats(&mut liveness, 3_000, 8_000);
+        assert!(liveness.is_steady(PEER, ms(7_999)) && !liveness.is_stable(PEER, ms(7_999)));
+        assert!(liveness.is_stable(PEER, ms(8_000)));
     }
 
     #[test]
     fn a_lower_threshold_suspects_sooner() {
         let after = |phi_max| {
-            let mut liveness = Liveness::new(phi_max);
-            beats(&mut liveness, 0, 10_000);
-            let lives = |at: &u64| liveness.is_reachable(PEER, ms(9_900 + at));
-            (0..10_000).step_by(10).take_while(lives).count()
+            let mut liveness = FailureDetector::new(phi_max);
+            send_heartbeats(&mut liveness, 0, 10_000);
+            let is_alive = |at: &u64| liveness.is_reachable(PEER, ms(9_900 + at));
+            (0..10_000).step_by(10).take_while(is_alive).count()
         };
         assert!(after(2.0) < after(8.0));
         assert!(after(8.0) < after(16.0));
     }
 
     #[test]
-    fn irregular_beats_are_given_more_time_but_not_for_ever() {
-        let mut liveness = Liveness::new(PHI_MAX_DEFAULT);
+    fn irregular_heartbeats_extend_the_deadline_up_to_a_cap() {
+        let mut liveness = FailureDetector::new(PHI_MAX_DEFAULT);
         let mut at = 0;
         for step in [100, 100, 100, 500].into_iter().cycle().take(100) {
-            liveness.work(ms(at + step / 2));
+            liveness.record_activity(ms(at + step / 2));
             at += step;
-            liveness.beat(PEER, ms(at));
+            liveness.record_heartbeat(PEER, ms(at));
         }
         silence(&mut liveness, at, at + 1_000);
         assert!(liveness.is_reachable(PEER, ms(at + 900)));
@@ -345,23 +350,23 @@ mod tests {
 
     #[test]
     fn a_long_outage_does_not_make_the_next_one_last_longer() {
-        let mut liveness = Liveness::new(PHI_MAX_DEFAULT);
-        beats(&mut liveness, 0, 10_000);
+        let mut liveness = FailureDetector::new(PHI_MAX_DEFAULT);
+        send_heartbeats(&mut liveness, 0, 10_000);
         silence(&mut liveness, 10_000, 70_000);
-        assert!(liveness.beat(PEER, ms(70_000)));
-        beats(&mut liveness, 70_100, 75_000);
+        assert!(liveness.record_heartbeat(PEER, ms(70_000)));
+        send_heartbeats(&mut liveness, 70_100, 75_000);
         silence(&mut liveness, 75_000, 76_000);
         assert!(!liveness.is_reachable(PEER, ms(74_900 + 900)));
     }
 
     #[test]
-    fn a_node_that_was_stopped_itself_suspects_nobody_for_it() {
-        let mut liveness = Liveness::new(PHI_MAX_DEFAULT);
-        beats(&mut liveness, 0, 10_000);
+    fn local_pause_does_not_cause_suspicion() {
+        let mut liveness = FailureDetector::new(PHI_MAX_DEFAULT);
+        send_heartbeats(&mut liveness, 0, 10_000);
         // The node pauses for ten seconds, and is then queried before any heartbeat arrives.
         assert!(liveness.is_reachable(PEER, ms(20_000)));
-        assert!(!liveness.beat(PEER, ms(20_010)));
-        assert_eq!(liveness.look(PEER, ms(20_010)).returns, 0);
+        assert!(!liveness.record_heartbeat(PEER, ms(20_010)));
+        assert_eq!(liveness.peer_state(PEER, ms(20_010)).recoveries, 0);
         // A peer that stays silent after the pause becomes unreachable.
         silence(&mut liveness, 20_100, 21_000);
         assert!(!liveness.is_reachable(PEER, ms(20_900)));
@@ -370,26 +375,26 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_and_goes_must_stay_well_for_longer_each_time() {
-        let mut liveness = Liveness::new(PHI_MAX_DEFAULT);
+    fn flapping_penalty_doubles_with_each_recovery() {
+        let mut liveness = FailureDetector::new(PHI_MAX_DEFAULT);
         let mut at = 0;
         let mut waited = Vec::new();
         for _ in 0..5 {
-            beats(&mut liveness, at, at + 1_000);
+            send_heartbeats(&mut liveness, at, at + 1_000);
             silence(&mut liveness, at + 1_000, at + 3_000);
             at += 3_000;
-            assert!(liveness.beat(PEER, ms(at)));
+            assert!(liveness.record_heartbeat(PEER, ms(at)));
             assert!(liveness.is_reachable(PEER, ms(at)));
             let steady_at = liveness.peers[&PEER].steady_at;
             waited.push(steady_at.saturating_sub(ms(at)).as_secs());
         }
         assert_eq!(waited, [0, 0, 5, 10, 20]);
-        assert_eq!(liveness.look(PEER, ms(at)).returns, 5);
+        assert_eq!(liveness.peer_state(PEER, ms(at)).recoveries, 5);
         assert!(!liveness.is_steady(PEER, ms(at)));
-        beats(&mut liveness, at + 100, at + 21_000);
+        send_heartbeats(&mut liveness, at + 100, at + 21_000);
         assert!(liveness.is_steady(PEER, ms(at + 20_950)));
         // A minute later all is forgotten.
-        beats(&mut liveness, at + 21_000, at + 62_000);
-        assert_eq!(liveness.look(PEER, ms(at + 61_950)).returns, 0);
+        send_heartbeats(&mut liveness, at + 21_000, at + 62_000);
+        assert_eq!(liveness.peer_state(PEER, ms(at + 61_950)).recoveries, 0);
     }
 }

@@ -3,7 +3,7 @@
 
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-use crate::text::{TextError, place_after, text_of};
+use crate::text::{TextError, position_after, text_of};
 use crate::tree::{DEPTH_MAX, DocumentError, Form, Kind, Map, Node, Scalar, TOO_DEEP};
 use crate::{number, parse as parse_document};
 
@@ -26,39 +26,42 @@ pub enum ReadError {
 pub fn read_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ReadError> {
     let text = text_of(bytes)?;
     parse_document(&text, Form::Json)?;
-    Ok(serde_json::from_str(&text).map_err(|error| syntax(&error))?)
+    Ok(serde_json::from_str(&text).map_err(|error| syntax_error(&error))?)
 }
 
-fn syntax(error: &serde_json::Error) -> DocumentError {
+fn syntax_error(error: &serde_json::Error) -> DocumentError {
     let problem = error.to_string();
-    let place = format!(" at line {} column {}", error.line(), error.column());
+    let location = format!(" at line {} column {}", error.line(), error.column());
     DocumentError::Syntax {
         line: error.line() as u64,
         column: error.column() as u64,
-        problem: problem.strip_suffix(&place).unwrap_or(&problem).to_owned(),
+        problem: problem
+            .strip_suffix(&location)
+            .unwrap_or(&problem)
+            .to_owned(),
     }
 }
 
 pub(crate) fn parse(text: &str) -> Result<Node, DocumentError> {
-    serde_json::from_str::<IgnoredAny>(text).map_err(|error| syntax(&error))?;
-    Walk { text, at: 0 }.node(0)
+    serde_json::from_str::<IgnoredAny>(text).map_err(|error| syntax_error(&error))?;
+    Cursor { text, offset: 0 }.node(0)
 }
 
 /// A cursor over text that has already been validated as JSON.
-struct Walk<'a> {
+struct Cursor<'a> {
     text: &'a str,
-    at: usize,
+    offset: usize,
 }
 
-impl<'a> Walk<'a> {
+impl<'a> Cursor<'a> {
     /// Skips whitespace and returns the next byte without consuming it.
     fn peek(&mut self) -> u8 {
-        let rest = &self.text.as_bytes()[self.at..];
+        let rest = &self.text.as_bytes()[self.offset..];
         let spaces = rest.iter().take_while(|byte| byte.is_ascii_whitespace());
-        self.at += spaces.count();
+        self.offset += spaces.count();
         self.text
             .as_bytes()
-            .get(self.at)
+            .get(self.offset)
             .copied()
             .unwrap_or_default()
     }
@@ -66,7 +69,7 @@ impl<'a> Walk<'a> {
     fn node(&mut self, depth: usize) -> Result<Node, DocumentError> {
         let first = self.peek();
         if depth > DEPTH_MAX {
-            return Err(self.wrong(self.at, TOO_DEEP));
+            return Err(self.syntax_error_at(self.offset, TOO_DEEP));
         }
         Ok(match first {
             b'{' => Node::Map(self.map(depth)?),
@@ -89,62 +92,62 @@ impl<'a> Walk<'a> {
     fn map(&mut self, depth: usize) -> Result<Map, DocumentError> {
         let mut map = Map::new();
         while self.peek() != b'}' {
-            self.at += 1;
+            self.offset += 1;
             if self.peek() == b'}' {
                 break;
             }
-            let at = self.at;
+            let offset = self.offset;
             let name = self.string()?;
             self.peek();
-            self.at += 1;
+            self.offset += 1;
             let value = self.node(depth + 1)?;
             if map.contains_key(&name) {
-                let (line, column) = place_after(&self.text[..at]);
+                let (line, column) = position_after(&self.text[..offset]);
                 return Err(DocumentError::Twice { line, column, name });
             }
             map.insert(name, value);
         }
-        self.at += 1;
+        self.offset += 1;
         Ok(map)
     }
 
     fn list(&mut self, depth: usize) -> Result<Vec<Node>, DocumentError> {
         let mut list = Vec::new();
         while self.peek() != b']' {
-            self.at += 1;
+            self.offset += 1;
             if self.peek() == b']' {
                 break;
             }
             list.push(self.node(depth + 1)?);
         }
-        self.at += 1;
+        self.offset += 1;
         Ok(list)
     }
 
     fn string(&mut self) -> Result<String, DocumentError> {
-        let start = self.at;
+        let start = self.offset;
         let bytes = self.text.as_bytes();
-        self.at += 1;
-        while bytes[self.at] != b'"' {
-            self.at += if bytes[self.at] == b'\\' { 2 } else { 1 };
+        self.offset += 1;
+        while bytes[self.offset] != b'"' {
+            self.offset += if bytes[self.offset] == b'\\' { 2 } else { 1 };
         }
-        self.at += 1;
-        let text = &self.text[start..self.at];
+        self.offset += 1;
+        let text = &self.text[start..self.offset];
         // Fails on an unpaired surrogate, such as "\ud800".
         serde_json::from_str(text)
-            .map_err(|_| self.wrong(start, "an escape sequence is not a valid character"))
+            .map_err(|_| self.syntax_error_at(start, "an escape sequence is not a valid character"))
     }
 
     fn word(&mut self) -> &'a str {
-        let rest = &self.text[self.at..];
+        let rest = &self.text[self.offset..];
         let end = rest.find(|one: char| one.is_ascii_whitespace() || ",]}".contains(one));
         let word = &rest[..end.unwrap_or(rest.len())];
-        self.at += word.len();
+        self.offset += word.len();
         word
     }
 
-    fn wrong(&self, at: usize, problem: &str) -> DocumentError {
-        let (line, column) = place_after(&self.text[..at]);
+    fn syntax_error_at(&self, offset: usize, problem: &str) -> DocumentError {
+        let (line, column) = position_after(&self.text[..offset]);
         let problem = problem.to_owned();
         DocumentError::Syntax {
             line,
@@ -169,26 +172,31 @@ fn scalar(scalar: &Scalar) -> String {
 }
 
 /// Whether two documents are equal, ignoring differences in how their formats spell scalars.
-pub(crate) fn is_same(one: &Node, two: &Node) -> bool {
+pub(crate) fn is_equivalent(one: &Node, two: &Node) -> bool {
     match (one, two) {
         (Node::Scalar(one), Node::Scalar(two)) => {
             let bare = |scalar: &Scalar| scalar.text.replace('.', "").to_ascii_lowercase();
-            let are_no_json = [one, two].map(|it| number::to_json(&it.text).is_none());
+            let are_not_json = [one, two].map(|it| number::to_json(&it.text).is_none());
             let are_numbers = one.kind == Kind::Number && two.kind == Kind::Number;
             // Infinities are `.inf` in YAML, and `inf` in TOML.
             scalar(one) == scalar(two)
-                || (are_numbers && are_no_json == [true, true] && bare(one) == bare(two))
+                || (are_numbers && are_not_json == [true, true] && bare(one) == bare(two))
         }
         (Node::List(one), Node::List(two)) => {
-            one.len() == two.len() && one.iter().zip(two).all(|(one, two)| is_same(one, two))
+            one.len() == two.len()
+                && one
+                    .iter()
+                    .zip(two)
+                    .all(|(one, two)| is_equivalent(one, two))
         }
         (Node::Map(one), Node::Map(two)) => {
             let mut entries = one.iter();
             one.len() == two.len()
-                && entries.all(|(name, one)| two.get(name).is_some_and(|two| is_same(one, two)))
+                && entries
+                    .all(|(name, one)| two.get(name).is_some_and(|two| is_equivalent(one, two)))
         }
         (Node::Tagged(one), Node::Tagged(two)) => {
-            one.tag == two.tag && is_same(&one.node, &two.node)
+            one.tag == two.tag && is_equivalent(&one.node, &two.node)
         }
         (_, _) => false,
     }
@@ -206,26 +214,26 @@ enum Layout {
 /// Encodes a node as single-line JSON; equal values produce equal text. Tags are dropped, except on scalars.
 pub fn line(node: &Node) -> String {
     let mut text = String::new();
-    put(node, Layout::Line, &mut text);
+    write_node(node, Layout::Line, &mut text);
     text
 }
 
 pub(crate) fn pretty(node: &Node) -> String {
     let mut text = String::new();
-    put(node, Layout::Lines(0), &mut text);
+    write_node(node, Layout::Lines(0), &mut text);
     text
 }
 
-fn put(node: &Node, layout: Layout, text: &mut String) {
+fn write_node(node: &Node, layout: Layout, text: &mut String) {
     match node {
         Node::Scalar(one) => text.push_str(&scalar(one)),
         Node::Tagged(tagged) => match &tagged.node {
             Node::Scalar(one) => text.push_str(&quoted(&format!("{} {}", tagged.tag, one.text))),
-            node => put(node, layout, text),
+            node => write_node(node, layout, text),
         },
         Node::List(list) => {
             let entries = list.iter().map(|value| (None, value));
-            put_all(('[', ']'), entries, layout, text);
+            write_entries(('[', ']'), entries, layout, text);
         }
         Node::Map(map) => {
             let mut entries: Vec<_> = map.iter().collect();
@@ -233,12 +241,12 @@ fn put(node: &Node, layout: Layout, text: &mut String) {
                 entries.sort_unstable_by_key(|(name, _)| *name);
             }
             let entries = entries.into_iter().map(|(name, value)| (Some(name), value));
-            put_all(('{', '}'), entries, layout, text);
+            write_entries(('{', '}'), entries, layout, text);
         }
     }
 }
 
-fn put_all<'a>(
+fn write_entries<'a>(
     (open, close): (char, char),
     entries: impl ExactSizeIterator<Item = (Option<&'a String>, &'a Node)>,
     layout: Layout,
@@ -250,8 +258,8 @@ fn put_all<'a>(
         text.push_str(&"  ".repeat(depth));
     };
     text.push(open);
-    for (at, (name, value)) in entries.enumerate() {
-        if at > 0 {
+    for (index, (name, value)) in entries.enumerate() {
+        if index > 0 {
             text.push(',');
         }
         let inner = match layout {
@@ -269,7 +277,7 @@ fn put_all<'a>(
                 ": "
             });
         }
-        put(value, inner, text);
+        write_node(value, inner, text);
     }
     if let (Layout::Lines(depth), false) = (layout, is_empty) {
         new_line(depth, text);

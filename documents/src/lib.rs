@@ -13,7 +13,7 @@ mod text;
 mod toml;
 mod tree;
 mod yaml;
-mod yaml_text;
+mod yaml_writer;
 
 pub use json::{ReadError, line, read_json};
 pub use lines::{LineChange, line_changes};

@@ -3,7 +3,7 @@
 use similar::{Algorithm, ChangeTag, capture_diff_slices};
 
 /// Number of context lines shown on each side of a change.
-const AROUND: usize = 2;
+const CONTEXT_LINES: usize = 2;
 
 /// One line of a diff.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,18 +35,22 @@ pub fn line_changes<'a>(before: &'a str, after: &'a str) -> Vec<LineChange<'a>> 
 
 fn shorten(all: Vec<LineChange<'_>>) -> Vec<LineChange<'_>> {
     let is_same = |line: &LineChange<'_>| matches!(line, LineChange::Same(_));
-    let changed: Vec<usize> = (0..all.len()).filter(|at| !is_same(&all[*at])).collect();
-    let near = |at: usize| {
-        let next = changed.partition_point(|place| *place < at);
-        let after = changed.get(next).is_some_and(|place| place - at <= AROUND);
+    let changed: Vec<usize> = (0..all.len())
+        .filter(|line_index| !is_same(&all[*line_index]))
+        .collect();
+    let near = |line_index: usize| {
+        let next = changed.partition_point(|index| *index < line_index);
+        let after = changed
+            .get(next)
+            .is_some_and(|index| index - line_index <= CONTEXT_LINES);
         let before = next
             .checked_sub(1)
-            .is_some_and(|last| at - changed[last] <= AROUND);
+            .is_some_and(|last| line_index - changed[last] <= CONTEXT_LINES);
         after || before
     };
     let mut short = Vec::new();
-    for (at, line) in all.into_iter().enumerate() {
-        if near(at) {
+    for (line_index, line) in all.into_iter().enumerate() {
+        if near(line_index) {
             short.push(line);
         } else if let Some(LineChange::Skipped(count)) = short.last_mut() {
             *count += 1;
@@ -73,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_differs_is_told() {
+    fn diff_shows_only_changes_and_context() {
         check("a\nb\nc", "a\nx\nc", " a|-b|+x| c");
         check("", "a\nb", "+a|+b");
         check("a\nb", "", "-a|-b");

@@ -8,9 +8,9 @@ const RADIX_DIGITS_MAX: usize = 1024;
 /// Whether the text is a valid JSON number.
 pub fn is_json(text: &str) -> bool {
     let rest = text.strip_prefix('-').unwrap_or(text);
-    let whole = digits(rest);
-    let no_zeros = whole == 1 || !rest.starts_with('0');
-    whole > 0 && no_zeros && is_rest_of_float(&rest[whole..], 1)
+    let integer_part = digits(rest);
+    let no_zeros = integer_part == 1 || !rest.starts_with('0');
+    integer_part > 0 && no_zeros && is_rest_of_float(&rest[integer_part..], 1)
 }
 
 fn digits(text: &str) -> usize {
@@ -38,9 +38,11 @@ pub(crate) fn is_yaml(text: &str) -> bool {
         return true;
     }
     let rest = text.strip_prefix(['+', '-']).unwrap_or(text);
-    let whole = digits(rest);
-    let has_digits = whole > 0 || rest.strip_prefix('.').is_some_and(|it| digits(it) > 0);
-    has_digits && (whole == 1 || !rest.starts_with('0')) && is_rest_of_float(&rest[whole..], 0)
+    let integer_part = digits(rest);
+    let has_digits = integer_part > 0 || rest.strip_prefix('.').is_some_and(|it| digits(it) > 0);
+    has_digits
+        && (integer_part == 1 || !rest.starts_with('0'))
+        && is_rest_of_float(&rest[integer_part..], 0)
 }
 
 fn is_infinite(text: &str) -> bool {
@@ -75,13 +77,17 @@ pub fn to_json(text: &str) -> Option<String> {
     {
         return None;
     }
-    let (whole, rest) = rest.split_at(digits(rest));
-    let whole = if whole.is_empty() { "0" } else { whole };
+    let (integer_part, rest) = rest.split_at(digits(rest));
+    let integer_part = if integer_part.is_empty() {
+        "0"
+    } else {
+        integer_part
+    };
     let rest = match rest.strip_prefix('.') {
         Some(fraction) if digits(fraction) == 0 => format!(".0{fraction}"),
         Some(_) | None => rest.to_owned(),
     };
-    Some(format!("{sign}{whole}{rest}")).filter(|text| is_json(text))
+    Some(format!("{sign}{integer_part}{rest}")).filter(|text| is_json(text))
 }
 
 /// Converts digits of another radix to decimal. Returns `None` above [`RADIX_DIGITS_MAX`] digits.
@@ -149,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plain_scalar_is_a_number_where_all_of_yaml_agrees() {
+    fn plain_scalar_is_a_number_only_if_yaml_versions_agree() {
         for text in [
             "0", "5432", "-1", "+1", "1.20", "0.5", ".5", "1.", "1e10", "0x1F", ".inf", ".NaN",
         ] {

@@ -19,10 +19,11 @@ pub struct Readings {
 impl Readings {
     /// Converts a document, ignoring custom tags.
     pub fn of(document: &Node) -> Readings {
-        let other_or_usual = |scalar: &Scalar| other(scalar).unwrap_or_else(|| usual(scalar));
+        let alternative_or_default =
+            |scalar: &Scalar| other(scalar).unwrap_or_else(|| default_reading(scalar));
         Readings {
-            value: value(document, usual),
-            other: is_ambiguous(document).then(|| value(document, other_or_usual)),
+            value: value(document, default_reading),
+            other: is_ambiguous(document).then(|| value(document, alternative_or_default)),
         }
     }
 }
@@ -49,7 +50,7 @@ fn is_ambiguous(node: &Node) -> bool {
     }
 }
 
-fn usual(scalar: &Scalar) -> Value {
+fn default_reading(scalar: &Scalar) -> Value {
     match scalar.kind {
         Kind::Null => Value::Null,
         Kind::Truth => Value::Bool(scalar.text == "true"),
@@ -61,7 +62,7 @@ fn usual(scalar: &Scalar) -> Value {
 /// The alternative interpretation of an ambiguous plain YAML scalar.
 fn other(scalar: &Scalar) -> Option<Value> {
     match scalar.kind {
-        Kind::Open => other_reading(&scalar.text).map(|other| usual(&other)),
+        Kind::Open => other_reading(&scalar.text).map(|other| default_reading(&other)),
         // `12e7` is a string in YAML 1.1.
         Kind::Number if scalar.is_plain() && !scalar.text.starts_with("0x") => {
             let has_exponent = scalar.text.contains(['e', 'E']);
@@ -75,7 +76,7 @@ fn number(text: &str) -> Value {
     let Some(json) = number::to_json(text) else {
         return Value::from(text);
     };
-    let beyond = || {
+    let saturated = || {
         if json.starts_with('-') {
             f64::MIN
         } else {
@@ -83,5 +84,5 @@ fn number(text: &str) -> Value {
         }
     };
     let number = serde_json::from_str::<Number>(&json).ok();
-    number.map_or_else(|| Value::from(beyond()), Value::Number)
+    number.map_or_else(|| Value::from(saturated()), Value::Number)
 }

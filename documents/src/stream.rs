@@ -16,11 +16,11 @@ pub struct TextReader<R> {
     source: R,
     /// `None` until the first read.
     encoding: Option<Encoding>,
-    /// Buffered UTF-8 output. The bytes from `taken` on have not been returned yet.
+    /// Buffered UTF-8 output. The bytes from `consumed` on have not been returned yet.
     ready: Vec<u8>,
-    taken: usize,
+    consumed: usize,
     /// UTF-16 bytes not decoded yet, such as an incomplete character.
-    rest: Vec<u8>,
+    undecoded: Vec<u8>,
     line: u64,
     column: u64,
 }
@@ -32,21 +32,21 @@ impl<R: Read> TextReader<R> {
             source,
             encoding: None,
             ready: Vec::new(),
-            taken: 0,
-            rest: Vec::new(),
+            consumed: 0,
+            undecoded: Vec::new(),
             line: 1,
             column: 1,
         }
     }
 
-    fn begin(&mut self) -> io::Result<Encoding> {
+    fn detect_encoding(&mut self) -> io::Result<Encoding> {
         let mut start = Vec::new();
         self.source.by_ref().take(4).read_to_end(&mut start)?;
-        let (encoding, mark) = Encoding::of(&start).map_err(invalid)?;
-        start.drain(..mark);
+        let (encoding, bom_len) = Encoding::detect(&start).map_err(invalid)?;
+        start.drain(..bom_len);
         match encoding {
             Encoding::Utf8 => self.ready = start,
-            Encoding::Utf16Little | Encoding::Utf16Big => self.rest = start,
+            Encoding::Utf16Little | Encoding::Utf16Big => self.undecoded = start,
         }
         self.encoding = Some(encoding);
         Ok(encoding)
@@ -55,14 +55,14 @@ impl<R: Read> TextReader<R> {
     /// Decodes more UTF-16 into `ready`, which stays empty only at the end of the file.
     fn decode(&mut self, encoding: Encoding) -> io::Result<()> {
         self.ready.clear();
-        self.taken = 0;
+        self.consumed = 0;
         while self.ready.is_empty() {
             let limit = CHUNK_BYTES as u64;
             let read = self
                 .source
                 .by_ref()
                 .take(limit)
-                .read_to_end(&mut self.rest)?;
+                .read_to_end(&mut self.undecoded)?;
             let is_end = read < CHUNK_BYTES;
             self.decode_rest(encoding, is_end)?;
             if is_end {
@@ -73,7 +73,7 @@ impl<R: Read> TextReader<R> {
     }
 
     fn decode_rest(&mut self, encoding: Encoding, is_end: bool) -> io::Result<()> {
-        let (pairs, odd) = self.rest.as_chunks::<2>();
+        let (pairs, odd) = self.undecoded.as_chunks::<2>();
         let mut units: Vec<u16> = pairs.iter().map(|pair| encoding.unit(*pair)).collect();
         let mut kept = odd.len();
         // Keep a trailing high surrogate until its low surrogate arrives.
@@ -86,7 +86,7 @@ impl<R: Read> TextReader<R> {
             kept += 2;
         }
         for character in char::decode_utf16(units) {
-            let character = character.map_err(|_| self.broken())?;
+            let character = character.map_err(|_| self.invalid_utf16())?;
             let mut bytes = [0; 4];
             let text = character.encode_utf8(&mut bytes);
             self.ready.extend_from_slice(text.as_bytes());
@@ -97,14 +97,14 @@ impl<R: Read> TextReader<R> {
             }
         }
         if is_end && kept > 0 {
-            return Err(self.broken());
+            return Err(self.invalid_utf16());
         }
-        let used = self.rest.len() - kept;
-        self.rest.drain(..used);
+        let used = self.undecoded.len() - kept;
+        self.undecoded.drain(..used);
         Ok(())
     }
 
-    fn broken(&self) -> io::Error {
+    fn invalid_utf16(&self) -> io::Error {
         invalid(TextError::NotUtf16 {
             line: self.line,
             column: self.column,
@@ -123,18 +123,18 @@ impl<R: Read> Read for TextReader<R> {
         }
         let encoding = match self.encoding {
             Some(encoding) => encoding,
-            None => self.begin()?,
+            None => self.detect_encoding()?,
         };
-        if self.taken == self.ready.len() {
+        if self.consumed == self.ready.len() {
             match encoding {
                 Encoding::Utf8 => return self.source.read(to),
                 Encoding::Utf16Little | Encoding::Utf16Big => self.decode(encoding)?,
             }
         }
-        let ready = &self.ready[self.taken..];
+        let ready = &self.ready[self.consumed..];
         let count = ready.len().min(to.len());
         to[..count].copy_from_slice(&ready[..count]);
-        self.taken += count;
+        self.consumed += count;
         Ok(count)
     }
 }
@@ -147,9 +147,9 @@ mod tests {
     use crate::text_of;
 
     /// A reader that returns one byte at a time, like a slow pipe.
-    struct Drops<'a>(&'a [u8]);
+    struct OneByteReader<'a>(&'a [u8]);
 
-    impl Read for Drops<'_> {
+    impl Read for OneByteReader<'_> {
         fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
             let count = to.len().min(1);
             self.0.read(&mut to[..count])
@@ -159,7 +159,7 @@ mod tests {
     #[track_caller]
     fn check(bytes: &[u8]) {
         let expected = text_of(bytes).map_err(|error| error.to_string());
-        let readers: [Box<dyn Read + '_>; 2] = [Box::new(bytes), Box::new(Drops(bytes))];
+        let readers: [Box<dyn Read + '_>; 2] = [Box::new(bytes), Box::new(OneByteReader(bytes))];
         for source in readers {
             let mut found = String::new();
             let read = TextReader::new(source).read_to_string(&mut found);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_reads_as_the_whole_does() {
+    fn streaming_matches_whole_file_decoding() {
         let lines = "{\"key\":\"\u{e9}\u{1f600}\"}\r\n".repeat(3000);
         for text in ["", "a", "ab", "abc", "a\nb: \u{1f600}", &lines] {
             let utf_16 = |bytes_of: fn(u16) -> [u8; 2]| -> Vec<u8> {

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use thiserror::Error;
 
 /// The byte-order mark that some editors write at the start of a UTF-8 file.
-const UTF_8_MARK: &[u8] = b"\xef\xbb\xbf";
+const UTF_8_BOM: &[u8] = b"\xef\xbb\xbf";
 
 /// Why bytes could not be decoded as text. Lines and columns start at 1; columns count characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -41,7 +41,7 @@ pub(crate) enum Encoding {
 impl Encoding {
     /// Detects a file's encoding and the length of its byte-order mark. `start` is the file's first four
     /// bytes, or the whole file if it is shorter.
-    pub(crate) fn of(start: &[u8]) -> Result<(Self, usize), TextError> {
+    pub(crate) fn detect(start: &[u8]) -> Result<(Self, usize), TextError> {
         match start {
             [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(TextError::Utf32),
             [0xff, 0xfe, ..] => Ok((Self::Utf16Little, 2)),
@@ -49,7 +49,7 @@ impl Encoding {
             // No mark: detect UTF-16 by the zero byte of an ASCII character. UTF-8 text does not start so.
             [1..=0x7f, 0, _, 0] | [1..=0x7f, 0] => Ok((Self::Utf16Little, 0)),
             [0, 1..=0x7f, 0, _] | [0, 1..=0x7f] => Ok((Self::Utf16Big, 0)),
-            start if start.starts_with(UTF_8_MARK) => Ok((Self::Utf8, UTF_8_MARK.len())),
+            start if start.starts_with(UTF_8_BOM) => Ok((Self::Utf8, UTF_8_BOM.len())),
             _ => Ok((Self::Utf8, 0)),
         }
     }
@@ -69,8 +69,8 @@ impl Encoding {
 ///
 /// [`TextError`], with the position.
 pub fn text_of(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
-    let (encoding, mark) = Encoding::of(&bytes[..bytes.len().min(4)])?;
-    let bytes = &bytes[mark..];
+    let (encoding, bom_len) = Encoding::detect(&bytes[..bytes.len().min(4)])?;
+    let bytes = &bytes[bom_len..];
     match encoding {
         Encoding::Utf8 => match std::str::from_utf8(bytes) {
             Ok(text) => Ok(Cow::Borrowed(text)),
@@ -86,8 +86,8 @@ pub fn text_of(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
 ///
 /// [`TextError`], with the position.
 pub fn into_text(bytes: Vec<u8>) -> Result<String, TextError> {
-    let (encoding, mark) = Encoding::of(&bytes[..bytes.len().min(4)])?;
-    if encoding != Encoding::Utf8 || mark > 0 {
+    let (encoding, bom_len) = Encoding::detect(&bytes[..bytes.len().min(4)])?;
+    if encoding != Encoding::Utf8 || bom_len > 0 {
         return text_of(&bytes).map(Cow::into_owned);
     }
     String::from_utf8(bytes).map_err(|error| {
@@ -97,7 +97,7 @@ pub fn into_text(bytes: Vec<u8>) -> Result<String, TextError> {
 }
 
 fn not_utf8(bytes: &[u8], at: usize) -> TextError {
-    let (line, column) = place_after(&String::from_utf8_lossy(&bytes[..at]));
+    let (line, column) = position_after(&String::from_utf8_lossy(&bytes[..at]));
     let byte = bytes.get(at).copied().unwrap_or_default();
     TextError::NotUtf8 { line, column, byte }
 }
@@ -119,12 +119,12 @@ fn utf_16(bytes: &[u8], encoding: Encoding) -> Result<String, TextError> {
 }
 
 fn not_utf16(before: &str) -> TextError {
-    let (line, column) = place_after(before);
+    let (line, column) = position_after(before);
     TextError::NotUtf16 { line, column }
 }
 
 /// The one-based line and column of the position just after `text`.
-pub(crate) fn place_after(text: &str) -> (u64, u64) {
+pub(crate) fn position_after(text: &str) -> (u64, u64) {
     let line_start = text.rfind('\n').map_or(0, |newline| newline + 1);
     let line = text.matches('\n').count() as u64 + 1;
     (line, text[line_start..].chars().count() as u64 + 1)
@@ -160,7 +160,7 @@ mod tests {
     fn a_text_is_the_same_in_all_encodings_that_editors_write() {
         let text = "a: \"\u{e9}\u{1f600}\"\r\nb: 1\n";
         check(text.as_bytes(), Ok(text));
-        check(&[UTF_8_MARK, text.as_bytes()].concat(), Ok(text));
+        check(&[UTF_8_BOM, text.as_bytes()].concat(), Ok(text));
         let (little, big) = (
             utf_16_of(text, u16::to_le_bytes),
             utf_16_of(text, u16::to_be_bytes),
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn other_encodings_are_refused_with_their_place() {
+    fn other_encodings_are_rejected_with_a_position() {
         check(
             b"a: 1\nb: caf\xe9\n",
             Err("line 2, column 7: the byte 0xE9"),

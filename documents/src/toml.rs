@@ -5,7 +5,7 @@ use toml::de::{DeTable, DeValue};
 
 use crate::json;
 use crate::number;
-use crate::text::place_after;
+use crate::text::position_after;
 use crate::tree::{DEPTH_MAX, DocumentError, Form, Kind, Map, Node, Scalar, TOO_DEEP};
 
 /// Maximum size of a written document. Each table header repeats the names of all its parents.
@@ -13,7 +13,7 @@ const WRITTEN_MAX_BYTES: usize = 64 << 20;
 
 pub(crate) fn parse(text: &str) -> Result<Node, DocumentError> {
     let syntax_error = |offset: usize, problem: &str| {
-        let (line, column) = place_after(text.get(..offset.min(text.len())).unwrap_or_default());
+        let (line, column) = position_after(text.get(..offset.min(text.len())).unwrap_or_default());
         DocumentError::Syntax {
             line,
             column,
@@ -88,7 +88,7 @@ fn node(value: Spanned<DeValue<'_>>, source: &str) -> Node {
         // Underscores are only digit separators.
         DeValue::Integer(number) => (Kind::Number, number.to_string()),
         DeValue::Float(number) => (Kind::Number, number.to_string()),
-        DeValue::Boolean(truth) => (Kind::Truth, truth.to_string()),
+        DeValue::Boolean(boolean) => (Kind::Truth, boolean.to_string()),
         DeValue::Datetime(time) if written.is_empty() => (Kind::Time, time.to_string()),
         DeValue::Datetime(_) => (Kind::Time, written.to_owned()),
     };
@@ -106,7 +106,7 @@ pub(crate) fn write(document: &Node) -> Result<String, DocumentError> {
     let mut text = String::new();
     table(map, "", &mut text).map_err(|problem| unwritable(&problem))?;
     match parse(&text) {
-        Ok(same) if json::is_same(&same, document) => Ok(text),
+        Ok(reparsed) if json::is_equivalent(&reparsed, document) => Ok(text),
         Ok(_) => Err(unwritable("the output would parse as a different document")),
         Err(error) => Err(unwritable(&error.to_string())),
     }
@@ -172,12 +172,12 @@ fn inline(node: &Node) -> Result<String, String> {
             Kind::Null => return Err("`null` is not supported".to_owned()),
             Kind::Truth | Kind::Time => scalar.text.clone(),
             Kind::Text | Kind::Open => quoted(&scalar.text),
-            Kind::Number => number_of(&scalar.text),
+            Kind::Number => format_number(&scalar.text),
         },
     })
 }
 
-fn number_of(text: &str) -> String {
+fn format_number(text: &str) -> String {
     let lower = text.to_ascii_lowercase();
     match (number::to_json(text), lower.trim_start_matches(['+', '-'])) {
         (Some(_), _) if text.starts_with("0x") => text.to_owned(),

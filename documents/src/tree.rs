@@ -252,7 +252,7 @@ pub fn write(document: &Node, form: Form) -> Result<String, DocumentError> {
     match form {
         Form::Json => Ok(format!("{}\n", crate::json::pretty(document))),
         Form::Toml => crate::toml::write(document),
-        Form::Yaml => crate::yaml_text::write(document),
+        Form::Yaml => crate::yaml_writer::write(document),
     }
 }
 
@@ -264,7 +264,7 @@ pub fn write(document: &Node, form: Form) -> Result<String, DocumentError> {
 /// As [`write`].
 pub fn write_like(document: &Node, form: Form, texts: &[&str]) -> Result<String, DocumentError> {
     let like = match form {
-        Form::Yaml => crate::yaml_text::write_like(document, texts),
+        Form::Yaml => crate::yaml_writer::write_like(document, texts),
         Form::Toml | Form::Json => None,
     };
     like.map_or_else(|| write(document, form), Ok)

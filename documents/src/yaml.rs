@@ -29,7 +29,7 @@ pub(crate) fn parse(text: &str) -> Result<Node, DocumentError> {
     let document = reader.document()?;
     if reader.document()?.is_some() {
         let problem = "a second document starts here; expected only one";
-        return Err(wrong(&reader.begin, problem));
+        return Err(syntax_error(&reader.document_start, problem));
     }
     Ok(document.unwrap_or_else(|| Node::Scalar(Scalar::new(Kind::Null, "null"))))
 }
@@ -48,7 +48,7 @@ pub fn parse_all(text: &str) -> Result<Vec<Node>, DocumentError> {
     Ok(documents)
 }
 
-fn wrong(at: &Span, problem: impl Into<String>) -> DocumentError {
+fn syntax_error(at: &Span, problem: impl Into<String>) -> DocumentError {
     DocumentError::Syntax {
         line: at.start.line() as u64,
         column: at.start.col() as u64 + 1,
@@ -67,13 +67,13 @@ fn scan_error(error: &ScanError) -> DocumentError {
 
 /// Splits an unindented top-level block mapping into entries: each key with its source lines, up to the next
 /// key. Returns `None` for any other document.
-pub(crate) fn lines_of_entries(text: &str) -> Option<Vec<(String, &str)>> {
+pub(crate) fn top_level_entries(text: &str) -> Option<Vec<(String, &str)>> {
     let options = granit_parser::options! { emit_comments: false };
     let mut starts: Vec<(String, usize)> = Vec::new();
     let (mut depth, mut is_name) = (0, true);
     for event in Parser::new_from_str_with_options(text, options) {
         let (event, span) = event.ok()?;
-        let was = depth;
+        let previous_depth = depth;
         match event {
             Event::MappingStart(StructureStyle::Flow, ..) | Event::SequenceStart(..)
                 if depth == 0 =>
@@ -92,7 +92,7 @@ pub(crate) fn lines_of_entries(text: &str) -> Option<Vec<(String, &str)>> {
             _ => continue,
         }
         // The direct children of the top-level mapping alternate between keys and values.
-        is_name = match (was, depth) {
+        is_name = match (previous_depth, depth) {
             (0, _) => true,
             (1, 1) | (2, 1) => !is_name,
             (_, _) => is_name,
@@ -123,7 +123,7 @@ struct Reader<'a> {
     /// Total bytes copied for anchors and aliases.
     copied: usize,
     /// Where the last document began.
-    begin: Span,
+    document_start: Span,
 }
 
 impl<'a> Reader<'a> {
@@ -134,7 +134,7 @@ impl<'a> Reader<'a> {
             events: Parser::new_from_str_with_options(text, options),
             anchors: HashMap::new(),
             copied: 0,
-            begin: Span::default(),
+            document_start: Span::default(),
         }
     }
 
@@ -143,7 +143,7 @@ impl<'a> Reader<'a> {
             Some(Ok((event, span))) => match event.tag() {
                 Some(tag) if tag.handle().len() > TAG_PREFIX_MAX_BYTES => {
                     let problem = format!("a tag prefix exceeds {TAG_PREFIX_MAX_BYTES} bytes");
-                    Err(wrong(&span, problem))
+                    Err(syntax_error(&span, problem))
                 }
                 Some(_) | None => Ok((event, span)),
             },
@@ -157,7 +157,7 @@ impl<'a> Reader<'a> {
         loop {
             match self.next()? {
                 (Event::DocumentStart(..), span) => {
-                    self.begin = span;
+                    self.document_start = span;
                     self.anchors.clear();
                     let first = self.next()?;
                     return self.node(first, 0).map(Some);
@@ -174,7 +174,7 @@ impl<'a> Reader<'a> {
         depth: usize,
     ) -> Result<Node, DocumentError> {
         if depth > DEPTH_MAX {
-            return Err(wrong(&span, TOO_DEEP));
+            return Err(syntax_error(&span, TOO_DEEP));
         }
         let (anchor, tag, node) = match event {
             Event::Alias(anchor) => return self.alias(anchor, depth, &span),
@@ -189,10 +189,10 @@ impl<'a> Reader<'a> {
             }
             Event::SequenceStart(_, anchor, tag) => (anchor, tag, Node::List(self.list(depth)?)),
             Event::MappingStart(_, anchor, tag) => (anchor, tag, Node::Map(self.map(depth)?)),
-            _ => return Err(wrong(&span, "expected a value")),
+            _ => return Err(syntax_error(&span, "expected a value")),
         };
         let node = match tag {
-            Some(tag) if own(&tag) => Node::Tagged(Box::new(Tagged {
+            Some(tag) if is_custom_tag(&tag) => Node::Tagged(Box::new(Tagged {
                 tag: tag.original(),
                 line: span.tag_start.unwrap_or(span.start).line() as u64,
                 node,
@@ -201,7 +201,7 @@ impl<'a> Reader<'a> {
         };
         if anchor > 0 {
             let size_bytes = size(&node);
-            self.copy(size_bytes, &span)?;
+            self.charge_copy(size_bytes, &span)?;
             let anchored = Anchored {
                 node: node.clone(),
                 size_bytes,
@@ -212,11 +212,11 @@ impl<'a> Reader<'a> {
         Ok(node)
     }
 
-    fn copy(&mut self, size: usize, span: &Span) -> Result<(), DocumentError> {
+    fn charge_copy(&mut self, size: usize, span: &Span) -> Result<(), DocumentError> {
         self.copied += size;
         let proportional = self.text.len().saturating_mul(ALIASES_BYTES_PER_TEXT_BYTE);
         if self.copied > ALIASES_MAX_BYTES.min(proportional.saturating_add(ALIASES_BASE_BYTES)) {
-            Err(wrong(span, "aliases expand beyond the size limit"))
+            Err(syntax_error(span, "aliases expand beyond the size limit"))
         } else {
             Ok(())
         }
@@ -225,12 +225,15 @@ impl<'a> Reader<'a> {
     /// Copies an anchored node to a position at `depth`.
     fn alias(&mut self, anchor: usize, depth: usize, span: &Span) -> Result<Node, DocumentError> {
         let Some(anchored) = self.anchors.get(&anchor) else {
-            return Err(wrong(span, "an alias refers to a node that contains it"));
+            return Err(syntax_error(
+                span,
+                "an alias refers to a node that contains it",
+            ));
         };
         if depth + anchored.height > DEPTH_MAX {
-            return Err(wrong(span, TOO_DEEP));
+            return Err(syntax_error(span, TOO_DEEP));
         }
-        self.copy(anchored.size_bytes, span)?;
+        self.charge_copy(anchored.size_bytes, span)?;
         Ok(self.anchors[&anchor].node.clone())
     }
 
@@ -254,18 +257,22 @@ impl<'a> Reader<'a> {
                 Event::Scalar(text, ScalarStyle::Plain, ..) if text == "<<" => {
                     let next = self.next()?;
                     let value = self.node(next, depth + 1)?;
-                    merged.extend(
-                        maps_of(value)
-                            .ok_or_else(|| wrong(&span, "`<<` takes a map, or a list of maps"))?,
-                    );
+                    merged.extend(merge_sources(value).ok_or_else(|| {
+                        syntax_error(&span, "`<<` takes a map, or a list of maps")
+                    })?);
                     continue;
                 }
                 Event::Scalar(text, ..) => text.into_owned(),
                 Event::Alias(anchor) => match self.alias(anchor, depth, &span)? {
                     Node::Scalar(scalar) => scalar.text,
-                    _ => return Err(wrong(&span, "a key must be a string")),
+                    _ => return Err(syntax_error(&span, "a key must be a string")),
                 },
-                _ => return Err(wrong(&span, "a key must be a string, not a list or a map")),
+                _ => {
+                    return Err(syntax_error(
+                        &span,
+                        "a key must be a string, not a list or a map",
+                    ));
+                }
             };
             let next = self.next()?;
             let value = self.node(next, depth + 1)?;
@@ -286,7 +293,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-fn maps_of(value: Node) -> Option<Vec<Map>> {
+fn merge_sources(value: Node) -> Option<Vec<Map>> {
     match value {
         Node::Map(map) => Some(vec![map]),
         Node::List(list) => {
@@ -328,7 +335,7 @@ fn height(node: &Node) -> usize {
 }
 
 /// Whether a tag is custom rather than defined by YAML.
-fn own(tag: &Tag) -> bool {
+fn is_custom_tag(tag: &Tag) -> bool {
     tag.suffix_in_namespace(STANDARD_TAGS).is_none() && tag.original() != "!"
 }
 
@@ -344,7 +351,8 @@ fn scalar(
             let digits: String = text.split_whitespace().collect();
             let bytes = STANDARD.decode(digits).ok();
             let text = bytes.and_then(|bytes| String::from_utf8(bytes).ok());
-            let text = text.ok_or_else(|| wrong(span, "`!!binary` is not base64-encoded text"))?;
+            let text =
+                text.ok_or_else(|| syntax_error(span, "`!!binary` is not base64-encoded text"))?;
             return Ok(Scalar::new(Kind::Text, text));
         }
         Some("int" | "float" | "bool" | "null") => false,
@@ -354,12 +362,12 @@ fn scalar(
     Ok(if is_text {
         Scalar::new(Kind::Text, text)
     } else {
-        plain(text)
+        resolve_plain(text)
     })
 }
 
 /// Resolves the type of a plain (unquoted) scalar.
-pub(crate) fn plain(text: &str) -> Scalar {
+pub(crate) fn resolve_plain(text: &str) -> Scalar {
     match text {
         "" | "~" | "null" | "Null" | "NULL" => Scalar::new(Kind::Null, "null"),
         "true" | "True" | "TRUE" => Scalar::new(Kind::Truth, "true"),

@@ -22,7 +22,7 @@ fn check(text: &str, form: Form, expected: Result<&str, &str>) {
 }
 
 #[test]
-fn scalars_are_what_was_written() {
+fn scalars_keep_their_source_text() {
     let yaml = |text, expected| check(text, Form::Yaml, Ok(expected));
     yaml(
         "[01234, 0640, NO, y, 1:20, 0o17, 2024_01, 2024-02-29, 1.2.3]",
@@ -69,7 +69,7 @@ fn anchors_and_merge_keys_are_followed() {
 }
 
 #[test]
-fn mistakes_are_named_by_their_place() {
+fn errors_report_their_position() {
     for (text, form, expected) in [
         ("a: 1\nb: [1,\n", Form::Yaml, "line "),
         (
@@ -161,7 +161,7 @@ fn a_document_is_written_as_it_was_read() {
 }
 
 #[test]
-fn what_nobody_changed_keeps_its_lines() {
+fn unchanged_entries_keep_their_lines() {
     let (ours, theirs) = (
         "# The first.\non: push # ours\na: 'x'\nlist:\n  - 01 # one\n\n# Below.\nb: 1",
         "a: y\non: push\nb: 1\nlist: [01]\nnew: \"z\"\n",
@@ -268,7 +268,7 @@ fn a_very_long_hexadecimal_number_is_read_as_text() {
 
 proptest! {
     #[test]
-    fn whatever_can_be_read_can_be_written(
+    fn parsed_documents_round_trip(
         text in "[aNOoÉ019:_.+x\"'{}\\[\\],&*!~<|>#eE \n=-]{0,24}",
     ) {
         for form in [Form::Yaml, Form::Toml, Form::Json] {

@@ -17,7 +17,7 @@ use quorate_raft::UpdateError;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::{EtcdStore, errors, find};
+use super::{EtcdStore, errors, find_keyspace};
 
 /// Maximum number of active alarms per keyspace.
 const ALARMS_MAX: usize = 64;
@@ -31,7 +31,7 @@ fn alarms_in(catalog: &Catalog, keyspace: u32) -> Vec<AlarmMember> {
     let from = (Bound::Included(SETTINGS), Bound::Unbounded);
     let settings = catalog.settings.range::<str, _>(from);
     let settings = settings.take_while(|(name, _)| name.starts_with(SETTINGS));
-    let of_it = settings.filter_map(|(name, _)| name.strip_prefix(&prefix_of(keyspace)));
+    let suffixes = settings.filter_map(|(name, _)| name.strip_prefix(&prefix_of(keyspace)));
     let read = |name: &str| {
         let (alarm, member) = name.split_once('/')?;
         Some(AlarmMember {
@@ -39,11 +39,11 @@ fn alarms_in(catalog: &Catalog, keyspace: u32) -> Vec<AlarmMember> {
             alarm: alarm.parse().ok()?,
         })
     };
-    of_it.filter_map(read).collect()
+    suffixes.filter_map(read).collect()
 }
 
 /// Applies an alarm action. Returns the next catalog, or `None` if nothing changes.
-fn changed(
+fn apply_action(
     base: &Catalog,
     keyspace: u32,
     action: AlarmAction,
@@ -70,7 +70,7 @@ impl EtcdStore {
     /// Returns the alarms in this node's copy of the catalog.
     pub(super) fn alarms(&self) -> Result<Vec<AlarmMember>, Status> {
         let catalog = self.gateway.node().catalog();
-        let keyspace = find(&catalog, &self.keyspace)?.0.id.0;
+        let keyspace = find_keyspace(&catalog, &self.keyspace)?.0.id.0;
         Ok(alarms_in(catalog.wire(), keyspace))
     }
 
@@ -86,33 +86,33 @@ impl EtcdStore {
     ) -> Result<Vec<AlarmMember>, Status> {
         let keyspace = {
             let catalog = self.gateway.node().catalog();
-            find(&catalog, &self.keyspace)?.0.id.0
+            find_keyspace(&catalog, &self.keyspace)?.0.id.0
         };
         let action = AlarmAction::try_from(request.action).unwrap_or(AlarmAction::Get);
-        let asked = AlarmMember {
+        let requested = AlarmMember {
             member_id: request.member_id,
             alarm: request.alarm,
         };
-        let is_any = asked.alarm == i32::from(AlarmType::None);
+        let is_any = requested.alarm == i32::from(AlarmType::None);
         if is_any && action != AlarmAction::Get {
             return Ok(Vec::new());
         }
         // The alarms that the last attempt saw, and its error, if any.
-        let seen = Mutex::new((Vec::new(), None));
+        let last_attempt = Mutex::new((Vec::new(), None));
         let change = |base: &Catalog| {
-            let next = changed(base, keyspace, action, asked);
+            let next = apply_action(base, keyspace, action, requested);
             let refusal = next.as_ref().err().cloned();
-            *seen.lock() = (alarms_in(base, keyspace), refusal);
+            *last_attempt.lock() = (alarms_in(base, keyspace), refusal);
             let unchanged = || CatalogError::Refused("alarms are unchanged".to_owned());
             next.ok().flatten().ok_or_else(unchanged)
         };
         let updated = self.gateway.node().update_catalog(deadline, change).await;
-        let (before, refusal) = seen.into_inner();
+        let (before, refusal) = last_attempt.into_inner();
         match (updated, action) {
             (Err(UpdateError::TimedOut), _) => Err(errors::timed_out()),
             (_, AlarmAction::Get) => Ok(before
                 .into_iter()
-                .filter(|alarm| is_any || alarm.alarm == asked.alarm)
+                .filter(|alarm| is_any || alarm.alarm == requested.alarm)
                 .collect()),
             (Err(UpdateError::Refused(_)), _) if refusal.is_some() => {
                 Err(refusal.unwrap_or_else(errors::timed_out))
@@ -120,7 +120,7 @@ impl EtcdStore {
             // As in etcd, activating an active alarm returns it, and deactivating an inactive one returns
             // nothing.
             (Err(UpdateError::Refused(_)), AlarmAction::Deactivate) => Ok(Vec::new()),
-            (Ok(_) | Err(UpdateError::Refused(_)), _) => Ok(vec![asked]),
+            (Ok(_) | Err(UpdateError::Refused(_)), _) => Ok(vec![requested]),
         }
     }
 
@@ -129,13 +129,13 @@ impl EtcdStore {
     /// # Errors
     ///
     /// etcd's "database space exceeded" for an operation that needs space, or "corrupt cluster".
-    pub(super) fn heed_alarms(&self, operation: &command::Operation) -> Result<(), Status> {
+    pub(super) fn check_alarms(&self, operation: &command::Operation) -> Result<(), Status> {
         let alarms = self.alarms()?;
         let is_raised = |alarm: AlarmType| alarms.iter().any(|one| one.alarm == i32::from(alarm));
-        if is_raised(AlarmType::Corrupt) && !only_reads(operation) {
+        if is_raised(AlarmType::Corrupt) && !is_read_only(operation) {
             return Err(errors::corrupt());
         }
-        if is_raised(AlarmType::Nospace) && takes_space(operation) {
+        if is_raised(AlarmType::Nospace) && needs_space(operation) {
             Err(errors::no_space())
         } else {
             Ok(())
@@ -143,12 +143,12 @@ impl EtcdStore {
     }
 }
 
-fn takes_space(operation: &command::Operation) -> bool {
+fn needs_space(operation: &command::Operation) -> bool {
     match operation {
         command::Operation::LeaseGrant(_) => true,
         command::Operation::Etcd(change) => match &change.request {
             Some(Change::Put(_)) => true,
-            Some(Change::Txn(txn)) => puts(txn),
+            Some(Change::Txn(txn)) => contains_put(txn),
             Some(Change::DeleteRange(_) | Change::Compact(_)) | None => false,
         },
         _ => false,
@@ -156,7 +156,7 @@ fn takes_space(operation: &command::Operation) -> bool {
 }
 
 /// Whether an operation is a transaction that contains only reads.
-fn only_reads(operation: &command::Operation) -> bool {
+fn is_read_only(operation: &command::Operation) -> bool {
     let command::Operation::Etcd(change) = operation else {
         return false;
     };
@@ -168,11 +168,11 @@ fn only_reads(operation: &command::Operation) -> bool {
 }
 
 /// Whether any branch of a transaction contains a put.
-fn puts(txn: &TxnRequest) -> bool {
+fn contains_put(txn: &TxnRequest) -> bool {
     let mut operations = txn.success.iter().chain(&txn.failure);
     operations.any(|operation| match &operation.request {
         Some(Request::RequestPut(_)) => true,
-        Some(Request::RequestTxn(inner)) => puts(inner),
+        Some(Request::RequestTxn(inner)) => contains_put(inner),
         Some(Request::RequestRange(_) | Request::RequestDeleteRange(_)) | None => false,
     })
 }
@@ -191,9 +191,9 @@ mod tests {
     };
 
     #[test]
-    fn alarms_are_of_one_keyspace_and_go_with_it() {
+    fn alarms_are_per_keyspace_and_dropped_with_it() {
         let raise = |base: &Catalog, keyspace| {
-            changed(base, keyspace, AlarmAction::Activate, FULL).unwrap()
+            apply_action(base, keyspace, AlarmAction::Activate, FULL).unwrap()
         };
         let mut base = Catalog::default();
         base.settings.insert("window".to_owned(), "9".to_owned());
@@ -205,27 +205,27 @@ mod tests {
         assert_eq!(alarms_in(&both, 12), [FULL]);
         let without = without_alarms(both.clone(), 12);
         assert_eq!(without.settings, one.settings);
-        let ended = changed(&one, 1, AlarmAction::Deactivate, FULL).unwrap();
+        let ended = apply_action(&one, 1, AlarmAction::Deactivate, FULL).unwrap();
         assert_eq!(ended.unwrap().settings, base.settings);
         let other = AlarmMember {
             member_id: 8,
             ..FULL
         };
         assert!(matches!(
-            changed(&one, 1, AlarmAction::Deactivate, other),
+            apply_action(&one, 1, AlarmAction::Deactivate, other),
             Ok(None)
         ));
     }
 
     #[test]
-    fn there_are_so_many_alarms() {
+    fn number_of_alarms_is_limited() {
         let mut catalog = Catalog::default();
         for member_id in 0..ALARMS_MAX as u64 {
             let alarm = AlarmMember { member_id, ..FULL };
-            let next = changed(&catalog, 1, AlarmAction::Activate, alarm).unwrap();
+            let next = apply_action(&catalog, 1, AlarmAction::Activate, alarm).unwrap();
             catalog = next.unwrap();
         }
-        changed(
+        apply_action(
             &catalog,
             1,
             AlarmAction::Activate,

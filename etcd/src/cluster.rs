@@ -10,7 +10,7 @@ use quorate_proto::internal::EtcdLook;
 use quorate_proto::v1;
 use tonic::{Request, Response, Status};
 
-use super::refusals::not_served;
+use super::unsupported::unsupported;
 use super::{EtcdStore, deadline_of};
 
 /// The implementation of etcd's `Cluster` service.
@@ -42,14 +42,14 @@ impl Cluster for ClusterService {
         request: Request<MemberListRequest>,
     ) -> Result<Response<MemberListResponse>, Status> {
         let deadline = deadline_of(request.metadata())?;
-        let look = EtcdLook {
+        let query = EtcdLook {
             linearizable: request.into_inner().linearizable,
             ..EtcdLook::default()
         };
-        let (answered, _) = self.0.look(look, deadline).await?;
+        let (reply, _) = self.0.query_state(query, deadline).await?;
         let nodes = self.0.gateway.boxed().status().await.nodes.into_iter();
         Ok(Response::new(MemberListResponse {
-            header: Some(self.0.header(answered.revision, answered.term)),
+            header: Some(self.0.header(reply.revision, reply.term)),
             members: nodes.map(|node| member(self.0.scheme, node)).collect(),
         }))
     }
@@ -58,27 +58,27 @@ impl Cluster for ClusterService {
         &self,
         _: Request<MemberAddRequest>,
     ) -> Result<Response<MemberAddResponse>, Status> {
-        Err(not_served("MemberAdd"))
+        Err(unsupported("MemberAdd"))
     }
 
     async fn member_remove(
         &self,
         _: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
-        Err(not_served("MemberRemove"))
+        Err(unsupported("MemberRemove"))
     }
 
     async fn member_update(
         &self,
         _: Request<MemberUpdateRequest>,
     ) -> Result<Response<MemberUpdateResponse>, Status> {
-        Err(not_served("MemberUpdate"))
+        Err(unsupported("MemberUpdate"))
     }
 
     async fn member_promote(
         &self,
         _: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
-        Err(not_served("MemberPromote"))
+        Err(unsupported("MemberPromote"))
     }
 }

@@ -1,7 +1,7 @@
 //! etcd's errors, with the exact codes and messages that its clients match on.
 
 use quorate_cluster::transport::CallError;
-use quorate_gateway::request::errors::range::prefix_full;
+use quorate_gateway::request::errors::range::prefix_quota_message;
 use quorate_raft::machine::etcd::{EtcdLimit, EtcdRefusal};
 use tonic::{Code, Status};
 
@@ -56,7 +56,7 @@ errors! {
 }
 
 /// Converts a refusal by the state machine to a status.
-pub(crate) fn refused(refusal: EtcdRefusal) -> Status {
+pub(crate) fn refusal_status(refusal: EtcdRefusal) -> Status {
     match refusal {
         EtcdRefusal::KeyNotFound => key_not_found(),
         EtcdRefusal::LeaseNotFound => lease_not_found(),
@@ -65,14 +65,14 @@ pub(crate) fn refused(refusal: EtcdRefusal) -> Status {
         ),
         // Not etcd's "database space exceeded", which clients would take for a cluster alarm.
         EtcdRefusal::PrefixFull(full) => {
-            Status::resource_exhausted(format!("etcdserver: {}", prefix_full(&full)))
+            Status::resource_exhausted(format!("etcdserver: {}", prefix_quota_message(&full)))
         }
         EtcdRefusal::OverLimit {
             limit,
             limit_bytes,
             is_applied,
         } => {
-            let what = match limit {
+            let subject = match limit {
                 EtcdLimit::Read => "the data that the request reads",
                 EtcdLimit::Response => "the response",
             };
@@ -82,7 +82,7 @@ pub(crate) fn refused(refusal: EtcdRefusal) -> Status {
                 "nothing was changed"
             };
             Status::out_of_range(format!(
-                "etcdserver: {what} exceeds the limit of {limit_bytes} bytes; {effect}; request fewer keys \
+                "etcdserver: {subject} exceeds the limit of {limit_bytes} bytes; {effect}; request fewer keys \
                  at a time"
             ))
         }
@@ -99,7 +99,7 @@ pub(crate) fn response_lost(why: &dyn std::fmt::Display) -> Status {
 }
 
 /// The error for a response that is too large to forward through a node without a replica.
-pub(crate) fn not_passed_on(error: &CallError) -> Status {
+pub(crate) fn too_large_to_forward(error: &CallError) -> Status {
     Status::resource_exhausted(format!(
         "etcdserver: {error}; request fewer keys at a time, or use a node that has a replica"
     ))

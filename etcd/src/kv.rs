@@ -2,7 +2,7 @@
 
 use prost::Message;
 use quorate_cluster::version::ETCD_LIMITS_VERSION;
-use quorate_gateway::request::request_ids::unnamed;
+use quorate_gateway::request::request_ids::command_without_id;
 use quorate_proto::etcd::etcdserverpb::kv_server::Kv;
 use quorate_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use quorate_proto::etcd::etcdserverpb::response_op::Response as Done;
@@ -20,10 +20,12 @@ use tonic::{Request, Response, Status};
 
 use super::pages::{Page, Pages};
 use super::schemas;
-use super::steps::Steps;
-use super::streams::{Answers, Sender, sent_by};
-use super::{Answered, EtcdStore, deadline_of, find, prefix, unexpected_outcome, validate};
-use crate::edge::admit_etcd;
+use super::steps::StepDeadlines;
+use super::streams::{ResponseStream, Sender, spawn_stream};
+use super::{
+    EtcdStore, ReplicaReply, deadline_of, find_keyspace, prefix, unexpected_outcome, validate,
+};
+use crate::admission::admit_etcd;
 
 impl EtcdStore {
     /// Reads keys.
@@ -38,17 +40,17 @@ impl EtcdStore {
     ) -> Result<RangeResponse, Status> {
         validate::range(&request)?;
         if !request.range_end.is_empty() && !request.count_only && !self.has_replica()? {
-            return self.range_afar(request, deadline).await;
+            return self.range_remote(request, deadline).await;
         }
         let mut response = self.read(Call::Range(request), deadline).await?;
-        self.make_room(&mut response)?;
+        self.reserve_range_response(&mut response)?;
         Ok(response)
     }
 
     /// Whether this node has a replica of the keyspace's range.
     fn has_replica(&self) -> Result<bool, Status> {
         let catalog = self.gateway.node().catalog();
-        let (_, range) = find(&catalog, &self.keyspace)?;
+        let (_, range) = find_keyspace(&catalog, &self.keyspace)?;
         Ok(self.gateway.node().group(range.id).is_some())
     }
 
@@ -58,8 +60,8 @@ impl EtcdStore {
         call: Call,
         deadline: Instant,
     ) -> Result<RangeResponse, Status> {
-        let answered = self.call(call, deadline).await?;
-        match self.done(answered)? {
+        let reply = self.call(call, deadline).await?;
+        match self.extract_response(reply)? {
             (Some(Done::ResponseRange(response)), _) => Ok(response),
             _ => Err(unexpected_outcome()),
         }
@@ -77,7 +79,7 @@ impl EtcdStore {
     ) -> Result<PutResponse, Status> {
         validate::put(&request)?;
         validate::size(&request)?;
-        self.fits(deadline, |checker| schemas::put(checker, &request))
+        self.check_schemas(deadline, |checker| schemas::put(checker, &request))
             .await?;
         match self.change(Change::Put(request), deadline).await? {
             (Some(Done::ResponsePut(response)), _) => Ok(response),
@@ -115,7 +117,7 @@ impl EtcdStore {
     ) -> Result<TxnResponse, Status> {
         validate::txn(&request)?;
         validate::size(&request)?;
-        self.fits(deadline, |checker| schemas::txn(checker, &request))
+        self.check_schemas(deadline, |checker| schemas::txn(checker, &request))
             .await?;
         match self.change(Change::Txn(request), deadline).await? {
             (Some(Done::ResponseTxn(response)), _) => Ok(response),
@@ -142,61 +144,67 @@ impl EtcdStore {
         let operation = {
             let catalog = self.gateway.node().catalog();
             command::Operation::Etcd(EtcdCommand {
-                prefix: prefix(find(&catalog, &self.keyspace)?.0),
+                prefix: prefix(find_keyspace(&catalog, &self.keyspace)?.0),
                 request: Some(request),
                 limits: (catalog.cluster_version() >= ETCD_LIMITS_VERSION).then_some(ETCD_LIMITS),
             })
         };
-        let answered = self.decide(operation, deadline).await?;
-        let (mut response, header) = self.done(answered)?;
+        let reply = self.propose(operation, deadline).await?;
+        let (mut response, header) = self.extract_response(reply)?;
         if let Some(response) = &mut response {
-            self.hold_response(response)?;
+            self.reserve_response_memory(response)?;
         }
         Ok((response, header))
     }
 
     /// Commits an operation through the range's log, unless an alarm blocks it.
-    pub(super) async fn decide(
+    pub(super) async fn propose(
         &self,
         operation: command::Operation,
         deadline: Instant,
-    ) -> Result<Answered, Status> {
-        self.heed_alarms(&operation)?;
+    ) -> Result<ReplicaReply, Status> {
+        self.check_alarms(&operation)?;
         let command = Command {
             author: self.author.0,
-            ..unnamed(operation)
+            ..command_without_id(operation)
         };
         self.call(Call::Command(command), deadline).await
     }
 
     /// Extracts the response and fills in its header. As in etcd, only the outermost message gets a complete
     /// header.
-    fn done(&self, answered: Answered) -> Result<(Option<Done>, super::ResponseHeader), Status> {
-        let Some(Answer::Done(operation)) = answered.answer else {
+    fn extract_response(
+        &self,
+        reply: ReplicaReply,
+    ) -> Result<(Option<Done>, super::ResponseHeader), Status> {
+        let Some(Answer::Done(operation)) = reply.answer else {
             return Err(unexpected_outcome());
         };
-        let whole = self.header(answered.revision, answered.term);
+        let full_header = self.header(reply.revision, reply.term);
         let mut response = operation.response;
         let header = match &mut response {
             Some(Done::ResponseRange(response)) => &mut response.header,
             Some(Done::ResponsePut(response)) => &mut response.header,
             Some(Done::ResponseDeleteRange(response)) => &mut response.header,
             Some(Done::ResponseTxn(response)) => &mut response.header,
-            None => return Ok((None, whole)),
+            None => return Ok((None, full_header)),
         };
         // Keep the response's own revision: the store may have advanced since.
         let revision = header
             .as_ref()
-            .map_or(whole.revision, |header| header.revision);
-        *header = Some(super::ResponseHeader { revision, ..whole });
-        Ok((response, whole))
+            .map_or(full_header.revision, |header| header.revision);
+        *header = Some(super::ResponseHeader {
+            revision,
+            ..full_header
+        });
+        Ok((response, full_header))
     }
 
     /// Streams a range in pages. Each page is read only after the previous one has been sent.
-    async fn range_in_parts(
+    async fn stream_range(
         self,
         request: RangeRequest,
-        steps: Steps,
+        steps: StepDeadlines,
         parts: Sender<RangeStreamResponse>,
     ) -> Result<(), Status> {
         let _admitted = admit_etcd(&self.gateway, request.encoded_len(), true)?;
@@ -234,20 +242,20 @@ impl Kv for KvService {
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<RangeResponse>, Status> {
-        self.0.permit(&request)?;
+        self.0.authorize(&request)?;
         let deadline = deadline_of(request.metadata())?;
         let response = self.0.range(request.into_inner(), deadline).await?;
         Ok(Response::new(response))
     }
 
-    type RangeStreamStream = Answers<RangeStreamResponse>;
+    type RangeStreamStream = ResponseStream<RangeStreamResponse>;
 
     async fn range_stream(
         &self,
         request: Request<RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
-        self.0.permit(&request)?;
-        let steps = Steps::of(request.metadata())?;
+        self.0.authorize(&request)?;
+        let steps = StepDeadlines::from_metadata(request.metadata())?;
         let mut request = request.into_inner();
         validate::range(&request)?;
         let is_by_key = request.sort_target == i32::from(SortTarget::Key)
@@ -271,13 +279,13 @@ impl Kv for KvService {
             ));
         }
         let store = self.0.clone();
-        Ok(Response::new(sent_by(move |parts| {
-            store.range_in_parts(request, steps, parts)
+        Ok(Response::new(spawn_stream(move |parts| {
+            store.stream_range(request, steps, parts)
         })))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        let store = self.0.permit_change(&request)?;
+        let store = self.0.authorize_change(&request)?;
         let deadline = deadline_of(request.metadata())?;
         let response = store.put(request.into_inner(), deadline).await?;
         Ok(Response::new(response))
@@ -287,14 +295,14 @@ impl Kv for KvService {
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Result<Response<DeleteRangeResponse>, Status> {
-        let store = self.0.permit_change(&request)?;
+        let store = self.0.authorize_change(&request)?;
         let deadline = deadline_of(request.metadata())?;
         let response = store.delete_range(request.into_inner(), deadline).await?;
         Ok(Response::new(response))
     }
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
-        let store = self.0.permit_change(&request)?;
+        let store = self.0.authorize_change(&request)?;
         let deadline = deadline_of(request.metadata())?;
         let response = store.txn(request.into_inner(), deadline).await?;
         Ok(Response::new(response))

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::{Stream, StreamExt};
 use quorate_cluster::access::Permission;
-use quorate_gateway::access::Asker;
+use quorate_gateway::access::Principal;
 use quorate_proto::etcd::etcdserverpb::lease_server::Lease;
 use quorate_proto::etcd::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
@@ -27,9 +27,9 @@ use super::{EtcdStore, TIMEOUT_DEFAULT, deadline_of, errors, unexpected_outcome}
 const TTL_MAX_SECONDS: i64 = 9_000_000_000;
 /// Minimum TTL, in seconds. A shorter TTL is raised to it, as etcd does with its default election timeout.
 const TTL_MIN_SECONDS: i64 = 2;
-const MICROSECONDS: i64 = 1_000_000;
+const MICROS_PER_SECOND: i64 = 1_000_000;
 /// Maximum number of keep-alives in flight per stream. At the limit, no more are read.
-const KEEP_ALIVES_IN_WORK_MAX: usize = 64;
+const KEEP_ALIVES_IN_FLIGHT_MAX: usize = 64;
 
 impl EtcdStore {
     /// Grants a lease. If the ID is 0, one is generated.
@@ -47,18 +47,18 @@ impl EtcdStore {
         }
         let ttl = request.ttl.max(TTL_MIN_SECONDS);
         let id = match request.id {
-            0 => self.drawn_lease()?,
+            0 => self.generate_lease_id()?,
             id => id,
         };
         let grant = LeaseGrant {
             id: id.cast_unsigned(),
-            ttl: (ttl * MICROSECONDS).cast_unsigned(),
+            ttl: (ttl * MICROS_PER_SECOND).cast_unsigned(),
         };
         let operation = command::Operation::LeaseGrant(grant);
-        let answered = self.decide(operation, deadline).await?;
-        match answered.answer {
+        let reply = self.propose(operation, deadline).await?;
+        match reply.answer {
             Some(Answer::Held(true)) => Ok(LeaseGrantResponse {
-                header: Some(self.header(answered.revision, answered.term)),
+                header: Some(self.header(reply.revision, reply.term)),
                 id,
                 ttl,
                 error: String::new(),
@@ -68,8 +68,8 @@ impl EtcdStore {
         }
     }
 
-    fn drawn_lease(&self) -> Result<i64, Status> {
-        let name = self.gateway.name_of(None)?;
+    fn generate_lease_id(&self) -> Result<i64, Status> {
+        let name = self.gateway.resolve_write_id(None)?;
         Ok(LeaseId::drawn(&name.id).0.cast_signed())
     }
 
@@ -82,10 +82,10 @@ impl EtcdStore {
             id: request.id.cast_unsigned(),
         };
         let operation = command::Operation::LeaseRevoke(revoke);
-        let answered = self.decide(operation, deadline).await?;
-        match answered.answer {
+        let reply = self.propose(operation, deadline).await?;
+        match reply.answer {
             Some(Answer::Held(true)) => Ok(LeaseRevokeResponse {
-                header: Some(self.header(answered.revision, answered.term)),
+                header: Some(self.header(reply.revision, reply.term)),
             }),
             Some(Answer::Held(false)) => Err(errors::lease_not_found()),
             _ => Err(unexpected_outcome()),
@@ -98,27 +98,27 @@ impl EtcdStore {
             ids: vec![id.cast_unsigned()],
         };
         let deadline = Instant::now() + TIMEOUT_DEFAULT;
-        let answered = self.call(Call::Keep(keep), deadline).await?;
-        let Some(Answer::Kept(kept)) = answered.answer else {
+        let reply = self.call(Call::Keep(keep), deadline).await?;
+        let Some(Answer::Kept(renewed)) = reply.answer else {
             return Err(unexpected_outcome());
         };
-        let ttl = kept.ttls.first().copied().unwrap_or(0);
+        let ttl = renewed.ttls.first().copied().unwrap_or(0);
         Ok(LeaseKeepAliveResponse {
-            header: Some(self.header(answered.revision, answered.term)),
+            header: Some(self.header(reply.revision, reply.term)),
             id,
-            ttl: ttl.cast_signed() / MICROSECONDS,
+            ttl: ttl.cast_signed() / MICROS_PER_SECOND,
         })
     }
 
     pub(super) async fn leases(
         &self,
-        look: EtcdLeaseLook,
+        query: EtcdLeaseLook,
         deadline: Instant,
     ) -> Result<(super::ResponseHeader, Vec<EtcdLease>), Status> {
-        let answered = self.call(Call::Lease(look), deadline).await?;
-        match answered.answer {
+        let reply = self.call(Call::Lease(query), deadline).await?;
+        match reply.answer {
             Some(Answer::Leases(leases)) => {
-                Ok((self.header(answered.revision, answered.term), leases.leases))
+                Ok((self.header(reply.revision, reply.term), leases.leases))
             }
             _ => Err(unexpected_outcome()),
         }
@@ -129,31 +129,31 @@ impl EtcdStore {
         request: LeaseTimeToLiveRequest,
         deadline: Instant,
     ) -> Result<LeaseTimeToLiveResponse, Status> {
-        let look = EtcdLeaseLook {
+        let query = EtcdLeaseLook {
             id: request.id.cast_unsigned(),
             keys: request.keys && request.id != 0,
         };
         // In this lookup an ID of 0 selects all leases, so discard the result.
-        let (header, leases) = match look.id {
-            0 => (self.leases(look, deadline).await?.0, Vec::new()),
-            _ => self.leases(look, deadline).await?,
+        let (header, leases) = match query.id {
+            0 => (self.leases(query, deadline).await?.0, Vec::new()),
+            _ => self.leases(query, deadline).await?,
         };
-        let gone = LeaseTimeToLiveResponse {
+        let not_found = LeaseTimeToLiveResponse {
             header: Some(header),
             id: request.id,
             ttl: -1,
             ..LeaseTimeToLiveResponse::default()
         };
         let Some(mut lease) = leases.into_iter().next() else {
-            return Ok(gone);
+            return Ok(not_found);
         };
-        self.hold_keys(&mut lease.keys)?;
+        self.reserve_keys_memory(&mut lease.keys)?;
         let left = Duration::from_micros(lease.remaining);
         Ok(LeaseTimeToLiveResponse {
             ttl: i64::try_from(left.as_secs()).unwrap_or(i64::MAX),
-            granted_ttl: lease.ttl.cast_signed() / MICROSECONDS,
+            granted_ttl: lease.ttl.cast_signed() / MICROS_PER_SECOND,
             keys: lease.keys,
-            ..gone
+            ..not_found
         })
     }
 }
@@ -168,7 +168,7 @@ impl Lease for LeaseService {
         &self,
         request: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
-        self.0.permit(&request)?;
+        self.0.authorize(&request)?;
         let deadline = deadline_of(request.metadata())?;
         let response = self.0.lease_grant(request.into_inner(), deadline).await?;
         Ok(Response::new(response))
@@ -179,8 +179,8 @@ impl Lease for LeaseService {
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let deadline = deadline_of(request.metadata())?;
-        let store = self.0.permit_change(&request)?;
-        store.permit_end(&request, deadline).await?;
+        let store = self.0.authorize_change(&request)?;
+        store.authorize_revoke(&request, deadline).await?;
         let response = store.lease_revoke(request.into_inner(), deadline).await?;
         Ok(Response::new(response))
     }
@@ -193,17 +193,17 @@ impl Lease for LeaseService {
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let store = self.0.clone();
-        let asker = Asker::of_call(request.extensions()).for_each();
-        let kept = request.into_inner().map(move |asked| {
-            let (store, asker) = (store.clone(), asker.clone());
+        let principal = Principal::from_extensions(request.extensions()).per_request();
+        let renewed = request.into_inner().map(move |message| {
+            let (store, principal) = (store.clone(), principal.clone());
             async move {
-                let asked = asked?;
-                store.permit_message(&asker, &asked)?;
-                store.keep_alive(asked.id).await
+                let message = message?;
+                store.authorize_message(&principal, &message)?;
+                store.keep_alive(message.id).await
             }
         });
-        let kept = kept.buffered(KEEP_ALIVES_IN_WORK_MAX);
-        Ok(Response::new(Box::pin(kept)))
+        let renewed = renewed.buffered(KEEP_ALIVES_IN_FLIGHT_MAX);
+        Ok(Response::new(Box::pin(renewed)))
     }
 
     async fn lease_time_to_live(
@@ -211,11 +211,15 @@ impl Lease for LeaseService {
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
         let deadline = deadline_of(request.metadata())?;
-        self.0.permit(&request)?;
-        let asker = Asker::of_call(request.extensions());
+        self.0.authorize(&request)?;
+        let principal = Principal::from_extensions(request.extensions());
         let response = self.0.time_to_live(request.into_inner(), deadline).await?;
-        self.0
-            .permit_attached(&asker, response.id, &response.keys, Permission::Read)?;
+        self.0.authorize_attached_keys(
+            &principal,
+            response.id,
+            &response.keys,
+            Permission::Read,
+        )?;
         Ok(Response::new(response))
     }
 

@@ -7,10 +7,10 @@
 
 #![recursion_limit = "256"]
 
+mod admission;
 mod alarms;
 mod auth;
 mod cluster;
-mod edge;
 mod election;
 mod errors;
 mod json;
@@ -21,10 +21,9 @@ mod lock_queue;
 mod maintenance;
 mod metrics;
 mod pages;
-mod refusals;
+mod permissions;
 mod replica;
 mod responses;
-mod rights;
 mod schemas;
 mod serve;
 mod snapshot;
@@ -32,6 +31,7 @@ mod steps;
 mod streams;
 mod traffic;
 mod unserved;
+mod unsupported;
 mod validate;
 mod watch;
 
@@ -42,7 +42,7 @@ use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
 use quorate_cluster::transport::CallError;
 use quorate_gateway::Gateway;
 use quorate_gateway::request::deadline;
-use quorate_gateway::request::key::{is_open, known};
+use quorate_gateway::request::key::{check_catalog_loaded, check_open};
 use quorate_gateway::routing::attempt::{Policy, Prefer};
 use quorate_proto::etcd::etcdserverpb::ResponseHeader;
 use quorate_proto::internal::etcd_answer::Answer;
@@ -78,19 +78,19 @@ pub(crate) struct EtcdStore {
 
 /// A replica's response, with the store's revision and Raft term.
 #[derive(Debug)]
-pub(crate) struct Answered {
+pub(crate) struct ReplicaReply {
     revision: i64,
     term: u64,
     answer: Option<Answer>,
 }
 
 /// Finds an etcd keyspace and its single range.
-fn find<'a>(
+fn find_keyspace<'a>(
     catalog: &'a CatalogView,
     name: &str,
 ) -> Result<(&'a KeyspaceView, &'a RangeView), Status> {
     let missing = || {
-        if let Err(unknown) = known(catalog) {
+        if let Err(unknown) = check_catalog_loaded(catalog) {
             return Status::unavailable(format!("etcdserver: {unknown}"));
         }
         Status::unavailable(format!(
@@ -99,7 +99,7 @@ fn find<'a>(
         ))
     };
     let keyspace = catalog.keyspace(name).ok_or_else(missing)?;
-    is_open(keyspace).map_err(|closed| Status::unavailable(format!("etcdserver: {closed}")))?;
+    check_open(keyspace).map_err(|closed| Status::unavailable(format!("etcdserver: {closed}")))?;
     match (keyspace.options.api, &keyspace.ranges[..]) {
         (Api::Etcd, [range]) => Ok((keyspace, range)),
         _ => Err(missing()),
@@ -113,7 +113,7 @@ fn prefix(keyspace: &KeyspaceView) -> Bytes {
 
 /// Returns the deadline of a call. As in etcd, the client's timeout is not capped.
 fn deadline_of(metadata: &MetadataMap) -> Result<Instant, Status> {
-    let timeout = deadline::asked(metadata)?.map(deadline::less_answer_time);
+    let timeout = deadline::requested_timeout(metadata)?.map(deadline::without_response_time);
     Ok(Instant::now() + timeout.unwrap_or(TIMEOUT_DEFAULT))
 }
 
@@ -142,27 +142,27 @@ impl EtcdStore {
     /// # Errors
     ///
     /// See [`EtcdStore::call`], the entry point for callers.
-    async fn ask(&self, call: Call, deadline: Instant) -> Result<Answered, Status> {
+    async fn route_call(&self, call: Call, deadline: Instant) -> Result<ReplicaReply, Status> {
         let prefer = if needs_leader(&call) {
             Prefer::Leader
         } else {
-            Prefer::Here
+            Prefer::Local
         };
         let catalog = self.gateway.node().catalog();
-        let (_, range) = find(&catalog, &self.keyspace)?;
+        let (_, range) = find_keyspace(&catalog, &self.keyspace)?;
         let policy = Policy::until(prefer, deadline);
         let mut search = self.gateway.search(range, policy);
         while let Some(node) = search.next().await {
             if self.gateway.is_stopping() {
                 return Err(errors::stopped());
             }
-            let asked = if node == self.gateway.node_id() {
-                self.ask_here(&call, deadline).await
+            let result = if node == self.gateway.node_id() {
+                self.call_local(&call, deadline).await
             } else {
-                self.ask_there(node, range.id, &call, deadline).await
+                self.call_remote(node, range.id, &call, deadline).await
             };
-            match asked {
-                Ok(answered) => return Ok(answered),
+            match result {
+                Ok(reply) => return Ok(reply),
                 Err(Unserved::Refused(status)) => return Err(status),
                 Err(Unserved::Elsewhere { hint }) => search.hint(hint),
                 Err(Unserved::Unknown) if matches!(call, Call::Command(_)) => break,
@@ -172,9 +172,9 @@ impl EtcdStore {
         Err(errors::timed_out())
     }
 
-    async fn ask_here(&self, call: &Call, deadline: Instant) -> Result<Answered, Unserved> {
+    async fn call_local(&self, call: &Call, deadline: Instant) -> Result<ReplicaReply, Unserved> {
         let catalog = self.gateway.node().catalog();
-        let (keyspace, range) = find(&catalog, &self.keyspace)?;
+        let (keyspace, range) = find_keyspace(&catalog, &self.keyspace)?;
         let Some(group) = self.gateway.node().group(range.id) else {
             return Err(Unserved::Elsewhere { hint: None });
         };
@@ -193,48 +193,48 @@ impl EtcdStore {
         .await
     }
 
-    async fn ask_there(
+    async fn call_remote(
         &self,
         node: NodeId,
         range: RangeId,
         call: &Call,
         deadline: Instant,
-    ) -> Result<Answered, Unserved> {
-        let left = deadline.saturating_duration_since(Instant::now());
+    ) -> Result<ReplicaReply, Unserved> {
+        let remaining = deadline.saturating_duration_since(Instant::now());
         let sent = EtcdCall {
             keyspace: self.keyspace.clone(),
-            timeout_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
+            timeout_ms: u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX),
             call: Some(call.clone()),
         };
-        match self.gateway.ask_peer(node, range, sent, left).await {
+        match self.gateway.call_peer(node, range, sent, remaining).await {
             Ok(answer) => {
-                let answered = replica::answer_from_wire(answer)?;
-                self.gateway.served_by(range, node);
-                Ok(answered)
+                let reply = replica::reply_from_wire(answer)?;
+                self.gateway.record_served_by(range, node);
+                Ok(reply)
             }
             Err(CallError::NotSent(_)) => Err(Unserved::Elsewhere { hint: None }),
-            Err(CallError::Lost | CallError::TimedOut | CallError::Refused(_)) => {
+            Err(CallError::ConnectionLost | CallError::TimedOut | CallError::Refused(_)) => {
                 Err(Unserved::Unknown)
             }
             Err(CallError::TooLarge { .. }) => Err(errors::request_too_large().into()),
-            Err(error @ CallError::AnswerTooLarge { .. }) if matches!(call, Call::Command(_)) => {
+            Err(error @ CallError::ResponseTooLarge { .. }) if matches!(call, Call::Command(_)) => {
                 Err(errors::response_lost(&error).into())
             }
-            Err(error @ CallError::AnswerTooLarge { .. }) => {
-                Err(errors::not_passed_on(&error).into())
+            Err(error @ CallError::ResponseTooLarge { .. }) => {
+                Err(errors::too_large_to_forward(&error).into())
             }
         }
     }
 
     /// Queries the store's current revision and Raft state.
-    pub(crate) async fn look(
+    pub(crate) async fn query_state(
         &self,
-        look: EtcdLook,
+        query: EtcdLook,
         deadline: Instant,
-    ) -> Result<(Answered, EtcdLooked), Status> {
-        let mut answered = self.call(Call::Look(look), deadline).await?;
-        match answered.answer.take() {
-            Some(Answer::Looked(looked)) => Ok((answered, looked)),
+    ) -> Result<(ReplicaReply, EtcdLooked), Status> {
+        let mut reply = self.call(Call::Look(query), deadline).await?;
+        match reply.answer.take() {
+            Some(Answer::Looked(state)) => Ok((reply, state)),
             _ => Err(unexpected_outcome()),
         }
     }

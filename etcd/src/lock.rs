@@ -7,7 +7,7 @@ use quorate_proto::etcd::v3lockpb::{LockRequest, LockResponse, UnlockRequest, Un
 use tonic::{Request, Response, Status};
 
 use super::EtcdStore;
-use super::lock_queue::{Waiting, step};
+use super::lock_queue::{WaiterGuard, step_deadline};
 
 /// The implementation of etcd's `Lock` service.
 #[derive(Clone, Debug)]
@@ -16,24 +16,24 @@ pub(super) struct LockService(pub(super) EtcdStore);
 #[tonic::async_trait]
 impl Lock for LockService {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        let store = self.0.permit_change(&request)?;
+        let store = self.0.authorize_change(&request)?;
         let LockRequest { name, lease } = request.into_inner();
         let lease = store.lease_or_new(lease).await?;
-        let standing = store.stand(&name, lease, Default::default()).await?;
-        let waiting = Waiting::new(&store, &standing);
-        store.wait_turn(&name, &standing).await?;
-        let own = RangeRequest {
-            key: standing.key.clone(),
+        let entry = store.enqueue(&name, lease, Default::default()).await?;
+        let waiting = WaiterGuard::new(&store, &entry);
+        store.wait_turn(&name, &entry).await?;
+        let own_key = RangeRequest {
+            key: entry.key.clone(),
             ..RangeRequest::default()
         };
-        let own = store.range(own, step()).await?;
-        if own.kvs.is_empty() {
+        let own_key = store.range(own_key, step_deadline()).await?;
+        if own_key.kvs.is_empty() {
             return Err(Status::unknown("mutex: session is expired"));
         }
-        waiting.done();
+        waiting.keep();
         Ok(Response::new(LockResponse {
-            header: own.header,
-            key: standing.key,
+            header: own_key.header,
+            key: entry.key,
         }))
     }
 
@@ -41,12 +41,12 @@ impl Lock for LockService {
         &self,
         request: Request<UnlockRequest>,
     ) -> Result<Response<UnlockResponse>, Status> {
-        let store = self.0.permit_change(&request)?;
+        let store = self.0.authorize_change(&request)?;
         let delete = DeleteRangeRequest {
             key: request.into_inner().key,
             ..DeleteRangeRequest::default()
         };
-        let response = store.delete_range(delete, step()).await?;
+        let response = store.delete_range(delete, step_deadline()).await?;
         Ok(Response::new(UnlockResponse {
             header: response.header,
         }))

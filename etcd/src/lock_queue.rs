@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_gateway::watch::{Asked, MESSAGE_BYTES_MAX, Page, Watched};
+use quorate_gateway::watch::{MESSAGE_BYTES_MAX, Page, PageRequest, WatchSpec};
 use quorate_proto::etcd::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use quorate_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use quorate_proto::etcd::etcdserverpb::response_op::Response as Done;
@@ -20,18 +20,18 @@ use quorate_types::{Revision, prefix_end};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::{EtcdStore, TIMEOUT_DEFAULT, find, unexpected_outcome};
+use super::{EtcdStore, TIMEOUT_DEFAULT, find_keyspace, unexpected_outcome};
 
 /// The TTL, in seconds, of the lease granted to a client that supplies none. Same as in etcd.
 const TTL_SECONDS: i64 = 60;
 /// Maximum time that one watch request waits for a change before it is repeated.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 /// The pause before polling again when a watch fails.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// One entry in a queue.
 #[derive(Clone, Debug)]
-pub(super) struct ReadSnapshot {
+pub(super) struct QueueEntry {
     /// The entry's key.
     pub(super) key: Bytes,
     /// The key's create revision, which is a fencing token.
@@ -41,7 +41,7 @@ pub(super) struct ReadSnapshot {
 }
 
 /// Returns the deadline of one step. Only the client's deadline limits the wait as a whole.
-pub(super) fn step() -> Instant {
+pub(super) fn step_deadline() -> Instant {
     Instant::now() + TIMEOUT_DEFAULT
 }
 
@@ -51,7 +51,7 @@ pub(super) fn prefix_of(name: &[u8]) -> Bytes {
 }
 
 /// Builds a compare that holds if a key was created at `revision`. 0 means that the key does not exist.
-pub(super) fn made_at(key: Bytes, revision: i64) -> Compare {
+pub(super) fn created_at(key: Bytes, revision: i64) -> Compare {
     Compare {
         target: CompareTarget::Create.into(),
         key,
@@ -76,16 +76,16 @@ impl EtcdStore {
             ttl: TTL_SECONDS,
             id: 0,
         };
-        Ok(self.lease_grant(request, step()).await?.id)
+        Ok(self.lease_grant(request, step_deadline()).await?.id)
     }
 
     /// Joins a queue. Each lease has at most one entry.
-    pub(super) async fn stand(
+    pub(super) async fn enqueue(
         &self,
         name: &[u8],
         lease: i64,
         value: Bytes,
-    ) -> Result<ReadSnapshot, Status> {
+    ) -> Result<QueueEntry, Status> {
         let key: Bytes = [&prefix_of(name)[..], format!("{lease:x}").as_bytes()]
             .concat()
             .into();
@@ -100,11 +100,11 @@ impl EtcdStore {
             ..RangeRequest::default()
         };
         let txn = TxnRequest {
-            compare: vec![made_at(key.clone(), 0)],
+            compare: vec![created_at(key.clone(), 0)],
             success: vec![operation(request_op::Request::RequestPut(put))],
             failure: vec![operation(request_op::Request::RequestRange(get))],
         };
-        let response = self.txn(txn, step()).await;
+        let response = self.txn(txn, step_deadline()).await;
         let response = response.map_err(|status| match status.code() {
             // etcd's lock service is a client of its own store, and passes on the message but not the code.
             Code::NotFound => Status::unknown(status.message()),
@@ -121,7 +121,7 @@ impl EtcdStore {
             Some(Done::ResponseRange(range)) => range.kvs.into_iter().next(),
             _ => return Err(unexpected_outcome()),
         };
-        Ok(ReadSnapshot {
+        Ok(QueueEntry {
             key,
             revision: before.as_ref().map_or(revision, |kv| kv.create_revision),
             before,
@@ -129,11 +129,7 @@ impl EtcdStore {
     }
 
     /// Waits until an entry is first in its queue.
-    pub(super) async fn wait_turn(
-        &self,
-        name: &[u8],
-        standing: &ReadSnapshot,
-    ) -> Result<(), Status> {
+    pub(super) async fn wait_turn(&self, name: &[u8], entry: &QueueEntry) -> Result<(), Status> {
         let prefix = prefix_of(name);
         loop {
             let before = RangeRequest {
@@ -142,25 +138,25 @@ impl EtcdStore {
                 limit: 1,
                 sort_order: SortOrder::Descend.into(),
                 sort_target: SortTarget::Create.into(),
-                max_create_revision: standing.revision - 1,
+                max_create_revision: entry.revision - 1,
                 ..RangeRequest::default()
             };
-            let response = self.range(before, step()).await?;
-            let seen = response.header.map_or(0, |header| header.revision);
+            let response = self.range(before, step_deadline()).await?;
+            let revision = response.header.map_or(0, |header| header.revision);
             let Some(last) = response.kvs.into_iter().next() else {
                 return Ok(());
             };
-            self.wait_change(last.key, seen, true).await;
+            self.wait_change(last.key, revision, true).await;
         }
     }
 
     /// Returns the first entry of a queue, and a header with the revision of the read.
-    pub(super) async fn first(
+    pub(super) async fn first_entry(
         &self,
         name: &[u8],
     ) -> Result<(Option<ResponseHeader>, Option<KeyValue>), Status> {
         let prefix = prefix_of(name);
-        let first = RangeRequest {
+        let request = RangeRequest {
             range_end: prefix_end(&prefix),
             key: prefix,
             limit: 1,
@@ -168,7 +164,7 @@ impl EtcdStore {
             sort_target: SortTarget::Create.into(),
             ..RangeRequest::default()
         };
-        let response = self.range(first, step()).await?;
+        let response = self.range(request, step_deadline()).await?;
         Ok((response.header, response.kvs.into_iter().next()))
     }
 
@@ -185,7 +181,7 @@ impl EtcdStore {
         after: i64,
         only_deletes: bool,
     ) {
-        let asked = Asked {
+        let query = PageRequest {
             start,
             end,
             after: None,
@@ -197,82 +193,92 @@ impl EtcdStore {
             tentative: None,
             wait: WAIT_MAX,
         };
-        if self.watch_once(asked, after).await.is_none() {
-            tokio::time::sleep(LOOK_AGAIN).await;
+        if self.watch_once(query, after).await.is_none() {
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 
     /// Waits for the first matching event. Returns `None` if the watch fails.
-    async fn watch_once(&self, mut asked: Asked, after: i64) -> Option<()> {
-        let look = EtcdLook {
+    async fn watch_once(&self, mut query: PageRequest, after: i64) -> Option<()> {
+        let state_query = EtcdLook {
             revision: after,
             ..EtcdLook::default()
         };
-        let (_, looked) = self.look(look, step()).await.ok()?;
-        asked.after = Some(EventPosition::behind(Revision(looked.moment)));
+        let (_, state) = self.query_state(state_query, step_deadline()).await.ok()?;
+        query.after = Some(EventPosition::after(Revision(state.moment)));
         let (watched, range) = {
             let catalog = self.gateway.node().catalog();
-            let (keyspace, range) = find(&catalog, &self.keyspace).ok()?;
-            (Watched::keys(keyspace, &asked), range.id)
+            let (keyspace, range) = find_keyspace(&catalog, &self.keyspace).ok()?;
+            (WatchSpec::for_etcd(keyspace, &query), range.id)
         };
         loop {
-            let Page { events, place, .. } = self
+            let Page {
+                events, position, ..
+            } = self
                 .gateway
                 .boxed()
-                .next_page(&watched, range, &asked)
+                .next_page(&watched, range, &query)
                 .await
                 .ok()?;
             if !events.is_empty() {
                 return Some(());
             }
-            asked.after = Some(place);
+            query.after = Some(position);
         }
     }
 
     /// Leaves a queue by deleting the key, if it still has this create revision.
-    pub(super) async fn leave(&self, key: Bytes, revision: i64) -> Result<ResponseHeader, Status> {
+    pub(super) async fn dequeue(
+        &self,
+        key: Bytes,
+        revision: i64,
+    ) -> Result<ResponseHeader, Status> {
         let delete = DeleteRangeRequest {
             key: key.clone(),
             ..DeleteRangeRequest::default()
         };
         let txn = TxnRequest {
-            compare: vec![made_at(key, revision)],
+            compare: vec![created_at(key, revision)],
             success: vec![operation(request_op::Request::RequestDeleteRange(delete))],
             failure: Vec::new(),
         };
-        Ok(self.txn(txn, step()).await?.header.unwrap_or_default())
+        Ok(self
+            .txn(txn, step_deadline())
+            .await?
+            .header
+            .unwrap_or_default())
     }
 }
 
 /// A guard that removes a queue entry if its client goes away while waiting.
-pub(super) struct Waiting {
+pub(super) struct WaiterGuard {
     store: EtcdStore,
-    standing: Option<ReadSnapshot>,
+    entry: Option<QueueEntry>,
 }
 
-impl Waiting {
-    pub(super) fn new(store: &EtcdStore, standing: &ReadSnapshot) -> Waiting {
-        Waiting {
+impl WaiterGuard {
+    pub(super) fn new(store: &EtcdStore, entry: &QueueEntry) -> WaiterGuard {
+        WaiterGuard {
             store: store.clone(),
-            standing: Some(standing.clone()),
+            entry: Some(entry.clone()),
         }
     }
 
     /// Keeps the entry, which has reached the front of the queue.
-    pub(super) fn done(mut self) {
-        self.standing = None;
+    pub(super) fn keep(mut self) {
+        self.entry = None;
     }
 }
 
-impl Drop for Waiting {
+impl Drop for WaiterGuard {
     fn drop(&mut self) {
-        let Some(standing) = self.standing.take() else {
+        let Some(entry) = self.entry.take() else {
             return;
         };
         let store = self.store.clone();
         tokio::spawn(async move {
             // If this fails, the entry is removed when its lease ends.
-            let _ = store.leave(standing.key, standing.revision).await;
+            let _ = store.dequeue(entry.key, entry.revision).await;
         });
     }
 }

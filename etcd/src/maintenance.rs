@@ -16,11 +16,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Request, Response, Status};
 
 use super::pages::Pages;
-use super::refusals::not_served;
-use super::steps::Steps;
-use super::streams::{Answers, sent_by};
-use super::{EtcdStore, deadline_of, errors, find};
-use crate::edge::admit_etcd;
+use super::steps::StepDeadlines;
+use super::streams::{ResponseStream, spawn_stream};
+use super::unsupported::unsupported;
+use super::{EtcdStore, deadline_of, errors, find_keyspace};
+use crate::admission::admit_etcd;
 
 /// The etcd version whose API is implemented.
 pub(super) const ETCD_VERSION: &str = "3.6.0";
@@ -47,7 +47,7 @@ impl MaintenanceService {
 
 impl EtcdStore {
     /// Hashes all rows at a revision (0 for the latest). Returns the hash and the revision used.
-    async fn hash(&self, revision: i64, steps: Steps) -> Result<(u32, i64), Status> {
+    async fn hash(&self, revision: i64, steps: StepDeadlines) -> Result<(u32, i64), Status> {
         let _admitted = admit_etcd(&self.gateway, 0, true)?;
         let mut hash = crc32fast::Hasher::new();
         let mut pages = Pages::all(revision, true);
@@ -61,7 +61,7 @@ impl EtcdStore {
 }
 
 /// Formats an alarm as etcd does.
-fn shown(alarm: AlarmMember) -> String {
+fn format_alarm(alarm: AlarmMember) -> String {
     format!("memberID:{} alarm:{}", alarm.member_id, name_of(&alarm))
 }
 
@@ -80,22 +80,22 @@ impl Maintenance for MaintenanceService {
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
         let deadline = deadline_of(request.metadata())?;
-        let (answered, looked) = self.0.look(EtcdLook::default(), deadline).await?;
+        let (reply, state) = self.0.query_state(EtcdLook::default(), deadline).await?;
         let report = self.0.gateway.node().local_report(false, "").await;
         let bytes = report.node.as_ref().map_or(0, |node| node.engine_bytes);
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         let trouble = report.node.map(|node| node.trouble);
         let trouble = trouble.filter(|trouble| !trouble.is_empty());
-        let alarms = self.0.alarms()?.into_iter().map(shown);
+        let alarms = self.0.alarms()?.into_iter().map(format_alarm);
         Ok(Response::new(StatusResponse {
-            header: Some(self.0.header(answered.revision, answered.term)),
+            header: Some(self.0.header(reply.revision, reply.term)),
             version: ETCD_VERSION.to_owned(),
             db_size: bytes,
             db_size_in_use: bytes,
-            leader: looked.leader,
-            raft_index: looked.index,
-            raft_applied_index: looked.index,
-            raft_term: answered.term,
+            leader: state.leader,
+            raft_index: state.index,
+            raft_applied_index: state.index,
+            raft_term: reply.term,
             errors: trouble.into_iter().chain(alarms).collect(),
             storage_version: STORAGE_VERSION.to_owned(),
             ..StatusResponse::default()
@@ -106,12 +106,12 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<AlarmRequest>,
     ) -> Result<Response<AlarmResponse>, Status> {
-        self.0.permit(&request)?;
+        self.0.authorize(&request)?;
         let deadline = deadline_of(request.metadata())?;
         let alarms = self.0.alarm(request.into_inner(), deadline).await?;
-        let (answered, _) = self.0.look(EtcdLook::default(), deadline).await?;
+        let (reply, _) = self.0.query_state(EtcdLook::default(), deadline).await?;
         Ok(Response::new(AlarmResponse {
-            header: Some(self.0.header(answered.revision, answered.term)),
+            header: Some(self.0.header(reply.revision, reply.term)),
             alarms,
         }))
     }
@@ -122,14 +122,14 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<DefragmentResponse>, Status> {
         // Nothing to do: the engine reclaims disk space automatically.
         let deadline = deadline_of(request.metadata())?;
-        let (answered, _) = self.0.look(EtcdLook::default(), deadline).await?;
+        let (reply, _) = self.0.query_state(EtcdLook::default(), deadline).await?;
         Ok(Response::new(DefragmentResponse {
-            header: Some(self.0.header(answered.revision, answered.term)),
+            header: Some(self.0.header(reply.revision, reply.term)),
         }))
     }
 
     async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
-        let steps = Steps::of(request.metadata())?;
+        let steps = StepDeadlines::from_metadata(request.metadata())?;
         let _permit = self.admit_full_read()?;
         let (hash, revision) = self.0.hash(0, steps).await?;
         Ok(Response::new(HashResponse {
@@ -142,29 +142,32 @@ impl Maintenance for MaintenanceService {
         &self,
         request: Request<HashKvRequest>,
     ) -> Result<Response<HashKvResponse>, Status> {
-        let steps = Steps::of(request.metadata())?;
-        let asked = request.into_inner().revision;
+        let steps = StepDeadlines::from_metadata(request.metadata())?;
+        let revision = request.into_inner().revision;
         let _permit = self.admit_full_read()?;
-        let (hash, hash_revision) = self.0.hash(asked, steps).await?;
-        let (answered, looked) = self.0.look(EtcdLook::default(), steps.next()).await?;
+        let (hash, hash_revision) = self.0.hash(revision, steps).await?;
+        let (reply, state) = self
+            .0
+            .query_state(EtcdLook::default(), steps.next())
+            .await?;
         Ok(Response::new(HashKvResponse {
-            header: Some(self.0.header(answered.revision, answered.term)),
+            header: Some(self.0.header(reply.revision, reply.term)),
             hash,
-            compact_revision: looked.compacted,
+            compact_revision: state.compacted,
             hash_revision,
         }))
     }
 
-    type SnapshotStream = Answers<SnapshotResponse>;
+    type SnapshotStream = ResponseStream<SnapshotResponse>;
 
     async fn snapshot(
         &self,
         request: Request<SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        let steps = Steps::of(request.metadata())?;
+        let steps = StepDeadlines::from_metadata(request.metadata())?;
         let store = self.0.clone();
         let permit = self.admit_full_read()?;
-        Ok(Response::new(sent_by(move |parts| async move {
+        Ok(Response::new(spawn_stream(move |parts| async move {
             let _permit = permit;
             store.snapshot(steps, parts).await
         })))
@@ -177,7 +180,7 @@ impl Maintenance for MaintenanceService {
         let deadline = deadline_of(request.metadata())?;
         let target = NodeId(request.into_inner().target_id);
         let catalog = self.0.gateway.node().catalog();
-        let (_, range) = find(&catalog, &self.0.keyspace)?;
+        let (_, range) = find_keyspace(&catalog, &self.0.keyspace)?;
         let group = self.0.gateway.node().group(range.id);
         let Some(group) = group.filter(|group| group.is_leader()) else {
             return Err(errors::not_leader());
@@ -187,13 +190,13 @@ impl Maintenance for MaintenanceService {
         }
         if target != self.0.gateway.node_id() {
             group
-                .move_leader(target, deadline)
+                .transfer_leadership(target, deadline)
                 .await
                 .map_err(|_| errors::timed_out())?;
         }
-        let (answered, _) = self.0.look(EtcdLook::default(), deadline).await?;
+        let (reply, _) = self.0.query_state(EtcdLook::default(), deadline).await?;
         Ok(Response::new(MoveLeaderResponse {
-            header: Some(self.0.header(answered.revision, answered.term)),
+            header: Some(self.0.header(reply.revision, reply.term)),
         }))
     }
 
@@ -201,6 +204,6 @@ impl Maintenance for MaintenanceService {
         &self,
         _: Request<DowngradeRequest>,
     ) -> Result<Response<DowngradeResponse>, Status> {
-        Err(not_served("Downgrade"))
+        Err(unsupported("Downgrade"))
     }
 }

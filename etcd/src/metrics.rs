@@ -8,15 +8,15 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use metrics_exporter_prometheus::PrometheusHandle;
-use quorate_cluster::access::view::Need;
-use quorate_gateway::access::Asker;
+use quorate_cluster::access::view::Requirement;
+use quorate_gateway::access::Principal;
 use quorate_gateway::metrics::METRICS_CONTENT_TYPE;
 use quorate_proto::Rpc;
 use tonic::Code;
 
 use super::maintenance::ETCD_VERSION;
 use super::traffic::Traffic;
-use super::{EtcdStore, find};
+use super::{EtcdStore, find_keyspace};
 
 /// Quorate metrics that have an etcd equivalent, and their etcd names.
 const RENAMED: [(&str, &str); 7] = [
@@ -62,18 +62,22 @@ pub(super) struct Sources {
 }
 
 /// Serves the metrics page. It needs the same permission as the node's own `/metrics`.
-pub(super) async fn show(State(sources): State<Sources>, request: Request) -> Response {
-    let asker = Asker::of(request.extensions().get(), request.headers());
-    if let Err(error) = sources.store.gateway.permit_one(&asker, &Need::User) {
+pub(super) async fn serve_metrics(State(sources): State<Sources>, request: Request) -> Response {
+    let principal = Principal::from_connection(request.extensions().get(), request.headers());
+    if let Err(error) = sources
+        .store
+        .gateway
+        .authorize_one(&principal, &Requirement::User)
+    {
         return (StatusCode::UNAUTHORIZED, format!("{error}\n")).into_response();
     }
-    let text = of_range(&sources.store).await
-        + &of_calls(&sources.traffic)
-        + &renamed(&sources.node.render());
+    let text = range_metrics(&sources.store).await
+        + &call_metrics(&sources.traffic)
+        + &rename_metrics(&sources.node.render());
     ([(CONTENT_TYPE, METRICS_CONTENT_TYPE)], text).into_response()
 }
 
-fn head(name: &str, help: &str) -> String {
+fn metric_header(name: &str, help: &str) -> String {
     let kind = if name.ends_with("_total") {
         "counter"
     } else {
@@ -82,25 +86,25 @@ fn head(name: &str, help: &str) -> String {
     format!("# HELP {name} {help}\n# TYPE {name} {kind}\n")
 }
 
-fn plain((name, value, help): (&str, u64, &str)) -> String {
-    format!("{}{name} {value}\n", head(name, help))
+fn format_metric((name, value, help): (&str, u64, &str)) -> String {
+    format!("{}{name} {value}\n", metric_header(name, help))
 }
 
 /// Renders the metrics of the etcd keyspace's single range.
-async fn of_range(store: &EtcdStore) -> String {
+async fn range_metrics(store: &EtcdStore) -> String {
     let node = store.gateway.node();
-    let range = find(&node.catalog(), &store.keyspace)
+    let range = find_keyspace(&node.catalog(), &store.keyspace)
         .ok()
         .map(|(_, range)| range.id);
-    let has_leader = range.is_some_and(|range| store.gateway.refuses_linearizable(range).is_none());
+    let has_leader = range.is_some_and(|range| store.gateway.linearizable_problem(range).is_none());
     let report = node.local_report(false, &store.keyspace).await;
     let bytes = report.node.map_or(0, |node| node.data_bytes);
-    let here = report
+    let local = report
         .replicas
         .into_iter()
         .find_map(|one| one.replica)
         .unwrap_or_default();
-    let version = head(
+    let version = metric_header(
         "etcd_server_version",
         "The etcd API version that is implemented.",
     );
@@ -112,22 +116,22 @@ async fn of_range(store: &EtcdStore) -> String {
         ),
         (
             "etcd_server_is_leader",
-            (here.role == "leader").into(),
+            (local.role == "leader").into(),
             "1 if this node is the leader.",
         ),
         (
             "etcd_server_leader_changes_seen_total",
-            here.term,
+            local.term,
             "Number of elections, as counted by the Raft term.",
         ),
         (
             "etcd_server_proposals_committed_total",
-            here.committed,
+            local.committed,
             "Log entries that this node knows to be committed.",
         ),
         (
             "etcd_server_proposals_applied_total",
-            here.applied,
+            local.applied,
             "Log entries applied on this node.",
         ),
         (
@@ -138,13 +142,13 @@ async fn of_range(store: &EtcdStore) -> String {
     ];
     format!(
         "{version}etcd_server_version{{server_version=\"{ETCD_VERSION}\"}} 1\n{}",
-        numbers.map(plain).concat()
+        numbers.map(format_metric).concat()
     )
 }
 
-fn of_calls(traffic: &Traffic) -> String {
-    let mut started = head("grpc_server_started_total", "RPCs started on this node.");
-    let mut handled = head(
+fn call_metrics(traffic: &Traffic) -> String {
+    let mut started = metric_header("grpc_server_started_total", "RPCs started on this node.");
+    let mut handled = metric_header(
         "grpc_server_handled_total",
         "RPCs completed on this node, by status code.",
     );
@@ -157,18 +161,18 @@ fn of_calls(traffic: &Traffic) -> String {
         let labels = labels_of(rpc);
         started += &format!("grpc_server_started_total{{{labels}}} {}\n", calls.started);
         // Dashboards compute open streams as started minus handled, so both series must exist.
-        calls.ended.entry(Code::Ok.into()).or_default();
-        for (code, count) in &calls.ended {
-            let code = name_in_go(Code::from(*code));
+        calls.finished.entry(Code::Ok.into()).or_default();
+        for (code, count) in &calls.finished {
+            let code = go_code_name(Code::from(*code));
             handled +=
                 &format!("grpc_server_handled_total{{grpc_code=\"{code}\",{labels}}} {count}\n");
         }
         if WRITES.contains(&rpc) {
-            pending += calls.started - calls.ended.values().sum::<u64>();
+            pending += calls.started - calls.finished.values().sum::<u64>();
             let codes = [Code::Unavailable, Code::DeadlineExceeded].map(i32::from);
             failed += codes
                 .iter()
-                .filter_map(|code| calls.ended.get(code))
+                .filter_map(|code| calls.finished.get(code))
                 .sum::<u64>();
         }
     }
@@ -196,7 +200,7 @@ fn of_calls(traffic: &Traffic) -> String {
             "Bytes sent to gRPC clients.",
         ),
     ];
-    started + &handled + &numbers.map(plain).concat()
+    started + &handled + &numbers.map(format_metric).concat()
 }
 
 fn labels_of(rpc: Rpc) -> String {
@@ -209,7 +213,7 @@ fn labels_of(rpc: Rpc) -> String {
     format!("grpc_method=\"{method}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"")
 }
 
-fn name_in_go(code: Code) -> String {
+fn go_code_name(code: Code) -> String {
     match code {
         Code::Ok => "OK".to_owned(),
         Code::Cancelled => "Canceled".to_owned(),
@@ -217,13 +221,15 @@ fn name_in_go(code: Code) -> String {
     }
 }
 
-fn renamed(own: &str) -> String {
-    let lines = own.lines().filter_map(|line| {
+fn rename_metrics(native: &str) -> String {
+    let lines = native.lines().filter_map(|line| {
         let named = line
             .trim_start_matches("# HELP ")
             .trim_start_matches("# TYPE ");
-        let (ours, theirs) = RENAMED.iter().find(|(ours, _)| named.starts_with(ours))?;
-        Some(line.replacen(ours, theirs, 1) + "\n")
+        let (native_name, etcd_name) = RENAMED
+            .iter()
+            .find(|(native_name, _)| named.starts_with(native_name))?;
+        Some(line.replacen(native_name, etcd_name, 1) + "\n")
     });
     lines.collect()
 }

@@ -7,14 +7,14 @@ use quorate_gateway::request::response::detached;
 use quorate_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use quorate_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use quorate_proto::internal::etcd_call::Call;
-use quorate_raft::machine::etcd::RangeAnswer;
+use quorate_raft::machine::etcd::RangeResponseBuilder;
 use tokio::time::Instant;
 use tonic::Status;
 
 use super::EtcdStore;
-use super::responses::hold_range;
-use super::steps::Steps;
-use crate::edge::admit_etcd;
+use super::responses::reserve_range_memory;
+use super::steps::StepDeadlines;
+use crate::admission::admit_etcd;
 
 /// Maximum number of rows per page. The byte limit is in `replica`.
 const PAGE_ROWS: i64 = 1_000;
@@ -63,7 +63,7 @@ impl Pages {
     }
 
     /// Returns how many more rows the limit allows, or `None` if there is no limit.
-    fn left(&self) -> Option<i64> {
+    fn remaining(&self) -> Option<i64> {
         (self.limit > 0).then(|| self.limit - self.sent)
     }
 
@@ -75,12 +75,12 @@ impl Pages {
     pub(super) async fn next(
         &mut self,
         store: &EtcdStore,
-        steps: Steps,
+        steps: StepDeadlines,
     ) -> Result<Option<Page>, Status> {
         let Some(mut request) = self.next.take() else {
             return Ok(None);
         };
-        request.limit = self.left().unwrap_or(PAGE_ROWS).min(PAGE_ROWS);
+        request.limit = self.remaining().unwrap_or(PAGE_ROWS).min(PAGE_ROWS);
         let call = Call::Page(request.clone());
         let mut response = store.read(call, steps.next()).await?;
         if self.revision == 0 {
@@ -95,15 +95,15 @@ impl Pages {
         }
         self.sent += response.kvs.len() as i64;
         response.count = self.sent;
-        let is_full = self.left() == Some(0);
+        let is_full = self.remaining() == Some(0);
         if let (true, Some(last)) = (response.more, response.kvs.last()) {
             request.key = Bytes::from([&last.key[..], &[0]].concat());
             request.revision = self.revision;
             if is_full {
-                let behind = count(store, request, steps.next()).await?;
-                response.count += behind;
+                let rows_beyond = count(store, request, steps.next()).await?;
+                response.count += rows_beyond;
                 // A page that ended at the byte limit sets `more` without knowing whether rows follow.
-                response.more = behind > 0;
+                response.more = rows_beyond > 0;
             } else {
                 self.next = Some(request);
             }
@@ -116,7 +116,7 @@ impl Pages {
 }
 
 /// Whether rows can be returned as they are read: unfiltered and in ascending key order.
-fn is_plain(request: &RangeRequest) -> bool {
+fn is_streamable(request: &RangeRequest) -> bool {
     let filters = [
         request.min_mod_revision,
         request.max_mod_revision,
@@ -131,13 +131,13 @@ fn is_plain(request: &RangeRequest) -> bool {
 impl EtcdStore {
     /// Reads a range page by page on a node without a replica. Messages between nodes are limited in size,
     /// and a client's range may exceed that.
-    pub(super) async fn range_afar(
+    pub(super) async fn range_remote(
         &self,
         request: RangeRequest,
         deadline: Instant,
     ) -> Result<RangeResponse, Status> {
         let _admitted = admit_etcd(&self.gateway, request.encoded_len(), true)?;
-        let mut pages = Pages::new(if is_plain(&request) {
+        let mut pages = Pages::new(if is_streamable(&request) {
             request.clone()
         } else {
             RangeRequest {
@@ -149,28 +149,28 @@ impl EtcdStore {
                 ..RangeRequest::default()
             }
         });
-        let (mut header, mut answer) = (None, RangeAnswer::new(&request));
+        let (mut header, mut answer) = (None, RangeResponseBuilder::new(&request));
         let (mut count, mut more) = (0, false);
-        let mut assembling = self.gateway.admission().assembling();
-        while let Some(page) = pages.next(self, Steps::until(deadline)).await? {
+        let mut assembling = self.gateway.admission().start_assembly();
+        while let Some(page) = pages.next(self, StepDeadlines::until(deadline)).await? {
             header = header.or(page.response.header);
             (count, more) = (page.response.count, page.response.more);
             for row in page.response.kvs {
                 // A row that a filter or a sort keeps must not keep its whole page in memory.
-                answer.take(if is_plain(&request) {
+                answer.push(if is_streamable(&request) {
                     row
                 } else {
                     detached(row)
                 });
             }
-            hold_range(&mut assembling, answer.held_bytes())?;
+            reserve_range_memory(&mut assembling, answer.buffered_bytes())?;
         }
         let mut response = answer.finish(0);
-        if is_plain(&request) {
+        if is_streamable(&request) {
             (response.count, response.more) = (count, more);
         }
         response.header = header;
-        self.make_room(&mut response)?;
+        self.reserve_range_response(&mut response)?;
         Ok(response)
     }
 }

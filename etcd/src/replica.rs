@@ -17,8 +17,8 @@ use quorate_proto::internal::{
     EtcdLooked, EtcdRefused,
 };
 use quorate_raft::Group;
-use quorate_raft::machine::etcd::{EtcdOutcome, RangeAnswer, Revisions, Span, key_value};
-use quorate_raft::machine::leases::LeaseName;
+use quorate_raft::machine::etcd::{EtcdOutcome, RangeResponseBuilder, Revisions, Span, key_value};
+use quorate_raft::machine::leases::LeaseKey;
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal};
 use quorate_storage::engine::{EngineError, ScanRequest};
 use quorate_types::limits::RESPONSE_MAX_BYTES;
@@ -26,9 +26,9 @@ use quorate_types::{LeaseId, NodeId, RangeId, Revision};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::responses::hold_range;
-use super::{Answered, errors, find, prefix};
-use crate::edge::admit_etcd_call;
+use super::responses::reserve_range_memory;
+use super::{ReplicaReply, errors, find_keyspace, prefix};
+use crate::admission::admit_etcd_call;
 use crate::unserved::Unserved;
 
 /// Maximum rows per page, and the size in bytes at which a page ends.
@@ -50,26 +50,26 @@ async fn serve_forwarded(gateway: &Gateway, range: RangeId, call: EtcdCall) -> E
     let timeout = Duration::from_millis(u64::from(call.timeout_ms)).min(PEER_TIMEOUT_MAX);
     let deadline = Instant::now() + timeout;
     let catalog = gateway.node().catalog();
-    let found = find(&catalog, &call.keyspace);
+    let found = find_keyspace(&catalog, &call.keyspace);
     let (Ok((keyspace, view)), Some(group), Some(call)) =
         (found, gateway.node().group(range), call.call)
     else {
-        return answer_to_wire(Err(Unserved::Elsewhere { hint: None }));
+        return reply_to_wire(Err(Unserved::Elsewhere { hint: None }));
     };
     if view.id != range || gateway.is_stopping() {
-        return answer_to_wire(Err(Unserved::Elsewhere { hint: None }));
+        return reply_to_wire(Err(Unserved::Elsewhere { hint: None }));
     }
     let _admitted = match admit_etcd_call(gateway, &call, false) {
         Ok(admitted) => admitted,
-        Err(status) => return answer_to_wire(Err(status.into())),
+        Err(status) => return reply_to_wire(Err(status.into())),
     };
-    let (prefix, call) = (prefix(keyspace), for_peer(call));
-    answer_to_wire(serve(gateway.admission(), &group, &prefix, call, deadline).await)
+    let (prefix, call) = (prefix(keyspace), limit_for_peer(call));
+    reply_to_wire(serve(gateway.admission(), &group, &prefix, call, deadline).await)
 }
 
 /// Lowers the limit of a change to what a response between nodes can carry, so that a change whose
 /// response cannot be delivered is not applied.
-fn for_peer(mut call: Call) -> Call {
+fn limit_for_peer(mut call: Call) -> Call {
     if let Call::Command(command) = &mut call
         && let Some(Operation::Etcd(change)) = &mut command.operation
         && let Some(limits) = &mut change.limits
@@ -86,12 +86,12 @@ pub(super) async fn serve(
     prefix: &Bytes,
     call: Call,
     deadline: Instant,
-) -> Result<Answered, Unserved> {
+) -> Result<ReplicaReply, Unserved> {
     let (revision, answer) = match call {
-        Call::Command(command) => decide(group, command, deadline).await?,
+        Call::Command(command) => propose(group, command, deadline).await?,
         Call::Range(request) => {
-            let answer = RangeAnswer::new(&request);
-            done(
+            let answer = RangeResponseBuilder::new(&request);
+            range_reply(
                 range(
                     admission,
                     group,
@@ -105,15 +105,15 @@ pub(super) async fn serve(
             )
         }
         Call::Page(request) => {
-            let answer = RangeAnswer::page(&request);
-            done(
+            let answer = RangeResponseBuilder::page(&request);
+            range_reply(
                 range(
                     admission, group, prefix, &request, answer, PAGE_BYTES, deadline,
                 )
                 .await?,
             )
         }
-        Call::Look(look) => look_at(group, look, deadline).await?,
+        Call::Look(query) => read_state(group, query, deadline).await?,
         Call::Keep(keep) => {
             let ids = keep.ids.into_iter().map(LeaseId).collect();
             // Read the revision first, so that a lease that ends right after the renewal is not reported as
@@ -122,29 +122,29 @@ pub(super) async fn serve(
             let ttls = group.keep_alive(ids, deadline).await?;
             (revision, Answer::Kept(EtcdKept { ttls }))
         }
-        Call::Lease(look) => leases(group, prefix, look, deadline).await?,
+        Call::Lease(query) => leases(group, prefix, query, deadline).await?,
     };
-    Ok(Answered {
+    Ok(ReplicaReply {
         revision,
         term: group.applied().term,
         answer: Some(answer),
     })
 }
 
-fn done(response: RangeResponse) -> (i64, Answer) {
+fn range_reply(response: RangeResponse) -> (i64, Answer) {
     let revision = response.header.map_or(0, |header| header.revision);
     let response = Some(Response::ResponseRange(response));
     (revision, Answer::Done(ResponseOp { response }))
 }
 
 /// Encodes a result for the gateway that forwarded the call.
-fn answer_to_wire(served: Result<Answered, Unserved>) -> EtcdAnswer {
-    let refused = match served {
-        Ok(answered) => {
+fn reply_to_wire(served: Result<ReplicaReply, Unserved>) -> EtcdAnswer {
+    let refusal = match served {
+        Ok(reply) => {
             return EtcdAnswer {
-                revision: answered.revision,
-                term: answered.term,
-                answer: answered.answer,
+                revision: reply.revision,
+                term: reply.term,
+                answer: reply.answer,
             };
         }
         Err(Unserved::Elsewhere { hint }) => EtcdRefused {
@@ -153,16 +153,16 @@ fn answer_to_wire(served: Result<Answered, Unserved>) -> EtcdAnswer {
             elsewhere: true,
             leader: hint.map_or(0, |node| node.0),
         },
-        Err(Unserved::Refused(status) | Unserved::NotNow(status)) => refused(&status),
-        Err(Unserved::Unknown) => refused(&errors::timed_out()),
+        Err(Unserved::Refused(status) | Unserved::NotNow(status)) => refusal_to_wire(&status),
+        Err(Unserved::Unknown) => refusal_to_wire(&errors::timed_out()),
     };
     EtcdAnswer {
-        answer: Some(Answer::Refused(refused)),
+        answer: Some(Answer::Refused(refusal)),
         ..EtcdAnswer::default()
     }
 }
 
-fn refused(status: &Status) -> EtcdRefused {
+fn refusal_to_wire(status: &Status) -> EtcdRefused {
     EtcdRefused {
         code: status.code().into(),
         message: status.message().to_owned(),
@@ -172,23 +172,23 @@ fn refused(status: &Status) -> EtcdRefused {
 }
 
 /// Decodes the result from another node's replica.
-pub(super) fn answer_from_wire(answer: EtcdAnswer) -> Result<Answered, Unserved> {
+pub(super) fn reply_from_wire(answer: EtcdAnswer) -> Result<ReplicaReply, Unserved> {
     match answer.answer {
-        Some(Answer::Refused(refused)) if refused.elsewhere => Err(Unserved::Elsewhere {
-            hint: (refused.leader != 0).then_some(NodeId(refused.leader)),
+        Some(Answer::Refused(refusal)) if refusal.elsewhere => Err(Unserved::Elsewhere {
+            hint: (refusal.leader != 0).then_some(NodeId(refusal.leader)),
         }),
-        Some(Answer::Refused(refused)) => {
-            Err(Status::new(refused.code.into(), refused.message).into())
+        Some(Answer::Refused(refusal)) => {
+            Err(Status::new(refusal.code.into(), refusal.message).into())
         }
-        answered => Ok(Answered {
+        reply => Ok(ReplicaReply {
             revision: answer.revision,
             term: answer.term,
-            answer: answered,
+            answer: reply,
         }),
     }
 }
 
-async fn decide(
+async fn propose(
     group: &Arc<Group>,
     command: Command,
     deadline: Instant,
@@ -197,13 +197,16 @@ async fn decide(
     let current = || group.etcd(Revisions::current);
     Ok(match proposed.applied.outcome {
         ApplyOutcome::Etcd(outcome) => {
-            let EtcdOutcome { revision, answer } = *outcome;
-            let response = answer.map_err(errors::refused)?;
+            let EtcdOutcome {
+                revision,
+                response: answer,
+            } = *outcome;
+            let response = answer.map_err(errors::refusal_status)?;
             (revision, Answer::Done(ResponseOp { response }))
         }
         ApplyOutcome::Compared { succeeded, .. } => (current(), Answer::Held(succeeded)),
         ApplyOutcome::Written { .. } => (current(), Answer::Held(true)),
-        ApplyOutcome::Refused(ApplyRefusal::LeasesMany) => {
+        ApplyOutcome::Refused(ApplyRefusal::TooManyLeases) => {
             let status = Status::resource_exhausted("etcdserver: too many leases");
             return Err(status.into());
         }
@@ -211,38 +214,38 @@ async fn decide(
     })
 }
 
-async fn look_at(
+async fn read_state(
     group: &Arc<Group>,
-    look: EtcdLook,
+    query: EtcdLook,
     deadline: Instant,
 ) -> Result<(i64, Answer), Unserved> {
-    if look.linearizable {
+    if query.linearizable {
         group.read_barrier(deadline).await?;
     }
-    let looked = group.etcd(|revisions| {
-        let moment = match look.revision {
-            ..=0 => Ok(revisions.moment()),
+    let state = group.etcd(|revisions| {
+        let timestamp = match query.revision {
+            ..=0 => Ok(revisions.log_revision()),
             // For a future revision, the caller waits from the current timestamp on.
-            asked if asked > revisions.current() => Ok(revisions.moment()),
-            asked => revisions.moment_of(asked),
+            requested if requested > revisions.current() => Ok(revisions.log_revision()),
+            requested => revisions.to_log_revision(requested),
         };
         // The caller detects a compacted revision by comparing it with `compacted`.
-        let looked = EtcdLooked {
+        let state = EtcdLooked {
             compacted: revisions.compacted(),
-            revision: revisions.at(Revision(look.moment)),
-            moment: moment.map_or(0, |moment| moment.0),
+            revision: revisions.to_etcd_revision(Revision(query.moment)),
+            moment: timestamp.map_or(0, |timestamp| timestamp.0),
             leader: group.leader().map_or(0, |node| node.0),
             index: group.applied().index,
         };
-        (revisions.current(), Answer::Looked(looked))
+        (revisions.current(), Answer::Looked(state))
     });
-    Ok(looked)
+    Ok(state)
 }
 
 async fn leases(
     group: &Arc<Group>,
     prefix: &Bytes,
-    look: EtcdLeaseLook,
+    query: EtcdLeaseLook,
     deadline: Instant,
 ) -> Result<(i64, Answer), Unserved> {
     group.read_barrier(deadline).await?;
@@ -250,17 +253,17 @@ async fn leases(
         let hint = group.leader();
         return Err(Unserved::Elsewhere { hint });
     }
-    let ids = match look.id {
+    let ids = match query.id {
         0 => group.lease_ids(),
         id => vec![LeaseId(id)],
     };
-    let shown = ids.into_iter().filter_map(|id| {
+    let found = ids.into_iter().filter_map(|id| {
         let (lease, left) = group.lease(id)?;
-        let name = LeaseName {
+        let name = LeaseKey {
             id,
             granted: lease.granted,
         };
-        let keys = if look.keys {
+        let keys = if query.keys {
             group.lease_keys(name)
         } else {
             Vec::new()
@@ -274,7 +277,7 @@ async fn leases(
         })
     });
     let leases = EtcdLeases {
-        leases: shown.collect(),
+        leases: found.collect(),
     };
     Ok((group.etcd(Revisions::current), Answer::Leases(leases)))
 }
@@ -286,7 +289,7 @@ async fn range(
     group: &Arc<Group>,
     prefix: &Bytes,
     request: &RangeRequest,
-    answer: RangeAnswer<'_>,
+    answer: RangeResponseBuilder<'_>,
     bytes_max: usize,
     deadline: Instant,
 ) -> Result<RangeResponse, Unserved> {
@@ -294,38 +297,40 @@ async fn range(
         group.read_barrier(deadline).await?;
     }
     loop {
-        let (current, moment) = group.etcd(|revisions| (revisions.current(), revisions.moment()));
+        let (current, timestamp) =
+            group.etcd(|revisions| (revisions.current(), revisions.log_revision()));
         if request.revision <= 0
             && request.range_end.is_empty()
-            && let Some(response) = one(group, prefix, &request.key, answer.clone(), current)?
+            && let Some(response) =
+                read_single_key(group, prefix, &request.key, answer.clone(), current)?
         {
             return Ok(response);
         }
         let at = match request.revision {
-            ..=0 => moment,
-            asked => group
-                .etcd(|revisions| revisions.moment_of(asked))
-                .map_err(errors::refused)?,
+            ..=0 => timestamp,
+            requested => group
+                .etcd(|revisions| revisions.to_log_revision(requested))
+                .map_err(errors::refusal_status)?,
         };
         group.count_request(None);
-        let mut walk = Walk::new(group, prefix, request, answer.clone(), at);
-        let mut assembling = admission.assembling();
+        let mut scan = RangeScan::new(group, prefix, request, answer.clone(), at);
+        let mut assembling = admission.start_assembly();
         loop {
-            let step = walk.step();
+            let step = scan.step();
             // Pages skip this accounting: their size is bounded, and their stream was admitted as a whole.
             if bytes_max > PAGE_BYTES {
-                hold_range(&mut assembling, walk.answer.held_bytes())?;
+                reserve_range_memory(&mut assembling, scan.answer.buffered_bytes())?;
             }
             match step {
-                Ok(true) if walk.bytes >= bytes_max && !request.range_end.is_empty() => {
+                Ok(true) if scan.bytes >= bytes_max && !request.range_end.is_empty() => {
                     return Ok(RangeResponse {
                         more: true,
-                        ..walk.answer.finish(current)
+                        ..scan.answer.finish(current)
                     });
                 }
                 Ok(true) if Instant::now() >= deadline => return Err(errors::timed_out().into()),
                 Ok(true) => tokio::task::yield_now().await,
-                Ok(false) => return Ok(walk.answer.finish(current)),
+                Ok(false) => return Ok(scan.answer.finish(current)),
                 // The revision was compacted during the read: resolve the requested revision again.
                 Err(Unserved::Elsewhere { .. }) => break,
                 Err(unserved) => return Err(unserved),
@@ -336,11 +341,11 @@ async fn range(
 
 /// Reads the latest version of one key. Returns `None` if the store's revision changed during the read, in
 /// which case the caller reads at a fixed timestamp instead.
-fn one(
+fn read_single_key(
     group: &Group,
     prefix: &Bytes,
     key: &Bytes,
-    mut answer: RangeAnswer<'_>,
+    mut answer: RangeResponseBuilder<'_>,
     before: i64,
 ) -> Result<Option<RangeResponse>, EngineError> {
     let stored = [&prefix[..], &key[..]].concat();
@@ -351,13 +356,13 @@ fn one(
         return Ok(None);
     }
     if let Some(version) = version {
-        answer.take(key_value(key.clone(), version)?);
+        answer.push(key_value(key.clone(), version)?);
     }
     Ok(Some(answer.finish(before)))
 }
 
 /// A page-by-page scan of a key range at one timestamp.
-struct Walk<'a> {
+struct RangeScan<'a> {
     group: &'a Group,
     prefix: &'a Bytes,
     next: Option<Bytes>,
@@ -366,20 +371,20 @@ struct Walk<'a> {
     /// The total size of the rows read for the response.
     bytes: usize,
     keeps_values: bool,
-    answer: RangeAnswer<'a>,
+    answer: RangeResponseBuilder<'a>,
 }
 
-impl<'a> Walk<'a> {
+impl<'a> RangeScan<'a> {
     fn new(
         group: &'a Group,
         prefix: &'a Bytes,
         request: &RangeRequest,
-        answer: RangeAnswer<'a>,
+        answer: RangeResponseBuilder<'a>,
         at: Revision,
-    ) -> Walk<'a> {
-        let span = Span::of(&request.key, &request.range_end);
+    ) -> RangeScan<'a> {
+        let span = Span::from_request(&request.key, &request.range_end);
         let (start, end) = span.stored(prefix);
-        Walk {
+        RangeScan {
             group,
             prefix,
             // The store is empty before its first change.
@@ -403,7 +408,7 @@ impl<'a> Walk<'a> {
             end: self.end.clone(),
             reverse: false,
             at: Some(self.at.0),
-            rows_max: self.answer.wants().min(PAGE_ROWS),
+            rows_max: self.answer.rows_needed().min(PAGE_ROWS),
             bytes_max: PAGE_BYTES,
             keys_only,
         });
@@ -422,9 +427,9 @@ impl<'a> Walk<'a> {
             if self.keeps_values {
                 self.bytes += row.value.len();
             }
-            self.answer.take(row);
+            self.answer.push(row);
         }
-        self.next = page.resume.filter(|_| self.answer.wants() > 0);
+        self.next = page.resume.filter(|_| self.answer.rows_needed() > 0);
         Ok(self.next.is_some())
     }
 }

@@ -2,15 +2,15 @@
 //! received a response.
 
 use bytes::Bytes;
-use quorate_gateway::LARGE_ANSWER_BYTES;
-use quorate_gateway::request::admission::Assembling;
-use quorate_gateway::request::response::held;
+use quorate_gateway::LARGE_RESPONSE_BYTES;
+use quorate_gateway::request::admission::AssemblyReservation;
+use quorate_gateway::request::response::with_guard;
 use quorate_proto::etcd::etcdserverpb::response_op::Response;
 use quorate_proto::etcd::mvccpb::KeyValue;
 use quorate_types::Effect;
 use tonic::Status;
 
-use super::edge::refused;
+use super::admission::to_etcd_status;
 use super::{EtcdStore, errors};
 
 /// Maximum bytes of rows that one `Range` call holds. `RangeStream` has no such limit.
@@ -23,17 +23,20 @@ const APPLIED_MAX_BYTES: usize = 2 << 20;
 /// # Errors
 ///
 /// `OUT_OF_RANGE` above [`RANGE_MAX_BYTES`]; "too many requests" if other responses use the memory.
-pub(super) fn hold_range(assembling: &mut Assembling, held_bytes: usize) -> Result<(), Status> {
+pub(super) fn reserve_range_memory(
+    assembling: &mut AssemblyReservation,
+    held_bytes: usize,
+) -> Result<(), Status> {
     if held_bytes > RANGE_MAX_BYTES {
         return Err(Status::out_of_range(format!(
             "etcdserver: the response exceeds the limit of {RANGE_MAX_BYTES} bytes; read the range in pages with a limit, or use RangeStream"
         )));
     }
-    assembling.resize(held_bytes).map_err(refused)
+    assembling.resize(held_bytes).map_err(to_etcd_status)
 }
 
 /// Collects the rows of a response. Returns whether its request changed a key.
-fn rows_of<'a>(response: &'a mut Response, rows: &mut Vec<&'a mut KeyValue>) -> bool {
+fn collect_rows<'a>(response: &'a mut Response, rows: &mut Vec<&'a mut KeyValue>) -> bool {
     match response {
         Response::ResponseRange(range) => {
             rows.extend(&mut range.kvs);
@@ -50,7 +53,7 @@ fn rows_of<'a>(response: &'a mut Response, rows: &mut Vec<&'a mut KeyValue>) -> 
         Response::ResponseTxn(txn) => {
             let mut has_changed = false;
             for inner in txn.responses.iter_mut().flat_map(|one| &mut one.response) {
-                has_changed |= rows_of(inner, rows);
+                has_changed |= collect_rows(inner, rows);
             }
             has_changed
         }
@@ -62,14 +65,16 @@ impl EtcdStore {
     ///
     /// # Errors
     ///
-    /// As [`hold_range`].
-    pub(super) fn hold_keys(&self, keys: &mut [Bytes]) -> Result<(), Status> {
+    /// As [`reserve_range_memory`].
+    pub(super) fn reserve_keys_memory(&self, keys: &mut [Bytes]) -> Result<(), Status> {
         let bytes: usize = keys.iter().map(Bytes::len).sum();
-        if let Some(first) = keys.first_mut().filter(|_| bytes >= LARGE_ANSWER_BYTES) {
+        if let Some(first) = keys.first_mut().filter(|_| bytes >= LARGE_RESPONSE_BYTES) {
             let admission = self.gateway.admission();
-            hold_range(&mut admission.assembling(), bytes)?;
-            let room = admission.answer(bytes, Effect::None).map_err(refused)?;
-            *first = held(std::mem::take(first), room);
+            reserve_range_memory(&mut admission.start_assembly(), bytes)?;
+            let reservation = admission
+                .reserve_response(bytes, Effect::None)
+                .map_err(to_etcd_status)?;
+            *first = with_guard(std::mem::take(first), reservation);
         }
         Ok(())
     }
@@ -80,23 +85,26 @@ impl EtcdStore {
     ///
     /// "too many requests" if the limit is reached and nothing was changed. A change that was applied
     /// loses only a response above [`APPLIED_MAX_BYTES`], with an error that says so.
-    pub(super) fn hold_response(&self, response: &mut Response) -> Result<(), Status> {
+    pub(super) fn reserve_response_memory(&self, response: &mut Response) -> Result<(), Status> {
         let mut rows = Vec::new();
-        let has_changed = rows_of(response, &mut rows);
+        let has_changed = collect_rows(response, &mut rows);
         let bytes: usize = rows.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
-        let is_exempt = bytes < LARGE_ANSWER_BYTES || has_changed && bytes <= APPLIED_MAX_BYTES;
+        let is_exempt = bytes < LARGE_RESPONSE_BYTES || has_changed && bytes <= APPLIED_MAX_BYTES;
         let Some(first) = rows.first_mut().filter(|_| !is_exempt) else {
             return Ok(());
         };
-        let room = self.gateway.admission().answer(bytes, Effect::None);
-        let room = room.map_err(|error| {
+        let reservation = self
+            .gateway
+            .admission()
+            .reserve_response(bytes, Effect::None);
+        let reservation = reservation.map_err(|error| {
             if has_changed {
                 errors::response_lost(&error)
             } else {
-                refused(error)
+                to_etcd_status(error)
             }
         })?;
-        first.key = held(std::mem::take(&mut first.key), room);
+        first.key = with_guard(std::mem::take(&mut first.key), reservation);
         Ok(())
     }
 }

@@ -3,13 +3,13 @@
 
 use quorate_gateway::request::errors::GatewayError;
 use quorate_gateway::request::schema::Checker;
-use quorate_gateway::request::validate::within;
+use quorate_gateway::request::validate::with_list_index;
 use quorate_proto::etcd::etcdserverpb::request_op::Request;
 use quorate_proto::etcd::etcdserverpb::{PutRequest, TxnRequest};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::{EtcdStore, errors, find};
+use super::{EtcdStore, errors, find_keyspace};
 
 impl EtcdStore {
     /// Validates a change against the keyspace's schemas, if it has any.
@@ -17,13 +17,13 @@ impl EtcdStore {
     /// # Errors
     ///
     /// `INVALID_ARGUMENT`, with the location of the error in the request and in the value.
-    pub(super) async fn fits(
+    pub(super) async fn check_schemas(
         &self,
         deadline: Instant,
         check: impl Fn(&mut Checker<'_>) -> Result<(), GatewayError> + Sync,
     ) -> Result<(), Status> {
         let catalog = self.gateway.node().catalog();
-        let options = &find(&catalog, &self.keyspace)?.0.options;
+        let options = &find_keyspace(&catalog, &self.keyspace)?.0.options;
         let checked = self.gateway.schemas().check(options, deadline, check).await;
         checked.map_err(|error| match error {
             GatewayError::TimedOut => errors::timed_out(),
@@ -48,7 +48,7 @@ pub(super) fn txn(checker: &mut Checker<'_>, request: &TxnRequest) -> Result<(),
                 Some(Request::RequestTxn(inner)) => txn(checker, inner),
                 Some(Request::RequestRange(_) | Request::RequestDeleteRange(_)) | None => Ok(()),
             };
-            within(list, at, checked)?;
+            with_list_index(list, at, checked)?;
         }
     }
     Ok(())
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_value_that_does_not_fit_is_named_by_its_place_in_the_transaction() {
+    async fn schema_error_names_its_path_in_the_transaction() {
         let inner = TxnRequest {
             failure: vec![
                 operation(Request::RequestPut(put_of("ports/web", "80"))),
@@ -112,8 +112,8 @@ mod tests {
             .await
             .unwrap_err()
             .to_string();
-        let place = "success[0].failure[1].value: does not match the schema of `ports/`: /: ";
-        assert!(error.starts_with(place), "{error}");
+        let path = "success[0].failure[1].value: does not match the schema of `ports/`: /: ";
+        assert!(error.starts_with(path), "{error}");
         check(|checker| put(checker, &put_of("other", "eighty")))
             .await
             .unwrap();

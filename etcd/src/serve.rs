@@ -9,7 +9,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use metrics_exporter_prometheus::PrometheusHandle;
 use quorate_gateway::Gateway;
-use quorate_gateway::access::door::Door;
+use quorate_gateway::access::middleware::AuthMiddleware;
 use quorate_gateway::server::grpc::{ServeError, serve_routes, watch_health};
 use quorate_gateway::server::secure::Listener;
 use quorate_gateway::server::unsent::count_unsent;
@@ -26,9 +26,9 @@ use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_health::server::{HealthReporter, health_reporter};
 
+use super::admission::to_etcd_status;
 use super::auth::AuthService;
 use super::cluster::ClusterService;
-use super::edge::refused;
 use super::election::ElectionService;
 use super::json::JsonGateway;
 use super::kv::KvService;
@@ -36,9 +36,9 @@ use super::lease::LeaseService;
 use super::lock::LockService;
 use super::maintenance::MaintenanceService;
 use super::metrics::{self, Sources};
-use super::refusals::with_words;
+use super::unsupported::add_unimplemented_message;
 use super::watch::WatchService;
-use super::{EtcdStore, find, traffic};
+use super::{EtcdStore, find_keyspace, traffic};
 
 /// Options for the etcd port.
 #[derive(Clone, Debug)]
@@ -107,28 +107,28 @@ async fn serve(
         )))
         .add_service(AuthServer::new(AuthService(store.clone())))
         .add_service(health);
-    let door = Door {
+    let auth = AuthMiddleware {
         gateway: store.gateway.clone(),
         etcd_keyspace: (&*store.keyspace).into(),
-        refused,
+        to_status: to_etcd_status,
     };
     let sources = Sources {
         store: store.clone(),
         traffic: Arc::default(),
         node: options.metrics,
     };
-    let counted = from_fn_with_state(sources.traffic.clone(), traffic::count);
+    let traffic_layer = from_fn_with_state(sources.traffic.clone(), traffic::count);
     let routes = Routes::from(
-        door.clone()
-            .before(routes)
+        auth.clone()
+            .wrap(routes)
             .into_axum_router()
-            .layer(counted),
+            .layer(traffic_layer),
     );
-    let json = JsonGateway::new(store, door, routes.clone())?;
+    let json = JsonGateway::new(store, auth, routes.clone())?;
     let router = routes.into_axum_router();
-    let router = router.route("/metrics", get(metrics::show).with_state(sources));
+    let router = router.route("/metrics", get(metrics::serve_metrics).with_state(sources));
     let router = router.fallback(move |request| json.clone().serve(request));
-    let router = count_unsent(router.layer(from_fn(with_words)), &admission);
+    let router = count_unsent(router.layer(from_fn(add_unimplemented_message)), &admission);
     serve_routes("etcd", router.into(), true, listener, stopped).await
 }
 
@@ -136,10 +136,10 @@ async fn serve(
 /// name).
 async fn report_health(gateway: Gateway, keyspace: String, reporter: HealthReporter) {
     let is_ready = |gateway: &Gateway| {
-        let has_keyspace = find(&gateway.node().catalog(), &keyspace).is_ok();
-        has_keyspace && gateway.ready().is_ok() && gateway.clock_is_near().is_ok()
+        let has_keyspace = find_keyspace(&gateway.node().catalog(), &keyspace).is_ok();
+        has_keyspace && gateway.ready().is_ok() && gateway.check_clock().is_ok()
     };
-    let tell = |ready| {
+    let report = |ready| {
         let reporter = reporter.clone();
         let status = if ready {
             ServingStatus::Serving
@@ -148,5 +148,5 @@ async fn report_health(gateway: Gateway, keyspace: String, reporter: HealthRepor
         };
         async move { reporter.set_service_status("", status).await }.boxed()
     };
-    watch_health(gateway, is_ready, tell).await;
+    watch_health(gateway, is_ready, report).await;
 }

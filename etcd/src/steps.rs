@@ -10,32 +10,34 @@ use super::TIMEOUT_DEFAULT;
 
 /// The deadlines of one call's steps. Each step gets the default timeout of a single call.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Steps {
+pub(super) struct StepDeadlines {
     /// The client's deadline, if it set one.
-    over: Option<Instant>,
+    deadline: Option<Instant>,
 }
 
-impl Steps {
+impl StepDeadlines {
     /// Reads the client's timeout from the call's metadata.
     ///
     /// # Errors
     ///
     /// The timeout header is malformed.
-    pub(super) fn of(metadata: &MetadataMap) -> Result<Steps, Status> {
-        let timeout = deadline::asked(metadata)?;
-        Ok(Steps {
-            over: timeout.map(|timeout| Instant::now() + timeout),
+    pub(super) fn from_metadata(metadata: &MetadataMap) -> Result<StepDeadlines, Status> {
+        let timeout = deadline::requested_timeout(metadata)?;
+        Ok(StepDeadlines {
+            deadline: timeout.map(|timeout| Instant::now() + timeout),
         })
     }
 
     /// Requires all steps to finish by `deadline`.
-    pub(super) fn until(over: Instant) -> Steps {
-        Steps { over: Some(over) }
+    pub(super) fn until(deadline: Instant) -> StepDeadlines {
+        StepDeadlines {
+            deadline: Some(deadline),
+        }
     }
 
     /// Returns the deadline of a step that starts now.
     pub(super) fn next(&self) -> Instant {
         let step = Instant::now() + TIMEOUT_DEFAULT;
-        self.over.map_or(step, |over| over.min(step))
+        self.deadline.map_or(step, |deadline| deadline.min(step))
     }
 }

@@ -8,17 +8,19 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 /// The response stream of a streaming call.
-pub(super) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 /// The sending half of a response stream.
 pub(super) type Sender<T> = mpsc::Sender<Result<T, Status>>;
 
 /// Converts a channel receiver to a response stream.
-pub(super) fn received<T: Send + 'static>(queue: mpsc::Receiver<Result<T, Status>>) -> Answers<T> {
+pub(super) fn from_receiver<T: Send + 'static>(
+    queue: mpsc::Receiver<Result<T, Status>>,
+) -> ResponseStream<T> {
     Box::pin(ReceiverStream::new(queue))
 }
 
 /// Spawns a task and streams its responses, buffering one at a time. An error from the task ends the stream.
-pub(super) fn sent_by<T, F>(task: impl FnOnce(Sender<T>) -> F) -> Answers<T>
+pub(super) fn spawn_stream<T, F>(task: impl FnOnce(Sender<T>) -> F) -> ResponseStream<T>
 where
     T: Send + 'static,
     F: Future<Output = Result<(), Status>> + Send + 'static,
@@ -31,5 +33,5 @@ where
             let _ = sender.send(Err(status)).await;
         }
     });
-    received(queue)
+    from_receiver(queue)
 }

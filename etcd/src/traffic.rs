@@ -30,31 +30,31 @@ pub(super) struct Traffic {
 pub(super) struct Calls {
     pub(super) started: u64,
     /// The number of finished calls, by numeric status code.
-    pub(super) ended: BTreeMap<i32, u64>,
+    pub(super) finished: BTreeMap<i32, u64>,
 }
 
 /// A guard that counts a call as finished when it is dropped.
-struct Running {
+struct CallGuard {
     traffic: Arc<Traffic>,
     rpc: Rpc,
     code: Code,
 }
 
-impl Running {
-    fn hear(&mut self, headers: &HeaderMap) {
+impl CallGuard {
+    fn record_status(&mut self, headers: &HeaderMap) {
         if let Some(code) = headers.get(Status::GRPC_STATUS) {
             self.code = Code::from_bytes(code.as_bytes());
         }
     }
 }
 
-impl Drop for Running {
+impl Drop for CallGuard {
     fn drop(&mut self) {
         let mut calls = self.traffic.calls.lock();
         *calls
             .entry(self.rpc.path())
             .or_default()
-            .ended
+            .finished
             .entry(self.code.into())
             .or_default() += 1;
     }
@@ -70,21 +70,21 @@ pub(super) async fn count(
         return next.run(call).await;
     };
     traffic.calls.lock().entry(rpc.path()).or_default().started += 1;
-    let mut running = Running {
+    let mut guard = CallGuard {
         traffic: traffic.clone(),
         rpc,
         code: Code::Cancelled,
     };
     let received = move |frame: &Frame<Bytes>| add(&traffic.received_bytes, frame);
-    let answer = next
-        .run(call.map(|body| Body::new(Watched(body, received))))
+    let response = next
+        .run(call.map(|body| Body::new(InspectedBody(body, received))))
         .await;
-    running.hear(answer.headers());
+    guard.record_status(response.headers());
     let sent = move |frame: &Frame<Bytes>| match frame.trailers_ref() {
-        Some(trailers) => running.hear(trailers),
-        None => add(&running.traffic.sent_bytes, frame),
+        Some(trailers) => guard.record_status(trailers),
+        None => add(&guard.traffic.sent_bytes, frame),
     };
-    answer.map(|body| Body::new(Watched(body, sent)))
+    response.map(|body| Body::new(InspectedBody(body, sent)))
 }
 
 fn add(bytes: &AtomicU64, frame: &Frame<Bytes>) {
@@ -95,17 +95,17 @@ fn add(bytes: &AtomicU64, frame: &Frame<Bytes>) {
 }
 
 /// A body that passes each frame to a callback.
-struct Watched<F>(Body, F);
+struct InspectedBody<F>(Body, F);
 
-impl<F: FnMut(&Frame<Bytes>) + Unpin> HttpBody for Watched<F> {
+impl<F: FnMut(&Frame<Bytes>) + Unpin> HttpBody for InspectedBody<F> {
     type Data = Bytes;
     type Error = axum::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        task: &mut Context<'_>,
+        cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let frame = ready!(Pin::new(&mut self.0).poll_frame(task));
+        let frame = ready!(Pin::new(&mut self.0).poll_frame(cx));
         Poll::Ready(frame.map(|frame| frame.inspect(&mut self.1)))
     }
 

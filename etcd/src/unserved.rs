@@ -35,12 +35,12 @@ impl ReplicaError for EtcdError {
 }
 
 impl Unserved {
-    fn classified(unserved: attempt::Unserved<EtcdError>) -> Unserved {
+    fn classified(unserved: attempt::AttemptError<EtcdError>) -> Unserved {
         match unserved {
-            attempt::Unserved::Elsewhere { hint } => Unserved::Elsewhere { hint },
-            attempt::Unserved::NotNow(EtcdError(status)) => Unserved::NotNow(status),
-            attempt::Unserved::Refused(EtcdError(status)) => Unserved::Refused(status),
-            attempt::Unserved::Unknown => Unserved::Unknown,
+            attempt::AttemptError::Redirect { hint } => Unserved::Elsewhere { hint },
+            attempt::AttemptError::Retryable(EtcdError(status)) => Unserved::NotNow(status),
+            attempt::AttemptError::Rejected(EtcdError(status)) => Unserved::Refused(status),
+            attempt::AttemptError::Unknown => Unserved::Unknown,
         }
     }
 }

@@ -25,9 +25,9 @@ pub(crate) fn range(request: &RangeRequest) -> Result<(), Status> {
     if request.key.is_empty() {
         return Err(errors::empty_key());
     }
-    let known = SortOrder::try_from(request.sort_order).is_ok()
+    let is_valid = SortOrder::try_from(request.sort_order).is_ok()
         && SortTarget::try_from(request.sort_target).is_ok();
-    known.then_some(()).ok_or_else(errors::bad_sort_option)
+    is_valid.then_some(()).ok_or_else(errors::bad_sort_option)
 }
 
 pub(crate) fn put(request: &PutRequest) -> Result<(), Status> {
@@ -61,32 +61,32 @@ pub(crate) fn size(message: &impl Message) -> Result<(), Status> {
 }
 
 pub(crate) fn txn(request: &TxnRequest) -> Result<(), Status> {
-    shape(request, TXN_OPERATIONS_MAX)?;
-    if total(request) > TXN_TOTAL_MAX {
+    check_operations(request, TXN_OPERATIONS_MAX)?;
+    if count_operations(request) > TXN_TOTAL_MAX {
         return Err(errors::too_many_operations());
     }
-    touched(&request.success)?;
-    touched(&request.failure)?;
+    check_duplicate_keys(&request.success)?;
+    check_duplicate_keys(&request.failure)?;
     Ok(())
 }
 
 /// Counts the compares and operations of a transaction, nested ones included.
-fn total(request: &TxnRequest) -> usize {
+fn count_operations(request: &TxnRequest) -> usize {
     let operations = request.success.iter().chain(&request.failure);
     let counts = operations.map(|operation| match &operation.request {
-        Some(Request::RequestTxn(inner)) => 1 + total(inner),
+        Some(Request::RequestTxn(inner)) => 1 + count_operations(inner),
         _ => 1,
     });
     request.compare.len() + counts.sum::<usize>()
 }
 
-fn shape(request: &TxnRequest, operations_max: usize) -> Result<(), Status> {
-    let most = [
+fn check_operations(request: &TxnRequest, operations_max: usize) -> Result<(), Status> {
+    let counts = [
         request.compare.len(),
         request.success.len(),
         request.failure.len(),
     ];
-    if most.into_iter().any(|count| count > operations_max) {
+    if counts.into_iter().any(|count| count > operations_max) {
         return Err(errors::too_many_operations());
     }
     if request.compare.iter().any(|compare| compare.key.is_empty()) {
@@ -103,7 +103,7 @@ fn shape(request: &TxnRequest, operations_max: usize) -> Result<(), Status> {
             Some(Request::RequestRange(one)) => range(one)?,
             Some(Request::RequestPut(one)) => put(one)?,
             Some(Request::RequestDeleteRange(one)) => delete_range(one)?,
-            Some(Request::RequestTxn(inner)) => shape(inner, left)?,
+            Some(Request::RequestTxn(inner)) => check_operations(inner, left)?,
             // etcd returns this error for an empty operation.
             None => return Err(errors::key_not_found()),
         }
@@ -113,11 +113,11 @@ fn shape(request: &TxnRequest, operations_max: usize) -> Result<(), Status> {
 
 /// Returns the keys that a list of operations puts and the spans that it deletes. Fails if one execution path
 /// puts a key twice, or both puts and deletes it. The branches of a nested transaction are separate paths.
-fn touched(operations: &[RequestOp]) -> Result<(BTreeSet<Bytes>, Vec<Span>), Status> {
+fn check_duplicate_keys(operations: &[RequestOp]) -> Result<(BTreeSet<Bytes>, Vec<Span>), Status> {
     let mut deleted = Vec::new();
     for operation in operations {
         if let Some(Request::RequestDeleteRange(delete)) = &operation.request {
-            deleted.push(Span::of(&delete.key, &delete.range_end));
+            deleted.push(Span::from_request(&delete.key, &delete.range_end));
         }
     }
     let mut put = BTreeSet::new();
@@ -125,12 +125,12 @@ fn touched(operations: &[RequestOp]) -> Result<(BTreeSet<Bytes>, Vec<Span>), Sta
         let Some(Request::RequestTxn(inner)) = &operation.request else {
             continue;
         };
-        let (then_put, then_deleted) = touched(&inner.success)?;
-        let (else_put, else_deleted) = touched(&inner.failure)?;
+        let (then_put, then_deleted) = check_duplicate_keys(&inner.success)?;
+        let (else_put, else_deleted) = check_duplicate_keys(&inner.failure)?;
         let both: BTreeSet<Bytes> = then_put.union(&else_put).cloned().collect();
         let is_deleted = |key: &Bytes, spans: &[Span]| spans.iter().any(|span| span.contains(key));
-        let is_twice = |key: &Bytes| put.contains(key) || is_deleted(key, &deleted);
-        if both.iter().any(is_twice) {
+        let is_duplicate = |key: &Bytes| put.contains(key) || is_deleted(key, &deleted);
+        if both.iter().any(is_duplicate) {
             return Err(errors::duplicate_key());
         }
         let inner_deleted: Vec<Span> = then_deleted.into_iter().chain(else_deleted).collect();
@@ -186,19 +186,19 @@ mod tests {
     }
 
     #[test]
-    fn no_key_is_touched_twice_on_one_way() {
+    fn duplicate_keys_on_one_path_are_rejected() {
         let inner = |success, failure| RequestOp {
             request: Some(Request::RequestTxn(txn_of(success, failure))),
         };
-        let fine = [
+        let valid = [
             vec![put_of("a"), put_of("b"), delete_of("c", "d")],
             vec![delete_of("a", "c"), delete_of("b", "d")],
             vec![inner(vec![put_of("a")], vec![put_of("a")]), put_of("b")],
         ];
-        for operations in fine {
+        for operations in valid {
             assert!(txn(&txn_of(operations, Vec::new())).is_ok());
         }
-        let twice = [
+        let duplicates = [
             vec![put_of("a"), put_of("a")],
             vec![put_of("b"), delete_of("a", "c")],
             vec![inner(vec![put_of("a")], Vec::new()), put_of("a")],
@@ -208,7 +208,7 @@ mod tests {
             ],
             vec![inner(vec![delete_of("a", "c")], Vec::new()), put_of("b")],
         ];
-        for operations in twice {
+        for operations in duplicates {
             let refused = txn(&txn_of(Vec::new(), operations)).unwrap_err();
             assert_eq!(refused.message(), errors::duplicate_key().message());
         }
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn transactions_are_bounded_also_inside() {
+    fn operations_per_branch_are_limited() {
         let many = (0..129).map(|_| delete_of("a", "")).collect();
         let refused = txn(&txn_of(many, Vec::new())).unwrap_err();
         assert_eq!(refused.message(), errors::too_many_operations().message());

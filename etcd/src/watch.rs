@@ -11,11 +11,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use prost::Message;
-use quorate_gateway::access::{Asker, Hold};
+use quorate_gateway::access::{PermissionGuard, Principal};
 use quorate_gateway::request::context::address_of;
 use quorate_gateway::request::errors::GatewayError;
-use quorate_gateway::state::watch::limits::{Opened, WATCHES_PER_CONNECTION_MAX};
-use quorate_gateway::watch::{Asked, MESSAGE_BYTES_MAX, Page, Watched};
+use quorate_gateway::state::watch::limits::{WATCHES_PER_CONNECTION_MAX, WatchPermit};
+use quorate_gateway::watch::{MESSAGE_BYTES_MAX, Page, PageRequest, WatchSpec};
 use quorate_proto::etcd::etcdserverpb::watch_create_request::FilterType;
 use quorate_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use quorate_proto::etcd::etcdserverpb::watch_server::Watch;
@@ -33,8 +33,8 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::streams::{Answers, Sender, received};
-use super::{EtcdStore, TIMEOUT_DEFAULT, errors, find};
+use super::streams::{ResponseStream, Sender, from_receiver};
+use super::{EtcdStore, TIMEOUT_DEFAULT, errors, find_keyspace};
 
 /// Maximum number of messages queued for a stream's client, across all its watches.
 const QUEUE_MESSAGES: usize = 16;
@@ -62,105 +62,105 @@ pub(super) struct WatchService {
 
 #[tonic::async_trait]
 impl Watch for WatchService {
-    type WatchStream = Answers<WatchResponse>;
+    type WatchStream = ResponseStream<WatchResponse>;
 
     async fn watch(
         &self,
         request: Request<Streaming<WatchRequest>>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let (answers, receiver) = mpsc::channel(QUEUE_MESSAGES);
-        let session = Session {
+        let (responses, receiver) = mpsc::channel(QUEUE_MESSAGES);
+        let session = WatchSession {
             store: self.store.clone(),
             progress_interval: self.progress_interval,
-            asker: Asker::of_call(request.extensions()),
+            principal: Principal::from_extensions(request.extensions()),
             connection: address_of(request.extensions()),
             requires_leader: request.metadata().contains_key(REQUIRE_LEADER),
-            answers,
+            responses,
             watches: HashMap::new(),
             next: 0,
         };
         tokio::spawn(session.run(request.into_inner()));
-        Ok(Response::new(received(receiver)))
+        Ok(Response::new(from_receiver(receiver)))
     }
 }
 
 /// A stream's handle to one watch. Dropping it stops the watch.
-struct Running {
+struct WatchHandle {
     task: JoinHandle<()>,
-    nudge: Arc<Notify>,
+    wakeup: Arc<Notify>,
     /// All events up to this timestamp have been sent.
-    told: watch::Receiver<Revision>,
+    sent_through: watch::Receiver<Revision>,
 }
 
-impl Drop for Running {
+impl Drop for WatchHandle {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
 /// The state of one stream and all its watches.
-struct Session {
+struct WatchSession {
     store: EtcdStore,
     progress_interval: Duration,
-    asker: Asker,
+    principal: Principal,
     connection: Option<std::net::SocketAddr>,
     requires_leader: bool,
-    answers: Sender<WatchResponse>,
-    watches: HashMap<i64, Running>,
+    responses: Sender<WatchResponse>,
+    watches: HashMap<i64, WatchHandle>,
     next: i64,
 }
 
-impl Session {
+impl WatchSession {
     async fn run<S>(mut self, mut requests: S)
     where
         S: Stream<Item = Result<WatchRequest, Status>> + Send + Unpin,
     {
         let mut stopping = self.store.gateway.watch_stop();
         loop {
-            let answers = self.answers.clone();
+            let responses = self.responses.clone();
             let request = tokio::select! {
                 // A client that has closed its sending side still receives events.
                 Some(request) = requests.next() => request,
-                () = answers.closed() => return,
-                () = stops(&mut stopping) => Err(errors::stopped()),
+                () = responses.closed() => return,
+                () = wait_for_stop(&mut stopping) => Err(errors::stopped()),
             };
             let request = match request {
                 Ok(request) => request,
                 Err(status) => {
                     // Ignore a send error: the client has disconnected.
-                    let _ = self.answers.send(Err(status)).await;
+                    let _ = self.responses.send(Err(status)).await;
                     return;
                 }
             };
-            let answered = match request.request_union {
+            let result = match request.request_union {
                 Some(RequestUnion::CreateRequest(create)) => self.create(create).await,
                 Some(RequestUnion::CancelRequest(cancel)) => self.cancel(cancel.watch_id).await,
                 Some(RequestUnion::ProgressRequest(_)) => self.progress().await,
                 None => Ok(()),
             };
-            if let Err(status) = answered {
+            if let Err(status) = result {
                 // Ignore a send error: the client has disconnected.
-                let _ = self.answers.send(Err(status)).await;
+                let _ = self.responses.send(Err(status)).await;
                 return;
             }
         }
     }
 
-    async fn answer(&self, response: WatchResponse) {
+    async fn send_response(&self, response: WatchResponse) {
         // Ignore a send error: `run` returns when the client disconnects.
-        let _ = self.answers.send(Ok(response)).await;
+        let _ = self.responses.send(Ok(response)).await;
     }
 
     async fn create(&mut self, create: WatchCreateRequest) -> Result<(), Status> {
         let deadline = Instant::now() + TIMEOUT_DEFAULT;
-        let look = EtcdLook {
+        let query = EtcdLook {
             linearizable: self.requires_leader,
             moment: 0,
             revision: create.start_revision,
         };
-        let (answered, looked) = self.store.look(look, deadline).await?;
+        let (reply, state) = self.store.query_state(query, deadline).await?;
         let mut response = WatchResponse {
-            header: Some(self.store.header(answered.revision, answered.term)),
+            header: Some(self.store.header(reply.revision, reply.term)),
             watch_id: NO_WATCH,
             created: true,
             ..WatchResponse::default()
@@ -175,42 +175,42 @@ impl Session {
         } else {
             create.key.clone()
         };
-        let span = Span::of(&key, &create.range_end);
-        let hold = match self.store.permit_watch(&self.asker, &create) {
-            Ok(hold) => hold,
+        let span = Span::from_request(&key, &create.range_end);
+        let permission = match self.store.authorize_watch(&self.principal, &create) {
+            Ok(permission) => permission,
             Err(status) => {
                 // Use Go's status format: etcd clients compare it to decide when to log in again.
-                let (code, words) = (status.code(), status.message());
-                let response = refuse(&format!("rpc error: code = {code:?} desc = {words}"));
-                self.answer(response).await;
+                let (code, message) = (status.code(), status.message());
+                let response = refuse(&format!("rpc error: code = {code:?} desc = {message}"));
+                self.send_response(response).await;
                 return Ok(());
             }
         };
         if create.key.len() + create.range_end.len() > WATCHED_KEYS_MAX_BYTES {
             let response = refuse(errors::request_too_large().message());
-            self.answer(response).await;
+            self.send_response(response).await;
             return Ok(());
         }
         if create.start_revision < 0 {
             let response = refuse(errors::compacted().message());
-            self.answer(response).await;
+            self.send_response(response).await;
             return Ok(());
         }
         if span.is_empty() {
             let response = refuse("mvcc: watcher range is empty");
-            self.answer(response).await;
+            self.send_response(response).await;
             return Ok(());
         }
         if create.watch_id != 0 && self.watches.contains_key(&create.watch_id) {
             let response = refuse("mvcc: duplicate watch ID provided on the WatchStream");
-            self.answer(response).await;
+            self.send_response(response).await;
             return Ok(());
         }
         let opened = match self.store.gateway.watches().open(self.connection) {
             Ok(opened) => opened,
             Err(error) => {
                 let response = refuse(&format!("etcdserver: {error}"));
-                self.answer(response).await;
+                self.send_response(response).await;
                 return Ok(());
             }
         };
@@ -219,30 +219,30 @@ impl Session {
             id => id,
         };
         response.watch_id = id;
-        self.answer(response.clone()).await;
-        if create.start_revision > 0 && create.start_revision < looked.compacted {
+        self.send_response(response.clone()).await;
+        if create.start_revision > 0 && create.start_revision < state.compacted {
             let canceled = WatchResponse {
                 // As in etcd, the header's revision is 0.
-                header: Some(self.store.header(0, answered.term)),
+                header: Some(self.store.header(0, reply.term)),
                 created: false,
                 canceled: true,
-                compact_revision: looked.compacted,
+                compact_revision: state.compacted,
                 ..response
             };
-            self.answer(canceled).await;
+            self.send_response(canceled).await;
             return Ok(());
         }
-        let place = match create.start_revision {
-            1.. if create.start_revision <= answered.revision => {
-                EventPosition::behind(Revision(looked.moment.saturating_sub(1)))
+        let position = match create.start_revision {
+            1.. if create.start_revision <= reply.revision => {
+                EventPosition::after(Revision(state.moment.saturating_sub(1)))
             }
-            _ => EventPosition::behind(Revision(looked.moment)),
+            _ => EventPosition::after(Revision(state.moment)),
         };
-        let running = self.start(id, &create, span, place, opened, hold)?;
+        let handle = self.start(id, &create, span, position, opened, permission)?;
         if self.watches.len() >= WATCH_IDS_MAX {
             self.watches.retain(|_, watch| !watch.task.is_finished());
         }
-        self.watches.insert(id, running);
+        self.watches.insert(id, handle);
         Ok(())
     }
 
@@ -259,17 +259,17 @@ impl Session {
         id: i64,
         create: &WatchCreateRequest,
         span: Span,
-        place: EventPosition,
-        opened: Opened,
-        hold: Hold,
-    ) -> Result<Running, Status> {
+        position: EventPosition,
+        opened: WatchPermit,
+        permission: PermissionGuard,
+    ) -> Result<WatchHandle, Status> {
         let catalog = self.store.gateway.node().catalog();
-        let (keyspace, range) = find(&catalog, &self.store.keyspace)?;
+        let (keyspace, range) = find_keyspace(&catalog, &self.store.keyspace)?;
         let filters = |filter: FilterType| create.filters.contains(&filter.into());
-        let asked = Asked {
+        let query = PageRequest {
             start: span.start.clone(),
             end: span.end.clone().unwrap_or_default(),
-            after: Some(place.clone()),
+            after: Some(position.clone()),
             events_max: self.store.gateway.admission().watch_events_max(),
             bytes_max: MESSAGE_BYTES_MAX,
             no_puts: filters(FilterType::Noput),
@@ -278,49 +278,52 @@ impl Session {
             tentative: None,
             wait: WAIT_MAX,
         };
-        let (told, receiver) = watch::channel(Revision::ZERO);
-        let nudge = Arc::new(Notify::new());
-        let one = One {
+        let (sent_through, receiver) = watch::channel(Revision::ZERO);
+        let wakeup = Arc::new(Notify::new());
+        let watcher = Watcher {
             store: self.store.clone(),
-            watched: Watched::keys(keyspace, &asked),
+            watched: WatchSpec::for_etcd(keyspace, &query),
             range: range.id,
             id,
-            from: create.start_revision,
-            asked,
-            place,
-            held: Vec::new(),
-            held_bytes: 0,
+            start_revision: create.start_revision,
+            query,
+            position,
+            pending: Vec::new(),
+            pending_bytes: 0,
             opened,
-            told,
-            nudge: nudge.clone(),
-            answers: self.answers.clone(),
-            fragments: create.fragment,
-            notifies: create.progress_notify.then_some(self.progress_interval),
+            sent_through,
+            wakeup: wakeup.clone(),
+            responses: self.responses.clone(),
+            allow_fragments: create.fragment,
+            notify_interval: create.progress_notify.then_some(self.progress_interval),
             requires_leader: self.requires_leader,
-            said_at: Instant::now(),
+            last_sent_at: Instant::now(),
         };
         let task = tokio::spawn(async move {
-            let _hold = hold;
-            one.run().await;
+            let _permission = permission;
+            watcher.run().await;
         });
-        Ok(Running {
+        Ok(WatchHandle {
             task,
-            nudge,
-            told: receiver,
+            wakeup,
+            sent_through: receiver,
         })
     }
 
     async fn cancel(&mut self, id: i64) -> Result<(), Status> {
-        let Some(mut running) = self.watches.remove(&id) else {
+        let Some(mut handle) = self.watches.remove(&id) else {
             return Ok(());
         };
-        running.task.abort();
+        handle.task.abort();
         // Once the task has ended, the watch counts against no limit and sends no more events.
-        let _ = (&mut running.task).await;
+        let _ = (&mut handle.task).await;
         let deadline = Instant::now() + TIMEOUT_DEFAULT;
-        let (answered, _) = self.store.look(EtcdLook::default(), deadline).await?;
-        self.answer(WatchResponse {
-            header: Some(self.store.header(answered.revision, answered.term)),
+        let (reply, _) = self
+            .store
+            .query_state(EtcdLook::default(), deadline)
+            .await?;
+        self.send_response(WatchResponse {
+            header: Some(self.store.header(reply.revision, reply.term)),
             watch_id: id,
             canceled: true,
             ..WatchResponse::default()
@@ -333,23 +336,23 @@ impl Session {
     /// current revision.
     async fn progress(&mut self) -> Result<(), Status> {
         let deadline = Instant::now() + TIMEOUT_DEFAULT;
-        let look = EtcdLook {
+        let query = EtcdLook {
             linearizable: true,
             ..EtcdLook::default()
         };
-        let (answered, looked) = self.store.look(look, deadline).await?;
-        let now = Revision(looked.moment);
-        for running in self.watches.values_mut() {
-            while *running.told.borrow_and_update() < now {
-                running.nudge.notify_one();
+        let (reply, state) = self.store.query_state(query, deadline).await?;
+        let now = Revision(state.moment);
+        for handle in self.watches.values_mut() {
+            while *handle.sent_through.borrow_and_update() < now {
+                handle.wakeup.notify_one();
                 // The watch has ended, so it will make no further progress.
-                if running.told.changed().await.is_err() {
+                if handle.sent_through.changed().await.is_err() {
                     break;
                 }
             }
         }
-        self.answer(WatchResponse {
-            header: Some(self.store.header(answered.revision, answered.term)),
+        self.send_response(WatchResponse {
+            header: Some(self.store.header(reply.revision, reply.term)),
             watch_id: NO_WATCH,
             ..WatchResponse::default()
         })
@@ -359,64 +362,64 @@ impl Session {
 }
 
 /// The state of one running watch.
-struct One {
+struct Watcher {
     store: EtcdStore,
-    watched: Watched,
+    watched: WatchSpec,
     range: RangeId,
     id: i64,
     /// The start revision. Earlier events are skipped.
-    from: i64,
-    asked: Asked,
-    place: EventPosition,
+    start_revision: i64,
+    query: PageRequest,
+    position: EventPosition,
     /// Events held back because the next page may have more of the same revision.
-    held: Vec<Event>,
+    pending: Vec<Event>,
     /// The approximate memory of `pending`.
-    held_bytes: usize,
-    opened: Opened,
-    told: watch::Sender<Revision>,
-    nudge: Arc<Notify>,
-    answers: Sender<WatchResponse>,
-    fragments: bool,
+    pending_bytes: usize,
+    opened: WatchPermit,
+    sent_through: watch::Sender<Revision>,
+    wakeup: Arc<Notify>,
+    responses: Sender<WatchResponse>,
+    allow_fragments: bool,
     /// The interval between progress notifications, if the client requested them.
-    notifies: Option<Duration>,
+    notify_interval: Option<Duration>,
     requires_leader: bool,
-    said_at: Instant,
+    last_sent_at: Instant,
 }
 
-impl One {
+impl Watcher {
     async fn run(mut self) {
         loop {
-            self.asked.after = Some(self.place.clone());
-            if let Some(interval) = self.notifies {
-                let left = interval.saturating_sub(self.said_at.elapsed());
-                self.asked.wait = self.asked.wait.min(left);
+            self.query.after = Some(self.position.clone());
+            if let Some(interval) = self.notify_interval {
+                let left = interval.saturating_sub(self.last_sent_at.elapsed());
+                self.query.wait = self.query.wait.min(left);
             }
-            let asking =
+            let fetch =
                 self.store
                     .gateway
                     .boxed()
-                    .next_page(&self.watched, self.range, &self.asked);
+                    .next_page(&self.watched, self.range, &self.query);
             let page = tokio::select! {
-                page = asking => page,
-                () = self.nudge.notified() => {
-                    self.asked.wait = Duration::ZERO;
+                page = fetch => page,
+                () = self.wakeup.notified() => {
+                    self.query.wait = Duration::ZERO;
                     continue;
                 }
             };
-            self.asked.wait = WAIT_MAX;
-            let over = match page {
-                Ok(page) if page.is_cut_off && self.requires_leader && page.events.is_empty() => {
+            self.query.wait = WAIT_MAX;
+            let final_message = match page {
+                Ok(page) if page.is_isolated && self.requires_leader && page.events.is_empty() => {
                     Some(Err(errors::no_leader()))
                 }
-                Ok(page) => match self.take(page).await {
-                    Ok(()) => self.reserve_held().err().map(|last| Ok(*last)),
+                Ok(page) => match self.process_page(page).await {
+                    Ok(()) => self.reserve_pending().err().map(|last| Ok(*last)),
                     Err(status) => Some(Err(status)),
                 },
-                Err(error) => self.missed(error).await,
+                Err(error) => self.handle_fetch_error(error).await,
             };
-            if let Some(last) = over {
+            if let Some(last) = final_message {
                 // Ignore a send error: the client has disconnected.
-                let _ = self.answers.send(last).await;
+                let _ = self.responses.send(last).await;
                 return;
             }
         }
@@ -424,78 +427,86 @@ impl One {
 
     /// Counts the events of an incomplete revision against the node's limit. Returns the response that
     /// cancels the watch if they do not fit.
-    fn reserve_held(&mut self) -> Result<(), Box<WatchResponse>> {
-        self.opened.buffer(self.held_bytes).map_err(|error| {
-            Box::new(WatchResponse {
-                header: Some(self.store.header(0, 0)),
-                watch_id: self.id,
-                canceled: true,
-                cancel_reason: format!("etcdserver: {error}"),
-                ..WatchResponse::default()
+    fn reserve_pending(&mut self) -> Result<(), Box<WatchResponse>> {
+        self.opened
+            .set_buffered_bytes(self.pending_bytes)
+            .map_err(|error| {
+                Box::new(WatchResponse {
+                    header: Some(self.store.header(0, 0)),
+                    watch_id: self.id,
+                    canceled: true,
+                    cancel_reason: format!("etcdserver: {error}"),
+                    ..WatchResponse::default()
+                })
             })
-        })
     }
 
     /// Sends the complete revisions of a page, and advances the watch's position past it.
-    async fn take(&mut self, page: Page) -> Result<(), Status> {
+    async fn process_page(&mut self, page: Page) -> Result<(), Status> {
         for event in page.events {
-            let event = told(event)?;
+            let event = to_etcd_event(event)?;
             let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-            if revision >= self.from {
-                self.held_bytes += memory_bytes(&event);
-                self.held.push(event);
+            if revision >= self.start_revision {
+                self.pending_bytes += memory_bytes(&event);
+                self.pending.push(event);
             }
         }
-        self.place = page.place;
-        let events: Vec<Event> = match self.place.key {
-            None => std::mem::take(&mut self.held),
+        self.position = page.position;
+        let events: Vec<Event> = match self.position.key {
+            None => std::mem::take(&mut self.pending),
             // The last revision continues in the next page.
             Some(_) => {
-                let last = self.held.last().map_or(0, revision_of);
-                let whole = self.held.partition_point(|event| revision_of(event) < last);
-                self.held.drain(..whole).collect()
+                let last = self.pending.last().map_or(0, revision_of);
+                let complete = self
+                    .pending
+                    .partition_point(|event| revision_of(event) < last);
+                self.pending.drain(..complete).collect()
             }
         };
-        self.held_bytes -= events.iter().map(memory_bytes).sum::<usize>();
+        self.pending_bytes -= events.iter().map(memory_bytes).sum::<usize>();
         let is_due = self
-            .notifies
-            .is_some_and(|interval| self.said_at.elapsed() >= interval);
+            .notify_interval
+            .is_some_and(|interval| self.last_sent_at.elapsed() >= interval);
         if !events.is_empty() || is_due {
-            self.say(events).await?;
+            self.send_events(events).await?;
         }
-        self.told.send_replace(self.place.whole());
+        self.sent_through
+            .send_replace(self.position.complete_revision());
         Ok(())
     }
 
-    async fn say(&mut self, events: Vec<Event>) -> Result<(), Status> {
-        let look = EtcdLook {
-            moment: self.place.whole().0,
+    async fn send_events(&mut self, events: Vec<Event>) -> Result<(), Status> {
+        let query = EtcdLook {
+            moment: self.position.complete_revision().0,
             ..EtcdLook::default()
         };
         let deadline = Instant::now() + TIMEOUT_DEFAULT;
-        let (answered, looked) = self.store.look(look, deadline).await?;
-        let least = events.last().map_or(0, revision_of);
+        let (reply, state) = self.store.query_state(query, deadline).await?;
+        let min_revision = events.last().map_or(0, revision_of);
         let response = WatchResponse {
-            header: Some(self.store.header(looked.revision.max(least), answered.term)),
+            header: Some(
+                self.store
+                    .header(state.revision.max(min_revision), reply.term),
+            ),
             watch_id: self.id,
             ..WatchResponse::default()
         };
-        self.said_at = Instant::now();
-        for (fragment, events) in self.cut(events) {
+        self.last_sent_at = Instant::now();
+        for (fragment, events) in self.split_fragments(events) {
             let part = WatchResponse {
                 fragment,
                 events,
                 ..response.clone()
             };
             // Ignore a send error: the stream's loop notices the disconnect.
-            let _ = self.answers.send(Ok(part)).await;
+            let _ = self.responses.send(Ok(part)).await;
         }
         Ok(())
     }
 
     /// Splits events into messages. Each has a flag that is true if more fragments follow.
-    fn cut(&self, events: Vec<Event>) -> Vec<(bool, Vec<Event>)> {
-        if !self.fragments {
+    fn split_fragments(&self, events: Vec<Event>) -> Vec<(bool, Vec<Event>)> {
+        if !self.allow_fragments {
             return vec![(false, events)];
         }
         let mut parts = vec![Vec::new()];
@@ -517,9 +528,12 @@ impl One {
     }
 
     /// Handles a failure to fetch a page. Returns the watch's final message, or `None` to retry.
-    async fn missed(&self, error: GatewayError) -> Option<Result<WatchResponse, Status>> {
+    async fn handle_fetch_error(
+        &self,
+        error: GatewayError,
+    ) -> Option<Result<WatchResponse, Status>> {
         let deadline = Instant::now() + TIMEOUT_DEFAULT;
-        let over = |revision: i64, term: u64| WatchResponse {
+        let canceled = |revision: i64, term: u64| WatchResponse {
             header: Some(self.store.header(revision, term)),
             watch_id: self.id,
             canceled: true,
@@ -527,15 +541,15 @@ impl One {
         };
         match error.reason() {
             Some(Reason::RevisionCollected) => {
-                let looked = self.store.look(EtcdLook::default(), deadline).await;
-                Some(looked.map(|(answered, looked)| WatchResponse {
-                    compact_revision: looked.compacted,
-                    ..over(0, answered.term)
+                let state = self.store.query_state(EtcdLook::default(), deadline).await;
+                Some(state.map(|(reply, state)| WatchResponse {
+                    compact_revision: state.compacted,
+                    ..canceled(0, reply.term)
                 }))
             }
             Some(Reason::KeyspaceNotFound) => Some(Ok(WatchResponse {
                 cancel_reason: format!("etcdserver: {error}"),
-                ..over(0, 0)
+                ..canceled(0, 0)
             })),
             Some(Reason::NodeStopping) => Some(Err(errors::stopped())),
             _ if self.requires_leader => Some(Err(errors::no_leader())),
@@ -545,7 +559,7 @@ impl One {
 }
 
 /// Waits until the node is about to stop.
-async fn stops(stopping: &mut watch::Receiver<bool>) {
+async fn wait_for_stop(stopping: &mut watch::Receiver<bool>) {
     // An error means that the node has already stopped.
     let _ = stopping.wait_for(|stop| *stop).await;
 }
@@ -559,7 +573,7 @@ fn revision_of(event: &Event) -> i64 {
 }
 
 /// Converts a native watch event to an etcd event.
-fn told(event: v1::WatchEvent) -> Result<Event, Status> {
+fn to_etcd_event(event: v1::WatchEvent) -> Result<Event, Status> {
     let row = |entry: v1::KeyValue| {
         let decoded = KeyValue::decode(entry.value);
         let decoded = decoded.map_err(|_| Status::data_loss("etcdserver: failed to decode event"));

@@ -17,9 +17,9 @@ use quorate_proto::internal::{
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
+use crate::dependencies::PeerFailure;
 use crate::error::EventualError;
 use crate::node::Inner;
-use crate::seam::PeerFailure;
 
 /// Most data in one chunk.
 const CHUNK_MAX_BYTES: usize = 2 << 20;
@@ -40,28 +40,34 @@ struct TransferId {
 struct Transfer {
     /// The part of a request that has arrived, or a whole response.
     data: Vec<u8>,
-    progressed: Instant,
+    last_progress: Instant,
 }
 
 #[derive(Default)]
 struct Buffers {
     transfers: BTreeMap<TransferId, Transfer>,
     /// How many transfers this node has numbered since it started.
-    numbered: u32,
+    last_number: u32,
 }
 
 impl Buffers {
-    fn keep(&mut self, id: TransferId, data: Vec<u8>) {
+    fn insert(&mut self, id: TransferId, data: Vec<u8>) {
         let sizes = self.transfers.values().map(|it| it.data.len());
         let mut bytes = data.len() + sizes.sum::<usize>();
         while bytes > BUFFERED_MAX_BYTES
-            && let Some((idle, _)) = self.transfers.iter().min_by_key(|(_, it)| it.progressed)
+            && let Some((idle, _)) = self.transfers.iter().min_by_key(|(_, it)| it.last_progress)
         {
             let idle = *idle;
             bytes -= self.transfers.remove(&idle).map_or(0, |it| it.data.len());
         }
-        let progressed = Instant::now();
-        self.transfers.insert(id, Transfer { data, progressed });
+        let last_progress = Instant::now();
+        self.transfers.insert(
+            id,
+            Transfer {
+                data,
+                last_progress,
+            },
+        );
     }
 }
 
@@ -73,7 +79,7 @@ impl Transfers {
     /// Frees the transfers that their peers have abandoned.
     pub(crate) fn drop_idle(&self) {
         let transfers = &mut self.0.lock().transfers;
-        transfers.retain(|_, transfer| transfer.progressed.elapsed() < IDLE_TIMEOUT);
+        transfers.retain(|_, transfer| transfer.last_progress.elapsed() < IDLE_TIMEOUT);
     }
 
     /// Stores a chunk of a request. Returns the request once it is complete.
@@ -88,16 +94,16 @@ impl Transfers {
             is_response: false,
         };
         let mut buffers = self.0.lock();
-        let kept = buffers.transfers.remove(&id);
-        let mut data = kept.map(|it| it.data).unwrap_or_default();
+        let existing = buffers.transfers.remove(&id);
+        let mut data = existing.map(|it| it.data).unwrap_or_default();
         match chunk.offset.cmp(&(data.len() as u64)) {
             std::cmp::Ordering::Equal => data.extend_from_slice(&chunk.data),
             // The network has duplicated it.
             std::cmp::Ordering::Less => {}
-            std::cmp::Ordering::Greater => return Err(dropped()),
+            std::cmp::Ordering::Greater => return Err(transfer_dropped()),
         }
         if (data.len() as u64) < chunk.total_bytes {
-            buffers.keep(id, data);
+            buffers.insert(id, data);
             return Ok(None);
         }
         drop(buffers);
@@ -108,7 +114,7 @@ impl Transfers {
     }
 }
 
-fn dropped() -> EventualError {
+fn transfer_dropped() -> EventualError {
     EventualError::Peer("the transfer timed out or was dropped to free memory".to_owned())
 }
 
@@ -116,8 +122,8 @@ impl Inner {
     /// A number that no earlier incarnation of this node has used.
     fn next_transfer(&self) -> u64 {
         let mut buffers = self.transfers.0.lock();
-        buffers.numbered = buffers.numbered.wrapping_add(1);
-        u64::from(self.actor().start) << 32 | u64::from(buffers.numbered)
+        buffers.last_number = buffers.last_number.wrapping_add(1);
+        u64::from(self.actor().start) << 32 | u64::from(buffers.last_number)
     }
 
     /// The chunk of `data` at `offset`; `None` at or after its end.
@@ -134,7 +140,7 @@ impl Inner {
 
     /// Sends a request of any size and returns the whole response. `timeout` applies to each
     /// message. A refusal is a failure too.
-    pub(crate) async fn ask(
+    pub(crate) async fn request(
         &self,
         to: NodeId,
         range: RangeId,
@@ -142,7 +148,7 @@ impl Inner {
         timeout: Duration,
     ) -> Result<Response, PeerFailure> {
         let response = if request.encoded_len() <= self.options.message_max_bytes {
-            self.ask_once(to, range, request, timeout).await?
+            self.request_once(to, range, request, timeout).await?
         } else {
             Box::pin(self.send_chunks(to, range, request, timeout)).await?
         };
@@ -152,7 +158,7 @@ impl Inner {
         }
     }
 
-    async fn ask_once(
+    async fn request_once(
         &self,
         to: NodeId,
         range: RangeId,
@@ -162,7 +168,7 @@ impl Inner {
         let request = EventualRequest {
             request: Some(request),
         };
-        accepted(to, self.peers.ask(to, range, request, timeout).await?)
+        into_response(to, self.peers.ask(to, range, request, timeout).await?)
     }
 
     /// Returns the response to the last chunk.
@@ -179,7 +185,7 @@ impl Inner {
         while let Some(chunk) = self.chunk_of(transfer, &data, offset) {
             offset += chunk.data.len() as u64;
             last = Some(
-                self.ask_once(to, range, Request::Chunk(chunk), timeout)
+                self.request_once(to, range, Request::Chunk(chunk), timeout)
                     .await?,
             );
         }
@@ -198,24 +204,28 @@ impl Inner {
             data.extend_from_slice(&chunk.data);
             if data.len() as u64 >= chunk.total_bytes {
                 let response = EventualResponse::decode(Bytes::from(data));
-                return accepted(from, response.map_err(|_| PeerFailure::NoAnswer(from))?);
+                return into_response(from, response.map_err(|_| PeerFailure::NoResponse(from))?);
             }
             let next = Request::NextChunk(Chunk {
                 transfer: chunk.transfer,
                 offset: data.len() as u64,
                 ..Chunk::default()
             });
-            match self.ask_once(from, range, next, timeout).await? {
+            match self.request_once(from, range, next, timeout).await? {
                 Response::Chunk(next) => chunk = next,
                 _ => break,
             }
         }
-        Err(PeerFailure::NoAnswer(from))
+        Err(PeerFailure::NoResponse(from))
     }
 
     /// Returns the response if it fits one message. Otherwise keeps it for `peer` to fetch, and
     /// returns its first chunk.
-    pub(crate) fn fit(&self, peer: NodeId, response: EventualResponse) -> EventualResponse {
+    pub(crate) fn chunk_if_large(
+        &self,
+        peer: NodeId,
+        response: EventualResponse,
+    ) -> EventualResponse {
         if response.encoded_len() <= self.options.message_max_bytes {
             return response;
         }
@@ -226,26 +236,26 @@ impl Inner {
             number,
             is_response: true,
         };
-        self.transfers.0.lock().keep(id, data);
+        self.transfers.0.lock().insert(id, data);
         EventualResponse { response }
     }
 
-    /// Serves a later chunk of a response that [`Inner::fit`] has kept.
+    /// Serves a later chunk of a response that [`Inner::chunk_if_large`] has kept.
     pub(crate) fn next_chunk(
         &self,
         peer: NodeId,
-        asked: &Chunk,
+        request: &Chunk,
     ) -> Result<Response, EventualError> {
         let id = TransferId {
             peer,
-            number: asked.transfer,
+            number: request.transfer,
             is_response: true,
         };
         let transfers = &mut self.transfers.0.lock().transfers;
-        let transfer = transfers.get_mut(&id).ok_or_else(dropped)?;
-        transfer.progressed = Instant::now();
-        let chunk = self.chunk_of(id.number, &transfer.data, asked.offset);
-        let chunk = chunk.ok_or_else(dropped)?;
+        let transfer = transfers.get_mut(&id).ok_or_else(transfer_dropped)?;
+        transfer.last_progress = Instant::now();
+        let chunk = self.chunk_of(id.number, &transfer.data, request.offset);
+        let chunk = chunk.ok_or_else(transfer_dropped)?;
         if chunk.offset + chunk.data.len() as u64 == chunk.total_bytes {
             transfers.remove(&id);
         }
@@ -253,10 +263,10 @@ impl Inner {
     }
 }
 
-fn accepted(node: NodeId, response: EventualResponse) -> Result<Response, PeerFailure> {
+fn into_response(node: NodeId, response: EventualResponse) -> Result<Response, PeerFailure> {
     match response.response {
         Some(Response::Problem(problem)) => Err(PeerFailure::Refused { node, problem }),
         Some(response) => Ok(response),
-        None => Err(PeerFailure::NoAnswer(node)),
+        None => Err(PeerFailure::NoResponse(node)),
     }
 }

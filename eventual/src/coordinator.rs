@@ -5,43 +5,43 @@
 //! instead of vector clocks. Not here: reads (`read`).
 
 pub(crate) mod batching;
-pub(crate) mod copy_stats;
 pub(crate) mod dedup;
 pub(crate) mod estimates;
 pub(crate) mod latency;
 pub(crate) mod read;
 pub(crate) mod removal;
 pub(crate) mod replicate;
+pub(crate) mod replication_stats;
 pub(crate) mod scan;
 pub mod staleness;
-pub(crate) mod witness;
+pub(crate) mod write_observer;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_types::causal::{
-    Actor, Context, Delta, Dot, Dots, KeyState, Limits, Planned, Seen, Update, WriteSource, beside,
-    plan,
+    Actor, Context, Delta, Dot, Dots, KeyState, Limits, PlannedDelta, Update, WriteContext,
+    WriteSource, missing_concurrent_deltas, plan,
 };
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Ack, Author, Copies, NodeId, RangeId, RequestId, Revision, Timestamp};
 use tokio::time::Instant;
 
-use crate::coordinator::dedup::{Begun, Remembered};
-use crate::coordinator::read::{ReadRequest, Wanted};
+use crate::coordinator::dedup::{AppliedRecord, DedupLookup};
+use crate::coordinator::read::{ReadRequest, SessionRequirement};
 use crate::coordinator::removal::Removal;
-use crate::coordinator::replicate::{Progress, Replication, Stored, Waiter};
+use crate::coordinator::replicate::{Progress, Replication, StoredWrite, Waiter};
+use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::node::{EventualNode, Inner};
-use crate::quorum::{Holders, Reach, Spread, Tally};
+use crate::quorum::{Acks, Holders, Reachability, Targets};
 use crate::replica::log_entry::Step;
-use crate::replica::{Replica, Stamp, Written};
-use crate::seam::RangePlacement;
+use crate::replica::{LocalWrite, Replica, WriteMetadata};
 
 /// If a level still lacks copies after this time plus the round trip to the farthest primary, the write is
 /// also sent to stand-ins.
-const STAND_IN_PATIENCE: Duration = Duration::from_millis(50);
+const STAND_IN_DELAY: Duration = Duration::from_millis(50);
 /// Maximum time that a write waits for the coordinator's own sync before it is sent to other holders.
 const LOCAL_SYNC_WAIT_MAX: Duration = Duration::from_millis(100);
 /// Maximum time that a delete spends asking other replicas for the values that its session has seen.
@@ -62,7 +62,7 @@ pub struct WriteRung {
 
 /// The writes of the range that a write's session has seen.
 #[derive(Clone, Debug, Default)]
-pub struct SeenBefore {
+pub struct SessionDots {
     /// The dots, including those of the log. Empty if the session has seen nothing, or there is no session.
     pub dots: Dots,
     /// `dots` is not exact: it specifies what a replica must have, not what the write may replace.
@@ -81,7 +81,7 @@ pub struct WriteRequest {
     /// The client's causal context; `None` if it sent none.
     pub seen: Option<Dots>,
     /// The writes that its session has seen. They are replaced too if the client sent no context.
-    pub session: SeenBefore,
+    pub session: SessionDots,
     /// When another gateway forwarded it here for a session. It may arrive late, after that gateway has
     /// retried elsewhere and the session has moved on, so values written after this time are not replaced.
     pub sent_at: Option<Timestamp>,
@@ -92,7 +92,7 @@ pub struct WriteRequest {
     /// The user who wrote it.
     pub author: Author,
     /// The client's request ID, and the time of its first attempt.
-    pub name: Option<(RequestId, Timestamp)>,
+    pub request_id: Option<(RequestId, Timestamp)>,
     /// Digest of the client's request, which tells a retry from a reused request ID; 0: none.
     pub digest: u32,
     /// The deadlines of the ladder's leading strong rungs, which try the range's Raft log first.
@@ -112,7 +112,7 @@ impl WriteRequest {
 
 /// The result of a successful write.
 #[derive(Clone, Debug)]
-pub struct WriteDone {
+pub struct WriteResult {
     /// The range that issued the write's dots.
     pub range: RangeId,
     /// What a delete removed; `None` for other writes.
@@ -128,7 +128,7 @@ pub struct WriteDone {
     /// The dots of all its deltas.
     pub dots: Dots,
     /// The nodes that had acknowledged it when the rung was met.
-    pub tally: Tally,
+    pub tally: Acks,
     /// The key's state at the coordinator after the write.
     pub state: KeyState,
     /// Whether an earlier attempt had already been applied.
@@ -142,93 +142,101 @@ impl EventualNode {
     ///
     /// # Errors
     /// [`EventualError`], which reports its effect on the data.
-    pub async fn write(&self, request: &WriteRequest) -> Result<WriteDone, EventualError> {
+    pub async fn write(&self, request: &WriteRequest) -> Result<WriteResult, EventualError> {
         let inner = &self.inner;
-        let place = inner.place(request.range)?;
+        let placement = inner.placement(request.range)?;
         let replica = inner.replica(request.range)?;
         let me = inner.node;
-        let primary = place.holders.is_primary(me);
-        let spread = inner.spread(&place.holders);
-        let farthest = spread
+        let primary = placement.holders.is_primary(me);
+        let targets = inner.targets(&placement.holders);
+        let farthest = targets
             .primaries
             .iter()
             .map(|node| inner.peers.distance(*node))
             .max();
-        let patience = STAND_IN_PATIENCE + farthest.unwrap_or_default();
-        let rungs = match meetable(&place, me, &spread, request) {
+        let stand_in_delay = STAND_IN_DELAY + farthest.unwrap_or_default();
+        let rungs = match feasible_rungs(&placement, me, &targets, request) {
             Err(_) if !request.strong.is_empty() => Vec::new(),
             rungs => rungs?,
         };
         if !primary {
-            inner.check_hint_room(&replica)?;
+            inner.check_hint_capacity(&replica)?;
         }
-        if place.is_ending {
-            Box::pin(inner.await_drained(&replica, &place, request.first_deadline())).await;
+        if placement.is_ending {
+            Box::pin(inner.await_drained(&replica, &placement, request.first_deadline())).await;
         }
-        let known = self.caught_up(request, &place).await?;
+        let known = self.fetch_session_state(request, &placement).await?;
         inner.log.ready().await;
-        self.look_up(request).await;
-        let holders_wanted = rungs.iter().map(|rung| rung.wanted).max().unwrap_or(1);
-        let holders_wanted = u8::try_from(holders_wanted).unwrap_or(u8::MAX);
-        let began = Instant::now();
-        let Taken {
+        self.catch_up_for_ladder(request).await;
+        let required_copies = rungs.iter().map(|rung| rung.required).max().unwrap_or(1);
+        let required_copies = u8::try_from(required_copies).unwrap_or(u8::MAX);
+        let started = Instant::now();
+        let AppliedWrite {
             written,
-            beside,
+            prerequisites,
             removal,
             replayed,
-        } = self.take_in((request, &known), &replica, &place, primary, holders_wanted)?;
+        } = self.apply_write(
+            (request, &known),
+            &replica,
+            &placement,
+            primary,
+            required_copies,
+        )?;
         let memory = rungs.iter().all(|rung| rung.memory) && !written.folds;
         // A fold replaces earlier increments, so it must be durable here before any other node sees it.
-        let may_fold = written.folds || replayed && place.policy.is_typed();
+        let may_fold = written.folds || replayed && placement.policy.is_typed();
         let pending_sync = if memory || is_planted(Bug::AcknowledgeBeforeSync) {
             None
         } else if may_fold {
             written.synced.wait().await?;
             None
         } else {
-            let half_budget = request.first_deadline().saturating_duration_since(began) / 2;
+            let half_budget = request.first_deadline().saturating_duration_since(started) / 2;
             let timeout = LOCAL_SYNC_WAIT_MAX.min(half_budget);
             written.synced.wait_at_most(timeout).await?
         };
-        let stored_after = began.elapsed();
-        let strong = self.strong_rungs(request, &beside, &written.deltas).await;
+        let stored_after = started.elapsed();
+        let strong = self
+            .try_strong_rungs(request, &prerequisites, &written.deltas)
+            .await;
         let dots = dots_of(&written.deltas)?;
-        let stored = Stored {
+        let stored = StoredWrite {
             range: request.range,
             key: request.key.clone(),
             dot: written.dot,
             deltas: written.deltas,
             memory,
-            holders_wanted,
-            counts_here: inner.counts(&place, &replica),
+            required_copies,
+            counts_as_primary: inner.counts_as_primary(&placement, &replica),
             replica,
-            primary_here: primary,
+            is_local_primary: primary,
             pending_sync,
         };
-        let waiter = Replication::begin(inner, stored, spread);
+        let waiter = Replication::begin(inner, stored, targets);
         // Replicate even a committed write, so that the replicas' clocks have no gaps.
-        let met = match strong.met {
-            Some((at, _)) => Some(at),
-            None => wait_for_rung(&waiter, &rungs, patience)
+        let met_rung = match strong.met_rung {
+            Some((index, _)) => Some(index),
+            None => wait_for_rung(&waiter, &rungs, stand_in_delay)
                 .await
-                .map(|at| request.strong.len() + at),
+                .map(|index| request.strong.len() + index),
         };
-        let Some(rung) = met else {
+        let Some(rung) = met_rung else {
             let last = rungs.last();
-            return Err(EventualError::TooFewHolders {
-                wanted: last.map_or(1, |rung| rung.wanted),
+            return Err(EventualError::TooFewAcks {
+                required: last.map_or(1, |rung| rung.required),
                 stored: last.map_or(1, |rung| waiter.count(rung.copies, rung.strict)),
             });
         };
-        let tally = waiter.tally();
+        let tally = waiter.acks();
         drop(waiter);
         let mut failed = strong.failed;
-        failed.extend(unmet_above(rung, request, &rungs));
-        Ok(WriteDone {
+        failed.extend(failure_reasons(rung, request, &rungs));
+        Ok(WriteResult {
             range: request.range,
             removal,
             rung,
-            committed: strong.met.map(|(_, revision)| revision),
+            committed: strong.met_rung.map(|(_, revision)| revision),
             failed,
             dot: written.dot,
             dots,
@@ -241,122 +249,123 @@ impl EventualNode {
 
     /// Fetches the key's state from replicas that have the session's writes. This is needed if the session's
     /// dots are coarse, and for typed keys, because a coordinator can replace only the parts that it knows.
-    async fn caught_up(
+    async fn fetch_session_state(
         &self,
         request: &WriteRequest,
-        place: &RangePlacement,
+        placement: &RangePlacement,
     ) -> Result<KeyState, EventualError> {
-        let whole = !place.policy.is_typed();
+        let is_untyped = !placement.policy.is_typed();
         let session = &request.session;
-        let is_said = whole && !session.is_coarse;
-        let is_needless = is_said && request.update != Update::Delete;
-        if is_needless || session.dots.is_empty() || request.seen.is_some() {
+        let is_exact = is_untyped && !session.is_coarse;
+        let can_skip = is_exact && request.update != Update::Delete;
+        if can_skip || session.dots.is_empty() || request.seen.is_some() {
             return Ok(KeyState::default());
         }
         let mut read = ReadRequest {
             range: request.range,
             key: request.key.clone(),
             copies: Copies::One,
-            wanted: Wanted {
+            wanted: SessionRequirement {
                 dots: session.dots.clone(),
-                best_by: None,
+                best_effort_after: None,
             },
             deadline: request.first_deadline(),
         };
-        if !is_said {
+        if !is_exact {
             return Ok(self.read(read).await?.state);
         }
         // The delete works without the values. It needs them only to report that the key existed.
         let now = Instant::now();
-        let left = read.deadline.saturating_duration_since(now);
-        read.deadline = now + DELETE_LOOKUP_TIMEOUT.min(left / 4);
-        read.wanted.best_by = Some(read.deadline);
+        let remaining = read.deadline.saturating_duration_since(now);
+        read.deadline = now + DELETE_LOOKUP_TIMEOUT.min(remaining / 4);
+        read.wanted.best_effort_after = Some(read.deadline);
         let found = self.read(read).await;
         Ok(found.map(|found| found.state).unwrap_or_default())
     }
 
     /// Assigns dots to a write and applies it. A retry reuses the dots of its earlier attempt.
-    fn take_in(
+    fn apply_write(
         &self,
         (request, known): (&WriteRequest, &KeyState),
         replica: &Arc<Replica>,
-        place: &RangePlacement,
+        placement: &RangePlacement,
         primary: bool,
-        wanted: u8,
-    ) -> Result<Taken, EventualError> {
+        required: u8,
+    ) -> Result<AppliedWrite, EventualError> {
         let inner = &self.inner;
-        let Some((id, first_tried)) = request.name else {
-            return self.take_in_new(request, known, replica, place, primary, wanted);
+        let Some((id, first_tried)) = request.request_id else {
+            return self.apply_new_write(request, known, replica, placement, primary, required);
         };
-        let (range, begun) = {
-            let mut names = inner.names.lock();
-            let range = names.range_of(request.range, &place.before, id);
-            (range, names.begin(range, id, request.digest))
+        let (range, lookup) = {
+            let mut dedup = inner.dedup.lock();
+            let range = dedup.range_of(request.range, &placement.ancestors, id);
+            (range, dedup.begin(range, id, request.digest))
         };
-        match begun {
-            Begun::Known(earlier) if !is_planted(Bug::RenameRetries) => {
-                return take_in_again(request, replica, primary, wanted, earlier);
+        match lookup {
+            DedupLookup::Applied(earlier) if !is_planted(Bug::NewDotOnRetry) => {
+                return reapply_write(request, replica, primary, required, earlier);
             }
-            Begun::Busy => return Err(EventualError::RetryUnknown),
-            Begun::Reused => return Err(EventualError::RequestIdReused),
-            Begun::New | Begun::Known(_) => {}
+            DedupLookup::InFlight => return Err(EventualError::RetryUnknown),
+            DedupLookup::Reused => return Err(EventualError::RequestIdReused),
+            DedupLookup::New | DedupLookup::Applied(_) => {}
         }
-        let remembers = first_tried >= inner.started && inner.names.lock().would_know(first_tried);
-        let taken = if !remembers && !request.update.is_repeatable() {
+        let is_in_dedup_window =
+            first_tried >= inner.started && inner.dedup.lock().is_in_window(first_tried);
+        let applied = if !is_in_dedup_window && !request.update.is_repeatable() {
             Err(EventualError::RetryUnknown)
         } else {
-            self.take_in_new(request, known, replica, place, primary, wanted)
+            self.apply_new_write(request, known, replica, placement, primary, required)
         };
-        let remembered = taken.as_ref().ok().map(|taken| Remembered {
-            dot: taken.written.dot,
-            deltas: taken.written.deltas.clone(),
-            beside: taken.beside.clone(),
-            removal: taken.removal.clone(),
+        let record = applied.as_ref().ok().map(|applied| AppliedRecord {
+            dot: applied.written.dot,
+            deltas: applied.written.deltas.clone(),
+            prerequisites: applied.prerequisites.clone(),
+            removal: applied.removal.clone(),
         });
-        let name = (range, id);
-        inner.names.lock().end(name, first_tried, remembered);
-        taken
+        let dedup_key = (range, id);
+        inner.dedup.lock().end(dedup_key, first_tried, record);
+        applied
     }
 
-    fn take_in_new(
+    fn apply_new_write(
         &self,
         request: &WriteRequest,
         known: &KeyState,
         replica: &Arc<Replica>,
-        place: &RangePlacement,
+        placement: &RangePlacement,
         primary: bool,
-        wanted: u8,
-    ) -> Result<Taken, EventualError> {
-        let stamp = Stamp {
+        required: u8,
+    ) -> Result<AppliedWrite, EventualError> {
+        let stamp = WriteMetadata {
             timestamp: request.timestamp,
             expiry: request.expiry,
             author: request.author,
         };
         let mut view = KeyState::default();
         let mut removal = None;
-        let make = |held: &KeyState, actor, last| {
-            view = held.clone();
+        let plan_deltas = |current_state: &KeyState, actor, last| {
+            view = current_state.clone();
             view.join(known);
-            let planned = planned(request, place, &view, actor, last)?;
+            let planned = planned(request, placement, &view, actor, last)?;
             removal = (request.update == Update::Delete)
-                .then(|| Removal::of(place.policy, &view, &planned, request.timestamp));
+                .then(|| Removal::classify(placement.policy, &view, &planned, request.timestamp));
             Ok(planned)
         };
         let written = if primary {
-            replica.write(&request.key, make, stamp)?
+            replica.write(&request.key, plan_deltas, stamp)?
         } else {
-            replica.write_hints(&request.key, wanted, make, stamp)?
+            replica.write_hints(&request.key, required, plan_deltas, stamp)?
         };
         let witness = &self.inner.options.witness;
-        witness.saw(request.range, &request.key, &written.deltas);
-        let beside = if request.strong.is_empty() || !place.policy.is_typed() {
+        witness.observe(request.range, &request.key, &written.deltas);
+        let prerequisites = if request.strong.is_empty() || !placement.policy.is_typed() {
             Vec::new()
         } else {
-            self.beside(request, place, &view, &written.deltas)?
+            self.prerequisites(request, placement, &view, &written.deltas)?
         };
-        Ok(Taken {
+        Ok(AppliedWrite {
             written,
-            beside,
+            prerequisites,
             removal,
             replayed: false,
         })
@@ -364,10 +373,10 @@ impl EventualNode {
 
     /// The values that the log may need before it can apply these deltas, judged by the local committed
     /// state.
-    fn beside(
+    fn prerequisites(
         &self,
         request: &WriteRequest,
-        place: &RangePlacement,
+        placement: &RangePlacement,
         view: &KeyState,
         deltas: &[Bytes],
     ) -> Result<Vec<Bytes>, EventualError> {
@@ -381,33 +390,34 @@ impl EventualNode {
             .map(|(committed, _)| committed)
             .unwrap_or_default();
         let deltas: Result<Vec<Delta>, _> = deltas.iter().map(Delta::decode).collect();
-        let beside = beside(place.policy, view, committed.context(), &deltas?);
-        Ok(beside.iter().map(Delta::encode).collect())
+        let prerequisites =
+            missing_concurrent_deltas(placement.policy, view, committed.context(), &deltas?);
+        Ok(prerequisites.iter().map(Delta::encode).collect())
     }
 }
 
 impl Inner {
     /// The nodes that this node contacts for a range, in order.
-    pub(crate) fn spread(&self, holders: &Holders) -> Spread {
-        let spread = holders.spread(self.node, |node| self.reach(node));
-        holders.nearest_first(spread, |node| self.peers.distance(node))
+    pub(crate) fn targets(&self, holders: &Holders) -> Targets {
+        let targets = holders.targets(self.node, |node| self.reachability(node));
+        holders.nearest_first(targets, |node| self.peers.distance(node))
     }
 
     /// The reachability of another node.
-    pub(crate) fn reach(&self, node: NodeId) -> Reach {
+    pub(crate) fn reachability(&self, node: NodeId) -> Reachability {
         match (self.peers.reachable(node), self.peers.steady(node)) {
-            (false, _) => Reach::Away,
-            (true, false) => Reach::Flapping,
-            (true, true) => Reach::Steady,
+            (false, _) => Reachability::Unreachable,
+            (true, false) => Reachability::Flapping,
+            (true, true) => Reachability::Steady,
         }
     }
 }
 
 /// A write that was applied locally.
-struct Taken {
-    written: Written,
+struct AppliedWrite {
+    written: LocalWrite,
     /// Deltas that the log must apply first.
-    beside: Vec<Bytes>,
+    prerequisites: Vec<Bytes>,
     /// What a delete removed.
     removal: Option<Removal>,
     /// Whether an earlier attempt had applied it.
@@ -415,37 +425,37 @@ struct Taken {
 }
 
 /// Applies a retried write with its original dots. Changes nothing if it is already present.
-fn take_in_again(
+fn reapply_write(
     request: &WriteRequest,
     replica: &Replica,
     primary: bool,
-    wanted: u8,
-    Remembered {
+    required: u8,
+    AppliedRecord {
         dot,
         deltas,
-        beside,
+        prerequisites,
         removal,
-    }: Remembered,
-) -> Result<Taken, EventualError> {
+    }: AppliedRecord,
+) -> Result<AppliedWrite, EventualError> {
     let key = request.key.clone();
     let (synced, state) = if primary {
         let deltas = deltas.clone();
-        let synced = replica.do_step(&Step::Accept { key, deltas })?;
-        (synced, replica.held(&request.key)?)
+        let synced = replica.submit_step(&Step::Accept { key, deltas })?;
+        (synced, replica.key_state(&request.key)?)
     } else {
-        let synced = replica.keep(&key, &deltas, wanted)?;
+        let synced = replica.store_hints(&key, &deltas, required)?;
         (synced, replica.fetch_hinted(&key)?.unwrap_or_default())
     };
-    let written = Written {
+    let written = LocalWrite {
         dot,
         deltas,
         folds: false,
         state,
         synced,
     };
-    Ok(Taken {
+    Ok(AppliedWrite {
         written,
-        beside,
+        prerequisites,
         removal,
         replayed: true,
     })
@@ -453,100 +463,108 @@ fn take_in_again(
 
 /// The dots of a write's deltas.
 fn dots_of(deltas: &[Bytes]) -> Result<Dots, EventualError> {
-    let named = deltas.iter().map(|delta| Ok(Delta::decode(delta)?.dot));
-    named.collect()
+    let dots = deltas.iter().map(|delta| Ok(Delta::decode(delta)?.dot));
+    dots.collect()
 }
 
 /// The dots of values written after a session's write was forwarded here.
-fn written_since(request: &WriteRequest, held: &KeyState) -> Dots {
+fn written_since(request: &WriteRequest, current_state: &KeyState) -> Dots {
     let Some(sent_at) = request.sent_at else {
         return Dots::new();
     };
-    let later = held.live().filter(|(_, value)| value.timestamp > sent_at);
+    let later = current_state
+        .live()
+        .filter(|(_, value)| value.timestamp > sent_at);
     later.map(|(dot, _)| *dot).collect()
 }
 
 /// Plans the deltas of a write.
 fn planned(
     request: &WriteRequest,
-    place: &RangePlacement,
-    held: &KeyState,
+    placement: &RangePlacement,
+    current_state: &KeyState,
     actor: Actor,
     last: u64,
-) -> Result<Vec<Planned>, EventualError> {
+) -> Result<Vec<PlannedDelta>, EventualError> {
     let limits = Limits::default();
     let session;
-    let later = written_since(request, held);
+    let later = written_since(request, current_state);
     // For a coarse session, `held` already includes the writes that it has seen.
-    let is_held = request.session.dots.is_empty() || request.session.is_coarse;
+    let state_covers_session = request.session.dots.is_empty() || request.session.is_coarse;
     let seen = match &request.seen {
-        None if is_held && later.is_empty() => Seen::Coordinator,
+        None if state_covers_session && later.is_empty() => WriteContext::Coordinator,
         // As if the coordinator had caught up with the session.
         None => {
             session = {
-                let mut seen = held.context().without(&later);
-                if !is_held {
+                let mut seen = current_state.context().without(&later);
+                if !state_covers_session {
                     Context::refuse_unwritten(&request.session.dots, actor, last)?;
                     seen.union(&request.session.dots);
                 }
                 seen
             };
-            Seen::Client(&session)
+            WriteContext::Client(&session)
         }
         Some(seen) => {
             Context::refuse_unwritten(seen, actor, last)?;
-            Seen::Client(seen)
+            WriteContext::Client(seen)
         }
     };
     let now = request.timestamp;
-    let by = WriteSource { seen, actor, now };
-    Ok(plan(place.policy, &limits, held, by, &request.update)?)
+    let source = WriteSource { seen, actor, now };
+    Ok(plan(
+        placement.policy,
+        &limits,
+        current_state,
+        source,
+        &request.update,
+    )?)
 }
 
 /// A rung that can be met now.
-struct Meetable {
+struct FeasibleRung {
     /// Its index in the request.
-    at: usize,
+    index: usize,
     copies: Copies,
-    wanted: usize,
+    required: usize,
     strict: bool,
     memory: bool,
     deadline: Instant,
 }
 
 /// The rungs that can be met with the reachable nodes.
-fn meetable(
-    place: &RangePlacement,
+fn feasible_rungs(
+    placement: &RangePlacement,
     me: NodeId,
-    spread: &Spread,
+    targets: &Targets,
     request: &WriteRequest,
-) -> Result<Vec<Meetable>, EventualError> {
+) -> Result<Vec<FeasibleRung>, EventualError> {
     let mut rungs = Vec::with_capacity(request.rungs.len());
     let mut unmet = None;
-    for (at, rung) in request.rungs.iter().enumerate() {
-        let wanted = place.holders.wanted(rung.copies)?;
+    for (index, rung) in request.rungs.iter().enumerate() {
+        let required = placement.holders.required_copies(rung.copies)?;
         let counted = |nodes: &[NodeId]| {
-            let counts = |node: &&NodeId| place.holders.counts(rung.copies, me, **node);
+            let counts = |node: &&NodeId| placement.holders.counts(rung.copies, me, **node);
             nodes.iter().filter(counts).count()
         };
-        let primary = place.holders.is_primary(me);
-        let primaries = usize::from(primary) + counted(&spread.primaries);
-        let stand_ins = usize::from(!primary) + counted(&spread.stand_ins);
+        let primary = placement.holders.is_primary(me);
+        let primaries = usize::from(primary) + counted(&targets.primaries);
+        let stand_ins = usize::from(!primary) + counted(&targets.stand_ins);
         let strict = rung.strict && !is_planted(Bug::SloppyAsStrict);
         let reachable = primaries + if strict { 0 } else { stand_ins };
-        if reachable < wanted {
+        if reachable < required {
             unmet = Some(EventualError::Unreachable {
                 range: request.range,
-                wanted,
+                required,
                 reachable,
-                missing: spread.missing.clone(),
+                missing: targets.missing.clone(),
             });
             continue;
         }
-        rungs.push(Meetable {
-            at,
+        rungs.push(FeasibleRung {
+            index,
             copies: rung.copies,
-            wanted,
+            required,
             strict,
             memory: rung.ack == Ack::Memory,
             deadline: rung.deadline,
@@ -560,28 +578,32 @@ fn meetable(
 
 /// Waits until a rung is met, trying each in turn until its deadline. Sends the write to stand-ins if
 /// primaries are slow.
-async fn wait_for_rung(waiter: &Waiter, rungs: &[Meetable], patience: Duration) -> Option<usize> {
+async fn wait_for_rung(
+    waiter: &Waiter,
+    rungs: &[FeasibleRung],
+    stand_in_delay: Duration,
+) -> Option<usize> {
     for rung in rungs {
-        let mut impatient = Instant::now()
+        let mut next_stand_in_at = Instant::now()
             + if rung.copies.is_local() {
-                STAND_IN_PATIENCE
+                STAND_IN_DELAY
             } else {
-                patience
+                stand_in_delay
             };
         loop {
-            match waiter.progress(rung.wanted, rung.copies, rung.strict) {
-                Progress::Met => return Some(rung.at),
-                Progress::Ended if rung.strict || !waiter.ask_stand_in() => break,
-                Progress::UnderWay | Progress::Ended => {}
+            match waiter.progress(rung.required, rung.copies, rung.strict) {
+                Progress::Met => return Some(rung.index),
+                Progress::Ended if rung.strict || !waiter.send_to_stand_in() => break,
+                Progress::InFlight | Progress::Ended => {}
             }
             tokio::select! {
                 biased;
                 () = waiter.changed() => {}
                 () = tokio::time::sleep_until(rung.deadline) => break,
-                () = tokio::time::sleep_until(impatient), if !rung.strict => {
-                    impatient = Instant::now() + STAND_IN_PATIENCE;
-                    if !waiter.ask_stand_in() {
-                        impatient = rung.deadline;
+                () = tokio::time::sleep_until(next_stand_in_at), if !rung.strict => {
+                    next_stand_in_at = Instant::now() + STAND_IN_DELAY;
+                    if !waiter.send_to_stand_in() {
+                        next_stand_in_at = rung.deadline;
                     }
                 }
             }
@@ -591,14 +613,21 @@ async fn wait_for_rung(waiter: &Waiter, rungs: &[Meetable], patience: Duration) 
 }
 
 /// Why each eventual rung before `rung` failed.
-fn unmet_above(rung: usize, request: &WriteRequest, rungs: &[Meetable]) -> Vec<&'static str> {
+fn failure_reasons(
+    rung: usize,
+    request: &WriteRequest,
+    rungs: &[FeasibleRung],
+) -> Vec<&'static str> {
     let above = 0..rung.saturating_sub(request.strong.len());
-    let why = |at| {
-        if rungs.iter().any(|meetable| meetable.at == at) {
+    let reason = |index| {
+        if rungs
+            .iter()
+            .any(|feasible_rungs| feasible_rungs.index == index)
+        {
             "too few copies in time"
         } else {
             "too few holders in reach"
         }
     };
-    above.map(why).collect()
+    above.map(reason).collect()
 }

@@ -8,9 +8,9 @@ use quorate_types::causal::{ContextError, DecodeError, Dots, EvaluateError, Writ
 use quorate_types::{Effect, NodeId, RangeId};
 use thiserror::Error;
 
-use crate::quorum::TooMany;
-use crate::replica::rows::range_of_plane;
-use crate::seam::PeerFailure;
+use crate::dependencies::PeerFailure;
+use crate::quorum::TooManyCopies;
+use crate::replica::rows::range_of_store;
 
 /// The message of every error with the reason `REQUEST_ID_REUSED`.
 pub const REQUEST_ID_REUSED: &str = "the request ID was already used for a different write, so this write was not \
@@ -26,16 +26,16 @@ pub enum EventualError {
     NoRange(RangeId),
     /// The level requires more copies than the range has primaries. No effect.
     #[error(transparent)]
-    TooMany(#[from] TooMany),
+    TooManyCopies(#[from] TooManyCopies),
     /// Fewer nodes are reachable than the level requires. No effect.
     #[error(
-        "{wanted} replicas of range {range} are required, but only {reachable} are reachable; \
+        "{required} replicas of range {range} are required, but only {reachable} are reachable; \
          unreachable: {missing:?}"
     )]
     Unreachable {
         range: RangeId,
         /// The number of nodes that the level requires.
-        wanted: usize,
+        required: usize,
         /// The number of reachable nodes that count towards the level.
         reachable: usize,
         /// The unreachable primaries.
@@ -43,35 +43,35 @@ pub enum EventualError {
     },
     /// The write is stored, but on fewer nodes than the level requires. It may still take effect.
     #[error(
-        "the write reached only {stored} of the {wanted} replicas that the level requires; it is stored, \
+        "the write reached only {stored} of the {required} replicas that the level requires; it is stored, \
          and replication continues"
     )]
-    TooFewHolders {
+    TooFewAcks {
         /// The number of copies that the level requires.
-        wanted: usize,
+        required: usize,
         /// The number of copies that were acknowledged.
         stored: usize,
     },
     /// Too few nodes responded to a read in time. No effect.
-    #[error("only {answered} of {wanted} replicas of range {range} responded in time")]
-    TooFewAnswers {
+    #[error("only {responded} of {required} replicas of range {range} responded in time")]
+    TooFewResponses {
         range: RangeId,
         /// The number of responses that the level requires.
-        wanted: usize,
+        required: usize,
         /// The number of responses received.
-        answered: usize,
+        responded: usize,
     },
     /// The nodes that responded lack some writes that the session has seen. No effect.
     #[error(
         "no reachable replica of range {range} has all writes that the session has seen: missing \
-         {missing}; queried: {asked:?}"
+         {missing}; queried: {queried:?}"
     )]
     SessionBehind {
         range: RangeId,
         /// The dots that none of them knows.
         missing: Box<Dots>,
         /// The nodes that responded.
-        asked: Vec<NodeId>,
+        queried: Vec<NodeId>,
     },
     /// No primary responded and no stand-in has a value, so it is unknown whether the key exists. No effect.
     #[error(
@@ -113,11 +113,11 @@ pub enum EventualError {
     #[error("hint storage is full ({limit_bytes} bytes)")]
     HintsFull { limit_bytes: u64 },
     /// The Raft log did not commit a proposal in time. It may still do so later.
-    #[error("failed to commit to the log of range {range}: {why}")]
+    #[error("failed to commit to the log of range {range}: {reason}")]
     NotCommitted {
         /// The range of the proposal.
         range: RangeId,
-        why: String,
+        reason: String,
     },
     /// A peer's message was malformed or unexpected. No effect.
     #[error("peer exchange failed: {0}")]
@@ -129,10 +129,10 @@ pub enum EventualError {
     #[error(
         "peers know a later incarnation of this node, so this disk is an old copy; replace the node"
     )]
-    OldCopy,
+    StaleDisk,
     /// The node's data directory is new or must not be used, so the node does not participate. No effect.
     #[error("this node is not an active member of its cluster, or has not joined yet")]
-    NotTakenIn,
+    NotAdmitted,
     /// The WAL failed. The outcome of a write is unknown.
     #[error("the write-ahead log has failed")]
     Log(#[source] Arc<LogError>),
@@ -141,10 +141,10 @@ pub enum EventualError {
     Engine(#[source] Arc<EngineError>),
     /// A row or entry does not decode: corruption that no checksum detected. No effect.
     #[error("a stored {0} is corrupt")]
-    DamagedRow(&'static str),
+    CorruptRow(&'static str),
     /// A stored record does not decode: corruption that no checksum detected. No effect.
     #[error("a stored record is corrupt: {0}")]
-    Damaged(#[from] DecodeError),
+    Corrupt(#[from] DecodeError),
 }
 
 impl From<EngineError> for EventualError {
@@ -152,7 +152,7 @@ impl From<EngineError> for EventualError {
         match error {
             // The range has just ended or was dropped; this is not an engine failure.
             EngineError::Ended { range } | EngineError::Dropped { range } => {
-                EventualError::NoRange(range_of_plane(range).unwrap_or(RangeId(range)))
+                EventualError::NoRange(range_of_store(range).unwrap_or(RangeId(range)))
             }
             error => EventualError::Engine(Arc::new(error)),
         }
@@ -163,14 +163,14 @@ impl EventualError {
     /// The failed request's effect on the data.
     pub fn effect(&self) -> Effect {
         match self {
-            Self::TooFewHolders { .. }
+            Self::TooFewAcks { .. }
             | Self::Log(_)
             | Self::NotCommitted { .. }
             | Self::RetryUnknown => Effect::Unknown,
             Self::NoRange(_)
-            | Self::TooMany(_)
+            | Self::TooManyCopies(_)
             | Self::Unreachable { .. }
-            | Self::TooFewAnswers { .. }
+            | Self::TooFewResponses { .. }
             | Self::SessionBehind { .. }
             | Self::AbsenceUnknown { .. }
             | Self::Filling(_)
@@ -181,12 +181,12 @@ impl EventualError {
             | Self::HintsFull { .. }
             | Self::Peer(_)
             | Self::PeerFailed(_)
-            | Self::DamagedRow(_)
-            | Self::OldCopy
+            | Self::CorruptRow(_)
+            | Self::StaleDisk
             | Self::RequestIdReused
-            | Self::NotTakenIn
+            | Self::NotAdmitted
             | Self::Engine(_)
-            | Self::Damaged(_) => Effect::None,
+            | Self::Corrupt(_) => Effect::None,
         }
     }
 }
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_that_has_just_ended_is_no_failure_of_the_engine() {
+    fn ended_range_is_not_an_engine_failure() {
         for gone in [
             EngineError::Ended { range: 7 },
             EngineError::Dropped { range: 7 },

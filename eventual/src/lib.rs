@@ -8,35 +8,35 @@
 //! `quorate_types::causal`.
 //!
 //! Not here: consensus and the transport. This crate sees other nodes and the catalog only through the traits
-//! in `seam`.
+//! in `dependencies`.
 
 mod anti_entropy;
 mod chunks;
 mod coordinator;
+mod dependencies;
 mod error;
-mod held;
 mod mixed;
 mod node;
 pub mod quorum;
 mod replica;
+mod replica_registry;
 mod report;
 mod restore;
-mod seam;
 
-pub use anti_entropy::repair::Repaired;
-pub use coordinator::read::{ReadDone, ReadRequest, Wanted};
+pub use anti_entropy::repair::RepairResult;
+pub use coordinator::read::{ReadRequest, ReadResult, SessionRequirement};
 pub use coordinator::removal::Removal;
-pub use coordinator::scan::{ScanDone, ScanRequest};
+pub use coordinator::scan::{ScanRequest, ScanResult};
 pub use coordinator::staleness;
 #[doc(hidden)]
-pub use coordinator::witness::Witness;
-pub use coordinator::{SeenBefore, WriteDone, WriteRequest, WriteRung};
+pub use coordinator::write_observer::WriteObserver;
+pub use coordinator::{SessionDots, WriteRequest, WriteResult, WriteRung};
+pub use dependencies::{
+    CommittedState, EventualDependencies, KeysPage, Merge, NoLogs, PeerFailure, Peers, Placements,
+    Proposal, RangeEnd, RangePlacement,
+};
 pub use error::{EventualError, REQUEST_ID_REUSED};
-pub use node::{Answer, EventualNode, EventualOptions, WeakEventualNode};
-pub use replica::{FoundVisible, Remains, VisiblePlace, VisibleSubscriber, VisibleWrite};
+pub use node::{EventualNode, EventualOptions, ResponseCallback, WeakEventualNode};
+pub use replica::{SalvagedRange, VisibleBatch, VisiblePosition, VisibleSubscriber, VisibleWrite};
 pub use replica::{hints, tree};
 pub use report::{BackgroundWork, RangeReport};
-pub use seam::{
-    CommittedState, Ending, EventualSeams, KeysPage, Merge, NoLogs, PeerFailure, Peers, Placements,
-    Proposal, RangePlacement,
-};

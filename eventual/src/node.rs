@@ -26,30 +26,30 @@ use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use crate::EventualSeams;
+use crate::EventualDependencies;
 use crate::anti_entropy::RepairHistory;
 use crate::anti_entropy::hinted_handoff::{self, HintedHandoff};
-use crate::anti_entropy::moved::Moved;
 use crate::anti_entropy::repair::{self, PeerClock, Repairer};
+use crate::anti_entropy::replica_moves::MoveState;
 use crate::chunks::Transfers;
 use crate::coordinator::batching::Lanes;
-use crate::coordinator::copy_stats::CopyStats;
-use crate::coordinator::dedup::Names;
+use crate::coordinator::dedup::DedupTable;
 use crate::coordinator::estimates::Estimates;
 use crate::coordinator::latency::Latencies;
-use crate::coordinator::witness::Witness;
+use crate::coordinator::replication_stats::ReplicationStats;
+use crate::coordinator::write_observer::WriteObserver;
+use crate::dependencies::{CommittedState, Peers, Placements};
 use crate::error::EventualError;
-use crate::mixed::fence::{COLLECT_AT_ONCE_KEYS_MAX, Fences};
+use crate::mixed::fence::{COLLECT_INLINE_KEYS_MAX, Fences};
 use crate::replica::log_entry::Step;
-use crate::replica::rows::STARTS_GROUP;
-use crate::replica::{Replica, Synced, VisibleSubscriber, hints_step};
-use crate::report::Counts;
-use crate::seam::{CommittedState, Peers, Placements};
+use crate::replica::rows::INCARNATION_GROUP;
+use crate::replica::{Replica, SyncHandle, VisibleSubscriber, hints_step};
+use crate::report::WorkCounters;
 
 /// Incarnation numbers reserved per disk. A node's next disk starts above them.
-const STARTS_A_DISK: u32 = 1 << 24;
+const INCARNATIONS_PER_DISK: u32 = 1 << 24;
 /// Pause between maintenance rounds.
-const TEND_INTERVAL: Duration = Duration::from_millis(200);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(200);
 /// Most expiry batches per replica in one round. Later rounds remove the rest.
 const EXPIRE_STEPS_MAX: usize = 16;
 /// Bytes of a message between nodes that are reserved for the transport's envelope.
@@ -61,9 +61,9 @@ pub struct EventualOptions {
     /// Limit on the bytes of hints across this node's replicas. Beyond it a stand-in rejects new hints.
     pub hints_max_bytes: u64,
     /// Maximum bytes of best-effort hints (those that no acknowledgement relies on) per range.
-    pub courtesy_max_bytes: usize,
+    pub best_effort_hints_max_bytes: usize,
     /// Whether hinted handoff runs.
-    pub hand_over: bool,
+    pub hinted_handoff: bool,
     /// Whether Merkle repair runs.
     pub repair: bool,
     /// Pause between repair rounds.
@@ -79,22 +79,22 @@ pub struct EventualOptions {
     pub message_max_bytes: usize,
     /// Observes every write. Set only by tests.
     #[doc(hidden)]
-    pub witness: Witness,
+    pub witness: WriteObserver,
 }
 
 impl Default for EventualOptions {
     fn default() -> Self {
         EventualOptions {
             hints_max_bytes: 256 << 20,
-            courtesy_max_bytes: 64 << 20,
-            hand_over: true,
+            best_effort_hints_max_bytes: 64 << 20,
+            hinted_handoff: true,
             repair: true,
             repair_interval: Duration::from_secs(1),
             close_interval: Duration::from_secs(60),
             background_bytes_per_second: 32 << 20,
             absorb_keys_max: 1_024,
             message_max_bytes: MESSAGE_MAX_BYTES - ENVELOPE_BYTES,
-            witness: Witness::default(),
+            witness: WriteObserver::default(),
         }
     }
 }
@@ -107,29 +107,29 @@ pub struct EventualNode {
 
 pub(crate) struct Inner {
     pub(crate) node: NodeId,
-    start: u32,
+    incarnation: u32,
     pub(crate) started: Timestamp,
     pub(crate) options: EventualOptions,
     pub(crate) log: NodeLog,
     pub(crate) engine: Engine,
     pub(crate) peers: Arc<dyn Peers>,
-    pub(crate) places: Arc<dyn Placements>,
+    pub(crate) placements: Arc<dyn Placements>,
     pub(crate) committed_state: Arc<dyn CommittedState>,
     pub(crate) replicas: RwLock<BTreeMap<RangeId, Arc<Replica>>>,
     pub(crate) opening: DiskMutex<()>,
-    pub(crate) moved: Moved,
-    pub(crate) names: Mutex<Names>,
+    pub(crate) move_state: MoveState,
+    pub(crate) dedup: Mutex<DedupTable>,
     pub(crate) latencies: Latencies,
     /// Replication statistics per peer.
-    pub(crate) copy_stats: CopyStats,
+    pub(crate) replication_stats: ReplicationStats,
     pub(crate) estimates: Estimates,
     pub(crate) lanes: Lanes,
     pub(crate) fences: Fences,
     pub(crate) transfers: Transfers,
     pub(crate) read_repairs: Mutex<HashSet<(RangeId, Bytes)>>,
     pub(crate) repair_history: RepairHistory,
-    pub(crate) counts: Counts,
-    pub(crate) old_copy: AtomicBool,
+    pub(crate) counts: WorkCounters,
+    pub(crate) is_stale_disk: AtomicBool,
     /// Whether the hints of all replicas exceeded their limit at the last maintenance round.
     were_hints_full: AtomicBool,
     tasks: Mutex<Vec<AbortHandle>>,
@@ -164,16 +164,16 @@ impl std::fmt::Debug for EventualNode {
 
 /// Takes the next incarnation number and returns once it is on disk, so that no dot is issued twice even if
 /// unsynced writes were lost.
-async fn next_start(log: &NodeLog) -> Result<u32, EventualError> {
-    let starts = log.group(STARTS_GROUP);
-    let vote = starts.vote().unwrap_or_default();
-    let term = if is_planted(Bug::StartAgain) {
+async fn next_incarnation(log: &NodeLog) -> Result<u32, EventualError> {
+    let group = log.group(INCARNATION_GROUP);
+    let vote = group.vote().unwrap_or_default();
+    let term = if is_planted(Bug::ReuseIncarnation) {
         vote.term.max(1)
     } else {
         vote.term + 1
     };
-    let (done, synced) = Synced::pair();
-    starts.save_vote(Vote { term, ..vote }, done);
+    let (done, synced) = SyncHandle::pair();
+    group.save_vote(Vote { term, ..vote }, done);
     synced.wait().await?;
     Ok(u32::try_from(term).unwrap_or(u32::MAX))
 }
@@ -185,67 +185,67 @@ impl EventualNode {
     /// [`EventualError`] if the WAL or the engine cannot be read.
     pub fn start(
         node: NodeId,
-        seams: EventualSeams,
+        dependencies: EventualDependencies,
         options: EventualOptions,
     ) -> BoxFuture<'static, Result<EventualNode, EventualError>> {
         // Boxed, so that it is compiled here, once and optimized.
-        Box::pin(Self::open(node, seams, options))
+        Box::pin(Self::open(node, dependencies, options))
     }
 
     async fn open(
         node: NodeId,
-        seams: EventualSeams,
+        dependencies: EventualDependencies,
         options: EventualOptions,
     ) -> Result<EventualNode, EventualError> {
-        let EventualSeams {
+        let EventualDependencies {
             log,
             engine,
             peers,
-            placements: places,
+            placements,
             committed_state,
-        } = seams;
-        let start = next_start(&log).await?;
+        } = dependencies;
+        let incarnation = next_incarnation(&log).await?;
         let inner = Arc::new(Inner {
             node,
-            start,
+            incarnation,
             started: peers.now(),
             options,
             log,
             engine,
             peers,
-            places,
+            placements,
             committed_state,
             replicas: RwLock::default(),
             opening: DiskMutex::default(),
-            moved: Moved::default(),
-            names: Mutex::default(),
+            move_state: MoveState::default(),
+            dedup: Mutex::default(),
             latencies: Latencies::default(),
-            copy_stats: CopyStats::default(),
+            replication_stats: ReplicationStats::default(),
             estimates: Estimates::default(),
             lanes: Lanes::default(),
             fences: Fences::default(),
             transfers: Transfers::default(),
             read_repairs: Mutex::default(),
             repair_history: RepairHistory::new(node, Instant::now()),
-            counts: Counts::default(),
-            old_copy: AtomicBool::new(false),
+            counts: WorkCounters::default(),
+            is_stale_disk: AtomicBool::new(false),
             were_hints_full: AtomicBool::new(false),
             tasks: Mutex::default(),
         });
-        inner.open_known()?;
+        inner.open_stored_replicas()?;
         let weak = Arc::downgrade(&inner);
-        let tend = tokio::spawn(async move {
+        let maintenance = tokio::spawn(async move {
             loop {
-                tokio::time::sleep(TEND_INTERVAL).await;
+                tokio::time::sleep(MAINTENANCE_INTERVAL).await;
                 let Some(inner) = weak.upgrade() else { return };
-                inner.tend().await;
+                inner.run_maintenance().await;
             }
         });
         let mut tasks = inner.tasks.lock();
-        tasks.push(tend.abort_handle());
-        tasks.push(crate::held::start(&inner));
+        tasks.push(maintenance.abort_handle());
+        tasks.push(crate::replica_registry::start(&inner));
         tasks.push(crate::mixed::absorb::start(&inner));
-        if inner.options.hand_over {
+        if inner.options.hinted_handoff {
             tasks.push(hinted_handoff::start(&inner));
         }
         if inner.options.repair {
@@ -268,27 +268,27 @@ impl EventualNode {
     }
 
     /// Whether this node has an open replica of a range.
-    pub fn has(&self, range: RangeId) -> bool {
+    pub fn has_replica(&self, range: RangeId) -> bool {
         self.inner.replicas.read().contains_key(&range)
     }
 
     /// How many hints this node keeps, and their bytes.
     pub fn hints(&self) -> (u64, u64) {
-        let of = |replica: &Arc<Replica>| replica.with_hints(|hints| hints.len()) as u64;
-        let count = self.inner.replicas.read().values().map(of).sum();
+        let measure = |replica: &Arc<Replica>| replica.with_hints(|hints| hints.len()) as u64;
+        let count = self.inner.replicas.read().values().map(measure).sum();
         (count, self.inner.hint_bytes())
     }
 
     /// The primaries that have not received some hint stored on this node.
-    pub fn hinted(&self) -> BTreeSet<NodeId> {
-        let mut lack = BTreeSet::new();
-        for replica in self.inner.all_replicas() {
-            let Ok(place) = self.inner.place(replica.range) else {
+    pub fn hint_targets(&self) -> BTreeSet<NodeId> {
+        let mut targets = BTreeSet::new();
+        for replica in self.inner.active_replicas() {
+            let Ok(placement) = self.inner.placement(replica.range) else {
                 continue;
             };
-            lack.extend(replica.with_hints(|hints| hints.targets(&place.holders.primaries)));
+            targets.extend(replica.with_hints(|hints| hints.targets(&placement.holders.primaries)));
         }
-        lack
+        targets
     }
 
     /// The actor that issues this incarnation's dots.
@@ -298,8 +298,8 @@ impl EventualNode {
 
     /// Opens this node's replicas of ranges that a recent split or merge created. Call it when the catalog
     /// changes; until then those ranges do not serve on this node.
-    pub fn follow_ranges(&self) {
-        self.inner.complete_all();
+    pub fn on_catalog_change(&self) {
+        self.inner.complete_inheritances();
     }
 
     /// Subscribes to the writes that become visible in this node's replica of a range.
@@ -313,29 +313,29 @@ impl EventualNode {
     /// Handles a peer's request and passes the response, including any error, to `answer`. Writes are applied
     /// inline and acknowledged by the WAL worker. Small fence requests are served inline; all others run in a
     /// new task.
-    pub fn answer_then(
+    pub fn handle_with_callback(
         &self,
         from: NodeId,
         range: RangeId,
         request: EventualRequest,
-        answer: Answer,
+        reply: ResponseCallback,
     ) {
         match request.request {
-            Some(Request::Stores(stores)) => self.inner.store_then(range, stores, answer),
+            Some(Request::Stores(stores)) => self.inner.handle_stores(range, stores, reply),
             // A reader is waiting for it, and it is cheap.
-            Some(Request::Collect(collect)) if collect.keys.len() <= COLLECT_AT_ONCE_KEYS_MAX => {
-                let response = response_of(self.inner.collect_here(range, &collect));
-                answer(self.inner.fit(from, response));
+            Some(Request::Collect(collect)) if collect.keys.len() <= COLLECT_INLINE_KEYS_MAX => {
+                let response = response_of(self.inner.handle_collect(range, &collect));
+                reply(self.inner.chunk_if_large(from, response));
             }
             _ => {
                 let node = self.clone();
-                tokio::spawn(async move { answer(node.answer(from, range, request).await) });
+                tokio::spawn(async move { reply(node.handle(from, range, request).await) });
             }
         }
     }
 
     /// Handles a peer's request. Errors are returned in the response.
-    pub async fn answer(
+    pub async fn handle(
         &self,
         from: NodeId,
         range: RangeId,
@@ -351,7 +351,7 @@ impl EventualNode {
             },
             _ => request,
         };
-        inner.fit(from, response_of(inner.serve(from, range, request).await))
+        inner.chunk_if_large(from, response_of(inner.serve(from, range, request).await))
     }
 }
 
@@ -374,8 +374,8 @@ impl Inner {
         Actor {
             disk: self.node.0,
             start: self
-                .start
-                .saturating_add(former.saturating_mul(STARTS_A_DISK)),
+                .incarnation
+                .saturating_add(former.saturating_mul(INCARNATIONS_PER_DISK)),
         }
     }
 
@@ -388,8 +388,8 @@ impl Inner {
         result: &Result<T, EventualError>,
     ) {
         let is_stable = || {
-            self.place(range).is_ok_and(|place| {
-                !place.is_ending && place.comes.is_none() && place.leaving.is_empty()
+            self.placement(range).is_ok_and(|placement| {
+                !placement.is_ending && placement.incoming.is_none() && placement.leaving.is_empty()
             })
         };
         let error = result.as_ref().err().filter(|_| is_stable());
@@ -399,16 +399,17 @@ impl Inner {
 
     /// The total size of this node's hints, in bytes.
     pub(crate) fn hint_bytes(&self) -> u64 {
-        let of = |replica: &Arc<Replica>| replica.with_hints(|hints| hints.bytes()) as u64;
-        self.replicas.read().values().map(of).sum()
+        let measure = |replica: &Arc<Replica>| replica.with_hints(|hints| hints.bytes()) as u64;
+        self.replicas.read().values().map(measure).sum()
     }
 
     /// Rejects new hints once their space is used up.
-    pub(crate) fn check_hint_room(&self, replica: &Replica) -> Result<(), EventualError> {
+    pub(crate) fn check_hint_capacity(&self, replica: &Replica) -> Result<(), EventualError> {
         let limit_bytes = self.options.hints_max_bytes;
         // Summing over all replicas is too slow for every write.
-        let here = replica.with_hints(|hints| hints.bytes()) as u64;
-        let may_be_full = here * 2 > limit_bytes || self.were_hints_full.load(Ordering::Relaxed);
+        let replica_bytes = replica.with_hints(|hints| hints.bytes()) as u64;
+        let may_be_full =
+            replica_bytes * 2 > limit_bytes || self.were_hints_full.load(Ordering::Relaxed);
         if may_be_full && self.hint_bytes() > limit_bytes {
             metrics::counter!("quorate_hints_declined_total").increment(1);
             return Err(EventualError::HintsFull { limit_bytes });
@@ -426,17 +427,17 @@ impl Inner {
         // Dots are issued before they are sent, so a valid clock is never ahead of this counter.
         let last = replica.counter();
         let own = self.actor();
-        let is_other_life = clock.dots().actors().any(|(actor, counters)| {
+        let has_unissued_dots = clock.dots().actors().any(|(actor, counters)| {
             actor.disk == own.disk
                 && (actor.start > own.start || actor == own && counters.top() > last)
         });
         let mut closed = clock.dots().closed();
-        let is_other_life =
-            is_other_life || closed.any(|(disk, start)| disk == own.disk && start > own.start);
-        if is_other_life {
-            tracing::error!("{}", EventualError::OldCopy);
-            self.old_copy.store(true, Ordering::Relaxed);
-            return Err(EventualError::OldCopy);
+        let has_unissued_dots =
+            has_unissued_dots || closed.any(|(disk, start)| disk == own.disk && start > own.start);
+        if has_unissued_dots {
+            tracing::error!("{}", EventualError::StaleDisk);
+            self.is_stale_disk.store(true, Ordering::Relaxed);
+            return Err(EventualError::StaleDisk);
         }
         Ok(())
     }
@@ -447,23 +448,23 @@ impl Inner {
         range: RangeId,
         request: EventualRequest,
     ) -> Result<Response, EventualError> {
-        let place = self.place(range)?;
+        let placement = self.placement(range)?;
         let replica = self.replica(range)?;
-        let primary = place.holders.is_primary(self.node);
-        let left = !primary && place.leaving.contains(&self.node);
+        let primary = placement.holders.is_primary(self.node);
+        let has_left = !primary && placement.leaving.contains(&self.node);
         let request = request
             .request
             .ok_or_else(|| EventualError::Peer("unknown request type".to_owned()))?;
         match request {
-            Request::Stores(stores) => self.take_stores(range, stores).await,
+            Request::Stores(stores) => self.handle_stores_async(range, stores).await,
             Request::Fetch(fetch) => {
                 let wanted = dots_from_wire(&fetch.wanted)?;
                 let (state, missing) = if primary {
-                    let (state, missing) = replica.fetch_with(&fetch.key, &wanted)?;
+                    let (state, missing) = replica.fetch_with_missing(&fetch.key, &wanted)?;
                     (Some(state), missing)
                 } else {
                     let state = replica.fetch_hinted(&fetch.key)?;
-                    let missing = missing_of_hints(state.as_ref(), &wanted);
+                    let missing = missing_from_hints(state.as_ref(), &wanted);
                     (state, missing)
                 };
                 let state = state.map(|state| state.encode()).unwrap_or_default();
@@ -481,34 +482,34 @@ impl Inner {
                     .await
             }
             Request::Join(join) => {
-                if !primary && !left {
+                if !primary && !has_left {
                     return Err(EventualError::NoRange(range));
                 }
-                take_join(&replica, join).await
+                handle_join(&replica, join).await
             }
             Request::Page(page) if primary => Ok(Response::PageOf(
-                crate::coordinator::scan::page_of(&replica, &page)?,
+                crate::coordinator::scan::serve_page(&replica, &page)?,
             )),
             Request::RepairNow(_) => {
                 let repaired = Repairer::new(self).repair_now(range).await?;
                 Ok(Response::RepairedNow(repaired))
             }
-            Request::StartsAsked(asked) => {
-                let held = self.starts_held(&replica, primary, asked.merge)?;
-                Ok(Response::StartsHeld(held))
+            Request::StartsAsked(request) => {
+                let report = self.incarnation_report(&replica, primary, request.merge)?;
+                Ok(Response::StartsHeld(report))
             }
             Request::Page(_) => Err(EventualError::NoRange(range)),
             Request::Chunk(_) | Request::NextChunk(_) => {
                 Err(EventualError::Peer("nested chunk request".to_owned()))
             }
-            Request::Decide(decide) => self.serve_decide(range, decide).await,
-            Request::Collect(collect) => self.collect_here(range, &collect),
+            Request::Decide(decide) => self.handle_proposal(range, decide).await,
+            Request::Collect(collect) => self.handle_collect(range, &collect),
             Request::TreeRoot(root) => {
                 let index = replica.index();
-                let response = repair::serve_root(&replica, &root, left)?;
+                let response = repair::serve_root(&replica, &root, has_left)?;
                 let equal = matches!(&response, Response::TreeSums(sums) if sums.equal);
                 self.repair_history
-                    .note_compared((range, from), equal.then_some(index));
+                    .record_comparison((range, from), equal.then_some(index));
                 respond_after_sync(&replica, response).await
             }
             Request::TreeLeaves(leaves) => {
@@ -525,10 +526,10 @@ impl Inner {
                     clock: Some(merge.clock),
                     committed: merge.committed,
                     epoch: merge.epoch,
-                    asked: None,
+                    peer_state: None,
                 };
                 Repairer::new(self).merge_clock(&replica, peer).await?;
-                self.repair_history.note_ended((range, from));
+                self.repair_history.record_completed((range, from));
                 let (_, committed) = self.committed_state.applied_and_durable(range);
                 Ok(Response::Joined(Joined {
                     primary: true,
@@ -541,88 +542,92 @@ impl Inner {
 
     /// Applies writes as a primary, or stores hints as a stand-in. Responds once they are in memory or on
     /// disk, as requested.
-    fn store_then(&self, range: RangeId, stores: Stores, answer: Answer) {
+    fn handle_stores(&self, range: RangeId, stores: Stores, reply: ResponseCallback) {
         let respond = |response| EventualResponse {
             response: Some(response),
         };
         if self.peers.is_disk_stalled() && !self.log.is_ready() {
             let problem = "the disk is stalled and the WAL queue is full";
-            return answer(respond(Response::Problem(problem.to_owned())));
+            return reply(respond(Response::Problem(problem.to_owned())));
         }
         let memory = stores.memory || is_planted(Bug::AcknowledgeBeforeSync);
-        let (replica, primary, counts) = match self.storing(range) {
+        let (replica, primary, counts) = match self.write_target(range) {
             Ok(storing) => storing,
-            Err(error) => return answer(respond(Response::Problem(error.to_string()))),
+            Err(error) => return reply(respond(Response::Problem(error.to_string()))),
         };
         let steps = stores.stores.into_iter().map(|store| {
             let Store { key, deltas, .. } = store;
             if primary {
                 return Ok(Step::Accept { key, deltas });
             }
-            if is_planted(Bug::HintsUnkept) {
-                return Ok(Step::Keep { hints: Vec::new() });
+            if is_planted(Bug::HintsNotStored) {
+                return Ok(Step::StoreHints { hints: Vec::new() });
             }
             let wanted = u8::try_from(store.holders_wanted).unwrap_or(u8::MAX);
             hints_step(&key, &deltas, wanted)
         });
-        replica.do_each(steps, |refused| {
-            let refused = refused.into_iter().map(|(place, error)| Refused {
-                place: u32::try_from(place).unwrap_or(u32::MAX),
+        replica.apply_batch(steps, |refused| {
+            let refused = refused.into_iter().map(|(placement, error)| Refused {
+                place: u32::try_from(placement).unwrap_or(u32::MAX),
                 problem: error.to_string(),
             });
             let refused = refused.collect();
-            let taken = Response::StoresTaken(StoresTaken {
+            let ack = Response::StoresTaken(StoresTaken {
                 primary: counts,
                 refused,
             });
             if memory {
-                answer(respond(taken));
+                reply(respond(ack));
                 return Box::new(|_| {});
             }
             Box::new(move |result| {
-                answer(respond(match result {
-                    Ok(()) => taken,
+                reply(respond(match result {
+                    Ok(()) => ack,
                     Err(error) => Response::Problem(EventualError::Log(error).to_string()),
                 }));
             })
         });
     }
 
-    /// The async form of `store_then`.
-    async fn take_stores(&self, range: RangeId, stores: Stores) -> Result<Response, EventualError> {
+    /// The async form of `handle_stores`.
+    async fn handle_stores_async(
+        &self,
+        range: RangeId,
+        stores: Stores,
+    ) -> Result<Response, EventualError> {
         let (sender, receiver) = oneshot::channel();
-        let answer = Box::new(move |response: EventualResponse| {
+        let reply = Box::new(move |response: EventualResponse| {
             // The receiver waits below.
             let _ = sender.send(response);
         });
-        self.store_then(range, stores, answer);
-        let answered = receiver.await.ok().and_then(|answer| answer.response);
-        answered.ok_or_else(|| EventualError::Log(Arc::new(LogError::Closed)))
+        self.handle_stores(range, stores, reply);
+        let response = receiver.await.ok().and_then(|reply| reply.response);
+        response.ok_or_else(|| EventualError::Log(Arc::new(LogError::Closed)))
     }
 
     /// Runs one round of periodic maintenance.
-    async fn tend(&self) {
-        self.complete_all();
+    async fn run_maintenance(&self) {
+        self.complete_inheritances();
         self.transfers.drop_idle();
-        for replica in self.every_replica() {
-            if self.is_former(replica.range) {
+        for replica in self.replicas_including_ended() {
+            if self.has_ended(replica.range) {
                 continue;
             }
-            self.end_shared_count(&replica);
+            self.unshare_counter(&replica);
             let settled = settle_all(&replica).await;
-            let tended = settled.and_then(|()| replica.tend());
-            self.record_task(Task::EventualMaintenance, replica.range, &tended);
-            if let Err(error) = tended {
+            let maintained = settled.and_then(|()| replica.flush_and_purge());
+            self.record_task(Task::EventualMaintenance, replica.range, &maintained);
+            if let Err(error) = maintained {
                 tracing::error!(range = %replica.range, %error, "replica maintenance failed");
             }
-            self.warm(&replica).await;
+            self.build_tree(&replica).await;
             let expired = self.expire(&replica).await;
             self.record_task(Task::Expiry, replica.range, &expired);
             if let Err(error) = expired {
                 tracing::error!(range = %replica.range, %error, "failed to remove expired values");
             }
-            if let Ok(place) = self.place(replica.range) {
-                HintedHandoff::new(self).sweep_hints(&replica, &place);
+            if let Ok(placement) = self.placement(replica.range) {
+                HintedHandoff::new(self).sweep_hints(&replica, &placement);
             }
         }
         let hint_bytes = self.hint_bytes();
@@ -634,12 +639,12 @@ impl Inner {
     }
 
     /// Finishes building a replica's Merkle tree.
-    async fn warm(&self, replica: &Replica) {
+    async fn build_tree(&self, replica: &Replica) {
         if is_planted(Bug::LeaveTreesCold) {
             return;
         }
         loop {
-            match replica.warm() {
+            match replica.build_tree_step() {
                 Ok(false) => break,
                 Ok(true) => tokio::task::yield_now().await,
                 Err(error) => {
@@ -655,13 +660,13 @@ impl Inner {
         if !self.peers.clock_is_sound() && !is_planted(Bug::TrustAnyClock) {
             return Ok(());
         }
-        let Some(place) = self.places.place(replica.range) else {
+        let Some(placement) = self.placements.place(replica.range) else {
             return Ok(());
         };
         let offset = u64::try_from(CLOCK_OFFSET_MAX.as_micros()).unwrap_or(u64::MAX);
         let deadline = Timestamp(self.peers.now().0.saturating_sub(offset));
         for _ in 0..EXPIRE_STEPS_MAX {
-            if !replica.expire_some(deadline, place.expires_whole_counters)? {
+            if !replica.expire_batch(deadline, placement.expires_whole_counters)? {
                 break;
             }
             tokio::task::yield_now().await;
@@ -671,11 +676,11 @@ impl Inner {
 }
 
 /// Sends a response to a peer. Must not block.
-pub type Answer = Box<dyn FnOnce(EventualResponse) + Send>;
+pub type ResponseCallback = Box<dyn FnOnce(EventualResponse) + Send>;
 
 /// Settles all records that are due. In repair, an unsettled record differs from a peer's settled one.
 pub(crate) async fn settle_all(replica: &Replica) -> Result<(), EventualError> {
-    while replica.settle_some()? {
+    while replica.settle_batch()? {
         tokio::task::yield_now().await;
     }
     Ok(())
@@ -700,8 +705,8 @@ pub(crate) fn dots_from_wire(bytes: &Bytes) -> Result<Dots, EventualError> {
 }
 
 /// The dots in `wanted` that a stand-in's hints for a key do not cover.
-pub(crate) fn missing_of_hints(hinted: Option<&KeyState>, wanted: &Dots) -> Dots {
-    match hinted {
+pub(crate) fn missing_from_hints(hinted_state: Option<&KeyState>, wanted: &Dots) -> Dots {
+    match hinted_state {
         Some(state) => wanted.without(state.context()),
         None => wanted.clone(),
     }
@@ -714,11 +719,11 @@ async fn respond_after_sync(
     replica: &Replica,
     response: Response,
 ) -> Result<Response, EventualError> {
-    replica.all_synced().wait().await?;
+    replica.sync_all().wait().await?;
     Ok(response)
 }
 
-fn joined(states: Vec<WireState>) -> Response {
+fn joined_response(states: Vec<WireState>) -> Response {
     Response::Joined(Joined {
         primary: true,
         states,
@@ -727,7 +732,7 @@ fn joined(states: Vec<WireState>) -> Response {
 }
 
 /// Joins a peer's states of some keys and, if requested, returns the resulting local states.
-pub(crate) async fn take_join(
+pub(crate) async fn handle_join(
     replica: &Replica,
     join: quorate_proto::internal::Join,
 ) -> Result<Response, EventualError> {
@@ -738,13 +743,13 @@ pub(crate) async fn take_join(
         }
         if !state.is_empty() {
             let key = key.clone();
-            replica.do_step(&Step::Join { key, state })?;
+            replica.submit_step(&Step::Join { key, state })?;
         }
         if join.answer_states {
-            let state = replica.held(&key)?.encode();
+            let state = replica.key_state(&key)?.encode();
             bytes += (key.len() + state.len()) as u64;
             states.push(WireState { key, state });
         }
     }
-    respond_after_sync(replica, joined(states)).await
+    respond_after_sync(replica, joined_response(states)).await
 }

@@ -24,10 +24,10 @@ pub struct Holders {
 
 /// The level requires more copies than the range has primaries. No effect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("{wanted} copies requested, but the range has only {primaries} primaries")]
-pub struct TooMany {
+#[error("{required} copies requested, but the range has only {primaries} primaries")]
+pub struct TooManyCopies {
     /// The number of copies that the level requires.
-    pub wanted: usize,
+    pub required: usize,
     /// The number of primaries (N).
     pub primaries: usize,
 }
@@ -36,10 +36,10 @@ impl Holders {
     /// How many nodes a level requires.
     ///
     /// # Errors
-    /// [`TooMany`], for a number above N.
-    pub fn wanted(&self, copies: Copies) -> Result<usize, TooMany> {
+    /// [`TooManyCopies`], for a number above N.
+    pub fn required_copies(&self, copies: Copies) -> Result<usize, TooManyCopies> {
         let primaries = self.primaries.len();
-        let wanted = match copies {
+        let required = match copies {
             Copies::One | Copies::Local => 1,
             Copies::Quorum => primaries / 2 + 1,
             // Without a local primary, fall back to a plain quorum.
@@ -48,10 +48,13 @@ impl Holders {
             Copies::All => primaries,
             Copies::Count(count) => usize::from(count),
         };
-        if wanted > primaries {
-            return Err(TooMany { wanted, primaries });
+        if required > primaries {
+            return Err(TooManyCopies {
+                required,
+                primaries,
+            });
         }
-        Ok(wanted)
+        Ok(required)
     }
 
     /// Whether a node's response counts towards a level that `me` coordinates. For a local level only nodes
@@ -64,22 +67,22 @@ impl Holders {
     /// come before all other stand-ins, so that their hints need not cross regions a second time.
     pub fn nearest_first(
         &self,
-        mut spread: Spread,
+        mut targets: Targets,
         distance: impl Fn(NodeId) -> Duration,
-    ) -> Spread {
+    ) -> Targets {
         if self.regions.is_empty() {
-            return spread;
+            return targets;
         }
-        let steady = spread.primaries.len() - spread.flapping;
-        spread.primaries[..steady].sort_by_cached_key(|node| distance(*node));
-        let missing = &spread.missing;
-        spread.stand_ins.sort_by_cached_key(|node| {
-            let is_beside = missing
+        let steady = targets.primaries.len() - targets.flapping;
+        targets.primaries[..steady].sort_by_cached_key(|node| distance(*node));
+        let missing = &targets.missing;
+        targets.stand_ins.sort_by_cached_key(|node| {
+            let is_near_missing = missing
                 .iter()
                 .any(|it| self.regions.get(it) == self.regions.get(node));
-            (!is_beside, distance(*node))
+            (!is_near_missing, distance(*node))
         });
-        spread
+        targets
     }
 
     /// Whether a node holds the range.
@@ -88,29 +91,29 @@ impl Holders {
     }
 
     /// Whether a node is a member of the cluster.
-    pub fn is_present(&self, node: NodeId) -> bool {
+    pub fn is_member(&self, node: NodeId) -> bool {
         self.is_primary(node) || self.stand_ins.contains(&node)
     }
 
     /// The nodes that a coordinator contacts, in order. Flapping nodes come after steady ones.
-    pub fn spread(&self, me: NodeId, reach: impl Fn(NodeId) -> Reach) -> Spread {
+    pub fn targets(&self, me: NodeId, reachability: impl Fn(NodeId) -> Reachability) -> Targets {
         let others = |nodes: &[NodeId]| {
             let others = nodes.iter().copied().filter(|node| *node != me);
-            let (mut present, mut flapping, mut away) = (Vec::new(), Vec::new(), Vec::new());
+            let (mut present, mut flapping, mut unreachable) = (Vec::new(), Vec::new(), Vec::new());
             for node in others {
-                match reach(node) {
-                    Reach::Steady => present.push(node),
-                    Reach::Flapping => flapping.push(node),
-                    Reach::Away => away.push(node),
+                match reachability(node) {
+                    Reachability::Steady => present.push(node),
+                    Reachability::Flapping => flapping.push(node),
+                    Reachability::Unreachable => unreachable.push(node),
                 }
             }
             let count = flapping.len();
             present.append(&mut flapping);
-            (present, count, away)
+            (present, count, unreachable)
         };
         let (primaries, flapping, missing) = others(&self.primaries);
         let (stand_ins, _, _) = others(&self.stand_ins);
-        Spread {
+        Targets {
             primaries,
             flapping,
             missing,
@@ -121,18 +124,18 @@ impl Holders {
 
 /// A node's reachability according to the failure detector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reach {
+pub enum Reachability {
     /// The node is up.
     Steady,
     /// The node is up, but has recently gone down and come back.
     Flapping,
     /// The node is believed to be down.
-    Away,
+    Unreachable,
 }
 
 /// The nodes that a write is sent to, other than its coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Spread {
+pub struct Targets {
     /// Reachable primaries. The last `flapping` of them are flapping.
     pub primaries: Vec<NodeId>,
     /// The number of flapping primaries. A write is sent to them, and to as many stand-ins.
@@ -145,14 +148,14 @@ pub struct Spread {
 
 /// The nodes that have acknowledged one write.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct Acks {
     /// Primaries that have it.
     pub primaries: Vec<NodeId>,
     /// Stand-ins that keep a hint of it.
     pub stand_ins: Vec<NodeId>,
 }
 
-impl Tally {
+impl Acks {
     /// Adds a node. Each node counts once.
     pub fn add(&mut self, node: NodeId, primary: bool) {
         let list = if primary {
@@ -199,15 +202,15 @@ mod tests {
         assert!(!counts(Copies::LocalQuorum, 2) && !counts(Copies::Local, 3));
         let distance =
             |node: NodeId| Duration::from_millis([0, 150, 20, 0, 150][node.0 as usize - 1]);
-        let without = |away: u64| {
-            let reach = |node: NodeId| {
-                if node.0 == away {
-                    Reach::Away
+        let without = |unreachable: u64| {
+            let reachability = |node: NodeId| {
+                if node.0 == unreachable {
+                    Reachability::Unreachable
                 } else {
-                    Reach::Steady
+                    Reachability::Steady
                 }
             };
-            holders.nearest_first(holders.spread(NodeId(1), reach), distance)
+            holders.nearest_first(holders.targets(NodeId(1), reachability), distance)
         };
         assert_eq!(without(0).primaries, [NodeId(3), NodeId(2)]);
         assert_eq!(without(0).stand_ins, [NodeId(4), NodeId(5)]);
@@ -215,18 +218,18 @@ mod tests {
     }
 
     #[test]
-    fn a_level_wants_so_many() {
-        let wanted = |copies| holders(1).wanted(copies);
-        assert_eq!(wanted(Copies::One), Ok(1));
-        assert_eq!(wanted(Copies::Quorum), Ok(2));
-        assert_eq!(wanted(Copies::All), Ok(3));
-        assert_eq!(wanted(Copies::LocalQuorum), Ok(1));
-        assert_eq!(holders(0).wanted(Copies::LocalQuorum), Ok(2));
-        let refused = TooMany {
-            wanted: 4,
+    fn required_copies_follow_the_level() {
+        let required = |copies| holders(1).required_copies(copies);
+        assert_eq!(required(Copies::One), Ok(1));
+        assert_eq!(required(Copies::Quorum), Ok(2));
+        assert_eq!(required(Copies::All), Ok(3));
+        assert_eq!(required(Copies::LocalQuorum), Ok(1));
+        assert_eq!(holders(0).required_copies(Copies::LocalQuorum), Ok(2));
+        let refused = TooManyCopies {
+            required: 4,
             primaries: 3,
         };
-        assert_eq!(wanted(Copies::Count(4)), Err(refused));
+        assert_eq!(required(Copies::Count(4)), Err(refused));
         assert!(refused.to_string().contains("3 primaries"));
     }
 
@@ -235,37 +238,37 @@ mod tests {
         let only = |present: &'static [u64]| {
             move |node: NodeId| {
                 if present.contains(&node.0) {
-                    Reach::Steady
+                    Reachability::Steady
                 } else {
-                    Reach::Away
+                    Reachability::Unreachable
                 }
             }
         };
-        let spread = holders(1).spread(NodeId(1), only(&[2, 4, 5]));
-        assert_eq!(spread.primaries, [NodeId(2)]);
-        assert_eq!(spread.missing, [NodeId(3)]);
-        assert_eq!(spread.stand_ins, [NodeId(4), NodeId(5)]);
-        let spread = holders(0).spread(NodeId(4), only(&[5]));
-        assert_eq!(spread.primaries, []);
-        assert_eq!(spread.missing.len(), 3);
-        assert_eq!(spread.stand_ins, [NodeId(5)]);
+        let targets = holders(1).targets(NodeId(1), only(&[2, 4, 5]));
+        assert_eq!(targets.primaries, [NodeId(2)]);
+        assert_eq!(targets.missing, [NodeId(3)]);
+        assert_eq!(targets.stand_ins, [NodeId(4), NodeId(5)]);
+        let targets = holders(0).targets(NodeId(4), only(&[5]));
+        assert_eq!(targets.primaries, []);
+        assert_eq!(targets.missing.len(), 3);
+        assert_eq!(targets.stand_ins, [NodeId(5)]);
     }
 
     #[test]
-    fn who_flaps_is_asked_last() {
+    fn flapping_nodes_are_contacted_last() {
         let flapping = |node: NodeId| match node.0 {
-            2 | 4 => Reach::Flapping,
-            _ => Reach::Steady,
+            2 | 4 => Reachability::Flapping,
+            _ => Reachability::Steady,
         };
-        let spread = holders(1).spread(NodeId(1), flapping);
-        assert_eq!(spread.primaries, [NodeId(3), NodeId(2)]);
-        assert_eq!((spread.flapping, spread.missing.len()), (1, 0));
-        assert_eq!(spread.stand_ins, [NodeId(5), NodeId(4)]);
+        let targets = holders(1).targets(NodeId(1), flapping);
+        assert_eq!(targets.primaries, [NodeId(3), NodeId(2)]);
+        assert_eq!((targets.flapping, targets.missing.len()), (1, 0));
+        assert_eq!(targets.stand_ins, [NodeId(5), NodeId(4)]);
     }
 
     #[test]
     fn a_holder_counts_once_and_stand_ins_only_if_sloppy() {
-        let mut tally = Tally::default();
+        let mut tally = Acks::default();
         tally.add(NodeId(1), true);
         tally.add(NodeId(1), true);
         tally.add(NodeId(4), false);

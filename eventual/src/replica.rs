@@ -12,48 +12,48 @@ use quorate_storage::disk::DiskMutex;
 use quorate_storage::engine::{Change, Position, RangeTable, Version};
 use quorate_storage::log::{Done, GroupLog, LogEntry, LogError};
 use quorate_types::causal::{
-    Actor, Clock, Delta, Dot, Dots, KeyState, Planned, Record, Unsettled, accept_all, join_key,
-    settle,
+    Actor, Clock, Delta, Dot, Dots, KeyState, PlannedDelta, Record, UnsettledKeys, accept_all,
+    join_key, settle,
 };
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Author, NodeId, RangeId, Timestamp};
 use tokio::sync::oneshot;
 
+use crate::dependencies::CommittedState;
 use crate::error::EventualError;
 use crate::replica::hints::Hints;
 use crate::replica::log_entry::{Hint, Step, fragments};
-use crate::replica::rows::Rows;
+use crate::replica::rows::RowKeys;
 use crate::replica::tree::{HashTree, Sum, hash_of};
-use crate::seam::CommittedState;
 
 mod absorb_queue;
-mod broken;
-mod closed;
-mod count;
+mod clock_growth;
+mod dot_counter;
 mod drain;
 pub mod hints;
+mod inheritance;
 pub(crate) mod log_entry;
+mod maintenance;
 mod open;
 mod overlay;
 mod pages;
+mod planted_bugs;
 mod queries;
-mod remains;
 pub(crate) mod rows;
-mod stillness;
-mod succession;
+mod salvage;
 pub mod tree;
-mod upkeep;
+mod trim_pause;
 mod visible;
 
-use self::count::Count;
-pub(crate) use self::open::Opening;
-pub(crate) use self::overlay::Trimming;
+use self::dot_counter::DotCounter;
+pub(crate) use self::inheritance::InheritedState;
+pub(crate) use self::open::OpenParams;
+pub(crate) use self::overlay::TrimAction;
 use self::overlay::{Overlay, Row};
 pub(crate) use self::pages::ViewPage;
-pub use self::remains::Remains;
-pub(crate) use self::succession::Share;
-use self::visible::Visible;
-pub use self::visible::{FoundVisible, VisiblePlace, VisibleSubscriber, VisibleWrite};
+pub use self::salvage::SalvagedRange;
+use self::visible::VisibleWindow;
+pub use self::visible::{VisibleBatch, VisiblePosition, VisibleSubscriber, VisibleWrite};
 
 /// Key of the clock in the table's metadata.
 const META_CLOCK: &[u8] = b"clock";
@@ -65,17 +65,17 @@ const SETTLE_KEYS_MAX: usize = 256;
 const PURGE_ENTRIES: u64 = 4_096;
 
 /// Waits until a change is on disk.
-pub(crate) struct Synced(oneshot::Receiver<Result<(), Arc<LogError>>>);
+pub(crate) struct SyncHandle(oneshot::Receiver<Result<(), Arc<LogError>>>);
 
-impl Synced {
+impl SyncHandle {
     /// Returns a callback for the WAL, and the handle that it completes.
-    pub(crate) fn pair() -> (Done, Synced) {
+    pub(crate) fn pair() -> (Done, SyncHandle) {
         let (done, synced) = oneshot::channel();
         let done = Box::new(move |result| {
             // The caller may have dropped the receiver.
             let _ = done.send(result);
         });
-        (done, Synced(synced))
+        (done, SyncHandle(synced))
     }
 
     /// Returns once the change, and all before it, are on disk.
@@ -86,11 +86,11 @@ impl Synced {
         }
     }
 
-    /// Like [`Synced::wait`], but returns the pending sync if it takes longer than `timeout`.
+    /// Like [`SyncHandle::wait`], but returns the pending sync if it takes longer than `timeout`.
     pub(crate) async fn wait_at_most(
         mut self,
         timeout: std::time::Duration,
-    ) -> Result<Option<Synced>, EventualError> {
+    ) -> Result<Option<SyncHandle>, EventualError> {
         match tokio::time::timeout(timeout, &mut self.0).await {
             Ok(Ok(result)) => result.map(|()| None).map_err(EventualError::Log),
             Ok(Err(_)) => Err(EventualError::Log(Arc::new(LogError::Closed))),
@@ -104,14 +104,14 @@ pub(crate) type RecordsPage = (Vec<(Bytes, KeyState)>, Dots, Option<Bytes>);
 
 /// What all deltas of one write have in common.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Stamp {
+pub(crate) struct WriteMetadata {
     pub(crate) timestamp: Timestamp,
     pub(crate) expiry: Option<Timestamp>,
     pub(crate) author: Author,
 }
 
 /// A write that its coordinator has assigned dots to and applied.
-pub(crate) struct Written {
+pub(crate) struct LocalWrite {
     /// Its dot; the first one if it has several deltas.
     pub(crate) dot: Dot,
     /// Its encoded deltas.
@@ -121,15 +121,15 @@ pub(crate) struct Written {
     pub(crate) folds: bool,
     /// The key's state after the write.
     pub(crate) state: KeyState,
-    pub(crate) synced: Synced,
+    pub(crate) synced: SyncHandle,
 }
 
-fn hints_of(key: &Bytes, deltas: &[(Dot, Bytes)], wanted: u8) -> Vec<(Dot, Hint)> {
+fn hints_of(key: &Bytes, deltas: &[(Dot, Bytes)], required_copies: u8) -> Vec<(Dot, Hint)> {
     let hint = |(dot, delta): &(Dot, Bytes)| {
         let hint = Hint {
             key: key.clone(),
             delta: delta.clone(),
-            wanted,
+            required_copies,
             holders: Vec::new(),
         };
         (*dot, hint)
@@ -138,13 +138,17 @@ fn hints_of(key: &Bytes, deltas: &[(Dot, Bytes)], wanted: u8) -> Vec<(Dot, Hint)
 }
 
 /// The step with which a stand-in stores another coordinator's deltas as hints.
-pub(crate) fn hints_step(key: &Bytes, deltas: &[Bytes], wanted: u8) -> Result<Step, EventualError> {
-    let named = deltas
+pub(crate) fn hints_step(
+    key: &Bytes,
+    deltas: &[Bytes],
+    required_copies: u8,
+) -> Result<Step, EventualError> {
+    let with_dots = deltas
         .iter()
         .map(|delta| Ok((Delta::decode(delta)?.dot, delta.clone())));
-    let named = named.collect::<Result<Vec<_>, EventualError>>()?;
-    Ok(Step::Keep {
-        hints: hints_of(key, &named, wanted),
+    let with_dots = with_dots.collect::<Result<Vec<_>, EventualError>>()?;
+    Ok(Step::StoreHints {
+        hints: hints_of(key, &with_dots, required_copies),
     })
 }
 
@@ -154,37 +158,39 @@ pub(crate) struct Replica {
     actor: Actor,
     table: RangeTable,
     log: GroupLog,
-    rows: Rows,
+    rows: RowKeys,
     /// The committed state of the range's Raft log; `None` if it has no log.
     committed_state: Option<Arc<dyn CommittedState>>,
     /// See [`Replica::is_whole`].
-    whole: AtomicBool,
+    has_inherited: AtomicBool,
     state: DiskMutex<State>,
 }
 
 /// The state that the replica's lock protects.
 struct State {
     clock: Clock,
-    count: Count,
+    count: DotCounter,
     /// The index of the last WAL entry.
     index: u64,
     filled: bool,
     /// Its range has ended.
-    is_over: bool,
+    has_ended: bool,
     tree: HashTree,
-    unsettled: Unsettled<Bytes>,
+    unsettled: UnsettledKeys<Bytes>,
     /// The key from which building the tree and `unsettled` continues; `None` once they are complete.
-    warming: Option<Bytes>,
+    tree_build_cursor: Option<Bytes>,
     hints: Hints,
     overlay: Overlay,
-    visible: Visible,
+    visible: VisibleWindow,
     purged: u64,
 }
 
 impl State {
     /// Whether the tree has been built as far as this key.
-    fn is_warm(&self, key: &[u8]) -> bool {
-        self.warming.as_ref().is_none_or(|next| key < &next[..])
+    fn is_in_tree(&self, key: &[u8]) -> bool {
+        self.tree_build_cursor
+            .as_ref()
+            .is_none_or(|next| key < &next[..])
     }
 }
 
@@ -235,11 +241,11 @@ impl Replica {
     /// Applies a step to the in-memory state, and adds the table's changes to `changes`. Returns whether
     /// anything changed; a duplicate changes nothing. `begun`: the key's row before the step, if it was
     /// already read.
-    fn take_in(
+    fn apply_step(
         &self,
         state: &mut State,
         step: &Step,
-        begun: Option<Row>,
+        row_before: Option<Row>,
         index: u64,
         changes: &mut Vec<Change>,
     ) -> Result<bool, EventualError> {
@@ -248,15 +254,15 @@ impl Replica {
                 // Decode all deltas before the first one changes the clock.
                 let deltas = deltas.iter().map(Delta::decode);
                 let deltas = deltas.collect::<Result<Vec<_>, _>>()?;
-                let before = begun.map_or_else(|| self.row(key), Ok)?;
-                let news = self.accept(state, key, &before, &deltas, index, changes);
-                Ok(news.is_some())
+                let before = row_before.map_or_else(|| self.row(key), Ok)?;
+                let updated = self.accept(state, key, &before, &deltas, index, changes);
+                Ok(updated.is_some())
             }
             Step::Join { key, state: peer } => {
                 let peer = KeyState::decode(peer)?;
-                let before = begun.map_or_else(|| self.row(key), Ok)?;
+                let before = row_before.map_or_else(|| self.row(key), Ok)?;
                 let dots = peer.live().map(|(dot, _)| *dot);
-                let new = state.visible.unknown(&before.record, &state.clock, dots);
+                let new = state.visible.new_dots(&before.record, &state.clock, dots);
                 let outcome = if is_planted(Bug::RepairOverwrites) {
                     join_key(&mut Clock::default(), &Record::default(), &peer)
                 } else {
@@ -264,20 +270,20 @@ impl Replica {
                 };
                 // If nothing changed, settle nothing either. Changes to other keys would make this step a WAL
                 // entry and, in a `mixed` range, write a row of this key that tree and overlay do not track.
-                if !outcome.is_news() {
+                if !outcome.has_changes() {
                     return Ok(false);
                 }
-                let after = outcome.record.or_else(|| before.begun());
+                let after = outcome.record.or_else(|| before.seed_record());
                 self.put_record(state, key, &before, after.as_ref(), index, changes);
                 self.settle_due(state, Some(key), index, changes);
-                self.tell(state, key, &before.record, new, after.as_ref());
+                self.publish(state, key, &before.record, new, after.as_ref());
                 Ok(true)
             }
             Step::Merge { clock } => {
                 // Merge only the base: the comparison may have skipped records with dots above a gap.
                 let grew = state.clock.merge_base(&Clock::decode(clock)?.base());
                 if grew {
-                    state.overlay.unmark();
+                    state.overlay.discard_pass();
                 }
                 self.settle_due(state, None, index, changes);
                 Ok(grew || !changes.is_empty())
@@ -286,16 +292,19 @@ impl Replica {
                 // Every key was inherited, so the whole clock can be merged.
                 let grew = state.clock.merge(&Clock::decode(clock)?);
                 if grew {
-                    state.overlay.unmark();
+                    state.overlay.discard_pass();
                 }
                 self.settle_due(state, None, index, changes);
                 Ok(grew || !changes.is_empty())
             }
-            Step::Keep { hints } => {
+            Step::StoreHints { hints } => {
                 for (dot, hint) in hints {
                     if state.hints.add(*dot, hint) {
                         changes.push(self.put(self.rows.hint(*dot), hint.encode(), index));
-                    } else if state.hints.want(*dot, hint.wanted) {
+                    } else if state
+                        .hints
+                        .raise_required_copies(*dot, hint.required_copies)
+                    {
                         let hint = Hint {
                             holders: state.hints.holders(*dot),
                             ..hint.clone()
@@ -305,8 +314,10 @@ impl Replica {
                 }
                 Ok(!changes.is_empty())
             }
-            Step::Held { node, dots } => self.note_held(state, *node, dots, index, changes),
-            Step::Forget { dots } => {
+            Step::HintsDelivered { node, dots } => {
+                self.record_hints_delivered(state, *node, dots, index, changes)
+            }
+            Step::DeleteHints { dots } => {
                 let known = dots.iter().filter(|dot| state.hints.remove(**dot));
                 changes.extend(known.map(|dot| self.remove(self.rows.hint(*dot), index)));
                 Ok(!changes.is_empty())
@@ -319,7 +330,7 @@ impl Replica {
                 Ok(true)
             }
             Step::Trim { keys } => {
-                state.overlay.trimmed();
+                state.overlay.record_trim();
                 // Read all rows before removing any from the tree. A read error fails the step, and the tree
                 // must still contain the rows that stay.
                 let rows = keys.iter().map(|key| Ok((key, self.row(key)?)));
@@ -328,7 +339,9 @@ impl Replica {
                 }
                 Ok(!changes.is_empty())
             }
-            Step::Close { starts } => {
+            Step::Close {
+                incarnations: starts,
+            } => {
                 let mut is_new = false;
                 for (disk, start) in starts {
                     is_new |= state.clock.close(*disk, *start);
@@ -356,24 +369,24 @@ impl Replica {
         changes: &mut Vec<Change>,
     ) -> Option<Record> {
         let dots = deltas.iter().map(|delta| delta.dot);
-        let new = state.visible.unknown(&before.record, &state.clock, dots);
+        let new = state.visible.new_dots(&before.record, &state.clock, dots);
         let is_collected = is_planted(Bug::ReviveCollected) && !before.is_stored;
-        let outcome = if is_planted(Bug::AcceptTheDead) || is_collected {
-            self.accept_the_dead(&mut state.clock, &before.record, deltas)
+        let outcome = if is_planted(Bug::AcceptReplaced) || is_collected {
+            self.accept_ignoring_clock(&mut state.clock, &before.record, deltas)
         } else {
             accept_all(&mut state.clock, &before.record, deltas)
         };
-        if !outcome.is_news() {
+        if !outcome.has_changes() {
             return None;
         }
-        let after = outcome.record.or_else(|| before.begun());
+        let after = outcome.record.or_else(|| before.seed_record());
         if let (true, Some(after)) = (is_planted(Bug::ReplacedLeavesClock), &after) {
             self.forget_replaced(&mut state.clock, &before.record, after);
         }
         self.put_record(state, key, before, after.as_ref(), index, changes);
         self.settle_due(state, Some(key), index, changes);
         let after = after.unwrap_or_else(|| before.record.clone());
-        self.tell(state, key, &before.record, new, Some(&after));
+        self.publish(state, key, &before.record, new, Some(&after));
         Some(after)
     }
 
@@ -410,7 +423,7 @@ impl Replica {
         let Some(after) = after else { return };
         // In a `mixed` range an empty row still overrides the committed state, so it stays until the log has
         // caught up.
-        if after.is_gone() && self.committed_state.is_none() {
+        if after.is_empty() && self.committed_state.is_none() {
             self.remove_record(state, key, before, index, changes);
             return;
         }
@@ -418,7 +431,7 @@ impl Replica {
         if !before.is_stored {
             changes.push(self.put(self.rows.leaf(key), Bytes::new(), index));
         }
-        let known = before.clone().known();
+        let known = before.clone().into_stored_record();
         self.put_expiry(
             key,
             first_expiry(&known),
@@ -426,15 +439,15 @@ impl Replica {
             index,
             changes,
         );
-        if state.is_warm(key) {
+        if state.is_in_tree(key) {
             let new = Some(record_hash(key, after));
             state.tree.change(key, before.hash(key), new);
             // Copy the key if it is retained: it may be a slice of a large message.
-            let kept = (!after.beyond().is_empty()).then(|| Bytes::copy_from_slice(key));
-            let kept = kept.as_ref().unwrap_or(key);
-            state.unsettled.note(kept, &known, after);
+            let owned_key = (!after.beyond().is_empty()).then(|| Bytes::copy_from_slice(key));
+            let owned_key = owned_key.as_ref().unwrap_or(key);
+            state.unsettled.update(owned_key, &known, after);
             if self.committed_state.is_some() {
-                state.overlay.note(key, !before.is_stored);
+                state.overlay.record_write(key, !before.is_stored);
             }
         }
     }
@@ -470,13 +483,13 @@ impl Replica {
         changes.push(self.remove(self.rows.leaf(key), index));
         let known = &before.record;
         self.put_expiry(key, first_expiry(known), None, index, changes);
-        if state.is_warm(key) {
+        if state.is_in_tree(key) {
             if !is_planted(Bug::TreeKeepsTrimmed) {
                 state.tree.change(key, before.hash(key), None);
             }
-            state.unsettled.note(key, known, &Record::default());
+            state.unsettled.update(key, known, &Record::default());
             if self.committed_state.is_some() {
-                state.overlay.forget(key);
+                state.overlay.record_removal(key);
             }
         }
     }
@@ -486,12 +499,12 @@ impl Replica {
     fn settle_due(
         &self,
         state: &mut State,
-        but: Option<&Bytes>,
+        except: Option<&Bytes>,
         index: u64,
         changes: &mut Vec<Change>,
     ) {
         for key in state.unsettled.due(&state.clock, SETTLE_KEYS_MAX) {
-            if but == Some(&key) {
+            if except == Some(&key) {
                 continue;
             }
             // The clock has already changed, so an error on another key must not fail the step.
@@ -507,7 +520,7 @@ impl Replica {
         }
     }
 
-    fn note_held(
+    fn record_hints_delivered(
         &self,
         state: &mut State,
         node: NodeId,
@@ -516,7 +529,7 @@ impl Replica {
         changes: &mut Vec<Change>,
     ) -> Result<bool, EventualError> {
         for dot in dots {
-            if !state.hints.held(*dot, node) {
+            if !state.hints.record_delivered(*dot, node) {
                 continue;
             }
             let Some(mut hint) = self.hint(*dot)? else {
@@ -530,22 +543,22 @@ impl Replica {
 
     /// Applies a step and writes it to the WAL and the table. The change is in memory on return; the result
     /// waits until it is on disk.
-    fn commit(&self, state: &mut State, step: &Step) -> Result<Synced, EventualError> {
-        let (done, synced) = Synced::pair();
+    fn commit(&self, state: &mut State, step: &Step) -> Result<SyncHandle, EventualError> {
+        let (done, synced) = SyncHandle::pair();
         // A duplicate has no entry; the callback then waits for everything already queued.
-        let entries = self.enter(state, step)?;
+        let entries = self.stage_step(state, step)?;
         self.log.append(entries, done);
         Ok(synced)
     }
 
     /// Applies a step and writes it to the table. Returns its WAL entries, which the caller must append
     /// before releasing the lock. A duplicate has none; a step that seeds an overlay row has an extra one.
-    fn enter(&self, state: &mut State, step: &Step) -> Result<Vec<LogEntry>, EventualError> {
-        self.check_not_over(state)?;
-        let (seed, begun) = self.begin_step(state, step)?;
+    fn stage_step(&self, state: &mut State, step: &Step) -> Result<Vec<LogEntry>, EventualError> {
+        self.check_not_ended(state)?;
+        let (seed, row_before) = self.load_row_for_step(state, step)?;
         let index = state.index + 1 + u64::from(seed.is_some());
         let mut changes = Vec::new();
-        if !self.take_in(state, step, begun, index, &mut changes)? {
+        if !self.apply_step(state, step, row_before, index, &mut changes)? {
             debug_assert!(
                 changes.is_empty(),
                 "record and clock change atomically: a step without a WAL entry must change no row"
@@ -554,15 +567,15 @@ impl Replica {
         }
         let mut entries = Vec::new();
         if let Some((key, record)) = seed {
-            self.seeded(state, key, &record, &mut entries);
+            self.write_seed(state, key, &record, &mut entries);
         }
-        self.entered(state, step, changes, &mut entries);
+        self.write_step(state, step, changes, &mut entries);
         Ok(entries)
     }
 
     /// Rejects changes after the range has ended: its keys belong to its successors.
-    fn check_not_over(&self, state: &State) -> Result<(), EventualError> {
-        if state.is_over {
+    fn check_not_ended(&self, state: &State) -> Result<(), EventualError> {
+        if state.has_ended {
             return Err(EventualError::NoRange(self.range));
         }
         Ok(())
@@ -570,7 +583,7 @@ impl Replica {
 
     /// Writes an applied step to the table, and adds its WAL entry to `entries`. A step that exceeds one
     /// entry is fragmented, because the WAL must not reject it now.
-    fn entered(
+    fn write_step(
         &self,
         state: &mut State,
         step: &Step,
@@ -578,7 +591,7 @@ impl Replica {
         entries: &mut Vec<LogEntry>,
     ) {
         debug_assert!(
-            !state.is_over,
+            !state.has_ended,
             "a dot is valid only in its range: an ended range must not change"
         );
         let (term, encoded) = (u64::from(self.actor.start), step.encode());
@@ -608,36 +621,36 @@ impl Replica {
 
     /// Applies several steps with one WAL append. `then` receives the rejected steps by index, and returns
     /// the callback that the WAL worker calls once the others are on disk. Neither may block.
-    pub(crate) fn do_each(
+    pub(crate) fn apply_batch(
         &self,
         steps: impl Iterator<Item = Result<Step, EventualError>>,
-        then: impl FnOnce(Vec<(usize, EventualError)>) -> Done,
+        make_callback: impl FnOnce(Vec<(usize, EventualError)>) -> Done,
     ) {
         let (mut entries, mut refused) = (Vec::with_capacity(steps.size_hint().0), Vec::new());
         let mut state = self.state.lock();
-        for (place, step) in steps.enumerate() {
-            match step.and_then(|step| self.enter(&mut state, &step)) {
-                Ok(entered) => entries.extend(entered),
-                Err(error) => refused.push((place, error)),
+        for (index, step) in steps.enumerate() {
+            match step.and_then(|step| self.stage_step(&mut state, &step)) {
+                Ok(step_entries) => entries.extend(step_entries),
+                Err(error) => refused.push((index, error)),
             }
         }
         // With only duplicates there are no entries; the callback then waits for everything already queued.
-        self.log.append(entries, then(refused));
+        self.log.append(entries, make_callback(refused));
     }
 
     /// Applies one step.
-    pub(crate) fn do_step(&self, step: &Step) -> Result<Synced, EventualError> {
+    pub(crate) fn submit_step(&self, step: &Step) -> Result<SyncHandle, EventualError> {
         self.commit(&mut self.state.lock(), step)
     }
 
     /// Applies several steps, and returns once they are on disk.
-    pub(crate) async fn do_steps(
+    pub(crate) async fn submit_steps(
         &self,
         steps: impl IntoIterator<Item = Step>,
     ) -> Result<(), EventualError> {
         let mut last = None;
         for step in steps {
-            last = Some(self.do_step(&step)?);
+            last = Some(self.submit_step(&step)?);
         }
         match last {
             Some(last) => last.wait().await,
@@ -649,18 +662,19 @@ impl Replica {
     pub(crate) fn write(
         &self,
         key: &Bytes,
-        make: impl FnOnce(&KeyState, Actor, u64) -> Result<Vec<Planned>, EventualError>,
-        stamp: Stamp,
-    ) -> Result<Written, EventualError> {
+        plan_deltas: impl FnOnce(&KeyState, Actor, u64) -> Result<Vec<PlannedDelta>, EventualError>,
+        stamp: WriteMetadata,
+    ) -> Result<LocalWrite, EventualError> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
-        self.check_not_over(state)?;
-        let (before, committed) = self.begin(state, key)?;
+        self.check_not_ended(state)?;
+        let (before, committed) = self.load_row(state, key)?;
         let view = self.view_of(state, &before, committed.clone());
-        let (deltas, folds) = self.named(state, |last| make(&view, self.actor, last), stamp)?;
+        let (deltas, folds) =
+            self.assign_dots(state, |last| plan_deltas(&view, self.actor, last), stamp)?;
         let mut entries = Vec::new();
         if before.is_seed() && !deltas.is_empty() {
-            self.seeded(state, key.clone(), &before.record, &mut entries);
+            self.write_seed(state, key.clone(), &before.record, &mut entries);
         }
         let (index, mut changes) = (state.index + 1, Vec::new());
         let after = self.accept(state, key, &before, &deltas, index, &mut changes);
@@ -669,11 +683,11 @@ impl Replica {
             key: key.clone(),
             deltas: encoded.clone(),
         };
-        let (done, synced) = Synced::pair();
-        self.entered(state, &step, changes, &mut entries);
+        let (done, synced) = SyncHandle::pair();
+        self.write_step(state, &step, changes, &mut entries);
         self.log.append(entries, done);
-        Ok(Written {
-            dot: self.first_of(&deltas, state),
+        Ok(LocalWrite {
+            dot: self.first_dot(&deltas, state),
             deltas: encoded,
             folds,
             state: self.view_of(
@@ -685,51 +699,55 @@ impl Replica {
         })
     }
 
-    /// Like `write`, on a stand-in: plans from the key's hints, and stores the write as hints that `wanted`
+    /// Like `write`, on a stand-in: plans from the key's hints, and stores the write as hints that `required_copies`
     /// primaries must receive.
     pub(crate) fn write_hints(
         &self,
         key: &Bytes,
-        wanted: u8,
-        make: impl FnOnce(&KeyState, Actor, u64) -> Result<Vec<Planned>, EventualError>,
-        stamp: Stamp,
-    ) -> Result<Written, EventualError> {
+        required_copies: u8,
+        plan_deltas: impl FnOnce(&KeyState, Actor, u64) -> Result<Vec<PlannedDelta>, EventualError>,
+        stamp: WriteMetadata,
+    ) -> Result<LocalWrite, EventualError> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
-        self.check_not_over(state)?;
-        let mut held = self.hinted(state, key)?.unwrap_or_default();
-        let (deltas, folds) = self.named(state, |last| make(&held, self.actor, last), stamp)?;
+        self.check_not_ended(state)?;
+        let mut hinted_state = self.join_hints(state, key)?.unwrap_or_default();
+        let (deltas, folds) = self.assign_dots(
+            state,
+            |last| plan_deltas(&hinted_state, self.actor, last),
+            stamp,
+        )?;
         let encoded: Vec<(Dot, Bytes)> = deltas
             .iter()
             .map(|delta| (delta.dot, delta.encode()))
             .collect();
-        let mut hints = hints_of(key, &encoded, wanted);
-        if is_planted(Bug::HintsUnkept) {
+        let mut hints = hints_of(key, &encoded, required_copies);
+        if is_planted(Bug::HintsNotStored) {
             hints.clear();
         }
-        let synced = self.commit(state, &Step::Keep { hints })?;
-        held.join_deltas(&deltas);
-        Ok(Written {
-            dot: self.first_of(&deltas, state),
+        let synced = self.commit(state, &Step::StoreHints { hints })?;
+        hinted_state.join_deltas(&deltas);
+        Ok(LocalWrite {
+            dot: self.first_dot(&deltas, state),
             deltas: encoded.into_iter().map(|(_, delta)| delta).collect(),
             folds,
-            state: held,
+            state: hinted_state,
             synced,
         })
     }
 
     /// Plans deltas given the last counter, and assigns their dots and timestamps. Also returns whether any
     /// folds.
-    fn named(
+    fn assign_dots(
         &self,
         state: &mut State,
-        plan: impl FnOnce(u64) -> Result<Vec<Planned>, EventualError>,
-        stamp: Stamp,
+        plan: impl FnOnce(u64) -> Result<Vec<PlannedDelta>, EventualError>,
+        stamp: WriteMetadata,
     ) -> Result<(Vec<Delta>, bool), EventualError> {
-        state.count.give_out(|last| {
+        state.count.issue(|last| {
             let planned = plan(*last)?;
             let folds = planned.iter().any(|planned| planned.folds);
-            let named = planned.into_iter().map(|planned| {
+            let deltas = planned.into_iter().map(|planned| {
                 *last += 1;
                 let dot = Dot::new(self.actor, *last);
                 Delta {
@@ -737,30 +755,30 @@ impl Replica {
                     ..planned.delta(dot, stamp.timestamp, stamp.expiry)
                 }
             });
-            Ok((named.collect(), folds))
+            Ok((deltas.collect(), folds))
         })
     }
 
     /// The first dot of a write. A write without deltas gets the last dot issued.
-    fn first_of(&self, deltas: &[Delta], state: &State) -> Dot {
+    fn first_dot(&self, deltas: &[Delta], state: &State) -> Dot {
         let first = deltas.first().map(|delta| delta.dot);
         first.unwrap_or_else(|| Dot::new(self.actor, state.count.last()))
     }
 
     /// Waits until all changes so far are on disk.
-    pub(crate) fn all_synced(&self) -> Synced {
-        let (done, synced) = Synced::pair();
+    pub(crate) fn sync_all(&self) -> SyncHandle {
+        let (done, synced) = SyncHandle::pair();
         self.log.append(Vec::new(), done);
         synced
     }
 
     /// Stores deltas that already have dots as hints.
-    pub(crate) fn keep(
+    pub(crate) fn store_hints(
         &self,
         key: &Bytes,
         deltas: &[Bytes],
-        wanted: u8,
-    ) -> Result<Synced, EventualError> {
-        self.do_step(&hints_step(key, deltas, wanted)?)
+        required_copies: u8,
+    ) -> Result<SyncHandle, EventualError> {
+        self.submit_step(&hints_step(key, deltas, required_copies)?)
     }
 }

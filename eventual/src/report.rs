@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_types::causal::{Clock, Record, settle};
 use quorate_types::{NodeId, RangeId, Timestamp};
 
-use crate::anti_entropy::repair::{Repaired, Repairer};
+use crate::anti_entropy::repair::{RepairResult, Repairer};
 use crate::error::EventualError;
 use crate::node::EventualNode;
 use crate::replica::tree::Sum;
@@ -48,16 +48,16 @@ pub struct BackgroundWork {
     /// Bytes of repair, both ways.
     pub repair_bytes: u64,
     /// How many times finished incarnations of a range were closed.
-    pub starts_closed: u64,
+    pub incarnations_closed: u64,
 }
 
 /// The atomic counters for [`BackgroundWork`].
 #[derive(Debug, Default)]
-pub(crate) struct Counts {
+pub(crate) struct WorkCounters {
     pub(crate) hints_handed_over: AtomicU64,
     pub(crate) keys_repaired: AtomicU64,
     pub(crate) repair_bytes: AtomicU64,
-    pub(crate) starts_closed: AtomicU64,
+    pub(crate) incarnations_closed: AtomicU64,
 }
 
 impl EventualNode {
@@ -67,10 +67,10 @@ impl EventualNode {
     /// [`EventualError`] if the node does not serve, or its engine fails.
     pub fn report(&self, range: RangeId) -> Result<RangeReport, EventualError> {
         // Check the placement first, so that reporting on an unknown range does not create a replica.
-        let place = self.inner.place(range)?;
+        let placement = self.inner.placement(range)?;
         let replica = self.inner.replica(range)?;
         let (record_bytes, hint_bytes) = replica.stored_bytes()?;
-        let primaries = &place.holders.primaries;
+        let primaries = &placement.holders.primaries;
         let (hints, counted) = replica.with_hints(|hints| (hints.len(), hints.counted(primaries)));
         Ok(RangeReport {
             hash: replica.hash(),
@@ -87,16 +87,16 @@ impl EventualNode {
 
     /// Whether this node's replica of a range is filled. True if the node is not a primary of the range.
     pub fn is_filled(&self, range: RangeId) -> bool {
-        let Ok(place) = self.inner.place(range) else {
+        let Ok(placement) = self.inner.placement(range) else {
             return true;
         };
-        let is_primary = place.holders.is_primary(self.inner.node);
+        let is_primary = placement.holders.is_primary(self.inner.node);
         !is_primary || self.inner.replica(range).is_ok_and(|r| r.is_filled())
     }
 
     /// Whether the local replica has inherited this node's state from its ancestor ranges.
     pub fn has_inherited(&self, range: RangeId) -> bool {
-        self.inner.place(range).is_err()
+        self.inner.placement(range).is_err()
             || !matches!(self.inner.replica(range), Err(EventualError::Filling(_)))
     }
 
@@ -134,7 +134,7 @@ impl EventualNode {
             hints_handed_over: counts.hints_handed_over.load(Ordering::Relaxed),
             keys_repaired: counts.keys_repaired.load(Ordering::Relaxed),
             repair_bytes: counts.repair_bytes.load(Ordering::Relaxed),
-            starts_closed: counts.starts_closed.load(Ordering::Relaxed),
+            incarnations_closed: counts.incarnations_closed.load(Ordering::Relaxed),
         }
     }
 
@@ -142,7 +142,11 @@ impl EventualNode {
     ///
     /// # Errors
     /// [`EventualError`]; keys repaired before the error stay repaired.
-    pub async fn repair(&self, range: RangeId, peer: NodeId) -> Result<Repaired, EventualError> {
+    pub async fn repair(
+        &self,
+        range: RangeId,
+        peer: NodeId,
+    ) -> Result<RepairResult, EventualError> {
         let replica = self.inner.replica(range)?;
         Repairer::new(&self.inner).repair_with(&replica, peer).await
     }
@@ -159,7 +163,7 @@ impl EventualNode {
             .replica(range)
             .map_err(|error| error.to_string())?;
         replica.validate(|clock, record: &Record| {
-            if record.is_gone() {
+            if record.is_empty() {
                 return Some("a record is empty");
             }
             if let Err(dot) = record.validate(clock) {

@@ -8,17 +8,17 @@ use quorate_types::{Actor, Copies, Dot, NodeId, RangeId};
 use tokio::time::Instant;
 
 use crate::error::EventualError;
-use crate::node::{EventualNode, take_join};
+use crate::node::{EventualNode, handle_join};
 
 /// Gives a row's values dots that follow from its position in the restore. Its context covers all earlier
 /// dots, so rows may be loaded twice and in any order.
-fn named(row: SavedRow) -> WireState {
+fn assign_restore_dots(row: SavedRow) -> WireState {
     let before = row.values_before;
-    let names = (1..).map(|count| Dot::new(Actor::RESTORE, before.saturating_add(count)));
-    let live = names.zip(row.values.into_iter().map(Into::into));
+    let dots = (1..).map(|count| Dot::new(Actor::RESTORE, before.saturating_add(count)));
+    let live = dots.zip(row.values.into_iter().map(Into::into));
     WireState {
         key: row.key,
-        state: KeyState::of(live, Dots::up_to(Actor::RESTORE, before)).encode(),
+        state: KeyState::new(live, Dots::up_to(Actor::RESTORE, before)).encode(),
     }
 }
 
@@ -27,7 +27,7 @@ impl EventualNode {
     ///
     /// # Errors
     /// If its replica cannot be opened.
-    pub fn taken_in(&self, range: RangeId) -> Result<Dots, EventualError> {
+    pub fn received_dots(&self, range: RangeId) -> Result<Dots, EventualError> {
         Ok(self.inner.replica(range)?.clock().dots().clone())
     }
 
@@ -35,7 +35,7 @@ impl EventualNode {
     /// primaries, and at least a majority, have them on disk.
     ///
     /// # Errors
-    /// [`EventualError::TooFewAnswers`]; the call is safe to retry.
+    /// [`EventualError::TooFewResponses`]; the call is safe to retry.
     pub async fn load(
         &self,
         range: RangeId,
@@ -43,33 +43,36 @@ impl EventualNode {
         deadline: Instant,
     ) -> Result<(), EventualError> {
         let inner = &self.inner;
-        let place = inner.place(range)?;
+        let placement = inner.placement(range)?;
         let join = &Join {
-            states: rows.into_iter().map(named).collect(),
+            states: rows.into_iter().map(assign_restore_dots).collect(),
             ..Join::default()
         };
-        let give = |node: NodeId| async move {
+        let send_to = |node: NodeId| async move {
             if node == inner.node {
-                return take_join(&*inner.replica(range)?, join.clone()).await;
+                return handle_join(&*inner.replica(range)?, join.clone()).await;
             }
-            let left = deadline.saturating_duration_since(Instant::now());
+            let remaining = deadline.saturating_duration_since(Instant::now());
             Ok(inner
-                .ask(node, range, Request::Join(join.clone()), left)
+                .request(node, range, Request::Join(join.clone()), remaining)
                 .await?)
         };
-        let mut nodes = place.holders.primaries.clone();
+        let mut nodes = placement.holders.primaries.clone();
         nodes.retain(|node| *node == inner.node || inner.peers.reachable(*node));
-        let wanted = place.holders.wanted(Copies::Quorum)?.max(nodes.len());
-        let answered = join_all(nodes.into_iter().map(give))
+        let required = placement
+            .holders
+            .required_copies(Copies::Quorum)?
+            .max(nodes.len());
+        let responded = join_all(nodes.into_iter().map(send_to))
             .await
             .iter()
             .flatten()
             .count();
-        if answered < wanted {
-            return Err(EventualError::TooFewAnswers {
+        if responded < required {
+            return Err(EventualError::TooFewResponses {
                 range,
-                wanted,
-                answered,
+                required,
+                responded,
             });
         }
         Ok(())

@@ -10,20 +10,20 @@ use futures::future::BoxFuture;
 use quorate_cluster::access::change::Change;
 use quorate_cluster::catalog::{CatalogError, CatalogView};
 use quorate_cluster::version::ClusterVersion;
-use quorate_eventual::{EventualError, WriteDone, WriteRequest};
+use quorate_eventual::{EventualError, WriteRequest, WriteResult};
 use quorate_proto::internal::Catalog;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_raft::UpdateError;
 use quorate_types::RangeId;
 use tokio::time::Instant;
 
-use crate::access::Asker;
+use crate::access::Principal;
 use crate::admin::advice::Overview;
 use crate::admin::repair::Repair;
 use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
-use crate::watch::{Asked, Page, Watched};
+use crate::watch::{Page, PageRequest, WatchSpec};
 
 /// Computes the next catalog from the current one. It is called again if the catalog changes concurrently.
 type CatalogChange<'a> = &'a (dyn Fn(&Catalog) -> Result<Catalog, CatalogError> + Send + Sync);
@@ -53,8 +53,8 @@ macro_rules! boxed {
 
 boxed! {
     fn serve(request: Request, context: Context) -> Result<Response, GatewayError>;
-    fn serve_for(
-        asker: &'a Asker,
+    fn authorize_and_serve(
+        principal: &'a Principal,
         request: Request,
         context: Context,
     ) -> Result<Response, GatewayError>;
@@ -62,28 +62,28 @@ boxed! {
     fn write_through_splits(
         request: WriteRequest,
         context: &'a Context,
-    ) -> Result<WriteDone, EventualError>;
+    ) -> Result<WriteResult, EventualError>;
     fn next_page(
-        watched: &'a Watched,
+        watched: &'a WatchSpec,
         range: RangeId,
-        asked: &'a Asked,
+        aggregate: &'a PageRequest,
     ) -> Result<Page, GatewayError>;
     fn learn_keyspace(name: &'a str) -> ();
     fn login(
-        asker: &'a Asker,
+        principal: &'a Principal,
         user: &'a str,
         password: String,
     ) -> Result<v1::LoginResponse, GatewayError>;
-    fn change_of(
-        asker: &'a Asker,
-        asked: v1::change_access_request::Change,
+    fn to_catalog_change(
+        principal: &'a Principal,
+        aggregate: v1::change_access_request::Change,
     ) -> Result<Change, GatewayError>;
-    fn change(
+    fn change_catalog(
         deadline: Instant,
         name: &'a str,
         change: CatalogChange<'a>,
     ) -> Result<Arc<CatalogView>, GatewayError>;
-    fn change_everywhere(deadline: Instant, change: CatalogChange<'a>) -> Result<(), UpdateError>;
+    fn change_and_propagate(deadline: Instant, change: CatalogChange<'a>) -> Result<(), UpdateError>;
     fn change_topology(
         deadline: Instant,
         field: &'static str,
@@ -101,8 +101,8 @@ boxed! {
         request: v1::DropKeyspaceRequest,
         deadline: Instant,
     ) -> Result<v1::DropKeyspaceResponse, GatewayError>;
-    fn known_keyspaces(
-        asker: &'a Asker,
+    fn visible_keyspaces(
+        principal: &'a Principal,
         request: &'a v1::ListKeyspacesRequest,
     ) -> Result<v1::ListKeyspacesResponse, GatewayError>;
     fn create_index(
@@ -118,9 +118,9 @@ boxed! {
         deadline: Instant,
     ) -> Result<v1::ListIndexesResponse, GatewayError>;
     fn status() -> v1::StatusResponse;
-    fn status_for(asker: &'a Asker) -> v1::StatusResponse;
-    fn overview(asker: &'a Asker) -> Overview;
-    fn hot_key_beside(key: &'a [u8], answer: &'a v1::ExplainResponse) -> Option<v1::HotKey>;
+    fn status_for(principal: &'a Principal) -> v1::StatusResponse;
+    fn overview(principal: &'a Principal) -> Overview;
+    fn explained_hot_key(key: &'a [u8], answer: &'a v1::ExplainResponse) -> Option<v1::HotKey>;
     fn ranges(request: &'a v1::RangesRequest) -> Result<v1::RangesResponse, GatewayError>;
     fn move_range(
         request: &'a v1::MoveRangeRequest,

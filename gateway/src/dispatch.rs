@@ -9,20 +9,20 @@ use quorate_types::limits::RESPONSE_MAX_BYTES;
 
 use crate::gateway::Gateway;
 use crate::metrics::OperationLabel;
-use crate::request::admission::Admitted;
+use crate::request::admission::RequestPermit;
 use crate::request::context::Context;
 use crate::request::digest::digest_of;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace_of;
 use crate::request::receipt::as_micros;
 use crate::request::response::{
-    Answer, effect_of, hold, is_read_only_batch, payload_bytes, receipt_in,
+    OperationResponse, attach_guard, effect_of, is_read_only_batch, payload_bytes, receipt_in,
 };
 use crate::request::validate;
 
 /// Responses of at least this size count against the admission limit until the client has received them.
 /// Smaller ones are bounded by the number of requests in flight.
-pub const LARGE_ANSWER_BYTES: usize = 16 << 10;
+pub const LARGE_RESPONSE_BYTES: usize = 16 << 10;
 
 impl Gateway {
     /// Admits and executes a request of any kind, and records its metrics.
@@ -35,7 +35,7 @@ impl Gateway {
         request: Request,
         context: Context,
     ) -> Result<Response, GatewayError> {
-        let operation = OperationLabel::of(&request);
+        let operation = OperationLabel::for_request(&request);
         let is_read_only_batch = is_read_only_batch(&request);
         let result = match self.admit(&request, &context) {
             Ok(_admitted) => {
@@ -47,14 +47,15 @@ impl Gateway {
                     let _ = tokio::time::timeout_at(context.deadline, learned).await;
                 }
                 let context = self.with_digest(&request, context);
-                match self.may_change(&request, &context) {
+                match self.check_writable(&request, &context) {
                     Ok(()) => self.execute_with_known_ranges(request, context).await,
                     Err(refused) => Err(refused),
                 }
             }
             Err(error) => Err(error),
         };
-        let mut result = result.and_then(|response| self.make_room(response, is_read_only_batch));
+        let mut result =
+            result.and_then(|response| self.reserve_response_memory(response, is_read_only_batch));
         if context.forwarded.is_some() {
             // The node that the client is connected to counts it as a request.
             self.meters().forwarded();
@@ -62,12 +63,12 @@ impl Gateway {
         }
         match &mut result {
             Ok(response) => {
-                self.name_region(response);
-                let took = context.arrived.elapsed();
-                self.meters().served(operation, response, took);
-                self.costs().served(response, took);
+                self.add_region(response);
+                let latency = context.arrived.elapsed();
+                self.meters().record_served(operation, response, latency);
+                self.latencies().record(response, latency);
             }
-            Err(error) => self.meters().failed(operation, error.code()),
+            Err(error) => self.meters().record_failure(operation, error.code()),
         }
         result
     }
@@ -84,23 +85,23 @@ impl Gateway {
     }
 
     /// Adds the serving node's region, and its distance from this node, to the receipt.
-    fn name_region(&self, response: &mut Response) {
+    fn add_region(&self, response: &mut Response) {
         let distances = self.node().distances();
         if distances.has_regions()
             && let Some(receipt) = receipt_in(response)
         {
             let node = NodeId(receipt.node);
             receipt.region = self.node().catalog().region_of(node).to_owned();
-            receipt.distance_us = as_micros(distances.to(node));
+            receipt.distance_us = as_micros(distances.round_trip_to(node));
         }
     }
 
-    fn admit(&self, request: &Request, context: &Context) -> Result<Admitted, GatewayError> {
+    fn admit(&self, request: &Request, context: &Context) -> Result<RequestPermit, GatewayError> {
         if self.is_stopping() {
             return Err(GatewayError::Stopping);
         }
         if context.forwarded.is_none() {
-            self.clock_is_near()?;
+            self.check_clock()?;
         }
         self.admission().admit(request_bytes(request))
     }
@@ -110,13 +111,13 @@ impl Gateway {
     /// # Errors
     ///
     /// `FIELD_INVALID`, with the command that makes the copy writable.
-    fn may_change(&self, request: &Request, context: &Context) -> Result<(), GatewayError> {
+    fn check_writable(&self, request: &Request, context: &Context) -> Result<(), GatewayError> {
         // Leases granted before the link was created can still be renewed and revoked.
-        let is_of_lease = matches!(
+        let is_lease_request = matches!(
             request,
             Request::LeaseKeepAlive(_) | Request::LeaseRevoke(_)
         );
-        if context.forwarded.is_some() || is_of_lease || !request.is_write() {
+        if context.forwarded.is_some() || is_lease_request || !request.is_write() {
             return Ok(());
         }
         let catalog = self.node().catalog();
@@ -140,13 +141,13 @@ impl Gateway {
     }
 
     /// Reserves memory for a large response until the client has received it.
-    fn make_room(
+    fn reserve_response_memory(
         &self,
         mut response: Response,
         is_read_only_batch: bool,
     ) -> Result<Response, GatewayError> {
         let bytes = payload_bytes(&response);
-        if bytes >= LARGE_ANSWER_BYTES {
+        if bytes >= LARGE_RESPONSE_BYTES {
             let effect = effect_of(&response, is_read_only_batch);
             // The codec would reject it without reporting its effect, and would close its pipeline.
             if bytes > RESPONSE_MAX_BYTES && response.encoded_len() > ENVELOPE_MAX_BYTES {
@@ -156,8 +157,8 @@ impl Gateway {
                     transaction: None,
                 });
             }
-            let room = self.admission().answer(bytes, effect)?;
-            hold(&mut response, room);
+            let reservation = self.admission().reserve_response(bytes, effect)?;
+            attach_guard(&mut response, reservation);
         }
         Ok(response)
     }
@@ -170,40 +171,71 @@ impl Gateway {
     ) -> Result<Response, GatewayError> {
         // Each operation returns a boxed future. Otherwise every request's future would be as large as that
         // of the largest operation, which wastes memory in callers that hold many.
-        no_fence(&request)?;
+        reject_unsupported_fence(&request)?;
         match request {
-            Request::Get(get) => self.get(get, context).await.map(Answer::pack),
-            Request::Put(put) => self.put(put, context).await.map(Answer::pack),
-            Request::Delete(delete) => self.delete(delete, context).await.map(Answer::pack),
-            Request::Scan(scan) => self.scan(scan, context).await.map(Answer::pack),
-            Request::Query(query) => self.query(query, context).await.map(Answer::pack),
-            Request::Aggregate(asked) => self.aggregate(asked, context).await.map(Answer::pack),
-            Request::Batch(batch) => self.batch(batch, context).await.map(Answer::pack),
-            Request::CompareAndSet(cas) => {
-                self.compare_and_set(cas, context).await.map(Answer::pack)
-            }
-            Request::Txn(txn) => self.txn(txn, context).await.map(Answer::pack),
-            Request::History(history) => self.history(history, context).await.map(Answer::pack),
-            Request::Outcome(outcome) => self.outcome(outcome, context).await.map(Answer::pack),
-            Request::Update(update) => self.update(update, context).await.map(Answer::pack),
-            Request::AwaitConverged(named) => {
-                self.await_converged(named, context).await.map(Answer::pack)
-            }
-            Request::LeaseGrant(grant) => self.lease_grant(grant, context).await.map(Answer::pack),
-            Request::LeaseKeepAlive(kept) => {
-                self.lease_keep_alive(kept, context).await.map(Answer::pack)
-            }
-            Request::LeaseRevoke(revoke) => {
-                self.lease_revoke(revoke, context).await.map(Answer::pack)
-            }
-            Request::LeaseShow(show) => self.lease_show(show, context).await.map(Answer::pack),
+            Request::Get(get) => self.get(get, context).await.map(OperationResponse::pack),
+            Request::Put(put) => self.put(put, context).await.map(OperationResponse::pack),
+            Request::Delete(delete) => self
+                .delete(delete, context)
+                .await
+                .map(OperationResponse::pack),
+            Request::Scan(scan) => self.scan(scan, context).await.map(OperationResponse::pack),
+            Request::Query(query) => self
+                .query(query, context)
+                .await
+                .map(OperationResponse::pack),
+            Request::Aggregate(aggregate) => self
+                .aggregate(aggregate, context)
+                .await
+                .map(OperationResponse::pack),
+            Request::Batch(batch) => self
+                .batch(batch, context)
+                .await
+                .map(OperationResponse::pack),
+            Request::CompareAndSet(cas) => self
+                .compare_and_set(cas, context)
+                .await
+                .map(OperationResponse::pack),
+            Request::Txn(txn) => self.txn(txn, context).await.map(OperationResponse::pack),
+            Request::History(history) => self
+                .history(history, context)
+                .await
+                .map(OperationResponse::pack),
+            Request::Outcome(outcome) => self
+                .outcome(outcome, context)
+                .await
+                .map(OperationResponse::pack),
+            Request::Update(update) => self
+                .update(update, context)
+                .await
+                .map(OperationResponse::pack),
+            Request::AwaitConverged(converge) => self
+                .await_converged(converge, context)
+                .await
+                .map(OperationResponse::pack),
+            Request::LeaseGrant(grant) => self
+                .lease_grant(grant, context)
+                .await
+                .map(OperationResponse::pack),
+            Request::LeaseKeepAlive(kept) => self
+                .lease_keep_alive(kept, context)
+                .await
+                .map(OperationResponse::pack),
+            Request::LeaseRevoke(revoke) => self
+                .lease_revoke(revoke, context)
+                .await
+                .map(OperationResponse::pack),
+            Request::LeaseShow(show) => self
+                .lease_show(show, context)
+                .await
+                .map(OperationResponse::pack),
         }
     }
 }
 
 /// Bytes of keys and values that a request carries.
 pub(crate) fn request_bytes(request: &Request) -> usize {
-    let of = |operations: &[v1::Operation]| -> usize {
+    let total_bytes = |operations: &[v1::Operation]| -> usize {
         operations.iter().map(validate::operation_bytes).sum()
     };
     match request {
@@ -213,12 +245,12 @@ pub(crate) fn request_bytes(request: &Request) -> usize {
         Request::Scan(scan) => scan.encoded_len(),
         Request::Query(query) => query.encoded_len(),
         Request::Aggregate(aggregate) => aggregate.encoded_len(),
-        Request::Batch(batch) => of(&batch.operations),
+        Request::Batch(batch) => total_bytes(&batch.operations),
         Request::CompareAndSet(cas) => cas.key.len() + cas.value.len(),
-        Request::Txn(txn) => of(&txn.then) + of(&txn.otherwise),
+        Request::Txn(txn) => total_bytes(&txn.then) + total_bytes(&txn.otherwise),
         Request::History(history) => history.key.len(),
         Request::Outcome(outcome) => outcome.handle.len(),
-        Request::AwaitConverged(named) => named.key.len() + named.context.len(),
+        Request::AwaitConverged(converge) => converge.key.len() + converge.context.len(),
         Request::LeaseKeepAlive(kept) => kept.ids.len() * size_of::<u64>(),
         Request::LeaseGrant(_) | Request::LeaseRevoke(_) | Request::LeaseShow(_) => 0,
         Request::Update(update) => {
@@ -228,7 +260,7 @@ pub(crate) fn request_bytes(request: &Request) -> usize {
 }
 
 /// Rejects a fence on any request that does not support one. Fences apply to a single key.
-fn no_fence(request: &Request) -> Result<(), GatewayError> {
+fn reject_unsupported_fence(request: &Request) -> Result<(), GatewayError> {
     let consistency = match request {
         Request::Get(get) if get.at_revision != 0 => get.consistency.as_ref(),
         Request::Delete(delete) if delete.prefix => delete.consistency.as_ref(),

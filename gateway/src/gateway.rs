@@ -19,9 +19,9 @@ use crate::request::errors::GatewayError;
 use crate::request::opaque::ClusterTag;
 use crate::request::request_ids::RequestIds;
 use crate::request::schema::Schemas;
-use crate::state::attempts::OwnAttempts;
+use crate::state::attempts::CoordinatedAttempts;
 use crate::state::audit_policy::Audit;
-use crate::state::jwt::Jwts;
+use crate::state::jwt::JwtVerifier;
 use crate::state::limits::Accounts;
 use crate::state::passwords::Passwords;
 use crate::state::recent_latencies::RecentLatencies;
@@ -52,19 +52,19 @@ struct Shared {
     node: RaftNode,
     eventual: EventualNode,
     cluster: ClusterTag,
-    names: RequestIds,
+    request_ids: RequestIds,
     admission: Admission,
     meters: Meters,
-    costs: RecentLatencies,
+    latencies: RecentLatencies,
     watches: Watches,
     schemas: Schemas,
-    attempts: OwnAttempts,
+    attempts: CoordinatedAttempts,
     snapshot_queues: SnapshotQueues,
     passwords: Passwords,
     accounts: Accounts,
-    jwts: Jwts,
+    jwts: JwtVerifier,
     audit: OnceLock<Audit>,
-    newest_asked: Mutex<Option<Instant>>,
+    catalog_requested_at: Mutex<Option<Instant>>,
     served_by: RwLock<HashMap<RangeId, NodeId>>,
     stopping: watch::Sender<bool>,
     /// The clock's offset from most other nodes in milliseconds; zero while it is within bounds.
@@ -81,28 +81,28 @@ impl std::fmt::Debug for Gateway {
 
 impl Gateway {
     /// Creates a gateway without its background tasks, which [`Gateway::new`] starts.
-    pub(crate) fn alone(
+    pub(crate) fn without_tasks(
         node: RaftNode,
         eventual: EventualNode,
         options: GatewayOptions,
     ) -> Gateway {
         let shared = Shared {
             eventual,
-            cluster: ClusterTag::of(node.cluster().as_bytes()),
+            cluster: ClusterTag::from_id(node.cluster().as_bytes()),
             node,
-            names: RequestIds::new(options.client),
+            request_ids: RequestIds::new(options.client),
             admission: Admission::new(options.limits),
             meters: Meters::new(),
-            costs: RecentLatencies::default(),
+            latencies: RecentLatencies::default(),
             watches: Watches::default(),
             schemas: Schemas::default(),
-            attempts: OwnAttempts::default(),
+            attempts: CoordinatedAttempts::default(),
             snapshot_queues: SnapshotQueues::default(),
             passwords: Passwords::default(),
             accounts: Accounts::default(),
-            jwts: Jwts::default(),
+            jwts: JwtVerifier::default(),
             audit: OnceLock::new(),
-            newest_asked: Mutex::default(),
+            catalog_requested_at: Mutex::default(),
             served_by: RwLock::default(),
             stopping: watch::Sender::new(false),
             clock_offset_ms: AtomicI64::new(0),
@@ -118,7 +118,7 @@ impl Gateway {
     }
 
     /// The cross-range transactions that this gateway is running.
-    pub(crate) fn attempts(&self) -> &OwnAttempts {
+    pub(crate) fn attempts(&self) -> &CoordinatedAttempts {
         &self.shared.attempts
     }
 
@@ -138,18 +138,18 @@ impl Gateway {
     }
 
     /// The verifier of JWTs.
-    pub(crate) fn jwts(&self) -> &Jwts {
+    pub(crate) fn jwts(&self) -> &JwtVerifier {
         &self.shared.jwts
     }
 
     /// The audit log, once one is set.
-    pub(crate) fn audit_place(&self) -> &OnceLock<Audit> {
+    pub(crate) fn audit_cell(&self) -> &OnceLock<Audit> {
         &self.shared.audit
     }
 
     /// When the newest catalog was last requested. A request that arrived earlier need not fetch it again.
-    pub(crate) fn newest_asked(&self) -> &Mutex<Option<Instant>> {
-        &self.shared.newest_asked
+    pub(crate) fn catalog_requested_at(&self) -> &Mutex<Option<Instant>> {
+        &self.shared.catalog_requested_at
     }
 
     /// A handle that does not keep the gateway alive.
@@ -184,7 +184,7 @@ impl Gateway {
     /// # Errors
     ///
     /// [`GatewayError::ClockOffset`].
-    pub fn clock_is_near(&self) -> Result<(), GatewayError> {
+    pub fn check_clock(&self) -> Result<(), GatewayError> {
         match self.clock_offset_ms().load(Ordering::Relaxed) {
             0 => Ok(()),
             offset_ms => Err(GatewayError::ClockOffset { offset_ms }),
@@ -216,8 +216,8 @@ impl Gateway {
         &self.shared.meters
     }
 
-    pub(crate) fn costs(&self) -> &RecentLatencies {
-        &self.shared.costs
+    pub(crate) fn latencies(&self) -> &RecentLatencies {
+        &self.shared.latencies
     }
 
     /// The open watches and their limits.
@@ -225,8 +225,8 @@ impl Gateway {
         &self.shared.watches
     }
 
-    pub(crate) fn names(&self) -> &RequestIds {
-        &self.shared.names
+    pub(crate) fn request_ids(&self) -> &RequestIds {
+        &self.shared.request_ids
     }
 
     /// The cluster identity that tokens are bound to.
@@ -235,7 +235,7 @@ impl Gateway {
     }
 
     /// Records which node served a range that has no local replica.
-    pub fn served_by(&self, range: RangeId, node: NodeId) {
+    pub fn record_served_by(&self, range: RangeId, node: NodeId) {
         if self.last_served(range) == Some(node) {
             return;
         }

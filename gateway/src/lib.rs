@@ -34,7 +34,7 @@ pub mod watch;
 
 pub use admin::as_json::{advice_as_json, explain_as_json, geography_as_json, status_as_json};
 pub use boxed::Boxed;
-pub use dispatch::LARGE_ANSWER_BYTES;
+pub use dispatch::LARGE_RESPONSE_BYTES;
 pub use eventual::raft_adapter::start_eventual;
 pub use gateway::{Gateway, GatewayOptions, WeakGateway};
 pub use metrics::{install_recorder, recorder};
@@ -46,7 +46,7 @@ pub use server::grpc::{CONNECTIONS_MAX, ServeError, serve_grpc};
 pub use server::kv::KvService;
 pub use server::lease::LeaseService;
 pub use server::peer::{PeerHandler, PeerHandlers};
-pub use server::pipeline::{Answers, PIPELINE_ANSWER_BYTES_MAX, PIPELINE_IN_FLIGHT_MAX};
+pub use server::pipeline::{PIPELINE_IN_FLIGHT_MAX, PIPELINE_RESPONSE_BYTES_MAX, ResponseStream};
 pub use server::secure::Listener;
 pub use state::audit_policy::{AuditPolicy, AuditSink};
 pub use state::jwt::{JwtKeys, JwtKeysError, JwtOptions};

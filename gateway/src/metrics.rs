@@ -26,7 +26,7 @@ const LATENCY_BUCKETS_SECONDS: &[f64] = &[
 ];
 
 /// Interval at which pending histogram samples are folded into their buckets.
-const SUM_UP_INTERVAL: Duration = Duration::from_secs(1);
+const DRAIN_INTERVAL: Duration = Duration::from_secs(1);
 
 const OPERATIONS: [&str; 27] = [
     "get",
@@ -70,20 +70,20 @@ const LEVELS: [&str; 6] = [
 const RUNGS: [&str; 5] = ["0", "1", "2", "3", "more"];
 
 /// Keyspaces with IDs below this get their own label in conflict metrics. The others share one.
-const KEYSPACES_NAMED: u32 = 256;
+const KEYSPACE_LABELS_MAX: u32 = 256;
 
 /// Counts a read that found siblings.
-pub(crate) fn conflict_seen(keyspace: &KeyspaceView) {
-    counter!("quorate_conflicts_seen_total", "keyspace" => named(keyspace)).increment(1);
+pub(crate) fn record_conflict_seen(keyspace: &KeyspaceView) {
+    counter!("quorate_conflicts_seen_total", "keyspace" => keyspace_label(keyspace)).increment(1);
 }
 
 /// Counts a write whose response reported values concurrent with its own.
-pub(crate) fn conflict_made(keyspace: &KeyspaceView) {
-    counter!("quorate_conflicts_made_total", "keyspace" => named(keyspace)).increment(1);
+pub(crate) fn record_conflict_created(keyspace: &KeyspaceView) {
+    counter!("quorate_conflicts_made_total", "keyspace" => keyspace_label(keyspace)).increment(1);
 }
 
-fn named(keyspace: &KeyspaceView) -> String {
-    if keyspace.id.0 < KEYSPACES_NAMED {
+fn keyspace_label(keyspace: &KeyspaceView) -> String {
+    if keyspace.id.0 < KEYSPACE_LABELS_MAX {
         keyspace.name.clone()
     } else {
         "others".to_owned()
@@ -112,19 +112,19 @@ pub fn install_recorder() -> Result<PrometheusHandle, BuildError> {
     let handle = recorder.handle();
     metrics::set_global_recorder(recorder)?;
     monitoring::describe_all();
-    let kept = handle.clone();
+    let thread_handle = handle.clone();
     thread::Builder::new()
         .name("metrics".to_owned())
-        .spawn(move || sum_up(&kept))
+        .spawn(move || drain_histograms(&thread_handle))
         .map_err(|error| BuildError::FailedToCreateRuntime(error.to_string()))?;
     Ok(handle)
 }
 
 /// Histograms keep every sample until it is folded into a bucket. A scrape does that, and so does this loop,
 /// for nodes that are never scraped. Like the recorder, it lasts until the process exits.
-fn sum_up(handle: &PrometheusHandle) {
+fn drain_histograms(handle: &PrometheusHandle) {
     loop {
-        thread::sleep(SUM_UP_INTERVAL);
+        thread::sleep(DRAIN_INTERVAL);
         handle.run_upkeep();
     }
 }
@@ -172,7 +172,7 @@ impl OperationLabel {
     }
 
     /// Returns the label for a request.
-    pub fn of(request: &Request) -> OperationLabel {
+    pub fn for_request(request: &Request) -> OperationLabel {
         OperationLabel(match request {
             Request::Get(_) => 0,
             Request::Put(_) => 1,
@@ -202,9 +202,9 @@ struct Meter {
 }
 
 impl Meter {
-    fn count(&self, took: Duration) {
+    fn count(&self, latency: Duration) {
         self.served.increment(1);
-        self.seconds.record(took.as_secs_f64());
+        self.seconds.record(latency.as_secs_f64());
     }
 }
 
@@ -230,22 +230,27 @@ impl Meters {
     }
 
     /// Counts a request that was served.
-    pub fn served(&self, operation: OperationLabel, response: &Response, took: Duration) {
+    pub fn record_served(&self, operation: OperationLabel, response: &Response, latency: Duration) {
         let level = level_of(response);
         let meter = self.meter(operation, level);
         let rung = receipt_of(response).map_or(0, |receipt| receipt.rung);
         let rung = usize::try_from(rung).map_or(RUNGS.len() - 1, |at| at.min(RUNGS.len() - 1));
-        let met = meter.rungs[rung].get_or_init(|| {
+        let rung_counter = meter.rungs[rung].get_or_init(|| {
             let (op, level) = (OPERATIONS[operation.0], LEVELS[level]);
             counter!("quorate_gateway_rungs_total", "op" => op, "level" => level, "rung" => RUNGS[rung])
         });
-        met.increment(1);
-        meter.count(took);
+        rung_counter.increment(1);
+        meter.count(latency);
     }
 
     /// Counts a request that was served at a fixed level, without a ladder.
-    pub fn took(&self, operation: OperationLabel, level: LevelLabel, took: Duration) {
-        self.meter(operation, level.0).count(took);
+    pub fn record_fixed_level(
+        &self,
+        operation: OperationLabel,
+        level: LevelLabel,
+        latency: Duration,
+    ) {
+        self.meter(operation, level.0).count(latency);
     }
 
     fn meter(&self, operation: OperationLabel, level: usize) -> &Meter {
@@ -268,7 +273,7 @@ impl Meters {
     }
 
     /// Counts a request that was refused or failed.
-    pub fn failed(&self, operation: OperationLabel, code: Code) {
+    pub fn record_failure(&self, operation: OperationLabel, code: Code) {
         let op = OPERATIONS[operation.0];
         let code = code_name(code);
         counter!("quorate_gateway_requests_total", "op" => op, "level" => "none", "code" => code)
@@ -281,7 +286,7 @@ pub fn observe_admission(admission: &Admission) {
     let set = |name: &'static str, value: usize| gauge!(name).set(value as f64);
     set("quorate_gateway_requests_in_flight", admission.requests());
     set("quorate_gateway_request_bytes", admission.request_bytes());
-    set("quorate_gateway_answer_bytes", admission.answer_bytes());
+    set("quorate_gateway_answer_bytes", admission.response_bytes());
 }
 
 /// The index of a response's level in [`LEVELS`], which equals its protobuf number.
@@ -294,23 +299,23 @@ fn level_of(response: &Response) -> usize {
 
 fn receipt_of(response: &Response) -> Option<&v1::Receipt> {
     let receipt = match response {
-        Response::Get(answer) => &answer.receipt,
-        Response::Put(answer) => &answer.receipt,
-        Response::Delete(answer) => &answer.receipt,
-        Response::Scan(answer) => &answer.receipt,
-        Response::Query(answer) => &answer.receipt,
-        Response::Aggregate(answer) => &answer.receipt,
-        Response::Batch(answer) => &answer.receipt,
-        Response::CompareAndSet(answer) => &answer.receipt,
-        Response::Txn(answer) => &answer.receipt,
-        Response::History(answer) => &answer.receipt,
-        Response::Outcome(answer) => &answer.receipt,
-        Response::AwaitConverged(answer) => &answer.receipt,
-        Response::Update(answer) => &answer.receipt,
-        Response::LeaseGrant(answer) => &answer.receipt,
-        Response::LeaseKeepAlive(answer) => &answer.receipt,
-        Response::LeaseRevoke(answer) => &answer.receipt,
-        Response::LeaseShow(answer) => &answer.receipt,
+        Response::Get(inner) => &inner.receipt,
+        Response::Put(inner) => &inner.receipt,
+        Response::Delete(inner) => &inner.receipt,
+        Response::Scan(inner) => &inner.receipt,
+        Response::Query(inner) => &inner.receipt,
+        Response::Aggregate(inner) => &inner.receipt,
+        Response::Batch(inner) => &inner.receipt,
+        Response::CompareAndSet(inner) => &inner.receipt,
+        Response::Txn(inner) => &inner.receipt,
+        Response::History(inner) => &inner.receipt,
+        Response::Outcome(inner) => &inner.receipt,
+        Response::AwaitConverged(inner) => &inner.receipt,
+        Response::Update(inner) => &inner.receipt,
+        Response::LeaseGrant(inner) => &inner.receipt,
+        Response::LeaseKeepAlive(inner) => &inner.receipt,
+        Response::LeaseRevoke(inner) => &inner.receipt,
+        Response::LeaseShow(inner) => &inner.receipt,
         Response::Error(_) => return None,
     };
     receipt.as_ref()
@@ -352,7 +357,7 @@ mod tests {
     const SAMPLES: usize = 100_000;
     // Well below the memory that retaining them would take.
     const GROWTH_MAX_KIB: u64 = 160 << 10;
-    const WITHIN: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     /// The anonymous resident memory of this process, in KiB.
     fn memory() -> u64 {
@@ -365,32 +370,35 @@ mod tests {
     }
 
     /// Set in the child process that measures its memory, so that no other test affects the result.
-    const ALONE: &str = "QUORATE_MEASURES_MEMORY";
+    const CHILD_ENV: &str = "QUORATE_MEASURES_MEMORY";
 
     #[test]
     fn samples_that_nobody_reads_take_no_memory() {
-        if std::env::var_os(ALONE).is_none() {
+        if std::env::var_os(CHILD_ENV).is_none() {
             let name = "metrics::tests::samples_that_nobody_reads_take_no_memory";
-            let mut alone = std::process::Command::new(std::env::current_exe().unwrap());
-            let told = alone.args(["--exact", name]).env(ALONE, "1").output();
-            let told = told.unwrap();
+            let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+            let output = child.args(["--exact", name]).env(CHILD_ENV, "1").output();
+            let output = output.unwrap();
             assert!(
-                told.status.success(),
+                output.status.success(),
                 "{}",
-                String::from_utf8_lossy(&told.stdout)
+                String::from_utf8_lossy(&output.stdout)
             );
             return;
         }
         let handle = install_recorder().unwrap();
         let histogram = histogram!("quorate_unread_seconds");
-        let (before, over) = (memory(), Instant::now() + WITHIN);
+        let (before, deadline) = (memory(), Instant::now() + TIMEOUT);
         for _ in 0..ROUNDS {
             for _ in 0..SAMPLES {
                 histogram.record(0.001);
             }
             // Slow enough for the upkeep thread, which only runs periodically.
-            thread::sleep(SUM_UP_INTERVAL / 50);
-            assert!(Instant::now() < over, "timed out while recording samples");
+            thread::sleep(DRAIN_INTERVAL / 50);
+            assert!(
+                Instant::now() < deadline,
+                "timed out while recording samples"
+            );
         }
         let grown = memory().saturating_sub(before);
         assert!(grown < GROWTH_MAX_KIB, "{grown} KiB");

@@ -14,7 +14,7 @@ use quorate_types::{ConflictPolicy, RangeId, Timestamp};
 use crate::request::errors::GatewayError;
 
 /// Evaluates a write's conditions before it is proposed, instead of when it is applied.
-pub(crate) fn compared_early(
+pub(crate) fn compare_before_log(
     group: &Group,
     mut operation: command::Operation,
 ) -> command::Operation {
@@ -50,10 +50,10 @@ pub(crate) fn compared_early(
 }
 
 /// Reports a write whose outcome is unknown as failed.
-pub(crate) fn refused_though_unknown(range: RangeId) -> GatewayError {
+pub(crate) fn report_unknown_as_refused(range: RangeId) -> GatewayError {
     GatewayError::from(EventualError::Unreachable {
         range,
-        wanted: 1,
+        required: 1,
         reachable: 0,
         missing: Vec::new(),
     })
@@ -75,10 +75,10 @@ pub(crate) fn context(state: &KeyState) -> Cow<'_, Dots> {
 }
 
 /// The state of a key that is returned to a reader.
-pub(crate) fn shown(policy: ConflictPolicy, state: &KeyState) -> Cow<'_, KeyState> {
+pub(crate) fn returned_state(policy: ConflictPolicy, state: &KeyState) -> Cow<'_, KeyState> {
     let one = |dot| {
         let live = state.live().filter(|(live, _)| *live == dot);
-        Cow::Owned(KeyState::of(live.cloned(), Dots::new()))
+        Cow::Owned(KeyState::new(live.cloned(), Dots::new()))
     };
     let chosen = match policy {
         ConflictPolicy::Siblings if is_planted(Bug::LatestSibling) => {

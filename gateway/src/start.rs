@@ -18,14 +18,14 @@ impl Gateway {
         options: GatewayOptions,
         handlers: PeerHandlers,
     ) -> Gateway {
-        let gateway = Gateway::alone(node, eventual, options);
+        let gateway = Gateway::without_tasks(node, eventual, options);
         let handler = Arc::new(peer::Handler::new(&gateway, handlers));
         gateway.node().set_forward_handler(handler);
-        tokio::spawn(clock_check::watch(gateway.downgrade()));
-        tokio::spawn(foreign_leases::watch(gateway.downgrade()));
-        tokio::spawn(transactions::watch(gateway.downgrade()));
-        tokio::spawn(indexes::watch(gateway.downgrade()));
-        tokio::spawn(eviction::watch(gateway.downgrade()));
+        tokio::spawn(clock_check::run(gateway.downgrade()));
+        tokio::spawn(foreign_leases::run(gateway.downgrade()));
+        tokio::spawn(transactions::run(gateway.downgrade()));
+        tokio::spawn(indexes::run(gateway.downgrade()));
+        tokio::spawn(eviction::run(gateway.downgrade()));
         gateway
     }
 }

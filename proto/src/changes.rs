@@ -45,8 +45,8 @@ pub fn from_wire(change: Option<&v1::Change>) -> Result<Update, FieldError> {
 
 fn update_at(change: Option<&v1::Change>, depth: usize) -> Result<Update, FieldError> {
     let Some(change) = change.and_then(|change| change.change.as_ref()) else {
-        let wanted = "expected one of put, put_latest, delete, increment, add, remove, fields";
-        return Err(FieldError::new("change", wanted));
+        let message = "expected one of put, put_latest, delete, increment, add, remove, fields";
+        return Err(FieldError::new("change", message));
     };
     Ok(match change {
         Change::Put(value) => Update::Put(value.clone()),
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn updates_come_back_as_they_went() {
+    fn updates_round_trip() {
         let elements = || vec!["a".into(), "bc".into()];
         let updates = [
             (Update::Put("value".into()), 5),
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn what_says_nothing_or_is_too_deep_is_refused_by_its_field() {
+    fn empty_or_too_deep_changes_are_rejected() {
         assert_eq!(from_wire(None).unwrap_err().field, "change");
         let deep = to_wire(nested(Update::Delete, MAP_DEPTH_MAX + 1));
         assert_eq!(from_wire(Some(&deep)).unwrap_err().field, "change.fields");

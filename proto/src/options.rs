@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_survive_the_wire() {
+    fn options_round_trip() {
         let quota = PrefixQuota {
             max_keys: 7,
             max_bytes: 0,
@@ -135,7 +135,7 @@ mod tests {
             quotas: [("app/".to_owned(), quota)].into(),
             ..Default::default()
         };
-        let back = from_wire(&to_wire(&options), KeyspaceOptions::default());
-        assert_eq!(back, Ok(options));
+        let decoded = from_wire(&to_wire(&options), KeyspaceOptions::default());
+        assert_eq!(decoded, Ok(options));
     }
 }

@@ -29,6 +29,8 @@ impl Request {
 }
 
 fn has_writes(operations: &[v1::Operation]) -> bool {
-    let mut all = operations.iter().filter_map(|one| one.operation.as_ref());
-    all.any(|one| matches!(one, Operation::Put(_) | Operation::Delete(_)))
+    let mut all = operations
+        .iter()
+        .filter_map(|operation| operation.operation.as_ref());
+    all.any(|operation| matches!(operation, Operation::Put(_) | Operation::Delete(_)))
 }

@@ -8,26 +8,26 @@ mod consensus;
 mod group;
 pub mod machine;
 mod node;
-pub mod remains;
+pub mod salvage;
 
-pub use consensus::recent_events::{Event, EventPosition, Found, Subscriber, Wanted};
+pub use consensus::recent_events::{Event, EventFilter, EventPosition, Subscriber, WindowRead};
 pub use consensus::runtime::seed_thread;
-pub use consensus::state_machine::AppliedAt;
-pub use group::backlog::MemoryFull;
-pub use group::claims::{Claim, Claimed, Pending};
+pub use consensus::state_machine::AppliedState;
+pub use group::backpressure::MemoryFull;
+pub use group::backup_pages::PageQuery;
+pub use group::claims::{Claim, ClaimGuard, PendingTerms};
 pub use group::committed_view::CommittedView;
-pub use group::reserved::Reserved;
-pub use group::saving::PageWanted;
+pub use group::reservations::ReservationInfo;
 pub use group::write_gate::{WRITE_PAUSE_MAX, WritePause, WritePermit};
-pub use group::{Group, ProposeError, Proposed, ReadError, ReadPoint};
-pub use node::disks::{DiskFault, Standing};
-pub use node::dispatch::{EventualAnswer, EventualHandler, ForwardHandler};
+pub use group::{CommittedProposal, Group, ProposeError, ReadError, ReadPoint};
+pub use node::disks::{DiskFault, MemberStatus};
+pub use node::dispatch::{EventualHandler, EventualResponder, ForwardHandler};
 pub use node::group_failure::GroupFailed;
 pub use node::reconcile::UpdateError;
 pub use node::replace_node::{ReplaceError, ReplaceStep};
 pub use node::status::{DiskSpace, NodeLoad};
 pub use node::{
-    RANGE_MAX_BYTES_DEFAULT, RANGE_MAX_REQUESTS_DEFAULT, RaftNode, RaftNodeOptions, Seams,
+    Environment, RANGE_MAX_BYTES_DEFAULT, RANGE_MAX_REQUESTS_DEFAULT, RaftNode, RaftNodeOptions,
     StartError,
 };
 

@@ -51,7 +51,7 @@ impl StoreBuilder<Consensus, LogStore, RangeMachine, Node> for Builder {
 }
 
 #[test]
-fn the_log_and_the_state_machine_are_what_openraft_expects() {
+fn passes_openraft_storage_suite() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .start_paused(true)

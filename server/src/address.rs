@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 /// Maximum length of a host name (RFC 1035).
 const NAME_MAX_BYTES: usize = 253;
-const WANTED: &str =
+const EXPECTED: &str =
     "expected HOST:PORT, such as 127.0.0.1:7450, [::1]:7450 or node-1.example:7450";
 
 /// A host and a port.
@@ -44,7 +44,7 @@ impl HostPort {
 
     /// Returns the same host with a different port.
     #[must_use]
-    pub fn at_port(&self, port: u16) -> HostPort {
+    pub fn with_port(&self, port: u16) -> HostPort {
         HostPort {
             port,
             ..self.clone()
@@ -112,17 +112,17 @@ impl FromStr for HostPort {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let Some((host, port)) = text.rsplit_once(':') else {
-            return Err(format!("`{text}` has no port; {WANTED}"));
+            return Err(format!("`{text}` has no port; {EXPECTED}"));
         };
         if text.parse::<Ipv6Addr>().is_ok() || host.contains(':') && !host.starts_with('[') {
             return Err(format!(
-                "`{text}`: an IPv6 address must be in brackets; {WANTED}"
+                "`{text}`: an IPv6 address must be in brackets; {EXPECTED}"
             ));
         }
-        let host = host_of(host).ok_or_else(|| format!("invalid host `{host}`; {WANTED}"))?;
+        let host = parse_host(host).ok_or_else(|| format!("invalid host `{host}`; {EXPECTED}"))?;
         let port = port
             .parse()
-            .map_err(|_| format!("invalid port `{port}`; {WANTED}"))?;
+            .map_err(|_| format!("invalid port `{port}`; {EXPECTED}"))?;
         Ok(HostPort { host, port })
     }
 }
@@ -135,7 +135,7 @@ impl TryFrom<String> for HostPort {
     }
 }
 
-fn host_of(text: &str) -> Option<Host> {
+fn parse_host(text: &str) -> Option<Host> {
     if let Some(inner) = text.strip_prefix('[') {
         let ip: Ipv6Addr = inner.strip_suffix(']')?.parse().ok()?;
         return Some(Host::Ip(ip.into()));
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_refused_with_an_example() {
+    fn invalid_addresses_are_rejected_with_an_example() {
         for (text, problem) in [
             ("", "no port"),
             ("localhost", "no port"),
@@ -199,14 +199,14 @@ mod tests {
             ("a:70000", "invalid port"),
             ("a:", "invalid port"),
         ] {
-            let refused = parse(text).unwrap_err();
-            assert!(refused.contains(problem), "{text}: {refused}");
-            assert!(refused.contains("HOST:PORT"), "{refused}");
+            let error = parse(text).unwrap_err();
+            assert!(error.contains(problem), "{text}: {error}");
+            assert!(error.contains("HOST:PORT"), "{error}");
         }
     }
 
     #[test]
-    fn all_addresses_of_a_machine_are_known_by_their_forms() {
+    fn wildcard_and_loopback_addresses_are_detected() {
         for (text, wildcard, outside) in [
             ("0.0.0.0:1", true, true),
             ("[::]:1", true, true),

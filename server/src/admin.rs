@@ -4,7 +4,7 @@ use std::pin::Pin;
 
 use futures::Stream;
 use quorate_gateway::Gateway;
-use quorate_gateway::access::{Asker, Demands};
+use quorate_gateway::access::{Principal, RequiresPermissions};
 use quorate_gateway::request::deadline;
 use quorate_gateway::request::errors::GatewayError;
 use quorate_proto::v1;
@@ -36,14 +36,14 @@ impl AdminService {
 
 impl AdminService {
     /// Checks the caller's permissions for a request, before any work is done.
-    fn permit<T: Demands>(&self, request: &Request<T>) -> Result<(), GatewayError> {
-        let asker = Asker::of_call(request.extensions());
-        self.gateway.permit(&asker, request.get_ref())
+    fn permit<T: RequiresPermissions>(&self, request: &Request<T>) -> Result<(), GatewayError> {
+        let principal = Principal::from_extensions(request.extensions());
+        self.gateway.authorize(&principal, request.get_ref())
     }
 }
 
 pub(crate) fn deadline_of<T>(request: &Request<T>) -> Result<Instant, GatewayError> {
-    deadline::of_call(request.metadata(), Instant::now())
+    deadline::for_call(request.metadata(), Instant::now())
 }
 
 #[tonic::async_trait]
@@ -54,12 +54,12 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::CreateKeyspaceResponse>, Status> {
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let answer = self
+        let response = self
             .gateway
             .boxed()
             .create_keyspace(request.into_inner(), deadline)
             .await?;
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
     async fn alter_keyspace(
@@ -68,12 +68,12 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::AlterKeyspaceResponse>, Status> {
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let answer = self
+        let response = self
             .gateway
             .boxed()
             .alter_keyspace(request.into_inner(), deadline)
             .await?;
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
     async fn drop_keyspace(
@@ -82,23 +82,23 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::DropKeyspaceResponse>, Status> {
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let answer = self
+        let response = self
             .gateway
             .boxed()
             .drop_keyspace(request.into_inner(), deadline)
             .await?;
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
     async fn list_keyspaces(
         &self,
         request: Request<v1::ListKeyspacesRequest>,
     ) -> Result<Response<v1::ListKeyspacesResponse>, Status> {
-        let asker = Asker::of_call(request.extensions());
+        let principal = Principal::from_extensions(request.extensions());
         let listed = self
             .gateway
             .boxed()
-            .known_keyspaces(&asker, request.get_ref());
+            .visible_keyspaces(&principal, request.get_ref());
         let listed = listed.await?;
         Ok(Response::new(listed))
     }
@@ -109,11 +109,11 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::CreateIndexResponse>, Status> {
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let answer = self
+        let response = self
             .gateway
             .boxed()
             .create_index(request.into_inner(), deadline);
-        Ok(Response::new(answer.await?))
+        Ok(Response::new(response.await?))
     }
 
     async fn drop_index(
@@ -122,11 +122,11 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::DropIndexResponse>, Status> {
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let answer = self
+        let response = self
             .gateway
             .boxed()
             .drop_index(request.into_inner(), deadline);
-        Ok(Response::new(answer.await?))
+        Ok(Response::new(response.await?))
     }
 
     async fn list_indexes(
@@ -135,11 +135,11 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::ListIndexesResponse>, Status> {
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let answer = self
+        let response = self
             .gateway
             .boxed()
             .list_indexes(request.into_inner(), deadline);
-        Ok(Response::new(answer.await?))
+        Ok(Response::new(response.await?))
     }
 
     async fn create_link(
@@ -147,24 +147,24 @@ impl Admin for AdminService {
         request: Request<v1::CreateLinkRequest>,
     ) -> Result<Response<v1::CreateLinkResponse>, Status> {
         let deadline = deadline_of(&request)?;
-        let answer = create_link(&self.gateway, request.into_inner(), deadline);
-        Ok(Response::new(answer.await?))
+        let response = create_link(&self.gateway, request.into_inner(), deadline);
+        Ok(Response::new(response.await?))
     }
 
     async fn list_links(
         &self,
         request: Request<v1::ListLinksRequest>,
     ) -> Result<Response<v1::ListLinksResponse>, Status> {
-        let answer = list_links(&self.gateway, deadline_of(&request)?);
-        Ok(Response::new(answer.await?))
+        let response = list_links(&self.gateway, deadline_of(&request)?);
+        Ok(Response::new(response.await?))
     }
 
     async fn drop_link(
         &self,
         request: Request<v1::DropLinkRequest>,
     ) -> Result<Response<v1::DropLinkResponse>, Status> {
-        let answer = drop_link(&self.gateway, request.get_ref(), deadline_of(&request)?);
-        Ok(Response::new(answer.await?))
+        let response = drop_link(&self.gateway, request.get_ref(), deadline_of(&request)?);
+        Ok(Response::new(response.await?))
     }
 
     async fn link_step(
@@ -173,25 +173,27 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::LinkStepResponse>, Status> {
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let answer = link_step(&self.gateway, request.into_inner(), deadline);
-        Ok(Response::new(answer.await?))
+        let response = link_step(&self.gateway, request.into_inner(), deadline);
+        Ok(Response::new(response.await?))
     }
 
     async fn status(
         &self,
         request: Request<v1::StatusRequest>,
     ) -> Result<Response<v1::StatusResponse>, Status> {
-        let asker = Asker::of_call(request.extensions());
-        Ok(Response::new(self.gateway.boxed().status_for(&asker).await))
+        let principal = Principal::from_extensions(request.extensions());
+        Ok(Response::new(
+            self.gateway.boxed().status_for(&principal).await,
+        ))
     }
 
     async fn advise(
         &self,
         request: Request<v1::AdviseRequest>,
     ) -> Result<Response<v1::AdviseResponse>, Status> {
-        let asker = Asker::of_call(request.extensions());
+        let principal = Principal::from_extensions(request.extensions());
         Ok(Response::new(
-            self.gateway.boxed().overview(&asker).await.advice,
+            self.gateway.boxed().overview(&principal).await.advice,
         ))
     }
 
@@ -220,7 +222,7 @@ impl Admin for AdminService {
         &self,
         _request: Request<v1::HandOverRequest>,
     ) -> Result<Response<v1::HandOverResponse>, Status> {
-        let (led, handed_over) = self.gateway.node().hand_over().await;
+        let (led, handed_over) = self.gateway.node().transfer_leaderships().await;
         let count = |ranges: usize| u32::try_from(ranges).unwrap_or(u32::MAX);
         Ok(Response::new(v1::HandOverResponse {
             node: self.gateway.node_id().0,
@@ -234,12 +236,12 @@ impl Admin for AdminService {
         request: Request<v1::MoveRangeRequest>,
     ) -> Result<Response<v1::MoveRangeResponse>, Status> {
         let deadline = deadline_of(&request)?;
-        let answer = self
+        let response = self
             .gateway
             .boxed()
             .move_range(request.get_ref(), deadline)
             .await?;
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
     async fn split_range(
@@ -248,12 +250,12 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::SplitRangeResponse>, Status> {
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let answer = self
+        let response = self
             .gateway
             .boxed()
             .split_range(request.get_ref(), deadline)
             .await?;
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
     async fn merge_range(
@@ -262,12 +264,12 @@ impl Admin for AdminService {
     ) -> Result<Response<v1::MergeRangeResponse>, Status> {
         self.permit(&request)?;
         let deadline = deadline_of(&request)?;
-        let answer = self
+        let response = self
             .gateway
             .boxed()
             .merge_range(request.get_ref(), deadline)
             .await?;
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
     async fn drain_node(
@@ -275,12 +277,12 @@ impl Admin for AdminService {
         request: Request<v1::DrainNodeRequest>,
     ) -> Result<Response<v1::DrainNodeResponse>, Status> {
         let deadline = deadline_of(&request)?;
-        let answer = self
+        let response = self
             .gateway
             .boxed()
             .drain_node(request.get_ref(), deadline)
             .await?;
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
     async fn remove_node(
@@ -288,12 +290,12 @@ impl Admin for AdminService {
         request: Request<v1::RemoveNodeRequest>,
     ) -> Result<Response<v1::RemoveNodeResponse>, Status> {
         let deadline = deadline_of(&request)?;
-        let answer = self
+        let response = self
             .gateway
             .boxed()
             .remove_node(request.get_ref(), deadline)
             .await?;
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
     async fn finish_upgrade(
@@ -316,11 +318,11 @@ impl Admin for AdminService {
         self.gateway.boxed().learn_keyspace(name).await;
         // Check again, because the catalog may have been refreshed.
         self.permit(&request)?;
-        let mut answer = self.gateway.explain(request.get_ref())?;
+        let mut response = self.gateway.explain(request.get_ref())?;
         if let Some(key) = &request.get_ref().key {
-            answer.hot_key = self.gateway.boxed().hot_key_beside(key, &answer).await;
+            response.hot_key = self.gateway.boxed().explained_hot_key(key, &response).await;
         }
-        Ok(Response::new(answer))
+        Ok(Response::new(response))
     }
 
     type RepairStream = Pin<Box<dyn Stream<Item = Result<v1::RepairProgress, Status>> + Send>>;
@@ -351,58 +353,67 @@ impl Admin for AdminService {
         if request.node == 0 {
             return Err(GatewayError::field("node", "specify the node to replace").into());
         }
-        let (old, with) = (NodeId(request.node), NodeId(request.with));
-        let with = (request.with > 0).then_some(with);
+        let (failed_node, replacement) = (NodeId(request.node), NodeId(request.with));
+        let replacement = (request.with > 0).then_some(replacement);
         let (sender, steps) = mpsc::channel(REPLACE_STEPS_MAX);
         // The replacement continues if the client disconnects, because half of one is useless.
-        tokio::spawn(replace(self.gateway.clone(), old, with, sender));
+        tokio::spawn(replace(
+            self.gateway.clone(),
+            failed_node,
+            replacement,
+            sender,
+        ));
         Ok(Response::new(Box::pin(ReceiverStream::new(steps))))
     }
 }
 
 async fn replace(
     gateway: Gateway,
-    old: NodeId,
-    with: Option<NodeId>,
-    told: mpsc::Sender<Result<v1::ReplaceNodeProgress, Status>>,
+    failed_node: NodeId,
+    replacement: Option<NodeId>,
+    progress_sender: mpsc::Sender<Result<v1::ReplaceNodeProgress, Status>>,
 ) {
     let (sender, mut steps) = mpsc::channel::<ReplaceStep>(REPLACE_STEPS_MAX);
-    let replacing = gateway.node().replace_node(old, with, sender);
+    let replacing = gateway
+        .node()
+        .replace_node(failed_node, replacement, sender);
     tokio::pin!(replacing);
     let mut result = None;
     loop {
         tokio::select! {
             step = steps.recv() => match step {
                 // The client may have disconnected.
-                Some(step) => { let _ = told.try_send(Ok(progress(step))); }
+                Some(step) => { let _ = progress_sender.try_send(Ok(progress(step))); }
                 None => break,
             },
-            ended = &mut replacing, if result.is_none() => result = Some(ended),
+            outcome = &mut replacing, if result.is_none() => result = Some(outcome),
         }
         // The call owns the sender, so once it has returned, only the queued steps remain.
         if result.is_some() {
             while let Ok(step) = steps.try_recv() {
-                let _ = told.try_send(Ok(progress(step)));
+                let _ = progress_sender.try_send(Ok(progress(step)));
             }
             break;
         }
     }
     if let Some(Err(error)) = result {
-        let _ = told.send(Err(refusal(error).into())).await;
+        let _ = progress_sender
+            .send(Err(convert_replace_error(error).into()))
+            .await;
     }
 }
 
 fn progress(step: ReplaceStep) -> v1::ReplaceNodeProgress {
     let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
     v1::ReplaceNodeProgress {
-        with: step.with.0,
+        with: step.replacement.0,
         ranges_total: count(step.total),
         ranges_done: count(step.done),
         step: step.step,
     }
 }
 
-fn refusal(error: ReplaceError) -> GatewayError {
+fn convert_replace_error(error: ReplaceError) -> GatewayError {
     match &error {
         ReplaceError::Unknown(_) | ReplaceError::Alive(_) => {
             GatewayError::field("node", error.to_string())
@@ -413,8 +424,8 @@ fn refusal(error: ReplaceError) -> GatewayError {
             effect: Effect::Unknown,
         },
         ReplaceError::Catalog(UpdateError::TimedOut) | ReplaceError::Range { .. } => {
-            let what = format!("{error}; run it again to resume");
-            GatewayError::Interrupted { what }
+            let message = format!("{error}; run it again to resume");
+            GatewayError::Interrupted { what: message }
         }
     }
 }

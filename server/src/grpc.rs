@@ -1,7 +1,7 @@
 //! Assembles the routes of the gRPC port: Quorate's services, health and reflection.
 
 use futures::FutureExt;
-use quorate_gateway::access::door::Door;
+use quorate_gateway::access::middleware::AuthMiddleware;
 use quorate_gateway::server::grpc::{data_services, watch_health};
 use quorate_gateway::server::unsent::count_unsent;
 use quorate_gateway::{Gateway, KvService, LeaseService, ServeError, WatchService};
@@ -35,20 +35,20 @@ pub fn routes(gateway: &Gateway) -> Result<Routes, ServeError> {
             .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
     };
     let failed = |error| ServeError::Reflection(Box::new(error));
-    let routes = own_services(gateway)
+    let routes = native_services(gateway)
         .add_service(health)
         .add_service(reflection().build_v1().map_err(failed)?)
         .add_service(reflection().build_v1alpha().map_err(failed)?);
-    let router = door_of(gateway).before(routes).into_axum_router();
+    let router = auth_layer(gateway).wrap(routes).into_axum_router();
     Ok(count_unsent(router, gateway.admission()).into())
 }
 
 /// Quorate's own services with the auth middleware, for in-process callers that act on behalf of a user.
 pub(crate) fn guarded_services(gateway: &Gateway) -> Routes {
-    door_of(gateway).before(own_services(gateway)).prepare()
+    auth_layer(gateway).wrap(native_services(gateway)).prepare()
 }
 
-fn own_services(gateway: &Gateway) -> Routes {
+fn native_services(gateway: &Gateway) -> Routes {
     let admin = AdminServer::new(AdminService::new(gateway.clone()))
         .max_decoding_message_size(MESSAGE_MAX_BYTES)
         .max_encoding_message_size(MESSAGE_MAX_BYTES);
@@ -60,11 +60,11 @@ fn own_services(gateway: &Gateway) -> Routes {
         .add_service(admin)
 }
 
-fn door_of(gateway: &Gateway) -> Door {
-    Door {
+fn auth_layer(gateway: &Gateway) -> AuthMiddleware {
+    AuthMiddleware {
         gateway: gateway.clone(),
         etcd_keyspace: "".into(),
-        refused: Status::from,
+        to_status: Status::from,
     }
 }
 

@@ -21,9 +21,9 @@ use axum::{Json, Router};
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, StreamExt};
 use metrics_exporter_prometheus::PrometheusHandle;
-use quorate_cluster::access::view::Need;
+use quorate_cluster::access::view::Requirement;
 use quorate_gateway::Gateway;
-use quorate_gateway::access::Asker;
+use quorate_gateway::access::Principal;
 use quorate_gateway::access::rules::Rule;
 use quorate_gateway::metrics::{METRICS_CONTENT_TYPE, observe_admission};
 use quorate_gateway::monitoring;
@@ -35,7 +35,7 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use crate::console;
-use crate::page_rules::rule_of_page;
+use crate::page_rules::page_rule;
 
 /// The target of this module's log events. Operators' log filters name it, so it must not change.
 const LOG_TARGET: &str = "quorate_gateway::server::http";
@@ -81,11 +81,11 @@ pub fn serve_http(
     listener: Listener,
     stopped: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, io::Result<()>> {
-    let door = PageDoor {
+    let auth = PageAuth {
         gateway: gateway.clone(),
         is_secure: listener.is_secure(),
     };
-    let pages = router(gateway, metrics).layer(from_fn_with_state(door, for_those_who_may));
+    let pages = router(gateway, metrics).layer(from_fn_with_state(auth, authorize_page));
     Box::pin(async move {
         let listener = Connections {
             address: listener.local_addr()?,
@@ -141,53 +141,54 @@ impl Connected<IncomingStream<'_, Connections>> for PageCaller {
 
 /// The state of the auth middleware for HTTP pages.
 #[derive(Clone)]
-struct PageDoor {
+struct PageAuth {
     gateway: Gateway,
     is_secure: bool,
 }
 
 /// The auth middleware for pages that are not public. With access control enabled, it checks the user's
 /// permissions. Otherwise, with TLS, it requires a client certificate.
-async fn for_those_who_may(
-    State(door): State<PageDoor>,
+async fn authorize_page(
+    State(auth): State<PageAuth>,
     ConnectInfo(PageCaller(caller)): ConnectInfo<PageCaller>,
     mut request: Request,
     next: Next,
 ) -> Response {
     let path = request.uri().path();
-    let is_of_console = console::DATA_PAGES.iter().any(|(page, _)| *page == path);
-    let rule = rule_of_page(path);
+    let is_console_page = console::DATA_PAGES.iter().any(|(page, _)| *page == path);
+    let rule = page_rule(path);
     let need = match rule {
         Rule::Open => return next.run(request).await,
-        Rule::Everything(permission) => Need::Everything(permission),
-        Rule::User | Rule::Request | Rule::EtcdKeyspace(_) => Need::User,
+        Rule::Everything(permission) => Requirement::Everything(permission),
+        Rule::User | Rule::Request | Rule::EtcdKeyspace(_) => Requirement::User,
     };
-    let catalog = door.gateway.node().catalog();
-    let is_checked = catalog.access().is_enabled();
-    let asker = Asker::of(Some(&caller), request.headers());
-    if is_checked && let Err(error) = door.gateway.permit_one(&asker, &need) {
-        let is_unknown = error.code() == Code::Unauthenticated;
-        let code = if is_unknown {
+    let catalog = auth.gateway.node().catalog();
+    let is_auth_enabled = catalog.access().is_enabled();
+    let principal = Principal::from_connection(Some(&caller), request.headers());
+    if is_auth_enabled && let Err(error) = auth.gateway.authorize_one(&principal, &need) {
+        let is_unauthenticated = error.code() == Code::Unauthenticated;
+        let code = if is_unauthenticated {
             StatusCode::UNAUTHORIZED
         } else {
             StatusCode::FORBIDDEN
         };
         return (code, format!("{error}\n")).into_response();
     }
-    let is_guarded = is_checked || door.is_secure;
-    if is_of_console
-        && let Some(why) = console::origin::refused(request.headers(), &catalog, is_guarded)
+    let is_guarded = is_auth_enabled || auth.is_secure;
+    if is_console_page
+        && let Some(reason) =
+            console::origin::rejection_reason(request.headers(), &catalog, is_guarded)
     {
-        return (StatusCode::MISDIRECTED_REQUEST, why).into_response();
+        return (StatusCode::MISDIRECTED_REQUEST, reason).into_response();
     }
-    if is_checked || caller.certificate.is_some() || !door.is_secure {
-        request.extensions_mut().insert(asker);
+    if is_auth_enabled || caller.certificate.is_some() || !auth.is_secure {
+        request.extensions_mut().insert(principal);
         request.extensions_mut().insert(caller);
         return next.run(request).await;
     }
-    let refused = "this page requires a client certificate, as in `curl --cert client.USER.crt --key \
+    let message = "this page requires a client certificate, as in `curl --cert client.USER.crt --key \
                    client.USER.key`\n";
-    (StatusCode::FORBIDDEN, refused).into_response()
+    (StatusCode::FORBIDDEN, message).into_response()
 }
 
 async fn show_metrics(State(shared): State<Shared>) -> impl IntoResponse {
@@ -206,19 +207,19 @@ async fn show_health() -> &'static str {
 }
 
 async fn show_readiness(State(shared): State<Shared>, uri: Uri) -> (StatusCode, String) {
-    let asks = |check| {
+    let has_check = |check| {
         uri.query()
-            .is_some_and(|query| query.split('&').any(|it| it == check))
+            .is_some_and(|query| query.split('&').any(|parameter| parameter == check))
     };
     let mut ready = shared.gateway.ready();
-    if asks("linearizable") {
-        ready = ready.and_then(|()| shared.gateway.serves_linearizable());
+    if has_check("linearizable") {
+        ready = ready.and_then(|()| shared.gateway.check_linearizable());
     }
-    if ready.is_ok() && asks("caught-up") && !shared.has_caught_up.load(Ordering::Relaxed) {
+    if ready.is_ok() && has_check("caught-up") && !shared.has_caught_up.load(Ordering::Relaxed) {
         match shared
             .gateway
             .node()
-            .range_behind(Instant::now() + CATCH_UP_MAX)
+            .find_lagging_range(Instant::now() + CATCH_UP_MAX)
             .await
         {
             Some(range) => {
@@ -231,18 +232,18 @@ async fn show_readiness(State(shared): State<Shared>, uri: Uri) -> (StatusCode, 
     }
     match ready {
         Ok(()) => (StatusCode::OK, "ok\n".to_owned()),
-        Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
+        Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")),
     }
 }
 
 async fn show_ranges(State(shared): State<Shared>) -> Json<Value> {
     let node = shared.gateway.node();
     let report = node.local_report(false, "").await;
-    let ranges: Vec<Value> = report.replicas.iter().map(range_shown).collect();
+    let ranges: Vec<Value> = report.replicas.iter().map(replica_json).collect();
     Json(json!({ "node": node.node_id().0, "ranges": ranges }))
 }
 
-fn range_shown(report: &ReplicaReport) -> Value {
+fn replica_json(report: &ReplicaReport) -> Value {
     let replica = report.replica.clone().unwrap_or_default();
     json!({
         "range": report.range,

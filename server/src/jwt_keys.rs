@@ -10,7 +10,7 @@ use quorate_types::chain;
 
 /// The target of this module's log events. Operators' log filters name it, so it must not change.
 const LOG_TARGET: &str = "quorate::jwt_keys";
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of bytes read from the file.
 const FILE_MAX_BYTES: u64 = 1 << 20;
 
@@ -39,37 +39,37 @@ pub fn read(file: &Path) -> io::Result<(Vec<u8>, JwtKeys)> {
 
 /// Keeps the gateway's keys in sync with the file until the gateway stops. If the file is invalid, the error
 /// is logged and the previous keys stay in use.
-pub fn follow(gateway: Gateway, source: JwtSource) {
-    let mut last = take_up(&gateway, &source, None);
+pub fn watch_file(gateway: Gateway, source: JwtSource) {
+    let mut last = reload(&gateway, &source, None);
     tokio::spawn(async move {
         while !gateway.is_stopping() {
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let (gateway, source) = (gateway.clone(), source.clone());
-            let looking = move || take_up(&gateway, &source, Some(&last));
-            let Ok(found) = tokio::task::spawn_blocking(looking).await else {
+            let reload_job = move || reload(&gateway, &source, Some(&last));
+            let Ok(state) = tokio::task::spawn_blocking(reload_job).await else {
                 return;
             };
-            last = found;
+            last = state;
         }
     });
 }
 
 /// The file's contents, or an error message.
-type Found = Result<Vec<u8>, String>;
+type FileState = Result<Vec<u8>, String>;
 
-fn take_up(gateway: &Gateway, source: &JwtSource, last: Option<&Found>) -> Found {
-    let (found, keys) = match read(&source.file) {
+fn reload(gateway: &Gateway, source: &JwtSource, last: Option<&FileState>) -> FileState {
+    let (state, keys) = match read(&source.file) {
         Ok((bytes, keys)) => (Ok(bytes), Some(keys)),
         Err(error) => (Err(chain(&error)), None),
     };
-    if last != Some(&found) {
+    if last != Some(&state) {
         let file = source.file.display();
         if let Some(keys) = keys {
             gateway.accept_jwts(source.options.clone(), keys);
             tracing::info!(target: LOG_TARGET, %file, "loaded JWT keys");
-        } else if let Err(problem) = &found {
+        } else if let Err(problem) = &state {
             tracing::error!(target: LOG_TARGET, %file, "failed to reload JWT keys, keeping the previous ones: {problem}");
         }
     }
-    found
+    state
 }

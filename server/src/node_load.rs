@@ -16,67 +16,67 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use walkdir::WalkDir;
 
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// CPU usage is averaged over this window, so that a burst does not call for another node.
-const PROCESSOR_WINDOW: Duration = Duration::from_secs(5 * 60);
+const CPU_WINDOW: Duration = Duration::from_secs(5 * 60);
 /// Measuring the directory is infrequent because it visits every file.
-const FOLDER_INTERVAL: Duration = Duration::from_secs(5 * 60);
+const DIR_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// A full day, to cover both busy and idle hours.
 const GROWTH_WINDOW: Duration = Duration::from_secs(DAY_SECONDS);
 /// Log files come and go, so growth over a shorter time is not meaningful.
-const GROWTH_SEEN_MIN: Duration = Duration::from_secs(3 * 60 * 60);
+const GROWTH_SPAN_MIN: Duration = Duration::from_secs(3 * 60 * 60);
 
 const DAY_SECONDS: u64 = 24 * 60 * 60;
 /// Linux reports CPU time to user space in hundredths of a second (`USER_HZ`).
-const TICKS_A_SECOND: f64 = 100.0;
+const TICKS_PER_SECOND: f64 = 100.0;
 /// The unit of the block count that `stat` reports.
 const BLOCK_BYTES: u64 = 512;
 
-const PROCESSOR_METRIC: &str = "quorate_processor_share";
+const CPU_METRIC: &str = "quorate_processor_share";
 
 /// Measures this process and a directory until all receivers are dropped.
-pub fn start(folder: PathBuf) -> watch::Receiver<NodeLoad> {
-    let (told, load) = watch::channel(NodeLoad::default());
-    tokio::spawn(measure(folder, told));
+pub fn start(dir: PathBuf) -> watch::Receiver<NodeLoad> {
+    let (sender, load) = watch::channel(NodeLoad::default());
+    tokio::spawn(measure(dir, sender));
     load
 }
 
-async fn measure(folder: PathBuf, told: watch::Sender<NodeLoad>) {
-    let begun = Instant::now();
-    let mut busy = Trend::new(PROCESSOR_WINDOW);
+async fn measure(dir: PathBuf, sender: watch::Sender<NodeLoad>) {
+    let started = Instant::now();
+    let mut busy = Trend::new(CPU_WINDOW);
     let mut size = Trend::new(GROWTH_WINDOW);
-    let mut sized: Option<Instant> = None;
-    while !told.is_closed() {
-        let at = begun.elapsed();
-        if let Some(seconds) = processor_seconds() {
+    let mut last_sized: Option<Instant> = None;
+    while !sender.is_closed() {
+        let at = started.elapsed();
+        if let Some(seconds) = cpu_seconds() {
             busy.add(at, seconds);
         }
-        if sized.is_none_or(|sized| sized.elapsed() >= FOLDER_INTERVAL) {
-            let folder = folder.clone();
+        if last_sized.is_none_or(|last_sized| last_sized.elapsed() >= DIR_INTERVAL) {
+            let dir = dir.clone();
             // On failure, the next iteration tries again.
-            if let Ok(bytes) = tokio::task::spawn_blocking(move || bytes_of(&folder)).await {
+            if let Ok(bytes) = tokio::task::spawn_blocking(move || disk_usage_bytes(&dir)).await {
                 size.add(at, bytes as f64);
             }
-            sized = Some(Instant::now());
+            last_sized = Some(Instant::now());
         }
         let load = load(&busy, &size);
-        if let Some(share) = load.processor_share {
-            metrics::gauge!(PROCESSOR_METRIC).set(share);
+        if let Some(share) = load.cpu_share {
+            metrics::gauge!(CPU_METRIC).set(share);
         }
         if let Some(bytes) = resident_bytes() {
             metrics::gauge!("quorate_resident_memory_bytes").set(bytes);
         }
-        told.send_replace(load);
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        sender.send_replace(load);
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
     }
 }
 
 fn load(busy: &Trend, size: &Trend) -> NodeLoad {
-    let processors = available_parallelism().map_or(1, NonZero::get) as f64;
-    let share = busy.a_second(LOOK_INTERVAL);
-    let growth = size.a_second(GROWTH_SEEN_MIN);
+    let cpus = available_parallelism().map_or(1, NonZero::get) as f64;
+    let share = busy.rate_per_second(SAMPLE_INTERVAL);
+    let growth = size.rate_per_second(GROWTH_SPAN_MIN);
     NodeLoad {
-        processor_share: share.map(|seconds| (seconds / processors).clamp(0.0, 1.0)),
+        cpu_share: share.map(|seconds| (seconds / cpus).clamp(0.0, 1.0)),
         data_bytes: size.last().unwrap_or(0.0) as u64,
         growth_bytes_a_day: growth.map(|bytes| (bytes * DAY_SECONDS as f64) as i64),
     }
@@ -112,17 +112,17 @@ impl Trend {
     }
 
     /// The change per second, or `None` until the readings span at least `seen_min`.
-    fn a_second(&self, seen_min: Duration) -> Option<f64> {
+    fn rate_per_second(&self, seen_min: Duration) -> Option<f64> {
         let ((from, first), (to, last)) = (self.readings.front()?, self.readings.back()?);
-        let seen = to.saturating_sub(*from);
-        let is_enough = !seen.is_zero() && seen >= seen_min;
-        is_enough.then(|| (last - first) / seen.as_secs_f64())
+        let span = to.saturating_sub(*from);
+        let is_enough = !span.is_zero() && span >= seen_min;
+        is_enough.then(|| (last - first) / span.as_secs_f64())
     }
 }
 
 /// The CPU time used since process start, or `None` if the OS does not report it.
-fn processor_seconds() -> Option<f64> {
-    seconds_in(&fs::read_to_string("/proc/self/stat").ok()?)
+fn cpu_seconds() -> Option<f64> {
+    parse_cpu_seconds(&fs::read_to_string("/proc/self/stat").ok()?)
 }
 
 /// The resident memory of this process, or `None` if the OS does not report it.
@@ -133,17 +133,17 @@ fn resident_bytes() -> Option<f64> {
 }
 
 /// Sums the user and system time in a line of `/proc/PID/stat`.
-fn seconds_in(stat: &str) -> Option<f64> {
+fn parse_cpu_seconds(stat: &str) -> Option<f64> {
     // The program name is in parentheses and may contain any character.
     let (_, after_name) = stat.rsplit_once(')')?;
     let mut times = after_name.split_whitespace().skip(11);
     let mut ticks = || times.next()?.parse::<f64>().ok();
-    Some((ticks()? + ticks()?) / TICKS_A_SECOND)
+    Some((ticks()? + ticks()?) / TICKS_PER_SECOND)
 }
 
 /// The disk usage of a directory. Files that are deleted during the walk are skipped.
-fn bytes_of(folder: &Path) -> u64 {
-    let files = WalkDir::new(folder).into_iter().flatten();
+fn disk_usage_bytes(dir: &Path) -> u64 {
+    let files = WalkDir::new(dir).into_iter().flatten();
     let blocks = files.filter_map(|file| Some(file.metadata().ok()?.blocks()));
     blocks.sum::<u64>().saturating_mul(BLOCK_BYTES)
 }
@@ -155,36 +155,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_trend_is_that_of_its_window() {
+    fn trend_covers_only_its_window() {
         let second = Duration::from_secs;
         let mut trend = Trend::new(second(10));
-        assert_eq!(trend.a_second(Duration::ZERO), None);
+        assert_eq!(trend.rate_per_second(Duration::ZERO), None);
         trend.add(second(0), 0.0);
-        assert_eq!(trend.a_second(Duration::ZERO), None);
+        assert_eq!(trend.rate_per_second(Duration::ZERO), None);
         trend.add(second(4), 8.0);
-        assert_eq!(trend.a_second(second(5)), None);
-        assert_eq!(trend.a_second(second(4)), Some(2.0));
+        assert_eq!(trend.rate_per_second(second(5)), None);
+        assert_eq!(trend.rate_per_second(second(4)), Some(2.0));
         // From here on the value is constant.
         (5..=20).for_each(|at| trend.add(second(at), 8.0));
-        assert_eq!(trend.a_second(second(4)), Some(0.0));
+        assert_eq!(trend.rate_per_second(second(4)), Some(0.0));
         assert_eq!(trend.readings.len(), 11);
     }
 
     #[test]
-    fn a_process_has_used_its_processors() {
+    fn cpu_time_is_parsed_from_proc_stat() {
         let stat = "7 (a) b (c) S 1 7 7 0 -1 4194304 90 0 0 0 250 50 0 0 20 0 9 0 88 1 2 3";
-        assert_eq!(seconds_in(stat), Some(3.0));
-        assert_eq!(seconds_in("7 (a) S 1"), None);
-        assert!(processor_seconds().is_some());
+        assert_eq!(parse_cpu_seconds(stat), Some(3.0));
+        assert_eq!(parse_cpu_seconds("7 (a) S 1"), None);
+        assert!(cpu_seconds().is_some());
     }
 
     #[test]
-    fn a_folder_takes_what_its_files_take() {
+    fn disk_usage_sums_all_files() {
         let dir = tempfile::tempdir().unwrap();
-        let empty = bytes_of(dir.path());
+        let empty = disk_usage_bytes(dir.path());
         fs::create_dir(dir.path().join("log")).unwrap();
         fs::write(dir.path().join("log/1"), vec![1; 300_000]).unwrap();
-        assert!(bytes_of(dir.path()) >= empty + 300_000);
-        assert_eq!(bytes_of(&dir.path().join("absent")), 0);
+        assert!(disk_usage_bytes(dir.path()) >= empty + 300_000);
+        assert_eq!(disk_usage_bytes(&dir.path().join("absent")), 0);
     }
 }

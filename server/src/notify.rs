@@ -15,14 +15,14 @@ const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 
 /// A state to report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Progress {
+pub enum ServiceState {
     /// The node is serving its ports.
     Ready,
     /// The node is shutting down, on request or after a failure.
     Stopping,
 }
 
-impl Progress {
+impl ServiceState {
     fn message(self) -> &'static [u8] {
         match self {
             Self::Ready => b"READY=1",
@@ -32,21 +32,21 @@ impl Progress {
 }
 
 /// Sends a notification if a socket is configured. Failures are only logged.
-pub fn tell(progress: Progress) {
+pub fn report(state: ServiceState) {
     let Some(name) = std::env::var_os(SOCKET_VARIABLE) else {
         return;
     };
-    if let Err(error) = send(&name, progress) {
+    if let Err(error) = send(&name, state) {
         let name = name.display();
-        tracing::warn!(target: LOG_TARGET, %error, "failed to notify {SOCKET_VARIABLE}={name} of state {progress:?}");
+        tracing::warn!(target: LOG_TARGET, %error, "failed to notify {SOCKET_VARIABLE}={name} of state {state:?}");
     }
 }
 
-fn send(name: &OsStr, progress: Progress) -> io::Result<()> {
+fn send(name: &OsStr, state: ServiceState) -> io::Result<()> {
     let socket = UnixDatagram::unbound()?;
     // Never block the node on a full socket buffer.
     socket.set_nonblocking(true)?;
-    socket.send_to_addr(progress.message(), &address(name)?)?;
+    socket.send_to_addr(state.message(), &address(name)?)?;
     Ok(())
 }
 
@@ -75,33 +75,33 @@ mod tests {
 
     fn check(name: &OsStr) {
         let listener = UnixDatagram::bind_addr(&address(name).unwrap()).unwrap();
-        let mut heard = [0; 64];
-        for (progress, message) in [
-            (Progress::Ready, "READY=1"),
-            (Progress::Stopping, "STOPPING=1"),
+        let mut buffer = [0; 64];
+        for (state, message) in [
+            (ServiceState::Ready, "READY=1"),
+            (ServiceState::Stopping, "STOPPING=1"),
         ] {
-            send(name, progress).unwrap();
-            let length = listener.recv(&mut heard).unwrap();
-            assert_eq!(std::str::from_utf8(&heard[..length]).unwrap(), message);
+            send(name, state).unwrap();
+            let length = listener.recv(&mut buffer).unwrap();
+            assert_eq!(std::str::from_utf8(&buffer[..length]).unwrap(), message);
         }
     }
 
     #[test]
-    fn a_socket_with_a_path_is_told() {
-        let folder = tempfile::tempdir().unwrap();
-        check(folder.path().join("notify").as_os_str());
+    fn notifies_path_socket() {
+        let dir = tempfile::tempdir().unwrap();
+        check(dir.path().join("notify").as_os_str());
     }
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn a_socket_with_an_abstract_name_is_told() {
+    fn notifies_abstract_socket() {
         check(format!("@quorate-notify-{}", std::process::id()).as_ref());
     }
 
     #[test]
-    fn nobody_there_is_an_error_and_no_wait() {
-        let folder = tempfile::tempdir().unwrap();
-        let name = folder.path().join("nobody");
-        assert!(send(name.as_os_str(), Progress::Ready).is_err());
+    fn missing_socket_fails_without_blocking() {
+        let dir = tempfile::tempdir().unwrap();
+        let name = dir.path().join("nobody");
+        assert!(send(name.as_os_str(), ServiceState::Ready).is_err());
     }
 }

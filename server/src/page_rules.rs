@@ -23,7 +23,7 @@ fn pages() -> impl Iterator<Item = (&'static str, Rule)> {
 }
 
 /// Returns the rule for a page. An unknown path needs admin permission on everything.
-pub(crate) fn rule_of_page(path: &str) -> Rule {
+pub(crate) fn page_rule(path: &str) -> Rule {
     let found = pages().find(|(page, _)| *page == path);
     found.map_or(Rule::Everything(Permission::Admin), |(_, rule)| rule)
 }

@@ -22,11 +22,11 @@ use quorate_gateway::{
     start_eventual,
 };
 use quorate_proto::internal::CatalogNode;
-use quorate_raft::{DiskSpace, RaftNode, RaftNodeOptions, Seams, StartError};
-use quorate_storage::disk::{Disk, FaultDisk, FolderLock, RealDisk};
+use quorate_raft::{DiskSpace, Environment, RaftNode, RaftNodeOptions, StartError};
+use quorate_storage::disk::{DirLock, Disk, FaultDisk, RealDisk};
 use quorate_storage::engine::{Engine, EngineError, EngineOptions};
 use quorate_storage::log::{LogError, LogIdentity, LogOptions, NodeLog};
-use quorate_tls::{Acceptor, CertsError, Credentials, Holder, Port};
+use quorate_tls::{Acceptor, CertificateOwner, CertsError, Credentials, Port};
 use quorate_types::{ClientId, NodeId, chain, stable_hash};
 use thiserror::Error;
 use tokio::io::AsyncReadExt;
@@ -39,21 +39,21 @@ use crate::audit::log::{AuditLog, Limits as AuditLimits};
 use crate::certificates;
 use crate::jwt_keys::{self, JwtSource};
 use crate::node_load;
-use crate::notify::{self, Progress};
+use crate::notify::{self, ServiceState};
 use crate::start::start_gateway;
 
 /// The target of this module's log events. Operators' log filters name it, so it must not change.
 const LOG_TARGET: &str = "quorate::server";
 /// Time that in-flight client requests get to complete at shutdown.
-const DRAIN_CLIENTS_MAX: Duration = Duration::from_millis(150);
+const CLIENT_DRAIN_TIMEOUT: Duration = Duration::from_millis(150);
 /// Additional time for the gRPC server to stop, after peer calls have been ended.
-const DRAIN_MAX: Duration = Duration::from_millis(500);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum size of the log's cache.
 const LOG_CACHE_MAX_BYTES: u64 = 16 << 20;
 /// Polling interval of the clock offset file.
-const CLOCK_OFFSET_LOOK_PAUSE: Duration = Duration::from_millis(20);
+const CLOCK_OFFSET_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Relative to the node's data directory.
-const AUDIT_FOLDER: &str = "audit";
+const AUDIT_DIR: &str = "audit";
 /// Size of the engine's page cache.
 const ENGINE_CACHE_BYTES: usize = 64 << 20;
 
@@ -146,13 +146,13 @@ pub enum ServerError {
     Certificates(#[from] CertsError),
     /// A non-loopback address was given without TLS.
     #[error(
-        "{address} is reachable from other machines ({found}), and this node has no certificate"
+        "{address} is reachable from other machines ({resolved}), and this node has no certificate"
     )]
     Exposed {
         /// The address as configured.
         address: HostPort,
         /// The IP address that it resolves to.
-        found: IpAddr,
+        resolved: IpAddr,
     },
     /// Binding a listener failed.
     #[error("cannot listen on {address}")]
@@ -164,10 +164,10 @@ pub enum ServerError {
     },
     /// Another running node has locked the data directory.
     #[error("directory {dir} is in use by another process")]
-    FolderInUse { dir: PathBuf },
+    DirInUse { dir: PathBuf },
     /// An I/O error in the data directory.
     #[error("cannot use directory {dir}")]
-    Folder {
+    Dir {
         dir: PathBuf,
         #[source]
         source: io::Error,
@@ -212,27 +212,27 @@ pub enum ServerError {
 impl ServerError {
     /// Whether acknowledged data on this node is corrupt, so that the node must be replaced.
     pub fn is_data_loss(&self) -> bool {
-        matches!(self, Self::DataLost(_)) || is_damage(self)
+        matches!(self, Self::DataLost(_)) || is_corruption(self)
     }
 }
 
 /// Whether an error or one of its causes is a checksum mismatch.
-fn is_damage(error: &(dyn Error + 'static)) -> bool {
+fn is_corruption(error: &(dyn Error + 'static)) -> bool {
     let log = error.downcast_ref::<LogError>();
     let engine = error.downcast_ref::<EngineError>();
     // `source()` does not return the error wrapped by an `io::Error`.
     let wrapped = error
         .downcast_ref::<io::Error>()
         .and_then(io::Error::get_ref);
-    log.is_some_and(|log| matches!(log, LogError::Damaged { .. }))
+    log.is_some_and(|log| matches!(log, LogError::Corrupt { .. }))
         || engine.is_some_and(|engine| {
             matches!(
                 engine,
-                EngineError::Damaged { .. } | EngineError::Corrupt { .. }
+                EngineError::CorruptBlock { .. } | EngineError::Corrupt { .. }
             )
         })
-        || wrapped.is_some_and(|wrapped| is_damage(wrapped))
-        || error.source().is_some_and(is_damage)
+        || wrapped.is_some_and(|wrapped| is_corruption(wrapped))
+        || error.source().is_some_and(is_corruption)
 }
 
 /// The components of a running node.
@@ -240,7 +240,7 @@ struct Node {
     raft: RaftNode,
     eventual: EventualNode,
     gateway: Gateway,
-    _lock: Box<dyn FolderLock>,
+    _lock: Box<dyn DirLock>,
 }
 
 /// Runs one node until SIGTERM or SIGINT, or until standard input is closed if it is watched.
@@ -250,7 +250,7 @@ struct Node {
 /// [`ServerError`] if the node fails to start or fails while running.
 pub async fn run(options: ServerOptions) -> Result<(), ServerError> {
     let mut metrics = None;
-    while serve(&options, &mut metrics).await? == Ended::OldCopy {
+    while serve(&options, &mut metrics).await? == ExitReason::OldCopy {
         set_aside(&options.dir)?;
     }
     Ok(())
@@ -258,7 +258,7 @@ pub async fn run(options: ServerOptions) -> Result<(), ServerError> {
 
 /// The reason for a clean shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Ended {
+enum ExitReason {
     /// Shutdown was requested.
     Stopped,
     /// The data directory is an outdated copy, so the node restarts with an empty one.
@@ -272,10 +272,10 @@ fn set_aside(dir: &Path) -> Result<(), ServerError> {
     let aside = aside.unwrap_or_else(|| dir.join("old-copy"));
     let moved = std::fs::create_dir(&aside).and_then(|()| {
         let parts = ["log", "engine"].into_iter();
-        let mut there = parts.filter(|part| dir.join(part).exists());
-        there.try_for_each(|part| std::fs::rename(dir.join(part), aside.join(part)))
+        let mut existing = parts.filter(|part| dir.join(part).exists());
+        existing.try_for_each(|part| std::fs::rename(dir.join(part), aside.join(part)))
     });
-    moved.map_err(|source| ServerError::Folder {
+    moved.map_err(|source| ServerError::Dir {
         dir: dir.to_owned(),
         source,
     })?;
@@ -288,9 +288,9 @@ fn set_aside(dir: &Path) -> Result<(), ServerError> {
 async fn serve(
     options: &ServerOptions,
     recorder: &mut Option<PrometheusHandle>,
-) -> Result<Ended, ServerError> {
+) -> Result<ExitReason, ServerError> {
     let credentials = match &options.certs_dir {
-        Some(dir) => Some(Credentials::open(dir, Holder::Node)?),
+        Some(dir) => Some(Credentials::open(dir, CertificateOwner::Node)?),
         None => None,
     };
     let listen = async |address, port| {
@@ -299,7 +299,7 @@ async fn serve(
         Ok::<_, ServerError>(Listener::new(listener, acceptor))
     };
     let grpc = listen(&options.listen, Port::Grpc).await?;
-    let http = listen(&options.http_listen, Port::Pages).await?;
+    let http = listen(&options.http_listen, Port::Http).await?;
     let etcd = match &options.etcd_listen {
         Some(address) => Some(listen(address, Port::Etcd).await?),
         None => None,
@@ -313,14 +313,14 @@ async fn serve(
         }
     };
     if let Some(credentials) = &credentials {
-        let reached_at = options.advertise.as_ref().unwrap_or(&options.listen);
-        certificates::watch::check_host(credentials, reached_at);
+        let advertised_address = options.advertise.as_ref().unwrap_or(&options.listen);
+        certificates::watch::check_host(credentials, advertised_address);
         certificates::watch::start(credentials.clone()).map_err(ServerError::Signals)?;
     }
     let transport = transport_options(options, credentials.clone());
     let node = start(options, transport.clone()).await?;
     if let Some(credentials) = credentials {
-        tokio::spawn(follow_rights(credentials, node.raft.watch_catalog()));
+        tokio::spawn(watch_auth_enabled(credentials, node.raft.watch_catalog()));
     }
     let (stop, stopped) = watch::channel(false);
     let (stop_peers, peers_stopped) = watch::channel(false);
@@ -334,7 +334,7 @@ async fn serve(
     node.raft.set_disk_space(move || disk_space(&dir));
     let load = node_load::start(options.dir.clone());
     node.raft.set_load(move || *load.borrow());
-    node.gateway.tell_nodes_wanted();
+    node.gateway.spawn_nodes_wanted_metric();
     let peers = PeerService::new(transport, node.raft.peer_handler(), peers_stopped);
     let routes = peers.add_to(crate::routes(&node.gateway)?);
     let mut serving = tokio::spawn(quorate_gateway::serve_grpc(
@@ -352,41 +352,44 @@ async fn serve(
     let etcd =
         etcd.map(|listener| serve_etcd(options, &node, metrics, listener, until(stopped.clone())));
     tracing::info!(target: LOG_TARGET, id = options.id, listen = %options.listen, http = %options.http_listen, "serving");
-    notify::tell(Progress::Ready);
+    notify::report(ServiceState::Ready);
     if options.advertise.is_none() && options.listen.is_wildcard() {
         tracing::warn!(
             target: LOG_TARGET, listen = %options.listen,
             "this node has no address to advertise; set one with --advertise HOST:PORT"
         );
     }
-    let ended = tokio::select! {
-        told = told_to_stop(options.stdin_watch) => {
-            told.map(|()| Ended::Stopped).map_err(ServerError::Signals)
+    let exit_reason = tokio::select! {
+        signal_result = wait_for_shutdown(options.stdin_watch) => {
+            signal_result.map(|()| ExitReason::Stopped).map_err(ServerError::Signals)
         }
-        failed = disk_failed(&node.raft) => Err(failed),
-        () = node.raft.is_to_begin_anew() => Ok(Ended::OldCopy),
+        failed = wait_for_disk_failure(&node.raft) => Err(failed),
+        () = node.raft.wait_until_reset_needed() => Ok(ExitReason::OldCopy),
         served = &mut serving => match served {
             Ok(Err(error)) => Err(error.into()),
-            Ok(Ok(())) | Err(_) => Ok(Ended::Stopped),
+            Ok(Ok(())) | Err(_) => Ok(ExitReason::Stopped),
         },
     };
     tracing::info!(target: LOG_TARGET, "stopping");
     // A node that restarts in place must not report a shutdown, or it would be killed for not exiting.
-    if !matches!(ended, Ok(Ended::OldCopy)) {
-        notify::tell(Progress::Stopping);
+    if !matches!(exit_reason, Ok(ExitReason::OldCopy)) {
+        notify::report(ServiceState::Stopping);
     }
-    if ended.is_ok() {
-        node.raft.hand_over().await;
+    if exit_reason.is_ok() {
+        node.raft.transfer_leaderships().await;
     }
     node.gateway.stop();
     stop.send_replace(true);
     // Responses to forwarded requests arrive on the peers' calls, so those are ended last.
-    if tokio::time::timeout(DRAIN_CLIENTS_MAX, &mut serving)
+    if tokio::time::timeout(CLIENT_DRAIN_TIMEOUT, &mut serving)
         .await
         .is_err()
     {
         stop_peers.send_replace(true);
-        if tokio::time::timeout(DRAIN_MAX, &mut serving).await.is_err() {
+        if tokio::time::timeout(DRAIN_TIMEOUT, &mut serving)
+            .await
+            .is_err()
+        {
             serving.abort();
         }
     }
@@ -396,18 +399,18 @@ async fn serve(
     }
     node.eventual.stop();
     node.raft.stop().await;
-    ended
+    exit_reason
 }
 
 /// Admits clients without a certificate, which use tokens, while access control is enabled. Runs until the
 /// node stops.
-async fn follow_rights(
+async fn watch_auth_enabled(
     credentials: Arc<Credentials>,
     mut catalogs: watch::Receiver<Arc<CatalogView>>,
 ) {
     loop {
-        let is_checked = catalogs.borrow_and_update().access().is_enabled();
-        credentials.admit_unproved(is_checked);
+        let auth_enabled = catalogs.borrow_and_update().access().is_enabled();
+        credentials.set_allow_anonymous(auth_enabled);
         if catalogs.changed().await.is_err() {
             return;
         }
@@ -434,7 +437,7 @@ fn serve_etcd(
     stopped: BoxFuture<'static, ()>,
 ) -> tokio::task::JoinHandle<Result<(), ServeError>> {
     let endpoint = options.etcd_listen.as_ref();
-    let endpoint = endpoint.map(|address| options.reached_at(address).to_string());
+    let endpoint = endpoint.map(|address| options.advertised_address(address).to_string());
     node.raft.set_etcd_endpoint(endpoint.unwrap_or_default());
     let etcd = EtcdOptions {
         keyspace: options.etcd_keyspace.clone(),
@@ -456,20 +459,20 @@ pub async fn listen(address: &HostPort, may_be_exposed: bool) -> Result<TcpListe
         address: address.clone(),
         source,
     };
-    let mut refused = io::Error::from(io::ErrorKind::AddrNotAvailable);
-    for found in address.resolve().await.map_err(failed)? {
-        if is_outside_loopback(found.ip()) && !may_be_exposed {
+    let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
+    for resolved in address.resolve().await.map_err(failed)? {
+        if is_outside_loopback(resolved.ip()) && !may_be_exposed {
             return Err(ServerError::Exposed {
                 address: address.clone(),
-                found: found.ip(),
+                resolved: resolved.ip(),
             });
         }
-        match TcpListener::bind(found).await {
+        match TcpListener::bind(resolved).await {
             Ok(listener) => return Ok(listener),
-            Err(error) => refused = error,
+            Err(error) => last_error = error,
         }
     }
-    Err(failed(refused))
+    Err(failed(last_error))
 }
 
 impl ServerOptions {
@@ -479,9 +482,9 @@ impl ServerOptions {
     }
 
     /// The address at which others reach a listener: its own, or the advertised host for a wildcard address.
-    fn reached_at(&self, address: &HostPort) -> HostPort {
+    fn advertised_address(&self, address: &HostPort) -> HostPort {
         match &self.advertise {
-            Some(advertised) if address.is_wildcard() => advertised.at_port(address.port()),
+            Some(advertised) if address.is_wildcard() => advertised.with_port(address.port()),
             Some(_) | None => address.clone(),
         }
     }
@@ -494,7 +497,7 @@ fn transport_options(
     TransportOptions {
         node: NodeId(options.id),
         cluster: options.cluster.clone(),
-        detours: options
+        address_overrides: options
             .detours
             .iter()
             .map(|(id, relay)| (NodeId(*id), relay.to_string()))
@@ -514,7 +517,7 @@ fn cluster_tag(name: &str) -> [u8; 16] {
 
 async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<Node, ServerError> {
     let disk = disk(options)?;
-    let lock = take_folder(&disk, options)?;
+    let lock = lock_data_dir(&disk, options)?;
     let dir = options.dir.join("log");
     let identity = LogIdentity {
         cluster: cluster_tag(&options.cluster),
@@ -535,7 +538,7 @@ async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<N
     let engine = Engine::open(disk.clone(), &dir, engine_options)
         .map_err(|source| ServerError::Engine { dir, source })?;
     let randomness = Arc::new(SystemRandomness);
-    let seams = Seams {
+    let seams = Environment {
         clock: clock(options),
         randomness: randomness.clone(),
         transport: GrpcTransport::new(transport),
@@ -556,13 +559,13 @@ async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<N
         GatewayOptions { client, limits },
     );
     if let Some(source) = &options.jwt {
-        jwt_keys::follow(gateway.clone(), source.clone());
+        jwt_keys::watch_file(gateway.clone(), source.clone());
     }
     if !options.audit.is_off() {
-        let dir = options.dir.join(AUDIT_FOLDER);
+        let dir = options.dir.join(AUDIT_DIR);
         let log = AuditLog::open(&dir, AuditLimits::default());
-        let log = log.map_err(|source| ServerError::Folder { dir, source })?;
-        gateway.audit_to(options.audit.clone(), Arc::new(log));
+        let log = log.map_err(|source| ServerError::Dir { dir, source })?;
+        gateway.enable_audit(options.audit.clone(), Arc::new(log));
     }
     Ok(Node {
         raft,
@@ -574,13 +577,13 @@ async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<N
 
 /// The node's disk, with fault injection if a test requests it.
 fn disk(options: &ServerOptions) -> Result<Arc<dyn Disk>, ServerError> {
-    let Some(orders) = &options.disk_fault_file else {
+    let Some(fault_file) = &options.disk_fault_file else {
         return Ok(RealDisk::shared());
     };
     // Use a new seed on each start, to vary which writes reach the disk early.
-    let disk = FaultDisk::new(orders, SystemRandomness.next());
-    let disk = disk.map_err(|source| ServerError::Folder {
-        dir: orders.clone(),
+    let disk = FaultDisk::new(fault_file, SystemRandomness.next());
+    let disk = disk.map_err(|source| ServerError::Dir {
+        dir: fault_file.clone(),
         source,
     })?;
     Ok(Arc::new(disk))
@@ -593,38 +596,37 @@ fn clock(options: &ServerOptions) -> Arc<dyn Clock> {
     };
     let clock = OffsetClock::default();
     let offset = clock.offset_micros();
-    offset.store(offset_in(&path), Ordering::Relaxed);
+    offset.store(read_clock_offset(&path), Ordering::Relaxed);
     tokio::spawn(async move {
         loop {
-            tokio::time::sleep(CLOCK_OFFSET_LOOK_PAUSE).await;
-            offset.store(offset_in(&path), Ordering::Relaxed);
+            tokio::time::sleep(CLOCK_OFFSET_POLL_INTERVAL).await;
+            offset.store(read_clock_offset(&path), Ordering::Relaxed);
         }
     });
     Arc::new(clock)
 }
 
 /// Reads the offset and returns it in microseconds. A missing or unparsable file means no offset.
-fn offset_in(path: &Path) -> i64 {
+fn read_clock_offset(path: &Path) -> i64 {
     let text = std::fs::read_to_string(path).unwrap_or_default();
     let millis: i64 = text.trim().parse().unwrap_or(0);
     millis.saturating_mul(1000)
 }
 
-fn take_folder(
+fn lock_data_dir(
     disk: &Arc<dyn Disk>,
     options: &ServerOptions,
-) -> Result<Box<dyn FolderLock>, ServerError> {
+) -> Result<Box<dyn DirLock>, ServerError> {
     let dir = options.dir.clone();
-    let folder = |source| ServerError::Folder {
+    let folder = |source| ServerError::Dir {
         dir: dir.clone(),
         source,
     };
     disk.create_dir_all(&dir).map_err(folder)?;
-    disk.lock_folder(&dir)
-        .map_err(|source| match source.kind() {
-            io::ErrorKind::WouldBlock => ServerError::FolderInUse { dir: dir.clone() },
-            _ => folder(source),
-        })
+    disk.lock_dir(&dir).map_err(|source| match source.kind() {
+        io::ErrorKind::WouldBlock => ServerError::DirInUse { dir: dir.clone() },
+        _ => folder(source),
+    })
 }
 
 fn raft_options(options: &ServerOptions) -> RaftNodeOptions {
@@ -635,7 +637,7 @@ fn raft_options(options: &ServerOptions) -> RaftNodeOptions {
             .as_ref()
             .unwrap_or(&options.listen)
             .to_string(),
-        http: options.reached_at(&options.http_listen).to_string(),
+        http: options.advertised_address(&options.http_listen).to_string(),
         region: options.region.clone(),
         zone: options.zone.clone(),
         weight: options.weight,
@@ -662,7 +664,7 @@ fn raft_options(options: &ServerOptions) -> RaftNodeOptions {
         (nodes, Vec::new())
     };
     let election = options.election_ms.max(50);
-    let usual = RaftNodeOptions::new(me, &options.cluster, options.dir.clone());
+    let defaults = RaftNodeOptions::new(me, &options.cluster, options.dir.clone());
     RaftNodeOptions {
         region_bytes_per_second: options.region_bytes_per_second,
         range_max_bytes: options.range_max_bytes,
@@ -673,43 +675,43 @@ fn raft_options(options: &ServerOptions) -> RaftNodeOptions {
         election_min_ms: election * 5 / 6,
         election_max_ms: election * 3 / 2,
         phi_max: options.phi_max,
-        kept_entries: options.kept_entries.unwrap_or(usual.kept_entries),
-        purge_entries: options.kept_entries.unwrap_or(usual.purge_entries),
-        flush_entries: options.kept_entries.unwrap_or(usual.flush_entries),
-        ..usual
+        retained_entries: options.kept_entries.unwrap_or(defaults.retained_entries),
+        purge_entries: options.kept_entries.unwrap_or(defaults.purge_entries),
+        flush_entries: options.kept_entries.unwrap_or(defaults.flush_entries),
+        ..defaults
     }
 }
 
-async fn told_to_stop(stdin_watch: bool) -> io::Result<()> {
+async fn wait_for_shutdown(stdin_watch: bool) -> io::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     tokio::select! {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
-        () = stdin_ended(), if stdin_watch => {}
+        () = wait_for_stdin_eof(), if stdin_watch => {}
     }
     Ok(())
 }
 
-async fn stdin_ended() {
+async fn wait_for_stdin_eof() {
     let mut stdin = tokio::io::stdin();
-    let mut nothing = [0; 64];
+    let mut buffer = [0; 64];
     // The parent writes nothing, so end of file or an error means that it is gone.
-    while matches!(stdin.read(&mut nothing).await, Ok(read) if read > 0) {}
+    while matches!(stdin.read(&mut buffer).await, Ok(read) if read > 0) {}
 }
 
 /// Waits until the log, the engine or a replica fails, and returns the error.
-async fn disk_failed(node: &RaftNode) -> ServerError {
+async fn wait_for_disk_failure(node: &RaftNode) -> ServerError {
     let mut log = node.log().on_failure();
     let mut engine = node.engine().on_failure();
     let mut replicas = node.on_failure();
     tokio::select! {
         failed = log.wait_for(Option::is_some) => match failed.as_deref() {
-            Ok(Some(error)) => told_of_disk(error.as_ref()),
+            Ok(Some(error)) => disk_error(error.as_ref()),
             Ok(None) | Err(_) => ServerError::DiskFailed("the log is closed".to_owned()),
         },
         failed = engine.wait_for(Option::is_some) => match failed.as_deref() {
-            Ok(Some(error)) => told_of_disk(error.as_ref()),
+            Ok(Some(error)) => disk_error(error.as_ref()),
             Ok(None) | Err(_) => ServerError::DiskFailed("the engine is closed".to_owned()),
         },
         failed = replicas.wait_for(Option::is_some) => match failed.as_deref() {
@@ -719,8 +721,8 @@ async fn disk_failed(node: &RaftNode) -> ServerError {
     }
 }
 
-fn told_of_disk(error: &(dyn Error + 'static)) -> ServerError {
-    if is_damage(error) {
+fn disk_error(error: &(dyn Error + 'static)) -> ServerError {
+    if is_corruption(error) {
         ServerError::DataLost(chain(error))
     } else {
         ServerError::DiskFailed(chain(error))

@@ -5,7 +5,7 @@ use quorate_eventual::EventualNode;
 use quorate_gateway::{Gateway, GatewayOptions, PeerHandlers};
 use quorate_raft::RaftNode;
 
-use crate::backup::backup_here;
+use crate::backup::backup_locally;
 use crate::links;
 
 /// Creates a node's gateway, registers the handlers of forwarded etcd and backup calls, and starts the task
@@ -13,9 +13,9 @@ use crate::links;
 pub fn start_gateway(node: RaftNode, eventual: EventualNode, options: GatewayOptions) -> Gateway {
     let handlers = PeerHandlers {
         etcd: etcd_for_peer,
-        backup: |gateway, range, call| Box::pin(backup_here(gateway, range, call)),
+        backup: |gateway, range, call| Box::pin(backup_locally(gateway, range, call)),
     };
     let gateway = Gateway::new(node, eventual, options, handlers);
-    tokio::spawn(links::watch(gateway.downgrade()));
+    tokio::spawn(links::run(gateway.downgrade()));
     gateway
 }

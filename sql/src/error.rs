@@ -16,10 +16,10 @@ pub enum SqlError {
     #[error("no such column: {0}")]
     NoColumn(String),
     /// The statement uses an unsupported feature.
-    #[error("{what} is not supported")]
+    #[error("{feature} is not supported")]
     Unsupported {
         /// The unsupported feature.
-        what: String,
+        feature: String,
         /// A suggested alternative.
         hint: &'static str,
     },
@@ -41,9 +41,9 @@ pub enum SqlError {
 }
 
 impl SqlError {
-    pub(crate) fn unsupported(what: impl Into<String>, hint: &'static str) -> Self {
-        let what = what.into();
-        Self::Unsupported { what, hint }
+    pub(crate) fn unsupported(feature: impl Into<String>, hint: &'static str) -> Self {
+        let feature = feature.into();
+        Self::Unsupported { feature, hint }
     }
 
     /// A suggestion for fixing the error, if there is one.

@@ -19,7 +19,7 @@ pub(crate) fn register(database: &Connection) -> rusqlite::Result<()> {
     database.create_scalar_function("to_boolean", 1, PURE, |call| {
         let text = text(call, 0);
         text.map(|text| {
-            parse_boolean(&text).ok_or_else(|| wrong(format!("`{text}` is not a boolean")))
+            parse_boolean(&text).ok_or_else(|| function_error(format!("`{text}` is not a boolean")))
         })
         .transpose()
     })?;
@@ -32,7 +32,7 @@ pub(crate) fn register(database: &Connection) -> rusqlite::Result<()> {
                 Some(hex.unwrap_or_else(|| bytes.to_vec()))
             }
             ValueRef::Integer(_) | ValueRef::Real(_) => {
-                return Err(wrong("cannot cast a number to bytea"));
+                return Err(function_error("cannot cast a number to bytea"));
             }
         })
     })?;
@@ -47,7 +47,9 @@ fn split_part(call: &mut Context<'_>) -> rusqlite::Result<Value> {
         return Ok(Value::Null);
     };
     if number == 0 || separator.is_empty() {
-        return Err(wrong("split_part needs a separator, and counts from 1"));
+        return Err(function_error(
+            "split_part needs a separator, and counts from 1",
+        ));
     }
     let part = quorate_types::query::split_part(whole.as_bytes(), separator.as_bytes(), number);
     Ok(Value::Text(String::from_utf8_lossy(part).into_owned()))
@@ -87,7 +89,7 @@ fn text(call: &Context<'_>, argument: usize) -> Option<String> {
     }
 }
 
-fn wrong(text: impl Into<String>) -> Error {
+fn function_error(text: impl Into<String>) -> Error {
     Error::UserFunctionError(text.into().into())
 }
 
@@ -101,7 +103,7 @@ mod tests {
     fn check(expression: &str, expected: &str) {
         let database = Connection::open_in_memory().unwrap();
         register(&database).unwrap();
-        let sql = Statement::own(&format!("SELECT {expression}"))
+        let sql = Statement::generated(&format!("SELECT {expression}"))
             .sql(&[])
             .unwrap();
         let found = database.query_row(&sql, [], |row| Ok(Cell::from(row.get_ref(0)?).to_string()));
@@ -113,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn operators_and_casts_of_postgres_give_its_results() {
+    fn operators_and_casts_match_postgres() {
         check("'Anna.B' ILIKE 'an_a.%'", "1");
         check("'Annaxb' ILIKE 'an_a.%'", "0");
         check("'host-12' ~ '-[0-9]+$'", "1");

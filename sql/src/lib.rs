@@ -26,6 +26,6 @@ pub use query::limit_memory;
 pub use receipt::{KeyspaceRead, QueryReceipt};
 pub use rows::Rows;
 pub use session::{Outcome, Session};
-pub use settings::MomentParser;
+pub use settings::TimeParser;
 pub use text::{Statement, is_complete, quote_name};
 pub use value::{Cell, Column, Kind, Row};

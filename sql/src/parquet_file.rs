@@ -56,7 +56,7 @@ impl ParquetFile {
     pub fn add(&mut self, rows: Vec<Row>) -> Result<Vec<u8>, SqlError> {
         for (cell, column) in rows.iter().flat_map(|row| row.iter().zip(&self.columns)) {
             self.bytes += cell.size();
-            if !column.kind.holds(cell) {
+            if !column.kind.can_represent(cell) {
                 let (name, kind) = (&column.name, column.kind.name());
                 return Err(SqlError::Invalid(format!(
                     "column {name} has type {kind} in its first rows but not in a later one: use CAST({name} AS text)"
@@ -85,17 +85,17 @@ impl ParquetFile {
 
     fn write_group(&mut self) -> Result<(), ParquetError> {
         let mut group = self.writer.next_row_group()?;
-        for (at, column) in self.columns.iter().enumerate() {
+        for (index, column) in self.columns.iter().enumerate() {
             let mut writer = group.next_column()?.expect("the schema has these columns");
-            let cells = self.rows.iter().map(|row| &row[at]);
+            let cells = self.rows.iter().map(|row| &row[index]);
             match column.kind {
                 Kind::Boolean => {
                     write::<BoolType>(&mut writer, cells, |it| *it != Cell::Integer(0))
                 }
-                Kind::Integer => write::<Int64Type>(&mut writer, cells, whole),
+                Kind::Integer => write::<Int64Type>(&mut writer, cells, integer),
                 Kind::Real => write::<DoubleType>(&mut writer, cells, |cell| match cell {
                     Cell::Real(real) => *real,
-                    other => whole(other) as f64,
+                    other => integer(other) as f64,
                 }),
                 Kind::Text | Kind::Json | Kind::Blob => {
                     write::<ByteArrayType>(&mut writer, cells, |cell| match (cell, column.kind) {
@@ -126,9 +126,9 @@ fn field(column: &Column) -> Result<Arc<Type>, ParquetError> {
     field.with_logical_type(logical).build().map(Arc::new)
 }
 
-fn whole(cell: &Cell) -> i64 {
+fn integer(cell: &Cell) -> i64 {
     match cell {
-        Cell::Integer(whole) => *whole,
+        Cell::Integer(integer) => *integer,
         _ => unreachable!("each cell was checked against its column's type"),
     }
 }

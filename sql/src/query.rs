@@ -10,9 +10,9 @@ use tokio::sync::mpsc;
 
 use crate::error::SqlError;
 use crate::reader::Reader;
-use crate::rows::{Part, Rows, Running};
+use crate::rows::{QueryHandle, QueryMessage, Rows};
 use crate::table::{self, Groups, Plan};
-use crate::text::{Statement, grouping, writes};
+use crate::text::{Statement, grouping, read_only_error};
 use crate::value::{Cell, Column, Kind, Row};
 use crate::{catalog, functions};
 
@@ -31,7 +31,7 @@ const PLAN_MARK: &str = " VIRTUAL TABLE INDEX ";
 
 /// The output to produce for a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Wanted {
+pub(crate) enum QueryOutput {
     Rows,
     /// Only the columns, without running the query.
     Columns,
@@ -45,7 +45,7 @@ pub(crate) struct Query {
     pub(crate) parameters: Vec<Cell>,
     /// The session's view definitions, each starting at the view's name.
     pub(crate) views: Vec<Statement>,
-    pub(crate) wanted: Wanted,
+    pub(crate) output: QueryOutput,
 }
 
 /// Limits SQLite's total memory for all queries of this process, in bytes. A query that needs more fails with
@@ -64,8 +64,8 @@ impl Query {
     pub(crate) async fn start(self, reader: Reader) -> Result<Rows, SqlError> {
         let (sender, parts) = mpsc::channel(1);
         let reader = Arc::new(reader);
-        let running = Running {
-            parts,
+        let running = QueryHandle {
+            messages: parts,
             reader: Arc::clone(&reader),
             has_ended: false,
         };
@@ -75,72 +75,73 @@ impl Query {
                     .blocking_send(Ok(part))
                     .map_err(|_| SqlError::Cancelled)
             };
-            let end = self.run(&reader, &send).map(|()| Part::End);
+            let end = self.run(&reader, &send).map(|()| QueryMessage::End);
             // The receiver may already have been dropped.
-            let _ = sender.blocking_send(end.map_err(|error| reader.failure().unwrap_or(error)));
+            let _ =
+                sender.blocking_send(end.map_err(|error| reader.take_failure().unwrap_or(error)));
         };
         let thread = std::thread::Builder::new().name("query".to_owned());
         let started = thread.stack_size(STACK_BYTES).spawn(work);
         started.map_err(|error| SqlError::Local(format!("cannot start a thread: {error}")))?;
-        Rows::of(running).await
+        Rows::from_query(running).await
     }
 
     fn run(
         &self,
         reader: &Arc<Reader>,
-        send: &dyn Fn(Part) -> Result<(), SqlError>,
+        send: &dyn Fn(QueryMessage) -> Result<(), SqlError>,
     ) -> Result<(), SqlError> {
         let database = self.open(reader)?;
         let prepared = self.statement.sql(&self.parameters);
         let prepared = prepared.and_then(|sql| Ok((database.prepare(&sql)?, sql)));
         let (mut prepared, sql) = match prepared {
-            Err(_) if catalog::asks_for_absent(&self.statement) && !reader.has_failed() => {
+            Err(_) if catalog::uses_unsupported_table(&self.statement) && !reader.has_failed() => {
                 let items = self.statement.items().into_iter();
-                return send(Part::Columns(
+                return send(QueryMessage::Columns(
                     items.map(|it| text_column(&it.name)).collect(),
                 ));
             }
             other => other?,
         };
         if !prepared.readonly() {
-            return Err(writes("a query that writes"));
+            return Err(read_only_error("a query that writes"));
         }
         if prepared.parameter_count() > 0 {
             return Err(SqlError::Invalid(
                 "parameters must be written as $1, $2, …".to_owned(),
             ));
         }
-        let expected = self.expected(&prepared);
-        if self.wanted == Wanted::Columns {
-            return send(Part::Columns(columns(&expected, &[])));
+        let expected_columns = self.expected_columns(&prepared);
+        if self.output == QueryOutput::Columns {
+            return send(QueryMessage::Columns(columns(&expected_columns, &[])));
         }
         let (mut lines, plans) = explain(&database, &sql, reader)?;
-        let mut over_groups = self.over_groups(&database, &plans, reader)?;
-        if self.wanted == Wanted::Plan {
-            if let Some((groups, _)) = &over_groups {
+        let mut pushdown = self.prepare_pushdown(&database, &plans, reader)?;
+        if self.output == QueryOutput::Plan {
+            if let Some((groups, _)) = &pushdown {
                 let (rows, groups) = (plans[0].to_string(), groups.to_string());
                 lines
                     .iter_mut()
                     .for_each(|it| *it = it.replacen(&rows, &groups, 1));
             }
-            send(Part::Columns(vec![text_column("plan")]))?;
+            send(QueryMessage::Columns(vec![text_column("plan")]))?;
             let lines = lines.into_iter().map(|line| vec![Cell::Text(line)]);
-            return send(Part::Batch(lines.collect()));
+            return send(QueryMessage::Batch(lines.collect()));
         }
-        if let Some((_, finish)) = &mut over_groups {
+        if let Some((_, final_query)) = &mut pushdown {
             // All groups are read before the first row is sent, so falling back to rows is safe.
-            let sent = send_rows(finish, &expected, send);
-            match sent.map_err(|error| reader.failure().unwrap_or(error)) {
-                Err(SqlError::NeedsRows) => reader.forget_reads(),
+            let sent = send_rows(final_query, &expected_columns, send);
+            match sent.map_err(|error| reader.take_failure().unwrap_or(error)) {
+                Err(SqlError::NeedsRows) => reader.reset_reads(),
                 sent => return sent,
             }
         }
         reader.choose_snapshot(&plans)?;
-        send_rows(&mut prepared, &expected, send)
+        send_rows(&mut prepared, &expected_columns, send)
     }
 
     /// Prepares the query over the replicas' partial aggregates, if it supports aggregate pushdown.
-    fn over_groups<'a>(
+    fn prepare_pushdown<'a>(
         &self,
         database: &'a Connection,
         plans: &[Arc<Plan>],
@@ -153,15 +154,15 @@ impl Query {
             return Ok(None);
         }
         let schema = reader.schema(keyspace)?;
-        let named = |name: &str| schema.named(name);
+        let named = |name: &str| schema.classify_name(name);
         let grouping = grouping(&self.statement, (keyspace, &named), &self.parameters);
         let groups = grouping.and_then(|it| Groups::new((keyspace, &schema), it, reader));
         let Some(groups) = groups.map(Arc::new) else {
             return Ok(None);
         };
-        let finish = groups.register(database, &self.parameters);
-        let finish = finish.ok().and_then(|sql| database.prepare(&sql).ok());
-        Ok(finish.map(|finish| (groups, finish)))
+        let final_query = groups.register(database, &self.parameters);
+        let final_query = final_query.ok().and_then(|sql| database.prepare(&sql).ok());
+        Ok(final_query.map(|final_query| (groups, final_query)))
     }
 
     fn open(&self, reader: &Arc<Reader>) -> Result<Connection, SqlError> {
@@ -183,18 +184,20 @@ impl Query {
     }
 
     /// The name of each column, and its type if the table or the statement's text determines it.
-    fn expected(&self, prepared: &rusqlite::Statement<'_>) -> Vec<(String, Option<Kind>)> {
+    fn expected_columns(&self, prepared: &rusqlite::Statement<'_>) -> Vec<(String, Option<Kind>)> {
         let mut items = self.statement.items();
         if items.len() != prepared.column_count() {
             items.clear();
         }
-        let column = |(at, column): (usize, rusqlite::Column<'_>)| {
+        let column = |(index, column): (usize, rusqlite::Column<'_>)| {
             let declared = column.decl_type().and_then(Kind::declared);
-            let written = items.get(at).and_then(|item| item.kind);
-            let name = items.get(at).and_then(|item| item.cast_of.as_deref());
+            let inferred = items.get(index).and_then(|item| item.kind);
+            let name = items
+                .get(index)
+                .and_then(|item| item.cast_column.as_deref());
             (
                 name.unwrap_or(column.name()).trim().to_owned(),
-                declared.or(written),
+                declared.or(inferred),
             )
         };
         prepared.columns().enumerate().map(column).collect()
@@ -203,15 +206,15 @@ impl Query {
 
 fn send_rows(
     prepared: &mut rusqlite::Statement<'_>,
-    expected: &[(String, Option<Kind>)],
-    send: &dyn Fn(Part) -> Result<(), SqlError>,
+    expected_columns: &[(String, Option<Kind>)],
+    send: &dyn Fn(QueryMessage) -> Result<(), SqlError>,
 ) -> Result<(), SqlError> {
     let mut rows = prepared.raw_query();
-    let mut batch = next_batch(&mut rows, expected.len())?;
-    send(Part::Columns(columns(expected, &batch)))?;
+    let mut batch = next_batch(&mut rows, expected_columns.len())?;
+    send(QueryMessage::Columns(columns(expected_columns, &batch)))?;
     while !batch.is_empty() {
-        send(Part::Batch(batch))?;
-        batch = next_batch(&mut rows, expected.len())?;
+        send(QueryMessage::Batch(batch))?;
+        batch = next_batch(&mut rows, expected_columns.len())?;
     }
     Ok(())
 }
@@ -223,12 +226,12 @@ fn text_column(name: &str) -> Column {
     }
 }
 
-fn columns(expected: &[(String, Option<Kind>)], first: &[Row]) -> Vec<Column> {
-    let column = |(at, (name, kind)): (usize, &(String, Option<Kind>))| Column {
+fn columns(expected_columns: &[(String, Option<Kind>)], first: &[Row]) -> Vec<Column> {
+    let column = |(index, (name, kind)): (usize, &(String, Option<Kind>))| Column {
         name: name.clone(),
-        kind: Kind::of(*kind, first.iter().map(|row| &row[at])),
+        kind: Kind::infer(*kind, first.iter().map(|row| &row[index])),
     };
-    expected.iter().enumerate().map(column).collect()
+    expected_columns.iter().enumerate().map(column).collect()
 }
 
 fn next_batch(rows: &mut rusqlite::Rows<'_>, width: usize) -> Result<Vec<Row>, SqlError> {
@@ -237,7 +240,7 @@ fn next_batch(rows: &mut rusqlite::Rows<'_>, width: usize) -> Result<Vec<Row>, S
         && bytes < BATCH_MAX_BYTES
         && let Some(row) = rows.next()?
     {
-        let cells = (0..width).map(|at| row.get_ref(at).map(Cell::from));
+        let cells = (0..width).map(|index| row.get_ref(index).map(Cell::from));
         let cells = cells.collect::<Result<Row, _>>()?;
         bytes += cells.iter().map(Cell::size).sum::<usize>();
         batch.push(cells);

@@ -25,21 +25,21 @@ use tokio::task::JoinHandle;
 
 use crate::error::SqlError;
 use crate::receipt::{KeyspaceRead, QueryReceipt};
-use crate::table::{Plan, Schema, Schemas, Span};
+use crate::table::{Plan, Schema, SchemaCache, Span};
 
 /// Rows in a scan's first page, often enough for a `LIMIT`. Later pages grow eightfold.
 const PAGE_FIRST_ROWS: u32 = 128;
 /// Rows in a full page. A node reads a page without yielding, so queued requests wait for it.
 const PAGE_FULL_ROWS: u32 = 1_000;
 /// Maximum size of the rows that one query caches in memory for its joins.
-const KEPT_MAX_BYTES: usize = 64 << 20;
+const CACHE_MAX_BYTES: usize = 64 << 20;
 
 /// Reads for one query.
 pub(crate) struct Reader {
     runtime: Handle,
     client: Client,
     keyspaces: Vec<v1::Keyspace>,
-    schemas: Arc<Schemas>,
+    schemas: Arc<SchemaCache>,
     /// The read options that the query requested.
     read: ReadOptions,
     cancelled: AtomicBool,
@@ -51,7 +51,7 @@ struct State {
     /// All plans offered to SQLite, which refers to them by their index in this list.
     plans: Vec<Arc<Plan>>,
     receipt: QueryReceipt,
-    kept_bytes: usize,
+    cached_bytes: usize,
     /// The error that a virtual table failed with. SQLite propagates only its text.
     failure: Option<SqlError>,
 }
@@ -68,7 +68,7 @@ pub(crate) struct Pages {
     query: Option<QueryOptions>,
     /// Keys of other keyspaces that the snapshot of the first page must cover.
     snapshot_with: Vec<v1::KeyspaceInterval>,
-    coming: Option<JoinHandle<Result<ScanPage, ClientError>>>,
+    pending: Option<JoinHandle<Result<ScanPage, ClientError>>>,
 }
 
 impl Reader {
@@ -76,7 +76,7 @@ impl Reader {
     pub(crate) async fn open(
         client: Client,
         read: ReadOptions,
-        schemas: Arc<Schemas>,
+        schemas: Arc<SchemaCache>,
     ) -> Result<Reader, SqlError> {
         Ok(Reader {
             runtime: Handle::current(),
@@ -113,7 +113,7 @@ impl Reader {
     pub(crate) fn schema(&self, keyspace: &str) -> Result<Arc<Schema>, SqlError> {
         let found = self
             .schemas
-            .of(&self.client, self.keyspace(keyspace), &self.read);
+            .get_or_infer(&self.client, self.keyspace(keyspace), &self.read);
         Ok(self.runtime.block_on(found)?)
     }
 
@@ -137,31 +137,31 @@ impl Reader {
     }
 
     /// Takes the error that a virtual table failed with, if any.
-    pub(crate) fn failure(&self) -> Option<SqlError> {
+    pub(crate) fn take_failure(&self) -> Option<SqlError> {
         self.state.lock().failure.take()
     }
 
     /// Registers a plan and returns its number.
-    pub(crate) fn offer(&self, plan: Plan) -> c_int {
+    pub(crate) fn register_plan(&self, plan: Plan) -> c_int {
         let plans = &mut self.state.lock().plans;
         plans.push(Arc::new(plan));
         c_int::try_from(plans.len() - 1).expect("SQLite bounds its search for a plan")
     }
 
-    /// Looks up a plan by the number that [`Reader::offer`] returned.
+    /// Looks up a plan by the number that [`Reader::register_plan`] returned.
     pub(crate) fn plan(&self, number: c_int) -> Option<Arc<Plan>> {
-        let place = usize::try_from(number).ok()?;
-        self.state.lock().plans.get(place).cloned()
+        let index = usize::try_from(number).ok()?;
+        self.state.lock().plans.get(index).cloned()
     }
 
     /// The remaining budget for cached rows, in bytes.
-    pub(crate) fn room(&self) -> usize {
-        KEPT_MAX_BYTES - self.state.lock().kept_bytes
+    pub(crate) fn cache_capacity(&self) -> usize {
+        CACHE_MAX_BYTES - self.state.lock().cached_bytes
     }
 
-    /// Deducts `bytes` from [`Reader::room`].
-    pub(crate) fn keep(&self, bytes: usize) {
-        self.state.lock().kept_bytes += bytes;
+    /// Deducts `bytes` from [`Reader::cache_capacity`].
+    pub(crate) fn reserve_cache(&self, bytes: usize) {
+        self.state.lock().cached_bytes += bytes;
     }
 
     /// The receipt for the reads so far.
@@ -174,16 +174,18 @@ impl Reader {
         if self.read.at.is_some() || matches!(plans, [plan] if plan.is_fixed()) {
             return Ok(());
         }
-        let mut hulls: BTreeMap<&str, Span> = BTreeMap::new();
+        let mut covering_spans: BTreeMap<&str, Span> = BTreeMap::new();
         for plan in plans.iter().filter(|plan| !plan.span.is_empty()) {
-            let hull = hulls.entry(&plan.keyspace).or_insert(plan.span.clone());
-            *hull = hull.clone().hull(plan.span.clone());
+            let covering = covering_spans
+                .entry(&plan.keyspace)
+                .or_insert(plan.span.clone());
+            *covering = covering.clone().cover(plan.span.clone());
         }
-        hulls.retain(|keyspace, _| self.keeps_history(keyspace));
+        covering_spans.retain(|keyspace, _| self.keeps_history(keyspace));
         let mut intervals = Vec::new();
         let mut probes = Vec::new();
-        for (keyspace, hull) in hulls {
-            let Some(scan) = self.scan_options(keyspace, &hull) else {
+        for (keyspace, covering) in covering_spans {
+            let Some(scan) = self.scan_options(keyspace, &covering) else {
                 continue;
             };
             intervals.push(v1::KeyspaceInterval {
@@ -191,7 +193,7 @@ impl Reader {
                 start: scan.start,
                 end: scan.end,
             });
-            let mut pages = self.pages(keyspace, hull, false, true);
+            let mut pages = self.pages(keyspace, covering, false, true);
             pages.rows = 1;
             probes.push(pages);
         }
@@ -199,7 +201,9 @@ impl Reader {
             return Ok(());
         };
         intervals.pop();
-        probes.iter_mut().try_for_each(|pages| pages.ask(self))?;
+        probes
+            .iter_mut()
+            .try_for_each(|pages| pages.request_page(self))?;
         for mut pages in probes {
             pages.wait(self)?;
         }
@@ -207,7 +211,7 @@ impl Reader {
         if self.state.lock().receipt.reads.iter().all(is_linearizable) {
             last.snapshot_with = intervals;
         }
-        last.ask(self)?;
+        last.request_page(self)?;
         last.wait(self)?;
         let reads = &mut self.state.lock().receipt.reads;
         // The newest revision is the last probe's, unless the cluster predates `snapshot_with`.
@@ -229,20 +233,21 @@ impl Reader {
     ) -> Pages {
         let options = self.keyspace(keyspace).options.as_ref();
         // Without history, log-backed levels serve a scan only if all of it fits in one page.
-        let needs_one = options.is_some_and(|it| it.mode != "eventual" && it.history_ms == Some(0));
+        let needs_single_page =
+            options.is_some_and(|it| it.mode != "eventual" && it.history_ms == Some(0));
         Pages {
             keyspace: keyspace.to_owned(),
             span: Some(span),
             reverse,
             keys_only,
-            rows: if needs_one {
+            rows: if needs_single_page {
                 SCAN_ROWS_MAX as u32
             } else {
                 PAGE_FIRST_ROWS
             },
             query: None,
             snapshot_with: Vec::new(),
-            coming: None,
+            pending: None,
         }
     }
 
@@ -268,7 +273,7 @@ impl Reader {
     pub(crate) fn scan_options(&self, keyspace: &str, span: &Span) -> Option<ScanOptions> {
         let options = self.keyspace(keyspace).options.as_ref();
         let key_max_bytes = options.and_then(|options| options.key_max_bytes);
-        let span = span.shortened(key_max_bytes.map_or(usize::MAX, |bytes| bytes as usize));
+        let span = span.truncate_bounds(key_max_bytes.map_or(usize::MAX, |bytes| bytes as usize));
         (!span.is_empty()).then(|| ScanOptions {
             start: span.start,
             end: span.end.unwrap_or_default(),
@@ -297,34 +302,39 @@ impl Reader {
             _ => error.into(),
         })?;
         let rows = (page.groups.len() as u64, page.keys_with_siblings);
-        self.count(keyspace, (page.at, &page.receipt), rows);
+        self.record_read(keyspace, (page.at, &page.receipt), rows);
         options.scan.page_token = page.next_page_token;
         *next = Some(options).filter(|options| !options.scan.page_token.is_empty());
         Ok(page.groups)
     }
 
     /// Discards the recorded reads so that the query can restart. No row may have been sent yet.
-    pub(crate) fn forget_reads(&self) {
+    pub(crate) fn reset_reads(&self) {
         self.state.lock().receipt = QueryReceipt::default();
     }
 
-    fn count(&self, keyspace: &str, (at, told): (Revision, &Receipt), rows: (u64, u64)) {
+    fn record_read(
+        &self,
+        keyspace: &str,
+        (at, response_receipt): (Revision, &Receipt),
+        rows: (u64, u64),
+    ) {
         let receipt = &mut self.state.lock().receipt;
         if !receipt.reads.iter().any(|read| read.keyspace == keyspace) {
-            let is_eventual = matches!(told.level, Some(Level::Eventual { .. }));
+            let is_eventual = matches!(response_receipt.level, Some(Level::Eventual { .. }));
             // Ranges that were never written report revision 0, which in a request means "latest".
             let revision = at.max(Revision(1));
             let revision = (self.keeps_history(keyspace) && !is_eventual).then_some(revision);
             receipt
                 .reads
-                .push(KeyspaceRead::new(keyspace, revision, told));
+                .push(KeyspaceRead::new(keyspace, revision, response_receipt));
         }
         for read in receipt
             .reads
             .iter_mut()
             .filter(|read| read.keyspace == keyspace)
         {
-            read.count(told, rows);
+            read.record(response_receipt, rows);
         }
     }
 }
@@ -339,21 +349,21 @@ impl Pages {
     /// Returns the next rows, or an empty list at the end of the scan.
     pub(crate) fn next(&mut self, reader: &Reader) -> Result<Vec<Entry>, SqlError> {
         loop {
-            self.ask(reader)?;
-            let (is_first, is_over) = (self.rows == PAGE_FIRST_ROWS, self.coming.is_none());
+            self.request_page(reader)?;
+            let (is_first, is_finished) = (self.rows == PAGE_FIRST_ROWS, self.pending.is_none());
             let rows = self.wait(reader)?;
             self.rows = self.rows.max(PAGE_FULL_ROWS.min(self.rows * 8));
             if !is_first {
-                self.ask(reader)?;
+                self.request_page(reader)?;
             }
-            if is_over || !rows.is_empty() {
+            if is_finished || !rows.is_empty() {
                 return Ok(rows);
             }
         }
     }
 
-    fn ask(&mut self, reader: &Reader) -> Result<(), SqlError> {
-        let (Some(span), None) = (&self.span, &self.coming) else {
+    fn request_page(&mut self, reader: &Reader) -> Result<(), SqlError> {
+        let (Some(span), None) = (&self.span, &self.pending) else {
             return Ok(());
         };
         let Some(mut scan) = reader.scan_options(&self.keyspace, span) else {
@@ -364,7 +374,7 @@ impl Pages {
         let Some(query) = &mut self.query else {
             let others = std::mem::take(&mut self.snapshot_with);
             let page = async move { client.scan_in_snapshot_with(scan, others).await };
-            self.coming = Some(reader.runtime.spawn(page));
+            self.pending = Some(reader.runtime.spawn(page));
             return Ok(());
         };
         if query.scan.page_token.is_empty() {
@@ -372,7 +382,7 @@ impl Pages {
         }
         query.scan.limit = self.rows;
         let query = query.clone();
-        self.coming = Some(reader.runtime.spawn(async move {
+        self.pending = Some(reader.runtime.spawn(async move {
             let page = client.query(query).await?;
             Ok(ScanPage {
                 entries: page.rows.into_iter().map(|(_, entry)| entry).collect(),
@@ -385,21 +395,21 @@ impl Pages {
     }
 
     fn wait(&mut self, reader: &Reader) -> Result<Vec<Entry>, SqlError> {
-        let Some(coming) = self.coming.take() else {
+        let Some(pending) = self.pending.take() else {
             return Ok(Vec::new());
         };
-        let page = match reader.runtime.block_on(coming) {
+        let page = match reader.runtime.block_on(pending) {
             Ok(page) if !reader.is_cancelled() => page?,
             // The task ends early only if its runtime shuts down.
             Ok(_) | Err(_) => return Err(SqlError::Cancelled),
         };
         let with_siblings = page.entries.iter().filter(|entry| entry.siblings > 0);
         let rows = (page.entries.len() as u64, with_siblings.count() as u64);
-        reader.count(&self.keyspace, (page.at, &page.receipt), rows);
+        reader.record_read(&self.keyspace, (page.at, &page.receipt), rows);
         match (&mut self.query, &mut self.span, page.entries.last()) {
             _ if page.next_page_token.is_empty() => self.span = None,
             (Some(query), ..) => query.scan.page_token = page.next_page_token,
-            (None, Some(span), Some(last)) => span.pass(&last.key, self.reverse),
+            (None, Some(span), Some(last)) => span.advance_past(&last.key, self.reverse),
             _ => self.span = None,
         }
         Ok(page.entries)
@@ -408,8 +418,8 @@ impl Pages {
 
 impl Drop for Pages {
     fn drop(&mut self) {
-        if let Some(coming) = &self.coming {
-            coming.abort();
+        if let Some(pending) = &self.pending {
+            pending.abort();
         }
     }
 }

@@ -61,7 +61,7 @@ impl KeyspaceRead {
     }
 
     /// Records one response: its number of rows, and how many of them have siblings.
-    pub(crate) fn count(&mut self, receipt: &Receipt, (rows, with_siblings): (u64, u64)) {
+    pub(crate) fn record(&mut self, receipt: &Receipt, (rows, with_siblings): (u64, u64)) {
         self.rows_with_siblings += with_siblings;
         self.rows += rows;
         self.tentative |= receipt.tentative;

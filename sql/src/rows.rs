@@ -11,7 +11,7 @@ use crate::value::{Column, Kind, Row};
 
 /// A message from the query's thread: the columns, batches of rows, then the end. An error can arrive at any
 /// point instead.
-pub(crate) enum Part {
+pub(crate) enum QueryMessage {
     Columns(Vec<Column>),
     Batch(Vec<Row>),
     End,
@@ -24,31 +24,31 @@ pub struct Rows {
 }
 
 enum Source {
-    Known(Vec<Row>),
-    Query(Running),
+    Static(Vec<Row>),
+    Query(QueryHandle),
 }
 
 /// The caller's handle to a query's thread.
-pub(crate) struct Running {
-    pub(crate) parts: mpsc::Receiver<Result<Part, SqlError>>,
+pub(crate) struct QueryHandle {
+    pub(crate) messages: mpsc::Receiver<Result<QueryMessage, SqlError>>,
     pub(crate) reader: Arc<Reader>,
     pub(crate) has_ended: bool,
 }
 
-impl Running {
-    async fn next(&mut self) -> Result<Part, SqlError> {
+impl QueryHandle {
+    async fn next(&mut self) -> Result<QueryMessage, SqlError> {
         if self.has_ended {
-            return Ok(Part::End);
+            return Ok(QueryMessage::End);
         }
         // A truncated result must not look complete.
-        let broken = || SqlError::Invalid("the query ended before its last row".to_owned());
-        let part = self.parts.recv().await.ok_or_else(broken)??;
-        self.has_ended = matches!(part, Part::End);
-        Ok(part)
+        let truncated = || SqlError::Invalid("the query ended before its last row".to_owned());
+        let message = self.messages.recv().await.ok_or_else(truncated)??;
+        self.has_ended = matches!(message, QueryMessage::End);
+        Ok(message)
     }
 }
 
-impl Drop for Running {
+impl Drop for QueryHandle {
     fn drop(&mut self) {
         self.reader.cancel();
     }
@@ -56,8 +56,8 @@ impl Drop for Running {
 
 impl Rows {
     /// Waits until the query has its first rows.
-    pub(crate) async fn of(mut running: Running) -> Result<Rows, SqlError> {
-        let Part::Columns(columns) = running.next().await? else {
+    pub(crate) async fn from_query(mut running: QueryHandle) -> Result<Rows, SqlError> {
+        let QueryMessage::Columns(columns) = running.next().await? else {
             unreachable!("a query sends its columns first")
         };
         let source = Source::Query(running);
@@ -65,14 +65,14 @@ impl Rows {
     }
 
     /// A result whose rows are already known, so that no query runs.
-    pub(crate) fn known(columns: &[(&str, Kind)], rows: Vec<Row>) -> Rows {
+    pub(crate) fn from_rows(columns: &[(&str, Kind)], rows: Vec<Row>) -> Rows {
         let column = |&(name, kind): &(&str, Kind)| Column {
             name: name.to_owned(),
             kind,
         };
         Rows {
             columns: columns.iter().map(column).collect(),
-            source: Source::Known(rows),
+            source: Source::Static(rows),
         }
     }
 
@@ -88,10 +88,10 @@ impl Rows {
     /// The query failed. The rows returned so far are an incomplete result.
     pub async fn next(&mut self) -> Result<Option<Vec<Row>>, SqlError> {
         Ok(match &mut self.source {
-            Source::Known(rows) => Some(std::mem::take(rows)).filter(|rows| !rows.is_empty()),
+            Source::Static(rows) => Some(std::mem::take(rows)).filter(|rows| !rows.is_empty()),
             Source::Query(running) => match running.next().await? {
-                Part::Batch(rows) => Some(rows),
-                Part::Columns(_) | Part::End => None,
+                QueryMessage::Batch(rows) => Some(rows),
+                QueryMessage::Columns(_) | QueryMessage::End => None,
             },
         })
     }
@@ -99,7 +99,7 @@ impl Rows {
     /// The query's receipt, which is complete after the last row. `None` if no query ran.
     pub fn receipt(&self) -> Option<QueryReceipt> {
         match &self.source {
-            Source::Known(_) => None,
+            Source::Static(_) => None,
             Source::Query(running) => Some(running.reader.receipt()),
         }
     }

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use quorate_client::Client;
 
 use crate::error::SqlError;
-use crate::query::{Query, Wanted};
+use crate::query::{Query, QueryOutput};
 use crate::reader::Reader;
 use crate::receipt::{KeyspaceRead, QueryReceipt};
 use crate::rows::Rows;
-use crate::settings::{MomentParser, Settings};
-use crate::table::Schemas;
+use crate::settings::{Settings, TimeParser};
+use crate::table::SchemaCache;
 use crate::text::{Command, Statement, quote_name};
 use crate::value::{Cell, Column, Kind, Row};
 
@@ -33,7 +33,7 @@ pub struct Session {
     settings: Settings,
     /// Each view's name and its definition, starting at that name.
     views: Vec<(String, Statement)>,
-    schemas: Arc<Schemas>,
+    schemas: Arc<SchemaCache>,
     /// The receipt of the last finished query.
     receipt: QueryReceipt,
 }
@@ -48,10 +48,10 @@ pub enum Outcome {
 
 impl Session {
     /// A session that reads through `client`, each keyspace at its default level.
-    pub fn new(client: Client, parse_moment: MomentParser) -> Self {
+    pub fn new(client: Client, parse_time: TimeParser) -> Self {
         Self {
             client,
-            settings: Settings::new(parse_moment),
+            settings: Settings::new(parse_time),
             views: Vec::new(),
             schemas: Arc::default(),
             receipt: QueryReceipt::default(),
@@ -65,7 +65,7 @@ impl Session {
     /// The setting is unknown or the value is invalid.
     pub fn set_default(&mut self, name: &str, value: &str) -> Result<(), SqlError> {
         self.settings.set(name, Some(value))?;
-        self.settings.keep();
+        self.settings.save_defaults();
         Ok(())
     }
 
@@ -97,7 +97,7 @@ impl Session {
     ) -> Result<Outcome, SqlError> {
         let command = statement.command()?;
         if let Some(rows) = self
-            .rows(statement, &command, parameters, Wanted::Rows)
+            .rows(statement, &command, parameters, QueryOutput::Rows)
             .await?
         {
             return Ok(Outcome::Rows(rows));
@@ -126,7 +126,7 @@ impl Session {
                 self.views.retain(|view| view.0 != name);
                 "DROP VIEW"
             }
-            Command::Nothing(word) => word,
+            Command::NoOp(tag) => tag,
             Command::Query | Command::Explain(_) | Command::Show(_) | Command::Describe(_) => {
                 unreachable!("these commands return rows")
             }
@@ -139,29 +139,29 @@ impl Session {
         statement: &Statement,
         command: &Command,
         parameters: &[Cell],
-        wanted: Wanted,
+        output: QueryOutput,
     ) -> Result<Option<Rows>, SqlError> {
         Ok(Some(match command {
-            Command::Query => self.query(statement, parameters, wanted).await?,
+            Command::Query => self.query(statement, parameters, output).await?,
             Command::Explain(query) if matches!(query.command()?, Command::Query) => {
-                self.query(query, parameters, Wanted::Plan).await?
+                self.query(query, parameters, QueryOutput::Plan).await?
             }
             Command::Explain(_) => {
                 return Err(SqlError::Invalid("EXPLAIN takes a query".to_owned()));
             }
             Command::Show(name) => self.show(name).await?,
             Command::Describe(table) => {
-                self.schemas.forget();
+                self.schemas.clear();
                 let all = self.columns_of(table).await?;
                 let row = |it: &Column| vec![Cell::from(&*it.name), it.kind.name().into()];
                 let rows = all.columns().iter().map(row).collect();
-                Rows::known(&[("column", Kind::Text), ("type", Kind::Text)], rows)
+                Rows::from_rows(&[("column", Kind::Text), ("type", Kind::Text)], rows)
             }
             Command::Set(..)
             | Command::Discard
             | Command::CreateView(..)
             | Command::DropView { .. }
-            | Command::Nothing(_) => return Ok(None),
+            | Command::NoOp(_) => return Ok(None),
         }))
     }
 
@@ -169,7 +169,7 @@ impl Session {
         &self,
         statement: &Statement,
         parameters: &[Cell],
-        wanted: Wanted,
+        output: QueryOutput,
     ) -> Result<Rows, SqlError> {
         let mut settings = self.settings.clone();
         for (name, value) in statement.hints()? {
@@ -179,7 +179,7 @@ impl Session {
             statement: statement.clone(),
             parameters: parameters.to_vec(),
             views: self.views.iter().map(|view| view.1.clone()).collect(),
-            wanted,
+            output,
         };
         let start = async |query: Query| {
             let (client, schemas) = (self.client.clone(), Arc::clone(&self.schemas));
@@ -191,7 +191,7 @@ impl Session {
         match start(query.clone()).await {
             // The field may have been added after this session cached the table's schema.
             Err(SqlError::NoColumn(_)) if had_schemas => {
-                self.schemas.forget();
+                self.schemas.clear();
                 start(query).await
             }
             other => other,
@@ -199,22 +199,22 @@ impl Session {
     }
 
     async fn columns_of(&self, table: &str) -> Result<Rows, SqlError> {
-        let all = Statement::own(&format!("SELECT * FROM {}", quote_name(table)));
-        self.query(&all, &[], Wanted::Columns).await
+        let all = Statement::generated(&format!("SELECT * FROM {}", quote_name(table)));
+        self.query(&all, &[], QueryOutput::Columns).await
     }
 
     /// Creates a view, replacing any with the same name. Fails if the view cannot be queried.
     async fn create_view(&mut self, name: String, view: Statement) -> Result<(), SqlError> {
-        let mut with = self.clone();
-        with.views.retain(|other| other.0 != name);
-        if with.views.len() == VIEWS_MAX {
+        let mut candidate = self.clone();
+        candidate.views.retain(|other| other.0 != name);
+        if candidate.views.len() == VIEWS_MAX {
             return Err(SqlError::Invalid(format!(
                 "a session may have at most {VIEWS_MAX} views"
             )));
         }
-        with.views.push((name.clone(), view));
-        with.columns_of(&name).await?;
-        self.views = with.views;
+        candidate.views.push((name.clone(), view));
+        candidate.columns_of(&name).await?;
+        self.views = candidate.views;
         Ok(())
     }
 
@@ -226,20 +226,20 @@ impl Session {
                 let tables = tables.map(|keyspace| &keyspace.name);
                 let names = tables.chain(self.views.iter().map(|view| &view.0));
                 let rows = names.map(|name| vec![Cell::Text(name.clone())]);
-                Rows::known(&[("table", Kind::Text)], rows.collect())
+                Rows::from_rows(&[("table", Kind::Text)], rows.collect())
             }
             "receipt" | "quorate.receipt" => {
-                let is_one = self.receipt.revision().is_some();
+                let is_one_snapshot = self.receipt.revision().is_some();
                 let rows = self
                     .receipt
                     .reads
                     .iter()
-                    .map(|read| receipt_row(read, is_one));
-                Rows::known(&RECEIPT_COLUMNS, rows.collect())
+                    .map(|read| receipt_row(read, is_one_snapshot));
+                Rows::from_rows(&RECEIPT_COLUMNS, rows.collect())
             }
             _ => {
                 let value = Cell::Text(self.settings.show(name)?);
-                Rows::known(&[(name, Kind::Text)], vec![vec![value]])
+                Rows::from_rows(&[(name, Kind::Text)], vec![vec![value]])
             }
         })
     }

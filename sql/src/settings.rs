@@ -7,15 +7,15 @@ use quorate_client::ReadOptions;
 use quorate_types::{Ladder, Level, Revision};
 
 use crate::error::SqlError;
-use crate::text::one_snapshot;
+use crate::text::isolation_error;
 
 /// Parses a human-readable time into a revision. The caller supplies it, because this crate has no clock.
-pub type MomentParser = fn(&str) -> Result<Revision, String>;
+pub type TimeParser = fn(&str) -> Result<Revision, String>;
 
 /// The Postgres version whose catalog is emulated. Clients choose their queries based on it.
 pub(crate) const SERVER_VERSION: &str = "15.0";
 /// Settings that are accepted but have no effect, with their defaults.
-const WITHOUT_EFFECT: [(&str, &str); 9] = [
+const IGNORED: [(&str, &str); 9] = [
     ("application_name", ""),
     ("bytea_output", "hex"),
     ("client_min_messages", "notice"),
@@ -47,53 +47,53 @@ const FIXED: [(&str, &str); 12] = [
 pub(crate) struct Settings {
     pub(crate) read: ReadOptions,
     /// The session's initial options, which `RESET` restores.
-    first: ReadOptions,
-    parse_moment: MomentParser,
+    defaults: ReadOptions,
+    parse_time: TimeParser,
     others: BTreeMap<String, String>,
 }
 
 impl Settings {
-    pub(crate) fn new(parse_moment: MomentParser) -> Self {
+    pub(crate) fn new(parse_time: TimeParser) -> Self {
         Self {
             read: ReadOptions::default(),
-            first: ReadOptions::default(),
-            parse_moment,
+            defaults: ReadOptions::default(),
+            parse_time,
             others: BTreeMap::new(),
         }
     }
 
     /// Makes the current level and read time the defaults that `RESET` restores.
-    pub(crate) fn keep(&mut self) {
-        self.first = self.read.clone();
+    pub(crate) fn save_defaults(&mut self) {
+        self.defaults = self.read.clone();
     }
 
     pub(crate) fn reset(&mut self) {
-        self.read = self.first.clone();
+        self.read = self.defaults.clone();
         self.others.clear();
     }
 
     /// Changes a setting. `None` restores its default.
     pub(crate) fn set(&mut self, name: &str, value: Option<&str>) -> Result<(), SqlError> {
-        let name = plain(name);
+        let name = normalize_name(name);
         match (name.as_str(), value) {
-            ("level", None) => self.read.ladder.clone_from(&self.first.ladder),
+            ("level", None) => self.read.ladder.clone_from(&self.defaults.ladder),
             ("level", Some(text)) => self.read.ladder = Some(ladder(text)?),
-            ("at", None) => self.read.at = self.first.at,
+            ("at", None) => self.read.at = self.defaults.at,
             ("at", Some(text)) => {
-                let wrong = |problem| SqlError::Invalid(format!("at `{text}`: {problem}"));
+                let invalid = |problem| SqlError::Invalid(format!("at `{text}`: {problem}"));
                 // Revision 0 would mean "latest".
-                let at = (self.parse_moment)(text).map_err(wrong)?;
+                let at = (self.parse_time)(text).map_err(invalid)?;
                 self.read.at = Some(at.max(Revision(1)));
             }
-            (_, None) if find(&WITHOUT_EFFECT, &name).is_some() => drop(self.others.remove(&name)),
-            (_, Some(text)) if find(&WITHOUT_EFFECT, &name).is_some() => {
+            (_, None) if find(&IGNORED, &name).is_some() => drop(self.others.remove(&name)),
+            (_, Some(text)) if find(&IGNORED, &name).is_some() => {
                 self.others.insert(name, text.to_owned());
             }
             _ => {
                 let fixed = find(&FIXED, &name).ok_or_else(|| unknown(&name))?;
                 if value.is_some_and(|text| !text.replace('-', "").eq_ignore_ascii_case(fixed)) {
                     return Err(if name.ends_with("isolation") {
-                        one_snapshot()
+                        isolation_error()
                     } else {
                         SqlError::Invalid(format!("{name} is always {fixed}"))
                     });
@@ -104,13 +104,13 @@ impl Settings {
     }
 
     pub(crate) fn show(&self, name: &str) -> Result<String, SqlError> {
-        let name = plain(name);
+        let name = normalize_name(name);
         Ok(match name.as_str() {
             "level" => (self.read.ladder.as_ref()).map_or("default".to_owned(), Ladder::to_string),
             "at" => (self.read.at).map_or("default".to_owned(), |at| at.0.to_string()),
             _ => {
-                let own = self.others.get(&name).map(String::as_str);
-                let found = own.or(find(&WITHOUT_EFFECT, &name)).or(find(&FIXED, &name));
+                let overridden = self.others.get(&name).map(String::as_str);
+                let found = overridden.or(find(&IGNORED, &name)).or(find(&FIXED, &name));
                 found.ok_or_else(|| unknown(&name))?.to_owned()
             }
         })
@@ -119,7 +119,7 @@ impl Settings {
 
 /// Normalizes a setting's name. The `quorate.` prefix is accepted because Postgres tools forward custom
 /// settings only if their name contains a dot.
-fn plain(name: &str) -> String {
+fn normalize_name(name: &str) -> String {
     match name.to_ascii_lowercase().trim_start_matches("quorate.") {
         "transaction isolation level" => "transaction_isolation".to_owned(),
         "time zone" => "timezone".to_owned(),
@@ -138,10 +138,10 @@ fn unknown(name: &str) -> SqlError {
 }
 
 fn ladder(text: &str) -> Result<Ladder, SqlError> {
-    let wrong = |error: &dyn ToString| SqlError::Invalid(error.to_string());
-    let ladder: Ladder = text.parse().map_err(|error| wrong(&error))?;
+    let invalid = |error: &dyn ToString| SqlError::Invalid(error.to_string());
+    let ladder: Ladder = text.parse().map_err(|error| invalid(&error))?;
     for rung in ladder.rungs() {
-        rung.level.read().map_err(|error| wrong(&error))?;
+        rung.level.read().map_err(|error| invalid(&error))?;
         if rung.level == Level::Session {
             let hint = "SQL is read-only, so a session has no writes to wait for: use linearizable";
             return Err(SqlError::unsupported("level session", hint));

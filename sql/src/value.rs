@@ -96,12 +96,12 @@ impl Kind {
     }
 
     pub(crate) fn declared(declaration: &str) -> Option<Self> {
-        let is_it = |kind: &Self| kind.declaration().eq_ignore_ascii_case(declaration);
-        Self::ALL.into_iter().find(is_it)
+        let is_match = |kind: &Self| kind.declaration().eq_ignore_ascii_case(declaration);
+        Self::ALL.into_iter().find(is_match)
     }
 
     /// Whether a column of this type can represent the cell without loss.
-    pub fn holds(self, cell: &Cell) -> bool {
+    pub fn can_represent(self, cell: &Cell) -> bool {
         match (self, cell) {
             (_, Cell::Null) | (Self::Text, _) => true,
             (Self::Boolean, Cell::Integer(number)) => matches!(number, 0 | 1),
@@ -117,7 +117,7 @@ impl Kind {
     }
 
     /// The expected type if it fits all cells, otherwise the narrowest type that does.
-    pub(crate) fn of<'a>(
+    pub(crate) fn infer<'a>(
         expected: Option<Self>,
         cells: impl Iterator<Item = &'a Cell> + Clone,
     ) -> Self {
@@ -126,7 +126,7 @@ impl Kind {
         }
         let others = [Self::Integer, Self::Real, Self::Blob];
         let mut candidates = expected.into_iter().chain(others);
-        let found = candidates.find(|kind| cells.clone().all(|cell| kind.holds(cell)));
+        let found = candidates.find(|kind| cells.clone().all(|cell| kind.can_represent(cell)));
         found.unwrap_or(Self::Text)
     }
 }
@@ -265,18 +265,21 @@ mod tests {
     }
 
     #[test]
-    fn a_column_gets_a_type_that_changes_no_cell() {
-        let of = |expected, cells: &[Cell]| Kind::of(expected, cells.iter());
-        assert_eq!(of(None, &[Cell::Null]), Kind::Text);
-        assert_eq!(of(None, &[Cell::Null, Cell::Integer(1)]), Kind::Integer);
-        assert_eq!(of(Some(Kind::Boolean), &[Cell::Integer(2)]), Kind::Integer);
-        let mixed = [Cell::Integer(1), Cell::Real(0.5)];
-        assert_eq!(of(Some(Kind::Integer), &mixed), Kind::Real);
+    fn inferred_type_fits_all_cells() {
+        let infer = |expected, cells: &[Cell]| Kind::infer(expected, cells.iter());
+        assert_eq!(infer(None, &[Cell::Null]), Kind::Text);
+        assert_eq!(infer(None, &[Cell::Null, Cell::Integer(1)]), Kind::Integer);
         assert_eq!(
-            of(None, &[Cell::Integer(i64::MAX), Cell::Real(0.5)]),
+            infer(Some(Kind::Boolean), &[Cell::Integer(2)]),
+            Kind::Integer
+        );
+        let mixed = [Cell::Integer(1), Cell::Real(0.5)];
+        assert_eq!(infer(Some(Kind::Integer), &mixed), Kind::Real);
+        assert_eq!(
+            infer(None, &[Cell::Integer(i64::MAX), Cell::Real(0.5)]),
             Kind::Text
         );
-        assert_eq!(of(Some(Kind::Json), &["{".into()]), Kind::Text);
+        assert_eq!(infer(Some(Kind::Json), &["{".into()]), Kind::Text);
     }
 
     #[test]

@@ -8,19 +8,19 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
-use quorate_types::dice::Dice;
+use quorate_types::rng::SeededRng;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::BenchError;
 use super::report::{Recorder, Report};
 use super::target::{Connection, Operation, Target};
-use super::workload::{Draw, Workload, key};
+use super::workload::{RequestGenerator, Workload, key};
 
 /// In-flight requests while preloading keys for a read workload.
 const PRELOAD_DEPTH: usize = 256;
 /// Delay after an error, so that a slot does not spin on fast failures.
-const ERROR_PAUSE: Duration = Duration::from_millis(10);
+const ERROR_BACKOFF: Duration = Duration::from_millis(10);
 
 /// Parameters of a benchmark run.
 #[derive(Clone, Debug)]
@@ -51,7 +51,7 @@ pub struct LoadOptions {
 #[derive(Clone, Copy)]
 struct Window {
     from: Instant,
-    counted_from: Instant,
+    measured_from: Instant,
     until: Instant,
     /// In an open loop, the time between two requests of one slot.
     interval: Option<Duration>,
@@ -67,16 +67,16 @@ pub async fn preload<T: Target>(
     options: &LoadOptions,
     progress: impl Fn(u64),
 ) -> Result<(), BenchError> {
-    let draw = Draw::new(Workload::Put, options.keys, options.value_bytes, 0);
+    let generator = RequestGenerator::new(Workload::Put, options.keys, options.value_bytes, 0);
     let connection = target.connect(0, PRELOAD_DEPTH).await?;
-    let (connection, draw, progress) = (&connection, &draw, &progress);
+    let (connection, generator, progress) = (&connection, &generator, &progress);
     let slots = (0..PRELOAD_DEPTH as u64).map(|slot| async move {
-        let mut random = Dice::new(options.seed ^ slot);
+        let mut random = SeededRng::new(options.seed ^ slot);
         let mut number = slot;
         while number < options.keys {
             let operation = Operation::Put {
                 key: key(number),
-                value: draw.value(&mut random),
+                value: generator.value(&mut random),
             };
             connection.perform(operation).await?;
             progress(1);
@@ -100,7 +100,7 @@ pub async fn run<T: Target>(target: &T, options: &LoadOptions) -> Result<Report,
     for client in 0..options.clients {
         connections.push(target.connect(client, options.depth).await?);
     }
-    let draw = Arc::new(Draw::new(
+    let generator = Arc::new(RequestGenerator::new(
         options.workload,
         options.keys,
         options.value_bytes,
@@ -110,7 +110,7 @@ pub async fn run<T: Target>(target: &T, options: &LoadOptions) -> Result<Report,
     let from = Instant::now();
     let window = Window {
         from,
-        counted_from: from + options.warmup,
+        measured_from: from + options.warmup,
         until: from + options.warmup + options.duration,
         interval: options
             .rate
@@ -118,11 +118,11 @@ pub async fn run<T: Target>(target: &T, options: &LoadOptions) -> Result<Report,
     };
     let mut clients = JoinSet::new();
     for (client, connection) in connections.into_iter().enumerate() {
-        let (draw, depth, seed) = (Arc::clone(&draw), options.depth, options.seed);
+        let (generator, depth, seed) = (Arc::clone(&generator), options.depth, options.seed);
         clients.spawn(async move {
             run_client(
                 &connection,
-                &draw,
+                &generator,
                 window,
                 client * depth,
                 depth,
@@ -136,7 +136,7 @@ pub async fn run<T: Target>(target: &T, options: &LoadOptions) -> Result<Report,
     while let Some(recorder) = clients.join_next().await {
         all.merge(recorder.expect("client tasks neither panic nor get aborted"));
     }
-    let report = all.report(window.counted_from.elapsed());
+    let report = all.report(window.measured_from.elapsed());
     if report.ops == 0 {
         let problem = report.messages.first().map(|(message, _)| message.clone());
         return Err(BenchError::NothingServed {
@@ -150,7 +150,7 @@ pub async fn run<T: Target>(target: &T, options: &LoadOptions) -> Result<Report,
 
 async fn run_client<C: Connection>(
     connection: &C,
-    draw: &Draw,
+    generator: &RequestGenerator,
     window: Window,
     first_slot: usize,
     depth: usize,
@@ -164,8 +164,8 @@ async fn run_client<C: Connection>(
             .interval
             .map(|interval| window.from + interval.mul_f64(slot as f64 / slots as f64));
         // One mixing step decorrelates adjacent seeds.
-        let random = Dice::new(Dice::new(seed.wrapping_add(slot as u64)).any());
-        run_slot(connection, draw, window, due, random, &recorder)
+        let random = SeededRng::new(SeededRng::new(seed.wrapping_add(slot as u64)).next_u64());
+        run_slot(connection, generator, window, due, random, &recorder)
     });
     join_all(running).await;
     recorder.into_inner()
@@ -173,35 +173,35 @@ async fn run_client<C: Connection>(
 
 async fn run_slot<C: Connection>(
     connection: &C,
-    draw: &Draw,
+    generator: &RequestGenerator,
     window: Window,
     mut due: Option<Instant>,
-    mut random: Dice,
+    mut random: SeededRng,
     recorder: &Mutex<Recorder>,
 ) {
     loop {
-        let begin = match due {
+        let started = match due {
             Some(due) => {
                 sleep_until(due).await;
                 due
             }
             None => Instant::now(),
         };
-        if begin >= window.until {
+        if started >= window.until {
             return;
         }
-        let result = connection.perform(draw.operation(&mut random)).await;
+        let result = connection.perform(generator.operation(&mut random)).await;
         let failed = result.is_err();
-        if begin >= window.counted_from {
+        if started >= window.measured_from {
             let mut recorder = recorder.lock();
             match result {
-                Ok(()) => recorder.succeeded(begin.elapsed()),
-                Err(message) => recorder.failed(message),
+                Ok(()) => recorder.record_success(started.elapsed()),
+                Err(message) => recorder.record_failure(message),
             }
         }
         due = due.zip(window.interval).map(|(due, step)| due + step);
         if failed {
-            sleep(ERROR_PAUSE).await;
+            sleep(ERROR_BACKOFF).await;
         }
     }
 }

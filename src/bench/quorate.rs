@@ -62,15 +62,15 @@ impl Target for QuorateTarget {
 }
 
 impl QuorateConnection {
-    async fn ask(&self, operation: Operation) -> Result<bool, ClientError> {
+    async fn execute(&self, operation: Operation) -> Result<bool, ClientError> {
         match operation {
             Operation::Put { key, value } => {
                 let written = self.client.put_with(key, value, self.write.clone());
                 written.await.map(|_| true)
             }
             Operation::Get { key } => {
-                let got = self.client.get_with(key, self.read.clone()).await?;
-                Ok(got.entry.is_some())
+                let response = self.client.get_with(key, self.read.clone()).await?;
+                Ok(response.entry.is_some())
             }
             Operation::Scan { start, rows } => {
                 let options = ScanOptions {
@@ -87,8 +87,8 @@ impl QuorateConnection {
                 let txn = puts.fold(Txn::default(), |txn, (key, value)| {
                     txn.then(client::Operation::put(key, value))
                 });
-                let done = self.client.txn(txn, self.write.clone());
-                done.await.map(|done| done.succeeded)
+                let response = self.client.txn(txn, self.write.clone());
+                response.await.map(|response| response.succeeded)
             }
         }
     }
@@ -96,7 +96,7 @@ impl QuorateConnection {
 
 impl Connection for QuorateConnection {
     async fn perform(&self, operation: Operation) -> Result<(), String> {
-        match self.ask(operation).await {
+        match self.execute(operation).await {
             Ok(true) => Ok(()),
             Ok(false) => Err("key not found (`--load always` writes the keys)".to_owned()),
             Err(error) => Err(error.to_string()),

@@ -34,7 +34,7 @@ impl Default for Recorder {
 
 impl Recorder {
     /// Records a successful request and its latency.
-    pub fn succeeded(&mut self, latency: Duration) {
+    pub fn record_success(&mut self, latency: Duration) {
         let micros = latency.min(LATENCY_MAX).as_micros() as u64;
         self.latency_us
             .record(micros.max(1))
@@ -42,14 +42,14 @@ impl Recorder {
     }
 
     /// Records a failed request.
-    pub fn failed(&mut self, message: String) {
+    pub fn record_failure(&mut self, message: String) {
         self.errors += 1;
-        self.note(message, 1);
+        self.count_message(message, 1);
     }
 
-    fn note(&mut self, message: String, times: u64) {
+    fn count_message(&mut self, message: String, count: u64) {
         if self.messages.len() < ERROR_KINDS_MAX || self.messages.contains_key(&message) {
-            *self.messages.entry(message).or_default() += times;
+            *self.messages.entry(message).or_default() += count;
         }
     }
 
@@ -59,8 +59,8 @@ impl Recorder {
             .add(&other.latency_us)
             .expect("a resizing histogram can add any other of the same precision");
         self.errors += other.errors;
-        for (message, times) in other.messages {
-            self.note(message, times);
+        for (message, count) in other.messages {
+            self.count_message(message, count);
         }
     }
 
@@ -69,7 +69,7 @@ impl Recorder {
         let quantile = |q| self.latency_us.value_at_quantile(q);
         let ops = self.latency_us.len();
         let mut messages: Vec<(String, u64)> = self.messages.into_iter().collect();
-        messages.sort_by_key(|(_, times)| std::cmp::Reverse(*times));
+        messages.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
         Report {
             ops,
             errors: self.errors,
@@ -146,11 +146,11 @@ mod tests {
     fn the_report_has_the_fields_of_the_interface() {
         let mut one = Recorder::default();
         for micros in 1..=1000 {
-            one.succeeded(Duration::from_micros(micros));
+            one.record_success(Duration::from_micros(micros));
         }
         let mut other = Recorder::default();
-        other.failed("no".to_owned());
-        other.failed("no".to_owned());
+        other.record_failure("no".to_owned());
+        other.record_failure("no".to_owned());
         one.merge(other);
         let report = one.report(Duration::from_secs(2));
         assert_eq!(report.messages, [("no".to_owned(), 2)]);
@@ -168,7 +168,7 @@ mod tests {
     fn messages_are_bounded() {
         let mut recorder = Recorder::default();
         for n in 0..1000 {
-            recorder.failed(format!("message {n}"));
+            recorder.record_failure(format!("message {n}"));
         }
         let report = recorder.report(Duration::from_secs(1));
         assert_eq!(

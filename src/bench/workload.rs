@@ -6,7 +6,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use bytes::Bytes;
-use quorate_types::dice::Dice;
+use quorate_types::rng::SeededRng;
 use thiserror::Error;
 
 use super::target::Operation;
@@ -47,7 +47,7 @@ impl FromStr for Workload {
     type Err = WorkloadError;
 
     fn from_str(text: &str) -> Result<Self, WorkloadError> {
-        let refused = || WorkloadError(text.chars().take(80).collect());
+        let invalid = || WorkloadError(text.chars().take(80).collect());
         match text.split_once(':') {
             None if text == "put" => Ok(Self::Put),
             None if text == "get" => Ok(Self::Get),
@@ -57,14 +57,14 @@ impl FromStr for Workload {
                 .ok()
                 .filter(|share| (0.0..=1.0).contains(share))
                 .map(Self::Mixed)
-                .ok_or_else(refused),
+                .ok_or_else(invalid),
             Some(("txn", keys)) => keys
                 .parse()
                 .ok()
                 .filter(|keys| *keys > 0)
                 .map(Self::Txn)
-                .ok_or_else(refused),
-            _ => Err(refused()),
+                .ok_or_else(invalid),
+            _ => Err(invalid()),
         }
     }
 }
@@ -88,7 +88,7 @@ pub fn key(number: u64) -> Bytes {
 
 /// Generates random requests.
 #[derive(Clone, Debug)]
-pub(super) struct Draw {
+pub(super) struct RequestGenerator {
     workload: Workload,
     keys: u64,
     scan_rows: u32,
@@ -96,12 +96,12 @@ pub(super) struct Draw {
     pool: Bytes,
 }
 
-impl Draw {
+impl RequestGenerator {
     pub(super) fn new(workload: Workload, keys: u64, value_bytes: usize, scan_rows: u32) -> Self {
-        let mut random = Dice::new(0);
+        let mut random = SeededRng::new(0);
         let words = (VALUE_POOL_BYTES + value_bytes).div_ceil(8);
         let pool: Vec<u8> = (0..words)
-            .flat_map(|_| random.any().to_le_bytes())
+            .flat_map(|_| random.next_u64().to_le_bytes())
             .collect();
         Self {
             workload,
@@ -112,12 +112,12 @@ impl Draw {
         }
     }
 
-    pub(super) fn value(&self, random: &mut Dice) -> Bytes {
+    pub(super) fn value(&self, random: &mut SeededRng) -> Bytes {
         let start = random.below(VALUE_POOL_BYTES as u64) as usize;
         self.pool.slice(start..start + self.value_bytes)
     }
 
-    pub(super) fn operation(&self, random: &mut Dice) -> Operation {
+    pub(super) fn operation(&self, random: &mut SeededRng) -> Operation {
         let key = key(random.below(self.keys));
         let get = match self.workload {
             Workload::Put => false,
@@ -181,15 +181,17 @@ mod tests {
 
     #[test]
     fn a_mix_has_its_share_of_gets_and_keys_in_bounds() {
-        let draw = Draw::new(Workload::Mixed(0.9), 10, 16, 0);
-        let mut random = Dice::new(7);
-        let drawn: Vec<Operation> = (0..10_000).map(|_| draw.operation(&mut random)).collect();
-        let gets = drawn
+        let generator = RequestGenerator::new(Workload::Mixed(0.9), 10, 16, 0);
+        let mut random = SeededRng::new(7);
+        let operations: Vec<Operation> = (0..10_000)
+            .map(|_| generator.operation(&mut random))
+            .collect();
+        let gets = operations
             .iter()
             .filter(|it| matches!(it, Operation::Get { .. }))
             .count();
         assert!((8_800..=9_200).contains(&gets), "{gets}");
-        for operation in drawn {
+        for operation in operations {
             match operation {
                 Operation::Get { key } => assert!(key < self::key(10)),
                 Operation::Put { key, value } => {
@@ -202,11 +204,14 @@ mod tests {
     }
 
     #[test]
-    fn the_same_seed_draws_the_same() {
-        let draw = Draw::new(Workload::Put, 1000, 8, 0);
-        let (mut one, mut other) = (Dice::new(3), Dice::new(3));
+    fn same_seed_generates_same_requests() {
+        let generator = RequestGenerator::new(Workload::Put, 1000, 8, 0);
+        let (mut one, mut other) = (SeededRng::new(3), SeededRng::new(3));
         for _ in 0..100 {
-            assert_eq!(draw.operation(&mut one), draw.operation(&mut other));
+            assert_eq!(
+                generator.operation(&mut one),
+                generator.operation(&mut other)
+            );
         }
     }
 }

@@ -18,20 +18,20 @@ pub(super) struct ConfirmArgs {
 
 impl ConfirmArgs {
     /// Returns whether to proceed. Prompts on a terminal unless --yes is given.
-    pub(super) fn agreed(&self, output: &Output, question: &str) -> Result<bool, CliError> {
+    pub(super) fn confirm(&self, output: &Output, question: &str) -> Result<bool, CliError> {
         if self.yes || !output.is_terminal() || !io::stdin().is_terminal() {
             return Ok(true);
         }
-        ask(question)
+        prompt(question)
     }
 }
 
 /// Prompts on standard error. Anything other than yes means no.
-fn ask(question: &str) -> Result<bool, CliError> {
+fn prompt(question: &str) -> Result<bool, CliError> {
     let mut terminal = io::stderr().lock();
-    let asked = write!(terminal, "{question} [y/N] ").and_then(|()| terminal.flush());
+    let prompted = write!(terminal, "{question} [y/N] ").and_then(|()| terminal.flush());
     let mut answer = String::new();
-    asked
+    prompted
         .and_then(|()| io::stdin().lock().read_line(&mut answer))
         .map_err(CliError::Output)?;
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))

@@ -10,10 +10,10 @@ use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, set_child_
 use tokio::time::Instant;
 
 /// Interval between checks for remaining processes.
-const LOOK_PAUSE: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum time to wait for processes to exit after SIGKILL. Any that are blocked in disk or network I/O, or
 /// belong to another user, are then left to the OS.
-const KILLED_MAX: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A process, as listed in `/proc`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,28 +31,28 @@ pub(super) fn adopt_orphans() {
 }
 
 /// Reaps exited children and reports each one's exit code, using the shell convention (128 + signal).
-pub(super) fn reap(mut told: impl FnMut(Pid, u8)) {
+pub(super) fn reap(mut on_exit: impl FnMut(Pid, u8)) {
     while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
         let signal = status.terminating_signal().map(|signal| 128 + signal);
         if let Some(code) = status.exit_status().or(signal) {
-            told(pid, u8::try_from(code).unwrap_or(1));
+            on_exit(pid, u8::try_from(code).unwrap_or(1));
         }
     }
 }
 
 /// All live descendants of this process.
 pub(super) fn all() -> Vec<Process> {
-    let folder = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let stats = folder.filter_map(|entry| read(entry.file_name().to_str()?.parse().ok()?));
-    below(getpid().as_raw_pid(), stats.collect())
+    let dir = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let stats = dir.filter_map(|entry| read(entry.file_name().to_str()?.parse().ok()?));
+    descendants_of(getpid().as_raw_pid(), stats.collect())
 }
 
 /// The descendants that are still in this process's session, which excludes daemons.
-pub(super) fn of_this_session() -> Vec<Process> {
+pub(super) fn in_this_session() -> Vec<Process> {
     // Avoids `getsid`, which cannot return 0.
-    let own = read(getpid().as_raw_pid());
+    let current = read(getpid().as_raw_pid());
     let mut found = all();
-    found.retain(|process| own.is_some_and(|own| own.session == process.session));
+    found.retain(|process| current.is_some_and(|current| current.session == process.session));
     found
 }
 
@@ -70,32 +70,32 @@ pub(super) async fn kill_all() {
 }
 
 /// Sends SIGTERM to the processes that the closure returns, then SIGKILL after `grace`.
-pub(super) async fn end(left: impl Fn() -> Vec<Process>, grace: Duration) {
-    let until = Instant::now() + grace;
-    signal(&left(), Signal::TERM);
-    while !left().is_empty() {
-        if Instant::now() >= until {
-            return kill(left).await;
+pub(super) async fn terminate(remaining: impl Fn() -> Vec<Process>, grace: Duration) {
+    let deadline = Instant::now() + grace;
+    signal(&remaining(), Signal::TERM);
+    while !remaining().is_empty() {
+        if Instant::now() >= deadline {
+            return kill(remaining).await;
         }
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         reap(|_, _| ());
     }
 }
 
-async fn kill(left: impl Fn() -> Vec<Process>) {
-    let until = Instant::now() + KILLED_MAX;
+async fn kill(remaining: impl Fn() -> Vec<Process>) {
+    let deadline = Instant::now() + KILL_TIMEOUT;
     loop {
-        let found = left();
-        if found.is_empty() || Instant::now() >= until {
+        let found = remaining();
+        if found.is_empty() || Instant::now() >= deadline {
             return;
         }
         signal(&found, Signal::KILL);
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         reap(|_, _| ());
     }
 }
 
-fn below(root: i32, mut others: Vec<Process>) -> Vec<Process> {
+fn descendants_of(root: i32, mut others: Vec<Process>) -> Vec<Process> {
     let mut found: Vec<Process> = Vec::new();
     let mut parents = vec![root];
     while let Some(parent) = parents.pop() {
@@ -146,14 +146,14 @@ mod tests {
     }
 
     #[test]
-    fn all_that_come_from_one_are_found_and_no_others() {
+    fn finds_exactly_the_descendants() {
         let process = |pid: i32, parent: i32| Process {
             pid: Pid::from_raw(pid).unwrap(),
             parent,
             session: 1,
         };
         let others = vec![process(2, 1), process(9, 8), process(8, 5), process(5, 3)];
-        let mut found: Vec<i32> = below(3, others)
+        let mut found: Vec<i32> = descendants_of(3, others)
             .iter()
             .map(|one| one.pid.as_raw_pid())
             .collect();

@@ -37,10 +37,10 @@ pub enum CliError {
         hint: String,
     },
     /// An operation on a local file or directory failed.
-    #[error("cannot {doing} {}", path.display())]
+    #[error("cannot {operation} {}", path.display())]
     File {
         /// The failed operation, as a verb.
-        doing: &'static str,
+        operation: &'static str,
         /// The affected path.
         path: PathBuf,
         /// The underlying I/O error.
@@ -92,9 +92,9 @@ impl CliError {
     }
 
     /// Creates an error for a failed file or directory operation.
-    pub fn file(doing: &'static str, path: &Path, source: io::Error) -> Self {
+    pub fn file(operation: &'static str, path: &Path, source: io::Error) -> Self {
         Self::File {
-            doing,
+            operation,
             path: path.to_owned(),
             source,
         }
@@ -105,8 +105,8 @@ impl CliError {
         match self {
             Self::Refused { exit, .. } | Self::Reported(exit) => *exit,
             Self::File { source, .. } if source.kind() == io::ErrorKind::NotFound => Exit::NotFound,
-            Self::Certs(error) => exit_of(error),
-            Self::Server(ServerError::Certificates(error)) => exit_of(error),
+            Self::Certs(error) => certs_error_exit(error),
+            Self::Server(ServerError::Certificates(error)) => certs_error_exit(error),
             Self::Client(error) => Exit::from(error),
             Self::Bench(error) => Exit::from(error),
             Self::Dev(error) => Exit::from(error),
@@ -147,7 +147,7 @@ impl CliError {
         }
         let mut text = format!("error: {}\n", chain(self));
         if let Self::Client(error) = self {
-            text.push_str(&fate(error));
+            text.push_str(&describe_effect(error));
         }
         if let Some(hint) = self.hint() {
             text.push_str(&format!("hint: {hint}\n"));
@@ -173,7 +173,7 @@ impl From<SqlError> for CliError {
     }
 }
 
-fn exit_of(error: &CertsError) -> Exit {
+fn certs_error_exit(error: &CertsError) -> Exit {
     match error.problem {
         Problem::Missing | Problem::NoUser { .. } => Exit::NotFound,
         Problem::SeveralUsers { .. } => Exit::Usage,
@@ -182,7 +182,7 @@ fn exit_of(error: &CertsError) -> Exit {
 }
 
 /// Describes the effect and request ID of a failed write.
-fn fate(error: &ClientError) -> String {
+fn describe_effect(error: &ClientError) -> String {
     let id = match (error.handle(), error.request()) {
         (Some(handle), _) => handle.to_string(),
         (None, Some(request)) => request.to_string(),
@@ -301,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_chain_is_one_line_and_says_nothing_twice() {
+    fn error_chain_is_one_line_without_repetition() {
         let source = io::Error::new(io::ErrorKind::PermissionDenied, "permission denied");
         let error = CliError::file("open", Path::new("secret"), source);
         assert_eq!(chain(&error), "cannot open secret: permission denied");
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_that_went_away_is_no_failure() {
+    fn broken_pipe_is_not_a_failure() {
         let error = CliError::Output(io::Error::from(io::ErrorKind::BrokenPipe));
         assert_eq!(error.exit(), Exit::Done);
     }

@@ -57,15 +57,15 @@ impl Exit {
     ///
     /// The effect on the data takes precedence over the reason: a write that may have been applied is never
     /// reported as having had no effect.
-    pub const fn of(effect: Effect, reason: Option<Reason>, code: Code) -> Self {
+    pub const fn from_error(effect: Effect, reason: Option<Reason>, code: Code) -> Self {
         match (effect, reason) {
             (Effect::Unknown | Effect::Applied, _) => Self::Unknown,
-            (Effect::None, Some(reason)) => Self::of_reason(reason),
-            (Effect::None, None) => Self::of_code(code),
+            (Effect::None, Some(reason)) => Self::from_reason(reason),
+            (Effect::None, None) => Self::from_code(code),
         }
     }
 
-    const fn of_reason(reason: Reason) -> Self {
+    const fn from_reason(reason: Reason) -> Self {
         match reason {
             Reason::KeyEmpty
             | Reason::KeyTooLong
@@ -114,7 +114,7 @@ impl Exit {
     }
 
     /// For errors without a reason: those from a gRPC intermediary, or when there was no response.
-    const fn of_code(code: Code) -> Self {
+    const fn from_code(code: Code) -> Self {
         match code {
             Code::Ok => Self::Done,
             Code::InvalidArgument => Self::Usage,
@@ -139,7 +139,7 @@ impl Exit {
 
 impl From<&ClientError> for Exit {
     fn from(error: &ClientError) -> Self {
-        Self::of(error.effect(), error.reason(), error.code())
+        Self::from_error(error.effect(), error.reason(), error.code())
     }
 }
 
@@ -152,7 +152,7 @@ impl From<&TransferError> for Exit {
             TransferError::NotImportable { .. } | TransferError::TargetExists { .. } => Self::Usage,
             TransferError::Stopped { source, .. } => Self::from(source),
             TransferError::File { .. }
-            | TransferError::KeysUnfit { .. }
+            | TransferError::KeysNotExportable { .. }
             | TransferError::Incomplete { .. }
             | TransferError::Interrupted => Self::Failed,
         }
@@ -163,11 +163,11 @@ impl From<&BackupError> for Exit {
     fn from(error: &BackupError) -> Self {
         match error {
             BackupError::Client { source, .. } => Self::from(source),
-            BackupError::Damaged { .. } => Self::DataLoss,
+            BackupError::Corrupt { .. } => Self::DataLoss,
             BackupError::NotFound { .. } => Self::NotFound,
             BackupError::Exists { .. } => Self::Condition,
             BackupError::Refused { .. } => Self::Usage,
-            BackupError::Outside { .. } | BackupError::Raced { .. } => Self::Failed,
+            BackupError::External { .. } | BackupError::ConcurrentWrite { .. } => Self::Failed,
         }
     }
 }
@@ -175,11 +175,11 @@ impl From<&BackupError> for Exit {
 impl From<&DevError> for Exit {
     fn from(error: &DevError) -> Self {
         match error {
-            DevError::NodeCount { .. } | DevError::PortsPastEnd { .. } => Self::Usage,
+            DevError::NodeCount { .. } | DevError::PortsOutOfRange { .. } => Self::Usage,
             DevError::PortInUse { .. }
-            | DevError::FolderInUse { .. }
-            | DevError::NodeRuns { .. }
-            | DevError::OtherNodeCount { .. }
+            | DevError::DirInUse { .. }
+            | DevError::NodeStillRunning { .. }
+            | DevError::NodeCountMismatch { .. }
             | DevError::BadDescription { .. }
             | DevError::File { .. }
             | DevError::Certificates(_)
@@ -210,7 +210,7 @@ mod tests {
     use super::*;
 
     fn check(effect: Effect, reason: Option<Reason>, code: Code, expected: u8) {
-        let exit = Exit::of(effect, reason, code);
+        let exit = Exit::from_error(effect, reason, code);
         assert_eq!(exit.code(), expected, "{effect} {reason:?} {code:?}");
     }
 
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn an_effect_that_may_be_there_outweighs_the_reason() {
+    fn possible_effect_takes_precedence_over_reason() {
         for reason in Reason::ALL {
             check(Effect::Unknown, Some(*reason), Code::Unavailable, 6);
             check(Effect::Applied, Some(*reason), Code::Internal, 6);
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_without_a_reason_go_by_their_code() {
+    fn errors_without_a_reason_map_by_grpc_code() {
         for (code, expected) in [
             (Code::InvalidArgument, 2),
             (Code::NotFound, 3),

@@ -8,7 +8,7 @@ use clap::Args;
 use clap::builder::FalseyValueParser;
 use quorate_client::{Client, ClientOptions, TlsOptions};
 use quorate_server::address::HostPort;
-use quorate_tls::{Credentials, Holder};
+use quorate_tls::{CertificateOwner, Credentials};
 use quorate_types::limits::TIMEOUT_MAX_SECONDS;
 use quorate_types::{parse_duration, validate_keyspace_name};
 
@@ -110,7 +110,7 @@ impl GlobalArgs {
     /// # Errors
     ///
     /// The context does not exist, or the saved contexts cannot be read.
-    pub(super) fn in_context(mut self, may_be_new: bool) -> Result<GlobalArgs, CliError> {
+    pub(super) fn with_saved_context(mut self, may_be_new: bool) -> Result<GlobalArgs, CliError> {
         let is_named = self.context_name.is_some();
         if is_named || (self.endpoints.is_empty() && self.certs_dir.is_none()) {
             let saved = SavedContexts::load()?;
@@ -127,7 +127,7 @@ impl GlobalArgs {
                     // A new login must not use the previous session, which may have expired.
                     found.user = None;
                 }
-                self.take(found);
+                self.apply_saved(found);
             }
         }
         if self.endpoints.is_empty() {
@@ -136,15 +136,15 @@ impl GlobalArgs {
         Ok(self)
     }
 
-    fn take(&mut self, saved: SavedContext) {
-        let is_elsewhere = !self.endpoints.is_empty() && self.endpoints != saved.endpoints;
+    fn apply_saved(&mut self, saved: SavedContext) {
+        let is_other_cluster = !self.endpoints.is_empty() && self.endpoints != saved.endpoints;
         if self.endpoints.is_empty() {
             self.endpoints = saved.endpoints;
         }
         self.certs_dir = self.certs_dir.take().or(saved.certs_dir);
         // A user who logged in with a password may have no certificate.
         match saved.session {
-            Some(session) if !is_elsewhere => self.session = Some(AccessToken(session.secret)),
+            Some(session) if !is_other_cluster => self.session = Some(AccessToken(session.secret)),
             Some(_) => {}
             None => self.user = self.user.take().or(saved.user),
         }
@@ -156,11 +156,11 @@ impl GlobalArgs {
     }
 
     /// The connection settings to save as a context.
-    pub(super) fn to_save(&self) -> Result<SavedContext, CliError> {
+    pub(super) fn to_saved_context(&self) -> Result<SavedContext, CliError> {
         let absolute = |dir: PathBuf| std::path::absolute(&dir).unwrap_or(dir);
         Ok(SavedContext {
             endpoints: self.endpoints.clone(),
-            certs_dir: self.certs_dir_of_client()?.map(absolute),
+            certs_dir: self.client_certs_dir()?.map(absolute),
             user: self.user.clone(),
             session: None,
         })
@@ -184,7 +184,7 @@ impl GlobalArgs {
 
     /// The TLS options; `None` for plaintext.
     fn tls_options(&self) -> Result<Option<TlsOptions>, CliError> {
-        let dir = self.certs_dir_of_client()?;
+        let dir = self.client_certs_dir()?;
         Ok(dir.map(|certs_dir| TlsOptions {
             certs_dir,
             user: self.user.clone(),
@@ -213,16 +213,20 @@ impl GlobalArgs {
 
     /// The TLS credentials; `None` for plaintext.
     pub(super) fn credentials(&self) -> Result<Option<Arc<Credentials>>, CliError> {
-        let holder = self.user.clone().map_or(Holder::AnyUser, Holder::User);
-        let dir = self.certs_dir_of_client()?;
+        let holder = self
+            .user
+            .clone()
+            .map_or(CertificateOwner::AnyUser, CertificateOwner::User);
+        let dir = self.client_certs_dir()?;
         Ok(dir.map(|dir| Credentials::open(&dir, holder)).transpose()?)
     }
 
     /// The client's certificate directory; `None` if no endpoint uses TLS.
-    fn certs_dir_of_client(&self) -> Result<Option<PathBuf>, CliError> {
-        let has = |is_so: fn(&str) -> bool| self.endpoints.iter().any(|it| is_so(it));
-        let may_have_tls = has(|endpoint| !endpoint.starts_with("http://"));
-        if has(|endpoint| endpoint.starts_with("https://"))
+    fn client_certs_dir(&self) -> Result<Option<PathBuf>, CliError> {
+        let any_endpoint =
+            |predicate: fn(&str) -> bool| self.endpoints.iter().any(|endpoint| predicate(endpoint));
+        let may_have_tls = any_endpoint(|endpoint| !endpoint.starts_with("http://"));
+        if any_endpoint(|endpoint| endpoint.starts_with("https://"))
             || (may_have_tls && self.certs_dir.is_some())
         {
             self.certs_dir_or_default().map(Some)

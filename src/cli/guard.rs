@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use super::descendants;
 use super::error::CliError;
 use super::exit::Exit;
-use super::signal::{PassedSignals, asks_to_end, exit_code};
+use super::signal::{ForwardedSignals, exit_code, is_termination};
 
 /// The guard's process name (`argv[0]`).
 pub(super) const NAME: &str = "quorate-guard";
@@ -29,36 +29,36 @@ pub(super) const NAME: &str = "quorate-guard";
 /// Argument that stands for an absent duration.
 const NONE: &str = "-";
 /// The heartbeat byte, sent instead of a signal number.
-pub(super) const ALIVE: u8 = 0;
+pub(super) const HEARTBEAT: u8 = 0;
 /// Terminals, `kill -TERM -GROUP` and service managers signal every process, including the program. All of
 /// those signals arrive within this window.
-const SAME_SIGNAL: Duration = Duration::from_millis(100);
+const SIGNAL_DEDUP_WINDOW: Duration = Duration::from_millis(100);
 /// How long to remember a signal sent to every process. Longer than the command takes to forward it.
-const HEARD_KEPT: Duration = Duration::from_secs(1);
+const SIGNAL_RETENTION: Duration = Duration::from_secs(1);
 
 /// The arguments that `job` passes to its guard.
-pub(super) struct Orders {
+pub(super) struct GuardArgs {
     /// PID of the command that started the guard.
-    pub(super) command: i32,
+    pub(super) parent_pid: i32,
     /// The pipe's file descriptor in that process.
-    pub(super) pipe: i32,
+    pub(super) pipe_fd: i32,
     /// Grace period for the program's leftover processes; `None` leaves them running.
     pub(super) grace: Option<Duration>,
     /// The program is killed after this long without a heartbeat; `None` disables the check.
-    pub(super) silence: Option<Duration>,
+    pub(super) heartbeat_timeout: Option<Duration>,
 }
 
-impl Orders {
+impl GuardArgs {
     /// Encodes the settings as arguments, which precede the program and its arguments.
     pub(super) fn arguments(&self) -> [String; 4] {
         let millis = |time: Option<Duration>| {
             time.map_or_else(|| NONE.to_owned(), |time| time.as_millis().to_string())
         };
         [
-            self.command.to_string(),
-            self.pipe.to_string(),
+            self.parent_pid.to_string(),
+            self.pipe_fd.to_string(),
             millis(self.grace),
-            millis(self.silence),
+            millis(self.heartbeat_timeout),
         ]
     }
 
@@ -69,10 +69,10 @@ impl Orders {
             millis => Some(Some(Duration::from_millis(millis.parse().ok()?))),
         };
         Some(Self {
-            command: next()?.parse().ok()?,
-            pipe: next()?.parse().ok()?,
+            parent_pid: next()?.parse().ok()?,
+            pipe_fd: next()?.parse().ok()?,
             grace: time(next()?)?,
-            silence: time(next()?)?,
+            heartbeat_timeout: time(next()?)?,
         })
     }
 }
@@ -83,9 +83,9 @@ pub(super) fn main() -> Option<ExitCode> {
     if arguments.next()? != NAME {
         return None;
     }
-    let ended = Orders::parse(&mut arguments)
+    let ended = GuardArgs::parse(&mut arguments)
         .ok_or_else(|| CliError::usage(format!("`{NAME}` can only be started by `quorate`"), ""))
-        .and_then(|orders| guard(&orders, arguments.collect()));
+        .and_then(|args| guard(&args, arguments.collect()));
     Some(match ended {
         Ok(code) => code.into(),
         Err(error) => {
@@ -95,22 +95,22 @@ pub(super) fn main() -> Option<ExitCode> {
     })
 }
 
-fn guard(orders: &Orders, command: Vec<OsString>) -> Result<Exit, CliError> {
+fn guard(args: &GuardArgs, command: Vec<OsString>) -> Result<Exit, CliError> {
     let failed = |error| CliError::file("start", NAME.as_ref(), error);
     let runtime = Builder::new_current_thread().enable_all().build();
     runtime.map_err(failed)?.block_on(async {
         // Opening the pipe this way keeps the program from inheriting it.
-        let pipe = format!("/proc/{}/fd/{}", orders.command, orders.pipe);
+        let pipe = format!("/proc/{}/fd/{}", args.parent_pid, args.pipe_fd);
         let pipe = File::open(pipe).and_then(Receiver::from_file);
         let mut guard = Guard {
             pipe: pipe.map_err(failed)?,
-            signals: PassedSignals::listen().map_err(failed)?,
-            heard: Vec::new(),
-            told_to_end: false,
+            signals: ForwardedSignals::listen().map_err(failed)?,
+            received: Vec::new(),
+            stop_requested: false,
         };
-        let code = guard.run(&command, orders.silence).await?;
-        if let Some(grace) = orders.grace {
-            guard.clear(grace).await;
+        let code = guard.run(&command, args.heartbeat_timeout).await?;
+        if let Some(grace) = args.grace {
+            guard.terminate_leftovers(grace).await;
         }
         Ok(code)
     })
@@ -118,10 +118,10 @@ fn guard(orders: &Orders, command: Vec<OsString>) -> Result<Exit, CliError> {
 
 struct Guard {
     pipe: Receiver,
-    signals: PassedSignals,
+    signals: ForwardedSignals,
     /// Signals that the guard received directly, and so were sent to every process.
-    heard: Vec<(Number, Instant)>,
-    told_to_end: bool,
+    received: Vec<(Number, Instant)>,
+    stop_requested: bool,
 }
 
 impl Guard {
@@ -129,68 +129,75 @@ impl Guard {
     async fn run(
         &mut self,
         command: &[OsString],
-        silence: Option<Duration>,
+        heartbeat_timeout: Option<Duration>,
     ) -> Result<Exit, CliError> {
         let (program, arguments) = command
             .split_first()
             .ok_or_else(|| CliError::usage("no COMMAND", ""))?;
         let failed = |error| CliError::file("run", program.as_ref(), error);
         descendants::adopt_orphans();
-        let mut ends = signal(SignalKind::child()).map_err(failed)?;
+        let mut child_exits = signal(SignalKind::child()).map_err(failed)?;
         let child = std::process::Command::new(program).args(arguments).spawn();
         let program = Pid::from_child(&child.map_err(failed)?);
-        let mut alive = Instant::now();
+        let mut last_heartbeat = Instant::now();
         loop {
-            let silent = async {
-                match silence {
-                    Some(silence) => tokio::time::sleep_until(alive + silence).await,
+            let heartbeat_expired = async {
+                match heartbeat_timeout {
+                    Some(heartbeat_timeout) => {
+                        tokio::time::sleep_until(last_heartbeat + heartbeat_timeout).await
+                    }
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
                 // A heartbeat that was sent in time may be read late.
                 biased;
-                _ = ends.recv() => {
+                _ = child_exits.recv() => {
                     let mut ended = None;
                     descendants::reap(|pid, code| if pid == program { ended = Some(code) });
                     if let Some(code) = ended {
                         return Ok(Exit::Command(code));
                     }
                 }
-                order = next(&mut self.pipe) => match order {
-                    Some(Order::Alive) => alive = Instant::now(),
-                    Some(Order::PassOn(number)) => self.pass_on(program, number).await,
+                message = next(&mut self.pipe) => match message {
+                    Some(GuardMessage::Heartbeat) => last_heartbeat = Instant::now(),
+                    Some(GuardMessage::Forward(number)) => self.forward_signal(program, number).await,
                     None => {
                         descendants::kill_all().await;
                         return Ok(exit_code(Number::KILL));
                     }
                 },
-                () = silent => {
+                () = heartbeat_expired => {
                     descendants::kill_all().await;
                     return Ok(exit_code(Number::KILL));
                 }
-                number = self.signals.next() => self.hear(number),
+                number = self.signals.next() => self.record_signal(number),
             }
         }
     }
 
-    fn hear(&mut self, number: Number) {
-        self.told_to_end |= asks_to_end(number);
-        self.heard.push((number, Instant::now()));
+    fn record_signal(&mut self, number: Number) {
+        self.stop_requested |= is_termination(number);
+        self.received.push((number, Instant::now()));
     }
 
     /// Forwards a signal that the command received, unless it was sent to every process.
-    async fn pass_on(&mut self, program: Pid, number: Number) {
-        let until = Instant::now() + SAME_SIGNAL;
-        while let Ok(heard) = tokio::time::timeout_at(until, self.signals.next()).await {
-            self.hear(heard);
+    async fn forward_signal(&mut self, program: Pid, number: Number) {
+        let deadline = Instant::now() + SIGNAL_DEDUP_WINDOW;
+        while let Ok(received) = tokio::time::timeout_at(deadline, self.signals.next()).await {
+            self.record_signal(received);
         }
-        self.told_to_end |= asks_to_end(number);
-        self.heard.retain(|(_, at)| at.elapsed() < HEARD_KEPT);
-        if self.heard.iter().any(|(heard, _)| *heard == number) {
+        self.stop_requested |= is_termination(number);
+        self.received
+            .retain(|(_, at)| at.elapsed() < SIGNAL_RETENTION);
+        if self
+            .received
+            .iter()
+            .any(|(received, _)| *received == number)
+        {
             return;
         }
-        if asks_to_end(number) {
+        if is_termination(number) {
             // Signal all descendants, as a terminal does: a shell handles signals only after its child exits.
             return descendants::signal(&descendants::all(), number);
         }
@@ -200,34 +207,34 @@ impl Guard {
 
     /// Terminates the program's leftover processes. A daemon in its own session keeps running, unless the
     /// program received a termination signal.
-    async fn clear(&mut self, grace: Duration) {
-        let left = if self.told_to_end {
+    async fn terminate_leftovers(&mut self, grace: Duration) {
+        let remaining = if self.stop_requested {
             descendants::all
         } else {
-            descendants::of_this_session
+            descendants::in_this_session
         };
         let killed = async { while next(&mut self.pipe).await.is_some() {} };
         tokio::select! {
-            () = descendants::end(left, grace) => {}
+            () = descendants::terminate(remaining, grace) => {}
             () = killed => descendants::kill_all().await,
         }
     }
 }
 
 /// A message from the command to its guard.
-enum Order {
+enum GuardMessage {
     /// The command is still running.
-    Alive,
+    Heartbeat,
     /// The command received this signal.
-    PassOn(Number),
+    Forward(Number),
 }
 
 /// Reads the next message; `None` if the command has exited or closed the pipe to stop the program.
-async fn next(pipe: &mut Receiver) -> Option<Order> {
+async fn next(pipe: &mut Receiver) -> Option<GuardMessage> {
     let mut byte = [0];
     match pipe.read(&mut byte).await {
-        Ok(1) if byte[0] == ALIVE => Some(Order::Alive),
-        Ok(1) => Number::from_named_raw(byte[0].into()).map(Order::PassOn),
+        Ok(1) if byte[0] == HEARTBEAT => Some(GuardMessage::Heartbeat),
+        Ok(1) => Number::from_named_raw(byte[0].into()).map(GuardMessage::Forward),
         Ok(_) | Err(_) => None,
     }
 }

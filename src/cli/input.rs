@@ -72,8 +72,8 @@ mod tests {
 
     #[test]
     fn a_file_at_the_limit_is_read_and_one_past_it_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("value");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("value");
         std::fs::write(&path, b"12345").unwrap();
         assert_eq!(read_file(&path, 5).unwrap(), b"12345");
         let error = read_file(&path, 4).unwrap_err();

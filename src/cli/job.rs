@@ -18,31 +18,31 @@ use tokio::time::Instant;
 use super::descendants;
 use super::error::CliError;
 use super::exit::Exit;
-use super::guard::{self, Orders};
+use super::guard::{self, GuardArgs};
 
 /// Default grace period before a program is killed.
 pub(super) const KILL_AFTER: &str = "10s";
 /// Maximum time for the guard to kill all processes. After that, this process kills them itself.
-const GUARD_MAX: Duration = Duration::from_secs(5);
+const GUARD_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Supervision options for a program.
 #[derive(Clone, Copy)]
-pub(super) struct Care {
+pub(super) struct JobOptions {
     /// What happens to its leftover processes.
-    pub(super) left: Left,
+    pub(super) leftovers: Leftovers,
     /// Grace period before it is killed.
     pub(super) grace: Duration,
     /// The program is killed if this process stalls for this long; `None` disables the check.
-    pub(super) silence: Option<Duration>,
+    pub(super) heartbeat_timeout: Option<Duration>,
 }
 
 /// What happens to leftover processes when a program exits on its own.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Left {
+pub(super) enum Leftovers {
     /// They are terminated, except for daemons in their own session.
-    Ends,
+    Terminate,
     /// They keep running.
-    Stays,
+    Keep,
 }
 
 /// A running program.
@@ -51,7 +51,7 @@ pub(super) struct Job {
     /// The pipe that the guard reads. Closing it makes the guard kill all processes.
     pipe: Option<(PipeReader, PipeWriter)>,
     grace: Duration,
-    killed_at: Option<Instant>,
+    kill_deadline: Option<Instant>,
 }
 
 impl Job {
@@ -59,41 +59,41 @@ impl Job {
     /// error and exits with the corresponding code.
     pub(super) fn start(
         command: &[OsString],
-        care: Care,
+        options: JobOptions,
         prepare: impl FnOnce(&mut Command),
     ) -> Result<Self, CliError> {
         let failed = |error| CliError::file("start", guard::NAME.as_ref(), error);
-        let ends = care.left == Left::Ends;
-        if ends {
+        let terminates_leftovers = options.leftovers == Leftovers::Terminate;
+        if terminates_leftovers {
             // If the guard is killed, its orphans are reparented to this process.
             descendants::adopt_orphans();
         }
         let (reader, writer) = std::io::pipe().map_err(failed)?;
-        let orders = Orders {
-            command: getpid().as_raw_pid(),
-            pipe: reader.as_raw_fd(),
-            grace: ends.then_some(care.grace),
-            silence: care.silence,
+        let guard_args = GuardArgs {
+            parent_pid: getpid().as_raw_pid(),
+            pipe_fd: reader.as_raw_fd(),
+            grace: terminates_leftovers.then_some(options.grace),
+            heartbeat_timeout: options.heartbeat_timeout,
         };
         // Runs the current binary, even if its file has since been replaced.
         let mut guard = Command::new("/proc/self/exe");
         guard.arg0(guard::NAME);
-        guard.args(orders.arguments()).args(command);
+        guard.args(guard_args.arguments()).args(command);
         prepare(&mut guard);
         Ok(Self {
             guard: guard.spawn().map_err(failed)?,
             pipe: Some((reader, writer)),
-            grace: care.grace,
-            killed_at: None,
+            grace: options.grace,
+            kill_deadline: None,
         })
     }
     /// Waits until the program and its descendants have exited. Returns the program's exit code, or 128 plus
     /// the signal number, as shells do.
-    pub(super) async fn ended(&mut self) -> Result<Exit, CliError> {
+    pub(super) async fn wait(&mut self) -> Result<Exit, CliError> {
         loop {
-            let killed_at = self.killed_at;
+            let kill_deadline = self.kill_deadline;
             let time = async {
-                match killed_at {
+                match kill_deadline {
                     Some(at) => tokio::time::sleep_until(at).await,
                     None => std::future::pending().await,
                 }
@@ -110,7 +110,7 @@ impl Job {
                     return Ok(exit(status));
                 }
                 () = time => {
-                    self.killed_at = None;
+                    self.kill_deadline = None;
                     self.pipe = None;
                 }
             }
@@ -118,18 +118,18 @@ impl Job {
     }
 
     /// Forwards a signal, unless the program also received it from a terminal or service manager.
-    pub(super) fn pass_on(&mut self, signal: Signal) {
+    pub(super) fn forward_signal(&mut self, signal: Signal) {
         if let Ok(byte) = u8::try_from(signal.as_raw()) {
-            self.say(byte);
+            self.send(byte);
         }
     }
 
     /// Sends a heartbeat to show that this process has not stalled.
-    pub(super) fn is_cared_for(&mut self) {
-        self.say(guard::ALIVE);
+    pub(super) fn send_heartbeat(&mut self) {
+        self.send(guard::HEARTBEAT);
     }
 
-    fn say(&mut self, byte: u8) {
+    fn send(&mut self, byte: u8) {
         if let Some((_, writer)) = &mut self.pipe {
             // If the guard has exited, waiting for it detects that.
             let _ = writer.write_all(&[byte]);
@@ -137,14 +137,15 @@ impl Job {
     }
 
     /// Starts the grace period, after which the program is killed.
-    pub(super) fn kill_in_time(&mut self) {
-        self.killed_at.get_or_insert(Instant::now() + self.grace);
+    pub(super) fn kill_after_grace(&mut self) {
+        self.kill_deadline
+            .get_or_insert(Instant::now() + self.grace);
     }
 
     /// Kills the program and its descendants without a grace period.
     pub(super) async fn kill(&mut self) {
         self.pipe = None;
-        if tokio::time::timeout(GUARD_MAX, self.guard.wait())
+        if tokio::time::timeout(GUARD_EXIT_TIMEOUT, self.guard.wait())
             .await
             .is_err()
         {

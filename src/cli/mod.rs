@@ -234,7 +234,7 @@ pub fn main() -> ExitCode {
 }
 
 fn run(cli: Cli) -> Result<(), CliError> {
-    let runtime = LeftBehind(Some(runtime(&cli.command)?));
+    let runtime = DetachedRuntime(Some(runtime(&cli.command)?));
     let entered = runtime
         .0
         .as_ref()
@@ -244,9 +244,9 @@ fn run(cli: Cli) -> Result<(), CliError> {
 
 /// A runtime that shuts down without joining its threads, even after a panic. They may still be blocked on
 /// standard input or disk I/O.
-struct LeftBehind(Option<Runtime>);
+struct DetachedRuntime(Option<Runtime>);
 
-impl Drop for LeftBehind {
+impl Drop for DetachedRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
@@ -257,7 +257,7 @@ impl Drop for LeftBehind {
 /// Builds the server runtime, which runs tasks in wake-up order. By default Tokio runs the most recently
 /// woken task first, which takes each request through the whole code path alone. In FIFO order, waiting
 /// requests pass each stage together, using less CPU time. Requires the flag in `.cargo/config.toml`.
-fn node_threads() -> Builder {
+fn server_runtime_builder() -> Builder {
     #[cfg_attr(not(tokio_unstable), allow(unused_mut))]
     let mut builder = Builder::new_multi_thread();
     #[cfg(tokio_unstable)]
@@ -268,7 +268,7 @@ fn node_threads() -> Builder {
 /// Builds the runtime. Commands that send a single request use one thread, which starts faster.
 fn runtime(command: &Command) -> Result<Runtime, CliError> {
     let mut builder = match command {
-        Command::Server(_) => node_threads(),
+        Command::Server(_) => server_runtime_builder(),
         Command::Bench(_)
         | Command::Import(_)
         | Command::Export(_)
@@ -301,14 +301,14 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         | Command::Simulate(_)
         | Command::Completions(_)
         | Command::Context(_) => cli.global,
-        Command::Login(_) => cli.global.in_context(true)?,
-        _ => cli.global.in_context(false)?,
+        Command::Login(_) => cli.global.with_saved_context(true)?,
+        _ => cli.global.with_saved_context(false)?,
     };
-    let is_for_tables = matches!(
+    let is_tabular_format = matches!(
         global.output().format,
         output::Format::Csv | output::Format::Parquet
     );
-    if is_for_tables && !matches!(cli.command, Command::Sql(_)) {
+    if is_tabular_format && !matches!(cli.command, Command::Sql(_)) {
         return Err(CliError::usage(
             "only `quorate sql` writes CSV and Parquet",
             "use --output text or --output json",
@@ -368,12 +368,12 @@ async fn dispatch(cli: Cli) -> Result<(), CliError> {
         Command::Ring(args) => ring::run(args, global.session()?).await,
         Command::Explain(args) => explain::run(args, global.session()?).await,
         Command::Metrics(args) => {
-            let way = (global.credentials()?, global.access_token()?);
-            metrics::run(args, way, global.session()?).await
+            let auth = (global.credentials()?, global.access_token()?);
+            metrics::run(args, auth, global.session()?).await
         }
         Command::Top(args) => {
-            let way = (global.credentials()?, global.access_token()?);
-            top::run(args, way, global.session()?).await
+            let auth = (global.credentials()?, global.access_token()?);
+            top::run(args, auth, global.session()?).await
         }
         Command::Range(command) => range::run(command, global.session()?).await,
         Command::Node(command) => node::run(command, global.session()?).await,
@@ -398,7 +398,7 @@ mod tests {
     use clap::CommandFactory;
 
     #[test]
-    fn the_command_line_holds_together() {
+    fn clap_definition_is_valid() {
         Cli::command().debug_assert();
     }
 
@@ -666,7 +666,7 @@ mod tests {
     }
 
     #[test]
-    fn a_level_that_is_unknown_says_what_is_allowed() {
+    fn unknown_level_error_lists_valid_levels() {
         let error = parse("quorate get k --level strongest").unwrap_err();
         let text = error.to_string();
         assert!(text.contains("linearizable"), "{text}");

@@ -68,10 +68,15 @@ impl Output {
     pub fn stdout(format: Format, receipt: bool) -> Self {
         let stdout: Stdout = std::io::stdout();
         let terminal = stdout.is_terminal();
-        Self::to(Box::new(stdout), terminal, format, receipt)
+        Self::with_writer(Box::new(stdout), terminal, format, receipt)
     }
 
-    fn to(writer: Box<dyn Write + Send>, terminal: bool, format: Format, receipt: bool) -> Self {
+    fn with_writer(
+        writer: Box<dyn Write + Send>,
+        terminal: bool,
+        format: Format,
+        receipt: bool,
+    ) -> Self {
         Self {
             format,
             receipt,
@@ -119,7 +124,7 @@ impl Output {
     /// # Errors
     ///
     /// As [`Output::line`].
-    pub fn either(&mut self, text: impl Display, object: &Value) -> Result<(), CliError> {
+    pub fn text_or_json(&mut self, text: impl Display, object: &Value) -> Result<(), CliError> {
         if self.is_json() {
             self.json(object)
         } else {
@@ -144,9 +149,9 @@ impl Output {
     }
 
     /// Prints the receipt to standard error, if receipts are enabled and the format is not JSON.
-    pub fn remark_receipt(&self, receipt: &Receipt) {
+    pub fn print_receipt(&self, receipt: &Receipt) {
         if self.receipt && !self.is_json() {
-            self.remark(&json::receipt_line(receipt));
+            self.notice(&json::receipt_line(receipt));
         }
     }
 
@@ -167,19 +172,19 @@ impl Output {
                 "catalog_age_ms": catalog_age_ms,
             }));
         } else if self.receipt {
-            self.remark(&format!(
+            self.notice(&format!(
                 "by node {node}, catalog epoch {catalog_epoch}, {catalog_age_ms} ms old"
             ));
         } else if catalog_age_ms > CATALOG_AGE_MAX_MILLISECONDS {
             let seconds = catalog_age_ms / 1000;
-            self.remark(&format!(
+            self.notice(&format!(
                 "warning: node {node} has not reached a majority for {seconds} s: this may be outdated"
             ));
         }
     }
 
     /// Prints a notice to standard error.
-    pub fn remark(&self, text: &str) {
+    pub fn notice(&self, text: &str) {
         // A failure to write to standard error cannot be reported.
         let _ = writeln!(std::io::stderr().lock(), "{text}");
     }

@@ -23,7 +23,7 @@ const FILE: &str = ".quorate/contexts.json";
 const FILE_MAX_BYTES: u64 = 1 << 20;
 /// Owner-only modes for the file and its directory: a session is as sensitive as a password.
 const FILE_MODE: u32 = 0o600;
-const FOLDER_MODE: u32 = 0o700;
+const DIR_MODE: u32 = 0o700;
 
 /// Connection settings for one cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,11 +101,11 @@ impl SavedContexts {
             let hint = "set it, or use --endpoints and --access-token-file instead";
             CliError::usage("$HOME is not set, so nothing can be saved", hint)
         })?;
-        if let Some(folder) = path.parent() {
-            let mut made = fs::DirBuilder::new();
-            made.recursive(true).mode(FOLDER_MODE);
-            let made = made.create(folder);
-            made.map_err(|error| CliError::file("create", folder, error))?;
+        if let Some(dir) = path.parent() {
+            let mut builder = fs::DirBuilder::new();
+            builder.recursive(true).mode(DIR_MODE);
+            let builder = builder.create(dir);
+            builder.map_err(|error| CliError::file("create", dir, error))?;
         }
         let mut text = serde_json::to_vec_pretty(self).unwrap_or_default();
         text.push(b'\n');
@@ -167,14 +167,14 @@ pub(super) fn run(command: ContextCommand, mut output: Output) -> Result<(), Cli
             saved.current = Some(name.clone());
             saved.save()?;
             let done = format!("switched to context {name}");
-            output.either(done, &json!({"current": name}))?;
+            output.text_or_json(done, &json!({"current": name}))?;
         }
         ContextCommand::Remove { name } => {
             saved.get(&name)?;
             saved.contexts.remove(&name);
             saved.current = saved.current.filter(|current| *current != name);
             saved.save()?;
-            output.either(format!("removed {name}"), &json!({"removed": name}))?;
+            output.text_or_json(format!("removed {name}"), &json!({"removed": name}))?;
         }
     }
     output.flush()
@@ -207,8 +207,8 @@ fn list(saved: &SavedContexts, output: &mut Output) -> Result<(), CliError> {
             session.cloned().unwrap_or_else(|| "-".to_owned()),
         ]
     });
-    let heads = ["", "context", "endpoints", "user", "session until"];
-    output.line(table(&heads, rows))
+    let headers = ["", "context", "endpoints", "user", "session until"];
+    output.line(table(&headers, rows))
 }
 
 #[cfg(test)]
@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_reads_back_as_it_was_written_and_as_people_save_it() {
+    fn file_round_trips_in_all_supported_encodings() {
         let context = SavedContext {
             endpoints: vec!["https://node-1.example:7450".to_owned()],
             user: Some("alice".to_owned()),

@@ -11,7 +11,7 @@ use super::error::CliError;
 use super::exit::Exit;
 
 /// Signals that are forwarded to a child program.
-const PASSED_ON: [Number; 6] = [
+const FORWARDED: [Number; 6] = [
     Number::TERM,
     Number::INT,
     Number::QUIT,
@@ -29,8 +29,8 @@ pub(super) struct StopSignals {
 impl StopSignals {
     pub(super) fn listen() -> Result<Self, CliError> {
         Ok(Self {
-            interrupt: listen(Number::INT).map_err(refused)?,
-            terminate: listen(Number::TERM).map_err(refused)?,
+            interrupt: listen(Number::INT).map_err(listen_error)?,
+            terminate: listen(Number::TERM).map_err(listen_error)?,
         })
     }
 
@@ -45,22 +45,22 @@ impl StopSignals {
 
 /// Listens for signals to forward to a child program. Once it is created, they no longer terminate the
 /// process.
-pub(super) struct PassedSignals(Vec<(Number, Signal)>);
+pub(super) struct ForwardedSignals(Vec<(Number, Signal)>);
 
-impl PassedSignals {
+impl ForwardedSignals {
     /// Starts listening. SIGHUP stays ignored if it already was (`nohup`).
     pub(super) fn listen() -> io::Result<Self> {
         let hangup_is_ignored = is_ignored(Number::HUP);
-        let listened = PASSED_ON
+        let listened = FORWARDED
             .into_iter()
             .filter(|number| *number != Number::HUP || !hangup_is_ignored)
             .map(|number| Ok((number, listen(number)?)));
         listened.collect::<io::Result<_>>().map(Self)
     }
 
-    /// Like [`PassedSignals::listen`], but returns a [`CliError`].
+    /// Like [`ForwardedSignals::listen`], but returns a [`CliError`].
     pub(super) fn for_command() -> Result<Self, CliError> {
-        Self::listen().map_err(refused)
+        Self::listen().map_err(listen_error)
     }
 
     /// Waits for the next signal.
@@ -78,7 +78,7 @@ impl PassedSignals {
 }
 
 /// Whether the signal requests termination.
-pub(super) fn asks_to_end(number: Number) -> bool {
+pub(super) fn is_termination(number: Number) -> bool {
     matches!(number, Number::TERM | Number::INT | Number::QUIT)
 }
 
@@ -91,7 +91,7 @@ fn listen(number: Number) -> io::Result<Signal> {
     signal(SignalKind::from_raw(number.as_raw()))
 }
 
-fn refused(error: io::Error) -> CliError {
+fn listen_error(error: io::Error) -> CliError {
     let message = format!("cannot listen for signals: {error}");
     CliError::refused(Exit::Failed, message, "")
 }

@@ -29,7 +29,7 @@ pub(super) fn parse<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
 /// # Errors
 ///
 /// As [`parse`], or if the value is below the minimum.
-pub(super) fn parse_from<const MIN_BYTES: u64>(text: &str) -> Result<u64, String> {
+pub(super) fn parse_at_least<const MIN_BYTES: u64>(text: &str) -> Result<u64, String> {
     let bytes = Some(parse(text)?).filter(|bytes| *bytes >= MIN_BYTES);
     bytes.ok_or_else(|| {
         format!(
@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn units_are_read_and_what_could_be_misread_is_refused() {
+    fn parses_units_and_rejects_ambiguous_sizes() {
         let sizes = [
             ("0", 0),
             ("7B", 7),
@@ -59,6 +59,6 @@ mod tests {
         for text in ["", "MiB", "1G", "1i", "1.5GB", "-1", "1PB", "20000000TiB"] {
             assert!(parse::<u64>(text).is_err(), "{text}");
         }
-        assert!(parse::<u32>("4GiB").is_err() && parse_from::<1>("0kB").is_err());
+        assert!(parse::<u32>("4GiB").is_err() && parse_at_least::<1>("0kB").is_err());
     }
 }

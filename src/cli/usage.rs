@@ -13,10 +13,10 @@ pub(super) fn with_tip(mut error: clap::Error) -> clap::Error {
 }
 
 fn tip(error: &clap::Error) -> Option<&'static str> {
-    let told = |kind| error.get(kind).map(ToString::to_string);
-    let wrong = told(ContextKind::InvalidArg).or(told(ContextKind::InvalidSubcommand))?;
-    let usage = told(ContextKind::Usage).unwrap_or_default();
-    Some(match (error.kind(), wrong.as_str()) {
+    let context = |kind| error.get(kind).map(ToString::to_string);
+    let invalid = context(ContextKind::InvalidArg).or(context(ContextKind::InvalidSubcommand))?;
+    let usage = context(ContextKind::Usage).unwrap_or_default();
+    Some(match (error.kind(), invalid.as_str()) {
         (ErrorKind::MissingRequiredArgument, "<VALUE>") if usage.contains("<KEY>") => {
             "`-` as the value reads standard input, and `--file FILE` a file"
         }
@@ -43,7 +43,7 @@ mod tests {
     use crate::cli::Cli;
 
     #[test]
-    fn what_etcdctl_takes_is_answered_with_the_way_here() {
+    fn etcdctl_syntax_gets_a_tip() {
         let refusal = |line: &str| {
             let error = with_tip(Cli::try_parse_from(line.split(' ')).unwrap_err());
             assert_eq!(error.exit_code(), 2);

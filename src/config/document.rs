@@ -23,18 +23,18 @@ pub enum BundleError {
     Document(#[from] DocumentError),
     /// The top level is not a map.
     #[error("expected a map at the top level, found {found}")]
-    NoMap {
+    NotAMap {
         /// The kind of node found instead.
         found: &'static str,
     },
     /// Two entries produce the same key.
     #[error("two values for the key {key:?}")]
-    Twice { key: String },
+    DuplicateKey { key: String },
     /// A name that cannot be part of a key.
-    #[error("invalid name under {under:?}: {problem}")]
+    #[error("invalid name under {parent:?}: {problem}")]
     Name {
         /// The path of the enclosing map.
-        under: String,
+        parent: String,
         /// The reason why the name is invalid.
         problem: &'static str,
     },
@@ -71,7 +71,7 @@ pub fn check(text: &str, form: Form) -> Result<(), DocumentError> {
 /// Any [`BundleError`] except [`BundleError::Document`].
 pub fn flatten(document: &Node) -> Result<BTreeMap<String, Bytes>, BundleError> {
     let Node::Map(map) = document else {
-        return Err(BundleError::NoMap {
+        return Err(BundleError::NotAMap {
             found: document.kind(),
         });
     };
@@ -79,11 +79,11 @@ pub fn flatten(document: &Node) -> Result<BTreeMap<String, Bytes>, BundleError> 
     flatten_map(map, "", 0, &mut keys)?;
     // `a` and `a/b` together could be exported neither as a directory nor as a document.
     for key in keys.keys() {
-        let under = format!("{key}/");
-        let mut after = keys.range::<String, _>(&under..);
+        let parent = format!("{key}/");
+        let mut after = keys.range::<String, _>(&parent..);
         if after
             .next()
-            .is_some_and(|(next, _)| next.starts_with(&under))
+            .is_some_and(|(next, _)| next.starts_with(&parent))
         {
             return Err(BundleError::ValueAndMap { key: key.clone() });
         }
@@ -93,7 +93,7 @@ pub fn flatten(document: &Node) -> Result<BTreeMap<String, Bytes>, BundleError> 
 
 fn flatten_map(
     map: &Map,
-    under: &str,
+    parent: &str,
     depth: usize,
     keys: &mut BTreeMap<String, Bytes>,
 ) -> Result<(), BundleError> {
@@ -107,18 +107,21 @@ fn flatten_map(
         };
         if let Some(problem) = problem {
             return Err(BundleError::Name {
-                under: under.to_owned(),
+                parent: parent.to_owned(),
                 problem,
             });
         }
-        let key = format!("{under}{name}");
+        let key = format!("{parent}{name}");
         match value {
             Node::Map(inner) if !inner.is_empty() => {
                 flatten_map(inner, &format!("{key}/"), depth + 1, keys)?;
             }
             value => {
-                if keys.insert(key.clone(), value_of(value)?.into()).is_some() {
-                    return Err(BundleError::Twice { key });
+                if keys
+                    .insert(key.clone(), serialize_value(value)?.into())
+                    .is_some()
+                {
+                    return Err(BundleError::DuplicateKey { key });
                 }
             }
         }
@@ -127,7 +130,7 @@ fn flatten_map(
 }
 
 /// Serializes a node as a key's value.
-fn value_of(node: &Node) -> Result<String, BundleError> {
+fn serialize_value(node: &Node) -> Result<String, BundleError> {
     check_tags(node)?;
     Ok(match node {
         Node::Scalar(scalar) => scalar.text.clone(),
@@ -170,15 +173,15 @@ pub fn nest<'a>(
 ) -> Result<Node, BundleError> {
     let mut values = BTreeMap::new();
     for (key, value) in keys {
-        let no_text = || BundleError::Name {
-            under: key.escape_ascii().to_string(),
+        let not_utf8 = || BundleError::Name {
+            parent: key.escape_ascii().to_string(),
             problem: "the key or its value is not valid UTF-8",
         };
-        let key = std::str::from_utf8(key).map_err(|_| no_text())?;
-        values.insert(key, std::str::from_utf8(value).map_err(|_| no_text())?);
+        let key = std::str::from_utf8(key).map_err(|_| not_utf8())?;
+        values.insert(key, std::str::from_utf8(value).map_err(|_| not_utf8())?);
     }
     let mut document = match source.and_then(Node::as_map) {
-        Some(source) => kept(source, "", &mut values),
+        Some(source) => retain_entries(source, "", &mut values),
         None => Map::new(),
     };
     for (key, text) in values {
@@ -189,7 +192,7 @@ pub fn nest<'a>(
         let mut parts = key.split('/').peekable();
         while let Some(part) = parts.next() {
             if parts.peek().is_none() {
-                if map.insert(part.to_owned(), typed(text)).is_some() {
+                if map.insert(part.to_owned(), infer_type(text)).is_some() {
                     return Err(value_and_map());
                 }
                 break;
@@ -205,47 +208,47 @@ pub fn nest<'a>(
 }
 
 /// Returns the entries of `source` that still have a value, and removes those from `values`.
-fn kept(source: &Map, under: &str, values: &mut BTreeMap<&str, &str>) -> Map {
+fn retain_entries(source: &Map, parent: &str, values: &mut BTreeMap<&str, &str>) -> Map {
     let mut map = Map::new();
     for (name, node) in source {
-        let key = format!("{under}{name}");
-        let left = match node {
+        let key = format!("{parent}{name}");
+        let retained = match node {
             Node::Map(inner) if !inner.is_empty() => {
-                let inner = kept(inner, &format!("{key}/"), values);
+                let inner = retain_entries(inner, &format!("{key}/"), values);
                 (!inner.is_empty()).then_some(Node::Map(inner))
             }
             node => values.remove(key.as_str()).map(|value| {
-                if value_of(node).is_ok_and(|same| same == value) {
+                if serialize_value(node).is_ok_and(|same| same == value) {
                     node.clone()
                 } else {
-                    changed(node, value)
+                    replace_value(node, value)
                 }
             }),
         };
-        if let Some(left) = left {
-            map.insert(name.clone(), left);
+        if let Some(retained) = retained {
+            map.insert(name.clone(), retained);
         }
     }
     map
 }
 
 /// Replaces a node's value. A string stays a string.
-fn changed(node: &Node, value: &str) -> Node {
+fn replace_value(node: &Node, value: &str) -> Node {
     match node {
         Node::Scalar(Scalar {
             kind: Kind::Text, ..
         }) => Node::text(value),
-        Node::Scalar(_) | Node::List(_) | Node::Map(_) | Node::Tagged(_) => typed(value),
+        Node::Scalar(_) | Node::List(_) | Node::Map(_) | Node::Tagged(_) => infer_type(value),
     }
 }
 
 /// Infers a value's type: a number, boolean, list or map if it parses as one, otherwise a string.
-pub fn typed(text: &str) -> Node {
+pub fn infer_type(text: &str) -> Node {
     let parsed = parse(text, Form::Json).ok();
     let same = parsed.filter(|node| match node {
         // `1.10` is a version, not a number.
         Node::Scalar(scalar) => match scalar.kind {
-            Kind::Number => is_usual(text),
+            Kind::Number => is_canonical_number(text),
             Kind::Null | Kind::Truth => scalar.text == text,
             Kind::Text | Kind::Open | Kind::Time => false,
         },
@@ -256,13 +259,15 @@ pub fn typed(text: &str) -> Node {
 }
 
 /// Whether a number is in canonical form.
-fn is_usual(text: &str) -> bool {
-    let is_whole = text.bytes().all(|one| one.is_ascii_digit() || one == b'-');
-    let usual = || {
+fn is_canonical_number(text: &str) -> bool {
+    let is_integer = text
+        .bytes()
+        .all(|byte| byte.is_ascii_digit() || byte == b'-');
+    let round_trips = || {
         let number = serde_json::from_str::<serde_json::Number>(text);
         number.is_ok_and(|number| text == format!("{number}"))
     };
-    text != "-0" && (is_whole || usual())
+    text != "-0" && (is_integer || round_trips())
 }
 
 #[cfg(test)]
@@ -298,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn documents_that_are_no_bundles_are_refused() {
+    fn invalid_bundles_are_rejected() {
         for (text, expected) in [
             ("[1]", "expected a map at the top level, found a list"),
             ("5", "expected a map at the top level, found a number"),
@@ -344,14 +349,14 @@ mod tests {
     }
 
     #[test]
-    fn documents_come_back() {
+    fn documents_round_trip() {
         let text = r#"{"a":{"b":"x","c":[1,{"d":null}]},"e":1.5,"f":"1.10","g":{},"h":[100000000000000000001]}"#;
         let document = parse(text, Form::Json).unwrap();
         assert_eq!(nest(&bundle(text, Form::Json), None).unwrap(), document);
     }
 
     #[test]
-    fn what_came_from_a_document_goes_back_to_its_place() {
+    fn nest_preserves_source_structure() {
         let text =
             r#"{"notes":{"team.example/owner":"ann","port":"5"},"v":1.10,"gone":1,"a/b/c":"x"}"#;
         let source = parse(text, Form::Json).unwrap();

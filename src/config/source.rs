@@ -54,10 +54,10 @@ pub enum SourceError {
     #[error("{}: {problem}", path.display())]
     Refused { path: PathBuf, problem: String },
     /// The bundle is too large for one step.
-    #[error("{}: more than {limit} {what}", path.display())]
+    #[error("{}: more than {limit} {unit}", path.display())]
     TooLarge {
         path: PathBuf,
-        what: &'static str,
+        unit: &'static str,
         /// The limit that was exceeded.
         limit: usize,
     },
@@ -108,7 +108,7 @@ pub fn read_bundle(path: &Path, check: bool) -> Result<Bundle, SourceError> {
     })?;
     let bundle = if metadata.is_dir() {
         Bundle {
-            keys: read_folder(path, check)?,
+            keys: read_dir(path, check)?,
             document: None,
         }
     } else {
@@ -120,8 +120,8 @@ pub fn read_bundle(path: &Path, check: bool) -> Result<Bundle, SourceError> {
             "the bundle is empty, so there is nothing to apply",
         ));
     }
-    let own = RESERVED.as_bytes();
-    if let Some(key) = bundle.keys.keys().find(|key| key.starts_with(own)) {
+    let reserved = RESERVED.as_bytes();
+    if let Some(key) = bundle.keys.keys().find(|key| key.starts_with(reserved)) {
         let key = key.escape_ascii();
         return Err(refused(
             path,
@@ -158,26 +158,24 @@ fn read_document(path: &Path) -> Result<Bundle, SourceError> {
 
 /// Whether an entry is internal to a Kubernetes ConfigMap or Secret mount. The files are in `..data`, a link
 /// to a timestamped directory. Only the named links to those files become keys.
-fn is_mount(entry: &DirEntry) -> bool {
+fn is_mount_internal(entry: &DirEntry) -> bool {
     entry.depth() > 0
         && entry.file_name().as_encoded_bytes().starts_with(b"..")
         && entry.path().with_file_name("..data").is_symlink()
 }
 
-fn read_folder(folder: &Path, check: bool) -> Result<BTreeMap<Bytes, Bytes>, SourceError> {
+fn read_dir(dir: &Path, check: bool) -> Result<BTreeMap<Bytes, Bytes>, SourceError> {
     let file_error = |path: &Path, source| SourceError::File {
         path: path.to_owned(),
         source,
     };
-    let real = folder
-        .canonicalize()
-        .map_err(|error| file_error(folder, error))?;
+    let canonical = dir.canonicalize().map_err(|error| file_error(dir, error))?;
     let mut bundle = BTreeMap::new();
     let mut bytes = 0;
-    let entries = WalkDir::new(folder).sort_by_file_name().into_iter();
-    for entry in entries.filter_entry(|entry| !is_mount(entry)) {
+    let entries = WalkDir::new(dir).sort_by_file_name().into_iter();
+    for entry in entries.filter_entry(|entry| !is_mount_internal(entry)) {
         let entry = entry.map_err(|error| {
-            let path = error.path().unwrap_or(folder).to_owned();
+            let path = error.path().unwrap_or(dir).to_owned();
             file_error(&path, error.into())
         })?;
         if entry.file_type().is_dir() {
@@ -185,7 +183,7 @@ fn read_folder(folder: &Path, check: bool) -> Result<BTreeMap<Bytes, Bytes>, Sou
         }
         let path = entry.path();
         if entry.path_is_symlink() {
-            stays_inside(path, &real)?;
+            check_link_target(path, &canonical)?;
         } else if !entry.file_type().is_file() {
             return Err(refused(
                 path,
@@ -205,10 +203,10 @@ fn read_folder(folder: &Path, check: bool) -> Result<BTreeMap<Bytes, Bytes>, Sou
             })?;
         }
         bytes += value.len();
-        bundle.insert(key_of(folder, path)?, Bytes::from(value));
-        let too_large = |what, limit| SourceError::TooLarge {
-            path: folder.to_owned(),
-            what,
+        bundle.insert(key_of(dir, path)?, Bytes::from(value));
+        let too_large = |unit, limit| SourceError::TooLarge {
+            path: dir.to_owned(),
+            unit,
             limit,
         };
         if bundle.len() > CONFIG_KEYS_MAX {
@@ -223,12 +221,12 @@ fn read_folder(folder: &Path, check: bool) -> Result<BTreeMap<Bytes, Bytes>, Sou
 
 /// Checks that a link points to a file in the same directory tree. A link to the outside could copy any local
 /// secret into the cluster.
-fn stays_inside(link: &Path, folder: &Path) -> Result<(), SourceError> {
+fn check_link_target(link: &Path, dir: &Path) -> Result<(), SourceError> {
     let target = link.canonicalize().map_err(|source| SourceError::File {
         path: link.to_owned(),
         source,
     })?;
-    if !target.starts_with(folder) {
+    if !target.starts_with(dir) {
         let problem = format!("a link out of the directory, to {}", target.display());
         return Err(refused(link, problem));
     }
@@ -241,15 +239,15 @@ fn stays_inside(link: &Path, folder: &Path) -> Result<(), SourceError> {
     Ok(())
 }
 
-fn key_of(folder: &Path, path: &Path) -> Result<Bytes, SourceError> {
-    let relative = path.strip_prefix(folder).unwrap_or(path);
+fn key_of(dir: &Path, path: &Path) -> Result<Bytes, SourceError> {
+    let relative = path.strip_prefix(dir).unwrap_or(path);
     match relative.to_str() {
         Some(key) => Ok(Bytes::copy_from_slice(key.as_bytes())),
         None => {
             let bytes = std::os::unix::ffi::OsStrExt::as_bytes(relative.as_os_str());
             let name = bytes.escape_ascii();
             Err(refused(
-                folder,
+                dir,
                 format!("the name {name} is not valid UTF-8; rename the file"),
             ))
         }
@@ -287,14 +285,14 @@ mod tests {
 
     use super::*;
 
-    fn folder(files: &[(&str, &str)]) -> TempDir {
-        let folder = tempfile::tempdir().unwrap();
+    fn dir(files: &[(&str, &str)]) -> TempDir {
+        let dir = tempfile::tempdir().unwrap();
         for (name, text) in files {
-            let path = folder.path().join(name);
+            let path = dir.path().join(name);
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
         }
-        folder
+        dir
     }
 
     fn check(path: &Path, words: &[&str]) {
@@ -306,43 +304,43 @@ mod tests {
     }
 
     #[test]
-    fn a_folders_files_are_keys_byte_for_byte() {
-        let folder = folder(&[
+    fn a_dirs_files_are_keys_byte_for_byte() {
+        let dir = dir(&[
             ("a", "1\n"),
             ("d/e.yaml", "x: 1\n---\ny: 2\n"),
             (".hidden", ""),
         ]);
-        symlink("a", folder.path().join("same")).unwrap();
-        let bundle = read_bundle(folder.path(), true).unwrap().keys;
+        symlink("a", dir.path().join("same")).unwrap();
+        let bundle = read_bundle(dir.path(), true).unwrap().keys;
         let keys: Vec<_> = bundle.keys().cloned().collect();
         assert_eq!(keys, [".hidden", "a", "d/e.yaml", "same"]);
         assert_eq!(bundle[&Bytes::from("same")], "1\n");
     }
 
     #[test]
-    fn links_out_of_the_folder_are_refused() {
-        let outside = folder(&[("b", "2")]);
-        let folder = folder(&[("a", "1")]);
-        symlink(outside.path().join("b"), folder.path().join("out")).unwrap();
-        check(folder.path(), &["out", "a link out of the directory"]);
+    fn links_out_of_the_dir_are_refused() {
+        let outside = dir(&[("b", "2")]);
+        let dir = dir(&[("a", "1")]);
+        symlink(outside.path().join("b"), dir.path().join("out")).unwrap();
+        check(dir.path(), &["out", "a link out of the directory"]);
     }
 
     #[test]
-    fn a_link_to_nothing_and_one_to_a_folder_are_refused() {
-        let one = folder(&[("d/a", "1")]);
+    fn dangling_and_directory_links_are_rejected() {
+        let one = dir(&[("d/a", "1")]);
         symlink("d", one.path().join("e")).unwrap();
         check(one.path(), &["a link to a directory"]);
-        let two = folder(&[("a", "1")]);
+        let two = dir(&[("a", "1")]);
         symlink("gone", two.path().join("e")).unwrap();
         check(two.path(), &["cannot read", "/e"]);
     }
 
     #[test]
-    fn a_mounted_config_map_has_its_names_alone() {
-        let folder = folder(&[("..2026_01_02/port", "8080"), ("sub/..x", "1")]);
-        symlink("..2026_01_02", folder.path().join("..data")).unwrap();
-        symlink("..data/port", folder.path().join("port")).unwrap();
-        let bundle = read_bundle(folder.path(), true).unwrap().keys;
+    fn config_map_internals_are_skipped() {
+        let dir = dir(&[("..2026_01_02/port", "8080"), ("sub/..x", "1")]);
+        symlink("..2026_01_02", dir.path().join("..data")).unwrap();
+        symlink("..data/port", dir.path().join("port")).unwrap();
+        let bundle = read_bundle(dir.path(), true).unwrap().keys;
         let keys: Vec<_> = bundle.keys().cloned().collect();
         assert_eq!(keys, ["port", "sub/..x"]);
         assert_eq!(bundle[&Bytes::from("port")], "8080");
@@ -350,45 +348,45 @@ mod tests {
 
     #[test]
     fn documents_are_read_as_editors_save_them() {
-        let folder = folder(&[
+        let dir = dir(&[
             ("a.YAML", "\u{feff}a: 1\r\nb: x\r\n"),
             ("a.json", "\u{feff}{\"a\":1}"),
         ]);
-        let keys = |name: &str| read_bundle(&folder.path().join(name), true).unwrap().keys;
+        let keys = |name: &str| read_bundle(&dir.path().join(name), true).unwrap().keys;
         assert_eq!(keys("a.YAML")[&Bytes::from("b")], "x");
         assert_eq!(keys("a.json")[&Bytes::from("a")], "1");
         let utf_16: Vec<u8> = "\u{feff}a = 1\n"
             .encode_utf16()
             .flat_map(u16::to_le_bytes)
             .collect();
-        std::fs::write(folder.path().join("a.toml"), utf_16).unwrap();
+        std::fs::write(dir.path().join("a.toml"), utf_16).unwrap();
         assert_eq!(keys("a.toml")[&Bytes::from("a")], "1");
-        std::fs::write(folder.path().join("b.yaml"), b"a: caf\xe9\n").unwrap();
+        std::fs::write(dir.path().join("b.yaml"), b"a: caf\xe9\n").unwrap();
         check(
-            &folder.path().join("b.yaml"),
+            &dir.path().join("b.yaml"),
             &["line 1, column 7", "Windows-1252"],
         );
     }
 
     #[test]
-    fn names_that_are_no_text_are_refused() {
-        let folder = folder(&[("a", "1")]);
-        std::fs::write(folder.path().join(OsStr::from_bytes(b"caf\xe9")), "").unwrap();
-        check(folder.path(), &["caf\\xe9", "UTF-8"]);
+    fn non_utf8_names_are_rejected() {
+        let dir = dir(&[("a", "1")]);
+        std::fs::write(dir.path().join(OsStr::from_bytes(b"caf\xe9")), "").unwrap();
+        check(dir.path(), &["caf\\xe9", "UTF-8"]);
     }
 
     #[test]
     fn invalid_documents_are_named_by_line_and_column() {
-        let folder = folder(&[("d/bad.yaml", "a: 1\nb: [\n"), ("c.yaml", "a: 1\n b: 2\n")]);
-        check(folder.path(), &["c.yaml", "line 2, column"]);
-        check(&folder.path().join("d/bad.yaml"), &["bad.yaml", "line "]);
-        assert_eq!(read_bundle(folder.path(), false).unwrap().keys.len(), 2);
+        let dir = dir(&[("d/bad.yaml", "a: 1\nb: [\n"), ("c.yaml", "a: 1\n b: 2\n")]);
+        check(dir.path(), &["c.yaml", "line 2, column"]);
+        check(&dir.path().join("d/bad.yaml"), &["bad.yaml", "line "]);
+        assert_eq!(read_bundle(dir.path(), false).unwrap().keys.len(), 2);
     }
 
     #[test]
-    fn nothing_is_no_bundle() {
-        check(folder(&[]).path(), &["empty"]);
-        let one = folder(&[("a.json", "{}"), ("b.txt", "x"), (".quorate/x", "")]);
+    fn empty_or_unsupported_sources_are_rejected() {
+        check(dir(&[]).path(), &["empty"]);
+        let one = dir(&[("a.json", "{}"), ("b.txt", "x"), (".quorate/x", "")]);
         check(&one.path().join("a.json"), &["empty"]);
         check(&one.path().join("b.txt"), &["neither"]);
         check(&one.path().join("none"), &["cannot read"]);

@@ -19,11 +19,11 @@ const FUEL: u64 = 100_000_000;
 
 /// An error rendering a template.
 #[derive(Debug, Error)]
-#[error("{name}, line {line}: {problem}")]
+#[error("{name}, line {line}: {describe_error}")]
 pub struct TemplateError {
     name: String,
     line: usize,
-    problem: String,
+    describe_error: String,
 }
 
 /// Renders a template. It can use `get(key)`, `get(key, default)`, the filter `fromjson`, and `keys(prefix)`,
@@ -46,15 +46,17 @@ pub fn render(
     environment.set_auto_escape_callback(|_| minijinja::AutoEscape::None);
     environment.set_fuel(Some(FUEL));
     let values = Arc::new(values);
-    let of_get = Arc::clone(&values);
+    let get_values = Arc::clone(&values);
     environment.add_function("get", move |key: String, default: Option<Value>| {
-        get(&of_get, &key, default)
+        get(&get_values, &key, default)
     });
     environment.add_function("keys", move |prefix: String| keys(&values, &prefix));
-    let written = Arc::new(Written::default());
-    let of_filter = Arc::clone(&written);
-    environment.add_filter("fromjson", move |text: String| from_json(&text, &of_filter));
-    environment.set_formatter(move |out, state, value| match written.text(value) {
+    let spellings = Arc::new(FloatSpellings::default());
+    let filter_spellings = Arc::clone(&spellings);
+    environment.add_filter("fromjson", move |text: String| {
+        from_json(&text, &filter_spellings)
+    });
+    environment.set_formatter(move |out, state, value| match spellings.text(value) {
         Some(text) => out.write_str(&text).map_err(Error::from),
         None => escape_formatter(out, state, value),
     });
@@ -63,12 +65,12 @@ pub fn render(
         .map_err(|error| TemplateError {
             name: name.to_owned(),
             line: error.line().unwrap_or(1),
-            problem: problem(&error),
+            describe_error: describe_error(&error),
         })
 }
 
 /// Formats an error and its causes, without the location, which is reported separately.
-fn problem(error: &Error) -> String {
+fn describe_error(error: &Error) -> String {
     let mut text = match error.detail() {
         Some(detail) => detail.to_owned(),
         None => error.kind().to_string(),
@@ -116,30 +118,30 @@ fn keys(values: &BTreeMap<Bytes, Bytes>, prefix: &str) -> Result<Vec<Value>, Err
         .collect()
 }
 
-fn from_json(text: &str, written: &Written) -> Result<Value, Error> {
-    let no_json = |error| {
+fn from_json(text: &str, spellings: &FloatSpellings) -> Result<Value, Error> {
+    let invalid_json = |error| {
         Error::new(
             ErrorKind::InvalidOperation,
             format!("invalid JSON: {error}"),
         )
     };
-    let document = parse(text, Form::Json).map_err(no_json)?;
-    Ok(value_of(&document, written))
+    let document = parse(text, Form::Json).map_err(invalid_json)?;
+    Ok(value_of(&document, spellings))
 }
 
-fn value_of(node: &Node, written: &Written) -> Value {
+fn value_of(node: &Node, spellings: &FloatSpellings) -> Value {
     match node {
-        Node::List(list) => list.iter().map(|one| value_of(one, written)).collect(),
+        Node::List(list) => list.iter().map(|item| value_of(item, spellings)).collect(),
         Node::Map(map) => {
             let entries = map.iter();
-            let entries = entries.map(|(name, one)| (name.clone(), value_of(one, written)));
+            let entries = entries.map(|(name, item)| (name.clone(), value_of(item, spellings)));
             Value::from_pairs(entries)
         }
-        Node::Tagged(tagged) => value_of(&tagged.node, written),
+        Node::Tagged(tagged) => value_of(&tagged.node, spellings),
         Node::Scalar(scalar) => match scalar.kind {
             Kind::Null => Value::from(()),
             Kind::Truth => Value::from(scalar.text == "true"),
-            Kind::Number => written.number(&scalar.text),
+            Kind::Number => spellings.number(&scalar.text),
             Kind::Text | Kind::Open | Kind::Time => Value::from(scalar.text.as_str()),
         },
     }
@@ -148,33 +150,33 @@ fn value_of(node: &Node, written: &Written) -> Value {
 /// The original text of the floats that a template has parsed, so that `1.20` supports arithmetic but prints
 /// as written. Keyed by bit pattern; `None` if the same number had two spellings.
 #[derive(Debug, Default)]
-struct Written(Mutex<HashMap<u64, Option<String>>>);
+struct FloatSpellings(Mutex<HashMap<u64, Option<String>>>);
 
-impl Written {
+impl FloatSpellings {
     fn number(&self, text: &str) -> Value {
         if text != "-0" {
             let small = text.parse::<i64>().map(Value::from);
-            let whole = small.or_else(|_| text.parse::<i128>().map(Value::from));
-            if let Ok(whole) = whole.or_else(|_| text.parse::<u128>().map(Value::from)) {
-                return whole;
+            let integer = small.or_else(|_| text.parse::<i128>().map(Value::from));
+            if let Ok(integer) = integer.or_else(|_| text.parse::<u128>().map(Value::from)) {
+                return integer;
             }
         }
-        let fraction: f64 = text.parse().unwrap_or(f64::NAN);
+        let float: f64 = text.parse().unwrap_or(f64::NAN);
         let mut texts = self.0.lock();
-        let known = texts.entry(fraction.to_bits());
+        let known = texts.entry(float.to_bits());
         let known = known.or_insert_with(|| Some(text.to_owned()));
         if known.as_deref() != Some(text) {
             *known = None;
         }
-        Value::from(fraction)
+        Value::from(float)
     }
 
     fn text(&self, value: &Value) -> Option<String> {
         if !value.is_number() || value.is_integer() {
             return None;
         }
-        let fraction = f64::try_from(value.clone()).ok()?;
-        self.0.lock().get(&fraction.to_bits())?.clone()
+        let float = f64::try_from(value.clone()).ok()?;
+        self.0.lock().get(&float.to_bits())?.clone()
     }
 }
 
@@ -221,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_by_its_line() {
+    fn errors_report_their_line() {
         check(
             "a\n{{ get('none') }}",
             Err("t.j2, line 2: no such key: \"none\""),
@@ -255,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_that_never_ends_is_ended() {
+    fn runaway_template_runs_out_of_fuel() {
         let nested = "{% for a in range(9999) %}{% for b in range(9999) %}{% for c in range(9) %}\
                       {% endfor %}{% endfor %}{% endfor %}";
         check(nested, Err("fuel"));

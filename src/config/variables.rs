@@ -13,7 +13,7 @@ use thiserror::Error;
 pub enum VariableError {
     /// Two keys map to the same variable name.
     #[error("the keys {first:?} and {second:?} both map to the variable {name}")]
-    Twice {
+    NameCollision {
         /// The first of the colliding keys.
         first: String,
         /// The second of the colliding keys.
@@ -36,13 +36,13 @@ pub fn variables<'a>(
     keys: impl IntoIterator<Item = (&'a [u8], &'a Bytes)>,
     upcase: bool,
 ) -> Result<BTreeMap<String, OsString>, VariableError> {
-    let mut named: BTreeMap<String, &[u8]> = BTreeMap::new();
+    let mut key_by_name: BTreeMap<String, &[u8]> = BTreeMap::new();
     let mut variables = BTreeMap::new();
     for (key, value) in keys {
-        let name = name_of(key, upcase);
+        let name = variable_name(key, upcase);
         let shown = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
-        if let Some(first) = named.insert(name.clone(), key) {
-            return Err(VariableError::Twice {
+        if let Some(first) = key_by_name.insert(name.clone(), key) {
+            return Err(VariableError::NameCollision {
                 first: shown(first),
                 second: shown(key),
                 name,
@@ -56,7 +56,7 @@ pub fn variables<'a>(
     Ok(variables)
 }
 
-fn name_of(key: &[u8], upcase: bool) -> String {
+fn variable_name(key: &[u8], upcase: bool) -> String {
     let letter = |byte: &u8| match byte {
         byte if byte.is_ascii_alphanumeric() && upcase => char::from(byte.to_ascii_uppercase()),
         byte if byte.is_ascii_alphanumeric() => char::from(*byte),
@@ -78,13 +78,13 @@ mod tests {
         let value = Bytes::from_static(b"v");
         let keys = keys.iter().map(|key| (key.as_bytes(), &value));
         let found = variables(keys, upcase);
-        let names = found.map(|it| it.into_keys().collect::<Vec<_>>().join(" "));
+        let names = found.map(|map| map.into_keys().collect::<Vec<_>>().join(" "));
         let names = names.map_err(|error| error.to_string());
         assert_eq!(names.as_deref().map_err(String::as_str), expected);
     }
 
     #[test]
-    fn keys_are_names() {
+    fn keys_map_to_variable_names() {
         check(
             &["db/host", "db/port-1", "9"],
             true,

@@ -16,9 +16,9 @@ use super::error::DevError;
 use super::topology::{NodePlan, Topology};
 
 /// Interval at which a log is polled for new lines.
-const LOG_LOOK_PAUSE: Duration = Duration::from_millis(250);
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum bytes read from a log per poll.
-const LOG_LOOK_MAX_BYTES: u64 = 1 << 20;
+const LOG_READ_MAX_BYTES: u64 = 1 << 20;
 /// Bytes of the log's tail to show when a node exits unexpectedly.
 const LOG_TAIL_BYTES: u64 = 4 << 10;
 /// Maximum lines of that tail.
@@ -47,16 +47,16 @@ pub(super) struct Node {
 
 /// A node process that has exited.
 #[derive(Debug)]
-pub(super) struct Ended {
+pub(super) struct NodeExit {
     pub(super) id: u64,
     pub(super) status: io::Result<ExitStatus>,
-    pub(super) asked: bool,
+    pub(super) stop_requested: bool,
 }
 
 impl Node {
     /// Starts a node's process.
     pub(super) fn start(topology: &Topology, plan: &NodePlan) -> Result<Self, DevError> {
-        let log = fresh_log(&plan.dir)?;
+        let log = rotate_log(&plan.dir)?;
         let failed = |source| DevError::Start {
             id: plan.id,
             source,
@@ -86,7 +86,7 @@ impl Node {
     }
 
     /// Waits until the process exits, on its own or as requested through `stop`.
-    pub(super) async fn watch(self, mut stop: watch::Receiver<Stop>) -> Ended {
+    pub(super) async fn watch(self, mut stop: watch::Receiver<Stop>) -> NodeExit {
         let Self {
             plan,
             mut child,
@@ -94,15 +94,15 @@ impl Node {
             ..
         } = self;
         let mut stdin = Some(stdin);
-        let mut asked = false;
+        let mut stop_requested = false;
         let status = loop {
             tokio::select! {
                 status = child.wait() => break status,
                 changed = stop.changed() => {
                     // If the sender is gone, kill the child.
                     let stop = changed.map_or(Stop::Now, |()| *stop.borrow());
-                    asked |= stop != Stop::No;
-                    if asked {
+                    stop_requested |= stop != Stop::No;
+                    if stop_requested {
                         drop(stdin.take());
                     }
                     if stop == Stop::Now {
@@ -113,16 +113,16 @@ impl Node {
                 }
             }
         };
-        Ended {
+        NodeExit {
             id: plan.id,
             status,
-            asked,
+            stop_requested,
         }
     }
 }
 
 /// Rotates the previous log and creates a new one.
-fn fresh_log(dir: &Path) -> Result<File, DevError> {
+fn rotate_log(dir: &Path) -> Result<File, DevError> {
     fs::create_dir_all(dir).map_err(|error| DevError::file("create", dir, error))?;
     let path = log_path(dir);
     match fs::rename(&path, path.with_extension("log.1")) {
@@ -161,19 +161,19 @@ pub(super) fn log_tail(dir: &Path) -> Vec<String> {
 }
 
 /// Tails a node's log and reports its error lines, until dropped.
-pub(super) async fn follow_log(node: u64, dir: PathBuf, say: impl Fn(u64, &str)) {
+pub(super) async fn follow_log(node: u64, dir: PathBuf, on_error_line: impl Fn(u64, &str)) {
     let path = log_path(&dir);
     let mut position = 0;
     loop {
-        tokio::time::sleep(LOG_LOOK_PAUSE).await;
+        tokio::time::sleep(LOG_POLL_INTERVAL).await;
         // The log may be readable at the next poll.
         let Ok(fresh) = read_lines_from(&path, position) else {
             continue;
         };
         position += fresh.len() as u64;
         let text = String::from_utf8_lossy(&fresh);
-        for line in text.lines().filter(|line| tells_of_an_error(line)) {
-            say(node, line);
+        for line in text.lines().filter(|line| is_error_line(line)) {
+            on_error_line(node, line);
         }
     }
 }
@@ -183,18 +183,18 @@ fn read_lines_from(path: &Path, position: u64) -> io::Result<Vec<u8>> {
     let mut file = File::open(path)?;
     file.seek(SeekFrom::Start(position))?;
     let mut bytes = Vec::new();
-    file.take(LOG_LOOK_MAX_BYTES).read_to_end(&mut bytes)?;
-    let whole = match bytes.iter().rposition(|byte| *byte == b'\n') {
+    file.take(LOG_READ_MAX_BYTES).read_to_end(&mut bytes)?;
+    let complete_len = match bytes.iter().rposition(|byte| *byte == b'\n') {
         Some(last) => last + 1,
         // A line longer than the read limit is consumed in pieces.
-        None if bytes.len() as u64 == LOG_LOOK_MAX_BYTES => bytes.len(),
+        None if bytes.len() as u64 == LOG_READ_MAX_BYTES => bytes.len(),
         None => 0,
     };
-    bytes.truncate(whole);
+    bytes.truncate(complete_len);
     Ok(bytes)
 }
 
-fn tells_of_an_error(line: &str) -> bool {
+fn is_error_line(line: &str) -> bool {
     line.contains("ERROR") || line.starts_with("error:") || line.contains("panicked at")
 }
 
@@ -206,8 +206,8 @@ mod tests {
 
     #[test]
     fn the_log_is_read_by_whole_lines() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = log_path(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let path = log_path(dir.path());
         fs::write(&path, "one\ntwo\nhal").unwrap();
         assert_eq!(read_lines_from(&path, 0).unwrap(), b"one\ntwo\n");
         assert_eq!(read_lines_from(&path, 8).unwrap(), b"");
@@ -216,22 +216,22 @@ mod tests {
     }
 
     #[test]
-    fn the_tail_is_the_end() {
-        let folder = tempfile::tempdir().unwrap();
+    fn log_tail_returns_last_lines() {
+        let dir = tempfile::tempdir().unwrap();
         let lines: Vec<String> = (0..100).map(|n| format!("line {n}")).collect();
-        fs::write(log_path(folder.path()), lines.join("\n")).unwrap();
-        let tail = log_tail(folder.path());
+        fs::write(log_path(dir.path()), lines.join("\n")).unwrap();
+        let tail = log_tail(dir.path());
         assert_eq!(tail.len(), LOG_TAIL_LINES);
         assert_eq!(tail[LOG_TAIL_LINES - 1], "line 99");
     }
 
     #[test]
-    fn a_new_start_keeps_the_log_before() {
-        let folder = tempfile::tempdir().unwrap();
-        fs::write(log_path(folder.path()), "before").unwrap();
-        drop(fresh_log(folder.path()).unwrap());
-        assert_eq!(fs::read(log_path(folder.path())).unwrap(), b"");
-        let before = fs::read(folder.path().join("server.log.1")).unwrap();
+    fn restart_keeps_previous_log() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(log_path(dir.path()), "before").unwrap();
+        drop(rotate_log(dir.path()).unwrap());
+        assert_eq!(fs::read(log_path(dir.path())).unwrap(), b"");
+        let before = fs::read(dir.path().join("server.log.1")).unwrap();
         assert_eq!(before, b"before");
     }
 }

@@ -10,9 +10,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval_at, sleep_until};
 
-use super::child::{self, Ended, Node, Stop};
+use super::child::{self, Node, NodeExit, Stop};
+use super::cluster_dir::ClusterDir;
 use super::error::DevError;
-use super::folder::Folder;
 use super::ready;
 use super::secure;
 use super::topology::Topology;
@@ -20,7 +20,7 @@ use super::topology::Topology;
 /// How long nodes may take to stop before they are killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between warnings that the cluster is not ready yet.
-const WAITING_PAUSE: Duration = Duration::from_secs(10);
+const NOT_READY_WARN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Options of a local cluster.
 #[derive(Clone, Debug)]
@@ -56,11 +56,11 @@ pub trait Console: Send + Sync + 'static {
 pub async fn run<F: Future<Output = ()>>(
     options: DevOptions,
     console: Arc<impl Console>,
-    mut told_to_stop: impl FnMut() -> F,
+    mut stop_signal: impl FnMut() -> F,
 ) -> Result<(), DevError> {
     let dir = path::absolute(&options.dir)
         .map_err(|error| DevError::file("find", &options.dir, error))?;
-    let folder = Folder::open(&dir, options.nodes)?;
+    let folder = ClusterDir::open(&dir, options.nodes)?;
     folder.wait_for_nodes(|text| console.warn(text)).await?;
     let certs_dir = secure::certificates(&dir, options.secure)?;
     let mut topology = Topology::plan(
@@ -83,12 +83,12 @@ pub async fn run<F: Future<Output = ()>>(
     } else {
         topology.majority()
     };
-    folder.keep_ports(topology.ports())?;
+    folder.save_ports(topology.ports())?;
     remove_ready_file(&options);
     let mut cluster = Cluster::start(topology, console)?;
-    let result = cluster.serve(&options, needed, told_to_stop()).await;
+    let result = cluster.serve(&options, needed, stop_signal()).await;
     remove_ready_file(&options);
-    cluster.stop(told_to_stop()).await;
+    cluster.stop(stop_signal()).await;
     result
 }
 
@@ -104,7 +104,7 @@ struct Cluster<C> {
     topology: Topology,
     console: Arc<C>,
     pids: Vec<u32>,
-    running: JoinSet<Ended>,
+    running: JoinSet<NodeExit>,
     stop: watch::Sender<Stop>,
     /// Aborted when dropped.
     _followers: JoinSet<()>,
@@ -144,31 +144,34 @@ impl<C: Console> Cluster<C> {
         &mut self,
         options: &DevOptions,
         needed: usize,
-        told_to_stop: impl Future<Output = ()>,
+        stop_signal: impl Future<Output = ()>,
     ) -> Result<(), DevError> {
         let topology = self.topology.clone();
-        let mut getting_ready = pin!(ready::wait(&topology));
-        let mut told_to_stop = pin!(told_to_stop);
-        let mut waiting = interval_at(Instant::now() + WAITING_PAUSE, WAITING_PAUSE);
+        let mut readiness = pin!(ready::wait(&topology));
+        let mut stop_signal = pin!(stop_signal);
+        let mut waiting = interval_at(
+            Instant::now() + NOT_READY_WARN_INTERVAL,
+            NOT_READY_WARN_INTERVAL,
+        );
         let mut is_ready = false;
-        let mut ended = Vec::new();
+        let mut exited = Vec::new();
         loop {
             tokio::select! {
-                () = &mut told_to_stop => return Ok(()),
+                () = &mut stop_signal => return Ok(()),
                 Some(node) = self.running.join_next() => {
                     let node = node.expect("watch tasks neither panic nor get aborted");
-                    self.mourn(&node);
-                    ended.push(node.id);
+                    self.report_exit(&node);
+                    exited.push(node.id);
                     if self.running.is_empty() {
                         return Err(DevError::AllStopped);
                     }
                     if !is_ready && self.running.len() < needed {
-                        return Err(DevError::NotReady { nodes: ended });
+                        return Err(DevError::NotReady { nodes: exited });
                     }
                 }
-                silent = &mut getting_ready, if !is_ready => {
+                unresponsive = &mut readiness, if !is_ready => {
                     is_ready = true;
-                    self.announce(options, &silent, &ended)?;
+                    self.announce(options, &unresponsive, &exited)?;
                 }
                 _ = waiting.tick(), if !is_ready => {
                     self.console.warn("still waiting for the cluster to serve a put");
@@ -180,10 +183,10 @@ impl<C: Console> Cluster<C> {
     fn announce(
         &self,
         options: &DevOptions,
-        silent: &[u64],
-        ended: &[u64],
+        unresponsive: &[u64],
+        exited: &[u64],
     ) -> Result<(), DevError> {
-        for id in silent.iter().filter(|id| !ended.contains(id)) {
+        for id in unresponsive.iter().filter(|id| !exited.contains(id)) {
             self.console
                 .warn(&format!("node {id} is not responding on its own port yet"));
         }
@@ -195,17 +198,17 @@ impl<C: Console> Cluster<C> {
     }
 
     /// Reports an unexpected node exit, with its cause and the command to restart it.
-    fn mourn(&self, ended: &Ended) {
-        if ended.asked {
+    fn report_exit(&self, exited: &NodeExit) {
+        if exited.stop_requested {
             return;
         }
-        let plan = self.topology.nodes.iter().find(|plan| plan.id == ended.id);
+        let plan = self.topology.nodes.iter().find(|plan| plan.id == exited.id);
         let plan = plan.expect("every process belongs to a planned node");
-        let how = match &ended.status {
+        let status_text = match &exited.status {
             Ok(status) => status.to_string(),
             Err(error) => error.to_string(),
         };
-        let mut text = format!("node {} exited unexpectedly ({how})", ended.id);
+        let mut text = format!("node {} exited unexpectedly ({status_text})", exited.id);
         for line in child::log_tail(&plan.dir) {
             text.push_str(&format!("\n  | {line}"));
         }
@@ -222,12 +225,12 @@ impl<C: Console> Cluster<C> {
     }
 
     /// Stops all nodes gracefully, and kills them after a timeout or on a second signal.
-    async fn stop(&mut self, told_again: impl Future<Output = ()>) {
+    async fn stop(&mut self, second_signal: impl Future<Output = ()>) {
         self.stop.send_replace(Stop::Gracefully);
         let deadline = Instant::now() + STOP_TIMEOUT;
-        let mut impatient = pin!(async {
+        let mut kill_trigger = pin!(async {
             tokio::select! {
-                () = told_again => {}
+                () = second_signal => {}
                 () = sleep_until(deadline) => {}
             }
         });
@@ -235,10 +238,10 @@ impl<C: Console> Cluster<C> {
         while !self.running.is_empty() {
             tokio::select! {
                 _ = self.running.join_next() => {}
-                () = &mut impatient, if !killed => {
+                () = &mut kill_trigger, if !killed => {
                     killed = true;
-                    let left = self.running.len();
-                    self.console.warn(&format!("killing {left} node(s) that did not stop"));
+                    let remaining = self.running.len();
+                    self.console.warn(&format!("killing {remaining} node(s) that did not stop"));
                     self.stop.send_replace(Stop::Now);
                 }
             }

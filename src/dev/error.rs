@@ -20,7 +20,7 @@ pub enum DevError {
     },
     /// The nodes' ports would exceed 65535.
     #[error("{nodes} nodes starting at port {port} need ports above 65535")]
-    PortsPastEnd {
+    PortsOutOfRange {
         /// The first port.
         port: u16,
         /// The number of nodes.
@@ -37,22 +37,22 @@ pub enum DevError {
     },
     /// Another `quorate dev` is using the directory.
     #[error("{} is in use by another `quorate dev`", dir.display())]
-    FolderInUse { dir: PathBuf },
+    DirInUse { dir: PathBuf },
     /// A node from an earlier run is still running, for example after a manual restart.
     #[error("node {id} is still running: {} is in use", dir.display())]
-    NodeRuns {
+    NodeStillRunning {
         id: u64,
         /// The node's data directory.
         dir: PathBuf,
     },
     /// The directory belongs to a cluster of a different size.
-    #[error("{} holds a cluster of {held} node(s), not {wanted}", dir.display())]
-    OtherNodeCount {
+    #[error("{} holds a cluster of {existing} node(s), not {requested}", dir.display())]
+    NodeCountMismatch {
         dir: PathBuf,
         /// The number of nodes in the existing cluster.
-        held: u16,
+        existing: u16,
         /// The requested number of nodes.
-        wanted: u16,
+        requested: u16,
     },
     /// The directory's `dev.json` is invalid.
     #[error("{} is not a valid `quorate dev` file: {problem}", path.display())]
@@ -63,10 +63,10 @@ pub enum DevError {
         problem: String,
     },
     /// An operation on a local file or directory failed.
-    #[error("cannot {doing} {}", path.display())]
+    #[error("cannot {action} {}", path.display())]
     File {
         /// The operation, as a verb.
-        doing: &'static str,
+        action: &'static str,
         /// The path that the operation failed on.
         path: PathBuf,
         /// The underlying I/O error.
@@ -101,9 +101,9 @@ fn list(nodes: &[u64]) -> String {
 }
 
 impl DevError {
-    pub(super) fn file(doing: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
+    pub(super) fn file(action: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
         Self::File {
-            doing,
+            action,
             path: path.into(),
             source,
         }
@@ -112,19 +112,19 @@ impl DevError {
     /// Advice on how to fix the error.
     pub fn hint(&self) -> Option<String> {
         Some(match self {
-            Self::PortInUse { .. } | Self::PortsPastEnd { .. } => {
+            Self::PortInUse { .. } | Self::PortsOutOfRange { .. } => {
                 "use `--port N` to start at another port, or `--port 0` for any free ports"
                     .to_owned()
             }
-            Self::FolderInUse { .. } => {
+            Self::DirInUse { .. } => {
                 "stop the other cluster, or choose another directory with --dir".to_owned()
             }
-            Self::NodeRuns { dir, .. } => {
+            Self::NodeStillRunning { dir, .. } => {
                 format!("stop the `quorate server --dir={}` first", dir.display())
             }
-            Self::OtherNodeCount { held, .. } => {
+            Self::NodeCountMismatch { existing, .. } => {
                 format!(
-                    "use `--nodes {held}` to start the existing cluster, or `--dir` to create another"
+                    "use `--nodes {existing}` to start the existing cluster, or `--dir` to create another"
                 )
             }
             Self::NotReady { .. } | Self::AllStopped => {

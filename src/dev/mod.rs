@@ -5,8 +5,8 @@
 
 mod child;
 mod cluster;
+mod cluster_dir;
 mod error;
-mod folder;
 mod ready;
 mod secure;
 mod topology;

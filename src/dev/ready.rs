@@ -12,50 +12,53 @@ use quorate_types::{Api, KeyspaceOptions, Ladder, Level, Mode};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
+use super::cluster_dir::write_atomically;
 use super::error::DevError;
-use super::folder::write_atomically;
 use super::secure::{self, DEV_USER};
 use super::topology::Topology;
 use crate::connection::Connection;
 
 /// Timeout of one attempt of the put, which is retried until it succeeds.
-const TRY_TIMEOUT: Duration = Duration::from_secs(1);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between attempts.
-const TRY_PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Maximum time for a node to respond on its own port once the cluster is serving.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The keyspace that always exists.
 const KEYSPACE: &str = "default";
 /// The probe key, which is written and then deleted. Its name avoids collisions with user keys.
-const KEY: &str = "\u{0}quorate-dev-ready";
+const PROBE_KEY: &str = "\u{0}quorate-dev-ready";
 
 /// Waits until the cluster is serving. Returns the nodes that do not respond on their own port.
 pub(super) async fn wait(topology: &Topology) -> Vec<u64> {
     while put_once(topology).await.is_err() {
-        sleep(TRY_PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
     // Needed for data from an older version. The timeout keeps nodes that are down from blocking the rest.
     let finished = async {
         while finish_upgrade(topology).await.is_err() {
-            sleep(TRY_PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     };
     let _ = timeout(NODE_TIMEOUT, finished).await;
     if topology.certs_dir.is_some() {
         // Rejected until all nodes have reported support for users.
-        while guard(topology).await.is_err() {
-            sleep(TRY_PAUSE).await;
+        while enable_auth(topology).await.is_err() {
+            sleep(RETRY_DELAY).await;
         }
     }
-    make_etcd_keyspace(topology).await;
-    let asked = topology.nodes.iter().map(|node| async {
-        let answers = timeout(NODE_TIMEOUT, answers(topology, node.listen.to_string()));
-        (node.id, answers.await.is_ok())
+    ensure_etcd_keyspace(topology).await;
+    let probes = topology.nodes.iter().map(|node| async {
+        let responded = timeout(
+            NODE_TIMEOUT,
+            wait_until_serving(topology, node.listen.to_string()),
+        );
+        (node.id, responded.await.is_ok())
     });
-    join_all(asked)
+    join_all(probes)
         .await
         .into_iter()
-        .filter(|(_, answers)| !answers)
+        .filter(|(_, responded)| !responded)
         .map(|(id, _)| id)
         .collect()
 }
@@ -65,7 +68,7 @@ fn client(topology: &Topology, endpoints: Vec<String>) -> Result<Client, ClientE
         options: ClientOptions {
             endpoints,
             keyspace: KEYSPACE.to_owned(),
-            timeout: TRY_TIMEOUT,
+            timeout: ATTEMPT_TIMEOUT,
             ..ClientOptions::default()
         },
         tls: topology.certs_dir.as_deref().map(secure::tls_options),
@@ -80,8 +83,8 @@ async fn finish_upgrade(topology: &Topology) -> Result<(), ClientError> {
     client.admin().finish_upgrade().await.map(drop)
 }
 
-async fn guard(topology: &Topology) -> Result<(), ClientError> {
-    secure::guard(&client(topology, topology.endpoints())?).await
+async fn enable_auth(topology: &Topology) -> Result<(), ClientError> {
+    secure::enable_auth(&client(topology, topology.endpoints())?).await
 }
 
 async fn put_once(topology: &Topology) -> Result<(), ClientError> {
@@ -90,13 +93,13 @@ async fn put_once(topology: &Topology) -> Result<(), ClientError> {
         ladder: Some(Ladder::from(Level::Linearizable)),
         ..WriteOptions::default()
     };
-    client.put_with(KEY, "", options.clone()).await?;
-    client.delete_with(KEY, options).await?;
+    client.put_with(PROBE_KEY, "", options.clone()).await?;
+    client.delete_with(PROBE_KEY, options).await?;
     Ok(())
 }
 
 /// Creates the keyspace for etcd clients, unless it exists from an earlier run.
-async fn make_etcd_keyspace(topology: &Topology) {
+async fn ensure_etcd_keyspace(topology: &Topology) {
     if topology.etcd_endpoints().is_empty() {
         return;
     }
@@ -114,28 +117,28 @@ async fn make_etcd_keyspace(topology: &Topology) {
             Ok(Some(_)) => Ok(()),
             // A missing keyspace can also be reported as an error.
             Ok(None) | Err(_) => {
-                let made = admin.create_keyspace(ETCD_KEYSPACE_DEFAULT, &options);
-                made.await.map(|_| ())
+                let created = admin.create_keyspace(ETCD_KEYSPACE_DEFAULT, &options);
+                created.await.map(|_| ())
             }
         }
     };
     while make().await.is_err() {
-        sleep(TRY_PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
-async fn answers(topology: &Topology, endpoint: String) {
+async fn wait_until_serving(topology: &Topology, endpoint: String) {
     let read = async |endpoint: String| {
         let options = ReadOptions {
             ladder: Some(Ladder::from(Level::Linearizable)),
             ..ReadOptions::default()
         };
         client(topology, vec![endpoint])?
-            .get_with(KEY, options)
+            .get_with(PROBE_KEY, options)
             .await
     };
     while read(endpoint.clone()).await.is_err() {
-        sleep(TRY_PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
@@ -176,8 +179,8 @@ mod tests {
     #[test]
     fn the_ready_file_has_the_fields_of_the_interface() {
         let topology = Topology::plan(2, 0, 0, &[], Path::new("/data")).unwrap();
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("ready.json");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("ready.json");
         write_file(&path, &topology, &[11, 12]).unwrap();
         let read: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
         assert_eq!(read["endpoints"].as_array().unwrap().len(), 2);
@@ -187,6 +190,6 @@ mod tests {
         assert_eq!(read["nodes"][1]["dir"], "/data/node-2");
         assert_eq!(read["nodes"][0]["endpoint"], read["endpoints"][0]);
         assert!(read["nodes"][0]["http"].as_str().unwrap().contains(':'));
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 }

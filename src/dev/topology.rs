@@ -5,10 +5,10 @@
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
-use quorate_lab::ports::free_row;
+use quorate_lab::ports::free_block;
 
+use super::cluster_dir::node_dir;
 use super::error::DevError;
-use super::folder::node_dir;
 
 /// Maximum number of nodes in a local cluster.
 pub const DEV_NODES_MAX: u16 = 9;
@@ -49,7 +49,7 @@ impl Topology {
     ///
     /// # Errors
     ///
-    /// [`DevError::NodeCount`], [`DevError::PortsPastEnd`], [`DevError::PortInUse`].
+    /// [`DevError::NodeCount`], [`DevError::PortsOutOfRange`], [`DevError::PortInUse`].
     pub fn plan(
         nodes: u16,
         port: u16,
@@ -62,20 +62,20 @@ impl Topology {
         }
         let ports_total = nodes * PORTS_PER_NODE;
         if port != 0 && port.checked_add(ports_total - 1).is_none() {
-            return Err(DevError::PortsPastEnd { port, nodes });
+            return Err(DevError::PortsOutOfRange { port, nodes });
         }
         let ports_total = usize::from(ports_total);
-        let held = if port != 0 {
-            hold_all(&(port..).take(ports_total).collect::<Vec<_>>())?
+        let reserved = if port != 0 {
+            reserve_ports(&(port..).take(ports_total).collect::<Vec<_>>())?
         } else {
-            let again = (last.len() == ports_total).then(|| hold_all(last).ok());
-            match again.flatten() {
-                Some(held) => held,
-                None => hold_all(&vec![0; ports_total])?,
+            let reused = (last.len() == ports_total).then(|| reserve_ports(last).ok());
+            match reused.flatten() {
+                Some(reserved) => reserved,
+                None => reserve_ports(&vec![0; ports_total])?,
             }
         };
-        let etcd = hold_for_etcd(nodes, etcd_port);
-        let plans = held
+        let etcd = reserve_etcd_ports(nodes, etcd_port);
+        let plans = reserved
             .chunks_exact(usize::from(PORTS_PER_NODE))
             .zip(etcd.iter())
             .zip(1..)
@@ -83,7 +83,7 @@ impl Topology {
                 id,
                 listen: pair[0].1,
                 http: pair[1].1,
-                etcd: etcd.as_ref().map(|held| held.1),
+                etcd: etcd.as_ref().map(|reserved| reserved.1),
                 dir: node_dir(dir, id),
             });
         Ok(Self {
@@ -139,24 +139,24 @@ impl Topology {
 }
 
 /// Binds all ports at once, so that no port is chosen twice.
-fn hold_all(ports: &[u16]) -> Result<Vec<(TcpListener, SocketAddr)>, DevError> {
-    ports.iter().map(|port| hold(*port)).collect()
+fn reserve_ports(ports: &[u16]) -> Result<Vec<(TcpListener, SocketAddr)>, DevError> {
+    ports.iter().map(|port| reserve_port(*port)).collect()
 }
 
 /// Binds an etcd port for each node. A node whose port is in use gets none.
-fn hold_for_etcd(nodes: u16, port: u16) -> Vec<Option<(TcpListener, SocketAddr)>> {
+fn reserve_etcd_ports(nodes: u16, port: u16) -> Vec<Option<(TcpListener, SocketAddr)>> {
     let ports = (0..nodes).map(|node| match port {
         0 => Some(0),
         port => port.checked_add(node * PORTS_PER_NODE),
     });
-    ports.map(|port| hold(port?).ok()).collect()
+    ports.map(|port| reserve_port(port?).ok()).collect()
 }
 
 /// Binds a port. For port 0, picks one outside the ephemeral range, where an outgoing connection could take
 /// it before the node listens.
-fn hold(port: u16) -> Result<(TcpListener, SocketAddr), DevError> {
+fn reserve_port(port: u16) -> Result<(TcpListener, SocketAddr), DevError> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    let chosen = if port == 0 { free_row(1) } else { Ok(port) };
+    let chosen = if port == 0 { free_block(1) } else { Ok(port) };
     chosen
         .and_then(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)))
         .and_then(|listener| {
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn free_ports_are_none_that_the_system_gives_to_outgoing_connections() {
+    fn free_ports_avoid_ephemeral_range() {
         let topology = Topology::plan(3, 0, 0, &[], Path::new("d")).unwrap();
         let etcd = topology.nodes.iter().map(|node| node.etcd.unwrap().port());
         for port in topology.ports().into_iter().chain(etcd) {
@@ -206,22 +206,22 @@ mod tests {
         let last = Topology::plan(2, 0, 0, &[], Path::new("d"))
             .unwrap()
             .ports();
-        let again = Topology::plan(2, 0, 0, &last, Path::new("d")).unwrap();
-        assert_eq!(again.ports(), last);
+        let reused = Topology::plan(2, 0, 0, &last, Path::new("d")).unwrap();
+        assert_eq!(reused.ports(), last);
         let _holder = TcpListener::bind(("127.0.0.1", last[1])).unwrap();
         let others = Topology::plan(2, 0, 0, &last, Path::new("d")).unwrap();
         assert!(!others.ports().contains(&last[1]));
     }
 
     #[test]
-    fn the_ports_that_are_asked_for_are_free_though_the_last_run_had_them() {
+    fn explicit_ports_may_repeat_last_run() {
         let first = Topology::plan(3, 0, 0, &[], Path::new("d")).unwrap();
         let port = first.nodes[0].listen.port();
         // Six consecutive ports may not be free, but the first one is.
         let last = [port, port];
-        let again = Topology::plan(1, port, 0, &last, Path::new("d"));
+        let reused = Topology::plan(1, port, 0, &last, Path::new("d"));
         let free = TcpListener::bind(("127.0.0.1", port + 1)).is_ok();
-        assert!(again.is_ok() || !free, "{again:?}");
+        assert!(reused.is_ok() || !free, "{reused:?}");
     }
 
     #[test]
@@ -236,12 +236,12 @@ mod tests {
         ));
         assert!(matches!(
             Topology::plan(3, 65_531, 0, &[], Path::new("d")),
-            Err(DevError::PortsPastEnd { .. })
+            Err(DevError::PortsOutOfRange { .. })
         ));
     }
 
     #[test]
-    fn a_node_is_told_of_the_others() {
+    fn node_arguments_list_peers() {
         let topology = Topology::plan(3, 0, 0, &[], Path::new("d")).unwrap();
         let arguments = topology.arguments(&topology.nodes[1]);
         let peers: Vec<_> = arguments

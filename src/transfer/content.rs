@@ -13,7 +13,7 @@ const EXPIRY_TOLERANCE: Duration = Duration::from_secs(2);
 
 /// A value and its expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Held {
+pub struct StoredValue {
     /// The bytes of the value.
     pub value: Bytes,
     /// The expiry time, or `None` if the value does not expire.
@@ -24,7 +24,7 @@ pub struct Held {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Content {
     /// One value, or several siblings.
-    Values(Vec<Held>),
+    Values(Vec<StoredValue>),
     /// A counter, set or map.
     Typed(TypedValue),
 }
@@ -35,29 +35,29 @@ pub enum Write {
     /// Writes a value, replacing the existing ones or as their sibling.
     Put {
         /// The value to write.
-        held: Held,
+        stored: StoredValue,
         /// Whether to write a sibling, which replaces nothing.
-        beside: bool,
+        as_sibling: bool,
     },
     /// An update of a counter, set or map.
     Change {
         /// The update to apply.
         change: Change,
         /// Whether to write a sibling, which replaces nothing.
-        beside: bool,
+        as_sibling: bool,
     },
 }
 
 impl From<Bytes> for Content {
     fn from(value: Bytes) -> Self {
         let expires_at = None;
-        Self::Values(vec![Held { value, expires_at }])
+        Self::Values(vec![StoredValue { value, expires_at }])
     }
 }
 
 impl Content {
     /// Whether reading it requires merging the replicas, because the log holds only one value per key.
-    pub fn is_merged(&self) -> bool {
+    pub fn needs_merge(&self) -> bool {
         match self {
             Self::Values(values) => values.len() > 1,
             Self::Typed(_) => true,
@@ -67,34 +67,34 @@ impl Content {
     /// The total size of the values.
     pub fn size_bytes(&self) -> u64 {
         match self {
-            Self::Values(values) => values.iter().map(|held| held.value.len() as u64).sum(),
+            Self::Values(values) => values.iter().map(|stored| stored.value.len() as u64).sum(),
             Self::Typed(typed) => typed_bytes(typed),
         }
     }
 
     /// Drops expired values. Returns `None` if none remain.
-    pub fn living(self, now: Timestamp) -> Option<Self> {
+    pub fn without_expired(self, now: Timestamp) -> Option<Self> {
         let Self::Values(mut values) = self else {
             return Some(self);
         };
-        values.retain(|held| held.expires_at.is_none_or(|at| at > now));
+        values.retain(|stored| stored.expires_at.is_none_or(|at| at > now));
         (!values.is_empty()).then_some(Self::Values(values))
     }
 
     /// The writes that turn `present` into this content, or none if they already match. `all_expire` means
     /// that the keyspace has a default TTL.
-    pub fn writes_over(&self, present: Option<&Self>, all_expire: bool) -> Vec<Write> {
+    pub fn writes_from(&self, present: Option<&Self>, all_expire: bool) -> Vec<Write> {
         match (self, present) {
             (Self::Values(wanted), Some(Self::Values(present)))
-                if holds(present, wanted, all_expire) =>
+                if has_values(present, wanted, all_expire) =>
             {
                 Vec::new()
             }
             (Self::Values(wanted), _) => {
                 let puts = wanted.iter().cloned().enumerate();
-                puts.map(|(index, held)| Write::Put {
-                    held,
-                    beside: index > 0,
+                puts.map(|(index, stored)| Write::Put {
+                    stored,
+                    as_sibling: index > 0,
                 })
                 .collect()
             }
@@ -103,10 +103,14 @@ impl Content {
                     Some(Self::Typed(present)) => Some(present),
                     Some(Self::Values(_)) | None => None,
                 };
-                let Changes { over, beside } = changes(wanted, present);
-                let write = |beside| move |change| Write::Change { change, beside };
+                let Changes {
+                    replacing: over,
+                    siblings: as_sibling,
+                } = changes(wanted, present);
+                let write = |as_sibling| move |change| Write::Change { change, as_sibling };
                 let over = over.into_iter().map(write(false));
-                over.chain(beside.into_iter().map(write(true))).collect()
+                over.chain(as_sibling.into_iter().map(write(true)))
+                    .collect()
             }
         }
     }
@@ -128,16 +132,17 @@ fn field_bytes((name, field): &(Bytes, FieldValue)) -> u64 {
 
 /// Whether a key has the desired values. A single value, as from a file or a scan, implies nothing about
 /// siblings, so those are kept.
-fn holds(present: &[Held], wanted: &[Held], all_expire: bool) -> bool {
-    let alike =
-        |one: &Held, other: &Held| one.value == other.value && expire_alike(one, other, all_expire);
+fn has_values(present: &[StoredValue], wanted: &[StoredValue], all_expire: bool) -> bool {
+    let matches = |one: &StoredValue, other: &StoredValue| {
+        one.value == other.value && expiries_match(one, other, all_expire)
+    };
     match wanted {
-        [one] => present.iter().any(|other| alike(one, other)),
-        _ => same(wanted, present, alike),
+        [one] => present.iter().any(|other| matches(one, other)),
+        _ => same_elements(wanted, present, matches),
     }
 }
 
-fn expire_alike(wanted: &Held, present: &Held, all_expire: bool) -> bool {
+fn expiries_match(wanted: &StoredValue, present: &StoredValue, all_expire: bool) -> bool {
     match (wanted.expires_at, present.expires_at) {
         (Some(one), Some(other)) => {
             let (first, last) = (one.min(other), one.max(other));
@@ -150,11 +155,11 @@ fn expire_alike(wanted: &Held, present: &Held, all_expire: bool) -> bool {
 }
 
 /// Whether two lists have equal elements, in any order.
-fn same<T>(one: &[T], other: &[T], alike: impl Fn(&T, &T) -> bool) -> bool {
+fn same_elements<T>(one: &[T], other: &[T], matches: impl Fn(&T, &T) -> bool) -> bool {
     let mut left: Vec<&T> = other.iter().collect();
     one.len() == other.len()
         && one.iter().all(|wanted| {
-            let found = left.iter().position(|present| alike(wanted, present));
+            let found = left.iter().position(|present| matches(wanted, present));
             found.map(|index| left.swap_remove(index)).is_some()
         })
 }
@@ -163,9 +168,9 @@ fn same<T>(one: &[T], other: &[T], alike: impl Fn(&T, &T) -> bool) -> bool {
 #[derive(Default)]
 struct Changes {
     /// Changes that replace the existing content.
-    over: Vec<Change>,
+    replacing: Vec<Change>,
     /// Changes applied afterwards as siblings: a field's second and further concurrent values.
-    beside: Vec<Change>,
+    siblings: Vec<Change>,
 }
 
 fn changes(wanted: &TypedValue, present: Option<&TypedValue>) -> Changes {
@@ -176,21 +181,21 @@ fn changes(wanted: &TypedValue, present: Option<&TypedValue>) -> Changes {
                 Some(TypedValue::Counter(present)) => Some(*present),
                 _ => None,
             };
-            changes.over = increments(*wanted, present);
+            changes.replacing = increments(*wanted, present);
         }
         (TypedValue::Set(wanted), present) => {
             let present = match present {
                 Some(TypedValue::Set(present)) => &present[..],
                 _ => &[],
             };
-            changes.over = of_elements(wanted, present);
+            changes.replacing = diff_elements(wanted, present);
         }
         (TypedValue::Map(wanted), present) => {
             let present = match present {
                 Some(TypedValue::Map(present)) => &present[..],
                 _ => &[],
             };
-            changes = of_fields(wanted, present);
+            changes = diff_fields(wanted, present);
         }
     }
     changes
@@ -210,67 +215,67 @@ fn increments(wanted: i64, present: Option<i64>) -> Vec<Change> {
     changes
 }
 
-fn of_elements(wanted: &[Bytes], present: &[Bytes]) -> Vec<Change> {
+fn diff_elements(wanted: &[Bytes], present: &[Bytes]) -> Vec<Change> {
     let without = |one: &[Bytes], other: &[Bytes]| -> Vec<Bytes> {
         let left = one.iter().filter(|element| !other.contains(element));
         left.cloned().collect()
     };
     let (missing, extra) = (without(wanted, present), without(present, wanted));
-    let add = (!missing.is_empty()).then_some(Change::Add(missing));
+    let add_to_batches = (!missing.is_empty()).then_some(Change::Add(missing));
     let remove = (!extra.is_empty()).then_some(Change::Remove(extra));
-    add.into_iter().chain(remove).collect()
+    add_to_batches.into_iter().chain(remove).collect()
 }
 
 /// Diffs two maps. The fields' changes are batched, with at most one change per field in each batch.
-fn of_fields(wanted: &[(Bytes, FieldValue)], present: &[(Bytes, FieldValue)]) -> Changes {
-    let mut together = Changes::default();
+fn diff_fields(wanted: &[(Bytes, FieldValue)], present: &[(Bytes, FieldValue)]) -> Changes {
+    let mut batched = Changes::default();
     let find = |fields: &[(Bytes, FieldValue)], name: &Bytes| {
         let found = fields.iter().find(|(other, _)| other == name);
         found.map(|(_, value)| value.clone())
     };
     for (name, value) in wanted {
         let present = find(present, name).unwrap_or_default();
-        let changes = of_field(value, &present);
-        add(&mut together.over, name, changes.over);
-        add(&mut together.beside, name, changes.beside);
+        let changes = diff_field(value, &present);
+        add_to_batches(&mut batched.replacing, name, changes.replacing);
+        add_to_batches(&mut batched.siblings, name, changes.siblings);
     }
-    let gone = present
+    let removed = present
         .iter()
         .filter(|(name, _)| find(wanted, name).is_none());
-    for (name, _) in gone {
-        add(&mut together.over, name, vec![Change::Delete]);
+    for (name, _) in removed {
+        add_to_batches(&mut batched.replacing, name, vec![Change::Delete]);
     }
-    together
+    batched
 }
 
 /// Adds a field's n-th change to the n-th batch.
-fn add(rounds: &mut Vec<Change>, name: &Bytes, changes: Vec<Change>) {
+fn add_to_batches(rounds: &mut Vec<Change>, name: &Bytes, changes: Vec<Change>) {
     for (index, change) in changes.into_iter().enumerate() {
-        let one = (name.clone(), change);
+        let entry = (name.clone(), change);
         match rounds.get_mut(index) {
-            Some(Change::Fields(fields)) => fields.push(one),
-            _ => rounds.push(Change::Fields(vec![one])),
+            Some(Change::Fields(fields)) => fields.push(entry),
+            _ => rounds.push(Change::Fields(vec![entry])),
         }
     }
 }
 
-fn of_field(wanted: &FieldValue, present: &FieldValue) -> Changes {
+fn diff_field(wanted: &FieldValue, present: &FieldValue) -> Changes {
     if wanted.values.is_empty() && !present.values.is_empty() {
-        let mut anew = of_field(wanted, &FieldValue::default());
-        anew.over.insert(0, Change::Delete);
-        return anew;
+        let mut recreated = diff_field(wanted, &FieldValue::default());
+        recreated.replacing.insert(0, Change::Delete);
+        return recreated;
     }
-    let mut changes = of_fields(&wanted.fields, &present.fields);
-    if !same(&wanted.values, &present.values, PartialEq::eq) {
+    let mut changes = diff_fields(&wanted.fields, &present.fields);
+    if !same_elements(&wanted.values, &present.values, PartialEq::eq) {
         let mut puts = wanted.values.iter().cloned().map(Change::Put);
-        changes.over.extend(puts.next());
-        changes.beside.extend(puts);
+        changes.replacing.extend(puts.next());
+        changes.siblings.extend(puts);
     }
     if let Some(sum) = wanted.counter {
-        changes.over.extend(increments(sum, present.counter));
+        changes.replacing.extend(increments(sum, present.counter));
     }
-    let elements = of_elements(&wanted.elements, &present.elements);
-    changes.over.extend(elements);
+    let elements = diff_elements(&wanted.elements, &present.elements);
+    changes.replacing.extend(elements);
     changes
 }
 
@@ -278,62 +283,65 @@ fn of_field(wanted: &FieldValue, present: &FieldValue) -> Changes {
 mod tests {
     use super::*;
 
-    fn held(value: &'static str, expires_at: Option<u64>) -> Held {
-        Held {
+    fn stored(value: &'static str, expires_at: Option<u64>) -> StoredValue {
+        StoredValue {
             value: Bytes::from_static(value.as_bytes()),
             expires_at: expires_at.map(Timestamp),
         }
     }
 
-    fn put(held: Held, beside: bool) -> Write {
-        Write::Put { held, beside }
+    fn put(stored: StoredValue, as_sibling: bool) -> Write {
+        Write::Put { stored, as_sibling }
     }
 
     #[test]
-    fn concurrent_values_are_the_same_in_any_order_and_else_written_beside_each_other() {
-        let (one, two) = (held("one", None), held("two", Some(9_000_000)));
+    fn siblings_match_in_any_order_or_are_rewritten() {
+        let (one, two) = (stored("one", None), stored("two", Some(9_000_000)));
         let wanted = Content::Values(vec![one.clone(), two.clone()]);
-        let later = held("two", Some(9_900_000));
-        let there = Content::Values(vec![later, one.clone()]);
-        assert_eq!(wanted.writes_over(Some(&there), false), []);
+        let later = stored("two", Some(9_900_000));
+        let existing = Content::Values(vec![later, one.clone()]);
+        assert_eq!(wanted.writes_from(Some(&existing), false), []);
         let writes = [put(one.clone(), false), put(two.clone(), true)];
-        assert_eq!(wanted.writes_over(None, false), writes);
-        let there = Content::Values(vec![one.clone()]);
-        assert_eq!(wanted.writes_over(Some(&there), false), writes);
+        assert_eq!(wanted.writes_from(None, false), writes);
+        let existing = Content::Values(vec![one.clone()]);
+        assert_eq!(wanted.writes_from(Some(&existing), false), writes);
         assert_eq!(
-            there.writes_over(Some(&wanted), false),
+            existing.writes_from(Some(&wanted), false),
             [],
             "no sibling is lost"
         );
         let twice = Content::Values(vec![one.clone(), one]);
-        assert_eq!(twice.writes_over(Some(&wanted), false).len(), 2);
+        assert_eq!(twice.writes_from(Some(&wanted), false).len(), 2);
     }
 
     #[test]
-    fn what_stays_and_what_goes_are_not_the_same() {
-        let (stays, goes) = (held("v", None), held("v", Some(60_000_000)));
-        let content = |held: &Held| Content::Values(vec![held.clone()]);
-        let writes = |one: &Held, other: &Held, all_expire| {
+    fn expiring_and_permanent_values_differ() {
+        let (permanent, expiring) = (stored("v", None), stored("v", Some(60_000_000)));
+        let content = |held: &StoredValue| Content::Values(vec![held.clone()]);
+        let writes = |one: &StoredValue, other: &StoredValue, all_expire| {
             content(one)
-                .writes_over(Some(&content(other)), all_expire)
+                .writes_from(Some(&content(other)), all_expire)
                 .len()
         };
-        assert_eq!(writes(&stays, &goes, false), 1);
+        assert_eq!(writes(&permanent, &expiring, false), 1);
         assert_eq!(
-            writes(&stays, &goes, true),
+            writes(&permanent, &expiring, true),
             0,
             "the keyspace has a default TTL"
         );
-        assert_eq!(writes(&goes, &stays, true), 1);
-        let later = held("v", Some(70_000_000));
-        assert_eq!(writes(&goes, &later, false), 1);
-        let both = Content::Values(vec![stays.clone(), goes]);
-        assert_eq!(both.living(Timestamp(60_000_000)), Some(content(&stays)));
-        assert_eq!(content(&later).living(Timestamp(70_000_000)), None);
+        assert_eq!(writes(&expiring, &permanent, true), 1);
+        let later = stored("v", Some(70_000_000));
+        assert_eq!(writes(&expiring, &later, false), 1);
+        let both = Content::Values(vec![permanent.clone(), expiring]);
+        assert_eq!(
+            both.without_expired(Timestamp(60_000_000)),
+            Some(content(&permanent))
+        );
+        assert_eq!(content(&later).without_expired(Timestamp(70_000_000)), None);
     }
 
     #[test]
-    fn counters_come_to_any_number_from_any_other() {
+    fn increments_reach_any_counter_value() {
         for (wanted, present) in [(7, 0), (-3, 9), (i64::MAX, i64::MIN), (i64::MIN, i64::MAX)] {
             let sum = increments(wanted, Some(present))
                 .iter()
@@ -381,7 +389,10 @@ mod tests {
                     .collect(),
             )
         };
-        let Changes { over, beside } = changes(&wanted, Some(&present));
+        let Changes {
+            replacing: over,
+            siblings: as_sibling,
+        } = changes(&wanted, Some(&present));
         let deep = fields(&[("in", Change::Put(name("new")))]);
         assert_eq!(
             over,
@@ -391,8 +402,11 @@ mod tests {
                 ("gone", Change::Delete),
             ])]
         );
-        assert_eq!(beside, [fields(&[("two", Change::Put(name("b")))])]);
-        let Changes { over, beside } = changes(&wanted, Some(&wanted));
-        assert_eq!((over, beside), (vec![], vec![]));
+        assert_eq!(as_sibling, [fields(&[("two", Change::Put(name("b")))])]);
+        let Changes {
+            replacing: over,
+            siblings: as_sibling,
+        } = changes(&wanted, Some(&wanted));
+        assert_eq!((over, as_sibling), (vec![], vec![]));
     }
 }

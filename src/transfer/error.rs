@@ -12,10 +12,10 @@ use thiserror::Error;
 #[allow(missing_docs, reason = "the messages describe the fields")]
 pub enum TransferError {
     /// An operation on a local file or directory failed.
-    #[error("cannot {doing} {}", path.display())]
+    #[error("cannot {action} {}", path.display())]
     File {
         /// The operation, as a verb.
-        doing: &'static str,
+        action: &'static str,
         /// The path that the operation failed on.
         path: PathBuf,
         /// The underlying I/O error.
@@ -36,7 +36,7 @@ pub enum TransferError {
     },
     /// Some keys are not valid file paths, so nothing was exported.
     #[error("{count} key(s) cannot be written as files; nothing was exported")]
-    KeysUnfit { count: u64 },
+    KeysNotExportable { count: u64 },
     /// Some files or lines failed, and the rest were imported.
     #[error("{failed} file(s) or line(s) failed; the rest were imported")]
     Incomplete { failed: u64 },
@@ -56,9 +56,9 @@ pub enum TransferError {
 
 impl TransferError {
     /// Creates the error for a failed file operation.
-    pub fn file(doing: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
+    pub fn file(action: &'static str, path: impl Into<PathBuf>, source: io::Error) -> Self {
         Self::File {
-            doing,
+            action,
             path: path.into(),
             source,
         }
@@ -72,7 +72,7 @@ impl TransferError {
                  {\"key\":…,\"value\":…} on each line"
             }
             Self::TargetExists { .. } => "export to a path that does not exist yet",
-            Self::KeysUnfit { .. } => "export to a .jsonl file, which supports all keys",
+            Self::KeysNotExportable { .. } => "export to a .jsonl file, which supports all keys",
             Self::Stopped { source, .. } if is_final(source) => return None,
             Self::Stopped { .. } | Self::Interrupted => {
                 "run the same command again; keys that are already stored are skipped"

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use super::Observer;
 use super::content::Content;
 use super::error::TransferError;
-use super::path::{self, Unfit};
+use super::path::{self, KeyPathError};
 
 /// Maximum entries per chunk. Each side of the channel also holds about a page of data.
 const CHUNK_ENTRIES: usize = 256;
@@ -45,23 +45,23 @@ pub struct Row {
 /// A destination for rows, which is written on a separate thread.
 pub trait Sink: Send + 'static {
     /// The result of closing the sink.
-    type Done: Send + 'static;
+    type Output: Send + 'static;
     /// Writes one key. The inner result holds an error for this key only, or a note on omitted content.
     ///
     /// # Errors
     ///
     /// [`TransferError::File`] on I/O errors.
-    fn write(&mut self, row: &Row) -> Result<Result<Option<String>, Unfit>, TransferError>;
+    fn write(&mut self, row: &Row) -> Result<Result<Option<String>, KeyPathError>, TransferError>;
     /// Finishes the sink after the last row.
     ///
     /// # Errors
     ///
     /// [`TransferError::File`] on I/O errors.
-    fn close(self) -> Result<Self::Done, TransferError>;
+    fn close(self) -> Result<Self::Output, TransferError>;
 }
 
 /// Maximum number of rejected or incomplete keys to report by name. The rest are only counted.
-const NAMED_MAX: usize = 100;
+const REPORTED_KEYS_MAX: usize = 100;
 
 type Chunk = Vec<Row>;
 
@@ -75,15 +75,16 @@ pub async fn export<S: Sink>(
     mut target: S,
     rows: impl Stream<Item = Result<Row, ClientError>>,
     observer: &mut impl Observer,
-) -> Result<(ExportSummary, S::Done), TransferError> {
-    let (chunks, mut waiting) = mpsc::channel::<Chunk>(CHUNKS_AHEAD_MAX);
+) -> Result<(ExportSummary, S::Output), TransferError> {
+    let (chunks, mut receiver) = mpsc::channel::<Chunk>(CHUNKS_AHEAD_MAX);
     let writer = tokio::task::spawn_blocking(move || {
-        let (mut refused, mut left_out) = (Noted::<Unfit>::default(), Noted::default());
-        while let Some(chunk) = waiting.blocking_recv() {
+        let (mut refused, mut left_out) =
+            (KeyReports::<KeyPathError>::default(), KeyReports::default());
+        while let Some(chunk) = receiver.blocking_recv() {
             for row in chunk {
                 match target.write(&row)? {
-                    Err(unfit) => refused.note(&row.key, unfit),
-                    Ok(Some(what)) => left_out.note(&row.key, what),
+                    Err(reason) => refused.record(&row.key, reason),
+                    Ok(Some(detail)) => left_out.record(&row.key, detail),
                     Ok(None) => {}
                 }
             }
@@ -98,13 +99,13 @@ pub async fn export<S: Sink>(
     for (name, problem) in &refused.named {
         observer.failed(name, &problem.to_string());
     }
-    for (name, what) in &left_out.named {
-        observer.left_out(name, what);
+    for (name, detail) in &left_out.named {
+        observer.left_out(name, detail);
     }
     let mut summary = read?;
     summary.left_out = left_out.count;
     if refused.count > 0 {
-        return Err(TransferError::KeysUnfit {
+        return Err(TransferError::KeysNotExportable {
             count: refused.count,
         });
     }
@@ -113,12 +114,12 @@ pub async fn export<S: Sink>(
 }
 
 /// A bounded list of keys to report, and their total count.
-struct Noted<T> {
+struct KeyReports<T> {
     count: u64,
     named: Vec<(String, T)>,
 }
 
-impl<T> Default for Noted<T> {
+impl<T> Default for KeyReports<T> {
     fn default() -> Self {
         Self {
             count: 0,
@@ -127,11 +128,11 @@ impl<T> Default for Noted<T> {
     }
 }
 
-impl<T> Noted<T> {
-    fn note(&mut self, key: &[u8], what: T) {
+impl<T> KeyReports<T> {
+    fn record(&mut self, key: &[u8], detail: T) {
         self.count += 1;
-        if self.named.len() < NAMED_MAX {
-            self.named.push((path::shown(key), what));
+        if self.named.len() < REPORTED_KEYS_MAX {
+            self.named.push((path::display_key(key), detail));
         }
     }
 }
@@ -159,7 +160,7 @@ async fn send_chunks(
         observer.advanced(1, bytes);
         chunk.push(row);
         if chunk.len() >= CHUNK_ENTRIES || chunk_bytes >= CHUNK_BYTES {
-            last = chunk.last().map_or(last, |row| path::shown(&row.key));
+            last = chunk.last().map_or(last, |row| path::display_key(&row.key));
             chunk_bytes = 0;
             if chunks.send(std::mem::take(&mut chunk)).await.is_err() {
                 return Ok(summary);
@@ -175,26 +176,26 @@ async fn send_chunks(
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use super::super::content::Held;
+    use super::super::content::StoredValue;
     use super::super::{SkipKind, Target};
     use super::*;
     use quorate_types::{FieldError, Timestamp};
 
     #[derive(Default)]
-    struct Heard(Vec<String>);
+    struct RecordingObserver(Vec<String>);
 
-    impl Observer for Heard {
+    impl Observer for RecordingObserver {
         fn skipped(&mut self, _kind: SkipKind, _name: &str) {}
 
-        fn left_out(&mut self, name: &str, what: &str) {
-            self.0.push(format!("{name}: left out: {what}"));
+        fn left_out(&mut self, name: &str, detail: &str) {
+            self.0.push(format!("{name}: left out: {detail}"));
         }
 
         fn failed(&mut self, name: &str, problem: &str) {
             self.0.push(format!("{name}: {problem}"));
         }
 
-        fn advanced(&mut self, _keys: u64, _bytes: u64) {}
+        fn on_progress(&mut self, _keys: u64, _bytes: u64) {}
     }
 
     fn entry(key: &str) -> Result<Row, ClientError> {
@@ -206,9 +207,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_file_cannot_keep_is_named() {
-        let folder = tempfile::tempdir().unwrap();
-        let held = |value: &'static [u8], at: Option<u64>| Held {
+    async fn omitted_content_is_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let held = |value: &'static [u8], at: Option<u64>| StoredValue {
             value: Bytes::from_static(value),
             expires_at: at.map(Timestamp),
         };
@@ -226,59 +227,76 @@ mod tests {
                 row("two", vec![held(b"1", None), held(b"2", None)]),
             ])
         };
-        let mut heard = Heard::default();
-        let target = Target::create(&folder.path().join("out"), b"").unwrap();
-        let (summary, ()) = export(target, rows(), &mut heard).await.unwrap();
+        let mut observer = RecordingObserver::default();
+        let target = Target::create(&dir.path().join("out"), b"").unwrap();
+        let (summary, ()) = export(target, rows(), &mut observer).await.unwrap();
         assert_eq!((summary.keys, summary.left_out), (3, 2));
-        assert!(heard.0[0].starts_with("goes: left out: "), "{:?}", heard.0);
-        assert!(heard.0[1].starts_with("two: left out: "), "{:?}", heard.0);
-        let target = Target::create(&folder.path().join("out.jsonl"), b"").unwrap();
-        let (summary, ()) = export(target, rows(), &mut Heard::default()).await.unwrap();
+        assert!(
+            observer.0[0].starts_with("goes: left out: "),
+            "{:?}",
+            observer.0
+        );
+        assert!(
+            observer.0[1].starts_with("two: left out: "),
+            "{:?}",
+            observer.0
+        );
+        let target = Target::create(&dir.path().join("out.jsonl"), b"").unwrap();
+        let (summary, ()) = export(target, rows(), &mut RecordingObserver::default())
+            .await
+            .unwrap();
         assert_eq!((summary.keys, summary.left_out), (3, 0));
     }
 
     #[tokio::test]
     async fn all_keys_become_files() {
-        let folder = tempfile::tempdir().unwrap();
-        let wanted = folder.path().join("out");
+        let dir = tempfile::tempdir().unwrap();
+        let wanted = dir.path().join("out");
         let target = Target::create(&wanted, b"").unwrap();
         let keys: Vec<_> = (0..1000)
             .map(|n| entry(&format!("d{}/{n}", n % 7)))
             .collect();
-        let (summary, ()) = export(target, futures::stream::iter(keys), &mut Heard::default())
-            .await
-            .unwrap();
+        let (summary, ()) = export(
+            target,
+            futures::stream::iter(keys),
+            &mut RecordingObserver::default(),
+        )
+        .await
+        .unwrap();
         assert_eq!((summary.keys, summary.bytes), (1000, 5000));
         assert_eq!(std::fs::read(wanted.join("d6/6")).unwrap(), b"value");
     }
 
     #[tokio::test]
-    async fn unfit_keys_are_all_named_and_nothing_is_left() {
-        let folder = tempfile::tempdir().unwrap();
-        let target = Target::create(&folder.path().join("out"), b"").unwrap();
+    async fn unexportable_keys_are_reported_and_abort_export() {
+        let dir = tempfile::tempdir().unwrap();
+        let target = Target::create(&dir.path().join("out"), b"").unwrap();
         let keys = ["../up", "a", "a/b", "ok"].map(entry);
-        let mut heard = Heard::default();
-        let error = export(target, futures::stream::iter(keys), &mut heard)
+        let mut observer = RecordingObserver::default();
+        let error = export(target, futures::stream::iter(keys), &mut observer)
             .await
             .unwrap_err();
-        assert!(matches!(error, TransferError::KeysUnfit { count: 2 }));
-        assert!(heard.0[0].starts_with("../up: "), "{:?}", heard.0);
-        assert!(heard.0[1].starts_with("a/b: "), "{:?}", heard.0);
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+        assert!(matches!(
+            error,
+            TransferError::KeysNotExportable { count: 2 }
+        ));
+        assert!(observer.0[0].starts_with("../up: "), "{:?}", observer.0);
+        assert!(observer.0[1].starts_with("a/b: "), "{:?}", observer.0);
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
     #[tokio::test]
     async fn a_lost_cluster_in_the_middle_leaves_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        let target = Target::create(&folder.path().join("out.jsonl"), b"").unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let target = Target::create(&dir.path().join("out.jsonl"), b"").unwrap();
         let broken = Err(ClientError::Invalid(FieldError::new("page_token", "old")));
         let result = export(
             target,
             futures::stream::iter([entry("a"), broken]),
-            &mut Heard::default(),
+            &mut RecordingObserver::default(),
         )
         .await;
         assert!(matches!(result, Err(TransferError::Stopped { .. })));
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }

@@ -11,7 +11,7 @@ use quorate_types::Timestamp;
 use serde::de::{IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-use super::content::{Content, Held};
+use super::content::{Content, StoredValue};
 use super::jsonl::{LineError, field};
 
 /// The year 2001 in microseconds since 1970. A smaller value must be in the wrong unit.
@@ -19,7 +19,7 @@ const EXPIRES_AT_MIN: u64 = 978_307_200_000_000;
 
 /// A parsed line.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Parsed {
+pub struct ParsedLine {
     /// The key, without the import prefix.
     pub key: Bytes,
     /// The key's full content.
@@ -41,8 +41,8 @@ struct Fields {
     counter: Option<i64>,
     set: Option<Vec<String>>,
     set_base64: Option<Vec<String>>,
-    map: Option<Named<Field>>,
-    map_base64: Option<Named<Field>>,
+    map: Option<OrderedFields<Field>>,
+    map_base64: Option<OrderedFields<Field>>,
     // Metadata of the original read, which is meaningless to another cluster.
     #[serde(rename = "revision")]
     _revision: Option<IgnoredAny>,
@@ -83,8 +83,8 @@ struct Field {
     counter: Option<i64>,
     set: Option<Vec<String>>,
     set_base64: Option<Vec<String>>,
-    map: Option<Named<Field>>,
-    map_base64: Option<Named<Field>>,
+    map: Option<OrderedFields<Field>>,
+    map_base64: Option<OrderedFields<Field>>,
 }
 
 /// Parses one line.
@@ -92,7 +92,7 @@ struct Field {
 /// # Errors
 ///
 /// [`LineError`], naming the field.
-pub fn parse(line: &[u8]) -> Result<Parsed, LineError> {
+pub fn parse(line: &[u8]) -> Result<ParsedLine, LineError> {
     let line = std::str::from_utf8(line).map_err(|error| {
         let at = error.valid_up_to();
         LineError::NotUtf8(at + 1, line[at])
@@ -119,29 +119,29 @@ pub fn parse(line: &[u8]) -> Result<Parsed, LineError> {
                 expires_at: fields.expires_at,
                 ..Sibling::default()
             };
-            let values = [first].into_iter().chain(siblings).map(held);
+            let values = [first].into_iter().chain(siblings).map(stored_value);
             Content::Values(values.collect::<Result<_, _>>()?)
         }
     };
-    let told = match &content {
+    let included = match &content {
         Content::Values(values) => values.len() - 1,
         Content::Typed(_) => 0,
     };
     let counted = fields.siblings_count.unwrap_or(0);
-    Ok(Parsed {
+    Ok(ParsedLine {
         key,
         content,
-        left_out: counted.saturating_sub(u32::try_from(told).unwrap_or(u32::MAX)),
+        left_out: counted.saturating_sub(u32::try_from(included).unwrap_or(u32::MAX)),
     })
 }
 
-fn held(sibling: Sibling) -> Result<Held, LineError> {
+fn stored_value(sibling: Sibling) -> Result<StoredValue, LineError> {
     let expires_at = match sibling.expires_at {
         Some(at) if at < EXPIRES_AT_MIN => return Err(LineError::ExpiresAt(at)),
         at => at.map(Timestamp),
     };
     let value = field("value", sibling.value, sibling.value_base64)?;
-    Ok(Held { value, expires_at })
+    Ok(StoredValue { value, expires_at })
 }
 
 fn bytes(text: String, is_base64: bool, name: &'static str) -> Result<Bytes, LineError> {
@@ -155,14 +155,14 @@ fn bytes(text: String, is_base64: bool, name: &'static str) -> Result<Bytes, Lin
 /// Decodes set elements and sorts them in byte order, as a read returns them.
 fn elements(
     texts: Option<Vec<String>>,
-    others: Option<Vec<String>>,
+    encoded: Option<Vec<String>>,
 ) -> Result<Option<Vec<Bytes>>, LineError> {
-    if texts.is_none() && others.is_none() {
+    if texts.is_none() && encoded.is_none() {
         return Ok(None);
     }
     let texts = texts.into_iter().flatten().map(|text| (text, false));
-    let others = others.into_iter().flatten().map(|text| (text, true));
-    let elements = texts.chain(others);
+    let encoded = encoded.into_iter().flatten().map(|text| (text, true));
+    let elements = texts.chain(encoded);
     let elements = elements.map(|(text, is_base64)| bytes(text, is_base64, "set"));
     let mut elements = elements.collect::<Result<Vec<_>, _>>()?;
     elements.sort_unstable();
@@ -173,20 +173,21 @@ fn elements(
 type MapFields = Vec<(Bytes, FieldValue)>;
 
 fn map(
-    texts: Option<Named<Field>>,
-    others: Option<Named<Field>>,
+    texts: Option<OrderedFields<Field>>,
+    encoded: Option<OrderedFields<Field>>,
 ) -> Result<Option<MapFields>, LineError> {
-    if texts.is_none() && others.is_none() {
+    if texts.is_none() && encoded.is_none() {
         return Ok(None);
     }
-    let named = |fields: Option<Named<Field>>| fields.map_or_else(Vec::new, |fields| fields.0);
-    let texts = named(texts).into_iter().map(|one| (one, false));
-    let others = named(others).into_iter().map(|one| (one, true));
-    let fields = texts.chain(others).map(|((name, value), is_base64)| {
+    let named =
+        |fields: Option<OrderedFields<Field>>| fields.map_or_else(Vec::new, |fields| fields.0);
+    let texts = named(texts).into_iter().map(|entry| (entry, false));
+    let encoded = named(encoded).into_iter().map(|entry| (entry, true));
+    let fields = texts.chain(encoded).map(|((name, value), is_base64)| {
         Ok((bytes(name, is_base64, "map")?, field_value(value)?))
     });
     let mut fields = fields.collect::<Result<MapFields, LineError>>()?;
-    fields.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
+    fields.sort_unstable_by(|(entry, _), (other, _)| entry.cmp(other));
     Ok(Some(fields))
 }
 
@@ -196,7 +197,8 @@ fn field_value(wire: Field) -> Result<FieldValue, LineError> {
         _ => Some(field("value", wire.value, wire.value_base64)?),
     };
     let siblings = wire.siblings.into_iter().flatten();
-    let siblings = siblings.map(|sibling| held(sibling).map(|held| held.value));
+    let siblings =
+        siblings.map(|sibling| stored_value(sibling).map(|stored_value| stored_value.value));
     Ok(FieldValue {
         values: first
             .into_iter()
@@ -210,20 +212,23 @@ fn field_value(wire: Field) -> Result<FieldValue, LineError> {
 }
 
 /// An object's fields in their original order. Duplicate names are rejected.
-struct Named<T>(Vec<(String, T)>);
+struct OrderedFields<T>(Vec<(String, T)>);
 
-impl<'de, T: Deserialize<'de>> Deserialize<'de> for Named<T> {
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for OrderedFields<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct Fields<T>(PhantomData<T>);
 
         impl<'de, T: Deserialize<'de>> Visitor<'de> for Fields<T> {
-            type Value = Named<T>;
+            type Value = OrderedFields<T>;
 
             fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
                 formatter.write_str("an object")
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Named<T>, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(
+                self,
+                mut map: A,
+            ) -> Result<OrderedFields<T>, A::Error> {
                 let mut seen = HashSet::new();
                 let mut fields = Vec::new();
                 while let Some((name, value)) = map.next_entry::<String, T>()? {
@@ -233,7 +238,7 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Named<T> {
                     }
                     fields.push((name, value));
                 }
-                Ok(Named(fields))
+                Ok(OrderedFields(fields))
             }
         }
 
@@ -248,20 +253,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_scan_writes_is_read() {
+    fn parses_scan_output() {
         let line = br#"{"dot":"1.1:2","expires_at":1797617768650026,"key":"t","revision":7,
             "receipt":{"node":1},"siblings_count":2,"value":"v"}"#;
         let parsed = parse(line).unwrap();
-        let held = Held {
+        let stored_value = StoredValue {
             value: Bytes::from_static(b"v"),
             expires_at: Some(Timestamp(1_797_617_768_650_026)),
         };
-        assert_eq!(parsed.content, Content::Values(vec![held]));
+        assert_eq!(parsed.content, Content::Values(vec![stored_value]));
         assert_eq!((&parsed.key[..], parsed.left_out), (&b"t"[..], 2));
     }
 
     #[test]
-    fn what_get_writes_is_read() {
+    fn parses_get_output() {
         let line = br#"{"context":"AA==","dot":"1.1:1","key":"s","revision":7,"partial":true,
             "siblings":[{"dot":"1.1:2","key":"s","revision":7,"value_base64":"/w=="}],"value":"1"}"#;
         match parse(line).unwrap().content {
@@ -283,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_kept_is_refused_by_its_name() {
+    fn unsupported_fields_are_rejected_by_name() {
         for (line, expected) in [
             (
                 r#"{"key":"a","flags":0,"value":"x"}"#,

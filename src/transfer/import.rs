@@ -15,7 +15,7 @@ use quorate_types::{Effect, Reason, Timestamp};
 use super::Observer;
 use super::content::{Content, Write};
 use super::error::TransferError;
-use super::source::{self, Found, ImportOptions, Item, SkipKind};
+use super::source::{self, ImportOptions, Item, SkipKind, SourceEvent};
 
 /// Maximum number of keys compared or written concurrently.
 const IMPORT_IN_FLIGHT_MAX: usize = 256;
@@ -60,7 +60,7 @@ pub struct ImportSummary {
 
 /// The outcome for one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Done {
+pub enum KeyOutcome {
     /// The key was written. Holds the size of its values.
     Written(u64),
     /// The key already had this content. Holds the size of its values.
@@ -79,14 +79,14 @@ pub async fn import<S: Store>(
     stop: impl Future<Output = ()>,
 ) -> (ImportSummary, Result<(), TransferError>) {
     let mut summary = ImportSummary::default();
-    let mut found = match source::open(options) {
-        Ok(found) => found,
+    let mut events = match source::open(options) {
+        Ok(events) => events,
         Err(error) => return (summary, Err(error)),
     };
     let mut stop = pin!(stop);
     let mut in_flight = FuturesUnordered::new();
     let mut open = true;
-    let mut broken = None;
+    let mut fatal_error = None;
     while open || !in_flight.is_empty() {
         tokio::select! {
             biased;
@@ -95,31 +95,34 @@ pub async fn import<S: Store>(
                 open = false;
             }
             Some((name, result)) = in_flight.next(), if !in_flight.is_empty() => {
-                if let Err(error) = settle(&mut summary, observer, name, result) {
+                if let Err(error) = record_outcome(&mut summary, observer, name, result) {
                     open = false;
-                    broken.get_or_insert(error);
+                    fatal_error.get_or_insert(error);
                 }
             }
-            next = found.recv(), if open && in_flight.len() < IMPORT_IN_FLIGHT_MAX => match next {
-                Some(Found::Item(item)) => in_flight.push(transfer(store, item)),
-                Some(Found::Skipped { kind, name }) => {
+            next = events.recv(), if open && in_flight.len() < IMPORT_IN_FLIGHT_MAX => match next {
+                Some(SourceEvent::Item(item)) => in_flight.push(transfer(store, item)),
+                Some(SourceEvent::Skipped { kind, name }) => {
                     *summary.skipped.entry(kind).or_default() += 1;
                     observer.skipped(kind, &name);
                 }
-                Some(Found::Failed { name, problem }) => {
-                    book_failure(&mut summary, observer, &name, &problem);
+                Some(SourceEvent::Failed { name, problem }) => {
+                    record_failure(&mut summary, observer, &name, &problem);
                 }
-                Some(Found::LeftOut { name, what }) => observer.left_out(&name, &what),
+                Some(SourceEvent::LeftOut { name, detail }) => observer.left_out(&name, &detail),
                 None => open = false,
             },
         }
     }
-    let result = verdict(&summary, broken);
+    let result = final_result(&summary, fatal_error);
     (summary, result)
 }
 
-fn verdict(summary: &ImportSummary, broken: Option<TransferError>) -> Result<(), TransferError> {
-    match broken {
+fn final_result(
+    summary: &ImportSummary,
+    fatal_error: Option<TransferError>,
+) -> Result<(), TransferError> {
+    match fatal_error {
         Some(error) => Err(error),
         None if summary.interrupted => Err(TransferError::Interrupted),
         None if summary.failed > 0 => Err(TransferError::Incomplete {
@@ -129,14 +132,14 @@ fn verdict(summary: &ImportSummary, broken: Option<TransferError>) -> Result<(),
     }
 }
 
-async fn transfer<S: Store>(store: &S, item: Item) -> (String, Result<Done, ClientError>) {
+async fn transfer<S: Store>(store: &S, item: Item) -> (String, Result<KeyOutcome, ClientError>) {
     let Item {
         key,
         content,
         name,
-        share,
+        permit: share,
     } = item;
-    let result = bring(store, key, content).await;
+    let result = import_key(store, key, content).await;
     drop(share);
     (name, result)
 }
@@ -146,56 +149,60 @@ async fn transfer<S: Store>(store: &S, item: Item) -> (String, Result<Done, Clie
 /// # Errors
 ///
 /// Any error of the store. Some writes may have been applied; repeating the call applies the rest.
-pub async fn bring<S: Store>(store: &S, key: Bytes, content: Content) -> Result<Done, ClientError> {
-    let Some(content) = content.living(store.now()) else {
-        return Ok(Done::Expired);
+pub async fn import_key<S: Store>(
+    store: &S,
+    key: Bytes,
+    content: Content,
+) -> Result<KeyOutcome, ClientError> {
+    let Some(content) = content.without_expired(store.now()) else {
+        return Ok(KeyOutcome::Expired);
     };
     let size_bytes = content.size_bytes();
     let present = store.get(key.clone(), &content).await?;
-    let writes = content.writes_over(present.as_ref(), store.all_expire());
+    let writes = content.writes_from(present.as_ref(), store.all_expire());
     if writes.is_empty() {
-        return Ok(Done::Unchanged(size_bytes));
+        return Ok(KeyOutcome::Unchanged(size_bytes));
     }
     for write in writes {
         store.write(key.clone(), write, &content).await?;
     }
-    Ok(Done::Written(size_bytes))
+    Ok(KeyOutcome::Written(size_bytes))
 }
 
 /// Records the outcome for one key. An error that would also affect the next key ends the import.
-fn settle(
+fn record_outcome(
     summary: &mut ImportSummary,
     observer: &mut impl Observer,
     name: String,
-    result: Result<Done, ClientError>,
+    result: Result<KeyOutcome, ClientError>,
 ) -> Result<(), TransferError> {
     match result {
-        Ok(Done::Written(bytes)) => {
+        Ok(KeyOutcome::Written(bytes)) => {
             summary.written += 1;
             summary.bytes_written += bytes;
             observer.advanced(1, bytes);
         }
-        Ok(Done::Unchanged(bytes)) => {
+        Ok(KeyOutcome::Unchanged(bytes)) => {
             summary.unchanged += 1;
             observer.advanced(1, bytes);
         }
-        Ok(Done::Expired) => {
+        Ok(KeyOutcome::Expired) => {
             *summary.skipped.entry(SkipKind::Expired).or_default() += 1;
             observer.advanced(1, 0);
             observer.skipped(SkipKind::Expired, &name);
         }
-        Err(source) if concerns_all(&source) => {
+        Err(source) if is_fatal(&source) => {
             return Err(TransferError::Stopped { name, source });
         }
         Err(error) => {
-            book_failure(summary, observer, &name, &error.to_string());
+            record_failure(summary, observer, &name, &error.to_string());
         }
     }
     Ok(())
 }
 
 /// Whether an error concerns the cluster or the keyspace rather than a single key.
-fn concerns_all(error: &ClientError) -> bool {
+fn is_fatal(error: &ClientError) -> bool {
     match error.reason() {
         // An invalid key or value was rejected on every attempt.
         Some(
@@ -216,7 +223,7 @@ fn concerns_all(error: &ClientError) -> bool {
     }
 }
 
-fn book_failure(
+fn record_failure(
     summary: &mut ImportSummary,
     observer: &mut impl Observer,
     name: &str,
@@ -256,7 +263,7 @@ mod tests {
 
         async fn write(&self, key: Bytes, write: Write, _: &Content) -> Result<(), ClientError> {
             let value = match write {
-                Write::Put { held, .. } => held.value,
+                Write::Put { stored: held, .. } => held.value,
                 Write::Change { change, .. } => panic!("{change:?}"),
             };
             if value.len() > MEMORY_VALUE_MAX_BYTES {
@@ -278,65 +285,65 @@ mod tests {
     }
 
     #[derive(Default)]
-    struct Heard {
+    struct RecordingObserver {
         failed: Vec<(String, String)>,
         skipped: Vec<(SkipKind, String)>,
         keys: u64,
     }
 
-    impl Observer for Heard {
+    impl Observer for RecordingObserver {
         fn skipped(&mut self, kind: SkipKind, name: &str) {
             self.skipped.push((kind, name.to_owned()));
         }
 
-        fn left_out(&mut self, name: &str, what: &str) {
-            self.failed(name, what);
+        fn left_out(&mut self, name: &str, detail: &str) {
+            self.failed(name, detail);
         }
 
         fn failed(&mut self, name: &str, problem: &str) {
             self.failed.push((name.to_owned(), problem.to_owned()));
         }
 
-        fn advanced(&mut self, keys: u64, _bytes: u64) {
+        fn on_progress(&mut self, keys: u64, _bytes: u64) {
             self.keys += keys;
         }
     }
 
-    async fn run(store: &Memory, path: &Path, prefix: &str) -> (ImportSummary, Heard) {
+    async fn run(store: &Memory, path: &Path, prefix: &str) -> (ImportSummary, RecordingObserver) {
         let options = ImportOptions {
             path: path.to_owned(),
             prefix: Bytes::copy_from_slice(prefix.as_bytes()),
             follow_links: false,
         };
-        let mut heard = Heard::default();
-        let (summary, _) = import(store, options, &mut heard, std::future::pending()).await;
-        (summary, heard)
+        let mut observer = RecordingObserver::default();
+        let (summary, _) = import(store, options, &mut observer, std::future::pending()).await;
+        (summary, observer)
     }
 
     fn tree() -> tempfile::TempDir {
-        let folder = tempfile::tempdir().unwrap();
-        let at = |name: &str| folder.path().join(name);
+        let dir = tempfile::tempdir().unwrap();
+        let at = |name: &str| dir.path().join(name);
         std::fs::create_dir_all(at("sub/deep")).unwrap();
         std::fs::create_dir(at("bare")).unwrap();
         std::fs::write(at("sub/deep/größe"), b"12").unwrap();
         std::fs::write(at("sub/with space"), b"x").unwrap();
         std::fs::write(at("empty"), b"").unwrap();
         symlink("empty", at("link")).unwrap();
-        folder
+        dir
     }
 
     #[tokio::test]
     async fn a_tree_becomes_keys_and_a_second_import_writes_nothing() {
-        let (folder, store) = (tree(), Memory::default());
-        let (summary, heard) = run(&store, folder.path(), "p/").await;
+        let (dir, store) = (tree(), Memory::default());
+        let (summary, observer) = run(&store, dir.path(), "p/").await;
         assert_eq!(
             (summary.written, summary.unchanged, summary.failed),
             (3, 0, 0)
         );
         assert_eq!(
-            heard.skipped,
+            observer.skipped,
             [
-                (SkipKind::EmptyFolder, "bare".to_owned()),
+                (SkipKind::EmptyDir, "bare".to_owned()),
                 (SkipKind::SymbolicLink, "link".to_owned()),
             ]
         );
@@ -344,84 +351,92 @@ mod tests {
         keys.sort();
         assert_eq!(keys, ["p/empty", "p/sub/deep/größe", "p/sub/with space"]);
 
-        let (again, _) = run(&store, folder.path(), "p/").await;
+        let (again, _) = run(&store, dir.path(), "p/").await;
         assert_eq!((again.written, again.unchanged), (0, 3));
         assert_eq!(*store.puts.borrow(), 3);
     }
 
     #[tokio::test]
     async fn only_what_differs_is_written() {
-        let (folder, store) = (tree(), Memory::default());
-        run(&store, folder.path(), "").await;
-        std::fs::write(folder.path().join("empty"), b"no more").unwrap();
-        let (summary, _) = run(&store, folder.path(), "").await;
+        let (dir, store) = (tree(), Memory::default());
+        run(&store, dir.path(), "").await;
+        std::fs::write(dir.path().join("empty"), b"no more").unwrap();
+        let (summary, _) = run(&store, dir.path(), "").await;
         assert_eq!((summary.written, summary.unchanged), (1, 2));
     }
 
     #[tokio::test]
-    async fn a_file_that_fails_is_named_and_the_others_go_on() {
-        let (folder, store) = (tree(), Memory::default());
-        std::fs::write(folder.path().join("big"), vec![0; 101]).unwrap();
-        let (summary, heard) = run(&store, folder.path(), "").await;
+    async fn failed_file_is_reported_and_import_continues() {
+        let (dir, store) = (tree(), Memory::default());
+        std::fs::write(dir.path().join("big"), vec![0; 101]).unwrap();
+        let (summary, observer) = run(&store, dir.path(), "").await;
         assert_eq!((summary.written, summary.failed), (3, 1));
-        assert_eq!(heard.failed[0].0, "big");
-        assert!(heard.failed[0].1.contains("at most 100 bytes"));
-        assert_eq!(heard.keys, 4);
+        assert_eq!(observer.failed[0].0, "big");
+        assert!(observer.failed[0].1.contains("at most 100 bytes"));
+        assert_eq!(observer.keys, 4);
     }
 
     #[tokio::test]
     async fn lines_are_imported_and_wrong_ones_named_by_number() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("keys.jsonl");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("keys.jsonl");
         let lines = "{\"key\":\"a\",\"value\":\"1\"}\n\ngarbage\n\
                      {\"key\":\"a\",\"value\":\"2\"}\n{\"key_base64\":\"/w==\",\"value\":\"\"}";
         std::fs::write(&path, lines).unwrap();
         let store = Memory::default();
-        let (summary, heard) = run(&store, &path, "").await;
+        let (summary, observer) = run(&store, &path, "").await;
         assert_eq!((summary.written, summary.failed), (2, 2));
-        assert!(heard.failed[0].0.ends_with("line 3"), "{:?}", heard.failed);
-        assert!(heard.failed[1].0.ends_with("line 4"), "{:?}", heard.failed);
+        assert!(
+            observer.failed[0].0.ends_with("line 3"),
+            "{:?}",
+            observer.failed
+        );
+        assert!(
+            observer.failed[1].0.ends_with("line 4"),
+            "{:?}",
+            observer.failed
+        );
         assert_eq!(store.values.borrow()[&b"a"[..]], "1");
     }
 
     #[tokio::test]
-    async fn what_has_expired_is_not_brought_back() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("keys.jsonl");
+    async fn expired_keys_are_skipped() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("keys.jsonl");
         let lines = "{\"key\":\"old\",\"value\":\"1\",\"expires_at\":1600000000000000}\n\
                      {\"key\":\"new\",\"value\":\"1\",\"expires_at\":1800000000000000}\n";
         std::fs::write(&path, lines).unwrap();
         let store = Memory::default();
-        let (summary, heard) = run(&store, &path, "").await;
+        let (summary, observer) = run(&store, &path, "").await;
         assert_eq!((summary.written, summary.failed), (1, 0));
-        assert_eq!(heard.skipped.len(), 1);
+        assert_eq!(observer.skipped.len(), 1);
         assert_eq!(summary.skipped[&SkipKind::Expired], 1);
     }
 
     /// Uses the layout of a mounted Kubernetes ConfigMap.
     #[tokio::test]
     async fn a_mounted_volume_has_the_keys_that_it_shows() {
-        let (folder, store) = (tempfile::tempdir().unwrap(), Memory::default());
-        let mount = folder.path().join("etc");
+        let (dir, store) = (tempfile::tempdir().unwrap(), Memory::default());
+        let mount = dir.path().join("etc");
         std::fs::create_dir_all(mount.join("..2026_01_02/sub")).unwrap();
         std::fs::write(mount.join("..2026_01_02/port"), b"8080").unwrap();
         std::fs::write(mount.join("..2026_01_02/sub/file"), b"x").unwrap();
         symlink("..2026_01_02", mount.join("..data")).unwrap();
         symlink("..data/port", mount.join("port")).unwrap();
         symlink("..data/sub", mount.join("sub")).unwrap();
-        for (path, prefix) in [(&mount, "a/"), (&folder.path().to_owned(), "b/")] {
+        for (path, prefix) in [(&mount, "a/"), (&dir.path().to_owned(), "b/")] {
             for follow_links in [false, true] {
                 let options = ImportOptions {
                     path: path.clone(),
                     prefix: Bytes::from_static(prefix.as_bytes()),
                     follow_links,
                 };
-                let mut heard = Heard::default();
-                import(&store, options, &mut heard, std::future::pending())
+                let mut observer = RecordingObserver::default();
+                import(&store, options, &mut observer, std::future::pending())
                     .await
                     .1
                     .unwrap();
-                assert_eq!(heard.skipped, []);
+                assert_eq!(observer.skipped, []);
             }
         }
         let mut keys: Vec<Bytes> = store.values.borrow().keys().cloned().collect();
@@ -434,19 +449,19 @@ mod tests {
 
     #[tokio::test]
     async fn what_cannot_be_imported_is_refused() {
-        let folder = tree();
+        let dir = tree();
         for (name, expected) in [
             ("empty", "neither a directory nor"),
             ("none", "cannot import"),
         ] {
             let options = ImportOptions {
-                path: folder.path().join(name),
+                path: dir.path().join(name),
                 prefix: Bytes::new(),
                 follow_links: false,
             };
-            let mut heard = Heard::default();
+            let mut observer = RecordingObserver::default();
             let store = Memory::default();
-            let (_, result) = import(&store, options, &mut heard, std::future::pending()).await;
+            let (_, result) = import(&store, options, &mut observer, std::future::pending()).await;
             let error = result.unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
         }
@@ -454,17 +469,18 @@ mod tests {
 
     #[tokio::test]
     async fn a_stopped_import_says_so_and_can_be_repeated() {
-        let (folder, store) = (tree(), Memory::default());
+        let (dir, store) = (tree(), Memory::default());
         let options = ImportOptions {
-            path: folder.path().to_owned(),
+            path: dir.path().to_owned(),
             prefix: Bytes::new(),
             follow_links: false,
         };
-        let mut heard = Heard::default();
-        let (summary, result) = import(&store, options, &mut heard, std::future::ready(())).await;
+        let mut observer = RecordingObserver::default();
+        let (summary, result) =
+            import(&store, options, &mut observer, std::future::ready(())).await;
         assert!(summary.interrupted);
         assert!(matches!(result, Err(TransferError::Interrupted)));
-        let (summary, _) = run(&store, folder.path(), "").await;
+        let (summary, _) = run(&store, dir.path(), "").await;
         assert_eq!(summary.written + summary.unchanged, 3);
     }
 }

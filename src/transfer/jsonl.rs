@@ -13,7 +13,7 @@ use serde_json::error::Category;
 use serde_json::{Map, Value, json};
 use thiserror::Error;
 
-use super::content::{Content, Held};
+use super::content::{Content, StoredValue};
 use crate::value_json::{put_bytes, put_typed};
 
 /// Maximum line length: the largest value with every byte as a six-character escape.
@@ -59,7 +59,7 @@ pub enum LineError {
     Missing(&'static str),
     /// A field is given both as text and as base64.
     #[error("`{0}` and `{0}_base64` are both set")]
-    Twice(&'static str),
+    BothEncodings(&'static str),
     /// A field is not valid base64.
     #[error("`{0}_base64`: {1}")]
     Base64(&'static str, Base64Error),
@@ -86,7 +86,7 @@ pub struct Line {
     /// The line, including its newline if it has one.
     pub text: Result<Vec<u8>, LineError>,
     /// The number of bytes consumed from the reader.
-    pub taken_bytes: u64,
+    pub consumed_bytes: u64,
 }
 
 /// Decodes a field that is given either as text or as base64.
@@ -101,7 +101,7 @@ pub fn field(
             .map(Bytes::from)
             .map_err(|error| LineError::Base64(name, error)),
         (None, None) => Err(LineError::Missing(name)),
-        (Some(_), Some(_)) => Err(LineError::Twice(name)),
+        (Some(_), Some(_)) => Err(LineError::BothEncodings(name)),
     }
 }
 
@@ -136,11 +136,11 @@ pub fn object(key: &[u8], content: &Content) -> Map<String, Value> {
         Content::Values(values) => {
             let mut values = values.iter();
             if let Some(first) = values.next() {
-                put_held(&mut object, first);
+                put_stored_value(&mut object, first);
             }
-            let sibling = |held| {
+            let sibling = |stored| {
                 let mut object = Map::new();
-                put_held(&mut object, held);
+                put_stored_value(&mut object, stored);
                 Value::Object(object)
             };
             let siblings: Vec<Value> = values.map(sibling).collect();
@@ -152,9 +152,9 @@ pub fn object(key: &[u8], content: &Content) -> Map<String, Value> {
     object
 }
 
-fn put_held(object: &mut Map<String, Value>, held: &Held) {
-    put_bytes(object, "value", &held.value);
-    if let Some(at) = held.expires_at {
+fn put_stored_value(object: &mut Map<String, Value>, stored: &StoredValue) {
+    put_bytes(object, "value", &stored.value);
+    if let Some(at) = stored.expires_at {
         object.insert("expires_at".to_owned(), json!(at.0));
     }
 }
@@ -166,23 +166,23 @@ fn put_held(object: &mut Map<String, Value>, held: &Held) {
 /// Any error of the reader.
 pub fn read_line(reader: &mut impl BufRead) -> io::Result<Option<Line>> {
     let mut line = Vec::new();
-    let taken = reader
+    let consumed = reader
         .by_ref()
         .take(LINE_MAX_BYTES + 1)
         .read_until(b'\n', &mut line)? as u64;
-    if taken == 0 {
+    if consumed == 0 {
         return Ok(None);
     }
-    if taken > LINE_MAX_BYTES && line.last() != Some(&b'\n') {
+    if consumed > LINE_MAX_BYTES && line.last() != Some(&b'\n') {
         let rest = reader.skip_until(b'\n')? as u64;
         return Ok(Some(Line {
             text: Err(LineError::TooLong),
-            taken_bytes: taken + rest,
+            consumed_bytes: consumed + rest,
         }));
     }
     Ok(Some(Line {
         text: Ok(line),
-        taken_bytes: taken,
+        consumed_bytes: consumed,
     }))
 }
 
@@ -237,10 +237,10 @@ mod tests {
     #[test]
     fn lines_end_with_the_file_too() {
         let mut reader = io::Cursor::new(b"one\ntwo".to_vec());
-        for (text, taken_bytes) in [(&b"one\n"[..], 4), (b"two", 3)] {
+        for (text, consumed_bytes) in [(&b"one\n"[..], 4), (b"two", 3)] {
             let line = read_line(&mut reader).unwrap().unwrap();
             assert_eq!(line.text.unwrap(), text);
-            assert_eq!(line.taken_bytes, taken_bytes);
+            assert_eq!(line.consumed_bytes, consumed_bytes);
         }
         assert!(read_line(&mut reader).unwrap().is_none());
     }
@@ -256,7 +256,7 @@ mod tests {
 
     fn contents() -> impl Strategy<Value = Content> {
         let times = proptest::option::of(1_000_000_000_000_000..u64::MAX);
-        let held = (some_bytes(), times).prop_map(|(value, at)| Held {
+        let stored = (some_bytes(), times).prop_map(|(value, at)| StoredValue {
             value,
             expires_at: at.map(Timestamp),
         });
@@ -282,7 +282,7 @@ mod tests {
         });
         let map = proptest::collection::btree_map(some_bytes(), field, 0..4);
         prop_oneof![
-            proptest::collection::vec(held, 1..4).prop_map(Content::Values),
+            proptest::collection::vec(stored, 1..4).prop_map(Content::Values),
             any::<i64>().prop_map(|sum| Content::Typed(TypedValue::Counter(sum))),
             names().prop_map(|elements| Content::Typed(TypedValue::Set(elements))),
             map.prop_map(|map| Content::Typed(TypedValue::Map(map.into_iter().collect()))),
@@ -291,7 +291,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_back(
+        fn lines_round_trip(
             key in proptest::collection::vec(any::<u8>(), 0..40),
             content in contents(),
         ) {

@@ -16,14 +16,14 @@ mod rows;
 mod source;
 mod target;
 
-pub use content::{Content, Held, Write};
+pub use content::{Content, StoredValue, Write};
 pub use error::TransferError;
 pub use export::{ExportSummary, Row, Sink, export};
-pub use fields::{Parsed, parse};
-pub use import::{Done, ImportSummary, Store, bring, import};
+pub use fields::{ParsedLine, parse};
+pub use import::{ImportSummary, KeyOutcome, Store, import, import_key};
 pub use jsonl::{Line, LineError, field, object, read_line};
-pub use path::{Unfit, is_lines, shown};
-pub use pipelined::{Levels, Pipelined};
+pub use path::{KeyPathError, display_key, is_jsonl};
+pub use pipelined::{Levels, PipelinedStore};
 pub use rows::{content, rows};
 pub use source::{ImportOptions, SkipKind, count_items};
 pub use target::Target;
@@ -33,7 +33,7 @@ pub trait Observer {
     /// An item was skipped.
     fn skipped(&mut self, kind: SkipKind, name: &str);
     /// A key was transferred without some of its content.
-    fn left_out(&mut self, name: &str, what: &str);
+    fn left_out(&mut self, name: &str, detail: &str);
     /// A file or key failed, and the transfer continues.
     fn failed(&mut self, name: &str, problem: &str);
     /// Reports the keys and bytes processed since the last call.

@@ -14,7 +14,7 @@ pub const NAME_MAX_BYTES: usize = 255;
 
 /// The reason why a key cannot be exported as a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum Unfit {
+pub enum KeyPathError {
     /// The key equals the prefix.
     #[error("the key is empty after removing the prefix")]
     Empty,
@@ -35,21 +35,21 @@ pub enum Unfit {
     PartTooLong,
     /// The same path would be a file for one key and a directory for another.
     #[error("the key conflicts with another: a path cannot be both a file and a directory")]
-    FileAndFolder,
+    FileAndDir,
     /// A counter, set or map.
     #[error("the key is a counter, set or map, and a file can only hold a value")]
     NoValue,
 }
 
 /// Whether a path has the `.jsonl` extension.
-pub fn is_lines(path: &Path) -> bool {
-    let ending = path.extension();
-    ending.is_some_and(|ending| ending.eq_ignore_ascii_case("jsonl"))
+pub fn is_jsonl(path: &Path) -> bool {
+    let extension = path.extension();
+    extension.is_some_and(|extension| extension.eq_ignore_ascii_case("jsonl"))
 }
 
 /// The key for a file at `relative` in the imported directory, or `None` if that is not a plain relative
 /// path.
-pub fn key_of(prefix: &[u8], relative: &Path) -> Option<Bytes> {
+pub fn path_to_key(prefix: &[u8], relative: &Path) -> Option<Bytes> {
     let mut key = prefix.to_vec();
     let mut first = true;
     for component in relative.components() {
@@ -69,21 +69,21 @@ pub fn key_of(prefix: &[u8], relative: &Path) -> Option<Bytes> {
 ///
 /// # Errors
 ///
-/// [`Unfit`] if the key is not a plain relative path.
-pub fn path_of(rest: &[u8]) -> Result<PathBuf, Unfit> {
+/// [`KeyPathError`] if the key is not a plain relative path.
+pub fn key_to_path(rest: &[u8]) -> Result<PathBuf, KeyPathError> {
     if rest.is_empty() {
-        return Err(Unfit::Empty);
+        return Err(KeyPathError::Empty);
     }
     if rest.starts_with(b"/") {
-        return Err(Unfit::Absolute);
+        return Err(KeyPathError::Absolute);
     }
     let mut path = PathBuf::new();
     for part in rest.split(|byte| *byte == b'/') {
         match part {
-            b"" => return Err(Unfit::EmptyPart),
-            b"." | b".." => return Err(Unfit::Dots),
-            _ if part.contains(&0) => return Err(Unfit::ZeroByte),
-            _ if part.len() > NAME_MAX_BYTES => return Err(Unfit::PartTooLong),
+            b"" => return Err(KeyPathError::EmptyPart),
+            b"." | b".." => return Err(KeyPathError::Dots),
+            _ if part.contains(&0) => return Err(KeyPathError::ZeroByte),
+            _ if part.len() > NAME_MAX_BYTES => return Err(KeyPathError::PartTooLong),
             _ => path.push(OsStr::from_bytes(part)),
         }
     }
@@ -91,7 +91,7 @@ pub fn path_of(rest: &[u8]) -> Result<PathBuf, Unfit> {
 }
 
 /// Formats a key for messages: as text if it is printable UTF-8, otherwise escaped.
-pub fn shown(key: &[u8]) -> String {
+pub fn display_key(key: &[u8]) -> String {
     match std::str::from_utf8(key) {
         Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),
         _ => key.escape_ascii().to_string(),
@@ -106,37 +106,37 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn keys_that_leave_the_folder_are_refused_by_their_reason() {
+    fn keys_that_leave_the_dir_are_refused_by_their_reason() {
         for (key, reason) in [
-            (&b""[..], Unfit::Empty),
-            (b"/etc/passwd", Unfit::Absolute),
-            (b"../up", Unfit::Dots),
-            (b"a/../../up", Unfit::Dots),
-            (b"a/./b", Unfit::Dots),
-            (b"a//b", Unfit::EmptyPart),
-            (b"a/", Unfit::EmptyPart),
-            (b"a\0b", Unfit::ZeroByte),
+            (&b""[..], KeyPathError::Empty),
+            (b"/etc/passwd", KeyPathError::Absolute),
+            (b"../up", KeyPathError::Dots),
+            (b"a/../../up", KeyPathError::Dots),
+            (b"a/./b", KeyPathError::Dots),
+            (b"a//b", KeyPathError::EmptyPart),
+            (b"a/", KeyPathError::EmptyPart),
+            (b"a\0b", KeyPathError::ZeroByte),
         ] {
-            assert_eq!(path_of(key), Err(reason), "{}", shown(key));
+            assert_eq!(key_to_path(key), Err(reason), "{}", display_key(key));
         }
         let long = [b'x'; NAME_MAX_BYTES + 1];
-        assert_eq!(path_of(&long), Err(Unfit::PartTooLong));
-        path_of(&long[1..]).unwrap();
+        assert_eq!(key_to_path(&long), Err(KeyPathError::PartTooLong));
+        key_to_path(&long[1..]).unwrap();
     }
 
     #[test]
     fn names_keep_their_bytes() {
         let name = OsStr::from_bytes(b"caf\xe9 au lait");
-        let key = key_of(b"menu/", &Path::new("drinks").join(name)).unwrap();
+        let key = path_to_key(b"menu/", &Path::new("drinks").join(name)).unwrap();
         assert_eq!(&key[..], b"menu/drinks/caf\xe9 au lait");
-        let back = path_of(&key[b"menu/".len()..]).unwrap();
+        let back = key_to_path(&key[b"menu/".len()..]).unwrap();
         assert_eq!(back, Path::new("drinks").join(name));
     }
 
     #[test]
     fn shown_is_text_or_escapes() {
-        assert_eq!(shown("straße".as_bytes()), "straße");
-        assert_eq!(shown(b"\xff\n"), "\\xff\\n");
+        assert_eq!(display_key("straße".as_bytes()), "straße");
+        assert_eq!(display_key(b"\xff\n"), "\\xff\\n");
     }
 
     proptest! {
@@ -144,9 +144,9 @@ mod tests {
         fn any_key_that_fits_comes_back_and_stays_inside(
             key in proptest::collection::vec(any::<u8>(), 0..64)
         ) {
-            if let Ok(path) = path_of(&key) {
+            if let Ok(path) = key_to_path(&key) {
                 prop_assert!(path.components().all(|part| matches!(part, Component::Normal(_))));
-                prop_assert_eq!(&key_of(b"", &path).unwrap()[..], &key[..]);
+                prop_assert_eq!(&path_to_key(b"", &path).unwrap()[..], &key[..]);
             }
         }
     }

@@ -50,19 +50,19 @@ impl Default for Levels {
 
 /// A keyspace that is written through one stream.
 #[derive(Debug)]
-pub struct Pipelined {
+pub struct PipelinedStore {
     pipeline: Pipeline,
     levels: Levels,
     /// The reason why the keyspace or level allows only one value per key, or `None` if it keeps siblings.
-    one_value: Option<String>,
+    single_value_reason: Option<String>,
     all_expire: bool,
 }
 
-impl Pipelined {
+impl PipelinedStore {
     /// Creates a store for the client's keyspace, whose options are `keyspace`.
     pub fn new(client: &Client, keyspace: &KeyspaceOptions, levels: Levels) -> Self {
         let name = client.keyspace_name();
-        let one_value = match (keyspace.mode, keyspace.conflict) {
+        let single_value_reason = match (keyspace.mode, keyspace.conflict) {
             (Mode::Strong, _) => Some(format!("keyspace {name} has mode strong")),
             (_, ConflictPolicy::LastWriteWins) => {
                 Some(format!("keyspace {name} has policy last_write_wins"))
@@ -73,33 +73,39 @@ impl Pipelined {
         Self {
             pipeline: client.pipeline(),
             levels,
-            one_value,
+            single_value_reason,
             all_expire: keyspace.ttl_default.is_some(),
         }
     }
 }
 
-impl Store for Pipelined {
+impl Store for PipelinedStore {
     async fn get(&self, key: Bytes, wanted: &Content) -> Result<Option<Content>, ClientError> {
-        if let (Content::Values(values), Some(why)) = (wanted, &self.one_value)
+        if let (Content::Values(values), Some(reason)) = (wanted, &self.single_value_reason)
             && values.len() > 1
         {
-            let problem = format!("{why}, which allows only one value per key");
+            let problem = format!("{reason}, which allows only one value per key");
             return Err(FieldError::new("siblings", problem).into());
         }
-        let options = if wanted.is_merged() {
+        let options = if wanted.needs_merge() {
             &self.levels.merged.0
         } else {
             &self.levels.read
         };
-        let got = self.pipeline.get_with(key, options.clone()).await?;
-        Ok(content(got))
+        let response = self.pipeline.get_with(key, options.clone()).await?;
+        Ok(content(response))
     }
 
     async fn write(&self, key: Bytes, write: Write, wanted: &Content) -> Result<(), ClientError> {
         // The first value is written like any single value, so that the log shows it immediately.
-        let is_first = matches!(write, Write::Put { beside: false, .. });
-        let options = if wanted.is_merged() && !is_first {
+        let is_first = matches!(
+            write,
+            Write::Put {
+                as_sibling: false,
+                ..
+            }
+        );
+        let options = if wanted.needs_merge() && !is_first {
             &self.levels.merged.1
         } else {
             &self.levels.write
@@ -107,17 +113,23 @@ impl Store for Pipelined {
         // A write with an empty causal context replaces nothing.
         let context = |beside: bool| beside.then(Bytes::new);
         match write {
-            Write::Put { held, beside } => {
-                let left = |at: Timestamp| at.saturating_duration_since(self.now());
+            Write::Put {
+                stored: held,
+                as_sibling: beside,
+            } => {
+                let remaining = |at: Timestamp| at.saturating_duration_since(self.now());
                 let options = WriteOptions {
-                    ttl: held.expires_at.map(|at| left(at).max(TTL_MIN)),
+                    ttl: held.expires_at.map(|at| remaining(at).max(TTL_MIN)),
                     context: context(beside),
                     ..options.clone()
                 };
                 let put = self.pipeline.put_with(key, held.value, options);
                 put.await.map(drop)
             }
-            Write::Change { change, beside } => {
+            Write::Change {
+                change,
+                as_sibling: beside,
+            } => {
                 let options = WriteOptions {
                     context: context(beside),
                     ..options.clone()

@@ -9,7 +9,7 @@ use futures::stream::{self, Stream, StreamExt, TryStreamExt};
 use quorate_client::{Client, ClientError, Entry, Got, Pipeline, ReadOptions, ScanOptions};
 use quorate_types::{ConflictPolicy, KeyspaceOptions, Ladder, Level, Mode, Revision};
 
-use super::content::{Content, Held};
+use super::content::{Content, StoredValue};
 use super::export::Row;
 
 /// Maximum number of concurrent gets.
@@ -23,7 +23,7 @@ pub(super) const EVENTUAL_LEVEL: Level = Level::Eventual {
 
 /// The keys for which a scan does not return the full content.
 #[derive(Debug)]
-enum Untold {
+enum IncompleteKeys {
     None,
     /// Keys whose entry reports siblings.
     Counted,
@@ -32,8 +32,8 @@ enum Untold {
     All,
 }
 
-impl Untold {
-    fn is(&self, entry: &Entry) -> bool {
+impl IncompleteKeys {
+    fn contains(&self, entry: &Entry) -> bool {
         match self {
             Self::None => false,
             Self::Counted => entry.siblings > 0,
@@ -53,18 +53,20 @@ pub async fn rows(
     options: ScanOptions,
     keyspace: &KeyspaceOptions,
 ) -> Result<impl Stream<Item = Result<Row, ClientError>> + Send, ClientError> {
-    let is_eventual = keyspace.mode == Mode::Eventual || names_eventual(&options.read);
-    let untold = match (keyspace.mode, keyspace.conflict) {
-        (Mode::Strong, _) | (_, ConflictPolicy::LastWriteWins) => Untold::None,
-        (_, ConflictPolicy::Counter | ConflictPolicy::Set | ConflictPolicy::Map) => Untold::All,
-        (_, ConflictPolicy::Siblings) if is_eventual => Untold::Counted,
+    let is_eventual = keyspace.mode == Mode::Eventual || has_eventual_rung(&options.read);
+    let incomplete = match (keyspace.mode, keyspace.conflict) {
+        (Mode::Strong, _) | (_, ConflictPolicy::LastWriteWins) => IncompleteKeys::None,
+        (_, ConflictPolicy::Counter | ConflictPolicy::Set | ConflictPolicy::Map) => {
+            IncompleteKeys::All
+        }
+        (_, ConflictPolicy::Siblings) if is_eventual => IncompleteKeys::Counted,
         // It is unknown which keys had siblings at that revision.
-        (_, ConflictPolicy::Siblings) if options.read.at.is_some() => Untold::All,
-        (_, ConflictPolicy::Siblings) => with_siblings(client, &options).await?,
+        (_, ConflictPolicy::Siblings) if options.read.at.is_some() => IncompleteKeys::All,
+        (_, ConflictPolicy::Siblings) => find_keys_with_siblings(client, &options).await?,
     };
     // Without history, only the current state can be read again.
     let is_snapshot = !is_eventual && !keyspace.history.is_zero();
-    let (untold, read) = (Arc::new(untold), options.read.clone());
+    let (incomplete, read) = (Arc::new(incomplete), options.read.clone());
     let pipeline = client.pipeline();
     let entries = client
         .scan_pages(options)
@@ -74,14 +76,15 @@ pub async fn rows(
         })
         .try_flatten();
     let rows = entries.map(move |scanned| {
-        let (untold, pipeline, read) = (Arc::clone(&untold), pipeline.clone(), read.clone());
+        let (incomplete, pipeline, read) =
+            (Arc::clone(&incomplete), pipeline.clone(), read.clone());
         async move {
             let (entry, at) = scanned?;
-            if !untold.is(&entry) {
+            if !incomplete.contains(&entry) {
                 return Ok(Some(row(entry)));
             }
             let at = is_snapshot.then_some(at).or(read.at);
-            whole(&pipeline, entry.key, ReadOptions { at, ..read }).await
+            read_full_row(&pipeline, entry.key, ReadOptions { at, ..read }).await
         }
     });
     // A key that was deleted in the meantime has no row.
@@ -89,14 +92,17 @@ pub async fn rows(
     Ok(rows.filter_map(|row| std::future::ready(row.transpose())))
 }
 
-fn names_eventual(read: &ReadOptions) -> bool {
+fn has_eventual_rung(read: &ReadOptions) -> bool {
     let rungs = read.ladder.as_ref().map(Ladder::rungs).unwrap_or_default();
     let mut levels = rungs.iter().map(|rung| rung.level);
     levels.any(|level| matches!(level, Level::Eventual { .. }))
 }
 
 /// Finds the keys that currently have siblings, in a keyspace with a log.
-async fn with_siblings(client: &Client, options: &ScanOptions) -> Result<Untold, ClientError> {
+async fn find_keys_with_siblings(
+    client: &Client,
+    options: &ScanOptions,
+) -> Result<IncompleteKeys, ClientError> {
     let first = ScanOptions {
         limit: 1,
         keys_only: true,
@@ -114,32 +120,32 @@ async fn with_siblings(client: &Client, options: &ScanOptions) -> Result<Untold,
     let entries = client.scan_all(eventual);
     let found = entries.try_filter(|entry| std::future::ready(entry.siblings > 0));
     let keys = found.map_ok(|entry| entry.key).try_collect();
-    Ok(Untold::Listed(keys.await?, since))
+    Ok(IncompleteKeys::Listed(keys.await?, since))
 }
 
 fn row(entry: Entry) -> Row {
     Row {
         key: entry.key.clone(),
         revision: entry.revision,
-        content: Content::Values(vec![held(entry)]),
+        content: Content::Values(vec![stored_value(entry)]),
     }
 }
 
-fn held(entry: Entry) -> Held {
-    Held {
+fn stored_value(entry: Entry) -> StoredValue {
+    StoredValue {
         value: entry.value,
         expires_at: entry.expires_at,
     }
 }
 
-async fn whole(
+async fn read_full_row(
     pipeline: &Pipeline,
     key: Bytes,
     read: ReadOptions,
 ) -> Result<Option<Row>, ClientError> {
-    let got = pipeline.get_with(key.clone(), read).await?;
-    let revision = got.entry.as_ref().map(|entry| entry.revision);
-    Ok(content(got).map(|content| Row {
+    let response = pipeline.get_with(key.clone(), read).await?;
+    let revision = response.entry.as_ref().map(|entry| entry.revision);
+    Ok(content(response).map(|content| Row {
         key,
         content,
         revision: revision.unwrap_or_default(),
@@ -147,10 +153,16 @@ async fn whole(
 }
 
 /// Extracts the full content from a get response, or `None` if the key does not exist.
-pub fn content(got: Got) -> Option<Content> {
-    let first = got.entry?;
-    Some(match got.typed {
+pub fn content(response: Got) -> Option<Content> {
+    let first = response.entry?;
+    Some(match response.typed {
         Some(typed) => Content::Typed(typed),
-        None => Content::Values([first].into_iter().chain(got.siblings).map(held).collect()),
+        None => Content::Values(
+            [first]
+                .into_iter()
+                .chain(response.siblings)
+                .map(stored_value)
+                .collect(),
+        ),
     })
 }

@@ -17,7 +17,7 @@ use walkdir::{DirEntry, WalkDir};
 
 use super::content::Content;
 use super::error::TransferError;
-use super::fields::{Parsed, parse};
+use super::fields::{ParsedLine, parse};
 use super::{jsonl, path};
 
 /// Maximum total size of the values that an import holds in memory.
@@ -46,7 +46,7 @@ pub enum SkipKind {
     /// A socket, pipe or device.
     SpecialFile,
     /// An empty directory, which has no corresponding key.
-    EmptyFolder,
+    EmptyDir,
     /// A key that has expired.
     Expired,
 }
@@ -57,7 +57,7 @@ impl SkipKind {
         match self {
             Self::SymbolicLink => "symbolic link",
             Self::SpecialFile => "special file",
-            Self::EmptyFolder => "empty folder",
+            Self::EmptyDir => "empty folder",
             Self::Expired => "expired key",
         }
     }
@@ -67,7 +67,7 @@ impl SkipKind {
         match self {
             Self::SymbolicLink => "symbolic links",
             Self::SpecialFile => "special files",
-            Self::EmptyFolder => "empty folders",
+            Self::EmptyDir => "empty folders",
             Self::Expired => "expired keys",
         }
     }
@@ -79,15 +79,15 @@ pub(super) struct Item {
     pub key: Bytes,
     pub content: Content,
     pub name: String,
-    pub share: OwnedSemaphorePermit,
+    pub permit: OwnedSemaphorePermit,
 }
 
 /// An event from the reader thread.
 #[derive(Debug)]
-pub(super) enum Found {
+pub(super) enum SourceEvent {
     Item(Item),
     Skipped { kind: SkipKind, name: String },
-    LeftOut { name: String, what: String },
+    LeftOut { name: String, detail: String },
     Failed { name: String, problem: String },
 }
 
@@ -111,10 +111,10 @@ pub fn count_items(options: &ImportOptions) -> Option<u64> {
 /// # Errors
 ///
 /// [`TransferError`] if the path does not exist or cannot be imported.
-pub(super) fn open(options: ImportOptions) -> Result<mpsc::Receiver<Found>, TransferError> {
+pub(super) fn open(options: ImportOptions) -> Result<mpsc::Receiver<SourceEvent>, TransferError> {
     let metadata = std::fs::metadata(&options.path)
         .map_err(|error| TransferError::file("import", &options.path, error))?;
-    let is_lines = metadata.is_file() && path::is_lines(&options.path);
+    let is_lines = metadata.is_file() && path::is_jsonl(&options.path);
     if !metadata.is_dir() && !is_lines {
         return Err(TransferError::NotImportable { path: options.path });
     }
@@ -127,7 +127,7 @@ pub(super) fn open(options: ImportOptions) -> Result<mpsc::Receiver<Found>, Tran
         None
     };
     let (sender, receiver) = mpsc::channel(ITEMS_AHEAD_MAX);
-    let reading = Reading {
+    let reader = SourceReader {
         sender,
         budget: Arc::new(Semaphore::new(IMPORT_BUDGET_BYTES / BUDGET_UNIT_BYTES)),
         runtime: Handle::current(),
@@ -135,8 +135,8 @@ pub(super) fn open(options: ImportOptions) -> Result<mpsc::Receiver<Found>, Tran
     tokio::task::spawn_blocking(move || {
         // `None` means that the import ended before the input did, which is not an error here.
         let _ended_early = match lines {
-            Some(file) => reading.lines(&options, file),
-            None => reading.folder(&options, &options.path),
+            Some(file) => reader.lines(&options, file),
+            None => reader.dir(&options, &options.path),
         };
     });
     Ok(receiver)
@@ -148,7 +148,7 @@ fn walk(path: &Path, follow_links: bool) -> impl Iterator<Item = Result<DirEntry
         .follow_links(follow_links)
         .sort_by_file_name()
         .into_iter()
-        .filter_entry(|entry| entry.depth() == 0 || !is_behind_volume(entry.path()))
+        .filter_entry(|entry| entry.depth() == 0 || !is_volume_internal(entry.path()))
 }
 
 /// Kubernetes mounts a ConfigMap or Secret as links through this one to a timestamped directory, so that all
@@ -156,13 +156,13 @@ fn walk(path: &Path, follow_links: bool) -> impl Iterator<Item = Result<DirEntry
 const VOLUME_LINK: &str = "..data";
 
 /// Whether a path is an internal entry of a volume, which its visible files link to.
-fn is_behind_volume(path: &Path) -> bool {
+fn is_volume_internal(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default();
     name.as_encoded_bytes().starts_with(b"..") && path.with_file_name(VOLUME_LINK).is_symlink()
 }
 
 /// Whether a path is a visible file or directory of a volume.
-fn is_shown_by_volume(path: &Path) -> bool {
+fn is_volume_entry(path: &Path) -> bool {
     let target = std::fs::read_link(path).unwrap_or_default();
     let mut parts = target.components();
     parts.next() == Some(Component::Normal(VOLUME_LINK.as_ref()))
@@ -170,24 +170,24 @@ fn is_shown_by_volume(path: &Path) -> bool {
         && path.with_file_name(VOLUME_LINK).is_symlink()
 }
 
-struct Reading {
-    sender: mpsc::Sender<Found>,
+struct SourceReader {
+    sender: mpsc::Sender<SourceEvent>,
     budget: Arc<Semaphore>,
     runtime: Handle,
 }
 
-impl Reading {
-    fn tell(&self, found: Found) -> Option<()> {
-        self.sender.blocking_send(found).ok()
+impl SourceReader {
+    fn send(&self, event: SourceEvent) -> Option<()> {
+        self.sender.blocking_send(event).ok()
     }
 
     fn fail(&self, name: String, problem: impl ToString) -> Option<()> {
         let problem = problem.to_string();
-        self.tell(Found::Failed { name, problem })
+        self.send(SourceEvent::Failed { name, problem })
     }
 
     /// Waits until the memory budget has this many bytes available.
-    fn share(&self, size_bytes: u64) -> Option<OwnedSemaphorePermit> {
+    fn reserve_budget(&self, size_bytes: u64) -> Option<OwnedSemaphorePermit> {
         let size_bytes = usize::try_from(size_bytes).unwrap_or(usize::MAX);
         let units = size_bytes.min(VALUE_MAX_BYTES_CAP) / BUDGET_UNIT_BYTES + 1;
         let units =
@@ -195,42 +195,42 @@ impl Reading {
         let budget = Arc::clone(&self.budget);
         self.runtime.block_on(async {
             tokio::select! {
-                share = budget.acquire_many_owned(units) => share.ok(),
+                permit = budget.acquire_many_owned(units) => permit.ok(),
                 () = self.sender.closed() => None,
             }
         })
     }
 
-    fn folder(&self, options: &ImportOptions, path: &Path) -> Option<()> {
-        let mut bare: Option<(String, usize)> = None;
+    fn dir(&self, options: &ImportOptions, path: &Path) -> Option<()> {
+        let mut maybe_empty: Option<(String, usize)> = None;
         for entry in walk(path, options.follow_links) {
             let depth = match &entry {
                 Ok(entry) => entry.depth(),
                 Err(error) => error.depth(),
             };
             // A directory is empty if no deeper entry follows it.
-            if let Some((name, folder_depth)) = bare.take()
-                && depth <= folder_depth
+            if let Some((name, dir_depth)) = maybe_empty.take()
+                && depth <= dir_depth
             {
-                self.skip(SkipKind::EmptyFolder, name)?;
+                self.skip(SkipKind::EmptyDir, name)?;
             }
             match entry {
                 Err(error) => self.walk_error(options, &error)?,
                 // The first entry is the directory itself, even if it was reached through a link.
                 Ok(entry) if depth == 0 || entry.file_type().is_dir() => {
-                    bare = Some((relative_name(options, entry.path()), depth));
+                    maybe_empty = Some((relative_name(options, entry.path()), depth));
                 }
                 Ok(entry) => self.entry(options, &entry)?,
             }
         }
-        match bare {
-            Some((name, _)) => self.skip(SkipKind::EmptyFolder, name),
+        match maybe_empty {
+            Some((name, _)) => self.skip(SkipKind::EmptyDir, name),
             None => Some(()),
         }
     }
 
     fn skip(&self, kind: SkipKind, name: String) -> Option<()> {
-        self.tell(Found::Skipped { kind, name })
+        self.send(SourceEvent::Skipped { kind, name })
     }
 
     fn walk_error(&self, options: &ImportOptions, error: &walkdir::Error) -> Option<()> {
@@ -251,11 +251,11 @@ impl Reading {
         let name = relative_name(options, entry.path());
         let mut kind = entry.file_type();
         if kind.is_symlink() {
-            if !is_shown_by_volume(entry.path()) {
+            if !is_volume_entry(entry.path()) {
                 return self.skip(SkipKind::SymbolicLink, name);
             }
             kind = match std::fs::metadata(entry.path()) {
-                Ok(metadata) if metadata.is_dir() => return self.folder(options, entry.path()),
+                Ok(metadata) if metadata.is_dir() => return self.dir(options, entry.path()),
                 Ok(metadata) => metadata.file_type(),
                 Err(error) => return self.fail(name, error),
             };
@@ -264,7 +264,7 @@ impl Reading {
             return self.skip(SkipKind::SpecialFile, name);
         }
         let relative = entry.path().strip_prefix(&options.path).ok();
-        let Some(key) = relative.and_then(|it| path::key_of(&options.prefix, it)) else {
+        let Some(key) = relative.and_then(|it| path::path_to_key(&options.prefix, it)) else {
             return self.fail(name, "not a plain relative path");
         };
         let size_bytes = match std::fs::metadata(entry.path()) {
@@ -274,14 +274,14 @@ impl Reading {
         if size_bytes > VALUE_MAX_BYTES_CAP as u64 {
             return self.fail(name, too_long(size_bytes));
         }
-        let share = self.share(size_bytes)?;
+        let permit = self.reserve_budget(size_bytes)?;
         match read_value(entry.path()) {
             Err(problem) => self.fail(name, problem),
-            Ok(value) => self.tell(Found::Item(Item {
+            Ok(value) => self.send(SourceEvent::Item(Item {
                 key,
                 content: value.into(),
                 name,
-                share,
+                permit,
             })),
         }
     }
@@ -291,7 +291,10 @@ impl Reading {
         let mut seen: HashSet<Bytes> = HashSet::new();
         for number in 1u64.. {
             let name = format!("{} line {number}", options.path.display());
-            let jsonl::Line { text, taken_bytes } = match jsonl::read_line(&mut reader) {
+            let jsonl::Line {
+                text,
+                consumed_bytes: taken_bytes,
+            } = match jsonl::read_line(&mut reader) {
                 Ok(Some(line)) => line,
                 Ok(None) => break,
                 Err(error) => return self.fail(name, error),
@@ -300,11 +303,11 @@ impl Reading {
                 Ok(line) if line.trim_ascii().is_empty() => continue,
                 other => other,
             };
-            let share = self.share(taken_bytes)?;
+            let permit = self.reserve_budget(taken_bytes)?;
             match line.and_then(|line| parse(&line)) {
                 Err(error) => self.fail(name, error)?,
                 Ok(parsed) => {
-                    let Parsed {
+                    let ParsedLine {
                         key,
                         content,
                         left_out,
@@ -312,7 +315,7 @@ impl Reading {
                     let key = prefixed(&options.prefix, key);
                     // Puts run concurrently, so either of two values for one key could win.
                     if !seen.insert(key.clone()) {
-                        let key = path::shown(&key);
+                        let key = path::display_key(&key);
                         self.fail(
                             name,
                             format!("key {key:?} already appears in an earlier line"),
@@ -320,18 +323,18 @@ impl Reading {
                         continue;
                     }
                     if left_out > 0 {
-                        let what = format!(
+                        let detail = format!(
                             "{left_out} concurrent value(s) of the key are not in the line; \
                              `quorate export` writes them"
                         );
                         let name = name.clone();
-                        self.tell(Found::LeftOut { name, what })?;
+                        self.send(SourceEvent::LeftOut { name, detail })?;
                     }
-                    self.tell(Found::Item(Item {
+                    self.send(SourceEvent::Item(Item {
                         key,
                         content,
                         name,
-                        share,
+                        permit,
                     }))?;
                 }
             }

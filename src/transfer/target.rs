@@ -10,24 +10,27 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
-use super::content::{Content, Held};
+use super::content::{Content, StoredValue};
 use super::error::TransferError;
 use super::export::{Row, Sink};
 use super::jsonl;
-use super::path::{self, Unfit, is_lines};
+use super::path::{self, KeyPathError, is_jsonl};
 
 /// An export's destination. Dropped before [`Target::finish`], it leaves nothing behind.
 #[derive(Debug)]
 pub struct Target {
-    wanted: PathBuf,
+    final_path: PathBuf,
     partial: PathBuf,
-    form: Form,
+    output: Output,
     finished: bool,
 }
 
 #[derive(Debug)]
-enum Form {
-    Folder { made: PathBuf, prefix_bytes: usize },
+enum Output {
+    Dir {
+        last_created_dir: PathBuf,
+        prefix_bytes: usize,
+    },
     Lines(BufWriter<File>),
 }
 
@@ -39,34 +42,34 @@ impl Target {
     ///
     /// [`TransferError::TargetExists`] if the path exists, unless it is an empty directory for a directory
     /// export. [`TransferError::File`] if it cannot be created.
-    pub fn create(wanted: &Path, prefix: &[u8]) -> Result<Self, TransferError> {
-        let name = wanted.file_name().ok_or_else(|| {
+    pub fn create(final_path: &Path, prefix: &[u8]) -> Result<Self, TransferError> {
+        let name = final_path.file_name().ok_or_else(|| {
             let source = io::Error::from(io::ErrorKind::InvalidInput);
-            TransferError::file("export to", wanted, source)
+            TransferError::file("export to", final_path, source)
         })?;
-        let lines = is_lines(wanted);
-        check_free(wanted, lines)?;
+        let lines = is_jsonl(final_path);
+        check_free(final_path, lines)?;
         let mut partial_name = OsString::from(".");
         partial_name.push(name);
         partial_name.push(format!(".partial-{}", std::process::id()));
-        let partial = wanted.with_file_name(partial_name);
-        if let Some(parent) = wanted.parent() {
+        let partial = final_path.with_file_name(partial_name);
+        if let Some(parent) = final_path.parent() {
             fs::create_dir_all(parent)
                 .map_err(|error| TransferError::file("create", parent, error))?;
         }
-        let form = if lines {
-            File::create(&partial).map(|file| Form::Lines(BufWriter::new(file)))
+        let output = if lines {
+            File::create(&partial).map(|file| Output::Lines(BufWriter::new(file)))
         } else {
-            fs::create_dir(&partial).map(|()| Form::Folder {
-                made: partial.clone(),
+            fs::create_dir(&partial).map(|()| Output::Dir {
+                last_created_dir: partial.clone(),
                 prefix_bytes: prefix.len(),
             })
         }
         .map_err(|error| TransferError::file("create", &partial, error))?;
         Ok(Self {
-            wanted: wanted.to_owned(),
+            final_path: final_path.to_owned(),
             partial,
-            form,
+            output,
             finished: false,
         })
     }
@@ -76,7 +79,11 @@ impl Target {
     /// # Errors
     ///
     /// [`TransferError::File`] on I/O errors.
-    pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<Result<(), Unfit>, TransferError> {
+    pub fn put(
+        &mut self,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<Result<(), KeyPathError>, TransferError> {
         let content = Bytes::copy_from_slice(value).into();
         let put = self.put_content(key, &content)?;
         Ok(put.map(|_| ()))
@@ -92,30 +99,33 @@ impl Target {
         &mut self,
         key: &[u8],
         content: &Content,
-    ) -> Result<Result<Option<String>, Unfit>, TransferError> {
-        let (made, prefix_bytes) = match &mut self.form {
-            Form::Lines(writer) => {
+    ) -> Result<Result<Option<String>, KeyPathError>, TransferError> {
+        let (last_created_dir, prefix_bytes) = match &mut self.output {
+            Output::Lines(writer) => {
                 return jsonl::write(writer, key, content)
                     .map(|()| Ok(None))
                     .map_err(|error| TransferError::file("write", &self.partial, error));
             }
-            Form::Folder { made, prefix_bytes } => (made, *prefix_bytes),
+            Output::Dir {
+                last_created_dir,
+                prefix_bytes,
+            } => (last_created_dir, *prefix_bytes),
         };
         let (value, left_out) = match content {
             Content::Values(values) => match &values[..] {
-                [] => return Ok(Err(Unfit::NoValue)),
+                [] => return Ok(Err(KeyPathError::NoValue)),
                 [first, others @ ..] => (&first.value, left_out(first, others.len())),
             },
-            Content::Typed(_) => return Ok(Err(Unfit::NoValue)),
+            Content::Typed(_) => return Ok(Err(KeyPathError::NoValue)),
         };
-        let relative = match path::path_of(key.get(prefix_bytes..).unwrap_or_default()) {
+        let relative = match path::key_to_path(key.get(prefix_bytes..).unwrap_or_default()) {
             Ok(relative) => relative,
-            Err(unfit) => return Ok(Err(unfit)),
+            Err(reason) => return Ok(Err(reason)),
         };
         let file = self.partial.join(relative);
-        match write_file(&file, value, made) {
+        match write_file(&file, value, last_created_dir) {
             Ok(()) => Ok(Ok(left_out)),
-            Err(error) if is_conflict(&error) => Ok(Err(Unfit::FileAndFolder)),
+            Err(error) if is_conflict(&error) => Ok(Err(KeyPathError::FileAndDir)),
             Err(error) => Err(TransferError::file("write", file, error)),
         }
     }
@@ -126,23 +136,23 @@ impl Target {
     ///
     /// [`TransferError::File`] on I/O errors.
     pub fn finish(mut self) -> Result<(), TransferError> {
-        if let Form::Lines(writer) = &mut self.form {
+        if let Output::Lines(writer) = &mut self.output {
             writer
                 .flush()
                 .and_then(|()| writer.get_ref().sync_all())
                 .map_err(|error| TransferError::file("write", &self.partial, error))?;
         }
-        fs::rename(&self.partial, &self.wanted)
-            .map_err(|error| TransferError::file("rename to", &self.wanted, error))?;
+        fs::rename(&self.partial, &self.final_path)
+            .map_err(|error| TransferError::file("rename to", &self.final_path, error))?;
         self.finished = true;
         Ok(())
     }
 }
 
 impl Sink for Target {
-    type Done = ();
+    type Output = ();
 
-    fn write(&mut self, row: &Row) -> Result<Result<Option<String>, Unfit>, TransferError> {
+    fn write(&mut self, row: &Row) -> Result<Result<Option<String>, KeyPathError>, TransferError> {
         self.put_content(&row.key, &row.content)
     }
 
@@ -157,45 +167,45 @@ impl Drop for Target {
             return;
         }
         // Best effort: the name marks a leftover as partial, and identifies its process.
-        let _ = match self.form {
-            Form::Folder { .. } => fs::remove_dir_all(&self.partial),
-            Form::Lines(_) => fs::remove_file(&self.partial),
+        let _ = match self.output {
+            Output::Dir { .. } => fs::remove_dir_all(&self.partial),
+            Output::Lines(_) => fs::remove_file(&self.partial),
         };
     }
 }
 
 /// Describes the content that a key's file omits, if any.
-fn left_out(first: &Held, others: usize) -> Option<String> {
+fn left_out(first: &StoredValue, others: usize) -> Option<String> {
     let others = (others > 0).then(|| format!("{others} concurrent value(s)"));
     let expires = first.expires_at.map(|_| "its time to live".to_owned());
     let all: Vec<String> = others.into_iter().chain(expires).collect();
     (!all.is_empty()).then(|| all.join(", "))
 }
 
-fn check_free(wanted: &Path, lines: bool) -> Result<(), TransferError> {
-    let metadata = match fs::symlink_metadata(wanted) {
+fn check_free(final_path: &Path, lines: bool) -> Result<(), TransferError> {
+    let metadata = match fs::symlink_metadata(final_path) {
         Ok(metadata) => metadata,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(TransferError::file("stat", wanted, error)),
+        Err(error) => return Err(TransferError::file("stat", final_path, error)),
     };
-    let is_empty = || fs::read_dir(wanted).is_ok_and(|mut held| held.next().is_none());
+    let is_empty = || fs::read_dir(final_path).is_ok_and(|mut entries| entries.next().is_none());
     if !lines && metadata.is_dir() && is_empty() {
         return Ok(());
     }
     Err(TransferError::TargetExists {
-        path: wanted.to_owned(),
+        path: final_path.to_owned(),
     })
 }
 
 /// Writes a new file. The last argument caches a directory that is known to exist: keys arrive in order, so
 /// the next file usually has the same parent.
-fn write_file(file: &Path, value: &[u8], made: &mut PathBuf) -> io::Result<()> {
+fn write_file(file: &Path, value: &[u8], last_created_dir: &mut PathBuf) -> io::Result<()> {
     let parent = file
         .parent()
         .expect("a file is inside the export directory");
-    if parent != made {
+    if parent != last_created_dir {
         fs::create_dir_all(parent)?;
-        parent.clone_into(made);
+        parent.clone_into(last_created_dir);
     }
     OpenOptions::new()
         .write(true)
@@ -220,48 +230,54 @@ mod tests {
 
     #[test]
     fn nothing_has_the_final_name_before_the_end() {
-        let folder = tempfile::tempdir().unwrap();
-        let wanted = folder.path().join("out");
-        let mut target = Target::create(&wanted, b"p/").unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let final_path = dir.path().join("out");
+        let mut target = Target::create(&final_path, b"p/").unwrap();
         target.put(b"p/a/b", b"1").unwrap().unwrap();
-        assert!(!wanted.exists());
+        assert!(!final_path.exists());
         target.finish().unwrap();
-        assert_eq!(fs::read(wanted.join("a/b")).unwrap(), b"1");
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+        assert_eq!(fs::read(final_path.join("a/b")).unwrap(), b"1");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 
     #[test]
-    fn an_export_that_is_given_up_leaves_nothing() {
-        let folder = tempfile::tempdir().unwrap();
+    fn aborted_export_leaves_nothing() {
+        let dir = tempfile::tempdir().unwrap();
         for name in ["out", "out.jsonl"] {
-            let mut target = Target::create(&folder.path().join(name), b"").unwrap();
+            let mut target = Target::create(&dir.path().join(name), b"").unwrap();
             target.put(b"a", b"1").unwrap().unwrap();
         }
-        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
     #[test]
-    fn a_file_that_is_a_folder_too_is_refused_in_either_order() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut target = Target::create(&folder.path().join("out"), b"").unwrap();
+    fn a_file_that_is_a_dir_too_is_refused_in_either_order() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut target = Target::create(&dir.path().join("out"), b"").unwrap();
         target.put(b"a", b"1").unwrap().unwrap();
-        assert_eq!(target.put(b"a/b", b"2").unwrap(), Err(Unfit::FileAndFolder));
+        assert_eq!(
+            target.put(b"a/b", b"2").unwrap(),
+            Err(KeyPathError::FileAndDir)
+        );
         target.put(b"c/d", b"1").unwrap().unwrap();
-        assert_eq!(target.put(b"c", b"2").unwrap(), Err(Unfit::FileAndFolder));
-        assert_eq!(target.put(b"../x", b"2").unwrap(), Err(Unfit::Dots));
+        assert_eq!(
+            target.put(b"c", b"2").unwrap(),
+            Err(KeyPathError::FileAndDir)
+        );
+        assert_eq!(target.put(b"../x", b"2").unwrap(), Err(KeyPathError::Dots));
     }
 
     #[test]
-    fn what_is_there_is_not_written_over() {
-        let folder = tempfile::tempdir().unwrap();
-        let wanted = folder.path().join("out");
-        fs::create_dir(&wanted).unwrap();
-        Target::create(&wanted, b"").unwrap().finish().unwrap();
-        fs::write(wanted.join("mine"), b"").unwrap();
-        let file = folder.path().join("out.jsonl");
+    fn existing_target_is_not_overwritten() {
+        let dir = tempfile::tempdir().unwrap();
+        let final_path = dir.path().join("out");
+        fs::create_dir(&final_path).unwrap();
+        Target::create(&final_path, b"").unwrap().finish().unwrap();
+        fs::write(final_path.join("mine"), b"").unwrap();
+        let file = dir.path().join("out.jsonl");
         fs::write(&file, b"old").unwrap();
-        for there in [&wanted, &file] {
-            let error = Target::create(there, b"").unwrap_err();
+        for existing in [&final_path, &file] {
+            let error = Target::create(existing, b"").unwrap_err();
             assert!(matches!(error, TransferError::TargetExists { .. }));
         }
         assert_eq!(fs::read(file).unwrap(), b"old");
@@ -269,13 +285,13 @@ mod tests {
 
     #[test]
     fn lines_keep_whole_keys() {
-        let folder = tempfile::tempdir().unwrap();
-        let wanted = folder.path().join("out.jsonl");
-        let mut target = Target::create(&wanted, b"p/").unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let final_path = dir.path().join("out.jsonl");
+        let mut target = Target::create(&final_path, b"p/").unwrap();
         target.put(b"p/a", b"\xff").unwrap().unwrap();
         target.finish().unwrap();
         assert_eq!(
-            fs::read_to_string(&wanted).unwrap(),
+            fs::read_to_string(&final_path).unwrap(),
             "{\"key\":\"p/a\",\"value_base64\":\"/w==\"}\n"
         );
     }

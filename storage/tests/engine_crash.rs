@@ -7,9 +7,9 @@ use crate::engine_kit;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use crate::engine_kit::{DIR, Model, Opened, bytes, options};
+use crate::engine_kit::{DIR, Model, TestEngine, bytes, options};
 use quorate_seeds::seeds;
-use quorate_storage::disk::sim::{Dice, Fault, FaultError, Operation};
+use quorate_storage::disk::sim::{Fault, FaultError, Operation, SeededRng};
 use quorate_storage::disk::{Disk, SimDisk};
 use quorate_storage::engine::{EngineError, EngineOptions, RangeTable, ScanRequest};
 
@@ -24,14 +24,14 @@ struct Expected {
 }
 
 /// Compares a whole range with a model. Errors count as differences only when
-/// `errors_pass` is false.
-fn compare(table: &RangeTable, model: &Model, errors_pass: bool) -> Result<(), String> {
+/// `allow_errors` is false.
+fn compare(table: &RangeTable, model: &Model, allow_errors: bool) -> Result<(), String> {
     let mut different = Vec::new();
-    let mut look = |what: String, same: Result<bool, EngineError>| match same {
+    let mut check = |label: String, same: Result<bool, EngineError>| match same {
         Ok(true) => {}
-        Ok(false) => different.push(what),
-        Err(_) if errors_pass => {}
-        Err(error) => different.push(format!("{what}: {error}")),
+        Ok(false) => different.push(label),
+        Err(_) if allow_errors => {}
+        Err(error) => different.push(format!("{label}: {error}")),
     };
     let mut times = vec![None, Some(model.floor()), Some(model.revision)];
     times.extend(
@@ -47,13 +47,13 @@ fn compare(table: &RangeTable, model: &Model, errors_pass: bool) -> Result<(), S
                 None => table.get(&key),
                 Some(at) => table.get_at(&key, *at),
             };
-            look(
+            check(
                 format!("{key:?} at {at:?}"),
                 found.map(|found| found == model.get(&key, *at)),
             );
         }
         let found = table.history(&key, usize::MAX);
-        look(
+        check(
             format!("history of {key:?}"),
             found.map(|found| found == model.history(&key, usize::MAX)),
         );
@@ -65,7 +65,7 @@ fn compare(table: &RangeTable, model: &Model, errors_pass: bool) -> Result<(), S
             ..ScanRequest::default()
         };
         let found = table.scan(&request);
-        look(
+        check(
             format!("{request:?}"),
             found.map(|page| page.rows == model.scan(&request)),
         );
@@ -78,8 +78,8 @@ fn compare(table: &RangeTable, model: &Model, errors_pass: bool) -> Result<(), S
 }
 
 /// Reopens the engine after a power failure, and reports any difference from the expected state.
-fn recover(disk: &SimDisk, expected: &Expected) -> Result<(Opened, Model), String> {
-    let opened = Opened::try_new(disk, options()).map_err(|error| error.to_string())?;
+fn recover(disk: &SimDisk, expected: &Expected) -> Result<(TestEngine, Model), String> {
+    let opened = TestEngine::try_new(disk, options()).map_err(|error| error.to_string())?;
     let durable = opened.table.durable().map_or(0, |position| position.index);
     if durable < expected.reported {
         return Err(format!(
@@ -109,23 +109,23 @@ fn recover(disk: &SimDisk, expected: &Expected) -> Result<(Opened, Model), Strin
 }
 
 /// Writes and flushes until the power fails, several times over.
-async fn live_through_cuts(seed: u64, lie: bool) -> Result<(), String> {
-    let mut dice = Dice::new(seed);
+async fn run_with_power_cuts(seed: u64, lie: bool) -> Result<(), String> {
+    let mut rng = SeededRng::new(seed);
     let mut disk = SimDisk::new();
     let mut expected = Expected::default();
     for cut in 0..4 {
         // Also fail the power during the first open, which creates the files.
-        disk.fail_power_after(dice.below(if cut == 0 { 60 } else { 400 }));
+        disk.fail_power_after(rng.below(if cut == 0 { 60 } else { 400 }));
         match recover(&disk, &expected) {
             Ok((opened, model)) => {
                 disk.lie_about_sync(lie);
-                work(&opened, model, &mut expected, &mut dice, &disk).await;
+                work(&opened, model, &mut expected, &mut rng, &disk).await;
             }
             Err(_) if disk.is_powered_off() => {}
             Err(different) => return Err(different),
         }
         // Workers stop when they see that the disk is gone, as the process would.
-        disk = disk.power_cut(dice.any());
+        disk = disk.power_cut(rng.next_u64());
     }
     disk.lie_about_sync(false);
     let (opened, mut model) = recover(&disk, &expected)?;
@@ -144,10 +144,10 @@ async fn live_through_cuts(seed: u64, lie: bool) -> Result<(), String> {
 }
 
 async fn work(
-    opened: &Opened,
+    opened: &TestEngine,
     mut model: Model,
     expected: &mut Expected,
-    dice: &mut Dice,
+    rng: &mut SeededRng,
     disk: &SimDisk,
 ) {
     let table = &opened.table;
@@ -155,27 +155,27 @@ async fn work(
         if disk.is_powered_off() {
             return;
         }
-        match dice.below(20) {
+        match rng.below(20) {
             0 | 1 => {
                 expected.frozen.insert(model.position.index, model.clone());
                 let note = Some(bytes(&model.position.index.to_string()));
                 table.freeze(vec![(bytes("m"), note)]);
-                let waits = model.position.index > 0 && dice.percent(60);
+                let waits = model.position.index > 0 && rng.percent(60);
                 let flushed = waits && table.flushed(model.position).await.is_ok();
                 if flushed {
                     expected.reported = model.position.index;
                 }
             }
             2 => tokio::task::yield_now().await,
-            3 if dice.percent(30) => {
+            3 if rng.percent(30) => {
                 let floor = model.floor() + (model.revision - model.floor()) / 2;
                 model.set_floor(floor);
                 model.position.index += 1;
                 table.apply(model.position, vec![]);
                 table.set_floor(floor);
             }
-            4 if dice.percent(10) => {
-                let keep = dice.percent(60);
+            4 if rng.percent(10) => {
+                let keep = rng.percent(60);
                 model.set_history(keep);
                 model.position.index += 1;
                 table.apply(model.position, vec![]);
@@ -183,13 +183,13 @@ async fn work(
             }
             5 => opened.neighbours[0].freeze(vec![]),
             _ => {
-                let value = dice.percent(80).then(|| dice.below(2000));
-                let by = if dice.percent(50) {
+                let value = rng.percent(80).then(|| rng.below(2000));
+                let by = if rng.percent(50) {
                     1
                 } else {
-                    1 << dice.below(27)
+                    1 << rng.below(27)
                 };
-                let change = model.write(dice.below(KEYS), by, value);
+                let change = model.write(rng.below(KEYS), by, value);
                 table.apply(model.position, vec![change]);
             }
         }
@@ -199,16 +199,16 @@ async fn work(
 #[tokio::test]
 async fn a_power_cut_leaves_the_state_of_one_position() {
     for seed in seeds(60) {
-        if let Err(different) = live_through_cuts(seed, false).await {
+        if let Err(different) = run_with_power_cuts(seed, false).await {
             panic!("seed {seed}: {different}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_disk_that_lies_about_syncs_is_found_out() {
+async fn ignored_syncs_are_detected() {
     for seed in 0..100 {
-        if live_through_cuts(seed, true).await.is_err() {
+        if run_with_power_cuts(seed, true).await.is_err() {
             return;
         }
     }
@@ -216,10 +216,10 @@ async fn a_disk_that_lies_about_syncs_is_found_out() {
 }
 
 #[tokio::test]
-async fn a_failed_sync_is_final_and_memory_is_still_read() {
+async fn failed_sync_is_fatal_but_memory_stays_readable() {
     for operation in [Operation::Sync, Operation::Write] {
         let disk = SimDisk::new();
-        let opened = Opened::new(&disk, options());
+        let opened = TestEngine::new(&disk, options());
         let mut model = Model::default();
         let change = model.write(1, 1, Some(7));
         opened.table.apply(model.position, vec![change]);
@@ -228,10 +228,10 @@ async fn a_failed_sync_is_final_and_memory_is_still_read() {
             path_contains: "engine-0".to_owned(),
             after: 0,
             times: 1,
-            error: FaultError::Broken,
+            error: FaultError::Io,
         });
         let error = opened.table.flush_all(vec![]).await.unwrap_err();
-        assert!(error.is_final(), "{error}");
+        assert!(error.is_fatal(), "{error}");
         assert!(opened.engine.failed().is_some());
         assert!(opened.engine.on_failure().borrow().is_some());
         let change = model.write(2, 1, Some(8));
@@ -250,7 +250,7 @@ async fn a_failed_sync_is_final_and_memory_is_still_read() {
 /// A closed engine full of records of every kind, and its model.
 async fn filled() -> (SimDisk, Model) {
     let disk = SimDisk::new();
-    let opened = Opened::new(&disk, options());
+    let opened = TestEngine::new(&disk, options());
     let mut model = Model::default();
     for number in 0..600_u64 {
         let value = (number % 5 != 0).then_some(number * 7 % 2000);
@@ -270,55 +270,55 @@ async fn filled() -> (SimDisk, Model) {
 }
 
 #[tokio::test]
-async fn a_flipped_bit_never_makes_wrong_data() {
+async fn flipped_bit_never_returns_wrong_data() {
     let (disk, model) = filled().await;
     let names = ["engine-0.redb", "engine-1.redb"].map(|name| Path::new(DIR).join(name));
     let files = names.clone().map(|path| disk.read_whole(&path).unwrap());
-    let (mut refused, mut served) = (0, 0);
+    let (mut rejected, mut served) = (0, 0);
     for seed in seeds(200) {
         let disk = SimDisk::new();
         disk.create_dir_all(Path::new(DIR)).unwrap();
         for (path, data) in names.iter().zip(&files) {
             disk.write_atomically(path, data).unwrap();
         }
-        let mut dice = Dice::new(seed);
+        let mut rng = SeededRng::new(seed);
         // The first blocks hold the header and the roots.
         let len = files[0].len() as u64;
-        let reach = if dice.percent(30) {
+        let reach = if rng.percent(30) {
             len.min(16 << 10)
         } else {
             len
         };
-        let (offset, bit) = (dice.below(reach), dice.below(8) as u8);
+        let (offset, bit) = (rng.below(reach), rng.below(8) as u8);
         disk.flip_bit(&names[0], offset, bit).unwrap();
-        match Opened::try_new(&disk, options()) {
+        match TestEngine::try_new(&disk, options()) {
             Ok(opened) => {
                 let same = compare(&opened.table, &model, true);
                 assert_eq!(same, Ok(()), "seed {seed}, bit {bit} of byte {offset}");
                 let whole = compare(&opened.table, &model, false).is_ok();
                 served += u64::from(whole);
-                refused += u64::from(!whole);
+                rejected += u64::from(!whole);
             }
-            Err(_) => refused += 1,
+            Err(_) => rejected += 1,
         }
     }
-    let tried = refused + served;
+    let tried = rejected + served;
     assert!(
-        refused > tried / 20,
-        "refused {refused} of {tried}: do reads reach the disk?"
+        rejected > tried / 20,
+        "refused {rejected} of {tried}: do reads reach the disk?"
     );
 }
 
 /// Zeros simulate a block that the disk lost, or that a copy of the file omitted.
 #[tokio::test]
-async fn a_block_of_zeros_is_damage() {
+async fn zeroed_block_is_corruption() {
     // See docs/internals/format-engine.md: every block after the first is followed by its checksum.
     const FIRST_BYTES: usize = 4096;
     const BLOCK_BYTES: usize = 4100;
     let (disk, model) = filled().await;
     let names = ["engine-0.redb", "engine-1.redb"].map(|name| Path::new(DIR).join(name));
     let [first, second] = names.clone().map(|path| disk.read_whole(&path).unwrap());
-    let mut damaged = 0;
+    let mut corrupt = 0;
     for at in (FIRST_BYTES..first.len()).step_by(BLOCK_BYTES) {
         let block = at..(at + BLOCK_BYTES).min(first.len());
         if first[block.clone()].iter().all(|byte| *byte == 0) {
@@ -326,12 +326,12 @@ async fn a_block_of_zeros_is_damage() {
         }
         let disk = SimDisk::new();
         disk.create_dir_all(Path::new(DIR)).unwrap();
-        let mut holed = first.clone();
-        holed[block].fill(0);
-        for (path, data) in names.iter().zip([&holed, &second]) {
+        let mut zeroed = first.clone();
+        zeroed[block].fill(0);
+        for (path, data) in names.iter().zip([&zeroed, &second]) {
             disk.write_atomically(path, data).unwrap();
         }
-        let error = match Opened::try_new(&disk, options()) {
+        let error = match TestEngine::try_new(&disk, options()) {
             Ok(opened) => {
                 let same = compare(&opened.table, &model, true);
                 assert_eq!(same, Ok(()), "zeros from byte {at} on");
@@ -340,25 +340,25 @@ async fn a_block_of_zeros_is_damage() {
             Err(error) => Some(error),
         };
         if let Some(error) = error {
-            let is_damage = matches!(error, EngineError::Damaged { .. });
-            assert!(is_damage, "zeros from byte {at} on: {error:?}");
-            damaged += 1;
+            let is_corruption = matches!(error, EngineError::CorruptBlock { .. });
+            assert!(is_corruption, "zeros from byte {at} on: {error:?}");
+            corrupt += 1;
         }
     }
-    assert!(damaged > 10, "only {damaged} blocks were read");
+    assert!(corrupt > 10, "only {corrupt} blocks were read");
 }
 
 /// A block whose last write was lost still has a valid checksum. Only redb can notice that it is
 /// stale.
 #[tokio::test]
-async fn an_engine_with_a_block_that_is_older_than_the_rest_is_opened_or_refused() {
+async fn stale_block_does_not_panic_on_open() {
     // See docs/internals/format-engine.md: every block after the first is followed by its checksum.
     const FIRST_BYTES: usize = 4096;
     const BLOCK_BYTES: usize = 4100;
     let (disk, mut model) = filled().await;
     let names = ["engine-0.redb", "engine-1.redb"].map(|name| Path::new(DIR).join(name));
     let images = || names.clone().map(|path| disk.read_whole(&path).unwrap());
-    let opened = Opened::new(&disk, options());
+    let opened = TestEngine::new(&disk, options());
     let mut states = vec![images()];
     for number in 0..120 {
         let change = model.write(number * 7 % KEYS, 1, Some(number * 13 % 2000));
@@ -368,7 +368,7 @@ async fn an_engine_with_a_block_that_is_older_than_the_rest_is_opened_or_refused
             states.push(images());
         }
     }
-    let mut refused = 0;
+    let mut rejected = 0;
     for (number, [newer, second]) in states.iter().enumerate() {
         for [older, _] in &states[..number] {
             let len = older.len().min(newer.len());
@@ -384,25 +384,25 @@ async fn an_engine_with_a_block_that_is_older_than_the_rest_is_opened_or_refused
                 for (path, data) in names.iter().zip([&stale, second]) {
                     disk.write_atomically(path, data).unwrap();
                 }
-                refused += u64::from(Opened::try_new(&disk, options()).is_err());
+                rejected += u64::from(TestEngine::try_new(&disk, options()).is_err());
             }
         }
     }
-    assert!(refused > 0, "no older block was noticed");
+    assert!(rejected > 0, "no older block was noticed");
 }
 
 #[tokio::test]
-async fn a_folder_that_is_not_whole_is_refused() {
+async fn locked_or_incomplete_directory_is_rejected() {
     let (disk, _) = filled().await;
-    let again = Opened::new(&disk, options());
+    let again = TestEngine::new(&disk, options());
     assert!(matches!(
-        Opened::try_new(&disk, options()),
+        TestEngine::try_new(&disk, options()),
         Err(EngineError::InUse)
     ));
     again.engine.close().await.unwrap();
     drop(again);
     // The `files` option is ignored for an existing directory.
-    let other = Opened::new(
+    let other = TestEngine::new(
         &disk,
         EngineOptions {
             files: 5,
@@ -415,19 +415,19 @@ async fn a_folder_that_is_not_whole_is_refused() {
     let second = Path::new(DIR).join("engine-1.redb");
     disk.remove(&second).unwrap();
     assert!(matches!(
-        Opened::try_new(&disk, options()),
-        Err(EngineError::Folder { .. })
+        TestEngine::try_new(&disk, options()),
+        Err(EngineError::Dir { .. })
     ));
     disk.remove(&Path::new(DIR).join("engine-0.redb")).unwrap();
-    assert!(Opened::try_new(&disk, options()).is_ok());
+    assert!(TestEngine::try_new(&disk, options()).is_ok());
 }
 
 #[tokio::test]
-async fn a_file_of_an_unknown_version_is_refused_by_name() {
+async fn unknown_file_version_is_rejected() {
     let (disk, _) = filled().await;
     let path = Path::new(DIR).join("engine-0.redb");
     disk.flip_bit(&path, 8, 1).unwrap();
-    let error = Opened::try_new(&disk, options()).err().unwrap();
+    let error = TestEngine::try_new(&disk, options()).err().unwrap();
     assert!(
         matches!(
             error,

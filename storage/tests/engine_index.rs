@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use crate::engine_kit::{DIR, Model, bytes, interval, options};
 use bytes::Bytes;
 use quorate_storage::disk::SimDisk;
-use quorate_storage::disk::sim::Dice;
+use quorate_storage::disk::sim::SeededRng;
 use quorate_storage::engine::{
-    Engine, EngineError, EngineOptions, Heir, IndexRequest, Position, RangeTable, ScanRequest,
+    Engine, EngineError, EngineOptions, IndexRequest, Position, RangeTable, ScanRequest, Successor,
 };
 use quorate_types::query::{Index, IndexPlace, Term, TermSpan};
 use quorate_types::{KeyInterval, KeyspaceId, Partitioning};
@@ -42,10 +42,13 @@ fn open_engine(disk: &SimDisk) -> Engine {
     Engine::open(Arc::new(disk.clone()), Path::new(DIR), options).unwrap()
 }
 
-async fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
+async fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(60);
-    while !is_so() {
-        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+    while !condition() {
+        assert!(
+            Instant::now() < deadline,
+            "timed out waiting until {description}"
+        );
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
 }
@@ -56,7 +59,7 @@ struct Ranges {
     engine: Engine,
     tables: Vec<RangeTable>,
     model: Model,
-    dice: Dice,
+    rng: SeededRng,
     last_range: u64,
 }
 
@@ -69,14 +72,14 @@ impl Ranges {
             disk,
             engine,
             model: Model::default(),
-            dice: Dice::new(seed),
+            rng: SeededRng::new(seed),
             last_range: 4,
         }
     }
 
     fn write(&mut self) {
-        let key = self.dice.below(KEYS);
-        let change = match self.dice.below(TERMS + 2) {
+        let key = self.rng.below(KEYS);
+        let change = match self.rng.below(TERMS + 2) {
             TERMS => self.model.write(key, 1, None),
             term if term < TERMS => self.model.put(key, bytes(&format!("{{\"n\": {term}}}"))),
             _ => self.model.put(key, bytes("no JSON")),
@@ -102,58 +105,66 @@ impl Ranges {
     }
 
     /// A successor with an unused ID, which may map to either file.
-    fn heir(&mut self, interval: (Bytes, Bytes)) -> Heir {
-        self.last_range += 1 + self.dice.below(2);
-        Heir {
+    fn successor(&mut self, interval: (Bytes, Bytes)) -> Successor {
+        self.last_range += 1 + self.rng.below(2);
+        Successor {
             range: self.last_range,
             interval,
             meta: vec![],
         }
     }
 
-    fn open(&self, heir: &Heir) -> RangeTable {
-        let opened = self.engine.open_range(heir.range, heir.interval.clone());
+    fn open(&self, successor: &Successor) -> RangeTable {
+        let opened = self
+            .engine
+            .open_range(successor.range, successor.interval.clone());
         opened.unwrap()
     }
 
-    async fn split_or_join(&mut self) {
+    async fn split_or_merge(&mut self) {
         self.flush().await;
         let parents = std::mem::take(&mut self.tables);
-        let heirs = if let [left, right] = &parents[..] {
-            parents.iter().for_each(RangeTable::wait_for_neighbour);
-            let whole = self.heir(interval());
-            self.engine.join(whole.clone(), left, right).await.unwrap();
+        let successors = if let [left, right] = &parents[..] {
+            parents.iter().for_each(RangeTable::prepare_merge);
+            let whole = self.successor(interval());
+            self.engine.merge(whole.clone(), left, right).await.unwrap();
             vec![whole]
         } else {
-            let cut = self.model.key(4 * (1 + self.dice.below(KEYS / 4 - 1)));
+            let split_key = self.model.key(4 * (1 + self.rng.below(KEYS / 4 - 1)));
             let (start, end) = interval();
-            let halves = vec![self.heir((start, cut.clone())), self.heir((cut, end))];
+            let halves = vec![
+                self.successor((start, split_key.clone())),
+                self.successor((split_key, end)),
+            ];
             parents[0].end(halves.clone()).await.unwrap();
             halves
         };
-        self.tables = heirs.iter().map(|heir| self.open(heir)).collect();
+        self.tables = successors
+            .iter()
+            .map(|successor| self.open(successor))
+            .collect();
         for parent in parents {
             self.engine.drop_range(parent.id()).unwrap();
         }
     }
 
     /// Drops the last range and imports it again, like a replica from another node.
-    async fn move_back(&mut self) {
+    async fn reimport(&mut self) {
         self.flush().await;
         let old = self.tables.pop().unwrap();
         let chunks: Vec<_> = old.export().unwrap().collect();
         self.engine.drop_range(old.id()).unwrap();
-        let heir = self.heir(old.interval());
-        self.tables.push(self.open(&heir));
+        let successor = self.successor(old.interval());
+        self.tables.push(self.open(&successor));
         let new = self.tables.last().unwrap();
         new.import(chunks.into_iter()).unwrap();
     }
 
-    /// Interrupts background work at an arbitrary point. `keep_indexes` is not called after the
+    /// Interrupts background work at an arbitrary point. `set_indexes` is not called after the
     /// restart.
     async fn lose_power(&mut self) {
         self.flush().await;
-        self.disk = self.disk.power_cut(self.dice.any());
+        self.disk = self.disk.power_cut(self.rng.next_u64());
         self.engine = open_engine(&self.disk);
         for table in &mut self.tables {
             let opened = self.engine.open_range(table.id(), table.interval());
@@ -168,11 +179,11 @@ impl Ranges {
             ..ScanRequest::default()
         };
         let rows = self.model.scan(&request).into_iter();
-        let place = |(key, version): (Bytes, quorate_storage::engine::Version)| {
+        let position = |(key, version): (Bytes, quorate_storage::engine::Version)| {
             let term = index().term(&key, &version.value)?.stored();
             Some(IndexPlace { term, key })
         };
-        rows.filter_map(place).collect()
+        rows.filter_map(position).collect()
     }
 
     fn found(&self, span: &TermSpan, at: Option<u64>) -> Result<BTreeSet<IndexPlace>, EngineError> {
@@ -204,29 +215,29 @@ impl Ranges {
     }
 
     /// Checks that no entry is missing. Returns whether the index was ready for lookups.
-    fn misses_nothing(&mut self) -> bool {
+    fn check_no_missing_entries(&mut self) -> bool {
         let (floor, newest) = (self.model.floor(), self.model.revision);
-        let between = floor + self.dice.below(newest - floor + 1);
-        let term = Term::number(&self.dice.below(TERMS).to_string()).unwrap();
+        let between = floor + self.rng.below(newest - floor + 1);
+        let term = Term::number(&self.rng.below(TERMS).to_string()).unwrap();
         for at in [None, Some(floor), Some(between)] {
             let request = ScanRequest {
                 at,
                 ..ScanRequest::default()
             };
             let tables = self.tables.iter();
-            let rows = Vec::from_iter(tables.flat_map(|it| it.scan(&request).unwrap().rows));
+            let rows = Vec::from_iter(tables.flat_map(|table| table.scan(&request).unwrap().rows));
             assert!(rows == self.model.scan(&request), "the rows at {at:?}");
             let mut expected = self.expected(at);
             let all = match self.found(&TermSpan::default(), at) {
-                Err(EngineError::Unindexed { .. }) => return false,
+                Err(EngineError::IndexNotBuilt { .. }) => return false,
                 found => found.unwrap(),
             };
             let missed: Vec<_> = expected.difference(&all).collect();
             assert!(missed.is_empty(), "at {at:?}: {missed:?}");
-            expected.retain(|place| place.term == term.stored());
+            expected.retain(|position| position.term == term.stored());
             let some = self.found(&TermSpan::equal(term.clone()), at).unwrap();
             assert!(expected.is_subset(&some), "{term:?} at {at:?}");
-            assert!(some.iter().all(|place| place.term == term.stored()));
+            assert!(some.iter().all(|position| position.term == term.stored()));
         }
         true
     }
@@ -237,57 +248,57 @@ fn next_position(table: &RangeTable) -> Position {
     Position { term: 1, index }
 }
 
-async fn live_with_an_index(seed: u64) {
+async fn run_with_index(seed: u64) {
     let mut ranges = Ranges::new(seed);
-    let begins = ranges.dice.below(400);
+    let begins = ranges.rng.below(400);
     for step in 0..800 {
-        if step >= begins && ranges.dice.percent(20) {
-            ranges.engine.keep_indexes(vec![index()]);
+        if step >= begins && ranges.rng.percent(20) {
+            ranges.engine.set_indexes(vec![index()]);
         }
         ranges.write();
-        match ranges.dice.below(100) {
+        match ranges.rng.below(100) {
             0..4 => ranges.flush().await,
             4..6 => ranges.tables[0].freeze(vec![]),
             6 => ranges.set_floor(ranges.model.floor().midpoint(ranges.model.revision)),
-            7..9 => ranges.split_or_join().await,
-            9 => ranges.move_back().await,
+            7..9 => ranges.split_or_merge().await,
+            9 => ranges.reimport().await,
             10 => ranges.lose_power().await,
-            11..18 => drop(ranges.misses_nothing()),
+            11..18 => drop(ranges.check_no_missing_entries()),
             _ => {}
         }
     }
-    ranges.engine.keep_indexes(vec![index()]);
+    ranges.engine.set_indexes(vec![index()]);
     let is_built = || ranges.engine.index_progress(index().id).is_built;
     wait_until("the index is built", is_built).await;
-    assert!(ranges.misses_nothing());
+    assert!(ranges.check_no_missing_entries());
 
     // Without history, there is exactly one entry for each key that has a term.
     ranges.set_floor(ranges.model.revision + 1000);
     ranges.flush().await;
     let (engine, live) = (&ranges.engine, ranges.expected(None));
-    let has_no_past = || engine.stored_history().unwrap().blocks == 0;
-    wait_until("the history is collected", has_no_past).await;
-    let is_bare = || engine.index_entries().unwrap() == live.len() as u64;
-    wait_until("the rows of dropped ranges are gone", is_bare).await;
+    let has_no_history = || engine.stored_history().unwrap().blocks == 0;
+    wait_until("the history is collected", has_no_history).await;
+    let has_only_live_entries = || engine.index_entries().unwrap() == live.len() as u64;
+    wait_until("the rows of dropped ranges are gone", has_only_live_entries).await;
     assert_eq!(ranges.found(&TermSpan::default(), None).unwrap(), live);
 
-    engine.keep_indexes(vec![]);
+    engine.set_indexes(vec![]);
     let is_gone = || engine.index_entries().unwrap() == 0;
     wait_until("the index is gone", is_gone).await;
     let refused = ranges.found(&TermSpan::default(), None);
-    assert!(matches!(refused, Err(EngineError::Unindexed { .. })));
+    assert!(matches!(refused, Err(EngineError::IndexNotBuilt { .. })));
     engine.close().await.unwrap();
 }
 
 #[tokio::test]
 async fn no_version_lacks_its_entry_and_no_entry_outlives_its_versions() {
     for seed in quorate_seeds::seeds(6) {
-        live_with_an_index(seed).await;
+        run_with_index(seed).await;
     }
 }
 
 #[tokio::test]
-async fn building_goes_on_after_a_power_cut_where_it_was() {
+async fn build_resumes_after_a_power_cut() {
     let mut were_halfway = 0;
     for seed in 0..12 {
         let mut ranges = Ranges::new(seed);
@@ -296,7 +307,7 @@ async fn building_goes_on_after_a_power_cut_where_it_was() {
         (0..600).for_each(|_| ranges.write());
         ranges.flush().await;
         ranges.disk.fail_power_after(10 + seed * 12);
-        ranges.engine.keep_indexes(vec![index()]);
+        ranges.engine.set_indexes(vec![index()]);
         let progress = |ranges: &Ranges| ranges.engine.index_progress(index().id);
         let has_ended = || ranges.disk.is_powered_off() || progress(&ranges).is_built;
         wait_until("the power fails", has_ended).await;
@@ -306,7 +317,7 @@ async fn building_goes_on_after_a_power_cut_where_it_was() {
         ranges.tables = vec![ranges.engine.open_range(4, interval()).unwrap()];
         assert!(progress(&ranges).rows >= before.rows);
         were_halfway += usize::from(before.rows > 0 && !before.is_built);
-        ranges.engine.keep_indexes(vec![index()]);
+        ranges.engine.set_indexes(vec![index()]);
         wait_until("the index is built", || progress(&ranges).is_built).await;
         // No row was read twice.
         let rows = ranges.model.scan(&ScanRequest::default()).len();

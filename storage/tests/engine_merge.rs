@@ -2,24 +2,24 @@
 
 #![allow(clippy::unwrap_used)]
 
-use crate::engine_kit::{Model, Opened, bytes, interval, options};
+use crate::engine_kit::{Model, TestEngine, bytes, interval, options};
 use bytes::Bytes;
 use quorate_storage::disk::SimDisk;
-use quorate_storage::disk::sim::Dice;
-use quorate_storage::engine::{EngineError, Heir, Position, RangeTable, ScanRequest};
+use quorate_storage::disk::sim::SeededRng;
+use quorate_storage::engine::{EngineError, Position, RangeTable, ScanRequest, Successor};
 
 const KEYS: u64 = 40;
-const JOINED: u64 = 14;
+const MERGED: u64 = 14;
 /// IDs for the right range: created by the split, imported into the other file, and imported into
 /// the left range's file.
 const RIGHT: [u64; 3] = [12, 13, 16];
 
-fn cut() -> Bytes {
+fn split_key() -> Bytes {
     bytes("k00005")
 }
 
-fn heir(range: u64, interval: (Bytes, Bytes)) -> Heir {
-    Heir {
+fn successor(range: u64, interval: (Bytes, Bytes)) -> Successor {
+    Successor {
         range,
         interval,
         meta: vec![(bytes("of"), bytes("it"))],
@@ -28,25 +28,25 @@ fn heir(range: u64, interval: (Bytes, Bytes)) -> Heir {
 
 /// The model's keys in two ranges that were split from one and then written to independently.
 struct Pair {
-    opened: Opened,
+    opened: TestEngine,
     model: Model,
     tables: [RangeTable; 2],
 }
 
 async fn pair(disk: &SimDisk, right: u64, seed: u64) -> Pair {
-    let opened = Opened::new(disk, options());
-    let mut dice = Dice::new(seed);
+    let opened = TestEngine::new(disk, options());
+    let mut rng = SeededRng::new(seed);
     let mut model = Model::default();
     for _ in 0..80 {
-        let change = model.write(dice.below(KEYS), 9, Some(dice.below(2000)));
+        let change = model.write(rng.below(KEYS), 9, Some(rng.below(2000)));
         opened.table.apply(model.position, vec![change]);
     }
     opened.table.flush_all(vec![]).await.unwrap();
     let (start, end) = interval();
-    let halves = [(11, start, cut()), (12, cut(), end)];
-    let halves = halves.map(|(range, start, end)| heir(range, (start, end)));
+    let halves = [(11, start, split_key()), (12, split_key(), end)];
+    let halves = halves.map(|(range, start, end)| successor(range, (start, end)));
     opened.table.end(halves.to_vec()).await.unwrap();
-    let open = |heir: &Heir| {
+    let open = |heir: &Successor| {
         let table = opened.engine.open_range(heir.range, heir.interval.clone());
         table.unwrap()
     };
@@ -55,14 +55,14 @@ async fn pair(disk: &SimDisk, right: u64, seed: u64) -> Pair {
         // Simulate a replica imported from another node.
         let chunks: Vec<_> = tables[1].export().unwrap().collect();
         opened.engine.drop_range(12).unwrap();
-        tables[1] = open(&heir(right, halves[1].interval.clone()));
+        tables[1] = open(&successor(right, halves[1].interval.clone()));
         tables[1].import(chunks.into_iter()).unwrap();
     }
     let mut indexes = [0, 0];
     for number in 0..200 {
-        let key = dice.below(KEYS);
-        let side = usize::from(model.key(key) >= cut());
-        let value = dice.percent(80).then(|| dice.below(2000));
+        let key = rng.below(KEYS);
+        let side = usize::from(model.key(key) >= split_key());
+        let value = rng.percent(80).then(|| rng.below(2000));
         let change = model.write(key, 9, value);
         indexes[side] += 1;
         let at = Position {
@@ -84,7 +84,7 @@ async fn pair(disk: &SimDisk, right: u64, seed: u64) -> Pair {
     }
 }
 
-fn assert_whole(table: &RangeTable, model: &Model) {
+fn assert_matches_model(table: &RangeTable, model: &Model) {
     assert_eq!(table.last_revision(), model.revision);
     for key in (0..KEYS).map(|key| model.key(key)) {
         let history = table.history(&key, usize::MAX).unwrap();
@@ -105,7 +105,7 @@ fn assert_whole(table: &RangeTable, model: &Model) {
 }
 
 #[tokio::test]
-async fn the_heir_has_both_pasts_wherever_they_stood() {
+async fn merged_range_has_both_histories_from_any_file() {
     for (seed, right) in (1..).zip(RIGHT) {
         let disk = SimDisk::new();
         let Pair {
@@ -113,53 +113,57 @@ async fn the_heir_has_both_pasts_wherever_they_stood() {
             mut model,
             tables: [one, two],
         } = pair(&disk, right, seed).await;
-        let whole = heir(JOINED, interval());
-        let early = opened.engine.join(whole.clone(), &one, &two).await;
+        let whole = successor(MERGED, interval());
+        let early = opened.engine.merge(whole.clone(), &one, &two).await;
         assert!(matches!(early, Err(EngineError::Unflushed { .. })));
-        one.wait_for_neighbour();
+        one.prepare_merge();
         let read = one.get(&model.key(1));
         assert!(matches!(read, Err(EngineError::Ended { .. })));
-        two.wait_for_neighbour();
+        two.prepare_merge();
         for _ in 0..2 {
-            opened.engine.join(whole.clone(), &one, &two).await.unwrap();
+            opened
+                .engine
+                .merge(whole.clone(), &one, &two)
+                .await
+                .unwrap();
         }
-        let open = |opened: &Opened| opened.engine.open_range(JOINED, interval()).unwrap();
-        let joined = open(&opened);
-        assert_whole(&joined, &model);
+        let open = |opened: &TestEngine| opened.engine.open_range(MERGED, interval()).unwrap();
+        let merged = open(&opened);
+        assert_matches_model(&merged, &model);
         for index in 1..60 {
             let change = model.write(index % KEYS, 9, Some(index));
-            joined.apply(Position { term: 1, index }, vec![change]);
+            merged.apply(Position { term: 1, index }, vec![change]);
             if index % 20 == 0 {
-                joined.flush_all(vec![]).await.unwrap();
+                merged.flush_all(vec![]).await.unwrap();
             }
         }
-        joined.flush_all(vec![]).await.unwrap();
+        merged.flush_all(vec![]).await.unwrap();
         // Drop the parents, as happens once their logs are gone.
         for range in [11, right] {
             opened.engine.drop_range(range).unwrap();
         }
-        let is_there = |opened: &Opened, id: u64| opened.engine.has_range(id).unwrap();
-        assert!(!is_there(&opened, right));
+        let exists = |opened: &TestEngine, id: u64| opened.engine.has_range(id).unwrap();
+        assert!(!exists(&opened, right));
         opened.engine.close().await.unwrap();
-        drop((opened, joined, one, two));
-        let opened = Opened::new(&disk, options());
-        let joined = open(&opened);
-        assert_whole(&joined, &model);
-        assert_eq!(joined.meta_scan(b"").unwrap(), whole.meta);
+        drop((opened, merged, one, two));
+        let opened = TestEngine::new(&disk, options());
+        let merged = open(&opened);
+        assert_matches_model(&merged, &model);
+        assert_eq!(merged.meta_scan(b"").unwrap(), whole.meta);
         // Cleaning up the dropped ranges must not remove the successor's data.
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        joined.flush_all(vec![]).await.unwrap();
-        assert_whole(&joined, &model);
+        merged.flush_all(vec![]).await.unwrap();
+        assert_matches_model(&merged, &model);
         // A replica imported from it has the same history.
-        let elsewhere = Opened::new(&SimDisk::new(), options());
-        elsewhere.table.import(joined.export().unwrap()).unwrap();
-        assert_whole(&elsewhere.table, &model);
+        let elsewhere = TestEngine::new(&SimDisk::new(), options());
+        elsewhere.table.import(merged.export().unwrap()).unwrap();
+        assert_matches_model(&elsewhere.table, &model);
         opened.engine.close().await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn a_crash_leaves_both_or_their_heir() {
+async fn crash_leaves_both_parents_or_the_merged_range() {
     let mut found = [0, 0];
     for seed in 0..40 {
         let disk = SimDisk::new();
@@ -169,25 +173,25 @@ async fn a_crash_leaves_both_or_their_heir() {
             model,
             tables,
         } = pair(&disk, right, seed).await;
-        tables.iter().for_each(RangeTable::wait_for_neighbour);
+        tables.iter().for_each(RangeTable::prepare_merge);
         disk.fail_power_after(seed / 2);
-        let whole = heir(JOINED, interval());
+        let whole = successor(MERGED, interval());
         // This fails if the power fails before it completes.
-        let _ = opened.engine.join(whole, &tables[0], &tables[1]).await;
+        let _ = opened.engine.merge(whole, &tables[0], &tables[1]).await;
         let disk = disk.power_cut(seed);
         drop((opened, tables));
-        let opened = Opened::new(&disk, options());
-        if opened.engine.has_range(JOINED).unwrap() {
+        let opened = TestEngine::new(&disk, options());
+        if opened.engine.has_range(MERGED).unwrap() {
             found[1] += 1;
-            let joined = opened.engine.open_range(JOINED, interval()).unwrap();
-            assert_whole(&joined, &model);
+            let merged = opened.engine.open_range(MERGED, interval()).unwrap();
+            assert_matches_model(&merged, &model);
         } else {
             found[0] += 1;
             let (start, end) = interval();
-            let sides = [(11, (start, cut())), (right, (cut(), end))];
+            let sides = [(11, (start, split_key())), (right, (split_key(), end))];
             let sides = sides.map(|(id, keys)| opened.engine.open_range(id, keys).unwrap());
             for key in (0..KEYS).map(|key| model.key(key)) {
-                let side = usize::from(key >= cut());
+                let side = usize::from(key >= split_key());
                 let history = sides[side].history(&key, usize::MAX).unwrap();
                 assert_eq!(history, model.history(&key, usize::MAX), "{key:?}");
             }

@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-use crate::engine_kit::{DIR, Model, Opened, bytes, options};
+use crate::engine_kit::{DIR, Model, TestEngine, bytes, options};
 use bytes::Bytes;
 use proptest::prelude::*;
 use quorate_storage::disk::SimDisk;
@@ -29,7 +29,7 @@ fn step() -> impl Strategy<Value = Step> {
     let distance = prop_oneof![1_u64..4, (1_u64 << 22)..(1 << 26)];
     let value = prop::option::weighted(0.8, 0_u64..2000);
     prop_oneof![
-        20 => (0..KEYS, distance, value).prop_map(|(key, by, value)| Step::Write(key, by, value)),
+        20 => (0..KEYS, distance, value).prop_map(|(key, revision_step, value)| Step::Write(key, revision_step, value)),
         2 => Just(Step::Freeze),
         2 => Just(Step::Flush),
         1 => Just(Step::Hash),
@@ -44,7 +44,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 96, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn answers_as_a_plain_map_does(steps in prop::collection::vec(step(), 1..120)) {
+    fn matches_the_reference_model(steps in prop::collection::vec(step(), 1..120)) {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -55,13 +55,13 @@ proptest! {
 
 async fn run(steps: Vec<Step>) {
     let disk = SimDisk::new();
-    let mut opened = Opened::new(&disk, options());
+    let mut opened = TestEngine::new(&disk, options());
     let mut model = Model::default();
     for step in steps {
         let table = &opened.table;
         match step {
-            Step::Write(key, by, value) => {
-                let change = model.write(key, by, value);
+            Step::Write(key, revision_step, value) => {
+                let change = model.write(key, revision_step, value);
                 table.apply(model.position, vec![change]);
             }
             Step::Freeze => table.freeze(vec![(
@@ -83,7 +83,7 @@ async fn run(steps: Vec<Step>) {
                 table.flush_all(vec![]).await.unwrap();
                 opened.engine.close().await.unwrap();
                 drop(opened);
-                opened = Opened::new(&disk, options());
+                opened = TestEngine::new(&disk, options());
             }
             Step::Check(salt) => check(&opened.table, &model, salt),
         }
@@ -176,9 +176,12 @@ fn check_scan(table: &RangeTable, model: &Model, at: Option<u64>, reverse: bool,
 }
 
 #[tokio::test]
-async fn hashes_tell_logical_states_apart_and_nothing_else() {
+async fn hash_depends_only_on_logical_state() {
     let (one, other) = (SimDisk::new(), SimDisk::new());
-    let (one, other) = (Opened::new(&one, options()), Opened::new(&other, options()));
+    let (one, other) = (
+        TestEngine::new(&one, options()),
+        TestEngine::new(&other, options()),
+    );
     let mut model = Model::default();
     for number in 0..300 {
         let change = model.write(number % 40, 1000, (number % 7 != 0).then_some(number));
@@ -205,7 +208,7 @@ async fn hashes_tell_logical_states_apart_and_nothing_else() {
 #[tokio::test]
 async fn a_long_scan_passes_over_deleted_keys_in_bounded_pages() {
     let disk = SimDisk::new();
-    let opened = Opened::new(&disk, options());
+    let opened = TestEngine::new(&disk, options());
     let mut model = Model::default();
     for key in 0..30_000 {
         let change = model.write(key, 1, Some(1));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::engine_kit::{ABOVE, DIR, Model, Opened, bytes, interval, options};
+use crate::engine_kit::{ABOVE, DIR, Model, TestEngine, bytes, interval, options};
 use bytes::Bytes;
 use quorate_storage::disk::{RealDisk, SimDisk};
 use quorate_storage::engine::{
@@ -30,13 +30,13 @@ fn put(key: Bytes, revision: u64, value: Bytes) -> Change {
 }
 
 #[tokio::test(start_paused = true)]
-async fn old_data_asks_for_a_flush_and_idle_ranges_do_not() {
+async fn old_data_triggers_a_flush_but_idle_ranges_do_not() {
     let disk = SimDisk::new();
     let options = EngineOptions {
         flush_interval: Duration::from_secs(8),
         ..options()
     };
-    let opened = Opened::new(&disk, options);
+    let opened = TestEngine::new(&disk, options);
     for neighbour in &opened.neighbours {
         neighbour.flush_all(vec![]).await.unwrap();
     }
@@ -69,13 +69,13 @@ async fn old_data_asks_for_a_flush_and_idle_ranges_do_not() {
 }
 
 #[tokio::test]
-async fn scarce_memory_asks_the_ranges_that_hold_most() {
+async fn memory_pressure_flushes_the_largest_ranges() {
     let disk = SimDisk::new();
     let options = EngineOptions {
         memory_bytes_max: 1 << 20,
         ..options()
     };
-    let opened = Opened::new(&disk, options);
+    let opened = TestEngine::new(&disk, options);
     let mut model = Model::default();
     let mut index = 0;
     // A large range that is no longer written to, and a small busy one.
@@ -111,9 +111,9 @@ async fn scarce_memory_asks_the_ranges_that_hold_most() {
 }
 
 #[tokio::test]
-async fn old_history_leaves_the_file_in_steps() {
+async fn old_history_is_collected_incrementally() {
     let disk = SimDisk::new();
-    let opened = Opened::new(&disk, options());
+    let opened = TestEngine::new(&disk, options());
     let mut model = Model::default();
     // Each flush leaves a run.
     for number in 0..400 {
@@ -167,13 +167,13 @@ async fn old_history_leaves_the_file_in_steps() {
 /// One writer, readers and flushes on threads: every read sees one applied
 /// position, in which all keys have the same value.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn readers_beside_flushes_see_whole_positions() {
-    let folder = tempfile::tempdir().unwrap();
+async fn reads_during_flushes_see_consistent_snapshots() {
+    let dir = tempfile::tempdir().unwrap();
     let options = EngineOptions {
         files: 1,
         ..options()
     };
-    let engine = Engine::open(RealDisk::shared(), folder.path(), options).unwrap();
+    let engine = Engine::open(RealDisk::shared(), dir.path(), options).unwrap();
     let table = engine.open_range(1, interval()).unwrap();
     let keys: Vec<_> = (0..20).map(|key| bytes(&format!("k{key:03}"))).collect();
     let stop = Arc::new(AtomicBool::new(false));
@@ -184,8 +184,8 @@ async fn readers_beside_flushes_see_whole_positions() {
             std::thread::spawn(move || {
                 let mut reads = 0;
                 while !stop.load(Ordering::Relaxed) {
-                    read_whole(&table, applied.load(Ordering::Acquire), reader);
-                    let mut both = table.get_together(&[b"k000", b"k019"]).unwrap();
+                    check_consistent_read(&table, applied.load(Ordering::Acquire), reader);
+                    let mut both = table.multi_get(&[b"k000", b"k019"]).unwrap();
                     assert_eq!(both.pop(), both.pop());
                     reads += 1;
                 }
@@ -227,7 +227,7 @@ async fn readers_beside_flushes_see_whole_positions() {
     engine.close().await.unwrap();
 }
 
-fn read_whole(table: &RangeTable, applied: u64, reader: u64) {
+fn check_consistent_read(table: &RangeTable, applied: u64, reader: u64) {
     let at = (reader != 0 && applied > 0).then_some(applied << 20);
     let request = ScanRequest {
         at,
@@ -261,11 +261,11 @@ fn read_whole(table: &RangeTable, applied: u64, reader: u64) {
 }
 
 #[tokio::test]
-async fn a_real_folder_survives_an_engine_that_was_not_closed() {
-    let folder = tempfile::tempdir().unwrap();
+async fn a_real_dir_survives_an_engine_that_was_not_closed() {
+    let dir = tempfile::tempdir().unwrap();
     let mut model = Model::default();
     for _ in 0..3 {
-        let engine = open_when_free(folder.path());
+        let engine = open_when_free(dir.path());
         let table = engine.open_range(ABOVE, interval()).unwrap();
         assert_eq!(table.last_revision(), model.revision);
         for key in 0..50 {
@@ -282,9 +282,9 @@ async fn a_real_folder_survives_an_engine_that_was_not_closed() {
 }
 
 #[tokio::test]
-async fn handles_and_their_futures_go_to_other_threads() {
+async fn handles_and_futures_are_send() {
     let disk = SimDisk::new();
-    let opened = Opened::new(&disk, options());
+    let opened = TestEngine::new(&disk, options());
     let (engine, table) = (opened.engine.clone(), opened.table.clone());
     let task = tokio::spawn(async move {
         table.apply(
@@ -299,17 +299,17 @@ async fn handles_and_their_futures_go_to_other_threads() {
     });
     assert_eq!(task.await.unwrap(), Some(Position { term: 1, index: 1 }));
     // After closing, the directory is unlocked although handles remain, and reads return `Closed`.
-    assert!(Opened::try_new(&disk, options()).is_ok());
+    assert!(TestEngine::try_new(&disk, options()).is_ok());
     let closed = opened.table.get(b"k");
     assert!(matches!(closed, Err(EngineError::Closed)), "{closed:?}");
     assert!(opened.engine.failed().is_none());
 }
 
 /// Opens a directory whose engine was just dropped, retrying until its workers have stopped.
-fn open_when_free(folder: &Path) -> Engine {
+fn open_when_free(dir: &Path) -> Engine {
     let deadline = Instant::now() + Duration::from_secs(20);
     loop {
-        match Engine::open(RealDisk::shared(), folder, options()) {
+        match Engine::open(RealDisk::shared(), dir, options()) {
             Ok(engine) => return engine,
             Err(EngineError::InUse) if Instant::now() < deadline => std::thread::yield_now(),
             Err(error) => panic!("{error}"),
@@ -330,13 +330,13 @@ fn cpu_time() -> Duration {
 #[allow(clippy::print_stdout)]
 async fn timings() {
     const COUNT: u64 = 60_000;
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let options = EngineOptions {
         files: 1,
         memory_bytes_max: 1 << 30,
         ..EngineOptions::default()
     };
-    let engine = Engine::open(RealDisk::shared(), &folder.path().join(&DIR[1..]), options).unwrap();
+    let engine = Engine::open(RealDisk::shared(), &dir.path().join(&DIR[1..]), options).unwrap();
     let table = engine.open_range(1, interval()).unwrap();
     let value = Bytes::from(vec![7; 256]);
     let key = |number: u64| {
@@ -348,11 +348,11 @@ async fn timings() {
     let changes: Vec<_> = (1..=COUNT)
         .map(|at| (at, put(key(at), at << 10, value.clone())))
         .collect();
-    let report = |what: &str, count: u64, start: (Instant, Duration)| {
+    let report = |label: &str, count: u64, start: (Instant, Duration)| {
         let (time, used) = (start.0.elapsed(), cpu_time() - start.1);
         let each = |time: Duration| time.as_secs_f64() * 1e6 / count as f64;
         println!(
-            "{what:20} {:>9.2} us each, {:>9.2} us of this thread's CPU",
+            "{label:20} {:>9.2} us each, {:>9.2} us of this thread's CPU",
             each(time),
             each(used)
         );
@@ -420,10 +420,10 @@ async fn random_keys() {
         .ok()
         .and_then(|keys| keys.parse().ok());
     let step = keys.unwrap_or(1_000_000_u64) / STEPS;
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let options = EngineOptions::default();
     let memory_bytes_max = options.memory_bytes_max;
-    let engine = Engine::open(RealDisk::shared(), &folder.path().join(&DIR[1..]), options).unwrap();
+    let engine = Engine::open(RealDisk::shared(), &dir.path().join(&DIR[1..]), options).unwrap();
     let table = engine.open_range(1, interval()).unwrap();
     let value = Bytes::from(vec![7; 100]);
     let key = |number: u64| {

@@ -3,11 +3,11 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::engine_kit;
-use crate::engine_kit::{Model, Opened, RANGE, bytes, interval, options};
+use crate::engine_kit::{Model, RANGE, TestEngine, bytes, interval, options};
 use bytes::Bytes;
 use quorate_storage::disk::SimDisk;
-use quorate_storage::disk::sim::Dice;
-use quorate_storage::engine::{Change, EngineError, Heir, Position, RangeTable, ScanRequest};
+use quorate_storage::disk::sim::SeededRng;
+use quorate_storage::engine::{Change, EngineError, Position, RangeTable, ScanRequest, Successor};
 use quorate_types::Author;
 
 const KEYS: u64 = 40;
@@ -15,28 +15,28 @@ const KEYS: u64 = 40;
 const LEFT: u64 = 11;
 const RIGHT: u64 = 12;
 
-fn cut() -> Bytes {
+fn split_key() -> Bytes {
     bytes("k00005")
 }
 
-fn heirs() -> Vec<Heir> {
-    let heir = |range, start, end, meta: &str| Heir {
+fn successors() -> Vec<Successor> {
+    let successor = |range, start, end, meta: &str| Successor {
         range,
         interval: (start, end),
         meta: vec![(bytes("of"), bytes(meta))],
     };
     let (start, end) = interval();
     vec![
-        heir(LEFT, start, cut(), "left"),
-        heir(RIGHT, cut(), end, "right"),
+        successor(LEFT, start, split_key(), "left"),
+        successor(RIGHT, split_key(), end, "right"),
     ]
 }
 
-async fn fill(opened: &Opened, dice: &mut Dice, count: u64) -> Model {
+async fn fill(opened: &TestEngine, rng: &mut SeededRng, count: u64) -> Model {
     let mut model = Model::default();
     for number in 0..count {
-        let value = dice.percent(80).then(|| dice.below(2000));
-        let change = model.write(dice.below(KEYS), 1 << dice.below(26), value);
+        let value = rng.percent(80).then(|| rng.below(2000));
+        let change = model.write(rng.below(KEYS), 1 << rng.below(26), value);
         opened.table.apply(model.position, vec![change]);
         if number % 97 == 0 {
             opened.table.flush_all(vec![]).await.unwrap();
@@ -48,18 +48,18 @@ async fn fill(opened: &Opened, dice: &mut Dice, count: u64) -> Model {
 
 /// Checks that each successor has the parent's values and history for its own keys.
 fn assert_split(tables: &[RangeTable; 2], model: &Model) {
-    let bounds = heirs().into_iter().map(|heir| heir.interval);
+    let bounds = successors().into_iter().map(|successor| successor.interval);
     for (table, (start, end)) in tables.iter().zip(bounds) {
         assert_eq!(table.last_revision(), model.revision);
         for key in (0..KEYS).map(|key| model.key(key)) {
             let is_own = key >= start && key < end;
             let history = table.history(&key, usize::MAX).unwrap();
-            let wanted = if is_own {
+            let expected = if is_own {
                 model.history(&key, usize::MAX)
             } else {
                 Vec::new()
             };
-            assert_eq!(history, wanted, "{key:?}");
+            assert_eq!(history, expected, "{key:?}");
         }
         for at in model.revisions().step_by(20).map(Some).chain([None]) {
             let request = ScanRequest {
@@ -74,24 +74,27 @@ fn assert_split(tables: &[RangeTable; 2], model: &Model) {
     }
 }
 
-fn open_heirs(opened: &Opened) -> [RangeTable; 2] {
-    let open = |heir: Heir| {
-        let table = opened.engine.open_range(heir.range, heir.interval).unwrap();
-        assert_eq!(table.meta_scan(b"").unwrap(), heir.meta);
+fn open_successors(opened: &TestEngine) -> [RangeTable; 2] {
+    let open = |successor: Successor| {
+        let table = opened
+            .engine
+            .open_range(successor.range, successor.interval)
+            .unwrap();
+        assert_eq!(table.meta_scan(b"").unwrap(), successor.meta);
         assert_eq!(table.durable(), Some(Position::default()));
         table
     };
-    let [left, right] = heirs().try_into().unwrap();
+    let [left, right] = successors().try_into().unwrap();
     [open(left), open(right)]
 }
 
 #[tokio::test]
-async fn heirs_have_the_keys_and_their_past() {
+async fn successors_inherit_keys_and_history() {
     let disk = SimDisk::new();
-    let opened = Opened::new(&disk, options());
-    let model = fill(&opened, &mut Dice::new(1), 600).await;
-    opened.table.end(heirs()).await.unwrap();
-    let tables = open_heirs(&opened);
+    let opened = TestEngine::new(&disk, options());
+    let model = fill(&opened, &mut SeededRng::new(1), 600).await;
+    opened.table.end(successors()).await.unwrap();
+    let tables = open_successors(&opened);
     assert_split(&tables, &model);
     // The parent rejects reads and ignores applied changes.
     let read = opened.table.get(&model.key(1));
@@ -109,7 +112,7 @@ async fn heirs_have_the_keys_and_their_past() {
     assert_eq!(opened.table.flush_all(vec![]).await.unwrap(), Some(at));
     assert_split(&tables, &model);
     // Ending it again changes nothing, and dropping it leaves the successors' keys intact.
-    opened.table.end(heirs()).await.unwrap();
+    opened.table.end(successors()).await.unwrap();
     opened.engine.drop_range(RANGE).unwrap();
     opened.engine.close().await.unwrap();
     drop((tables, opened));
@@ -119,12 +122,16 @@ async fn heirs_have_the_keys_and_their_past() {
         options(),
     );
     let engine = engine.unwrap();
-    let [left, right] = heirs().try_into().unwrap();
-    let open = |heir: Heir| engine.open_range(heir.range, heir.interval).unwrap();
+    let [left, right] = successors().try_into().unwrap();
+    let open = |successor: Successor| {
+        engine
+            .open_range(successor.range, successor.interval)
+            .unwrap()
+    };
     let tables = [open(left), open(right)];
-    let began = std::time::Instant::now();
+    let started = std::time::Instant::now();
     while engine.ranges().unwrap().iter().any(|(id, _)| *id == RANGE) {
-        assert!(began.elapsed().as_secs() < 10);
+        assert!(started.elapsed().as_secs() < 10);
     }
     assert_split(&tables, &model);
     engine.close().await.unwrap();
@@ -133,22 +140,29 @@ async fn heirs_have_the_keys_and_their_past() {
 /// The right half is split again, written to, and exported to another node. Then its history is
 /// collected.
 #[tokio::test]
-async fn the_past_outlives_those_who_had_it_and_goes_with_the_floors() {
+async fn history_outlives_ancestors_until_floors_pass_it() {
     let disk = SimDisk::new();
-    let opened = Opened::new(&disk, options());
-    let mut model = fill(&opened, &mut Dice::new(5), 600).await;
-    opened.table.end(heirs()).await.unwrap();
-    let [left, right] = open_heirs(&opened);
+    let opened = TestEngine::new(&disk, options());
+    let mut model = fill(&opened, &mut SeededRng::new(5), 600).await;
+    opened.table.end(successors()).await.unwrap();
+    let [left, right] = open_successors(&opened);
     opened.engine.drop_range(RANGE).unwrap();
-    let (cut, end) = (bytes("k00007"), interval().1);
-    let halves = [(20, right.interval().0, cut.clone()), (21, cut, end)];
-    let halves = halves.map(|(range, start, end)| Heir {
+    let (split_key, end) = (bytes("k00007"), interval().1);
+    let halves = [
+        (20, right.interval().0, split_key.clone()),
+        (21, split_key, end),
+    ];
+    let halves = halves.map(|(range, start, end)| Successor {
         range,
         interval: (start, end),
         meta: Vec::new(),
     });
     right.end(halves.to_vec()).await.unwrap();
-    let open = |heir: &Heir| opened.engine.open_range(heir.range, heir.interval.clone());
+    let open = |successor: &Successor| {
+        opened
+            .engine
+            .open_range(successor.range, successor.interval.clone())
+    };
     let last = open(&halves[1]).unwrap();
     // New runs sort after those of the ancestors.
     for (index, key) in (1..60).zip((28..40).cycle()) {
@@ -160,7 +174,7 @@ async fn the_past_outlives_those_who_had_it_and_goes_with_the_floors() {
         }
     }
     last.flush_all(vec![]).await.unwrap();
-    let other = Opened::new(&SimDisk::new(), options());
+    let other = TestEngine::new(&SimDisk::new(), options());
     other.engine.drop_range(RANGE).unwrap();
     let copy = other
         .engine
@@ -184,10 +198,10 @@ async fn the_past_outlives_those_who_had_it_and_goes_with_the_floors() {
         table.set_floor(u64::MAX / 2);
         table.freeze(Vec::new());
     }
-    let began = std::time::Instant::now();
+    let started = std::time::Instant::now();
     while opened.engine.stored_history().unwrap().blocks > 0 {
         assert!(
-            began.elapsed().as_secs() < 10,
+            started.elapsed().as_secs() < 10,
             "history of {stored} blocks was not collected"
         );
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
@@ -197,25 +211,25 @@ async fn the_past_outlives_those_who_had_it_and_goes_with_the_floors() {
 }
 
 #[tokio::test]
-async fn a_crash_leaves_the_parent_or_its_heirs() {
+async fn a_crash_leaves_the_parent_or_its_successors() {
     let mut found = [0, 0];
     for seed in 0..40 {
         let disk = SimDisk::new();
-        let opened = Opened::new(&disk, options());
-        let mut model = fill(&opened, &mut Dice::new(seed), 120).await;
+        let opened = TestEngine::new(&disk, options());
+        let mut model = fill(&opened, &mut SeededRng::new(seed), 120).await;
         let last = model.write(2, 1, Some(5));
         opened.table.apply(model.position, vec![last]);
-        opened.table.freeze_to_end(Vec::new());
+        opened.table.freeze_for_split(Vec::new());
         disk.fail_power_after(seed);
         // This fails if the power fails before it completes.
-        let _ = opened.table.end(heirs()).await;
+        let _ = opened.table.end(successors()).await;
         let disk = disk.power_cut(seed);
         drop(opened);
-        let opened = Opened::new(&disk, options());
+        let opened = TestEngine::new(&disk, options());
         if opened.engine.has_range(LEFT).unwrap() {
             found[1] += 1;
             assert!(opened.engine.has_range(RIGHT).unwrap());
-            assert_split(&open_heirs(&opened), &model);
+            assert_split(&open_successors(&opened), &model);
         } else {
             found[0] += 1;
             assert!(!opened.engine.has_range(RIGHT).unwrap());
@@ -228,20 +242,20 @@ async fn a_crash_leaves_the_parent_or_its_heirs() {
 }
 
 #[tokio::test]
-async fn a_range_ends_with_what_is_frozen_and_not_before_all_is() {
-    let opened = Opened::new(&SimDisk::new(), options());
-    let mut model = fill(&opened, &mut Dice::new(3), 10).await;
+async fn split_requires_all_data_frozen() {
+    let opened = TestEngine::new(&SimDisk::new(), options());
+    let mut model = fill(&opened, &mut SeededRng::new(3), 10).await;
     let change = model.write(1, 1, Some(5));
     opened.table.apply(model.position, vec![change]);
-    let ended = opened.table.end(heirs()).await;
+    let ended = opened.table.end(successors()).await;
     assert!(matches!(
         ended,
         Err(EngineError::Unflushed { range: RANGE })
     ));
-    opened.table.freeze_to_end(Vec::new());
-    opened.table.end(heirs()).await.unwrap();
+    opened.table.freeze_for_split(Vec::new());
+    opened.table.end(successors()).await.unwrap();
     assert_eq!(opened.table.durable(), Some(model.position));
-    let of_others = opened.neighbours.iter().map(RangeTable::memory_bytes);
-    assert_eq!(opened.table.backlog_bytes(), of_others.sum::<usize>());
-    assert_split(&open_heirs(&opened), &model);
+    let neighbour_bytes = opened.neighbours.iter().map(RangeTable::memory_bytes);
+    assert_eq!(opened.table.backlog_bytes(), neighbour_bytes.sum::<usize>());
+    assert_split(&open_successors(&opened), &model);
 }

@@ -3,10 +3,10 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::engine_kit;
-use crate::engine_kit::{ABOVE, Model, Opened, RANGE, bytes, interval, options};
+use crate::engine_kit::{ABOVE, Model, RANGE, TestEngine, bytes, interval, options};
 use bytes::Bytes;
 use quorate_storage::disk::SimDisk;
-use quorate_storage::disk::sim::Dice;
+use quorate_storage::disk::sim::SeededRng;
 use quorate_storage::engine::{
     Change, EngineError, Export, Position, RangeTable, ScanRequest, Version,
 };
@@ -17,16 +17,16 @@ const CHUNK_BYTES_MAX: usize = 256 << 10;
 
 /// Writes `count` times, with history, deletes, metadata, a value larger than
 /// a chunk, and a floor below the middle.
-async fn fill(opened: &Opened, dice: &mut Dice, count: u64) -> Model {
+async fn fill(opened: &TestEngine, rng: &mut SeededRng, count: u64) -> Model {
     let mut model = Model::default();
     for number in 0..count {
-        let value = dice.percent(80).then(|| dice.below(2000));
-        let change = model.write(dice.below(KEYS), 1 << dice.below(26), value);
+        let value = rng.percent(80).then(|| rng.below(2000));
+        let change = model.write(rng.below(KEYS), 1 << rng.below(26), value);
         opened.table.apply(model.position, vec![change]);
         if number == count / 2 {
             model.set_floor(model.revision / 2);
             opened.table.set_floor(model.revision / 2);
-            let change = model.put(dice.below(KEYS), vec![dice.any() as u8; 700_000].into());
+            let change = model.put(rng.below(KEYS), vec![rng.next_u64() as u8; 700_000].into());
             opened.table.apply(model.position, vec![change]);
         }
     }
@@ -41,7 +41,7 @@ async fn fill(opened: &Opened, dice: &mut Dice, count: u64) -> Model {
     model
 }
 
-fn assert_is(table: &RangeTable, model: &Model) {
+fn assert_matches_model(table: &RangeTable, model: &Model) {
     assert_eq!(table.applied(), Some(model.position));
     assert_eq!(table.last_revision(), model.revision);
     assert_eq!(table.floor(), model.floor());
@@ -75,10 +75,13 @@ fn feed(chunks: &[Bytes]) -> impl Iterator<Item = Result<Bytes, EngineError>> {
 #[tokio::test]
 async fn an_export_imports_as_the_same_range() {
     let (from, to) = (SimDisk::new(), SimDisk::new());
-    let (from, to) = (Opened::new(&from, options()), Opened::new(&to, options()));
-    let mut dice = Dice::new(1);
-    let mut model = fill(&from, &mut dice, 500).await;
-    fill(&to, &mut dice, 300).await;
+    let (from, to) = (
+        TestEngine::new(&from, options()),
+        TestEngine::new(&to, options()),
+    );
+    let mut rng = SeededRng::new(1);
+    let mut model = fill(&from, &mut rng, 500).await;
+    fill(&to, &mut rng, 300).await;
     let export = from.table.export().unwrap();
     assert_eq!(export.position(), Some(model.position));
     // Later writes are not part of the export.
@@ -92,7 +95,7 @@ async fn an_export_imports_as_the_same_range() {
     let position = to.table.import(feed(&chunks)).unwrap();
     assert_eq!(position, Some(exported.position));
     assert_eq!(to.table.durable(), position);
-    assert_is(&to.table, &exported);
+    assert_matches_model(&to.table, &exported);
     let meta = vec![(bytes("a"), bytes("one")), (bytes("b"), bytes("two"))];
     assert_eq!(to.table.meta_scan(b"").unwrap(), meta);
     assert_eq!(to.table.meta(b"a").unwrap(), Some(bytes("one")));
@@ -101,9 +104,9 @@ async fn an_export_imports_as_the_same_range() {
     let mut model = exported;
     let change = model.write(2, 1, None);
     to.table.apply(model.position, vec![change]);
-    assert_is(&to.table, &model);
+    assert_matches_model(&to.table, &model);
     to.table.flush_all(vec![]).await.unwrap();
-    assert_is(&to.table, &model);
+    assert_matches_model(&to.table, &model);
     assert_eq!(to.neighbours[0].get(b"a").unwrap().unwrap().value, "other");
     for opened in [from, to] {
         opened.engine.close().await.unwrap();
@@ -113,17 +116,17 @@ async fn an_export_imports_as_the_same_range() {
 #[tokio::test]
 async fn a_crash_in_an_import_leaves_all_old_or_all_new() {
     let source = SimDisk::new();
-    let source = Opened::new(&source, options());
-    let new = fill(&source, &mut Dice::new(1), 300).await;
+    let source = TestEngine::new(&source, options());
+    let new = fill(&source, &mut SeededRng::new(1), 300).await;
     let chunks = chunks(source.table.export().unwrap());
-    let (mut olds, mut news) = (0, 0);
+    let (mut old_count, mut new_count) = (0, 0);
     for seed in 0..60 {
-        let mut dice = Dice::new(seed);
+        let mut rng = SeededRng::new(seed);
         let disk = SimDisk::new();
-        let opened = Opened::new(&disk, options());
-        let old = fill(&opened, &mut dice, 100).await;
+        let opened = TestEngine::new(&disk, options());
+        let old = fill(&opened, &mut rng, 100).await;
         let before = disk.counts().operations;
-        disk.fail_power_after(dice.below(80));
+        disk.fail_power_after(rng.below(80));
         let imported = opened.table.import(feed(&chunks));
         assert_eq!(
             imported.is_err(),
@@ -131,24 +134,30 @@ async fn a_crash_in_an_import_leaves_all_old_or_all_new() {
             "{}",
             disk.counts().operations - before
         );
-        let disk = disk.power_cut(dice.any());
-        let again = Opened::new(&disk, options());
+        let disk = disk.power_cut(rng.next_u64());
+        let again = TestEngine::new(&disk, options());
         let is_new = again.table.durable() == Some(new.position);
         assert!(is_new || imported.is_err(), "seed {seed}");
-        assert_is(&again.table, if is_new { &new } else { &old });
-        olds += u64::from(!is_new);
-        news += u64::from(is_new);
+        assert_matches_model(&again.table, if is_new { &new } else { &old });
+        old_count += u64::from(!is_new);
+        new_count += u64::from(is_new);
     }
-    assert!(olds > 5 && news > 5, "{olds} old, {news} new");
+    assert!(
+        old_count > 5 && new_count > 5,
+        "{old_count} old, {new_count} new"
+    );
 }
 
 #[tokio::test]
 async fn unusable_chunks_change_nothing() {
     let (from, to) = (SimDisk::new(), SimDisk::new());
-    let (from, to) = (Opened::new(&from, options()), Opened::new(&to, options()));
-    let mut dice = Dice::new(5);
-    fill(&from, &mut dice, 300).await;
-    let old = fill(&to, &mut dice, 100).await;
+    let (from, to) = (
+        TestEngine::new(&from, options()),
+        TestEngine::new(&to, options()),
+    );
+    let mut rng = SeededRng::new(5);
+    fill(&from, &mut rng, 300).await;
+    let old = fill(&to, &mut rng, 100).await;
     let good = chunks(from.table.export().unwrap());
     let mut bad = vec![
         Vec::new(),
@@ -158,16 +167,16 @@ async fn unusable_chunks_change_nothing() {
     bad.push([&good[..1], &good[..1], &good[1..]].concat());
     for _ in 0..20 {
         let mut flipped = good.clone();
-        let at = dice.below(good.len() as u64) as usize;
+        let at = rng.below(good.len() as u64) as usize;
         let mut chunk = flipped[at].to_vec();
-        let bit = dice.below(chunk.len() as u64 * 8);
+        let bit = rng.below(chunk.len() as u64 * 8);
         chunk[bit as usize / 8] ^= 1 << (bit % 8);
         flipped[at] = chunk.into();
         bad.push(flipped);
     }
     for chunks in bad {
         assert!(to.table.import(feed(&chunks)).is_err());
-        assert_is(&to.table, &old);
+        assert_matches_model(&to.table, &old);
     }
     let failing = feed(&good[..1]).chain([Err(EngineError::Closed)]);
     assert!(matches!(to.table.import(failing), Err(EngineError::Closed)));
@@ -180,8 +189,8 @@ async fn unusable_chunks_change_nothing() {
 #[tokio::test]
 async fn a_dropped_range_leaves_nothing_and_its_interval_is_free() {
     let disk = SimDisk::new();
-    let opened = Opened::new(&disk, options());
-    let model = fill(&opened, &mut Dice::new(3), 400).await;
+    let opened = TestEngine::new(&disk, options());
+    let model = fill(&opened, &mut SeededRng::new(3), 400).await;
     for neighbour in &opened.neighbours {
         neighbour.flush_all(vec![]).await.unwrap();
     }
@@ -229,7 +238,7 @@ async fn a_dropped_range_leaves_nothing_and_its_interval_is_free() {
     // The range stays dropped after a crash that precedes the removal of its data.
     drop(opened);
     let disk = disk.power_cut(1);
-    let opened = Opened::new(&disk, options());
+    let opened = TestEngine::new(&disk, options());
     assert_eq!(opened.table.durable(), None);
     assert_eq!(opened.table.floor(), 0);
     assert_eq!(opened.table.meta_scan(b"").unwrap(), []);
@@ -238,7 +247,7 @@ async fn a_dropped_range_leaves_nothing_and_its_interval_is_free() {
     let change = model.write(1, 1, Some(1));
     opened.table.apply(model.position, vec![change]);
     opened.table.flush_all(vec![]).await.unwrap();
-    assert_is(&opened.table, &model);
+    assert_matches_model(&opened.table, &model);
     opened.engine.close().await.unwrap();
 }
 
@@ -260,7 +269,7 @@ fn assert_is_empty(table: &RangeTable) {
 #[tokio::test]
 async fn intervals_do_not_overlap_and_do_not_change() {
     let disk = SimDisk::new();
-    let opened = Opened::new(&disk, options());
+    let opened = TestEngine::new(&disk, options());
     let overlapping = opened.engine.open_range(8, (bytes("kk"), bytes("z")));
     assert!(matches!(
         overlapping,

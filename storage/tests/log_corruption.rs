@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use crate::log_support::{Model, append, entry, finish, folder, open, shared, simulate};
+use crate::log_support::{Model, append, dir, entry, finish, open, shared, simulate};
 use quorate_seeds::seeds;
-use quorate_storage::disk::sim::Dice;
+use quorate_storage::disk::sim::SeededRng;
 use quorate_storage::disk::{Disk, OpenMode, SimDisk};
 use quorate_storage::log::{LogError, LogId, LogOptions, NodeLog, Vote, inspect};
 
@@ -22,23 +22,23 @@ fn options() -> LogOptions {
 }
 
 /// Fills several segments with entries, votes, truncations and purges.
-async fn fill(log: &NodeLog, dice: &mut Dice) {
+async fn fill(log: &NodeLog, rng: &mut SeededRng) {
     for round in 0..40 {
-        let group = log.group(dice.below(GROUPS));
+        let group = log.group(rng.below(GROUPS));
         let next = group.last().map_or(1, |last| last.index + 1);
-        let payload = |dice: &mut Dice| {
-            let len = dice.below(1500);
-            (0..len).map(|_| dice.any() as u8).collect::<Vec<u8>>()
+        let payload = |rng: &mut SeededRng| {
+            let len = rng.below(1500);
+            (0..len).map(|_| rng.next_u64() as u8).collect::<Vec<u8>>()
         };
-        let entries = (next..next + 1 + dice.below(3))
-            .map(|index| entry(round, index, payload(dice)))
+        let entries = (next..next + 1 + rng.below(3))
+            .map(|index| entry(round, index, payload(rng)))
             .collect();
         append(&group, entries).await.unwrap();
-        match dice.below(10) {
+        match rng.below(10) {
             0 => {
                 let vote = Vote {
                     term: round,
-                    node: dice.below(3),
+                    node: rng.below(3),
                     committed: true,
                 };
                 finish(|done| group.save_vote(vote, done)).await.unwrap();
@@ -59,57 +59,57 @@ async fn fill(log: &NodeLog, dice: &mut Dice) {
 }
 
 /// Picks a random offset in a segment, biased towards the first headers.
-fn any_place(disk: &SimDisk, dice: &mut Dice) -> (std::path::PathBuf, u64) {
-    let names = disk.list(folder()).unwrap();
+fn random_offset(disk: &SimDisk, rng: &mut SeededRng) -> (std::path::PathBuf, u64) {
+    let names = disk.list(dir()).unwrap();
     let names: Vec<_> = names
         .iter()
         .filter(|name| name.starts_with("segment"))
         .collect();
-    let path = folder().join(names[dice.below(names.len() as u64) as usize]);
+    let path = dir().join(names[rng.below(names.len() as u64) as usize]);
     let file = disk.open(&path, OpenMode::ReadOnly).unwrap();
-    let bound = match dice.below(10) {
+    let bound = match rng.below(10) {
         0 => 64,
         1 => 4096 + 128,
         _ => file.len().unwrap(),
     };
-    (path, dice.below(bound))
+    (path, rng.below(bound))
 }
 
-fn is_damage(error: &LogError) -> bool {
-    matches!(error, LogError::Damaged { .. })
+fn is_corruption(error: &LogError) -> bool {
+    matches!(error, LogError::Corrupt { .. })
 }
 
 /// Flips one bit in a sealed log and reopens it. Returns whether that was reported as corruption.
 async fn flip(seed: u64) -> bool {
-    let mut dice = Dice::new(seed);
+    let mut rng = SeededRng::new(seed);
     let disk = SimDisk::new();
     let log = open(&disk, options()).unwrap();
-    fill(&log, &mut dice).await;
+    fill(&log, &mut rng).await;
     // Wait for the seal to be written.
     tokio::time::sleep(Duration::from_secs(5)).await;
-    let written = Model::of(&log, 0..GROUPS).unwrap();
-    let disk = disk.power_cut(dice.any());
-    let (path, offset) = any_place(&disk, &mut dice);
-    disk.flip_bit(&path, offset, dice.below(8) as u8).unwrap();
+    let written = Model::from_log(&log, 0..GROUPS).unwrap();
+    let disk = disk.power_cut(rng.next_u64());
+    let (path, offset) = random_offset(&disk, &mut rng);
+    disk.flip_bit(&path, offset, rng.below(8) as u8).unwrap();
 
-    let report = inspect(&shared(&disk), folder()).unwrap();
+    let report = inspect(&shared(&disk), dir()).unwrap();
     match open(&disk, options()) {
         Ok(log) => {
             assert_eq!(
-                Model::of(&log, 0..GROUPS).unwrap(),
+                Model::from_log(&log, 0..GROUPS).unwrap(),
                 written,
                 "seed {seed}: wrong data"
             );
             assert!(
-                report.damage.is_none(),
+                report.corruption.is_none(),
                 "seed {seed}: the report shows corruption in a valid log"
             );
             false
         }
         Err(error) => {
-            assert!(is_damage(&error), "seed {seed}: {error}");
+            assert!(is_corruption(&error), "seed {seed}: {error}");
             assert!(
-                report.damage.is_some(),
+                report.corruption.is_some(),
                 "seed {seed}: the report misses the corruption"
             );
             true
@@ -118,13 +118,13 @@ async fn flip(seed: u64) -> bool {
 }
 
 #[test]
-fn a_flipped_bit_is_harmless_or_damage() {
+fn flipped_bit_is_harmless_or_detected() {
     let seeds = seeds(300);
     let tried = seeds.end - seeds.start;
-    let damaged = seeds.filter(|seed| simulate(flip(*seed))).count() as u64;
+    let corrupt = seeds.filter(|seed| simulate(flip(*seed))).count() as u64;
     assert!(
-        tried == 1 || damaged > tried / 10,
-        "only {damaged} of {tried} flips hit anything"
+        tried == 1 || corrupt > tried / 10,
+        "only {corrupt} of {tried} flips hit anything"
     );
 }
 
@@ -132,16 +132,16 @@ fn a_flipped_bit_is_harmless_or_damage() {
 fn a_flipped_bit_under_an_open_log_is_never_read() {
     for seed in seeds(200) {
         simulate(async {
-            let mut dice = Dice::new(seed);
+            let mut rng = SeededRng::new(seed);
             let disk = SimDisk::new();
             let log = open(&disk, options()).unwrap();
-            fill(&log, &mut dice).await;
-            let written = Model::of(&log, 0..GROUPS).unwrap();
-            let (path, offset) = any_place(&disk, &mut dice);
-            disk.flip_bit(&path, offset, dice.below(8) as u8).unwrap();
-            match Model::of(&log, 0..GROUPS) {
+            fill(&log, &mut rng).await;
+            let written = Model::from_log(&log, 0..GROUPS).unwrap();
+            let (path, offset) = random_offset(&disk, &mut rng);
+            disk.flip_bit(&path, offset, rng.below(8) as u8).unwrap();
+            match Model::from_log(&log, 0..GROUPS) {
                 Ok(found) => assert_eq!(found, written, "seed {seed}: wrong data"),
-                Err(error) => assert!(is_damage(&error), "seed {seed}: {error}"),
+                Err(error) => assert!(is_corruption(&error), "seed {seed}: {error}"),
             }
         });
     }
@@ -149,7 +149,7 @@ fn a_flipped_bit_under_an_open_log_is_never_read() {
 
 /// The seal after the last batch distinguishes corruption in that batch from a torn write.
 #[test]
-fn damage_in_the_last_batch_is_told_from_a_torn_tail() {
+fn corrupt_last_batch_is_distinguished_from_a_torn_tail() {
     simulate(async {
         let disk = SimDisk::new();
         let log = open(&disk, options()).unwrap();
@@ -157,18 +157,18 @@ fn damage_in_the_last_batch_is_told_from_a_torn_tail() {
             .await
             .unwrap();
         tokio::time::sleep(Duration::from_secs(5)).await;
-        let report = inspect(&shared(&disk), folder()).unwrap();
+        let report = inspect(&shared(&disk), dir()).unwrap();
         let (segment, end) = report.end;
         let disk = disk.power_cut(1);
-        let path = folder().join(format!("segment-{segment:016x}.log"));
+        let path = dir().join(format!("segment-{segment:016x}.log"));
         disk.flip_bit(&path, end - 1500, 0).unwrap();
         let error = open(&disk, options()).unwrap_err();
-        assert!(is_damage(&error), "{error}");
+        assert!(is_corruption(&error), "{error}");
     });
 }
 
 #[test]
-fn a_missing_segment_is_damage() {
+fn missing_segment_is_corruption() {
     for lost in 0..3 {
         simulate(async {
             let disk = SimDisk::new();
@@ -179,18 +179,18 @@ fn a_missing_segment_is_damage() {
                     .unwrap();
             }
             log.close().await;
-            let mut names = disk.list(folder()).unwrap();
+            let mut names = disk.list(dir()).unwrap();
             names.retain(|name| name.starts_with("segment"));
             assert!(names.len() > 3);
-            disk.remove(&folder().join(&names[lost])).unwrap();
+            disk.remove(&dir().join(&names[lost])).unwrap();
             let error = open(&disk, options()).unwrap_err();
-            assert!(is_damage(&error), "{error}");
+            assert!(is_corruption(&error), "{error}");
         });
     }
 }
 
 #[test]
-fn a_file_that_was_cut_is_damage() {
+fn truncated_segment_is_corruption() {
     simulate(async {
         let disk = SimDisk::new();
         let log = open(&disk, options()).unwrap();
@@ -198,18 +198,18 @@ fn a_file_that_was_cut_is_damage() {
             .await
             .unwrap();
         log.close().await;
-        let path = folder().join("segment-0000000000000001.log");
+        let path = dir().join("segment-0000000000000001.log");
         let file = disk.open(&path, OpenMode::Existing).unwrap();
         file.set_len(file.len().unwrap() / 2).unwrap();
         let error = open(&disk, options()).unwrap_err();
-        assert!(is_damage(&error), "{error}");
+        assert!(is_corruption(&error), "{error}");
     });
 }
 
 /// Even without a seal, corruption in a single-sector last batch cannot be mistaken for a torn
 /// write.
 #[test]
-fn damage_in_a_single_sector_needs_no_proof() {
+fn corrupt_single_sector_batch_is_detected_without_a_seal() {
     let mut unsealed = 0;
     for seed in 0..60 {
         simulate(async {
@@ -218,19 +218,19 @@ fn damage_in_a_single_sector_needs_no_proof() {
             append(&log.group(1), vec![entry(1, 1, vec![5; 300])])
                 .await
                 .unwrap();
-            let report = inspect(&shared(&disk), folder()).unwrap();
+            let report = inspect(&shared(&disk), dir()).unwrap();
             let (segment, end) = report.end;
             let disk = disk.power_cut(seed);
-            let path = folder().join(format!("segment-{segment:016x}.log"));
+            let path = dir().join(format!("segment-{segment:016x}.log"));
             let file = disk.open(&path, OpenMode::ReadOnly).unwrap();
             let mut next = [0; 512];
             file.read_at(&mut next, end).unwrap();
             unsealed += u64::from(next == [0; 512]);
-            let mut dice = Dice::new(seed);
-            disk.flip_bit(&path, end - 512 + dice.below(400), dice.below(8) as u8)
+            let mut rng = SeededRng::new(seed);
+            disk.flip_bit(&path, end - 512 + rng.below(400), rng.below(8) as u8)
                 .unwrap();
             let error = open(&disk, options()).unwrap_err();
-            assert!(is_damage(&error), "{error}");
+            assert!(is_corruption(&error), "{error}");
         });
     }
     assert!(
@@ -241,7 +241,7 @@ fn damage_in_a_single_sector_needs_no_proof() {
 
 /// A record with a valid checksum is written over another record.
 #[test]
-fn a_record_in_the_wrong_place_is_not_read() {
+fn misplaced_record_is_rejected() {
     simulate(async {
         let disk = SimDisk::new();
         let log = open(&disk, options()).unwrap();
@@ -251,7 +251,7 @@ fn a_record_in_the_wrong_place_is_not_read() {
                 .await
                 .unwrap();
         }
-        let path = folder().join("segment-0000000000000001.log");
+        let path = dir().join("segment-0000000000000001.log");
         let bytes = disk.read_whole(&path).unwrap();
         let [to, from] = payloads.map(|payload| {
             bytes
@@ -263,7 +263,7 @@ fn a_record_in_the_wrong_place_is_not_read() {
         let file = disk.open(&path, OpenMode::Existing).unwrap();
         file.write_at(&bytes[from..from + 236], to as u64).unwrap();
         let error = log.group(1).read(1..3, 1000).unwrap_err();
-        assert!(is_damage(&error), "{error}");
+        assert!(is_corruption(&error), "{error}");
         assert_eq!(log.group(1).read(2..3, 1000).unwrap().len(), 1);
     });
 }

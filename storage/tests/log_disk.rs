@@ -8,7 +8,7 @@ use std::path::Path;
 use quorate_storage::disk::sim::{Fault, FaultError, Operation};
 use quorate_storage::disk::{Disk, OpenMode, RealDisk, SimDisk};
 
-fn behaves(disk: &dyn Disk, root: &Path) {
+fn check_disk_semantics(disk: &dyn Disk, root: &Path) {
     let dir = root.join("a/b");
     disk.create_dir_all(&dir).unwrap();
     disk.create_dir_all(&dir).unwrap();
@@ -49,27 +49,27 @@ fn behaves(disk: &dyn Disk, root: &Path) {
     assert_eq!(disk.remove(&two).unwrap_err().kind(), ErrorKind::NotFound);
     disk.sync_dir(&dir).unwrap();
 
-    let lock = disk.lock_folder(&dir).unwrap();
+    let lock = disk.lock_dir(&dir).unwrap();
     assert_eq!(
-        disk.lock_folder(&dir).unwrap_err().kind(),
+        disk.lock_dir(&dir).unwrap_err().kind(),
         ErrorKind::WouldBlock
     );
     drop(lock);
-    drop(disk.lock_folder(&dir).unwrap());
+    drop(disk.lock_dir(&dir).unwrap());
 }
 
 #[test]
 fn both_disks_behave_alike() {
     let dir = tempfile::tempdir().unwrap();
-    behaves(&RealDisk, dir.path());
+    check_disk_semantics(&RealDisk, dir.path());
     let disk = SimDisk::new();
     disk.create_dir_all(Path::new("/root")).unwrap();
-    behaves(&disk, Path::new("/root"));
+    check_disk_semantics(&disk, Path::new("/root"));
 }
 
 /// Fills eight sectors with 1, overwrites them with 2 (syncing only if `synced`), and fails the
 /// power. Returns the surviving contents, one digit per sector.
-fn cut(seed: u64, synced: bool) -> String {
+fn sectors_after_power_cut(seed: u64, synced: bool) -> String {
     let (disk, dir) = (SimDisk::new(), Path::new("/d"));
     disk.create_dir_all(dir).unwrap();
     let path = dir.join("file");
@@ -96,7 +96,9 @@ fn cut(seed: u64, synced: bool) -> String {
 
 #[test]
 fn a_power_cut_keeps_what_is_synced_and_any_part_of_the_rest() {
-    let kinds: std::collections::BTreeSet<String> = (0..300).map(|seed| cut(seed, false)).collect();
+    let kinds: std::collections::BTreeSet<String> = (0..300)
+        .map(|seed| sectors_after_power_cut(seed, false))
+        .collect();
     assert!(
         kinds.contains("11111111") && kinds.contains("22222222"),
         "{kinds:?}"
@@ -105,15 +107,17 @@ fn a_power_cut_keeps_what_is_synced_and_any_part_of_the_rest() {
         kinds.iter().any(|sectors| sectors.contains("2122")),
         "reordered: {kinds:?}"
     );
-    assert!((0..50).all(|seed| cut(seed, true) == "22222222"));
+    assert!((0..50).all(|seed| sectors_after_power_cut(seed, true) == "22222222"));
     assert!(
-        (0..50).all(|seed| cut(seed, false) == cut(seed, false)),
+        (0..50).all(
+            |seed| sectors_after_power_cut(seed, false) == sectors_after_power_cut(seed, false)
+        ),
         "the seed determines the result"
     );
 }
 
 #[test]
-fn names_are_durable_only_with_their_folder() {
+fn new_files_are_durable_only_after_a_directory_sync() {
     let survivors = |sync: bool| {
         let seeds = 0..40;
         let survives = seeds.filter(|seed| {
@@ -133,7 +137,7 @@ fn names_are_durable_only_with_their_folder() {
 }
 
 #[test]
-fn planned_faults_strike_when_and_where_they_should() {
+fn scheduled_faults_hit_the_right_operation() {
     let (disk, dir) = (SimDisk::new(), Path::new("/d"));
     disk.create_dir_all(dir).unwrap();
     let file = disk.open(&dir.join("file"), OpenMode::CreateNew).unwrap();

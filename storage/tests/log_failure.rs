@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use crate::log_support::{append, entry, finish, folder, open, shared, simulate};
+use crate::log_support::{append, dir, entry, finish, open, shared, simulate};
 use quorate_storage::disk::SimDisk;
 use quorate_storage::disk::sim::{Fault, FaultError, Operation};
 use quorate_storage::log::{LogError, LogId, LogOptions, Vote};
@@ -21,7 +21,7 @@ fn fault(operation: Operation, error: FaultError, times: u64) -> Fault {
 }
 
 #[test]
-fn a_failed_sync_ends_the_service() {
+fn failed_sync_stops_the_log() {
     simulate(async {
         let disk = SimDisk::new();
         let log = open(&disk, LogOptions::small(64 << 10)).unwrap();
@@ -31,7 +31,7 @@ fn a_failed_sync_ends_the_service() {
         let mut failure = log.on_failure();
 
         // The sync fails once. A retry would succeed, and must not be attempted.
-        disk.inject(fault(Operation::Sync, FaultError::Broken, 1));
+        disk.inject(fault(Operation::Sync, FaultError::Io, 1));
         let error = append(&group, vec![entry(1, 2, "lost")]).await.unwrap_err();
         assert!(
             matches!(
@@ -80,7 +80,7 @@ fn a_failed_sync_ends_the_service() {
 }
 
 #[test]
-fn reads_go_on_after_a_failure() {
+fn reads_still_work_after_a_failure() {
     simulate(async {
         let disk = SimDisk::new();
         let options = LogOptions {
@@ -110,27 +110,27 @@ fn every_waiter_learns_of_a_failure_in_order() {
         let log = open(&disk, LogOptions::small(64 << 10)).unwrap();
         disk.inject(Fault {
             after: 2,
-            ..fault(Operation::Sync, FaultError::Broken, u64::MAX)
+            ..fault(Operation::Sync, FaultError::Io, u64::MAX)
         });
-        let answers = Arc::new(Mutex::new(Vec::new()));
+        let results = Arc::new(Mutex::new(Vec::new()));
         for index in 1..=50 {
-            let answers = Arc::clone(&answers);
+            let results = Arc::clone(&results);
             let done = Box::new(move |result: Result<(), Arc<LogError>>| {
-                answers.lock().unwrap().push((index, result.is_ok()));
+                results.lock().unwrap().push((index, result.is_ok()));
             });
             log.group(index % 3)
                 .append(vec![entry(1, (index - 1) / 3 + 1, "x")], done);
             tokio::task::yield_now().await;
         }
         log.close().await;
-        let answers = answers.lock().unwrap().clone();
-        assert_eq!(answers.len(), 50);
-        assert!(answers.is_sorted_by_key(|(index, _)| *index));
+        let results = results.lock().unwrap().clone();
+        assert_eq!(results.len(), 50);
+        assert!(results.is_sorted_by_key(|(index, _)| *index));
         assert!(
-            answers.is_sorted_by_key(|(_, ok)| !ok),
+            results.is_sorted_by_key(|(_, ok)| !ok),
             "no success after a failure"
         );
-        assert!(answers[0].1 && !answers[49].1);
+        assert!(results[0].1 && !results[49].1);
     });
 }
 
@@ -173,7 +173,7 @@ fn a_full_disk_loses_nothing_that_was_acknowledged() {
 }
 
 #[test]
-fn a_full_disk_is_named_at_start_and_changes_nothing() {
+fn full_disk_is_reported_on_open_and_changes_nothing() {
     simulate(async {
         let disk = SimDisk::new();
         disk.inject(fault(Operation::Write, FaultError::Full, 1));
@@ -185,7 +185,7 @@ fn a_full_disk_is_named_at_start_and_changes_nothing() {
 }
 
 #[test]
-fn a_folder_in_use_is_refused() {
+fn a_dir_in_use_is_refused() {
     simulate(async {
         let disk = SimDisk::new();
         let log = open(&disk, LogOptions::small(32 << 10)).unwrap();
@@ -218,7 +218,7 @@ fn requests_after_closing_are_refused_and_those_before_are_written() {
 }
 
 #[test]
-fn bad_requests_are_named_and_change_nothing() {
+fn invalid_requests_are_rejected_and_change_nothing() {
     simulate(async {
         let disk = SimDisk::new();
         let log = open(&disk, LogOptions::small(32 << 10)).unwrap();
@@ -253,6 +253,6 @@ fn bad_requests_are_named_and_change_nothing() {
         let error = group.read(5..9, 100).unwrap_err();
         assert_eq!(error.to_string(), "entry 5 of group 4 is purged");
         assert!(log.failed().is_none());
-        assert!(shared(&disk).exists(folder()).unwrap());
+        assert!(shared(&disk).exists(dir()).unwrap());
     });
 }

@@ -6,7 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::log_support::{IDENTITY, append, entry, finish, folder, open, shared, simulate};
+use crate::log_support::{IDENTITY, append, dir, entry, finish, open, shared, simulate};
 use quorate_storage::disk::{Disk, OpenMode, RealDisk, SimDisk};
 use quorate_storage::log::{
     FORMAT_VERSION, LogError, LogId, LogIdentity, LogOptions, NodeLog, Vote, inspect,
@@ -108,13 +108,13 @@ fn written() -> Vec<u8> {
         // Reopening adds a batch that the golden file lacks, so write a fresh log.
         let disk = SimDisk::new();
         write_all_kinds(&open(&disk, options()).unwrap()).await;
-        disk.read_whole(&folder().join(SEGMENT)).unwrap()
+        disk.read_whole(&dir().join(SEGMENT)).unwrap()
     })
 }
 
 #[test]
-fn what_is_written_is_version_one() {
-    if std::env::var("QUORATE_GOLDEN").is_ok_and(|wish| wish == "write") {
+fn output_matches_the_version_one_golden_file() {
+    if std::env::var("QUORATE_GOLDEN").is_ok_and(|mode| mode == "write") {
         std::fs::create_dir_all(golden().parent().unwrap()).unwrap();
         std::fs::write(golden(), written()).unwrap();
     }
@@ -131,7 +131,7 @@ async fn a_log_of_version_one_can_be_read() {
     std::fs::copy(golden(), dir.path().join(SEGMENT)).unwrap();
     let disk = RealDisk::shared();
     let report = inspect(&disk, dir.path()).unwrap();
-    assert!(report.damage.is_none(), "{report:?}");
+    assert!(report.corruption.is_none(), "{report:?}");
     assert_eq!(report.identity, Some(IDENTITY));
     assert_eq!(report.segments.len(), 1);
     assert_eq!(report.groups[&1].last, Some(LogId { term: 2, index: 3 }));
@@ -160,7 +160,7 @@ fn another_nodes_or_clusters_log_is_refused() {
         let disk = closed_log().await;
         let check = |identity, expected: &str| {
             let bytes = disk.counts().bytes_written;
-            let opened = NodeLog::open(shared(&disk), folder(), identity, options());
+            let opened = NodeLog::open(shared(&disk), dir(), identity, options());
             assert_eq!(opened.unwrap_err().to_string(), expected);
             assert_eq!(disk.counts().bytes_written, bytes, "nothing was changed");
         };
@@ -188,9 +188,7 @@ fn another_nodes_or_clusters_log_is_refused() {
 fn another_version_is_refused() {
     simulate(async {
         let disk = closed_log().await;
-        let file = disk
-            .open(&folder().join(SEGMENT), OpenMode::Existing)
-            .unwrap();
+        let file = disk.open(&dir().join(SEGMENT), OpenMode::Existing).unwrap();
         let mut header = [0; 64];
         file.read_at(&mut header, 0).unwrap();
         header[8..12].copy_from_slice(&2u32.to_le_bytes());
@@ -208,7 +206,7 @@ fn another_version_is_refused() {
             ),
             "{error}"
         );
-        let report = inspect(&shared(&disk), folder()).unwrap();
-        assert!(matches!(report.damage, Some(LogError::Version { .. })));
+        let report = inspect(&shared(&disk), dir()).unwrap();
+        assert!(matches!(report.corruption, Some(LogError::Version { .. })));
     });
 }

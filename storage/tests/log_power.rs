@@ -10,15 +10,15 @@ use std::time::Duration;
 use crate::log_support::{Change, Model, open, simulate};
 use quorate_seeds::seeds;
 use quorate_storage::disk::SimDisk;
-use quorate_storage::disk::sim::Dice;
+use quorate_storage::disk::sim::SeededRng;
 use quorate_storage::log::{Done, LogEntry, LogError, LogId, LogOptions, NodeLog, Vote};
 
 const GROUPS: u64 = 5;
 const IN_FLIGHT_MAX: usize = 24;
 
 /// The simulation state for one seed.
-struct World {
-    dice: Dice,
+struct Simulation {
+    rng: SeededRng,
     disk: SimDisk,
     /// The state after the last acknowledged change.
     acknowledged: Model,
@@ -33,13 +33,13 @@ struct World {
     term: u64,
 }
 
-impl World {
-    fn new(seed: u64, lies: bool) -> Self {
+impl Simulation {
+    fn new(seed: u64, ignores_syncs: bool) -> Self {
         let disk = SimDisk::new();
-        disk.lie_about_sync(lies);
+        disk.lie_about_sync(ignores_syncs);
         disk.set_sync_latency(Duration::from_micros(500));
         Self {
-            dice: Dice::new(seed),
+            rng: SeededRng::new(seed),
             disk,
             acknowledged: Model::default(),
             current: Model::default(),
@@ -51,16 +51,16 @@ impl World {
     }
 
     fn options(&mut self) -> LogOptions {
-        let mut options = LogOptions::small(16 << (10 + self.dice.below(3)));
-        options.cache_bytes_max = self.dice.below(3) * 4000;
-        options.segments_kept_target = 2 + self.dice.below(2) as usize;
-        options.lazy_delay = Duration::from_millis(1 + self.dice.below(20));
+        let mut options = LogOptions::small(16 << (10 + self.rng.below(3)));
+        options.cache_bytes_max = self.rng.below(3) * 4000;
+        options.segments_kept_target = 2 + self.rng.below(2) as usize;
+        options.lazy_delay = Duration::from_millis(1 + self.rng.below(20));
         options
     }
 
     /// Records the changes of one request. The returned `Done` acknowledges them and all earlier
     /// ones.
-    fn changed(&mut self, group: u64, changes: Vec<Change>) -> Done {
+    fn record_changes(&mut self, group: u64, changes: Vec<Change>) -> Done {
         for change in changes {
             self.current.apply(group, &change);
             self.in_flight.push((group, change));
@@ -75,7 +75,7 @@ impl World {
         })
     }
 
-    fn settle(&mut self) {
+    fn apply_acknowledged(&mut self) {
         let settled = self.acknowledgements.load(Ordering::SeqCst);
         for (group, change) in self.in_flight.drain(..settled - self.settled) {
             self.acknowledged.apply(group, &change);
@@ -84,66 +84,65 @@ impl World {
     }
 
     fn request(&mut self, log: &NodeLog) {
-        let id = self.dice.below(GROUPS);
+        let id = self.rng.below(GROUPS);
         let group = log.group(id);
         let state = self.current.groups.get(&id).cloned().unwrap_or_default();
         let last = state.last().map_or(0, |last| last.index);
-        match self.dice.below(100) {
+        match self.rng.below(100) {
             0..60 => {
                 let entries = self.entries(last);
                 let changes = entries.iter().cloned().map(Change::Entry).collect();
-                let done = self.changed(id, changes);
+                let done = self.record_changes(id, changes);
                 group.append(entries, done);
             }
             60..70 => {
-                self.term += self.dice.below(2);
+                self.term += self.rng.below(2);
                 let vote = Vote {
                     term: self.term,
-                    node: self.dice.below(4),
-                    committed: self.dice.percent(50),
+                    node: self.rng.below(4),
+                    committed: self.rng.percent(50),
                 };
-                let done = self.changed(id, vec![Change::Vote(vote)]);
+                let done = self.record_changes(id, vec![Change::Vote(vote)]);
                 group.save_vote(vote, done);
             }
             70..78 => {
                 let first = state.entries.keys().next().copied().unwrap_or(last);
-                let keep = first + self.dice.below(last - first + 1);
-                let keep = self.dice.percent(90).then_some(keep);
-                let done = self.changed(id, vec![Change::Truncate(keep)]);
+                let keep = first + self.rng.below(last - first + 1);
+                let keep = self.rng.percent(90).then_some(keep);
+                let done = self.record_changes(id, vec![Change::Truncate(keep)]);
                 group.truncate_after(keep, done);
             }
             78..96 => {
                 let entries: Vec<_> = state.entries.values().collect();
-                let Some(entry) = entries.get(self.dice.below(entries.len() as u64) as usize)
-                else {
+                let Some(entry) = entries.get(self.rng.below(entries.len() as u64) as usize) else {
                     return;
                 };
                 let purge = LogId {
                     term: entry.term,
                     index: entry.index,
                 };
-                let done = self.changed(id, vec![Change::Purge(purge)]);
+                let done = self.record_changes(id, vec![Change::Purge(purge)]);
                 group.purge(purge, done);
             }
             96..99 => group.save_committed(state.last()),
             _ => {
-                let done = self.changed(id, vec![Change::Remove]);
+                let done = self.record_changes(id, vec![Change::Remove]);
                 log.remove_group(id, done);
             }
         }
     }
 
     fn entries(&mut self, last: u64) -> Vec<LogEntry> {
-        let count = 1 + self.dice.below(4);
+        let count = 1 + self.rng.below(4);
         (1..=count)
             .map(|number| {
-                let len = match self.dice.below(10) {
+                let len = match self.rng.below(10) {
                     0 => 2500,
                     1..4 => 600,
                     _ => 40,
                 };
-                let len = self.dice.below(len);
-                let payload: Vec<u8> = (0..len).map(|_| self.dice.any() as u8).collect();
+                let len = self.rng.below(len);
+                let payload: Vec<u8> = (0..len).map(|_| self.rng.next_u64() as u8).collect();
                 LogEntry {
                     term: self.term,
                     index: last + number,
@@ -155,27 +154,27 @@ impl World {
 
     /// Sends random requests to an open log, until they run out or the power fails.
     async fn work(&mut self, log: &NodeLog) -> Result<(), String> {
-        if self.dice.percent(60) {
-            self.disk.fail_power_after(self.dice.below(300));
+        if self.rng.percent(60) {
+            self.disk.fail_power_after(self.rng.below(300));
         }
-        let requests = self.dice.below(250);
+        let requests = self.rng.below(250);
         for _ in 0..requests {
-            self.settle();
+            self.apply_acknowledged();
             if self.in_flight.len() < IN_FLIGHT_MAX {
                 self.request(log);
             }
-            match self.dice.below(10) {
+            match self.rng.below(10) {
                 0..4 => {}
                 4..8 => tokio::task::yield_now().await,
-                8 => tokio::time::sleep(Duration::from_micros(self.dice.below(3000))).await,
+                8 => tokio::time::sleep(Duration::from_micros(self.rng.below(3000))).await,
                 _ => self.compare_reads(log)?,
             }
             if self.disk.is_powered_off() {
                 break;
             }
         }
-        if self.dice.percent(20) {
-            tokio::time::sleep(Duration::from_millis(self.dice.below(60))).await;
+        if self.rng.percent(20) {
+            tokio::time::sleep(Duration::from_millis(self.rng.below(60))).await;
         }
         Ok(())
     }
@@ -185,8 +184,9 @@ impl World {
         if log.failed().is_some() || self.disk.is_powered_off() {
             return Ok(());
         }
-        let id = self.dice.below(GROUPS);
-        let seen = Model::of(log, std::iter::once(id)).map_err(|error| format!("read: {error}"))?;
+        let id = self.rng.below(GROUPS);
+        let seen =
+            Model::from_log(log, std::iter::once(id)).map_err(|error| format!("read: {error}"))?;
         if seen.groups.get(&id) == self.current.groups.get(&id) {
             Ok(())
         } else {
@@ -197,8 +197,8 @@ impl World {
     /// Checks that the reopened log equals the acknowledged state plus some prefix of the in-flight
     /// changes.
     fn compare_recovered(&mut self, log: &NodeLog) -> Result<(), String> {
-        self.settle();
-        let found = Model::of(log, 0..GROUPS).map_err(|error| format!("read: {error}"))?;
+        self.apply_acknowledged();
+        let found = Model::from_log(log, 0..GROUPS).map_err(|error| format!("read: {error}"))?;
         let mut candidate = self.acknowledged.clone();
         let mut changes = std::mem::take(&mut self.in_flight).into_iter();
         while candidate != found {
@@ -214,11 +214,11 @@ impl World {
     }
 
     async fn run(&mut self) -> Result<(), String> {
-        let rounds = 2 + self.dice.below(4);
+        let rounds = 2 + self.rng.below(4);
         for _ in 0..rounds {
             let options = self.options();
-            if self.dice.percent(10) {
-                self.disk.fail_power_after(self.dice.below(12));
+            if self.rng.percent(10) {
+                self.disk.fail_power_after(self.rng.below(12));
             }
             match open(&self.disk, options) {
                 Ok(log) => {
@@ -228,8 +228,8 @@ impl World {
                 Err(LogError::Disk { .. }) if self.disk.is_powered_off() => {}
                 Err(error) => return Err(format!("open: {error}")),
             }
-            self.disk = if self.disk.is_powered_off() || self.dice.percent(60) {
-                self.disk.power_cut(self.dice.any())
+            self.disk = if self.disk.is_powered_off() || self.rng.percent(60) {
+                self.disk.power_cut(self.rng.next_u64())
             } else {
                 // Leaves unsynced bytes for the next run, which a later power failure may lose.
                 self.disk.process_kill()
@@ -243,8 +243,8 @@ impl World {
     }
 }
 
-fn run(seed: u64, lies: bool) -> Result<(), String> {
-    simulate(async { World::new(seed, lies).run().await })
+fn run(seed: u64, ignores_syncs: bool) -> Result<(), String> {
+    simulate(async { Simulation::new(seed, ignores_syncs).run().await })
 }
 
 #[test]
@@ -271,7 +271,7 @@ fn the_check_notices_a_disk_that_lies_about_syncs() {
 /// A killed process can leave a batch that is readable but not durable. The next run appends after
 /// it, and a later power failure must not make that look like corruption.
 #[test]
-fn a_batch_that_was_only_in_memory_is_made_durable_before_it_is_built_on() {
+fn recovered_unsynced_batch_is_synced_before_appending() {
     for seed in 0..40 {
         for operations in 0..5 {
             simulate(async {

@@ -17,7 +17,7 @@ fn open_at(dir: &Path) -> Result<NodeLog, LogError> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_writers_find_everything_again() {
+async fn concurrent_writes_survive_reopening() {
     const WRITERS: u64 = 8;
     const ENTRIES: u64 = 150;
     let dir = tempfile::tempdir().unwrap();

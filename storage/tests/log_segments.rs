@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::log_support::{append, entry, finish, folder, open, simulate};
+use crate::log_support::{append, dir, entry, finish, open, simulate};
 use quorate_storage::disk::{Disk, SimDisk};
 use quorate_storage::log::{LogId, LogOptions, NodeLog, Vote};
 
@@ -36,7 +36,7 @@ async fn churn(log: &NodeLog, group: u64, count: u64) {
 
 /// Retention and the amount to replay at startup are both decided by size in bytes.
 #[test]
-fn the_size_of_entries_is_known_also_after_a_start() {
+fn entry_sizes_survive_a_restart() {
     const HEADER_BYTES: u64 = 36;
     simulate(async {
         let disk = SimDisk::new();
@@ -57,7 +57,7 @@ fn the_size_of_entries_is_known_also_after_a_start() {
         finish(|done| group.purge(LogId { term: 1, index: 2 }, done))
             .await
             .unwrap();
-        let look = |log: &NodeLog| {
+        let check = |log: &NodeLog| {
             let group = log.group(7);
             assert_eq!(group.bytes_between(7, 9), 850 + 2 * HEADER_BYTES);
             assert_eq!(group.bytes_between(9, 12), 0);
@@ -68,15 +68,15 @@ fn the_size_of_entries_is_known_also_after_a_start() {
             assert_eq!(group.first_within(8, 800 + HEADER_BYTES), 8);
             assert_eq!(group.first_within(8, 0), 9);
         };
-        look(&log);
+        check(&log);
         log.close().await;
         drop((group, log));
-        look(&open(&disk, options()).unwrap());
+        check(&open(&disk, options()).unwrap());
     });
 }
 
 #[test]
-fn idle_groups_block_no_clean_up() {
+fn idle_groups_do_not_pin_segments() {
     simulate(async {
         let disk = SimDisk::new();
         let log = open(&disk, options()).unwrap();
@@ -118,13 +118,13 @@ fn idle_groups_block_no_clean_up() {
         check(&log);
         let disk = disk.power_cut(5);
         check(&open(&disk, options()).unwrap());
-        let files = disk.list(folder()).unwrap();
+        let files = disk.list(dir()).unwrap();
         assert!(files.len() <= 9, "{files:?}");
     });
 }
 
 #[test]
-fn segments_are_used_again() {
+fn segments_are_reused() {
     simulate(async {
         let disk = SimDisk::new();
         let log = open(&disk, options()).unwrap();
@@ -142,7 +142,7 @@ fn segments_are_used_again() {
 }
 
 #[test]
-fn a_log_that_is_all_alive_is_not_moved_in_circles() {
+fn fully_live_log_is_not_compacted() {
     simulate(async {
         let disk = SimDisk::new();
         let log = open(&disk, options()).unwrap();
@@ -276,7 +276,7 @@ fn one_sync_serves_all_that_is_queued() {
 }
 
 #[test]
-fn a_lazy_request_waits_for_company_but_not_for_ever() {
+fn lazy_write_is_deferred_for_a_bounded_time() {
     simulate(async {
         let disk = SimDisk::new();
         let options = LogOptions {
@@ -303,7 +303,7 @@ fn a_lazy_request_waits_for_company_but_not_for_ever() {
 }
 
 #[test]
-fn who_feeds_the_log_can_wait_for_room() {
+fn ready_applies_backpressure() {
     simulate(async {
         let disk = SimDisk::new();
         disk.set_sync_latency(Duration::from_millis(2));
@@ -324,7 +324,7 @@ fn who_feeds_the_log_can_wait_for_room() {
 }
 
 #[test]
-fn a_removed_group_is_gone_and_can_come_back() {
+fn removed_group_can_be_recreated() {
     simulate(async {
         let disk = SimDisk::new();
         let log = open(&disk, options()).unwrap();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, finish, program, wait_until};
+use crate::harness::{Cluster, quorate_command, run_to_completion, wait_until};
 
 fn lines(dir: &Path) -> Vec<Value> {
     let files = fs::read_dir(dir).unwrap();
@@ -14,19 +14,19 @@ fn lines(dir: &Path) -> Vec<Value> {
     files.sort();
     let text = files.iter().map(|file| fs::read_to_string(file).unwrap());
     let text: String = text.collect();
-    let whole = text.lines().map(serde_json::from_str);
-    whole.map(Result::unwrap).collect()
+    let parsed = text.lines().map(serde_json::from_str);
+    parsed.map(Result::unwrap).collect()
 }
 
 async fn verify(dir: &Path) -> (i32, String) {
-    let mut command = program();
+    let mut command = quorate_command();
     command.args(["audit", "verify"]).arg(dir);
-    let ran = finish(command, b"").await;
-    (ran.code, format!("{}{}", ran.text(), ran.stderr))
+    let result = run_to_completion(command, b"").await;
+    (result.code, format!("{}{}", result.text(), result.stderr))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_did_what_is_written_down_and_cannot_be_taken_back() {
+async fn audit_log_records_requests_and_detects_tampering() {
     let audit = "admin,default=writes,default/pay/=all";
     let cluster = Cluster::start_with(1, &[format!("--audit={audit}")]).await;
     let dir = cluster.dir().join("node-1/audit");
@@ -40,18 +40,19 @@ async fn who_did_what_is_written_down_and_cannot_be_taken_back() {
     ] {
         cluster.run(arguments).await;
     }
-    let told = || {
-        let told = lines(&dir).into_iter();
+    let entries = || {
+        let entries = lines(&dir).into_iter();
         // Skip the put with which the harness checks readiness.
-        let told = told.filter(|line| {
+        let entries = entries.filter(|line| {
             let needs = line["needs"].as_array();
             needs.is_some_and(|needs| !format!("{needs:?}").contains("ready"))
         });
-        told.map(|line| json!([line["needs"][0], line["result"]]))
+        entries
+            .map(|line| json!([line["needs"][0], line["result"]]))
             .collect::<Vec<Value>>()
     };
     wait_until("all lines", Duration::from_secs(10), async || {
-        told().len() >= 4
+        entries().len() >= 4
     })
     .await;
     let expected = [
@@ -60,16 +61,16 @@ async fn who_did_what_is_written_down_and_cannot_be_taken_back() {
         json!(["read default: all keys", "OK"]),
         json!(["admin orders: all keys", "OK"]),
     ];
-    assert_eq!(told(), expected);
+    assert_eq!(entries(), expected);
     assert!(!format!("{:?}", lines(&dir)).contains("secret value"));
-    let (code, said) = verify(&dir).await;
-    assert_eq!(code, 0, "{said}");
-    assert!(said.contains("all intact"), "{said}");
+    let (code, output) = verify(&dir).await;
+    assert_eq!(code, 0, "{output}");
+    assert!(output.contains("all intact"), "{output}");
 
     let file = fs::read_dir(&dir).unwrap().next().unwrap().unwrap().path();
     let text = fs::read_to_string(&file).unwrap();
     fs::write(&file, text.replace("pay/1", "pay/2")).unwrap();
-    let (code, said) = verify(&dir).await;
-    assert_eq!(code, 7, "{said}");
-    assert!(said.contains("the line was changed"), "{said}");
+    let (code, output) = verify(&dir).await;
+    assert_eq!(code, 7, "{output}");
+    assert!(output.contains("the line was changed"), "{output}");
 }

@@ -8,11 +8,11 @@ use crate::harness::{Cluster, wait_until};
 
 /// Gets per batch: enough that entries are applied while the batch runs.
 const GETS: usize = 2_000;
-const CHANGES_SEEN: usize = 30;
-const CHANGES_MAX: Duration = Duration::from_secs(120);
+const CHANGES_TO_OBSERVE: usize = 30;
+const CHANGES_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_that_only_reads_sees_all_of_another_or_nothing() {
+async fn read_only_batch_sees_concurrent_batch_atomically() {
     let cluster = Cluster::start(1).await;
     let (writer, reader) = (cluster.client(), cluster.client());
     let writes = async {
@@ -22,7 +22,7 @@ async fn a_batch_that_only_reads_sees_all_of_another_or_nothing() {
         }
     };
     let mut seen = Vec::new();
-    let reads = wait_until("changes", CHANGES_MAX, async || {
+    let reads = wait_until("changes", CHANGES_TIMEOUT, async || {
         let gets = ["a", "b"].into_iter().cycle().take(GETS);
         let got = reader.batch(gets.map(Operation::get).collect()).await;
         let results = got.unwrap().results.into_iter();
@@ -33,7 +33,7 @@ async fn a_batch_that_only_reads_sees_all_of_another_or_nothing() {
         assert_eq!(values.len(), 1, "{values:?}");
         seen.extend(values);
         seen.dedup();
-        seen.len() >= CHANGES_SEEN
+        seen.len() >= CHANGES_TO_OBSERVE
     });
     tokio::select! {
         () = writes => {}

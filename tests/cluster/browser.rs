@@ -16,11 +16,11 @@ use tempfile::TempDir;
 /// Viewport width, in CSS pixels.
 pub const PHONE_WIDTH: u64 = 390;
 /// The timeout after which the browser is considered hung.
-const ANSWER_MAX: Duration = Duration::from_secs(30);
-const END_MAX: Duration = Duration::from_secs(5);
-const LOOK_PAUSE: Duration = Duration::from_millis(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(30);
 /// Browser events that count as errors.
-const COMPLAINTS: [&str; 3] = [
+const ERROR_EVENTS: [&str; 3] = [
     "Runtime.exceptionThrown",
     "Runtime.consoleAPICalled",
     "Log.entryAdded",
@@ -28,11 +28,11 @@ const COMPLAINTS: [&str; 3] = [
 
 pub struct Browser {
     process: Child,
-    questions: File,
-    answers: Receiver<Value>,
-    asked: u64,
+    requests: File,
+    responses: Receiver<Value>,
+    last_request_id: u64,
     session: Option<String>,
-    complaints: Vec<Value>,
+    errors: Vec<Value>,
     _profile: TempDir,
 }
 
@@ -41,8 +41,8 @@ impl Browser {
     pub fn start(chromium: &Path) -> Browser {
         let profile = tempfile::tempdir().unwrap();
         let pipes = ["questions", "answers"].map(|name| profile.path().join(name));
-        let made = Command::new("mkfifo").args(&pipes).status().unwrap();
-        assert!(made.success());
+        let status = Command::new("mkfifo").args(&pipes).status().unwrap();
+        assert!(status.success());
         // Chromium reads from descriptor 3, and writes to 4.
         let process = Command::new("sh")
             .args([
@@ -60,11 +60,11 @@ impl Browser {
             .stderr(Stdio::null())
             .spawn()
             .unwrap();
-        let questions = File::options().write(true).open(&pipes[0]).unwrap();
-        let told = BufReader::new(File::open(&pipes[1]).unwrap());
-        let (sender, answers) = channel();
+        let requests = File::options().write(true).open(&pipes[0]).unwrap();
+        let reader = BufReader::new(File::open(&pipes[1]).unwrap());
+        let (sender, responses) = channel();
         std::thread::spawn(move || {
-            for message in told.split(0).map_while(Result::ok) {
+            for message in reader.split(0).map_while(Result::ok) {
                 let message = serde_json::from_slice(&message).unwrap();
                 if sender.send(message).is_err() {
                     return;
@@ -73,16 +73,16 @@ impl Browser {
         });
         let mut browser = Browser {
             process,
-            questions,
-            answers,
-            asked: 0,
+            requests,
+            responses,
+            last_request_id: 0,
             session: None,
-            complaints: Vec::new(),
+            errors: Vec::new(),
             _profile: profile,
         };
         let page = browser.call("Target.createTarget", json!({"url": "about:blank"}));
-        let of_page = json!({"targetId": page["targetId"], "flatten": true});
-        let attached = browser.call("Target.attachToTarget", of_page);
+        let attach_params = json!({"targetId": page["targetId"], "flatten": true});
+        let attached = browser.call("Target.attachToTarget", attach_params);
         browser.session = attached["sessionId"].as_str().map(str::to_owned);
         for domain in ["Page.enable", "Runtime.enable", "Log.enable"] {
             browser.call(domain, json!({}));
@@ -94,22 +94,23 @@ impl Browser {
     }
 
     fn call(&mut self, method: &str, parameters: Value) -> Value {
-        self.asked += 1;
-        let mut question = json!({"id": self.asked, "method": method, "params": parameters});
+        self.last_request_id += 1;
+        let mut request =
+            json!({"id": self.last_request_id, "method": method, "params": parameters});
         if let Some(session) = &self.session {
-            question["sessionId"] = json!(session);
+            request["sessionId"] = json!(session);
         }
-        self.questions
-            .write_all(format!("{question}\0").as_bytes())
+        self.requests
+            .write_all(format!("{request}\0").as_bytes())
             .unwrap();
         loop {
-            let mut message = self.answers.recv_timeout(ANSWER_MAX).unwrap();
-            if message["id"] == self.asked {
+            let mut message = self.responses.recv_timeout(RESPONSE_TIMEOUT).unwrap();
+            if message["id"] == self.last_request_id {
                 assert!(message["error"].is_null(), "{method}: {message}");
                 return message["result"].take();
             }
-            if COMPLAINTS.iter().any(|name| message["method"] == *name) {
-                self.complaints.push(message["params"].take());
+            if ERROR_EVENTS.iter().any(|name| message["method"] == *name) {
+                self.errors.push(message["params"].take());
             }
         }
     }
@@ -120,35 +121,35 @@ impl Browser {
     }
 
     /// Evaluates a JavaScript expression in the page.
-    pub fn tell(&mut self, expression: &str) -> Value {
-        let asked = json!({"expression": expression, "returnByValue": true});
-        self.call("Runtime.evaluate", asked)["result"]["value"].take()
+    pub fn evaluate(&mut self, expression: &str) -> Value {
+        let params = json!({"expression": expression, "returnByValue": true});
+        self.call("Runtime.evaluate", params)["result"]["value"].take()
     }
 
     /// Waits until the page contains the given text.
-    pub fn shows(&mut self, words: &str) {
-        let deadline = Instant::now() + ANSWER_MAX;
+    pub fn wait_for_text(&mut self, expected: &str) {
+        let deadline = Instant::now() + RESPONSE_TIMEOUT;
         loop {
-            let text = self.tell("document.body?.innerText ?? ''");
+            let text = self.evaluate("document.body?.innerText ?? ''");
             let text = text.as_str().unwrap_or_default();
-            if text.contains(words) {
+            if text.contains(expected) {
                 return;
             }
-            let complaints = &self.complaints;
+            let errors = &self.errors;
             assert!(
                 Instant::now() < deadline,
-                "no `{words}` in: {text}\n{complaints:?}"
+                "no `{expected}` in: {text}\n{errors:?}"
             );
-            std::thread::sleep(LOOK_PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 
     /// Activates the first button or link with this text, by keyboard. An open dialog takes precedence.
-    pub fn press(&mut self, words: &str) {
-        self.shows(words);
-        self.tell(&format!(
+    pub fn press(&mut self, label: &str) {
+        self.wait_for_text(label);
+        self.evaluate(&format!(
             "[...(document.querySelector('dialog[open]') ?? document).querySelectorAll('button, a')]\
-             .find((one) => one.textContent.includes({words:?})).focus()"
+             .find((one) => one.textContent.includes({label:?})).focus()"
         ));
         for kind in ["keyDown", "keyUp"] {
             let enter =
@@ -158,17 +159,19 @@ impl Browser {
     }
 
     /// Saves a screenshot as `target/tmp/console/NAME.png`.
-    pub fn photograph(&mut self, name: &str) {
-        let picture = self.call("Page.captureScreenshot", json!({}));
+    pub fn screenshot(&mut self, name: &str) {
+        let screenshot = self.call("Page.captureScreenshot", json!({}));
         let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("console");
         std::fs::create_dir_all(&dir).unwrap();
-        let bytes = STANDARD.decode(picture["data"].as_str().unwrap()).unwrap();
+        let bytes = STANDARD
+            .decode(screenshot["data"].as_str().unwrap())
+            .unwrap();
         std::fs::write(dir.join(format!("{name}.png")), bytes).unwrap();
     }
 
     /// Returns script errors and failed resource loads.
-    pub fn complaints(&self) -> &[Value] {
-        &self.complaints
+    pub fn errors(&self) -> &[Value] {
+        &self.errors
     }
 }
 
@@ -176,11 +179,11 @@ impl Drop for Browser {
     fn drop(&mut self) {
         // Unless it hangs, the browser then exits with all its child processes.
         let _ = self
-            .questions
+            .requests
             .write_all(b"{\"id\":0,\"method\":\"Browser.close\"}\0");
-        let deadline = Instant::now() + END_MAX;
+        let deadline = Instant::now() + EXIT_TIMEOUT;
         while matches!(self.process.try_wait(), Ok(None)) && Instant::now() < deadline {
-            std::thread::sleep(LOOK_PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
         let _ = self.process.kill();
         let _ = self.process.wait();

@@ -2,10 +2,10 @@
 
 use serde_json::json;
 
-use crate::harness::{Cluster, READY_MAX, wait_until};
+use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commands_do_what_they_say() {
+async fn basic_commands_work() {
     let cluster = Cluster::start(3).await;
     keys(&cluster).await;
     bytes(&cluster).await;
@@ -51,7 +51,9 @@ async fn keys(cluster: &Cluster) {
 /// Binary values are preserved exactly.
 async fn bytes(cluster: &Cluster) {
     let value: Vec<u8> = (0..=255).cycle().take(70_000).collect();
-    let put = cluster.run_with(&["put", "binary", "-"], &value).await;
+    let put = cluster
+        .run_with_stdin(&["put", "binary", "-"], &value)
+        .await;
     assert_eq!(put.code, 0, "{put:?}");
     let got = cluster.expect(0, &["get", "binary", "--raw"]).await;
     assert!(got.stdout == value, "got {} bytes", got.stdout.len());
@@ -71,19 +73,19 @@ async fn bytes(cluster: &Cluster) {
 }
 
 async fn conditions(cluster: &Cluster) {
-    let made = cluster
+    let revision = cluster
         .expect(0, &["cas", "lock", "a", "--absent"])
         .await
         .text();
     cluster.expect(4, &["cas", "lock", "b", "--absent"]).await;
     cluster
-        .expect(0, &["cas", "lock", "b", "--revision", &made])
+        .expect(0, &["cas", "lock", "b", "--revision", &revision])
         .await;
     cluster
-        .expect(4, &["cas", "lock", "c", "--revision", &made])
+        .expect(4, &["cas", "lock", "c", "--revision", &revision])
         .await;
     cluster
-        .expect(4, &["delete", "lock", "--revision", &made])
+        .expect(4, &["delete", "lock", "--revision", &revision])
         .await;
     assert_eq!(cluster.expect(0, &["get", "lock"]).await.text(), "b");
 }
@@ -198,8 +200,8 @@ async fn receipts(cluster: &Cluster) {
     for level in ["linearizable", "stale", "bounded:10s"] {
         let arguments = ["get", "r", "--level", level, "--receipt", "-o", "json"];
         let got = cluster.expect(0, &arguments).await.json();
-        let told = got["receipt"]["level"].as_str().unwrap();
-        assert_eq!(told, level, "{got}");
+        let served_level = got["receipt"]["level"].as_str().unwrap();
+        assert_eq!(served_level, level, "{got}");
     }
 }
 
@@ -239,16 +241,16 @@ async fn operators(cluster: &Cluster) {
 
 /// Checks `advise` as text and as JSON, and the metrics for autoscalers.
 async fn advice(cluster: &Cluster) {
-    let told = cluster.expect(0, &["advise", "-o", "json"]).await.json();
+    let report = cluster.expect(0, &["advise", "-o", "json"]).await.json();
     assert_eq!(
-        (&told["nodes"], &told["nodes_wanted"]),
+        (&report["nodes"], &report["nodes_wanted"]),
         (&json!(3), &json!(3))
     );
-    assert!(told["reasons"][0].is_string(), "{told}");
-    assert!(told["notices"].is_array(), "{told}");
-    let words = cluster.expect(0, &["advise"]).await.text();
-    assert!(words.contains("All ranges are served."), "{words}");
-    wait_until("load metrics", READY_MAX, async || {
+    assert!(report["reasons"][0].is_string(), "{report}");
+    assert!(report["notices"].is_array(), "{report}");
+    let text = cluster.expect(0, &["advise"]).await.text();
+    assert!(text.contains("All ranges are served."), "{text}");
+    wait_until("load metrics", READY_TIMEOUT, async || {
         let metrics = cluster.expect(0, &["metrics"]).await.text();
         metrics.contains("quorate_nodes_wanted 3") && metrics.contains("quorate_processor_share ")
     })
@@ -256,21 +258,21 @@ async fn advice(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bad_input_is_refused_by_name() {
+async fn invalid_input_is_rejected_with_specific_error() {
     let cluster = Cluster::start(1).await;
     let long_key = "k".repeat(5 << 10);
     let large = vec![b'v'; 2 << 20];
     // On a busy machine the first attempt may time out, which makes the effect unknown (exit code 6).
     let mut refused = None;
-    wait_until("a definite outcome", READY_MAX, async || {
-        let ran = cluster.run_with(&["put", "large", "-"], &large).await;
-        refused.insert(ran).code != 6
+    wait_until("a definite outcome", READY_TIMEOUT, async || {
+        let output = cluster.run_with_stdin(&["put", "large", "-"], &large).await;
+        refused.insert(output).code != 6
     })
     .await;
     let large = refused.unwrap();
     assert_eq!(large.code, 2, "{large:?}");
     assert!(large.stderr.contains("1048576"), "{large:?}");
-    for (arguments, wanted) in [
+    for (arguments, expected) in [
         (&["put", "", "v"][..], "key"),
         (&["get", ""], "key"),
         (&["put", &long_key, "v"], "4096"),
@@ -291,7 +293,7 @@ async fn bad_input_is_refused_by_name() {
     ] {
         let refused = cluster.expect(2, arguments).await;
         assert!(
-            refused.stderr.contains(wanted),
+            refused.stderr.contains(expected),
             "{arguments:?}: {refused:?}"
         );
         assert!(refused.stdout.is_empty(), "{arguments:?}: {refused:?}");
@@ -303,14 +305,14 @@ async fn bad_input_is_refused_by_name() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_majority_nothing_is_promised() {
+async fn linearizable_requests_fail_without_majority() {
     let mut cluster = Cluster::start(3).await;
     cluster.expect(0, &["put", "k", "v"]).await;
     // A follower learns slightly later that the put was committed.
     let first = cluster.node(1).listen.to_string();
-    let get_there = ["get", "k", "--level", "stale", "--endpoints", &first];
-    wait_until("the put at node 1", READY_MAX, async || {
-        cluster.run(&get_there).await.code == 0
+    let get_at_node_1 = ["get", "k", "--level", "stale", "--endpoints", &first];
+    wait_until("the put at node 1", READY_TIMEOUT, async || {
+        cluster.run(&get_at_node_1).await.code == 0
     })
     .await;
     cluster.node(2).kill();

@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use crate::harness::{BINARY, signal, wait_until};
 
 /// Timeout for a run of a few seconds, including setup and teardown.
-const RUN_MAX: Duration = Duration::from_secs(120);
+const RUN_TIMEOUT: Duration = Duration::from_secs(120);
 
 fn command(dir: &Path, arguments: &[&str]) -> tokio::process::Command {
     let mut command = tokio::process::Command::new(BINARY);
@@ -30,8 +30,8 @@ fn command(dir: &Path, arguments: &[&str]) -> tokio::process::Command {
 }
 
 async fn compare(dir: &Path, arguments: &[&str]) -> Output {
-    let ended = tokio::time::timeout(RUN_MAX, command(dir, arguments).output()).await;
-    ended.expect("the run timed out").unwrap()
+    let result = tokio::time::timeout(RUN_TIMEOUT, command(dir, arguments).output()).await;
+    result.expect("the run timed out").unwrap()
 }
 
 fn results(dir: &Path) -> Value {
@@ -40,9 +40,9 @@ fn results(dir: &Path) -> Value {
 }
 
 /// Returns the fraction of calls started during the partition that succeeded on the minority side.
-fn served_apart(results: &Value, act: &str, level: &str) -> f64 {
+fn minority_success_rate(results: &Value, operation: &str, level: &str) -> f64 {
     let rows = results["rows"].as_array().unwrap().iter();
-    let mut rows = rows.filter(|row| row["act"] == act && row["level"] == level);
+    let mut rows = rows.filter(|row| row["act"] == operation && row["level"] == level);
     let phase = &rows.next().unwrap()["sides"][1]["phases"][1];
     let done = phase["done"].as_array().unwrap().iter();
     let done: u64 = done.map(|count| count.as_u64().unwrap()).sum();
@@ -53,9 +53,9 @@ fn served_apart(results: &Value, act: &str, level: &str) -> f64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "timing"]
-async fn a_comparison_shows_who_is_served_on_which_side() {
-    let folder = TempDir::new().unwrap();
-    let dir = folder.path().join("run");
+async fn comparison_reports_availability_on_each_side_of_partition() {
+    let dir = TempDir::new().unwrap();
+    let dir = dir.path().join("run");
     let arguments = [
         "--nodes=3",
         "--before=2s",
@@ -63,9 +63,9 @@ async fn a_comparison_shows_who_is_served_on_which_side() {
         "--after=3s",
         "--rate=150",
     ];
-    let ran = compare(&dir, &arguments).await;
-    let said = String::from_utf8_lossy(&ran.stderr).into_owned();
-    assert_eq!(ran.status.code(), Some(0), "{said} {}", results(&dir));
+    let output = compare(&dir, &arguments).await;
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(0), "{stderr} {}", results(&dir));
     let results = results(&dir);
     assert_eq!(results["outcome"], "held", "{results}");
     assert_eq!(results["ledger"]["lost"], 0, "{results}");
@@ -74,12 +74,12 @@ async fn a_comparison_shows_who_is_served_on_which_side() {
         "{results}"
     );
     assert!(results["cut"]["proof"].is_string(), "{results}");
-    for act in ["read", "write"] {
-        let strong = served_apart(&results, act, "linearizable");
-        let eventual = served_apart(&results, act, "eventual:one");
+    for operation in ["read", "write"] {
+        let strong = minority_success_rate(&results, operation, "linearizable");
+        let eventual = minority_success_rate(&results, operation, "eventual:one");
         assert!(
             strong < 0.5 && eventual > 0.5,
-            "{act}: {strong}, {eventual}: {results}"
+            "{operation}: {strong}, {eventual}: {results}"
         );
     }
     let report = std::fs::read_to_string(dir.join("report.html")).unwrap();
@@ -96,10 +96,10 @@ async fn a_comparison_shows_who_is_served_on_which_side() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_comparison_that_cannot_be_done_is_refused_before_anything_starts() {
-    let folder = TempDir::new().unwrap();
-    let dir = folder.path().join("run");
-    for (arguments, wanted) in [
+async fn invalid_comparison_is_rejected_before_start() {
+    let dir = TempDir::new().unwrap();
+    let dir = dir.path().join("run");
+    for (arguments, expected) in [
         (&["--nodes=2"][..], "--nodes 2"),
         (&["--replication=4", "--nodes=3"], "--replication 4"),
         (&["--cut=thirds"], "valid values are halves and leader"),
@@ -109,18 +109,18 @@ async fn a_comparison_that_cannot_be_done_is_refused_before_anything_starts() {
         ),
         (&["--rate=0"], "--rate 0"),
     ] {
-        let ran = compare(&dir, arguments).await;
-        let said = String::from_utf8_lossy(&ran.stderr).into_owned();
-        assert_eq!(ran.status.code(), Some(2), "{arguments:?}: {said}");
-        assert!(said.contains(wanted), "{arguments:?}: {said}");
+        let output = compare(&dir, arguments).await;
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(2), "{arguments:?}: {stderr}");
+        assert!(stderr.contains(expected), "{arguments:?}: {stderr}");
         assert!(!dir.exists(), "{arguments:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_comparison_that_is_interrupted_keeps_its_samples() {
-    let folder = TempDir::new().unwrap();
-    let dir = folder.path().join("run");
+    let dir = TempDir::new().unwrap();
+    let dir = dir.path().join("run");
     let arguments = ["--nodes=3", "--before=10m"];
     let mut child = command(&dir, &arguments)
         .stdout(std::process::Stdio::null())
@@ -128,11 +128,11 @@ async fn a_comparison_that_is_interrupted_keeps_its_samples() {
         .unwrap();
     let samples = dir.join("samples.jsonl");
     let recorded = async || std::fs::metadata(&samples).is_ok_and(|file| file.len() > 100_000);
-    wait_until("samples", RUN_MAX, recorded).await;
+    wait_until("samples", RUN_TIMEOUT, recorded).await;
     let id = child.id().unwrap();
     signal(id, "INT");
-    let ended = tokio::time::timeout(RUN_MAX, child.wait()).await;
-    assert_eq!(ended.expect("the run timed out").unwrap().code(), Some(2));
+    let result = tokio::time::timeout(RUN_TIMEOUT, child.wait()).await;
+    assert_eq!(result.expect("the run timed out").unwrap().code(), Some(2));
     let results = results(&dir);
     assert_eq!(results["outcome"], "open", "{results}");
     assert!(results["cut"]["proof"].is_null(), "{results}");
@@ -142,7 +142,7 @@ async fn a_comparison_that_is_interrupted_keeps_its_samples() {
 
 #[tokio::test]
 #[ignore = "timing"]
-async fn regions_are_as_far_as_they_were_put_and_go_on_without_one() {
+async fn regions_have_configured_latency_and_survive_region_partition() {
     let dir = TempDir::new().unwrap();
     let mut command = tokio::process::Command::new(BINARY);
     let arguments = "jepsen compare --regions --before 2s --cut-time 8s --after 1s --rate 60 --dir";
@@ -150,17 +150,17 @@ async fn regions_are_as_far_as_they_were_put_and_go_on_without_one() {
         .args(arguments.split(' '))
         .arg(dir.path())
         .kill_on_drop(true);
-    let ended = tokio::time::timeout(RUN_MAX, command.output()).await;
-    let ended = ended.expect("the run timed out").unwrap();
-    assert!(ended.status.success(), "{ended:?}");
+    let result = tokio::time::timeout(RUN_TIMEOUT, command.output()).await;
+    let result = result.expect("the run timed out").unwrap();
+    assert!(result.status.success(), "{result:?}");
     let results = results(dir.path());
     let phase = |call: &str, region: &str, phase: usize| {
         let mut rows = results["rows"].as_array().unwrap().iter();
         let row = rows.find(|row| row["call"] == call && row["region"] == region);
         row.unwrap()["phases"][phase].clone()
     };
-    let far = phase("put linearizable", "asia", 1)["p50_ms"].as_f64();
-    assert!(far > Some(80.0), "{results}");
+    let remote_p50_ms = phase("put linearizable", "asia", 1)["p50_ms"].as_f64();
+    assert!(remote_p50_ms > Some(80.0), "{results}");
     assert_eq!(phase("put linearizable", "eu", 2)["served"], 0);
     assert_ne!(phase("put eventual:local_quorum", "eu", 2)["served"], 0);
     assert!(dir.path().join("regions.svg").exists());

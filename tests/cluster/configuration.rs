@@ -11,15 +11,15 @@ use quorate_client::config::Config;
 use quorate_client::{Client, ScanOptions};
 use tempfile::TempDir;
 
-use crate::harness::{Cluster, Ran, rounds};
+use crate::harness::{Cluster, CommandOutput, count_from_env};
 
 /// Number of files in the large-bundle test.
 const FILES: usize = 2000;
 /// Number of files in the bundle whose apply is killed repeatedly.
-const FILES_KILLED: usize = 300;
+const KILL_TEST_FILES: usize = 300;
 
-fn write(folder: &Path, name: &str, text: &str) {
-    let path = folder.join(name);
+fn write(dir: &Path, name: &str, text: &str) {
+    let path = dir.join(name);
     std::fs::create_dir_all(path.parent().unwrap()).unwrap();
     std::fs::write(path, text).unwrap();
 }
@@ -29,41 +29,41 @@ fn name(number: usize) -> String {
 }
 
 fn yaml_tree(files: usize) -> TempDir {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     for number in 0..files {
         let text = format!("replicas: {number}\nimage: \"app:{number}\"\nlimits:\n  cpu: 2\n");
-        write(folder.path(), &name(number), &text);
+        write(dir.path(), &name(number), &text);
     }
-    folder
+    dir
 }
 
-fn tree_of(folder: &Path) -> BTreeMap<String, Vec<u8>> {
-    let files = walkdir::WalkDir::new(folder).into_iter();
+fn read_tree(dir: &Path) -> BTreeMap<String, Vec<u8>> {
+    let files = walkdir::WalkDir::new(dir).into_iter();
     let files = files
         .map(Result::unwrap)
-        .filter(|it| it.file_type().is_file());
+        .filter(|entry| entry.file_type().is_file());
     files
         .map(|file| {
-            let name = file.path().strip_prefix(folder).unwrap();
+            let name = file.path().strip_prefix(dir).unwrap();
             let bytes = std::fs::read(file.path()).unwrap();
             (name.to_str().unwrap().to_owned(), bytes)
         })
         .collect()
 }
 
-fn counts(ran: &Ran) -> (u64, u64, u64) {
-    let object = ran.json();
+fn counts(output: &CommandOutput) -> (u64, u64, u64) {
+    let object = output.json();
     let count = |name: &str| object[name].as_u64().unwrap();
     (count("added"), count("changed"), count("removed"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn two_thousand_files_are_one_step_and_come_back_byte_for_byte() {
+async fn large_bundle_applies_atomically_and_round_trips() {
     let cluster = Cluster::start(3).await;
     let tree = yaml_tree(FILES);
     let dir = tree.path().to_str().unwrap();
-    let before = tree_of(tree.path());
+    let before = read_tree(tree.path());
     let first = cluster
         .expect(
             0,
@@ -109,13 +109,13 @@ async fn two_thousand_files_are_one_step_and_come_back_byte_for_byte() {
     let again = cluster.expect(0, &second).await.json();
     assert!(again["step"].is_null(), "{again}");
 
-    let back = ["config", "rollback", "app", "1", "--output", "json"];
-    assert_eq!(counts(&cluster.expect(0, &back).await), (0, 10, 0));
+    let rollback = ["config", "rollback", "app", "1", "--output", "json"];
+    assert_eq!(counts(&cluster.expect(0, &rollback).await), (0, 10, 0));
     let out = tempfile::tempdir().unwrap();
     let out = out.path().join("out");
     let export = ["config", "export", "app", out.to_str().unwrap()];
     cluster.expect(0, &export).await;
-    assert_eq!(tree_of(&out), before);
+    assert_eq!(read_tree(&out), before);
     let history = ["config", "history", "app", "--output", "json"];
     let history = cluster.expect(0, &history).await.lines();
     let kinds: Vec<_> = history
@@ -166,7 +166,7 @@ async fn keys_that_are_not_in_the_bundle_stay_until_they_are_pruned() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_changed_since_the_preview_is_not_overwritten() {
+async fn apply_rejects_stale_plan() {
     let cluster = Cluster::start(1).await;
     let bundle = |value: &'static str| {
         let keys = ["a", "b"].map(|key| (key.into(), value.into()));
@@ -176,8 +176,8 @@ async fn what_changed_since_the_preview_is_not_overwritten() {
     let config = client.config("app").unwrap();
     let plan = config.plan(bundle("1"), false).await.unwrap();
     client.put("app/a", "0").await.unwrap();
-    let moved = config.apply(&plan, "me", "").await.unwrap_err();
-    assert!(moved.to_string().contains("app/a"), "{moved}");
+    let conflict = config.apply(&plan, "me", "").await.unwrap_err();
+    assert!(conflict.to_string().contains("app/a"), "{conflict}");
     assert!(client.get("app/b").await.unwrap().entry.is_none());
 
     // Of two plans based on the same state, the second is rejected even if it touches other keys.
@@ -185,8 +185,8 @@ async fn what_changed_since_the_preview_is_not_overwritten() {
     let other = BTreeMap::from([("z".into(), "1".into())]);
     let two = config.plan(other, false).await.unwrap();
     config.apply(&one, "me", "").await.unwrap();
-    let moved = config.apply(&two, "me", "").await.unwrap_err();
-    assert!(moved.to_string().contains("step 1 by me"), "{moved}");
+    let conflict = config.apply(&two, "me", "").await.unwrap_err();
+    assert!(conflict.to_string().contains("step 1 by me"), "{conflict}");
 
     // A concurrent write to a key that the plan leaves unchanged would make the state differ from the bundle.
     let keys = BTreeMap::from([("a".into(), "1".into()), ("b".into(), "2".into())]);
@@ -196,15 +196,15 @@ async fn what_changed_since_the_preview_is_not_overwritten() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn documents_are_keys_and_bad_bundles_change_nothing() {
+async fn documents_flatten_to_keys_and_invalid_bundles_change_nothing() {
     let cluster = Cluster::start(1).await;
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     write(
-        folder.path(),
+        dir.path(),
         "app.yaml",
         "db:\n  host: h\n  port: 5432\ntags: [a, b]\n",
     );
-    let yaml = folder.path().join("app.yaml");
+    let yaml = dir.path().join("app.yaml");
     cluster
         .expect(0, &["config", "apply", "app", yaml.to_str().unwrap()])
         .await;
@@ -212,7 +212,7 @@ async fn documents_are_keys_and_bad_bundles_change_nothing() {
         cluster.expect(0, &["get", "app/db/port"]).await.text(),
         "5432"
     );
-    let json = folder.path().join("out.json");
+    let json = dir.path().join("out.json");
     let export = ["config", "export", "app", json.to_str().unwrap()];
     cluster.expect(0, &export).await;
     let document: serde_json::Value =
@@ -220,25 +220,25 @@ async fn documents_are_keys_and_bad_bundles_change_nothing() {
     let expected = serde_json::json!({"db": {"host": "h", "port": 5432}, "tags": ["a", "b"]});
     assert_eq!(document, expected);
 
-    for (name, text, code, words) in [
+    for (name, text, code, expected) in [
         ("bad.yaml", "a: 1\nb: [1\n", 2, "line "),
         ("twice.json", "{\"a/b\": 1, \"a\": {\"b\": 2}}", 2, "a/b"),
         ("empty.toml", "", 2, "empty"),
         ("own.json", "{\".quorate\": {\"x\": 1}}", 2, ".quorate/"),
     ] {
-        write(folder.path(), name, text);
-        let path = folder.path().join(name);
-        let ran = cluster
+        write(dir.path(), name, text);
+        let path = dir.path().join(name);
+        let output = cluster
             .expect(code, &["config", "apply", "", path.to_str().unwrap()])
             .await;
-        assert!(ran.stderr.contains(words), "{name}: {ran:?}");
+        assert!(output.stderr.contains(expected), "{name}: {output:?}");
     }
     let one = tempfile::tempdir().unwrap();
     write(one.path(), "fits", "x");
     write(one.path(), "large", &"x".repeat((1 << 20) + 1));
     let one = one.path().to_str().unwrap();
-    let ran = cluster.expect(2, &["config", "apply", "app", one]).await;
-    assert!(ran.stderr.contains("app/large: "), "{ran:?}");
+    let output = cluster.expect(2, &["config", "apply", "app", one]).await;
+    assert!(output.stderr.contains("app/large: "), "{output:?}");
     let spread = [
         "keyspace",
         "create",
@@ -249,7 +249,7 @@ async fn documents_are_keys_and_bad_bundles_change_nothing() {
         "1",
     ];
     cluster.expect(0, &spread).await;
-    let ran = cluster
+    let output = cluster
         .expect(
             2,
             &[
@@ -262,7 +262,7 @@ async fn documents_are_keys_and_bad_bundles_change_nothing() {
             ],
         )
         .await;
-    assert!(ran.stderr.contains("hash(4)"), "{ran:?}");
+    assert!(output.stderr.contains("hash(4)"), "{output:?}");
     let scan = ["scan", "--keyspace", "spread", "--keys-only"];
     assert_eq!(
         cluster.expect(0, &scan).await.text(),
@@ -273,25 +273,25 @@ async fn documents_are_keys_and_bad_bundles_change_nothing() {
     for number in 0..24 {
         write(large.path(), &number.to_string(), &"x".repeat(1 << 20));
     }
-    let ran = cluster
+    let output = cluster
         .expect(
             2,
             &["config", "apply", "app", large.path().to_str().unwrap()],
         )
         .await;
-    assert!(ran.stderr.contains("limit"), "{ran:?}");
+    assert!(output.stderr.contains("limit"), "{output:?}");
     let steps = ["config", "history", "app", "--output", "json"];
     assert_eq!(cluster.expect(0, &steps).await.lines().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_document_comes_back_as_it_was_written() {
+async fn document_export_preserves_formatting() {
     let cluster = Cluster::start(1).await;
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let text = "# ours\nzip: 01234\nland: NO\nport: \"5\"\nbig: 100000000000000000001\n\
                 notes:\n  team.example/owner: ann\n  secret: !secret db\n";
-    write(folder.path(), "a.yaml", text);
-    let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
+    write(dir.path(), "a.yaml", text);
+    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let apply = ["config", "apply", "app", &path("a.yaml")];
     cluster.expect(0, &apply).await;
     for (key, value) in [
@@ -317,12 +317,12 @@ async fn a_document_comes_back_as_it_was_written() {
     assert!(changed.contains("  new: 1\n"), "{changed}");
 
     // A rollback also restores the source document of the target step.
-    write(folder.path(), "d.json", "{\"zip\": \"9\"}");
+    write(dir.path(), "d.json", "{\"zip\": \"9\"}");
     let other = ["config", "apply", "app", &path("d.json"), "--prune"];
     cluster.expect(0, &other).await;
     assert_eq!(export("e.json").await, "{\"zip\": \"9\"}");
-    let back = ["config", "rollback", "app", "1", "--prune"];
-    cluster.expect(0, &back).await;
+    let rollback = ["config", "rollback", "app", "1", "--prune"];
+    cluster.expect(0, &rollback).await;
     assert_eq!(export("f.yaml").await, text);
 }
 
@@ -339,21 +339,21 @@ async fn generations(cluster: &Cluster) -> BTreeMap<String, usize> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn a_step_that_is_killed_is_there_as_a_whole_or_not_at_all() {
+async fn killed_apply_is_atomic() {
     let mut cluster = Cluster::start(3).await;
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let fill = |generation: usize| {
-        for number in 0..FILES_KILLED {
-            write(folder.path(), &number.to_string(), &generation.to_string());
+        for number in 0..KILL_TEST_FILES {
+            write(dir.path(), &number.to_string(), &generation.to_string());
         }
     };
-    let dir = folder.path().to_str().unwrap();
+    let dir = dir.path().to_str().unwrap();
     fill(0);
     let started = std::time::Instant::now();
     cluster.expect(0, &["config", "apply", "app", dir]).await;
-    let usual = started.elapsed();
-    let kills = rounds("QUORATE_CONFIG_KILLS", 25);
-    let (mut made, mut not_made) = (0, 0);
+    let apply_duration = started.elapsed();
+    let kills = count_from_env("QUORATE_CONFIG_KILLS", 25);
+    let (mut applied, mut not_applied) = (0, 0);
     for round in 1..=kills {
         fill(round);
         let mut command = cluster.command();
@@ -362,7 +362,7 @@ async fn a_step_that_is_killed_is_there_as_a_whole_or_not_at_all() {
         let mut child = command.spawn().unwrap();
         // Spread the kills over the whole duration of an apply, including its last moments.
         let share = u32::try_from(round * 7 % 20).unwrap();
-        tokio::time::sleep(usual * share / 16).await;
+        tokio::time::sleep(apply_duration * share / 16).await;
         if round % 8 == 0 {
             let leader = cluster.leader().await;
             cluster.node(leader).kill();
@@ -378,16 +378,16 @@ async fn a_step_that_is_killed_is_there_as_a_whole_or_not_at_all() {
             1,
             "round {round}: partially applied step: {found:?}"
         );
-        assert_eq!(found.values().sum::<usize>(), FILES_KILLED);
+        assert_eq!(found.values().sum::<usize>(), KILL_TEST_FILES);
         if found.contains_key(&round.to_string()) {
-            made += 1
+            applied += 1
         } else {
-            not_made += 1
+            not_applied += 1
         }
     }
     assert!(
-        made > 0 && not_made > 0,
-        "expected both outcomes: {made} applied, {not_made} not applied"
+        applied > 0 && not_applied > 0,
+        "expected both outcomes: {applied} applied, {not_applied} not applied"
     );
     // The next apply succeeds whatever state the kills left behind.
     fill(kills + 1);
@@ -401,7 +401,7 @@ async fn a_step_that_is_killed_is_there_as_a_whole_or_not_at_all() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn layers_are_read_as_one_and_say_where_values_come_from() {
+async fn layers_merge_and_explain_value_origin() {
     let cluster = Cluster::start(1).await;
     for (key, value) in [
         ("app/base/db", "local"),
@@ -428,7 +428,7 @@ async fn layers_are_read_as_one_and_say_where_values_come_from() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn siblings_are_merged_by_what_each_has_changed_in_the_form_of_their_key() {
+async fn siblings_are_three_way_merged_in_the_format_of_their_key() {
     let cluster = Cluster::start(1).await;
     let json = [
         r#"{"host":"h","port":1,"tags":["a"]}"#,
@@ -436,25 +436,34 @@ async fn siblings_are_merged_by_what_each_has_changed_in_the_form_of_their_key()
         r#"{"host":"h","port":2,"tags":["a"]}"#,
         r#"{"host":"new","port":2,"tags":["a"]}"#,
     ];
-    assert_eq!(merged(&cluster, "app.json", json).await, json[3]);
+    assert_eq!(
+        merge_concurrent_writes(&cluster, "app.json", json).await,
+        json[3]
+    );
     let yaml = [
         "host: h\nport: 1\n",
         "host: new\nport: 1\n",
         "host: h # ours\nport: 2\n",
         "host: new\nport: 2",
     ];
-    assert_eq!(merged(&cluster, "app.yaml", yaml).await, yaml[3]);
+    assert_eq!(
+        merge_concurrent_writes(&cluster, "app.yaml", yaml).await,
+        yaml[3]
+    );
     let toml = [
         "port = 1\nhost = 'h'\n",
         "port = 1\nhost = 'new'\n",
         "port = 2\nhost = 'h'\n",
         "host = \"new\"\nport = 2",
     ];
-    assert_eq!(merged(&cluster, "app.toml", toml).await, toml[3]);
+    assert_eq!(
+        merge_concurrent_writes(&cluster, "app.toml", toml).await,
+        toml[3]
+    );
 }
 
 /// Returns the merge of two concurrent writes that are both based on the first value.
-async fn merged(cluster: &Cluster, key: &str, values: [&str; 4]) -> String {
+async fn merge_concurrent_writes(cluster: &Cluster, key: &str, values: [&str; 4]) -> String {
     let eventual = ["--level", "eventual:one"];
     let first = cluster.expect(0, &["put", key, values[0]]).await.text();
     let seen = cluster.dir().join(format!("{key}.seen"));
@@ -475,12 +484,12 @@ async fn merged(cluster: &Cluster, key: &str, values: [&str; 4]) -> String {
 }
 
 /// Returns, for each content entry retained for a prefix, the step that stored it.
-async fn contents(client: &Client, prefix: &str) -> Vec<u64> {
-    let folder = format!(".quorate/config/prefix/{prefix}/content/");
-    let entries = client.scan_all(ScanOptions::prefix(folder.clone()));
+async fn stored_content_steps(client: &Client, prefix: &str) -> Vec<u64> {
+    let dir = format!(".quorate/config/prefix/{prefix}/content/");
+    let entries = client.scan_all(ScanOptions::prefix(dir.clone()));
     let entries: Vec<_> = entries.try_collect().await.unwrap();
     let step = |key: &[u8]| {
-        let rest = std::str::from_utf8(key).unwrap().strip_prefix(&folder)?;
+        let rest = std::str::from_utf8(key).unwrap().strip_prefix(&dir)?;
         rest.split('/').next()?.parse().ok()
     };
     entries.iter().filter_map(|one| step(&one.key)).collect()
@@ -495,7 +504,7 @@ async fn values(config: &Config) -> BTreeMap<Bytes, Bytes> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn history_ends_where_it_is_said_to_and_takes_its_values_along() {
+async fn history_limit_prunes_steps_and_their_values() {
     let cluster = Cluster::start(1).await;
     let client = cluster.client();
     let config = client.config("app").unwrap().keep_history(3);
@@ -517,16 +526,16 @@ async fn history_ends_where_it_is_said_to_and_takes_its_values_along() {
         step(&config, bundle(changing, back)).await;
     }
     assert_eq!(numbers(&config).await, [5, 4, 3]);
-    let then = config.at_step(3).await.unwrap();
-    assert_eq!(then, bundle("3", "y"));
-    let gone = config.at_step(2).await.unwrap_err();
+    let at_step_3 = config.at_step(3).await.unwrap();
+    assert_eq!(at_step_3, bundle("3", "y"));
+    let error = config.at_step(2).await.unwrap_err();
     assert!(
-        gone.to_string().contains("it is no longer retained"),
-        "{gone}"
+        error.to_string().contains("it is no longer retained"),
+        "{error}"
     );
     // Step 1 stored `same`. Step 2 stored `changing` and `back`, which step 3 replaced. Steps 3 to 5 each
     // stored their new values, key list and change list.
-    let mut kept = contents(&client, "app").await;
+    let mut kept = stored_content_steps(&client, "app").await;
     kept.retain(|step| *step < 3);
     assert_eq!(kept, [1, 2, 2]);
     let plan = config.plan_back(Some(3), false).await.unwrap();
@@ -535,17 +544,17 @@ async fn history_ends_where_it_is_said_to_and_takes_its_values_along() {
     assert_eq!(values(&config).await, bundle("3", "y"));
 
     // The CLI keeps 1,000 steps by default. Lowering the limit later drops many steps at once.
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     for number in 0..4 {
-        write(folder.path(), "changing", &format!("now {number}"));
-        let path = folder.path().to_str().unwrap();
+        write(dir.path(), "changing", &format!("now {number}"));
+        let path = dir.path().to_str().unwrap();
         cluster.expect(0, &["config", "apply", "app", path]).await;
     }
     assert_eq!(numbers(&config).await.len(), 7);
-    write(folder.path(), "changing", "at last");
-    let path = folder.path().to_str().unwrap();
-    let few = ["config", "apply", "app", path, "--keep-history", "2"];
-    cluster.expect(0, &few).await;
+    write(dir.path(), "changing", "at last");
+    let path = dir.path().to_str().unwrap();
+    let keep_two = ["config", "apply", "app", path, "--keep-history", "2"];
+    cluster.expect(0, &keep_two).await;
     assert_eq!(numbers(&config).await, [11, 10]);
     let one = ["config", "apply", "app", path, "--keep-history", "1"];
     cluster.expect(2, &one).await;

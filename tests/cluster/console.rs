@@ -17,45 +17,50 @@ const MARKUP: &str = "<img src=x onerror=window.wasRun=1>";
 
 const FIRST_PAINT_MAX_MS: f64 = 300.0;
 /// Alternative limit for a busy machine, as a multiple of the time to paint a one-word page.
-const FIRST_PAINT_MAX_TIMES: f64 = 3.0;
+const FIRST_PAINT_MAX_FACTOR: f64 = 3.0;
 
 /// Opens each page and waits for its expected text.
 fn visit(browser: &mut Browser, console: &str, state: &str, pages: &[(&str, &str)]) {
-    for (page, words) in pages {
+    for (page, expected) in pages {
         browser.open(&format!("{console}{page}"));
-        browser.shows(words);
-        browser.photograph(&format!(
+        browser.wait_for_text(expected);
+        browser.screenshot(&format!(
             "{state}-{}",
             page.split('/').nth(1).unwrap_or("cluster")
         ));
-        let width = browser.tell("document.documentElement.scrollWidth");
+        let width = browser.evaluate("document.documentElement.scrollWidth");
         assert!(
             width.as_u64() <= Some(PHONE_WIDTH),
             "{page} is {width} wide"
         );
-        let made = "document.querySelectorAll('main img').length + (window.wasRun ?? 0)";
-        assert_eq!(browser.tell(made), 0, "{page} rendered a value as HTML");
+        let injected_count = "document.querySelectorAll('main img').length + (window.wasRun ?? 0)";
+        assert_eq!(
+            browser.evaluate(injected_count),
+            0,
+            "{page} rendered a value as HTML"
+        );
     }
-    paints_soon(browser, console);
+    assert_fast_first_paint(browser, console);
 }
 
 /// Returns the time to first paint in milliseconds, or `None` if the browser has not reported it yet.
-fn first_paint(browser: &mut Browser, address: &str, words: &str) -> Option<f64> {
+fn first_paint(browser: &mut Browser, address: &str, expected: &str) -> Option<f64> {
     browser.open("about:blank");
     browser.open(address);
-    browser.shows(words);
+    browser.wait_for_text(expected);
     // Taking a screenshot waits for the paint.
-    browser.photograph("first-paint");
-    let time = browser.tell("performance.getEntriesByName('first-contentful-paint')[0]?.startTime");
+    browser.screenshot("first-paint");
+    let time =
+        browser.evaluate("performance.getEntriesByName('first-contentful-paint')[0]?.startTime");
     time.as_f64()
 }
 
 /// Asserts that one of several loads is fast. The others may have waited for a CPU.
-fn paints_soon(browser: &mut Browser, console: &str) {
+fn assert_fast_first_paint(browser: &mut Browser, console: &str) {
     let mut times = Vec::new();
     for _ in 0..30 {
         let plain = first_paint(browser, "data:text/html,plain", "plain");
-        let max = FIRST_PAINT_MAX_MS.max(plain.unwrap_or(0.0) * FIRST_PAINT_MAX_TIMES);
+        let max = FIRST_PAINT_MAX_MS.max(plain.unwrap_or(0.0) * FIRST_PAINT_MAX_FACTOR);
         let time = first_paint(browser, console, "Zone");
         times.push((time, plain));
         if time.is_some_and(|ms| ms < max) {
@@ -66,7 +71,7 @@ fn paints_soon(browser: &mut Browser, console: &str) {
 }
 
 /// Creates two configuration steps, a flag, and a key with two siblings.
-async fn fill(cluster: &Cluster) {
+async fn populate(cluster: &Cluster) {
     let config = cluster.client().config("app").unwrap();
     for value in ["first", MARKUP] {
         let plan = config
@@ -90,7 +95,7 @@ async fn fill(cluster: &Cluster) {
     }
 }
 
-async fn changes_by_keyboard(browser: &mut Browser, console: &str, cluster: &Cluster) {
+async fn check_keyboard_actions(browser: &mut Browser, console: &str, cluster: &Cluster) {
     for (page, presses, outcome) in [
         (
             "config/default/app/1",
@@ -109,15 +114,15 @@ async fn changes_by_keyboard(browser: &mut Browser, console: &str, cluster: &Clu
         ),
     ] {
         browser.open(&format!("{console}#/{page}"));
-        presses.iter().for_each(|words| browser.press(words));
-        browser.shows(outcome);
+        presses.iter().for_each(|expected| browser.press(expected));
+        browser.wait_for_text(outcome);
     }
     assert_eq!(
         cluster.expect(0, &["get", "app/k"]).await.stdout,
         b"first\n"
     );
     let docs = cluster.client().keyspace("docs").unwrap();
-    let is_one = async || {
+    let has_one_value = async || {
         docs.get("title")
             .await
             .is_ok_and(|got| got.entry.is_some() && got.siblings.is_empty())
@@ -125,30 +130,30 @@ async fn changes_by_keyboard(browser: &mut Browser, console: &str, cluster: &Clu
     wait_until(
         "the siblings to be resolved",
         Duration::from_secs(30),
-        is_one,
+        has_one_value,
     )
     .await;
     docs.put("title", "while it is watched").await.unwrap();
-    browser.shows("while it is watched");
+    browser.wait_for_text("while it is watched");
 }
 
 /// Sends a raw HTTP request and returns the whole response.
-pub async fn ask(node: SocketAddr, request: &str) -> String {
+pub async fn http_request(node: SocketAddr, request: &str) -> String {
     let mut socket = TcpStream::connect(node).await.unwrap();
     let request = format!("{request}\r\nconnection: close\r\n\r\n");
     socket.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer).await.unwrap();
-    answer
+    let mut response = String::new();
+    socket.read_to_string(&mut response).await.unwrap();
+    response
 }
 
 /// Asserts that pages from other origins can neither read nor change anything.
-async fn is_for_its_own_page_alone(node: SocketAddr) {
+async fn assert_same_origin_only(node: SocketAddr) {
     let check = async |request: &str, status: &str| {
-        let answer = ask(node, request).await;
-        let begins = format!("HTTP/1.1 {status} ");
-        assert!(answer.starts_with(&begins), "{request}: {answer}");
-        let head = answer.split("\r\n\r\n").next().unwrap().to_lowercase();
+        let response = http_request(node, request).await;
+        let status_line = format!("HTTP/1.1 {status} ");
+        assert!(response.starts_with(&status_line), "{request}: {response}");
+        let head = response.split("\r\n\r\n").next().unwrap().to_lowercase();
         assert!(!head.contains("access-control-"), "{head}");
         head
     };
@@ -168,22 +173,22 @@ async fn is_for_its_own_page_alone(node: SocketAddr) {
         "421",
     )
     .await;
-    let changing = data.replace("GET", "POST");
-    check(&format!("{changing}{node}\r\ncontent-length: 0"), "405").await;
-    let by_form = changing.replace("cluster", "do/switch");
-    check(&format!("{by_form}{node}\r\ncontent-length: 0"), "421").await;
+    let post = data.replace("GET", "POST");
+    check(&format!("{post}{node}\r\ncontent-length: 0"), "405").await;
+    let form_post = post.replace("cluster", "do/switch");
+    check(&format!("{form_post}{node}\r\ncontent-length: 0"), "421").await;
     check(&format!("GET / HTTP/1.1\r\nhost: {node}"), "200").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_console_rejects_requests_from_other_origins() {
     let mut cluster = Cluster::start(1).await;
-    is_for_its_own_page_alone(cluster.node(1).http).await;
+    assert_same_origin_only(cluster.node(1).http).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs chromium"]
-async fn a_browser_shows_a_cluster_and_what_is_left_of_it() {
+async fn console_renders_healthy_and_minority_cluster() {
     let mut cluster = Cluster::start(3).await;
     let node = cluster.node(1).http;
     let chromium = chromium();
@@ -191,7 +196,7 @@ async fn a_browser_shows_a_cluster_and_what_is_left_of_it() {
     cluster
         .expect(0, &["put", "note", "{\"is\":\"json\"}"])
         .await;
-    fill(&cluster).await;
+    populate(&cluster).await;
     let console = format!("http://{node}/");
     let mut browser = Browser::start(&chromium);
     let key = "#/key/default/%3Cimg%20src%3Dx%20onerror%3Dwindow.wasRun%3D1%3E";
@@ -208,10 +213,10 @@ async fn a_browser_shows_a_cluster_and_what_is_left_of_it() {
         ("#/flags", "Disable"),
     ];
     visit(&mut browser, &console, "healthy", &healthy);
-    changes_by_keyboard(&mut browser, &console, &cluster).await;
+    check_keyboard_actions(&mut browser, &console, &cluster).await;
     cluster.node(2).kill();
     cluster.node(3).kill();
-    let alone = [
+    let minority = [
         ("", "Linearizable requests are refused"),
         ("", "quorate node replace 3"),
         ("#/keys", "A stronger level was refused"),
@@ -223,8 +228,8 @@ async fn a_browser_shows_a_cluster_and_what_is_left_of_it() {
         ("#/config/default/app", "Key prefix"),
         ("#/flags", "Enable"),
     ];
-    visit(&mut browser, &console, "alone", &alone);
-    assert_eq!(browser.complaints(), [] as [serde_json::Value; 0]);
+    visit(&mut browser, &console, "alone", &minority);
+    assert_eq!(browser.errors(), [] as [serde_json::Value; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -255,17 +260,17 @@ async fn a_browser_shows_thousands_of_ranges() {
         ("#/flags", "No flags here"),
     ];
     visit(&mut browser, &console, "many", &pages);
-    assert_eq!(browser.complaints(), [] as [serde_json::Value; 0]);
+    assert_eq!(browser.errors(), [] as [serde_json::Value; 0]);
 }
 
 /// Control: the errors that the tests above check for are detectable.
 #[test]
 #[ignore = "needs chromium"]
-fn an_error_in_a_page_is_noticed() {
+fn browser_reports_script_errors() {
     let chromium = chromium();
     let mut browser = Browser::start(&chromium);
     // The script comes first, because content before a script may be rendered before the script runs.
     browser.open("data:text/html,<script>noSuchFunction()</script><p>shown");
-    browser.shows("shown");
-    assert_eq!(browser.complaints().len(), 1, "{:?}", browser.complaints());
+    browser.wait_for_text("shown");
+    assert_eq!(browser.errors().len(), 1, "{:?}", browser.errors());
 }

@@ -7,16 +7,16 @@ use std::time::Duration;
 use quorate_client::ClientOptions;
 use quorate_types::stable_hash;
 
-use crate::harness::{Cluster, READY_MAX, rounds, wait_until};
+use crate::harness::{Cluster, READY_TIMEOUT, count_from_env, wait_until};
 #[cfg(feature = "planted-faults")]
 use crate::load::differences;
 use crate::load::{Ledger, Load, check};
 
 const CLIENTS: usize = 8;
 /// Acknowledged writes before the kill, and again after it.
-const WRITES_BETWEEN: u64 = 150;
-const PROGRESS_MAX: Duration = Duration::from_secs(30);
-const ROUNDS_USUAL: usize = 10;
+const WRITES_PER_PHASE: u64 = 150;
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_ROUNDS: usize = 10;
 
 #[derive(Clone, Copy, Debug)]
 enum Victim {
@@ -46,7 +46,7 @@ async fn acknowledged_writes_survive_one_kill_of_each_kind() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn acknowledged_writes_survive_kills() {
-    kill_and_check(rounds("QUORATE_ROUNDS", ROUNDS_USUAL)).await;
+    kill_and_check(count_from_env("QUORATE_ROUNDS", DEFAULT_ROUNDS)).await;
 }
 
 async fn kill_and_check(rounds: usize) {
@@ -58,7 +58,7 @@ async fn kill_and_check(rounds: usize) {
         let ledger = kill_under_load(&mut cluster, round, victim, &prefix).await;
         let acknowledged = check(&cluster.client(), &prefix, &ledger).await;
         // Otherwise, data missing from one replica would only show once it became leader.
-        replicas_agree(&cluster).await;
+        assert_replicas_agree(&cluster).await;
         eprintln!("round {round}: {victim:?} killed, {acknowledged} acknowledged writes verified");
         all.extend(ledger);
     }
@@ -70,18 +70,18 @@ async fn kill_and_check(rounds: usize) {
 /// `cargo test --features planted-faults --target-dir target/planted --test cluster crashes`.
 #[cfg(feature = "planted-faults")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replies_before_the_log_are_noticed() {
+async fn ack_before_log_is_detected() {
     let mut cluster = Cluster::start_with_fault(3, "ack-before-log").await;
-    for round in 0..ROUNDS_USUAL {
+    for round in 0..DEFAULT_ROUNDS {
         let prefix = format!("round-{round}/");
         let ledger = kill_under_load(&mut cluster, round, Victim::Leader, &prefix).await;
-        let wrong = differences(&cluster.client(), &prefix, &ledger).await;
-        if let Some(first) = wrong.first() {
-            eprintln!("round {round}: {} wrong, {first}", wrong.len());
+        let mismatches = differences(&cluster.client(), &prefix, &ledger).await;
+        if let Some(first) = mismatches.first() {
+            eprintln!("round {round}: {} wrong, {first}", mismatches.len());
             return;
         }
     }
-    panic!("fault not detected in {ROUNDS_USUAL} rounds");
+    panic!("fault not detected in {DEFAULT_ROUNDS} rounds");
 }
 
 async fn kill_under_load(
@@ -92,51 +92,54 @@ async fn kill_under_load(
 ) -> Ledger {
     let clients = (0..CLIENTS).map(|_| cluster.client_with(ClientOptions::default()));
     let load = Load::start(clients.collect(), prefix);
-    progress(&load, "writes before the kill").await;
+    wait_for_progress(&load, "writes before the kill").await;
     let ids = cluster.ids();
     let killed = match victim {
         Victim::Leader => vec![cluster.leader().await],
         Victim::All => ids,
         Victim::Any => {
-            let drawn = stable_hash(&round.to_be_bytes()) % ids.len() as u64;
-            vec![ids[usize::try_from(drawn).unwrap()]]
+            let index = stable_hash(&round.to_be_bytes()) % ids.len() as u64;
+            vec![ids[usize::try_from(index).unwrap()]]
         }
     };
     for id in &killed {
         cluster.node(*id).kill();
     }
     if killed.len() == 1 {
-        progress(&load, "writes while one is down").await;
+        wait_for_progress(&load, "writes while one is down").await;
     }
     for id in &killed {
         cluster.node(*id).start();
     }
-    progress(&load, "writes after the restart").await;
-    let ledger = load.end().await;
+    wait_for_progress(&load, "writes after the restart").await;
+    let ledger = load.finish().await;
     cluster.ready().await;
     ledger
 }
 
-async fn progress(load: &Load, what: &str) {
-    let goal = load.acknowledged() + WRITES_BETWEEN;
-    wait_until(what, PROGRESS_MAX, async || load.acknowledged() >= goal).await;
+async fn wait_for_progress(load: &Load, description: &str) {
+    let goal = load.acknowledged() + WRITES_PER_PHASE;
+    wait_until(description, PROGRESS_TIMEOUT, async || {
+        load.acknowledged() >= goal
+    })
+    .await;
 }
 
 /// Waits until all replicas are at one position, and asserts that their content is the same.
-async fn replicas_agree(cluster: &Cluster) {
+async fn assert_replicas_agree(cluster: &Cluster) {
     let client = cluster.client();
-    wait_until("replicas at one position", READY_MAX, async || {
+    wait_until("replicas at one position", READY_TIMEOUT, async || {
         let Ok(mut ranges) = client.admin().ranges("default", true).await else {
             return false;
         };
         let replicas = ranges.remove(0).replicas;
         let first = &replicas[0];
-        let is_level = replicas
+        let same_position = replicas
             .iter()
             .all(|r| r.hash_applied == first.hash_applied);
         let is_equal = replicas.iter().all(|r| r.hash == first.hash);
-        assert!(!is_level || is_equal, "replicas differ: {replicas:#?}");
-        is_level && !first.hash.is_empty()
+        assert!(!same_position || is_equal, "replicas differ: {replicas:#?}");
+        same_position && !first.hash.is_empty()
     })
     .await;
 }

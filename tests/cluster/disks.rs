@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use crate::harness::{Cluster, free_address, wait_until};
 
-const MENDED_MAX: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs a linearizable get against one node only. Returns `None` if it fails.
-async fn got_at(cluster: &mut Cluster, id: u64, key: &str) -> Option<String> {
+async fn get_from_node(cluster: &mut Cluster, id: u64, key: &str) -> Option<String> {
     let endpoint = cluster.node(id).listen.to_string();
     let get = ["get", key, "--endpoints", &endpoint, "--timeout", "2s"];
-    let ran = cluster.run(&get).await;
-    (ran.code == 0).then(|| ran.text())
+    let output = cluster.run(&get).await;
+    (output.code == 0).then(|| output.text())
 }
 
 /// Returns whether every range has a leader, and a voting replica on each of these nodes.
-async fn are_whole(cluster: &Cluster, nodes: &[u64]) -> bool {
+async fn all_ranges_have_voters(cluster: &Cluster, nodes: &[u64]) -> bool {
     let Ok(ranges) = cluster.client().admin().ranges("", false).await else {
         return false;
     };
@@ -32,7 +32,7 @@ async fn are_whole(cluster: &Cluster, nodes: &[u64]) -> bool {
     })
 }
 
-fn copy(from: &Path, to: &Path) {
+fn copy_dir(from: &Path, to: &Path) {
     for entry in walkdir::WalkDir::new(from) {
         let entry = entry.unwrap();
         let target = to.join(entry.path().strip_prefix(from).unwrap());
@@ -46,7 +46,7 @@ fn copy(from: &Path, to: &Path) {
 
 /// Regression test: a wiped node voted for a node that had missed an acknowledged write, which was lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_emptied_folder_under_an_old_id_does_not_vote_and_is_filled() {
+async fn wiped_node_does_not_vote_until_rebuilt() {
     let mut cluster = Cluster::start(3).await;
     cluster.expect(0, &["put", "acked", "old"]).await;
     cluster.node(2).kill();
@@ -59,51 +59,59 @@ async fn an_emptied_folder_under_an_old_id_does_not_vote_and_is_filled() {
     // Nodes 2 and 3 are a majority, but neither has the value.
     for _ in 0..4 {
         for id in [2, 3] {
-            assert_eq!(got_at(&mut cluster, id, "acked").await, None, "node {id}");
+            assert_eq!(
+                get_from_node(&mut cluster, id, "acked").await,
+                None,
+                "node {id}"
+            );
         }
     }
     assert!(
         cluster
             .node(3)
-            .log_end()
+            .log_tail()
             .contains("neither votes nor serves")
     );
 
     cluster.node(1).start();
-    wait_until("all nodes to have the value", MENDED_MAX, async || {
-        let mut all = true;
-        for id in 1..=3 {
-            let got = got_at(&mut cluster, id, "acked").await;
-            assert!(got.as_deref().is_none_or(|got| got == "NEW"), "{got:?}");
-            all &= got.is_some();
-        }
-        all && are_whole(&cluster, &[1, 2, 3]).await
-    })
+    wait_until(
+        "all nodes to have the value",
+        RECOVERY_TIMEOUT,
+        async || {
+            let mut all = true;
+            for id in 1..=3 {
+                let got = get_from_node(&mut cluster, id, "acked").await;
+                assert!(got.as_deref().is_none_or(|got| got == "NEW"), "{got:?}");
+                all &= got.is_some();
+            }
+            all && all_ranges_have_voters(&cluster, &[1, 2, 3]).await
+        },
+    )
     .await;
     // The new disk votes: there is still a majority with another node down.
     cluster.node(1).kill();
-    wait_until("the value without node 1", MENDED_MAX, async || {
-        got_at(&mut cluster, 3, "acked").await.as_deref() == Some("NEW")
+    wait_until("the value without node 1", RECOVERY_TIMEOUT, async || {
+        get_from_node(&mut cluster, 3, "acked").await.as_deref() == Some("NEW")
     })
     .await;
     // The new disk is still accepted after a restart.
     cluster.node(3).kill();
     cluster.node(3).start();
-    wait_until("the value after a restart", MENDED_MAX, async || {
-        got_at(&mut cluster, 3, "acked").await.as_deref() == Some("NEW")
+    wait_until("the value after a restart", RECOVERY_TIMEOUT, async || {
+        get_from_node(&mut cluster, 3, "acked").await.as_deref() == Some("NEW")
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn an_old_copy_of_a_folder_is_set_aside_and_filled() {
+async fn stale_data_dir_is_set_aside_and_rebuilt() {
     let mut cluster = Cluster::start(3).await;
     cluster.expect(0, &["put", "acked", "old"]).await;
     let dir = cluster.node(3).dir.clone();
-    let kept = cluster.dir().join("kept");
+    let old_copy = cluster.dir().join("kept");
     assert!(cluster.node(3).terminate().await.success());
-    copy(&dir, &kept);
+    copy_dir(&dir, &old_copy);
     cluster.node(3).start();
     cluster.ready().await;
     cluster.node(2).kill();
@@ -113,56 +121,71 @@ async fn an_old_copy_of_a_folder_is_set_aside_and_filled() {
     }
     cluster.node(3).kill();
     std::fs::remove_dir_all(&dir).unwrap();
-    std::fs::rename(&kept, &dir).unwrap();
+    std::fs::rename(&old_copy, &dir).unwrap();
     cluster.node(3).start();
     cluster.node(2).start();
-    wait_until("the old copy to be set aside", MENDED_MAX, async || {
-        dir.join("old-copy-1").exists() && are_whole(&cluster, &[1, 2, 3]).await
-    })
+    wait_until(
+        "the old copy to be set aside",
+        RECOVERY_TIMEOUT,
+        async || {
+            dir.join("old-copy-1").exists() && all_ranges_have_voters(&cluster, &[1, 2, 3]).await
+        },
+    )
     .await;
     cluster.node(1).kill();
-    wait_until("the last value without node 1", MENDED_MAX, async || {
-        let got = got_at(&mut cluster, 3, "acked/19").await;
-        got.as_deref() == Some("NEW")
-    })
+    wait_until(
+        "the last value without node 1",
+        RECOVERY_TIMEOUT,
+        async || {
+            let got = get_from_node(&mut cluster, 3, "acked/19").await;
+            got.as_deref() == Some("NEW")
+        },
+    )
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_is_founded_once_all_that_are_named_are_there() {
+async fn bootstrap_waits_for_all_initial_members() {
     let mut cluster = Cluster::launch(0);
     let addresses: Vec<_> = (1..=3).map(|id| (id, free_address())).collect();
     let peers_of = |id: u64| {
         let others = addresses.iter().filter(|(peer, _)| *peer != id);
         others
-            .map(|(peer, at)| format!("--peer={peer}={at}"))
+            .map(|(peer, address)| format!("--peer={peer}={address}"))
             .collect()
     };
     for (id, listen) in &addresses[..2] {
         cluster.add(*id, *listen, peers_of(*id));
     }
     let (_, third) = addresses[2];
-    wait_until("node 1 to log the missing peer", MENDED_MAX, async || {
-        cluster.node(1).log_end().contains(&format!("3 at {third}"))
-    })
+    wait_until(
+        "node 1 to log the missing peer",
+        RECOVERY_TIMEOUT,
+        async || {
+            cluster
+                .node(1)
+                .log_tail()
+                .contains(&format!("3 at {third}"))
+        },
+    )
     .await;
     for id in [1, 2] {
-        assert_eq!(got_at(&mut cluster, id, "k").await, None);
+        assert_eq!(get_from_node(&mut cluster, id, "k").await, None);
         let endpoint = cluster.node(id).listen.to_string();
         let put = ["put", "k", "v", "--endpoints", &endpoint, "--timeout", "1s"];
         assert_ne!(cluster.run(&put).await.code, 0);
     }
     cluster.add(3, third, peers_of(3));
     cluster.ready().await;
-    wait_until("all three to vote", MENDED_MAX, async || {
-        are_whole(&cluster, &[1, 2, 3]).await
+    wait_until("all three to vote", RECOVERY_TIMEOUT, async || {
+        all_ranges_have_voters(&cluster, &[1, 2, 3]).await
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_without_peers_says_that_it_founds_a_cluster_of_one() {
+async fn node_without_peers_logs_single_node_bootstrap() {
     let mut cluster = Cluster::start(1).await;
-    let log = cluster.node(1).log_end();
+    let log = cluster.node(1).log_tail();
     assert!(log.contains("a single-node cluster"), "{log}");
 }

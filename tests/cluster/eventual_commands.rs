@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Ran, finish, wait_until};
+use crate::harness::{Cluster, CommandOutput, run_to_completion, wait_until};
 
 /// Timeout for failure detection and write propagation, allowing for a busy machine.
-const SETTLE_MAX: Duration = Duration::from_secs(30);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn siblings_are_shown_and_resolved() {
     let cluster = Cluster::start(3).await;
-    make(&cluster, "docs", "siblings").await;
+    create_keyspace(&cluster, "docs", "siblings").await;
     contexts(&cluster).await;
     resolutions(&cluster).await;
     editors(&cluster).await;
@@ -21,7 +21,7 @@ async fn siblings_are_shown_and_resolved() {
     loads(&cluster).await;
 }
 
-async fn make(cluster: &Cluster, name: &str, conflict: &str) {
+async fn create_keyspace(cluster: &Cluster, name: &str, conflict: &str) {
     let create = ["keyspace", "create", name, "--mode", "eventual"];
     cluster
         .expect(0, &[&create[..], &["--conflict", conflict]].concat())
@@ -29,50 +29,57 @@ async fn make(cluster: &Cluster, name: &str, conflict: &str) {
 }
 
 /// Runs a command in a keyspace, and expects an exit code.
-async fn within(cluster: &Cluster, keyspace: &str, code: i32, arguments: &[&str]) -> Ran {
+async fn run_in_keyspace(
+    cluster: &Cluster,
+    keyspace: &str,
+    code: i32,
+    arguments: &[&str],
+) -> CommandOutput {
     cluster
         .expect(code, &[arguments, &["--keyspace", keyspace]].concat())
         .await
 }
 
-async fn docs(cluster: &Cluster, arguments: &[&str]) -> Ran {
-    within(cluster, "docs", 0, arguments).await
+async fn run_in_docs(cluster: &Cluster, arguments: &[&str]) -> CommandOutput {
+    run_in_keyspace(cluster, "docs", 0, arguments).await
 }
 
 /// Creates siblings with two puts, the second with an empty context.
 async fn conflict(cluster: &Cluster, key: &str, values: [&str; 2]) -> [String; 2] {
     let empty = cluster.dir().join("empty");
     std::fs::write(&empty, b"").unwrap();
-    let first = docs(cluster, &["put", key, values[0]]).await.text();
+    let first = run_in_docs(cluster, &["put", key, values[0]]).await.text();
     let empty = empty.to_str().unwrap();
-    let second = docs(cluster, &["put", key, values[1], "--context", empty]).await;
+    let second = run_in_docs(cluster, &["put", key, values[1], "--context", empty]).await;
     let seen = std::fs::read(cluster.dir().join("empty")).unwrap();
     assert!(!seen.is_empty(), "the new context is written back");
     [first, second.text()]
 }
 
 async fn contexts(cluster: &Cluster) {
-    let put = docs(cluster, &["put", "title", "A", "-o", "json"]).await;
+    let put = run_in_docs(cluster, &["put", "title", "A", "-o", "json"]).await;
     let put = put.json();
     assert_eq!(put["key"], "title");
     assert!(put["dot"].is_string() && put["revision"].is_null(), "{put}");
 
     let seen = cluster.dir().join("seen");
     let seen = seen.to_str().unwrap();
-    docs(cluster, &["get", "title", "--context", seen]).await;
-    docs(cluster, &["put", "title", "B"]).await;
+    run_in_docs(cluster, &["get", "title", "--context", seen]).await;
+    run_in_docs(cluster, &["put", "title", "B"]).await;
     // This context covers A, which is already replaced, but not B.
-    docs(cluster, &["put", "title", "C", "--context", seen]).await;
-    let got = docs(cluster, &["get", "title", "-o", "json"]).await.json();
+    run_in_docs(cluster, &["put", "title", "C", "--context", seen]).await;
+    let got = run_in_docs(cluster, &["get", "title", "-o", "json"])
+        .await
+        .json();
     assert_eq!(values(&got), ["B", "C"], "{got}");
     assert!(got["context"].is_string(), "{got}");
 
     // The context saved by that put covers only C. The context from a get covers both.
-    docs(cluster, &["get", "title", "--context", seen]).await;
-    docs(cluster, &["put", "title", "D", "--context", seen]).await;
-    assert_eq!(docs(cluster, &["get", "title"]).await.stdout, b"D\n");
+    run_in_docs(cluster, &["get", "title", "--context", seen]).await;
+    run_in_docs(cluster, &["put", "title", "D", "--context", seen]).await;
+    assert_eq!(run_in_docs(cluster, &["get", "title"]).await.stdout, b"D\n");
 
-    let other = within(
+    let other = run_in_keyspace(
         cluster,
         "docs",
         2,
@@ -80,7 +87,7 @@ async fn contexts(cluster: &Cluster) {
     )
     .await;
     assert!(other.stderr.contains("context"), "{other:?}");
-    within(cluster, "docs", 3, &["get", "other"]).await;
+    run_in_keyspace(cluster, "docs", 3, &["get", "other"]).await;
 }
 
 /// Returns all values of a key, sorted.
@@ -96,32 +103,34 @@ fn values(got: &Value) -> Vec<String> {
 
 async fn resolutions(cluster: &Cluster) {
     let dots = conflict(cluster, "k", ["one", "two"]).await;
-    let shown = docs(cluster, &["get", "k"]).await.text();
+    let shown = run_in_docs(cluster, &["get", "k"]).await.text();
     for dot in &dots {
         assert!(shown.contains(&format!(", dot {dot}\n")), "{shown}");
     }
-    let listed = docs(cluster, &["resolve", "k"]).await;
+    let listed = run_in_docs(cluster, &["resolve", "k"]).await;
     assert_eq!(listed.text(), shown);
     assert!(listed.stderr.contains("--pick"), "{listed:?}");
-    within(cluster, "docs", 2, &["resolve", "k", "--pick", "3"]).await;
+    run_in_keyspace(cluster, "docs", 2, &["resolve", "k", "--pick", "3"]).await;
 
-    docs(cluster, &["resolve", "k", "--pick", &dots[1]]).await;
-    assert_eq!(docs(cluster, &["get", "k"]).await.text(), "two");
-    let again = docs(cluster, &["resolve", "k", "--pick", "1"]).await;
+    run_in_docs(cluster, &["resolve", "k", "--pick", &dots[1]]).await;
+    assert_eq!(run_in_docs(cluster, &["get", "k"]).await.text(), "two");
+    let again = run_in_docs(cluster, &["resolve", "k", "--pick", "1"]).await;
     assert!(again.text().contains("nothing to resolve"), "{again:?}");
 
     conflict(cluster, "k", ["one", "two"]).await;
-    docs(cluster, &["resolve", "k", "--value", "both"]).await;
-    assert_eq!(docs(cluster, &["get", "k"]).await.text(), "both");
+    run_in_docs(cluster, &["resolve", "k", "--value", "both"]).await;
+    assert_eq!(run_in_docs(cluster, &["get", "k"]).await.text(), "both");
 
     conflict(cluster, "k", ["one", "two"]).await;
-    let gone = docs(cluster, &["resolve", "k", "--delete", "-o", "json"]).await;
-    assert_eq!(gone.json()["resolved"], true, "{gone:?}");
-    within(cluster, "docs", 3, &["get", "k"]).await;
-    within(cluster, "docs", 3, &["resolve", "k"]).await;
+    let resolved = run_in_docs(cluster, &["resolve", "k", "--delete", "-o", "json"]).await;
+    assert_eq!(resolved.json()["resolved"], true, "{resolved:?}");
+    run_in_keyspace(cluster, "docs", 3, &["get", "k"]).await;
+    run_in_keyspace(cluster, "docs", 3, &["resolve", "k"]).await;
 
-    docs(cluster, &["put", "k", "v"]).await;
-    let deleted = docs(cluster, &["delete", "k", "-o", "json"]).await.json();
+    run_in_docs(cluster, &["put", "k", "v"]).await;
+    let deleted = run_in_docs(cluster, &["delete", "k", "-o", "json"])
+        .await
+        .json();
     assert_eq!(deleted["deleted"], 1, "{deleted}");
     assert!(deleted["dot"].is_string(), "{deleted}");
 }
@@ -134,7 +143,7 @@ async fn editors(cluster: &Cluster) {
             .args(["resolve", "k", "--edit", "--keyspace", "docs"])
             .env("VISUAL", editor)
             .env("TMPDIR", cluster.dir());
-        finish(command, b"").await
+        run_to_completion(command, b"").await
     };
     for editor in ["true", "false"] {
         let refused = edit(editor).await;
@@ -146,13 +155,13 @@ async fn editors(cluster: &Cluster) {
     }
     let merged = edit("sed -i '/^[<=>]/d'").await;
     assert_eq!(merged.code, 0, "{merged:?}");
-    assert_eq!(docs(cluster, &["get", "k"]).await.text(), "one\ntwo");
-    let left = std::fs::read_dir(cluster.dir()).unwrap();
-    let left = left.filter(|it| {
-        let name = it.as_ref().unwrap().file_name();
+    assert_eq!(run_in_docs(cluster, &["get", "k"]).await.text(), "one\ntwo");
+    let drafts = std::fs::read_dir(cluster.dir()).unwrap();
+    let drafts = drafts.filter(|entry| {
+        let name = entry.as_ref().unwrap().file_name();
         name.to_string_lossy().starts_with("quorate-resolve")
     });
-    assert_eq!(left.count(), 0, "no draft is left behind");
+    assert_eq!(drafts.count(), 0, "no draft is left behind");
 }
 
 async fn transfers(cluster: &Cluster) {
@@ -163,18 +172,18 @@ async fn transfers(cluster: &Cluster) {
     }
     let path = tree.to_str().unwrap();
     let import = ["import", path, "--prefix", "t/", "-o", "json"];
-    let first = docs(cluster, &import).await.json();
+    let first = run_in_docs(cluster, &import).await.json();
     assert_eq!(
         (&first["written"], &first["failed"]),
         (&json!(50), &json!(0))
     );
-    let second = docs(cluster, &import).await.json();
+    let second = run_in_docs(cluster, &import).await.json();
     assert_eq!(
         (&second["written"], &second["unchanged"]),
         (&json!(0), &json!(50))
     );
     let out = cluster.dir().join("out");
-    docs(cluster, &["export", "t/", "--to", out.to_str().unwrap()]).await;
+    run_in_docs(cluster, &["export", "t/", "--to", out.to_str().unwrap()]).await;
     assert_eq!(std::fs::read_dir(&out).unwrap().count(), 50);
     assert_eq!(std::fs::read(out.join("f7")).unwrap(), b"7");
 }
@@ -194,7 +203,7 @@ async fn loads(cluster: &Cluster) {
         for (level, depth) in [("eventual:one", "1"), ("eventual:quorum", "8")] {
             let load = ["--workload", workload, "--level", level, "--depth", depth];
             let arguments = [&sizes[..], &load, &["-o", "json"]].concat();
-            let report = docs(cluster, &arguments).await.json();
+            let report = run_in_docs(cluster, &arguments).await.json();
             assert!(report["ops"].as_u64().unwrap() > 0, "{report}");
             assert_eq!(
                 (&report["errors"], &report["level"]),
@@ -208,24 +217,24 @@ async fn loads(cluster: &Cluster) {
 async fn counters_sets_and_maps_have_their_commands() {
     let cluster = Cluster::start(3).await;
     for policy in ["counter", "set", "map"] {
-        make(&cluster, policy, policy).await;
+        create_keyspace(&cluster, policy, policy).await;
     }
     counters(&cluster).await;
     sets(&cluster).await;
     maps(&cluster).await;
     for policy in ["counter", "set", "map"] {
-        let refused = within(&cluster, policy, 2, &["put", "k", "v"]).await;
+        let refused = run_in_keyspace(&cluster, policy, 2, &["put", "k", "v"]).await;
         assert!(refused.stderr.contains(policy), "{refused:?}");
         assert!(refused.stderr.contains("quorate incr"), "{refused:?}");
         let to = cluster.dir().join("typed");
         let export = ["export", "--to", to.to_str().unwrap()];
-        let refused = within(&cluster, policy, 2, &export).await;
+        let refused = run_in_keyspace(&cluster, policy, 2, &export).await;
         assert!(refused.stderr.contains(policy), "{refused:?}");
         assert!(!to.exists());
         if policy == "counter" {
-            within(&cluster, policy, 0, &["incr", "left", "3"]).await;
+            run_in_keyspace(&cluster, policy, 0, &["incr", "left", "3"]).await;
         }
-        comes_back(&cluster, policy).await;
+        check_export_round_trip(&cluster, policy).await;
     }
     let refused = cluster
         .expect(2, &["incr", "k", "--level", "eventual:one"])
@@ -234,26 +243,26 @@ async fn counters_sets_and_maps_have_their_commands() {
 }
 
 /// Exports a keyspace as JSON lines, imports it into another with the same policy, and compares them.
-async fn comes_back(cluster: &Cluster, policy: &str) {
+async fn check_export_round_trip(cluster: &Cluster, policy: &str) {
     let lines = cluster.dir().join(format!("{policy}.jsonl"));
     let lines = lines.to_str().unwrap();
-    within(cluster, policy, 0, &["export", "--to", lines]).await;
+    run_in_keyspace(cluster, policy, 0, &["export", "--to", lines]).await;
     let copy = format!("{policy}-copy");
-    make(cluster, &copy, policy).await;
+    create_keyspace(cluster, &copy, policy).await;
     let import = ["import", lines, "-o", "json"];
-    let first = within(cluster, &copy, 0, &import).await.json();
+    let first = run_in_keyspace(cluster, &copy, 0, &import).await.json();
     assert!(first["written"].as_u64() > Some(0), "{first}");
-    let second = within(cluster, &copy, 0, &import).await.json();
+    let second = run_in_keyspace(cluster, &copy, 0, &import).await.json();
     assert_eq!(second["written"], 0, "{second}");
     let again = cluster.dir().join(format!("{copy}.jsonl"));
     let again = again.to_str().unwrap();
-    within(cluster, &copy, 0, &["export", "--to", again]).await;
+    run_in_keyspace(cluster, &copy, 0, &["export", "--to", again]).await;
     let read = |path: &str| std::fs::read_to_string(path).unwrap();
     assert_eq!(read(lines), read(again));
 }
 
 async fn counters(cluster: &Cluster) {
-    let run = async |arguments: &[&str]| within(cluster, "counter", 0, arguments).await;
+    let run = async |arguments: &[&str]| run_in_keyspace(cluster, "counter", 0, arguments).await;
     assert_eq!(run(&["incr", "n"]).await.text(), "1");
     assert_eq!(run(&["incr", "n", "41"]).await.text(), "42");
     let down = run(&["incr", "n", "-50", "-o", "json"]).await.json();
@@ -263,15 +272,15 @@ async fn counters(cluster: &Cluster) {
     assert_eq!(run(&["get", "n", "--raw"]).await.stdout, b"-8");
     let got = run(&["get", "n", "-o", "json"]).await.json();
     assert_eq!(got["counter"], -8, "{got}");
-    let most = i64::MAX.to_string();
-    run(&["incr", "n", &most]).await;
-    within(cluster, "counter", 1, &["incr", "n", "9"]).await;
+    let max = i64::MAX.to_string();
+    run(&["incr", "n", &max]).await;
+    run_in_keyspace(cluster, "counter", 1, &["incr", "n", "9"]).await;
     run(&["delete", "n"]).await;
-    within(cluster, "counter", 3, &["get", "n"]).await;
+    run_in_keyspace(cluster, "counter", 3, &["get", "n"]).await;
 }
 
 async fn sets(cluster: &Cluster) {
-    let run = async |arguments: &[&str]| within(cluster, "set", 0, arguments).await;
+    let run = async |arguments: &[&str]| run_in_keyspace(cluster, "set", 0, arguments).await;
     run(&["set-add", "s", "red", "green", "blue"]).await;
     assert_eq!(run(&["get", "s"]).await.text(), "blue\ngreen\nred");
     let removed = run(&["set-remove", "s", "red", "absent", "-o", "json"]).await;
@@ -286,7 +295,7 @@ async fn sets(cluster: &Cluster) {
 }
 
 async fn maps(cluster: &Cluster) {
-    let run = async |arguments: &[&str]| within(cluster, "map", 0, arguments).await;
+    let run = async |arguments: &[&str]| run_in_keyspace(cluster, "map", 0, arguments).await;
     run(&["map-put", "ada", "name", "Ada"]).await;
     run(&["map-put", "ada", "email", "ada@example.org"]).await;
     let text = run(&["get", "ada"]).await.text();
@@ -305,7 +314,7 @@ async fn one_node_of_three_serves_eventual_levels() {
     cluster.node(2).kill();
     cluster.node(3).signal("STOP");
     let level = ["--level", "eventual:one"];
-    wait_until("an eventual put", SETTLE_MAX, async || {
+    wait_until("an eventual put", PROPAGATION_TIMEOUT, async || {
         let put = cluster
             .run(&[&["put", "k", "v"][..], &level].concat())
             .await;
@@ -325,21 +334,25 @@ async fn one_node_of_three_serves_eventual_levels() {
     let refused = cluster.run(&["get", "k", "--timeout", "1500ms"]).await;
     assert_eq!(refused.code, 5, "{refused:?}");
     let first = cluster.node(1).listen.to_string();
-    let more = ["get", "k", "--level", "eventual:all", "--endpoints", &first];
-    let refused = cluster.expect(5, &more).await;
+    let get_all = ["get", "k", "--level", "eventual:all", "--endpoints", &first];
+    let refused = cluster.expect(5, &get_all).await;
     assert!(refused.stderr.contains("--level eventual:1"), "{refused:?}");
     cluster.node(3).signal("CONT");
     cluster.node(2).start();
     cluster.ready().await;
-    wait_until("the puts at the other nodes", SETTLE_MAX, async || {
-        let all = ["get", "n/7", "--level", "eventual:all"];
-        cluster.run(&all).await.text() == "n/7"
-    })
+    wait_until(
+        "the puts at the other nodes",
+        PROPAGATION_TIMEOUT,
+        async || {
+            let all = ["get", "n/7", "--level", "eventual:all"];
+            cluster.run(&all).await.text() == "n/7"
+        },
+    )
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scan_by_a_ladder_with_an_eventual_rung_goes_past_its_first_page() {
+async fn scan_with_eventual_rung_returns_all_pages() {
     let cluster = Cluster::start(1).await;
     // More data than fits in one page.
     let value = "v".repeat(1 << 20);

@@ -7,7 +7,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 use tokio::process::Child;
 
-use crate::harness::{Cluster, READY_MAX, wait_until};
+use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
 
 fn start(cluster: &Cluster, arguments: &[&str]) -> Child {
     let mut command = cluster.command();
@@ -27,7 +27,7 @@ fn lines(file: &Path) -> Vec<Value> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn a_file_has_each_change_once_over_kills_splits_and_merges() {
+async fn file_feed_has_each_change_once_across_kills_splits_and_merges() {
     let cluster = Cluster::start(1).await;
     cluster
         .expect(0, &["keyspace", "create", "s", "--mode", "strong"])
@@ -36,11 +36,11 @@ async fn a_file_has_each_change_once_over_kills_splits_and_merges() {
     let file = cluster.dir().join("feed.jsonl");
     let arguments = ["k/", "--keyspace", "s", "--to", file.to_str().unwrap()];
     let resolved = async |revision: u64| {
-        let is_it = |line: &Value| {
+        let is_resolved = |line: &Value| {
             line["type"] == "resolved" && line["revision"].as_u64() >= Some(revision)
         };
-        wait_until("a resolved marker", READY_MAX, async || {
-            lines(&file).iter().any(is_it)
+        wait_until("a resolved marker", READY_TIMEOUT, async || {
+            lines(&file).iter().any(is_resolved)
         })
         .await;
     };
@@ -75,22 +75,22 @@ async fn a_file_has_each_change_once_over_kills_splits_and_merges() {
         .await;
     assert!(other.stderr.contains("other keys: `k/`"), "{other:?}");
 
-    let (mut told, mut mark) = (Vec::new(), 0);
+    let (mut emitted, mut resolved_revision) = (Vec::new(), 0);
     for line in lines(&file) {
         let revision = line["revision"].as_u64().unwrap();
         assert!(
-            revision >= mark + u64::from(line["type"] != "resolved"),
-            "{line} follows resolved revision {mark}"
+            revision >= resolved_revision + u64::from(line["type"] != "resolved"),
+            "{line} follows resolved revision {resolved_revision}"
         );
         match line["key"].as_str() {
-            Some(key) => told.push((key.to_owned(), revision)),
-            None => mark = revision,
+            Some(key) => emitted.push((key.to_owned(), revision)),
+            None => resolved_revision = revision,
         }
     }
     // The sort is stable, so each key's changes stay in feed order.
-    told.sort_by(|one, other| one.0.cmp(&other.0));
+    emitted.sort_by(|one, other| one.0.cmp(&other.0));
     written.sort();
-    assert_eq!(told, written);
+    assert_eq!(emitted, written);
 
     std::fs::write(&file, "notes\n").unwrap();
     cluster
@@ -100,7 +100,7 @@ async fn a_file_has_each_change_once_over_kills_splits_and_merges() {
 }
 
 /// Accepts POSTs until a body contains `text`. Responds to that one with `status` and returns its body.
-async fn answer(listener: &TcpListener, text: &str, status: u16) -> String {
+async fn respond_until(listener: &TcpListener, text: &str, status: u16) -> String {
     let serving = async {
         loop {
             let mut socket = BufReader::new(listener.accept().await.unwrap().0);
@@ -113,19 +113,19 @@ async fn answer(listener: &TcpListener, text: &str, status: u16) -> String {
             socket.read_exact(&mut body).await.unwrap();
             let body = String::from_utf8(body).unwrap();
             let status = if body.contains(text) { status } else { 200 };
-            let answer =
+            let response =
                 format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
-            socket.write_all(answer.as_bytes()).await.unwrap();
+            socket.write_all(response.as_bytes()).await.unwrap();
             if body.contains(text) {
                 return body;
             }
         }
     };
-    tokio::time::timeout(READY_MAX, serving).await.unwrap()
+    tokio::time::timeout(READY_TIMEOUT, serving).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_endpoint_gets_again_what_it_has_not_taken() {
+async fn http_feed_resends_unacknowledged_changes() {
     let cluster = Cluster::start(1).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (to, cursor) = (
@@ -134,19 +134,19 @@ async fn an_endpoint_gets_again_what_it_has_not_taken() {
     );
     let arguments = ["k/", "--to", &to, "--cursor", cursor.to_str().unwrap()];
     let mut feed = start(&cluster, &arguments);
-    answer(&listener, "resolved", 200).await;
+    respond_until(&listener, "resolved", 200).await;
     cluster.expect(0, &["put", "k/1", "v"]).await;
-    let refused = answer(&listener, "k/1", 503).await;
-    assert_eq!(answer(&listener, "", 200).await, refused);
+    let refused = respond_until(&listener, "k/1", 503).await;
+    assert_eq!(respond_until(&listener, "", 200).await, refused);
     cluster.expect(0, &["put", "k/2", "v"]).await;
-    answer(&listener, "k/2", 404).await;
+    respond_until(&listener, "k/2", 404).await;
     assert_eq!(feed.wait().await.unwrap().code(), Some(1));
 
     // Add a BOM and CRLF, as a Windows editor would.
     let saved = std::fs::read_to_string(&cursor).unwrap();
     std::fs::write(&cursor, format!("\u{feff}{}\r\n", saved.trim())).unwrap();
     let mut feed = start(&cluster, &arguments);
-    let again = answer(&listener, "k/", 200).await;
+    let again = respond_until(&listener, "k/", 200).await;
     assert!(again.contains("k/2") && !again.contains("k/1"), "{again}");
     feed.kill().await.unwrap();
 }

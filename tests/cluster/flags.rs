@@ -7,10 +7,10 @@ use quorate_client::flags::{EvaluationContext, FlagErrorCode, FlagsOptions};
 use crate::harness::{Cluster, wait_until};
 
 /// Maximum time for a change to reach a client, allowing for a busy machine.
-const SEEN_MAX: Duration = Duration::from_secs(20);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn flags_are_set_and_told_on_the_command_line() {
+async fn cli_sets_and_evaluates_flags() {
     let cluster = Cluster::start(1).await;
     cluster.expect(3, &["flag", "get", "new"]).await;
     let default = ["flag", "get", "new", "--default", "false"];
@@ -50,8 +50,8 @@ async fn flags_are_set_and_told_on_the_command_line() {
     let definition = r#"{"type":"string","variants":{"dark":"D","light":"L"},"default":"light",
         "rules":[{"name":"staff","if":[{"attribute":"team","values":["core"]}],"serve":"dark"}]}"#;
     let set = ["flag", "set", "theme", "-f", "-"];
-    let ran = cluster.run_with(&set, definition.as_bytes()).await;
-    assert_eq!(ran.code, 0, "{ran:?}");
+    let output = cluster.run_with_stdin(&set, definition.as_bytes()).await;
+    assert_eq!(output.code, 0, "{output:?}");
     let get = ["flag", "get", "theme", "--with", "team=core"];
     assert_eq!(cluster.expect(0, &get).await.text(), "D");
     let explained = cluster
@@ -63,7 +63,7 @@ async fn flags_are_set_and_told_on_the_command_line() {
     );
     assert!(explained.text().contains("reason DEFAULT"), "{explained:?}");
     let broken = cluster
-        .run_with(&set, br#"{"type":"string","variants":{},"default":"x"}"#)
+        .run_with_stdin(&set, br#"{"type":"string","variants":{},"default":"x"}"#)
         .await;
     assert_eq!(broken.code, 2, "{broken:?}");
     assert!(broken.stderr.contains("default: no variant"), "{broken:?}");
@@ -77,7 +77,7 @@ async fn flags_are_set_and_told_on_the_command_line() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_program_evaluates_without_asking_anybody() {
+async fn client_evaluates_flags_locally() {
     let mut cluster = Cluster::start(3).await;
     cluster.expect(0, &["flag", "set", "new", "true"]).await;
     cluster.expect(0, &["put", "flags/broken", "{"]).await;
@@ -87,38 +87,44 @@ async fn a_program_evaluates_without_asking_anybody() {
         ..FlagsOptions::default()
     };
     let flags = client.flags(options.clone()).await.unwrap();
-    let nobody = EvaluationContext::default();
-    assert!(flags.boolean("new", false, &nobody));
+    let empty_context = EvaluationContext::default();
+    assert!(flags.boolean("new", false, &empty_context));
     let code = |flags: &quorate_client::flags::Flags, name: &str| {
         flags
-            .evaluate(name, &nobody, None)
+            .evaluate(name, &empty_context, None)
             .error
             .map(|(code, _)| code)
     };
     assert_eq!(code(&flags, "broken"), Some(FlagErrorCode::ParseError));
     assert_eq!(code(&flags, "none"), Some(FlagErrorCode::FlagNotFound));
-    assert!(flags.boolean("none", true, &nobody));
+    assert!(flags.boolean("none", true, &empty_context));
     cluster.expect(0, &["flag", "set", "new", "false"]).await;
-    wait_until("the change to be seen", SEEN_MAX, async || {
-        !flags.boolean("new", true, &nobody)
+    wait_until("the change to be seen", PROPAGATION_TIMEOUT, async || {
+        !flags.boolean("new", true, &empty_context)
     })
     .await;
 
     for id in cluster.ids() {
         cluster.node(id).kill();
     }
-    assert!(!flags.boolean("new", true, &nobody));
+    assert!(!flags.boolean("new", true, &empty_context));
     drop(flags);
     // A new client uses the cached copy. One without a cache has no flags and reports an error.
-    let hurried = || {
+    let short_timeout_client = || {
         cluster.client_with(quorate_client::ClientOptions {
             timeout: Duration::from_millis(500),
             ..quorate_client::ClientOptions::default()
         })
     };
-    let flags = hurried().flags(options).await.unwrap();
-    assert!(!flags.boolean("new", true, &nobody));
+    let flags = short_timeout_client().flags(options).await.unwrap();
+    assert!(!flags.boolean("new", true, &empty_context));
     assert!(flags.age().unwrap() < Duration::from_secs(120));
-    let without = hurried().flags(FlagsOptions::default()).await.unwrap();
-    assert_eq!(code(&without, "new"), Some(FlagErrorCode::ProviderNotReady));
+    let uncached = short_timeout_client()
+        .flags(FlagsOptions::default())
+        .await
+        .unwrap();
+    assert_eq!(
+        code(&uncached, "new"),
+        Some(FlagErrorCode::ProviderNotReady)
+    );
 }

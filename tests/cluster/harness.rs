@@ -8,7 +8,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientOptions, TlsOptions};
-use quorate_lab::ports::free_row;
+use quorate_lab::ports::free_block;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -16,14 +16,14 @@ use tempfile::TempDir;
 /// The program under test.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_quorate");
 /// Maximum time for a cluster to become ready.
-pub const READY_MAX: Duration = Duration::from_secs(60);
+pub const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time for a node to exit after it is signalled.
-const STOP_MAX: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum time for a CLI command.
-const COMMAND_MAX: Duration = Duration::from_secs(180);
-const POLL: Duration = Duration::from_millis(10);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Bytes of each server log that a failed test shows.
-const LOG_SHOWN_BYTES: usize = 6000;
+const LOG_TAIL_BYTES: usize = 6000;
 
 /// A set of server processes and the directory that holds their data.
 pub struct Cluster {
@@ -48,13 +48,13 @@ pub struct Node {
 
 /// The exit code and output of a command.
 #[derive(Debug)]
-pub struct Ran {
+pub struct CommandOutput {
     pub code: i32,
     pub stdout: Vec<u8>,
     pub stderr: String,
 }
 
-impl Ran {
+impl CommandOutput {
     /// Standard output without the last newline.
     pub fn text(&self) -> String {
         let text = String::from_utf8(self.stdout.clone()).unwrap();
@@ -77,7 +77,7 @@ impl Ran {
 
 /// Returns an address with a free port that no other test will get.
 pub fn free_address() -> SocketAddr {
-    SocketAddr::from((Ipv4Addr::LOCALHOST, free_row(1).unwrap()))
+    SocketAddr::from((Ipv4Addr::LOCALHOST, free_block(1).unwrap()))
 }
 
 impl Cluster {
@@ -104,7 +104,7 @@ impl Cluster {
     }
 
     /// Starts a second cluster for the same test, and waits until it serves.
-    pub async fn another(&self, nodes: u64) -> Cluster {
+    pub async fn start_another(&self, nodes: u64) -> Cluster {
         let cluster = Cluster::launch_with(nodes, None);
         cluster.ready().await;
         cluster
@@ -120,21 +120,21 @@ impl Cluster {
             fault,
             certs: None,
         };
-        cluster.found(&addresses, |_| Vec::new());
+        cluster.bootstrap(&addresses, |_| Vec::new());
         cluster
     }
 
     /// Starts a cluster with TLS and waits until it serves. The callback writes certificates to the given
     /// directory, for the node with the given ID or, if the ID is 0, for the clients.
-    pub async fn start_secure(nodes: u64, certify: impl Fn(u64, &Path)) -> Cluster {
+    pub async fn start_secure(nodes: u64, write_certs: impl Fn(u64, &Path)) -> Cluster {
         let mut cluster = Cluster::launch_with(0, None);
-        let folder = |id| cluster.dir.path().join(format!("certs-{id}"));
-        (0..=nodes).for_each(|id| certify(id, &folder(id)));
-        let certs: Vec<PathBuf> = (0..=nodes).map(folder).collect();
+        let dir = |id| cluster.dir.path().join(format!("certs-{id}"));
+        (0..=nodes).for_each(|id| write_certs(id, &dir(id)));
+        let certs: Vec<PathBuf> = (0..=nodes).map(dir).collect();
         cluster.certs = Some(certs[0].clone());
         let addresses: Vec<(u64, SocketAddr)> =
             (1..=nodes).map(|id| (id, free_address())).collect();
-        cluster.found(&addresses, |id| {
+        cluster.bootstrap(&addresses, |id| {
             let certs = &certs[usize::try_from(id).unwrap()];
             vec![format!("--certs-dir={}", certs.display())]
         });
@@ -143,24 +143,24 @@ impl Cluster {
     }
 
     /// Like `start`, with extra arguments for each node.
-    pub async fn start_with(nodes: u64, more: &[String]) -> Cluster {
+    pub async fn start_with(nodes: u64, extra_args: &[String]) -> Cluster {
         let mut cluster = Cluster::launch_with(0, None);
         let addresses = Vec::from_iter((1..=nodes).map(|id| (id, free_address())));
-        cluster.found(&addresses, |_| more.to_vec());
+        cluster.bootstrap(&addresses, |_| extra_args.to_vec());
         cluster.ready().await;
         cluster
     }
 
-    fn found(&mut self, nodes: &[(u64, SocketAddr)], more: impl Fn(u64) -> Vec<String>) {
+    fn bootstrap(&mut self, nodes: &[(u64, SocketAddr)], extra_args: impl Fn(u64) -> Vec<String>) {
         for (id, listen) in nodes {
             let peers = nodes.iter().filter(|(peer, _)| peer != id);
-            let peers = peers.map(|(peer, at)| format!("--peer={peer}={at}"));
-            self.add(*id, *listen, peers.chain(more(*id)).collect());
+            let peers = peers.map(|(peer, address)| format!("--peer={peer}={address}"));
+            self.add(*id, *listen, peers.chain(extra_args(*id)).collect());
         }
     }
 
     /// Starts another node, with these arguments in addition to its ID, directory and addresses.
-    pub fn add(&mut self, id: u64, listen: SocketAddr, more: Vec<String>) {
+    pub fn add(&mut self, id: u64, listen: SocketAddr, extra_args: Vec<String>) {
         let dir = self.dir.path().join(format!("node-{id}"));
         let http = free_address();
         let mut arguments = vec![
@@ -171,7 +171,7 @@ impl Cluster {
             format!("--http-listen={http}"),
             "--cluster=test".to_owned(),
         ];
-        arguments.extend(more);
+        arguments.extend(extra_args);
         let log = self.dir.path().join(format!("node-{id}.log"));
         let mut node = Node {
             id,
@@ -190,18 +190,18 @@ impl Cluster {
     /// Starts a node that joins through the running nodes.
     pub fn join(&mut self, id: u64) {
         let peers = self.nodes.iter().filter(|node| node.is_running());
-        let mut more: Vec<String> = peers
+        let mut extra_args: Vec<String> = peers
             .map(|node| format!("--peer={}={}", node.id, node.listen))
             .collect();
-        more.push("--join".to_owned());
-        self.add(id, free_address(), more);
+        extra_args.push("--join".to_owned());
+        self.add(id, free_address(), extra_args);
     }
 
     /// Like `join`, and waits until the cluster status shows the node as reachable.
-    pub async fn joined(&mut self, id: u64) {
+    pub async fn join_and_wait(&mut self, id: u64) {
         self.join(id);
         let client = self.client();
-        wait_until("a new node in the status", READY_MAX, async || {
+        wait_until("a new node in the status", READY_TIMEOUT, async || {
             let status = client.admin().status().await;
             status.is_ok_and(|status| status.nodes.iter().any(|n| n.id == id && n.reachable))
         })
@@ -210,22 +210,22 @@ impl Cluster {
 
     /// Waits until a linearizable put succeeds, and each running node answers reads.
     pub async fn ready(&self) {
-        self.serves("a put", self.endpoints(), async |client| {
+        self.wait_until_served("a put", self.endpoints(), async |client| {
             client.put("ready", "").await.is_ok()
         })
         .await;
         for node in self.nodes.iter().filter(|node| node.is_running()) {
             let endpoint = vec![node.listen.to_string()];
-            self.serves("a get at each node", endpoint, async |client| {
+            self.wait_until_served("a get at each node", endpoint, async |client| {
                 client.get("ready").await.is_ok()
             })
             .await;
         }
     }
 
-    async fn serves(
+    async fn wait_until_served(
         &self,
-        what: &str,
+        description: &str,
         endpoints: Vec<String>,
         attempt: impl AsyncFn(&Client) -> bool,
     ) {
@@ -234,7 +234,7 @@ impl Cluster {
             timeout: Duration::from_secs(1),
             ..ClientOptions::default()
         });
-        wait_until(what, READY_MAX, async || attempt(&client).await).await;
+        wait_until(description, READY_TIMEOUT, async || attempt(&client).await).await;
     }
 
     pub fn endpoints(&self) -> Vec<String> {
@@ -281,8 +281,12 @@ impl Cluster {
         let node = self.nodes.iter().find(|node| node.id == id).unwrap();
         let endpoint = node.listen.to_string();
         let metrics = self.run(&["metrics", "--endpoints", &endpoint]).await;
-        let of = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok();
-        metrics.text().lines().find_map(of).unwrap_or_default()
+        let parse_value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok();
+        metrics
+            .text()
+            .lines()
+            .find_map(parse_value)
+            .unwrap_or_default()
     }
 
     /// Returns the ID and number of open watches of each running node.
@@ -303,13 +307,13 @@ impl Cluster {
     pub async fn leader_and_term(&self) -> (u64, u64) {
         let client = self.client();
         let mut found = (0, 0);
-        wait_until("a leader", READY_MAX, async || {
+        wait_until("a leader", READY_TIMEOUT, async || {
             let Ok(ranges) = client.admin().ranges("default", false).await else {
                 return false;
             };
-            let leads = |replica: &&quorate_proto::v1::ReplicaStatus| replica.role == "leader";
+            let is_leader = |replica: &&quorate_proto::v1::ReplicaStatus| replica.role == "leader";
             let leader = ranges.first().and_then(|range| {
-                let leaders: Vec<_> = range.replicas.iter().filter(leads).collect();
+                let leaders: Vec<_> = range.replicas.iter().filter(is_leader).collect();
                 let [leader] = leaders[..] else { return None };
                 (leader.node == range.leader).then_some((leader.node, leader.term))
             });
@@ -321,32 +325,32 @@ impl Cluster {
     }
 
     /// Runs a command against this cluster.
-    pub async fn run(&self, arguments: &[&str]) -> Ran {
-        self.run_with(arguments, b"").await
+    pub async fn run(&self, arguments: &[&str]) -> CommandOutput {
+        self.run_with_stdin(arguments, b"").await
     }
 
     /// Like `run`, and asserts the exit code.
-    pub async fn expect(&self, code: i32, arguments: &[&str]) -> Ran {
-        let ran = self.run(arguments).await;
-        assert_eq!(ran.code, code, "{arguments:?}: {ran:?}");
-        ran
+    pub async fn expect(&self, code: i32, arguments: &[&str]) -> CommandOutput {
+        let output = self.run(arguments).await;
+        assert_eq!(output.code, code, "{arguments:?}: {output:?}");
+        output
     }
 
     /// Like `expect`, with the arguments given as one space-separated line.
-    pub async fn typed(&self, code: i32, line: &str) -> Ran {
+    pub async fn expect_line(&self, code: i32, line: &str) -> CommandOutput {
         self.expect(code, &Vec::from_iter(line.split(' '))).await
     }
 
     /// Runs a command with bytes on its standard input.
-    pub async fn run_with(&self, arguments: &[&str], stdin: &[u8]) -> Ran {
+    pub async fn run_with_stdin(&self, arguments: &[&str], stdin: &[u8]) -> CommandOutput {
         let mut command = self.command();
         command.args(arguments);
-        finish(command, stdin).await
+        run_to_completion(command, stdin).await
     }
 
     /// Returns a command configured with this cluster's endpoints and no arguments.
     pub fn command(&self) -> tokio::process::Command {
-        let mut command = program();
+        let mut command = quorate_command();
         command.env("QUORATE_ENDPOINTS", self.endpoints().join(","));
         command.envs(self.certs.iter().map(|dir| ("QUORATE_CERTS_DIR", dir)));
         command
@@ -358,7 +362,7 @@ impl Drop for Cluster {
         for node in &mut self.nodes {
             node.kill();
             if std::thread::panicking() {
-                eprintln!("--- log of node {}\n{}", node.id, node.log_end());
+                eprintln!("--- log of node {}\n{}", node.id, node.log_tail());
             }
         }
     }
@@ -412,22 +416,22 @@ impl Node {
     /// Sends SIGTERM and waits for the process to exit.
     pub async fn terminate(&mut self) -> ExitStatus {
         self.signal("TERM");
-        self.ended().await
+        self.wait_for_exit().await
     }
 
     /// Waits for the process to exit.
-    pub async fn ended(&mut self) -> ExitStatus {
+    pub async fn wait_for_exit(&mut self) -> ExitStatus {
         let mut child = self.child.take().expect("the node is not running");
-        let deadline = Instant::now() + STOP_MAX;
+        let deadline = Instant::now() + STOP_TIMEOUT;
         loop {
             if let Some(status) = child.try_wait().unwrap() {
                 return status;
             }
             if Instant::now() > deadline {
                 self.child = Some(child);
-                panic!("node {} did not stop: {}", self.id, self.log_end());
+                panic!("node {} did not stop: {}", self.id, self.log_tail());
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -451,9 +455,9 @@ impl Node {
     }
 
     /// Returns the tail of the node's log.
-    pub fn log_end(&self) -> String {
+    pub fn log_tail(&self) -> String {
         let bytes = std::fs::read(&self.log).unwrap_or_default();
-        let from = bytes.len().saturating_sub(LOG_SHOWN_BYTES);
+        let from = bytes.len().saturating_sub(LOG_TAIL_BYTES);
         String::from_utf8_lossy(&bytes[from..]).into_owned()
     }
 }
@@ -479,13 +483,13 @@ pub fn process_id(pid: u32) -> Pid {
 }
 
 /// Returns a `quorate` command that inherits no settings from the test's environment.
-pub fn program() -> tokio::process::Command {
-    without_settings(BINARY)
+pub fn quorate_command() -> tokio::process::Command {
+    clean_command(BINARY)
 }
 
 /// Returns a command that inherits no `QUORATE_*` variables and is killed when dropped.
-pub fn without_settings(program: &str) -> tokio::process::Command {
-    let mut command = tokio::process::Command::new(program);
+pub fn clean_command(quorate_command: &str) -> tokio::process::Command {
+    let mut command = tokio::process::Command::new(quorate_command);
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("QUORATE_") {
             command.env_remove(name);
@@ -496,7 +500,10 @@ pub fn without_settings(program: &str) -> tokio::process::Command {
 }
 
 /// Runs a command to completion.
-pub async fn finish(mut command: tokio::process::Command, stdin: &[u8]) -> Ran {
+pub async fn run_to_completion(
+    mut command: tokio::process::Command,
+    stdin: &[u8],
+) -> CommandOutput {
     use tokio::io::AsyncWriteExt;
     command
         .stdin(Stdio::piped())
@@ -507,11 +514,11 @@ pub async fn finish(mut command: tokio::process::Command, stdin: &[u8]) -> Ran {
     // A command that fails early does not read its input.
     let _ = pipe.write_all(stdin).await;
     drop(pipe);
-    let output = tokio::time::timeout(COMMAND_MAX, child.wait_with_output()).await;
+    let output = tokio::time::timeout(COMMAND_TIMEOUT, child.wait_with_output()).await;
     let output = output
         .unwrap_or_else(|_| panic!("{command:?} timed out"))
         .unwrap();
-    Ran {
+    CommandOutput {
         code: output.status.code().unwrap_or(-1),
         stdout: output.stdout,
         stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
@@ -519,17 +526,24 @@ pub async fn finish(mut command: tokio::process::Command, stdin: &[u8]) -> Ran {
 }
 
 /// Polls until the condition is true. Panics with the description on timeout.
-pub async fn wait_until(what: &str, longest: Duration, mut holds: impl AsyncFnMut() -> bool) {
-    let deadline = Instant::now() + longest;
-    while !holds().await {
-        assert!(Instant::now() < deadline, "waited {longest:?} for {what}");
-        tokio::time::sleep(POLL).await;
+pub async fn wait_until(
+    description: &str,
+    timeout: Duration,
+    mut condition: impl AsyncFnMut() -> bool,
+) {
+    let deadline = Instant::now() + timeout;
+    while !condition().await {
+        assert!(
+            Instant::now() < deadline,
+            "waited {timeout:?} for {description}"
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Reads a count from an environment variable, for longer runs than the default.
-pub fn rounds(variable: &str, usual: usize) -> usize {
-    std::env::var(variable).map_or(usual, |text| {
+pub fn count_from_env(variable: &str, default: usize) -> usize {
+    std::env::var(variable).map_or(default, |text| {
         text.parse()
             .unwrap_or_else(|_| panic!("{variable}={text} is not a number"))
     })

@@ -18,7 +18,7 @@ use crate::harness::Cluster;
 const IDLE_CONNECTIONS: usize = 10_000;
 /// Allowance for open files other than connections.
 const OTHER_FILES: usize = 500;
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// More than a node buffers within its limits, and far less than the data transferred.
 const MEMORY_GROWTH_MAX_KIB: u64 = 200 << 10;
 const VALUE_BYTES: usize = 512 << 10;
@@ -28,28 +28,33 @@ const UNREAD_FOR: Duration = Duration::from_secs(4);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn garbage_half_requests_and_idle_connections_harm_nobody() {
+async fn node_survives_garbage_partial_requests_and_idle_connections() {
     let mut cluster = Cluster::start(1).await;
     let listen = cluster.node(1).listen;
     let before = cluster.node(1).resident_kib();
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-    let half = [&preface[..], &[0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 40, 1]].concat();
+    let partial_frame = [&preface[..], &[0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 40, 1]].concat();
     let headers = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n".to_vec();
     let frame_too_large = [&preface[..], &[255; 64]].concat();
-    for garbage in [vec![0; 1 << 16], headers, half.clone(), frame_too_large] {
+    for garbage in [
+        vec![0; 1 << 16],
+        headers,
+        partial_frame.clone(),
+        frame_too_large,
+    ] {
         let mut stream = TcpStream::connect(listen).await.unwrap();
         // The node may close the connection during the write.
         let _ = stream.write_all(&garbage).await;
         let _ = stream.shutdown().await;
-        let mut answer = Vec::new();
-        let ended = stream.read_to_end(&mut answer);
-        let ended = tokio::time::timeout(Duration::from_secs(30), ended).await;
+        let mut response = Vec::new();
+        let closed = stream.read_to_end(&mut response);
+        let closed = tokio::time::timeout(Duration::from_secs(30), closed).await;
         assert!(
-            ended.is_ok(),
+            closed.is_ok(),
             "the node keeps a connection whose client has hung up"
         );
     }
-    let mut held = Vec::new();
+    let mut connections = Vec::new();
     for number in 0..IDLE_CONNECTIONS {
         // This process may hit its open file limit first.
         let Ok(mut stream) = TcpStream::connect(listen).await else {
@@ -57,14 +62,18 @@ async fn garbage_half_requests_and_idle_connections_harm_nobody() {
         };
         if number % 2 == 0 {
             // The node may have closed the connection.
-            let _ = stream.write_all(&half).await;
+            let _ = stream.write_all(&partial_frame).await;
         }
-        held.push(stream);
+        connections.push(stream);
     }
-    assert!(held.len() > CONNECTIONS_MAX, "{} connections", held.len());
+    assert!(
+        connections.len() > CONNECTIONS_MAX,
+        "{} connections",
+        connections.len()
+    );
     // Idle connections are evicted in favour of active ones.
     let client = cluster.client();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while let Err(error) = client.put("k", "v").await {
         assert!(Instant::now() < deadline, "{error}");
     }
@@ -74,7 +83,7 @@ async fn garbage_half_requests_and_idle_connections_harm_nobody() {
     let files = cluster.node(1).open_files();
     eprintln!(
         "{} idle connections: {before} KiB before, {after} KiB with them, {files} files open",
-        held.len()
+        connections.len()
     );
     assert!(files < CONNECTIONS_MAX + OTHER_FILES, "{files} files");
     assert!(
@@ -84,7 +93,7 @@ async fn garbage_half_requests_and_idle_connections_harm_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_reads_nothing_holds_little() {
+async fn unread_responses_use_bounded_memory() {
     let mut cluster = Cluster::start(1).await;
     let client = cluster.client();
     client.put("large", vec![7; VALUE_BYTES]).await.unwrap();
@@ -92,20 +101,20 @@ async fn a_client_that_reads_nothing_holds_little() {
     let endpoint = format!("http://{}", cluster.node(1).listen);
     let mut kv = KvClient::connect(endpoint).await.unwrap();
     let requests = futures::stream::iter(1..=UNREAD_REQUESTS).map(large_get);
-    let answers = kv
+    let responses = kv
         .pipeline(requests.chain(futures::stream::pending()))
         .await;
-    let unread = answers.unwrap().into_inner();
+    let unread = responses.unwrap().into_inner();
     let end = Instant::now() + UNREAD_FOR;
-    let mut most = 0;
+    let mut peak = 0;
     while Instant::now() < end {
         client.put("k", "v").await.unwrap();
-        most = most.max(cluster.node(1).resident_kib());
+        peak = peak.max(cluster.node(1).resident_kib());
     }
-    eprintln!("a client that reads nothing: {before} KiB before, at most {most} KiB");
+    eprintln!("a client that reads nothing: {before} KiB before, at most {peak} KiB");
     assert!(
-        most < before + MEMORY_GROWTH_MAX_KIB,
-        "{before} to {most} KiB"
+        peak < before + MEMORY_GROWTH_MAX_KIB,
+        "{before} to {peak} KiB"
     );
     drop(unread);
 }
@@ -115,13 +124,13 @@ async fn a_message_over_the_limit_is_refused_with_both_sizes() {
     let mut cluster = Cluster::start(1).await;
     let endpoint = format!("http://{}", cluster.node(1).listen);
     let mut kv = KvClient::connect(endpoint).await.unwrap();
-    let over = v1::PutRequest {
+    let oversized = v1::PutRequest {
         keyspace: "default".to_owned(),
         key: bytes::Bytes::from_static(b"over"),
         value: vec![7; MESSAGE_MAX_BYTES + 1].into(),
         ..v1::PutRequest::default()
     };
-    let refused = kv.put(over).await.unwrap_err();
+    let refused = kv.put(oversized).await.unwrap_err();
     let limit = MESSAGE_MAX_BYTES.to_string();
     assert!(refused.message().contains(&limit), "{refused:?}");
     assert_eq!(refused.code(), Code::InvalidArgument);
@@ -143,7 +152,7 @@ async fn a_message_over_the_limit_is_refused_with_both_sizes() {
 /// Each branch and the request are within their limits, but the log entry for both branches is too large.
 /// If accepted, it could not be replicated to any follower and would stall the range.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transaction_that_no_follower_could_get_is_refused_and_stops_nobody() {
+async fn transaction_too_large_to_replicate_is_rejected() {
     const PUTS: u32 = 10_000;
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;

@@ -5,10 +5,10 @@ use std::time::Duration;
 use crate::harness::{Cluster, wait_until};
 
 const KEYS: usize = 500;
-const EXPIRY_MAX: Duration = Duration::from_secs(60);
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn keyspaces_are_made_changed_and_dropped() {
+async fn keyspaces_are_created_altered_and_dropped() {
     let cluster = Cluster::start(3).await;
     cluster
         .expect(0, &["keyspace", "create", "s", "--mode", "strong"])
@@ -80,7 +80,7 @@ async fn keyspaces_are_made_changed_and_dropped() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scans_go_over_sixteen_ranges_in_order() {
+async fn scan_is_ordered_across_sixteen_ranges() {
     let cluster = Cluster::start(3).await;
     let create = [
         "keyspace",
@@ -91,8 +91,8 @@ async fn scans_go_over_sixteen_ranges_in_order() {
         "-o",
         "json",
     ];
-    let made = cluster.expect(0, &create).await.json();
-    assert_eq!(made["ranges"].as_array().unwrap().len(), 16, "{made}");
+    let created = cluster.expect(0, &create).await.json();
+    assert_eq!(created["ranges"].as_array().unwrap().len(), 16, "{created}");
     let many = cluster.client().keyspace("many").unwrap();
     let pipeline = many.pipeline();
     let puts = (0..KEYS).map(|n| pipeline.put(format!("k{n:05}"), n.to_string()));
@@ -145,7 +145,7 @@ async fn scans_go_over_sixteen_ranges_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_has_expired_is_gone() {
+async fn expired_keys_are_deleted() {
     let cluster = Cluster::start(3).await;
     cluster.expect(0, &["put", "stays", "v"]).await;
     let put = cluster
@@ -155,11 +155,14 @@ async fn what_has_expired_is_gone() {
         .expect(0, &["get", "goes", "-o", "json"])
         .await
         .json();
-    let made = put.json()["revision"].as_u64().unwrap();
+    let created = put.json()["revision"].as_u64().unwrap();
     let expires = got["expires_at"].as_u64().unwrap();
-    assert!((1_000_000..2_000_000).contains(&(expires - made)), "{got}");
+    assert!(
+        (1_000_000..2_000_000).contains(&(expires - created)),
+        "{got}"
+    );
     let client = cluster.client();
-    wait_until("the expiry", EXPIRY_MAX, async || {
+    wait_until("the expiry", EXPIRY_TIMEOUT, async || {
         client.get("goes").await.unwrap().entry.is_none()
     })
     .await;
@@ -169,7 +172,7 @@ async fn what_has_expired_is_gone() {
         .await;
     let short = client.keyspace("short").unwrap();
     short.put("k", "v").await.unwrap();
-    wait_until("the default expiry", EXPIRY_MAX, async || {
+    wait_until("the default expiry", EXPIRY_TIMEOUT, async || {
         short.get("k").await.unwrap().entry.is_none()
     })
     .await;

@@ -20,8 +20,8 @@ async fn run(dir: &Path, arguments: &[&str]) -> Output {
         .arg(dir)
         .args(arguments)
         .kill_on_drop(true);
-    let ended = tokio::time::timeout(RUN_MAX, command.output()).await;
-    ended.expect("the run timed out").unwrap()
+    let result = tokio::time::timeout(RUN_MAX, command.output()).await;
+    result.expect("the run timed out").unwrap()
 }
 
 fn results(dir: &Path) -> Value {
@@ -30,10 +30,10 @@ fn results(dir: &Path) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_run_records_proves_its_faults_and_judges() {
-    let folder = TempDir::new().unwrap();
-    let dir = folder.path().join("run");
-    let ran = run(
+async fn run_records_history_verifies_faults_and_checks() {
+    let dir = TempDir::new().unwrap();
+    let dir = dir.path().join("run");
+    let output = run(
         &dir,
         &[
             "--workload=register",
@@ -44,8 +44,8 @@ async fn a_run_records_proves_its_faults_and_judges() {
         ],
     )
     .await;
-    let said = String::from_utf8_lossy(&ran.stderr).into_owned();
-    assert_eq!(ran.status.code(), Some(0), "{said} {}", results(&dir));
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(0), "{stderr} {}", results(&dir));
     let results = results(&dir);
     assert_eq!(results["check"]["verdict"], "valid", "{results}");
     let proofs = results["faults"].as_array().unwrap().iter();
@@ -59,7 +59,7 @@ async fn a_run_records_proves_its_faults_and_judges() {
         "{report}"
     );
     // The recorded history can be checked again on its own.
-    let again = tokio::process::Command::new(BINARY)
+    let recheck = tokio::process::Command::new(BINARY)
         .args([
             "jepsen",
             "check",
@@ -71,7 +71,7 @@ async fn a_run_records_proves_its_faults_and_judges() {
         .output()
         .await
         .unwrap();
-    assert_eq!(again.status.code(), Some(0), "{again:?}");
+    assert_eq!(recheck.status.code(), Some(0), "{recheck:?}");
     assert!(
         !dir.join("data").exists(),
         "a successful run must remove its data"
@@ -80,29 +80,29 @@ async fn a_run_records_proves_its_faults_and_judges() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn reads_without_fences_are_found_out() {
-    let folder = TempDir::new().unwrap();
-    let dir = folder.path().join("run");
-    let ran = run(
+async fn unfenced_reads_are_detected() {
+    let dir = TempDir::new().unwrap();
+    let dir = dir.path().join("run");
+    let output = run(
         &dir,
         &["--workload=fence-control", "--nodes=3", "--time=4s"],
     )
     .await;
-    assert_eq!(ran.status.code(), Some(0), "{ran:?}");
+    assert_eq!(output.status.code(), Some(0), "{output:?}");
     assert_eq!(results(&dir)["check"]["verdict"], "invalid");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn watchers_that_forget_where_they_were_are_found_out() {
-    let folder = TempDir::new().unwrap();
-    let dir = folder.path().join("run");
-    let ran = run(
+async fn watchers_that_lose_their_position_are_detected() {
+    let dir = TempDir::new().unwrap();
+    let dir = dir.path().join("run");
+    let output = run(
         &dir,
         &["--workload=watch-control", "--nodes=3", "--time=3s"],
     )
     .await;
-    assert_eq!(ran.status.code(), Some(0), "{ran:?}");
+    assert_eq!(output.status.code(), Some(0), "{output:?}");
     let results = results(&dir);
     assert_eq!(results["check"]["verdict"], "invalid");
     // Lost events are the only anomaly.
@@ -111,10 +111,10 @@ async fn watchers_that_forget_where_they_were_are_found_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_be_done_is_refused_before_anything_starts() {
-    let folder = TempDir::new().unwrap();
-    let dir = folder.path().join("run");
-    for (arguments, wanted) in [
+async fn unsupported_options_are_rejected_before_startup() {
+    let dir = TempDir::new().unwrap();
+    let dir = dir.path().join("run");
+    for (arguments, expected) in [
         (
             &["--workload=register", "--level=eventual:one"][..],
             "register does not support level eventual",
@@ -144,19 +144,19 @@ async fn what_cannot_be_done_is_refused_before_anything_starts() {
             "bank is not supported with a store that is not Quorate",
         ),
     ] {
-        let ran = run(&dir, arguments).await;
-        let said = String::from_utf8_lossy(&ran.stderr).into_owned();
-        assert_eq!(ran.status.code(), Some(2), "{arguments:?}: {said}");
-        assert!(said.contains(wanted), "{arguments:?}: {said}");
+        let output = run(&dir, arguments).await;
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(2), "{arguments:?}: {stderr}");
+        assert!(stderr.contains(expected), "{arguments:?}: {stderr}");
         assert!(!dir.exists(), "{arguments:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn a_run_that_is_interrupted_keeps_what_it_recorded() {
-    let folder = TempDir::new().unwrap();
-    let dir = folder.path().join("run");
+async fn interrupted_run_keeps_its_history() {
+    let dir = TempDir::new().unwrap();
+    let dir = dir.path().join("run");
     let mut child = tokio::process::Command::new(BINARY)
         .args([
             "jepsen",
@@ -176,9 +176,9 @@ async fn a_run_that_is_interrupted_keeps_what_it_recorded() {
     wait_until("a recorded history", RUN_MAX, recorded).await;
     let id = child.id().unwrap();
     signal(id, "INT");
-    let ended = tokio::time::timeout(RUN_MAX, child.wait()).await;
+    let result = tokio::time::timeout(RUN_MAX, child.wait()).await;
     assert_eq!(
-        ended.expect("the run did not exit").unwrap().code(),
+        result.expect("the run did not exit").unwrap().code(),
         Some(2)
     );
     let results = results(&dir);
@@ -189,12 +189,17 @@ async fn a_run_that_is_interrupted_keeps_what_it_recorded() {
 /// All nodes lose power at once while they have unsynced writes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn what_was_acknowledged_survives_power_cuts_of_all() {
-    let folder = TempDir::new().unwrap();
-    let dir = folder.path().join("run");
+async fn acknowledged_writes_survive_power_loss_on_all_nodes() {
+    let dir = TempDir::new().unwrap();
+    let dir = dir.path().join("run");
     let arguments = ["--nemesis=power-cut-all", "--nodes=3", "--time=8s"];
-    let ran = run(&dir, &arguments).await;
-    assert_eq!(ran.status.code(), Some(0), "{ran:?} {}", results(&dir));
+    let output = run(&dir, &arguments).await;
+    assert_eq!(
+        output.status.code(),
+        Some(0),
+        "{output:?} {}",
+        results(&dir)
+    );
     let results = results(&dir);
     let faults = results["faults"].as_array().unwrap();
     let proofs = faults.iter().filter_map(|fault| fault["proof"].as_str());
@@ -206,10 +211,10 @@ async fn what_was_acknowledged_survives_power_cuts_of_all() {
 /// Quorate code.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; needs python"]
-async fn a_store_that_replicates_late_is_found_guilty() {
+async fn store_that_replicates_late_fails_the_check() {
     let python = crate::tools::python("sys");
-    let folder = TempDir::new().unwrap();
-    let dir = folder.path().join("run");
+    let dir = TempDir::new().unwrap();
+    let dir = dir.path().join("run");
     let script = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/jepsen/lab/examples/late_register.py"
@@ -223,8 +228,13 @@ async fn a_store_that_replicates_late_is_found_guilty() {
         "--nemesis=halves",
         "--time=6s",
     ];
-    let ran = run(&dir, &arguments).await;
-    assert_eq!(ran.status.code(), Some(1), "{ran:?} {}", results(&dir));
+    let output = run(&dir, &arguments).await;
+    assert_eq!(
+        output.status.code(),
+        Some(1),
+        "{output:?} {}",
+        results(&dir)
+    );
     let results = results(&dir);
     assert_eq!(results["check"]["verdict"], "invalid", "{results}");
     assert!(results["calls"]["ok"].as_u64().unwrap() > 100, "{results}");
@@ -232,12 +242,12 @@ async fn a_store_that_replicates_late_is_found_guilty() {
 
 /// Returns the output of `ip`, or `None` if it cannot be run or fails.
 fn ip(arguments: &[&str]) -> Option<String> {
-    let ran = std::process::Command::new("ip")
+    let output = std::process::Command::new("ip")
         .args(arguments)
         .output()
         .ok()?;
-    let text = String::from_utf8_lossy(&ran.stdout).into_owned();
-    ran.status.success().then_some(text)
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    output.status.success().then_some(text)
 }
 
 fn namespaces_and_links() -> Option<String> {
@@ -250,14 +260,14 @@ fn namespaces_and_links() -> Option<String> {
 #[ignore = "needs root"]
 async fn an_interrupted_run_leaves_no_namespaces_and_touches_no_others() {
     let requirement = "root, nft and ip (Debian: nftables, iproute2)";
-    let others = format!("other-lab-{}", std::process::id());
+    let unrelated_namespace = format!("other-lab-{}", std::process::id());
     crate::tools::require("nft", &["list", "ruleset"], requirement);
-    crate::tools::require("ip", &["netns", "add", &others], requirement);
+    crate::tools::require("ip", &["netns", "add", &unrelated_namespace], requirement);
     // The number is higher than any process ID, so this looks like the leftover of a dead run.
-    let left = "quorate-lab-4194999-1";
-    ip(&["netns", "add", left]);
-    let folder = TempDir::new().unwrap();
-    let dir = folder.path().join("run");
+    let leftover_namespace = "quorate-lab-4194999-1";
+    ip(&["netns", "add", leftover_namespace]);
+    let dir = TempDir::new().unwrap();
+    let dir = dir.path().join("run");
     let mut child = tokio::process::Command::new(BINARY)
         .args(["jepsen", "run", "--hosts=netns", "--nodes=3", "--time=10m"])
         .args(["--nemesis=halves", "--dir"])
@@ -272,18 +282,21 @@ async fn an_interrupted_run_leaves_no_namespaces_and_touches_no_others() {
     wait_until("a recorded history", RUN_MAX, recorded).await;
     let during = namespaces_and_links().unwrap();
     assert!(during.contains(&format!("quorate-lab-{id}a-3")), "{during}");
-    assert!(!during.contains(left), "{during}");
+    assert!(!during.contains(leftover_namespace), "{during}");
     signal(id, "INT");
-    let ended = tokio::time::timeout(RUN_MAX, child.wait()).await;
+    let result = tokio::time::timeout(RUN_MAX, child.wait()).await;
     assert_eq!(
-        ended.expect("the run did not exit").unwrap().code(),
+        result.expect("the run did not exit").unwrap().code(),
         Some(2)
     );
     let after = namespaces_and_links().unwrap();
-    ip(&["netns", "del", &others]);
+    ip(&["netns", "del", &unrelated_namespace]);
     assert!(!after.contains(&format!("quorate-lab-{id}")), "{after}");
     assert!(!after.contains(&format!("qlab{id}")), "{after}");
-    assert!(after.contains(&others), "unrelated netns removed: {after}");
+    assert!(
+        after.contains(&unrelated_namespace),
+        "unrelated netns removed: {after}"
+    );
     let results = results(&dir);
     assert_eq!(results["check"]["verdict"], "valid", "{results}");
 }

@@ -7,17 +7,17 @@ use std::time::Duration;
 use quorate_client::cached::{CachedLadder, CachedOptions};
 use serde_json::Value;
 
-use crate::harness::{Cluster, finish, program, wait_until};
+use crate::harness::{Cluster, quorate_command, run_to_completion, wait_until};
 
 /// Maximum time for a change to reach a watching client on a busy machine.
-const SEEN_MAX: Duration = Duration::from_secs(20);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn text(path: &Path) -> String {
+fn read_text(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_default()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_program_starts_from_the_copy_while_nobody_answers() {
+async fn exec_uses_local_copy_when_servers_are_unreachable() {
     let mut cluster = Cluster::start(1).await;
     cluster.expect(0, &["put", "app/db/host", "h1"]).await;
     let cache = cluster.dir().join("cache");
@@ -38,9 +38,9 @@ async fn a_program_starts_from_the_copy_while_nobody_answers() {
         "-c",
         "echo $DB_HOST",
     ];
-    let mut unhurried = command;
-    unhurried[6] = "linearizable@4s > cached:10m";
-    let served = cluster.expect(0, &unhurried).await;
+    let mut with_long_timeout = command;
+    with_long_timeout[6] = "linearizable@4s > cached:10m";
+    let served = cluster.expect(0, &with_long_timeout).await;
     assert_eq!(served.text(), "h1");
     let receipt: Value = serde_json::from_str(&served.stderr).unwrap();
     assert_eq!(receipt["level"], "linearizable");
@@ -61,14 +61,14 @@ async fn a_program_starts_from_the_copy_while_nobody_answers() {
     }
     assert_eq!(cluster.expect(0, &command).await.text(), "h1");
     cluster.expect(0, &render).await;
-    assert_eq!(text(&out), "host=h1");
+    assert_eq!(read_text(&out), "host=h1");
     // The servers are down: connections are refused.
     for id in cluster.ids() {
         cluster.node(id).kill();
     }
-    let copied = cluster.expect(0, &command).await;
-    assert_eq!(copied.text(), "h1");
-    let receipt: Value = serde_json::from_str(&copied.stderr).unwrap();
+    let from_cache = cluster.expect(0, &command).await;
+    assert_eq!(from_cache.text(), "h1");
+    let receipt: Value = serde_json::from_str(&from_cache.stderr).unwrap();
     assert_eq!(
         (&receipt["level"], &receipt["rung"]),
         (&"cached".into(), &1.into())
@@ -87,7 +87,7 @@ async fn a_program_starts_from_the_copy_while_nobody_answers() {
     cluster.expect(5, &other).await;
     let file = std::fs::read_dir(&cache)
         .unwrap()
-        .map(|it| it.unwrap().path());
+        .map(|entry| entry.unwrap().path());
     let file = file
         .max_by_key(|path| path.metadata().unwrap().len())
         .unwrap();
@@ -99,7 +99,7 @@ async fn a_program_starts_from_the_copy_while_nobody_answers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_followed_copy_is_young_while_servers_answer_and_says_its_age_when_not() {
+async fn local_copy_stays_fresh_and_reports_its_age_when_offline() {
     let mut cluster = Cluster::start(1).await;
     let client = cluster.client();
     client.put("app/a", "1").await.unwrap();
@@ -108,14 +108,14 @@ async fn a_followed_copy_is_young_while_servers_answer_and_says_its_age_when_not
         folder: None,
     };
     let mut copy = client.cached(options).await.unwrap();
-    let only_copy: CachedLadder = "cached:1h".parse().unwrap();
-    let none = copy.read(&only_copy).await.unwrap_err();
-    assert!(none.to_string().contains("no local copy"), "{none}");
+    let cache_only: CachedLadder = "cached:1h".parse().unwrap();
+    let error = copy.read(&cache_only).await.unwrap_err();
+    assert!(error.to_string().contains("no local copy"), "{error}");
     copy.follow();
     for value in ["1", "2", "3"] {
         client.put("app/a", value).await.unwrap();
-        wait_until("the copy to update", SEEN_MAX, async || {
-            let got = copy.get(b"app/a", &only_copy).await;
+        wait_until("the copy to update", PROPAGATION_TIMEOUT, async || {
+            let got = copy.get(b"app/a", &cache_only).await;
             got.is_ok_and(|(entry, receipt)| {
                 assert!(receipt.cached_age.is_some());
                 entry.is_some_and(|entry| entry.value == value)
@@ -124,20 +124,26 @@ async fn a_followed_copy_is_young_while_servers_answer_and_says_its_age_when_not
         .await;
     }
     client.delete("app/a").await.unwrap();
-    wait_until("the delete to reach the copy", SEEN_MAX, async || {
-        copy.get(b"app/a", &only_copy)
-            .await
-            .is_ok_and(|(entry, _)| entry.is_none())
-    })
+    wait_until(
+        "the delete to reach the copy",
+        PROPAGATION_TIMEOUT,
+        async || {
+            copy.get(b"app/a", &cache_only)
+                .await
+                .is_ok_and(|(entry, _)| entry.is_none())
+        },
+    )
     .await;
     // Without further writes, the copy's age grows until the next comparison with the server.
-    wait_until("the copy to be old", SEEN_MAX, async || {
+    wait_until("the copy to be old", PROPAGATION_TIMEOUT, async || {
         copy.age().unwrap() > Duration::from_secs(1)
     })
     .await;
-    wait_until("the copy to be refreshed", SEEN_MAX, async || {
-        copy.age().unwrap() < Duration::from_secs(1)
-    })
+    wait_until(
+        "the copy to be refreshed",
+        PROPAGATION_TIMEOUT,
+        async || copy.age().unwrap() < Duration::from_secs(1),
+    )
     .await;
     for id in cluster.ids() {
         cluster.node(id).kill();
@@ -146,14 +152,14 @@ async fn a_followed_copy_is_young_while_servers_answer_and_says_its_age_when_not
     let state = copy.read(&ladder).await.unwrap();
     assert_eq!(state.receipt.rung, 1);
     assert_eq!(state.receipt.failed.len(), 1);
-    wait_until("the age to grow", SEEN_MAX, async || {
+    wait_until("the age to grow", PROPAGATION_TIMEOUT, async || {
         copy.age().unwrap() > Duration::from_secs(2)
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn templates_are_filled_again_and_a_failed_one_leaves_the_file() {
+async fn render_updates_file_and_keeps_it_on_failure() {
     let cluster = Cluster::start(1).await;
     cluster.expect(0, &["put", "app/a", "1"]).await;
     let dir = cluster.dir().to_owned();
@@ -165,7 +171,7 @@ async fn templates_are_filled_again_and_a_failed_one_leaves_the_file() {
     ];
     assert_eq!(cluster.expect(0, &once).await.json()["replaced"], true);
     assert_eq!(cluster.expect(0, &once).await.json()["replaced"], false);
-    assert_eq!(text(&out), "a=1\n");
+    assert_eq!(read_text(&out), "a=1\n");
 
     let mut command = cluster.command();
     let on_change = format!("echo changed >> {}", log.display());
@@ -184,13 +190,13 @@ async fn templates_are_filled_again_and_a_failed_one_leaves_the_file() {
     let mut child = command.spawn().unwrap();
     for value in ["2", "3"] {
         cluster.expect(0, &["put", "app/a", value]).await;
-        wait_until("the file to be replaced", SEEN_MAX, async || {
-            text(&out) == format!("a={value}\n")
+        wait_until("the file to be replaced", PROPAGATION_TIMEOUT, async || {
+            read_text(&out) == format!("a={value}\n")
         })
         .await;
     }
-    wait_until("the command to run", SEEN_MAX, async || {
-        text(&log).contains("changed")
+    wait_until("the command to run", PROPAGATION_TIMEOUT, async || {
+        read_text(&log).contains("changed")
     })
     .await;
     // The template fails halfway through, and the file is left unchanged.
@@ -200,15 +206,17 @@ async fn templates_are_filled_again_and_a_failed_one_leaves_the_file() {
     assert!(failed.stderr.contains("t.j2, line 2"), "{failed:?}");
     cluster.expect(0, &["put", "app/a", "4"]).await;
     cluster.expect(0, &["put", "app/none", "now"]).await;
-    wait_until("the file after the failure", SEEN_MAX, async || {
-        text(&out) == "a=4\nnow\n"
-    })
+    wait_until(
+        "the file after the failure",
+        PROPAGATION_TIMEOUT,
+        async || read_text(&out) == "a=4\nnow\n",
+    )
     .await;
     child.kill().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_command_is_started_anew_when_its_variables_change() {
+async fn exec_restarts_command_when_variables_change() {
     let cluster = Cluster::start(1).await;
     cluster.expect(0, &["put", "app/level", "1"]).await;
     let out = cluster.dir().join("out");
@@ -225,10 +233,13 @@ async fn a_command_is_started_anew_when_its_variables_change() {
         &script,
     ]);
     let mut child = command.spawn().unwrap();
-    wait_until("the first start", SEEN_MAX, async || text(&out) == "1\n").await;
+    wait_until("the first start", PROPAGATION_TIMEOUT, async || {
+        read_text(&out) == "1\n"
+    })
+    .await;
     cluster.expect(0, &["put", "app/level", "2"]).await;
-    wait_until("the second start", SEEN_MAX, async || {
-        text(&out) == "1\n2\n"
+    wait_until("the second start", PROPAGATION_TIMEOUT, async || {
+        read_text(&out) == "1\n2\n"
     })
     .await;
     crate::harness::signal(child.id().unwrap(), "TERM");
@@ -256,15 +267,15 @@ async fn a_command_is_started_anew_when_its_variables_change() {
     ];
     assert_eq!(cluster.expect(0, &pristine).await.text(), "level=2");
     cluster.expect(0, &["put", "app/LEVEL", "3"]).await;
-    let twice = cluster
+    let collision = cluster
         .expect(1, &["exec", "--prefix", "app/", "--", "true"])
         .await;
     assert!(
-        twice.stderr.contains("both map to the variable LEVEL"),
-        "{twice:?}"
+        collision.stderr.contains("both map to the variable LEVEL"),
+        "{collision:?}"
     );
-    let mut nowhere = program();
-    nowhere.args([
+    let mut unreachable_command = quorate_command();
+    unreachable_command.args([
         "exec",
         "--prefix",
         "app/",
@@ -273,6 +284,6 @@ async fn a_command_is_started_anew_when_its_variables_change() {
         "--timeout",
         "1s",
     ]);
-    nowhere.args(["--", "true"]);
-    assert_eq!(finish(nowhere, b"").await.code, 5);
+    unreachable_command.args(["--", "true"]);
+    assert_eq!(run_to_completion(unreachable_command, b"").await.code, 5);
 }

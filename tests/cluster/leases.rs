@@ -10,30 +10,30 @@ use quorate_types::{LeaseId, Reason};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Child;
 
-use crate::harness::{BINARY, Cluster, Ran};
+use crate::harness::{BINARY, Cluster, CommandOutput};
 
 /// Far longer than the promised two seconds, because the machine may be busy.
-const GONE_MAX: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs a command in the keyspace `jobs` and checks its exit code.
-async fn expect(cluster: &Cluster, code: i32, arguments: &[&str]) -> Ran {
+async fn expect(cluster: &Cluster, code: i32, arguments: &[&str]) -> CommandOutput {
     let all = [arguments, &["--keyspace", "jobs"]].concat();
     cluster.expect(code, &all).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leases_locks_and_elections_do_what_they_say() {
+async fn lease_lock_and_election_commands_work() {
     let cluster = Cluster::start(1).await;
     let create = ["keyspace", "create", "jobs", "--mode", "strong"];
     cluster.expect(0, &create).await;
-    granted_and_revoked(&cluster).await;
+    check_grant_and_revoke(&cluster).await;
     refused(&cluster).await;
-    over_in_time(&cluster).await;
-    locks(&cluster).await;
-    elections(&cluster).await;
+    check_expiry(&cluster).await;
+    check_locks(&cluster).await;
+    check_elections(&cluster).await;
 }
 
-async fn granted_and_revoked(cluster: &Cluster) {
+async fn check_grant_and_revoke(cluster: &Cluster) {
     let id = expect(cluster, 0, &["lease", "grant", "60"]).await;
     let id = id.text();
     assert_eq!(id.len(), 16, "{id}");
@@ -43,10 +43,10 @@ async fn granted_and_revoked(cluster: &Cluster) {
     expect(cluster, 0, &["put", "free", "v"]).await;
     expect(cluster, 4, &["cas", "a", "v", "--absent", "--lease", &id]).await;
     expect(cluster, 0, &["cas", "c", "v", "--absent", "--lease", &id]).await;
-    in_transactions(cluster, &id).await;
-    kept_by_a_stream(cluster, &id).await;
-    let kept = expect(cluster, 0, &["lease", "keep-alive", "--once", &id]).await;
-    assert_eq!(kept.text(), "1m");
+    check_leases_in_transactions(cluster, &id).await;
+    check_keep_alive_stream(cluster, &id).await;
+    let renewed = expect(cluster, 0, &["lease", "keep-alive", "--once", &id]).await;
+    assert_eq!(renewed.text(), "1m");
     let shown = expect(cluster, 0, &["lease", "show", &id, "--keys", "-o", "json"]).await;
     let shown = shown.json();
     assert_eq!(shown["ttl_ms"], 60_000);
@@ -60,15 +60,18 @@ async fn granted_and_revoked(cluster: &Cluster) {
     }
     expect(cluster, 0, &["get", "free"]).await;
     for command in ["revoke", "show", "keep-alive"] {
-        let lost = expect(cluster, 3, &["lease", command, &id]).await;
-        assert!(lost.stderr.contains(&id), "{lost:?}");
+        let not_found = expect(cluster, 3, &["lease", command, &id]).await;
+        assert!(not_found.stderr.contains(&id), "{not_found:?}");
     }
-    let lost = expect(cluster, 3, &["put", "k", "v", "--lease", &id]).await;
-    assert!(lost.stderr.contains("quorate lease grant"), "{lost:?}");
+    let not_found = expect(cluster, 3, &["put", "k", "v", "--lease", &id]).await;
+    assert!(
+        not_found.stderr.contains("quorate lease grant"),
+        "{not_found:?}"
+    );
 }
 
 /// A transaction attaches either all of its puts to their leases, or none.
-async fn in_transactions(cluster: &Cluster, id: &str) {
+async fn check_leases_in_transactions(cluster: &Cluster, id: &str) {
     let client = cluster.client_with(ClientOptions {
         keyspace: "jobs".to_owned(),
         ..ClientOptions::default()
@@ -95,7 +98,7 @@ async fn in_transactions(cluster: &Cluster, id: &str) {
 }
 
 /// Renews leases as a client in another language would: several on one stream, one of them unknown.
-async fn kept_by_a_stream(cluster: &Cluster, id: &str) {
+async fn check_keep_alive_stream(cluster: &Cluster, id: &str) {
     let id: LeaseId = id.parse().unwrap();
     let address = format!("http://{}", cluster.endpoints()[0]);
     let mut client = LeaseClient::connect(address).await.unwrap();
@@ -105,22 +108,26 @@ async fn kept_by_a_stream(cluster: &Cluster, id: &str) {
     };
     let (sender, requests) = tokio::sync::mpsc::channel(4);
     let requests = tokio_stream::wrappers::ReceiverStream::new(requests);
-    let mut kept = client.keep_alive(requests).await.unwrap().into_inner();
+    let mut responses = client.keep_alive(requests).await.unwrap().into_inner();
     for _ in 0..3 {
         sender.send(request(&[id.0, 0xdead])).await.unwrap();
-        let answer = tokio::time::timeout(GONE_MAX, kept.message()).await;
-        let answer = answer.unwrap().unwrap().unwrap();
-        let ttls: Vec<_> = answer.kept.iter().map(|one| (one.id, one.ttl_ms)).collect();
+        let response = tokio::time::timeout(WAIT_TIMEOUT, responses.message()).await;
+        let response = response.unwrap().unwrap().unwrap();
+        let ttls: Vec<_> = response
+            .kept
+            .iter()
+            .map(|lease| (lease.id, lease.ttl_ms))
+            .collect();
         assert_eq!(ttls, [(id.0, 60_000), (0xdead, 0)]);
     }
     sender.send(request(&[])).await.unwrap();
-    let refused = tokio::time::timeout(GONE_MAX, kept.message()).await;
+    let refused = tokio::time::timeout(WAIT_TIMEOUT, responses.message()).await;
     let refused = refused.unwrap().unwrap_err();
     assert_eq!(refused.code(), tonic::Code::InvalidArgument, "{refused}");
 }
 
 async fn refused(cluster: &Cluster) {
-    for (ttl, words) in [
+    for (ttl, expected) in [
         ("0s", "between 1s and 30d"),
         ("999ms", "between 1s and 30d"),
         ("31d", "between 1s and 30d"),
@@ -128,7 +135,7 @@ async fn refused(cluster: &Cluster) {
         ("365000000d", "at most 36500d"),
     ] {
         let refused = expect(cluster, 2, &["lease", "grant", "--ttl", ttl]).await;
-        assert!(refused.stderr.contains(words), "{refused:?}");
+        assert!(refused.stderr.contains(expected), "{refused:?}");
     }
     expect(cluster, 2, &["lease", "grant", "--ttl", "5s", "--id", "0"]).await;
     expect(
@@ -167,31 +174,31 @@ async fn refused(cluster: &Cluster) {
     cluster.expect(3, &["get", "held"]).await;
 }
 
-async fn over_in_time(cluster: &Cluster) {
-    let began = Instant::now();
+async fn check_expiry(cluster: &Cluster) {
+    let started = Instant::now();
     let id = expect(cluster, 0, &["lease", "grant", "--ttl", "2s"]).await;
     expect(cluster, 0, &["put", "short", "v", "--lease", &id.text()]).await;
     loop {
-        let asked = began.elapsed();
+        let elapsed = started.elapsed();
         let get = ["get", "short", "--keyspace", "jobs"];
         if cluster.run(&get).await.code == 3 {
             break;
         }
-        assert!(asked < GONE_MAX, "the key did not expire");
+        assert!(elapsed < WAIT_TIMEOUT, "the key did not expire");
     }
-    assert!(began.elapsed() >= Duration::from_secs(2), "expired early");
+    assert!(started.elapsed() >= Duration::from_secs(2), "expired early");
 }
 
 /// Runs a shell script while holding the lock.
-async fn locked(cluster: &Cluster, code: i32, script: &str) -> Ran {
+async fn run_with_lock(cluster: &Cluster, code: i32, script: &str) -> CommandOutput {
     let lock = ["lock", "job", "--ttl", "5s", "--wait", "30s"];
     let all = [&lock, &["--keyspace", "jobs", "--", "sh", "-c", script][..]].concat();
     cluster.expect(code, &all).await
 }
 
-async fn locks(cluster: &Cluster) {
+async fn check_locks(cluster: &Cluster) {
     let put = format!("{BINARY} --keyspace jobs put state new --lock \"$QUORATE_LOCK\"");
-    let token = locked(cluster, 0, &format!("{put} >&2; echo $QUORATE_LOCK"))
+    let token = run_with_lock(cluster, 0, &format!("{put} >&2; echo $QUORATE_LOCK"))
         .await
         .text();
     assert!(token.starts_with("job="), "{token}");
@@ -200,22 +207,25 @@ async fn locks(cluster: &Cluster) {
     assert!(stale.stderr.contains("no longer has token"), "{stale:?}");
     expect(cluster, 4, &["delete", "state", "--lock", &token]).await;
     assert_eq!(expect(cluster, 0, &["get", "state"]).await.text(), "new");
-    locked(cluster, 7, "exit 7").await;
+    run_with_lock(cluster, 7, "exit 7").await;
     expect(cluster, 3, &["get", "job"]).await;
-    let next = locked(cluster, 0, "echo $QUORATE_LOCK").await.text();
-    assert!(number(&next) > number(&token), "{token}, then {next}");
-    locks_apart(cluster).await;
+    let next = run_with_lock(cluster, 0, "echo $QUORATE_LOCK").await.text();
+    assert!(
+        token_revision(&next) > token_revision(&token),
+        "{token}, then {next}"
+    );
+    check_locks_across_ranges(cluster).await;
 }
 
 /// With hash partitioning, the lock and the key may be in different ranges.
-async fn locks_apart(cluster: &Cluster) {
-    for (keyspace, more) in [
+async fn check_locks_across_ranges(cluster: &Cluster) {
+    for (keyspace, flags) in [
         ("wide", &["--mode", "strong"][..]),
         ("mixed-wide", &["--mode", "mixed"]),
         ("limited", &["--quota", "1000000000"]),
     ] {
         let create = ["keyspace", "create", keyspace, "--partitioning", "hash(8)"];
-        cluster.expect(0, &[&create[..], more].concat()).await;
+        cluster.expect(0, &[&create[..], flags].concat()).await;
     }
     let put = ["put", "--lock", "job=7", "--keyspace"];
     for keyspace in ["wide", "mixed-wide", "limited"] {
@@ -244,23 +254,31 @@ async fn locks_apart(cluster: &Cluster) {
     }
 }
 
-fn number(fence: &str) -> u64 {
+fn token_revision(fence: &str) -> u64 {
     fence.rsplit_once('=').unwrap().1.parse().unwrap()
 }
 
 /// Starts a candidate in the background and waits for its election. Returns the process and its token.
-async fn elected(cluster: &Cluster, who: &str) -> (Child, String) {
+async fn elected(cluster: &Cluster, candidate: &str) -> (Child, String) {
     let mut command = cluster.command();
-    command.args(["elect", "chief", who, "--ttl", "2s", "--keyspace", "jobs"]);
+    command.args([
+        "elect",
+        "chief",
+        candidate,
+        "--ttl",
+        "2s",
+        "--keyspace",
+        "jobs",
+    ]);
     command.stdout(Stdio::piped()).kill_on_drop(true);
     let mut child = command.spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-    let elected = tokio::time::timeout(GONE_MAX, lines.next_line()).await;
+    let elected = tokio::time::timeout(WAIT_TIMEOUT, lines.next_line()).await;
     let token = elected.unwrap().unwrap().unwrap();
     (child, token)
 }
 
-async fn elections(cluster: &Cluster) {
+async fn check_elections(cluster: &Cluster) {
     let (mut first, token) = elected(cluster, "first").await;
     assert_eq!(expect(cluster, 0, &["get", "chief"]).await.text(), "first");
     expect(cluster, 0, &["put", "plan", "1", "--lock", &token]).await;
@@ -270,7 +288,7 @@ async fn elections(cluster: &Cluster) {
     // The killed process cannot revoke its lease, so the lease has to expire.
     first.kill().await.unwrap();
     let (second, next) = elected(cluster, "second").await;
-    assert!(number(&next) > number(&token));
+    assert!(token_revision(&next) > token_revision(&token));
     expect(cluster, 4, &["put", "plan", "stale", "--lock", &token]).await;
     expect(cluster, 0, &["put", "plan", "2", "--lock", &next]).await;
     assert_eq!(expect(cluster, 0, &["get", "plan"]).await.text(), "2");

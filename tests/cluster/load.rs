@@ -14,11 +14,11 @@ use tokio::task::JoinHandle;
 /// Number of keys that each writer overwrites in turn, in addition to the keys it writes once.
 const KEYS_REWRITTEN: u64 = 10;
 /// Pause after a failed write, to avoid flooding a cluster that is down.
-const REFUSED_PAUSE: Duration = Duration::from_millis(5);
+const ERROR_BACKOFF: Duration = Duration::from_millis(5);
 
 /// The outcome of a write as reported to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Told {
+pub enum WriteOutcome {
     Acknowledged,
     Unknown,
     Refused,
@@ -28,7 +28,7 @@ pub enum Told {
 #[derive(Clone, Debug)]
 pub struct Attempt {
     pub value: String,
-    pub told: Told,
+    pub outcome: WriteOutcome,
 }
 
 /// All writes, by key.
@@ -68,7 +68,7 @@ impl Load {
     }
 
     /// Stops the writers and returns all of their writes.
-    pub async fn end(self) -> Ledger {
+    pub async fn finish(self) -> Ledger {
         self.stop.store(true, Ordering::Release);
         let mut all = Ledger::new();
         for writer in self.writers {
@@ -94,20 +94,23 @@ async fn write(
             _ => format!("{prefix}again-{}", number / 2 % KEYS_REWRITTEN),
         };
         let value = format!("{prefix}value-{number}");
-        let told = match client.put(key.clone(), value.clone()).await {
+        let outcome = match client.put(key.clone(), value.clone()).await {
             Ok(_) => {
                 acknowledged.fetch_add(1, Ordering::AcqRel);
-                Told::Acknowledged
+                WriteOutcome::Acknowledged
             }
             Err(error) => {
-                tokio::time::sleep(REFUSED_PAUSE).await;
+                tokio::time::sleep(ERROR_BACKOFF).await;
                 match error.effect() {
-                    Effect::None => Told::Refused,
-                    Effect::Unknown | Effect::Applied => Told::Unknown,
+                    Effect::None => WriteOutcome::Refused,
+                    Effect::Unknown | Effect::Applied => WriteOutcome::Unknown,
                 }
             }
         };
-        ledger.entry(key).or_default().push(Attempt { value, told });
+        ledger
+            .entry(key)
+            .or_default()
+            .push(Attempt { value, outcome });
     }
     ledger
 }
@@ -115,45 +118,50 @@ async fn write(
 /// Reads all keys under the prefix linearizably and checks them against the ledger. Returns the number of
 /// acknowledged writes.
 pub async fn check(client: &Client, prefix: &str, ledger: &Ledger) -> usize {
-    let wrong = differences(client, prefix, ledger).await;
-    assert!(wrong.is_empty(), "{} wrong: {:#?}", wrong.len(), wrong);
+    let mismatches = differences(client, prefix, ledger).await;
+    assert!(
+        mismatches.is_empty(),
+        "{} wrong: {:#?}",
+        mismatches.len(),
+        mismatches
+    );
     let acknowledged = ledger.values().flatten();
     acknowledged
-        .filter(|attempt| attempt.told == Told::Acknowledged)
+        .filter(|attempt| attempt.outcome == WriteOutcome::Acknowledged)
         .count()
 }
 
 /// Describes each key whose linearizably read value is inconsistent with the ledger.
 pub async fn differences(client: &Client, prefix: &str, ledger: &Ledger) -> Vec<String> {
-    let mut there = scan(client, prefix).await;
-    let mut wrong = Vec::new();
+    let mut stored = scan(client, prefix).await;
+    let mut mismatches = Vec::new();
     for (key, attempts) in ledger {
-        let found = there.remove(key);
-        if !is_explained(found.as_deref(), attempts) {
+        let found = stored.remove(key);
+        if !is_valid_value(found.as_deref(), attempts) {
             let tail = &attempts[attempts.len().saturating_sub(4)..];
-            wrong.push(format!("{key}: found {found:?} after {tail:?}"));
+            mismatches.push(format!("{key}: found {found:?} after {tail:?}"));
         }
     }
-    wrong.extend(
-        there
+    mismatches.extend(
+        stored
             .iter()
             .map(|(k, v)| format!("{k}={v:?} never written")),
     );
-    wrong
+    mismatches
 }
 
 /// Whether the value is from the last acknowledged write, or from a write with an unknown outcome, which may
 /// have been applied later.
-fn is_explained(found: Option<&str>, attempts: &[Attempt]) -> bool {
+fn is_valid_value(found: Option<&str>, attempts: &[Attempt]) -> bool {
     let last = attempts
         .iter()
-        .rfind(|attempt| attempt.told == Told::Acknowledged);
+        .rfind(|attempt| attempt.outcome == WriteOutcome::Acknowledged);
     let Some(found) = found else {
         return last.is_none();
     };
     let unknown = attempts
         .iter()
-        .filter(|attempt| attempt.told == Told::Unknown);
+        .filter(|attempt| attempt.outcome == WriteOutcome::Unknown);
     last.into_iter()
         .chain(unknown)
         .any(|attempt| attempt.value == found)

@@ -6,20 +6,20 @@ use std::time::{Duration, Instant};
 use quorate_client::{Client, ClientOptions, HeldLock};
 use tokio::task::JoinHandle;
 
-use crate::harness::{Cluster, READY_MAX, rounds, wait_until};
+use crate::harness::{Cluster, READY_TIMEOUT, count_from_env, wait_until};
 
 const LOCK: &str = "gate";
 const TTL: Duration = Duration::from_secs(20);
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Default number of lock handovers. Set `QUORATE_HAND_OVERS=50` for measurements.
-const HAND_OVERS_USUAL: usize = 5;
+const DEFAULT_HANDOVERS: usize = 5;
 /// Minimum time before a waiter that was not notified polls again.
-const UNTOLD_MIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Connects to the keyspace `jobs`, preferring the endpoint at the given index.
-fn client(cluster: &Cluster, home: usize) -> Client {
+fn client(cluster: &Cluster, first_endpoint: usize) -> Client {
     let mut endpoints = cluster.endpoints();
-    endpoints.rotate_left(home);
+    endpoints.rotate_left(first_endpoint);
     Client::connect(ClientOptions {
         endpoints,
         keyspace: "jobs".to_owned(),
@@ -28,20 +28,20 @@ fn client(cluster: &Cluster, home: usize) -> Client {
     .unwrap()
 }
 
-async fn take(client: &Client) -> HeldLock {
-    let taken = client.lock(LOCK, "", TTL, PATIENCE).await.unwrap();
-    taken.expect("timed out waiting for the lock")
+async fn acquire(client: &Client) -> HeldLock {
+    let acquired = client.lock(LOCK, "", TTL, TIMEOUT).await.unwrap();
+    acquired.expect("timed out waiting for the lock")
 }
 
 /// Acquires the lock in the background. The task also returns the time of acquisition.
-fn wait_for_it(client: Client) -> JoinHandle<(HeldLock, Instant)> {
-    tokio::spawn(async move { (take(&client).await, Instant::now()) })
+fn spawn_waiter(client: Client) -> JoinHandle<(HeldLock, Instant)> {
+    tokio::spawn(async move { (acquire(&client).await, Instant::now()) })
 }
 
 /// Waits for the lock holder's own watch to open, and returns the number of watches per node.
-async fn watched_by_its_holder(cluster: &Cluster) -> Vec<(u64, u64)> {
+async fn wait_for_holder_watch(cluster: &Cluster) -> Vec<(u64, u64)> {
     let mut open = Vec::new();
-    wait_until("the holder's watch", READY_MAX, async || {
+    wait_until("the holder's watch", READY_TIMEOUT, async || {
         open = cluster.watches().await;
         open.iter().map(|(_, open)| open).sum::<u64>() == 1
     })
@@ -50,35 +50,35 @@ async fn watched_by_its_holder(cluster: &Cluster) -> Vec<(u64, u64)> {
 }
 
 /// Returns the node that serves more watches than before, which is the one serving the waiter.
-async fn told_by(cluster: &Cluster, before: &[(u64, u64)]) -> Option<u64> {
+async fn node_with_new_watch(cluster: &Cluster, before: &[(u64, u64)]) -> Option<u64> {
     let open = cluster.watches().await;
     let mut both = open.iter().zip(before);
-    let more = both.find(|((_, now), (_, before))| now > before);
-    more.map(|((node, _), _)| *node)
+    let increased = both.find(|((_, now), (_, before))| now > before);
+    increased.map(|((node, _), _)| *node)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "timing"]
-async fn who_waits_for_a_lock_is_told_that_it_is_free() {
+async fn waiter_is_notified_when_lock_is_released() {
     let cluster = Cluster::start(3).await;
     let create = ["keyspace", "create", "jobs", "--mode", "strong"];
     cluster.expect(0, &create).await;
     let (one, other) = (client(&cluster, 0), client(&cluster, 1));
     let mut delays = Vec::new();
-    for _ in 0..rounds("QUORATE_HAND_OVERS", HAND_OVERS_USUAL) {
-        let held = take(&one).await;
-        let before = watched_by_its_holder(&cluster).await;
-        let waiting = wait_for_it(other.clone());
-        wait_until("the waiter's watch", READY_MAX, async || {
-            told_by(&cluster, &before).await.is_some()
+    for _ in 0..count_from_env("QUORATE_HAND_OVERS", DEFAULT_HANDOVERS) {
+        let held = acquire(&one).await;
+        let before = wait_for_holder_watch(&cluster).await;
+        let waiter = spawn_waiter(other.clone());
+        wait_until("the waiter's watch", READY_TIMEOUT, async || {
+            node_with_new_watch(&cluster, &before).await.is_some()
         })
         .await;
-        let freed = Instant::now();
+        let released_at = Instant::now();
         held.unlock().await.unwrap();
-        let (held, at) = waiting.await.unwrap();
-        delays.push(at - freed);
+        let (held, acquired_at) = waiter.await.unwrap();
+        delays.push(acquired_at - released_at);
         held.unlock().await.unwrap();
-        wait_until("the watches to close", READY_MAX, async || {
+        wait_until("the watches to close", READY_TIMEOUT, async || {
             cluster.watches().await.iter().all(|(_, open)| *open == 0)
         })
         .await;
@@ -89,26 +89,28 @@ async fn who_waits_for_a_lock_is_told_that_it_is_free() {
         "{} handovers: median {median:.1?}, all {delays:.1?}",
         delays.len()
     );
-    assert!(median < UNTOLD_MIN / 2, "{delays:?}");
+    assert!(median < POLL_INTERVAL_MIN / 2, "{delays:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_node_that_was_to_tell_is_killed() {
+async fn waiter_acquires_lock_after_its_watch_node_is_killed() {
     let mut cluster = Cluster::start(3).await;
-    cluster.typed(0, "keyspace create jobs --mode strong").await;
+    cluster
+        .expect_line(0, "keyspace create jobs --mode strong")
+        .await;
     let (one, other) = (client(&cluster, 0), client(&cluster, 1));
-    let held = take(&one).await;
-    let before = watched_by_its_holder(&cluster).await;
-    let waiting = wait_for_it(other);
+    let held = acquire(&one).await;
+    let before = wait_for_holder_watch(&cluster).await;
+    let waiter = spawn_waiter(other);
     let mut node = None;
-    wait_until("the waiter's watch", READY_MAX, async || {
-        node = told_by(&cluster, &before).await;
+    wait_until("the waiter's watch", READY_TIMEOUT, async || {
+        node = node_with_new_watch(&cluster, &before).await;
         node.is_some()
     })
     .await;
     cluster.node(node.unwrap()).kill();
     held.unlock().await.unwrap();
-    let (held, _) = tokio::time::timeout(PATIENCE, waiting)
+    let (held, _) = tokio::time::timeout(TIMEOUT, waiter)
         .await
         .unwrap()
         .unwrap();

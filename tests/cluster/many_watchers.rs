@@ -12,19 +12,19 @@ use std::time::Duration;
 use quorate_client::{Client, ClientOptions};
 
 use self::measure::{Failure, begin_all, measure};
-use crate::harness::{Cluster, rounds};
+use crate::harness::{Cluster, count_from_env};
 
 /// Maximum time to wait beyond the expected duration of the writes.
-const PATIENCE: Duration = Duration::from_secs(120);
-const WATCHERS_USUAL: usize = 50;
-const EVENTS_USUAL: usize = 400;
-const RATE_USUAL: usize = 200;
+const TIMEOUT: Duration = Duration::from_secs(120);
+const DEFAULT_WATCHERS: usize = 50;
+const DEFAULT_EVENTS: usize = 400;
+const DEFAULT_RATE: usize = 200;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_watch_one_prefix() -> Result<(), Failure> {
-    let watchers = rounds("QUORATE_WATCHERS", WATCHERS_USUAL);
-    let events = u32::try_from(rounds("QUORATE_EVENTS", EVENTS_USUAL))?;
-    let rate = u32::try_from(rounds("QUORATE_RATE", RATE_USUAL))?;
+    let watchers = count_from_env("QUORATE_WATCHERS", DEFAULT_WATCHERS);
+    let events = u32::try_from(count_from_env("QUORATE_EVENTS", DEFAULT_EVENTS))?;
+    let rate = u32::try_from(count_from_env("QUORATE_RATE", DEFAULT_RATE))?;
     let cluster = Cluster::start(3).await;
     let connect = |connection: usize| {
         let mut endpoints = cluster.endpoints();
@@ -35,18 +35,18 @@ async fn many_watch_one_prefix() -> Result<(), Failure> {
             ..ClientOptions::default()
         })
     };
-    for still in [0, 1] {
-        let still = begin_all(connect, still).await?;
+    for stalled in [0, 1] {
+        let stalled = begin_all(connect, stalled).await?;
         let watches = begin_all(connect, watchers).await?;
         let writer = cluster.client();
         let measured = measure(&writer, watches, (rate, events));
-        let within = PATIENCE + Duration::from_secs(u64::from(events / rate));
-        let delays = tokio::time::timeout(within, measured).await??;
+        let time_limit = TIMEOUT + Duration::from_secs(u64::from(events / rate));
+        let delays = tokio::time::timeout(time_limit, measured).await??;
         eprintln!(
             "{watchers} watchers and {} stalled, {events} events in {:.1?}, all delivered in \
              {:.1?}: the delay from acknowledgement to delivery is {:.1?} at p50, {:.1?} at p99, {:.1?} \
              at most",
-            still.len(),
+            stalled.len(),
             delays.written,
             delays.told,
             delays.percentile(0.5),

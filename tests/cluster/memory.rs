@@ -7,27 +7,27 @@ use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ReadOptions, WriteOptions};
 
-use crate::eventual::{KEYSPACE, with_keyspace};
-use crate::harness::{Cluster, rounds, wait_until};
+use crate::eventual::{KEYSPACE, create_eventual_keyspace};
+use crate::harness::{Cluster, count_from_env, wait_until};
 
 const CLIENTS: u64 = 8;
 /// Default number of rounds. Set `QUORATE_ROUNDS=20` for a long run.
-const ROUNDS_USUAL: usize = 2;
+const DEFAULT_ROUNDS: usize = 2;
 /// How long clients put before the nodes are killed.
-const LOAD: Duration = Duration::from_millis(700);
+const LOAD_DURATION: Duration = Duration::from_millis(700);
 /// Writes acknowledged longer ago than this must be on disk: the log writes and syncs queued entries
 /// immediately. The rest is a margin for a busy machine.
-const AT_RISK_MAX: Duration = Duration::from_millis(500);
-const READ_MAX: Duration = Duration::from_secs(20);
+const LOSS_WINDOW_MAX: Duration = Duration::from_millis(500);
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
-type Acknowledged = Vec<(String, Instant)>;
+type AcknowledgedWrites = Vec<(String, Instant)>;
 
-async fn put_all(
+async fn put_until_stopped(
     client: Client,
     prefix: String,
     level: &'static str,
     stop: Arc<AtomicBool>,
-) -> Acknowledged {
+) -> AcknowledgedWrites {
     let mut acknowledged = Vec::new();
     for count in 0_u64.. {
         if stop.load(Ordering::Relaxed) {
@@ -48,22 +48,26 @@ async fn put_all(
 }
 
 /// How long before the kill each lost write was acknowledged.
-async fn lost_of(client: &Client, acknowledged: Acknowledged, killed: Instant) -> Vec<Duration> {
+async fn lost_write_ages(
+    client: &Client,
+    acknowledged: AcknowledgedWrites,
+    killed_at: Instant,
+) -> Vec<Duration> {
     let all = || ReadOptions {
         ladder: Some("eventual:all".parse().unwrap()),
         ..ReadOptions::default()
     };
     let mut lost = Vec::new();
-    for (key, at) in acknowledged {
+    for (key, acknowledged_at) in acknowledged {
         let mut found = false;
-        wait_until("all replicas to reply", READ_MAX, async || {
+        wait_until("all replicas to reply", READ_TIMEOUT, async || {
             let got = client.get_with(key.clone(), all()).await;
             found = got.as_ref().is_ok_and(|got| got.entry.is_some());
             got.is_ok()
         })
         .await;
         if !found {
-            lost.push(killed.saturating_duration_since(at));
+            lost.push(killed_at.saturating_duration_since(acknowledged_at));
         }
     }
     lost
@@ -71,7 +75,7 @@ async fn lost_of(client: &Client, acknowledged: Acknowledged, killed: Instant) -
 
 /// Writes at `level`, then kills all nodes at once. Returns the ages of the lost writes and the number of
 /// acknowledged writes.
-async fn kill_all_after(
+async fn write_then_kill_all(
     cluster: &mut Cluster,
     level: &'static str,
     round: usize,
@@ -79,7 +83,7 @@ async fn kill_all_after(
     let stop = Arc::new(AtomicBool::new(false));
     let clients = (0..CLIENTS).map(|number| {
         let client = cluster.client().keyspace(KEYSPACE).unwrap();
-        tokio::spawn(put_all(
+        tokio::spawn(put_until_stopped(
             client,
             format!("{level}/{round}/{number}"),
             level,
@@ -87,8 +91,8 @@ async fn kill_all_after(
         ))
     });
     let clients: Vec<_> = clients.collect();
-    tokio::time::sleep(LOAD).await;
-    let killed = Instant::now();
+    tokio::time::sleep(LOAD_DURATION).await;
+    let killed_at = Instant::now();
     let pids: Vec<u32> = cluster
         .ids()
         .into_iter()
@@ -108,16 +112,19 @@ async fn kill_all_after(
     cluster.ready().await;
     let count = acknowledged.len();
     let client = cluster.client().keyspace(KEYSPACE).unwrap();
-    (lost_of(&client, acknowledged, killed).await, count)
+    (
+        lost_write_ages(&client, acknowledged, killed_at).await,
+        count,
+    )
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_acknowledged_from_disk_survive_a_kill_of_all_nodes() {
     let mut cluster = Cluster::start(3).await;
-    with_keyspace(&cluster).await;
-    for round in 0..rounds("QUORATE_ROUNDS", ROUNDS_USUAL) {
-        let (lost, of) = kill_all_after(&mut cluster, "eventual:one", round).await;
-        assert!(of > 0, "nothing was acknowledged");
+    create_eventual_keyspace(&cluster).await;
+    for round in 0..count_from_env("QUORATE_ROUNDS", DEFAULT_ROUNDS) {
+        let (lost, total) = write_then_kill_all(&mut cluster, "eventual:one", round).await;
+        assert!(total > 0, "nothing was acknowledged");
         assert!(lost.is_empty(), "{lost:?}");
     }
 }
@@ -126,15 +133,15 @@ async fn writes_acknowledged_from_disk_survive_a_kill_of_all_nodes() {
 #[ignore = "timing"]
 async fn only_the_latest_writes_acknowledged_from_memory_are_lost() {
     let mut cluster = Cluster::start(3).await;
-    with_keyspace(&cluster).await;
-    for round in 0..rounds("QUORATE_ROUNDS", ROUNDS_USUAL) {
-        let (lost, of) = kill_all_after(&mut cluster, "eventual:one,memory", round).await;
+    create_eventual_keyspace(&cluster).await;
+    for round in 0..count_from_env("QUORATE_ROUNDS", DEFAULT_ROUNDS) {
+        let (lost, total) = write_then_kill_all(&mut cluster, "eventual:one,memory", round).await;
         let oldest = lost.iter().max().copied().unwrap_or_default();
         eprintln!(
-            "{} of {of} lost, the oldest acknowledged {oldest:?} before the kill",
+            "{} of {total} lost, the oldest acknowledged {oldest:?} before the kill",
             lost.len()
         );
-        assert!(of > 0, "nothing was acknowledged");
-        assert!(oldest <= AT_RISK_MAX, "{lost:?}");
+        assert!(total > 0, "nothing was acknowledged");
+        assert!(oldest <= LOSS_WINDOW_MAX, "{lost:?}");
     }
 }

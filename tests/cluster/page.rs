@@ -14,26 +14,26 @@ const LEASE_ID_DIGITS: usize = 16;
 /// A command with its output, or a comment.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
-    Command(Shown),
+    Command(ShownCommand),
     /// The text of a comment. Some comments describe an event in the cluster.
-    Remark(String),
+    Comment(String),
 }
 
 /// A command shown on a page.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Shown {
+pub struct ShownCommand {
     /// Line number in the page, starting at 1.
     pub line: usize,
     pub text: String,
     /// Whether it ends with `&` and so runs in the background.
-    pub runs_on: bool,
+    pub is_background: bool,
     /// The expected output. Empty if the page does not show any.
     pub output: Vec<String>,
 }
 
-impl Shown {
+impl ShownCommand {
     /// Whether the page shows the command failing.
-    pub fn is_refused(&self) -> bool {
+    pub fn expects_error(&self) -> bool {
         self.output.iter().any(|line| line.starts_with("error: "))
     }
 
@@ -49,8 +49,8 @@ impl Shown {
 pub fn steps(page: &str) -> Result<Vec<Step>, String> {
     let mut steps = Vec::new();
     let mut fence: Option<bool> = None;
-    for (at, line) in page.lines().enumerate() {
-        let number = at + 1;
+    for (index, line) in page.lines().enumerate() {
+        let number = index + 1;
         if let Some(language) = line.strip_prefix("```") {
             fence = match fence {
                 Some(_) => None,
@@ -62,9 +62,9 @@ pub fn steps(page: &str) -> Result<Vec<Step>, String> {
             continue;
         }
         if let Some(command) = line.strip_prefix("$ ") {
-            steps.push(Step::Command(command_of(number, command)));
-        } else if let Some(remark) = line.strip_prefix("# ") {
-            steps.push(Step::Remark(remark.to_owned()));
+            steps.push(Step::Command(parse_command(number, command)));
+        } else if let Some(comment) = line.strip_prefix("# ") {
+            steps.push(Step::Comment(comment.to_owned()));
         } else if let Some(Step::Command(shown)) = steps.last_mut() {
             shown.output.push(line.to_owned());
         } else {
@@ -76,24 +76,24 @@ pub fn steps(page: &str) -> Result<Vec<Step>, String> {
     Ok(steps)
 }
 
-fn command_of(line: usize, text: &str) -> Shown {
-    let (text, runs_on) = match text.strip_suffix(" &") {
+fn parse_command(line: usize, text: &str) -> ShownCommand {
+    let (text, is_background) = match text.strip_suffix(" &") {
         Some(text) => (text, true),
         None => (text, false),
     };
-    Shown {
+    ShownCommand {
         line,
         text: text.to_owned(),
-        runs_on,
+        is_background,
         output: Vec::new(),
     }
 }
 
 /// Returns the `quorate` commands in inline code outside fenced blocks, with their line numbers.
-pub fn named_commands(page: &str) -> BTreeSet<(usize, String)> {
+pub fn inline_commands(page: &str) -> BTreeSet<(usize, String)> {
     let mut found = BTreeSet::new();
     let mut in_block = false;
-    for (at, line) in page.lines().enumerate() {
+    for (index, line) in page.lines().enumerate() {
         if line.starts_with("```") {
             in_block = !in_block;
         }
@@ -101,8 +101,8 @@ pub fn named_commands(page: &str) -> BTreeSet<(usize, String)> {
             continue;
         }
         let spans = line.split('`').skip(1).step_by(2);
-        let ours = spans.filter(|span| span.starts_with("quorate "));
-        found.extend(ours.map(|span| (at + 1, span.replace('\\', ""))));
+        let commands = spans.filter(|span| span.starts_with("quorate "));
+        found.extend(commands.map(|span| (index + 1, span.replace('\\', ""))));
     }
     found
 }
@@ -111,27 +111,27 @@ pub fn named_commands(page: &str) -> BTreeSet<(usize, String)> {
 /// column widths.
 pub fn masked(text: &str) -> Vec<String> {
     let lines = text.lines().map(|line| {
-        let words = line.split_whitespace().map(masked_word);
+        let words = line.split_whitespace().map(mask_word);
         let words: Vec<_> = words.collect();
         words.join(" ").replace("…s old", "… s old")
     });
     lines.filter(|line| !line.is_empty()).collect()
 }
 
-fn masked_word(word: &str) -> String {
+fn mask_word(word: &str) -> String {
     if is_time(word) {
         return "<time>".to_owned();
     }
     let mut masked = String::new();
     let mut run = String::new();
-    for letter in word.chars().chain(['\n']) {
-        if letter.is_ascii_hexdigit() {
-            run.push(letter);
+    for character in word.chars().chain(['\n']) {
+        if character.is_ascii_hexdigit() {
+            run.push(character);
             continue;
         }
-        masked.push_str(&masked_run(&run));
+        masked.push_str(&mask_digits(&run));
         run.clear();
-        masked.push(letter);
+        masked.push(character);
     }
     masked.pop();
     // An age, such as "42.0 s".
@@ -143,7 +143,7 @@ fn masked_word(word: &str) -> String {
     }
 }
 
-fn masked_run(run: &str) -> String {
+fn mask_digits(run: &str) -> String {
     if run.len() >= REVISION_DIGITS_MIN && is_number(run) {
         return "<revision>".to_owned();
     }
@@ -166,24 +166,24 @@ fn is_time(word: &str) -> bool {
 }
 
 #[test]
-fn a_page_is_read_as_a_terminal() {
+fn page_is_parsed_as_terminal_session() {
     let page = "Words.\n```\n$ cat a.yaml\na: 1\n$ quorate watch a &\n# no node answers\n```\n\
                 `quorate get \\| x` and `put`\n```rust\n$ no command\n```\n";
-    let shown = |line, text: &str, runs_on, output: &[&str]| {
-        Step::Command(Shown {
+    let shown = |line, text: &str, is_background, output: &[&str]| {
+        Step::Command(ShownCommand {
             line,
             text: text.to_owned(),
-            runs_on,
-            output: output.iter().map(|it| (*it).to_owned()).collect(),
+            is_background,
+            output: output.iter().map(|line| (*line).to_owned()).collect(),
         })
     };
     let expected = [
         shown(3, "cat a.yaml", false, &["a: 1"]),
         shown(5, "quorate watch a", true, &[]),
-        Step::Remark("no node answers".to_owned()),
+        Step::Comment("no node answers".to_owned()),
     ];
     assert_eq!(steps(page).unwrap(), expected);
-    let named = named_commands(page);
+    let named = inline_commands(page);
     assert_eq!(
         named.into_iter().collect::<Vec<_>>(),
         [(8, "quorate get | x".to_owned())]
@@ -192,7 +192,7 @@ fn a_page_is_read_as_a_terminal() {
 }
 
 #[test]
-fn what_differs_from_run_to_run_is_masked_and_nothing_else() {
+fn only_run_dependent_output_is_masked() {
     for (text, expected) in [
         (
             "step 2 at revision 1762000000000000",

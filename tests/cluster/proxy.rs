@@ -16,7 +16,7 @@ const BYTES_MAX: u64 = 6 << 10;
 /// A proxy that runs until it is dropped.
 pub struct Proxy {
     pub address: SocketAddr,
-    cuts: Arc<AtomicU64>,
+    disconnects: Arc<AtomicU64>,
     task: JoinHandle<()>,
 }
 
@@ -25,18 +25,18 @@ impl Proxy {
     pub async fn start(node: SocketAddr, seed: u64) -> Proxy {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
-        let cuts = Arc::<AtomicU64>::default();
-        let task = tokio::spawn(accept(listener, node, seed, cuts.clone()));
+        let disconnects = Arc::<AtomicU64>::default();
+        let task = tokio::spawn(accept(listener, node, seed, disconnects.clone()));
         Proxy {
             address,
-            cuts,
+            disconnects,
             task,
         }
     }
 
     /// Returns the number of connections dropped so far.
-    pub fn cuts(&self) -> u64 {
-        self.cuts.load(Ordering::Relaxed)
+    pub fn disconnects(&self) -> u64 {
+        self.disconnects.load(Ordering::Relaxed)
     }
 }
 
@@ -46,34 +46,34 @@ impl Drop for Proxy {
     }
 }
 
-async fn accept(listener: TcpListener, node: SocketAddr, seed: u64, cuts: Arc<AtomicU64>) {
+async fn accept(listener: TcpListener, node: SocketAddr, seed: u64, disconnects: Arc<AtomicU64>) {
     for number in 0_u64.. {
         let Ok((client, _)) = listener.accept().await else {
             return;
         };
         // If the node is down, closing the client's socket passes the failure on.
         if let Ok(server) = TcpStream::connect(node).await {
-            tokio::spawn(relay(client, server, [seed, number], cuts.clone()));
+            tokio::spawn(relay(client, server, [seed, number], disconnects.clone()));
         }
     }
 }
 
 /// Forwards data until either side closes or either direction reaches its byte limit.
-async fn relay(client: TcpStream, server: TcpStream, seed: [u64; 2], cuts: Arc<AtomicU64>) {
+async fn relay(client: TcpStream, server: TcpStream, seed: [u64; 2], disconnects: Arc<AtomicU64>) {
     let (client_reads, client_writes) = client.into_split();
     let (server_reads, server_writes) = server.into_split();
-    let cut = tokio::select! {
-        cut = copy(client_reads, server_writes, bytes_until_cut(seed, 0)) => cut,
-        cut = copy(server_reads, client_writes, bytes_until_cut(seed, 1)) => cut,
+    let hit_limit = tokio::select! {
+        hit_limit = copy(client_reads, server_writes, bytes_until_disconnect(seed, 0)) => hit_limit,
+        hit_limit = copy(server_reads, client_writes, bytes_until_disconnect(seed, 1)) => hit_limit,
     };
-    if cut {
-        cuts.fetch_add(1, Ordering::Relaxed);
+    if hit_limit {
+        disconnects.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-fn bytes_until_cut([seed, number]: [u64; 2], direction: u64) -> u64 {
-    let drawn = [seed, number, direction].map(u64::to_be_bytes).concat();
-    stable_hash(&drawn) % BYTES_MAX
+fn bytes_until_disconnect([seed, number]: [u64; 2], direction: u64) -> u64 {
+    let hash_input = [seed, number, direction].map(u64::to_be_bytes).concat();
+    stable_hash(&hash_input) % BYTES_MAX
 }
 
 /// Copies up to `left` bytes. Returns whether it stopped because it reached that limit.
@@ -87,11 +87,11 @@ async fn copy(
         let Ok(read @ 1..) = from.read(&mut buffer).await else {
             return false;
         };
-        let kept = read.min(usize::try_from(left).unwrap_or(usize::MAX));
-        if to.write_all(&buffer[..kept]).await.is_err() {
+        let len = read.min(usize::try_from(left).unwrap_or(usize::MAX));
+        if to.write_all(&buffer[..len]).await.is_err() {
             return false;
         }
-        left -= kept as u64;
+        left -= len as u64;
     }
     true
 }

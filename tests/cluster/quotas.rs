@@ -6,13 +6,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use quorate_client::{ClientError, Expect, Operation, ScanOptions, Txn, WriteOptions};
 use quorate_types::Reason;
 
-use crate::harness::{Cluster, READY_MAX, wait_until};
+use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
 
 const WRITERS: usize = 8;
-const KEYS_EACH: usize = 12;
+const KEYS_PER_WRITER: usize = 12;
 const KEYS_MAX: usize = 40;
 
-fn full(error: &ClientError) -> String {
+fn expect_quota_exceeded(error: &ClientError) -> String {
     assert_eq!(error.reason(), Some(Reason::QuotaExceeded), "{error}");
     error.to_string()
 }
@@ -24,21 +24,21 @@ async fn count(cluster: &Cluster, prefix: &'static str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_prefix_takes_what_its_quota_allows_and_no_more() {
+async fn prefix_quota_is_enforced() {
     let mut cluster = Cluster::start(3).await;
-    refused_by_name(&cluster).await;
-    every_way_to_write(&cluster).await;
-    races(&mut cluster).await;
+    check_invalid_quotas(&cluster).await;
+    check_all_write_paths(&cluster).await;
+    check_concurrent_writers(&mut cluster).await;
 }
 
-async fn refused_by_name(cluster: &Cluster) {
+async fn check_invalid_quotas(cluster: &Cluster) {
     let quota = ["config", "quota"];
     let set = |rest: &[&'static str]| [&quota[..], &["set"], rest].concat();
     cluster.expect(2, &set(&["app"])).await;
     cluster.expect(2, &set(&["app", "--max-keys", "0"])).await;
     let all = cluster.expect(2, &set(&["", "--max-keys", "1"])).await;
     assert!(all.stderr.contains("quota_bytes"), "{all:?}");
-    for (name, flags, words) in [
+    for (name, flags, expected) in [
         ("wide", ["--partitioning", "hash(4)"], "hash(4)"),
         ("loose", ["--mode", "eventual"], "no log"),
     ] {
@@ -46,7 +46,7 @@ async fn refused_by_name(cluster: &Cluster) {
         cluster.expect(0, &create).await;
         let set = set(&["app", "--max-keys", "1", "--keyspace", name]);
         let ran = cluster.expect(2, &set).await;
-        assert!(ran.stderr.contains(words), "{ran:?}");
+        assert!(ran.stderr.contains(expected), "{ran:?}");
     }
     cluster
         .expect(3, &["config", "quota", "show", "none"])
@@ -56,7 +56,7 @@ async fn refused_by_name(cluster: &Cluster) {
         .await;
 }
 
-async fn every_way_to_write(cluster: &Cluster) {
+async fn check_all_write_paths(cluster: &Cluster) {
     for key in ["app/a", "app/b", "other"] {
         cluster.expect(0, &["put", key, "12345"]).await;
     }
@@ -75,30 +75,33 @@ async fn every_way_to_write(cluster: &Cluster) {
     let shown = cluster.expect(0, &set).await.json();
     assert_eq!((&shown["keys"], &shown["bytes"]), (&2.into(), &20.into()));
     // Once the command returns, the quota is enforced on every node.
-    let told = cluster
+    let rejection = cluster
         .expect(1, &["put", "app/c", "1234567890123456"])
         .await;
-    for words in ["`app/`", "20 of 40 bytes, 41 with this write", "quota set"] {
-        assert!(told.stderr.contains(words), "{told:?}");
+    for expected in ["`app/`", "20 of 40 bytes, 41 with this write", "quota set"] {
+        assert!(rejection.stderr.contains(expected), "{rejection:?}");
     }
     cluster
         .expect(0, &["put", "app/c", "123456789012345"])
         .await;
     let client = cluster.client();
     let options = WriteOptions::default;
-    let told = full(&client.put("app/d", "").await.unwrap_err());
-    assert!(told.contains("3 of 3 keys, 4 with this write"), "{told}");
+    let rejection = expect_quota_exceeded(&client.put("app/d", "").await.unwrap_err());
+    assert!(
+        rejection.contains("3 of 3 keys, 4 with this write"),
+        "{rejection}"
+    );
     let cas = client.compare_and_set("app/d", Expect::Absent, "", options());
-    full(&cas.await.unwrap_err());
+    expect_quota_exceeded(&cas.await.unwrap_err());
     let txn = Txn::default()
         .then(Operation::put("other", "new"))
         .then(Operation::put("app/d", ""));
-    full(&client.txn(txn, options()).await.unwrap_err());
+    expect_quota_exceeded(&client.txn(txn, options()).await.unwrap_err());
     let moves = Txn::default()
         .then(Operation::delete("app/c"))
         .then(Operation::put("app/d", "1"));
     assert!(client.txn(moves, options()).await.unwrap().succeeded);
-    full(&client.pipeline().put("app/e", "").await.unwrap_err());
+    expect_quota_exceeded(&client.pipeline().put("app/e", "").await.unwrap_err());
     let config = client.config("app").unwrap();
     let bundle = [("x".into(), "1".into()), ("y".into(), "2".into())];
     let plan = config.plan(bundle.into(), false).await.unwrap();
@@ -124,7 +127,7 @@ async fn every_way_to_write(cluster: &Cluster) {
 
 /// Concurrent writers never exceed the limit. After the leader is killed, its successor enforces the same
 /// count.
-async fn races(cluster: &mut Cluster) {
+async fn check_concurrent_writers(cluster: &mut Cluster) {
     let limit = KEYS_MAX.to_string();
     let set = ["config", "quota", "set", "race", "--max-keys", &limit];
     cluster.expect(0, &set).await;
@@ -135,11 +138,11 @@ async fn races(cluster: &mut Cluster) {
         let client = cluster.client();
         let (accepted, refused) = (Arc::clone(&accepted), Arc::clone(&refused));
         writers.spawn(async move {
-            for key in 0..KEYS_EACH {
+            for key in 0..KEYS_PER_WRITER {
                 match client.put(format!("race/{writer}-{key}"), "v").await {
                     Ok(_) => accepted.fetch_add(1, Ordering::Relaxed),
                     Err(error) => {
-                        full(&error);
+                        expect_quota_exceeded(&error);
                         refused.fetch_add(1, Ordering::Relaxed)
                     }
                 };
@@ -150,24 +153,25 @@ async fn races(cluster: &mut Cluster) {
     assert_eq!(count(cluster, "race/").await, KEYS_MAX);
     assert_eq!(accepted.load(Ordering::Relaxed), KEYS_MAX);
     let all = accepted.load(Ordering::Relaxed) + refused.load(Ordering::Relaxed);
-    assert_eq!(all, WRITERS * KEYS_EACH);
+    assert_eq!(all, WRITERS * KEYS_PER_WRITER);
 
     let leader = cluster.leader().await;
     cluster.node(leader).kill();
     let client = cluster.client();
-    wait_until("the quota after failover", READY_MAX, async || match client
-        .put("race/more", "v")
-        .await
-    {
-        Ok(_) => panic!("the new leader did not enforce the quota"),
-        Err(error) => error.reason() == Some(Reason::QuotaExceeded),
-    })
+    wait_until(
+        "the quota after failover",
+        READY_TIMEOUT,
+        async || match client.put("race/more", "v").await {
+            Ok(_) => panic!("the new leader did not enforce the quota"),
+            Err(error) => error.reason() == Some(Reason::QuotaExceeded),
+        },
+    )
     .await;
     client.delete("race/0-0").await.unwrap();
     cluster.node(leader).start();
     cluster.ready().await;
     let shown = ["config", "quota", "show", "race", "-o", "json"];
     let shown = cluster.expect(0, &shown).await.json();
-    let there = count(cluster, "race/").await;
-    assert_eq!(shown["keys"], there, "{shown}");
+    let stored = count(cluster, "race/").await;
+    assert_eq!(shown["keys"], stored, "{shown}");
 }

@@ -6,14 +6,17 @@ use crate::harness::{Cluster, wait_until};
 use crate::load::{Load, check};
 
 const WRITES: u64 = 500;
-const JOIN_MAX: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_new_node_takes_the_place_of_a_lost_one() {
+async fn new_node_replaces_lost_node() {
     let mut cluster = Cluster::start(3).await;
     let load = Load::start(vec![cluster.client(), cluster.client()], "load/");
-    wait_until("writes", JOIN_MAX, async || load.acknowledged() >= WRITES).await;
-    let ledger = load.end().await;
+    wait_until("writes", WAIT_TIMEOUT, async || {
+        load.acknowledged() >= WRITES
+    })
+    .await;
+    let ledger = load.finish().await;
 
     let lost = cluster.leader().await;
     let alive = cluster.run(&["node", "replace", &lost.to_string()]).await;
@@ -22,10 +25,10 @@ async fn a_new_node_takes_the_place_of_a_lost_one() {
         "{alive:?}"
     );
     let dir = cluster.node(lost).dir.clone();
-    let kept = cluster.dir().join("kept");
+    let saved_dir = cluster.dir().join("kept");
     cluster.node(lost).kill();
-    std::fs::rename(&dir, &kept).unwrap();
-    cluster.joined(4).await;
+    std::fs::rename(&dir, &saved_dir).unwrap();
+    cluster.join_and_wait(4).await;
     // Replace it immediately, without waiting for the other nodes to detect the failure.
     let replace = ["node", "replace", &lost.to_string(), "--timeout", "60s"];
     let replaced = cluster.expect(0, &replace).await;
@@ -39,7 +42,7 @@ async fn a_new_node_takes_the_place_of_a_lost_one() {
         let expected: Vec<u64> = (1..=4).filter(|id| *id != lost).collect();
         assert_eq!(nodes, expected, "range {}", range.id);
     }
-    the_old_one_stays_out(&mut cluster, lost, &kept).await;
+    check_old_node_cannot_rejoin(&mut cluster, lost, &saved_dir).await;
 
     // The new node is a voter: there is still a majority after another node fails.
     let other = (1..=3).find(|id| *id != lost).unwrap();
@@ -48,9 +51,13 @@ async fn a_new_node_takes_the_place_of_a_lost_one() {
     cluster.client().put("after", "v").await.unwrap();
 }
 
-async fn the_old_one_stays_out(cluster: &mut Cluster, lost: u64, kept: &std::path::Path) {
+async fn check_old_node_cannot_rejoin(
+    cluster: &mut Cluster,
+    lost: u64,
+    saved_dir: &std::path::Path,
+) {
     let dir = cluster.node(lost).dir.clone();
-    std::fs::rename(kept, dir).unwrap();
+    std::fs::rename(saved_dir, dir).unwrap();
     cluster.node(lost).start();
     let endpoint = cluster.node(lost).listen.to_string();
     let options = quorate_client::ClientOptions {
@@ -64,7 +71,7 @@ async fn the_old_one_stays_out(cluster: &mut Cluster, lost: u64, kept: &std::pat
         ..quorate_client::ReadOptions::default()
     };
     // It may forward requests to other nodes, but must not serve them from its own replicas.
-    wait_until("the old node's removal", JOIN_MAX, async || {
+    wait_until("the old node's removal", WAIT_TIMEOUT, async || {
         match old.get_with("load/0/once-0", stale.clone()).await {
             Ok(got) => got.receipt.node.0 != lost,
             Err(_) => true,

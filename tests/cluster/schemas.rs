@@ -9,18 +9,18 @@ const SCHEMA: &str = r#"{"type":"object","required":["port"],
     "properties":{"port":{"type":"integer","maximum":65535}}}"#;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_way_to_write_is_held_to_the_schema() {
+async fn schema_is_enforced_on_all_write_paths() {
     let cluster = Cluster::start(3).await;
     let (good, bad) = (r#"{"port":80}"#, r#"{"port":"eighty"}"#);
     cluster.expect(0, &["put", "app/old", "whatever"]).await;
     let set = ["config", "schema", "set", "app", "-"];
-    let ran = cluster.run_with(&set, SCHEMA.as_bytes()).await;
+    let ran = cluster.run_with_stdin(&set, SCHEMA.as_bytes()).await;
     assert_eq!(ran.code, 0, "{ran:?}");
     // Each node loads the schema from the catalog.
     for endpoint in cluster.endpoints() {
         crate::harness::wait_until(
             "the schema at each node",
-            crate::harness::READY_MAX,
+            crate::harness::READY_TIMEOUT,
             async || {
                 let arguments = ["put", "app/a", bad, "--endpoints", &endpoint];
                 cluster.run(&arguments).await.code == 2
@@ -45,21 +45,21 @@ async fn every_way_to_write_is_held_to_the_schema() {
 
     let client = cluster.client();
     let options = WriteOptions::default;
-    let violated = |error: quorate_client::ClientError| {
+    let expect_violation = |error: quorate_client::ClientError| {
         assert_eq!(error.reason(), Some(Reason::SchemaViolated), "{error}");
         error.to_string()
     };
     let cas = client.compare_and_set("app/b", Expect::Absent, bad, options());
-    violated(cas.await.unwrap_err());
+    expect_violation(cas.await.unwrap_err());
     let txn = Txn::default()
         .then(Operation::put("app/b", good))
         .then(Operation::put("app/c", bad));
-    let told = violated(client.txn(txn, options()).await.unwrap_err());
-    assert!(told.contains("then[1].put.value"), "{told}");
+    let message = expect_violation(client.txn(txn, options()).await.unwrap_err());
+    assert!(message.contains("then[1].put.value"), "{message}");
     let batch = vec![Operation::put("x", "1"), Operation::put("app/b", bad)];
-    let told = violated(client.batch(batch).await.unwrap_err());
-    assert!(told.contains("operations[1].put.value"), "{told}");
-    violated(client.pipeline().put("app/b", bad).await.unwrap_err());
+    let message = expect_violation(client.batch(batch).await.unwrap_err());
+    assert!(message.contains("operations[1].put.value"), "{message}");
+    expect_violation(client.pipeline().put("app/b", bad).await.unwrap_err());
     // A bundle with one invalid value changes nothing.
     let config = client.config("app").unwrap();
     let bundle = [("b".into(), good.into()), ("c".into(), bad.into())];
@@ -72,9 +72,12 @@ async fn every_way_to_write_is_held_to_the_schema() {
         assert!(client.get(key).await.unwrap().entry.is_none(), "{key}");
     }
 
-    let none = cluster.run_with(&set, br#"{"type":"colour"}"#).await;
-    assert_eq!(none.code, 2, "{none:?}");
-    assert!(none.stderr.contains("/type"), "{none:?}");
+    let invalid_schema = cluster.run_with_stdin(&set, br#"{"type":"colour"}"#).await;
+    assert_eq!(invalid_schema.code, 2, "{invalid_schema:?}");
+    assert!(
+        invalid_schema.stderr.contains("/type"),
+        "{invalid_schema:?}"
+    );
     let shown = cluster
         .expect(0, &["config", "schema", "show", "--output", "json"])
         .await;
@@ -87,7 +90,7 @@ async fn every_way_to_write_is_held_to_the_schema() {
         .await;
     crate::harness::wait_until(
         "the schema to be gone",
-        crate::harness::READY_MAX,
+        crate::harness::READY_TIMEOUT,
         async || client.put("app/a", bad).await.is_ok(),
     )
     .await;

@@ -6,29 +6,32 @@ use crate::harness::{Cluster, wait_until};
 use crate::load::{Load, check};
 
 const WRITES: u64 = 300;
-const WRITES_MAX: Duration = Duration::from_secs(20);
+const WRITES_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_range_is_cut_under_load_and_survives_restarts() {
+async fn split_under_load_survives_restarts() {
     let mut cluster = Cluster::start(3).await;
     let create = ["keyspace", "create", "orders", "--mode", "strong"];
     cluster.expect(0, &create).await;
     let client = || cluster.client().keyspace("orders").unwrap();
     let load = Load::start(vec![client(), client()], "load/");
-    wait_until("writes", WRITES_MAX, async || load.acknowledged() >= WRITES).await;
-    let split = async |at: &str| {
+    wait_until("writes", WRITES_TIMEOUT, async || {
+        load.acknowledged() >= WRITES
+    })
+    .await;
+    let split = async |split_key: &str| {
         let arguments = [
             "range",
             "split",
-            at,
+            split_key,
             "--keyspace",
             "orders",
             "--output",
             "json",
         ];
-        let told = cluster.expect(0, &arguments).await.json();
-        assert_eq!(told["done"], true, "{told}");
-        told["ranges"].clone()
+        let response = cluster.expect(0, &arguments).await.json();
+        assert_eq!(response["done"], true, "{response}");
+        response["ranges"].clone()
     };
     let first = split("load/1/").await;
     split("load/0/again").await;
@@ -37,7 +40,7 @@ async fn a_range_is_cut_under_load_and_survives_restarts() {
         first[1],
         "repeating a split must not create a new range"
     );
-    let ledger = load.end().await;
+    let ledger = load.finish().await;
     check(&client(), "load/", &ledger).await;
     let ranges = client().admin().ranges("orders", false).await.unwrap();
     assert_eq!(ranges.len(), 3);
@@ -54,7 +57,7 @@ async fn a_range_is_cut_under_load_and_survives_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_be_cut_says_why() {
+async fn unsupported_splits_report_the_reason() {
     let cluster = Cluster::start(1).await;
     let eventual = ["keyspace", "create", "e", "--mode", "eventual"];
     cluster.expect(0, &eventual).await;

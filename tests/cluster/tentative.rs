@@ -10,25 +10,25 @@ use tokio::process::{Child, ChildStdout};
 use crate::harness::Cluster;
 
 /// Maximum time to wait for the expected output.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to wait for another line before repeating the put.
-const BETWEEN: Duration = Duration::from_millis(500);
+const PUT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A running `watch` command and its output so far.
-struct Watched {
+struct WatchProcess {
     _child: Child,
     lines: Lines<BufReader<ChildStdout>>,
     printed: Vec<String>,
 }
 
-impl Watched {
-    fn start(cluster: &Cluster, arguments: &[&str]) -> Watched {
+impl WatchProcess {
+    fn start(cluster: &Cluster, arguments: &[&str]) -> WatchProcess {
         let mut command = cluster.command();
         command.args(arguments).kill_on_drop(true);
         command.stdout(Stdio::piped()).stdin(Stdio::null());
         let mut child = command.spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        Watched {
+        WatchProcess {
             _child: child,
             lines,
             printed: Vec::new(),
@@ -36,20 +36,24 @@ impl Watched {
     }
 
     /// Repeats the put and reads the output until the callback finds a match in it.
-    async fn until<T>(
+    async fn put_until<T>(
         &mut self,
         cluster: &Cluster,
         put: &[&str],
-        is_it: impl Fn(&[String]) -> Option<T>,
+        matcher: impl Fn(&[String]) -> Option<T>,
     ) -> T {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
-            assert!(began.elapsed() < PATIENCE, "no match in {:?}", self.printed);
+            assert!(
+                started.elapsed() < TIMEOUT,
+                "no match in {:?}",
+                self.printed
+            );
             cluster.expect(0, put).await;
-            while let Ok(line) = tokio::time::timeout(BETWEEN, self.lines.next_line()).await {
+            while let Ok(line) = tokio::time::timeout(PUT_INTERVAL, self.lines.next_line()).await {
                 self.printed.push(line.unwrap().expect("the watch exited"));
-                if let Some(it) = is_it(&self.printed) {
-                    return it;
+                if let Some(found) = matcher(&self.printed) {
+                    return found;
                 }
             }
         }
@@ -57,27 +61,27 @@ impl Watched {
 }
 
 /// Returns the index and result of the first line that matches.
-fn find<T>(lines: &[String], so: impl Fn(&str) -> Option<T>) -> Option<(usize, T)> {
+fn find<T>(lines: &[String], matcher: impl Fn(&str) -> Option<T>) -> Option<(usize, T)> {
     let mut all = lines.iter().enumerate();
-    all.find_map(|(at, line)| Some((at, so(line)?)))
+    all.find_map(|(index, line)| Some((index, matcher(line)?)))
 }
 
 /// Returns a dot that one line reports as tentative and a later line as committed.
-fn told_twice(lines: &[String]) -> Option<String> {
+fn find_tentative_then_committed(lines: &[String]) -> Option<String> {
     let tentative = |line: &str| {
         let rest = line.strip_prefix("tentative\tput\tt/k\tvalue\t")?;
         let dot = rest.to_owned();
-        let decided = format!("\tput\tt/k\tvalue\tdecided {dot}");
-        let (at, ()) = find(lines, |line| line.ends_with(&decided).then_some(()))?;
-        Some((dot, at))
+        let committed = format!("\tput\tt/k\tvalue\tdecided {dot}");
+        let (index, ()) = find(lines, |line| line.ends_with(&committed).then_some(()))?;
+        Some((dot, index))
     };
-    let (at, (dot, decided)) = find(lines, tentative)?;
-    assert!(at < decided, "{lines:?}");
+    let (index, (dot, committed)) = find(lines, tentative)?;
+    assert!(index < committed, "{lines:?}");
     Some(dot)
 }
 
 /// The same for JSON output. Returns both lines.
-fn told_twice_in_json(lines: &[String]) -> Option<(Value, Value)> {
+fn find_tentative_then_committed_json(lines: &[String]) -> Option<(Value, Value)> {
     let lines: Vec<Value> = lines
         .iter()
         .map(|line| serde_json::from_str(line).unwrap())
@@ -89,29 +93,33 @@ fn told_twice_in_json(lines: &[String]) -> Option<(Value, Value)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_is_printed_when_it_is_visible_and_when_it_is_decided() {
+async fn write_is_printed_as_tentative_then_committed() {
     let cluster = Cluster::start(3).await;
     let put = ["put", "t/k", "value", "--level", "eventual:one"];
-    let mut text = Watched::start(&cluster, &["watch", "t/", "--tentative"]);
-    let mut json = Watched::start(
+    let mut text = WatchProcess::start(&cluster, &["watch", "t/", "--tentative"]);
+    let mut json = WatchProcess::start(
         &cluster,
         &["watch", "t/", "--tentative", "--output", "json"],
     );
-    let dot = text.until(&cluster, &put, told_twice).await;
+    let dot = text
+        .put_until(&cluster, &put, find_tentative_then_committed)
+        .await;
     assert!(dot.contains(':'), "{dot}");
-    let (tentative, decided) = json.until(&cluster, &put, told_twice_in_json).await;
-    for line in [&tentative, &decided] {
+    let (tentative, committed) = json
+        .put_until(&cluster, &put, find_tentative_then_committed_json)
+        .await;
+    for line in [&tentative, &committed] {
         assert_eq!(line["type"], "put");
         assert_eq!(line["key"], "t/k");
         assert_eq!(line["value"], "value");
     }
-    assert!(tentative["revision"].is_null() && decided["revision"].is_u64());
+    assert!(tentative["revision"].is_null() && committed["revision"].is_u64());
     for (name, mode) in [("fixed", "strong"), ("loose", "eventual")] {
         cluster
             .expect(0, &["keyspace", "create", name, "--mode", mode])
             .await;
     }
-    let mut loose = Watched::start(&cluster, &["watch", "--keyspace", "loose", "--tentative"]);
+    let mut loose = WatchProcess::start(&cluster, &["watch", "--keyspace", "loose", "--tentative"]);
     let put = [
         "put",
         "k",
@@ -122,7 +130,7 @@ async fn a_write_is_printed_when_it_is_visible_and_when_it_is_decided() {
         "eventual:one",
     ];
     let line = loose
-        .until(&cluster, &put, |lines| lines.first().cloned())
+        .put_until(&cluster, &put, |lines| lines.first().cloned())
         .await;
     assert!(line.starts_with("tentative\tput\tk\tv\t"), "{line}");
     for refused in [

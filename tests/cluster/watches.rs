@@ -14,13 +14,13 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::task::JoinHandle;
 
-use crate::harness::{Cluster, READY_MAX, rounds, signal, wait_until};
+use crate::harness::{Cluster, READY_TIMEOUT, count_from_env, signal, wait_until};
 
 /// Maximum time to wait for an event.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Default number of failovers. Set `QUORATE_FAIL_OVERS=20` for a long run.
-const KILLS_USUAL: usize = 2;
-const PUTS_BETWEEN: usize = 100;
+const DEFAULT_KILLS: usize = 2;
+const WRITES_PER_STEP: usize = 100;
 const KEYS: u64 = 20;
 
 /// Puts and deletes in a loop, and records the acknowledged writes.
@@ -34,11 +34,11 @@ impl Writer {
     fn start(client: Client) -> Writer {
         let stop = Arc::new(AtomicBool::new(false));
         let count = Arc::default();
-        let (ended, counted) = (Arc::clone(&stop), Arc::clone(&count));
+        let (task_stop, task_count) = (Arc::clone(&stop), Arc::clone(&count));
         let task = tokio::spawn(async move {
-            let mut done = BTreeMap::new();
+            let mut acknowledged = BTreeMap::new();
             for number in 0_u64.. {
-                if ended.load(Ordering::Acquire) {
+                if task_stop.load(Ordering::Acquire) {
                     break;
                 }
                 let key = format!("w/{:02}", number % KEYS);
@@ -59,70 +59,70 @@ impl Writer {
                         deleted.revision
                     }
                 };
-                done.insert(revision.0, (key, value));
-                let counted: &std::sync::atomic::AtomicUsize = &counted;
-                counted.fetch_add(1, Ordering::Relaxed);
+                acknowledged.insert(revision.0, (key, value));
+                let task_count: &std::sync::atomic::AtomicUsize = &task_count;
+                task_count.fetch_add(1, Ordering::Relaxed);
             }
-            done
+            acknowledged
         });
         Writer { stop, count, task }
     }
 
-    async fn goes_on(&self) {
-        let goal = self.count.load(Ordering::Relaxed) + PUTS_BETWEEN;
-        wait_until("writes", READY_MAX, async || {
+    async fn wait_for_progress(&self) {
+        let goal = self.count.load(Ordering::Relaxed) + WRITES_PER_STEP;
+        wait_until("writes", READY_TIMEOUT, async || {
             self.count.load(Ordering::Relaxed) >= goal
         })
         .await;
     }
 
-    async fn end(self) -> BTreeMap<u64, (String, Option<String>)> {
+    async fn finish(self) -> BTreeMap<u64, (String, Option<String>)> {
         self.stop.store(true, Ordering::Release);
         self.task.await.unwrap()
     }
 }
 
-fn follow(
+fn spawn_watcher(
     client: &Client,
     options: WatchOptions,
-    until: &'static str,
+    last_key: &'static str,
 ) -> JoinHandle<Vec<WatchEvent>> {
     let client = client.clone();
     tokio::spawn(async move {
         let mut watch = client.watch(options).await.unwrap();
-        let mut told = Vec::new();
+        let mut received = Vec::new();
         loop {
             let event = watch.next().await.unwrap();
-            let is_end = event.entry.key == until;
-            told.push(event);
+            let is_end = event.entry.key == last_key;
+            received.push(event);
             if is_end {
-                return told;
+                return received;
             }
         }
     })
 }
 
-fn told_of(events: &[WatchEvent]) -> Vec<(u64, (String, Option<String>))> {
-    let one = |event: &WatchEvent| {
+fn events_to_writes(events: &[WatchEvent]) -> Vec<(u64, (String, Option<String>))> {
+    let convert = |event: &WatchEvent| {
         let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
         let value = (event.kind == WatchKind::Put).then(|| text(&event.entry.value));
         (event.entry.revision.0, (text(&event.entry.key), value))
     };
-    events.iter().map(one).collect()
+    events.iter().map(convert).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn each_event_comes_once_and_in_order_over_killed_leaders_and_gateways() {
+async fn events_arrive_once_and_in_order_across_leader_and_gateway_failures() {
     let mut cluster = Cluster::start(3).await;
     let client = cluster.client();
     let first = client.put("w/first", "").await.unwrap().revision;
     // Half of the watches start at the first revision, the rest at the current one. Endpoints are rotated.
-    let mut watching = Vec::new();
+    let mut watchers = Vec::new();
     for number in 0..6_u64 {
         let mut endpoints = cluster.endpoints();
-        let turn = usize::try_from(number).unwrap() % endpoints.len();
-        endpoints.rotate_left(turn);
+        let rotation = usize::try_from(number).unwrap() % endpoints.len();
+        endpoints.rotate_left(rotation);
         let options = ClientOptions {
             endpoints,
             ..ClientOptions::default()
@@ -132,52 +132,54 @@ async fn each_event_comes_once_and_in_order_over_killed_leaders_and_gateways() {
             from: number.is_multiple_of(2).then_some(first),
             ..WatchOptions::prefix("w/")
         };
-        watching.push(follow(&watcher, options, "w/last"));
+        watchers.push(spawn_watcher(&watcher, options, "w/last"));
     }
     let writer = Writer::start(cluster.client());
-    let kills = rounds("QUORATE_FAIL_OVERS", KILLS_USUAL);
-    let mut ended = [0; 2];
+    let kills = count_from_env("QUORATE_FAIL_OVERS", DEFAULT_KILLS);
+    let mut interrupted_watches = [0; 2];
     for round in 0..2 * kills {
-        writer.goes_on().await;
+        writer.wait_for_progress().await;
         let leader = cluster.leader().await;
         let open = cluster.watches().await;
         // Alternately kill the leader and the other node that serves the most watches.
         let gateways = open.iter().filter(|(node, _)| *node != leader);
         let gateway = gateways.max_by_key(|(_, open)| *open).unwrap().0;
         let killed = [leader, gateway][round % 2];
-        ended[round % 2] += open.iter().find(|(node, _)| *node == killed).unwrap().1;
+        interrupted_watches[round % 2] += open.iter().find(|(node, _)| *node == killed).unwrap().1;
         cluster.node(killed).kill();
-        writer.goes_on().await;
+        writer.wait_for_progress().await;
         cluster.node(killed).start();
         cluster.ready().await;
     }
     assert!(
-        ended.iter().all(|ended| *ended > 0),
-        "{ended:?}: the killed nodes served no watches"
+        interrupted_watches
+            .iter()
+            .all(|interrupted_watches| *interrupted_watches > 0),
+        "{interrupted_watches:?}: the killed nodes served no watches"
     );
-    let done = writer.end().await;
+    let acknowledged = writer.finish().await;
     let last = client.put("w/last", "").await.unwrap().revision;
-    let mut all = done.clone();
+    let mut all = acknowledged.clone();
     all.insert(first.0, ("w/first".to_owned(), Some(String::new())));
     all.insert(last.0, ("w/last".to_owned(), Some(String::new())));
     let all: Vec<_> = all.into_iter().collect();
-    for watching in watching {
-        let told = tokio::time::timeout(PATIENCE, watching)
+    for watchers in watchers {
+        let received = tokio::time::timeout(TIMEOUT, watchers)
             .await
             .unwrap()
             .unwrap();
-        let told = told_of(&told);
+        let received = events_to_writes(&received);
         // All watches started before the first kill. Those without a start revision lack earlier events.
         assert!(
-            all.ends_with(&told),
+            all.ends_with(&received),
             "{} of {}: events were lost or duplicated",
-            told.len(),
+            received.len(),
             all.len()
         );
         assert!(
-            told.len() * 2 > all.len(),
+            received.len() * 2 > all.len(),
             "{} of {}",
-            told.len(),
+            received.len(),
             all.len()
         );
     }
@@ -185,8 +187,8 @@ async fn each_event_comes_once_and_in_order_over_killed_leaders_and_gateways() {
         "{} events, each once at 6 watchers; {kills} leaders killed with {} watches, and {kills} \
          other gateways with {}",
         all.len(),
-        ended[0],
-        ended[1]
+        interrupted_watches[0],
+        interrupted_watches[1]
     );
 }
 
@@ -220,9 +222,9 @@ async fn watches_that_are_never_read_cost_bounded_memory() {
         unread.push(WatchClient::new(channel).watch(request).await.unwrap());
     }
     let before = cluster.node(1).resident_kib();
-    let reader = follow(&client, WatchOptions::prefix("big/"), "big/last");
+    let reader = spawn_watcher(&client, WatchOptions::prefix("big/"), "big/last");
     // Make sure that this watch is established before the writes.
-    let mut begun = client.watch(WatchOptions::prefix("big/")).await.unwrap();
+    let mut stalled = client.watch(WatchOptions::prefix("big/")).await.unwrap();
     let value = Bytes::from(vec![7; VALUE_BYTES]);
     for number in 0..PUTS {
         client
@@ -231,25 +233,28 @@ async fn watches_that_are_never_read_cost_bounded_memory() {
             .unwrap();
     }
     client.put("big/last", "").await.unwrap();
-    let told = tokio::time::timeout(PATIENCE, reader)
+    let received = tokio::time::timeout(TIMEOUT, reader)
         .await
         .unwrap()
         .unwrap();
-    assert!(told.len() > PUTS / 2);
+    assert!(received.len() > PUTS / 2);
     assert!(
-        told.windows(2)
+        received
+            .windows(2)
             .all(|pair| pair[0].entry.revision < pair[1].entry.revision)
     );
     // A watch that was stalled during the writes still receives all events.
     let mut late = Vec::new();
     while late.len() <= PUTS {
-        late.push(begun.next().await.unwrap().entry.revision);
+        late.push(stalled.next().await.unwrap().entry.revision);
     }
-    assert!(late.is_sorted_by(|one, next| one < next));
+    assert!(late.is_sorted_by(|convert, next| convert < next));
     let after = cluster.node(1).resident_kib();
-    let grown = after.saturating_sub(before);
-    eprintln!("{UNREAD} unread watches of {PUTS} values of {VALUE_BYTES} bytes: {grown} KiB more");
-    assert!(grown < GROWTH_MAX_KIB, "{grown} KiB");
+    let growth_kib = after.saturating_sub(before);
+    eprintln!(
+        "{UNREAD} unread watches of {PUTS} values of {VALUE_BYTES} bytes: {growth_kib} KiB more"
+    );
+    assert!(growth_kib < GROWTH_MAX_KIB, "{growth_kib} KiB");
 }
 
 /// The command streams one JSON object per line, exits with 0 on Ctrl-C, and reports misuse by exit code.
@@ -268,10 +273,10 @@ async fn the_command_prints_events_as_they_come() {
         ran.json()["revision"].as_u64().unwrap()
     };
     // Writes made before the watch is established are not reported, so repeat the put.
-    let begun = Instant::now();
+    let started = Instant::now();
     let (mut first, mut last) = (Value::Null, 0);
     while first.is_null() {
-        assert!(begun.elapsed() < PATIENCE, "no event");
+        assert!(started.elapsed() < TIMEOUT, "no event");
         last = put("one").await;
         let line = tokio::time::timeout(Duration::from_millis(300), lines.next_line()).await;
         if let Ok(line) = line {
@@ -288,7 +293,7 @@ async fn the_command_prints_events_as_they_come() {
     let second = put_after_kill(&cluster).await;
     assert!(second > last);
     let line = loop {
-        let line = tokio::time::timeout(PATIENCE, lines.next_line())
+        let line = tokio::time::timeout(TIMEOUT, lines.next_line())
             .await
             .unwrap();
         let line: Value = serde_json::from_str(&line.unwrap().unwrap()).unwrap();
@@ -299,7 +304,7 @@ async fn the_command_prints_events_as_they_come() {
     assert_eq!(line["revision"].as_u64(), Some(second));
     assert_eq!(line["previous"]["value"], "one");
     signal(child.id().unwrap(), "INT");
-    let status = tokio::time::timeout(PATIENCE, child.wait())
+    let status = tokio::time::timeout(TIMEOUT, child.wait())
         .await
         .unwrap()
         .unwrap();

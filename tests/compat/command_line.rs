@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::run_script;
 use crate::etcd::servers::start_quorate;
-use crate::harness::{Ran, finish, program};
+use crate::harness::{CommandOutput, quorate_command, run_to_completion};
 
 /// Returns whether `value` has all fields of `shape`, with the same types. New fields are allowed.
 ///
@@ -61,11 +61,11 @@ async fn a_script_for_release_1_prints_the_same() {
     assert_eq!(output.lines().count(), expected.lines().count(), "{output}");
 }
 
-async fn help(command: &str, flag: Option<&str>) -> Ran {
-    let mut help = program();
+async fn help(command: &str, flag: Option<&str>) -> CommandOutput {
+    let mut help = quorate_command();
     help.args(command.split_whitespace()).args(flag);
     help.arg("--help");
-    finish(help, b"").await
+    run_to_completion(help, b"").await
 }
 
 /// Returns whether a help text lists `flag` as an option.

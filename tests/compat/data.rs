@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use super::{connect, fixture, run_script};
 use crate::etcd::servers::{Server, start_in, start_quorate};
-use crate::harness::{READY_MAX, finish, program, wait_until};
+use crate::harness::{READY_TIMEOUT, quorate_command, run_to_completion, wait_until};
 
 fn unpack(release: &str, archive: &str) -> TempDir {
     let directory = tempfile::tempdir().unwrap();
@@ -32,12 +32,19 @@ async fn check_answers(release: &str, cluster: &Server) {
 async fn check_data(release: &str, archive: &str) {
     let cluster = start_in(unpack(release, archive), 3);
     // The catalog has the ports of the original cluster until each node registers its new one.
-    wait_until("the new addresses in the catalog", READY_MAX, async || {
-        let mut command = program();
-        connect(command.args(["status", "-o", "json"]), &cluster);
-        let status = finish(command, b"").await.text();
-        cluster.own.iter().all(|address| status.contains(address))
-    })
+    wait_until(
+        "the new addresses in the catalog",
+        READY_TIMEOUT,
+        async || {
+            let mut command = quorate_command();
+            connect(command.args(["status", "-o", "json"]), &cluster);
+            let status = run_to_completion(command, b"").await.text();
+            cluster
+                .native_endpoints
+                .iter()
+                .all(|address| status.contains(address))
+        },
+    )
     .await;
     check_answers(release, &cluster).await;
 }
@@ -65,10 +72,10 @@ async fn a_killed_cluster_of_release_2_opens() {
 #[tokio::test]
 async fn a_backup_of_release_2_is_restored() {
     let (backup, cluster) = (unpack("release-2", "backup"), start_quorate());
-    let mut command = program();
+    let mut command = quorate_command();
     command.args(["backup", "restore"]);
     connect(command.arg(backup.path().join("backup")), &cluster);
-    let ran = finish(command, b"").await;
+    let ran = run_to_completion(command, b"").await;
     assert_eq!(ran.code, 0, "{ran:?}");
     check_answers("release-2", &cluster).await;
 }

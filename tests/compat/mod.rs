@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use tokio::process::Command;
 
 use crate::etcd::servers::Server;
-use crate::harness::{BINARY, Ran, finish, without_settings};
+use crate::harness::{BINARY, CommandOutput, clean_command, run_to_completion};
 
 /// Returns the path of a file in `tests/compat`.
 fn fixture(path: &str) -> PathBuf {
@@ -27,17 +27,17 @@ fn fixture(path: &str) -> PathBuf {
 /// Configures a command, or the commands of a script, as a client of the cluster.
 fn connect(command: &mut Command, cluster: &Server) {
     command
-        .env("QUORATE_ENDPOINTS", cluster.own.join(","))
+        .env("QUORATE_ENDPOINTS", cluster.native_endpoints.join(","))
         .env("QUORATE_TIMEOUT", "30s");
 }
 
 /// Runs a script of a release in an empty directory.
-async fn run_script(script: &str, cluster: &Server) -> Ran {
+async fn run_script(script: &str, cluster: &Server) -> CommandOutput {
     let directory = tempfile::tempdir().unwrap();
     let script = fixture(script);
-    let mut command = without_settings("bash");
+    let mut command = clean_command("bash");
     command.arg(script).current_dir(directory.path());
     command.envs([("QUORATE", BINARY), ("LC_ALL", "C"), ("NO_COLOR", "1")]);
     connect(&mut command, cluster);
-    finish(command, b"").await
+    run_to_completion(command, b"").await
 }

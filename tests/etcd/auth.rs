@@ -4,11 +4,11 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use super::plain::send;
+use super::raw_http::send;
 use super::servers::start_nodes;
 
 #[test]
-fn what_etcds_clients_set_up_holds_on_every_node_and_for_our_own_clients() {
+fn etcd_auth_applies_to_all_nodes_and_native_clients() {
     let cluster = start_nodes(3);
     // Send each call to the next node: a change is visible on all nodes once it is acknowledged.
     let mut endpoints = cluster.endpoints.iter().cycle();
@@ -18,12 +18,12 @@ fn what_etcds_clients_set_up_holds_on_every_node_and_for_our_own_clients() {
         } else {
             format!("Authorization: {token}")
         };
-        let answer = send(
+        let response = send(
             endpoints.next().unwrap(),
             &format!("POST /v3/{path}\n{header}"),
             body,
         );
-        let text = answer.unwrap().text().unwrap();
+        let text = response.unwrap().text().unwrap();
         assert!(text.contains(expected), "{path} {body}: {text}");
         serde_json::from_str::<Value>(&text).unwrap()
     };
@@ -70,7 +70,7 @@ fn what_etcds_clients_set_up_holds_on_every_node_and_for_our_own_clients() {
     );
     call(token, "kv/put", r#"{"key":"YWI="}"#, "permission denied");
     let history = Command::new(env!("CARGO_BIN_EXE_quorate"))
-        .env("QUORATE_ENDPOINTS", &cluster.own[0])
+        .env("QUORATE_ENDPOINTS", &cluster.native_endpoints[0])
         .env("QUORATE_ACCESS_TOKEN", token)
         .args(["history", "a", "--keyspace", "etcd", "--authors"])
         .output()

@@ -33,7 +33,7 @@ fn run(mut client: Command, server: &Server) {
         .spawn()
         .unwrap();
     let mut input = child.stdin.take().unwrap();
-    let mut said = Vec::new();
+    let mut output_lines = Vec::new();
     for line in BufReader::new(child.stdout.take().unwrap()).lines() {
         let line = line.unwrap();
         if line == "kill" {
@@ -41,34 +41,37 @@ fn run(mut client: Command, server: &Server) {
             writeln!(input, "done").unwrap();
         }
         eprintln!("client: {line}");
-        said.push(line);
+        output_lines.push(line);
     }
     let status = child.wait().unwrap();
-    assert!(status.success(), "{status}: {said:#?}");
-    assert!(said.iter().any(|line| line == "kill"), "{said:#?}");
+    assert!(status.success(), "{status}: {output_lines:#?}");
+    assert!(
+        output_lines.iter().any(|line| line == "kill"),
+        "{output_lines:#?}"
+    );
 }
 
 #[test]
 #[ignore = "slow; needs go"]
-fn the_go_client_and_its_concurrency_package_outlive_a_leader() {
+fn go_client_survives_leader_failure() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/etcd/go");
     require("go", &["version"], "Go 1.26 or newer");
     let dir = tempfile::tempdir().unwrap();
     let program = dir.path().join("client");
     let mut go = Command::new("go");
     go.args(["build", "-o"]).arg(&program).current_dir(source);
-    let built = go.output().unwrap();
+    let build_output = go.output().unwrap();
     assert!(
-        built.status.success(),
+        build_output.status.success(),
         "{}",
-        String::from_utf8_lossy(&built.stderr)
+        String::from_utf8_lossy(&build_output.stderr)
     );
     run(Command::new(program), &start_quorate());
 }
 
 #[test]
 #[ignore = "slow; needs protoc"]
-fn the_crate_etcd_client_outlives_a_leader() {
+fn rust_client_survives_leader_failure() {
     let protoc = std::env::var("PROTOC").unwrap_or_else(|_| "protoc".to_owned());
     require(&protoc, &["--help"], "protoc (in PATH, or PROTOC)");
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
@@ -80,11 +83,11 @@ fn the_crate_etcd_client_outlives_a_leader() {
         cargo.env("CARGO_TARGET_DIR", &target);
         cargo.output().unwrap()
     };
-    let built = cargo(&["build", "--locked"]);
+    let build_output = cargo(&["build", "--locked"]);
     assert!(
-        built.status.success(),
+        build_output.status.success(),
         "{}",
-        String::from_utf8_lossy(&built.stderr)
+        String::from_utf8_lossy(&build_output.stderr)
     );
     let program = target.join("debug/etcd-crate-client");
     run(Command::new(program), &start_quorate());
@@ -92,7 +95,7 @@ fn the_crate_etcd_client_outlives_a_leader() {
 
 #[test]
 #[ignore = "needs python"]
-fn a_python_client_of_the_json_gateway_outlives_a_leader() {
+fn python_json_client_survives_leader_failure() {
     let mut client = Command::new(python("json"));
     client.args(["-c", include_str!("client.py")]);
     run(client, &start_quorate());

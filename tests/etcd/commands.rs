@@ -12,7 +12,7 @@ use super::servers::{ETCD_3_5, find, start_etcd, start_quorate};
 
 /// How a command terminates, and which of its results are compared.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Kind {
+enum Comparison {
     /// Runs to completion. Compares the exit code and the output.
     Whole,
     /// Runs to completion. Compares only the exit code.
@@ -23,10 +23,10 @@ enum Kind {
     Input(&'static str),
 }
 
-use Kind::{Code, Input, Lines, Whole};
+use Comparison::{Code, Input, Lines, Whole};
 
 /// `LEASE` stands for the most recently granted lease, `DIR` for a temporary directory.
-const CALLS: &[(&str, Kind)] = &[
+const CALLS: &[(&str, Comparison)] = &[
     ("put a 1", Whole),
     ("put b 2", Whole),
     ("put a 3 --prev-kv", Whole),
@@ -99,7 +99,7 @@ const CALLS: &[(&str, Kind)] = &[
 ];
 
 /// User and role commands. `ROOT` and `APP` stand for `--user` with that user's credentials.
-const AUTH_CALLS: &[(&str, Kind)] = &[
+const AUTH_CALLS: &[(&str, Comparison)] = &[
     ("auth enable", Whole),
     ("--user a:b put k v", Whole),
     ("user add root:pw", Whole),
@@ -190,24 +190,24 @@ const AUTH_CALLS: &[(&str, Kind)] = &[
 ];
 
 /// Runs etcdctl against one server.
-struct Seen<'a> {
+struct Etcdctl<'a> {
     program: &'a Path,
     endpoint: String,
     /// The endpoints of all nodes, because only the leader can transfer leadership.
-    all: String,
+    all_endpoints: String,
     dir: tempfile::TempDir,
     lease: String,
 }
 
-impl Seen<'_> {
-    fn call(&mut self, call: &str, kind: Kind) -> String {
+impl Etcdctl<'_> {
+    fn call(&mut self, call: &str, kind: Comparison) -> String {
         let call = call
             .replace("LEASE", &self.lease)
             .replace("ROOT", "--user root:pw")
             .replace("APP", "--user app:pw")
             .replace("DIR", &self.dir.path().display().to_string());
         let endpoints = if call.starts_with("move-leader") {
-            &self.all
+            &self.all_endpoints
         } else {
             &self.endpoint
         };
@@ -263,15 +263,19 @@ fn mask_line(line: &str) -> String {
     let mut rest = line;
     while let Some(first) = rest.chars().next() {
         let end = rest.find(|c: char| !c.is_ascii_alphanumeric());
-        let (word, behind) = match end {
+        let (word, remainder) = match end {
             Some(0) => rest.split_at(first.len_utf8()),
             Some(end) => rest.split_at(end),
             None => (rest, ""),
         };
         let is_id = word.len() >= 10 && word.chars().all(|c| c.is_ascii_hexdigit());
-        let is_left = masked.ends_with("remaining(");
-        masked.push_str(if is_id || is_left { "MASKED" } else { word });
-        rest = behind;
+        let is_remaining_ttl = masked.ends_with("remaining(");
+        masked.push_str(if is_id || is_remaining_ttl {
+            "MASKED"
+        } else {
+            word
+        });
+        rest = remainder;
     }
     masked
 }
@@ -288,34 +292,37 @@ fn etcdctl_sees_no_difference_in_users_and_roles() {
     compare(AUTH_CALLS);
 }
 
-fn compare(calls: &[(&str, Kind)]) {
+fn compare(calls: &[(&str, Comparison)]) {
     let etcd = find("etcd", "QUORATE_ETCD", ETCD_3_5);
     let etcdctl = find("etcdctl", "QUORATE_ETCDCTL", ETCD_3_5);
     let (etcd, quorate) = (start_etcd(&etcd), start_quorate());
-    let seen = |endpoints: &[String]| Seen {
+    let etcdctl_for = |endpoints: &[String]| Etcdctl {
         program: &etcdctl,
         endpoint: endpoints[0].clone(),
-        all: endpoints.join(","),
+        all_endpoints: endpoints.join(","),
         dir: tempfile::tempdir().unwrap(),
         lease: String::new(),
     };
-    let mut sides = [seen(&etcd.endpoints), seen(&quorate.endpoints)];
-    let mut different = 0;
+    let mut sides = [
+        etcdctl_for(&etcd.endpoints),
+        etcdctl_for(&quorate.endpoints),
+    ];
+    let mut differences = 0;
     for (call, kind) in calls {
         let [first, second] = &mut sides;
-        let (wanted, found) = (first.call(call, *kind), second.call(call, *kind));
-        if wanted != found {
-            different += 1;
-            eprintln!("DIFFERENT: etcdctl {call}\netcd: {wanted}\nQuorate: {found}\n");
+        let (expected, actual) = (first.call(call, *kind), second.call(call, *kind));
+        if expected != actual {
+            differences += 1;
+            eprintln!("DIFFERENT: etcdctl {call}\netcd: {expected}\nQuorate: {actual}\n");
         }
     }
-    assert_eq!(different, 0, "of {} calls, see above", calls.len());
+    assert_eq!(differences, 0, "of {} calls, see above", calls.len());
     eprintln!("{} calls, no difference", calls.len());
 }
 
 /// Negative control: masking does not hide real differences.
 #[test]
-fn masks_leave_what_counts() {
+fn masking_keeps_real_differences() {
     assert_eq!(
         mask_line("lease 694d9d6c2a3b1f07 granted with TTL(600s), remaining(599s)"),
         "lease MASKED granted with TTL(600s), remaining(MASKED)"

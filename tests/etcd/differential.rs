@@ -18,9 +18,9 @@ use std::time::Instant;
 use bytes::Bytes;
 use quorate_proto::etcd::etcdserverpb::PutRequest;
 
-use super::follow::Follower;
-use super::generate::{Dice, LEASES, Operation, Place};
-use super::send::{Store, Told};
+use super::generate::{Generator, LEASES, Operation, Scope};
+use super::live_watch::LiveWatch;
+use super::send::{Outcome, Store};
 use super::servers::{ETCD_3_5, find, start_etcd, start_quorate};
 
 const SEQUENCES_DEFAULT: u64 = 200;
@@ -29,36 +29,36 @@ const OPERATIONS: usize = 50;
 const STEPS_MAX: i64 = 10_000;
 
 /// The two stores under comparison.
-struct Pair {
+struct StorePair {
     etcd: Store,
     quorate: Store,
     /// Number of sequences run so far. Determines the key prefix.
-    sent: i64,
+    sequences_run: i64,
     /// Negative control: the index of an operation whose response from Quorate is altered.
     tampered: Option<usize>,
 }
 
 /// The watches that stay open for a whole sequence.
-struct Live {
-    etcd: Follower,
-    quorate: Follower,
+struct LiveWatches {
+    etcd: LiveWatch,
+    quorate: LiveWatch,
 }
 
 /// An operation for which the two stores returned different responses.
 struct Difference {
-    at: usize,
+    index: usize,
     sent: Operation,
-    etcd: Told,
-    quorate: Told,
+    etcd: Outcome,
+    quorate: Outcome,
 }
 
-fn from_environment(name: &str, usual: u64) -> u64 {
+fn env_or(name: &str, default: u64) -> u64 {
     let set = std::env::var(name).ok();
-    set.map_or(usual, |set| set.parse().unwrap())
+    set.map_or(default, |set| set.parse().unwrap())
 }
 
-impl Pair {
-    async fn both(&self, operation: &Operation) -> (Told, Told) {
+impl StorePair {
+    async fn send_to_both(&self, operation: &Operation) -> (Outcome, Outcome) {
         tokio::join!(
             self.etcd.send(operation.clone()),
             self.quorate.send(operation.clone())
@@ -67,40 +67,40 @@ impl Pair {
 
     /// Compacts both stores once, because only etcd accepts compacting revision 0 of an uncompacted
     /// store.
-    async fn begin(&self) {
-        let revision = self.level().await;
+    async fn initial_compaction(&self) {
+        let revision = self.align_revisions().await;
         let physical = false;
         let compact = Operation::Compact { revision, physical };
-        let (etcd, quorate) = self.both(&compact).await;
+        let (etcd, quorate) = self.send_to_both(&compact).await;
         assert_eq!(etcd, quorate);
     }
 
     /// Runs a sequence under a new key prefix and returns the first difference.
     async fn run(&mut self, sequence: &[Operation]) -> Option<Difference> {
-        self.sent += 1;
-        let mut place = Place {
-            prefix: format!("s{:08}/", self.sent),
-            leases: self.sent * 100,
-            revision: self.level().await,
+        self.sequences_run += 1;
+        let mut scope = Scope {
+            prefix: format!("s{:08}/", self.sequences_run),
+            lease_offset: self.sequences_run * 100,
+            revision: self.align_revisions().await,
         };
-        let mut live = Live {
-            etcd: self.etcd.follow(&place.prefix).await,
-            quorate: self.quorate.follow(&place.prefix).await,
+        let mut live = LiveWatches {
+            etcd: self.etcd.follow(&scope.prefix).await,
+            quorate: self.quorate.follow(&scope.prefix).await,
         };
         let mut found = None;
-        for (at, operation) in sequence.iter().enumerate() {
+        for (index, operation) in sequence.iter().enumerate() {
             if matches!(operation, Operation::Compact { .. }) {
-                found = self.hear(&mut live, &mut place, at).await;
+                found = self.compare_watches(&mut live, &mut scope, index).await;
             }
-            let sent = place.of(operation);
-            let (etcd, mut quorate) = self.both(&sent).await;
-            if self.tampered == Some(at) {
+            let sent = scope.resolve(operation);
+            let (etcd, mut quorate) = self.send_to_both(&sent).await;
+            if self.tampered == Some(index) {
                 quorate.revision += 1;
             }
-            place.revision = place.revision.max(etcd.revision);
+            scope.revision = scope.revision.max(etcd.revision);
             if etcd != quorate {
                 found = Some(Difference {
-                    at,
+                    index,
                     sent,
                     etcd,
                     quorate,
@@ -112,30 +112,35 @@ impl Pair {
         }
         if found.is_none() {
             let last = sequence.len().saturating_sub(1);
-            found = self.hear(&mut live, &mut place, last).await;
+            found = self.compare_watches(&mut live, &mut scope, last).await;
         }
         for lease in 1..=LEASES {
-            let lease = place.lease(lease);
-            self.both(&Operation::Revoke { lease }).await;
+            let lease = scope.lease(lease);
+            self.send_to_both(&Operation::Revoke { lease }).await;
         }
         found
     }
 
     /// Compares the events that the open watches have received so far. A sentinel put marks the end.
-    async fn hear(&self, live: &mut Live, place: &mut Place, at: usize) -> Option<Difference> {
-        let key = Bytes::from(format!("{}~", place.prefix));
+    async fn compare_watches(
+        &self,
+        live: &mut LiveWatches,
+        scope: &mut Scope,
+        index: usize,
+    ) -> Option<Difference> {
+        let key = Bytes::from(format!("{}~", scope.prefix));
         let sent = Operation::Put(PutRequest {
             key: key.clone(),
             ..PutRequest::default()
         });
-        let (etcd, quorate) = self.both(&sent).await;
-        place.revision = place.revision.max(etcd.revision);
+        let (etcd, quorate) = self.send_to_both(&sent).await;
+        scope.revision = scope.revision.max(etcd.revision);
         let (etcd, quorate) = tokio::join!(
-            live.etcd.until(&key, etcd.revision),
-            live.quorate.until(&key, quorate.revision)
+            live.etcd.events_until(&key, etcd.revision),
+            live.quorate.events_until(&key, quorate.revision)
         );
         (etcd != quorate).then_some(Difference {
-            at,
+            index,
             sent,
             etcd,
             quorate,
@@ -143,13 +148,13 @@ impl Pair {
     }
 
     /// Brings both stores to the same revision, even after a difference, and returns it.
-    async fn level(&self) -> i64 {
+    async fn align_revisions(&self) -> i64 {
         for _ in 0..STEPS_MAX {
             let put = Operation::Put(PutRequest {
                 key: Bytes::from_static(b"level"),
                 ..PutRequest::default()
             });
-            let (etcd, quorate) = self.both(&put).await;
+            let (etcd, quorate) = self.send_to_both(&put).await;
             match etcd.revision.cmp(&quorate.revision) {
                 std::cmp::Ordering::Equal => return etcd.revision,
                 std::cmp::Ordering::Less => drop(self.etcd.send(put).await),
@@ -164,33 +169,36 @@ impl Pair {
         &mut self,
         mut sequence: Vec<Operation>,
     ) -> (Vec<Operation>, Option<Difference>) {
-        let mut shown = None;
-        let mut at = sequence.len();
-        while at > 0 {
-            at -= 1;
-            let mut fewer = sequence.clone();
-            fewer.remove(at);
-            if let Some(difference) = self.run(&fewer).await {
-                fewer.truncate(difference.at + 1);
-                at = at.min(fewer.len());
-                sequence = fewer;
-                shown = Some(difference);
+        let mut last_difference = None;
+        let mut index = sequence.len();
+        while index > 0 {
+            index -= 1;
+            let mut shrunk = sequence.clone();
+            shrunk.remove(index);
+            if let Some(difference) = self.run(&shrunk).await {
+                shrunk.truncate(difference.index + 1);
+                index = index.min(shrunk.len());
+                sequence = shrunk;
+                last_difference = Some(difference);
             }
         }
-        if shown.is_none() {
-            shown = self.run(&sequence).await;
+        if last_difference.is_none() {
+            last_difference = self.run(&sequence).await;
         }
-        (sequence, shown)
+        (sequence, last_difference)
     }
 }
 
-fn sequence_of(seed: u64) -> Vec<Operation> {
-    let mut dice = Dice::new(seed);
-    (0..OPERATIONS).map(|_| dice.operation()).collect()
+fn generate_sequence(seed: u64) -> Vec<Operation> {
+    let mut rng = Generator::new(seed);
+    (0..OPERATIONS).map(|_| rng.operation()).collect()
 }
 
-fn show(seed: u64, sequence: &[Operation], difference: &Difference) -> String {
-    let lines: Vec<String> = sequence.iter().map(|one| format!("  {one:?}")).collect();
+fn format_difference(seed: u64, sequence: &[Operation], difference: &Difference) -> String {
+    let lines: Vec<String> = sequence
+        .iter()
+        .map(|operation| format!("  {operation:?}"))
+        .collect();
     format!(
         "seed {seed}, {} operations:\n{}\nas sent: {:?}\netcd:    {}\nQuorate: {}\n",
         sequence.len(),
@@ -206,41 +214,47 @@ fn show(seed: u64, sequence: &[Operation], difference: &Difference) -> String {
 async fn differential() {
     let program = find("etcd", "QUORATE_ETCD", ETCD_3_5);
     let (etcd, quorate) = (start_etcd(&program), start_quorate());
-    let mut pair = Pair {
+    let mut pair = StorePair {
         etcd: Store::connect(&etcd.endpoints[0]).await,
         quorate: Store::connect(&quorate.endpoints[0]).await,
-        sent: 0,
+        sequences_run: 0,
         tampered: None,
     };
-    pair.begin().await;
-    let sequences = from_environment("QUORATE_SEQUENCES", SEQUENCES_DEFAULT);
-    let first = from_environment("QUORATE_SEED", 1);
-    let most = from_environment("QUORATE_DIFFERENCES", 1);
-    let begun = Instant::now();
+    pair.initial_compaction().await;
+    let sequences = env_or("QUORATE_SEQUENCES", SEQUENCES_DEFAULT);
+    let first = env_or("QUORATE_SEED", 1);
+    let max_differences = env_or("QUORATE_DIFFERENCES", 1);
+    let started = Instant::now();
     let mut differences = 0;
     for seed in first..first + sequences {
-        let mut sequence = sequence_of(seed);
+        let mut sequence = generate_sequence(seed);
         let Some(found) = pair.run(&sequence).await else {
             continue;
         };
-        eprintln!("DIFFERENT, before shrinking: {}", show(seed, &[], &found));
-        sequence.truncate(found.at + 1);
-        let (fewer, shown) = pair.shrink(sequence).await;
-        match shown {
-            Some(shown) => eprintln!("DIFFERENT: {}", show(seed, &fewer, &shown)),
+        eprintln!(
+            "DIFFERENT, before shrinking: {}",
+            format_difference(seed, &[], &found)
+        );
+        sequence.truncate(found.index + 1);
+        let (shrunk, last_difference) = pair.shrink(sequence).await;
+        match last_difference {
+            Some(last_difference) => eprintln!(
+                "DIFFERENT: {}",
+                format_difference(seed, &shrunk, &last_difference)
+            ),
             None => eprintln!("DIFFERENT, but only the first time: seed {seed}\n"),
         }
         differences += 1;
-        if differences >= most {
+        if differences >= max_differences {
             break;
         }
     }
     assert_eq!(differences, 0, "responses differ, see above");
     pair.tampered = Some(OPERATIONS / 2);
-    let noticed = pair.run(&sequence_of(first)).await;
-    assert_eq!(noticed.map(|found| found.at), Some(OPERATIONS / 2));
+    let detected = pair.run(&generate_sequence(first)).await;
+    assert_eq!(detected.map(|found| found.index), Some(OPERATIONS / 2));
     eprintln!(
         "{sequences} sequences of {OPERATIONS} operations, all responses equal, {:.1} s",
-        begun.elapsed().as_secs_f64()
+        started.elapsed().as_secs_f64()
     );
 }

@@ -8,7 +8,7 @@ use quorate_proto::etcd::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
     WatchCreateRequest,
 };
-use quorate_types::dice;
+use quorate_types::rng;
 
 /// A revision `now + D` is encoded as `D + FROM_NOW`. Values of 0 or less are literal.
 const FROM_NOW: i64 = 1_000;
@@ -48,21 +48,21 @@ pub enum Operation {
 
 /// The key prefix, lease IDs and base revision that a sequence runs with.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct Scope {
     pub prefix: String,
     /// Offset added to lease IDs.
-    pub leases: i64,
+    pub lease_offset: i64,
     pub revision: i64,
 }
 
 /// A seeded generator of operations.
 #[derive(Debug)]
-pub struct Dice(dice::Dice);
+pub struct Generator(rng::SeededRng);
 
-impl Dice {
+impl Generator {
     /// Creates a generator from a seed.
-    pub fn new(seed: u64) -> Dice {
-        Dice(dice::Dice::new(seed))
+    pub fn new(seed: u64) -> Generator {
+        Generator(rng::SeededRng::new(seed))
     }
 
     /// Returns a random number below `n`.
@@ -196,9 +196,9 @@ impl Dice {
     }
 
     fn txn(&mut self, depth: u64) -> TxnRequest {
-        let many = self.below(3);
+        let count = self.below(3);
         TxnRequest {
-            compare: (0..many).map(|_| self.compare()).collect(),
+            compare: (0..count).map(|_| self.compare()).collect(),
             success: self.branch(depth),
             failure: self.branch(depth),
         }
@@ -207,9 +207,9 @@ impl Dice {
     /// Omits two cases that only etcd accepts (docs/reference/etcd.md): open-ended deletes combined with
     /// puts, and keys that one nested transaction puts and the next deletes.
     fn branch(&mut self, depth: u64) -> Vec<RequestOp> {
-        let many = self.below(4);
+        let count = self.below(4);
         let mut inner = depth;
-        (0..many)
+        (0..count)
             .map(|_| {
                 let request = match self.below(if inner > 0 { 8 } else { 7 }) {
                     0..=2 => Request::RequestPut(self.put()),
@@ -292,7 +292,7 @@ impl Dice {
     }
 }
 
-impl Place {
+impl Scope {
     fn key(&self, key: &mut Bytes) {
         if !key.is_empty() {
             *key = Bytes::from([self.prefix.as_bytes(), &key[..]].concat());
@@ -306,24 +306,28 @@ impl Place {
         }
     }
 
-    fn at(&self, revision: &mut i64) {
+    fn resolve_revision(&self, revision: &mut i64) {
         if *revision > 0 {
             *revision = (self.revision + *revision - FROM_NOW).max(1);
         }
     }
 
     pub fn lease(&self, lease: i64) -> i64 {
-        if lease > 0 { self.leases + lease } else { 0 }
+        if lease > 0 {
+            self.lease_offset + lease
+        } else {
+            0
+        }
     }
 
     fn range(&self, range: &mut RangeRequest) {
         self.key(&mut range.key);
         self.end(&mut range.range_end);
-        self.at(&mut range.revision);
-        self.at(&mut range.min_mod_revision);
-        self.at(&mut range.max_mod_revision);
-        self.at(&mut range.min_create_revision);
-        self.at(&mut range.max_create_revision);
+        self.resolve_revision(&mut range.revision);
+        self.resolve_revision(&mut range.min_mod_revision);
+        self.resolve_revision(&mut range.max_mod_revision);
+        self.resolve_revision(&mut range.min_create_revision);
+        self.resolve_revision(&mut range.max_create_revision);
     }
 
     fn put(&self, put: &mut PutRequest) {
@@ -341,7 +345,9 @@ impl Place {
             self.key(&mut compare.key);
             self.end(&mut compare.range_end);
             match &mut compare.target_union {
-                Some(TargetUnion::CreateRevision(at) | TargetUnion::ModRevision(at)) => self.at(at),
+                Some(
+                    TargetUnion::CreateRevision(revision) | TargetUnion::ModRevision(revision),
+                ) => self.resolve_revision(revision),
                 Some(TargetUnion::Lease(lease)) => *lease = self.lease(*lease),
                 _ => {}
             }
@@ -357,14 +363,14 @@ impl Place {
     }
 
     /// Returns the operation with absolute keys, lease IDs and revisions.
-    pub fn of(&self, operation: &Operation) -> Operation {
-        let mut placed = operation.clone();
-        match &mut placed {
+    pub fn resolve(&self, operation: &Operation) -> Operation {
+        let mut resolved = operation.clone();
+        match &mut resolved {
             Operation::Range(range) => self.range(range),
             Operation::Put(put) => self.put(put),
             Operation::Delete(delete) => self.delete(delete),
             Operation::Txn(txn) => self.txn(txn),
-            Operation::Compact { revision, .. } => self.at(revision),
+            Operation::Compact { revision, .. } => self.resolve_revision(revision),
             Operation::Grant { lease, .. }
             | Operation::Revoke { lease }
             | Operation::TimeToLive { lease, .. }
@@ -373,9 +379,9 @@ impl Place {
             Operation::Watch(watch) => {
                 self.key(&mut watch.key);
                 self.end(&mut watch.range_end);
-                self.at(&mut watch.start_revision);
+                self.resolve_revision(&mut watch.start_revision);
             }
         }
-        placed
+        resolved
     }
 }

@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::plain::{Answer, answer, begin, more, send};
+use super::raw_http::{HttpResponse, read_response, send, send_chunk, start_request};
 use super::servers::{ETCD_3_5, Server, find, start_etcd, start_quorate};
 
 /// Maximum time for a store to become ready.
-const WITHIN: Duration = Duration::from_secs(30);
+const READY_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(20);
 
 /// Which parts of a response are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum Comparison {
     /// The status, the content type and all fields.
     Whole,
     /// Status and the error's code.
@@ -27,10 +27,10 @@ enum Kind {
     Lines,
 }
 
-use Kind::{Error, Lines, Status, Whole};
+use Comparison::{Error, Lines, Status, Whole};
 
 /// `a` is `YQ==`, `b` is `Yg==`, `k` is `aw==`, `1` is `MQ==`.
-const CALLS: &[(&str, &str, Kind)] = &[
+const CALLS: &[(&str, &str, Comparison)] = &[
     ("kv/put", r#"{"key":"YQ==","value":"MQ=="}"#, Whole),
     (
         "kv/put",
@@ -236,7 +236,7 @@ const CALLS: &[(&str, &str, Kind)] = &[
 ];
 
 /// Requests that are not API calls, or are malformed ones.
-const PAGES: &[(&str, Kind)] = &[
+const PAGES: &[(&str, Comparison)] = &[
     ("GET /v3/kv/range", Whole),
     ("PUT /v3/kv/range", Whole),
     ("POST /v3/lease/leases?query=1", Whole),
@@ -256,14 +256,14 @@ const PAGES: &[(&str, Kind)] = &[
 ];
 
 /// Waits for a store that has just been started.
-fn ready(server: &Server) -> &str {
+fn wait_ready(server: &Server) -> &str {
     let endpoint = &server.endpoints[0];
-    let over = Instant::now() + WITHIN;
+    let deadline = Instant::now() + READY_TIMEOUT;
     loop {
-        if send(endpoint, "GET /health", "").is_ok_and(|answer| answer.status == 200) {
+        if send(endpoint, "GET /health", "").is_ok_and(|response| response.status == 200) {
             return endpoint;
         }
-        assert!(Instant::now() < over, "{endpoint} is not ready");
+        assert!(Instant::now() < deadline, "{endpoint} is not ready");
         std::thread::sleep(POLL);
     }
 }
@@ -283,20 +283,24 @@ fn masked(value: Value) -> Value {
 }
 
 /// Parses and masks JSON. Returns any other text as a string.
-fn read(text: &str) -> Value {
+fn parse_masked(text: &str) -> Value {
     serde_json::from_str(text).map_or_else(|_| Value::from(text), masked)
 }
 
 /// Extracts the parts of a response that are compared.
-fn seen(mut answer: Answer, kind: Kind) -> std::io::Result<Value> {
-    let status = answer.status;
+fn comparable_parts(mut response: HttpResponse, kind: Comparison) -> std::io::Result<Value> {
+    let status = response.status;
     // Only finite responses are read to the end.
     let body = match kind {
-        Lines => answer.lines(1)?.iter().map(|line| read(line)).collect(),
+        Lines => response
+            .lines(1)?
+            .iter()
+            .map(|line| parse_masked(line))
+            .collect(),
         Status => return Ok(Value::from(status)),
         Whole | Error => {
-            let kind = std::mem::take(&mut answer.kind);
-            let body = read(&answer.text()?);
+            let kind = std::mem::take(&mut response.content_type);
+            let body = parse_masked(&response.text()?);
             Value::from(vec![Value::from(kind), body])
         }
     };
@@ -309,68 +313,69 @@ fn seen(mut answer: Answer, kind: Kind) -> std::io::Result<Value> {
 
 #[test]
 #[ignore = "slow; needs etcd 3.5"]
-fn the_json_gateway_answers_as_etcds_does() {
+fn json_gateway_matches_etcd() {
     let etcd = find("etcd", "QUORATE_ETCD", ETCD_3_5);
     let (etcd, quorate) = (start_etcd(&etcd), start_quorate());
-    let sides = [ready(&etcd), ready(&quorate)];
+    let sides = [wait_ready(&etcd), wait_ready(&quorate)];
     let calls = CALLS
         .iter()
         .map(|(path, body, kind)| (format!("POST /v3/{path}"), *body, *kind));
     let pages = PAGES
         .iter()
         .map(|(head, kind)| (head.to_string(), "", *kind));
-    let mut different = 0;
+    let mut differences = 0;
     for (head, body, kind) in calls.chain(pages) {
-        let [wanted, found] = sides.map(|side| {
-            let answer = send(side, &head, body).and_then(|answer| seen(answer, kind));
-            answer.unwrap_or_else(|error| panic!("{head} {body}: {error}"))
+        let [expected, actual] = sides.map(|side| {
+            let response =
+                send(side, &head, body).and_then(|response| comparable_parts(response, kind));
+            response.unwrap_or_else(|error| panic!("{head} {body}: {error}"))
         });
-        if wanted != found {
-            different += 1;
-            eprintln!("DIFFERENT: {head} {body}\netcd: {wanted}\nQuorate: {found}\n");
+        if expected != actual {
+            differences += 1;
+            eprintln!("DIFFERENT: {head} {body}\netcd: {expected}\nQuorate: {actual}\n");
         }
     }
-    let all = CALLS.len() + PAGES.len();
-    assert_eq!(different, 0, "of {all} requests, see above");
-    eprintln!("{all} requests, no difference");
+    let total = CALLS.len() + PAGES.len();
+    assert_eq!(differences, 0, "of {total} requests, see above");
+    eprintln!("{total} requests, no difference");
 }
 
 /// Returns a watch's responses during writes. Also creates and cancels a second watch on the stream.
-fn watched(endpoint: &str) -> Vec<Value> {
+fn watch_with_open_body(endpoint: &str) -> Vec<Value> {
     let first = r#"{"create_request":{"key":"dw==","prev_kv":true}}"#;
-    let mut stream = begin(endpoint, "POST /v3/watch", first, true).unwrap();
-    let mut answer = answer(stream.try_clone().unwrap()).unwrap();
-    assert_eq!(answer.status, 200);
-    let mut told = answer.lines(1).unwrap();
+    let mut stream = start_request(endpoint, "POST /v3/watch", first, true).unwrap();
+    let mut response = read_response(stream.try_clone().unwrap()).unwrap();
+    assert_eq!(response.status, 200);
+    let mut responses = response.lines(1).unwrap();
     for call in ["put", "put", "deleterange"] {
         let head = format!("POST /v3/kv/{call}");
         let done = send(endpoint, &head, r#"{"key":"dw=="}"#).unwrap();
         assert_eq!(done.status, 200);
-        told.extend(answer.lines(1).unwrap());
+        responses.extend(response.lines(1).unwrap());
     }
-    more(&mut stream, "\n{\"createRequest\":").unwrap();
-    more(&mut stream, r#"{"key":"dw==","watch_id":7}}"#).unwrap();
-    told.extend(answer.lines(1).unwrap());
-    more(&mut stream, r#"{"cancel_request":{"watch_id":"7"}}"#).unwrap();
-    told.extend(answer.lines(1).unwrap());
-    told.iter().map(|line| read(line)).collect()
+    send_chunk(&mut stream, "\n{\"createRequest\":").unwrap();
+    send_chunk(&mut stream, r#"{"key":"dw==","watch_id":7}}"#).unwrap();
+    responses.extend(response.lines(1).unwrap());
+    send_chunk(&mut stream, r#"{"cancel_request":{"watch_id":"7"}}"#).unwrap();
+    responses.extend(response.lines(1).unwrap());
+    responses.iter().map(|line| parse_masked(line)).collect()
 }
 
 /// Returns the responses of a watch that keeps listening after its request body has ended.
-fn listened(endpoint: &str) -> Vec<Value> {
+fn watch_with_closed_body(endpoint: &str) -> Vec<Value> {
     let only = r#"{"create_request":{"key":"bw=="}}"#;
-    let mut answer = send(endpoint, "POST /v3/watch", only).unwrap();
-    let mut told = answer.lines(1).unwrap();
+    let mut response = send(endpoint, "POST /v3/watch", only).unwrap();
+    let mut responses = response.lines(1).unwrap();
     for _ in 0..2 {
         let done = send(endpoint, "POST /v3/kv/put", r#"{"key":"bw=="}"#).unwrap();
         assert_eq!(done.status, 200);
-        told.extend(answer.lines(1).unwrap());
+        responses.extend(response.lines(1).unwrap());
     }
-    told.iter().map(|line| read(line)).collect()
+    responses.iter().map(|line| parse_masked(line)).collect()
 }
 
 /// Returns the response to a call that exceeds the client's deadline.
-fn late(endpoint: &str) -> Value {
+fn call_past_deadline(endpoint: &str) -> Value {
     let name = |lease: u8| format!(r#"{{"name":"bGF0ZQ==","lease":{lease}}}"#);
     for lease in [71, 72] {
         let grant = format!(r#"{{"ID":{lease},"TTL":600}}"#);
@@ -380,31 +385,34 @@ fn late(endpoint: &str) -> Value {
     let held = send(endpoint, "POST /v3/lock/lock", &name(71)).unwrap();
     assert_eq!(held.status, 200);
     let head = "POST /v3/lock/lock\nGrpc-Timeout: 300m";
-    let answer = send(endpoint, head, &name(72)).unwrap();
-    seen(answer, Whole).unwrap()
+    let response = send(endpoint, head, &name(72)).unwrap();
+    comparable_parts(response, Whole).unwrap()
 }
 
 #[test]
-fn a_watch_over_json_is_told_line_by_line_and_a_late_call_ends() {
+fn json_watches_stream_lines_and_calls_time_out() {
     let quorate = start_quorate();
-    let found = watched(ready(&quorate));
-    assert_eq!(found.len(), 6, "{found:#?}");
+    let actual = watch_with_open_body(wait_ready(&quorate));
+    assert_eq!(actual.len(), 6, "{actual:#?}");
     assert_eq!(
-        found[3]["result"]["events"][0]["type"], "DELETE",
-        "{found:#?}"
+        actual[3]["result"]["events"][0]["type"], "DELETE",
+        "{actual:#?}"
     );
-    let heard = listened(&quorate.endpoints[0]);
-    assert_eq!(heard.len(), 3, "{heard:#?}");
-    let bad = begin(&quorate.endpoints[0], "POST /v3/watch", "{\"create", false).unwrap();
-    let bad = answer(bad).unwrap();
+    let responses = watch_with_closed_body(&quorate.endpoints[0]);
+    assert_eq!(responses.len(), 3, "{responses:#?}");
+    let bad = start_request(&quorate.endpoints[0], "POST /v3/watch", "{\"create", false).unwrap();
+    let bad = read_response(bad).unwrap();
     assert_eq!(bad.status, 400);
     let text = bad.text().unwrap();
     assert_eq!(
         text,
         "{\"error\":{\"code\":3,\"message\":\"unexpected EOF\"}}\n"
     );
-    let ended = late(&quorate.endpoints[0]);
-    assert_eq!((&ended[0], &ended[1][1]["code"]), (&504.into(), &4.into()));
+    let timed_out = call_past_deadline(&quorate.endpoints[0]);
+    assert_eq!(
+        (&timed_out[0], &timed_out[1][1]["code"]),
+        (&504.into(), &4.into())
+    );
 }
 
 #[test]
@@ -412,10 +420,13 @@ fn a_watch_over_json_is_told_line_by_line_and_a_late_call_ends() {
 fn json_watches_and_timeouts_match_etcd() {
     let etcd = start_etcd(&find("etcd", "QUORATE_ETCD", ETCD_3_5));
     let quorate = start_quorate();
-    let mut found = watched(ready(&quorate));
-    found.extend(listened(&quorate.endpoints[0]));
-    let mut wanted = watched(ready(&etcd));
-    wanted.extend(listened(&etcd.endpoints[0]));
-    assert_eq!(found, wanted);
-    assert_eq!(late(&quorate.endpoints[0]), late(&etcd.endpoints[0]));
+    let mut actual = watch_with_open_body(wait_ready(&quorate));
+    actual.extend(watch_with_closed_body(&quorate.endpoints[0]));
+    let mut expected = watch_with_open_body(wait_ready(&etcd));
+    expected.extend(watch_with_closed_body(&etcd.endpoints[0]));
+    assert_eq!(actual, expected);
+    assert_eq!(
+        call_past_deadline(&quorate.endpoints[0]),
+        call_past_deadline(&etcd.endpoints[0])
+    );
 }

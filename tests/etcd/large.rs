@@ -26,7 +26,7 @@ const PART_MAX_BYTES: usize = 3 << 20;
 /// Longer than the timeout of a unary call.
 const PAUSE: Duration = Duration::from_secs(8);
 /// Maximum time for a store to become ready.
-const WITHIN: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(50);
 
 async fn fill(client: &mut KvClient<Channel>) {
@@ -40,7 +40,7 @@ async fn fill(client: &mut KvClient<Channel>) {
     }
 }
 
-fn all() -> RangeRequest {
+fn all_rows_request() -> RangeRequest {
     RangeRequest {
         key: Bytes::from_static(b"large/"),
         range_end: Bytes::from_static(b"large0"),
@@ -49,11 +49,11 @@ fn all() -> RangeRequest {
 }
 
 /// Reads a range stream, pausing after the first part.
-async fn streamed(mut client: KvClient<Channel>) -> Vec<KeyValue> {
+async fn read_stream(mut client: KvClient<Channel>) -> Vec<KeyValue> {
     // A sort target without a sort order has no effect: rows arrive in key order.
     let request = RangeRequest {
         sort_target: SortTarget::Mod.into(),
-        ..all()
+        ..all_rows_request()
     };
     let mut stream = client.range_stream(request).await.unwrap().into_inner();
     let mut rows = Vec::new();
@@ -86,31 +86,31 @@ async fn snapshot(endpoint: String) -> usize {
 }
 
 async fn range(client: &mut KvClient<Channel>, request: RangeRequest) -> RangeResponse {
-    let asking = async {
+    let retry = async {
         loop {
             match client.range(request.clone()).await {
-                Ok(answer) => return answer.into_inner(),
+                Ok(response) => return response.into_inner(),
                 // A node that has just been started may not know the keyspace.
                 Err(_) => tokio::time::sleep(POLL).await,
             }
         }
     };
-    let answer = tokio::time::timeout(WITHIN, asking).await;
-    let answer = answer.unwrap_or_else(|_| panic!("no response within {WITHIN:?}"));
+    let response = tokio::time::timeout(READY_TIMEOUT, retry).await;
+    let response = response.unwrap_or_else(|_| panic!("no response within {READY_TIMEOUT:?}"));
     RangeResponse {
         header: None,
-        ..answer
+        ..response
     }
 }
 
 /// Sends a transaction with a put and with ranges that exceed the response size limit.
-async fn too_large_a_transaction_changes_nothing(client: &mut KvClient<Channel>) {
+async fn check_oversized_txn_changes_nothing(client: &mut KvClient<Channel>) {
     let key = Bytes::from_static(b"written");
     let put = request_op::Request::RequestPut(PutRequest {
         key: key.clone(),
         ..PutRequest::default()
     });
-    let range = request_op::Request::RequestRange(all());
+    let range = request_op::Request::RequestRange(all_rows_request());
     let success = [put, range.clone(), range].map(|request| RequestOp {
         request: Some(request),
     });
@@ -130,7 +130,7 @@ async fn too_large_a_transaction_changes_nothing(client: &mut KvClient<Channel>)
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn much_is_read_in_small_parts_for_as_long_as_it_takes() {
+async fn large_reads_stream_in_small_parts_without_timing_out() {
     let quorate = start_nodes(4);
     let mut clients = Vec::new();
     for endpoint in &quorate.endpoints {
@@ -144,26 +144,29 @@ async fn much_is_read_in_small_parts_for_as_long_as_it_takes() {
         sort_order: SortOrder::Descend.into(),
         sort_target: SortTarget::Value.into(),
         keys_only: true,
-        ..all()
+        ..all_rows_request()
     };
-    let first = RangeRequest { limit: 3, ..all() };
-    for request in [all(), first, last_by_value] {
-        let wanted = range(&mut clients[0], request.clone()).await;
-        assert_eq!(wanted.count, ROWS as i64);
+    let first = RangeRequest {
+        limit: 3,
+        ..all_rows_request()
+    };
+    for request in [all_rows_request(), first, last_by_value] {
+        let expected = range(&mut clients[0], request.clone()).await;
+        assert_eq!(expected.count, ROWS as i64);
         for client in &mut clients[1..] {
             assert!(
-                range(client, request.clone()).await == wanted,
+                range(client, request.clone()).await == expected,
                 "{request:?}"
             );
         }
     }
 
     for client in &mut clients {
-        too_large_a_transaction_changes_nothing(client).await;
+        check_oversized_txn_changes_nothing(client).await;
     }
 
     // Stream from every node, because only the leader reads a page without asking another node.
-    let streams = join_all(clients.into_iter().map(streamed));
+    let streams = join_all(clients.into_iter().map(read_stream));
     let snapshots = join_all(quorate.endpoints.iter().cloned().map(snapshot));
     let (streams, snapshots) = tokio::join!(streams, snapshots);
     for rows in streams {

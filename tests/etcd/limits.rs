@@ -15,10 +15,10 @@ use super::servers::start_quorate;
 use super::streamed::connect;
 
 /// Maximum time for new options to reach all nodes.
-const WITHIN: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(20);
 
-fn put_of(key: &'static str, value: &'static str) -> PutRequest {
+fn put_request(key: &'static str, value: &'static str) -> PutRequest {
     PutRequest {
         key: key.into(),
         value: value.into(),
@@ -37,7 +37,7 @@ async fn put(
     key: &'static str,
     value: &'static str,
 ) -> Result<(), Status> {
-    client.put(put_of(key, value)).await.map(drop)
+    client.put(put_request(key, value)).await.map(drop)
 }
 
 /// Retries a put until it is rejected, and returns the status.
@@ -50,11 +50,11 @@ async fn refused(client: &mut KvClient<Channel>, key: &'static str, value: &'sta
             }
         }
     };
-    let refused = tokio::time::timeout(WITHIN, refused).await;
-    refused.unwrap_or_else(|_| panic!("`{key}` was not rejected within {WITHIN:?}"))
+    let refused = tokio::time::timeout(TIMEOUT, refused).await;
+    refused.unwrap_or_else(|_| panic!("`{key}` was not rejected within {TIMEOUT:?}"))
 }
 
-async fn limit(own: &Client) {
+async fn set_schema_and_quota(native: &Client) {
     let quota = PrefixQuota {
         max_keys: 2,
         max_bytes: 0,
@@ -64,38 +64,38 @@ async fn limit(own: &Client) {
         quotas: vec![("app/".to_owned(), quota)],
         ..KeyspaceChange::default()
     };
-    own.admin().alter_keyspace("etcd", change).await.unwrap();
+    native.admin().alter_keyspace("etcd", change).await.unwrap();
     let counted = async {
         loop {
-            let ranges = own.admin().ranges("etcd", false).await.unwrap();
+            let ranges = native.admin().ranges("etcd", false).await.unwrap();
             if ranges.iter().any(|range| !range.quotas.is_empty()) {
                 return;
             }
             tokio::time::sleep(POLL).await;
         }
     };
-    tokio::time::timeout(WITHIN, counted).await.unwrap();
+    tokio::time::timeout(TIMEOUT, counted).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_etcds_clients_put_is_held_to_schemas_and_quotas() {
+async fn etcd_puts_obey_schemas_and_quotas() {
     let quorate = start_quorate();
-    let own = Client::connect(ClientOptions {
-        endpoints: quorate.own.clone(),
+    let native = Client::connect(ClientOptions {
+        endpoints: quorate.native_endpoints.clone(),
         ..ClientOptions::default()
     });
     let mut client = connect(&quorate.endpoints[0]).await;
     put(&mut client, "app/before", "1").await.unwrap();
-    limit(&own.unwrap()).await;
+    set_schema_and_quota(&native.unwrap()).await;
 
     let status = refused(&mut client, "ports/web", "eighty").await;
     assert_eq!(status.code(), Code::InvalidArgument);
-    let says =
+    let expected =
         "etcdserver: value: does not match the schema of `ports/`: /: \"eighty\" is not of type";
-    assert!(status.message().starts_with(says), "{status}");
+    assert!(status.message().starts_with(expected), "{status}");
     put(&mut client, "ports/web", "80").await.unwrap();
     let txn = TxnRequest {
-        failure: vec![operation(put_of("ports/web", "ninety"))],
+        failure: vec![operation(put_request("ports/web", "ninety"))],
         ..TxnRequest::default()
     };
     let status = client.txn(txn).await.unwrap_err();
@@ -106,8 +106,8 @@ async fn what_etcds_clients_put_is_held_to_schemas_and_quotas() {
     put(&mut client, "app/a", "1").await.unwrap();
     let status = put(&mut client, "app/b", "1").await.unwrap_err();
     assert_eq!(status.code(), Code::ResourceExhausted);
-    let says = "etcdserver: the quota of `app/` is used up: 2 of 2 keys, 3 with this write";
-    assert!(status.message().starts_with(says), "{status}");
+    let expected = "etcdserver: the quota of `app/` is used up: 2 of 2 keys, 3 with this write";
+    assert!(status.message().starts_with(expected), "{status}");
     // Only the branch that executes is checked against the quota.
     let missing = Compare {
         key: "none".into(),
@@ -118,8 +118,8 @@ async fn what_etcds_clients_put_is_held_to_schemas_and_quotas() {
     };
     let txn = TxnRequest {
         compare: vec![missing],
-        success: vec![operation(put_of("app/b", "1"))],
-        failure: vec![operation(put_of("app/a", "2"))],
+        success: vec![operation(put_request("app/b", "1"))],
+        failure: vec![operation(put_request("app/a", "2"))],
     };
     assert!(!client.txn(txn).await.unwrap().into_inner().succeeded);
     let delete = DeleteRangeRequest {

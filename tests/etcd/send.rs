@@ -18,11 +18,11 @@ use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Status, Streaming};
 
-use super::follow::Follower;
 use super::generate::Operation;
+use super::live_watch::LiveWatch;
 
 /// A store that does not respond within this time is considered hung.
-const ANSWER_MAX: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between progress requests. They are repeated because etcd ignores them while a watch lags.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(25);
 /// A lease with a shorter TTL could expire during a sequence on a busy machine, so it is revoked
@@ -41,7 +41,7 @@ pub struct Store {
 
 /// A store's response in comparable form.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Told {
+pub struct Outcome {
     pub text: String,
     /// The store's revision, or 0 if the response has none.
     pub revision: i64,
@@ -74,20 +74,20 @@ fn mask_inner(txn: &mut TxnResponse) {
     }
 }
 
-fn told<T: Debug>(
-    answer: Result<tonic::Response<T>, Status>,
+fn to_outcome<T: Debug>(
+    response: Result<tonic::Response<T>, Status>,
     header: impl Fn(&mut T) -> i64,
-) -> Told {
-    match answer {
-        Ok(answer) => {
-            let mut answer = answer.into_inner();
-            let revision = header(&mut answer);
-            Told {
-                text: format!("{answer:?}"),
+) -> Outcome {
+    match response {
+        Ok(response) => {
+            let mut response = response.into_inner();
+            let revision = header(&mut response);
+            Outcome {
+                text: format!("{response:?}"),
                 revision,
             }
         }
-        Err(status) => Told {
+        Err(status) => Outcome {
             text: format!("{:?}: {}", status.code(), status.message()),
             revision: 0,
         },
@@ -97,16 +97,16 @@ fn told<T: Debug>(
 impl Store {
     pub async fn connect(endpoint: &str) -> Store {
         let endpoint = Endpoint::from_shared(endpoint.to_owned()).unwrap();
-        let channel = endpoint.clone().timeout(ANSWER_MAX).connect_lazy();
+        let channel = endpoint.clone().timeout(RESPONSE_TIMEOUT).connect_lazy();
         let store = Store {
             kv: KvClient::new(channel.clone()),
             lease: LeaseClient::new(channel.clone()),
             watch: WatchClient::new(channel),
         };
-        let over = tokio::time::Instant::now() + ANSWER_MAX;
-        while store.send(Operation::Range(all())).await.revision == 0 {
+        let deadline = tokio::time::Instant::now() + RESPONSE_TIMEOUT;
+        while store.send(Operation::Range(probe_request())).await.revision == 0 {
             assert!(
-                tokio::time::Instant::now() < over,
+                tokio::time::Instant::now() < deadline,
                 "{endpoint:?} is not ready"
             );
             tokio::time::sleep(PROGRESS_INTERVAL).await;
@@ -115,64 +115,64 @@ impl Store {
     }
 
     /// Watches all keys with a prefix from now on.
-    pub async fn follow(&self, prefix: &str) -> Follower {
-        self.know_all().await;
-        let following = Follower::new(self.watch.clone(), prefix);
-        let follower = tokio::time::timeout(ANSWER_MAX, following).await;
+    pub async fn follow(&self, prefix: &str) -> LiveWatch {
+        self.read_barrier().await;
+        let following = LiveWatch::new(self.watch.clone(), prefix);
+        let follower = tokio::time::timeout(RESPONSE_TIMEOUT, following).await;
         follower.expect("the watch starts in time").unwrap()
     }
 
     /// Performs a linearizable read, so that later local reads on this node are up to date.
-    async fn know_all(&self) {
-        drop(self.kv.clone().range(all()).await);
+    async fn read_barrier(&self) {
+        drop(self.kv.clone().range(probe_request()).await);
     }
 
-    pub async fn send(&self, operation: Operation) -> Told {
+    pub async fn send(&self, operation: Operation) -> Outcome {
         let mut kv = self.kv.clone();
         match operation {
             Operation::Range(range) => {
                 if range.serializable {
-                    self.know_all().await;
+                    self.read_barrier().await;
                 }
-                told(kv.range(range).await, |a| mask(&mut a.header))
+                to_outcome(kv.range(range).await, |a| mask(&mut a.header))
             }
-            Operation::Put(put) => told(kv.put(put).await, |a| mask(&mut a.header)),
+            Operation::Put(put) => to_outcome(kv.put(put).await, |a| mask(&mut a.header)),
             Operation::Delete(delete) => {
-                told(kv.delete_range(delete).await, |a| mask(&mut a.header))
+                to_outcome(kv.delete_range(delete).await, |a| mask(&mut a.header))
             }
-            Operation::Txn(txn) => told(kv.txn(txn).await, |a| {
+            Operation::Txn(txn) => to_outcome(kv.txn(txn).await, |a| {
                 mask_inner(a);
                 mask(&mut a.header)
             }),
             Operation::Compact { revision, physical } => {
                 let request = CompactionRequest { revision, physical };
-                told(kv.compact(request).await, |a| mask(&mut a.header))
+                to_outcome(kv.compact(request).await, |a| mask(&mut a.header))
             }
             Operation::Watch(create) => {
-                self.know_all().await;
+                self.read_barrier().await;
                 self.watch(create).await
             }
             lease => self.lease(lease).await,
         }
     }
 
-    async fn lease(&self, operation: Operation) -> Told {
+    async fn lease(&self, operation: Operation) -> Outcome {
         let mut client = self.lease.clone();
         match operation {
             Operation::Grant { lease, ttl } => {
                 let request = LeaseGrantRequest { ttl, id: lease };
-                let answer = client.lease_grant(request).await;
+                let response = client.lease_grant(request).await;
                 // A lease that expires during the sequence would do so at a different time in each
                 // store.
-                let is_over = |granted: i64| lease == 0 || granted < SHORT_TTL_SECONDS;
-                if let Ok(answer) = &answer
-                    && is_over(answer.get_ref().ttl)
+                let should_revoke = |granted: i64| lease == 0 || granted < SHORT_TTL_SECONDS;
+                if let Ok(response) = &response
+                    && should_revoke(response.get_ref().ttl)
                 {
-                    let id = answer.get_ref().id;
+                    let id = response.get_ref().id;
                     let request = LeaseRevokeRequest { id };
                     client.lease_revoke(request).await.unwrap();
                 }
-                told(answer, |a| {
+                to_outcome(response, |a| {
                     if lease == 0 {
                         a.id = 0;
                     }
@@ -181,11 +181,11 @@ impl Store {
             }
             Operation::Revoke { lease } => {
                 let request = LeaseRevokeRequest { id: lease };
-                told(client.lease_revoke(request).await, |a| mask(&mut a.header))
+                to_outcome(client.lease_revoke(request).await, |a| mask(&mut a.header))
             }
             Operation::TimeToLive { lease, keys } => {
                 let request = LeaseTimeToLiveRequest { id: lease, keys };
-                told(client.lease_time_to_live(request).await, |a| {
+                to_outcome(client.lease_time_to_live(request).await, |a| {
                     a.ttl = a.ttl.min(1);
                     a.keys.sort();
                     mask(&mut a.header)
@@ -194,16 +194,16 @@ impl Store {
             Operation::KeepAlive { lease } => {
                 let request = LeaseKeepAliveRequest { id: lease };
                 let stream = client.lease_keep_alive(tokio_stream::once(request)).await;
-                let answer = match stream {
+                let response = match stream {
                     Ok(mut stream) => match stream.get_mut().message().await {
                         Ok(first) => Ok(tonic::Response::new(first)),
                         Err(status) => Err(status),
                     },
                     Err(status) => Err(status),
                 };
-                told(answer, |a| a.as_mut().map_or(0, |a| mask(&mut a.header)))
+                to_outcome(response, |a| a.as_mut().map_or(0, |a| mask(&mut a.header)))
             }
-            _ => told(client.lease_leases(LeaseLeasesRequest {}).await, |a| {
+            _ => to_outcome(client.lease_leases(LeaseLeasesRequest {}).await, |a| {
                 a.leases.sort_by_key(|lease| lease.id);
                 mask(&mut a.header)
             }),
@@ -211,50 +211,53 @@ impl Store {
     }
 
     /// Collects a watch's responses until it has caught up, then cancels it.
-    async fn watch(&self, create: WatchCreateRequest) -> Told {
-        match tokio::time::timeout(ANSWER_MAX, self.watch_whole(create)).await {
-            Ok(Ok(text)) => Told { text, revision: 0 },
-            Ok(Err(status)) => told::<()>(Err(status), |()| 0),
-            Err(_) => Told {
+    async fn watch(&self, create: WatchCreateRequest) -> Outcome {
+        match tokio::time::timeout(RESPONSE_TIMEOUT, self.collect_watch(create)).await {
+            Ok(Ok(text)) => Outcome { text, revision: 0 },
+            Ok(Err(status)) => to_outcome::<()>(Err(status), |()| 0),
+            Err(_) => Outcome {
                 text: "hangs".to_owned(),
                 revision: 0,
             },
         }
     }
 
-    async fn watch_whole(&self, create: WatchCreateRequest) -> Result<String, Status> {
+    async fn collect_watch(&self, create: WatchCreateRequest) -> Result<String, Status> {
         let (requests, receiver) = mpsc::unbounded_channel();
-        let ask = |union| {
+        let send_request = |union| {
             let request_union = Some(union);
             // The receiver lives as long as the response stream, which is read next.
             let _ = requests.send(WatchRequest { request_union });
         };
         let from = create.start_revision;
-        ask(RequestUnion::CreateRequest(create));
-        let requested = tokio_stream::wrappers::UnboundedReceiverStream::new(receiver);
-        let mut answers = self.watch.clone().watch(requested).await?.into_inner();
+        send_request(RequestUnion::CreateRequest(create));
+        let request_stream = tokio_stream::wrappers::UnboundedReceiverStream::new(receiver);
+        let mut responses = self.watch.clone().watch(request_stream).await?.into_inner();
         let mut text = String::new();
-        let created = next(&mut answers).await?;
+        let created = next(&mut responses).await?;
         let id = created.watch_id;
         let now = created.header.as_ref().map_or(0, |header| header.revision);
-        note(&mut text, created.clone());
+        append_response(&mut text, created.clone());
         if created.canceled {
             return Ok(text);
         }
         // etcd reports no progress for a watch that starts at a future revision.
-        let was_cancelled = from <= now && self.catch_up(&ask, &mut answers, &mut text).await?;
-        ask(RequestUnion::CancelRequest(WatchCancelRequest {
+        let was_cancelled = from <= now
+            && self
+                .catch_up(&send_request, &mut responses, &mut text)
+                .await?;
+        send_request(RequestUnion::CancelRequest(WatchCancelRequest {
             watch_id: id,
         }));
         if was_cancelled {
             return Ok(text);
         }
         loop {
-            let answer = next(&mut answers).await?;
-            if answer.watch_id != NO_WATCH {
-                let over = answer.canceled;
-                note(&mut text, answer);
-                if over {
+            let response = next(&mut responses).await?;
+            if response.watch_id != NO_WATCH {
+                let is_canceled = response.canceled;
+                append_response(&mut text, response);
+                if is_canceled {
                     return Ok(text);
                 }
             }
@@ -264,19 +267,19 @@ impl Store {
     /// Reads until the watch has caught up. Returns whether it was cancelled.
     async fn catch_up(
         &self,
-        ask: &impl Fn(RequestUnion),
-        answers: &mut Streaming<WatchResponse>,
+        send_request: &impl Fn(RequestUnion),
+        responses: &mut Streaming<WatchResponse>,
         text: &mut String,
     ) -> Result<bool, Status> {
         let mut events = Vec::new();
-        let over = loop {
-            ask(RequestUnion::ProgressRequest(WatchProgressRequest {}));
-            let answer = tokio::time::timeout(PROGRESS_INTERVAL, next(answers)).await;
-            let Ok(answer) = answer else { continue };
-            let mut answer = answer?;
-            events.append(&mut answer.events);
-            if answer.watch_id == NO_WATCH || answer.canceled {
-                break answer;
+        let last = loop {
+            send_request(RequestUnion::ProgressRequest(WatchProgressRequest {}));
+            let response = tokio::time::timeout(PROGRESS_INTERVAL, next(responses)).await;
+            let Ok(response) = response else { continue };
+            let mut response = response?;
+            events.append(&mut response.events);
+            if response.watch_id == NO_WATCH || response.canceled {
+                break response;
             }
         };
         // etcd orders the events of one revision by operation, Quorate by key.
@@ -285,25 +288,25 @@ impl Store {
             (kv.mod_revision, kv.key)
         });
         text.push_str(&format!("{events:?}; "));
-        let is_over = over.canceled;
-        note(text, over);
-        Ok(is_over)
+        let is_canceled = last.canceled;
+        append_response(text, last);
+        Ok(is_canceled)
     }
 }
 
-fn all() -> quorate_proto::etcd::etcdserverpb::RangeRequest {
+fn probe_request() -> quorate_proto::etcd::etcdserverpb::RangeRequest {
     quorate_proto::etcd::etcdserverpb::RangeRequest {
         key: bytes::Bytes::from_static(b"ready"),
         ..Default::default()
     }
 }
 
-fn note(text: &mut String, mut answer: WatchResponse) {
-    mask(&mut answer.header);
-    text.push_str(&format!("{answer:?}; "));
+fn append_response(text: &mut String, mut response: WatchResponse) {
+    mask(&mut response.header);
+    text.push_str(&format!("{response:?}; "));
 }
 
-async fn next(answers: &mut Streaming<WatchResponse>) -> Result<WatchResponse, Status> {
+async fn next(responses: &mut Streaming<WatchResponse>) -> Result<WatchResponse, Status> {
     let ended = || Status::unknown("the stream ended");
-    answers.message().await?.ok_or_else(ended)
+    responses.message().await?.ok_or_else(ended)
 }

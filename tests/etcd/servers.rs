@@ -5,22 +5,22 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use quorate_lab::ports::{free_addresses, free_row};
+use quorate_lab::ports::{free_addresses, free_block};
 use rustix::process::{Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::harness::process_id;
 
 /// Maximum time for a store to become ready.
-const READY_MAX: Duration = Duration::from_secs(60);
-const STOP_MAX: Duration = Duration::from_secs(15);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(20);
 
 /// A running etcd or Quorate process.
 pub struct Server {
     pub endpoints: Vec<String>,
     /// Endpoints of Quorate's native API.
-    pub own: Vec<String>,
+    pub native_endpoints: Vec<String>,
     /// Process IDs by Quorate node ID.
     pub nodes: HashMap<u64, u64>,
     child: Child,
@@ -31,8 +31,8 @@ impl Drop for Server {
     fn drop(&mut self) {
         // On SIGTERM, `dev` also stops its nodes.
         let _ = kill_process(process_id(self.child.id()), Signal::TERM);
-        let over = Instant::now() + STOP_MAX;
-        while Instant::now() < over {
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        while Instant::now() < deadline {
             if !matches!(self.child.try_wait(), Ok(None)) {
                 return;
             }
@@ -50,22 +50,24 @@ pub const ETCD_3_5: (u32, u32) = (3, 5);
 
 /// Returns the etcd program that `variable` names, or else the first suitable one in PATH.
 ///
-/// Panics if there is none of version `oldest` or newer.
-pub fn find(name: &str, variable: &str, oldest: (u32, u32)) -> PathBuf {
+/// Panics if there is none of version `min_version` or newer.
+pub fn find(name: &str, variable: &str, min_version: (u32, u32)) -> PathBuf {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let candidates: Vec<PathBuf> = match std::env::var_os(variable) {
         Some(named) => vec![named.into()],
         None => Vec::from_iter(std::env::split_paths(&path).map(|dir| dir.join(name))),
     };
-    let found = candidates.into_iter().find(|it| is_new(it, oldest));
-    let (major, minor) = oldest;
+    let found = candidates
+        .into_iter()
+        .find(|path| has_min_version(path, min_version));
+    let (major, minor) = min_version;
     found.unwrap_or_else(|| {
         panic!("this test needs {name} {major}.{minor} or newer, in PATH or named by {variable}")
     })
 }
 
-/// Whether the program reports version `oldest` or newer.
-fn is_new(program: &Path, oldest: (u32, u32)) -> bool {
+/// Whether the program reports version `min_version` or newer.
+fn has_min_version(program: &Path, min_version: (u32, u32)) -> bool {
     ["--version", "version"].iter().any(|argument| {
         let Ok(output) = Command::new(program).arg(argument).output() else {
             return false;
@@ -76,7 +78,7 @@ fn is_new(program: &Path, oldest: (u32, u32)) -> bool {
             let minor = rest.split('.').next()?;
             Some((major.parse::<u32>().ok()?, minor.parse::<u32>().ok()?))
         });
-        version.is_some_and(|version| version >= oldest)
+        version.is_some_and(|version| version >= min_version)
     })
 }
 
@@ -91,7 +93,7 @@ pub fn start_etcd_from(program: &Path, make_data: impl FnOnce(&Path)) -> Server 
     let data = dir.path().join("data");
     make_data(&data);
     let ports = free_addresses(2).unwrap();
-    let [client, peer] = [0, 1].map(|at| format!("http://{}", ports[at]));
+    let [client, peer] = [0, 1].map(|index| format!("http://{}", ports[index]));
     let log = std::fs::File::create(dir.path().join("log")).unwrap();
     let child = Command::new(program)
         .arg("--data-dir")
@@ -108,7 +110,7 @@ pub fn start_etcd_from(program: &Path, make_data: impl FnOnce(&Path)) -> Server 
         .unwrap();
     Server {
         endpoints: vec![client],
-        own: Vec::new(),
+        native_endpoints: Vec::new(),
         nodes: HashMap::new(),
         child,
         _dir: dir,
@@ -116,8 +118,8 @@ pub fn start_etcd_from(program: &Path, make_data: impl FnOnce(&Path)) -> Server 
 }
 
 /// Retries a `quorate` command until it succeeds.
-fn until_done(endpoint: &str, arguments: &[&str]) {
-    let over = Instant::now() + READY_MAX;
+fn retry_command(endpoint: &str, arguments: &[&str]) {
+    let deadline = Instant::now() + READY_TIMEOUT;
     loop {
         let output = Command::new(env!("CARGO_BIN_EXE_quorate"))
             .env("QUORATE_ENDPOINTS", endpoint)
@@ -127,7 +129,7 @@ fn until_done(endpoint: &str, arguments: &[&str]) {
         if output.status.success() {
             return;
         }
-        assert!(Instant::now() < over, "{arguments:?}: {output:?}");
+        assert!(Instant::now() < deadline, "{arguments:?}: {output:?}");
         std::thread::sleep(POLL);
     }
 }
@@ -142,8 +144,8 @@ pub fn start_cluster(options: &[&[&str]]) -> Vec<(Server, String)> {
     // Three ports per node: gRPC, HTTP and the etcd API.
     let ports = free_addresses(options.len() * 3).unwrap();
     let ports: Vec<String> = ports.iter().map(ToString::to_string).collect();
-    let started = options.iter().enumerate().map(|(at, options)| {
-        let [own, http, etcd] = &ports[at * 3..][..3] else {
+    let started = options.iter().enumerate().map(|(index, options)| {
+        let [grpc, http, etcd] = &ports[index * 3..][..3] else {
             unreachable!("each node has three ports")
         };
         let dir = tempfile::tempdir().unwrap();
@@ -151,9 +153,9 @@ pub fn start_cluster(options: &[&[&str]]) -> Vec<(Server, String)> {
         let others = ports
             .chunks(3)
             .enumerate()
-            .filter(|(other, _)| *other != at);
+            .filter(|(other, _)| *other != index);
         let child = Command::new(env!("CARGO_BIN_EXE_quorate"))
-            .args(["server", "--id", &(at + 1).to_string(), "--listen", own])
+            .args(["server", "--id", &(index + 1).to_string(), "--listen", grpc])
             .args(["--http-listen", http, "--etcd-listen", etcd])
             .args(others.map(|(other, ports)| format!("--peer={}={}", other + 1, ports[0])))
             .arg("--dir")
@@ -166,7 +168,7 @@ pub fn start_cluster(options: &[&[&str]]) -> Vec<(Server, String)> {
             .unwrap();
         let server = Server {
             endpoints: vec![format!("http://{etcd}")],
-            own: vec![own.clone()],
+            native_endpoints: vec![grpc.clone()],
             nodes: HashMap::new(),
             child,
             _dir: dir,
@@ -175,7 +177,7 @@ pub fn start_cluster(options: &[&[&str]]) -> Vec<(Server, String)> {
     });
     let started: Vec<_> = started.collect();
     let create = ["keyspace", "create", "etcd", "--api", "etcd"];
-    until_done(&started[0].0.own[0], &create);
+    retry_command(&started[0].0.native_endpoints[0], &create);
     started
 }
 
@@ -192,7 +194,7 @@ pub fn start_nodes(nodes: usize) -> Server {
 /// Starts `quorate dev` on free ports with the data directory `dir/data`, which may already exist.
 pub fn start_in(dir: TempDir, nodes: usize) -> Server {
     // `--port 0` would reuse the ports that an existing data directory has recorded.
-    let port = free_row(u16::try_from(nodes * 2).unwrap()).unwrap();
+    let port = free_block(u16::try_from(nodes * 2).unwrap()).unwrap();
     let ready = dir.path().join("ready.json");
     let log = std::fs::File::create(dir.path().join("log")).unwrap();
     let mut child = Command::new(env!("CARGO_BIN_EXE_quorate"))
@@ -207,14 +209,14 @@ pub fn start_in(dir: TempDir, nodes: usize) -> Server {
         .stderr(log)
         .spawn()
         .unwrap();
-    let over = Instant::now() + READY_MAX;
+    let deadline = Instant::now() + READY_TIMEOUT;
     let file = loop {
         let read = std::fs::read(&ready).ok();
         let json = read.and_then(|read| serde_json::from_slice::<serde_json::Value>(&read).ok());
         if let Some(json) = json {
             break json;
         }
-        if Instant::now() > over || !matches!(child.try_wait(), Ok(None)) {
+        if Instant::now() > deadline || !matches!(child.try_wait(), Ok(None)) {
             let _ = child.kill();
             let log = std::fs::read_to_string(dir.path().join("log"));
             panic!("quorate dev failed to start: {log:?}");
@@ -226,9 +228,9 @@ pub fn start_in(dir: TempDir, nodes: usize) -> Server {
     let number = |value: &serde_json::Value| value.as_u64().unwrap();
     Server {
         endpoints: endpoints
-            .map(|at| format!("http://{}", at.as_str().unwrap()))
+            .map(|address| format!("http://{}", address.as_str().unwrap()))
             .collect(),
-        own: serde_json::from_value(file["endpoints"].clone()).unwrap(),
+        native_endpoints: serde_json::from_value(file["endpoints"].clone()).unwrap(),
         nodes: nodes
             .map(|node| (number(&node["id"]), number(&node["pid"])))
             .collect(),

@@ -18,7 +18,7 @@ use super::servers::{ETCD_3_4, ETCD_3_5, Server, find, start_etcd, start_etcd_fr
 use super::streamed::connect;
 
 /// Maximum time for a store to become ready.
-const READY_MAX: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(50);
 const ROWS: usize = 300;
 const LEASE: i64 = 0x7e57;
@@ -32,12 +32,12 @@ async fn fill(server: &Server) {
     };
     leases.lease_grant(grant).await.unwrap();
     let mut client = connect(&endpoint).await;
-    for at in 0..ROWS {
+    for index in 0..ROWS {
         let put = PutRequest {
             // Write the keys out of order, and some of them twice.
-            key: Bytes::from(format!("key/{}", at * 7 % 251)),
-            value: vec![at as u8; at * at % 9_000].into(),
-            lease: if at % 5 == 0 { LEASE } else { 0 },
+            key: Bytes::from(format!("key/{}", index * 7 % 251)),
+            value: vec![index as u8; index * index % 9_000].into(),
+            lease: if index % 5 == 0 { LEASE } else { 0 },
             ..PutRequest::default()
         };
         client.put(put).await.unwrap();
@@ -49,18 +49,18 @@ async fn fill(server: &Server) {
     client.delete_range(delete).await.unwrap();
 }
 
-async fn all(server: &Server) -> RangeResponse {
+async fn read_all(server: &Server) -> RangeResponse {
     let request = RangeRequest {
         key: Bytes::from_static(&[0]),
         range_end: Bytes::from_static(&[0]),
         ..RangeRequest::default()
     };
-    let begin = Instant::now();
+    let started = Instant::now();
     loop {
         let mut client = connect(&server.endpoints[0]).await;
         match client.range(request.clone()).await {
-            Ok(answer) => return answer.into_inner(),
-            Err(error) => assert!(begin.elapsed() < READY_MAX, "{error}"),
+            Ok(response) => return response.into_inner(),
+            Err(error) => assert!(started.elapsed() < READY_TIMEOUT, "{error}"),
         }
         tokio::time::sleep(POLL).await;
     }
@@ -78,12 +78,12 @@ async fn save(server: &Server, to: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; needs etcd 3.5"]
-async fn etcd_goes_on_where_a_snapshot_of_ours_ends() {
+async fn etcd_restores_a_quorate_snapshot() {
     let etcd = find("etcd", "QUORATE_ETCD", ETCD_3_5);
     let etcdutl = find("etcdutl", "QUORATE_ETCDUTL", ETCD_3_5);
     let quorate = start_nodes(1);
     fill(&quorate).await;
-    let before = all(&quorate).await;
+    let before = read_all(&quorate).await;
     let dir = tempfile::tempdir().unwrap();
     let copy = dir.path().join("copy.db");
     save(&quorate, &copy).await;
@@ -98,22 +98,26 @@ async fn etcd_goes_on_where_a_snapshot_of_ours_ends() {
             .unwrap();
         assert!(restore.status.success(), "{restore:?}");
     });
-    has_all(&restored, &before).await;
+    assert_same_contents(&restored, &before).await;
 }
 
-async fn has_all(restored: &Server, before: &RangeResponse) {
-    let after = all(restored).await;
+async fn assert_same_contents(restored: &Server, before: &RangeResponse) {
+    let after = read_all(restored).await;
     assert!(after.kvs == before.kvs);
-    let revision = |answer: &RangeResponse| answer.header.as_ref().unwrap().revision;
+    let revision = |response: &RangeResponse| response.header.as_ref().unwrap().revision;
     assert_eq!(revision(&after), revision(before));
     let mut leases = LeaseClient::connect(restored.endpoints[0].clone())
         .await
         .unwrap();
-    let look = LeaseTimeToLiveRequest {
+    let ttl_request = LeaseTimeToLiveRequest {
         id: LEASE,
         keys: true,
     };
-    let lease = leases.lease_time_to_live(look).await.unwrap().into_inner();
+    let lease = leases
+        .lease_time_to_live(ttl_request)
+        .await
+        .unwrap()
+        .into_inner();
     let with_lease = before.kvs.iter().filter(|row| row.lease == LEASE).count();
     assert_eq!((lease.granted_ttl, lease.keys.len()), (600, with_lease));
 }
@@ -121,12 +125,12 @@ async fn has_all(restored: &Server, before: &RangeResponse) {
 fn quorate(server: &Server, arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
     command
-        .env("QUORATE_ENDPOINTS", &server.own[0])
+        .env("QUORATE_ENDPOINTS", &server.native_endpoints[0])
         .args(arguments);
     command
 }
 
-fn expect(code: i32, server: &Server, arguments: &[&str]) {
+fn expect_exit_code(code: i32, server: &Server, arguments: &[&str]) {
     let output = quorate(server, arguments).output().unwrap();
     assert_eq!(output.status.code(), Some(code), "{output:?}");
 }
@@ -137,7 +141,7 @@ fn real_etcd() -> Server {
 
 /// Waits until the source of an import serves, and fills it.
 async fn filled(source: Server) -> Server {
-    all(&source).await;
+    read_all(&source).await;
     fill(&source).await;
     source
 }
@@ -148,12 +152,12 @@ async fn put(server: &Server, key: String) -> i64 {
         key: key.into(),
         ..PutRequest::default()
     };
-    let answer = connect(&server.endpoints[0]).await.put(put).await.unwrap();
-    answer.into_inner().header.unwrap().revision
+    let response = connect(&server.endpoints[0]).await.put(put).await.unwrap();
+    response.into_inner().header.unwrap().revision
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn we_go_on_where_a_snapshot_ends_and_beyond_where_a_backup_does() {
+async fn import_continues_revisions_and_restore_skips_ahead() {
     import_snapshot(start_nodes(1)).await;
 }
 
@@ -169,22 +173,22 @@ async fn import_snapshot(source: Server) {
         start_nodes(1),
         tempfile::tempdir().unwrap(),
     );
-    let [copy, cut, backups] =
+    let [copy, truncated, backups] =
         ["copy.db", "cut.db", "backups"].map(|name| dir.path().join(name).display().to_string());
     save(&source, copy.as_ref()).await;
-    std::fs::write(&cut, &std::fs::read(&copy).unwrap()[..100_000]).unwrap();
-    expect(7, &target, &["import", &cut]);
-    expect(0, &target, &["import", &copy]);
-    expect(4, &target, &["import", &copy]);
-    let before = all(&source).await;
-    has_all(&target, &before).await;
+    std::fs::write(&truncated, &std::fs::read(&copy).unwrap()[..100_000]).unwrap();
+    expect_exit_code(7, &target, &["import", &truncated]);
+    expect_exit_code(0, &target, &["import", &copy]);
+    expect_exit_code(4, &target, &["import", &copy]);
+    let before = read_all(&source).await;
+    assert_same_contents(&target, &before).await;
 
-    expect(0, &target, &["backup", "create", &backups]);
+    expect_exit_code(0, &target, &["backup", "create", &backups]);
     let ghost = put(&target, "ghost".into()).await;
     assert_eq!(ghost, put(&source, "ghost".into()).await);
     let restored = start_nodes(1);
-    expect(0, &restored, &["backup", "restore", &backups]);
-    assert!(all(&restored).await.kvs == before.kvs);
+    expect_exit_code(0, &restored, &["backup", "restore", &backups]);
+    assert!(read_all(&restored).await.kvs == before.kvs);
     assert!(put(&restored, "new".into()).await > ghost);
     let read = RangeRequest {
         key: "ghost".into(),
@@ -200,7 +204,7 @@ async fn import_snapshot(source: Server) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_living_store_is_followed_until_the_switch() {
+async fn a_running_store_is_followed_until_the_switch() {
     follow_until_switch(start_nodes(1)).await;
 }
 
@@ -225,11 +229,11 @@ async fn follow_until_switch(source: Server) {
     .stderr(Stdio::piped())
     .spawn()
     .unwrap();
-    let mut said = BufReader::new(import.stderr.take().unwrap()).lines();
-    for at in 0..100 {
-        put(&source, format!("key/{}", at * 5)).await;
-        if at == 50 {
-            let first = said.next().unwrap().unwrap();
+    let mut stderr_lines = BufReader::new(import.stderr.take().unwrap()).lines();
+    for index in 0..100 {
+        put(&source, format!("key/{}", index * 5)).await;
+        if index == 50 {
+            let first = stderr_lines.next().unwrap().unwrap();
             assert!(first.starts_with("caught up"), "{first}");
         }
     }
@@ -244,6 +248,10 @@ async fn follow_until_switch(source: Server) {
         .await
         .unwrap();
     crate::harness::signal(import.id(), "TERM");
-    assert!(import.wait().unwrap().success(), "{:?}", said.next());
-    has_all(&target, &all(&source).await).await;
+    assert!(
+        import.wait().unwrap().success(),
+        "{:?}",
+        stderr_lines.next()
+    );
+    assert_same_contents(&target, &read_all(&source).await).await;
 }

@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 use super::servers::{ETCD_3_5, Server, find, start_etcd, start_nodes};
 
 /// Maximum time for a store to become ready.
-const WITHIN: Duration = Duration::from_secs(20);
+const READY_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(20);
 /// More than two pages.
 const ROWS: i64 = 2_500;
@@ -32,8 +32,8 @@ pub async fn connect(endpoint: &str) -> KvClient<Channel> {
             }
         }
     };
-    let connected = tokio::time::timeout(WITHIN, connecting).await;
-    connected.unwrap_or_else(|_| panic!("no connection within {WITHIN:?}"))
+    let connected = tokio::time::timeout(READY_TIMEOUT, connecting).await;
+    connected.unwrap_or_else(|_| panic!("no connection within {READY_TIMEOUT:?}"))
 }
 
 async fn fill(client: &mut KvClient<Channel>) {
@@ -54,7 +54,7 @@ async fn fill(client: &mut KvClient<Channel>) {
 }
 
 /// Merges all parts into one response without a header. Also returns the number of parts.
-async fn streamed(
+async fn collect_stream(
     client: &mut KvClient<Channel>,
     request: RangeRequest,
 ) -> Result<(RangeResponse, usize), Status> {
@@ -71,7 +71,7 @@ async fn streamed(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_streamed_range_shows_what_a_range_shows() {
+async fn a_streamed_range_matches_a_unary_range() {
     check_streamed_ranges(None).await;
 }
 
@@ -104,12 +104,12 @@ async fn check_streamed_ranges(etcd: Option<Server>) {
             header: None,
             ..whole
         };
-        let (all, parts) = streamed(&mut client, request.clone()).await.unwrap();
+        let (all, parts) = collect_stream(&mut client, request.clone()).await.unwrap();
         assert_eq!(all, whole, "limit {limit}");
         assert!(parts >= all.kvs.len().div_ceil(1_000), "{parts} parts");
         let Some(other) = &mut other else { continue };
-        match streamed(other, request).await {
-            Ok((told, _)) => assert_eq!(all, told, "limit {limit}, versus etcd"),
+        match collect_stream(other, request).await {
+            Ok((from_etcd, _)) => assert_eq!(all, from_etcd, "limit {limit}, versus etcd"),
             // etcd before 3.7 has no range streams.
             Err(status) => assert_eq!(status.code(), Code::Unimplemented, "{status}"),
         }

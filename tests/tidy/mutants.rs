@@ -28,7 +28,7 @@ fn planted() -> BTreeSet<String> {
 }
 
 #[test]
-fn every_mistake_has_cells() {
+fn every_planted_bug_has_cells() {
     let cells = read("tests/mutants/cells.txt");
     let lines = cells.lines().map(|line| line.split('#').next().unwrap());
     let named: BTreeSet<String> = lines
@@ -39,7 +39,7 @@ fn every_mistake_has_cells() {
 }
 
 #[test]
-fn every_mistake_has_a_row_in_the_document() {
+fn every_planted_bug_has_a_row_in_the_document() {
     let document = read("docs/internals/planted-bugs.md");
     let without: Vec<String> = planted()
         .into_iter()
@@ -50,8 +50,8 @@ fn every_mistake_has_a_row_in_the_document() {
 
 #[test]
 fn the_sample_patches_still_apply() {
-    let folder = std::fs::read_dir(root().join("tests/mutants/patches")).unwrap();
-    let patches: Vec<PathBuf> = folder.map(|entry| entry.unwrap().path()).collect();
+    let dir = std::fs::read_dir(root().join("tests/mutants/patches")).unwrap();
+    let patches: Vec<PathBuf> = dir.map(|entry| entry.unwrap().path()).collect();
     assert!(patches.len() >= 3, "{patches:?}");
     for patch in patches {
         let mut check = Command::new("git");

@@ -482,14 +482,13 @@ fn rust_files() -> impl Iterator<Item = (String, String)> {
 fn manifest_paths() -> impl Iterator<Item = PathBuf> {
     let workspace = manifest(&root().join("Cargo.toml"));
     let members = workspace["workspace"]["members"].as_array().unwrap();
-    let folders: Vec<String> = members
+    let dirs: Vec<String> = members
         .iter()
         .map(|member| member.as_str().unwrap().to_string())
         .chain([String::new()])
         .collect();
-    folders
-        .into_iter()
-        .map(|folder| root().join(folder).join("Cargo.toml"))
+    dirs.into_iter()
+        .map(|dir| root().join(dir).join("Cargo.toml"))
 }
 
 fn manifest(path: &Path) -> toml::Table {

@@ -6,7 +6,7 @@ use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 use x509_parser::x509::X509Name;
 
-use crate::refusal;
+use crate::connection_error;
 
 /// The organization (O) in the subject of a node certificate. Only holders of such a certificate
 /// may use the peer protocol.
@@ -25,7 +25,7 @@ pub struct Certificate {
     /// The common name of the CA that signed it.
     pub issuer: String,
     /// Whether it is a CA certificate.
-    pub is_authority: bool,
+    pub is_ca: bool,
     /// The public key as a DER-encoded `SubjectPublicKeyInfo`.
     pub public_key: Vec<u8>,
     /// First second of validity, in Unix time.
@@ -50,7 +50,7 @@ impl Certificate {
                 .collect(),
             hosts: names.into_iter().flatten().filter_map(host).collect(),
             issuer: common_name(parsed.issuer()),
-            is_authority: constraints.is_some_and(|constraints| constraints.value.ca),
+            is_ca: constraints.is_some_and(|constraints| constraints.value.ca),
             public_key: parsed.public_key().raw.to_vec(),
             not_before: parsed.validity().not_before.timestamp(),
             not_after: parsed.validity().not_after.timestamp(),
@@ -58,8 +58,8 @@ impl Certificate {
     }
 
     /// The expiry time, formatted as `2026-12-24T06:00:00Z`.
-    pub fn ends(&self) -> String {
-        refusal::date(u64::try_from(self.not_after).unwrap_or(0))
+    pub fn expiry_text(&self) -> String {
+        connection_error::date(u64::try_from(self.not_after).unwrap_or(0))
     }
 
     /// Whether it is a node certificate.

@@ -20,8 +20,8 @@ use tokio_rustls::client::TlsStream;
 use tower_service::Service;
 
 use crate::certificate::Certificate;
+use crate::connection_error::{self, ConnectionError};
 use crate::credentials::{Credentials, server_name};
-use crate::refusal::{self, Refusal};
 use crate::replay::Replay;
 
 /// Maximum time for the handshake after TCP connects. Allows for two round trips and a busy server.
@@ -30,7 +30,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// none arrive (an intermediary may be slow), the connection is assumed to be accepted.
 const ACCEPTANCE_WAIT: Duration = Duration::from_millis(500);
 /// Buffer size for the server's first bytes.
-const FIRST_WORDS_BYTES: usize = 1024;
+const FIRST_READ_BYTES: usize = 1024;
 
 /// A connection that a server has accepted.
 pub type SecureStream = Replay<TlsStream<TcpStream>>;
@@ -38,13 +38,13 @@ type BoxError = Box<dyn Error + Send + Sync>;
 
 /// The kind of endpoint to connect to, which determines the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Called {
+enum EndpointKind {
     /// A node's gRPC port, called by a client.
     Server,
     /// A node's gRPC port, called by another node. The server must present a node certificate.
     Peer,
     /// A node's HTTP port.
-    Pages,
+    Http,
 }
 
 /// Returns a plaintext connector for `tonic` channels, with `TCP_NODELAY` set.
@@ -61,31 +61,35 @@ pub fn tcp_connector(connect_timeout: Duration) -> HttpConnector {
 pub struct Connector {
     credentials: Arc<Credentials>,
     tcp: HttpConnector,
-    called: Called,
+    endpoint_kind: EndpointKind,
 }
 
 impl Connector {
     /// Creates a connector for gRPC ports. `connect_timeout` covers only TCP; the handshake has its
     /// own timeout.
     pub fn to_servers(credentials: Arc<Credentials>, connect_timeout: Duration) -> Connector {
-        Connector::new(credentials, connect_timeout, Called::Server)
+        Connector::new(credentials, connect_timeout, EndpointKind::Server)
     }
 
     /// Creates a connector for the gRPC ports of peers, which must present a node certificate.
     pub fn to_peers(credentials: Arc<Credentials>, connect_timeout: Duration) -> Connector {
-        Connector::new(credentials, connect_timeout, Called::Peer)
+        Connector::new(credentials, connect_timeout, EndpointKind::Peer)
     }
 
     /// Creates a connector for HTTP ports.
-    pub fn to_pages(credentials: Arc<Credentials>, connect_timeout: Duration) -> Connector {
-        Connector::new(credentials, connect_timeout, Called::Pages)
+    pub fn to_http(credentials: Arc<Credentials>, connect_timeout: Duration) -> Connector {
+        Connector::new(credentials, connect_timeout, EndpointKind::Http)
     }
 
-    fn new(credentials: Arc<Credentials>, connect_timeout: Duration, called: Called) -> Connector {
+    fn new(
+        credentials: Arc<Credentials>,
+        connect_timeout: Duration,
+        endpoint_kind: EndpointKind,
+    ) -> Connector {
         Connector {
             credentials,
             tcp: tcp_connector(connect_timeout),
-            called,
+            endpoint_kind,
         }
     }
 
@@ -98,20 +102,20 @@ impl Connector {
         let host = uri.host().unwrap_or_default().to_owned();
         let tcp = self.tcp.clone().call(uri).await?.into_inner();
         let config = self.config().await;
-        let shaken = timeout(HANDSHAKE_TIMEOUT, self.shake_hands(tcp, config, &host)).await;
-        let refused = |error: io::Error| refusal::of_connection(&error, &host);
-        let mut stream = match shaken {
-            Ok(shaken) => shaken.map_err(refused)?,
+        let handshake_result = timeout(HANDSHAKE_TIMEOUT, self.handshake(tcp, config, &host)).await;
+        let refused = |error: io::Error| connection_error::connection_error(&error, &host);
+        let mut stream = match handshake_result {
+            Ok(handshake_result) => handshake_result.map_err(refused)?,
             Err(_) => return Err(refused(io::ErrorKind::TimedOut.into()).into()),
         };
         self.check_peer(&stream, &host)?;
         // In TLS 1.3 the server verifies the client certificate only after the client has finished
         // its handshake.
-        let mut early = vec![0; FIRST_WORDS_BYTES];
-        let length = match self.called {
-            Called::Pages => 0,
-            Called::Server | Called::Peer => {
-                match timeout(ACCEPTANCE_WAIT, stream.read(&mut early)).await {
+        let mut read_ahead = vec![0; FIRST_READ_BYTES];
+        let length = match self.endpoint_kind {
+            EndpointKind::Http => 0,
+            EndpointKind::Server | EndpointKind::Peer => {
+                match timeout(ACCEPTANCE_WAIT, stream.read(&mut read_ahead)).await {
                     Ok(Ok(0)) => return Err(refused(io::ErrorKind::UnexpectedEof.into()).into()),
                     Ok(Ok(length)) => length,
                     Ok(Err(error)) => return Err(refused(error).into()),
@@ -119,35 +123,35 @@ impl Connector {
                 }
             }
         };
-        early.truncate(length);
-        Ok(Replay::new(early, stream))
+        read_ahead.truncate(length);
+        Ok(Replay::new(read_ahead, stream))
     }
 
     /// Describes the cause of an aborted HTTP exchange.
     pub fn explain(&self, error: &io::Error, host: &str) -> String {
-        refusal::of_connection(error, host).0
+        connection_error::connection_error(error, host).0
     }
 
     /// Reloads the certificates and returns the client configuration. If the files are
     /// inconsistent, the previous ones stay in use.
     async fn config(&self) -> Arc<ClientConfig> {
         let credentials = self.credentials.clone();
-        let looked = tokio::task::spawn_blocking(move || credentials.refresh());
+        let reload = tokio::task::spawn_blocking(move || credentials.refresh());
         // Ignore the error: a node logs it in the task that watches the files.
-        drop(looked.await);
+        drop(reload.await);
         self.credentials.current().client.clone()
     }
 
-    async fn shake_hands(
+    async fn handshake(
         &self,
         tcp: TcpStream,
         config: Arc<ClientConfig>,
         host: &str,
     ) -> io::Result<TlsStream<TcpStream>> {
         let mut config = ClientConfig::clone(&config);
-        config.alpn_protocols = match self.called {
-            Called::Server | Called::Peer => vec![b"h2".to_vec()],
-            Called::Pages => vec![b"http/1.1".to_vec()],
+        config.alpn_protocols = match self.endpoint_kind {
+            EndpointKind::Server | EndpointKind::Peer => vec![b"h2".to_vec()],
+            EndpointKind::Http => vec![b"http/1.1".to_vec()],
         };
         let name = server_name(host).map_err(io::Error::other)?;
         TlsConnector::from(Arc::new(config))
@@ -156,8 +160,8 @@ impl Connector {
     }
 
     /// Peers are fully trusted, so a peer must present a node certificate.
-    fn check_peer(&self, stream: &TlsStream<TcpStream>, host: &str) -> Result<(), Refusal> {
-        if self.called != Called::Peer {
+    fn check_peer(&self, stream: &TlsStream<TcpStream>, host: &str) -> Result<(), ConnectionError> {
+        if self.endpoint_kind != EndpointKind::Peer {
             return Ok(());
         }
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
@@ -165,7 +169,7 @@ impl Connector {
         if certificate.is_some_and(|certificate| certificate.is_node()) {
             Ok(())
         } else {
-            Err(Refusal(format!(
+            Err(ConnectionError(format!(
                 "the certificate of {host} is not a node certificate; create one with `quorate cert \
                  create-node HOST…`"
             )))

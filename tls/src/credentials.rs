@@ -20,7 +20,7 @@ use tokio::sync::watch;
 
 use crate::certificate::{Certificate, NODE_ORGANIZATION};
 use crate::error::{CertsError, Problem};
-use crate::{files, pem, refusal};
+use crate::{connection_error, files, pem};
 
 /// The crypto provider. `ring` needs only a C compiler to build. It has no post-quantum key
 /// exchange.
@@ -30,14 +30,14 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> =
 
 /// Installs this crate's crypto provider as the process default, for libraries that open their own
 /// connections.
-pub fn lend_cryptography() {
+pub fn install_crypto_provider() {
     // Fails only if a default is already installed.
     let _ = CryptoProvider::clone(&PROVIDER).install_default();
 }
 
 /// Selects the certificate to use.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Holder {
+pub enum CertificateOwner {
     /// The node certificate, used both as server and as client.
     Node,
     /// The certificate of the named user.
@@ -48,7 +48,7 @@ pub enum Holder {
 
 /// A certificate in use.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Installed {
+pub struct LoadedCertificate {
     /// The file name.
     pub file: String,
     /// The parsed certificate.
@@ -59,32 +59,32 @@ pub struct Installed {
 #[derive(Debug)]
 pub struct Credentials {
     dir: PathBuf,
-    holder: Holder,
-    current: RwLock<Arc<Current>>,
+    owner: CertificateOwner,
+    current: RwLock<Arc<LoadedFiles>>,
     changes: watch::Sender<()>,
-    admits_unproved: AtomicBool,
+    allows_anonymous: AtomicBool,
 }
 
 /// One loaded version of the files.
 #[derive(Debug)]
-pub(crate) struct Current {
-    contents: Contents,
-    installed: Vec<Installed>,
+pub(crate) struct LoadedFiles {
+    contents: FileContents,
+    installed: Vec<LoadedCertificate>,
     /// Configuration for outgoing connections.
     pub(crate) client: Arc<ClientConfig>,
     /// Configuration for incoming connections; nodes only.
-    pub(crate) server: Option<Serving>,
+    pub(crate) server: Option<ServerConfigs>,
 }
 
 /// A node's server configurations.
 #[derive(Debug)]
-pub(crate) struct Serving {
+pub(crate) struct ServerConfigs {
     /// Requires a client certificate.
-    pub(crate) known: Arc<ServerConfig>,
+    pub(crate) client_cert_required: Arc<ServerConfig>,
     /// Accepts any client, and verifies a certificate if one is presented.
-    pub(crate) anybody: Arc<ServerConfig>,
+    pub(crate) client_cert_optional: Arc<ServerConfig>,
     verifier: Arc<dyn ClientCertVerifier>,
-    own: CertificateDer<'static>,
+    leaf: CertificateDer<'static>,
 }
 
 /// Normalizes a host to its form in certificates: no brackets around an IPv6 address, and no
@@ -96,13 +96,13 @@ pub(crate) fn server_name(host: &str) -> Result<ServerName<'static>, InvalidDnsN
 
 /// The raw contents of the files.
 #[derive(PartialEq, Eq)]
-struct Contents {
+struct FileContents {
     authorities: Vec<u8>,
-    own: Option<Own>,
+    identity: Option<IdentityFiles>,
 }
 
 #[derive(PartialEq, Eq)]
-struct Own {
+struct IdentityFiles {
     certificate_file: String,
     key_file: String,
     certificate: Vec<u8>,
@@ -110,7 +110,7 @@ struct Own {
 }
 
 /// Omits the contents, to keep private keys out of logs.
-impl std::fmt::Debug for Contents {
+impl std::fmt::Debug for FileContents {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Contents").finish_non_exhaustive()
     }
@@ -122,14 +122,14 @@ impl Credentials {
     /// # Errors
     ///
     /// [`CertsError`] names the file and the problem.
-    pub fn open(dir: &Path, holder: Holder) -> Result<Arc<Credentials>, CertsError> {
-        let current = Contents::read(dir, &holder)?.build(dir, &holder)?;
+    pub fn open(dir: &Path, owner: CertificateOwner) -> Result<Arc<Credentials>, CertsError> {
+        let current = FileContents::read(dir, &owner)?.build(dir, &owner)?;
         Ok(Arc::new(Credentials {
             dir: dir.to_owned(),
-            holder,
+            owner,
             current: RwLock::new(Arc::new(current)),
             changes: watch::Sender::new(()),
-            admits_unproved: AtomicBool::new(false),
+            allows_anonymous: AtomicBool::new(false),
         }))
     }
 
@@ -140,11 +140,11 @@ impl Credentials {
     ///
     /// The files are inconsistent or unreadable. The previous ones stay in use.
     pub fn refresh(&self) -> Result<bool, CertsError> {
-        let contents = Contents::read(&self.dir, &self.holder)?;
+        let contents = FileContents::read(&self.dir, &self.owner)?;
         if contents == self.current().contents {
             return Ok(false);
         }
-        let current = contents.build(&self.dir, &self.holder)?;
+        let current = contents.build(&self.dir, &self.owner)?;
         *self.current.write() = Arc::new(current);
         self.changes.send_replace(());
         Ok(true)
@@ -152,12 +152,12 @@ impl Credentials {
 
     /// Sets whether clients may connect without a certificate. Enable this only if every request
     /// must authenticate by other means.
-    pub fn admit_unproved(&self, may: bool) {
-        self.admits_unproved.store(may, Ordering::Relaxed);
+    pub fn set_allow_anonymous(&self, allow: bool) {
+        self.allows_anonymous.store(allow, Ordering::Relaxed);
     }
 
-    pub(crate) fn admits_unproved(&self) -> bool {
-        self.admits_unproved.load(Ordering::Relaxed)
+    pub(crate) fn allows_anonymous(&self) -> bool {
+        self.allows_anonymous.load(Ordering::Relaxed)
     }
 
     /// The directory that the credentials were loaded from.
@@ -166,7 +166,7 @@ impl Credentials {
     }
 
     /// The certificates in use: those of the CAs, and this holder's.
-    pub fn installed(&self) -> Vec<Installed> {
+    pub fn installed(&self) -> Vec<LoadedCertificate> {
         self.current().installed.clone()
     }
 
@@ -177,41 +177,46 @@ impl Credentials {
 
     /// Whether this node's certificate is valid for `host`, a DNS name or an IP address without
     /// brackets.
-    pub fn are_for(&self, host: &str) -> bool {
+    pub fn is_valid_for(&self, host: &str) -> bool {
         let current = self.current();
-        let own = current.server.as_ref().map(|server| &server.own);
-        let own = own.and_then(|own| ParsedCertificate::try_from(own).ok());
+        let identity = current.server.as_ref().map(|server| &server.leaf);
+        let identity = identity.and_then(|identity| ParsedCertificate::try_from(identity).ok());
         let name = server_name(host).ok();
-        own.zip(name)
-            .is_some_and(|(own, name)| verify_server_name(&own, &name).is_ok())
+        identity
+            .zip(name)
+            .is_some_and(|(identity, name)| verify_server_name(&identity, &name).is_ok())
     }
 
     /// Whether a client's certificate chain would be accepted now. Always false unless these are a
     /// node's credentials.
     pub fn accepts(&self, chain: &[CertificateDer<'_>]) -> bool {
         let current = self.current();
-        let (Some(server), Some((own, between))) = (&current.server, chain.split_first()) else {
+        let (Some(server), Some((identity, intermediates))) =
+            (&current.server, chain.split_first())
+        else {
             return false;
         };
         let verified = server
             .verifier
-            .verify_client_cert(own, between, UnixTime::now());
+            .verify_client_cert(identity, intermediates, UnixTime::now());
         verified.is_ok()
     }
 
-    pub(crate) fn current(&self) -> Arc<Current> {
+    pub(crate) fn current(&self) -> Arc<LoadedFiles> {
         self.current.read().clone()
     }
 }
 
-impl Contents {
-    fn read(dir: &Path, holder: &Holder) -> Result<Contents, CertsError> {
-        let own = match holder {
-            Holder::Node => Some(Own::of_node(dir)?),
-            Holder::User(user) => Some(Own::of_user(dir, user)?),
-            Holder::AnyUser => match files::users(dir)?.as_slice() {
-                [user] => Some(Own::of_user(dir, user)?),
-                [] if dir.join(files::NODE_CERTIFICATE).exists() => Some(Own::of_node(dir)?),
+impl FileContents {
+    fn read(dir: &Path, owner: &CertificateOwner) -> Result<FileContents, CertsError> {
+        let identity = match owner {
+            CertificateOwner::Node => Some(IdentityFiles::read_node(dir)?),
+            CertificateOwner::User(user) => Some(IdentityFiles::read_user(dir, user)?),
+            CertificateOwner::AnyUser => match files::users(dir)?.as_slice() {
+                [user] => Some(IdentityFiles::read_user(dir, user)?),
+                [] if dir.join(files::NODE_CERTIFICATE).exists() => {
+                    Some(IdentityFiles::read_node(dir)?)
+                }
                 [] => None,
                 users => {
                     let users = users.to_vec();
@@ -220,11 +225,14 @@ impl Contents {
             },
         };
         let authorities = files::read(&dir.join(files::CA_CERTIFICATE))?;
-        Ok(Contents { authorities, own })
+        Ok(FileContents {
+            authorities,
+            identity,
+        })
     }
 
     /// Validates the files against each other and builds the TLS configurations.
-    fn build(self, dir: &Path, holder: &Holder) -> Result<Current, CertsError> {
+    fn build(self, dir: &Path, owner: &CertificateOwner) -> Result<LoadedFiles, CertsError> {
         let (roots, mut installed) = self.authorities(dir)?;
         let roots = Arc::new(roots);
         let client = ClientConfig::builder_with_provider(PROVIDER.clone())
@@ -232,36 +240,37 @@ impl Contents {
             .map_err(|error| damaged(dir, &error))?
             .with_root_certificates(roots.clone());
         let mut server = None;
-        let mut client = match &self.own {
-            Some(own) => {
-                let (chain, key) = own.parse(dir)?;
-                let path = dir.join(&own.certificate_file);
+        let mut client = match &self.identity {
+            Some(identity) => {
+                let (chain, key) = identity.parse(dir)?;
+                let path = dir.join(&identity.certificate_file);
                 let refused = |problem| CertsError::new(&path, problem);
                 let certificate =
-                    Certificate::parse(&chain[0]).ok_or_else(|| refused(Problem::no_x509()))?;
-                if *holder == Holder::Node {
+                    Certificate::parse(&chain[0]).ok_or_else(|| refused(Problem::not_x509()))?;
+                if *owner == CertificateOwner::Node {
                     if !certificate.is_node() {
                         let organization = NODE_ORGANIZATION;
-                        return Err(refused(Problem::NoNode { organization }));
+                        return Err(refused(Problem::NotNodeCertificate { organization }));
                     }
-                    server = Some(own.serving(dir, roots, (&chain, &key), &certificate)?);
+                    server =
+                        Some(identity.server_configs(dir, roots, (&chain, &key), &certificate)?);
                 } else if certificate.not_after < seconds_now() {
-                    let end = certificate.ends();
+                    let end = certificate.expiry_text();
                     return Err(refused(Problem::Refused(format!("has expired, at {end}"))));
                 }
-                installed.push(Installed {
-                    file: own.certificate_file.clone(),
+                installed.push(LoadedCertificate {
+                    file: identity.certificate_file.clone(),
                     certificate,
                 });
                 client
                     .with_client_auth_cert(chain, key)
-                    .map_err(|error| own.mismatch(dir, &error))?
+                    .map_err(|error| identity.key_error(dir, &error))?
             }
             None => client.with_no_client_auth(),
         };
         // A resumed session would bypass verification against reloaded certificates.
         client.resumption = Resumption::disabled();
-        Ok(Current {
+        Ok(LoadedFiles {
             contents: self,
             installed,
             client: Arc::new(client),
@@ -269,22 +278,25 @@ impl Contents {
         })
     }
 
-    fn authorities(&self, dir: &Path) -> Result<(RootCertStore, Vec<Installed>), CertsError> {
+    fn authorities(
+        &self,
+        dir: &Path,
+    ) -> Result<(RootCertStore, Vec<LoadedCertificate>), CertsError> {
         let path = dir.join(files::CA_CERTIFICATE);
         let refused = |problem| CertsError::new(&path, problem);
         let mut roots = RootCertStore::empty();
         let mut installed = Vec::new();
         for der in pem::certificates(&self.authorities).map_err(refused)? {
             let certificate =
-                Certificate::parse(&der).ok_or_else(|| refused(Problem::no_x509()))?;
-            if !certificate.is_authority {
+                Certificate::parse(&der).ok_or_else(|| refused(Problem::not_x509()))?;
+            if !certificate.is_ca {
                 let name = certificate.name;
-                return Err(refused(Problem::NoAuthority { name }));
+                return Err(refused(Problem::NotCa { name }));
             }
             roots
                 .add(der)
-                .map_err(|error| refused(Problem::Damaged(error.to_string())))?;
-            installed.push(Installed {
+                .map_err(|error| refused(Problem::Corrupt(error.to_string())))?;
+            installed.push(LoadedCertificate {
                 file: files::CA_CERTIFICATE.to_owned(),
                 certificate,
             });
@@ -293,28 +305,32 @@ impl Contents {
     }
 }
 
-type Pair = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
+type ChainAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
-impl Own {
-    fn of_node(dir: &Path) -> Result<Own, CertsError> {
-        Own::read(
+impl IdentityFiles {
+    fn read_node(dir: &Path) -> Result<IdentityFiles, CertsError> {
+        IdentityFiles::read(
             dir,
             files::NODE_CERTIFICATE.to_owned(),
             files::NODE_KEY.to_owned(),
         )
     }
 
-    fn of_user(dir: &Path, user: &str) -> Result<Own, CertsError> {
+    fn read_user(dir: &Path, user: &str) -> Result<IdentityFiles, CertsError> {
         let (certificate, key) = (files::client_certificate(user), files::client_key(user));
         if !dir.join(&certificate).exists() {
             let user = user.to_owned();
             return Err(CertsError::new(dir, Problem::NoUser { user }));
         }
-        Own::read(dir, certificate, key)
+        IdentityFiles::read(dir, certificate, key)
     }
 
-    fn read(dir: &Path, certificate_file: String, key_file: String) -> Result<Own, CertsError> {
-        Ok(Own {
+    fn read(
+        dir: &Path,
+        certificate_file: String,
+        key_file: String,
+    ) -> Result<IdentityFiles, CertsError> {
+        Ok(IdentityFiles {
             certificate: files::read(&dir.join(&certificate_file))?,
             key: files::read_key(&dir.join(&key_file))?,
             certificate_file,
@@ -322,7 +338,7 @@ impl Own {
         })
     }
 
-    fn parse(&self, dir: &Path) -> Result<Pair, CertsError> {
+    fn parse(&self, dir: &Path) -> Result<ChainAndKey, CertsError> {
         let chain = pem::certificates(&self.certificate)
             .map_err(|problem| CertsError::new(&dir.join(&self.certificate_file), problem))?;
         let key = pem::private_key(&self.key)
@@ -332,26 +348,26 @@ impl Own {
 
     /// Builds the server configurations. Checks that other nodes would accept this node's
     /// certificate, both as server and as client.
-    fn serving(
+    fn server_configs(
         &self,
         dir: &Path,
         roots: Arc<RootCertStore>,
         (chain, key): (&[CertificateDer<'static>], &PrivateKeyDer<'static>),
         certificate: &Certificate,
-    ) -> Result<Serving, CertsError> {
+    ) -> Result<ServerConfigs, CertsError> {
         let path = dir.join(&self.certificate_file);
-        let refused = |error: rustls::Error| CertsError::new(&path, of_own(&error));
+        let refused = |error: rustls::Error| CertsError::new(&path, verification_problem(&error));
         let other =
-            |error: &dyn ToString| CertsError::new(&path, Problem::Damaged(error.to_string()));
+            |error: &dyn ToString| CertsError::new(&path, Problem::Corrupt(error.to_string()));
         let verifier =
             || WebPkiClientVerifier::builder_with_provider(roots.clone(), PROVIDER.clone());
-        let known = verifier().build().map_err(|error| other(&error))?;
-        let anybody = verifier().allow_unauthenticated().build();
-        let anybody = anybody.map_err(|error| other(&error))?;
-        let (own, between) = (&chain[0], &chain[1..]);
+        let client_cert_required = verifier().build().map_err(|error| other(&error))?;
+        let client_cert_optional = verifier().allow_unauthenticated().build();
+        let client_cert_optional = client_cert_optional.map_err(|error| other(&error))?;
+        let (identity, intermediates) = (&chain[0], &chain[1..]);
         let now = UnixTime::now();
-        known
-            .verify_client_cert(own, between, now)
+        client_cert_required
+            .verify_client_cert(identity, intermediates, now)
             .map_err(refused)?;
         let host = certificate
             .hosts
@@ -365,7 +381,7 @@ impl Own {
         WebPkiServerVerifier::builder_with_provider(roots.clone(), PROVIDER.clone())
             .build()
             .map_err(|error| other(&error))?
-            .verify_server_cert(own, between, &host, &[], now)
+            .verify_server_cert(identity, intermediates, &host, &[], now)
             .map_err(refused)?;
         let config = |verifier| {
             let mut config = ServerConfig::builder_with_provider(PROVIDER.clone())
@@ -378,39 +394,41 @@ impl Own {
             config.send_tls13_tickets = 0;
             Ok(Arc::new(config))
         };
-        let mismatch = |error| self.mismatch(dir, &error);
-        Ok(Serving {
-            known: config(known.clone()).map_err(mismatch)?,
-            anybody: config(anybody).map_err(mismatch)?,
-            verifier: known,
-            own: own.clone(),
+        let key_error = |error| self.key_error(dir, &error);
+        Ok(ServerConfigs {
+            client_cert_required: config(client_cert_required.clone()).map_err(key_error)?,
+            client_cert_optional: config(client_cert_optional).map_err(key_error)?,
+            verifier: client_cert_required,
+            leaf: identity.clone(),
         })
     }
 
     /// Converts the error from loading a certificate together with its key.
-    fn mismatch(&self, dir: &Path, error: &rustls::Error) -> CertsError {
+    fn key_error(&self, dir: &Path, error: &rustls::Error) -> CertsError {
         let path = dir.join(&self.key_file);
         if !matches!(error, rustls::Error::InconsistentKeys(_)) {
             return damaged(&path, error);
         }
         CertsError::new(
             &path,
-            Problem::OtherKey {
+            Problem::KeyMismatch {
                 certificate: self.certificate_file.clone(),
             },
         )
     }
 }
 
-fn of_own(error: &rustls::Error) -> Problem {
+fn verification_problem(error: &rustls::Error) -> Problem {
     Problem::Refused(match error {
-        rustls::Error::InvalidCertificate(cause) => refusal::of_certificate(cause),
+        rustls::Error::InvalidCertificate(cause) => {
+            connection_error::describe_certificate_error(cause)
+        }
         error => format!("was rejected: {error}"),
     })
 }
 
 fn damaged(path: &Path, error: &rustls::Error) -> CertsError {
-    CertsError::new(path, Problem::Damaged(error.to_string()))
+    CertsError::new(path, Problem::Corrupt(error.to_string()))
 }
 
 fn seconds_now() -> i64 {

@@ -30,11 +30,11 @@ pub enum Problem {
     TooLarge { max_bytes: u64 },
     /// A private key that others can read.
     #[error("is readable by other users (mode {mode:04o})")]
-    Exposed {
+    InsecurePermissions {
         /// The file's permission bits.
         mode: u32,
         /// Whether root owns the file, in which case it may be group-readable.
-        is_roots: bool,
+        is_owned_by_root: bool,
     },
     /// The file is empty or contains only whitespace.
     #[error("is empty")]
@@ -47,15 +47,15 @@ pub enum Problem {
     },
     /// The last PEM block has no end marker.
     #[error("is truncated: it ends in the middle of a PEM block")]
-    Cut,
+    Truncated,
     /// The contents are malformed.
     #[error("is corrupt: {0}")]
-    Damaged(String),
+    Corrupt(String),
     /// The file is PEM, but has no block of the expected type.
-    #[error("contains no {wanted}, only {found}")]
-    Other {
+    #[error("contains no {expected}, only {found}")]
+    WrongBlockType {
         /// The expected kind of block.
-        wanted: &'static str,
+        expected: &'static str,
         /// The labels of the blocks found.
         found: String,
     },
@@ -64,13 +64,13 @@ pub enum Problem {
     Encrypted,
     /// A certificate in the CA file is not a CA certificate.
     #[error("contains the certificate of {name:?}, which is not a CA")]
-    NoAuthority { name: String },
+    NotCa { name: String },
     /// The key does not match the certificate.
     #[error("does not match the certificate {certificate}")]
-    OtherKey { certificate: String },
+    KeyMismatch { certificate: String },
     /// A node certificate is required, but this is not one.
     #[error("is not a node certificate: its subject does not have O={organization}")]
-    NoNode { organization: &'static str },
+    NotNodeCertificate { organization: &'static str },
     /// The certificate fails validation, so the other side would reject it.
     #[error("{0}")]
     Refused(String),
@@ -83,8 +83,8 @@ pub enum Problem {
 }
 
 impl Problem {
-    pub(crate) fn no_x509() -> Problem {
-        Problem::Damaged("a block is not an X.509 certificate".to_owned())
+    pub(crate) fn not_x509() -> Problem {
+        Problem::Corrupt("a block is not an X.509 certificate".to_owned())
     }
 }
 
@@ -105,19 +105,19 @@ impl CertsError {
              `create-node HOST…` and `create-client USER`"
                 .to_owned(),
             Problem::Unreadable(_) => "make it readable by the user running quorate".to_owned(),
-            Problem::Exposed { is_roots: false, .. } => format!("chmod 600 {path}"),
-            Problem::Exposed { is_roots: true, .. } => {
+            Problem::InsecurePermissions { is_owned_by_root: false, .. } => format!("chmod 600 {path}"),
+            Problem::InsecurePermissions { is_owned_by_root: true, .. } => {
                 format!("chmod 640 {path}, or in Kubernetes set `defaultMode: 0440` on the volume")
             }
             Problem::NotPem { is_der: true } => {
                 format!("convert a DER certificate with `openssl x509 -inform der -in {path}`")
             }
             Problem::Encrypted => format!("remove the passphrase with `openssl pkey -in {path}`"),
-            Problem::OtherKey { .. } => {
+            Problem::KeyMismatch { .. } => {
                 "the certificate and key are from different pairs; replace both together"
                     .to_owned()
             }
-            Problem::NoNode { .. } => "create one with `quorate cert create-node HOST…`".to_owned(),
+            Problem::NotNodeCertificate { .. } => "create one with `quorate cert create-node HOST…`".to_owned(),
             Problem::Refused(_) => "check its issuer and expiry with `quorate cert list`; renew it with \
              `create-node` or `create-client` and --overwrite"
                 .to_owned(),
@@ -127,10 +127,10 @@ impl CertsError {
             Problem::TooLarge { .. }
             | Problem::Empty
             | Problem::NotPem { is_der: false }
-            | Problem::Cut
-            | Problem::Damaged(_)
-            | Problem::Other { .. }
-            | Problem::NoAuthority { .. } => {
+            | Problem::Truncated
+            | Problem::Corrupt(_)
+            | Problem::WrongBlockType { .. }
+            | Problem::NotCa { .. } => {
                 "a certificate begins with -----BEGIN CERTIFICATE-----, a key with -----BEGIN PRIVATE KEY-----"
                     .to_owned()
             }

@@ -41,7 +41,7 @@ pub fn client_key(user: &str) -> String {
 ///
 /// The directory cannot be read.
 pub fn users(dir: &Path) -> Result<Vec<String>, CertsError> {
-    let failed = |error| CertsError::new(dir, of_system(error));
+    let failed = |error| CertsError::new(dir, io_problem(error));
     let mut users = Vec::new();
     for entry in std::fs::read_dir(dir).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
@@ -67,7 +67,7 @@ pub fn read_certificates(
     let found = pem::certificates(&read(path)?).map_err(refused)?;
     let parsed = found.into_iter().map(|der| {
         let certificate = Certificate::parse(&der);
-        let certificate = certificate.ok_or_else(|| refused(Problem::no_x509()))?;
+        let certificate = certificate.ok_or_else(|| refused(Problem::not_x509()))?;
         Ok((der, certificate))
     });
     parsed.collect()
@@ -88,7 +88,7 @@ pub fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, CertsErro
 ///
 /// The file is missing, unreadable or too large.
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, CertsError> {
-    let file = File::open(path).map_err(|error| CertsError::new(path, of_system(error)))?;
+    let file = File::open(path).map_err(|error| CertsError::new(path, io_problem(error)))?;
     read_open(path, file)
 }
 
@@ -96,20 +96,26 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, CertsError> {
 ///
 /// # Errors
 ///
-/// As [`read`], and [`Problem::Exposed`].
+/// As [`read`], and [`Problem::InsecurePermissions`].
 pub(crate) fn read_key(path: &Path) -> Result<Vec<u8>, CertsError> {
-    let failed = |error| CertsError::new(path, of_system(error));
+    let failed = |error| CertsError::new(path, io_problem(error));
     let file = File::open(path).map_err(failed)?;
     // Check the open file, not the path, which may have been replaced in the meantime.
-    let found = file.metadata().map_err(failed)?;
-    let (mode, is_roots) = (found.mode() & 0o7777, found.uid() == 0);
-    let is_exposed = if is_roots {
+    let metadata = file.metadata().map_err(failed)?;
+    let (mode, is_owned_by_root) = (metadata.mode() & 0o7777, metadata.uid() == 0);
+    let is_exposed = if is_owned_by_root {
         mode & 0o037 != 0
     } else {
         mode & 0o077 != 0
     };
     if is_exposed {
-        return Err(CertsError::new(path, Problem::Exposed { mode, is_roots }));
+        return Err(CertsError::new(
+            path,
+            Problem::InsecurePermissions {
+                mode,
+                is_owned_by_root,
+            },
+        ));
     }
     read_open(path, file)
 }
@@ -117,7 +123,7 @@ pub(crate) fn read_key(path: &Path) -> Result<Vec<u8>, CertsError> {
 fn read_open(path: &Path, file: File) -> Result<Vec<u8>, CertsError> {
     let mut bytes = Vec::new();
     let read = file.take(FILE_MAX_BYTES + 1).read_to_end(&mut bytes);
-    read.map_err(|error| CertsError::new(path, of_system(error)))?;
+    read.map_err(|error| CertsError::new(path, io_problem(error)))?;
     if bytes.len() as u64 > FILE_MAX_BYTES {
         let max_bytes = FILE_MAX_BYTES;
         return Err(CertsError::new(path, Problem::TooLarge { max_bytes }));
@@ -125,7 +131,7 @@ fn read_open(path: &Path, file: File) -> Result<Vec<u8>, CertsError> {
     Ok(bytes)
 }
 
-fn of_system(error: io::Error) -> Problem {
+fn io_problem(error: io::Error) -> Problem {
     match error.kind() {
         io::ErrorKind::NotFound => Problem::Missing,
         _ => Problem::Unreadable(error),

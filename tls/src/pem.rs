@@ -18,7 +18,7 @@ pub(crate) fn certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>,
     let found: Result<Vec<_>, Error> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     let found = found.map_err(problem)?;
     if found.is_empty() {
-        return Err(other("certificate", &text));
+        return Err(wrong_block_error("certificate", &text));
     }
     Ok(found)
 }
@@ -28,7 +28,7 @@ pub(crate) fn private_key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, Proble
     let text = text(bytes)?;
     PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| match error {
         Error::NoItemsFound if text.contains("ENCRYPTED") => Problem::Encrypted,
-        Error::NoItemsFound => other("private key", &text),
+        Error::NoItemsFound => wrong_block_error("private key", &text),
         error => problem(error),
     })
 }
@@ -67,23 +67,23 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> String {
 
 fn problem(error: Error) -> Problem {
     match error {
-        Error::MissingSectionEnd { .. } => Problem::Cut,
+        Error::MissingSectionEnd { .. } => Problem::Truncated,
         Error::IllegalSectionStart { line } => {
             let line = String::from_utf8_lossy(&line);
-            Problem::Damaged(format!("invalid line {:?}", line.trim()))
+            Problem::Corrupt(format!("invalid line {:?}", line.trim()))
         }
-        Error::Base64Decode(_) => Problem::Damaged("a block is not base64".to_owned()),
-        error => Problem::Damaged(error.to_string()),
+        Error::Base64Decode(_) => Problem::Corrupt("a block is not base64".to_owned()),
+        error => Problem::Corrupt(error.to_string()),
     }
 }
 
-/// Builds an error that lists the block types found instead of `wanted`.
-fn other(wanted: &'static str, text: &str) -> Problem {
+/// Builds an error that lists the block types found instead of `expected`.
+fn wrong_block_error(expected: &'static str, text: &str) -> Problem {
     let blocks = text.lines().filter_map(|line| line.strip_prefix(BEGIN));
     let mut found: Vec<&str> = blocks.map(|block| block.trim_end_matches('-')).collect();
     found.dedup();
-    Problem::Other {
-        wanted,
+    Problem::WrongBlockType {
+        expected,
         found: found.join(", "),
     }
 }
@@ -95,15 +95,15 @@ mod tests {
     use super::*;
 
     fn pem() -> (String, String) {
-        let made = rcgen::generate_simple_self_signed(vec!["a".to_owned()]).unwrap();
-        (made.cert.pem(), made.signing_key.serialize_pem())
+        let generated = rcgen::generate_simple_self_signed(vec!["a".to_owned()]).unwrap();
+        (generated.cert.pem(), generated.signing_key.serialize_pem())
     }
 
     #[test]
-    fn files_are_read_as_people_save_them() {
+    fn common_encodings_and_line_endings_are_accepted() {
         let (certificate, key) = pem();
-        let (other, _) = pem();
-        let two = format!("{certificate}{other}");
+        let (second, _) = pem();
+        let two = format!("{certificate}{second}");
         let wide = |text: &str, order: fn(u16) -> [u8; 2], mark: [u8; 2]| -> Vec<u8> {
             let units = text.encode_utf16().flat_map(order);
             mark.into_iter().chain(units).collect()
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_certificate_is_named() {
+    fn invalid_files_report_their_cause() {
         let (certificate, key) = pem();
         let half = &certificate[..certificate.len() / 2];
         let garbled = certificate.replacen("MII", "M!!", 1);

@@ -9,13 +9,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// A stream that yields the bytes read ahead before reading from the inner stream.
 #[derive(Debug)]
 pub struct Replay<S> {
-    early: Vec<u8>,
+    read_ahead: Vec<u8>,
     inner: S,
 }
 
 impl<S> Replay<S> {
-    pub(crate) fn new(early: Vec<u8>, inner: S) -> Replay<S> {
-        Replay { early, inner }
+    pub(crate) fn new(read_ahead: Vec<u8>, inner: S) -> Replay<S> {
+        Replay { read_ahead, inner }
     }
 
     /// The inner stream.
@@ -27,17 +27,17 @@ impl<S> Replay<S> {
 impl<S: AsyncRead + Unpin> AsyncRead for Replay<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
-        task: &mut Context<'_>,
+        cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.early.is_empty() {
-            return Pin::new(&mut self.inner).poll_read(task, buffer);
+        if self.read_ahead.is_empty() {
+            return Pin::new(&mut self.inner).poll_read(cx, buffer);
         }
-        let count = self.early.len().min(buffer.remaining());
-        buffer.put_slice(&self.early[..count]);
-        self.early.drain(..count);
-        if self.early.is_empty() {
-            self.early = Vec::new();
+        let count = self.read_ahead.len().min(buffer.remaining());
+        buffer.put_slice(&self.read_ahead[..count]);
+        self.read_ahead.drain(..count);
+        if self.read_ahead.is_empty() {
+            self.read_ahead = Vec::new();
         }
         Poll::Ready(Ok(()))
     }
@@ -46,26 +46,26 @@ impl<S: AsyncRead + Unpin> AsyncRead for Replay<S> {
 impl<S: AsyncWrite + Unpin> AsyncWrite for Replay<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
-        task: &mut Context<'_>,
+        cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.inner).poll_write(task, bytes)
+        Pin::new(&mut self.inner).poll_write(cx, bytes)
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_flush(task)
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_flush(cx)
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.inner).poll_shutdown(task)
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.inner).poll_shutdown(cx)
     }
 
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
-        task: &mut Context<'_>,
+        cx: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.inner).poll_write_vectored(task, slices)
+        Pin::new(&mut self.inner).poll_write_vectored(cx, slices)
     }
 
     fn is_write_vectored(&self) -> bool {

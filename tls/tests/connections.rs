@@ -8,7 +8,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_tls::{Acceptor, Connector, Credentials, Holder, NODE_ORGANIZATION, Port, refusal_of};
+use quorate_tls::{
+    Acceptor, CertificateOwner, Connector, Credentials, NODE_ORGANIZATION, Port, tls_error_message,
+};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     date_time_ymd,
@@ -107,19 +109,19 @@ async fn serve(credentials: &Arc<Credentials>, port: Port) -> u16 {
     address.port()
 }
 
-async fn greeted(connector: &Connector, host: &str, port: u16) -> Result<String, String> {
+async fn read_greeting(connector: &Connector, host: &str, port: u16) -> Result<String, String> {
     let uri = format!("https://{host}:{port}").parse().unwrap();
     let mut stream = connector
         .connect(uri)
         .await
-        .map_err(|error| refusal_of(error.as_ref()).unwrap_or_else(|| error.to_string()))?;
+        .map_err(|error| tls_error_message(error.as_ref()).unwrap_or_else(|| error.to_string()))?;
     let mut text = String::new();
     stream.read_to_string(&mut text).await.unwrap();
     Ok(text)
 }
 
 fn connector(dir: &TempDir) -> Connector {
-    let credentials = Credentials::open(dir.path(), Holder::AnyUser).unwrap();
+    let credentials = Credentials::open(dir.path(), CertificateOwner::AnyUser).unwrap();
     Connector::to_servers(credentials, CONNECT_TIMEOUT)
 }
 
@@ -127,32 +129,32 @@ fn connector(dir: &TempDir) -> Connector {
 async fn callers_are_known_by_their_certificates() {
     let authority = Authority::new("ours");
     let served = authority.node(&["localhost", "127.0.0.1"]);
-    let served = Credentials::open(served.path(), Holder::Node).unwrap();
+    let served = Credentials::open(served.path(), CertificateOwner::Node).unwrap();
     let port = serve(&served, Port::Grpc).await;
     let alice = connector(&authority.client("alice"));
     assert_eq!(
-        greeted(&alice, "localhost", port).await.unwrap(),
+        read_greeting(&alice, "localhost", port).await.unwrap(),
         "helloalice"
     );
     assert_eq!(
-        greeted(&alice, "127.0.0.1", port).await.unwrap(),
+        read_greeting(&alice, "127.0.0.1", port).await.unwrap(),
         "helloalice"
     );
 
     let peer = authority.node(&["localhost"]);
-    let peer = Credentials::open(peer.path(), Holder::Node).unwrap();
+    let peer = Credentials::open(peer.path(), CertificateOwner::Node).unwrap();
     let peer = Connector::to_peers(peer, CONNECT_TIMEOUT);
-    greeted(&peer, "localhost", port).await.unwrap();
+    read_greeting(&peer, "localhost", port).await.unwrap();
 }
 
 #[tokio::test]
-async fn each_mistake_has_its_name() {
+async fn each_misconfiguration_has_a_specific_error() {
     let (ours, theirs) = (Authority::new("ours"), Authority::new("theirs"));
     let served = ours.node(&["localhost"]);
-    let credentials = Credentials::open(served.path(), Holder::Node).unwrap();
+    let credentials = Credentials::open(served.path(), CertificateOwner::Node).unwrap();
     let port = serve(&credentials, Port::Grpc).await;
     let expect = async |connector: &Connector, host: &str, port: u16, words: &[&str]| {
-        let refused = greeted(connector, host, port).await.unwrap_err();
+        let refused = read_greeting(connector, host, port).await.unwrap_err();
         for word in words {
             assert!(refused.contains(word), "{refused:?} without {word:?}");
         }
@@ -165,14 +167,14 @@ async fn each_mistake_has_its_name() {
     expect(&stranger, "localhost", port, &words).await;
 
     // This client trusts the node's CA, but the node does not trust the client's.
-    let half_known = theirs.client("alice");
-    fs::write(half_known.path().join("ca.crt"), &ours.certificate).unwrap();
+    let untrusted = theirs.client("alice");
+    fs::write(untrusted.path().join("ca.crt"), &ours.certificate).unwrap();
     let words = ["does not trust the CA", "create-client"];
-    expect(&connector(&half_known), "localhost", port, &words).await;
-    let nobody = tempfile::tempdir().unwrap();
-    fs::write(nobody.path().join("ca.crt"), &ours.certificate).unwrap();
+    expect(&connector(&untrusted), "localhost", port, &words).await;
+    let anonymous = tempfile::tempdir().unwrap();
+    fs::write(anonymous.path().join("ca.crt"), &ours.certificate).unwrap();
     let words = ["requires a client certificate", "create-client"];
-    expect(&connector(&nobody), "localhost", port, &words).await;
+    expect(&connector(&anonymous), "localhost", port, &words).await;
 
     let plain = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let plain_port = plain.local_addr().unwrap().port();
@@ -196,7 +198,7 @@ async fn expired_certificates_are_refused_on_both_sides() {
     old.not_after = date_time_ymd(2020, 1, 1);
     let dir = tempfile::tempdir().unwrap();
     authority.write(dir.path(), "client.alice", &old);
-    let refused = Credentials::open(dir.path(), Holder::AnyUser).unwrap_err();
+    let refused = Credentials::open(dir.path(), CertificateOwner::AnyUser).unwrap_err();
     let text = refused.to_string();
     assert!(
         text.contains("client.alice.crt has expired, at 2020-01-01"),
@@ -209,11 +211,11 @@ async fn expired_certificates_are_refused_on_both_sides() {
     short.not_after = date_time_ymd(1970, 1, 1) + Duration::from_secs(now);
     let served = tempfile::tempdir().unwrap();
     authority.write(served.path(), "node", &short);
-    let credentials = Credentials::open(served.path(), Holder::Node).unwrap();
+    let credentials = Credentials::open(served.path(), CertificateOwner::Node).unwrap();
     let port = serve(&credentials, Port::Grpc).await;
     let alice = connector(&authority.client("alice"));
     let refused = loop {
-        match greeted(&alice, "localhost", port).await {
+        match read_greeting(&alice, "localhost", port).await {
             Ok(_) => tokio::time::sleep(Duration::from_millis(100)).await,
             Err(refused) => break refused,
         }
@@ -226,10 +228,10 @@ async fn expired_certificates_are_refused_on_both_sides() {
 }
 
 #[tokio::test]
-async fn new_files_are_used_once_they_fit_together() {
+async fn new_files_are_used_once_consistent() {
     let (old, new) = (Authority::new("old"), Authority::new("new"));
     let dir = old.node(&["localhost"]);
-    let credentials = Credentials::open(dir.path(), Holder::Node).unwrap();
+    let credentials = Credentials::open(dir.path(), CertificateOwner::Node).unwrap();
     let port = serve(&credentials, Port::Grpc).await;
     let (alice, bob) = (old.client("alice"), new.client("bob"));
     for client in [&alice, &bob] {
@@ -247,8 +249,8 @@ async fn new_files_are_used_once_they_fit_together() {
     .unwrap();
     let refused = credentials.refresh().unwrap_err().to_string();
     assert!(refused.contains("ca.crt is truncated"), "{refused}");
-    greeted(&alice, "localhost", port).await.unwrap();
-    greeted(&bob, "localhost", port).await.unwrap_err();
+    read_greeting(&alice, "localhost", port).await.unwrap();
+    read_greeting(&bob, "localhost", port).await.unwrap_err();
 
     let key = fs::read(dir.path().join("node.key")).unwrap();
     new.write(dir.path(), "node", &node(&["localhost"]));
@@ -264,33 +266,33 @@ async fn new_files_are_used_once_they_fit_together() {
     assert!(credentials.refresh().unwrap());
     assert!(changes.has_changed().unwrap());
     changes.mark_unchanged();
-    greeted(&bob, "localhost", port).await.unwrap();
-    let refused = greeted(&alice, "localhost", port).await.unwrap_err();
+    read_greeting(&bob, "localhost", port).await.unwrap();
+    let refused = read_greeting(&alice, "localhost", port).await.unwrap_err();
     assert!(refused.contains("does not trust the CA"), "{refused}");
 }
 
 #[tokio::test]
-async fn who_does_not_speak_tls_is_told_so() {
+async fn plaintext_client_gets_an_error_message() {
     let authority = Authority::new("ours");
     let dir = authority.node(&["localhost"]);
-    let credentials = Credentials::open(dir.path(), Holder::Node).unwrap();
+    let credentials = Credentials::open(dir.path(), CertificateOwner::Node).unwrap();
     let port = serve(&credentials, Port::Etcd).await;
-    for (said, answer) in [
+    for (request, expected) in [
         (&b"GET / HTTP/1.1\r\n\r\n"[..], &b"HTTP/1.1 400"[..]),
         (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &[0, 0, 0, 4]),
     ] {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
-        stream.write_all(said).await.unwrap();
-        let mut heard = Vec::new();
-        stream.read_to_end(&mut heard).await.unwrap();
-        let text = String::from_utf8_lossy(&heard);
-        assert!(heard.starts_with(answer), "{text:?}");
+        stream.write_all(request).await.unwrap();
+        let mut received = Vec::new();
+        stream.read_to_end(&mut received).await.unwrap();
+        let text = String::from_utf8_lossy(&received);
+        assert!(received.starts_with(expected), "{text:?}");
         assert!(text.contains("this port speaks TLS"), "{text:?}");
     }
 }
 
 #[tokio::test]
-async fn files_that_cannot_be_used_are_refused_with_the_way_out() {
+async fn unusable_files_are_rejected_with_a_hint() {
     let authority = Authority::new("ours");
     let dir = authority.node(&["localhost"]);
     let path = |name: &str| dir.path().join(name);
@@ -299,7 +301,7 @@ async fn files_that_cannot_be_used_are_refused_with_the_way_out() {
         format!("{refused}; {}", refused.hint())
     };
     fs::set_permissions(path("node.key"), fs::Permissions::from_mode(0o644)).unwrap();
-    let text = refused(Holder::Node);
+    let text = refused(CertificateOwner::Node);
     assert!(
         text.contains("node.key is readable by other users"),
         "{text}"
@@ -309,23 +311,23 @@ async fn files_that_cannot_be_used_are_refused_with_the_way_out() {
         "{text}"
     );
     fs::set_permissions(path("node.key"), fs::Permissions::from_mode(0o600)).unwrap();
-    Credentials::open(dir.path(), Holder::Node).unwrap();
+    Credentials::open(dir.path(), CertificateOwner::Node).unwrap();
 
-    let text = refused(Holder::User("carol".to_owned()));
+    let text = refused(CertificateOwner::User("carol".to_owned()));
     assert!(text.contains("no certificate for user \"carol\""), "{text}");
     authority.write(dir.path(), "client.a", &client("a"));
     authority.write(dir.path(), "client.b", &client("b"));
-    let text = refused(Holder::AnyUser);
+    let text = refused(CertificateOwner::AnyUser);
     assert!(text.contains("several users: a, b; --user"), "{text}");
 
     authority.write(dir.path(), "node", &client("a"));
-    let text = refused(Holder::Node);
+    let text = refused(CertificateOwner::Node);
     assert!(text.contains("not a node certificate"), "{text}");
     fs::copy(path("node.crt"), path("ca.crt")).unwrap();
-    let text = refused(Holder::Node);
+    let text = refused(CertificateOwner::Node);
     assert!(text.contains("which is not a CA"), "{text}");
     fs::remove_file(path("ca.crt")).unwrap();
-    let text = refused(Holder::Node);
+    let text = refused(CertificateOwner::Node);
     assert!(
         text.contains("ca.crt does not exist") && text.contains("create-ca"),
         "{text}"

@@ -11,7 +11,7 @@
 //!
 //! Every rule is a function of one clock and one record ([`accept`], [`join_key`], [`settle`], [`expire`]),
 //! so a store can keep its records anywhere; [`RangeStore`] keeps them in memory. To *settle* a record is to
-//! drop the dots that the base now covers. [`Unsettled`] tracks which records need it as the base grows.
+//! drop the dots that the base now covers. [`UnsettledKeys`] tracks which records need it as the base grows.
 //!
 //! Not here: placement, hints, quorums and repair messages (see the `eventual` crate); wall clocks and disks.
 //! An actor implicitly belongs to the range whose clock contains it. Every encoding starts with a version
@@ -45,20 +45,23 @@ use crate::error::ParseError;
 
 pub use batch::accept_all;
 pub use clock::Clock;
-pub use committed::{Committed, Stored, log_dot};
+pub use committed::{CommittedState, StoredValue, log_dot};
 pub use context::{Binding, CONTEXT_MAX_BYTES, Context, ContextError, ContextSource};
 pub use delta::Delta;
 pub use dots::Dots;
 pub use encoding::DecodeError;
-pub use evaluate::{EvaluateError, Field, KeyReading, Reading, Shown, evaluate};
+pub use evaluate::{EvaluateError, Field, KeyReading, Reading, VisibleValue, evaluate};
 pub use expiry::{Lifetime, effective_expiries, expire_whole_counters};
 pub use intervals::Intervals;
-pub use join::{Outcome, accept, expire, join_key, join_range, settle};
+pub use join::{JoinOutcome, accept, expire, join_key, join_range, settle};
 pub use part::{MAP_DEPTH_MAX, Origin, Part, PartError};
 pub use record::{KeyState, Record, Value};
 pub use store::{RangeImage, RangeStore};
-pub use unsettled::Unsettled;
-pub use write::{Limits, Planned, Seen, Update, WriteError, WriteSource, beside, plan};
+pub use unsettled::UnsettledKeys;
+pub use write::{
+    Limits, PlannedDelta, Update, WriteContext, WriteError, WriteSource, missing_concurrent_deltas,
+    plan,
+};
 
 /// The issuer of dots: one incarnation of one disk identity, scoped to the range whose clock contains it. A
 /// node syncs a new incarnation number each time it starts, so no dot is issued twice.
@@ -135,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_writes_are_read_as_they_are_shown() {
+    fn dots_round_trip_through_text() {
         let dot = Dot::new(
             Actor {
                 disk: 0x1f,

@@ -39,14 +39,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_has_its_own_folder_and_those_below() {
+    fn prefix_covers_its_directory_and_subdirectories() {
         let check = |prefix: &str, expected: &[&str]| {
-            let folders = config_folders(prefix.as_bytes());
+            let dirs = config_folders(prefix.as_bytes());
             let expected: Vec<String> = expected
                 .iter()
                 .map(|name| format!("{CONFIG_FOLDERS}{name}"))
                 .collect();
-            assert_eq!(folders, expected, "{prefix}");
+            assert_eq!(dirs, expected, "{prefix}");
         };
         check("app/", &["app/", "app%2F"]);
         check("app", &["app"]);

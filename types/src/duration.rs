@@ -28,22 +28,22 @@ const ALLOWED: &str = "a whole number and a unit (ns, us, ms, s, m, h, d), as in
 /// [`ParseError`] for anything else: no unit, another unit, a sign, a fraction, or more than
 /// [`DURATION_MAX`].
 pub fn parse_duration(text: &str) -> Result<Duration, ParseError> {
-    let refused = || ParseError::new("duration", text, ALLOWED);
+    let invalid = || ParseError::new("duration", text, ALLOWED);
     if text == "0" {
         return Ok(Duration::ZERO);
     }
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     let (amount, unit) = text.split_at(digits);
-    let amount: u64 = amount.parse().map_err(|_| refused())?;
+    let amount: u64 = amount.parse().map_err(|_| invalid())?;
     let (_, unit_nanos) = UNITS
         .into_iter()
         .find(|(name, _)| *name == unit)
-        .ok_or_else(refused)?;
+        .ok_or_else(invalid)?;
     amount
         .checked_mul(unit_nanos)
         .map(Duration::from_nanos)
         .filter(|duration| *duration <= DURATION_MAX)
-        .ok_or_else(refused)
+        .ok_or_else(invalid)
 }
 
 /// The shortest exact text of a duration: in the longest unit that divides it.
@@ -67,12 +67,17 @@ pub(crate) mod as_text {
 
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
-    pub(crate) fn serialize<S: Serializer>(value: &Duration, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_str(&super::format_duration(*value))
+    pub(crate) fn serialize<S: Serializer>(
+        value: &Duration,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&super::format_duration(*value))
     }
 
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
-        let text = String::deserialize(from)?;
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<Duration, D::Error> {
+        let text = String::deserialize(deserializer)?;
         super::parse_duration(&text).map_err(D::Error::custom)
     }
 }
@@ -85,18 +90,18 @@ pub(crate) mod as_optional_text {
 
     pub(crate) fn serialize<S: Serializer>(
         value: &Option<Duration>,
-        to: S,
+        serializer: S,
     ) -> Result<S::Ok, S::Error> {
         match value {
-            Some(duration) => to.serialize_some(&super::format_duration(*duration)),
-            None => to.serialize_none(),
+            Some(duration) => serializer.serialize_some(&super::format_duration(*duration)),
+            None => serializer.serialize_none(),
         }
     }
 
     pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
-        from: D,
+        deserializer: D,
     ) -> Result<Option<Duration>, D::Error> {
-        Option::<String>::deserialize(from)?
+        Option::<String>::deserialize(deserializer)?
             .map(|text| super::parse_duration(&text).map_err(D::Error::custom))
             .transpose()
     }

@@ -209,19 +209,19 @@ impl ParseError {
     pub fn new(what: &'static str, input: &str, allowed: impl Into<String>) -> Self {
         Self {
             what,
-            input: shown(input),
+            input: truncate_input(input),
             allowed: allowed.into(),
         }
     }
 }
 
 /// Truncates user input for use in an error message.
-fn shown(input: &str) -> String {
-    let mut shown: String = input.chars().take(ERROR_INPUT_MAX_CHARACTERS).collect();
-    if shown.len() < input.len() {
-        shown.push('…');
+fn truncate_input(input: &str) -> String {
+    let mut truncated: String = input.chars().take(ERROR_INPUT_MAX_CHARACTERS).collect();
+    if truncated.len() < input.len() {
+        truncated.push('…');
     }
-    shown
+    truncated
 }
 
 /// An invalid field in a request or in options. No effect.

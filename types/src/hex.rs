@@ -33,12 +33,12 @@ pub(crate) fn decode(text: &str) -> Option<Vec<u8>> {
     )
 }
 
-pub(crate) fn serialize<S: Serializer>(bytes: &Bytes, to: S) -> Result<S::Ok, S::Error> {
-    to.serialize_str(&encode(bytes))
+pub(crate) fn serialize<S: Serializer>(bytes: &Bytes, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&encode(bytes))
 }
 
-pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
-    let text = String::deserialize(from)?;
+pub(crate) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Bytes, D::Error> {
+    let text = String::deserialize(deserializer)?;
     decode(&text)
         .map(Bytes::from)
         .ok_or_else(|| D::Error::custom("expected an even number of hexadecimal digits"))

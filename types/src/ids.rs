@@ -11,11 +11,11 @@ use crate::error::ParseError;
 
 /// Parses decimal digits only: no sign, no space, no empty text.
 fn parse_decimal<T: FromStr>(what: &'static str, text: &str) -> Result<T, ParseError> {
-    let refused = || ParseError::new(what, text, "a whole number, digits only");
+    let invalid = || ParseError::new(what, text, "a whole number, digits only");
     if !text.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(refused());
+        return Err(invalid());
     }
-    text.parse().map_err(|_| refused())
+    text.parse().map_err(|_| invalid())
 }
 
 macro_rules! decimal_id {
@@ -97,13 +97,13 @@ impl FromStr for ClientId {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let refused = || ParseError::new("client id", text, "1 to 16 hexadecimal digits");
+        let invalid = || ParseError::new("client id", text, "1 to 16 hexadecimal digits");
         if text.len() > 16 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return Err(refused());
+            return Err(invalid());
         }
         u64::from_str_radix(text, 16)
             .map(Self)
-            .map_err(|_| refused())
+            .map_err(|_| invalid())
     }
 }
 
@@ -145,18 +145,18 @@ impl FromStr for LeaseId {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let refused = || {
+        let invalid = || {
             let allowed = "1 to 16 hexadecimal digits, from 1 to 7fffffffffffffff";
             ParseError::new("lease id", text, allowed)
         };
         if text.len() > 16 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-            return Err(refused());
+            return Err(invalid());
         }
-        let id = u64::from_str_radix(text, 16).map_err(|_| refused())?;
+        let id = u64::from_str_radix(text, 16).map_err(|_| invalid())?;
         if (1..=LeaseId::MAX.0).contains(&id) {
             Ok(LeaseId(id))
         } else {
-            Err(refused())
+            Err(invalid())
         }
     }
 }
@@ -182,17 +182,17 @@ impl FromStr for RequestId {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let refused = || {
+        let invalid = || {
             ParseError::new(
                 "request id",
                 text,
                 "CLIENT-SEQUENCE, as in 00c0ffee00000001-42",
             )
         };
-        let (client, sequence) = text.split_once('-').ok_or_else(refused)?;
+        let (client, sequence) = text.split_once('-').ok_or_else(invalid)?;
         Ok(Self {
-            client: client.parse().map_err(|_| refused())?,
-            sequence: parse_decimal("sequence", sequence).map_err(|_| refused())?,
+            client: client.parse().map_err(|_| invalid())?,
+            sequence: parse_decimal("sequence", sequence).map_err(|_| invalid())?,
         })
     }
 }
@@ -217,7 +217,7 @@ impl FromStr for RequestHandle {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let refused = || {
+        let invalid = || {
             ParseError::new(
                 "request handle",
                 text,
@@ -227,10 +227,10 @@ impl FromStr for RequestHandle {
         let (range, request) = text
             .strip_prefix('r')
             .and_then(|rest| rest.split_once('-'))
-            .ok_or_else(refused)?;
+            .ok_or_else(invalid)?;
         Ok(Self {
-            range: range.parse().map_err(|_| refused())?,
-            request: request.parse().map_err(|_| refused())?,
+            range: range.parse().map_err(|_| invalid())?,
+            request: request.parse().map_err(|_| invalid())?,
         })
     }
 }

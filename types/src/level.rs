@@ -295,21 +295,21 @@ impl FromStr for Level {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let refused = || ParseError::new("level", text, LEVELS_ALLOWED);
+        let invalid = || ParseError::new("level", text, LEVELS_ALLOWED);
         match text.split_once(':') {
             None => match text {
                 "linearizable" => Ok(Self::Linearizable),
                 "session" => Ok(Self::Session),
                 "stale" => Ok(Self::Stale),
-                _ => Err(refused()),
+                _ => Err(invalid()),
             },
             Some(("bounded", age)) => parse_duration(age)
                 .ok()
                 .filter(|age| !age.is_zero())
                 .map(Self::Bounded)
-                .ok_or_else(refused),
-            Some(("eventual", rest)) => parse_eventual(rest).ok_or_else(refused),
-            Some(_) => Err(refused()),
+                .ok_or_else(invalid),
+            Some(("eventual", rest)) => parse_eventual(rest).ok_or_else(invalid),
+            Some(_) => Err(invalid()),
         }
     }
 }
@@ -320,12 +320,12 @@ fn parse_eventual(rest: &str) -> Option<Level> {
     let copies = parts.next()?.parse().ok()?;
     let (mut strict, mut memory) = (false, false);
     for suffix in parts {
-        let named = match suffix {
+        let flag = match suffix {
             "strict" => &mut strict,
             "memory" => &mut memory,
             _ => return None,
         };
-        if std::mem::replace(named, true) {
+        if std::mem::replace(flag, true) {
             return None;
         }
     }

@@ -6,7 +6,6 @@
 
 pub mod causal;
 pub mod config_keys;
-pub mod dice;
 pub mod duration;
 pub mod error;
 pub mod ids;
@@ -19,6 +18,7 @@ pub mod percentile;
 pub mod planted;
 pub mod query;
 pub mod ring;
+pub mod rng;
 pub mod served;
 pub mod stable_hash;
 mod task;

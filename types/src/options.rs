@@ -127,9 +127,9 @@ impl Survive {
         for region in regions {
             *nodes.entry(region).or_default() += 1;
         }
-        let places: usize = nodes.values().map(|count| (*count).min(2)).sum();
+        let replica_slots: usize = nodes.values().map(|count| (*count).min(2)).sum();
         match self {
-            Survive::Region if places >= 5 => 5,
+            Survive::Region if replica_slots >= 5 => 5,
             Survive::Region | Survive::Zone => REPLICATION_DEFAULT,
         }
     }
@@ -247,7 +247,7 @@ impl KeyspaceOptions {
     ///
     /// [`FieldError`] with the first invalid option and its limits.
     pub fn validate(&self) -> Result<(), FieldError> {
-        in_limits(
+        check_range(
             "partitioning",
             u64::from(match self.partitioning {
                 Partitioning::Ordered => 1,
@@ -255,23 +255,23 @@ impl KeyspaceOptions {
             }),
             u64::from(PARTITIONS_MAX),
         )?;
-        in_limits(
+        check_range(
             "replication",
             u64::from(self.replication),
             u64::from(REPLICATION_MAX),
         )?;
-        in_limits(
+        check_range(
             "key_max_bytes",
             u64::from(self.key_max_bytes),
             KEY_MAX_BYTES as u64,
         )?;
-        in_limits(
+        check_range(
             "value_max_bytes",
             u64::from(self.value_max_bytes),
             VALUE_MAX_BYTES_CAP as u64,
         )?;
         if let Some(quota) = self.quota_bytes {
-            in_limits("quota_bytes", quota, u64::MAX)?;
+            check_range("quota_bytes", quota, u64::MAX)?;
         }
         self.validate_schemas()?;
         self.validate_quotas()?;
@@ -372,7 +372,7 @@ impl KeyspaceOptions {
 }
 
 /// Checks that a number is in `1..=max`.
-fn in_limits(field: &'static str, value: u64, max: u64) -> Result<(), FieldError> {
+fn check_range(field: &'static str, value: u64, max: u64) -> Result<(), FieldError> {
     if (1..=max).contains(&value) {
         return Ok(());
     }
@@ -388,15 +388,15 @@ fn in_limits(field: &'static str, value: u64, max: u64) -> Result<(), FieldError
 ///
 /// [`FieldError`] on `keyspace` that describes the problem.
 pub fn validate_keyspace_name(name: &str) -> Result<(), FieldError> {
-    let strange = name
+    let invalid_char = name
         .chars()
         .find(|c| !matches!(c, 'a'..='z' | '0'..='9' | '.' | '_' | '-'));
     let problem = if name.is_empty() {
         "the name is empty".to_owned()
     } else if name.len() > KEYSPACE_NAME_MAX_BYTES {
         format!("the name is {} bytes long", name.len())
-    } else if let Some(strange) = strange {
-        format!("{strange:?} is not allowed in a name")
+    } else if let Some(invalid_char) = invalid_char {
+        format!("{invalid_char:?} is not allowed in a name")
     } else if name.starts_with('.') {
         "a name must not start with a dot".to_owned()
     } else {

@@ -16,7 +16,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_in_a_thousand_is_above() {
+    fn uses_the_nearest_rank() {
         let durations: Vec<_> = (1..=1_000).rev().map(Duration::from_micros).collect();
         let micros = |p| per_mille(durations.clone(), p);
         assert_eq!(micros(500), Some(Duration::from_micros(500)));

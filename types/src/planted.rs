@@ -35,7 +35,7 @@ pub enum Bug {
     /// The first entries after a restart are applied twice.
     ApplyTwice,
     /// A write whose request ID was already committed is applied again.
-    ForgetNames,
+    ForgetRequestIds,
     /// A replica reports a closed timestamp that is higher than it can guarantee.
     ClosedTooFar,
     /// A value that replaced an expiring value is deleted at the old value's expiry.
@@ -59,7 +59,7 @@ pub enum Bug {
     /// The revision counter of an etcd keyspace is not stored.
     ForgetRevisions,
     /// A restarted node reuses the call numbers of its previous incarnation.
-    CallsNumberedAgain,
+    ReuseCallNumbers,
     /// A leader trusts a confirmation for the correct duration, but measures it with the wall clock.
     LeaseByWallClock,
     /// The log is purged up to the applied index, even if the engine has not flushed that far.
@@ -75,9 +75,9 @@ pub enum Bug {
     /// A linearizable read of a key does not wait for the transaction that has reserved it.
     ReadReserved,
     /// A gateway that does not know its transaction's outcome aborts it in the other ranges.
-    LiftUndecided,
+    AbortUndecided,
     /// In a `mixed` range, a transaction's writes get their dot from its revision, not from its entry.
-    NameByDecision,
+    DotFromDecision,
     /// A home range commits at a revision that is not above those of all reservations.
     DecideBelow,
     /// A home range commits after the attempt's deadline.
@@ -89,39 +89,39 @@ pub enum Bug {
     /// A range ends while keys are reserved, and its successors start without the reservations.
     EndWhileReserved,
     /// Transaction decisions go to the first successor range, wherever their home is.
-    DecisionsWithFirstHeir,
+    DecisionsWithFirstSuccessor,
     /// Values expire while their key is reserved.
     ExpireReserved,
     /// Eventual writes are absorbed while their key is reserved.
     AbsorbReserved,
     /// A quota does not count the pending writes of reservations.
-    ReserveNoRoom,
+    QuotaIgnoresReserved,
     /// A merged range continues from the left range's revision.
     RevisionsOfLeft,
     /// Both successors of a split get all leases.
     LeasesWithBoth,
     /// After a merge, one range's knowledge of a write is applied to all of the write's keys.
-    NamesOfBoth,
+    DedupAcrossMergedRanges,
     /// A watch resumes in a merged range at the later of its two positions.
     WatchFurthest,
     /// Successor ranges start without their parent's exactly-once window.
-    HeirsWithoutNames,
+    SuccessorsWithoutDedup,
     /// A merged range keeps only the left range's exactly-once window.
-    NamesOfLeft,
+    DedupOfLeftOnly,
     /// Successor ranges start without their parent's leases.
-    HeirsWithoutLeases,
+    SuccessorsWithoutLeases,
     /// Successor ranges start without their parent's last and closed revisions.
-    HeirsWithoutRevisions,
+    SuccessorsWithoutRevisions,
     /// A range that has ended keeps applying committed entries.
     ApplyAfterEnd,
     /// Successor ranges start without their parent's history.
-    HeirsWithoutHistory,
+    SuccessorsWithoutHistory,
     /// A write's outcome is looked up only in the first successor range.
-    OutcomeOfFirstHeir,
+    OutcomeOfFirstSuccessor,
     /// A change based on an older catalog overwrites the current one.
     BlindCatalog,
     /// A participant releases an old reservation without a decision from the home range.
-    LiftImpatiently,
+    ReleaseWithoutDecision,
     // The eventual store.
     /// A hint is deleted once any primary has it, even one that was already counted.
     AnyPrimary,
@@ -142,7 +142,7 @@ pub enum Bug {
     /// Merkle trees are neither built nor updated. Used to measure the cost of maintaining them.
     LeaveTreesCold,
     /// A retry gets a new dot.
-    RenameRetries,
+    NewDotOnRetry,
     /// In a `mixed` range, overlay rows are removed as soon as their absorption is proposed.
     TrimWhenProposed,
     /// In a `mixed` range, a new row is not seeded with the committed state.
@@ -152,17 +152,17 @@ pub enum Bug {
     /// In a `mixed` range, the log merges a base while keys that it covers are still waiting for absorption.
     BaseWhileFresh,
     /// In a `mixed` range, a peer's clock is merged while rows have not yet joined the committed state.
-    MergeBesideOldRows,
+    MergeClockWithStaleRows,
     /// The overlay of a `mixed` range is lost when the range ends.
-    HeirsWithoutRows,
+    SuccessorsWithoutRows,
     /// The hints for a range are lost when the range ends.
-    HeirsWithoutHints,
+    SuccessorsWithoutHints,
     /// Two `mixed` ranges are merged while in-flight writes of both may have the same dots.
-    MergeOpenNames,
+    MergeWithDotsInFlight,
     /// Two `mixed` ranges that are about to merge keep separate dot counters.
-    CountApart,
+    SeparateDotCounters,
     /// A late copy of a replaced write resurrects it.
-    AcceptTheDead,
+    AcceptReplaced,
     /// The dots that a write replaces are removed from the range's clock.
     ReplacedLeavesClock,
     /// Repair overwrites the local state with the peer's instead of joining them.
@@ -174,12 +174,12 @@ pub enum Bug {
     /// A fence asks only one primary.
     FenceOfOne,
     /// A restarted node reissues the dots of its previous incarnation.
-    StartAgain,
+    ReuseIncarnation,
     /// A stand-in acknowledges a hint without storing it.
-    HintsUnkept,
+    HintsNotStored,
     // Replica moves.
     /// A replica that returns to a node reuses the number of the one that left.
-    NumberAgain,
+    ReuseReplicaNumber,
     /// A late copy of a write is treated as new after its key's record was removed (all its dots being dead
     /// and covered by the base).
     ReviveCollected,
@@ -209,9 +209,9 @@ pub enum Bug {
     /// A watch message that ends in the middle of a revision is treated as completing it.
     WatchWholeRevisions,
     /// A resumed watch ignores its position and starts from the present.
-    WatchForgetsPlaces,
+    WatchForgetsPositions,
     /// A watch reports a committed write as tentative.
-    WatchTellsCommitted,
+    WatchCommittedAsTentative,
     // Indexes.
     /// A value is indexed when it is flushed, not when it is written.
     IndexAfterValue,
@@ -260,18 +260,18 @@ mod switches {
     use super::{Bug, Bugs};
 
     thread_local! {
-        static OF_THREAD: Cell<Bugs> = const { Cell::new(Bugs(0)) };
+        static THREAD_BUGS: Cell<Bugs> = const { Cell::new(Bugs(0)) };
     }
-    static OF_PROCESS: OnceLock<Bugs> = OnceLock::new();
+    static PROCESS_BUGS: OnceLock<Bugs> = OnceLock::new();
 
     /// Whether `bug` is enabled in this thread or process.
     pub fn is_planted(bug: Bug) -> bool {
-        OF_THREAD.get().has(bug) || OF_PROCESS.get().is_some_and(|bugs| bugs.has(bug))
+        THREAD_BUGS.get().has(bug) || PROCESS_BUGS.get().is_some_and(|bugs| bugs.has(bug))
     }
 
     /// Enables `bugs` for this thread, replacing the previous set. Simulated nodes all run in one thread.
     pub fn plant_in_thread(bugs: Bugs) {
-        OF_THREAD.set(bugs);
+        THREAD_BUGS.set(bugs);
     }
 
     /// Enables `bugs` for the lifetime of the process.
@@ -280,7 +280,7 @@ mod switches {
     ///
     /// If called twice.
     pub fn plant_in_process(bugs: Bugs) {
-        let planted = OF_PROCESS.set(bugs);
+        let planted = PROCESS_BUGS.set(bugs);
         planted.expect("bugs are planted once, when the process starts");
     }
 }

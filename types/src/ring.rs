@@ -75,7 +75,7 @@ impl Ring {
         let mut tokens: Vec<Token> = nodes
             .iter()
             .enumerate()
-            .flat_map(|(index, node)| tokens_of(index, node))
+            .flat_map(|(index, node)| node_tokens(index, node))
             .collect();
         tokens.sort_unstable();
         Self { nodes, tokens }
@@ -95,7 +95,7 @@ impl Ring {
     /// order. The remaining nodes are stand-ins, in the walk's order.
     pub fn place(&self, range: RangeId, replication: u8) -> Placement {
         let wanted = usize::from(replication);
-        let walk: Vec<usize> = self.walk_indexes(point_of(range)).collect();
+        let walk: Vec<usize> = self.walk_indexes(range_point(range)).collect();
         let mut zones = BTreeSet::new();
         let (mut primaries, others): (Vec<usize>, Vec<usize>) = walk
             .into_iter()
@@ -131,12 +131,12 @@ impl Ring {
 }
 
 /// The point of the ring at which a range's walk starts.
-fn point_of(range: RangeId) -> u64 {
+fn range_point(range: RangeId) -> u64 {
     stable_hash(&range.0.to_be_bytes())
 }
 
 /// A node's tokens: each at the hash of its id and the token's number.
-fn tokens_of(index: usize, node: &RingNode) -> impl Iterator<Item = Token> {
+fn node_tokens(index: usize, node: &RingNode) -> impl Iterator<Item = Token> {
     let count = node.weight.min(NODE_WEIGHT_MAX) * VIRTUAL_NODES_PER_WEIGHT;
     let id = node.id.0.to_be_bytes();
     (0..count).map(move |number| {

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_types::causal::{
-    Dots, Field, Limits, RangeStore, Reading, Seen, Shown, Update, WriteSource, evaluate, plan,
+    Dots, Field, Limits, RangeStore, Reading, Update, VisibleValue, WriteContext, WriteSource,
+    evaluate, plan,
 };
 use quorate_types::{Actor, ConflictPolicy, Timestamp};
 
@@ -22,7 +23,7 @@ struct Script {
 }
 
 #[test]
-fn the_examples_of_the_page_on_conflicts_hold() {
+fn conflicts_doc_examples_pass() {
     let scripts: Vec<&str> = PAGE.split("```").skip(1).step_by(2).collect();
     assert!(
         scripts.len() >= 12,
@@ -31,8 +32,8 @@ fn the_examples_of_the_page_on_conflicts_hold() {
     for text in scripts {
         let mut script = Script::new();
         for line in text.lines().filter(|line| !line.is_empty()) {
-            if let Err(why) = script.run(line) {
-                panic!("in\n{text}\nat `{line}`: {why}");
+            if let Err(error) = script.run(line) {
+                panic!("in\n{text}\nat `{line}`: {error}");
             }
         }
     }
@@ -61,7 +62,7 @@ impl Script {
         let micros = |text: &str| {
             let seconds = text.trim_end_matches('s').parse::<u64>();
             seconds
-                .map(|it| it * 1_000_000)
+                .map(|value| value * 1_000_000)
                 .map_err(|_| "invalid duration")
         };
         if let Some(ttl) = line.strip_prefix("ttl ") {
@@ -117,7 +118,7 @@ impl Script {
         if let Some(read) = remembered {
             self.reads.insert(read.to_owned(), state.context().clone());
         }
-        let shown = text_of(&reading, self.policy);
+        let shown = format_reading(&reading, self.policy);
         if shown == expected {
             Ok(())
         } else {
@@ -136,13 +137,15 @@ impl Script {
             None => (text, self.waited + self.line),
         };
         let words: Vec<&str> = text.split(' ').collect();
-        let update = update_of(&words)?;
+        let update = parse_update(&words)?;
         let store = self.replicas.get_mut(name).ok_or("unknown replica")?;
-        let seen = seen.as_ref().map_or(Seen::Coordinator, Seen::Client);
+        let seen = seen
+            .as_ref()
+            .map_or(WriteContext::Coordinator, WriteContext::Client);
         let (actor, now) = (store.actor(), Timestamp(timestamp));
-        let (view, asker) = (store.state(&KEY), WriteSource { seen, actor, now });
+        let (view, source) = (store.state(&KEY), WriteSource { seen, actor, now });
         let expiry = self.ttl.map(|ttl| Timestamp(timestamp + ttl));
-        let planned = plan(self.policy, &Limits::default(), &view, asker, &update)
+        let planned = plan(self.policy, &Limits::default(), &view, source, &update)
             .map_err(|error| error.to_string())?;
         for planned in planned {
             let delta = planned.delta(store.next_dot(), now, expiry);
@@ -152,7 +155,7 @@ impl Script {
     }
 }
 
-fn update_of(words: &[&str]) -> Result<Update, String> {
+fn parse_update(words: &[&str]) -> Result<Update, String> {
     let bytes = |word: &&str| Bytes::copy_from_slice(word.as_bytes());
     match words {
         ["put", value] => Ok(Update::Put(bytes(value))),
@@ -164,12 +167,12 @@ fn update_of(words: &[&str]) -> Result<Update, String> {
             .map_err(|_| format!("invalid amount {amount}")),
         ["add", elements @ ..] => Ok(Update::Add(elements.iter().map(bytes).collect())),
         ["remove", elements @ ..] => Ok(Update::Remove(elements.iter().map(bytes).collect())),
-        ["field", name, rest @ ..] => Ok(Update::Fields(vec![(bytes(name), update_of(rest)?)])),
+        ["field", name, rest @ ..] => Ok(Update::Fields(vec![(bytes(name), parse_update(rest)?)])),
         _ => Err(format!("unknown command {words:?}")),
     }
 }
 
-fn text_of(reading: &Reading, policy: ConflictPolicy) -> String {
+fn format_reading(reading: &Reading, policy: ConflictPolicy) -> String {
     match reading {
         Reading::Absent if policy == ConflictPolicy::Set || policy == ConflictPolicy::Map => {
             "{}".to_owned()
@@ -177,7 +180,7 @@ fn text_of(reading: &Reading, policy: ConflictPolicy) -> String {
         Reading::Absent => String::new(),
         Reading::Siblings(values) => registers(values, " | "),
         Reading::Latest { shown, others } => {
-            let all: Vec<Shown> = std::iter::once(shown).chain(others).cloned().collect();
+            let all: Vec<VisibleValue> = std::iter::once(shown).chain(others).cloned().collect();
             registers(&all, " over ")
         }
         Reading::Counter(sum) => sum.to_string(),
@@ -190,12 +193,12 @@ fn word(bytes: &Bytes) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-fn registers(values: &[Shown], between: &str) -> String {
+fn registers(values: &[VisibleValue], separator: &str) -> String {
     let quoted: Vec<_> = values
         .iter()
         .map(|shown| format!("{:?}", word(&shown.value)))
         .collect();
-    quoted.join(between)
+    quoted.join(separator)
 }
 
 fn set<'a>(elements: impl IntoIterator<Item = &'a Bytes>) -> String {

@@ -29,9 +29,13 @@ fn delta(dot: Dot, context: Dots, value: Option<&str>) -> Delta {
 }
 
 /// A write at a replica that replaces what the replica sees.
-fn write(at: &mut RangeStore, of: &Bytes, value: Option<&str>) -> Delta {
-    let delta = delta(at.next_dot(), at.state(of).context().clone(), value);
-    let _ = at.accept(of, &delta);
+fn write(replica: &mut RangeStore, key_name: &Bytes, value: Option<&str>) -> Delta {
+    let delta = delta(
+        replica.next_dot(),
+        replica.state(key_name).context().clone(),
+        value,
+    );
+    let _ = replica.accept(key_name, &delta);
     delta
 }
 
@@ -47,8 +51,8 @@ fn repair(stores: &mut [RangeStore]) {
 }
 
 /// The size of the stored record without its values, in bytes.
-fn overhead_bytes(store: &RangeStore, of: &Bytes) -> usize {
-    let record = store.record(of);
+fn overhead_bytes(store: &RangeStore, key_name: &Bytes) -> usize {
+    let record = store.record(key_name);
     let values: usize = record.live().map(|(_, value)| value.payload.len()).sum();
     record.encode().len() - values
 }
@@ -60,28 +64,28 @@ const BINDING: Binding<'_> = Binding {
 };
 
 /// Three writers, two live primaries, and a delayed delta for the second primary.
-struct Hot {
+struct HotKeyWorkload {
     primaries: [RangeStore; 2],
     actors: [Actor; 3],
     counters: [u64; 3],
     late: Option<(Bytes, Delta)>,
 }
 
-impl Hot {
-    fn write(&mut self, turn: usize, of: Bytes) {
+impl HotKeyWorkload {
+    fn write(&mut self, turn: usize, key_name: Bytes) {
         let writer = turn % self.actors.len();
         self.counters[writer] += 1;
         let dot = Dot::new(self.actors[writer], self.counters[writer]);
-        let context = self.primaries[0].state(&of).context().clone();
+        let context = self.primaries[0].state(&key_name).context().clone();
         let delta = delta(dot, context, Some("value"));
-        let _ = self.primaries[0].accept(&of, &delta);
+        let _ = self.primaries[0].accept(&key_name, &delta);
         if turn.is_multiple_of(7) && self.late.is_none() {
-            self.late = Some((of, delta));
+            self.late = Some((key_name, delta));
             return;
         }
-        let _ = self.primaries[1].accept(&of, &delta);
-        if let Some((of, delta)) = self.late.take() {
-            let _ = self.primaries[1].accept(&of, &delta);
+        let _ = self.primaries[1].accept(&key_name, &delta);
+        if let Some((key_name, delta)) = self.late.take() {
+            let _ = self.primaries[1].accept(&key_name, &delta);
         }
     }
 
@@ -101,7 +105,7 @@ fn a_hot_key_stays_small_while_a_primary_is_away() {
         disk: DISK + disk,
         start,
     };
-    let mut range = Hot {
+    let mut range = HotKeyWorkload {
         primaries: [store(DISK), store(DISK + 1)],
         actors: [0, 1, 2].map(|disk| actor(disk, 1)),
         counters: [0; 3],
@@ -166,7 +170,7 @@ fn deletes_leave_nothing_behind_while_a_primary_is_away() {
     repair(&mut stores);
     for store in &mut stores {
         for (name, put) in &hints {
-            assert!(!store.accept(name, put).is_news());
+            assert!(!store.accept(name, put).has_changes());
         }
         assert_eq!(store.records().len(), 0);
         assert!(store.clock().encode().len() < 64);
@@ -174,7 +178,7 @@ fn deletes_leave_nothing_behind_while_a_primary_is_away() {
 }
 
 #[test]
-fn what_a_gap_kept_goes_at_once_when_the_gap_closes() {
+fn closing_a_gap_removes_its_tombstones() {
     let (mut a, mut b) = (store(1), store(2));
     let missing = write(&mut a, &key("first"), Some("value"));
     let names: Vec<Bytes> = (0..3000).map(|at| key(&format!("key-{at}"))).collect();
@@ -197,7 +201,7 @@ fn what_a_gap_kept_goes_at_once_when_the_gap_closes() {
 /// A Merkle tree over only the live values would not send this record, and the clock that is merged
 /// afterwards would let the put be resurrected.
 #[test]
-fn records_that_differ_in_what_they_know_to_be_dead_are_not_equal() {
+fn records_with_different_dead_dots_are_not_equal() {
     let (mut a, mut b) = (store(1), store(2));
     let name = key("key");
     let put = write(&mut store(3), &name, Some("value"));
@@ -256,13 +260,13 @@ fn an_expired_value_is_dead_everywhere_once_one_replica_killed_it() {
     assert_eq!(stores[0].records().len(), 0);
     repair(&mut stores);
     for store in &mut stores {
-        assert!(!store.accept(&name, &put).is_news());
+        assert!(!store.accept(&name, &put).has_changes());
         assert_eq!(store.records().len(), 0);
     }
 }
 
 #[test]
-fn a_closed_start_has_no_gaps_and_kills_its_late_copies() {
+fn closed_incarnation_has_no_gaps_and_ignores_late_copies() {
     let (mut a, mut b) = (store(1), store(2));
     let name = key("key");
     let mut gone = store(3);
@@ -295,7 +299,7 @@ fn a_closed_start_has_no_gaps_and_kills_its_late_copies() {
 /// Regression test: a replica that was being filled ignored the closed incarnations in a context. It then
 /// received a replaced value from a peer that lacked the replacing write, and returned both.
 #[test]
-fn what_a_closed_start_wrote_stays_replaced_on_a_replica_that_is_new() {
+fn write_of_a_closed_incarnation_stays_replaced_on_a_new_replica() {
     let (mut a, mut new, name) = (store(1), store(9), key("key"));
     let old = delta(
         Dot::new(Actor { disk: 3, start: 1 }, 7),
@@ -316,17 +320,17 @@ fn what_a_closed_start_wrote_stays_replaced_on_a_replica_that_is_new() {
 }
 
 #[test]
-fn a_filled_replica_goes_on_where_its_peer_was() {
+fn replica_from_an_image_matches_its_peer() {
     let (mut a, name) = (store(1), key("key"));
     let old = write(&mut a, &name, Some("old"));
     let _ = write(&mut a, &name, Some("new"));
-    let mut filled = RangeStore::filled(Actor { disk: 9, start: 1 }, a.image());
-    assert!(!filled.accept(&name, &old).is_news());
+    let mut filled = RangeStore::from_image(Actor { disk: 9, start: 1 }, a.image());
+    assert!(!filled.accept(&name, &old).has_changes());
     assert_eq!(filled.image(), a.image());
 }
 
 #[test]
-fn contexts_of_something_else_are_refused_by_name() {
+fn mismatched_or_corrupt_contexts_are_rejected() {
     let mut a = store(1);
     let _ = write(&mut a, &key("hot"), Some("value"));
     let seen = a.state(b"hot").context().clone();
@@ -369,9 +373,9 @@ fn contexts_of_something_else_are_refused_by_name() {
         Context(longer.into()).open(&BINDING),
         Err(ContextError::Damaged)
     );
-    let cut = Context(context.0.slice(..context.0.len() - 1)).open(&BINDING);
+    let truncated = Context(context.0.slice(..context.0.len() - 1)).open(&BINDING);
     let (found, expected) = (context.0.len() - 1, context.0.len());
-    assert_eq!(cut, Err(ContextError::Truncated { found, expected }));
+    assert_eq!(truncated, Err(ContextError::Truncated { found, expected }));
     let huge = Context(vec![1; 100_000].into()).open(&BINDING);
     assert_eq!(huge, Err(ContextError::TooLong { found: 100_000 }));
 }

@@ -122,7 +122,7 @@ proptest! {
 }
 
 #[test]
-fn strange_partitionings_are_refused() {
+fn invalid_partitionings_are_rejected() {
     for text in [
         "",
         "hash",
@@ -140,7 +140,7 @@ fn strange_partitionings_are_refused() {
 }
 
 #[test]
-fn what_is_no_encoded_key_is_not_decoded() {
+fn invalid_encoded_keys_are_rejected() {
     let hashed = Partitioning::Hash(16);
     assert_eq!(decode_key(&Partitioning::Ordered, b"abc"), None);
     assert_eq!(decode_key(&hashed, b"abcde"), None);

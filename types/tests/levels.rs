@@ -74,14 +74,14 @@ proptest! {
     }
 
     #[test]
-    fn what_is_nearly_a_level_never_panics(text in "(eventual|bounded|stale)?[:@>,0-9a-z ]{0,20}") {
+    fn parsing_near_valid_levels_never_panics(text in "(eventual|bounded|stale)?[:@>,0-9a-z ]{0,20}") {
         if let Ok(ladder) = text.parse::<Ladder>() {
             prop_assert_eq!(ladder.to_string().parse::<Ladder>().unwrap(), ladder);
         }
     }
 
     #[test]
-    fn reads_and_writes_go_back_to_their_level(level in level()) {
+    fn read_and_write_levels_round_trip(level in level()) {
         if let Ok(read) = level.read() {
             prop_assert_eq!(Level::from(read), level);
             prop_assert_eq!(read.to_string(), level.to_string());
@@ -93,7 +93,7 @@ proptest! {
 }
 
 #[test]
-fn the_command_lines_levels_are_read() {
+fn command_line_levels_parse() {
     let eventual = |copies, strict, ack| Level::Eventual {
         copies,
         strict,
@@ -131,7 +131,7 @@ fn the_command_lines_levels_are_read() {
 }
 
 #[test]
-fn what_is_no_level_is_named_with_what_is() {
+fn invalid_level_error_lists_valid_levels() {
     let refused = [
         "",
         "strong",
@@ -195,7 +195,7 @@ fn broken_ladders_are_refused() {
 }
 
 #[test]
-fn a_level_of_the_other_kind_is_refused_by_name() {
+fn read_and_write_levels_are_not_interchangeable() {
     assert_eq!(
         Level::Session.write(),
         Err(LevelError::ReadOnly {
@@ -285,7 +285,7 @@ fn the_default_level_is_served_wherever_the_operation_is() {
 }
 
 #[test]
-fn refusals_say_what_would_do() {
+fn errors_list_the_alternatives() {
     let level = Level::eventual(Copies::One);
     let error = served(Mode::Strong, Operation::Write, &level).unwrap_err();
     assert_eq!(

@@ -45,8 +45,11 @@ fn evenness(ring: &Ring) -> Vec<(NodeId, f64)> {
     ring.nodes()
         .iter()
         .map(|node| {
-            let due = f64::from(node.weight) / f64::from(weight);
-            (node.id, counts[&node.id] as f64 / placed as f64 / due)
+            let expected_share = f64::from(node.weight) / f64::from(weight);
+            (
+                node.id,
+                counts[&node.id] as f64 / placed as f64 / expected_share,
+            )
         })
         .collect()
 }
@@ -80,10 +83,10 @@ fn check_movement(ids: &BTreeSet<u64>, newcomer: u64) {
         );
     }
     let share = moved as f64 / placed as f64;
-    let most = MOVEMENT_FACTOR_MAX / (ids.len() as f64 + 1.0);
+    let max_share = MOVEMENT_FACTOR_MAX / (ids.len() as f64 + 1.0);
     assert!(
-        share <= most,
-        "{share:.4} of the replicas moved, at most {most:.4}"
+        share <= max_share,
+        "{share:.4} of the replicas moved, at most {max_share:.4}"
     );
     assert!(share > 0.0, "the new node got nothing");
 }
@@ -110,13 +113,13 @@ proptest! {
     #[test]
     fn a_walk_meets_every_node_once(ids in ids(0..40), point in any::<u64>()) {
         let ring = Ring::new(one_zone(&ids));
-        let met: Vec<u64> = ring.walk(point).map(|id| id.0).collect();
-        prop_assert_eq!(met.len(), ids.len());
-        prop_assert_eq!(met.into_iter().collect::<BTreeSet<_>>(), ids);
+        let visited: Vec<u64> = ring.walk(point).map(|id| id.0).collect();
+        prop_assert_eq!(visited.len(), ids.len());
+        prop_assert_eq!(visited.into_iter().collect::<BTreeSet<_>>(), ids);
     }
 
     #[test]
-    fn a_new_node_only_slips_into_a_walk(ids in ids(1..20), newcomer: u64, point: u64) {
+    fn new_node_does_not_reorder_a_walk(ids in ids(1..20), newcomer: u64, point: u64) {
         prop_assume!(!ids.contains(&newcomer));
         let before: Vec<_> = Ring::new(one_zone(&ids)).walk(point).collect();
         let mut nodes = one_zone(&ids);

@@ -97,7 +97,7 @@ fn a_request_handle_looks_as_documented() {
 }
 
 #[test]
-fn strange_numbers_are_no_ids() {
+fn invalid_numbers_are_not_ids() {
     for text in ["", "+1", "-1", " 1", "1 ", "18446744073709551616", "0x1"] {
         assert!(text.parse::<NodeId>().is_err(), "{text}");
         assert!(text.parse::<Revision>().is_err(), "{text}");
@@ -135,7 +135,7 @@ fn times_are_shown_as_rfc_3339() {
 }
 
 #[test]
-fn arithmetic_of_times_stops_at_the_ends() {
+fn timestamp_arithmetic_saturates() {
     let second = Duration::from_secs(1);
     assert_eq!(Timestamp(5).saturating_add(second), Timestamp(1_000_005));
     assert_eq!(Timestamp::MAX.saturating_add(second), Timestamp::MAX);
@@ -207,7 +207,7 @@ fn check_options(change: impl FnOnce(&mut KeyspaceOptions), refused: Option<&str
 }
 
 #[test]
-fn options_are_held_to_their_limits() {
+fn options_are_validated_against_limits() {
     check_options(|_| {}, None);
     check_options(|o| o.replication = 0, Some("replication"));
     check_options(|o| o.replication = 10, Some("replication"));
@@ -270,7 +270,7 @@ fn keyspace_names_are_checked() {
 }
 
 #[test]
-fn words_round_trip() {
+fn enums_round_trip() {
     Mode::ALL.iter().copied().for_each(check_round_trip);
     ConflictPolicy::ALL
         .iter()
@@ -303,7 +303,7 @@ fn reasons_are_in_capitals() {
 }
 
 #[test]
-fn errors_repeat_only_the_start_of_what_was_sent() {
+fn errors_truncate_long_input() {
     let error = "ä".repeat(1_000_000).parse::<Mode>().unwrap_err();
     assert!(error.to_string().len() < 300);
 }

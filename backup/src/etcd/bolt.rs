@@ -11,25 +11,25 @@ use bytes::Bytes;
 
 const MAGIC: u64 = 0xED0C_DAED;
 /// Size of a page header, of a page element, and of a bucket header.
-const HEAD_BYTES: usize = 16;
+const HEADER_BYTES: usize = 16;
 /// Size of a meta page's header, metadata and checksum.
 const META_BYTES: usize = 80;
 const BRANCH: u64 = 0x01;
 const LEAF: u64 = 0x02;
 
-fn invalid(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, what)
+fn invalid(message: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message)
 }
 
-fn part(bytes: &Bytes, at: usize, length: usize) -> io::Result<Bytes> {
+fn slice_at(bytes: &Bytes, offset: usize, length: usize) -> io::Result<Bytes> {
     let found = bytes
-        .get(at..at.saturating_add(length))
+        .get(offset..offset.saturating_add(length))
         .ok_or_else(|| invalid("a row is outside its page"))?;
     Ok(bytes.slice_ref(found))
 }
 
-fn number(bytes: &Bytes, at: usize, length: usize) -> io::Result<u64> {
-    Ok(part(bytes, at, length)?
+fn number(bytes: &Bytes, offset: usize, length: usize) -> io::Result<u64> {
+    Ok(slice_at(bytes, offset, length)?
         .iter()
         .rfold(0, |number, byte| number << 8 | u64::from(*byte)))
 }
@@ -43,9 +43,9 @@ pub(super) struct Bolt {
 }
 
 impl Bolt {
-    pub(super) fn is_one(file: &File) -> bool {
+    pub(super) fn has_magic(file: &File) -> bool {
         let mut magic = [0; 4];
-        file.read_exact_at(&mut magic, HEAD_BYTES as u64).is_ok()
+        file.read_exact_at(&mut magic, HEADER_BYTES as u64).is_ok()
             && u64::from(u32::from_le_bytes(magic)) == MAGIC
     }
 
@@ -68,28 +68,28 @@ impl Bolt {
         Ok(bolt)
     }
 
-    fn read(&self, at: u64, length: u64) -> io::Result<Bytes> {
-        if at.saturating_add(length) > self.length {
+    fn read(&self, offset: u64, length: u64) -> io::Result<Bytes> {
+        if offset.saturating_add(length) > self.length {
             return Err(invalid("the file is truncated"));
         }
         let mut bytes = vec![0; length as usize];
-        self.file.read_exact_at(&mut bytes, at)?;
+        self.file.read_exact_at(&mut bytes, offset)?;
         Ok(bytes.into())
     }
 
     fn page(&self, id: u64) -> io::Result<Bytes> {
-        let at = id.saturating_mul(self.page_bytes);
-        let first = self.read(at, self.page_bytes)?;
+        let offset = id.saturating_mul(self.page_bytes);
+        let first = self.read(offset, self.page_bytes)?;
         match number(&first, 12, 4)? {
             0 => Ok(first),
-            further => self.read(at, (further + 1) * self.page_bytes),
+            overflow_pages => self.read(offset, (overflow_pages + 1) * self.page_bytes),
         }
     }
 
     fn rows(&self, root: Bytes) -> Rows<'_> {
         Rows {
             bolt: self,
-            way: vec![(root, 0)],
+            path: vec![(root, 0)],
             bytes_left: self.length,
         }
     }
@@ -101,7 +101,7 @@ impl Bolt {
             if key == name {
                 return Ok(self.rows(match number(&value, 0, 8)? {
                     // A small bucket is stored inline, after its header.
-                    0 => value.slice(HEAD_BYTES.min(value.len())..),
+                    0 => value.slice(HEADER_BYTES.min(value.len())..),
                     root => self.page(root)?,
                 }));
             }
@@ -114,7 +114,7 @@ impl Bolt {
 pub(super) struct Rows<'a> {
     bolt: &'a Bolt,
     /// The path from the root, with the index of the next element in each page.
-    way: Vec<(Bytes, usize)>,
+    path: Vec<(Bytes, usize)>,
     /// Detects cycles: a tree cannot be larger than its file.
     bytes_left: u64,
 }
@@ -122,29 +122,29 @@ pub(super) struct Rows<'a> {
 impl Rows<'_> {
     /// The next key and value.
     pub(super) fn next(&mut self) -> io::Result<Option<(Bytes, Bytes)>> {
-        while let Some((page, next)) = self.way.last_mut() {
+        while let Some((page, next)) = self.path.last_mut() {
             if *next as u64 >= number(page, 10, 2)? {
-                self.way.pop();
+                self.path.pop();
                 continue;
             }
             *next += 1;
-            let element = *next * HEAD_BYTES;
-            let field = |at| number(page, element + at, 4).map(|number| number as usize);
+            let element = *next * HEADER_BYTES;
+            let field = |offset| number(page, element + offset, 4).map(|number| number as usize);
             match number(page, 8, 2)? {
                 LEAF => {
-                    let (at, key) = (element + field(4)?, field(8)?);
+                    let (offset, key) = (element + field(4)?, field(8)?);
                     return Ok(Some((
-                        part(page, at, key)?,
-                        part(page, at + key, field(12)?)?,
+                        slice_at(page, offset, key)?,
+                        slice_at(page, offset + key, field(12)?)?,
                     )));
                 }
                 BRANCH => {
-                    let below = self.bolt.page(number(page, element + 8, 8)?)?;
+                    let child = self.bolt.page(number(page, element + 8, 8)?)?;
                     self.bytes_left = self
                         .bytes_left
-                        .checked_sub(below.len() as u64)
+                        .checked_sub(child.len() as u64)
                         .ok_or_else(|| invalid("the pages form a loop"))?;
-                    self.way.push((below, 0));
+                    self.path.push((child, 0));
                 }
                 _ => return Err(invalid("a tree page has an unexpected type")),
             }
@@ -160,7 +160,7 @@ mod tests {
     /// Pages of 128 bytes: two meta pages that point to the root, a branch, and a leaf with one row.
     fn sample() -> Vec<u8> {
         let mut bytes = vec![0; 512];
-        for (at, byte) in [
+        for (offset, byte) in [
             (24, 128),
             (32, 2),
             (264, 1),
@@ -174,7 +174,7 @@ mod tests {
             (416, b'k'),
             (417, b'v'),
         ] {
-            bytes[at] = byte;
+            bytes[offset] = byte;
         }
         bytes
     }
@@ -187,12 +187,12 @@ mod tests {
     }
 
     #[test]
-    fn no_number_in_the_file_is_trusted() {
+    fn corrupt_offsets_and_lengths_are_rejected() {
         assert_eq!(
             first_row(&sample()).unwrap(),
             Some(("k".into(), "v".into()))
         );
-        for (at, byte, problem) in [
+        for (offset, byte, problem) in [
             (280, 2, "loop"),
             (287, 255, "truncated"),
             (399, 255, "truncated"),
@@ -200,10 +200,10 @@ mod tests {
             (392, 4, "unexpected type"),
         ] {
             let mut bytes = sample();
-            bytes[at] = byte;
+            bytes[offset] = byte;
             assert!(
                 first_row(&bytes).unwrap_err().to_string().contains(problem),
-                "{at}"
+                "{offset}"
             );
         }
     }

@@ -16,18 +16,18 @@ use quorate_proto::etcd::mvccpb::event::EventType;
 use tokio::time::{sleep, timeout};
 use tonic::{Status, Streaming};
 
-use super::{Imported, begin, finish, row};
-use crate::filling::Filling;
+use super::{ImportSummary, begin, finish, to_saved_row};
+use crate::loader::Loader;
 use crate::{BackupError, Observer};
 
 const PAGE_KEYS: i64 = 500;
 /// Used as both ends of a range, selects all keys.
-const ALL: Bytes = Bytes::from_static(&[0]);
+const ALL_KEYS: Bytes = Bytes::from_static(&[0]);
 /// The connect timeout, the keep-alive ping interval, and the timeout of each ping.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum consecutive attempts to reestablish a broken watch.
 const WATCH_ATTEMPTS: u32 = 60;
-const WATCH_PAUSE: Duration = Duration::from_secs(1);
+const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A member of an etcd cluster.
 #[derive(Clone, Debug)]
@@ -53,18 +53,18 @@ impl tower_service::Service<http::Request<tonic::body::Body>> for Source {
 }
 
 impl Source {
-    /// Creates a source for `endpoint`, a `HOST:PORT` or URL. `authorities` holds the trusted CAs
+    /// Creates a source for `endpoint`, a `HOST:PORT` or URL. `ca_pem` holds the trusted CAs
     /// and `identity` a client certificate with its key, both in PEM.
     ///
     /// # Errors
     /// The endpoint or a certificate is invalid.
     pub fn new(
         endpoint: &str,
-        authorities: Option<&str>,
+        ca_pem: Option<&str>,
         identity: Option<&str>,
     ) -> Result<Source, BackupError> {
-        quorate_tls::lend_cryptography();
-        let url = match (endpoint.contains("://"), authorities.or(identity)) {
+        quorate_tls::install_crypto_provider();
+        let url = match (endpoint.contains("://"), ca_pem.or(identity)) {
             (true, _) => endpoint.to_owned(),
             (false, Some(_)) => format!("https://{endpoint}"),
             (false, None) => format!("http://{endpoint}"),
@@ -73,12 +73,12 @@ impl Source {
             let mut client = reqwest::Client::builder()
                 .http2_prior_knowledge()
                 .no_proxy()
-                .connect_timeout(SILENCE_MAX)
-                .http2_keep_alive_interval(SILENCE_MAX)
-                .http2_keep_alive_timeout(SILENCE_MAX);
-            if authorities.is_some() || url.starts_with("http:") {
+                .connect_timeout(CONNECTION_TIMEOUT)
+                .http2_keep_alive_interval(CONNECTION_TIMEOUT)
+                .http2_keep_alive_timeout(CONNECTION_TIMEOUT);
+            if ca_pem.is_some() || url.starts_with("http:") {
                 client = client.tls_certs_only(reqwest::Certificate::from_pem_bundle(
-                    authorities.unwrap_or_default().as_bytes(),
+                    ca_pem.unwrap_or_default().as_bytes(),
                 )?);
             }
             if let Some(identity) = identity {
@@ -87,19 +87,19 @@ impl Source {
             client.build()
         };
         Ok(Source {
-            client: client().map_err(BackupError::outside("use the certificates for etcd"))?,
+            client: client().map_err(BackupError::external("use the certificates for etcd"))?,
             origin: url
                 .parse()
-                .map_err(BackupError::outside(format!("use the address {endpoint}")))?,
+                .map_err(BackupError::external(format!("use the address {endpoint}")))?,
         })
     }
 
-    fn failed(&self, status: &Status) -> BackupError {
+    fn read_error(&self, status: &Status) -> BackupError {
         let problem = std::error::Error::source(status)
             .map_or(status.message().to_owned(), |source| {
                 quorate_types::chain(source)
             });
-        BackupError::outside(format!("read etcd at {}", self.origin))(problem)
+        BackupError::external(format!("read etcd at {}", self.origin))(problem)
     }
 
     async fn range(&self, request: etcd::RangeRequest) -> Result<etcd::RangeResponse, BackupError> {
@@ -108,24 +108,24 @@ impl Source {
         Ok(client
             .range(request)
             .await
-            .map_err(|status| self.failed(&status))?
+            .map_err(|status| self.read_error(&status))?
             .into_inner())
     }
 
     async fn revision(&self) -> Result<i64, BackupError> {
-        let answer = self
+        let response = self
             .range(etcd::RangeRequest {
-                key: ALL,
+                key: ALL_KEYS,
                 ..Default::default()
             })
             .await?;
-        Ok(answer.header.unwrap_or_default().revision)
+        Ok(response.header.unwrap_or_default().revision)
     }
 
     async fn watch(&self, start_revision: i64) -> Result<Streaming<etcd::WatchResponse>, Status> {
         let create = etcd::WatchCreateRequest {
-            key: ALL,
-            range_end: ALL,
+            key: ALL_KEYS,
+            range_end: ALL_KEYS,
             start_revision,
             ..Default::default()
         };
@@ -182,53 +182,53 @@ impl Changes<'_> {
                     .ok_or_else(|| Status::unavailable("the watch has ended"))
             };
             match next.await {
-                Ok(answer) if answer.canceled || answer.compact_revision > 0 => {
+                Ok(response) if response.canceled || response.compact_revision > 0 => {
                     let problem = format!(
                         "etcd cannot stream the changes after revision {} {}",
-                        self.revision, answer.cancel_reason
+                        self.revision, response.cancel_reason
                     );
                     return Err(BackupError::refused(
                         problem,
                         "make etcd compact less often, then import again",
                     ));
                 }
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(status) if attempts == WATCH_ATTEMPTS => {
-                    return Err(self.source.failed(&status));
+                    return Err(self.source.read_error(&status));
                 }
                 Err(_) => (self.watch, attempts) = (None, attempts + 1),
             }
-            sleep(WATCH_PAUSE).await;
+            sleep(WATCH_RETRY_DELAY).await;
         }
     }
 
-    async fn pass_on(
+    async fn apply(
         &mut self,
-        answer: etcd::WatchResponse,
-        filling: &mut Filling<'_>,
+        response: etcd::WatchResponse,
+        loader: &mut Loader<'_>,
     ) -> Result<(), BackupError> {
-        for event in answer.events {
+        for event in response.events {
             let is_delete = event.r#type() == EventType::Delete;
             let record = event.kv.unwrap_or_default();
             self.revision = record.mod_revision;
-            filling.add(row(record, is_delete)).await?;
+            loader.add(to_saved_row(record, is_delete)).await?;
         }
         Ok(())
     }
 
     /// Loads every change that etcd has acknowledged so far.
-    async fn catch_up(&mut self, filling: &mut Filling<'_>) -> Result<(), BackupError> {
-        let wanted = self.source.revision().await?;
-        while self.revision < wanted {
-            let answer = self.next().await?;
-            self.pass_on(answer, filling).await?;
+    async fn catch_up(&mut self, loader: &mut Loader<'_>) -> Result<(), BackupError> {
+        let target_revision = self.source.revision().await?;
+        while self.revision < target_revision {
+            let response = self.next().await?;
+            self.apply(response, loader).await?;
         }
-        filling.flush().await
+        loader.flush().await
     }
 }
 
-/// Copies etcd into a new or empty keyspace, and follows changes until `switch` completes or
-/// nothing has changed for `quiet`. `switch` is first polled once the copy has caught up.
+/// Copies etcd into a new or empty keyspace, and follows changes until `cutover` completes or
+/// nothing has changed for `idle_timeout`. `cutover` is first polled once the copy has caught up.
 ///
 /// # Errors
 /// etcd or the cluster fails; the keyspace stays closed until the import is run again.
@@ -236,17 +236,17 @@ pub async fn import_live(
     admin: &Admin,
     source: &Source,
     keyspace: &str,
-    (switch, quiet): (impl Future<Output = ()>, Duration),
+    (cutover, idle_timeout): (impl Future<Output = ()>, Duration),
     observer: &dyn Observer,
-) -> Result<Imported, BackupError> {
+) -> Result<ImportSummary, BackupError> {
     let revision = source.revision().await?;
-    let mut filling = begin(admin, keyspace, observer).await?;
-    let mut next = Some(ALL);
+    let mut loader = begin(admin, keyspace, observer).await?;
+    let mut next = Some(ALL_KEYS);
     while let Some(key) = next {
         let page = source
             .range(etcd::RangeRequest {
                 key,
-                range_end: ALL,
+                range_end: ALL_KEYS,
                 revision,
                 limit: PAGE_KEYS,
                 ..Default::default()
@@ -258,7 +258,7 @@ pub async fn import_live(
             .filter(|_| page.more)
             .map(|last| [&last.key[..], &[0]].concat().into());
         for record in page.kvs {
-            filling.add(row(record, false)).await?;
+            loader.add(to_saved_row(record, false)).await?;
         }
     }
     let mut changes = Changes {
@@ -266,30 +266,30 @@ pub async fn import_live(
         revision,
         watch: None,
     };
-    changes.catch_up(&mut filling).await?;
-    tokio::pin!(switch);
+    changes.catch_up(&mut loader).await?;
+    tokio::pin!(cutover);
     loop {
         let next = tokio::select! {
-            next = timeout(quiet, changes.next()) => next,
-            () = &mut switch => break,
+            next = timeout(idle_timeout, changes.next()) => next,
+            () = &mut cutover => break,
         };
         match next {
-            Ok(answer) => changes.pass_on(answer?, &mut filling).await?,
+            Ok(response) => changes.apply(response?, &mut loader).await?,
             // A broken watch is also silent, so check etcd's revision.
             Err(_) if source.revision().await? == changes.revision => break,
-            Err(_) => changes.catch_up(&mut filling).await?,
+            Err(_) => changes.catch_up(&mut loader).await?,
         }
     }
-    changes.catch_up(&mut filling).await?;
+    changes.catch_up(&mut loader).await?;
     let leases = source
         .leases()
         .await
-        .map_err(|status| source.failed(&status))?;
-    let imported = finish(filling, changes.revision, &leases).await?;
+        .map_err(|status| source.read_error(&status))?;
+    let imported = finish(loader, changes.revision, &leases).await?;
     if let Ok(now) = source.revision().await
         && now > imported.revision
     {
-        observer.remark(&format!(
+        observer.on_message(&format!(
             "etcd is still receiving writes: revisions after {} were not imported",
             imported.revision
         ));

@@ -15,13 +15,13 @@ use quorate_types::{Api, KeyspaceOptions, Mode};
 
 pub use self::live::{Source, import_live};
 pub use self::snapshot::{import_snapshot, is_snapshot};
-use crate::cluster::{options_of, survey};
-use crate::filling::{Filling, fit};
+use crate::cluster::{keyspace_options, survey};
+use crate::loader::{Loader, cap_replication};
 use crate::{BackupError, Observer};
 
 /// The result of an import.
 #[derive(Clone, Copy, Debug)]
-pub struct Imported {
+pub struct ImportSummary {
     /// etcd's last revision.
     pub revision: i64,
     /// Number of leases imported. Each restarts with its full TTL.
@@ -33,37 +33,37 @@ async fn begin<'a>(
     admin: &'a Admin,
     name: &str,
     observer: &'a dyn Observer,
-) -> Result<Filling<'a>, BackupError> {
+) -> Result<Loader<'a>, BackupError> {
     let cluster = survey(admin).await?;
-    let there = cluster
+    let existing = cluster
         .catalog
         .unwrap_or_default()
         .keyspaces
         .into_iter()
-        .find(|one| one.name == name);
+        .find(|keyspace| keyspace.name == name);
     let options = KeyspaceOptions {
         api: Api::Etcd,
         mode: Mode::Strong,
         ..KeyspaceOptions::default()
     };
-    let mut keyspace = there.unwrap_or(SavedKeyspace {
+    let mut keyspace = existing.unwrap_or(SavedKeyspace {
         name: name.to_owned(),
         options: Some(to_wire(&options)),
         ..SavedKeyspace::default()
     });
-    if options_of(&keyspace)?.api != Api::Etcd {
+    if keyspace_options(&keyspace)?.api != Api::Etcd {
         return Err(BackupError::refused(
             format!("keyspace {name} does not use the etcd API"),
             "specify the keyspace that nodes serve at --etcd-listen: --keyspace etcd",
         ));
     }
     keyspace.origin = "etcd".to_owned();
-    fit(&mut keyspace, cluster.nodes, observer);
-    Filling::begin(admin, &keyspace, &[], observer).await
+    cap_replication(&mut keyspace, cluster.nodes, observer);
+    Loader::begin(admin, &keyspace, &[], observer).await
 }
 
 /// Converts a put or delete to the row format of an etcd keyspace.
-fn row(mut record: KeyValue, is_delete: bool) -> SavedRow {
+fn to_saved_row(mut record: KeyValue, is_delete: bool) -> SavedRow {
     let (key, revision) = (
         std::mem::take(&mut record.key),
         record.mod_revision.cast_unsigned(),
@@ -84,16 +84,16 @@ fn row(mut record: KeyValue, is_delete: bool) -> SavedRow {
 
 /// Completes the import. `leases` holds pairs of ID and TTL in seconds.
 async fn finish(
-    mut filling: Filling<'_>,
+    mut loader: Loader<'_>,
     revision: i64,
     leases: &[(i64, i64)],
-) -> Result<Imported, BackupError> {
+) -> Result<ImportSummary, BackupError> {
     for (id, seconds) in leases {
         let (id, ttl) = (
             id.cast_unsigned(),
             seconds.unsigned_abs().saturating_mul(1_000_000),
         );
-        filling.leases.insert(
+        loader.leases.insert(
             id,
             SavedLease {
                 id,
@@ -102,9 +102,9 @@ async fn finish(
             },
         );
     }
-    filling.end.etcd_revision = revision;
-    filling.finish().await?;
-    Ok(Imported {
+    loader.end_request.etcd_revision = revision;
+    loader.finish().await?;
+    Ok(ImportSummary {
         revision,
         leases: leases.len(),
     })

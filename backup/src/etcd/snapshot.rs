@@ -10,7 +10,7 @@ use quorate_proto::etcd::mvccpb::KeyValue;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 
 use super::bolt::Bolt;
-use super::{Imported, begin, finish, row};
+use super::{ImportSummary, begin, finish, to_saved_row};
 use crate::{BackupError, Observer};
 
 /// Length of a revision key: main revision, `_`, and sub-revision. A tombstone's key has one more
@@ -29,24 +29,24 @@ struct Lease {
 
 /// Whether the file has the magic number of an etcd snapshot.
 pub fn is_snapshot(path: &Path) -> bool {
-    path.is_file() && File::open(path).is_ok_and(|file| Bolt::is_one(&file))
+    path.is_file() && File::open(path).is_ok_and(|file| Bolt::has_magic(&file))
 }
 
-fn check(mut file: &File) -> io::Result<()> {
-    let mut left = file
+fn verify_checksum(mut file: &File) -> io::Result<()> {
+    let mut remaining = file
         .metadata()?
         .len()
         .saturating_sub(SHA256_OUTPUT_LEN as u64);
-    let (mut sum, mut bytes) = (Context::new(&SHA256), Vec::new());
-    while left > 0 {
-        bytes.resize(left.min(READ_BYTES) as usize, 0);
+    let (mut hasher, mut bytes) = (Context::new(&SHA256), Vec::new());
+    while remaining > 0 {
+        bytes.resize(remaining.min(READ_BYTES) as usize, 0);
         file.read_exact(&mut bytes)?;
-        sum.update(&bytes);
-        left -= bytes.len() as u64;
+        hasher.update(&bytes);
+        remaining -= bytes.len() as u64;
     }
     bytes.clear();
     file.read_to_end(&mut bytes)?;
-    if bytes != sum.finish().as_ref() {
+    if bytes != hasher.finish().as_ref() {
         return Err(io::Error::other(
             "the trailing checksum that `etcdctl snapshot save` writes is missing or wrong",
         ));
@@ -54,7 +54,7 @@ fn check(mut file: &File) -> io::Result<()> {
     Ok(())
 }
 
-fn revision_of(key: &[u8]) -> io::Result<i64> {
+fn parse_revision(key: &[u8]) -> io::Result<i64> {
     let main = key
         .first_chunk()
         .ok_or_else(|| io::Error::other("a revision is truncated"))?;
@@ -62,12 +62,12 @@ fn revision_of(key: &[u8]) -> io::Result<i64> {
 }
 
 /// Reads the compacted revision and the leases.
-fn beside_keys(bolt: &Bolt) -> io::Result<(i64, Vec<(i64, i64)>)> {
+fn read_revision_and_leases(bolt: &Bolt) -> io::Result<(i64, Vec<(i64, i64)>)> {
     let (mut revision, mut leases) = (1, Vec::new());
     let mut rows = bolt.bucket("meta")?;
     while let Some((name, value)) = rows.next()? {
         if name.ends_with(b"CompactRev") {
-            revision = revision.max(revision_of(&value)?);
+            revision = revision.max(parse_revision(&value)?);
         }
     }
     let mut rows = bolt.bucket("lease")?;
@@ -87,21 +87,21 @@ pub async fn import_snapshot(
     path: &Path,
     keyspace: &str,
     observer: &dyn Observer,
-) -> Result<Imported, BackupError> {
-    let damaged = |error: io::Error| BackupError::damaged(path.display(), error);
+) -> Result<ImportSummary, BackupError> {
+    let corrupt = |error: io::Error| BackupError::corrupt(path.display(), error);
     let file =
-        File::open(path).map_err(BackupError::outside(format!("read {}", path.display())))?;
-    check(&file).map_err(damaged)?;
-    let bolt = Bolt::open(file).map_err(damaged)?;
-    let (mut revision, leases) = beside_keys(&bolt).map_err(damaged)?;
-    let mut rows = bolt.bucket("key").map_err(damaged)?;
-    let mut filling = begin(admin, keyspace, observer).await?;
-    while let Some((name, value)) = rows.next().map_err(damaged)? {
-        let record = KeyValue::decode(value).map_err(|error| damaged(error.into()))?;
-        let mod_revision = revision_of(&name).map_err(damaged)?;
+        File::open(path).map_err(BackupError::external(format!("read {}", path.display())))?;
+    verify_checksum(&file).map_err(corrupt)?;
+    let bolt = Bolt::open(file).map_err(corrupt)?;
+    let (mut revision, leases) = read_revision_and_leases(&bolt).map_err(corrupt)?;
+    let mut rows = bolt.bucket("key").map_err(corrupt)?;
+    let mut loader = begin(admin, keyspace, observer).await?;
+    while let Some((name, value)) = rows.next().map_err(corrupt)? {
+        let record = KeyValue::decode(value).map_err(|error| corrupt(error.into()))?;
+        let mod_revision = parse_revision(&name).map_err(corrupt)?;
         revision = revision.max(mod_revision);
-        filling
-            .add(row(
+        loader
+            .add(to_saved_row(
                 KeyValue {
                     mod_revision,
                     ..record
@@ -110,5 +110,5 @@ pub async fn import_snapshot(
             ))
             .await?;
     }
-    finish(filling, revision, &leases).await
+    finish(loader, revision, &leases).await
 }

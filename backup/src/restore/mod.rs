@@ -1,6 +1,6 @@
 //! Point-in-time restore of keyspaces. All data is read and verified before anything is written.
 
-mod moment;
+mod restore_point;
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -11,14 +11,14 @@ use quorate_proto::v1::{SavedKeyspace, SavedPage};
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::{KeyspaceId, Partitioning, Timestamp, encode_key, position_of};
 
-use self::moment::Moment;
-use crate::cluster::{options_of, patiently, survey};
-use crate::filling::{Filling, add_users, check_free, fit};
+use self::restore_point::RestorePoint;
+use crate::cluster::{keyspace_options, survey, with_retries};
+use crate::loader::{Loader, add_users, cap_replication, check_target_empty};
 use crate::{Archive, BackupError, Observer};
 
 /// Selects the data to restore.
 #[derive(Clone, Debug, Default)]
-pub struct Choice {
+pub struct RestoreOptions {
     /// The backup's ID. `None` selects the newest backup that covers the restore point.
     pub id: Option<String>,
     /// The restore point. `None` selects the backup's latest.
@@ -34,26 +34,26 @@ pub struct Choice {
 
 /// The current state of the keyspace that a restore targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Target {
+pub enum TargetState {
     /// The keyspace does not exist.
     New,
     /// The keyspace is empty, like the one in every new cluster. It is replaced.
     Empty,
     /// The keyspace is left over from an interrupted restore. It is replaced.
-    Begun,
+    Interrupted,
     /// The same restore has already completed this keyspace. It is kept.
     Done,
 }
 
 /// The plan for restoring one keyspace.
 #[derive(Debug)]
-pub struct Planned {
+pub struct KeyspacePlan {
     /// Its name in the backup.
     pub from: String,
     /// The definition of the keyspace to create.
     pub keyspace: SavedKeyspace,
     /// The current state of the target keyspace.
-    pub target: Target,
+    pub target: TargetState,
     /// The time of the restored state.
     pub as_of: Timestamp,
     /// Number of key versions to load.
@@ -62,7 +62,7 @@ pub struct Planned {
     positions: Option<BTreeSet<Bytes>>,
 }
 
-impl Planned {
+impl KeyspacePlan {
     /// The number of keys at the restore point, if they were counted.
     pub fn keys(&self) -> Option<usize> {
         self.positions.as_ref().map(BTreeSet::len)
@@ -76,12 +76,12 @@ impl Planned {
         if let Some(sweep) = &page.sweep {
             let from =
                 positions.range::<Bytes, _>((Bound::Included(&sweep.start), Bound::Unbounded));
-            let within = from.take_while(|one| sweep.end.is_empty() || **one < sweep.end);
-            let gone: Vec<Bytes> = within
-                .filter(|one| sweep.kept.binary_search(one).is_err())
+            let within = from.take_while(|position| sweep.end.is_empty() || **position < sweep.end);
+            let deleted: Vec<Bytes> = within
+                .filter(|position| sweep.kept.binary_search(position).is_err())
                 .cloned()
                 .collect();
-            for position in gone {
+            for position in deleted {
                 positions.remove(&position);
             }
         }
@@ -101,9 +101,9 @@ pub struct Plan<'a> {
     /// The ID of the selected backup.
     pub id: String,
     /// The keyspaces to restore.
-    pub keyspaces: Vec<Planned>,
-    moment: Moment<'a>,
-    choice: &'a Choice,
+    pub keyspaces: Vec<KeyspacePlan>,
+    point: RestorePoint<'a>,
+    options: &'a RestoreOptions,
 }
 
 impl<'a> Plan<'a> {
@@ -111,24 +111,24 @@ impl<'a> Plan<'a> {
     ///
     /// # Errors
     /// [`BackupError::NotFound`], [`BackupError::Exists`], [`BackupError::Damaged`], and more.
-    pub async fn make(
+    pub async fn prepare(
         admin: &Admin,
         archive: &'a Archive,
-        choice: &'a Choice,
+        options: &'a RestoreOptions,
         observer: &dyn Observer,
     ) -> Result<Plan<'a>, BackupError> {
-        let names: Vec<&String> = choice.keyspaces.iter().map(|(old, _)| old).collect();
+        let names: Vec<&String> = options.keyspaces.iter().map(|(old, _)| old).collect();
         let backup = archive
-            .choose(choice.id.as_deref(), choice.at, &names)
+            .choose(options.id.as_deref(), options.at, &names)
             .await?;
-        let moment = Moment::find(
+        let point = RestorePoint::find(
             archive,
             &backup,
-            choice.at.unwrap_or(Timestamp(backup.last.through)),
+            options.at.unwrap_or(Timestamp(backup.last.through)),
         )
         .await?;
         let cluster = survey(admin).await?;
-        if moment.at > Timestamp(cluster.now).saturating_add(CLOCK_OFFSET_MAX) {
+        if point.at > Timestamp(cluster.now).saturating_add(CLOCK_OFFSET_MAX) {
             let problem = format!(
                 "the cluster's clock, {}, is behind the backup",
                 Timestamp(cluster.now).to_rfc3339()
@@ -138,79 +138,88 @@ impl<'a> Plan<'a> {
                 "correct the nodes' clocks: revisions must not go backwards",
             ));
         }
-        let present = cluster.catalog.unwrap_or_default().keyspaces;
+        let existing_keyspaces = cluster.catalog.unwrap_or_default().keyspaces;
         let mut keyspaces = Vec::new();
-        for (saved, name) in chosen(&moment.catalog.keyspaces, choice)? {
+        for (saved, name) in chosen(&point.catalog.keyspaces, options)? {
             let origin = format!(
                 "{}/{}/{} at {}",
                 backup.id,
                 saved.name,
-                choice.prefix.escape_ascii(),
-                moment.at
+                options.prefix.escape_ascii(),
+                point.at
             );
             let mut keyspace = SavedKeyspace {
                 name,
                 origin,
                 ..saved.clone()
             };
-            keyspace.cuts.retain(|cut| cut.starts_with(&choice.prefix));
-            fit(&mut keyspace, cluster.nodes, observer);
-            let target = match present.iter().find(|there| there.name == keyspace.name) {
-                None => Target::New,
-                Some(there) if there.is_closed => Target::Begun,
-                Some(there) => match check_free(admin, &keyspace).await {
-                    Err(BackupError::Exists { .. }) if there.origin == keyspace.origin => {
-                        Target::Done
+            keyspace
+                .cuts
+                .retain(|split_key| split_key.starts_with(&options.prefix));
+            cap_replication(&mut keyspace, cluster.nodes, observer);
+            let target = match existing_keyspaces
+                .iter()
+                .find(|existing| existing.name == keyspace.name)
+            {
+                None => TargetState::New,
+                Some(existing) if existing.is_closed => TargetState::Interrupted,
+                Some(existing) => match check_target_empty(admin, &keyspace).await {
+                    Err(BackupError::Exists { .. }) if existing.origin == keyspace.origin => {
+                        TargetState::Done
                     }
-                    checked => checked.map(|()| Target::Empty)?,
+                    checked => checked.map(|()| TargetState::Empty)?,
                 },
             };
-            keyspaces.push(Planned {
+            keyspaces.push(KeyspacePlan {
                 from: saved.name.clone(),
                 keyspace,
                 target,
-                as_of: moment.as_of(saved),
+                as_of: point.as_of(saved),
                 rows: 0,
-                partitioning: options_of(saved)?.partitioning,
-                positions: choice.counts_keys.then(BTreeSet::new),
+                partitioning: keyspace_options(saved)?.partitioning,
+                positions: options.counts_keys.then(BTreeSet::new),
             });
         }
         // A user who repeats a completed restore expects later changes to be undone. They would not
         // be, so fail.
-        if let Some(done) = keyspaces.iter().find(|one| one.target == Target::Done)
-            && keyspaces.iter().all(|one| one.target != Target::Begun)
+        if let Some(done) = keyspaces
+            .iter()
+            .find(|entry| entry.target == TargetState::Done)
+            && keyspaces
+                .iter()
+                .all(|entry| entry.target != TargetState::Interrupted)
         {
             return Err(BackupError::Exists {
                 name: done.keyspace.name.clone(),
             });
         }
-        let wanted: Vec<u64> = keyspaces
+        let incarnations: Vec<u64> = keyspaces
             .iter()
-            .map(|one| one.keyspace.incarnation)
+            .map(|entry| entry.keyspace.incarnation)
             .collect();
         let count = async |incarnation, page: SavedPage| {
-            observer.advanced(
+            observer.on_progress(
                 page.rows.len() as u64,
                 prost::Message::encoded_len(&page) as u64,
             );
             keyspaces
                 .iter_mut()
-                .filter(|one| one.keyspace.incarnation == incarnation)
-                .for_each(|one| one.count(&page));
+                .filter(|entry| entry.keyspace.incarnation == incarnation)
+                .for_each(|entry| entry.count(&page));
             Ok(())
         };
-        moment.replay(&wanted, &choice.prefix, count).await?;
+        point.replay(&incarnations, &options.prefix, count).await?;
         Ok(Plan {
             id: backup.id,
             keyspaces,
-            moment,
-            choice,
+            point,
+            options,
         })
     }
 
     /// The restore point.
     pub fn at(&self) -> Timestamp {
-        self.moment.at
+        self.point.at
     }
 
     /// Performs the restore, and returns the number of users added.
@@ -218,46 +227,47 @@ impl<'a> Plan<'a> {
     /// # Errors
     /// After a failure, incomplete keyspaces stay closed to clients until the restore is run again.
     pub async fn run(&self, admin: &Admin, observer: &dyn Observer) -> Result<u32, BackupError> {
-        let catalog = &self.moment.catalog;
-        let mut fillings = Vec::new();
+        let catalog = &self.point.catalog;
+        let mut loaders = Vec::new();
         for planned in self
             .keyspaces
             .iter()
-            .filter(|planned| planned.target != Target::Done)
+            .filter(|planned| planned.target != TargetState::Done)
         {
-            fillings.push((
+            loaders.push((
                 planned,
-                Filling::begin(admin, &planned.keyspace, &catalog.authors, observer).await?,
+                Loader::begin(admin, &planned.keyspace, &catalog.authors, observer).await?,
             ));
         }
-        let wanted: Vec<u64> = fillings
+        let incarnations: Vec<u64> = loaders
             .iter()
             .map(|(planned, _)| planned.keyspace.incarnation)
             .collect();
         let load = async |incarnation, page: SavedPage| {
-            for (_, filling) in fillings
+            for (_, loader) in loaders
                 .iter_mut()
                 .filter(|(planned, _)| planned.keyspace.incarnation == incarnation)
             {
-                filling.add_page(page.clone()).await?;
+                loader.add_page(page.clone()).await?;
             }
             Ok(())
         };
-        self.moment
-            .replay(&wanted, &self.choice.prefix, load)
+        self.point
+            .replay(&incarnations, &self.options.prefix, load)
             .await?;
-        let users = if self.choice.keyspaces.is_empty() {
+        let users = if self.options.keyspaces.is_empty() {
             add_users(admin, catalog, false).await?
         } else {
             0
         };
-        let cluster = patiently("query the cluster", || admin.survey(Default::default())).await?;
-        for (planned, mut filling) in fillings {
-            filling.skip_lost_revisions(planned.as_of.0, cluster.now);
-            filling.finish().await?;
+        let cluster =
+            with_retries("query the cluster", || admin.survey(Default::default())).await?;
+        for (planned, mut loader) in loaders {
+            loader.skip_lost_revisions(planned.as_of.0, cluster.now);
+            loader.finish().await?;
         }
         if catalog.checks_rights && !cluster.catalog.unwrap_or_default().checks_rights {
-            observer.remark(
+            observer.on_message(
                 "access control was on in the source cluster but is off in this one: run `quorate auth enable`",
             );
         }
@@ -268,24 +278,30 @@ impl<'a> Plan<'a> {
 /// Returns the selected keyspaces, each with its target name.
 fn chosen<'a>(
     saved: &'a [SavedKeyspace],
-    choice: &Choice,
+    options: &RestoreOptions,
 ) -> Result<Vec<(&'a SavedKeyspace, String)>, BackupError> {
-    if choice.keyspaces.is_empty() {
-        return Ok(saved.iter().map(|one| (one, one.name.clone())).collect());
+    if options.keyspaces.is_empty() {
+        return Ok(saved
+            .iter()
+            .map(|entry| (entry, entry.name.clone()))
+            .collect());
     }
     let mut chosen: Vec<(&SavedKeyspace, String)> = Vec::new();
-    for (old, new) in &choice.keyspaces {
-        let found = saved.iter().find(|one| one.name == *old).ok_or_else(|| {
-            let names: Vec<&str> = saved.iter().map(|one| &*one.name).collect();
-            BackupError::NotFound {
-                problem: format!(
-                    "the backup has no keyspace {old}; it has {}",
-                    names.join(", ")
-                ),
-                hint: "to restore a dropped keyspace, choose an earlier time with --at TIME"
-                    .to_owned(),
-            }
-        })?;
+    for (old, new) in &options.keyspaces {
+        let found = saved
+            .iter()
+            .find(|entry| entry.name == *old)
+            .ok_or_else(|| {
+                let names: Vec<&str> = saved.iter().map(|entry| &*entry.name).collect();
+                BackupError::NotFound {
+                    problem: format!(
+                        "the backup has no keyspace {old}; it has {}",
+                        names.join(", ")
+                    ),
+                    hint: "to restore a dropped keyspace, choose an earlier time with --at TIME"
+                        .to_owned(),
+                }
+            })?;
         if chosen.iter().any(|(_, name)| name == new) {
             return Err(BackupError::refused(
                 format!("two keyspaces would be named {new}"),

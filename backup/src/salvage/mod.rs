@@ -3,7 +3,7 @@
 //! For each key, salvage uses the replica that would have won an election: the one with the most up-to-date
 //! log. It then merges in the eventual values from all data directories, including hints.
 
-mod folder;
+mod data_dir;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -14,21 +14,21 @@ use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
 use quorate_cluster::version::CLUSTER_VERSION;
 use quorate_proto::saved::saved_values;
 use quorate_proto::v1::{ReadRowsRequest, RowCursor, SavedRow};
-use quorate_raft::PageWanted;
+use quorate_raft::PageQuery;
 use quorate_raft::machine::transactions::Verdict;
-use quorate_raft::remains::Remains;
+use quorate_raft::salvage::SalvagedReplica;
 use quorate_types::{
     KeyInterval, Mode, NodeId, RangeId, Revision, key_at, keyspace_interval, position_of,
 };
 
-use self::folder::Folder;
-use crate::cluster::patiently;
-use crate::filling::{Filling, add_users, fit};
+use self::data_dir::DataDir;
+use crate::cluster::with_retries;
+use crate::loader::{Loader, add_users, cap_replication};
 use crate::{BackupError, Observer};
 
 /// The possible data loss in one range.
 #[derive(Clone, Debug)]
-pub struct Loss {
+pub struct RangeLoss {
     /// The name of the range's keyspace.
     pub keyspace: String,
     /// The range's ID in the lost cluster.
@@ -36,74 +36,77 @@ pub struct Loss {
     /// The range's user keys: inclusive start and exclusive end. An empty bound is unbounded.
     pub keys: (Bytes, Bytes),
     /// Number of surviving replicas.
-    pub left: usize,
+    pub surviving: usize,
     /// Number of replicas that the range had.
     pub replicas: usize,
     /// Linearizable writes after this revision may be lost. `None` if no acknowledged one is lost.
     pub writes_after: Option<Revision>,
     /// The lost nodes. Eventual writes that reached only these nodes may be lost.
-    pub eventual_of: Vec<NodeId>,
+    pub lost_nodes: Vec<NodeId>,
 }
 
 /// The surviving data directories of a lost cluster.
 pub struct Salvage {
-    folders: Vec<Folder>,
+    dirs: Vec<DataDir>,
     catalog: CatalogView,
     /// Sorted newest first: the first replica that covers a key is authoritative for it.
-    replicas: Vec<(KeyInterval, NodeId, Remains)>,
+    replicas: Vec<(KeyInterval, NodeId, SalvagedReplica)>,
 }
 
 impl Salvage {
-    /// Copies the data directories into `work` and replays their logs there.
+    /// Copies the data directories into `work_dir` and replays their logs there.
     ///
     /// # Errors
     /// A directory is in use, corrupt, from another cluster, or from a newer version.
     pub async fn open(
         dirs: &[PathBuf],
-        work: &Path,
+        work_dir: &Path,
         observer: &dyn Observer,
     ) -> Result<Salvage, BackupError> {
         let (mut folders, mut replicas, mut catalog) =
-            (Vec::<Folder>::new(), Vec::new(), CatalogView::default());
+            (Vec::<DataDir>::new(), Vec::new(), CatalogView::default());
         for (number, dir) in dirs.iter().enumerate() {
-            let shown = dir.display();
-            observer.remark(&format!("reading {shown}"));
-            let folder = Folder::open(dir, &work.join(number.to_string())).await?;
-            let own = CatalogView::new(folder.catalog.clone())
-                .map_err(|error| BackupError::damaged(&shown, error))?;
-            if own.epoch() == 0
+            let dir_name = dir.display();
+            observer.on_message(&format!("reading {dir_name}"));
+            let dir = DataDir::open(dir, &work_dir.join(number.to_string())).await?;
+            let dir_catalog = CatalogView::new(dir.catalog.clone())
+                .map_err(|error| BackupError::corrupt(&dir_name, error))?;
+            if dir_catalog.epoch() == 0
                 || number > 0
-                    && (own.cluster_id(), &own.wire().cluster)
+                    && (dir_catalog.cluster_id(), &dir_catalog.wire().cluster)
                         != (catalog.cluster_id(), &catalog.wire().cluster)
             {
                 return Err(BackupError::refused(
-                    format!("{shown} belongs to no cluster or to a different one"),
+                    format!("{dir_name} belongs to no cluster or to a different one"),
                     "omit this directory",
                 ));
             }
-            if own.cluster_version() > CLUSTER_VERSION {
+            if dir_catalog.cluster_version() > CLUSTER_VERSION {
                 return Err(BackupError::refused(
-                    format!("{shown} has cluster version {}", own.cluster_version()),
+                    format!(
+                        "{dir_name} has cluster version {}",
+                        dir_catalog.cluster_version()
+                    ),
                     "use a newer version of quorate",
                 ));
             }
-            for replica in folder
+            for replica in dir
                 .replicas()
                 .await
-                .map_err(BackupError::outside(format!("use {shown}")))?
+                .map_err(BackupError::external(format!("use {dir_name}")))?
             {
                 let (start, end) = replica.table().interval();
-                replicas.push((KeyInterval::new(start, end), folder.node, replica));
+                replicas.push((KeyInterval::new(start, end), dir.node, replica));
             }
-            catalog = std::cmp::max_by_key(catalog, own, CatalogView::epoch);
-            folders.push(folder);
+            catalog = std::cmp::max_by_key(catalog, dir_catalog, CatalogView::epoch);
+            folders.push(dir);
         }
         // A range has a higher ID than the ranges that held its keys before a split or merge.
-        replicas.sort_by_key(|(_, _, one)| {
-            std::cmp::Reverse((one.table().id(), one.applied().term, one.applied().index))
+        replicas.sort_by_key(|(_, _, item)| {
+            std::cmp::Reverse((item.table().id(), item.applied().term, item.applied().index))
         });
         let mut salvage = Salvage {
-            folders,
+            dirs: folders,
             catalog,
             replicas,
         };
@@ -119,14 +122,14 @@ impl Salvage {
     /// Whether the cluster may have had a newer catalog, because most meta range replicas are lost.
     pub fn may_lack_keyspaces(&self) -> bool {
         let voters = self.catalog.replicas(RangeId::META);
-        voters.iter().filter(|node| !self.has(**node)).count() > voters.len() / 2
+        voters.iter().filter(|node| !self.has_node(**node)).count() > voters.len() / 2
     }
 
-    fn has(&self, node: NodeId) -> bool {
-        self.folders.iter().any(|folder| folder.node == node)
+    fn has_node(&self, node: NodeId) -> bool {
+        self.dirs.iter().any(|dir| dir.node == node)
     }
 
-    fn replica_of(&self, key: &[u8]) -> Option<&Remains> {
+    fn authoritative_replica(&self, key: &[u8]) -> Option<&SalvagedReplica> {
         self.replicas
             .iter()
             .find(|(keys, ..)| keys.contains(key))
@@ -134,15 +137,15 @@ impl Salvage {
     }
 
     fn finish_transactions(&mut self) -> Result<(), BackupError> {
-        for at in 0..self.replicas.len() {
-            for (attempt, home) in self.replicas[at].2.reserved() {
+        for index in 0..self.replicas.len() {
+            for (attempt, home) in self.replicas[index].2.reserved() {
                 let verdict = self
-                    .replica_of(&home)
-                    .map_or(Verdict::Over, |home| home.verdict(attempt));
-                self.replicas[at]
+                    .authoritative_replica(&home)
+                    .map_or(Verdict::Closed, |home| home.verdict(attempt));
+                self.replicas[index]
                     .2
                     .finish(attempt, verdict)
-                    .map_err(BackupError::outside("finish a transaction"))?;
+                    .map_err(BackupError::external("finish a transaction"))?;
             }
         }
         Ok(())
@@ -150,28 +153,28 @@ impl Salvage {
 
     /// Divides an interval into pieces, each with its authoritative replica. The directories may have seen
     /// different splits.
-    fn pieces(&self, whole: &KeyInterval) -> Vec<(KeyInterval, Option<&Remains>)> {
-        let borders = self
+    fn pieces(&self, interval: &KeyInterval) -> Vec<(KeyInterval, Option<&SalvagedReplica>)> {
+        let boundaries = self
             .replicas
             .iter()
             .flat_map(|(keys, ..)| [&keys.start, &keys.end]);
-        let borders: BTreeSet<&Bytes> = borders
-            .filter(|key| whole.contains(key))
-            .chain([&whole.start, &whole.end])
+        let boundaries: BTreeSet<&Bytes> = boundaries
+            .filter(|key| interval.contains(key))
+            .chain([&interval.start, &interval.end])
             .collect();
-        let pieces = borders.iter().zip(borders.iter().skip(1));
+        let pieces = boundaries.iter().zip(boundaries.iter().skip(1));
         pieces
             .map(|(start, end)| {
                 (
                     KeyInterval::new((*start).clone(), (*end).clone()),
-                    self.replica_of(start),
+                    self.authoritative_replica(start),
                 )
             })
             .collect()
     }
 
     /// The possible data loss in each range.
-    pub fn losses(&self) -> Vec<Loss> {
+    pub fn losses(&self) -> Vec<RangeLoss> {
         let keyspaces = self.catalog.keyspaces().iter();
         keyspaces
             .flat_map(|keyspace| {
@@ -183,45 +186,47 @@ impl Salvage {
             .collect()
     }
 
-    fn loss(&self, keyspace: &KeyspaceView, range: &RangeView) -> Loss {
+    fn loss(&self, keyspace: &KeyspaceView, range: &RangeView) -> RangeLoss {
         let mode = keyspace.options.mode;
-        let is_left = |node: &&NodeId| match mode {
-            Mode::Eventual => self.has(**node),
+        let has_survived = |node: &&NodeId| match mode {
+            Mode::Eventual => self.has_node(**node),
             Mode::Strong | Mode::Mixed => self
                 .replicas
                 .iter()
-                .any(|(keys, of, _)| of == *node && keys.overlaps(&range.interval)),
+                .any(|(keys, owner, _)| owner == *node && keys.overlaps(&range.interval)),
         };
-        let (left, replicas) = (
-            range.replicas.iter().filter(is_left).count(),
+        let (surviving, replicas) = (
+            range.replicas.iter().filter(has_survived).count(),
             range.replicas.len(),
         );
         // If replicas are moving or may have moved, it is unknown which nodes formed a majority.
-        let is_unsure = replicas - left > replicas / 2
+        let is_unsure = replicas - surviving > replicas / 2
             || range.moves.current.is_some()
             || self.may_lack_keyspaces();
-        let known = self
+        let closed_revisions = self
             .pieces(&range.interval)
             .into_iter()
-            .map(|(_, replica)| replica.map_or(Revision::ZERO, |one| one.applied().closed));
+            .map(|(_, replica)| replica.map_or(Revision::ZERO, |item| item.applied().closed));
         let lost = self
             .catalog
             .nodes()
             .iter()
-            .filter(|node| mode != Mode::Strong && !node.removed && !self.has(node.id));
+            .filter(|node| mode != Mode::Strong && !node.removed && !self.has_node(node.id));
         let user_key =
             |key: &Bytes| key.slice(keyspace.options.partitioning.prefix_bytes().min(key.len())..);
-        Loss {
+        RangeLoss {
             keyspace: keyspace.name.clone(),
             range: range.id,
             keys: (
                 user_key(&range.interval.start),
                 user_key(&range.interval.end),
             ),
-            left,
+            surviving,
             replicas,
-            writes_after: known.min().filter(|_| is_unsure && mode != Mode::Eventual),
-            eventual_of: lost.map(|node| node.id).collect(),
+            writes_after: closed_revisions
+                .min()
+                .filter(|_| is_unsure && mode != Mode::Eventual),
+            lost_nodes: lost.map(|node| node.id).collect(),
         }
     }
 
@@ -230,13 +235,13 @@ impl Salvage {
     ///
     /// # Errors
     /// A copy cannot be read, or a request to the cluster fails.
-    pub async fn fill(&self, admin: &Admin, observer: &dyn Observer) -> Result<(), BackupError> {
+    pub async fn load(&self, admin: &Admin, observer: &dyn Observer) -> Result<(), BackupError> {
         let cluster =
-            patiently("reach the new cluster", || admin.survey(Default::default())).await?;
+            with_retries("reach the new cluster", || admin.survey(Default::default())).await?;
         let catalog = self.catalog.saved();
         for keyspace in self.catalog.keyspaces() {
-            if keyspace.is_being_filled() {
-                observer.remark(&format!(
+            if keyspace.is_being_restored() {
+                observer.on_message(&format!(
                     "skipping keyspace {}: it was being restored",
                     keyspace.name
                 ));
@@ -244,19 +249,19 @@ impl Salvage {
             }
             let mut saved = keyspace.saved();
             saved.origin = "salvage".to_owned();
-            fit(&mut saved, cluster.nodes, observer);
-            let mut filling = Filling::begin(admin, &saved, &catalog.authors, observer).await?;
-            let as_of = self.fill_committed(keyspace, &mut filling).await?;
-            filling.skip_lost_revisions(as_of, cluster.now);
+            cap_replication(&mut saved, cluster.nodes, observer);
+            let mut loader = Loader::begin(admin, &saved, &catalog.authors, observer).await?;
+            let as_of = self.load_committed(keyspace, &mut loader).await?;
+            loader.skip_lost_revisions(as_of, cluster.now);
             for range in keyspace
                 .ranges
                 .iter()
                 .filter(|_| keyspace.options.mode != Mode::Strong)
             {
-                self.fill_eventual(keyspace, range, cluster.now.max(as_of + 1), &mut filling)
+                self.load_eventual(keyspace, range, cluster.now.max(as_of + 1), &mut loader)
                     .await?;
             }
-            filling.finish().await?;
+            loader.finish().await?;
         }
         add_users(admin, &catalog, catalog.checks_rights)
             .await
@@ -264,10 +269,10 @@ impl Salvage {
     }
 
     /// Loads a keyspace's committed data. Returns the highest revision found.
-    async fn fill_committed(
+    async fn load_committed(
         &self,
         keyspace: &KeyspaceView,
-        filling: &mut Filling<'_>,
+        loader: &mut Loader<'_>,
     ) -> Result<u64, BackupError> {
         let mut as_of = 0;
         for (mut keys, replica) in self.pieces(&keyspace_interval(keyspace.id)) {
@@ -287,13 +292,13 @@ impl Salvage {
             );
             while let Some(from) = &request.from {
                 keys.start = key_at(keyspace.id, &from.position);
-                let page = replica.page(PageWanted {
+                let page = replica.page(PageQuery {
                     request: &request,
                     keys: &keys,
                     partitioning: keyspace.options.partitioning,
                 });
                 let mut page = page.await.map_err(|error| {
-                    BackupError::damaged(format!("keyspace {}", keyspace.name), error)
+                    BackupError::corrupt(format!("keyspace {}", keyspace.name), error)
                 })?;
                 page.leases.retain(|lease| {
                     piece.contains(
@@ -303,7 +308,7 @@ impl Salvage {
                     )
                 });
                 request.from = page.next.take();
-                filling.add_page(page).await?;
+                loader.add_page(page).await?;
             }
         }
         Ok(as_of)
@@ -311,62 +316,63 @@ impl Salvage {
 
     /// Adds a version at `revision` to each key for which the eventual stores have changes that the log
     /// lacks.
-    async fn fill_eventual(
+    async fn load_eventual(
         &self,
         keyspace: &KeyspaceView,
         range: &RangeView,
         revision: u64,
-        filling: &mut Filling<'_>,
+        loader: &mut Loader<'_>,
     ) -> Result<(), BackupError> {
-        let failed = || {
-            BackupError::outside(format!(
+        let read_error = || {
+            BackupError::external(format!(
                 "read the eventual values of keyspace {}",
                 keyspace.name
             ))
         };
         let related = keyspace
-            .aside
+            .inactive_ranges
             .iter()
-            .filter(|one| one.interval.overlaps(&range.interval))
-            .map(|one| one.id);
+            .filter(|item| item.interval.overlaps(&range.interval))
+            .map(|item| item.id);
         let ids: BTreeSet<RangeId> = related
-            .chain(range.lineage.before.iter().copied())
+            .chain(range.lineage.ancestors.iter().copied())
             .chain([range.id])
             .collect();
         let mut stores = Vec::new();
-        for (folder, id) in self
-            .folders
+        for (dir, id) in self
+            .dirs
             .iter()
-            .flat_map(|folder| ids.iter().map(move |id| (folder, *id)))
+            .flat_map(|dir| ids.iter().map(move |id| (dir, *id)))
         {
             stores.extend(
-                folder
-                    .eventual(id, keyspace.options.mode == Mode::Mixed)
-                    .map_err(failed())?,
+                dir.eventual(id, keyspace.options.mode == Mode::Mixed)
+                    .map_err(read_error())?,
             );
         }
-        for (place, store) in stores.iter().enumerate() {
+        for (index, store) in stores.iter().enumerate() {
             let mut next = Some(range.interval.start.clone());
             while let Some(from) = next {
                 let keys;
-                (keys, next) = store.keys(&from).map_err(failed())?;
+                (keys, next) = store.keys(&from).map_err(read_error())?;
                 for key in keys.into_iter().filter(|key| range.interval.contains(key)) {
                     let committed = self
-                        .replica_of(&key)
+                        .authoritative_replica(&key)
                         .map(|replica| replica.state(&key))
                         .transpose();
                     let (committed, lease) = committed
-                        .map_err(BackupError::outside("read a key"))?
+                        .map_err(BackupError::external("read a key"))?
                         .unwrap_or_default();
-                    let (mut known, mut is_done) = (committed.clone(), false);
+                    let (mut known_state, mut is_done) = (committed.clone(), false);
                     for (other, store) in stores.iter().enumerate() {
-                        is_done |=
-                            store.join_into(&key, &mut known).map_err(failed())? && other < place;
+                        is_done |= store
+                            .join_into(&key, &mut known_state)
+                            .map_err(read_error())?
+                            && other < index;
                     }
-                    if !is_done && known.live().ne(committed.live()) {
+                    if !is_done && known_state.live().ne(committed.live()) {
                         let key = key.slice(keyspace.options.partitioning.prefix_bytes()..);
-                        let values = saved_values(known.live());
-                        filling
+                        let values = saved_values(known_state.live());
+                        loader
                             .add(SavedRow {
                                 key,
                                 revision,
@@ -384,10 +390,10 @@ impl Salvage {
 
     /// Closes the logs and engines, after which the copies can be deleted.
     pub async fn close(self) {
-        for folder in self.folders {
-            folder.log.close().await;
+        for dir in self.dirs {
+            dir.log.close().await;
             // Errors do not matter: the copy is discarded.
-            let _ = folder.engine.close().await;
+            let _ = dir.engine.close().await;
         }
     }
 }

@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use quorate_client::{Client, ClientError, ClientOptions};
 
-use self::measure::{Failure, begin_all, measure};
+use self::measure::{BoxError, measure, start_watches};
 
 #[tokio::main]
-async fn main() -> Result<(), Failure> {
+async fn main() -> Result<(), BoxError> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [endpoints, watchers, rate, seconds, still] = &arguments[..] else {
+    let [endpoints, watchers, rate, seconds, stalled] = &arguments[..] else {
         return Err("usage: ENDPOINTS WATCHERS RATE SECONDS STALLED".into());
     };
     let endpoints: Vec<String> = endpoints.split(',').map(str::to_owned).collect();
@@ -25,8 +25,8 @@ async fn main() -> Result<(), Failure> {
     let events = rate * seconds.parse::<u32>()?;
     run(&endpoints, watchers, (rate, events)).await?;
     let connect = |first| client(&endpoints, first);
-    let still = begin_all(connect, still.parse()?).await?;
-    println!("with {} stalled watchers:", still.len());
+    let stalled = start_watches(connect, stalled.parse()?).await?;
+    println!("with {} stalled watchers:", stalled.len());
     run(&endpoints, watchers, (rate, events)).await
 }
 
@@ -41,12 +41,12 @@ fn client(endpoints: &[String], first: usize) -> Result<Client, ClientError> {
     })
 }
 
-async fn run(endpoints: &[String], watchers: usize, load: (u32, u32)) -> Result<(), Failure> {
-    let watches = begin_all(|first| client(endpoints, first), watchers).await?;
+async fn run(endpoints: &[String], watchers: usize, load: (u32, u32)) -> Result<(), BoxError> {
+    let watches = start_watches(|first| client(endpoints, first), watchers).await?;
     let delays = measure(&client(endpoints, 0)?, watches, load).await?;
     println!(
         "{} puts in {:.1?}, all delivered in {:.1?}",
-        load.1, delays.written, delays.told
+        load.1, delays.written, delays.delivered
     );
     for (name, share) in [("p50", 0.5), ("p99", 0.99), ("max", 1.0)] {
         let delay = delays.percentile(share);

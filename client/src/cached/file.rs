@@ -10,10 +10,10 @@ use bytes::Bytes;
 use quorate_types::stable_hash;
 
 use super::CachedError;
-use super::copy::Copy;
+use super::snapshot::Snapshot;
 use crate::atomic_file;
 
-fn failed(doing: &'static str, path: &Path, source: io::Error) -> CachedError {
+fn file_error(doing: &'static str, path: &Path, source: io::Error) -> CachedError {
     CachedError::File {
         doing,
         path: path.to_owned(),
@@ -24,33 +24,33 @@ fn failed(doing: &'static str, path: &Path, source: io::Error) -> CachedError {
 /// Returns the file's path and the copy in it. A corrupt file, or one for another prefix, is
 /// ignored.
 pub(super) async fn open(
-    folder: PathBuf,
+    dir: PathBuf,
     keyspace: String,
     prefix: Bytes,
-) -> Result<(Option<PathBuf>, Option<Copy>), CachedError> {
+) -> Result<(Option<PathBuf>, Option<Snapshot>), CachedError> {
     let name = format!("{keyspace}-{:016x}.copy", stable_hash(&prefix));
-    let path = folder.join(name);
-    tokio::fs::create_dir_all(&folder)
+    let path = dir.join(name);
+    tokio::fs::create_dir_all(&dir)
         .await
-        .map_err(|error| failed("create", &folder, error))?;
+        .map_err(|error| file_error("create", &dir, error))?;
     let copy = match tokio::fs::read(&path).await {
-        Ok(bytes) => Copy::decode(&bytes.into()).ok(),
+        Ok(bytes) => Snapshot::decode(&bytes.into()).ok(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-        Err(error) => return Err(failed("read", &path, error)),
+        Err(error) => return Err(file_error("read", &path, error)),
     };
     let copy = copy.filter(|copy| copy.keyspace == keyspace && copy.prefix == prefix);
     Ok((Some(path), copy))
 }
 
 /// Replaces the file durably. Only its owner can read it, because it may contain secrets.
-pub(super) async fn write(path: PathBuf, copy: Arc<Copy>) -> Result<(), CachedError> {
-    let done = tokio::task::spawn_blocking({
+pub(super) async fn write(path: PathBuf, copy: Arc<Snapshot>) -> Result<(), CachedError> {
+    let result = tokio::task::spawn_blocking({
         let path = path.clone();
-        let owner_alone = Permissions::from_mode(0o600);
-        move || atomic_file::replace(&path, &copy.encode(), Some(owner_alone))
+        let owner_only = Permissions::from_mode(0o600);
+        move || atomic_file::replace(&path, &copy.encode(), Some(owner_only))
     });
-    let done = done
+    let result = result
         .await
         .unwrap_or_else(|error| Err(io::Error::other(error)));
-    done.map_err(|error| failed("write", &path, error))
+    result.map_err(|error| file_error("write", &path, error))
 }

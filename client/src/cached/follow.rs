@@ -15,11 +15,11 @@ use crate::environment;
 use crate::watch::{Watch, WatchOptions};
 
 /// Delay between an event and the next read, so that one read covers a burst of changes.
-const GATHER: Duration = Duration::from_millis(50);
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(50);
 /// Maximum delay before a retry after a failure.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Interval at which the copy is compared with the servers while no event arrives.
-const COMPARE: Duration = Duration::from_secs(4);
+const REVALIDATE_INTERVAL: Duration = Duration::from_secs(4);
 
 /// Follows the prefix forever. Failures are not reported; they show in the copy's age.
 pub(super) async fn run(inner: Arc<Inner>) {
@@ -33,38 +33,39 @@ pub(super) async fn run(inner: Arc<Inner>) {
             Ok(mut watch) => while step(&inner, &mut watch).await.is_some() {},
             // For example in a keyspace of mode `eventual`, or while no server responds.
             Err(_) => {
-                let _ = inner.ask(None, None).await;
+                let _ = inner.fetch(None, None).await;
             }
         }
-        tokio::time::sleep(environment::jittered(AGAIN)).await;
+        tokio::time::sleep(environment::jittered(RETRY_DELAY)).await;
     }
 }
 
 /// Reads the prefix, then waits until another read is needed. `None` if the watch or a read failed.
 async fn step(inner: &Inner, watch: &mut Watch) -> Option<()> {
-    inner.ask(None, None).await.ok()?;
-    let mut compared = Instant::now();
+    inner.fetch(None, None).await.ok()?;
+    let mut validated_at = Instant::now();
     loop {
-        match tokio::time::timeout_at(compared + COMPARE, watch.next_batch()).await {
+        match tokio::time::timeout_at(validated_at + REVALIDATE_INTERVAL, watch.next_batch()).await
+        {
             Ok(batch) if batch.as_ref().ok()?.events.is_empty() => {}
             Ok(_) => {
-                gather(watch).await?;
+                debounce(watch).await?;
                 return Some(());
             }
             Err(_) => {
-                if !inner.is_still_true().await.ok()? {
+                if !inner.revalidate().await.ok()? {
                     return Some(());
                 }
-                compared = Instant::now();
+                validated_at = Instant::now();
             }
         }
     }
 }
 
 /// Discards the events that arrive shortly after the first one.
-async fn gather(watch: &mut Watch) -> Option<()> {
-    let until = Instant::now() + GATHER;
-    while let Ok(batch) = tokio::time::timeout_at(until, watch.next_batch()).await {
+async fn debounce(watch: &mut Watch) -> Option<()> {
+    let deadline = Instant::now() + DEBOUNCE_DELAY;
+    while let Ok(batch) = tokio::time::timeout_at(deadline, watch.next_batch()).await {
         batch.ok()?;
     }
     Some(())

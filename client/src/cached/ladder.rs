@@ -34,11 +34,11 @@ impl CachedLadder {
 
     /// Index of the `cached` rung.
     pub(super) fn cached_rung(&self) -> u32 {
-        let above = self
+        let server_rungs = self
             .served
             .as_ref()
             .map_or(0, |ladder| ladder.rungs().len());
-        u32::try_from(above).unwrap_or(u32::MAX)
+        u32::try_from(server_rungs).unwrap_or(u32::MAX)
     }
 }
 
@@ -46,8 +46,8 @@ impl FromStr for CachedLadder {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let (above, last) = match text.rsplit_once('>') {
-            Some((above, last)) => (Some(above), last.trim()),
+        let (server_rungs, last) = match text.rsplit_once('>') {
+            Some((server_rungs, last)) => (Some(server_rungs), last.trim()),
             None => (None, text.trim()),
         };
         let Some(age) = last.strip_prefix("cached") else {
@@ -61,7 +61,7 @@ impl FromStr for CachedLadder {
             return Err(ParseError::new("rung of a ladder", last, allowed));
         };
         Ok(Self {
-            served: above.map(str::parse).transpose()?,
+            served: server_rungs.map(str::parse).transpose()?,
             max_age: Some(parse_duration(age)?),
         })
     }
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_is_the_last_rung_or_none() {
+    fn cached_rung_is_optional_and_last() {
         for (text, budget_ms, age_ms) in [
             ("linearizable@200ms > cached:10m", Some(200), Some(600_000)),
             (
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_without_an_age_or_in_the_middle_are_refused() {
+    fn cached_rung_without_age_or_not_last_is_rejected() {
         for text in [
             "cached",
             "cached:",

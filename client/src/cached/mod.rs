@@ -8,10 +8,10 @@
 //!
 //! Levels are implemented by the servers, and retries in `attempts`.
 
-mod copy;
 mod file;
 mod follow;
 mod ladder;
+mod snapshot;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -26,14 +26,14 @@ use thiserror::Error;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::answer::{Entry, Micros, Receipt, Role};
 use crate::client::Client;
 use crate::environment;
 use crate::error::ClientError;
 use crate::options::{ReadOptions, ScanOptions};
+use crate::response::{Entry, Micros, Receipt, Role};
 
-use copy::Copy;
 pub use ladder::CachedLadder;
+use snapshot::Snapshot;
 
 /// Maximum total size of the keys and values in one copy, in bytes.
 pub const CACHED_MAX_BYTES: usize = 64 << 20;
@@ -107,7 +107,7 @@ struct Inner {
     prefix: Bytes,
     /// The copy's file.
     path: Option<PathBuf>,
-    copy: Mutex<Option<Arc<Copy>>>,
+    copy: Mutex<Option<Arc<Snapshot>>>,
     /// Publishes the copy's revision when its contents change.
     changed: watch::Sender<Revision>,
 }
@@ -122,7 +122,7 @@ impl Client {
     pub async fn cached(&self, options: CachedOptions) -> Result<Cached, CachedError> {
         let keyspace = self.keyspace_name().to_owned();
         let (path, copy) = match options.folder {
-            Some(folder) => file::open(folder, keyspace, options.prefix.clone()).await?,
+            Some(dir) => file::open(dir, keyspace, options.prefix.clone()).await?,
             None => (None, None),
         };
         let (changed, _) = watch::channel(copy.as_ref().map_or(Revision::ZERO, |it| it.revision));
@@ -152,14 +152,14 @@ impl Cached {
         let Some(served) = &ladder.served else {
             return self
                 .inner
-                .serve(ladder, Vec::new())
+                .read_from_copy(ladder, Vec::new())
                 .map_err(|copy| CachedError::NoCopy { copy });
         };
-        match self.inner.ask(Some(served), ladder.budget()).await {
+        match self.inner.fetch(Some(served), ladder.budget()).await {
             Ok(state) => Ok(state),
             Err(CachedError::Refused(source)) if source.is_retryable() => {
                 let failed = vec![source.to_string()];
-                let served = self.inner.serve(ladder, failed);
+                let served = self.inner.read_from_copy(ladder, failed);
                 served.map_err(|copy| CachedError::Unanswered { source, copy })
             }
             Err(error) => Err(error),
@@ -224,13 +224,13 @@ impl Drop for Cached {
 }
 
 /// The latest time at which a read's result is known to have been current.
-fn true_at(asked_at: Timestamp, staleness: Duration) -> Timestamp {
+fn valid_at(requested_at: Timestamp, staleness: Duration) -> Timestamp {
     let micros = u64::try_from(staleness.as_micros()).unwrap_or(u64::MAX);
-    Timestamp(asked_at.0.saturating_sub(micros))
+    Timestamp(requested_at.0.saturating_sub(micros))
 }
 
 /// Returns `None` if the copy's timestamp is in the future.
-fn age(copy: &Copy) -> Option<Duration> {
+fn age(copy: &Snapshot) -> Option<Duration> {
     let micros = environment::wall_clock().0.checked_sub(copy.true_at.0)?;
     Some(Duration::from_micros(micros))
 }
@@ -250,7 +250,7 @@ impl Inner {
 
     /// Whether the copy still matches the servers. Compares revisions, which differ whenever values
     /// do.
-    async fn is_still_true(&self) -> Result<bool, CachedError> {
+    async fn revalidate(&self) -> Result<bool, CachedError> {
         let Some(copy) = self.copy.lock().clone() else {
             return Ok(false);
         };
@@ -258,46 +258,49 @@ impl Inner {
             keys_only: true,
             ..self.scan(None, None)
         };
-        let asked_at = environment::wall_clock();
+        let requested_at = environment::wall_clock();
         let mut pages = Box::pin(self.client.scan_pages(scan));
         let mut found = 0;
-        let mut stale = Duration::ZERO;
+        let mut staleness = Duration::ZERO;
         while let Some(page) = pages.try_next().await? {
             for entry in &page.entries {
-                let held = copy.entries.get(&entry.key);
-                if held.is_none_or(|(_, revision)| *revision != entry.revision) {
+                let current = copy.entries.get(&entry.key);
+                if current.is_none_or(|(_, revision)| *revision != entry.revision) {
                     return Ok(false);
                 }
             }
             found += page.entries.len();
-            stale = page.receipt.staleness.unwrap_or_default();
+            staleness = page.receipt.staleness.unwrap_or_default();
         }
         if found != copy.entries.len() {
             return Ok(false);
         }
-        let mut young = (*copy).clone();
-        young.true_at = young.true_at.max(true_at(asked_at, stale));
-        let young = Arc::new(young);
+        let mut refreshed = (*copy).clone();
+        refreshed.true_at = refreshed.true_at.max(valid_at(requested_at, staleness));
+        let refreshed = Arc::new(refreshed);
         {
-            let mut held = self.copy.lock();
-            if held.as_ref().is_none_or(|held| !Arc::ptr_eq(held, &copy)) {
+            let mut current = self.copy.lock();
+            if current
+                .as_ref()
+                .is_none_or(|current| !Arc::ptr_eq(current, &copy))
+            {
                 // A concurrent read has already replaced the copy.
                 return Ok(true);
             }
-            *held = Some(Arc::clone(&young));
+            *current = Some(Arc::clone(&refreshed));
         }
-        self.store(young).await?;
+        self.store(refreshed).await?;
         Ok(true)
     }
 
     /// Reads the prefix from servers and updates the copy.
-    async fn ask(
+    async fn fetch(
         &self,
         ladder: Option<&Ladder>,
         budget: Option<Duration>,
     ) -> Result<CachedState, CachedError> {
         let scan = self.scan(ladder, budget);
-        let asked_at = environment::wall_clock();
+        let requested_at = environment::wall_clock();
         let mut pages = Box::pin(self.client.scan_pages(scan));
         let mut entries = BTreeMap::new();
         let mut last = None;
@@ -315,35 +318,35 @@ impl Inner {
         let Some((revision, receipt)) = last else {
             return Err(ClientError::malformed("a scan response").into());
         };
-        let true_at = true_at(asked_at, receipt.staleness.unwrap_or_default());
-        self.keep(revision, true_at, &entries).await?;
+        let valid_at = valid_at(requested_at, receipt.staleness.unwrap_or_default());
+        self.update_copy(revision, valid_at, &entries).await?;
         Ok(CachedState { entries, receipt })
     }
 
     /// Replaces the copy with `entries`, unless they are older.
-    async fn keep(
+    async fn update_copy(
         &self,
         revision: Revision,
-        true_at: Timestamp,
+        valid_at: Timestamp,
         entries: &BTreeMap<Bytes, Entry>,
     ) -> Result<(), CachedError> {
-        let kept = entries.iter().map(|(key, entry)| {
-            let kept = (entry.value.clone(), entry.revision);
-            (key.clone(), kept)
+        let stored = entries.iter().map(|(key, entry)| {
+            let stored = (entry.value.clone(), entry.revision);
+            (key.clone(), stored)
         });
-        let copy = Arc::new(Copy {
+        let copy = Arc::new(Snapshot {
             keyspace: self.client.keyspace_name().to_owned(),
             prefix: self.prefix.clone(),
             revision,
-            true_at,
-            entries: kept.collect(),
+            true_at: valid_at,
+            entries: stored.collect(),
         });
         let differs = {
-            let mut held = self.copy.lock();
-            if held.as_ref().is_some_and(|old| old.revision > revision) {
+            let mut current = self.copy.lock();
+            if current.as_ref().is_some_and(|old| old.revision > revision) {
                 return Ok(());
             }
-            let old = held.replace(Arc::clone(&copy));
+            let old = current.replace(Arc::clone(&copy));
             old.is_none_or(|old| old.entries != copy.entries)
         };
         if differs {
@@ -353,7 +356,7 @@ impl Inner {
     }
 
     /// Writes the copy's file, if one is configured.
-    async fn store(&self, copy: Arc<Copy>) -> Result<(), CachedError> {
+    async fn store(&self, copy: Arc<Snapshot>) -> Result<(), CachedError> {
         match &self.path {
             Some(path) => file::write(path.clone(), copy).await,
             None => Ok(()),
@@ -361,7 +364,11 @@ impl Inner {
     }
 
     /// Serves a read from the copy, or returns the reason why it cannot.
-    fn serve(&self, ladder: &CachedLadder, failed: Vec<String>) -> Result<CachedState, String> {
+    fn read_from_copy(
+        &self,
+        ladder: &CachedLadder,
+        failed: Vec<String>,
+    ) -> Result<CachedState, String> {
         let Some(max_age) = ladder.max_age else {
             return Err(
                 "the local copy is not allowed: the ladder has no `cached:AGE` rung".to_owned(),

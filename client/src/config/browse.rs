@@ -9,15 +9,15 @@ use quorate_types::config_keys::CONFIG_FOLDERS;
 use super::error::ConfigError;
 use super::layout::{ConfigPrefix, unescape};
 use super::plan::Change;
-use super::step::{Turn, Turns};
+use super::step::{ChangeList, ContentChange};
 use super::store::{Config, linearizable};
 use crate::client::Client;
 use crate::options::ScanOptions;
 
 /// The first key after all keys in a directory.
-fn behind(folder: &str) -> Bytes {
+fn dir_end(dir: &str) -> Bytes {
     // `0` follows `/` in ASCII.
-    format!("{}0", folder.trim_end_matches('/')).into()
+    format!("{}0", dir.trim_end_matches('/')).into()
 }
 
 impl Client {
@@ -33,7 +33,7 @@ impl Client {
         for _ in 0..limit {
             let next = ScanOptions {
                 start,
-                end: behind(CONFIG_FOLDERS),
+                end: dir_end(CONFIG_FOLDERS),
                 keys_only: true,
                 limit: 1,
                 read: linearizable(),
@@ -44,7 +44,7 @@ impl Client {
             };
             let key = String::from_utf8_lossy(&entry.key[CONFIG_FOLDERS.len()..]);
             let name = key.split('/').next().unwrap_or_default();
-            start = behind(&format!("{CONFIG_FOLDERS}{name}"));
+            start = dir_end(&format!("{CONFIG_FOLDERS}{name}"));
             // The empty prefix is stored under a name that is not a valid escape sequence.
             let prefix = unescape(name).unwrap_or_default();
             found.extend(ConfigPrefix::new(&String::from_utf8_lossy(&prefix)));
@@ -66,10 +66,10 @@ impl Config {
         limit: usize,
     ) -> Result<BTreeMap<Bytes, Change>, ConfigError> {
         let step = self.step_info(number).await?;
-        let text = self.chunks(&step.changes).await?;
-        let turns = Turns::decode(&text).ok_or_else(|| self.damaged(number))?;
+        let text = self.read_chunks(&step.changes).await?;
+        let change_list = ChangeList::decode(&text).ok_or_else(|| self.corrupt(number))?;
         let mut changes = BTreeMap::new();
-        for (key, Turn { before, after }) in turns.0.into_iter().take(limit) {
+        for (key, ContentChange { before, after }) in change_list.0.into_iter().take(limit) {
             let change = match (before, after) {
                 (None, Some(after)) => Change::Add {
                     after: self.content(&after).await?,
@@ -81,7 +81,7 @@ impl Config {
                     before: self.content(&before).await?,
                     after: self.content(&after).await?,
                 },
-                (None, None) => return Err(self.damaged(number)),
+                (None, None) => return Err(self.corrupt(number)),
             };
             changes.insert(key, change);
         }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::TryStreamExt;
 
 use super::error::ConfigError;
-use super::step::{Manifest, StepInfo, Turns};
+use super::step::{ChangeList, Manifest, StepInfo};
 use super::store::{Config, linearizable, parse_step};
 use crate::operation::Operation;
 use crate::options::{ScanOptions, WriteOptions};
@@ -20,19 +20,19 @@ const STEPS_DROPPED_MAX: usize = 16;
 const DELETES_BATCH_MAX: usize = 1000;
 
 /// The contents that a step references. `None` if its records are corrupt.
-type Names = Option<BTreeSet<String>>;
+type ContentRefs = Option<BTreeSet<String>>;
 
 impl Config {
     /// The keys to delete with step `number`: old steps first, then the contents that only they
     /// reference.
-    pub(super) async fn forgotten(&self, number: u64) -> Result<Vec<Bytes>, ConfigError> {
+    pub(super) async fn keys_to_collect(&self, number: u64) -> Result<Vec<Bytes>, ConfigError> {
         let last = number.saturating_sub(self.keep_steps);
         if last == 0 {
             return Ok(Vec::new());
         }
         let steps = self.oldest_steps(STEPS_DROPPED_MAX + 1).await?;
         let (mut records, mut contents) = (Vec::new(), Vec::new());
-        let mut next: Option<Names> = None;
+        let mut next: Option<ContentRefs> = None;
         for pair in steps.windows(2) {
             let [step, following] = pair else { break };
             if step.number > last {
@@ -40,14 +40,14 @@ impl Config {
             }
             let names = match next.take() {
                 Some(names) => names,
-                None => self.names_of(step).await?,
+                None => self.load_content_refs(step).await?,
             };
-            let kept = self.names_of(following).await?;
+            let kept = self.load_content_refs(following).await?;
             records.push(self.prefix.step_key(step.number));
             // The references of a corrupt step are unknown, so keep the contents.
             if let (Some(names), Some(kept)) = (&names, &kept) {
-                let gone = names.difference(kept);
-                contents.extend(gone.map(|name| self.prefix.content_key(name)));
+                let unreferenced = names.difference(kept);
+                contents.extend(unreferenced.map(|name| self.prefix.content_key(name)));
             }
             next = Some(kept);
         }
@@ -71,20 +71,20 @@ impl Config {
         Ok(steps)
     }
 
-    async fn names_of(&self, step: &StepInfo) -> Result<Names, ConfigError> {
+    async fn load_content_refs(&self, step: &StepInfo) -> Result<ContentRefs, ConfigError> {
         let texts = async {
             let manifest = self.manifest(step).await?;
-            Ok((manifest, self.chunks(&step.changes).await?))
+            Ok((manifest, self.read_chunks(&step.changes).await?))
         };
-        let (manifest, turns) = match texts.await {
+        let (manifest, change_list) = match texts.await {
             Ok(texts) => texts,
             Err(ConfigError::Damaged { .. }) => return Ok(None),
             Err(error) => return Err(error),
         };
-        let Some(turns) = Turns::decode(&turns) else {
+        let Some(change_list) = ChangeList::decode(&change_list) else {
             return Ok(None);
         };
-        Ok(Some(named(step, manifest, turns)))
+        Ok(Some(content_refs(step, manifest, change_list)))
     }
 
     /// Deletes unreferenced contents that did not fit into the step's transaction. On failure they
@@ -103,11 +103,13 @@ impl Config {
     }
 }
 
-fn named(step: &StepInfo, manifest: Manifest, turns: Turns) -> BTreeSet<String> {
+fn content_refs(step: &StepInfo, manifest: Manifest, change_list: ChangeList) -> BTreeSet<String> {
     let values = manifest.0.into_values().map(|line| line.name);
-    let turned = turns.0.into_values();
-    let turned = turned.flat_map(|turn| [turn.before, turn.after]).flatten();
-    let own = step.manifest.iter().chain(&step.changes);
-    let own = own.chain(&step.document).cloned();
-    values.chain(turned).chain(own).collect()
+    let changed = change_list.0.into_values();
+    let changed = changed
+        .flat_map(|change| [change.before, change.after])
+        .flatten();
+    let metadata = step.manifest.iter().chain(&step.changes);
+    let metadata = metadata.chain(&step.document).cloned();
+    values.chain(changed).chain(metadata).collect()
 }

@@ -55,7 +55,7 @@ pub fn split_layers(
     values: &BTreeMap<Bytes, Bytes>,
     layers: &[String],
 ) -> Vec<(String, BTreeMap<Bytes, Bytes>)> {
-    let of_layer = |layer: &String| {
+    let extract_layer = |layer: &String| {
         let prefix = Bytes::from(format!("{}/", layer.trim_end_matches('/')));
         let within = values.range(prefix.clone()..);
         let within = within.take_while(|(key, _)| key.starts_with(&prefix));
@@ -63,7 +63,7 @@ pub fn split_layers(
         let values = below.map(|(key, value)| (key.slice(prefix.len()..), value.clone()));
         (layer.clone(), values.collect())
     };
-    layers.iter().map(of_layer).collect()
+    layers.iter().map(extract_layer).collect()
 }
 
 #[cfg(test)]
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_layer_that_has_a_key_wins_and_tells_what_it_hides() {
+    fn last_layer_wins_and_lists_overridden_values() {
         let layer = |name: &str, values: &[(&'static str, &'static str)]| {
             let values = values.iter().map(|(k, v)| ((*k).into(), (*v).into()));
             (name.to_owned(), values.collect::<BTreeMap<_, _>>())
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_layer_is_a_folder_below_the_prefix() {
+    fn a_layer_is_a_dir_below_the_prefix() {
         let keys = ["base/a", "base", "based/b", "env/prod/a", "env/prod/d/e"];
         let values = keys.map(|key| (Bytes::from(key), Bytes::from("v")));
         let layers = ["base".to_owned(), "env/prod/".to_owned(), "none".to_owned()];

@@ -65,7 +65,7 @@ impl ConfigPrefix {
 
     /// The key that holds the number of the last step.
     pub(super) fn head_key(&self) -> Bytes {
-        Bytes::from(format!("{}head", self.folder()))
+        Bytes::from(format!("{}head", self.dir()))
     }
 
     /// The key of one step.
@@ -75,15 +75,15 @@ impl ConfigPrefix {
 
     /// The common prefix of all step keys.
     pub(super) fn steps_prefix(&self) -> String {
-        format!("{}step/", self.folder())
+        format!("{}step/", self.dir())
     }
 
     /// The key of a content.
     pub(super) fn content_key(&self, name: &str) -> Bytes {
-        Bytes::from(format!("{}content/{name}", self.folder()))
+        Bytes::from(format!("{}content/{name}", self.dir()))
     }
 
-    fn folder(&self) -> String {
+    fn dir(&self) -> String {
         // A lone `%` is not a valid escape sequence, so it can represent the empty prefix.
         let name = match self.0.as_str() {
             "" => "%".to_owned(),
@@ -105,7 +105,7 @@ pub(super) fn content_name(step: u64, hash: &str) -> String {
 }
 
 /// The hash in the name of a content.
-pub(super) fn hash_in(name: &str) -> &str {
+pub(super) fn hash_from_name(name: &str) -> &str {
     name.rsplit('/').next().unwrap_or_default()
 }
 
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_is_a_folder() {
+    fn a_prefix_is_a_dir() {
         let prefix = ConfigPrefix::new("app").unwrap();
         assert_eq!(prefix, ConfigPrefix::new("app/").unwrap());
         assert_eq!(prefix.key(b"db/host"), "app/db/host");
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn prefixes_that_name_no_folder_are_refused() {
+    fn invalid_prefixes_are_rejected() {
         for text in [
             "/etc",
             ".quorate",
@@ -167,19 +167,19 @@ mod tests {
     #[test]
     fn no_two_prefixes_share_steps() {
         let names = ["", "a", "a/b", "a%2Fb", "%", "head", "step", "a/step"];
-        let folders: std::collections::BTreeSet<_> = names
+        let dirs: std::collections::BTreeSet<_> = names
             .iter()
-            .map(|name| ConfigPrefix::new(name).unwrap().folder())
+            .map(|name| ConfigPrefix::new(name).unwrap().dir())
             .collect();
-        assert_eq!(folders.len(), names.len());
-        for one in &folders {
-            let within = folders.iter().filter(|two| two.starts_with(one.as_str()));
+        assert_eq!(dirs.len(), names.len());
+        for one in &dirs {
+            let within = dirs.iter().filter(|two| two.starts_with(one.as_str()));
             assert_eq!(within.count(), 1, "{one}");
         }
     }
 
     #[test]
-    fn any_bytes_survive_their_escape() {
+    fn escaping_round_trips() {
         let bytes: Vec<u8> = (0..=255).collect();
         let text = escape(&bytes);
         assert!(!text.contains([' ', '\n', '/']), "{text}");

@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_of_different_places_go_together() {
+    fn changes_at_different_paths_merge() {
         let base = r#"{"a":1,"b":{"c":2,"d":3}}"#;
         check(
             base,
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_both_changed_otherwise_conflicts_at_its_path() {
+    fn different_changes_at_one_path_conflict() {
         let base = r#"{"a":1,"b":{"c/d":2},"l":[1]}"#;
         check(
             base,

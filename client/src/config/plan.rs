@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_types::Revision;
 
 use super::error::ConfigError;
-use super::store::{ConfigState, Held};
+use super::store::{ConfigState, StoredValue};
 use super::{CONFIG_KEYS_MAX, CONFIG_STEP_MAX_BYTES};
 
 /// The change to one key.
@@ -65,15 +65,15 @@ pub struct Plan {
 }
 
 /// How to treat existing keys that are not in the bundle.
-pub(super) enum Others<'a> {
+pub(super) enum ExtraKeys<'a> {
     Keep,
     Prune,
     /// Delete these keys and keep the rest.
     Remove(&'a BTreeSet<Bytes>),
 }
 
-impl Others<'_> {
-    fn go(&self, key: &Bytes) -> bool {
+impl ExtraKeys<'_> {
+    fn should_delete(&self, key: &Bytes) -> bool {
         match self {
             Self::Keep => false,
             Self::Prune => true,
@@ -86,8 +86,8 @@ impl Plan {
     /// Computes the changes from a state to a bundle.
     pub(super) fn new(
         base: ConfigState,
-        wanted: BTreeMap<Bytes, Bytes>,
-        others: &Others<'_>,
+        desired: BTreeMap<Bytes, Bytes>,
+        extra_keys: &ExtraKeys<'_>,
     ) -> Result<Self, ConfigError> {
         let mut plan = Plan {
             changes: BTreeMap::new(),
@@ -96,24 +96,24 @@ impl Plan {
             base,
             document: Bytes::new(),
         };
-        for (key, held) in &plan.base.entries {
-            if wanted.contains_key(key) {
+        for (key, stored) in &plan.base.entries {
+            if desired.contains_key(key) {
                 continue;
             }
-            if others.go(key) {
-                let before = held.value.clone();
+            if extra_keys.should_delete(key) {
+                let before = stored.value.clone();
                 plan.changes.insert(key.clone(), Change::Remove { before });
             } else {
                 plan.kept.insert(key.clone());
             }
         }
-        for (key, after) in wanted {
+        for (key, after) in desired {
             let change = match plan.base.entries.get(&key) {
-                Some(Held { value, .. }) if *value == after => {
+                Some(StoredValue { value, .. }) if *value == after => {
                     plan.unchanged.insert(key);
                     continue;
                 }
-                Some(Held { value, .. }) => Change::Replace {
+                Some(StoredValue { value, .. }) => Change::Replace {
                     before: value.clone(),
                     after,
                 },
@@ -157,15 +157,21 @@ impl Plan {
     }
 
     /// The revision of each bundle key when the plan was computed. `None` if the key was absent.
-    pub(super) fn seen(&self) -> impl Iterator<Item = (&Bytes, Option<Revision>)> {
+    pub(super) fn observed_revisions(&self) -> impl Iterator<Item = (&Bytes, Option<Revision>)> {
         let keys = self.changes.keys().chain(&self.unchanged);
-        keys.map(|key| (key, self.base.entries.get(key).map(|held| held.revision)))
+        keys.map(|key| {
+            (
+                key,
+                self.base.entries.get(key).map(|stored| stored.revision),
+            )
+        })
     }
 
     /// The values under the prefix after the step.
     pub(super) fn after(&self) -> BTreeMap<&Bytes, &Bytes> {
-        let there = self.base.entries.iter();
-        let mut after: BTreeMap<_, _> = there.map(|(key, held)| (key, &held.value)).collect();
+        let existing = self.base.entries.iter();
+        let mut after: BTreeMap<_, _> =
+            existing.map(|(key, stored)| (key, &stored.value)).collect();
         for (key, change) in &self.changes {
             match change.after() {
                 Some(value) => after.insert(key, value),
@@ -208,16 +214,16 @@ mod tests {
     use super::*;
 
     fn state(entries: &[(&'static str, &'static str)]) -> ConfigState {
-        let held = |(at, (key, value)): (usize, &(&'static str, &'static str))| {
-            let held = Held {
+        let stored = |(at, (key, value)): (usize, &(&'static str, &'static str))| {
+            let stored = StoredValue {
                 value: Bytes::from_static(value.as_bytes()),
                 revision: Revision(at as u64 + 1),
             };
-            (Bytes::from_static(key.as_bytes()), held)
+            (Bytes::from_static(key.as_bytes()), stored)
         };
         ConfigState {
             prefix: ConfigPrefix::new("p").unwrap(),
-            entries: entries.iter().enumerate().map(held).collect(),
+            entries: entries.iter().enumerate().map(stored).collect(),
             head: None,
         }
     }
@@ -228,9 +234,9 @@ mod tests {
     }
 
     /// `+added ~replaced -removed =unchanged ?kept`, in the order of keys.
-    fn check(there: &[(&'static str, &'static str)], others: Others<'_>, expected: &str) {
-        let wanted = bundle(&[("a", "1"), ("b", "2"), ("c", "3")]);
-        let plan = Plan::new(state(there), wanted, &others).unwrap();
+    fn check(existing: &[(&'static str, &'static str)], extra_keys: ExtraKeys<'_>, expected: &str) {
+        let desired = bundle(&[("a", "1"), ("b", "2"), ("c", "3")]);
+        let plan = Plan::new(state(existing), desired, &extra_keys).unwrap();
         let changes = plan.changes.iter().map(|(key, change)| {
             let sign = match change {
                 Change::Add { .. } => '+',
@@ -255,41 +261,41 @@ mod tests {
     }
 
     #[test]
-    fn plans_say_what_differs() {
-        check(&[], Others::Keep, "+a +b +c");
-        let there = [("a", "1"), ("b", "x"), ("d", "4"), ("e", "5")];
-        check(&there, Others::Keep, "=a ~b +c ?d ?e");
-        check(&there, Others::Prune, "=a ~b +c -d -e");
+    fn plan_lists_differences() {
+        check(&[], ExtraKeys::Keep, "+a +b +c");
+        let existing = [("a", "1"), ("b", "x"), ("d", "4"), ("e", "5")];
+        check(&existing, ExtraKeys::Keep, "=a ~b +c ?d ?e");
+        check(&existing, ExtraKeys::Prune, "=a ~b +c -d -e");
         let some = BTreeSet::from([Bytes::from("e")]);
-        check(&there, Others::Remove(&some), "=a ~b +c ?d -e");
+        check(&existing, ExtraKeys::Remove(&some), "=a ~b +c ?d -e");
     }
 
     #[test]
-    fn all_of_a_bundle_is_compared_and_what_is_kept_is_not() {
-        let there = state(&[("a", "1"), ("b", "x"), ("z", "")]);
+    fn bundle_keys_are_compared_and_kept_keys_are_not() {
+        let existing = state(&[("a", "1"), ("b", "x"), ("z", "")]);
         let plan = Plan::new(
-            there,
+            existing,
             bundle(&[("a", "1"), ("b", "2"), ("c", "3")]),
-            &Others::Keep,
+            &ExtraKeys::Keep,
         );
         let plan = plan.unwrap();
-        let seen: BTreeMap<_, _> = plan.seen().collect();
-        assert_eq!(seen[&Bytes::from("a")], Some(Revision(1)));
-        assert_eq!(seen[&Bytes::from("b")], Some(Revision(2)));
-        assert_eq!(seen[&Bytes::from("c")], None);
-        assert_eq!(seen.len(), 3);
+        let observed_revisions: BTreeMap<_, _> = plan.observed_revisions().collect();
+        assert_eq!(observed_revisions[&Bytes::from("a")], Some(Revision(1)));
+        assert_eq!(observed_revisions[&Bytes::from("b")], Some(Revision(2)));
+        assert_eq!(observed_revisions[&Bytes::from("c")], None);
+        assert_eq!(observed_revisions.len(), 3);
     }
 
     #[test]
-    fn what_no_step_can_hold_is_refused_with_the_limit() {
+    fn oversized_plan_is_rejected_with_the_limit() {
         let many = (0..=CONFIG_KEYS_MAX).map(|n| (Bytes::from(n.to_string()), Bytes::new()));
-        let refused = Plan::new(state(&[]), many.collect(), &Others::Keep).unwrap_err();
+        let refused = Plan::new(state(&[]), many.collect(), &ExtraKeys::Keep).unwrap_err();
         assert!(
             refused.to_string().contains(&CONFIG_KEYS_MAX.to_string()),
             "{refused}"
         );
         let large = BTreeMap::from([("a".into(), vec![0; CONFIG_STEP_MAX_BYTES].into())]);
-        let refused = Plan::new(state(&[]), large, &Others::Keep).unwrap_err();
+        let refused = Plan::new(state(&[]), large, &ExtraKeys::Keep).unwrap_err();
         assert!(refused.to_string().contains("bytes"), "{refused}");
     }
 }

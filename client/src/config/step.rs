@@ -52,7 +52,7 @@ pub struct StepInfo {
 
 /// One key of a manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Line {
+pub(super) struct ManifestEntry {
     /// The name of the content that holds the value.
     pub name: String,
     /// True if a bundle wrote the key; false if it already existed and was kept.
@@ -61,7 +61,7 @@ pub(super) struct Line {
 
 /// All keys under the prefix after a step.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Manifest(pub BTreeMap<Bytes, Line>);
+pub(super) struct Manifest(pub BTreeMap<Bytes, ManifestEntry>);
 
 impl Manifest {
     /// A line for each key: content, `m` for managed or `k` for kept, key.
@@ -83,7 +83,7 @@ impl Manifest {
                 _ => return None,
             };
             let key = unescape(parts.next()?)?;
-            Some((key, Line { name, managed }))
+            Some((key, ManifestEntry { name, managed }))
         };
         text.lines().map(line).collect::<Option<_>>().map(Self)
     }
@@ -91,21 +91,21 @@ impl Manifest {
 
 /// Content names of a key's value before and after a step. `None` if the key was absent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Turn {
+pub(super) struct ContentChange {
     pub before: Option<String>,
     pub after: Option<String>,
 }
 
 /// A step's changes, by key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Turns(pub BTreeMap<Bytes, Turn>);
+pub(super) struct ChangeList(pub BTreeMap<Bytes, ContentChange>);
 
-impl Turns {
+impl ChangeList {
     /// A line for each key: content before, content after, key; `-` where there is none.
     pub(super) fn encode(&self) -> String {
         let or_dash = |name: &Option<String>| name.clone().unwrap_or_else(|| "-".to_owned());
-        let lines = self.0.iter().map(|(key, turn)| {
-            let (before, after) = (or_dash(&turn.before), or_dash(&turn.after));
+        let lines = self.0.iter().map(|(key, change)| {
+            let (before, after) = (or_dash(&change.before), or_dash(&change.after));
             format!("{before} {after} {}\n", escape(key))
         });
         lines.collect()
@@ -117,7 +117,7 @@ impl Turns {
             let mut parts = line.split(' ');
             let before = name(parts.next()?);
             let after = name(parts.next()?);
-            Some((unescape(parts.next()?)?, Turn { before, after }))
+            Some((unescape(parts.next()?)?, ContentChange { before, after }))
         };
         text.lines().map(line).collect::<Option<_>>().map(Self)
     }
@@ -130,8 +130,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn manifests_and_turns_survive_their_text() {
-        let line = |managed| Line {
+    fn manifests_and_change_lists_round_trip() {
+        let line = |managed| ManifestEntry {
             name: "1/ab".to_owned(),
             managed,
         };
@@ -143,16 +143,16 @@ mod tests {
                 .collect(),
         );
         assert_eq!(Manifest::decode(&manifest.encode()), Some(manifest));
-        let turn = Turn {
+        let change = ContentChange {
             before: None,
             after: Some("cd".to_owned()),
         };
-        let turns = Turns(keys.into_iter().map(|key| (key, turn.clone())).collect());
-        assert_eq!(Turns::decode(&turns.encode()), Some(turns));
+        let change_list = ChangeList(keys.into_iter().map(|key| (key, change.clone())).collect());
+        assert_eq!(ChangeList::decode(&change_list.encode()), Some(change_list));
     }
 
     #[test]
-    fn what_is_no_manifest_is_noticed() {
+    fn malformed_manifest_is_rejected() {
         for text in ["ab\n", "ab x k\n", "ab m\n", "ab m %\n"] {
             assert_eq!(Manifest::decode(text), None, "{text}");
         }

@@ -8,16 +8,16 @@ use quorate_types::limits::TXN_OPERATIONS_MAX;
 use quorate_types::{Ladder, Level, Partitioning, Revision};
 
 use super::error::ConfigError;
-use super::layout::{ConfigPrefix, content_hash, content_name, hash_in};
-use super::plan::{Others, Plan};
-use super::step::{Line, Manifest, StepInfo, StepKind, Turn, Turns};
+use super::layout::{ConfigPrefix, content_hash, content_name, hash_from_name};
+use super::plan::{ExtraKeys, Plan};
+use super::step::{ChangeList, ContentChange, Manifest, ManifestEntry, StepInfo, StepKind};
 use super::{CONFIG_HISTORY_MIN, CONFIG_HISTORY_USUAL, CONFIG_KEYS_MAX, CONFIG_READ_MAX_BYTES};
-use crate::answer::Receipt;
 use crate::client::Client;
 use crate::environment;
 use crate::error::ClientError;
 use crate::operation::{Expect, Operation, Txn};
 use crate::options::{ReadOptions, ScanOptions, WriteOptions};
+use crate::response::Receipt;
 
 /// Chunk size for storing a manifest as contents; below the value size limit.
 const CHUNK_BYTES: usize = 512 << 10;
@@ -25,12 +25,12 @@ const CHUNK_BYTES: usize = 512 << 10;
 const CONTENTS_BATCH_MAX: usize = 1000;
 const CONTENTS_BATCH_BYTES: usize = 4 << 20;
 /// Maximum number of contents fetched concurrently.
-const CONTENTS_ASKED_MAX: usize = 32;
+const CONCURRENT_FETCHES_MAX: usize = 32;
 /// Maximum number of old step and content keys deleted in a step's transaction. They do not count
 /// toward the step's byte limit.
-const FORGOTTEN_IN_STEP_MAX: usize = 4000;
+const GC_DELETES_PER_STEP_MAX: usize = 4000;
 /// Maximum number of keys listed in a [`ConfigError::Moved`].
-const MOVED_NAMED_MAX: usize = 16;
+const CONFLICTS_LISTED_MAX: usize = 16;
 
 /// The configuration under one prefix.
 #[derive(Clone, Debug)]
@@ -42,7 +42,7 @@ pub struct Config {
 
 /// A value and the revision that wrote it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Held {
+pub(super) struct StoredValue {
     pub value: Bytes,
     pub revision: Revision,
 }
@@ -59,19 +59,21 @@ pub(super) struct Head {
 #[derive(Clone, Debug)]
 pub struct ConfigState {
     pub(super) prefix: ConfigPrefix,
-    pub(super) entries: BTreeMap<Bytes, Held>,
+    pub(super) entries: BTreeMap<Bytes, StoredValue>,
     pub(super) head: Option<Head>,
 }
 
 impl ConfigState {
     /// Iterates over keys, relative to the prefix, and their values.
     pub fn values(&self) -> impl Iterator<Item = (&Bytes, &Bytes)> {
-        self.entries.iter().map(|(key, held)| (key, &held.value))
+        self.entries
+            .iter()
+            .map(|(key, stored)| (key, &stored.value))
     }
 
     /// The revision of a key's last write.
     pub fn revision_of(&self, key: &Bytes) -> Option<Revision> {
-        self.entries.get(key).map(|held| held.revision)
+        self.entries.get(key).map(|stored| stored.revision)
     }
 
     /// The last step, or `None` if nothing was ever applied to this prefix.
@@ -151,7 +153,7 @@ impl Config {
                     });
                 }
                 let (value, revision) = (entry.value, entry.revision);
-                entries.insert(key, Held { value, revision });
+                entries.insert(key, StoredValue { value, revision });
             }
         }
         Ok(ConfigState {
@@ -180,8 +182,12 @@ impl Config {
                 limit: CONFIG_KEYS_MAX,
             });
         }
-        let others = if prune { Others::Prune } else { Others::Keep };
-        Plan::new(self.read().await?, bundle, &others)
+        let extra_keys = if prune {
+            ExtraKeys::Prune
+        } else {
+            ExtraKeys::Keep
+        };
+        Plan::new(self.read().await?, bundle, &extra_keys)
     }
 
     /// Plans a rollback to the state after step `to` or, if `None`, to the state before the last
@@ -194,21 +200,21 @@ impl Config {
     pub async fn plan_back(&self, to: Option<u64>, prune: bool) -> Result<Plan, ConfigError> {
         let state = self.read().await?;
         let Some(head) = &state.head else {
-            return Err(self.no_step(to.unwrap_or(1), None));
+            return Err(self.step_not_found(to.unwrap_or(1), None));
         };
-        let (names, gone) = match to {
-            Some(number) => self.as_after(number, head).await?,
-            None => self.as_before(&head.step).await?,
+        let (names, to_delete) = match to {
+            Some(number) => self.state_after(number, head).await?,
+            None => self.state_before(&head.step).await?,
         };
         let document = self.document_after(to.unwrap_or(head.step.number - 1));
         let document = document.await?;
         let bundle = self.contents(names, &state).await?;
-        let others = match (prune, to) {
+        let extra_keys = match (prune, to) {
             // Undoing the last step leaves the keys that it did not touch.
-            (true, Some(_)) => Others::Prune,
-            (_, _) => Others::Remove(&gone),
+            (true, Some(_)) => ExtraKeys::Prune,
+            (_, _) => ExtraKeys::Remove(&to_delete),
         };
-        Ok(Plan::new(state, bundle, &others)?.with_document(document))
+        Ok(Plan::new(state, bundle, &extra_keys)?.with_document(document))
     }
 
     /// Applies a plan as one atomic step, provided that its inputs have not changed.
@@ -287,7 +293,7 @@ impl Config {
     ///
     /// See [`ConfigError`].
     pub async fn document(&self, step: &StepInfo) -> Result<Option<Bytes>, ConfigError> {
-        match self.chunks(&step.document).await {
+        match self.read_chunks(&step.document).await {
             Ok(text) => Ok((!text.is_empty()).then(|| text.into())),
             // The document only records the values' layout; they are usable without it.
             Err(ConfigError::Damaged { .. }) => Ok(None),
@@ -307,40 +313,40 @@ impl Config {
     }
 
     /// The content names of the state after a step, and the keys that later bundles added.
-    async fn as_after(
+    async fn state_after(
         &self,
         number: u64,
         head: &Head,
     ) -> Result<(BTreeMap<Bytes, String>, BTreeSet<Bytes>), ConfigError> {
         if number == 0 || number > head.step.number {
-            return Err(self.no_step(number, Some(head.step.number)));
+            return Err(self.step_not_found(number, Some(head.step.number)));
         }
         let step = self.step_info(number).await?;
         let target = self.manifest(&step).await?;
         let later = head.manifest.0.iter();
-        let gone = later
+        let to_delete = later
             .filter(|(key, line)| line.managed && !target.0.contains_key(*key))
             .map(|(key, _)| key.clone())
             .collect();
         let names = target.0.into_iter().map(|(key, line)| (key, line.name));
-        Ok((names.collect(), gone))
+        Ok((names.collect(), to_delete))
     }
 
     /// The content names of the values that a step replaced, and the keys that it added.
-    async fn as_before(
+    async fn state_before(
         &self,
         step: &StepInfo,
     ) -> Result<(BTreeMap<Bytes, String>, BTreeSet<Bytes>), ConfigError> {
-        let text = self.chunks(&step.changes).await?;
-        let turns = Turns::decode(&text).ok_or_else(|| self.damaged(step.number))?;
-        let (mut names, mut gone) = (BTreeMap::new(), BTreeSet::new());
-        for (key, turn) in turns.0 {
-            match turn.before {
+        let text = self.read_chunks(&step.changes).await?;
+        let change_list = ChangeList::decode(&text).ok_or_else(|| self.corrupt(step.number))?;
+        let (mut names, mut to_delete) = (BTreeMap::new(), BTreeSet::new());
+        for (key, change) in change_list.0 {
+            match change.before {
                 Some(name) => drop(names.insert(key, name)),
-                None => drop(gone.insert(key)),
+                None => drop(to_delete.insert(key)),
             }
         }
-        Ok((names, gone))
+        Ok((names, to_delete))
     }
 
     async fn step(
@@ -355,13 +361,13 @@ impl Config {
             self.check_layout().await?;
         }
         let number = plan.base.last_step().map_or(0, |step| step.number) + 1;
-        let draft = Draft::of(plan, number);
+        let draft = StepDraft::from_plan(plan, number);
         let stored = self.store_contents(&draft.contents).await;
         stored.map_err(|(error, name)| {
-            let hash = name.as_deref().map(hash_in);
+            let hash = name.as_deref().map(hash_from_name);
             let after = plan.after().into_iter();
-            let mut of_hash = after.filter(|(_, value)| hash == Some(&content_hash(value)));
-            self.refused(error, of_hash.next().map(|(key, _)| key))
+            let mut matching = after.filter(|(_, value)| hash == Some(&content_hash(value)));
+            self.key_error(error, matching.next().map(|(key, _)| key))
         })?;
         let (added, changed, removed) = plan.counts();
         let step = StepInfo {
@@ -378,12 +384,12 @@ impl Config {
             changes: draft.changes,
             document: draft.document,
         };
-        let mut forgotten = self.forgotten(number).await?;
+        let mut garbage = self.keys_to_collect(number).await?;
         let mut txn = self.transaction(plan, &step)?;
-        let room = TXN_OPERATIONS_MAX.saturating_sub(txn.then.len());
-        let room = room.min(FORGOTTEN_IN_STEP_MAX);
-        let later = forgotten.split_off(room.min(forgotten.len()));
-        for key in forgotten {
+        let capacity = TXN_OPERATIONS_MAX.saturating_sub(txn.then.len());
+        let capacity = capacity.min(GC_DELETES_PER_STEP_MAX);
+        let later = garbage.split_off(capacity.min(garbage.len()));
+        for key in garbage {
             txn = txn.then(Operation::delete(key));
         }
         let options = WriteOptions {
@@ -391,12 +397,12 @@ impl Config {
             ..WriteOptions::default()
         };
         let done = self.client.txn(txn, options).await.map_err(|error| {
-            let at = refused_at(&error, "then");
-            let key = at.and_then(|at| plan.changes.keys().nth(at));
-            self.refused(error, key)
+            let index = rejected_index(&error, "then");
+            let key = index.and_then(|index| plan.changes.keys().nth(index));
+            self.key_error(error, key)
         })?;
         if !done.succeeded {
-            return Err(self.moved(plan).await);
+            return Err(self.conflict_error(plan).await);
         }
         self.delete_contents(later).await;
         Ok(Stepped {
@@ -407,7 +413,7 @@ impl Config {
     }
 
     /// Wraps an error, naming the rejected key if there is one.
-    fn refused(&self, source: ClientError, key: Option<&Bytes>) -> ConfigError {
+    fn key_error(&self, source: ClientError, key: Option<&Bytes>) -> ConfigError {
         match key {
             Some(key) => ConfigError::Key {
                 key: String::from_utf8_lossy(&self.prefix.key(key)).into_owned(),
@@ -439,7 +445,7 @@ impl Config {
         let expect = |revision: Option<Revision>| revision.map_or(Expect::Absent, Expect::Revision);
         let head = plan.base.head.as_ref().map(|head| head.revision);
         let mut txn = Txn::default().compare(self.prefix.head_key(), expect(head));
-        for (key, revision) in plan.seen() {
+        for (key, revision) in plan.observed_revisions() {
             txn = txn.compare(self.prefix.key(key), expect(revision));
         }
         for (key, change) in &plan.changes {
@@ -462,7 +468,7 @@ impl Config {
     }
 
     /// Reads again to find out, as far as possible, which keys changed since the plan.
-    async fn moved(&self, plan: &Plan) -> ConfigError {
+    async fn conflict_error(&self, plan: &Plan) -> ConfigError {
         let Ok(now) = self.read().await else {
             return ConfigError::Moved {
                 moved: vec!["a key of the bundle".to_owned()],
@@ -474,14 +480,14 @@ impl Config {
             None => "the history of steps was deleted".to_owned(),
         });
         let keys = plan
-            .seen()
+            .observed_revisions()
             .filter(|(key, revision)| now.revision_of(key) != *revision);
         let keys = keys.map(|(key, _)| String::from_utf8_lossy(&self.prefix.key(key)).into_owned());
         ConfigError::Moved {
             moved: steps
                 .into_iter()
                 .chain(keys)
-                .take(MOVED_NAMED_MAX)
+                .take(CONFLICTS_LISTED_MAX)
                 .collect(),
         }
     }
@@ -494,7 +500,7 @@ impl Config {
         let number = std::str::from_utf8(&entry.value).ok();
         let number = number.and_then(|text| text.parse().ok());
         let step = self
-            .step_info(number.ok_or_else(|| self.damaged(0))?)
+            .step_info(number.ok_or_else(|| self.corrupt(0))?)
             .await?;
         let manifest = self.manifest(&step).await?;
         Ok(Some(Head {
@@ -513,16 +519,16 @@ impl Config {
             .entry
         {
             Some(entry) => parse_step(&entry.value, &key),
-            None => Err(self.no_step(number, None)),
+            None => Err(self.step_not_found(number, None)),
         }
     }
 
     pub(super) async fn manifest(&self, step: &StepInfo) -> Result<Manifest, ConfigError> {
-        let text = self.chunks(&step.manifest).await?;
-        Manifest::decode(&text).ok_or_else(|| self.damaged(step.number))
+        let text = self.read_chunks(&step.manifest).await?;
+        Manifest::decode(&text).ok_or_else(|| self.corrupt(step.number))
     }
 
-    pub(super) async fn chunks(&self, hashes: &[String]) -> Result<String, ConfigError> {
+    pub(super) async fn read_chunks(&self, hashes: &[String]) -> Result<String, ConfigError> {
         let mut text = Vec::new();
         for hash in hashes {
             text.extend_from_slice(&self.content(hash).await?);
@@ -541,27 +547,27 @@ impl Config {
     ) -> Result<BTreeMap<Bytes, Bytes>, ConfigError> {
         let values = names.into_iter().map(|(key, name)| async move {
             match now.entries.get(&key) {
-                Some(held) if content_hash(&held.value) == hash_in(&name) => {
-                    Ok((key, held.value.clone()))
+                Some(stored) if content_hash(&stored.value) == hash_from_name(&name) => {
+                    Ok((key, stored.value.clone()))
                 }
                 Some(_) | None => self.content(&name).await.map(|value| (key, value)),
             }
         });
-        let values = stream::iter(values).buffer_unordered(CONTENTS_ASKED_MAX);
+        let values = stream::iter(values).buffer_unordered(CONCURRENT_FETCHES_MAX);
         values.try_collect().await
     }
 
     pub(super) async fn content(&self, name: &str) -> Result<Bytes, ConfigError> {
-        let damaged = |problem: &str| ConfigError::Damaged {
+        let corrupt = |problem: &str| ConfigError::Damaged {
             what: format!("content {name}"),
             problem: problem.to_owned(),
         };
         let got = self
             .client
             .get_with(self.prefix.content_key(name), linearizable());
-        let entry = got.await?.entry.ok_or_else(|| damaged("not found"))?;
-        if content_hash(&entry.value) != hash_in(name) {
-            return Err(damaged("hash mismatch"));
+        let entry = got.await?.entry.ok_or_else(|| corrupt("not found"))?;
+        if content_hash(&entry.value) != hash_from_name(name) {
+            return Err(corrupt("hash mismatch"));
         }
         Ok(entry.value)
     }
@@ -602,20 +608,20 @@ impl Config {
         };
         let done = self.client.batch_with(operations, options).await;
         let done = done.map_err(|error| {
-            let at = refused_at(&error, "operations");
-            let name = at
-                .and_then(|at| batch.get(at))
+            let index = rejected_index(&error, "operations");
+            let name = index
+                .and_then(|index| batch.get(index))
                 .map(|(name, _)| (*name).clone());
             (error, name)
         })?;
-        for (at, result) in done.results.into_iter().enumerate() {
-            let name = batch.get(at).map(|(name, _)| (*name).clone());
+        for (index, result) in done.results.into_iter().enumerate() {
+            let name = batch.get(index).map(|(name, _)| (*name).clone());
             result.map_err(|error| (error, name))?;
         }
         Ok(())
     }
 
-    fn no_step(&self, number: u64, last: Option<u64>) -> ConfigError {
+    fn step_not_found(&self, number: u64, last: Option<u64>) -> ConfigError {
         ConfigError::NoStep {
             number,
             prefix: self.prefix.to_string(),
@@ -628,7 +634,7 @@ impl Config {
         }
     }
 
-    pub(super) fn damaged(&self, number: u64) -> ConfigError {
+    pub(super) fn corrupt(&self, number: u64) -> ConfigError {
         ConfigError::Damaged {
             what: format!("step {number} of {:?}", self.prefix.as_str()),
             problem: "failed to decode it".to_owned(),
@@ -637,17 +643,17 @@ impl Config {
 }
 
 /// The list index in a rejected field's path, such as 3 in `then[3].put.value`.
-fn refused_at(error: &ClientError, list: &str) -> Option<usize> {
+fn rejected_index(error: &ClientError, list: &str) -> Option<usize> {
     let ClientError::Server(error) = error else {
         return None;
     };
     let field = &error.violations.first()?.field;
-    let place = field.strip_prefix(list)?.strip_prefix('[')?;
-    place.split_once(']')?.0.parse().ok()
+    let index = field.strip_prefix(list)?.strip_prefix('[')?;
+    index.split_once(']')?.0.parse().ok()
 }
 
 /// The contents that must be stored before a step can reference them.
-struct Draft {
+struct StepDraft {
     manifest: Vec<String>,
     changes: Vec<String>,
     document: Vec<String>,
@@ -655,21 +661,21 @@ struct Draft {
     contents: BTreeMap<String, Bytes>,
 }
 
-impl Draft {
-    fn of(plan: &Plan, number: u64) -> Draft {
-        let nothing = Manifest::default();
+impl StepDraft {
+    fn from_plan(plan: &Plan, number: u64) -> StepDraft {
+        let empty = Manifest::default();
         let last = plan
             .base
             .head
             .as_ref()
-            .map_or(&nothing, |head| &head.manifest);
+            .map_or(&empty, |head| &head.manifest);
         let stored = last
             .0
             .values()
-            .map(|line| (hash_in(&line.name), &line.name));
+            .map(|line| (hash_from_name(&line.name), &line.name));
         let stored: BTreeMap<&str, &String> = stored.collect();
         let mut contents = BTreeMap::new();
-        let mut named = |content: &Bytes| {
+        let mut intern = |content: &Bytes| {
             let hash = content_hash(content);
             if let Some(name) = stored.get(hash.as_str()) {
                 return String::clone(name);
@@ -684,27 +690,29 @@ impl Draft {
         for (key, value) in plan.after() {
             let managed =
                 !plan.kept.contains(key) || last.0.get(key).is_some_and(|line| line.managed);
-            let name = named(value);
-            manifest.0.insert(key.clone(), Line { name, managed });
+            let name = intern(value);
+            manifest
+                .0
+                .insert(key.clone(), ManifestEntry { name, managed });
         }
-        let mut turns = Turns::default();
+        let mut change_list = ChangeList::default();
         for (key, change) in &plan.changes {
-            let turn = Turn {
-                before: change.before().map(&mut named),
-                after: change.after().map(&mut named),
+            let change = ContentChange {
+                before: change.before().map(&mut intern),
+                after: change.after().map(&mut intern),
             };
-            turns.0.insert(key.clone(), turn);
+            change_list.0.insert(key.clone(), change);
         }
-        let mut chunks = |text: &[u8]| -> Vec<String> {
-            let chunks = text.chunks(CHUNK_BYTES);
-            chunks
-                .map(|chunk| named(&Bytes::copy_from_slice(chunk)))
+        let mut split_chunks = |text: &[u8]| -> Vec<String> {
+            let split_chunks = text.chunks(CHUNK_BYTES);
+            split_chunks
+                .map(|chunk| intern(&Bytes::copy_from_slice(chunk)))
                 .collect()
         };
-        Draft {
-            manifest: chunks(manifest.encode().as_bytes()),
-            changes: chunks(turns.encode().as_bytes()),
-            document: chunks(&plan.document),
+        StepDraft {
+            manifest: split_chunks(manifest.encode().as_bytes()),
+            changes: split_chunks(change_list.encode().as_bytes()),
+            document: split_chunks(&plan.document),
             contents,
         }
     }

@@ -145,7 +145,7 @@ pub struct FlagError {
     pub problem: String,
 }
 
-fn wrong(place: impl Into<String>, problem: impl Into<String>) -> FlagError {
+fn flag_error(place: impl Into<String>, problem: impl Into<String>) -> FlagError {
     FlagError {
         place: place.into(),
         problem: problem.into(),
@@ -156,8 +156,8 @@ fn wrong(place: impl Into<String>, problem: impl Into<String>) -> FlagError {
 /// Otherwise returns `None`.
 pub fn rounded(value: &Value, written: &str) -> Option<Value> {
     let digits = written.strip_prefix('-').unwrap_or(written);
-    let is_whole = !digits.is_empty() && digits.bytes().all(|one| one.is_ascii_digit());
-    let is_rounded = value.is_f64() && is_whole && written != "-0";
+    let is_integer = !digits.is_empty() && digits.bytes().all(|one| one.is_ascii_digit());
+    let is_rounded = value.is_f64() && is_integer && written != "-0";
     is_rounded.then(|| Value::from(written))
 }
 
@@ -193,16 +193,16 @@ impl Flag {
     ///
     /// [`FlagError`], with the location of the error.
     pub fn parse(text: &[u8]) -> Result<Flag, FlagError> {
-        let no_flag = |error: ReadError| wrong("definition", error.to_string());
-        let mut flag: Flag = read_json(text).map_err(no_flag)?;
-        flag.keep_digits(text);
+        let parse_error = |error: ReadError| flag_error("definition", error.to_string());
+        let mut flag: Flag = read_json(text).map_err(parse_error)?;
+        flag.preserve_large_integers(text);
         flag.validate()?;
         Ok(flag)
     }
 
     /// Distinct large integers may round to the same float. Such values are kept as strings, so
     /// that they match string attributes exactly.
-    fn keep_digits(&mut self, text: &[u8]) {
+    fn preserve_large_integers(&mut self, text: &[u8]) {
         let text = text_of(text).unwrap_or_default();
         let Ok(document) = parse(&text, Form::Json) else {
             return;
@@ -243,12 +243,15 @@ impl Flag {
         for (name, value) in &self.variants {
             if !self.kind.takes(value) {
                 let problem = format!("{value} is not of type {:?}", self.kind);
-                return Err(wrong(format!("variants.{name}"), problem.to_lowercase()));
+                return Err(flag_error(
+                    format!("variants.{name}"),
+                    problem.to_lowercase(),
+                ));
             }
         }
-        self.knows("default", &self.default)?;
+        self.check_variant("default", &self.default)?;
         if self.rules.len() > FLAG_RULES_MAX {
-            return Err(wrong("rules", format!("more than {FLAG_RULES_MAX}")));
+            return Err(flag_error("rules", format!("more than {FLAG_RULES_MAX}")));
         }
         for (at, rule) in self.rules.iter().enumerate() {
             self.validate_rule(&format!("rules[{at}]"), rule)?;
@@ -256,37 +259,40 @@ impl Flag {
         Ok(())
     }
 
-    fn knows(&self, place: impl Into<String>, variant: &str) -> Result<(), FlagError> {
+    fn check_variant(&self, path: impl Into<String>, variant: &str) -> Result<(), FlagError> {
         if self.variants.contains_key(variant) {
             return Ok(());
         }
         let known: Vec<&str> = self.variants.keys().map(String::as_str).collect();
         let problem = format!("no variant {variant:?}; available: {}", known.join(", "));
-        Err(wrong(place, problem))
+        Err(flag_error(path, problem))
     }
 
-    fn validate_rule(&self, place: &str, rule: &Rule) -> Result<(), FlagError> {
+    fn validate_rule(&self, path: &str, rule: &Rule) -> Result<(), FlagError> {
         match (&rule.serve, rule.split.is_empty()) {
-            (Some(variant), true) => self.knows(format!("{place}.serve"), variant)?,
+            (Some(variant), true) => self.check_variant(format!("{path}.serve"), variant)?,
             (None, false) => {}
             (Some(_), false) | (None, true) => {
-                return Err(wrong(place, "set exactly one of `serve` and `split`"));
+                return Err(flag_error(path, "set exactly one of `serve` and `split`"));
             }
         }
         for (variant, share) in &rule.split {
-            self.knows(format!("{place}.split"), variant)?;
+            self.check_variant(format!("{path}.split"), variant)?;
             if !share.is_finite() || *share < 0.0 {
-                return Err(wrong(
-                    format!("{place}.split.{variant}"),
+                return Err(flag_error(
+                    format!("{path}.split.{variant}"),
                     "a share must be 0 or more",
                 ));
             }
         }
         if !rule.split.is_empty() && rule.split.values().sum::<f64>() <= 0.0 {
-            return Err(wrong(format!("{place}.split"), "the shares add up to 0"));
+            return Err(flag_error(
+                format!("{path}.split"),
+                "the shares add up to 0",
+            ));
         }
         for (at, condition) in rule.conditions.iter().enumerate() {
-            let place = format!("{place}.if[{at}].values");
+            let path = format!("{path}.if[{at}].values");
             let fits = |fits: fn(&Value) -> bool| {
                 !condition.values.is_empty() && condition.values.iter().all(fits)
             };
@@ -306,7 +312,7 @@ impl Flag {
                 }
             };
             if let Some(problem) = problem {
-                return Err(wrong(place, problem));
+                return Err(flag_error(path, problem));
             }
         }
         Ok(())
@@ -325,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_that_are_none_are_refused_by_their_place() {
+    fn invalid_flags_are_rejected_with_a_path() {
         let with = |rest: &str| {
             format!(
                 r#"{{"type":"boolean","variants":{{"on":true,"off":false}},"default":"off"{rest}}}"#
@@ -387,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn a_constant_flag_survives_its_text() {
+    fn constant_flag_round_trips() {
         for value in [
             true.into(),
             "x".into(),

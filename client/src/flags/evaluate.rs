@@ -48,7 +48,7 @@ impl EvaluationContext {
     }
 }
 
-macro_rules! wire_words {
+macro_rules! string_enum {
     ($(#[$meta:meta])* $name:ident { $($(#[$doc:meta])* $variant:ident = $text:literal,)+ }) => {
         $(#[$meta])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,7 +69,7 @@ macro_rules! wire_words {
     };
 }
 
-wire_words! {
+string_enum! {
     /// Why a flag has its value.
     FlagReason {
         /// The flag has no rules.
@@ -87,7 +87,7 @@ wire_words! {
     }
 }
 
-wire_words! {
+string_enum! {
     /// Why a flag could not be evaluated.
     FlagErrorCode {
         /// The flags have not been loaded yet.
@@ -162,21 +162,25 @@ impl Flag {
                 "" => format!("rule {at}"),
                 name => format!("rule {at} ({name})"),
             };
-            if let Some(failed) = rule.conditions.iter().find(|one| !holds(one, context)) {
-                trace.push(format!("{label}: {}", shown(failed, context)));
+            if let Some(failed) = rule
+                .conditions
+                .iter()
+                .find(|one| !condition_matches(one, context))
+            {
+                trace.push(format!("{label}: {}", describe_mismatch(failed, context)));
                 continue;
             }
             if let Some(variant) = &rule.serve {
                 trace.push(format!("{label}: matches, and serves {variant}"));
-                return self.picked(variant, FlagReason::TargetingMatch, trace);
+                return self.select_variant(variant, FlagReason::TargetingMatch, trace);
             }
-            return match self.share(name, rule, context) {
-                Ok((variant, place)) => {
-                    let place = place * 100.0;
+            return match self.assign_split(name, rule, context) {
+                Ok((variant, position)) => {
+                    let position = position * 100.0;
                     trace.push(format!(
-                        "{label}: matches; at {place:.3} % of its split: {variant}"
+                        "{label}: matches; at {position:.3} % of its split: {variant}"
                     ));
-                    self.picked(&variant, FlagReason::Split, trace)
+                    self.select_variant(&variant, FlagReason::Split, trace)
                 }
                 Err((code, problem)) => Evaluation {
                     trace,
@@ -193,10 +197,10 @@ impl Flag {
         } else {
             FlagReason::Default
         };
-        self.picked(&self.default, reason, trace)
+        self.select_variant(&self.default, reason, trace)
     }
 
-    fn picked(&self, variant: &str, reason: FlagReason, trace: Vec<String>) -> Evaluation {
+    fn select_variant(&self, variant: &str, reason: FlagReason, trace: Vec<String>) -> Evaluation {
         Evaluation {
             // `validate` has checked that the variant exists.
             value: self.variants.get(variant).cloned(),
@@ -209,14 +213,14 @@ impl Flag {
 
     /// Returns the subject's variant and its position in the split, from 0 to 1. Increasing one of
     /// two shares never moves a subject out of that share.
-    fn share(
+    fn assign_split(
         &self,
         name: &str,
         rule: &Rule,
         context: &EvaluationContext,
     ) -> Result<(String, f64), (FlagErrorCode, String)> {
         let by = rule.by.as_deref().unwrap_or(TARGETING_KEY);
-        let who = match context.attribute(by) {
+        let subject = match context.attribute(by) {
             Some(Value::String(text)) => text,
             Some(Value::Number(number)) => number.to_string(),
             None if rule.by.is_none() => {
@@ -230,30 +234,30 @@ impl Flag {
             }
         };
         let salt = self.salt.as_deref().unwrap_or(name);
-        let place = bucket(salt, &who);
+        let position = bucket(salt, &subject);
         let all: f64 = rule.split.values().sum();
         let mut end = 0.0;
         let shares = || rule.split.iter().filter(|(_, share)| **share > 0.0);
         for (variant, share) in shares() {
             end += share / all;
-            if place < end {
-                return Ok((variant.clone(), place));
+            if position < end {
+                return Ok((variant.clone(), position));
             }
         }
         // Rounding can leave a gap at the end; assign it to the last share.
         let last = shares().next_back().map(|(variant, _)| variant.clone());
-        Ok((last.unwrap_or_else(|| self.default.clone()), place))
+        Ok((last.unwrap_or_else(|| self.default.clone()), position))
     }
 }
 
 /// Hashes a subject to a position from 0 to 1. Must never change, or users would see flags flip.
-fn bucket(salt: &str, who: &str) -> f64 {
-    let hash = stable_hash(format!("{salt}\0{who}").as_bytes());
+fn bucket(salt: &str, subject: &str) -> f64 {
+    let hash = stable_hash(format!("{salt}\0{subject}").as_bytes());
     // 53 bits fit a float exactly.
     (hash >> 11) as f64 / (1_u64 << 53) as f64
 }
 
-fn holds(condition: &Condition, context: &EvaluationContext) -> bool {
+fn condition_matches(condition: &Condition, context: &EvaluationContext) -> bool {
     let Some(value) = context.attribute(&condition.attribute) else {
         return condition.test == Test::NotIn;
     };
@@ -278,7 +282,7 @@ fn holds(condition: &Condition, context: &EvaluationContext) -> bool {
     }
 }
 
-fn shown(condition: &Condition, context: &EvaluationContext) -> String {
+fn describe_mismatch(condition: &Condition, context: &EvaluationContext) -> String {
     let found = match context.attribute(&condition.attribute) {
         Some(value) => value.to_string(),
         None => "missing".to_owned(),
@@ -307,34 +311,38 @@ mod tests {
     /// `variant REASON`, or `- CODE`.
     fn check(rules: &str, context: EvaluationContext, expected: &str) {
         let found = flag(rules).evaluate("f", &context, Some(FlagType::String));
-        let shown = match (&found.variant, &found.error) {
+        let actual = match (&found.variant, &found.error) {
             (Some(variant), _) => format!("{variant} {}", found.reason),
             (None, Some((code, _))) => format!("- {code}"),
             (None, None) => format!("- {}", found.reason),
         };
-        assert_eq!(shown, expected, "{rules}: {found:?}");
+        assert_eq!(actual, expected, "{rules}: {found:?}");
     }
 
     #[test]
-    fn the_first_rule_that_holds_picks() {
+    fn first_matching_rule_wins() {
         let rules = r#"[
             {"if":[{"attribute":"country","values":["de","at"]}],"serve":"a"},
             {"if":[{"attribute":"age","test":"above","values":[17]},
                    {"attribute":"mail","test":"ends_with","values":["@x.org"]}],"serve":"b"}]"#;
-        let nobody = EvaluationContext::default;
-        check(rules, nobody(), "c DEFAULT");
-        check(rules, nobody().with("country", "de"), "a TARGETING_MATCH");
-        check(rules, nobody().with("country", "fr"), "c DEFAULT");
-        let grown = nobody().with("age", 18).with("mail", "me@x.org");
-        check(rules, grown.clone(), "b TARGETING_MATCH");
-        check(rules, grown.clone().with("age", 17), "c DEFAULT");
-        check(rules, grown.clone().with("age", "18"), "c DEFAULT");
-        check(rules, grown.with("country", "at"), "a TARGETING_MATCH");
-        check("[]", nobody(), "c STATIC");
+        let anonymous = EvaluationContext::default;
+        check(rules, anonymous(), "c DEFAULT");
+        check(
+            rules,
+            anonymous().with("country", "de"),
+            "a TARGETING_MATCH",
+        );
+        check(rules, anonymous().with("country", "fr"), "c DEFAULT");
+        let adult = anonymous().with("age", 18).with("mail", "me@x.org");
+        check(rules, adult.clone(), "b TARGETING_MATCH");
+        check(rules, adult.clone().with("age", 17), "c DEFAULT");
+        check(rules, adult.clone().with("age", "18"), "c DEFAULT");
+        check(rules, adult.with("country", "at"), "a TARGETING_MATCH");
+        check("[]", anonymous(), "c STATIC");
     }
 
     #[test]
-    fn each_test_does_what_it_says() {
+    fn each_operator_matches_correctly() {
         for (test, values, value, expected) in [
             ("in", r#"["x",1]"#, Value::from(1), true),
             ("in", r#"["1"]"#, Value::from(1), false),
@@ -366,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_split_needs_to_know_who_asks() {
+    fn split_requires_a_subject() {
         let rules = r#"[{"split":{"a":100}}]"#;
         check(
             rules,
@@ -389,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn shares_are_what_they_say_and_grow_without_moving_anybody_out() {
+    fn shares_match_weights_and_grow_without_reassignment() {
         let before = shares(r#"[{"split":{"a":25,"b":75}}]"#);
         let count = before.values().filter(|variant| *variant == "a").count();
         assert!(
@@ -408,24 +416,24 @@ mod tests {
     /// If this fails, the next release would flip users' flags.
     #[test]
     fn buckets_never_change() {
-        for (salt, who, expected) in [
+        for (salt, subject, expected) in [
             ("f", "user-1", 8436),
             ("f", "user-2", 101_110),
             ("checkout", "", 405_428),
         ] {
-            let found = (bucket(salt, who) * 1e6) as u32;
-            assert_eq!(found, expected, "{salt} {who}");
+            let found = (bucket(salt, subject) * 1e6) as u32;
+            assert_eq!(found, expected, "{salt} {subject}");
         }
     }
 
     #[test]
-    fn other_types_and_flags_that_are_off_leave_the_default_to_the_caller() {
+    fn mismatched_and_disabled_flags_use_the_callers_default() {
         let mut flag = flag("[]");
-        let nobody = EvaluationContext::default();
-        let other = flag.evaluate("f", &nobody, Some(FlagType::Boolean));
+        let anonymous = EvaluationContext::default();
+        let other = flag.evaluate("f", &anonymous, Some(FlagType::Boolean));
         assert_eq!(other.error.unwrap().0, FlagErrorCode::TypeMismatch);
         flag.enabled = false;
-        let off = flag.evaluate("f", &nobody, Some(FlagType::String));
+        let off = flag.evaluate("f", &anonymous, Some(FlagType::String));
         assert_eq!((off.value, off.reason), (None, FlagReason::Disabled));
     }
 }

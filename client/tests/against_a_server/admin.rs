@@ -5,18 +5,18 @@ use quorate_types::{Effect, KeyspaceOptions, Reason};
 use crate::cluster::{Cluster, Fault};
 
 #[tokio::test]
-async fn questions_are_repeated() {
+async fn reads_are_retried() {
     let cluster = Cluster::start(2);
-    cluster.admin_faults([Fault::LoseAnswer, Fault::LoseAnswer]);
+    cluster.admin_faults([Fault::LoseResponse, Fault::LoseResponse]);
     let status = cluster.client().admin().status().await.unwrap();
     assert!(status.answered_by > 0);
     assert_eq!(cluster.admin_calls(), ["status"; 3]);
 }
 
 #[tokio::test]
-async fn a_creation_whose_answer_was_lost_is_not_repeated() {
+async fn create_is_not_retried_after_a_lost_response() {
     let cluster = Cluster::start(2);
-    cluster.admin_faults([Fault::LoseAnswer]);
+    cluster.admin_faults([Fault::LoseResponse]);
     let admin = cluster.client().admin();
     let error = admin
         .create_keyspace("a", &KeyspaceOptions::default())
@@ -27,7 +27,7 @@ async fn a_creation_whose_answer_was_lost_is_not_repeated() {
 }
 
 #[tokio::test]
-async fn a_creation_that_was_refused_for_now_is_repeated() {
+async fn create_is_retried_after_a_transient_error() {
     let cluster = Cluster::start(2);
     cluster.admin_faults([Fault::Refuse("NO_LEADER", "none")]);
     let admin = cluster.client().admin();
@@ -40,7 +40,7 @@ async fn a_creation_that_was_refused_for_now_is_repeated() {
 }
 
 #[tokio::test]
-async fn a_refusal_for_good_is_told() {
+async fn permanent_error_is_returned() {
     let cluster = Cluster::start(2);
     cluster.admin_faults([Fault::Refuse("KEYSPACE_NOT_FOUND", "none")]);
     let error = cluster
@@ -54,7 +54,7 @@ async fn a_refusal_for_good_is_told() {
 }
 
 #[tokio::test]
-async fn a_replacement_tells_its_steps() {
+async fn node_replacement_reports_progress() {
     let cluster = Cluster::start(1);
     let mut done = Vec::new();
     let admin = cluster.client().admin();

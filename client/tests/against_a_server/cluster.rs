@@ -19,7 +19,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::Status;
 use tonic_types::{ErrorDetails, StatusExt};
 
-mod operators;
+mod admin_service;
 
 /// The range of every key, and the node that leads it.
 pub const RANGE: u64 = 7;
@@ -51,7 +51,7 @@ pub enum Fault {
     /// The connection breaks before the request is served.
     LoseRequest,
     /// The request is served, then the connection breaks.
-    LoseAnswer,
+    LoseResponse,
     /// The request is served, but no response is sent.
     HangAfter,
     /// The request is rejected with this reason and effect.
@@ -66,14 +66,14 @@ pub enum Fault {
 
 /// A request as a server saw it.
 #[derive(Clone, Debug)]
-pub struct Seen {
+pub struct ReceivedRequest {
     pub server: usize,
     pub request: Request,
 }
 
-impl Seen {
+impl ReceivedRequest {
     /// The request ID of a put. Panics if there is none.
-    pub fn name(&self) -> v1::RequestId {
+    pub fn request_id(&self) -> v1::RequestId {
         match &self.request {
             Request::Put(put) => put.request_id.expect("the put has a request ID"),
             other => panic!("not a put: {other:?}"),
@@ -88,18 +88,18 @@ struct State {
     results: HashMap<(u64, u64), u64>,
     applied: HashMap<Bytes, u32>,
     faults: VecDeque<Fault>,
-    seen: Vec<Seen>,
+    received: Vec<ReceivedRequest>,
     hung_requests: usize,
     admin_calls: Vec<&'static str>,
     admin_faults: VecDeque<Fault>,
     revision: u64,
     /// All leases have expired.
-    leases_over: bool,
+    leases_expired: bool,
 }
 
 impl State {
     /// One operation of a batch. Repeating a put of the same value does not count.
-    fn operate(&mut self, operation: v1::Operation) -> v1::OperationResult {
+    fn apply_operation(&mut self, operation: v1::Operation) -> v1::OperationResult {
         use v1::operation::Operation;
         match operation.operation {
             Some(Operation::Put(put)) => {
@@ -138,15 +138,15 @@ impl State {
 
 /// State shared by all servers.
 #[derive(Default)]
-pub struct World {
+pub struct SharedState {
     state: Mutex<State>,
     hung: [AtomicBool; 8],
     in_flight: AtomicUsize,
-    in_flight_most: AtomicUsize,
+    in_flight_peak: AtomicUsize,
 }
 
 pub struct Cluster {
-    pub world: Arc<World>,
+    pub shared: Arc<SharedState>,
     pub addresses: Vec<SocketAddr>,
     /// Each server has its own runtime, so that it can be killed with all its tasks.
     runtimes: Vec<Option<Runtime>>,
@@ -154,9 +154,9 @@ pub struct Cluster {
 
 impl Cluster {
     pub fn start(servers: usize) -> Self {
-        let world = Arc::new(World::default());
+        let shared = Arc::new(SharedState::default());
         let mut cluster = Self {
-            world: Arc::clone(&world),
+            shared: Arc::clone(&shared),
             addresses: Vec::new(),
             runtimes: Vec::new(),
         };
@@ -169,7 +169,7 @@ impl Cluster {
                 .enable_all()
                 .build()
                 .unwrap();
-            runtime.spawn(serve(listener, index, Arc::clone(&world)));
+            runtime.spawn(serve(listener, index, Arc::clone(&shared)));
             cluster.runtimes.push(Some(runtime));
         }
         cluster
@@ -201,43 +201,43 @@ impl Cluster {
 
     /// Like a stopped process: connections stay open, but no request gets a response.
     pub fn hang(&self, server: usize) {
-        self.world.hung[server].store(true, Ordering::SeqCst);
+        self.shared.hung[server].store(true, Ordering::SeqCst);
     }
 
     pub fn faults(&self, faults: impl IntoIterator<Item = Fault>) {
-        self.world.state.lock().faults.extend(faults);
+        self.shared.state.lock().faults.extend(faults);
     }
 
     pub fn admin_faults(&self, faults: impl IntoIterator<Item = Fault>) {
-        self.world.state.lock().admin_faults.extend(faults);
+        self.shared.state.lock().admin_faults.extend(faults);
     }
 
-    pub fn seen(&self) -> Vec<Seen> {
-        self.world.state.lock().seen.clone()
+    pub fn received(&self) -> Vec<ReceivedRequest> {
+        self.shared.state.lock().received.clone()
     }
 
     /// The number of key-value requests that reached a hung server.
     pub fn hung_requests(&self) -> usize {
-        self.world.state.lock().hung_requests
+        self.shared.state.lock().hung_requests
     }
 
     pub fn admin_calls(&self) -> Vec<&'static str> {
-        self.world.state.lock().admin_calls.clone()
+        self.shared.state.lock().admin_calls.clone()
     }
 
     /// Ends all leases.
     pub fn end_leases(&self) {
-        self.world.state.lock().leases_over = true;
+        self.shared.state.lock().leases_expired = true;
     }
 
     /// How often writes of this key took effect.
     pub fn applied(&self, key: &str) -> u32 {
-        let state = self.world.state.lock();
+        let state = self.shared.state.lock();
         state.applied.get(key.as_bytes()).copied().unwrap_or(0)
     }
 
-    pub fn in_flight_most(&self) -> usize {
-        self.world.in_flight_most.load(Ordering::SeqCst)
+    pub fn in_flight_peak(&self) -> usize {
+        self.shared.in_flight_peak.load(Ordering::SeqCst)
     }
 }
 
@@ -249,9 +249,9 @@ impl Drop for Cluster {
     }
 }
 
-async fn serve(listener: std::net::TcpListener, index: usize, world: Arc<World>) {
+async fn serve(listener: std::net::TcpListener, index: usize, shared: Arc<SharedState>) {
     let listener = tokio::net::TcpListener::from_std(listener).unwrap();
-    let server = Server { index, world };
+    let server = Server { index, shared };
     tonic::transport::Server::builder()
         .add_service(KvServer::new(server.clone()))
         .add_service(AdminServer::new(server))
@@ -263,10 +263,10 @@ async fn serve(listener: std::net::TcpListener, index: usize, world: Arc<World>)
 #[derive(Clone)]
 struct Server {
     index: usize,
-    world: Arc<World>,
+    shared: Arc<SharedState>,
 }
 
-impl World {
+impl SharedState {
     fn receipt(&self, revision: u64, replayed: bool, token: &Bytes) -> Option<v1::Receipt> {
         let mut session_token = token.to_vec();
         if !token.is_empty() {
@@ -357,8 +357,12 @@ impl World {
             }
             Request::Put(put) => {
                 let token = put.consistency.unwrap_or_default().session_token;
-                let name = put.request_id.map(|name| (name.client, name.sequence));
-                if let Some(revision) = name.and_then(|name| state.results.get(&name).copied()) {
+                let request_id = put
+                    .request_id
+                    .map(|request_id| (request_id.client, request_id.sequence));
+                if let Some(revision) =
+                    request_id.and_then(|request_id| state.results.get(&request_id).copied())
+                {
                     let receipt = self.receipt(revision, true, &token);
                     return Response::Put(v1::PutResponse {
                         revision,
@@ -369,8 +373,8 @@ impl World {
                 state.revision += 1;
                 let revision = state.revision;
                 *state.applied.entry(put.key.clone()).or_default() += 1;
-                if let Some(name) = name {
-                    state.results.insert(name, revision);
+                if let Some(request_id) = request_id {
+                    state.results.insert(request_id, revision);
                 }
                 let entry = v1::KeyValue {
                     key: put.key.clone(),
@@ -391,13 +395,13 @@ impl World {
                     .values
                     .keys()
                     .filter(|key| key.starts_with(&delete.key));
-                let lot: Vec<Bytes> = matching.take(2).cloned().collect();
-                for key in &lot {
+                let batch: Vec<Bytes> = matching.take(2).cloned().collect();
+                for key in &batch {
                     state.values.remove(key);
                 }
                 let more = state.values.keys().any(|key| key.starts_with(&delete.key));
                 Response::Delete(v1::DeleteResponse {
-                    deleted: lot.len() as u64,
+                    deleted: batch.len() as u64,
                     next_page_token: if more {
                         Bytes::from_static(b"more")
                     } else {
@@ -425,7 +429,7 @@ impl World {
                 results: batch
                     .operations
                     .into_iter()
-                    .map(|operation| state.operate(operation))
+                    .map(|operation| state.apply_operation(operation))
                     .collect(),
                 receipt: self.receipt(state.revision, false, &Bytes::new()),
             }),
@@ -455,7 +459,7 @@ impl World {
                 ..v1::LeaseGrantResponse::default()
             }),
             Request::LeaseKeepAlive(keep) => {
-                let ttl_ms = if state.leases_over {
+                let ttl_ms = if state.leases_expired {
                     0
                 } else {
                     LEASE_TTL_MILLISECONDS
@@ -470,7 +474,7 @@ impl World {
         }
     }
 
-    fn apply_but(&self, request: Request, index: usize, error: v1::Error) -> Response {
+    fn apply_except(&self, request: Request, index: usize, error: v1::Error) -> Response {
         let Request::Batch(mut batch) = request else {
             panic!("not a batch: {request:?}");
         };
@@ -484,68 +488,68 @@ impl World {
 }
 
 /// How a request ended at a server.
-enum End {
-    Answer(Box<Response>),
+enum Reply {
+    Response(Box<Response>),
     Error(v1::Error),
     Broken,
 }
 
 impl Server {
-    async fn handle(&self, request: Request) -> End {
-        let _place = Place::take(&self.world);
-        if self.world.hung[self.index].load(Ordering::SeqCst) {
-            self.world.state.lock().hung_requests += 1;
+    async fn handle(&self, request: Request) -> Reply {
+        let _guard = InFlightGuard::enter(&self.shared);
+        if self.shared.hung[self.index].load(Ordering::SeqCst) {
+            self.shared.state.lock().hung_requests += 1;
             std::future::pending::<()>().await;
         }
         let fault = {
-            let mut state = self.world.state.lock();
-            state.seen.push(Seen {
+            let mut state = self.shared.state.lock();
+            state.received.push(ReceivedRequest {
                 server: self.index,
                 request: request.clone(),
             });
             state.faults.pop_front().unwrap_or(Fault::None)
         };
         match fault {
-            Fault::None => End::Answer(Box::new(self.world.apply(request))),
-            Fault::LoseRequest => End::Broken,
-            Fault::LoseAnswer => {
-                self.world.apply(request);
-                End::Broken
+            Fault::None => Reply::Response(Box::new(self.shared.apply(request))),
+            Fault::LoseRequest => Reply::Broken,
+            Fault::LoseResponse => {
+                self.shared.apply(request);
+                Reply::Broken
             }
             Fault::HangAfter => {
-                self.world.apply(request);
+                self.shared.apply(request);
                 std::future::pending().await
             }
-            Fault::Refuse(reason, effect) => End::Error(refusal(reason, effect)),
+            Fault::Refuse(reason, effect) => Reply::Error(refusal(reason, effect)),
             Fault::RefuseOne(index, reason, effect) => {
                 let error = refusal(reason, effect);
-                End::Answer(Box::new(self.world.apply_but(request, index, error)))
+                Reply::Response(Box::new(self.shared.apply_except(request, index, error)))
             }
             Fault::Delay(time) => {
                 tokio::time::sleep(time).await;
-                End::Answer(Box::new(self.world.apply(request)))
+                Reply::Response(Box::new(self.shared.apply(request)))
             }
             Fault::Hold(release) => {
                 release.notified().await;
-                End::Answer(Box::new(self.world.apply(request)))
+                Reply::Response(Box::new(self.shared.apply(request)))
             }
         }
     }
 
     async fn unary(&self, request: Request) -> Result<Response, Status> {
         match self.handle(request).await {
-            End::Answer(response) => Ok(*response),
-            End::Error(error) => Err(status(error)),
-            End::Broken => Err(Status::unavailable("the connection was reset")),
+            Reply::Response(response) => Ok(*response),
+            Reply::Error(error) => Err(status(error)),
+            Reply::Broken => Err(Status::unavailable("the connection was reset")),
         }
     }
 
     async fn admin(&self, call: &'static str) -> Result<(), Status> {
-        if self.world.hung[self.index].load(Ordering::SeqCst) {
+        if self.shared.hung[self.index].load(Ordering::SeqCst) {
             std::future::pending::<()>().await;
         }
         let fault = {
-            let mut state = self.world.state.lock();
+            let mut state = self.shared.state.lock();
             state.admin_calls.push(call);
             state.admin_faults.pop_front().unwrap_or(Fault::None)
         };
@@ -558,17 +562,17 @@ impl Server {
 }
 
 /// Counts a request as in flight until dropped.
-struct Place<'a>(&'a World);
+struct InFlightGuard<'a>(&'a SharedState);
 
-impl<'a> Place<'a> {
-    fn take(world: &'a World) -> Self {
-        let now = world.in_flight.fetch_add(1, Ordering::SeqCst) + 1;
-        world.in_flight_most.fetch_max(now, Ordering::SeqCst);
-        Self(world)
+impl<'a> InFlightGuard<'a> {
+    fn enter(shared: &'a SharedState) -> Self {
+        let now = shared.in_flight.fetch_add(1, Ordering::SeqCst) + 1;
+        shared.in_flight_peak.fetch_max(now, Ordering::SeqCst);
+        Self(shared)
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         self.0.in_flight.fetch_sub(1, Ordering::SeqCst);
     }
@@ -649,9 +653,9 @@ impl Server {
                 async move {
                     let request = request?;
                     let response = match server.handle(request.request.unwrap()).await {
-                        End::Answer(response) => *response,
-                        End::Error(error) => Response::Error(error),
-                        End::Broken => return Err(Status::unavailable("the stream broke")),
+                        Reply::Response(response) => *response,
+                        Reply::Error(error) => Response::Error(error),
+                        Reply::Broken => return Err(Status::unavailable("the stream broke")),
                     };
                     Ok(v1::PipelineResponse {
                         id: request.id,

@@ -95,7 +95,7 @@ async fn an_increment_that_was_sent_to_a_frozen_endpoint_is_not_resent() {
     increment().await.unwrap();
     relay.freeze();
     assert_eq!(increment().await.unwrap_err().effect(), Effect::Unknown);
-    assert_eq!(cluster.seen().len(), 2);
+    assert_eq!(cluster.received().len(), 2);
 }
 
 #[tokio::test]
@@ -103,5 +103,5 @@ async fn a_slow_request_at_a_running_endpoint_is_not_abandoned() {
     let cluster = Cluster::start(2);
     cluster.faults([Fault::Delay(Duration::from_millis(700))]);
     cluster.client().put("k", "v").await.unwrap();
-    assert_eq!(cluster.seen().len(), 1);
+    assert_eq!(cluster.received().len(), 1);
 }

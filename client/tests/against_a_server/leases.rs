@@ -9,11 +9,11 @@ use tokio::time::Instant;
 use crate::cluster::{Cluster, Fault, LEASE_TTL_MILLISECONDS};
 
 const TTL: Duration = Duration::from_millis(LEASE_TTL_MILLISECONDS);
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-fn count(cluster: &Cluster, is_meant: impl Fn(&Request) -> bool) -> usize {
-    let seen = cluster.seen();
-    seen.iter().filter(|seen| is_meant(&seen.request)).count()
+fn count(cluster: &Cluster, predicate: impl Fn(&Request) -> bool) -> usize {
+    let seen = cluster.received();
+    seen.iter().filter(|seen| predicate(&seen.request)).count()
 }
 
 fn renewals(cluster: &Cluster) -> usize {
@@ -22,16 +22,19 @@ fn renewals(cluster: &Cluster) -> usize {
     })
 }
 
-async fn until(what: &str, so: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !so() {
-        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
+async fn wait_until(description: &str, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition() {
+        assert!(
+            Instant::now() < deadline,
+            "timed out waiting for: {description}"
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
 #[tokio::test]
-async fn a_lease_is_kept_until_it_is_over() {
+async fn lease_is_renewed_until_it_ends() {
     let cluster = Cluster::start(2);
     let client = cluster.client().pipeline();
     let granted = client.grant_lease(TTL, None).await.unwrap();
@@ -39,19 +42,19 @@ async fn a_lease_is_kept_until_it_is_over() {
     assert!(granted.lives_until <= Instant::now() + TTL);
     let mut keeper = client.keep_lease(&granted);
     cluster.faults([
-        Fault::LoseAnswer,
+        Fault::LoseResponse,
         Fault::Refuse("NO_LEADER", "none"),
         Fault::LoseRequest,
     ]);
-    until("six renewals", || renewals(&cluster) >= 6).await;
+    wait_until("six renewals", || renewals(&cluster) >= 6).await;
     assert!(!keeper.is_lost());
     cluster.end_leases();
-    let lost = tokio::time::timeout(PATIENCE, keeper.lost()).await.unwrap();
+    let lost = tokio::time::timeout(TIMEOUT, keeper.lost()).await.unwrap();
     assert!(matches!(lost, LeaseLost::Over), "{lost}");
 }
 
 #[tokio::test]
-async fn a_lease_that_nobody_answers_for_is_lost_by_the_clients_own_clock() {
+async fn unrenewed_lease_is_lost_by_the_local_clock() {
     lose_lease().await;
 }
 
@@ -72,23 +75,23 @@ async fn lose_lease() -> Duration {
     let granted = client.grant_lease(TTL, None).await.unwrap();
     cluster.faults(vec![Fault::Refuse("NO_MAJORITY", "none"); 10_000]);
     let mut keeper = client.keep_lease(&granted);
-    let lost = tokio::time::timeout(PATIENCE, keeper.lost()).await.unwrap();
+    let lost = tokio::time::timeout(TIMEOUT, keeper.lost()).await.unwrap();
     assert!(matches!(lost, LeaseLost::Silence(_)), "{lost}");
     Instant::now().saturating_duration_since(granted.lives_until)
 }
 
 #[tokio::test]
-async fn a_keeper_that_is_dropped_keeps_nothing() {
+async fn dropped_keeper_stops_renewing() {
     let cluster = Cluster::start(1);
     let client = cluster.client().pipeline();
     let granted = client.grant_lease(TTL, None).await.unwrap();
     let keeper = client.keep_lease(&granted);
-    until("a renewal", || renewals(&cluster) >= 1).await;
+    wait_until("a renewal", || renewals(&cluster) >= 1).await;
     drop(keeper);
     let before = renewals(&cluster);
     // Twice the time between two renewals.
     let later = Instant::now() + TTL;
-    until("time passes", || Instant::now() >= later).await;
+    wait_until("time passes", || Instant::now() >= later).await;
     assert!(
         renewals(&cluster) <= before + 1,
         "renewals continue after the drop"
@@ -97,21 +100,21 @@ async fn a_keeper_that_is_dropped_keeps_nothing() {
 
 /// The scripted servers do not support watches.
 #[tokio::test]
-async fn a_lock_of_which_nobody_tells_is_asked_for_again() {
+async fn lock_is_polled_without_a_watch() {
     let cluster = Cluster::start(1);
     let client = Client::clone(&cluster.client().pipeline());
     client.put("lock", "of others").await.unwrap();
     let waiting = client.clone();
     let waiting =
-        tokio::spawn(async move { waiting.lock("lock", "mine", TTL, PATIENCE).await.unwrap() });
+        tokio::spawn(async move { waiting.lock("lock", "mine", TTL, TIMEOUT).await.unwrap() });
     let attempts = || {
         count(&cluster, |request| {
             matches!(request, Request::CompareAndSet(_))
         })
     };
-    until("three attempts", || attempts() >= 3).await;
-    let mut freed = client.delete_prefix("lock", WriteOptions::default());
-    freed.finish(|_| {}).await.unwrap();
-    let held = tokio::time::timeout(PATIENCE, waiting).await.unwrap();
+    wait_until("three attempts", || attempts() >= 3).await;
+    let mut deletion = client.delete_prefix("lock", WriteOptions::default());
+    deletion.finish(|_| {}).await.unwrap();
+    let held = tokio::time::timeout(TIMEOUT, waiting).await.unwrap();
     assert!(held.unwrap().is_some());
 }

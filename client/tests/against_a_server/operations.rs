@@ -16,7 +16,7 @@ fn three_puts() -> Vec<Operation> {
 }
 
 #[tokio::test]
-async fn a_batch_is_sent_again_until_all_of_it_is_done() {
+async fn batch_is_retried_until_complete() {
     let cluster = Cluster::start(2);
     cluster.faults([
         Fault::RefuseOne(1, "NO_LEADER", "none"),
@@ -24,31 +24,31 @@ async fn a_batch_is_sent_again_until_all_of_it_is_done() {
     ]);
     let done = cluster.client().batch(three_puts()).await.unwrap();
     assert!(done.results.iter().all(Result::is_ok));
-    let names: std::collections::HashSet<_> = cluster
-        .seen()
+    let request_ids: std::collections::HashSet<_> = cluster
+        .received()
         .into_iter()
         .map(|seen| match seen.request {
             Request::Batch(batch) => batch.request_id.unwrap().sequence,
             other => panic!("{other:?}"),
         })
         .collect();
-    assert_eq!(names.len(), 1, "all attempts share one request ID");
-    assert_eq!(cluster.seen().len(), 3);
+    assert_eq!(request_ids.len(), 1, "all attempts share one request ID");
+    assert_eq!(cluster.received().len(), 3);
 }
 
 #[tokio::test]
-async fn a_batch_tells_what_was_refused_for_good_and_what_was_done() {
+async fn batch_reports_permanent_errors_per_operation() {
     let cluster = Cluster::start(2);
     cluster.faults([Fault::RefuseOne(2, "VALUE_TOO_LONG", "none")]);
     let done = cluster.client().batch(three_puts()).await.unwrap();
     assert!(done.results[0].is_ok());
     let error = done.results[2].as_ref().unwrap_err();
     assert_eq!(error.reason(), Some(Reason::ValueTooLong));
-    assert_eq!(cluster.seen().len(), 1);
+    assert_eq!(cluster.received().len(), 1);
 }
 
 #[tokio::test]
-async fn a_batch_that_is_not_done_in_time_keeps_what_is_done_and_what_is_doubtful() {
+async fn timed_out_batch_keeps_results_and_unknown_effects() {
     let cluster = Cluster::start(2);
     cluster.faults([Fault::RefuseOne(1, "TIMED_OUT", "unknown")]);
     cluster.faults(vec![Fault::RefuseOne(1, "NO_LEADER", "none"); 1000]);
@@ -65,13 +65,13 @@ async fn a_batch_that_is_not_done_in_time_keeps_what_is_done_and_what_is_doubtfu
 }
 
 #[tokio::test]
-async fn a_scan_goes_over_its_pages() {
+async fn scan_reads_all_pages() {
     let cluster = Cluster::start(2);
     let client = cluster.client();
     for key in ["a1", "a2", "a3", "a4", "a5", "b1"] {
         client.put(key, "v").await.unwrap();
     }
-    cluster.faults([Fault::None, Fault::LoseAnswer]);
+    cluster.faults([Fault::None, Fault::LoseResponse]);
     let entries: Vec<_> = client
         .scan_all(ScanOptions::prefix("a"))
         .try_collect()
@@ -96,18 +96,21 @@ async fn a_scan_ends_with_its_first_error() {
 }
 
 #[tokio::test]
-async fn a_prefix_goes_in_steps() {
+async fn prefix_is_deleted_in_steps() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
     for index in 0..5 {
         client.put(format!("p{index}"), "v").await.unwrap();
     }
     client.put("q", "stays").await.unwrap();
-    let mut told = Vec::new();
+    let mut progress = Vec::new();
     let mut deletion = client.delete_prefix("p", WriteOptions::default());
-    let deleted = deletion.finish(|so_far| told.push(so_far)).await.unwrap();
+    let deleted = deletion
+        .finish(|so_far| progress.push(so_far))
+        .await
+        .unwrap();
     assert_eq!(deleted, 5);
-    assert_eq!(told, [2, 4, 5]);
+    assert_eq!(progress, [2, 4, 5]);
     assert!(deletion.step().await.unwrap().is_none());
     assert!(client.get("q").await.unwrap().entry.is_some());
 }
@@ -173,7 +176,7 @@ async fn bad_options_are_refused_before_anything_is_sent() {
         .await
         .unwrap_err();
     assert_eq!(error.effect(), Effect::None);
-    assert!(cluster.seen().is_empty());
+    assert!(cluster.received().is_empty());
 }
 
 #[test]

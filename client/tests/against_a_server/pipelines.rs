@@ -21,7 +21,7 @@ fn put(key: &str) -> Request {
 }
 
 #[tokio::test]
-async fn answers_find_their_callers_in_any_order() {
+async fn responses_are_matched_in_any_order() {
     let cluster = Cluster::start(1);
     let pipeline = cluster.client().pipeline();
     let release = Arc::new(Notify::new());
@@ -29,12 +29,12 @@ async fn answers_find_their_callers_in_any_order() {
     let slow = async { pipeline.put("slow", "1").await.unwrap().revision };
     let fast = async {
         // Send this request only after the slow one has reached the server.
-        while cluster.seen().is_empty() {
+        while cluster.received().is_empty() {
             tokio::task::yield_now().await;
         }
-        let answer = pipeline.put("fast", "2").await.unwrap();
+        let response = pipeline.put("fast", "2").await.unwrap();
         release.notify_one();
-        answer.revision
+        response.revision
     };
     let (slow, fast) = join(slow, fast).await;
     assert!(fast < slow, "the fast one was applied first");
@@ -45,19 +45,19 @@ async fn a_stream_lost_in_the_middle_loses_and_repeats_nothing() {
     let cluster = Cluster::start(2);
     let pipeline = cluster.client().pipeline();
     let mut faults = vec![Fault::None; 20];
-    faults.push(Fault::LoseAnswer);
+    faults.push(Fault::LoseResponse);
     faults.extend(vec![Fault::None; 20]);
     faults.push(Fault::LoseRequest);
     cluster.faults(faults);
     let keys: Vec<String> = (0..100).map(|index| format!("k{index}")).collect();
     let puts = keys.iter().map(|key| pipeline.put(key.clone(), "v"));
-    for answer in join_all(puts).await {
-        answer.unwrap();
+    for response in join_all(puts).await {
+        response.unwrap();
     }
     for key in &keys {
         assert_eq!(cluster.applied(key), 1, "{key}");
     }
-    assert!(cluster.seen().len() > 100, "some requests were resent");
+    assert!(cluster.received().len() > 100, "some requests were resent");
 }
 
 #[tokio::test]
@@ -68,14 +68,14 @@ async fn a_killed_server_loses_no_pipelined_request() {
     let keys: Vec<String> = (0..60).map(|index| format!("k{index}")).collect();
     let puts = join_all(keys.iter().map(|key| pipeline.put(key.clone(), "v")));
     let kill = async {
-        while cluster.seen().len() < 30 {
+        while cluster.received().len() < 30 {
             tokio::task::yield_now().await;
         }
         cluster.kill(0);
     };
-    let (answers, ()) = join(puts, kill).await;
-    for answer in answers {
-        answer.unwrap();
+    let (responses, ()) = join(puts, kill).await;
+    for response in responses {
+        response.unwrap();
     }
     for key in &keys {
         assert_eq!(cluster.applied(key), 1, "{key}");
@@ -83,7 +83,7 @@ async fn a_killed_server_loses_no_pipelined_request() {
 }
 
 #[tokio::test]
-async fn a_hung_stream_is_left_for_another_endpoint() {
+async fn hung_stream_fails_over() {
     let cluster = Cluster::start(2);
     cluster.hang(0);
     let client =
@@ -92,11 +92,11 @@ async fn a_hung_stream_is_left_for_another_endpoint() {
     for _ in 0..4 {
         pipeline.put("k", "v").await.unwrap();
     }
-    assert!(cluster.seen().iter().all(|seen| seen.server == 1));
+    assert!(cluster.received().iter().all(|seen| seen.server == 1));
 }
 
 #[tokio::test]
-async fn in_band_errors_are_told_like_others() {
+async fn in_band_errors_are_handled_like_statuses() {
     let cluster = Cluster::start(1);
     let pipeline = cluster.client().pipeline();
     cluster.faults([Fault::Refuse("KEY_TOO_LONG", "none")]);
@@ -108,35 +108,35 @@ async fn in_band_errors_are_told_like_others() {
 }
 
 #[tokio::test]
-async fn raw_requests_get_keyspace_and_name() {
+async fn raw_requests_get_keyspace_and_request_id() {
     let cluster = Cluster::start(1);
     let client = cluster.client().keyspace("other").unwrap();
-    let answer = client.pipeline().send(put("k")).await.unwrap();
-    assert!(matches!(answer, Response::Put(_)), "{answer:?}");
-    let seen = &cluster.seen()[0];
-    assert_eq!(seen.name().sequence, 1);
+    let response = client.pipeline().send(put("k")).await.unwrap();
+    assert!(matches!(response, Response::Put(_)), "{response:?}");
+    let seen = &cluster.received()[0];
+    assert_eq!(seen.request_id().sequence, 1);
     assert!(matches!(&seen.request, Request::Put(put) if put.keyspace == "other"));
 }
 
 #[tokio::test]
-async fn what_is_in_flight_is_bounded() {
+async fn in_flight_requests_are_bounded() {
     let cluster = Cluster::start(1);
     let pipeline = cluster.client().pipeline();
     let requests = 2 * PIPELINE_IN_FLIGHT_MAX;
     cluster.faults(vec![Fault::Delay(Duration::from_millis(20)); requests]);
     let gets = (0..requests).map(|index| pipeline.get(format!("k{index}")));
-    for answer in join_all(gets).await {
-        answer.unwrap();
+    for response in join_all(gets).await {
+        response.unwrap();
     }
-    assert!(cluster.in_flight_most() <= PIPELINE_IN_FLIGHT_MAX);
+    assert!(cluster.in_flight_peak() <= PIPELINE_IN_FLIGHT_MAX);
     assert!(
-        cluster.in_flight_most() > PIPELINE_IN_FLIGHT_MAX / 4,
+        cluster.in_flight_peak() > PIPELINE_IN_FLIGHT_MAX / 4,
         "many were in flight"
     );
 }
 
 #[tokio::test]
-async fn each_pipeline_names_its_own_writes() {
+async fn each_pipeline_has_its_own_client_id() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
     let (one, two) = (client.pipeline(), client.pipeline());

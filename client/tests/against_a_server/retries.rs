@@ -26,33 +26,40 @@ async fn put_repeatedly(client: &Client, count: usize) {
 }
 
 #[tokio::test]
-async fn a_write_whose_answer_was_lost_is_applied_once() {
+async fn write_with_a_lost_response_is_applied_once() {
     let cluster = Cluster::start(3);
-    cluster.faults([Fault::LoseAnswer, Fault::LoseAnswer]);
+    cluster.faults([Fault::LoseResponse, Fault::LoseResponse]);
     let written = cluster.client().put("k", "v").await.unwrap();
     assert!(written.receipt.replayed);
     assert_eq!(cluster.applied("k"), 1);
-    let seen = cluster.seen();
+    let seen = cluster.received();
     assert_eq!(seen.len(), 3);
-    assert!(seen.iter().all(|seen| seen.name() == seen.name()));
+    assert!(
+        seen.iter()
+            .all(|seen| seen.request_id() == seen.request_id())
+    );
     let servers: std::collections::HashSet<_> = seen.iter().map(|seen| seen.server).collect();
     assert_eq!(servers.len(), 3, "each attempt went elsewhere");
 }
 
 #[tokio::test]
-async fn all_attempts_carry_the_same_name_and_new_writes_another() {
+async fn attempts_share_a_request_id_and_new_writes_get_another() {
     let cluster = Cluster::start(2);
     let client = cluster.client();
     cluster.faults([Fault::LoseRequest, Fault::Refuse("NO_LEADER", "none")]);
     client.put("a", "1").await.unwrap();
     client.put("b", "2").await.unwrap();
-    let names: Vec<_> = cluster.seen().iter().map(|seen| seen.name()).collect();
-    assert_eq!(names.len(), 4);
-    assert_eq!(names[0], names[1]);
-    assert_eq!(names[1], names[2]);
-    assert_eq!(names[3].client, names[0].client);
-    assert_eq!(names[3].sequence, names[0].sequence + 1);
-    assert_eq!(names[0].client, client.client_id().0);
+    let request_ids: Vec<_> = cluster
+        .received()
+        .iter()
+        .map(|seen| seen.request_id())
+        .collect();
+    assert_eq!(request_ids.len(), 4);
+    assert_eq!(request_ids[0], request_ids[1]);
+    assert_eq!(request_ids[1], request_ids[2]);
+    assert_eq!(request_ids[3].client, request_ids[0].client);
+    assert_eq!(request_ids[3].sequence, request_ids[0].sequence + 1);
+    assert_eq!(request_ids[0].client, client.client_id().0);
 }
 
 #[tokio::test]
@@ -78,7 +85,7 @@ async fn a_hung_server_costs_one_attempt() {
 }
 
 #[tokio::test]
-async fn silence_until_the_deadline_leaves_a_write_unknown_with_a_handle() {
+async fn timed_out_write_has_unknown_effect_and_a_handle() {
     let cluster = Cluster::start(2);
     cluster.faults(vec![Fault::HangAfter; 100]);
     let client = cluster.client_with(|options| {
@@ -97,7 +104,7 @@ async fn silence_until_the_deadline_leaves_a_write_unknown_with_a_handle() {
 }
 
 #[tokio::test]
-async fn a_read_that_gets_no_answer_has_no_effect() {
+async fn timed_out_read_has_no_effect() {
     let cluster = Cluster::start(1);
     cluster.hang(0);
     let client = cluster.client_with(|options| options.timeout = Duration::from_millis(300));
@@ -108,7 +115,7 @@ async fn a_read_that_gets_no_answer_has_no_effect() {
 }
 
 #[tokio::test]
-async fn what_never_left_this_machine_has_no_effect() {
+async fn unsent_write_has_no_effect() {
     let mut cluster = Cluster::start(2);
     cluster.kill(0);
     cluster.kill(1);
@@ -125,7 +132,7 @@ async fn what_never_left_this_machine_has_no_effect() {
 }
 
 #[tokio::test]
-async fn refusals_until_the_deadline_are_told_as_such() {
+async fn repeated_rejections_return_the_server_error() {
     let cluster = Cluster::start(2);
     cluster.faults(vec![Fault::Refuse("NO_MAJORITY", "none"); 1000]);
     let client = cluster.client_with(|options| options.timeout = Duration::from_millis(400));
@@ -136,9 +143,9 @@ async fn refusals_until_the_deadline_are_told_as_such() {
 }
 
 #[tokio::test]
-async fn one_lost_attempt_makes_later_refusals_doubtful() {
+async fn lost_attempt_keeps_the_effect_unknown() {
     let cluster = Cluster::start(2);
-    cluster.faults([Fault::LoseAnswer]);
+    cluster.faults([Fault::LoseResponse]);
     cluster.faults(vec![Fault::Refuse("NO_LEADER", "none"); 1000]);
     let client = cluster.client_with(|options| options.timeout = Duration::from_millis(400));
     let error = client.put("k", "v").await.unwrap_err();
@@ -147,33 +154,37 @@ async fn one_lost_attempt_makes_later_refusals_doubtful() {
 }
 
 #[tokio::test]
-async fn what_cannot_pass_is_asked_once() {
+async fn permanent_error_is_not_retried() {
     let cluster = Cluster::start(3);
     cluster.faults([Fault::Refuse("VALUE_TOO_LONG", "none")]);
     let error = cluster.client().put("k", "v").await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::ValueTooLong));
     assert!(!error.is_retryable());
-    assert_eq!(cluster.seen().len(), 1);
+    assert_eq!(cluster.received().len(), 1);
 }
 
 #[tokio::test]
 async fn without_retries_nothing_is_sent_twice() {
     let cluster = Cluster::start(3);
     let client = cluster.client_with(|options| options.retries = false);
-    cluster.faults([Fault::LoseAnswer]);
+    cluster.faults([Fault::LoseResponse]);
     let error = client.put("k", "v").await.unwrap_err();
     assert_eq!(error.effect(), Effect::Unknown);
-    assert_eq!(cluster.seen().len(), 1);
+    assert_eq!(cluster.received().len(), 1);
 }
 
 #[tokio::test]
-async fn a_name_below_the_window_is_replaced_if_it_was_sent_once() {
+async fn id_below_the_window_is_replaced_if_sent_once() {
     let cluster = Cluster::start(2);
     cluster.faults([Fault::Refuse("BELOW_WINDOW", "unknown")]);
     cluster.client().put("k", "v").await.unwrap();
-    let names: Vec<_> = cluster.seen().iter().map(|seen| seen.name()).collect();
-    assert_eq!(names.len(), 2);
-    assert_ne!(names[0].sequence, names[1].sequence);
+    let request_ids: Vec<_> = cluster
+        .received()
+        .iter()
+        .map(|seen| seen.request_id())
+        .collect();
+    assert_eq!(request_ids.len(), 2);
+    assert_ne!(request_ids[0].sequence, request_ids[1].sequence);
     assert_eq!(cluster.applied("k"), 1);
 }
 
@@ -185,7 +196,11 @@ async fn a_write_with_a_reused_request_id_is_resent_under_a_new_client_id() {
     cluster.faults([Fault::Refuse("REQUEST_ID_REUSED", "none")]);
     client.put("k", "v").await.unwrap();
     assert_ne!(client.client_id(), shared_id);
-    let clients: Vec<_> = cluster.seen().iter().map(|it| it.name().client).collect();
+    let clients: Vec<_> = cluster
+        .received()
+        .iter()
+        .map(|it| it.request_id().client)
+        .collect();
     assert_eq!(clients, [shared_id.0, client.client_id().0]);
     assert_eq!(cluster.applied("k"), 1);
 }
@@ -196,7 +211,7 @@ async fn a_write_with_a_reused_request_id_is_not_resent_if_it_may_have_been_appl
     let client = cluster.client();
     let shared_id = client.client_id();
     let reused = Fault::Refuse("REQUEST_ID_REUSED", "none");
-    cluster.faults([Fault::LoseAnswer, reused]);
+    cluster.faults([Fault::LoseResponse, reused]);
     let error = client.put("k", "v").await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::RequestIdReused));
     assert_eq!((error.effect(), error.handle()), (Effect::Unknown, None));
@@ -216,9 +231,12 @@ async fn a_client_id_that_the_caller_chose_is_not_replaced() {
 }
 
 #[tokio::test]
-async fn a_name_below_the_window_is_kept_if_it_may_have_been_applied() {
+async fn id_below_the_window_is_kept_if_possibly_applied() {
     let cluster = Cluster::start(2);
-    cluster.faults([Fault::LoseAnswer, Fault::Refuse("BELOW_WINDOW", "unknown")]);
+    cluster.faults([
+        Fault::LoseResponse,
+        Fault::Refuse("BELOW_WINDOW", "unknown"),
+    ]);
     let error = cluster.client().put("k", "v").await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::BelowWindow));
     assert_eq!(error.effect(), Effect::Unknown);
@@ -226,35 +244,42 @@ async fn a_name_below_the_window_is_kept_if_it_may_have_been_applied() {
 }
 
 #[tokio::test]
-async fn a_write_can_be_taken_up_under_its_name_or_go_without() {
+async fn write_can_reuse_or_omit_its_request_id() {
     let cluster = Cluster::start(1);
     let client = cluster.client();
     let id = RequestId {
         client: ClientId(77),
         sequence: 5,
     };
-    let named = || WriteOptions {
+    let with_id = || WriteOptions {
         request_id: Some(id),
         first_tried: Some(quorate_types::Timestamp(123)),
         ..WriteOptions::default()
     };
-    client.put_with("k", "v", named()).await.unwrap();
-    let again = client.put_with("k", "v", named()).await.unwrap();
+    client.put_with("k", "v", with_id()).await.unwrap();
+    let again = client.put_with("k", "v", with_id()).await.unwrap();
     assert!(again.receipt.replayed);
-    let name = cluster.seen()[0].name();
-    assert_eq!((name.client, name.sequence, name.first_tried), (77, 5, 123));
+    let request_id = cluster.received()[0].request_id();
+    assert_eq!(
+        (
+            request_id.client,
+            request_id.sequence,
+            request_id.first_tried
+        ),
+        (77, 5, 123)
+    );
 
-    let unnamed = WriteOptions {
+    let without_id = WriteOptions {
         at_least_once: true,
         ..WriteOptions::default()
     };
-    cluster.faults([Fault::LoseAnswer]);
-    client.put_with("twice", "v", unnamed).await.unwrap();
+    cluster.faults([Fault::LoseResponse]);
+    client.put_with("twice", "v", without_id).await.unwrap();
     assert_eq!(cluster.applied("twice"), 2);
 }
 
 #[tokio::test]
-async fn requests_learn_the_way_to_the_leader() {
+async fn requests_are_routed_to_the_leader() {
     let cluster = Cluster::start(3);
     let client = cluster.client();
     let leader = usize::try_from(LEADER).unwrap() - 1;
@@ -266,13 +291,13 @@ async fn requests_learn_the_way_to_the_leader() {
             "the route to the leader was not learned"
         );
         client.put("k", "v").await.unwrap();
-        let last = cluster.seen().last().unwrap().server;
+        let last = cluster.received().last().unwrap().server;
         in_a_row = if last == leader { in_a_row + 1 } else { 0 };
     }
 }
 
 #[tokio::test]
-async fn a_dead_leader_is_left_and_its_followers_asked() {
+async fn dead_leader_fails_over_to_followers() {
     let mut cluster = Cluster::start(3);
     let client = client_without_timeouts(&cluster);
     put_repeatedly(&client, 40).await;

@@ -21,14 +21,14 @@ async fn increment(client: &Client) -> Result<i64, ClientError> {
 }
 
 #[tokio::test]
-async fn an_increment_whose_answer_was_lost_is_not_sent_again() {
+async fn increment_is_not_retried_after_a_lost_response() {
     let cluster = Cluster::start(3);
-    cluster.faults([Fault::LoseAnswer]);
+    cluster.faults([Fault::LoseResponse]);
     let error = increment(&cluster.client()).await.unwrap_err();
     assert_eq!(error.effect(), Effect::Unknown);
     assert!(error.request().is_some());
     assert_eq!(error.handle(), None, "no range knows its request ID");
-    assert_eq!((cluster.seen().len(), cluster.applied("k")), (1, 1));
+    assert_eq!((cluster.received().len(), cluster.applied("k")), (1, 1));
 }
 
 #[tokio::test]
@@ -43,48 +43,51 @@ async fn an_increment_inside_a_map_is_not_sent_again_either() {
     ]);
     let error = client.update("k", change, eventual()).await.unwrap_err();
     assert_eq!(error.effect(), Effect::Unknown);
-    assert_eq!(cluster.seen().len(), 1);
+    assert_eq!(cluster.received().len(), 1);
 }
 
 #[tokio::test]
-async fn a_refusal_of_unknown_effect_ends_an_increment() {
+async fn increment_is_not_retried_after_an_unknown_effect() {
     for reason in ["HOLDERS_MISSING", "BELOW_WINDOW", "TIMED_OUT"] {
         let cluster = Cluster::start(3);
         cluster.faults([Fault::Refuse(reason, "unknown")]);
         let error = increment(&cluster.client()).await.unwrap_err();
         assert_eq!(error.effect(), Effect::Unknown, "{reason}");
-        assert_eq!(cluster.seen().len(), 1, "{reason}");
+        assert_eq!(cluster.received().len(), 1, "{reason}");
     }
 }
 
 #[tokio::test]
-async fn an_increment_that_surely_did_nothing_is_sent_again() {
+async fn unapplied_increment_is_retried() {
     let mut cluster = Cluster::start(3);
     let client = cluster.client();
     cluster.kill(0);
     cluster.faults([Fault::Refuse("HOLDERS_MISSING", "none")]);
     assert_eq!(increment(&client).await.unwrap(), 1);
-    assert_eq!(cluster.seen().len(), 2);
+    assert_eq!(cluster.received().len(), 2);
     assert_eq!(cluster.applied("k"), 1);
 }
 
 #[tokio::test]
-async fn doubt_that_came_late_ends_an_increment_too() {
+async fn increment_stops_when_a_retry_has_unknown_effect() {
     let cluster = Cluster::start(3);
-    cluster.faults([Fault::Refuse("HOLDERS_MISSING", "none"), Fault::LoseAnswer]);
+    cluster.faults([
+        Fault::Refuse("HOLDERS_MISSING", "none"),
+        Fault::LoseResponse,
+    ]);
     let error = increment(&cluster.client()).await.unwrap_err();
     assert_eq!(error.effect(), Effect::Unknown);
-    assert_eq!(cluster.seen().len(), 2);
+    assert_eq!(cluster.received().len(), 2);
 }
 
 #[tokio::test]
 async fn other_changes_puts_and_deletes_are_sent_again() {
     let cluster = Cluster::start(3);
     let client = cluster.client();
-    cluster.faults([Fault::LoseAnswer]);
+    cluster.faults([Fault::LoseResponse]);
     client.set_add("set", ["a"], eventual()).await.unwrap();
     assert_eq!(cluster.applied("set"), 2);
-    cluster.faults([Fault::LoseAnswer]);
+    cluster.faults([Fault::LoseResponse]);
     let written = client.put_with("put", "v", eventual()).await.unwrap();
     assert_eq!(written.dot, "1.1.2");
     assert_eq!(cluster.applied("put"), 2, "at least once, as documented");
@@ -98,7 +101,7 @@ async fn an_eventual_put_that_ends_unknown_has_no_handle() {
     for _ in 0..40 {
         client.put("k", "v").await.unwrap();
     }
-    cluster.faults([Fault::LoseAnswer]);
+    cluster.faults([Fault::LoseResponse]);
     let error = client.put_with("k", "v", eventual()).await.unwrap_err();
     assert_eq!(error.effect(), Effect::Unknown);
     assert_eq!(
@@ -109,11 +112,11 @@ async fn an_eventual_put_that_ends_unknown_has_no_handle() {
 }
 
 #[tokio::test]
-async fn eventual_requests_stay_with_the_endpoint_at_hand() {
+async fn eventual_requests_use_a_sticky_endpoint() {
     let cluster = Cluster::start(3);
     let client = cluster.client();
     let servers = || {
-        let seen = cluster.seen();
+        let seen = cluster.received();
         let mut servers: Vec<_> = seen.iter().map(|seen| seen.server).collect();
         servers.dedup();
         servers
@@ -122,7 +125,7 @@ async fn eventual_requests_stay_with_the_endpoint_at_hand() {
         client.put_with("k", "v", eventual()).await.unwrap();
     }
     assert_eq!(servers(), [0]);
-    cluster.faults([Fault::LoseAnswer]);
+    cluster.faults([Fault::LoseResponse]);
     for _ in 0..20 {
         client.put_with("k", "v", eventual()).await.unwrap();
     }
@@ -141,7 +144,7 @@ async fn a_merge_sees_all_values_and_puts_with_their_context() {
         .read_modify_write("k", eventual(), merge)
         .await
         .unwrap();
-    match &cluster.seen().last().unwrap().request {
+    match &cluster.received().last().unwrap().request {
         Request::Put(put) => {
             assert_eq!(put.value, "one+two");
             assert_eq!(put.context.as_deref(), Some(CONTEXT));

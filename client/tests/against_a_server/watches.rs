@@ -22,11 +22,11 @@ use crate::frozen::Relay;
 const RANGE: u64 = 7;
 const PROGRESS: Duration = Duration::from_millis(100);
 /// Maximum time that a test waits.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How one stream ends, after the given number of events.
 #[derive(Clone, Copy, Debug)]
-enum End {
+enum StreamEnd {
     /// The stream stays open and idle after the last event.
     Never,
     /// The server ends it.
@@ -40,7 +40,7 @@ enum End {
 /// State shared by all servers: how the next streams end, and the requests received.
 #[derive(Default)]
 struct Script {
-    ends: VecDeque<End>,
+    ends: VecDeque<StreamEnd>,
     requests: Vec<v1::WatchRequest>,
 }
 
@@ -111,39 +111,39 @@ impl Watch for Server {
     ) -> Result<tonic::Response<Messages>, Status> {
         let request = request.into_inner();
         let begin = match request.positions.first() {
-            Some(shown) => shown.revision,
+            Some(resume_at) => resume_at.revision,
             None => request.from_revision.saturating_sub(1),
         };
         let end = {
             let mut script = self.script.lock();
             script.requests.push(request);
-            script.ends.pop_front().unwrap_or(End::Never)
+            script.ends.pop_front().unwrap_or(StreamEnd::Never)
         };
         let all = begin + 1..=self.last;
-        let told =
+        let events =
             |count| stream::iter(all.clone().take(count)).map(|at| message(at, vec![event(at)]));
         let opened = stream::iter([message(begin, Vec::new())]);
         let messages: Messages = match end {
-            End::Never => Box::pin(
+            StreamEnd::Never => Box::pin(
                 opened
-                    .chain(told(usize::MAX))
+                    .chain(events(usize::MAX))
                     .map(Ok)
                     .chain(stream::pending()),
             ),
-            End::After(count) => Box::pin(opened.chain(told(count)).map(Ok)),
-            End::Silent(count) => {
-                Box::pin(opened.chain(told(count)).map(Ok).chain(stream::pending()))
+            StreamEnd::After(count) => Box::pin(opened.chain(events(count)).map(Ok)),
+            StreamEnd::Silent(count) => {
+                Box::pin(opened.chain(events(count)).map(Ok).chain(stream::pending()))
             }
-            End::Refused(count, reason) => {
+            StreamEnd::Refused(count, reason) => {
                 let refused = stream::iter([Err(refusal(reason))]);
-                Box::pin(opened.chain(told(count)).map(Ok).chain(refused))
+                Box::pin(opened.chain(events(count)).map(Ok).chain(refused))
             }
         };
         Ok(tonic::Response::new(messages))
     }
 }
 
-async fn start(last: u64, ends: &[End]) -> (Client, Arc<Mutex<Script>>) {
+async fn start(last: u64, ends: &[StreamEnd]) -> (Client, Arc<Mutex<Script>>) {
     let script = Arc::new(Mutex::new(Script {
         ends: ends.iter().copied().collect(),
         requests: Vec::new(),
@@ -174,30 +174,30 @@ fn options() -> WatchOptions {
 }
 
 #[tokio::test]
-async fn each_event_comes_once_however_often_streams_break() {
+async fn events_arrive_once_across_broken_streams() {
     let ends = [
-        End::After(0),
-        End::After(3),
-        End::Refused(2, "NODE_STOPPING"),
-        End::After(1),
-        End::Refused(0, "NO_LEADER"),
-        End::Silent(4),
-        End::After(7),
+        StreamEnd::After(0),
+        StreamEnd::After(3),
+        StreamEnd::Refused(2, "NODE_STOPPING"),
+        StreamEnd::After(1),
+        StreamEnd::Refused(0, "NO_LEADER"),
+        StreamEnd::Silent(4),
+        StreamEnd::After(7),
     ];
     let (client, script) = start(40, &ends).await;
-    let told = async {
+    let events = async {
         let mut watch = client.watch(options()).await.unwrap();
-        let mut told = Vec::new();
-        while told.len() < 40 {
+        let mut events = Vec::new();
+        while events.len() < 40 {
             let event = watch.next().await.unwrap();
             let is_delete = event.kind == WatchKind::Delete;
             assert_eq!(is_delete, event.entry.revision.0 % 5 == 0);
-            told.push(event.entry.revision.0);
+            events.push(event.entry.revision.0);
         }
-        told
+        events
     };
-    let told = tokio::time::timeout(PATIENCE, told).await.unwrap();
-    assert_eq!(told, (1..=40).collect::<Vec<u64>>());
+    let events = tokio::time::timeout(TIMEOUT, events).await.unwrap();
+    assert_eq!(events, (1..=40).collect::<Vec<u64>>());
     let requests = &script.lock().requests;
     assert_eq!(requests.len(), ends.len() + 1);
     // The client resumes at exactly the last position it received.
@@ -226,8 +226,8 @@ async fn a_watch_begins_although_the_first_endpoint_is_frozen() {
 }
 
 #[tokio::test]
-async fn what_cannot_pass_ends_the_watch_and_names_the_way_on() {
-    let (client, script) = start(9, &[End::Refused(2, "REVISION_COLLECTED")]).await;
+async fn permanent_error_ends_the_watch_and_allows_resuming() {
+    let (client, script) = start(9, &[StreamEnd::Refused(2, "REVISION_COLLECTED")]).await;
     let mut watch = client.watch(options()).await.unwrap();
     for revision in 1..=2 {
         assert_eq!(watch.next().await.unwrap().entry.revision.0, revision);
@@ -248,7 +248,7 @@ async fn what_cannot_pass_ends_the_watch_and_names_the_way_on() {
 }
 
 #[tokio::test]
-async fn a_watch_that_nobody_serves_says_so_in_time() {
+async fn watch_without_a_server_times_out() {
     let options_of = |timeout| ClientOptions {
         endpoints: vec!["127.0.0.1:1".to_owned()],
         timeout,
@@ -258,13 +258,13 @@ async fn a_watch_that_nobody_serves_says_so_in_time() {
     let error = client.watch(options()).await.unwrap_err();
     assert_eq!(error.code(), Code::DeadlineExceeded, "{error}");
     // A running watch gives up only after its configured timeout.
-    let ends = [End::After(1); 1000];
+    let ends = [StreamEnd::After(1); 1000];
     let (client, _script) = start(0, &ends).await;
-    let patient = WatchOptions {
+    let with_timeout = WatchOptions {
         patience: Some(Duration::from_millis(200)),
         ..options()
     };
-    let mut watch = client.watch(patient).await.unwrap();
+    let mut watch = client.watch(with_timeout).await.unwrap();
     // Each stream reports its position, which counts as a response.
     let batch = watch.next_batch().await.unwrap();
     assert!(batch.events.is_empty());

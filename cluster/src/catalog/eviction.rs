@@ -3,8 +3,8 @@
 use quorate_proto::internal as wire;
 use quorate_types::Mode;
 
-use crate::catalog::version::{QUERIES_VERSION, all_know};
-use crate::catalog::{CatalogError, keyspace_in};
+use crate::catalog::version::{QUERIES_VERSION, require_version};
+use crate::catalog::{CatalogError, keyspace_mut};
 
 /// Sets the eviction threshold, in bytes of keys and values, in a catalog that is being changed. 0
 /// disables eviction.
@@ -16,8 +16,8 @@ pub fn set_eviction(
     name: &str,
     above_bytes: u64,
 ) -> Result<(), CatalogError> {
-    all_know(next, QUERIES_VERSION, "eviction")?;
-    let keyspace = keyspace_in(next, name)?;
+    require_version(next, QUERIES_VERSION, "eviction")?;
+    let keyspace = keyspace_mut(next, name)?;
     let mode = keyspace.options.as_ref().map(|options| &*options.mode);
     if above_bytes > 0 && mode != Some(Mode::Eventual.as_str()) {
         let why = "eviction requires mode eventual; other keyspaces can have a quota, which rejects writes";

@@ -13,8 +13,8 @@ use quorate_types::limits::INDEXES_MAX;
 use quorate_types::query::{Expression, Index, validate_index_name};
 use quorate_types::{Api, FieldError, KeyspaceId, KeyspaceOptions, Mode};
 
-use crate::catalog::version::{QUERIES_VERSION, all_know};
-use crate::catalog::{CatalogError, CatalogView, KeyspaceView, advance, keyspace_in};
+use crate::catalog::version::{QUERIES_VERSION, require_version};
+use crate::catalog::{CatalogError, CatalogView, KeyspaceView, keyspace_mut, next_epoch};
 
 /// An index ID is the epoch that created it, followed by a counter of this many bits.
 const ID_COUNT_BITS: u32 = 8;
@@ -23,9 +23,9 @@ const ID_COUNT_BITS: u32 = 8;
 #[derive(Clone, Debug, PartialEq)]
 pub struct IndexView {
     /// The index as reported to clients.
-    pub told: v1::Index,
+    pub descriptor: v1::Index,
     /// The index as nodes maintain it.
-    pub kept: Index,
+    pub engine_index: Index,
     /// The epoch from which writes are checked for uniqueness. 0 if they are not checked.
     pub checked_from: u64,
 }
@@ -33,25 +33,27 @@ pub struct IndexView {
 impl IndexView {
     /// The definition given at creation, without ID or state.
     pub fn definition(&self) -> v1::Index {
-        definition(&self.told)
+        definition(&self.descriptor)
     }
 
     /// Whether the index is still being built or checked.
     pub fn is_unfinished(&self) -> bool {
-        matches!(self.told.state(), State::Building | State::Checking)
+        matches!(self.descriptor.state(), State::Building | State::Checking)
     }
 }
 
 impl KeyspaceView {
     /// An index by name.
     pub fn index(&self, name: &str) -> Option<&IndexView> {
-        self.indexes.iter().find(|index| index.told.name == name)
+        self.indexes
+            .iter()
+            .find(|index| index.descriptor.name == name)
     }
 
     /// The indexes that have not failed.
     pub fn usable_indexes(&self) -> impl Iterator<Item = &IndexView> {
         let indexes = self.indexes.iter();
-        indexes.filter(|index| index.told.state() != State::Failed)
+        indexes.filter(|index| index.descriptor.state() != State::Failed)
     }
 
     /// The indexes that enforce uniqueness on writes.
@@ -78,23 +80,23 @@ fn definition(index: &v1::Index) -> v1::Index {
     }
 }
 
-pub(crate) fn of_keyspace(
+pub(crate) fn index_views(
     keyspace: &wire::CatalogKeyspace,
     options: &KeyspaceOptions,
 ) -> Result<Vec<IndexView>, OptionsError> {
-    let view = |one: &wire::CatalogIndex| {
-        let told = one.index.clone().unwrap_or_default();
+    let view = |entry: &wire::CatalogIndex| {
+        let descriptor = entry.index.clone().unwrap_or_default();
         Ok(IndexView {
-            kept: Index {
-                id: told.id,
+            engine_index: Index {
+                id: descriptor.id,
                 keyspace: KeyspaceId(keyspace.id),
                 partitioning: options.partitioning,
                 is_eventual: options.mode != Mode::Strong,
-                prefix: Bytes::copy_from_slice(told.prefix.as_bytes()),
-                on: told.on.parse()?,
+                prefix: Bytes::copy_from_slice(descriptor.prefix.as_bytes()),
+                on: descriptor.on.parse()?,
             },
-            told,
-            checked_from: one.checked_from,
+            descriptor,
+            checked_from: entry.checked_from,
         })
     };
     keyspace.indexes.iter().map(view).collect()
@@ -147,17 +149,18 @@ pub fn add_index(
     keyspace: &str,
     index: &v1::Index,
 ) -> Result<(), CatalogError> {
-    all_know(next, QUERIES_VERSION, "indexes")?;
+    require_version(next, QUERIES_VERSION, "indexes")?;
     let epoch = next.epoch;
-    let keyspace = keyspace_in(next, keyspace)?;
+    let keyspace = keyspace_mut(next, keyspace)?;
     let options = keyspace.options.clone().unwrap_or_default();
     let options = from_wire(&options, KeyspaceOptions::default())?;
     check_index(index, &options).map_err(OptionsError::Field)?;
     let indexes = &mut keyspace.indexes;
     let is_named = |it: &&v1::Index| it.name == index.name;
-    let named = |one: &wire::CatalogIndex| one.index.iter().find(is_named).map(v1::Index::state);
-    indexes.retain(|one| named(one) != Some(State::Failed));
-    if indexes.iter().any(|one| named(one).is_some()) {
+    let state_if_named =
+        |entry: &wire::CatalogIndex| entry.index.iter().find(is_named).map(v1::Index::state);
+    indexes.retain(|entry| state_if_named(entry) != Some(State::Failed));
+    if indexes.iter().any(|entry| state_if_named(entry).is_some()) {
         return Ok(());
     }
     if indexes.len() >= INDEXES_MAX {
@@ -179,9 +182,9 @@ pub fn add_index(
 
 /// The next catalog, without the index of this id.
 pub fn without_index(base: &wire::Catalog, id: u64) -> wire::Catalog {
-    let mut next = advance(base);
+    let mut next = next_epoch(base);
     for keyspace in &mut next.keyspaces {
-        let is_other = |one: &wire::CatalogIndex| one.index.iter().all(|index| index.id != id);
+        let is_other = |entry: &wire::CatalogIndex| entry.index.iter().all(|index| index.id != id);
         keyspace.indexes.retain(is_other);
     }
     next
@@ -190,25 +193,25 @@ pub fn without_index(base: &wire::Catalog, id: u64) -> wire::Catalog {
 /// The next catalog, where an index has moved to `state`.
 ///
 /// # Errors
-/// [`CatalogError::Refused`]: the index no longer equals `seen`.
+/// [`CatalogError::Refused`]: the index no longer equals `expected`.
 pub fn with_state(
     base: &wire::Catalog,
-    seen: &v1::Index,
+    expected: &v1::Index,
     state: State,
     problem: &str,
 ) -> Result<wire::Catalog, CatalogError> {
-    let mut next = advance(base);
+    let mut next = next_epoch(base);
     let mut all = next.keyspaces.iter_mut().flat_map(|it| &mut it.indexes);
-    let Some(one) = all.find(|one| one.index.as_ref() == Some(seen)) else {
+    let Some(entry) = all.find(|entry| entry.index.as_ref() == Some(expected)) else {
         return Err(CatalogError::Refused("the index has changed".to_owned()));
     };
-    one.index = Some(v1::Index {
+    entry.index = Some(v1::Index {
         state: state.into(),
         problem: problem.to_owned(),
-        ..seen.clone()
+        ..expected.clone()
     });
     if state == State::Checking {
-        one.checked_from = next.epoch;
+        entry.checked_from = next.epoch;
     }
     Ok(next)
 }

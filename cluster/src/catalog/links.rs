@@ -8,15 +8,16 @@ use quorate_proto::v1::Link;
 use quorate_proto::v1::link::Kind;
 use quorate_types::{KeyspaceOptions, Mode, validate_keyspace_name};
 
-use crate::catalog::version::{REGIONS_VERSION, all_know};
+use crate::catalog::version::{REGIONS_VERSION, require_version};
 use crate::catalog::{
-    CatalogError, CatalogView, KeyspaceView, advance, keyspace_in, remove_keyspace, with_keyspace,
+    CatalogError, CatalogView, KeyspaceView, keyspace_mut, next_epoch, remove_keyspace,
+    with_keyspace,
 };
 
 const NAME_MAX_BYTES: usize = 64;
 
 /// The name of the keyspace in which a link records what it has replicated.
-pub fn memory_of(link: &Link) -> String {
+pub fn state_keyspace_name(link: &Link) -> String {
     format!("link.{}.{:08x}", link.name, link.id as u32)
 }
 
@@ -41,12 +42,16 @@ impl KeyspaceView {
 ///
 /// # Errors
 /// [`CatalogError::Refused`] gives the reason.
-pub fn may_link(base: &wire::Catalog, name: &str, keyspace: &str) -> Result<(), CatalogError> {
-    all_know(base, REGIONS_VERSION, "links")?;
+pub fn check_can_link(
+    base: &wire::Catalog,
+    name: &str,
+    keyspace: &str,
+) -> Result<(), CatalogError> {
+    require_version(base, REGIONS_VERSION, "links")?;
     if name.len() > NAME_MAX_BYTES || validate_keyspace_name(name).is_err() {
-        let why =
+        let reason =
             format!("a link name must have 1 to {NAME_MAX_BYTES} characters from a-z 0-9 . _ -");
-        return Err(CatalogError::Refused(why));
+        return Err(CatalogError::Refused(reason));
     }
     let mut links = base.keyspaces.iter().filter_map(|it| it.link.as_ref());
     match links.find(|link| link.name == name || link.keyspace == keyspace) {
@@ -60,18 +65,18 @@ pub fn may_link(base: &wire::Catalog, name: &str, keyspace: &str) -> Result<(), 
 /// The next catalog, with a link for an existing keyspace.
 ///
 /// # Errors
-/// As [`may_link`].
+/// As [`check_can_link`].
 pub fn with_link(base: &wire::Catalog, link: &Link) -> Result<wire::Catalog, CatalogError> {
-    let mut next = advance(base);
+    let mut next = next_epoch(base);
     // The same remote keyspace links again, after dropping its end or failing to create it.
-    let is_again = |old: &mut Link| {
+    let is_same_remote = |old: &mut Link| {
         link.kind() == Kind::Joined && (old.kind, old.incarnation) == (link.kind, link.incarnation)
     };
-    keyspace_in(&mut next, &link.keyspace)?
+    keyspace_mut(&mut next, &link.keyspace)?
         .link
-        .take_if(is_again);
-    may_link(&next, &link.name, &link.keyspace)?;
-    let keyspace = keyspace_in(&mut next, &link.keyspace)?;
+        .take_if(is_same_remote);
+    check_can_link(&next, &link.name, &link.keyspace)?;
+    let keyspace = keyspace_mut(&mut next, &link.keyspace)?;
     keyspace.link = Some(link.clone());
     if link.kind() != Kind::Joined {
         let replication = keyspace.options.as_ref().map_or(1, |it| it.replication);
@@ -80,7 +85,7 @@ pub fn with_link(base: &wire::Catalog, link: &Link) -> Result<wire::Catalog, Cat
             replication: u8::try_from(replication).unwrap_or(1),
             ..KeyspaceOptions::default()
         };
-        next = with_keyspace(&next, &memory_of(link), &options)?;
+        next = with_keyspace(&next, &state_keyspace_name(link), &options)?;
         next.epoch = base.epoch + 1;
     }
     Ok(next)
@@ -88,20 +93,20 @@ pub fn with_link(base: &wire::Catalog, link: &Link) -> Result<wire::Catalog, Cat
 
 /// The next catalog, without a link and its state keyspace.
 pub fn without_link(base: &wire::Catalog, link: &Link) -> wire::Catalog {
-    let mut next = advance(base);
-    forget(&mut next, link);
+    let mut next = next_epoch(base);
+    remove_link(&mut next, link);
     next
 }
 
-fn forget(next: &mut wire::Catalog, link: &Link) {
+fn remove_link(next: &mut wire::Catalog, link: &Link) {
     for keyspace in &mut next.keyspaces {
         keyspace.link.take_if(|known| known.id == link.id);
     }
-    let memory = memory_of(link);
+    let state_keyspace = state_keyspace_name(link);
     if let Some(id) = next
         .keyspaces
         .iter()
-        .find(|it| it.name == memory)
+        .find(|it| it.name == state_keyspace)
         .map(|it| it.id)
     {
         remove_keyspace(next, id);
@@ -114,15 +119,15 @@ pub(crate) fn before_drop(
     keyspace: &wire::CatalogKeyspace,
 ) -> Result<(), CatalogError> {
     let mut links = next.keyspaces.iter().filter_map(|it| it.link.as_ref());
-    if let Some(Link { name, .. }) = links.find(|link| memory_of(link) == keyspace.name) {
-        let why = format!(
+    if let Some(Link { name, .. }) = links.find(|link| state_keyspace_name(link) == keyspace.name) {
+        let reason = format!(
             "this keyspace stores the replication state of link {name}; drop both with `quorate link \
              drop {name}`"
         );
-        return Err(CatalogError::Refused(why));
+        return Err(CatalogError::Refused(reason));
     }
     if let Some(link) = &keyspace.link {
-        forget(next, link);
+        remove_link(next, link);
     }
     Ok(())
 }
@@ -134,7 +139,7 @@ mod tests {
     use crate::catalog::without_keyspace;
 
     #[test]
-    fn a_keyspace_has_one_link_and_takes_it_with_it() {
+    fn keyspace_has_one_link_that_is_dropped_with_it() {
         let link = |name: &str, kind: Kind| Link {
             name: name.to_owned(),
             keyspace: "k".to_owned(),
@@ -146,7 +151,7 @@ mod tests {
         let linked = with_link(&base, &first).unwrap();
         assert_eq!(linked.epoch, base.epoch + 1);
         assert!(with_link(&linked, &link("west", Kind::Joined)).is_err());
-        assert!(without_keyspace(&linked, &memory_of(&first)).is_err());
+        assert!(without_keyspace(&linked, &state_keyspace_name(&first)).is_err());
         assert_eq!(without_keyspace(&linked, "k").unwrap().keyspaces.len(), 1);
         assert_eq!(without_link(&linked, &first).keyspaces, base.keyspaces);
         let joined = with_link(&base, &link("west", Kind::Joined)).unwrap();

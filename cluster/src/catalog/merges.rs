@@ -23,9 +23,12 @@ use quorate_proto::internal as wire;
 use quorate_proto::internal::{CatalogRange, FormerRange, RangeMerge};
 use quorate_types::{KeyInterval, Mode, NodeId, RangeId};
 
-use crate::catalog::splits::{can_change, is_settled, refused, remembered, stays};
-use crate::catalog::version::{ClusterVersion, all_know};
-use crate::catalog::{CatalogError, CatalogView, RangeView, advance};
+use crate::catalog::splits::{
+    check_can_split_or_merge, check_no_pending_move, check_not_changing, refused,
+    truncate_ancestors,
+};
+use crate::catalog::version::{ClusterVersion, require_version};
+use crate::catalog::{CatalogError, CatalogView, RangeView, next_epoch};
 
 /// From this cluster version on, all nodes support merges.
 pub const MERGES_VERSION: ClusterVersion = ClusterVersion(5);
@@ -41,17 +44,17 @@ pub fn with_merge(
     keyspace: u32,
     at: &[u8],
 ) -> Result<wire::Catalog, CatalogError> {
-    all_know(base, MERGES_VERSION, "merges")?;
-    let mut next = advance(base);
+    require_version(base, MERGES_VERSION, "merges")?;
+    let mut next = next_epoch(base);
     let mut keyspaces = next.keyspaces.iter();
     let missing = || refused("the keyspace does not exist");
-    let known = keyspaces.find(|known| known.id == keyspace);
-    let known = known.ok_or_else(missing)?;
-    if can_change(known, "merged")?.mode == Mode::Mixed {
-        all_know(base, MIXED_MERGES_VERSION, "merges of ranges in mode mixed")?;
+    let existing = keyspaces.find(|existing| existing.id == keyspace);
+    let existing = existing.ok_or_else(missing)?;
+    if check_can_split_or_merge(existing, "merged")?.mode == Mode::Mixed {
+        require_version(base, MIXED_MERGES_VERSION, "merges of ranges in mode mixed")?;
     }
-    let served = |range: &&CatalogRange| range.keyspace == keyspace && range.parents.is_empty();
-    let mut ranges = next.ranges.iter().filter(served);
+    let is_serving = |range: &&CatalogRange| range.keyspace == keyspace && range.parents.is_empty();
+    let mut ranges = next.ranges.iter().filter(is_serving);
     let right = ranges.clone().find(|range| range.start == at);
     let left = ranges.find(|range| range.end == at);
     let (Some(left), Some(right)) = (left, right) else {
@@ -61,18 +64,18 @@ pub fn with_merge(
     };
     let pair = [left.id, right.id];
     for range in [left, right] {
-        stays(base, RangeId(range.id))?;
-        is_settled(range)?;
+        check_not_changing(base, RangeId(range.id))?;
+        check_no_pending_move(range)?;
     }
     let number = next.epoch;
     for range in next.ranges.iter_mut().filter(|one| pair.contains(&one.id)) {
-        let with = if range.id == pair[0] {
+        let neighbour = if range.id == pair[0] {
             pair[1]
         } else {
             pair[0]
         };
         range.merge = Some(RangeMerge {
-            with,
+            with: neighbour,
             number,
             ..RangeMerge::default()
         });
@@ -80,20 +83,20 @@ pub fn with_merge(
     Ok(next)
 }
 
-/// The next catalog, where both ranges of a merge record its old dots, given encoded in `names`.
+/// The next catalog, where both ranges of a merge record its old dots, given encoded in `dots`.
 ///
 /// # Errors
 /// [`CatalogError::Refused`]: the merge has ended, or already has its dots.
-pub fn with_old_names(
+pub fn with_old_dots(
     base: &wire::Catalog,
     number: u64,
-    names: &Bytes,
+    dots: &Bytes,
 ) -> Result<wire::Catalog, CatalogError> {
-    let mut next = advance(base);
+    let mut next = next_epoch(base);
     let mut found = false;
     for merge in next.ranges.iter_mut().filter_map(|one| one.merge.as_mut()) {
         if merge.number == number && merge.old_names.is_empty() {
-            merge.old_names = names.clone();
+            merge.old_names = dots.clone();
             found = true;
         }
     }
@@ -108,14 +111,14 @@ pub fn with_old_names(
 /// # Errors
 /// [`CatalogError::Refused`]: the merge has ended, the hold is already recorded, or the ranges are
 /// not ready to merge.
-pub fn with_held(
+pub fn with_log_held(
     base: &wire::Catalog,
     range: RangeId,
     number: u64,
 ) -> Result<wire::Catalog, CatalogError> {
-    let mut next = advance(base);
-    let mut known = next.ranges.iter_mut().filter(|one| one.id == range.0);
-    let merge = known.next().and_then(|one| one.merge.as_mut());
+    let mut next = next_epoch(base);
+    let mut existing = next.ranges.iter_mut().filter(|one| one.id == range.0);
+    let merge = existing.next().and_then(|one| one.merge.as_mut());
     let merge = merge.filter(|merge| merge.number == number && !merge.is_held);
     let merge = merge.ok_or_else(|| refused("the merge has ended"))?;
     merge.is_held = true;
@@ -129,23 +132,23 @@ pub fn with_held(
     {
         return Ok(next);
     }
-    if !are_together(&one.replicas, &other.replicas) {
+    if !have_same_nodes(&one.replicas, &other.replicas) {
         return Err(refused("the ranges are not on the same nodes"));
     }
-    is_settled(&one)?;
-    is_settled(&other)?;
+    check_no_pending_move(&one)?;
+    check_no_pending_move(&other)?;
     let (left, right) = if one.end == other.start {
         (one, other)
     } else {
         (other, one)
     };
-    let heir = heir_of(&left, &right, next.next_range);
+    let successor = merged_range(&left, &right, next.next_range);
     next.next_range += 1;
     for parent in next.ranges.iter_mut().filter(|one| pair.contains(&one.id)) {
-        parent.heirs = vec![heir.id];
+        parent.heirs = vec![successor.id];
         parent.merge = None;
     }
-    next.ranges.push(heir);
+    next.ranges.push(successor);
     Ok(next)
 }
 
@@ -153,20 +156,20 @@ pub fn with_held(
 ///
 /// # Errors
 /// [`CatalogError::Refused`]: the merge has ended, or can no longer be aborted.
-pub fn with_merge_given_up(
+pub fn with_merge_aborted(
     base: &wire::Catalog,
     range: RangeId,
     number: u64,
 ) -> Result<wire::Catalog, CatalogError> {
-    let mut next = advance(base);
-    let of_this = |one: &&mut CatalogRange| {
+    let mut next = next_epoch(base);
+    let is_in_merge = |one: &&mut CatalogRange| {
         let merge = one.merge.as_ref();
         merge.is_some_and(|merge| {
             merge.number == number && (one.id == range.0 || merge.with == range.0)
         })
     };
     let mut found = false;
-    for one in next.ranges.iter_mut().filter(of_this) {
+    for one in next.ranges.iter_mut().filter(is_in_merge) {
         one.merge = None;
         found = true;
     }
@@ -177,16 +180,16 @@ pub fn with_merge_given_up(
 }
 
 /// The successor of two adjacent ranges. It has the nodes and replica IDs of the left one.
-fn heir_of(left: &CatalogRange, right: &CatalogRange, id: u64) -> CatalogRange {
-    let elders = left.before.iter().chain(&right.before).copied();
+fn merged_range(left: &CatalogRange, right: &CatalogRange, id: u64) -> CatalogRange {
+    let ancestors = left.before.iter().chain(&right.before).copied();
     // IDs increase over time. The two parents go last regardless of age, so that they are always
     // kept.
-    let elders = elders.collect::<BTreeSet<u64>>().into_iter();
+    let ancestors = ancestors.collect::<BTreeSet<u64>>().into_iter();
     let parents = [left.id.min(right.id), left.id.max(right.id)];
-    let before = remembered(elders.chain(parents).collect());
+    let ancestor_ids = truncate_ancestors(ancestors.chain(parents).collect());
     let mut parts = Vec::new();
-    for former in &before {
-        let keys = [left, right].map(|parent| keys_of(parent, *former));
+    for ancestor in &ancestor_ids {
+        let keys = [left, right].map(|parent| ancestor_keys(parent, *ancestor));
         let keys = match keys {
             // The ancestor also held all keys between the two parts.
             [Some(one), Some(other)] => KeyInterval::new(one.start, other.end),
@@ -195,7 +198,7 @@ fn heir_of(left: &CatalogRange, right: &CatalogRange, id: u64) -> CatalogRange {
         };
         if keys.start != left.start || keys.end != right.end {
             parts.push(FormerRange {
-                range: *former,
+                range: *ancestor,
                 keys: Some(keys.into()),
             });
         }
@@ -208,19 +211,19 @@ fn heir_of(left: &CatalogRange, right: &CatalogRange, id: u64) -> CatalogRange {
         parents: vec![left.id, right.id],
         heirs: Vec::new(),
         merge: None,
-        before,
+        before: ancestor_ids,
         parts,
         ..left.clone()
     }
 }
 
-/// The keys of a range that the ancestor `former` held, or `None` if it held none.
-fn keys_of(range: &CatalogRange, former: u64) -> Option<KeyInterval> {
-    let part = range.parts.iter().find(|part| part.range == former);
+/// The keys of a range that the ancestor `ancestor` held, or `None` if it held none.
+fn ancestor_keys(range: &CatalogRange, ancestor: u64) -> Option<KeyInterval> {
+    let part = range.parts.iter().find(|part| part.range == ancestor);
     let whole = || KeyInterval::new(range.start.clone(), range.end.clone());
     let keys = match part {
         Some(part) => Some(interval(part)),
-        None => (range.id == former || range.before.contains(&former)).then(whole),
+        None => (range.id == ancestor || range.before.contains(&ancestor)).then(whole),
     };
     keys.filter(|keys| !keys.is_empty())
 }
@@ -232,7 +235,7 @@ pub(crate) fn interval(part: &FormerRange) -> KeyInterval {
 /// Restricts the ancestors' intervals to one half of a split range.
 pub(crate) fn parts_within(parts: &[FormerRange], start: &Bytes, end: &Bytes) -> Vec<FormerRange> {
     let half = KeyInterval::new(start.clone(), end.clone());
-    let cut = |part: &FormerRange| {
+    let restrict = |part: &FormerRange| {
         let keys = interval(part).intersect(&half);
         // Keep an empty interval: a missing entry would mean that the ancestor held all keys.
         (keys != half).then(|| FormerRange {
@@ -240,22 +243,22 @@ pub(crate) fn parts_within(parts: &[FormerRange], start: &Bytes, end: &Bytes) ->
             keys: Some(keys.into()),
         })
     };
-    parts.iter().filter_map(cut).collect()
+    parts.iter().filter_map(restrict).collect()
 }
 
 /// Whether two ranges have replicas on the same nodes.
-fn are_together(one: &[u64], other: &[u64]) -> bool {
+fn have_same_nodes(one: &[u64], other: &[u64]) -> bool {
     one.len() == other.len() && one.iter().all(|node| other.contains(node))
 }
 
 /// The next move, as (from, to), that brings a merging range onto its neighbour's nodes. `None` if
 /// they are already on the same nodes.
-pub fn nearer(
+pub fn next_aligning_move(
     view: &CatalogView,
     range: &RangeView,
     neighbour: &RangeView,
 ) -> Option<(NodeId, NodeId)> {
-    let only = |of: &RangeView, other: &RangeView| {
+    let exclusive_nodes = |of: &RangeView, other: &RangeView| {
         Vec::from_iter(
             of.replicas
                 .iter()
@@ -263,24 +266,27 @@ pub fn nearer(
                 .filter(|node| !other.replicas.contains(node)),
         )
     };
-    let (givers, takers) = (only(range, neighbour), only(neighbour, range));
-    let ways = givers
+    let (sources, targets) = (
+        exclusive_nodes(range, neighbour),
+        exclusive_nodes(neighbour, range),
+    );
+    let candidates = sources
         .iter()
-        .flat_map(|from| takers.iter().map(|to| (*from, *to)));
+        .flat_map(|from| targets.iter().map(|to| (*from, *to)));
     // Keep the range as fault-tolerant as possible in between.
-    ways.min_by_key(|way| view.crowding(range.id, Some(*way)))
+    candidates.min_by_key(|candidate| view.crowding(range.id, Some(*candidate)))
 }
 
 /// Whether a move brings a merging range onto its neighbour's nodes. No other move may start during
 /// a merge.
-pub(crate) fn brings_nearer(
+pub(crate) fn is_aligning_move(
     base: &wire::Catalog,
     range: RangeId,
     from: NodeId,
     to: NodeId,
 ) -> bool {
-    let find = |id: u64| base.ranges.iter().find(|known| known.id == id);
-    let merge = find(range.0).and_then(|known| known.merge.as_ref());
+    let find = |id: u64| base.ranges.iter().find(|existing| existing.id == id);
+    let merge = find(range.0).and_then(|existing| existing.merge.as_ref());
     let neighbour = merge.filter(|merge| !merge.is_held);
     neighbour
         .and_then(|merge| find(merge.with))
@@ -289,32 +295,34 @@ pub(crate) fn brings_nearer(
 
 impl RangeView {
     /// Whether the range has no replica move or handoff in progress.
-    pub fn rests(&self) -> bool {
+    pub fn has_no_pending_move(&self) -> bool {
         self.moves.current.is_none() && self.moves.leaving.is_empty()
     }
 
-    /// Whether `former` is this range or a recorded ancestor, even one that held only neighbouring
+    /// Whether `ancestor` is this range or a recorded ancestor, even one that held only neighbouring
     /// keys.
-    pub fn knows(&self, former: RangeId) -> bool {
-        self.id == former || self.lineage.before.contains(&former)
+    pub fn is_or_descends_from(&self, ancestor: RangeId) -> bool {
+        self.id == ancestor || self.lineage.ancestors.contains(&ancestor)
     }
 
-    /// The keys of this range that `former`, an ancestor or the range itself, held. `None` if it
+    /// The keys of this range that `ancestor`, an ancestor or the range itself, held. `None` if it
     /// held none or is no longer recorded.
-    pub fn keys_from(&self, former: RangeId) -> Option<KeyInterval> {
-        let part = self.lineage.parts.iter().find(|(id, _)| *id == former);
+    pub fn keys_inherited_from(&self, ancestor: RangeId) -> Option<KeyInterval> {
+        let part = self.lineage.parts.iter().find(|(id, _)| *id == ancestor);
         match part {
             Some((_, keys)) => (!keys.is_empty()).then(|| keys.clone()),
-            None => self.knows(former).then(|| self.interval.clone()),
+            None => self
+                .is_or_descends_from(ancestor)
+                .then(|| self.interval.clone()),
         }
     }
 }
 
 impl CatalogView {
     /// The two parents of a range that a merge is creating. `None` for any other range.
-    pub fn joins(&self, heir: RangeId) -> Option<[RangeId; 2]> {
-        let (_, heir) = self.range(heir)?;
-        heir.lineage.parents.as_slice().try_into().ok()
+    pub fn merge_parents(&self, successor: RangeId) -> Option<[RangeId; 2]> {
+        let (_, successor) = self.range(successor)?;
+        successor.lineage.parents.as_slice().try_into().ok()
     }
 }
 
@@ -323,8 +331,10 @@ mod tests {
     use quorate_types::{KeyspaceOptions, Mode, encode_key};
 
     use super::*;
-    use crate::catalog::moves::{with_left, with_move, with_move_ended, with_move_taken};
-    use crate::catalog::splits::{with_heir_begun, with_split};
+    use crate::catalog::moves::{
+        with_handoff_finished, with_move, with_move_claimed, with_move_ended,
+    };
+    use crate::catalog::splits::{with_split, with_successor_started};
     use crate::catalog::tests::nodes;
     use crate::catalog::version::with_version_raised;
     use crate::catalog::{first_catalog, with_keyspace};
@@ -349,20 +359,22 @@ mod tests {
         encode_key(keyspace.id, &keyspace.options.partitioning, key.as_bytes())
     }
 
-    fn of(view: &CatalogView, key: &str) -> RangeId {
+    fn range_for(view: &CatalogView, key: &str) -> RangeId {
         view.keyspace("k").unwrap().route(key.as_bytes()).0.id
     }
 
-    fn begun(catalog: &wire::Catalog) -> wire::Catalog {
-        let heirs: Vec<RangeId> = view(catalog, &[]).splitting().to_vec();
-        heirs.into_iter().fold(catalog.clone(), |catalog, heir| {
-            with_heir_begun(&catalog, heir).unwrap_or(catalog)
-        })
+    fn started(catalog: &wire::Catalog) -> wire::Catalog {
+        let successors: Vec<RangeId> = view(catalog, &[]).splitting().to_vec();
+        successors
+            .into_iter()
+            .fold(catalog.clone(), |catalog, successor| {
+                with_successor_started(&catalog, successor).unwrap_or(catalog)
+            })
     }
 
     fn split(catalog: &wire::Catalog, key: &str) -> wire::Catalog {
-        let range = of(&view(catalog, &[]), key);
-        begun(&with_split(catalog, range, &at(catalog, key)).unwrap())
+        let range = range_for(&view(catalog, &[]), key);
+        started(&with_split(catalog, range, &at(catalog, key)).unwrap())
     }
 
     fn merge(catalog: &wire::Catalog, key: &str) -> Result<wire::Catalog, CatalogError> {
@@ -371,52 +383,62 @@ mod tests {
     }
 
     /// Holds both logs for the most recently started merge.
-    fn held(catalog: &wire::Catalog, pair: [RangeId; 2]) -> wire::Catalog {
-        held_for(catalog, pair, catalog.epoch)
+    fn hold_both(catalog: &wire::Catalog, pair: [RangeId; 2]) -> wire::Catalog {
+        hold_both_for(catalog, pair, catalog.epoch)
     }
 
-    fn held_for(catalog: &wire::Catalog, pair: [RangeId; 2], number: u64) -> wire::Catalog {
-        let one = with_held(catalog, pair[0], number).unwrap();
+    fn hold_both_for(catalog: &wire::Catalog, pair: [RangeId; 2], number: u64) -> wire::Catalog {
+        let one = with_log_held(catalog, pair[0], number).unwrap();
         assert!(
-            with_held(&one, pair[0], number).is_err(),
+            with_log_held(&one, pair[0], number).is_err(),
             "the hold is already recorded"
         );
-        with_held(&one, pair[1], number).unwrap()
+        with_log_held(&one, pair[1], number).unwrap()
     }
 
     #[test]
-    fn the_heir_serves_once_both_have_ended() {
+    fn the_successor_serves_once_both_have_ended() {
         let base = split(&catalog(), "m");
         let before = view(&base, &[]);
-        let pair = [of(&before, "a"), of(&before, "z")];
-        let named = held(&merge(&base, "m").unwrap(), pair);
-        let heir = RangeId(base.next_range);
+        let pair = [range_for(&before, "a"), range_for(&before, "z")];
+        let with_successor = hold_both(&merge(&base, "m").unwrap(), pair);
+        let successor = RangeId(base.next_range);
         for ended in [&[][..], &pair[..1], &pair[1..]] {
-            let now = view(&named, ended);
-            assert_eq!([of(&now, "a"), of(&now, "z")], pair, "{ended:?} have ended");
+            let now = view(&with_successor, ended);
+            assert_eq!(
+                [range_for(&now, "a"), range_for(&now, "z")],
+                pair,
+                "{ended:?} have ended"
+            );
             assert!(!now.has_ended(pair[0]));
         }
-        let over = view(&named, &pair);
-        assert_eq!([of(&over, "a"), of(&over, "z")], [heir, heir]);
+        let over = view(&with_successor, &pair);
+        assert_eq!(
+            [range_for(&over, "a"), range_for(&over, "z")],
+            [successor, successor]
+        );
         assert!(over.has_ended(pair[0]) && over.has_ended(pair[1]));
-        let after = view(&begun(&named), &[]);
+        let after = view(&started(&with_successor), &[]);
         assert!(after.range(pair[0]).is_none() && after.splitting().is_empty());
         assert_eq!(after.keyspace("k").unwrap().ranges.len(), 1);
     }
 
     #[test]
-    fn a_range_knows_which_of_its_keys_an_earlier_one_had() {
+    fn range_tracks_the_keys_of_each_ancestor() {
         let base = split(&split(&catalog(), "g"), "m");
         let before = view(&base, &[]);
         let first = RangeId(before.wire().next_range - 5);
-        let [left, middle, right] = ["a", "h", "z"].map(|key| of(&before, key));
-        let joined = begun(&held(&merge(&base, "m").unwrap(), [middle, right]));
+        let [left, middle, right] = ["a", "h", "z"].map(|key| range_for(&before, key));
+        let merged = started(&hold_both(&merge(&base, "m").unwrap(), [middle, right]));
         // Split at another key, so that one half has keys of both ranges.
-        let again = split(&joined, "t");
+        let again = split(&merged, "t");
         let now = view(&again, &[]);
         let keyspace = now.keyspace("k").unwrap();
-        let keys = |key: &str, former| {
-            let keys = keyspace.route(key.as_bytes()).0.keys_from(former);
+        let keys = |key: &str, ancestor| {
+            let keys = keyspace
+                .route(key.as_bytes())
+                .0
+                .keys_inherited_from(ancestor);
             keys.map(|keys| (keys.start, keys.end))
         };
         let key = |key| at(&again, key);
@@ -433,42 +455,42 @@ mod tests {
     }
 
     #[test]
-    fn an_old_range_is_remembered_beside_one_that_was_cut_many_times() {
+    fn old_parent_is_recorded_despite_many_neighbour_splits() {
         let mut base = split(&catalog(), "m");
         for last in (10..50).rev() {
             base = split(&base, &format!("m{last}"));
         }
-        let pair = ["a", "m"].map(|key| of(&view(&base, &[]), key));
-        let joined = view(&begun(&held(&merge(&base, "m").unwrap(), pair)), &[]);
-        assert_eq!(pair.map(|parent| joined.has_ended(parent)), [true; 2]);
+        let pair = ["a", "m"].map(|key| range_for(&view(&base, &[]), key));
+        let merged = view(&started(&hold_both(&merge(&base, "m").unwrap(), pair)), &[]);
+        assert_eq!(pair.map(|parent| merged.has_ended(parent)), [true; 2]);
     }
 
     #[test]
-    fn both_ranges_have_the_old_names_that_were_noted_first() {
+    fn both_ranges_keep_the_first_recorded_old_dots() {
         let base = merge(&split(&catalog(), "m"), "m").unwrap();
-        let noted = with_old_names(&base, base.epoch, &"first".into()).unwrap();
-        assert!(with_old_names(&noted, base.epoch, &"second".into()).is_err());
-        assert!(with_old_names(&base, base.epoch - 1, &"late".into()).is_err());
-        let merges = noted.ranges.iter().filter_map(|one| one.merge.as_ref());
-        let names: Vec<&Bytes> = merges.map(|merge| &merge.old_names).collect();
-        assert_eq!(names, ["first", "first"]);
+        let recorded = with_old_dots(&base, base.epoch, &"first".into()).unwrap();
+        assert!(with_old_dots(&recorded, base.epoch, &"second".into()).is_err());
+        assert!(with_old_dots(&base, base.epoch - 1, &"late".into()).is_err());
+        let merges = recorded.ranges.iter().filter_map(|one| one.merge.as_ref());
+        let dots: Vec<&Bytes> = merges.map(|merge| &merge.old_names).collect();
+        assert_eq!(dots, ["first", "first"]);
     }
 
     #[test]
-    fn only_moves_that_bring_the_two_together_are_begun() {
+    fn only_aligning_moves_start_during_a_merge() {
         let base = split(&catalog(), "m");
         let before = view(&base, &[]);
-        let pair = [of(&before, "a"), of(&before, "z")];
+        let pair = [range_for(&before, "a"), range_for(&before, "z")];
         let nodes = before.replicas(pair[0]).to_vec();
         let free = (1..=4).map(NodeId).find(|node| !nodes.contains(node));
         let (from, free) = (nodes[0], free.unwrap());
         let moved = |catalog: &wire::Catalog, from, to| {
-            let begun = with_move(catalog, pair[1], from, to)?;
-            let number = view(&begun, &[]).moves(pair[1]).count;
-            let taken = with_move_taken(&begun, pair[1], number, 1)?;
+            let started = with_move(catalog, pair[1], from, to)?;
+            let number = view(&started, &[]).moves(pair[1]).count;
+            let taken = with_move_claimed(&started, pair[1], number, 1)?;
             let moved = with_move_ended(&taken, pair[1], (number, 1), true)?;
-            assert!(with_held(&moved, pair[1], 1).is_err());
-            with_left(&moved, pair[1], from)
+            assert!(with_log_held(&moved, pair[1], 1).is_err());
+            with_handoff_finished(&moved, pair[1], from)
         };
         let apart = merge(&moved(&base, from, free).unwrap(), "m").unwrap();
         let number = apart.epoch;
@@ -476,33 +498,33 @@ mod tests {
             moved(&apart, nodes[1], from).is_err(),
             "the move does not align them"
         );
-        let both = with_held(&apart, pair[0], number).unwrap();
+        let both = with_log_held(&apart, pair[0], number).unwrap();
         assert!(
-            with_held(&both, pair[1], number).is_err(),
+            with_log_held(&both, pair[1], number).is_err(),
             "the nodes differ"
         );
         let now = view(&apart, &[]);
         let [one, other] = pair.map(|range| now.range(range).unwrap().1);
-        assert_eq!(nearer(&now, other, one), Some((free, from)));
+        assert_eq!(next_aligning_move(&now, other, one), Some((free, from)));
         let together = moved(&apart, free, from).unwrap();
-        held_for(&together, pair, number);
+        hold_both_for(&together, pair, number);
     }
 
     #[test]
-    fn what_was_given_up_does_not_come_back() {
+    fn aborted_merge_cannot_resume() {
         let base = split(&catalog(), "m");
-        let pair = ["a", "z"].map(|key| of(&view(&base, &[]), key));
+        let pair = ["a", "z"].map(|key| range_for(&view(&base, &[]), key));
         let first = merge(&base, "m").unwrap();
-        let given_up = with_merge_given_up(&first, pair[0], first.epoch).unwrap();
-        assert!(view(&given_up, &[]).splitting().is_empty());
-        assert!(with_held(&given_up, pair[0], first.epoch).is_err());
-        let second = merge(&given_up, "m").unwrap();
+        let aborted = with_merge_aborted(&first, pair[0], first.epoch).unwrap();
+        assert!(view(&aborted, &[]).splitting().is_empty());
+        assert!(with_log_held(&aborted, pair[0], first.epoch).is_err());
+        let second = merge(&aborted, "m").unwrap();
         assert!(
-            with_held(&second, pair[0], first.epoch).is_err(),
+            with_log_held(&second, pair[0], first.epoch).is_err(),
             "a late hold from the first merge"
         );
-        let named = held(&second, pair);
-        assert!(with_merge_given_up(&named, pair[0], second.epoch).is_err());
+        let with_successor = hold_both(&second, pair);
+        assert!(with_merge_aborted(&with_successor, pair[0], second.epoch).is_err());
         assert!(
             merge(&base, "q")
                 .unwrap_err()

@@ -14,66 +14,69 @@ use quorate_proto::internal as wire;
 use quorate_proto::internal::{CatalogNode, RangeMove, RangeMoves};
 use quorate_types::{NodeId, RangeId};
 
-use crate::catalog::version::{ClusterVersion, all_know, version_of};
-use crate::catalog::{CatalogError, CatalogView, advance};
+use crate::catalog::version::{ClusterVersion, require_version, version_of};
+use crate::catalog::{CatalogError, CatalogView, next_epoch};
 use crate::catalog::{merges, splits};
 
 /// From this cluster version on, all nodes support replica moves.
 pub const MOVES_VERSION: ClusterVersion = ClusterVersion(2);
 
 /// A range's replicas and move state, in a catalog that is being changed.
-struct Holders<'a> {
+struct RangeReplicasMut<'a> {
     replicas: &'a mut Vec<u64>,
     moves: &'a mut RangeMoves,
 }
 
-fn holders(catalog: &mut wire::Catalog, range: RangeId) -> Option<Holders<'_>> {
+fn range_replicas(catalog: &mut wire::Catalog, range: RangeId) -> Option<RangeReplicasMut<'_>> {
     let (replicas, moves) = if range == RangeId::META {
         (&mut catalog.meta_voters, &mut catalog.meta_moves)
     } else {
-        let known = catalog.ranges.iter_mut().find(|r| r.id == range.0)?;
-        (&mut known.replicas, &mut known.moves)
+        let existing = catalog.ranges.iter_mut().find(|r| r.id == range.0)?;
+        (&mut existing.replicas, &mut existing.moves)
     };
     let moves = moves.get_or_insert_default();
-    Some(Holders { replicas, moves })
+    Some(RangeReplicasMut { replicas, moves })
 }
 
-fn refused(why: impl Into<String>) -> CatalogError {
-    CatalogError::Refused(why.into())
+fn refused(reason: impl Into<String>) -> CatalogError {
+    CatalogError::Refused(reason.into())
 }
 
 /// A node's role in a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum ReplicaRole {
     /// The node is a voter and a primary.
-    Holds,
+    Voter,
     /// A replica is moving to the node.
-    Comes,
+    Incoming,
     /// The node's replica has moved away and is handing off its data.
-    Leaves,
+    Outgoing,
 }
 
 impl CatalogView {
     /// A node's role in a range, or `None` if it has none.
-    pub fn part_of(&self, range: RangeId, node: NodeId) -> Option<Part> {
+    pub fn replica_role(&self, range: RangeId, node: NodeId) -> Option<ReplicaRole> {
         let moves = self.moves(range);
         if self.replicas(range).contains(&node) {
-            Some(Part::Holds)
+            Some(ReplicaRole::Voter)
         } else if moves.current.is_some_and(|current| current.to == node.0) {
-            Some(Part::Comes)
+            Some(ReplicaRole::Incoming)
         } else {
-            moves.leaving.contains(&node.0).then_some(Part::Leaves)
+            moves
+                .leaving
+                .contains(&node.0)
+                .then_some(ReplicaRole::Outgoing)
         }
     }
 }
 
 /// Moves may start only once every node supports them.
-fn all_know_moves(base: &wire::Catalog) -> Result<(), CatalogError> {
-    all_know(base, MOVES_VERSION, "moves")
+fn require_moves_version(base: &wire::Catalog) -> Result<(), CatalogError> {
+    require_version(base, MOVES_VERSION, "moves")
 }
 
 /// Rejects a move that would weaken the keyspace's survival goal.
-fn keeps_promise(
+fn check_survival_goal(
     base: &wire::Catalog,
     range: RangeId,
     from: NodeId,
@@ -84,25 +87,31 @@ fn keeps_promise(
     }
     let view = CatalogView::new(base.clone())?;
     match view.geography(range).survive {
-        Some(what) if !view.keeps_promise(range, from, to) => Err(refused(format!(
-            "range {range} would no longer survive the loss of node {to}'s {what}; choose a node elsewhere"
+        Some(domain) if !view.keeps_survival_goal(range, from, to) => Err(refused(format!(
+            "range {range} would no longer survive the loss of node {to}'s {domain}; choose a node elsewhere"
         ))),
         Some(_) | None => Ok(()),
     }
 }
 
 /// Returns a node's entry for editing, unless the node is unknown or removed.
-fn present(catalog: &mut wire::Catalog, node: NodeId) -> Result<&mut CatalogNode, CatalogError> {
-    let known = catalog.nodes.iter_mut().find(|known| known.id == node.0);
-    match known {
+fn active_node_mut(
+    catalog: &mut wire::Catalog,
+    node: NodeId,
+) -> Result<&mut CatalogNode, CatalogError> {
+    let existing = catalog
+        .nodes
+        .iter_mut()
+        .find(|existing| existing.id == node.0);
+    match existing {
         None => Err(refused(format!("node {node} does not exist"))),
-        Some(known) if known.removed => Err(refused(format!("node {node} was removed"))),
-        Some(known) => Ok(known),
+        Some(existing) if existing.removed => Err(refused(format!("node {node} was removed"))),
+        Some(existing) => Ok(existing),
     }
 }
 
 /// Records that a node has nothing left to hand off.
-fn forget(moves: &mut RangeMoves, node: NodeId) {
+fn clear_handoff(moves: &mut RangeMoves, node: NodeId) {
     moves.leaving.retain(|left| *left != node.0);
     moves.brought.remove(&node.0);
 }
@@ -117,36 +126,36 @@ pub fn with_move(
     from: NodeId,
     to: NodeId,
 ) -> Result<wire::Catalog, CatalogError> {
-    all_know_moves(base)?;
-    if !merges::brings_nearer(base, range, from, to) {
-        splits::stays(base, range)?;
-        keeps_promise(base, range, from, to)?;
+    require_moves_version(base)?;
+    if !merges::is_aligning_move(base, range, from, to) {
+        splits::check_not_changing(base, range)?;
+        check_survival_goal(base, range, from, to)?;
     }
-    let mut next = advance(base);
-    if present(&mut next, to)?.draining {
-        let why = format!(
+    let mut next = next_epoch(base);
+    if active_node_mut(&mut next, to)?.draining {
+        let reason = format!(
             "node {to} is being drained; cancel that with `quorate node drain {to} --cancel`"
         );
-        return Err(refused(why));
+        return Err(refused(reason));
     }
-    let holders = holders(&mut next, range)
+    let range_replicas = range_replicas(&mut next, range)
         .ok_or_else(|| refused(format!("range {range} does not exist")))?;
-    let moves = holders.moves;
+    let moves = range_replicas.moves;
     if let Some(current) = &moves.current {
         let (from, to) = (current.from, current.to);
-        let why =
+        let reason =
             format!("range {range} is moving from node {from} to node {to}; wait for it to finish");
-        return Err(refused(why));
+        return Err(refused(reason));
     }
-    if !holders.replicas.contains(&from.0) {
+    if !range_replicas.replicas.contains(&from.0) {
         return Err(refused(format!("node {from} does not hold range {range}")));
     }
-    if holders.replicas.contains(&to.0) {
+    if range_replicas.replicas.contains(&to.0) {
         return Err(refused(format!("node {to} already holds range {range}")));
     }
     if let Some(leaving) = moves.leaving.first() {
-        let why = format!("node {leaving} is still handing off its data of range {range}");
-        return Err(refused(why));
+        let reason = format!("node {leaving} is still handing off its data of range {range}");
+        return Err(refused(reason));
     }
     moves.count += 1;
     moves.current = Some(RangeMove {
@@ -163,16 +172,17 @@ pub fn with_move(
 ///
 /// # Errors
 /// [`CatalogError::Refused`]: the move has ended, or a leader of this or a later term owns it.
-pub fn with_move_taken(
+pub fn with_move_claimed(
     base: &wire::Catalog,
     range: RangeId,
     number: u32,
     term: u64,
 ) -> Result<wire::Catalog, CatalogError> {
-    let mut next = advance(base);
-    let mut current = holders(&mut next, range).and_then(|found| found.moves.current.as_mut());
-    let free = |current: &&mut RangeMove| current.number == number && current.term < term;
-    match current.take().filter(free) {
+    let mut next = next_epoch(base);
+    let mut current =
+        range_replicas(&mut next, range).and_then(|found| found.moves.current.as_mut());
+    let is_claimable = |current: &&mut RangeMove| current.number == number && current.term < term;
+    match current.take().filter(is_claimable) {
         Some(current) => current.term = term,
         None => return Err(refused("the move has ended or belongs to another leader")),
     }
@@ -182,20 +192,20 @@ pub fn with_move_taken(
 /// The next catalog after a move's owner has ended it: completed if `is_done`, otherwise aborted.
 ///
 /// # Errors
-/// As [`with_move_taken`].
+/// As [`with_move_claimed`].
 pub fn with_move_ended(
     base: &wire::Catalog,
     range: RangeId,
     (number, term): (u32, u64),
     is_done: bool,
 ) -> Result<wire::Catalog, CatalogError> {
-    let mut next = advance(base);
-    let found = holders(&mut next, range);
-    let own = |found: &Holders<'_>| {
+    let mut next = next_epoch(base);
+    let found = range_replicas(&mut next, range);
+    let is_owned = |found: &RangeReplicasMut<'_>| {
         let current = found.moves.current;
         current.is_some_and(|current| (current.number, current.term) == (number, term))
     };
-    let Some(Holders { replicas, moves }) = found.filter(own) else {
+    let Some(RangeReplicasMut { replicas, moves }) = found.filter(is_owned) else {
         return Err(refused("the move has ended or belongs to another leader"));
     };
     let Some(current) = moves.current.take() else {
@@ -216,39 +226,43 @@ pub fn with_move_ended(
 ///
 /// # Errors
 /// [`CatalogError::Refused`]: the node is not leaving the range.
-pub fn with_left(
+pub fn with_handoff_finished(
     base: &wire::Catalog,
     range: RangeId,
     node: NodeId,
 ) -> Result<wire::Catalog, CatalogError> {
-    let mut next = advance(base);
-    let found = holders(&mut next, range);
+    let mut next = next_epoch(base);
+    let found = range_replicas(&mut next, range);
     let Some(found) = found.filter(|found| found.moves.leaving.contains(&node.0)) else {
         return Err(refused("the node is not leaving the range"));
     };
-    forget(found.moves, node);
+    clear_handoff(found.moves, node);
     Ok(next)
 }
 
 /// Drops a node's pending handoffs, which it will never complete.
-pub(crate) fn forget_leaving(catalog: &mut wire::Catalog, node: NodeId) {
+pub(crate) fn clear_handoffs(catalog: &mut wire::Catalog, node: NodeId) {
     let ranges = catalog.ranges.iter_mut().map(|range| &mut range.moves);
     let all = ranges.chain([&mut catalog.meta_moves]);
     for moves in all.flatten() {
         if moves.leaving.contains(&node.0) {
-            forget(moves, node);
+            clear_handoff(moves, node);
         }
     }
 }
 
 /// Gives the replacement of a lost replica a number that its range has never used.
-pub(crate) fn number_replacement(catalog: &mut wire::Catalog, range: RangeId, with: NodeId) {
+pub(crate) fn assign_replacement_number(
+    catalog: &mut wire::Catalog,
+    range: RangeId,
+    replacement: NodeId,
+) {
     if version_of(catalog) < MOVES_VERSION {
         return;
     }
-    if let Some(Holders { moves, .. }) = holders(catalog, range) {
+    if let Some(RangeReplicasMut { moves, .. }) = range_replicas(catalog, range) {
         moves.count += 1;
-        moves.brought.insert(with.0, moves.count);
+        moves.brought.insert(replacement.0, moves.count);
     }
 }
 
@@ -261,16 +275,16 @@ pub fn with_draining(
     node: NodeId,
     draining: bool,
 ) -> Result<wire::Catalog, CatalogError> {
-    all_know_moves(base)?;
-    let mut next = advance(base);
-    present(&mut next, node)?.draining = draining;
+    require_moves_version(base)?;
+    let mut next = next_epoch(base);
+    active_node_mut(&mut next, node)?.draining = draining;
     Ok(next)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::replica_ids::{added_of, node_of};
+    use crate::catalog::replica_ids::{generation_of, node_of};
     use crate::catalog::tests::nodes as members;
     use crate::catalog::version::with_version_raised;
     use crate::catalog::{first_catalog, with_node_removed, with_replica_replaced};
@@ -288,88 +302,99 @@ mod tests {
     /// The nodes that hold the range, and one that does not.
     fn nodes(catalog: &wire::Catalog) -> (Vec<NodeId>, NodeId) {
         let view = CatalogView::new(catalog.clone()).unwrap();
-        let held = view.range(RANGE).unwrap().1.replicas.clone();
-        let free = (1..=5).map(NodeId).find(|node| !held.contains(node));
-        (held, free.unwrap())
+        let replica_nodes = view.range(RANGE).unwrap().1.replicas.clone();
+        let free = (1..=5)
+            .map(NodeId)
+            .find(|node| !replica_nodes.contains(node));
+        (replica_nodes, free.unwrap())
     }
 
-    fn part(catalog: &wire::Catalog, node: NodeId) -> Option<Part> {
+    fn role(catalog: &wire::Catalog, node: NodeId) -> Option<ReplicaRole> {
         let view = CatalogView::new(catalog.clone()).unwrap();
-        view.part_of(RANGE, node)
+        view.replica_role(RANGE, node)
     }
 
     fn moved(base: &wire::Catalog, from: NodeId, to: NodeId) -> wire::Catalog {
-        let begun = with_move(base, RANGE, from, to).unwrap();
-        let number = begun.ranges[0].moves.as_ref().unwrap().count;
-        let taken = with_move_taken(&begun, RANGE, number, 7).unwrap();
-        with_move_ended(&taken, RANGE, (number, 7), true).unwrap()
+        let started = with_move(base, RANGE, from, to).unwrap();
+        let number = started.ranges[0].moves.as_ref().unwrap().count;
+        let claimed = with_move_claimed(&started, RANGE, number, 7).unwrap();
+        with_move_ended(&claimed, RANGE, (number, 7), true).unwrap()
     }
 
     #[test]
-    fn a_replica_that_comes_back_has_a_number_that_none_had() {
+    fn returning_replica_gets_a_new_id() {
         let base = catalog();
-        let (held, free) = nodes(&base);
+        let (replica_nodes, free) = nodes(&base);
         let number = |catalog: &wire::Catalog, node| {
             let view = CatalogView::new(catalog.clone()).unwrap();
             view.replica_id(RANGE, node)
         };
-        let first = number(&base, held[0]);
-        let away = moved(&base, held[0], free);
-        assert_eq!(part(&away, held[0]), Some(Part::Leaves));
-        assert_eq!(number(&away, held[0]), first, "its handoff is pending");
-        let left = with_left(&away, RANGE, held[0]).unwrap();
-        assert_eq!(part(&left, held[0]), None);
-        let back = moved(&left, free, held[0]);
-        let second = number(&back, held[0]);
-        assert_eq!(node_of(second), held[0]);
-        assert!(added_of(second) > added_of(first));
+        let first = number(&base, replica_nodes[0]);
+        let away = moved(&base, replica_nodes[0], free);
+        assert_eq!(role(&away, replica_nodes[0]), Some(ReplicaRole::Outgoing));
+        assert_eq!(
+            number(&away, replica_nodes[0]),
+            first,
+            "its handoff is pending"
+        );
+        let left = with_handoff_finished(&away, RANGE, replica_nodes[0]).unwrap();
+        assert_eq!(role(&left, replica_nodes[0]), None);
+        let back = moved(&left, free, replica_nodes[0]);
+        let second = number(&back, replica_nodes[0]);
+        assert_eq!(node_of(second), replica_nodes[0]);
+        assert!(generation_of(second) > generation_of(first));
     }
 
     #[test]
-    fn a_leader_that_was_replaced_cannot_end_what_its_successor_has() {
+    fn deposed_leader_cannot_end_a_claimed_move() {
         let base = catalog();
-        let (held, free) = nodes(&base);
-        let begun = with_move(&base, RANGE, held[1], free).unwrap();
-        assert_eq!(part(&begun, free), Some(Part::Comes));
-        let old = with_move_taken(&begun, RANGE, 1, 4).unwrap();
-        let new = with_move_taken(&old, RANGE, 1, 5).unwrap();
+        let (replica_nodes, free) = nodes(&base);
+        let started = with_move(&base, RANGE, replica_nodes[1], free).unwrap();
+        assert_eq!(role(&started, free), Some(ReplicaRole::Incoming));
+        let old = with_move_claimed(&started, RANGE, 1, 4).unwrap();
+        let new = with_move_claimed(&old, RANGE, 1, 5).unwrap();
         assert!(with_move_ended(&new, RANGE, (1, 4), false).is_err());
-        assert!(with_move_taken(&new, RANGE, 1, 4).is_err());
-        let given_up = with_move_ended(&new, RANGE, (1, 5), false).unwrap();
-        assert_eq!(part(&given_up, free), None);
-        assert_eq!(nodes(&given_up).0, held);
-        assert!(with_move_taken(&given_up, RANGE, 1, 6).is_err());
+        assert!(with_move_claimed(&new, RANGE, 1, 4).is_err());
+        let aborted = with_move_ended(&new, RANGE, (1, 5), false).unwrap();
+        assert_eq!(role(&aborted, free), None);
+        assert_eq!(nodes(&aborted).0, replica_nodes);
+        assert!(with_move_claimed(&aborted, RANGE, 1, 6).is_err());
     }
 
     #[test]
     fn a_range_moves_once_at_a_time() {
         let base = catalog();
-        let (held, free) = nodes(&base);
-        let why = |catalog: &wire::Catalog, from, to| match with_move(catalog, RANGE, from, to) {
-            Err(error) => error.to_string(),
-            Ok(_) => String::new(),
-        };
-        let begun = with_move(&base, RANGE, held[0], free).unwrap();
-        assert!(why(&begun, held[1], free).contains("is moving"));
-        let away = moved(&base, held[0], free);
-        assert!(why(&away, held[1], held[0]).contains("handing off"));
-        assert!(why(&base, held[0], held[1]).contains("already"));
-        assert!(why(&base, free, held[1]).contains("does not hold"));
+        let (replica_nodes, free) = nodes(&base);
+        let error_message =
+            |catalog: &wire::Catalog, from, to| match with_move(catalog, RANGE, from, to) {
+                Err(error) => error.to_string(),
+                Ok(_) => String::new(),
+            };
+        let started = with_move(&base, RANGE, replica_nodes[0], free).unwrap();
+        assert!(error_message(&started, replica_nodes[1], free).contains("is moving"));
+        let away = moved(&base, replica_nodes[0], free);
+        assert!(error_message(&away, replica_nodes[1], replica_nodes[0]).contains("handing off"));
+        assert!(error_message(&base, replica_nodes[0], replica_nodes[1]).contains("already"));
+        assert!(error_message(&base, free, replica_nodes[1]).contains("does not hold"));
         let drained = with_draining(&base, free, true).unwrap();
-        assert!(why(&drained, held[0], free).contains("--cancel"));
-        let removed = with_node_removed(&away, held[0]);
-        assert_eq!(part(&removed, held[0]), None, "no handoff is awaited");
+        assert!(error_message(&drained, replica_nodes[0], free).contains("--cancel"));
+        let removed = with_node_removed(&away, replica_nodes[0]);
+        assert_eq!(
+            role(&removed, replica_nodes[0]),
+            None,
+            "no handoff is awaited"
+        );
     }
 
     #[test]
-    fn old_programs_are_not_asked_to_move() {
+    fn moves_require_the_cluster_version() {
         let mut base = catalog();
         base.settings.clear();
-        let (held, free) = nodes(&base);
-        assert!(with_move(&base, RANGE, held[0], free).is_err());
+        let (replica_nodes, free) = nodes(&base);
+        assert!(with_move(&base, RANGE, replica_nodes[0], free).is_err());
         assert!(with_draining(&base, free, true).is_err());
         // Replacing a lost node adds no fields that older nodes would drop.
-        let next = with_replica_replaced(&base, RANGE, held[0], free).unwrap();
+        let next = with_replica_replaced(&base, RANGE, replica_nodes[0], free).unwrap();
         assert_eq!(next.ranges[0].moves, None);
     }
 }

@@ -7,14 +7,14 @@ use quorate_types::{NodeId, RangeId};
 use crate::catalog::{CatalogView, NodeView};
 
 /// Maximum number of concurrent moves to or from one node.
-const MOVES_A_NODE_MAX: usize = 2;
+const MOVES_PER_NODE_MAX: usize = 2;
 /// The same limit while the cluster serves client traffic.
-const MOVES_IN_USE_MAX: usize = 1;
+const MOVES_UNDER_LOAD_MAX: usize = 1;
 /// Rebalancing moves replicas to a node only if it is at least this many average ranges below its
 /// share. A few ranges never divide evenly, and each move costs a copy.
-pub const LACKING_MIN: f64 = 2.5;
+pub const DEFICIT_MIN: f64 = 2.5;
 /// A node gives up replicas once its load reaches this multiple of its share.
-const OVER_SHARE: f64 = 1.05;
+const OVERLOAD_FACTOR: f64 = 1.05;
 /// A range moves only if the two nodes' excess loads differ by at least this multiple of its cost.
 const GAP_MIN: f64 = 1.5;
 
@@ -24,12 +24,12 @@ const GAP_MIN: f64 = 1.5;
 pub struct Costs {
     by_range: BTreeMap<RangeId, f64>,
     /// Whether the cluster serves client traffic, so that fewer moves run at once.
-    pub is_in_use: bool,
+    pub is_under_load: bool,
 }
 
-static EQUAL: Costs = Costs {
+static EQUAL_COSTS: Costs = Costs {
     by_range: BTreeMap::new(),
-    is_in_use: false,
+    is_under_load: false,
 };
 
 impl Costs {
@@ -39,11 +39,11 @@ impl Costs {
         costs.values_mut().for_each(|cost| *cost /= mean);
         Costs {
             by_range: costs,
-            is_in_use: false,
+            is_under_load: false,
         }
     }
 
-    fn of(&self, range: RangeId) -> f64 {
+    fn get(&self, range: RangeId) -> f64 {
         // The meta range is small and has its own set of nodes.
         if range == RangeId::META {
             return 0.0;
@@ -68,81 +68,81 @@ pub struct PlannedMove {
 pub struct Placement<'a> {
     view: &'a CatalogView,
     costs: &'a Costs,
-    held: BTreeMap<NodeId, f64>,
+    load: BTreeMap<NodeId, f64>,
     moves: BTreeMap<NodeId, usize>,
 }
 
 impl<'a> Placement<'a> {
     /// Computes the placement of a catalog, with equal cost for all ranges.
-    pub fn of(view: &'a CatalogView) -> Placement<'a> {
-        Placement::with_costs(view, &EQUAL)
+    pub fn new(view: &'a CatalogView) -> Placement<'a> {
+        Placement::with_costs(view, &EQUAL_COSTS)
     }
 
     fn with_costs(view: &'a CatalogView, costs: &'a Costs) -> Placement<'a> {
         let mut placement = Placement {
             view,
             costs,
-            held: BTreeMap::new(),
+            load: BTreeMap::new(),
             moves: BTreeMap::new(),
         };
         for range in all_ranges(view) {
             for node in view.replicas(range) {
-                *placement.held.entry(*node).or_default() += costs.of(range);
+                *placement.load.entry(*node).or_default() += costs.get(range);
             }
             if let Some(current) = view.moves(range).current {
                 let (from, to) = (NodeId(current.from), NodeId(current.to));
-                placement.begin(PlannedMove { range, from, to });
+                placement.record_move(PlannedMove { range, from, to });
             }
         }
         placement
     }
 
-    fn is_free(&self, node: NodeId) -> bool {
-        let max = if self.costs.is_in_use {
-            MOVES_IN_USE_MAX
+    fn can_start_move(&self, node: NodeId) -> bool {
+        let max = if self.costs.is_under_load {
+            MOVES_UNDER_LOAD_MAX
         } else {
-            MOVES_A_NODE_MAX
+            MOVES_PER_NODE_MAX
         };
         self.moves.get(&node).copied().unwrap_or(0) < max
     }
 
-    fn begin(&mut self, planned: PlannedMove) {
-        let cost = self.costs.of(planned.range);
-        *self.held.entry(planned.to).or_default() += cost;
-        *self.held.entry(planned.from).or_default() -= cost;
+    fn record_move(&mut self, planned: PlannedMove) {
+        let cost = self.costs.get(planned.range);
+        *self.load.entry(planned.to).or_default() += cost;
+        *self.load.entry(planned.from).or_default() -= cost;
         *self.moves.entry(planned.from).or_default() += 1;
         *self.moves.entry(planned.to).or_default() += 1;
     }
 
-    fn held(&self, node: NodeId) -> f64 {
-        self.held.get(&node).copied().unwrap_or(0.0)
+    fn load(&self, node: NodeId) -> f64 {
+        self.load.get(&node).copied().unwrap_or(0.0)
     }
 
     /// A node's load divided by its weight. The least loaded node gets the next replica.
-    fn share(&self, node: &NodeView) -> u64 {
+    fn weighted_load(&self, node: &NodeView) -> u64 {
         // In thousandths, since weights are small numbers.
-        (self.held(node.id) * 1_000.0 / f64::from(node.weight.max(1))) as u64
+        (self.load(node.id) * 1_000.0 / f64::from(node.weight.max(1))) as u64
     }
 
     /// Picks the target for a range's replica that leaves `from`, among the nodes that satisfy
-    /// `can` and keep the survival goal. Prefers the best spread over regions and zones, then the
+    /// `is_eligible` and keep the survival goal. Prefers the best spread over regions and zones, then the
     /// lowest load.
     pub fn target(
         &self,
         range: RangeId,
         from: NodeId,
-        can: impl Fn(NodeId) -> bool,
+        is_eligible: impl Fn(NodeId) -> bool,
     ) -> Option<NodeId> {
         let (holders, moves) = (self.view.replicas(range), self.view.moves(range));
-        let takes = |node: &&NodeView| {
-            let is_apart = !holders.contains(&node.id) && !moves.leaving.contains(&node.id.0);
-            let is_open = is_apart && !node.removed && !node.draining;
-            is_open && can(node.id) && self.view.keeps_promise(range, from, node.id)
+        let accepts_replica = |node: &&NodeView| {
+            let has_no_replica = !holders.contains(&node.id) && !moves.leaving.contains(&node.id.0);
+            let is_open = has_no_replica && !node.removed && !node.draining;
+            is_open && is_eligible(node.id) && self.view.keeps_survival_goal(range, from, node.id)
         };
-        let candidates = self.view.nodes().iter().filter(takes);
+        let candidates = self.view.nodes().iter().filter(accepts_replica);
         let best = candidates.min_by_key(|node| {
             let crowding = self.view.crowding(range, Some((from, node.id)));
-            (crowding, self.share(node), node.id)
+            (crowding, self.weighted_load(node), node.id)
         });
         best.map(|node| node.id)
     }
@@ -156,26 +156,26 @@ fn all_ranges(view: &CatalogView) -> Vec<RangeId> {
 }
 
 /// The ranges that a node holds, is receiving, or is still handing off.
-pub fn held_by(view: &CatalogView, node: NodeId) -> Vec<RangeId> {
+pub fn ranges_on_node(view: &CatalogView, node: NodeId) -> Vec<RangeId> {
     let mut ranges = all_ranges(view);
-    ranges.retain(|range| view.part_of(*range, node).is_some());
+    ranges.retain(|range| view.replica_role(*range, node).is_some());
     ranges
 }
 
 /// The moves to start now. In order of priority: drain nodes, spread ranges over regions and zones,
-/// and balance load. `lives` reports whether a node is reachable.
-pub fn moves_to_begin(
+/// and balance load. `is_alive` reports whether a node is reachable.
+pub fn plan_moves(
     view: &CatalogView,
     costs: &Costs,
-    lives: impl Fn(NodeId) -> bool,
+    is_alive: impl Fn(NodeId) -> bool,
 ) -> Vec<PlannedMove> {
     let is_draining = |node: &NodeView| node.draining && !node.removed;
     if view.nodes().iter().any(is_draining) {
-        return moves_of_drained(view, costs, lives);
+        return moves_for_drain(view, costs, is_alive);
     }
-    let for_spread = moves_for_spread(view, costs, &lives);
+    let for_spread = moves_for_spread(view, costs, &is_alive);
     if for_spread.is_empty() {
-        moves_for_balance(view, costs, lives)
+        moves_for_balance(view, costs, is_alive)
     } else {
         for_spread
     }
@@ -186,40 +186,45 @@ pub fn moves_to_begin(
 fn moves_for_spread(
     view: &CatalogView,
     costs: &Costs,
-    lives: &impl Fn(NodeId) -> bool,
+    is_alive: &impl Fn(NodeId) -> bool,
 ) -> Vec<PlannedMove> {
     let has_regions = view.has_regions();
     let keyspaces = view
         .keyspaces()
         .iter()
         .filter(|it| has_regions || it.geography.survive.is_some());
-    let alike =
+    let keyspace_ranges =
         keyspaces.map(|keyspace| Vec::from_iter(keyspace.ranges.iter().map(|range| range.id)));
     let mut loads = Placement::with_costs(view, costs);
     let mut planned = Vec::new();
     for ranges in has_regions
         .then(|| vec![RangeId::META])
         .into_iter()
-        .chain(alike)
+        .chain(keyspace_ranges)
     {
-        let least = ranges.first().map(|range| view.least_crowding(*range));
+        let best_crowding = ranges.first().map(|range| view.least_crowding(*range));
         for range in ranges {
-            let now = view.crowding(range, None);
-            if Some(now) <= least || is_busy(view, range) {
+            let crowding_now = view.crowding(range, None);
+            if Some(crowding_now) <= best_crowding || is_busy(view, range) {
                 continue;
             }
-            let can = |node: NodeId| lives(node) && loads.is_free(node);
-            let givers = view
+            let is_eligible = |node: NodeId| is_alive(node) && loads.can_start_move(node);
+            let sources = view
                 .replicas(range)
                 .iter()
                 .copied()
-                .filter(|from| can(*from));
-            let ways = givers.filter_map(|from| Some((from, loads.target(range, from, can)?)));
-            let best = ways.map(|way| (view.crowding(range, Some(way)), way)).min();
-            if let Some((_, (from, to))) = best.filter(|(then, _)| *then < now) {
-                let begun = PlannedMove { range, from, to };
-                loads.begin(begun);
-                planned.push(begun);
+                .filter(|from| is_eligible(*from));
+            let candidates =
+                sources.filter_map(|from| Some((from, loads.target(range, from, is_eligible)?)));
+            let best = candidates
+                .map(|candidate| (view.crowding(range, Some(candidate)), candidate))
+                .min();
+            if let Some((_, (from, to))) =
+                best.filter(|(crowding_after, _)| *crowding_after < crowding_now)
+            {
+                let next_move = PlannedMove { range, from, to };
+                loads.record_move(next_move);
+                planned.push(next_move);
             }
         }
     }
@@ -239,63 +244,66 @@ fn is_busy(view: &CatalogView, range: RangeId) -> bool {
 fn moves_for_balance(
     view: &CatalogView,
     costs: &Costs,
-    lives: impl Fn(NodeId) -> bool,
+    is_alive: impl Fn(NodeId) -> bool,
 ) -> Vec<PlannedMove> {
     let mut loads = Placement::with_costs(view, costs);
     let present: Vec<&NodeView> = view.nodes().iter().filter(|node| !node.removed).collect();
     let weights: f64 = present.iter().map(|node| f64::from(node.weight)).sum();
-    let all: f64 = present.iter().map(|node| loads.held(node.id)).sum();
+    let all: f64 = present.iter().map(|node| loads.load(node.id)).sum();
     let share = |node: &NodeView| all * f64::from(node.weight) / weights.max(1.0);
-    let lacking = |node: &&&NodeView| share(node) - loads.held(node.id) >= LACKING_MIN;
-    let mut takers: Vec<&NodeView> = present.iter().filter(lacking).copied().collect();
-    takers.retain(|node| lives(node.id));
-    if takers.is_empty() {
+    let is_underloaded = |node: &&&NodeView| share(node) - loads.load(node.id) >= DEFICIT_MIN;
+    let mut targets: Vec<&NodeView> = present.iter().filter(is_underloaded).copied().collect();
+    targets.retain(|node| is_alive(node.id));
+    if targets.is_empty() {
         return Vec::new();
     }
     let mut planned = Vec::new();
     // Heaviest ranges first, to minimize the number of moves.
     let mut ranges = all_ranges(view);
-    ranges.sort_by(|one, other| costs.of(*other).total_cmp(&costs.of(*one)));
+    ranges.sort_by(|one, other| costs.get(*other).total_cmp(&costs.get(*one)));
     for range in ranges {
         let holders = view.replicas(range);
         if range == RangeId::META || is_busy(view, range) {
             continue;
         }
-        let over = |node: NodeId| {
+        let overload = |node: NodeId| {
             let known = view.node(node)?;
-            let times = loads.held(node) / share(known).max(1e-9);
-            (times >= OVER_SHARE && lives(node) && loads.is_free(node)).then_some((node, times))
+            let load_factor = loads.load(node) / share(known).max(1e-9);
+            (load_factor >= OVERLOAD_FACTOR && is_alive(node) && loads.can_start_move(node))
+                .then_some((node, load_factor))
         };
-        let givers = holders.iter().filter_map(|node| over(*node));
-        let Some((from, _)) = givers.max_by(|one, other| one.1.total_cmp(&other.1)) else {
+        let sources = holders.iter().filter_map(|node| overload(*node));
+        let Some((from, _)) = sources.max_by(|one, other| one.1.total_cmp(&other.1)) else {
             continue;
         };
         // The move must narrow the gap substantially, or a heavy range would move back and forth.
         let excess = |node| {
             view.node(node)
-                .map_or(0.0, |known| loads.held(node) - share(known))
+                .map_or(0.0, |known| loads.load(node) - share(known))
         };
-        let helps = |to| excess(from) - excess(to) >= GAP_MIN * costs.of(range);
-        let can = |node: NodeId| {
-            takers.iter().any(|taker| taker.id == node) && loads.is_free(node) && helps(node)
+        let helps = |to| excess(from) - excess(to) >= GAP_MIN * costs.get(range);
+        let is_eligible = |node: NodeId| {
+            targets.iter().any(|target| target.id == node)
+                && loads.can_start_move(node)
+                && helps(node)
         };
-        let to = loads.target(range, from, can);
-        let is_apart =
+        let to = loads.target(range, from, is_eligible);
+        let keeps_spread =
             |to: &NodeId| view.crowding(range, Some((from, *to))) <= view.crowding(range, None);
-        if let Some(to) = to.filter(is_apart) {
-            let begun = PlannedMove { range, from, to };
-            loads.begin(begun);
-            planned.push(begun);
+        if let Some(to) = to.filter(keeps_spread) {
+            let next_move = PlannedMove { range, from, to };
+            loads.record_move(next_move);
+            planned.push(next_move);
         }
     }
     planned
 }
 
 /// The moves to start now in order to empty draining nodes.
-fn moves_of_drained(
+fn moves_for_drain(
     view: &CatalogView,
     costs: &Costs,
-    lives: impl Fn(NodeId) -> bool,
+    is_alive: impl Fn(NodeId) -> bool,
 ) -> Vec<PlannedMove> {
     let drained = view.nodes().iter().filter(|n| n.draining && !n.removed);
     let drained: Vec<NodeId> = drained.map(|node| node.id).collect();
@@ -305,18 +313,18 @@ fn moves_of_drained(
         let holders = view.replicas(range);
         let from = holders.iter().copied().find(|node| drained.contains(node));
         let is_busy = is_busy(view, range);
-        let Some(from) = from.filter(|from| !is_busy && loads.is_free(*from)) else {
+        let Some(from) = from.filter(|from| !is_busy && loads.can_start_move(*from)) else {
             continue;
         };
         // Everything depends on the meta range, so it moves last and alone.
-        if range == RangeId::META && (!planned.is_empty() || held_by(view, from).len() > 1) {
+        if range == RangeId::META && (!planned.is_empty() || ranges_on_node(view, from).len() > 1) {
             continue;
         }
-        let can = |node: NodeId| lives(node) && loads.is_free(node);
-        if let Some(to) = loads.target(range, from, can) {
-            let begun = PlannedMove { range, from, to };
-            loads.begin(begun);
-            planned.push(begun);
+        let is_eligible = |node: NodeId| is_alive(node) && loads.can_start_move(node);
+        if let Some(to) = loads.target(range, from, is_eligible) {
+            let next_move = PlannedMove { range, from, to };
+            loads.record_move(next_move);
+            planned.push(next_move);
         }
     }
     planned
@@ -349,16 +357,16 @@ mod tests {
     }
 
     #[test]
-    fn a_drained_node_gives_up_two_replicas_at_a_time() {
+    fn draining_moves_two_replicas_at_a_time() {
         let drained = with_draining(&catalog(), NodeId(3), true).unwrap();
         let view = CatalogView::new(drained.clone()).unwrap();
-        let planned = moves_to_begin(&view, &EQUAL, |_| true);
-        assert_eq!(planned.len(), MOVES_A_NODE_MAX);
+        let planned = plan_moves(&view, &EQUAL_COSTS, |_| true);
+        assert_eq!(planned.len(), MOVES_PER_NODE_MAX);
         let in_use = Costs {
-            is_in_use: true,
+            is_under_load: true,
             ..Costs::default()
         };
-        assert_eq!(moves_to_begin(&view, &in_use, |_| true).len(), 1);
+        assert_eq!(plan_moves(&view, &in_use, |_| true).len(), 1);
         // The one other node of its zone takes them.
         assert!(planned.iter().all(|one| one.to == NodeId(4)), "{planned:?}");
         assert!(planned.iter().all(|one| one.range != RangeId::META));
@@ -367,15 +375,15 @@ mod tests {
             next = with_move(&next, one.range, one.from, one.to).unwrap();
         }
         let view = CatalogView::new(next).unwrap();
-        assert_eq!(moves_to_begin(&view, &EQUAL, |_| true), []);
-        assert!(held_by(&view, NodeId(4)).contains(&planned[0].range));
+        assert_eq!(plan_moves(&view, &EQUAL_COSTS, |_| true), []);
+        assert!(ranges_on_node(&view, NodeId(4)).contains(&planned[0].range));
     }
 
     /// Runs planned moves until none is left, and counts them.
-    fn settle(mut catalog: wire::Catalog, costs: &Costs) -> (wire::Catalog, usize) {
+    fn run_to_completion(mut catalog: wire::Catalog, costs: &Costs) -> (wire::Catalog, usize) {
         for count in 0.. {
             let view = CatalogView::new(catalog.clone()).unwrap();
-            let Some(one) = moves_to_begin(&view, costs, |_| true).first().copied() else {
+            let Some(one) = plan_moves(&view, costs, |_| true).first().copied() else {
                 return (catalog, count);
             };
             assert!(count < 100, "placement does not converge");
@@ -398,18 +406,18 @@ mod tests {
         }
         base.nodes[3].weight = 2;
         let all = 3 * base.ranges.len();
-        let (settled, moves) = settle(base, &EQUAL);
+        let (settled, moves) = run_to_completion(base, &EQUAL_COSTS);
         let view = CatalogView::new(settled).unwrap();
-        let held = |node| held_by(&view, NodeId(node)).len() - usize::from(node < 4);
+        let load = |node| ranges_on_node(&view, NodeId(node)).len() - usize::from(node < 4);
         let share = all * 2 / 5;
         // A node holds at most one replica of a range, so a high weight may not get its full share.
         let possible = share.min(view.wire().ranges.len());
-        assert!(held(4) + 3 > possible && held(4) <= possible, "{}", held(4));
-        assert_eq!(moves, held(4), "no range moves twice");
+        assert!(load(4) + 3 > possible && load(4) <= possible, "{}", load(4));
+        assert_eq!(moves, load(4), "no range moves twice");
     }
 
     #[test]
-    fn a_busy_range_stands_for_several_in_a_new_nodes_share() {
+    fn busy_range_counts_as_several_when_balancing() {
         let mut base = catalog();
         base.nodes.iter_mut().for_each(|node| node.zone.clear());
         for range in &mut base.ranges {
@@ -418,20 +426,20 @@ mod tests {
         let moves = |busy: f64| {
             let ids = base.ranges.iter().map(|range| RangeId(range.id));
             let costs = ids.zip([busy].into_iter().chain(std::iter::repeat(1.0)));
-            settle(base.clone(), &Costs::new(costs.collect())).1
+            run_to_completion(base.clone(), &Costs::new(costs.collect())).1
         };
         assert_eq!([1.0, 6.0].map(moves), [11, 9]);
     }
 
     #[test]
-    fn heavy_ranges_spread_and_come_to_rest() {
+    fn heavy_ranges_spread_and_converge() {
         for heavy in 1..=4 {
             let mut base = catalog();
             for (at, range) in (0..).zip(&mut base.ranges) {
                 range.replicas = vec![1 + at % 4];
             }
             assert_eq!(
-                settle(base.clone(), &EQUAL).1,
+                run_to_completion(base.clone(), &EQUAL_COSTS).1,
                 0,
                 "replica counts are already balanced"
             );
@@ -439,7 +447,7 @@ mod tests {
             let heavy: Vec<RangeId> = ids.clone().step_by(4).take(heavy).collect();
             let costs = ids.map(|id| (id, if heavy.contains(&id) { 30.0 } else { 1.0 }));
             let costs = Costs::new(costs.collect());
-            let view = CatalogView::new(settle(base, &costs).0).unwrap();
+            let view = CatalogView::new(run_to_completion(base, &costs).0).unwrap();
             let holders: std::collections::BTreeSet<_> =
                 heavy.iter().map(|id| view.replicas(*id)).collect();
             assert_eq!(holders.len(), heavy.len());
@@ -447,13 +455,13 @@ mod tests {
     }
 
     #[test]
-    fn replicas_go_where_their_keyspace_wants_them_and_come_to_rest() {
+    fn placement_converges_to_the_keyspace_policy() {
         use crate::catalog::regions::set_geography;
-        use crate::catalog::regions::tests::{by_region, catalog, wanting};
+        use crate::catalog::regions::tests::{by_region, catalog, geography_with};
         let mut base = catalog(3);
         for (survive, leaders, wanted) in [("zone", "us", [0, 3, 0]), ("region", "", [1, 1, 1])] {
-            set_geography(&mut base, "k", &wanting(survive, leaders)).unwrap();
-            base = settle(base, &EQUAL).0;
+            set_geography(&mut base, "k", &geography_with(survive, leaders)).unwrap();
+            base = run_to_completion(base, &EQUAL_COSTS).0;
             let view = CatalogView::new(base.clone()).unwrap();
             for range in &view.keyspace("k").unwrap().ranges {
                 assert_eq!(by_region(&view, range.id), wanted);
@@ -468,29 +476,32 @@ mod tests {
         let base = first_catalog("c", nodes(5), &voters).unwrap();
         let base = with_keyspace(&base, "other", &KeyspaceOptions::default()).unwrap();
         let view = CatalogView::new(base).unwrap();
-        assert_eq!(moves_to_begin(&view, &EQUAL, |_| true), []);
+        assert_eq!(plan_moves(&view, &EQUAL_COSTS, |_| true), []);
     }
 
     #[test]
-    fn who_is_away_takes_nothing() {
+    fn unreachable_node_gets_no_replicas() {
         let drained = with_draining(&catalog(), NodeId(3), true).unwrap();
         let view = CatalogView::new(drained).unwrap();
-        assert_eq!(moves_to_begin(&view, &EQUAL, |node| node != NodeId(4)), []);
-        let range = held_by(&view, NodeId(3))[0];
         assert_eq!(
-            Placement::of(&view).target(range, NodeId(3), |_| false),
+            plan_moves(&view, &EQUAL_COSTS, |node| node != NodeId(4)),
+            []
+        );
+        let range = ranges_on_node(&view, NodeId(3))[0];
+        assert_eq!(
+            Placement::new(&view).target(range, NodeId(3), |_| false),
             None
         );
     }
 
     #[test]
-    fn the_catalogs_own_range_goes_last() {
+    fn meta_range_moves_last() {
         let mut drained = with_draining(&catalog(), NodeId(3), true).unwrap();
         for range in &mut drained.ranges {
             range.replicas = vec![1, 2, 4];
         }
         let view = CatalogView::new(drained).unwrap();
-        let planned = moves_to_begin(&view, &EQUAL, |_| true);
+        let planned = plan_moves(&view, &EQUAL_COSTS, |_| true);
         let meta = PlannedMove {
             range: RangeId::META,
             from: NodeId(3),

@@ -9,9 +9,9 @@ use quorate_proto::{internal as wire, v1};
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::{Api, Mode, NodeId, RangeId, Survive, format_duration};
 
-use crate::catalog::replica_ids::replica_in;
-use crate::catalog::version::{REGIONS_VERSION, all_know, rises_by_itself_to, version_of};
-use crate::catalog::{CatalogError, CatalogView, KeyspaceView, NodeView, keyspace_in};
+use crate::catalog::replica_ids::replica_id_in;
+use crate::catalog::version::{REGIONS_VERSION, bootstrap_version, require_version, version_of};
+use crate::catalog::{CatalogError, CatalogView, KeyspaceView, NodeView, keyspace_mut};
 
 /// A keyspace's placement policy for regions and zones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,19 +27,19 @@ pub struct Geography {
 }
 
 /// The policy of the meta range.
-static NO_WISHES: Geography = Geography {
+static DEFAULT_GEOGRAPHY: Geography = Geography {
     survive: None,
     leaders: String::new(),
     lease_reads: None,
 };
 
 impl Geography {
-    pub(crate) fn of(keyspace: &wire::CatalogKeyspace) -> Geography {
-        let told = keyspace.geography.clone().unwrap_or_default();
-        let bound = Duration::from_millis(told.lease_reads_ms().into());
+    pub(crate) fn from_keyspace(keyspace: &wire::CatalogKeyspace) -> Geography {
+        let stored = keyspace.geography.clone().unwrap_or_default();
+        let bound = Duration::from_millis(stored.lease_reads_ms().into());
         Geography {
-            survive: told.survive().parse().ok(),
-            leaders: told.leaders().to_owned(),
+            survive: stored.survive().parse().ok(),
+            leaders: stored.leaders().to_owned(),
             lease_reads: Some(bound).filter(|bound| !bound.is_zero()),
         }
     }
@@ -70,24 +70,30 @@ impl Geography {
             (0..nodes.len()).map(count).collect()
         };
         let (regions, zones) = (before(&same_region), before(&same_zone));
-        let may_go = replication.saturating_sub(1) / 2;
-        let beyond = |before: &[usize]| before.iter().filter(|count| **count >= may_go).count();
-        let is_away = |node: &&&NodeView| !self.leaders.is_empty() && node.region != self.leaders;
-        let away = nodes.iter().filter(is_away).count();
-        let stays_home = self.survive == Some(Survive::Zone) && !self.leaders.is_empty();
+        let tolerated_losses = replication.saturating_sub(1) / 2;
+        let violations = |before: &[usize]| {
+            before
+                .iter()
+                .filter(|count| **count >= tolerated_losses)
+                .count()
+        };
+        let is_outside_leader_region =
+            |node: &&&NodeView| !self.leaders.is_empty() && node.region != self.leaders;
+        let outside_leader_region = nodes.iter().filter(is_outside_leader_region).count();
+        let is_single_region = self.survive == Some(Survive::Zone) && !self.leaders.is_empty();
         Crowding {
-            beyond_promise: match self.survive {
-                Some(Survive::Region) => beyond(&regions),
-                Some(Survive::Zone) => beyond(&zones),
+            survival_violations: match self.survive {
+                Some(Survive::Region) => violations(&regions),
+                Some(Survive::Zone) => violations(&zones),
                 None => 0,
             },
-            regions: if stays_home {
-                away
+            regions: if is_single_region {
+                outside_leader_region
             } else {
                 regions.iter().sum()
             },
             zones: zones.iter().sum(),
-            away,
+            outside_leader_region,
         }
     }
 
@@ -96,9 +102,9 @@ impl Geography {
     fn choose<'a>(&self, mut nodes: Vec<&'a NodeView>, replication: usize) -> Vec<&'a NodeView> {
         let mut chosen = Vec::with_capacity(replication);
         while chosen.len() < replication {
-            let with =
+            let crowding_with =
                 |at: &usize| self.crowding(&[&chosen[..], &[nodes[*at]]].concat(), replication);
-            let Some(best) = (0..nodes.len()).min_by_key(with) else {
+            let Some(best) = (0..nodes.len()).min_by_key(crowding_with) else {
                 break;
             };
             chosen.push(nodes.remove(best));
@@ -111,14 +117,14 @@ impl Geography {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Crowding {
     /// Number of excess replicas in zones or regions whose loss must be survived.
-    pub beyond_promise: usize,
+    pub survival_violations: usize,
     /// Pairs of replicas in one region or, if all belong in the leaders' region, replicas outside
     /// it.
     regions: usize,
     /// Pairs in one zone.
     zones: usize,
     /// Replicas outside the leaders' region.
-    away: usize,
+    outside_leader_region: usize,
 }
 
 impl CatalogView {
@@ -136,7 +142,7 @@ impl CatalogView {
     /// The placement policy of a range's keyspace.
     pub fn geography(&self, range: RangeId) -> &Geography {
         let found = self.range(range);
-        found.map_or(&NO_WISHES, |(keyspace, _)| &keyspace.geography)
+        found.map_or(&DEFAULT_GEOGRAPHY, |(keyspace, _)| &keyspace.geography)
     }
 
     /// The crowding of a range's replicas, now or after the move `moved` (from, to).
@@ -151,25 +157,25 @@ impl CatalogView {
     }
 
     /// Whether a range would meet its survival goal at least as well after a replica move.
-    pub fn keeps_promise(&self, range: RangeId, from: NodeId, to: NodeId) -> bool {
-        let beyond = |moved| self.crowding(range, moved).beyond_promise;
-        self.geography(range).survive.is_none() || beyond(Some((from, to))) <= beyond(None)
+    pub fn keeps_survival_goal(&self, range: RangeId, from: NodeId, to: NodeId) -> bool {
+        let violations = |moved| self.crowding(range, moved).survival_violations;
+        self.geography(range).survive.is_none() || violations(Some((from, to))) <= violations(None)
     }
 
     /// The best crowding that the available nodes allow for a range, and so for its whole keyspace.
     pub fn least_crowding(&self, range: RangeId) -> Crowding {
         let (geography, replication) = (self.geography(range), self.replicas(range).len());
-        let takes = |node: &&NodeView| !node.removed && !node.draining;
-        let nodes = self.nodes().iter().filter(takes).collect();
+        let accepts_replicas = |node: &&NodeView| !node.removed && !node.draining;
+        let nodes = self.nodes().iter().filter(accepts_replicas).collect();
         geography.crowding(&geography.choose(nodes, replication), replication)
     }
 }
 
 /// A node's entry for registration. Omits the region while older versions may run, because they
 /// would drop it with each catalog change.
-pub fn as_all_know(base: &wire::Catalog, node: &wire::CatalogNode) -> wire::CatalogNode {
+pub fn for_cluster_version(base: &wire::Catalog, node: &wire::CatalogNode) -> wire::CatalogNode {
     let mut node = node.clone();
-    if version_of(base).max(rises_by_itself_to(base)) < REGIONS_VERSION {
+    if version_of(base).max(bootstrap_version(base)) < REGIONS_VERSION {
         node.region.clear();
     }
     node
@@ -184,9 +190,9 @@ fn keyspace_of<'a>(view: &'a CatalogView, name: &str) -> Result<&'a KeyspaceView
 ///
 /// # Errors
 /// [`CatalogError::KeyspaceMissing`].
-pub fn place_new(next: &mut wire::Catalog, name: &str) -> Result<(), CatalogError> {
-    let has_wishes = keyspace_in(next, name)?.geography.is_some();
-    if !has_wishes && next.nodes.iter().all(|node| node.region.is_empty()) {
+pub fn place_new_keyspace(next: &mut wire::Catalog, name: &str) -> Result<(), CatalogError> {
+    let has_policy = keyspace_mut(next, name)?.geography.is_some();
+    if !has_policy && next.nodes.iter().all(|node| node.region.is_empty()) {
         return Ok(());
     }
     let view = CatalogView::new(next.clone())?;
@@ -204,10 +210,10 @@ pub fn place_new(next: &mut wire::Catalog, name: &str) -> Result<(), CatalogErro
             .geography
             .choose(nodes.collect(), replication.into());
         range.replicas = chosen.iter().map(|node| node.id.0).collect();
-        let founders = chosen
+        let initial_replica_ids = chosen
             .iter()
-            .map(|node| replica_in(view.wire(), node.id, 0));
-        range.founders = founders.collect();
+            .map(|node| replica_id_in(view.wire(), node.id, 0));
+        range.founders = initial_replica_ids.collect();
     }
     Ok(())
 }
@@ -222,13 +228,13 @@ pub fn set_geography(
     name: &str,
     change: &v1::Geography,
 ) -> Result<(), CatalogError> {
-    all_know(next, REGIONS_VERSION, "regions")?;
+    require_version(next, REGIONS_VERSION, "regions")?;
     if let Some(Err(error)) =
         (change.survive.as_deref().filter(|it| !it.is_empty())).map(str::parse::<Survive>)
     {
         return Err(CatalogError::Refused(error.to_string()));
     }
-    let set = keyspace_in(next, name)?.geography.get_or_insert_default();
+    let set = keyspace_mut(next, name)?.geography.get_or_insert_default();
     set.survive = change.survive.clone().or(set.survive.take());
     set.leaders = change.leaders.clone().or(set.leaders.take());
     set.lease_reads_ms = change.lease_reads_ms.or(set.lease_reads_ms);
@@ -239,35 +245,35 @@ pub fn set_geography(
     let problem = (change
         .survive
         .as_ref()
-        .and_then(|_| cannot_survive(&view, keyspace)))
+        .and_then(|_| survival_problem(&view, keyspace)))
     .or_else(|| {
         change
             .leaders
             .as_ref()
-            .and_then(|_| cannot_lead(&view, keyspace))
+            .and_then(|_| leader_region_problem(&view, keyspace))
     })
-    .or_else(|| cannot_lease(keyspace));
-    problem.map_or(Ok(()), |why| Err(CatalogError::Refused(why)))
+    .or_else(|| lease_reads_problem(keyspace));
+    problem.map_or(Ok(()), |reason| Err(CatalogError::Refused(reason)))
 }
 
-fn cannot_survive(view: &CatalogView, keyspace: &KeyspaceView) -> Option<String> {
-    let (what, copies) = (keyspace.geography.survive?, keyspace.options.replication);
-    let may_go = copies.saturating_sub(1) / 2;
-    if may_go == 0 {
+fn survival_problem(view: &CatalogView, keyspace: &KeyspaceView) -> Option<String> {
+    let (domain, copies) = (keyspace.geography.survive?, keyspace.options.replication);
+    let tolerated_losses = copies.saturating_sub(1) / 2;
+    if tolerated_losses == 0 {
         return Some(format!(
             "{copies} replicas cannot survive any failure; use --replication 3 or more"
         ));
     }
     let best = view.least_crowding(keyspace.ranges.first()?.id);
-    (best.beyond_promise > 0).then(|| {
+    (best.survival_violations > 0).then(|| {
         format!(
-            "to survive the loss of a {what}, none may hold more than {may_go} of the {copies} replicas; \
-             this requires nodes in three {what}s, set with `quorate server --locality region=R,zone=Z`"
+            "to survive the loss of a {domain}, none may hold more than {tolerated_losses} of the {copies} replicas; \
+             this requires nodes in three {domain}s, set with `quorate server --locality region=R,zone=Z`"
         )
     })
 }
 
-fn cannot_lead(view: &CatalogView, keyspace: &KeyspaceView) -> Option<String> {
+fn leader_region_problem(view: &CatalogView, keyspace: &KeyspaceView) -> Option<String> {
     let wanted = keyspace.geography.leaders.as_str();
     let present = view
         .nodes()
@@ -287,7 +293,7 @@ fn cannot_lead(view: &CatalogView, keyspace: &KeyspaceView) -> Option<String> {
     })
 }
 
-fn cannot_lease(keyspace: &KeyspaceView) -> Option<String> {
+fn lease_reads_problem(keyspace: &KeyspaceView) -> Option<String> {
     let bound = keyspace.geography.lease_reads?;
     if keyspace.options.mode == Mode::Eventual {
         Some("lease reads need a leader, and a keyspace in mode eventual has none".to_owned())
@@ -298,9 +304,9 @@ fn cannot_lease(keyspace: &KeyspaceView) -> Option<String> {
                 .to_owned(),
         )
     } else {
-        let most = format_duration(CLOCK_OFFSET_MAX);
+        let max_offset = format_duration(CLOCK_OFFSET_MAX);
         (bound > CLOCK_OFFSET_MAX)
-            .then(|| format!("the clock offset for lease reads must be at most {most}"))
+            .then(|| format!("the clock offset for lease reads must be at most {max_offset}"))
     }
 }
 
@@ -330,7 +336,7 @@ pub(crate) mod tests {
         with_keyspace(&base, "k", &options).unwrap()
     }
 
-    pub(crate) fn wanting(survive: &str, leaders: &str) -> v1::Geography {
+    pub(crate) fn geography_with(survive: &str, leaders: &str) -> v1::Geography {
         v1::Geography {
             survive: Some(survive.to_owned()),
             leaders: Some(leaders.to_owned()),
@@ -350,13 +356,13 @@ pub(crate) mod tests {
 
     fn placed(replication: u8, survive: &str, leaders: &str) -> CatalogView {
         let mut next = catalog(replication);
-        set_geography(&mut next, "k", &wanting(survive, leaders)).unwrap();
-        place_new(&mut next, "k").unwrap();
+        set_geography(&mut next, "k", &geography_with(survive, leaders)).unwrap();
+        place_new_keyspace(&mut next, "k").unwrap();
         CatalogView::new(next).unwrap()
     }
 
     #[test]
-    fn five_replicas_lie_two_two_and_one_and_the_first_with_the_leaders() {
+    fn five_replicas_spread_2_2_1_with_the_first_in_the_leader_region() {
         let view = placed(5, "region", "asia");
         for range in &view.keyspace("k").unwrap().ranges {
             let counts = by_region(&view, range.id);
@@ -368,7 +374,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn who_survives_a_zone_stays_with_its_leaders() {
+    fn zone_survival_keeps_replicas_in_the_leader_region() {
         let view = placed(3, "zone", "us");
         for range in &view.keyspace("k").unwrap().ranges {
             assert_eq!(by_region(&view, range.id), [0, 3, 0]);
@@ -376,7 +382,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn no_move_by_hand_breaks_the_promise() {
+    fn manual_move_cannot_break_the_survival_goal() {
         let view = placed(3, "region", "eu");
         let range = &view.keyspace("k").unwrap().ranges[0];
         let is_free = |node: &&NodeView| node.region == "eu" && node.id != range.replicas[0];
@@ -387,7 +393,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_the_nodes_cannot_keep_is_refused_with_what_it_takes() {
+    fn unsatisfiable_policy_is_rejected_with_a_hint() {
         let refusal = |mut base: wire::Catalog, wanted| {
             set_geography(&mut base, "k", &wanted)
                 .unwrap_err()
@@ -397,9 +403,9 @@ pub(crate) mod tests {
         for node in &mut two_regions.nodes[6..] {
             node.region = "us".to_owned();
         }
-        assert!(refusal(two_regions, wanting("region", "")).contains("three regions"));
-        assert!(refusal(catalog(2), wanting("zone", "")).contains("--replication 3"));
-        assert!(refusal(catalog(3), wanting("", "mars")).contains("asia, eu, us"));
-        assert!(refusal(catalog(3), wanting("rack", "")).contains("zone, region"));
+        assert!(refusal(two_regions, geography_with("region", "")).contains("three regions"));
+        assert!(refusal(catalog(2), geography_with("zone", "")).contains("--replication 3"));
+        assert!(refusal(catalog(3), geography_with("", "mars")).contains("asia, eu, us"));
+        assert!(refusal(catalog(3), geography_with("rack", "")).contains("zone, region"));
     }
 }

@@ -27,9 +27,9 @@ pub const DISKS_MAX: u32 = (1 << DISK_BITS) - 1;
 /// The ID of a node's replica in its Raft group. It changes with each disk, and with each move that
 /// brings a replica to the node (`brought` is that move's number, or 0). A new replica does not
 /// know its predecessor's votes, so an ID is never reused.
-pub const fn replica_id(node: NodeId, disks: u32, brought: u32) -> u64 {
-    let added = (brought as u64) << DISK_BITS | disks as u64;
-    node.0 | added << NODE_BITS
+pub const fn replica_id(node: NodeId, disks: u32, move_number: u32) -> u64 {
+    let generation = (move_number as u64) << DISK_BITS | disks as u64;
+    node.0 | generation << NODE_BITS
 }
 
 /// The node that a replica ID belongs to.
@@ -39,18 +39,18 @@ pub const fn node_of(replica: u64) -> NodeId {
 
 /// The part of a replica ID that distinguishes it from the node's earlier replicas. It only
 /// increases.
-pub const fn added_of(replica: u64) -> u32 {
+pub const fn generation_of(replica: u64) -> u32 {
     (replica >> NODE_BITS) as u32
 }
 
 /// The replica's ID on the node's current disk, if that disk is newer.
-pub const fn on_disk(replica: u64, disks: u32) -> u64 {
-    let added = added_of(replica);
-    let brought = added >> DISK_BITS;
-    if disks > added & DISKS_MAX {
-        let next = replica_id(node_of(replica), disks, brought);
+pub const fn with_disk_count(replica: u64, disks: u32) -> u64 {
+    let generation = generation_of(replica);
+    let move_number = generation >> DISK_BITS;
+    if disks > generation & DISKS_MAX {
+        let next = replica_id(node_of(replica), disks, move_number);
         debug_assert!(
-            disks > DISKS_MAX || added_of(next) > added,
+            disks > DISKS_MAX || generation_of(next) > generation,
             "replica IDs are never reused: a new disk must give a higher ID"
         );
         next
@@ -67,16 +67,16 @@ impl CatalogView {
 
     /// The current ID of a node's replica of a range.
     pub fn replica_id(&self, range: RangeId, node: NodeId) -> u64 {
-        replica_in(self.wire(), node, self.brought(range, node))
+        replica_id_in(self.wire(), node, self.move_number(range, node))
     }
 
     /// The number of the move that brought a range's replica to a node, or 0 if none did.
-    pub fn brought(&self, range: RangeId, node: NodeId) -> u32 {
-        if is_planted(Bug::NumberAgain) {
+    pub fn move_number(&self, range: RangeId, node: NodeId) -> u32 {
+        if is_planted(Bug::ReuseReplicaNumber) {
             return 0;
         }
-        let brought = self.moves(range).brought.get(&node.0);
-        brought.copied().unwrap_or(0)
+        let move_number = self.moves(range).brought.get(&node.0);
+        move_number.copied().unwrap_or(0)
     }
 
     /// The random ID chosen at bootstrap. 0 if unknown.
@@ -95,7 +95,7 @@ fn cluster_id_in(catalog: &wire::Catalog) -> u64 {
 /// The incarnation of a keyspace created in this epoch. It distinguishes the keyspace from all
 /// others, in this cluster and in clusters with the same name. Session tokens and contexts are
 /// bound to it, so that a cluster restored from a backup rejects those issued before the disaster.
-pub(crate) fn incarnation_in(catalog: &wire::Catalog) -> u64 {
+pub(crate) fn new_keyspace_incarnation(catalog: &wire::Catalog) -> u64 {
     match cluster_id_in(catalog) {
         // Versions without cluster IDs distinguished keyspaces by the epoch alone.
         0 => catalog.epoch,
@@ -105,31 +105,31 @@ pub(crate) fn incarnation_in(catalog: &wire::Catalog) -> u64 {
 
 /// Sets the ID of a cluster that is being bootstrapped, and the incarnations of its first
 /// keyspaces.
-pub fn name_first(catalog: &mut wire::Catalog, id: u64) {
-    name_cluster(catalog, id);
-    let incarnation = incarnation_in(catalog);
+pub fn init_cluster_id(catalog: &mut wire::Catalog, id: u64) {
+    set_cluster_id_if_missing(catalog, id);
+    let incarnation = new_keyspace_incarnation(catalog);
     for keyspace in &mut catalog.keyspaces {
         keyspace.incarnation = incarnation;
     }
 }
 
 /// Gives a cluster an id, if it has none.
-pub fn name_cluster(catalog: &mut wire::Catalog, id: u64) {
+pub fn set_cluster_id_if_missing(catalog: &mut wire::Catalog, id: u64) {
     let name = SETTING_CLUSTER.to_string();
     let id = format!("{:016x}", id.max(1));
     catalog.settings.entry(name).or_insert(id);
 }
 
 /// The ID of the replica that move number `brought` created, on the node's disk in this catalog.
-pub(crate) fn replica_in(catalog: &wire::Catalog, node: NodeId, brought: u32) -> u64 {
+pub(crate) fn replica_id_in(catalog: &wire::Catalog, node: NodeId, move_number: u32) -> u64 {
     let disks = disk_in(catalog, node).map_or(0, |disk| disk.added);
-    replica_id(node, disks, brought)
+    replica_id(node, disks, move_number)
 }
 
 /// A node's current disk. `None` if it has not reported one.
 pub fn disk_in(catalog: &wire::Catalog, node: NodeId) -> Option<Disk> {
-    let said = catalog.settings.get(&format!("{SETTING_DISK}{node}"))?;
-    let (id, added) = said.split_once(' ')?;
+    let value = catalog.settings.get(&format!("{SETTING_DISK}{node}"))?;
+    let (id, added) = value.split_once(' ')?;
     Some(Disk {
         id: u64::from_str_radix(id, 16).ok()?,
         added: added.parse().ok()?,
@@ -139,10 +139,10 @@ pub fn disk_in(catalog: &wire::Catalog, node: NodeId) -> Option<Disk> {
 
 /// Records a node's current disk in a catalog. Returns whether that changed the entry.
 pub fn set_disk(catalog: &mut wire::Catalog, node: NodeId, disk: &Disk) -> bool {
-    let said = format!("{:016x} {}", disk.id, disk.added);
+    let value = format!("{:016x} {}", disk.id, disk.added);
     let name = format!("{SETTING_DISK}{node}");
-    let before = catalog.settings.insert(name, said.clone());
-    before != Some(said)
+    let before = catalog.settings.insert(name, value.clone());
+    before != Some(value)
 }
 
 #[cfg(test)]
@@ -155,7 +155,7 @@ mod tests {
     use crate::catalog::tests::nodes;
     use crate::catalog::{first_catalog, with_keyspace};
 
-    const MET: Disk = Disk {
+    const DISK: Disk = Disk {
         id: 7,
         added: 1,
         reached: 100,
@@ -166,42 +166,42 @@ mod tests {
     fn a_replica_keeps_its_move_on_a_new_disk() {
         // IDs without a move number are the same as in the earliest versions.
         assert_eq!(replica_id(NodeId(3), 1, 0), 3 | 1 << 32);
-        let brought = replica_id(NodeId(3), 1, 7);
-        let renewed = on_disk(brought, 2);
+        let move_number = replica_id(NodeId(3), 1, 7);
+        let renewed = with_disk_count(move_number, 2);
         assert_eq!(renewed, replica_id(NodeId(3), 2, 7));
-        assert!(added_of(renewed) > added_of(brought));
+        assert!(generation_of(renewed) > generation_of(move_number));
         assert_eq!(
-            on_disk(renewed, 1),
+            with_disk_count(renewed, 1),
             renewed,
             "an old catalog changes nothing"
         );
-        assert!(added_of(replica_id(NodeId(3), 0, 8)) > added_of(renewed));
+        assert!(generation_of(replica_id(NodeId(3), 0, 8)) > generation_of(renewed));
     }
 
     #[test]
     fn keyspaces_of_two_clusters_are_never_the_same() {
-        let founded = |id| {
+        let bootstrapped = |id| {
             let mut first = first_catalog("c", nodes(1), &[]).unwrap();
-            name_first(&mut first, id);
+            init_cluster_id(&mut first, id);
             let options = KeyspaceOptions {
                 replication: 1,
                 ..KeyspaceOptions::default()
             };
             let next = with_keyspace(&first, "more", &options).unwrap();
-            let told = next.keyspaces.iter().map(|keyspace| keyspace.incarnation);
-            told.collect::<Vec<_>>()
+            let incarnations = next.keyspaces.iter().map(|keyspace| keyspace.incarnation);
+            incarnations.collect::<Vec<_>>()
         };
-        let (one, two) = (founded(7), founded(8));
+        let (one, two) = (bootstrapped(7), bootstrapped(8));
         let all: BTreeSet<u64> = one.iter().chain(&two).copied().collect();
         assert_eq!(all.len(), 4, "{one:?} {two:?}");
     }
 
     #[test]
-    fn the_catalog_names_disks() {
+    fn catalog_records_disks() {
         let mut catalog = wire::Catalog::default();
         assert_eq!(disk_in(&catalog, NodeId(3)), None);
-        assert!(set_disk(&mut catalog, NodeId(3), &MET));
-        assert!(!set_disk(&mut catalog, NodeId(3), &MET));
+        assert!(set_disk(&mut catalog, NodeId(3), &DISK));
+        assert!(!set_disk(&mut catalog, NodeId(3), &DISK));
         let found = disk_in(&catalog, NodeId(3)).unwrap();
         assert_eq!((found.id, found.added), (7, 1));
     }

@@ -11,13 +11,13 @@ use quorate_types::{
 };
 
 use crate::catalog::access::change::add_author;
+use crate::catalog::colocation::set_colocation;
 use crate::catalog::eviction::set_eviction;
 use crate::catalog::indexes::{IndexView, add_index};
 use crate::catalog::splits::set_splitting;
-use crate::catalog::together::set_together;
-use crate::catalog::version::{RESTORES_VERSION, all_know};
+use crate::catalog::version::{RESTORES_VERSION, require_version};
 use crate::catalog::{
-    CatalogError, CatalogView, KeyspaceView, advance, remove_keyspace, with_ranges,
+    CatalogError, CatalogView, KeyspaceView, next_epoch, remove_keyspace, with_ranges,
 };
 
 /// Prefix of the setting that holds a restore's end revision and origin. The keyspace ID follows.
@@ -34,7 +34,7 @@ pub struct Restore {
     pub ended: Revision,
 }
 
-pub(crate) fn of_keyspace(catalog: &wire::Catalog, id: u32) -> Option<Restore> {
+pub(crate) fn restore_record(catalog: &wire::Catalog, id: u32) -> Option<Restore> {
     let (ended, origin) = catalog
         .settings
         .get(&format!("{SETTING}{id}"))?
@@ -45,7 +45,7 @@ pub(crate) fn of_keyspace(catalog: &wire::Catalog, id: u32) -> Option<Restore> {
     })
 }
 
-pub(crate) fn set(next: &mut wire::Catalog, id: u32, restore: Option<&Restore>) {
+pub(crate) fn set_restore_record(next: &mut wire::Catalog, id: u32, restore: Option<&Restore>) {
     let name = format!("{SETTING}{id}");
     match restore {
         Some(Restore { origin, ended }) => next.settings.insert(name, format!("{ended} {origin}")),
@@ -62,7 +62,7 @@ impl KeyspaceView {
     }
 
     /// Whether the keyspace contains only data of an unfinished restore.
-    pub fn is_being_filled(&self) -> bool {
+    pub fn is_being_restored(&self) -> bool {
         self.is_closed() && self.restore != Some(Restore::default())
     }
 
@@ -74,12 +74,12 @@ impl KeyspaceView {
             incarnation: self.incarnation,
             options: Some(to_wire(&self.options)),
             split: self.splitting.to_string(),
-            together: self.together.clone(),
+            together: self.colocation_separator.clone(),
             cuts: later
                 .map(|range| position_of(&range.interval.start))
                 .collect(),
             origin: self.restore.clone().unwrap_or_default().origin,
-            is_closed: self.is_being_filled(),
+            is_closed: self.is_being_restored(),
             indexes: self.usable_indexes().map(IndexView::definition).collect(),
             evict_above_bytes: self.evict_above_bytes,
         }
@@ -115,12 +115,12 @@ pub fn with_restore(
     keyspace: &KeyspaceView,
     restore: Option<&Restore>,
 ) -> Result<wire::Catalog, CatalogError> {
-    all_know(base, RESTORES_VERSION, "restores")?;
+    require_version(base, RESTORES_VERSION, "restores")?;
     if base.keyspaces.iter().all(|known| known.id != keyspace.id.0) {
         return Err(CatalogError::KeyspaceMissing(keyspace.name.clone()));
     }
-    let mut next = advance(base);
-    set(&mut next, keyspace.id.0, restore);
+    let mut next = next_epoch(base);
+    set_restore_record(&mut next, keyspace.id.0, restore);
     Ok(next)
 }
 
@@ -129,13 +129,13 @@ pub fn with_restore(
 ///
 /// # Errors
 /// As [`crate::catalog::with_keyspace`]; or not all nodes support restores.
-pub fn with_restore_begun(
+pub fn with_restore_started(
     base: &wire::Catalog,
     saved: &v1::SavedKeyspace,
     authors: &[String],
     replaced: Option<u32>,
 ) -> Result<wire::Catalog, CatalogError> {
-    all_know(base, RESTORES_VERSION, "restores")?;
+    require_version(base, RESTORES_VERSION, "restores")?;
     let options = from_wire(
         &saved.options.clone().unwrap_or_default(),
         KeyspaceOptions::default(),
@@ -148,7 +148,7 @@ pub fn with_restore_begun(
         ));
     }
     let mut without = base.clone();
-    let is_closed = |id: &u32| of_keyspace(base, *id).is_some_and(|one| one.ended.is_none());
+    let is_closed = |id: &u32| restore_record(base, *id).is_some_and(|one| one.ended.is_none());
     if let Some(id) = replaced.filter(is_closed) {
         remove_keyspace(&mut without, id);
     }
@@ -164,7 +164,7 @@ pub fn with_restore_begun(
         }
     })?;
     if !saved.together.is_empty() {
-        set_together(&mut next, &saved.name, &saved.together)?;
+        set_colocation(&mut next, &saved.name, &saved.together)?;
     }
     for index in &saved.indexes {
         add_index(&mut next, &saved.name, index)?;
@@ -177,7 +177,7 @@ pub fn with_restore_begun(
         origin: saved.origin.clone(),
         ended: Revision::ZERO,
     };
-    set(&mut next, base.next_keyspace, Some(&restore));
+    set_restore_record(&mut next, base.next_keyspace, Some(&restore));
     for name in authors {
         add_author(next.access.get_or_insert_default(), name)?;
     }

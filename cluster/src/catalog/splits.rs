@@ -18,10 +18,10 @@ use quorate_types::{
     Api, KeyInterval, KeyspaceId, KeyspaceOptions, Mode, Partitioning, RangeId, Splitting,
 };
 
+use crate::catalog::colocation::check_split_key;
 use crate::catalog::merges::{interval, parts_within};
-use crate::catalog::together::check_cut;
-use crate::catalog::version::{ClusterVersion, all_know};
-use crate::catalog::{CatalogError, CatalogView, KeyspaceView, RANGES_MAX, RangeView, advance};
+use crate::catalog::version::{ClusterVersion, require_version};
+use crate::catalog::{CatalogError, CatalogView, KeyspaceView, RANGES_MAX, RangeView, next_epoch};
 
 /// From this cluster version on, all nodes support splits.
 pub const SPLITS_VERSION: ClusterVersion = ClusterVersion(3);
@@ -30,26 +30,26 @@ pub const SPLITS_VERSION: ClusterVersion = ClusterVersion(3);
 pub const MIXED_SPLITS_VERSION: ClusterVersion = ClusterVersion(5);
 
 /// Keeps only the most recent ancestors. The list is ordered oldest first.
-pub(crate) fn remembered(mut before: Vec<u64>) -> Vec<u64> {
-    before.drain(..before.len().saturating_sub(RANGE_ANCESTORS_MAX));
-    before
+pub(crate) fn truncate_ancestors(mut ancestors: Vec<u64>) -> Vec<u64> {
+    ancestors.drain(..ancestors.len().saturating_sub(RANGE_ANCESTORS_MAX));
+    ancestors
 }
 
-pub(crate) fn refused(why: impl Into<String>) -> CatalogError {
-    CatalogError::Refused(why.into())
+pub(crate) fn refused(reason: impl Into<String>) -> CatalogError {
+    CatalogError::Refused(reason.into())
 }
 
 /// A range's ancestors and successors through splits and merges.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lineage {
     /// The successors that take over its keys. Not empty if the range is about to end.
-    pub heirs: Vec<RangeId>,
+    pub successors: Vec<RangeId>,
     /// The ranges that must end before this one starts.
     pub parents: Vec<RangeId>,
     /// Whether a majority has started the range.
-    pub has_begun: bool,
+    pub has_started: bool,
     /// The ancestors that held its keys, oldest first.
-    pub before: Vec<RangeId>,
+    pub ancestors: Vec<RangeId>,
     /// For each ancestor that held only part of its keys, that part.
     pub parts: Vec<(RangeId, KeyInterval)>,
     /// A merge with a neighbour whose successor has no ID yet.
@@ -57,14 +57,14 @@ pub struct Lineage {
 }
 
 impl Lineage {
-    pub(crate) fn of(range: &CatalogRange) -> Lineage {
+    pub(crate) fn from_range(range: &CatalogRange) -> Lineage {
         let ids = |ids: &[u64]| ids.iter().copied().map(RangeId).collect();
         let part = |part: &FormerRange| (RangeId(part.range), interval(part));
         Lineage {
-            heirs: ids(&range.heirs),
+            successors: ids(&range.heirs),
             parents: ids(&range.parents),
-            has_begun: range.has_begun,
-            before: ids(&range.before),
+            has_started: range.has_begun,
+            ancestors: ids(&range.before),
             parts: range.parts.iter().map(part).collect(),
             merge: range.merge.clone(),
         }
@@ -72,39 +72,45 @@ impl Lineage {
 
     /// Whether the range takes part in a split or merge.
     pub fn is_changing(&self) -> bool {
-        !self.heirs.is_empty() || !self.parents.is_empty() || self.merge.is_some()
+        !self.successors.is_empty() || !self.parents.is_empty() || self.merge.is_some()
     }
 
     /// Whether the range serves its keys, given the successors that are known to have started.
-    pub(crate) fn serves(&self, id: RangeId, begun: &BTreeSet<RangeId>) -> bool {
-        let is_over = self.heirs.iter().any(|heir| begun.contains(heir));
-        !is_over && (self.parents.is_empty() || begun.contains(&id))
+    pub(crate) fn serves(&self, id: RangeId, started: &BTreeSet<RangeId>) -> bool {
+        let has_ended = self
+            .successors
+            .iter()
+            .any(|successor| started.contains(successor));
+        !has_ended && (self.parents.is_empty() || started.contains(&id))
     }
 }
 
 /// The successors whose parents are all known to have ended.
-pub(crate) fn begun_after(catalog: &wire::Catalog, ended: &BTreeSet<RangeId>) -> BTreeSet<RangeId> {
-    let heirs = catalog.ranges.iter().filter(|one| !one.parents.is_empty());
+pub(crate) fn started_successors(
+    catalog: &wire::Catalog,
+    ended: &BTreeSet<RangeId>,
+) -> BTreeSet<RangeId> {
+    let successors = catalog.ranges.iter().filter(|one| !one.parents.is_empty());
     let has_ended = |parent: &u64| ended.contains(&RangeId(*parent));
-    let begun = heirs.filter(|heir| heir.parents.iter().all(has_ended));
-    begun.map(|heir| RangeId(heir.id)).collect()
+    let started = successors.filter(|successor| successor.parents.iter().all(has_ended));
+    started.map(|successor| RangeId(successor.id)).collect()
 }
 
 impl KeyspaceView {
     /// Whether the keyspace's mode and partitioning allow splits and merges.
-    pub fn has_changing_ranges(&self) -> bool {
+    pub fn supports_splits(&self) -> bool {
         self.options.mode != Mode::Eventual && self.options.partitioning == Partitioning::Ordered
     }
 
     /// The ranges that now hold the keys of an ended range. Empty if it has not ended, or is no
     /// longer recorded as an ancestor.
-    pub fn heirs_of(&self, range: RangeId) -> impl Iterator<Item = &RangeView> {
-        let serves = self.ranges.iter().any(|known| known.id == range);
-        let heirs = self
+    pub fn successors_of(&self, range: RangeId) -> impl Iterator<Item = &RangeView> {
+        let serves = self.ranges.iter().any(|existing| existing.id == range);
+        let successors = self
             .ranges
             .iter()
-            .filter(move |heir| heir.lineage.before.contains(&range));
-        heirs.filter(move |_| !serves)
+            .filter(move |successor| successor.lineage.ancestors.contains(&range));
+        successors.filter(move |_| !serves)
     }
 }
 
@@ -114,7 +120,7 @@ impl CatalogView {
         let (keyspace, _) = key.split_first_chunk()?;
         let keyspace = KeyspaceId(u32::from_be_bytes(*keyspace));
         let mut keyspaces = self.keyspaces().iter();
-        let found = keyspaces.find(|known| known.id == keyspace)?;
+        let found = keyspaces.find(|existing| existing.id == keyspace)?;
         Some(found.route_encoded(key))
     }
 
@@ -124,31 +130,33 @@ impl CatalogView {
             .keyspaces()
             .iter()
             .flat_map(|keyspace| &keyspace.ranges);
-        !self.serves(range) && ranges.any(|heir| heir.lineage.before.contains(&range))
+        !self.serves(range) && ranges.any(|successor| successor.lineage.ancestors.contains(&range))
     }
 }
 
 /// Rejects a change of a range's replicas during a split or merge.
-pub(crate) fn stays(base: &wire::Catalog, range: RangeId) -> Result<(), CatalogError> {
-    let found = base.ranges.iter().find(|known| known.id == range.0);
+pub(crate) fn check_not_changing(base: &wire::Catalog, range: RangeId) -> Result<(), CatalogError> {
+    let found = base.ranges.iter().find(|existing| existing.id == range.0);
     match found {
-        Some(known) if Lineage::of(known).is_changing() => {
-            let joins = known.merge.is_some() || known.heirs.len() == 1 || known.parents.len() > 1;
-            let what = if joins { "merged" } else { "split" };
-            let why = format!("range {range} is being {what}; retry when that has finished");
-            Err(refused(why))
+        Some(existing) if Lineage::from_range(existing).is_changing() => {
+            let is_merge =
+                existing.merge.is_some() || existing.heirs.len() == 1 || existing.parents.len() > 1;
+            let operation = if is_merge { "merged" } else { "split" };
+            let reason =
+                format!("range {range} is being {operation}; retry when that has finished");
+            Err(refused(reason))
         }
         Some(_) | None => Ok(()),
     }
 }
 
 /// Rejects options that an ordered keyspace with several ranges cannot have.
-pub(crate) fn fit(
+pub(crate) fn check_options_fit(
     base: &wire::Catalog,
     name: &str,
     options: &KeyspaceOptions,
 ) -> Result<(), CatalogError> {
-    let keyspace = base.keyspaces.iter().find(|known| known.name == name);
+    let keyspace = base.keyspaces.iter().find(|existing| existing.name == name);
     let ranges = base
         .ranges
         .iter()
@@ -167,27 +175,27 @@ fn has_quota(options: &KeyspaceOptions) -> bool {
 }
 
 /// Rejects a keyspace whose ranges cannot be split, with the reason.
-fn can_split(keyspace: &CatalogKeyspace) -> Result<KeyspaceOptions, CatalogError> {
+fn check_can_split(keyspace: &CatalogKeyspace) -> Result<KeyspaceOptions, CatalogError> {
     let name = &keyspace.name;
     if keyspace.split == Splitting::Never.as_str() {
-        let why = format!(
+        let reason = format!(
             "splitting is disabled for keyspace `{name}`; enable it with `quorate keyspace alter {name} \
              --split by-hand`"
         );
-        return Err(refused(why));
+        return Err(refused(reason));
     }
-    can_change(keyspace, "split")
+    check_can_split_or_merge(keyspace, "split")
 }
 
 /// Returns a keyspace's options, or rejects it if its ranges can be neither split nor merged.
-/// `what` names the requested operation in the error.
-pub(crate) fn can_change(
+/// `operation` names the requested operation in the error.
+pub(crate) fn check_can_split_or_merge(
     keyspace: &CatalogKeyspace,
-    what: &str,
+    operation: &str,
 ) -> Result<KeyspaceOptions, CatalogError> {
     let options = keyspace.options.clone().unwrap_or_default();
     let options = from_wire(&options, KeyspaceOptions::default())?;
-    let why = if options.api == Api::Etcd {
+    let reason = if options.api == Api::Etcd {
         "it serves etcd clients, which need a single revision counter"
     } else if options.mode == Mode::Eventual {
         "it is in mode eventual"
@@ -198,13 +206,13 @@ pub(crate) fn can_change(
     } else {
         return Ok(options);
     };
-    Err(cannot(keyspace, what, why))
+    Err(unsupported_error(keyspace, operation, reason))
 }
 
-fn cannot(keyspace: &CatalogKeyspace, what: &str, why: &str) -> CatalogError {
+fn unsupported_error(keyspace: &CatalogKeyspace, operation: &str, reason: &str) -> CatalogError {
     let name = &keyspace.name;
     refused(format!(
-        "ranges of keyspace `{name}` cannot be {what}: {why}"
+        "ranges of keyspace `{name}` cannot be {operation}: {reason}"
     ))
 }
 
@@ -217,35 +225,38 @@ pub fn set_splitting(
     name: &str,
     splitting: Splitting,
 ) -> Result<(), CatalogError> {
-    all_know_splits(next)?;
-    let keyspace = next.keyspaces.iter_mut().find(|known| known.name == name);
+    require_splits_version(next)?;
+    let keyspace = next
+        .keyspaces
+        .iter_mut()
+        .find(|existing| existing.name == name);
     let missing = || CatalogError::KeyspaceMissing(name.to_owned());
     let keyspace = keyspace.ok_or_else(missing)?;
     keyspace.split = splitting.to_string();
     match splitting {
-        Splitting::Auto => can_split(keyspace).map(drop),
+        Splitting::Auto => check_can_split(keyspace).map(drop),
         Splitting::ByHand | Splitting::Never => Ok(()),
     }
 }
 
 /// Splits may start only once every node supports them.
-fn all_know_splits(base: &wire::Catalog) -> Result<(), CatalogError> {
-    all_know(base, SPLITS_VERSION, "splits")
+fn require_splits_version(base: &wire::Catalog) -> Result<(), CatalogError> {
+    require_version(base, SPLITS_VERSION, "splits")
 }
 
 /// Rejects a range with a replica move or handoff in progress.
-pub(crate) fn is_settled(range: &CatalogRange) -> Result<(), CatalogError> {
+pub(crate) fn check_no_pending_move(range: &CatalogRange) -> Result<(), CatalogError> {
     let id = range.id;
     let moves = range.moves.as_ref();
     if let Some(current) = moves.and_then(|moves| moves.current) {
         let (from, to) = (current.from, current.to);
-        let why =
+        let reason =
             format!("range {id} is moving from node {from} to node {to}; wait for it to finish");
-        return Err(refused(why));
+        return Err(refused(reason));
     }
     if let Some(leaving) = moves.and_then(|moves| moves.leaving.first()) {
-        let why = format!("node {leaving} is still handing off its data of range {id}");
-        return Err(refused(why));
+        let reason = format!("node {leaving} is still handing off its data of range {id}");
+        return Err(refused(reason));
     }
     Ok(())
 }
@@ -260,21 +271,24 @@ pub fn with_split(
     range: RangeId,
     at: &[u8],
 ) -> Result<wire::Catalog, CatalogError> {
-    all_know_splits(base)?;
-    stays(base, range)?;
-    let mut next = advance(base);
+    require_splits_version(base)?;
+    check_not_changing(base, range)?;
+    let mut next = next_epoch(base);
     let missing = || refused(format!("range {range} does not exist"));
-    let found = next.ranges.iter().position(|known| known.id == range.0);
+    let found = next
+        .ranges
+        .iter()
+        .position(|existing| existing.id == range.0);
     let parent = next.ranges[found.ok_or_else(missing)?].clone();
     let mut keyspaces = next.keyspaces.iter();
     let keyspace = keyspaces.find(|one| one.id == parent.keyspace);
     let keyspace = keyspace.ok_or_else(missing)?;
-    let options = can_split(keyspace)?;
-    check_cut(&keyspace.together, at)?;
+    let options = check_can_split(keyspace)?;
+    check_split_key(&keyspace.together, at)?;
     if options.mode == Mode::Mixed {
-        all_know(base, MIXED_SPLITS_VERSION, "splits of ranges in mode mixed")?;
+        require_version(base, MIXED_SPLITS_VERSION, "splits of ranges in mode mixed")?;
     }
-    is_settled(&parent)?;
+    check_no_pending_move(&parent)?;
     let is_inside = at > &parent.start[..] && (parent.end.is_empty() || at < &parent.end[..]);
     if !is_inside {
         return Err(refused(format!("the key is not within range {range}")));
@@ -282,16 +296,16 @@ pub fn with_split(
     if next.ranges.len() + 2 > RANGES_MAX {
         return Err(CatalogError::TooManyRanges);
     }
-    let mut before = parent.before.clone();
-    before.push(range.0);
-    let before = remembered(before);
+    let mut ancestors = parent.before.clone();
+    ancestors.push(range.0);
+    let ancestors = truncate_ancestors(ancestors);
     let at = bytes::Bytes::copy_from_slice(at);
     let halves = [(parent.start.clone(), at.clone()), (at, parent.end.clone())];
-    let mut heirs = Vec::with_capacity(halves.len());
+    let mut successors = Vec::with_capacity(halves.len());
     for (start, end) in halves {
         let id = next.next_range;
         next.next_range += 1;
-        heirs.push(id);
+        successors.push(id);
         next.ranges.push(CatalogRange {
             id,
             parts: parts_within(&parent.parts, &start, &end),
@@ -300,12 +314,16 @@ pub fn with_split(
             // Replicas keep their IDs, so the parent's leader determines the successors' members.
             founders: Vec::new(),
             parents: vec![range.0],
-            before: before.clone(),
+            before: ancestors.clone(),
             ..parent.clone()
         });
     }
-    for known in next.ranges.iter_mut().filter(|known| known.id == range.0) {
-        known.heirs.clone_from(&heirs);
+    for existing in next
+        .ranges
+        .iter_mut()
+        .filter(|existing| existing.id == range.0)
+    {
+        existing.heirs.clone_from(&successors);
     }
     Ok(next)
 }
@@ -316,28 +334,40 @@ pub fn with_split(
 /// # Errors
 /// [`CatalogError::Refused`]: the range is not a pending successor, or is already recorded as
 /// started.
-pub fn with_heir_begun(base: &wire::Catalog, heir: RangeId) -> Result<wire::Catalog, CatalogError> {
-    let mut next = advance(base);
-    let waits = |known: &&mut CatalogRange| !known.parents.is_empty() && !known.has_begun;
-    let mut known = next.ranges.iter_mut().filter(|known| known.id == heir.0);
-    let Some(known) = known.find(waits) else {
+pub fn with_successor_started(
+    base: &wire::Catalog,
+    successor: RangeId,
+) -> Result<wire::Catalog, CatalogError> {
+    let mut next = next_epoch(base);
+    let is_pending =
+        |existing: &&mut CatalogRange| !existing.parents.is_empty() && !existing.has_begun;
+    let mut existing = next
+        .ranges
+        .iter_mut()
+        .filter(|existing| existing.id == successor.0);
+    let Some(existing) = existing.find(is_pending) else {
         return Err(refused(format!(
-            "range {heir} has already started, or was dropped"
+            "range {successor} has already started, or was dropped"
         )));
     };
-    known.has_begun = true;
-    let parents = known.parents.clone();
-    let is_sibling = |known: &CatalogRange| known.parents == parents;
+    existing.has_begun = true;
+    let parents = existing.parents.clone();
+    let is_sibling = |existing: &CatalogRange| existing.parents == parents;
     if next
         .ranges
         .iter()
-        .filter(|known| is_sibling(known))
-        .all(|known| known.has_begun)
+        .filter(|existing| is_sibling(existing))
+        .all(|existing| existing.has_begun)
     {
-        next.ranges.retain(|known| !parents.contains(&known.id));
-        for heir in next.ranges.iter_mut().filter(|known| is_sibling(known)) {
-            heir.parents.clear();
-            heir.has_begun = false;
+        next.ranges
+            .retain(|existing| !parents.contains(&existing.id));
+        for successor in next
+            .ranges
+            .iter_mut()
+            .filter(|existing| is_sibling(existing))
+        {
+            successor.parents.clear();
+            successor.has_begun = false;
         }
     }
     Ok(next)
@@ -372,7 +402,7 @@ mod tests {
     }
 
     /// The range that serves a key.
-    fn of(view: &CatalogView, key: &str) -> RangeId {
+    fn range_for(view: &CatalogView, key: &str) -> RangeId {
         view.keyspace("k").unwrap().route(key.as_bytes()).0.id
     }
 
@@ -384,63 +414,81 @@ mod tests {
     }
 
     #[test]
-    fn keys_go_to_the_heirs_once_the_range_has_ended() {
+    fn keys_go_to_the_successors_once_the_range_has_ended() {
         let base = catalog(&options());
-        let parent = of(&view(&base, &[]), "a");
+        let parent = range_for(&view(&base, &[]), "a");
         let next = split(&base, "m").unwrap();
         let (left, right) = (RangeId(base.next_range), RangeId(base.next_range + 1));
         let waiting = view(&next, &[]);
-        assert_eq!((of(&waiting, "a"), of(&waiting, "z")), (parent, parent));
+        assert_eq!(
+            (range_for(&waiting, "a"), range_for(&waiting, "z")),
+            (parent, parent)
+        );
         assert!(!waiting.has_ended(parent));
         assert_eq!(
             waiting.range(right).unwrap().1.replicas,
             waiting.replicas(parent)
         );
         let over = view(&next, &[parent.0]);
-        assert_eq!((of(&over, "l"), of(&over, "m")), (left, right));
-        assert!(over.has_ended(parent) && !over.has_ended(left));
-        let one = with_heir_begun(&next, left).unwrap();
-        assert!(with_heir_begun(&one, left).is_err());
         assert_eq!(
-            of(&view(&one, &[]), "a"),
+            (range_for(&over, "l"), range_for(&over, "m")),
+            (left, right)
+        );
+        assert!(over.has_ended(parent) && !over.has_ended(left));
+        let one = with_successor_started(&next, left).unwrap();
+        assert!(with_successor_started(&one, left).is_err());
+        assert_eq!(
+            range_for(&view(&one, &[]), "a"),
             parent,
             "the other half has no leader yet"
         );
-        let both = with_heir_begun(&one, right).unwrap();
+        let both = with_successor_started(&one, right).unwrap();
         let after = view(&both, &[]);
         assert!(after.range(parent).is_none() && after.splitting().is_empty());
-        assert_eq!((of(&after, "a"), of(&after, "z")), (left, right));
-        let heirs = after.keyspace("k").unwrap().heirs_of(parent);
-        assert_eq!(heirs.map(|heir| heir.id).collect::<Vec<_>>(), [left, right]);
+        assert_eq!(
+            (range_for(&after, "a"), range_for(&after, "z")),
+            (left, right)
+        );
+        let successors = after.keyspace("k").unwrap().successors_of(parent);
+        assert_eq!(
+            successors.map(|successor| successor.id).collect::<Vec<_>>(),
+            [left, right]
+        );
         // After another split, the first range's ID still leads to its keys.
         let third = split(&both, "t").unwrap();
         let ended = view(&third, &[right.0]);
-        assert_eq!(ended.keyspace("k").unwrap().heirs_of(parent).count(), 3);
+        assert_eq!(
+            ended.keyspace("k").unwrap().successors_of(parent).count(),
+            3
+        );
     }
 
     #[test]
-    fn a_range_that_splits_does_nothing_else() {
+    fn splitting_range_rejects_other_changes() {
         let base = catalog(&options());
-        let parent = of(&view(&base, &[]), "a");
+        let parent = range_for(&view(&base, &[]), "a");
         let next = split(&base, "m").unwrap();
-        let refused = |result: Result<wire::Catalog, CatalogError>, why: &str| {
+        let refused = |result: Result<wire::Catalog, CatalogError>, reason: &str| {
             let error = result.unwrap_err().to_string();
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(reason), "{error}");
         };
         refused(split(&next, "t"), "is being split");
-        let held = view(&next, &[]).replicas(parent).to_vec();
+        let replica_nodes = view(&next, &[]).replicas(parent).to_vec();
         let free = (1..=4)
             .map(NodeId)
-            .find(|node| !held.contains(node))
+            .find(|node| !replica_nodes.contains(node))
             .unwrap();
         for range in [parent.0, base.next_range] {
             refused(
-                with_move(&next, RangeId(range), held[0], free),
+                with_move(&next, RangeId(range), replica_nodes[0], free),
                 "is being split",
             );
         }
         refused(
-            split(&with_move(&base, parent, held[0], free).unwrap(), "m"),
+            split(
+                &with_move(&base, parent, replica_nodes[0], free).unwrap(),
+                "m",
+            ),
             "is moving",
         );
         refused(split(&base, ""), "not within");
@@ -450,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn a_keyspace_says_who_cuts_its_ranges() {
+    fn split_policy_is_enforced() {
         let mut base = catalog(&options());
         set_splitting(&mut base, "k", Splitting::Never).unwrap();
         assert!(
@@ -474,24 +522,24 @@ mod tests {
     }
 
     #[test]
-    fn what_needs_one_range_keeps_it() {
-        let why =
+    fn options_that_need_a_single_range_prevent_splits() {
+        let reason =
             |options: KeyspaceOptions| split(&catalog(&options), "m").unwrap_err().to_string();
-        let of_mode = |mode| KeyspaceOptions { mode, ..options() };
-        assert!(why(of_mode(Mode::Eventual)).contains("mode eventual"));
-        assert!(why(of_mode(Mode::Mixed)).contains("upgrade"));
+        let with_mode = |mode| KeyspaceOptions { mode, ..options() };
+        assert!(reason(with_mode(Mode::Eventual)).contains("mode eventual"));
+        assert!(reason(with_mode(Mode::Mixed)).contains("upgrade"));
         let limited = KeyspaceOptions {
             quota_bytes: Some(1 << 20),
             ..options()
         };
-        assert!(why(limited.clone()).contains("quota"));
-        let begun = split(&catalog(&options()), "m").unwrap();
-        assert!(with_options(&begun, "k", &limited).is_err());
+        assert!(reason(limited.clone()).contains("quota"));
+        let started = split(&catalog(&options()), "m").unwrap();
+        assert!(with_options(&started, "k", &limited).is_err());
         let quotas = KeyspaceOptions {
             quotas: [("app/".to_owned(), quorate_types::PrefixQuota::default())].into(),
             ..options()
         };
-        assert!(with_options(&begun, "k", &quotas).is_err());
-        assert!(with_options(&begun, "k", &options()).is_ok());
+        assert!(with_options(&started, "k", &quotas).is_err());
+        assert!(with_options(&started, "k", &options()).is_ok());
     }
 }

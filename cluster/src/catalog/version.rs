@@ -22,7 +22,7 @@ use crate::catalog::{self, CatalogError, CatalogView};
 pub const SETTING_VERSION: &str = "cluster-version";
 
 /// Setting: the version of the binary that bootstrapped the cluster.
-const SETTING_FOUNDED: &str = "founded-at-version";
+const SETTING_BOOTSTRAP_VERSION: &str = "founded-at-version";
 
 /// A feature level that all nodes of a cluster support. 0 is that of the first release.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,7 +47,7 @@ pub const ACCESS_VERSION: ClusterVersion = ClusterVersion(5);
 /// From this version on all nodes support restores.
 pub const RESTORES_VERSION: ClusterVersion = ClusterVersion(6);
 /// From this version on all nodes count the space that transactions have reserved toward a quota.
-pub const RESERVED_ROOM_VERSION: ClusterVersion = ClusterVersion(7);
+pub const RESERVED_SPACE_VERSION: ClusterVersion = ClusterVersion(7);
 /// From this version on all nodes support indexes, aggregates and eviction.
 pub const QUERIES_VERSION: ClusterVersion = ClusterVersion(7);
 /// From this version on heartbeats report unreachable peers and slow disks.
@@ -85,45 +85,47 @@ pub fn version_of(catalog: &wire::Catalog) -> ClusterVersion {
 }
 
 /// Records this binary's version in a cluster's first catalog.
-pub fn name_founding_version(first: &mut wire::Catalog) {
+pub fn set_bootstrap_version(first: &mut wire::Catalog) {
     let version = CLUSTER_VERSION.to_string();
-    first.settings.insert(SETTING_FOUNDED.to_string(), version);
+    first
+        .settings
+        .insert(SETTING_BOOTSTRAP_VERSION.to_string(), version);
 }
 
 /// The version to which the cluster rises automatically, or 0 if there is none.
-pub fn rises_by_itself_to(catalog: &wire::Catalog) -> ClusterVersion {
-    let version = catalog.settings.get(SETTING_FOUNDED);
+pub fn bootstrap_version(catalog: &wire::Catalog) -> ClusterVersion {
+    let version = catalog.settings.get(SETTING_BOOTSTRAP_VERSION);
     ClusterVersion(version.and_then(|v| v.parse().ok()).unwrap_or_default())
 }
 
-/// Rejects a feature, described by `what`, until the cluster has reached version `needed`.
-pub(crate) fn all_know(
+/// Rejects a feature, described by `feature`, until the cluster has reached version `needed`.
+pub(crate) fn require_version(
     base: &wire::Catalog,
     needed: ClusterVersion,
-    what: &str,
+    feature: &str,
 ) -> Result<(), CatalogError> {
     if version_of(base) >= needed {
         return Ok(());
     }
     Err(CatalogError::Refused(format!(
-        "the cluster can still be downgraded to a version that does not support {what}; upgrade all \
+        "the cluster can still be downgraded to a version that does not support {feature}; upgrade all \
          nodes, then run `quorate upgrade finish`"
     )))
 }
 
-/// The next catalog, with the highest version that all nodes support according to `known`. `None`
+/// The next catalog, with the highest version that all nodes support according to `node_version`. `None`
 /// if the cluster is already there, or a node's version is unknown.
 pub fn with_version_raised(
     base: &wire::Catalog,
-    known: impl Fn(NodeId) -> Option<ClusterVersion>,
+    node_version: impl Fn(NodeId) -> Option<ClusterVersion>,
 ) -> Option<wire::Catalog> {
     let nodes = base.nodes.iter().filter(|node| !node.removed);
-    let versions: Option<Vec<_>> = nodes.map(|node| known(NodeId(node.id))).collect();
+    let versions: Option<Vec<_>> = nodes.map(|node| node_version(NodeId(node.id))).collect();
     let common = versions?.into_iter().min()?;
     if common <= version_of(base) {
         return None;
     }
-    let mut next = catalog::advance(base);
+    let mut next = catalog::next_epoch(base);
     let version = common.to_string();
     next.settings.insert(SETTING_VERSION.to_string(), version);
     debug_assert!(

@@ -21,7 +21,7 @@ pub enum CallError {
     NotSent(#[from] SendError),
     /// The connection broke. The peer may have executed the request.
     #[error("connection lost before a response arrived")]
-    Lost,
+    ConnectionLost,
     /// No response arrived in time. The peer may have executed the request.
     #[error("timed out waiting for a response")]
     TimedOut,
@@ -37,14 +37,14 @@ pub enum CallError {
     #[error(
         "the response has {bytes} bytes, more than the {ENVELOPE_MAX_BYTES} allowed in a message between nodes"
     )]
-    AnswerTooLarge { bytes: u64 },
+    ResponseTooLarge { bytes: u64 },
 }
 
 #[derive(Debug)]
 struct Pending {
     to: NodeId,
     class: Class,
-    answer: oneshot::Sender<Result<Body, CallError>>,
+    response_sender: oneshot::Sender<Result<Body, CallError>>,
 }
 
 /// A node's calls that are waiting for a response.
@@ -72,12 +72,18 @@ impl Calls {
     }
 
     /// Returns a number that neither this process nor an earlier one has returned.
-    pub fn unique(&self) -> u64 {
+    pub fn next_id(&self) -> u64 {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Sends a one-way message.
-    pub fn tell(&self, to: NodeId, class: Class, group: u64, body: Body) -> Result<(), SendError> {
+    pub fn notify(
+        &self,
+        to: NodeId,
+        class: Class,
+        group: u64,
+        body: Body,
+    ) -> Result<(), SendError> {
         let envelope = Envelope {
             group,
             id: 0,
@@ -89,7 +95,7 @@ impl Calls {
     }
 
     /// Responds to a call. If the response is too large, the caller gets its size instead.
-    pub fn answer(&self, to: NodeId, class: Class, group: u64, id: u64, body: Body) {
+    pub fn respond(&self, to: NodeId, class: Class, group: u64, id: u64, body: Body) {
         let mut envelope = Envelope {
             group,
             id,
@@ -102,7 +108,7 @@ impl Calls {
             tracing::warn!(%to, bytes, "response exceeds the peer message limit");
             let answer_bytes = bytes as u64;
             // A message for older nodes that do not know `answer_bytes`.
-            let problem = CallError::AnswerTooLarge {
+            let problem = CallError::ResponseTooLarge {
                 bytes: answer_bytes,
             }
             .to_string();
@@ -125,26 +131,27 @@ impl Calls {
         body: Body,
         timeout: Duration,
     ) -> Result<Body, CallError> {
-        self.call_one((to, 0), class, group, body, timeout).await
+        self.call_replica((to, 0), class, group, body, timeout)
+            .await
     }
 
     /// Like [`Calls::call`], addressed to one specific replica of the node: see
-    /// [`added_of`](crate::catalog::replica_ids::added_of).
-    pub async fn call_one(
+    /// [`generation_of`](crate::catalog::replica_ids::generation_of).
+    pub async fn call_replica(
         &self,
-        (to, added): (NodeId, u32),
+        (to, generation): (NodeId, u32),
         class: Class,
         group: u64,
         body: Body,
         timeout: Duration,
     ) -> Result<Body, CallError> {
-        let id = self.unique();
+        let id = self.next_id();
         let envelope = Envelope {
             group,
             id,
             response: false,
             body: Some(body),
-            added,
+            added: generation,
         };
         // Log entries are checked against their own limit when they are proposed.
         if !matches!(envelope.body, Some(Body::Append(_))) {
@@ -154,19 +161,24 @@ impl Calls {
                 return Err(CallError::TooLarge { bytes });
             }
         }
-        let (answer, receiver) = oneshot::channel();
-        self.pending
-            .lock()
-            .insert(id, Pending { to, class, answer });
-        let _forget = Forget { calls: self, id };
+        let (response_sender, receiver) = oneshot::channel();
+        self.pending.lock().insert(
+            id,
+            Pending {
+                to,
+                class,
+                response_sender,
+            },
+        );
+        let _guard = PendingGuard { calls: self, id };
         self.transport.send(to, class, envelope)?;
         match tokio::time::timeout(timeout, receiver).await {
             Ok(Ok(Ok(Body::Failure(failure)))) => Err(match failure.answer_bytes {
                 0 => CallError::Refused(failure.problem),
-                bytes => CallError::AnswerTooLarge { bytes },
+                bytes => CallError::ResponseTooLarge { bytes },
             }),
             Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(CallError::Lost),
+            Ok(Err(_)) => Err(CallError::ConnectionLost),
             Err(_) => Err(CallError::TimedOut),
         }
     }
@@ -178,29 +190,29 @@ impl Calls {
         };
         if pending.to == from {
             // The caller may have given up just now.
-            let _ = pending.answer.send(Ok(body));
+            let _ = pending.response_sender.send(Ok(body));
         }
     }
 
     /// Fails all calls to a peer whose connection broke.
-    pub fn lost(&self, peer: NodeId, class: Class) {
+    pub fn fail_pending(&self, peer: NodeId, class: Class) {
         let mut pending = self.pending.lock();
         let lost = |_: &u64, p: &mut Pending| p.to == peer && p.class == class;
         let mut lost: Vec<_> = pending.extract_if(lost).collect();
         lost.sort_unstable_by_key(|(id, _)| *id);
         for (_, call) in lost {
-            let _ = call.answer.send(Err(CallError::Lost));
+            let _ = call.response_sender.send(Err(CallError::ConnectionLost));
         }
     }
 }
 
 /// Removes a call once its caller stops waiting.
-struct Forget<'a> {
+struct PendingGuard<'a> {
     calls: &'a Calls,
     id: u64,
 }
 
-impl Drop for Forget<'_> {
+impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
         self.calls.pending.lock().remove(&self.id);
     }

@@ -14,7 +14,7 @@ use prost::Message;
 use quorate_proto::internal::peer_client::PeerClient;
 use quorate_proto::internal::peer_server::{Peer, PeerServer};
 use quorate_proto::internal::{Envelope, Frame};
-use quorate_tls::{Caller, Connector, Credentials, refusal_of};
+use quorate_tls::{Caller, Connector, Credentials, tls_error_message};
 use quorate_types::{NodeId, chain};
 use tokio::sync::{mpsc, watch};
 use tonic::service::Routes;
@@ -30,7 +30,7 @@ const FRAME_ENVELOPES_MAX: usize = 256;
 /// No envelope is added to a frame if it would exceed this size.
 const FRAME_BYTES_TARGET: usize = 1 << 20;
 /// Maximum framing overhead for a single envelope.
-const FRAME_AROUND_BYTES: usize = 16;
+const FRAME_OVERHEAD_BYTES: usize = 16;
 /// Connecting takes one round trip, and a host that is down never responds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Once connected, a listener is known to exist, so the first response may take longer.
@@ -57,7 +57,7 @@ pub struct TransportOptions {
     /// The cluster's name. Nodes of other clusters are rejected.
     pub cluster: String,
     /// Addresses to dial instead of these peers' advertised ones, such as those of relays.
-    pub detours: BTreeMap<NodeId, String>,
+    pub address_overrides: BTreeMap<NodeId, String>,
     /// Certificates for mutual TLS. If `None`, peers are not authenticated.
     pub credentials: Option<Arc<Credentials>>,
 }
@@ -126,7 +126,7 @@ impl GrpcTransport {
                 class,
                 lane: lane.clone(),
                 handler: handler.clone(),
-                refusal: Mutex::default(),
+                last_rejection: Mutex::default(),
             };
             lanes.tasks.push(tokio::spawn(dialler.run()).abort_handle());
         }
@@ -146,7 +146,7 @@ impl PeerTransport for GrpcTransport {
         };
         let address = self
             .options
-            .detours
+            .address_overrides
             .get(&id)
             .map_or(address, String::as_str);
         let mut peers = self.peers.write();
@@ -189,7 +189,7 @@ struct Dialler {
     lane: Arc<Lane>,
     handler: Weak<dyn PeerHandler>,
     /// The last rejection, so that it is logged only once.
-    refusal: Mutex<String>,
+    last_rejection: Mutex<String>,
 }
 
 impl Dialler {
@@ -217,16 +217,16 @@ impl Dialler {
         let mut certificates = self.options.credentials.as_ref().map(|it| it.changes());
         let channel = self.connect().await?;
         let (sender, receiver) = self.queue();
-        let mut answers = self.call(channel, receiver).await?;
+        let mut responses = self.call(channel, receiver).await?;
         *self.lane.sender.write() = Some(sender);
         tracing::debug!(to = %self.to, class = ?self.class, "connected");
         // The peer sends nothing on this call; its end is the connection's end.
         let ended = loop {
             tokio::select! {
-                answer = answers.message() => if !matches!(answer, Ok(Some(_))) {
+                response = responses.message() => if !matches!(response, Ok(Some(_))) {
                     break Ok(());
                 },
-                () = changed(&mut certificates) => match self.renew(&mut answers).await {
+                () = changed(&mut certificates) => match self.renew(&mut responses).await {
                     Ok(()) => {}
                     Err(problem) => break Err(problem),
                 }
@@ -249,7 +249,7 @@ impl Dialler {
 
     /// Replaces the connection with one that uses new certificates. New messages wait until all
     /// earlier ones have arrived, so none is lost or reordered.
-    async fn renew(&self, answers: &mut Streaming<Frame>) -> Result<(), String> {
+    async fn renew(&self, responses: &mut Streaming<Frame>) -> Result<(), String> {
         let channel = match self.connect().await {
             Ok(channel) => channel,
             Err(problem) => {
@@ -263,7 +263,7 @@ impl Dialler {
         *self.lane.sender.write() = Some(sender);
         let delivered = tokio::time::timeout(RENEWAL_TIMEOUT, async {
             loop {
-                match answers.message().await {
+                match responses.message().await {
                     Ok(Some(_)) => {}
                     Ok(None) => break Ok(()),
                     Err(status) => break Err(status.message().to_string()),
@@ -272,7 +272,7 @@ impl Dialler {
         });
         let delivered = delivered.await;
         delivered.unwrap_or_else(|_| Err("old connection did not close in time".to_string()))?;
-        *answers = self.call(channel, receiver).await?;
+        *responses = self.call(channel, receiver).await?;
         tracing::debug!(to = %self.to, class = ?self.class, "connected with new certificates");
         Ok(())
     }
@@ -292,7 +292,7 @@ impl Dialler {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => {
                 if matches!(status.code(), Code::PermissionDenied | Code::NotFound) {
-                    self.tell_refusal(&format!("rejected this node: {}", said_in(&status)));
+                    self.log_rejection(&format!("rejected this node: {}", status_message(&status)));
                 }
                 Err(status.message().to_string())
             }
@@ -301,14 +301,14 @@ impl Dialler {
     }
 
     /// Logs a rejection by or of a peer. It persists until an operator changes a setting.
-    fn tell_refusal(&self, problem: &str) {
+    fn log_rejection(&self, problem: &str) {
         // Both connections get the same rejection, so log it for only one.
-        let is_told = self.class == Class::Consensus;
-        let mut told = self.refusal.lock();
-        if is_told && *told != problem {
-            *told = problem.to_string();
+        let should_log = self.class == Class::Consensus;
+        let mut logged = self.last_rejection.lock();
+        if should_log && *logged != problem {
+            *logged = problem.to_string();
             let (to, address) = (self.to, &self.address);
-            tracing::warn!("node {to} at {address} {told}");
+            tracing::warn!("node {to} at {address} {logged}");
         }
     }
 
@@ -327,10 +327,10 @@ impl Dialler {
         };
         let connector = Connector::to_peers(credentials.clone(), CONNECT_TIMEOUT);
         let connecting = endpoint.connect_with_connector(connector).await;
-        connecting.map_err(|error| match refusal_of(&error) {
-            Some(refusal) => {
-                self.tell_refusal(&format!("is not connected: {refusal}"));
-                refusal
+        connecting.map_err(|error| match tls_error_message(&error) {
+            Some(rejection) => {
+                self.log_rejection(&format!("is not connected: {rejection}"));
+                rejection
             }
             None => error.to_string(),
         })
@@ -370,7 +370,7 @@ async fn changed(certificates: &mut Option<watch::Receiver<()>>) {
 }
 
 /// The peer's error message, or that of its listener, as when a TLS port rejects plaintext.
-fn said_in(status: &Status) -> String {
+fn status_message(status: &Status) -> String {
     let source = status.source().map(chain);
     source.unwrap_or_else(|| status.message().to_string())
 }
@@ -378,26 +378,29 @@ fn said_in(status: &Status) -> String {
 /// Packs queued envelopes into frames. An envelope that does not fit starts the next frame, so only
 /// a frame with a single envelope can exceed the target size.
 fn frames(receiver: mpsc::Receiver<Envelope>) -> impl Stream<Item = Frame> {
-    let held: Option<Envelope> = None;
+    let carried_over: Option<Envelope> = None;
     let sent = metrics::counter!("quorate_peer_sent_bytes_total");
-    futures::stream::unfold((receiver, held), |(mut receiver, held)| async move {
-        let first = match held.filter(can_be_sent) {
-            Some(held) => held,
-            None => next_envelope(&mut receiver).await?,
-        };
-        let mut bytes = first.encoded_len();
-        let mut envelopes = vec![first];
-        while envelopes.len() < FRAME_ENVELOPES_MAX {
-            let Ok(next) = receiver.try_recv() else { break };
-            let with_next = bytes + next.encoded_len();
-            if with_next > FRAME_BYTES_TARGET {
-                return Some(((envelopes, bytes), (receiver, Some(next))));
+    futures::stream::unfold(
+        (receiver, carried_over),
+        |(mut receiver, carried_over)| async move {
+            let first = match carried_over.filter(fits_in_message) {
+                Some(carried_over) => carried_over,
+                None => next_envelope(&mut receiver).await?,
+            };
+            let mut bytes = first.encoded_len();
+            let mut envelopes = vec![first];
+            while envelopes.len() < FRAME_ENVELOPES_MAX {
+                let Ok(next) = receiver.try_recv() else { break };
+                let with_next = bytes + next.encoded_len();
+                if with_next > FRAME_BYTES_TARGET {
+                    return Some(((envelopes, bytes), (receiver, Some(next))));
+                }
+                envelopes.push(next);
+                bytes = with_next;
             }
-            envelopes.push(next);
-            bytes = with_next;
-        }
-        Some(((envelopes, bytes), (receiver, None)))
-    })
+            Some(((envelopes, bytes), (receiver, None)))
+        },
+    )
     .map(move |(envelopes, bytes)| {
         sent.increment(bytes as u64);
         Frame { envelopes }
@@ -407,7 +410,7 @@ fn frames(receiver: mpsc::Receiver<Envelope>) -> impl Stream<Item = Frame> {
 async fn next_envelope(receiver: &mut mpsc::Receiver<Envelope>) -> Option<Envelope> {
     loop {
         let next = receiver.recv().await?;
-        if can_be_sent(&next) {
+        if fits_in_message(&next) {
             return Some(next);
         }
     }
@@ -415,9 +418,9 @@ async fn next_envelope(receiver: &mut mpsc::Receiver<Envelope>) -> Option<Envelo
 
 /// Whether an envelope fits in a message. An oversized one would break the connection on every
 /// retry, losing all messages in flight.
-fn can_be_sent(envelope: &Envelope) -> bool {
+fn fits_in_message(envelope: &Envelope) -> bool {
     let bytes = envelope.encoded_len();
-    let fits = bytes + FRAME_AROUND_BYTES <= PEER_MESSAGE_MAX_BYTES;
+    let fits = bytes + FRAME_OVERHEAD_BYTES <= PEER_MESSAGE_MAX_BYTES;
     if !fits {
         tracing::error!(
             bytes,
@@ -459,7 +462,7 @@ impl PeerService {
     }
 
     /// Authorizes the dialling peer and returns its node ID.
-    fn dialler<T>(&self, request: &Request<T>) -> Result<NodeId, Status> {
+    fn authorize_peer<T>(&self, request: &Request<T>) -> Result<NodeId, Status> {
         let caller = request.extensions().get::<Caller>();
         if self.options.credentials.is_some() && !caller.is_some_and(Caller::is_node) {
             return Err(Status::permission_denied(
@@ -502,7 +505,7 @@ impl Peer for PeerService {
         &self,
         request: Request<Streaming<Frame>>,
     ) -> Result<Response<Self::ExchangeStream>, Status> {
-        let from = self.dialler(&request)?;
+        let from = self.authorize_peer(&request)?;
         let handler = self.handler.clone();
         let mut frames = request.into_inner();
         let (ended, end) = tokio::sync::oneshot::channel::<()>();
@@ -518,15 +521,15 @@ impl Peer for PeerService {
             }
         });
         // The response stream is empty. It ends when the dialler's stream ends or this node stops.
-        let ends = (end, self.stopped.clone());
-        let silence = futures::stream::unfold(ends, |(end, mut stopped)| async move {
+        let end_signals = (end, self.stopped.clone());
+        let empty_stream = futures::stream::unfold(end_signals, |(end, mut stopped)| async move {
             tokio::select! {
                 _ = end => {}
                 _ = stopped.wait_for(|stopped| *stopped) => {}
             }
             None
         });
-        Ok(Response::new(Box::pin(silence)))
+        Ok(Response::new(Box::pin(empty_stream)))
     }
 }
 
@@ -553,7 +556,7 @@ mod tests {
     /// A large message queued after small ones must not make their frame too large for the peer.
     /// That would break the connection for all ranges, and again on each retry.
     #[tokio::test]
-    async fn large_messages_travel_alone_and_impossible_ones_not_at_all() {
+    async fn large_messages_get_their_own_frame_and_oversized_ones_are_dropped() {
         let (sender, receiver) = mpsc::channel(9);
         let sizes = [
             (1, FRAME_BYTES_TARGET - 100),

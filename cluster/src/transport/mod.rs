@@ -18,14 +18,14 @@ use quorate_types::limits::MESSAGE_MAX_BYTES;
 pub use calls::{CallError, Calls};
 pub use grpc::{GrpcTransport, PeerService, TransportOptions};
 pub use requests::{NODE, PeerRequest};
-pub use simulated::{Link, Passage, Quality, SimulatedNetwork};
+pub use simulated::{DeliveryEvent, FaultRates, Link, SimulatedNetwork};
 
 /// Space reserved in a message for the overhead around an envelope and around an entry in it.
-const AROUND_BYTES: usize = 64 << 10;
+const OVERHEAD_BYTES: usize = 64 << 10;
 
 /// Maximum size of a request or response between nodes, which nodes of every version accept. A
 /// larger one fails individually, reporting its size, and never reaches the shared connection.
-pub const ENVELOPE_MAX_BYTES: usize = MESSAGE_MAX_BYTES - AROUND_BYTES;
+pub const ENVELOPE_MAX_BYTES: usize = MESSAGE_MAX_BYTES - OVERHEAD_BYTES;
 
 /// Maximum size of a proposed log entry, in bytes. Every node accepts an append with one such
 /// entry.

@@ -30,27 +30,27 @@ pub trait PeerRequest: Sized {
     fn into_body(self) -> Body;
 
     /// Extracts the response. Returns `None` if the body has another type.
-    fn answer(body: Body) -> Option<Self::Answer>;
+    fn response(body: Body) -> Option<Self::Answer>;
 }
 
 /// Implements [`PeerRequest`] from the request type, its class, and the body variants of request
 /// and response.
-macro_rules! questions {
-    ($($question:ty, $class:expr, $ask:path => $answer:ty, $told:pat => $taken:expr;)+) => {$(
-        impl PeerRequest for $question {
-            type Answer = $answer;
+macro_rules! peer_requests {
+    ($($request:ty, $class:expr, $wrap:path => $response:ty, $pattern:pat => $value:expr;)+) => {$(
+        impl PeerRequest for $request {
+            type Answer = $response;
 
             fn class(&self) -> Class {
                 $class(self)
             }
 
             fn into_body(self) -> Body {
-                $ask(self.into())
+                $wrap(self.into())
             }
 
-            fn answer(body: Body) -> Option<$answer> {
+            fn response(body: Body) -> Option<$response> {
                 match body {
-                    $told => Some($taken),
+                    $pattern => Some($value),
                     _ => None,
                 }
             }
@@ -58,7 +58,7 @@ macro_rules! questions {
     )+};
 }
 
-questions! {
+peer_requests! {
     Forward, Class::by_size,
         Body::Forward => ForwardResponse, Body::ForwardResponse(told) => *told;
     EtcdCall, Class::by_size,
@@ -108,15 +108,16 @@ impl Calls {
     /// # Errors
     ///
     /// [`CallError`], which shows whether the peer may have executed the request.
-    pub async fn ask<Q: PeerRequest>(
+    pub async fn request<Q: PeerRequest>(
         &self,
         to: NodeId,
         range: RangeId,
-        question: Q,
+        request: Q,
         timeout: Duration,
     ) -> Result<Q::Answer, CallError> {
-        let (class, body) = (question.class(), question.into_body());
-        let answer = self.call(to, class, range.0, body, timeout).await?;
-        Q::answer(answer).ok_or_else(|| CallError::Refused("unexpected response type".to_owned()))
+        let (class, body) = (request.class(), request.into_body());
+        let response = self.call(to, class, range.0, body, timeout).await?;
+        Q::response(response)
+            .ok_or_else(|| CallError::Refused("unexpected response type".to_owned()))
     }
 }

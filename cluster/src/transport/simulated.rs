@@ -20,14 +20,14 @@ type Lane = (NodeId, NodeId, Class);
 const DELAY_MIN_MICROSECONDS: u64 = 50;
 const DELAY_MAX_MICROSECONDS: u64 = 2_000;
 /// Messages that a process receives within this time of its start are kept for
-/// [`SimulatedNetwork::echo`].
-const HEARD_TIME: Duration = Duration::from_millis(1_500);
+/// [`SimulatedNetwork::replay_startup`].
+const STARTUP_WINDOW: Duration = Duration::from_millis(1_500);
 /// How many of those messages, per thousand, are replayed.
-const ECHOED_PER_MILLE: u64 = 300;
+const REPLAYED_PER_MILLE: u64 = 300;
 
 /// Fault rates of all links, apart from partitions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Quality {
+pub struct FaultRates {
     /// Messages lost, per thousand.
     pub lost_per_mille: u64,
     /// Messages delayed, per thousand. Later messages wait for them.
@@ -36,7 +36,7 @@ pub struct Quality {
     pub slow_max_micros: u64,
     /// Messages duplicated, per thousand. Forwarded client requests are never duplicated, here or
     /// by `late_per_mille`.
-    pub doubled_per_mille: u64,
+    pub duplicated_per_mille: u64,
     /// Messages redelivered much later, per thousand, even if the receiver has restarted.
     pub late_per_mille: u64,
     /// Maximum delay of such a redelivery.
@@ -45,7 +45,7 @@ pub struct Quality {
 
 /// An event in a message's delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Passage {
+pub enum DeliveryEvent {
     /// The message is in flight.
     Sent,
     /// The message was lost to a partition or a faulty link.
@@ -53,14 +53,14 @@ pub enum Passage {
     /// The message was delivered.
     Delivered,
     /// The message was redelivered much later.
-    Again,
+    Redelivered,
 }
 
-type Sees = dyn Fn(NodeId, NodeId, Class, &Envelope, Passage) + Send + Sync;
+type ObserverFn = dyn Fn(NodeId, NodeId, Class, &Envelope, DeliveryEvent) + Send + Sync;
 
 /// Observes every message: its sender, receiver, class, content and delivery event.
 #[derive(Clone, Default)]
-struct Watcher(Option<Arc<Sees>>);
+struct Observer(Option<Arc<ObserverFn>>);
 
 /// All links of a simulated cluster.
 #[derive(Clone, Default)]
@@ -71,13 +71,13 @@ pub struct SimulatedNetwork {
 #[derive(Default)]
 struct State {
     random: Option<SmallRng>,
-    quality: Quality,
+    fault_rates: FaultRates,
     /// Minimum one-way latency of every message.
-    distance: Duration,
+    base_latency: Duration,
     /// Additional one-way latency between specific nodes.
-    oceans: BTreeMap<(NodeId, NodeId), Duration>,
+    link_latencies: BTreeMap<(NodeId, NodeId), Duration>,
     handlers: HashMap<NodeId, Weak<dyn PeerHandler>>,
-    cut: HashSet<(NodeId, NodeId)>,
+    blocked: HashSet<(NodeId, NodeId)>,
     /// Messages in flight. Each timer delivers the oldest, so order holds whichever timer fires.
     queues: HashMap<Lane, VecDeque<Sent>>,
     busy_until: HashMap<Lane, Instant>,
@@ -92,17 +92,17 @@ struct State {
     slow: BTreeMap<NodeId, u64>,
     last_number: u64,
     delivered: u64,
-    watcher: Watcher,
-    keeps_beginnings: bool,
+    watcher: Observer,
+    records_startups: bool,
     /// The messages that each node received shortly after its process started.
-    heard: BTreeMap<NodeId, Heard>,
+    startup_messages: BTreeMap<NodeId, StartupMessages>,
     /// Incremented to cancel all pending redeliveries.
-    age: u64,
+    redelivery_epoch: u64,
 }
 
 /// Whether a message may be delivered twice to one process. A forwarded request may not: a rejection
 /// is final only if the request does not arrive again, which the real transport's connection ensures.
-fn may_come_twice(envelope: &Envelope) -> bool {
+fn may_be_duplicated(envelope: &Envelope) -> bool {
     !matches!(envelope.body, Some(Body::Forward(_) | Body::Etcd(_)))
 }
 
@@ -110,30 +110,30 @@ fn may_come_twice(envelope: &Envelope) -> bool {
 fn may_outlive_process(envelope: &Envelope) -> bool {
     match &envelope.body {
         Some(Body::Forward(forward)) => forward.incarnation != 0,
-        _ => may_come_twice(envelope),
+        _ => may_be_duplicated(envelope),
     }
 }
 
 /// The messages that one process received shortly after it started.
-struct Heard {
+struct StartupMessages {
     since: Instant,
     messages: Vec<(Duration, NodeId, Class, Envelope)>,
     /// Whether to replay them to the node's next process.
-    comes_again: bool,
+    should_replay: bool,
 }
 
-impl Heard {
-    fn new() -> Heard {
-        Heard {
+impl StartupMessages {
+    fn new() -> StartupMessages {
+        StartupMessages {
             since: Instant::now(),
             messages: Vec::new(),
-            comes_again: false,
+            should_replay: false,
         }
     }
 
-    fn take(&mut self, (from, _, class): Lane, envelope: &Envelope) {
+    fn record(&mut self, (from, _, class): Lane, envelope: &Envelope) {
         let after = self.since.elapsed();
-        if after < HEARD_TIME && may_outlive_process(envelope) {
+        if after < STARTUP_WINDOW && may_outlive_process(envelope) {
             self.messages.push((after, from, class, envelope.clone()));
         }
     }
@@ -173,12 +173,12 @@ impl SimulatedNetwork {
 
     /// The transport of one node.
     pub fn link(&self, node: NodeId) -> Arc<Link> {
-        self.begin_hearing(node);
+        self.start_recording(node);
         Arc::new(Link {
             node,
             network: self.clone(),
             handler: OnceLock::new(),
-            life: self.crashes(node),
+            incarnation: self.crashes(node),
         })
     }
 
@@ -194,60 +194,62 @@ impl SimulatedNetwork {
     }
 
     /// Starts recording the messages that processes receive shortly after they start, for
-    /// [`SimulatedNetwork::echo`].
-    pub fn keep_beginnings(&self) {
-        self.state.lock().keeps_beginnings = true;
+    /// [`SimulatedNetwork::replay_startup`].
+    pub fn record_startups(&self) {
+        self.state.lock().records_startups = true;
     }
 
     /// Replays some of the messages that a node's process received after it started to its next
     /// process, at the same offsets from its start. This simulates stale duplicates.
-    pub fn echo(&self, node: NodeId) {
-        if let Some(heard) = self.state.lock().heard.get_mut(&node) {
-            heard.comes_again = true;
+    pub fn replay_startup(&self, node: NodeId) {
+        if let Some(startup_messages) = self.state.lock().startup_messages.get_mut(&node) {
+            startup_messages.should_replay = true;
         }
     }
 
     /// Cancels the redelivery of all messages sent so far.
-    pub fn end_echoes(&self) {
+    pub fn cancel_redeliveries(&self) {
         let mut state = self.state.lock();
-        state.heard.clear();
-        state.age += 1;
+        state.startup_messages.clear();
+        state.redelivery_epoch += 1;
     }
 
     /// Starts recording for a node's new process, and replays the previous one's messages if
     /// requested.
-    fn begin_hearing(&self, node: NodeId) {
+    fn start_recording(&self, node: NodeId) {
         let mut state = self.state.lock();
-        if !state.keeps_beginnings {
+        if !state.records_startups {
             return;
         }
-        let before = state.heard.insert(node, Heard::new());
-        let heard = before.filter(|heard| heard.comes_again);
-        let messages = heard.map_or(Vec::new(), |heard| heard.messages);
-        let mut echoed = messages;
-        echoed.retain(|_| state.chance(ECHOED_PER_MILLE));
+        let before = state.startup_messages.insert(node, StartupMessages::new());
+        let startup_messages = before.filter(|startup_messages| startup_messages.should_replay);
+        let messages =
+            startup_messages.map_or(Vec::new(), |startup_messages| startup_messages.messages);
+        let mut replayed = messages;
+        replayed.retain(|_| state.chance(REPLAYED_PER_MILLE));
         drop(state);
-        for (after, from, class, envelope) in echoed {
-            self.again((from, node, class), envelope, after);
+        for (after, from, class, envelope) in replayed {
+            self.redeliver_after((from, node, class), envelope, after);
         }
     }
 
-    /// Schedules a redelivery of a message after `later`.
-    fn again(&self, lane: Lane, envelope: Envelope, later: Duration) {
+    /// Schedules a redelivery of a message after `delay`.
+    fn redeliver_after(&self, lane: Lane, envelope: Envelope, delay: Duration) {
         let network = self.clone();
-        let age = self.state.lock().age;
+        let redelivery_epoch = self.state.lock().redelivery_epoch;
         tokio::spawn(async move {
-            tokio::time::sleep(later).await;
+            tokio::time::sleep(delay).await;
             let (from, to, _) = lane;
             let handler = {
                 let mut state = network.state.lock();
-                if state.age != age || state.cut.contains(&(from, to)) {
+                if state.redelivery_epoch != redelivery_epoch || state.blocked.contains(&(from, to))
+                {
                     return;
                 }
                 state.delivered += 1;
                 state.handlers.get(&to).and_then(Weak::upgrade)
             };
-            network.show(lane, &envelope, Passage::Again);
+            network.notify_observer(lane, &envelope, DeliveryEvent::Redelivered);
             if let Some(handler) = handler {
                 handler.receive(from, vec![envelope]);
             }
@@ -255,13 +257,13 @@ impl SimulatedNetwork {
     }
 
     /// Decides whether a message is redelivered, and after what delay.
-    fn comes_again(&self) -> Option<Duration> {
+    fn redelivery_delay(&self) -> Option<Duration> {
         let mut state = self.state.lock();
-        let Quality {
+        let FaultRates {
             late_per_mille,
             late_max,
             ..
-        } = state.quality;
+        } = state.fault_rates;
         let is_late = state.chance(late_per_mille);
         is_late.then(|| Duration::from_micros(state.below(late_max.as_micros() as u64)))
     }
@@ -271,8 +273,8 @@ impl SimulatedNetwork {
     }
 
     /// Drops all messages from `from` to `to`, including those in flight.
-    pub fn cut(&self, from: NodeId, to: NodeId) {
-        self.state.lock().cut.insert((from, to));
+    pub fn block(&self, from: NodeId, to: NodeId) {
+        self.state.lock().blocked.insert((from, to));
     }
 
     /// Partitions two groups of nodes from each other, in both directions.
@@ -281,14 +283,14 @@ impl SimulatedNetwork {
             .iter()
             .flat_map(|a| right.iter().map(move |b| (*a, *b)))
         {
-            self.cut(a, b);
-            self.cut(b, a);
+            self.block(a, b);
+            self.block(b, a);
         }
     }
 
     /// Heals all partitions.
     pub fn heal(&self) {
-        self.state.lock().cut.clear();
+        self.state.lock().blocked.clear();
     }
 
     /// Pauses a node, as seen by its peers: its messages in both directions arrive after the pause.
@@ -297,20 +299,20 @@ impl SimulatedNetwork {
         self.state.lock().paused_until.insert(node, until);
     }
 
-    /// Adds a random delay of up to `by` to each message that a node sends or receives. Zero
+    /// Adds a random delay of up to `max_delay` to each message that a node sends or receives. Zero
     /// removes the delay.
-    pub fn slow_down(&self, node: NodeId, by: Duration) {
+    pub fn slow_down(&self, node: NodeId, max_delay: Duration) {
         let mut state = self.state.lock();
-        match by.as_micros() as u64 {
+        match max_delay.as_micros() as u64 {
             0 => state.slow.remove(&node),
             micros => state.slow.insert(node, micros),
         };
     }
 
-    /// Reports to node `of` that its connections to `to` broke, which fails its pending calls.
+    /// Reports to node `node` that its connections to `to` broke, which fails its pending calls.
     /// Messages in flight still arrive.
-    pub fn break_connections(&self, of: NodeId, to: NodeId) {
-        let handler = self.state.lock().handlers.get(&of).cloned();
+    pub fn break_connections(&self, node: NodeId, to: NodeId) {
+        let handler = self.state.lock().handlers.get(&node).cloned();
         if let Some(handler) = handler.and_then(|handler| handler.upgrade()) {
             for class in [Class::Consensus, Class::Bulk] {
                 handler.lost(to, class);
@@ -325,37 +327,37 @@ impl SimulatedNetwork {
     }
 
     /// Whether a loss scheduled by [`SimulatedNetwork::lose_after`] is still pending.
-    pub fn loss_is_due(&self) -> bool {
+    pub fn has_pending_loss(&self) -> bool {
         !self.state.lock().losses.is_empty()
     }
 
     /// Sets a one-way latency that is added to every message.
-    pub fn set_distance(&self, distance: Duration) {
-        self.state.lock().distance = distance;
+    pub fn set_base_latency(&self, base_latency: Duration) {
+        self.state.lock().base_latency = base_latency;
     }
 
     /// Sets an additional one-way latency from one node to another.
-    pub fn set_ocean(&self, from: NodeId, to: NodeId, one_way: Duration) {
-        self.state.lock().oceans.insert((from, to), one_way);
+    pub fn set_link_latency(&self, from: NodeId, to: NodeId, one_way: Duration) {
+        self.state.lock().link_latencies.insert((from, to), one_way);
     }
 
     /// Sets the fault rates of all links.
-    pub fn set_quality(&self, quality: Quality) {
-        self.state.lock().quality = quality;
+    pub fn set_fault_rates(&self, fault_rates: FaultRates) {
+        self.state.lock().fault_rates = fault_rates;
     }
 
     /// Installs an observer for all messages from now on.
     pub fn watch(
         &self,
-        sees: impl Fn(NodeId, NodeId, Class, &Envelope, Passage) + Send + Sync + 'static,
+        observer: impl Fn(NodeId, NodeId, Class, &Envelope, DeliveryEvent) + Send + Sync + 'static,
     ) {
-        self.state.lock().watcher = Watcher(Some(Arc::new(sees)));
+        self.state.lock().watcher = Observer(Some(Arc::new(observer)));
     }
 
-    fn show(&self, (from, to, class): Lane, envelope: &Envelope, passage: Passage) {
+    fn notify_observer(&self, (from, to, class): Lane, envelope: &Envelope, event: DeliveryEvent) {
         let watcher = self.state.lock().watcher.clone();
-        if let Some(sees) = watcher.0 {
-            sees(from, to, class, envelope, passage);
+        if let Some(observer) = watcher.0 {
+            observer(from, to, class, envelope, event);
         }
     }
 
@@ -373,11 +375,11 @@ impl SimulatedNetwork {
         envelope: Envelope,
     ) -> Option<(Instant, u64)> {
         let mut state = self.state.lock();
-        if state.cut.contains(&(from, to)) || state.loses(&(from, to, class)) {
+        if state.blocked.contains(&(from, to)) || state.should_drop(&(from, to, class)) {
             return None;
         }
-        let quality = state.quality;
-        if state.chance(quality.lost_per_mille) {
+        let fault_rates = state.fault_rates;
+        if state.chance(fault_rates.lost_per_mille) {
             return None;
         }
         state.last_number += 1;
@@ -389,12 +391,12 @@ impl SimulatedNetwork {
             .push_back(Sent { number, envelope });
         let span = DELAY_MAX_MICROSECONDS - DELAY_MIN_MICROSECONDS;
         let mut extra = state.random.as_mut().map_or(0, |r| r.next_u64() % span);
-        if state.chance(quality.slow_per_mille) {
-            extra += state.below(quality.slow_max_micros);
+        if state.chance(fault_rates.slow_per_mille) {
+            extra += state.below(fault_rates.slow_max_micros);
         }
         for node in [from, to] {
-            if let Some(by) = state.slow.get(&node).copied() {
-                extra += state.below(by);
+            if let Some(max_delay) = state.slow.get(&node).copied() {
+                extra += state.below(max_delay);
             }
         }
         let paused = [from, to].map(|node| state.paused_until.get(&node).copied());
@@ -403,27 +405,31 @@ impl SimulatedNetwork {
             .flatten()
             .fold(Instant::now(), Instant::max);
         let delay = Duration::from_micros(DELAY_MIN_MICROSECONDS + extra);
-        let ocean = state.oceans.get(&(from, to)).copied().unwrap_or_default();
-        let arrival = begin + state.distance + ocean + delay;
+        let link_latency = state
+            .link_latencies
+            .get(&(from, to))
+            .copied()
+            .unwrap_or_default();
+        let arrival = begin + state.base_latency + link_latency + delay;
         let busy = state.busy_until.entry((from, to, class)).or_insert(arrival);
         *busy = (*busy).max(arrival);
         Some((*busy, number))
     }
 
-    fn doubles(&self) -> bool {
+    fn should_duplicate(&self) -> bool {
         let mut state = self.state.lock();
-        let per_mille = state.quality.doubled_per_mille;
+        let per_mille = state.fault_rates.duplicated_per_mille;
         state.chance(per_mille)
     }
 
     fn dispatch(&self, lane: Lane, envelope: Envelope) {
         let watched = self.state.lock().watcher.0.is_some();
-        let shown = watched.then(|| envelope.clone());
+        let observed = watched.then(|| envelope.clone());
         let (from, to, class) = lane;
         let scheduled = self.schedule(from, to, class, envelope);
-        if let Some(envelope) = shown {
-            let passage = scheduled.map_or(Passage::Lost, |_| Passage::Sent);
-            self.show(lane, &envelope, passage);
+        if let Some(envelope) = observed {
+            let event = scheduled.map_or(DeliveryEvent::Lost, |_| DeliveryEvent::Sent);
+            self.notify_observer(lane, &envelope, event);
         }
         let Some((arrival, number)) = scheduled else {
             return;
@@ -446,22 +452,26 @@ impl SimulatedNetwork {
         let Some(Sent { envelope, .. }) = due else {
             return;
         };
-        if state.cut.contains(&(from, to)) {
+        if state.blocked.contains(&(from, to)) {
             return;
         }
         state.delivered += 1;
         let handler = state.handlers.get(&to).and_then(Weak::upgrade);
         // Record only delivered messages, so that a lost message never arrives after later ones.
-        if let Some(heard) = state.heard.get_mut(&to).filter(|_| handler.is_some()) {
-            heard.take((from, to, class), &envelope);
+        if let Some(startup_messages) = state
+            .startup_messages
+            .get_mut(&to)
+            .filter(|_| handler.is_some())
+        {
+            startup_messages.record((from, to, class), &envelope);
         }
         drop(state);
-        self.show((from, to, class), &envelope, Passage::Delivered);
+        self.notify_observer((from, to, class), &envelope, DeliveryEvent::Delivered);
         let Some(handler) = handler else { return };
-        if let Some(later) = self.comes_again()
-            && may_come_twice(&envelope)
+        if let Some(delay) = self.redelivery_delay()
+            && may_be_duplicated(&envelope)
         {
-            self.again((from, to, class), envelope.clone(), later);
+            self.redeliver_after((from, to, class), envelope.clone(), delay);
         }
         handler.receive(from, vec![envelope]);
     }
@@ -469,7 +479,7 @@ impl SimulatedNetwork {
 
 impl State {
     /// Counts a message of a lane, and returns whether it is the one to drop.
-    fn loses(&mut self, lane: &Lane) -> bool {
+    fn should_drop(&mut self, lane: &Lane) -> bool {
         match self.losses.get_mut(lane) {
             Some(0) => self.losses.remove(lane).is_some(),
             Some(passing) => {
@@ -486,7 +496,7 @@ pub struct Link {
     node: NodeId,
     network: SimulatedNetwork,
     handler: OnceLock<Weak<dyn PeerHandler>>,
-    life: u64,
+    incarnation: u64,
 }
 
 impl std::fmt::Debug for Link {
@@ -513,10 +523,10 @@ impl PeerTransport for Link {
     fn send(&self, to: NodeId, class: Class, envelope: Envelope) -> Result<(), SendError> {
         // Partitions are silent: the sender gets no error.
         let from = self.node;
-        if self.life != self.network.crashes(from) {
+        if self.incarnation != self.network.crashes(from) {
             return Ok(());
         }
-        let doubles = self.network.doubles() && may_come_twice(&envelope);
+        let doubles = self.network.should_duplicate() && may_be_duplicated(&envelope);
         let again = doubles.then(|| envelope.clone());
         for envelope in std::iter::once(envelope).chain(again) {
             self.network.dispatch((from, to, class), envelope);
@@ -525,6 +535,6 @@ impl PeerTransport for Link {
     }
 
     fn connected(&self, to: NodeId) -> bool {
-        !self.network.state.lock().cut.contains(&(self.node, to))
+        !self.network.state.lock().blocked.contains(&(self.node, to))
     }
 }

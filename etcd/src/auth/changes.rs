@@ -2,7 +2,7 @@
 //! more than the catalog would. Pure functions of one catalog.
 
 use quorate_cluster::access::ROLE_ROOT;
-use quorate_cluster::access::change::{Change, is_on_same};
+use quorate_cluster::access::change::{Change, has_same_keys};
 use quorate_proto::internal::{CatalogAccess, CatalogUser};
 use quorate_proto::v1::{Grant, Permission};
 use tonic::Status;
@@ -11,7 +11,7 @@ use crate::errors;
 
 /// The user that must exist before etcd enables authentication.
 const USER_ROOT: &str = "root";
-const NOTHING: Change = Change::Several(Vec::new());
+const NO_CHANGE: Change = Change::Batch(Vec::new());
 
 /// Finds a user by name.
 pub(super) fn user<'a>(access: &'a CatalogAccess, name: &str) -> Result<&'a CatalogUser, Status> {
@@ -21,8 +21,8 @@ pub(super) fn user<'a>(access: &'a CatalogAccess, name: &str) -> Result<&'a Cata
 
 /// Returns the grants of a role. `root` needs none.
 pub(super) fn grants<'a>(access: &'a CatalogAccess, role: &str) -> Result<&'a [Grant], Status> {
-    match access.roles.iter().find(|known| known.name == role) {
-        Some(known) => Ok(&known.grants),
+    match access.roles.iter().find(|defined| defined.name == role) {
+        Some(defined) => Ok(&defined.grants),
         None if role == ROLE_ROOT => Ok(&[]),
         None => Err(errors::role_not_found()),
     }
@@ -30,9 +30,9 @@ pub(super) fn grants<'a>(access: &'a CatalogAccess, role: &str) -> Result<&'a [G
 
 /// Lists the roles as etcd clients see them. `root` is listed once a user has it.
 pub(super) fn roles(access: &CatalogAccess) -> Vec<String> {
-    let had = access.users.iter().flat_map(|user| &user.roles);
+    let granted = access.users.iter().flat_map(|user| &user.roles);
     let named = access.roles.iter().map(|role| &role.name);
-    sorted(named.chain(had))
+    sorted(named.chain(granted))
 }
 
 /// Sorts and deduplicates names.
@@ -41,8 +41,8 @@ pub(super) fn sorted<'a>(names: impl IntoIterator<Item = &'a String>) -> Vec<Str
     names.into_iter().cloned().collect()
 }
 
-fn refuse_if(is_wrong: bool, refusal: fn() -> Status) -> Result<(), Status> {
-    if is_wrong { Err(refusal()) } else { Ok(()) }
+fn refuse_if(condition: bool, refusal: fn() -> Status) -> Result<(), Status> {
+    if condition { Err(refusal()) } else { Ok(()) }
 }
 
 /// Translates a change requested by an etcd client to the catalog change with etcd's semantics. `is_secure`
@@ -51,14 +51,19 @@ fn refuse_if(is_wrong: bool, refusal: fn() -> Status) -> Result<(), Status> {
 /// # Errors
 ///
 /// The errors that etcd returns.
-pub(super) fn as_meant(
+pub(super) fn with_etcd_semantics(
     access: &CatalogAccess,
     change: &Change,
     is_secure: bool,
 ) -> Result<Change, Status> {
     let keep_root = |is_root| refuse_if(is_root && access.enabled, errors::bad_auth_management);
-    let has_grant =
-        |role, grant| Ok::<_, Status>(grants(access, role)?.iter().any(|it| is_on_same(it, grant)));
+    let has_grant = |role, grant| {
+        Ok::<_, Status>(
+            grants(access, role)?
+                .iter()
+                .any(|existing| has_same_keys(existing, grant)),
+        )
+    };
     match change {
         Change::Enable { .. } => return enable(access, is_secure),
         Change::AddUser { name, .. } => {
@@ -85,7 +90,7 @@ pub(super) fn as_meant(
         }
         // In Quorate the root role always exists and has all permissions.
         Change::AddRole(role) | Change::Grant { role, .. } if role == ROLE_ROOT => {
-            return Ok(NOTHING);
+            return Ok(NO_CHANGE);
         }
         Change::AddRole(role) => {
             refuse_if(role.is_empty(), errors::role_empty)?;
@@ -94,11 +99,11 @@ pub(super) fn as_meant(
         Change::RemoveRole(role) if role == ROLE_ROOT => {
             keep_root(true)?;
             let holders = access.users.iter().filter(|user| user.roles.contains(role));
-            let taken = holders.map(|user| Change::RevokeRole {
+            let revoked = holders.map(|user| Change::RevokeRole {
                 user: user.name.clone(),
                 role: role.clone(),
             });
-            return Ok(Change::Several(taken.collect()));
+            return Ok(Change::Batch(revoked.collect()));
         }
         Change::RemoveRole(role) => {
             grants(access, role)?;
@@ -106,21 +111,21 @@ pub(super) fn as_meant(
         // A new permission replaces an existing one for the same keys.
         Change::Grant { role, grant } if has_grant(role, grant)? => {
             let permissions = vec![Permission::Read.into(), Permission::Write.into()];
-            let taken = Change::Revoke {
+            let revoked = Change::Revoke {
                 role: role.clone(),
                 grant: Grant {
                     permissions,
                     ..grant.clone()
                 },
             };
-            return Ok(Change::Several(vec![taken, change.clone()]));
+            return Ok(Change::Batch(vec![revoked, change.clone()]));
         }
         Change::Revoke { role, grant } => {
             refuse_if(!has_grant(role, grant)?, errors::permission_not_granted)?
         }
         Change::Grant { .. }
         | Change::Disable
-        | Change::Several(_)
+        | Change::Batch(_)
         | Change::SetLimits { .. }
         | Change::AddToken { .. }
         | Change::RevokeToken { .. } => {}
@@ -130,7 +135,7 @@ pub(super) fn as_meant(
 
 fn enable(access: &CatalogAccess, is_secure: bool) -> Result<Change, Status> {
     if access.enabled {
-        return Ok(NOTHING);
+        return Ok(NO_CHANGE);
     }
     let root = user(access, USER_ROOT).map_err(|_| errors::no_root_user())?;
     refuse_if(
@@ -143,6 +148,6 @@ fn enable(access: &CatalogAccess, is_secure: bool) -> Result<Change, Status> {
         ));
     }
     Ok(Change::Enable {
-        by: Some(USER_ROOT.to_owned()),
+        caller: Some(USER_ROOT.to_owned()),
     })
 }

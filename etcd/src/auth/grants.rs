@@ -1,7 +1,7 @@
 //! Converts between etcd permissions and grants on the etcd keyspace.
 
 use bytes::Bytes;
-use quorate_cluster::access::EVERY_KEYSPACE;
+use quorate_cluster::access::ALL_KEYSPACES;
 use quorate_cluster::access::keys::Keys;
 use quorate_proto::etcd::etcdserverpb::{Permission, permission::Type};
 use quorate_proto::v1::Grant;
@@ -12,7 +12,7 @@ use quorate_types::prefix_end;
 const ZERO: Bytes = Bytes::from_static(&[0]);
 
 /// Converts an etcd permission to a grant.
-pub(super) fn grant_of(keyspace: &str, permission: Permission) -> Grant {
+pub(super) fn to_grant(keyspace: &str, permission: Permission) -> Grant {
     let permissions = match Type::try_from(permission.perm_type) {
         Ok(Type::Read) => vec![Read.into()],
         Ok(Type::Write) => vec![Write.into()],
@@ -38,11 +38,11 @@ pub(super) fn grant_of(keyspace: &str, permission: Permission) -> Grant {
 
 /// Converts a grant to an etcd permission. Returns `None` if it allows neither reads nor writes in this
 /// keyspace.
-pub(super) fn permission_of(keyspace: &str, grant: &Grant) -> Option<Permission> {
-    if ![keyspace, EVERY_KEYSPACE].contains(&&*grant.keyspace) {
+pub(super) fn to_permission(keyspace: &str, grant: &Grant) -> Option<Permission> {
+    if ![keyspace, ALL_KEYSPACES].contains(&&*grant.keyspace) {
         return None;
     }
-    let has = |wanted| grant.permissions().any(|it| it == wanted);
+    let has = |wanted| grant.permissions().any(|granted| granted == wanted);
     let kind = match (has(Read), has(Write)) {
         (true, true) => Type::Readwrite,
         (true, false) => Type::Read,
@@ -50,7 +50,7 @@ pub(super) fn permission_of(keyspace: &str, grant: &Grant) -> Option<Permission>
         (false, false) => return None,
     };
     let or_zero = |bound: Bytes| if bound.is_empty() { ZERO } else { bound };
-    let (key, range_end) = match Keys::of_grant(grant) {
+    let (key, range_end) = match Keys::from_grant(grant) {
         Keys::One(key) => (key, Bytes::new()),
         keys @ (Keys::Prefix(_) | Keys::Interval(..)) => {
             let (start, end) = keys.bounds();
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_form_names_its_keys_and_comes_back_as_it_was() {
+    fn permissions_round_trip_through_grants() {
         for (key, end, keys) in [
             ("a", "", Keys::One("a".into())),
             ("a/", "a0", Keys::Prefix("a/".into())),
@@ -82,10 +82,10 @@ mod tests {
                 key: key.into(),
                 range_end: end.into(),
             };
-            let grant = grant_of("etcd", permission.clone());
-            assert_eq!(Keys::of_grant(&grant), keys);
-            assert_eq!(permission_of("other", &grant), None);
-            assert_eq!(permission_of("etcd", &grant), Some(permission));
+            let grant = to_grant("etcd", permission.clone());
+            assert_eq!(Keys::from_grant(&grant), keys);
+            assert_eq!(to_permission("other", &grant), None);
+            assert_eq!(to_permission("etcd", &grant), Some(permission));
         }
     }
 }

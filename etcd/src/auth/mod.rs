@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 use quorate_cluster::access::ROLE_ROOT;
 use quorate_cluster::access::change::{Change, with_access};
 use quorate_cluster::catalog::{CatalogError, CatalogView};
-use quorate_gateway::access::Asker;
-use quorate_gateway::access::service::{ADMIN, about};
+use quorate_gateway::access::Principal;
+use quorate_gateway::access::service::{ADMIN, describe_change};
 use quorate_proto::etcd::etcdserverpb::auth_server::Auth;
 use quorate_proto::etcd::etcdserverpb::{self as pb, permission::Type};
 use quorate_proto::internal::{Catalog, CatalogAccess, CatalogUser, EtcdLook};
@@ -24,24 +24,24 @@ use quorate_raft::UpdateError;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use self::changes::{as_meant, grants, roles, sorted, user};
-use self::grants::{grant_of, permission_of};
-use super::edge::refused;
+use self::changes::{grants, roles, sorted, user, with_etcd_semantics};
+use self::grants::{to_grant, to_permission};
+use super::admission::to_etcd_status;
 use super::{EtcdStore, deadline_of, errors};
 
 /// Maximum time to wait for the revision in a response header, which is incidental to the request.
 const HEADER_WAIT_MAX: Duration = Duration::from_millis(250);
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The implementation of etcd's `Auth` service.
 #[derive(Clone, Debug)]
 pub(super) struct AuthService(pub(super) EtcdStore);
 
 /// The context of one `Auth` call.
-struct Call<'a> {
+struct AuthCall<'a> {
     store: &'a EtcdStore,
-    asker: Asker,
+    principal: Principal,
     deadline: Instant,
     catalog: Arc<CatalogView>,
 }
@@ -52,10 +52,10 @@ fn access_of(catalog: &Catalog) -> &CatalogAccess {
 }
 
 impl AuthService {
-    fn call<T>(&self, request: Request<T>) -> Result<(Call<'_>, T), Status> {
-        let call = Call {
+    fn call<T>(&self, request: Request<T>) -> Result<(AuthCall<'_>, T), Status> {
+        let call = AuthCall {
             store: &self.0,
-            asker: Asker::of_call(request.extensions()),
+            principal: Principal::from_extensions(request.extensions()),
             deadline: deadline_of(request.metadata())?,
             catalog: self.0.gateway.node().catalog(),
         };
@@ -63,74 +63,80 @@ impl AuthService {
     }
 }
 
-impl Call<'_> {
+impl AuthCall<'_> {
     fn access(&self) -> &CatalogAccess {
         access_of(self.catalog.wire())
     }
 
     async fn header(&self) -> Option<pb::ResponseHeader> {
         let until = self.deadline.min(Instant::now() + HEADER_WAIT_MAX);
-        let looked = self.store.look(EtcdLook::default(), until).await;
-        let (revision, term) = looked.map_or((0, 0), |(at, _)| (at.revision, at.term));
+        let state = self.store.query_state(EtcdLook::default(), until).await;
+        let (revision, term) = state.map_or((0, 0), |(at, _)| (at.revision, at.term));
         Some(self.store.header(revision, term))
     }
 
     /// Permits administrators, and users for whom `is_own` is true.
-    fn permit_own(&self, is_own: impl FnOnce(&CatalogUser) -> bool) -> Result<(), Status> {
+    fn authorize_self_or_admin(
+        &self,
+        is_own: impl FnOnce(&CatalogUser) -> bool,
+    ) -> Result<(), Status> {
         let gateway = &self.store.gateway;
-        let name = gateway.name_of_asker(&self.asker);
+        let name = gateway.user_name(&self.principal);
         if name.is_some_and(|name| user(self.access(), &name).is_ok_and(is_own)) {
             return Ok(());
         }
-        gateway.permit_one(&self.asker, &ADMIN).map_err(refused)
+        gateway
+            .authorize_one(&self.principal, &ADMIN)
+            .map_err(to_etcd_status)
     }
 
     /// Applies a change atomically with an optional follow-up change. The auth middleware has already checked
     /// the permission.
     async fn change(
         &self,
-        asked: Asked,
-        then: Option<Asked>,
+        message: Asked,
+        follow_up: Option<Asked>,
     ) -> Result<Option<pb::ResponseHeader>, Status> {
         let gateway = &self.store.gateway;
-        self.asker.note_change(about(&asked));
+        self.principal.record_change(describe_change(&message));
         let first = gateway
             .boxed()
-            .change_of(&self.asker, asked)
+            .to_catalog_change(&self.principal, message)
             .await
-            .map_err(refused)?;
-        let then = match then {
-            Some(then) => Some(
+            .map_err(to_etcd_status)?;
+        let follow_up = match follow_up {
+            Some(follow_up) => Some(
                 gateway
                     .boxed()
-                    .change_of(&self.asker, then)
+                    .to_catalog_change(&self.principal, follow_up)
                     .await
-                    .map_err(refused)?,
+                    .map_err(to_etcd_status)?,
             ),
             None => None,
         };
         // The etcd error from the last attempt to update the catalog, if any.
         let refusal = Mutex::new(None);
         let change = |base: &Catalog| {
-            let meant = as_meant(access_of(base), &first, self.store.scheme == "https");
-            *refusal.lock() = meant.as_ref().err().cloned();
-            let meant =
-                meant.map_err(|status| CatalogError::Refused(status.message().to_owned()))?;
+            let translated =
+                with_etcd_semantics(access_of(base), &first, self.store.scheme == "https");
+            *refusal.lock() = translated.as_ref().err().cloned();
+            let translated =
+                translated.map_err(|status| CatalogError::Refused(status.message().to_owned()))?;
             with_access(
                 base,
-                &Change::Several([meant].into_iter().chain(then.clone()).collect()),
+                &Change::Batch([translated].into_iter().chain(follow_up.clone()).collect()),
             )
         };
         match gateway
             .boxed()
-            .change_everywhere(self.deadline, &change)
+            .change_and_propagate(self.deadline, &change)
             .await
         {
             Ok(()) => Ok(self.header().await),
             Err(UpdateError::TimedOut) => Err(errors::timed_out()),
             Err(UpdateError::Refused(why)) => {
-                let ours = || Status::failed_precondition(format!("etcdserver: {why}"));
-                Err(refusal.into_inner().unwrap_or_else(ours))
+                let fallback = || Status::failed_precondition(format!("etcdserver: {why}"));
+                Err(refusal.into_inner().unwrap_or_else(fallback))
             }
         }
     }
@@ -150,7 +156,7 @@ impl Auth for AuthService {
     async fn auth_status(
         &self,
         request: Request<pb::AuthStatusRequest>,
-    ) -> Answer<pb::AuthStatusResponse> {
+    ) -> RpcResult<pb::AuthStatusResponse> {
         let (call, _) = self.call(request)?;
         Ok(Response::new(pb::AuthStatusResponse {
             enabled: call.access().enabled,
@@ -162,7 +168,7 @@ impl Auth for AuthService {
     async fn auth_enable(
         &self,
         request: Request<pb::AuthEnableRequest>,
-    ) -> Answer<pb::AuthEnableResponse> {
+    ) -> RpcResult<pb::AuthEnableResponse> {
         let (call, _) = self.call(request)?;
         let header = call.change(Asked::Enable(true), None).await?;
         Ok(Response::new(pb::AuthEnableResponse { header }))
@@ -171,7 +177,7 @@ impl Auth for AuthService {
     async fn auth_disable(
         &self,
         request: Request<pb::AuthDisableRequest>,
-    ) -> Answer<pb::AuthDisableResponse> {
+    ) -> RpcResult<pb::AuthDisableResponse> {
         let (call, _) = self.call(request)?;
         let header = call.change(Asked::Enable(false), None).await?;
         Ok(Response::new(pb::AuthDisableResponse { header }))
@@ -180,18 +186,18 @@ impl Auth for AuthService {
     async fn authenticate(
         &self,
         request: Request<pb::AuthenticateRequest>,
-    ) -> Answer<pb::AuthenticateResponse> {
-        let (call, asked) = self.call(request)?;
+    ) -> RpcResult<pb::AuthenticateResponse> {
+        let (call, message) = self.call(request)?;
         if !call.access().enabled {
             return Err(errors::auth_not_enabled());
         }
-        let session = self
-            .0
-            .gateway
-            .boxed()
-            .login(&call.asker, &asked.name, asked.password);
+        let session =
+            self.0
+                .gateway
+                .boxed()
+                .login(&call.principal, &message.name, message.password);
         Ok(Response::new(pb::AuthenticateResponse {
-            token: session.await.map_err(refused)?.secret,
+            token: session.await.map_err(to_etcd_status)?.secret,
             header: call.header().await,
         }))
     }
@@ -199,15 +205,19 @@ impl Auth for AuthService {
     async fn user_add(
         &self,
         request: Request<pb::AuthUserAddRequest>,
-    ) -> Answer<pb::AuthUserAddResponse> {
-        let (call, asked) = self.call(request)?;
-        let password = set_password(asked.name.clone(), asked.password, &asked.hashed_password)?;
-        let password = asked
+    ) -> RpcResult<pb::AuthUserAddResponse> {
+        let (call, message) = self.call(request)?;
+        let password = set_password(
+            message.name.clone(),
+            message.password,
+            &message.hashed_password,
+        )?;
+        let password = message
             .options
             .is_none_or(|options| !options.no_password)
             .then_some(password);
         let add = AddUser {
-            name: asked.name,
+            name: message.name,
             roles: Vec::new(),
         };
         let header = call.change(Asked::AddUser(add), password).await?;
@@ -217,11 +227,11 @@ impl Auth for AuthService {
     async fn user_get(
         &self,
         request: Request<pb::AuthUserGetRequest>,
-    ) -> Answer<pb::AuthUserGetResponse> {
-        let (call, asked) = self.call(request)?;
-        call.permit_own(|user| user.name == asked.name)?;
+    ) -> RpcResult<pb::AuthUserGetResponse> {
+        let (call, message) = self.call(request)?;
+        call.authorize_self_or_admin(|user| user.name == message.name)?;
         Ok(Response::new(pb::AuthUserGetResponse {
-            roles: sorted(&user(call.access(), &asked.name)?.roles),
+            roles: sorted(&user(call.access(), &message.name)?.roles),
             header: call.header().await,
         }))
     }
@@ -229,7 +239,7 @@ impl Auth for AuthService {
     async fn user_list(
         &self,
         request: Request<pb::AuthUserListRequest>,
-    ) -> Answer<pb::AuthUserListResponse> {
+    ) -> RpcResult<pb::AuthUserListResponse> {
         let (call, _) = self.call(request)?;
         let users = sorted(call.access().users.iter().map(|user| &user.name));
         Ok(Response::new(pb::AuthUserListResponse {
@@ -241,18 +251,18 @@ impl Auth for AuthService {
     async fn user_delete(
         &self,
         request: Request<pb::AuthUserDeleteRequest>,
-    ) -> Answer<pb::AuthUserDeleteResponse> {
-        let (call, asked) = self.call(request)?;
-        let header = call.change(Asked::RemoveUser(asked.name), None).await?;
+    ) -> RpcResult<pb::AuthUserDeleteResponse> {
+        let (call, message) = self.call(request)?;
+        let header = call.change(Asked::RemoveUser(message.name), None).await?;
         Ok(Response::new(pb::AuthUserDeleteResponse { header }))
     }
 
     async fn user_change_password(
         &self,
         request: Request<pb::AuthUserChangePasswordRequest>,
-    ) -> Answer<pb::AuthUserChangePasswordResponse> {
-        let (call, asked) = self.call(request)?;
-        let set = set_password(asked.name, asked.password, &asked.hashed_password)?;
+    ) -> RpcResult<pb::AuthUserChangePasswordResponse> {
+        let (call, message) = self.call(request)?;
+        let set = set_password(message.name, message.password, &message.hashed_password)?;
         let header = call.change(set, None).await?;
         Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))
     }
@@ -260,50 +270,50 @@ impl Auth for AuthService {
     async fn user_grant_role(
         &self,
         request: Request<pb::AuthUserGrantRoleRequest>,
-    ) -> Answer<pb::AuthUserGrantRoleResponse> {
-        let (call, asked) = self.call(request)?;
-        let given = UserRole {
-            user: asked.user,
-            role: asked.role,
+    ) -> RpcResult<pb::AuthUserGrantRoleResponse> {
+        let (call, message) = self.call(request)?;
+        let granted = UserRole {
+            user: message.user,
+            role: message.role,
         };
-        let header = call.change(Asked::GrantRole(given), None).await?;
+        let header = call.change(Asked::GrantRole(granted), None).await?;
         Ok(Response::new(pb::AuthUserGrantRoleResponse { header }))
     }
 
     async fn user_revoke_role(
         &self,
         request: Request<pb::AuthUserRevokeRoleRequest>,
-    ) -> Answer<pb::AuthUserRevokeRoleResponse> {
-        let (call, asked) = self.call(request)?;
-        let taken = UserRole {
-            user: asked.name,
-            role: asked.role,
+    ) -> RpcResult<pb::AuthUserRevokeRoleResponse> {
+        let (call, message) = self.call(request)?;
+        let revoked = UserRole {
+            user: message.name,
+            role: message.role,
         };
-        let header = call.change(Asked::RevokeRole(taken), None).await?;
+        let header = call.change(Asked::RevokeRole(revoked), None).await?;
         Ok(Response::new(pb::AuthUserRevokeRoleResponse { header }))
     }
 
     async fn role_add(
         &self,
         request: Request<pb::AuthRoleAddRequest>,
-    ) -> Answer<pb::AuthRoleAddResponse> {
-        let (call, asked) = self.call(request)?;
-        let header = call.change(Asked::AddRole(asked.name), None).await?;
+    ) -> RpcResult<pb::AuthRoleAddResponse> {
+        let (call, message) = self.call(request)?;
+        let header = call.change(Asked::AddRole(message.name), None).await?;
         Ok(Response::new(pb::AuthRoleAddResponse { header }))
     }
 
     async fn role_get(
         &self,
         request: Request<pb::AuthRoleGetRequest>,
-    ) -> Answer<pb::AuthRoleGetResponse> {
-        let (call, asked) = self.call(request)?;
-        call.permit_own(|user| user.roles.contains(&asked.role))?;
-        let grants = grants(call.access(), &asked.role)?.iter();
+    ) -> RpcResult<pb::AuthRoleGetResponse> {
+        let (call, message) = self.call(request)?;
+        call.authorize_self_or_admin(|user| user.roles.contains(&message.role))?;
+        let grants = grants(call.access(), &message.role)?.iter();
         let mut perm: Vec<_> = grants
-            .filter_map(|grant| permission_of(&self.0.keyspace, grant))
+            .filter_map(|grant| to_permission(&self.0.keyspace, grant))
             .collect();
         perm.sort_by(|one, other| one.key.cmp(&other.key));
-        if asked.role == ROLE_ROOT {
+        if message.role == ROLE_ROOT {
             perm.push(pb::Permission {
                 perm_type: Type::Readwrite.into(),
                 key: Bytes::new(),
@@ -319,7 +329,7 @@ impl Auth for AuthService {
     async fn role_list(
         &self,
         request: Request<pb::AuthRoleListRequest>,
-    ) -> Answer<pb::AuthRoleListResponse> {
+    ) -> RpcResult<pb::AuthRoleListResponse> {
         let (call, _) = self.call(request)?;
         Ok(Response::new(pb::AuthRoleListResponse {
             roles: roles(call.access()),
@@ -330,27 +340,27 @@ impl Auth for AuthService {
     async fn role_delete(
         &self,
         request: Request<pb::AuthRoleDeleteRequest>,
-    ) -> Answer<pb::AuthRoleDeleteResponse> {
-        let (call, asked) = self.call(request)?;
-        let header = call.change(Asked::RemoveRole(asked.role), None).await?;
+    ) -> RpcResult<pb::AuthRoleDeleteResponse> {
+        let (call, message) = self.call(request)?;
+        let header = call.change(Asked::RemoveRole(message.role), None).await?;
         Ok(Response::new(pb::AuthRoleDeleteResponse { header }))
     }
 
     async fn role_grant_permission(
         &self,
         request: Request<pb::AuthRoleGrantPermissionRequest>,
-    ) -> Answer<pb::AuthRoleGrantPermissionResponse> {
-        let (call, asked) = self.call(request)?;
-        let permission = asked.perm.ok_or_else(errors::no_permission_given)?;
+    ) -> RpcResult<pb::AuthRoleGrantPermissionResponse> {
+        let (call, message) = self.call(request)?;
+        let permission = message.perm.ok_or_else(errors::no_permission_given)?;
         let (key, end) = (&permission.key, &permission.range_end);
         if key.is_empty() || (!matches!(end[..], [] | [0]) && end <= key) {
             return Err(errors::bad_auth_management());
         }
-        let given = RoleGrant {
-            role: asked.name,
-            grant: Some(grant_of(&self.0.keyspace, permission)),
+        let granted = RoleGrant {
+            role: message.name,
+            grant: Some(to_grant(&self.0.keyspace, permission)),
         };
-        let header = call.change(Asked::Grant(given), None).await?;
+        let header = call.change(Asked::Grant(granted), None).await?;
         Ok(Response::new(pb::AuthRoleGrantPermissionResponse {
             header,
         }))
@@ -359,18 +369,18 @@ impl Auth for AuthService {
     async fn role_revoke_permission(
         &self,
         request: Request<pb::AuthRoleRevokePermissionRequest>,
-    ) -> Answer<pb::AuthRoleRevokePermissionResponse> {
-        let (call, asked) = self.call(request)?;
+    ) -> RpcResult<pb::AuthRoleRevokePermissionResponse> {
+        let (call, message) = self.call(request)?;
         let permission = pb::Permission {
             perm_type: Type::Readwrite.into(),
-            key: asked.key,
-            range_end: asked.range_end,
+            key: message.key,
+            range_end: message.range_end,
         };
-        let taken = RoleGrant {
-            role: asked.role,
-            grant: Some(grant_of(&self.0.keyspace, permission)),
+        let revoked = RoleGrant {
+            role: message.role,
+            grant: Some(to_grant(&self.0.keyspace, permission)),
         };
-        let header = call.change(Asked::Revoke(taken), None).await?;
+        let header = call.change(Asked::Revoke(revoked), None).await?;
         Ok(Response::new(pb::AuthRoleRevokePermissionResponse {
             header,
         }))

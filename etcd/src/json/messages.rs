@@ -13,11 +13,15 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 /// # Errors
 ///
 /// `INVALID_ARGUMENT` if the input is not JSON or does not match the message type.
-pub(super) fn read(kind: MessageDescriptor, json: &[u8]) -> Result<DynamicMessage, Status> {
+pub(super) fn from_json(
+    descriptor: MessageDescriptor,
+    json: &[u8],
+) -> Result<DynamicMessage, Status> {
     let mut json = serde_json::Deserializer::from_slice(json);
     let lenient = DeserializeOptions::new().deny_unknown_fields(false);
-    let read = DynamicMessage::deserialize_with_options(kind, &mut json, &lenient);
-    read.and_then(|message| json.end().map(|()| message))
+    let parsed = DynamicMessage::deserialize_with_options(descriptor, &mut json, &lenient);
+    parsed
+        .and_then(|message| json.end().map(|()| message))
         .map_err(|error| Status::invalid_argument(format!("json: {error}")))
 }
 
@@ -26,7 +30,7 @@ pub(super) fn read(kind: MessageDescriptor, json: &[u8]) -> Result<DynamicMessag
 /// # Errors
 ///
 /// `INTERNAL`, which is not expected: every etcd message can be serialized.
-pub(super) fn written(message: &DynamicMessage) -> Result<Bytes, Status> {
+pub(super) fn to_json(message: &DynamicMessage) -> Result<Bytes, Status> {
     let mut json = Vec::new();
     let as_etcd = SerializeOptions::new().use_proto_field_name(true);
     message
@@ -38,24 +42,24 @@ pub(super) fn written(message: &DynamicMessage) -> Result<Bytes, Status> {
 /// A gRPC codec for messages whose type is known only at runtime. It holds the descriptor of the response
 /// type.
 #[derive(Clone, Debug)]
-pub(super) struct Dynamic(pub(super) MessageDescriptor);
+pub(super) struct DynamicCodec(pub(super) MessageDescriptor);
 
-impl Codec for Dynamic {
+impl Codec for DynamicCodec {
     type Encode = DynamicMessage;
     type Decode = DynamicMessage;
-    type Encoder = Dynamic;
-    type Decoder = Dynamic;
+    type Encoder = DynamicCodec;
+    type Decoder = DynamicCodec;
 
-    fn encoder(&mut self) -> Dynamic {
+    fn encoder(&mut self) -> DynamicCodec {
         self.clone()
     }
 
-    fn decoder(&mut self) -> Dynamic {
+    fn decoder(&mut self) -> DynamicCodec {
         self.clone()
     }
 }
 
-impl Encoder for Dynamic {
+impl Encoder for DynamicCodec {
     type Item = DynamicMessage;
     type Error = Status;
 
@@ -65,7 +69,7 @@ impl Encoder for Dynamic {
     }
 }
 
-impl Decoder for Dynamic {
+impl Decoder for DynamicCodec {
     type Item = DynamicMessage;
     type Error = Status;
 
@@ -88,12 +92,12 @@ mod tests {
     use super::*;
 
     /// Asserts the result of parsing and reserializing JSON, which is `refused` if parsing fails.
-    fn check(kind: &str, json: &str, expected: &str) {
+    fn check(descriptor: &str, json: &str, expected: &str) {
         let pool = DescriptorPool::decode(ETCD_DESCRIPTOR_SET).unwrap();
-        let kind = format!("etcdserverpb.{kind}");
-        let kind = pool.get_message_by_name(&kind).unwrap();
-        let found = match read(kind, json.as_bytes()) {
-            Ok(message) => String::from_utf8(written(&message).unwrap().to_vec()).unwrap(),
+        let descriptor = format!("etcdserverpb.{descriptor}");
+        let descriptor = pool.get_message_by_name(&descriptor).unwrap();
+        let found = match from_json(descriptor, json.as_bytes()) {
+            Ok(message) => String::from_utf8(to_json(&message).unwrap().to_vec()).unwrap(),
             Err(status) => {
                 assert_eq!(status.code(), Code::InvalidArgument);
                 "refused".to_owned()
@@ -103,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_read_is_written_as_etcd_does() {
+    fn json_round_trip_matches_etcd() {
         check("PutRequest", "{}", "{}");
         check(
             "PutRequest",
@@ -146,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused() {
+    fn invalid_json_is_rejected() {
         for json in [
             "",
             "[]",

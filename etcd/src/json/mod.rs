@@ -20,8 +20,8 @@ use axum::http::{Method, Request, StatusCode};
 use axum::response::{IntoResponse, Response};
 use futures::stream::{self, BoxStream, StreamExt};
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
-use quorate_gateway::access::Asker;
-use quorate_gateway::access::door::Door;
+use quorate_gateway::access::Principal;
+use quorate_gateway::access::middleware::AuthMiddleware;
 use quorate_gateway::request::deadline;
 use quorate_gateway::server::grpc::ServeError;
 use quorate_proto::ETCD_DESCRIPTOR_SET;
@@ -34,10 +34,10 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::service::Routes;
 use tonic::{Code, Status};
 
-use self::messages::{Dynamic, read, written};
-use self::objects::Objects;
+use self::messages::{DynamicCodec, from_json, to_json};
+use self::objects::ObjectReader;
 use self::paths::Path;
-use super::refusals::not_served;
+use super::unsupported::unsupported;
 use super::{EtcdStore, deadline_of};
 
 const JSON: &str = "application/json";
@@ -52,7 +52,7 @@ const METADATA: [(&str, &str); 3] = [
 #[derive(Clone, Debug)]
 pub(super) struct JsonGateway {
     store: EtcdStore,
-    door: Door,
+    auth: AuthMiddleware,
     services: Routes,
     pool: DescriptorPool,
 }
@@ -64,7 +64,7 @@ pub fn paths_served() -> impl Iterator<Item = (String, Option<(&'static str, &'s
 }
 
 /// The stream of a call's responses.
-type Answers = BoxStream<'static, Result<DynamicMessage, Status>>;
+type ResponseStream = BoxStream<'static, Result<DynamicMessage, Status>>;
 
 impl JsonGateway {
     /// Creates a JSON gateway for these services.
@@ -74,12 +74,12 @@ impl JsonGateway {
     /// [`ServeError::Descriptors`] if the descriptors fail to decode.
     pub(super) fn new(
         store: EtcdStore,
-        door: Door,
+        auth: AuthMiddleware,
         services: Routes,
     ) -> Result<JsonGateway, ServeError> {
         Ok(JsonGateway {
             store,
-            door,
+            auth,
             services: services.prepare(),
             pool: DescriptorPool::decode(ETCD_DESCRIPTOR_SET)
                 .map_err(|error| ServeError::Descriptors(error.into()))?,
@@ -92,18 +92,18 @@ impl JsonGateway {
         if is_grpc(&parts) {
             return Status::unimplemented("").into_http::<Body>();
         }
-        if let Some(page) = pages::show(&self.store, &parts).await {
+        if let Some(page) = pages::serve_page(&self.store, &parts).await {
             return page;
         }
         match paths::find(parts.uri.path()) {
             Path::None => pages::not_found(),
-            Path::Unknown => refused(&Status::not_found("Not Found")),
+            Path::Unknown => error_response(&Status::not_found("Not Found")),
             Path::Method(..) if parts.method != Method::POST => {
-                refused(&Status::unimplemented("Method Not Allowed"))
+                error_response(&Status::unimplemented("Method Not Allowed"))
             }
             Path::Method(service, name) => match self.method(service, name) {
-                Some(method) => self.in_time(&method, &parts, body).await,
-                None => refused(&not_served(name)),
+                Some(method) => self.call_with_timeout(&method, &parts, body).await,
+                None => error_response(&unsupported(name)),
             },
         }
     }
@@ -115,50 +115,63 @@ impl JsonGateway {
 
     /// Runs a call within the client's timeout. The server's own timeout would end it without a JSON error,
     /// and with a successful HTTP status.
-    async fn in_time(&self, method: &MethodDescriptor, parts: &Parts, body: Body) -> Response {
+    async fn call_with_timeout(
+        &self,
+        method: &MethodDescriptor,
+        parts: &Parts,
+        body: Body,
+    ) -> Response {
         let calling = self.call(method, parts, body);
         if !parts.headers.contains_key(deadline::TIMEOUT_HEADER) {
             return calling.await;
         }
-        let late = |_| refused(&Status::deadline_exceeded("context deadline exceeded"));
+        let on_timeout =
+            |_| error_response(&Status::deadline_exceeded("context deadline exceeded"));
         match deadline_of(&MetadataMap::from_headers(parts.headers.clone())) {
-            Ok(deadline) => timeout_at(deadline, calling).await.unwrap_or_else(late),
-            Err(status) => refused(&status),
+            Ok(deadline) => timeout_at(deadline, calling)
+                .await
+                .unwrap_or_else(on_timeout),
+            Err(status) => error_response(&status),
         }
     }
 
     async fn call(&self, method: &MethodDescriptor, parts: &Parts, body: Body) -> Response {
-        let asker = Asker::of(parts.extensions.get::<Caller>(), &parts.headers);
-        let answered = match self.door.readable(&asker, &path_of(method), body).await {
+        let principal =
+            Principal::from_connection(parts.extensions.get::<Caller>(), &parts.headers);
+        let result = match self
+            .auth
+            .guard_body(&principal, &path_of(method), body)
+            .await
+        {
             Ok(Some(body)) if method.is_client_streaming() => {
-                Ok(self.ask_many(method, parts, body).await)
+                Ok(self.send_streaming(method, parts, body).await)
             }
-            Ok(Some(body)) => self.ask(method, parts, body).await,
+            Ok(Some(body)) => self.send_single(method, parts, body).await,
             // Send the call without its body, so that the auth middleware returns the error and audits it.
             Ok(None) => Ok(self.send(method, parts, stream::empty()).await),
             Err(status) => Err(status),
         };
-        match answered {
-            Ok(answers) if method.is_server_streaming() => told(answers).await,
-            Ok(mut answers) => match answers.next().await {
-                Some(Ok(answer)) => shown(&answer),
-                Some(Err(status)) => refused(&status),
-                None => refused(&Status::internal("no response")),
+        match result {
+            Ok(responses) if method.is_server_streaming() => streaming_response(responses).await,
+            Ok(mut responses) => match responses.next().await {
+                Some(Ok(message)) => unary_response(&message),
+                Some(Err(status)) => error_response(&status),
+                None => error_response(&Status::internal("no response")),
             },
-            Err(status) => refused(&status),
+            Err(status) => error_response(&status),
         }
     }
 
     /// Sends a call with one request, the first object in the body. As in etcd, an empty body is an empty
     /// request, and anything after the first object is ignored.
-    async fn ask(
+    async fn send_single(
         &self,
         method: &MethodDescriptor,
         parts: &Parts,
         body: Body,
-    ) -> Result<Answers, Status> {
-        let request = match Objects::new(body).next().await? {
-            Some(json) => read(method.input(), &json)?,
+    ) -> Result<ResponseStream, Status> {
+        let request = match ObjectReader::new(body).next().await? {
+            Some(json) => from_json(method.input(), &json)?,
             None => DynamicMessage::new(method.input()),
         };
         Ok(self.send(method, parts, stream::iter([request])).await)
@@ -166,12 +179,17 @@ impl JsonGateway {
 
     /// Sends a client-streaming call, reading requests as the service consumes them. An invalid request ends
     /// the call.
-    async fn ask_many(&self, method: &MethodDescriptor, parts: &Parts, body: Body) -> Answers {
+    async fn send_streaming(
+        &self,
+        method: &MethodDescriptor,
+        parts: &Parts,
+        body: Body,
+    ) -> ResponseStream {
         let (fail, failed) = oneshot::channel();
-        let start = (Objects::new(body), fail, method.input());
+        let start = (ObjectReader::new(body), fail, method.input());
         let requests = stream::unfold(start, |(mut objects, fail, input)| async {
             let request = match objects.next().await {
-                Ok(Some(json)) => read(input.clone(), &json),
+                Ok(Some(json)) => from_json(input.clone(), &json),
                 Ok(None) => return None,
                 Err(status) => Err(status),
             };
@@ -186,8 +204,8 @@ impl JsonGateway {
         });
         let failed = stream::once(failed).filter_map(|failed| async { failed.ok().map(Err) });
         let sending = self.send(method, parts, requests);
-        let answers = stream::once(sending).flatten();
-        stream::select(failed.boxed(), answers.boxed()).boxed()
+        let responses = stream::once(sending).flatten();
+        stream::select(failed.boxed(), responses.boxed()).boxed()
     }
 
     /// Sends the requests to the gRPC service in process.
@@ -196,7 +214,7 @@ impl JsonGateway {
         method: &MethodDescriptor,
         parts: &Parts,
         requests: impl futures::Stream<Item = DynamicMessage> + Send + 'static,
-    ) -> impl Future<Output = Answers> + Send + 'static {
+    ) -> impl Future<Output = ResponseStream> + Send + 'static {
         let mut request = tonic::Request::new(requests);
         for (header, name) in METADATA {
             let value = parts.headers.get(header).map(|value| value.as_bytes());
@@ -208,19 +226,19 @@ impl JsonGateway {
             request.extensions_mut().insert(caller.clone());
         }
         let path = path_of(method);
-        let codec = Dynamic(method.output());
+        let codec = DynamicCodec(method.output());
         let grpc = Grpc::new(self.services.clone());
         async move {
             let path = PathAndQuery::try_from(path);
-            let answered = async {
+            let result = async {
                 let path = path.map_err(|error| Status::internal(error.to_string()))?;
                 let mut grpc = grpc.max_decoding_message_size(usize::MAX);
                 // An in-process service is always ready, so there is no need to poll for readiness.
-                let answered = grpc.streaming(request, path, codec).await?;
-                Ok(answered.into_inner())
+                let result = grpc.streaming(request, path, codec).await?;
+                Ok(result.into_inner())
             };
-            match answered.await {
-                Ok(answers) => answers.boxed(),
+            match result.await {
+                Ok(responses) => responses.boxed(),
                 Err(status) => stream::iter([Err(status)]).boxed(),
             }
         }
@@ -237,15 +255,15 @@ fn is_grpc(parts: &Parts) -> bool {
 }
 
 /// Builds the HTTP response for a single message.
-fn shown(answer: &DynamicMessage) -> Response {
-    match written(answer) {
+fn unary_response(message: &DynamicMessage) -> Response {
+    match to_json(message) {
         Ok(json) => ([(CONTENT_TYPE, JSON)], json).into_response(),
-        Err(status) => refused(&status),
+        Err(status) => error_response(&status),
     }
 }
 
 /// Builds the HTTP response for an error.
-fn refused(status: &Status) -> Response {
+fn error_response(status: &Status) -> Response {
     let json = error(status).to_string();
     (http_code(status.code()), [(CONTENT_TYPE, JSON)], json).into_response()
 }
@@ -256,30 +274,30 @@ fn error(status: &Status) -> serde_json::Value {
 
 /// Streams responses, one per line. The first one determines the HTTP status, so a call that fails
 /// immediately gets an error status.
-async fn told(mut answers: Answers) -> Response {
-    let first = answers.next().await;
+async fn streaming_response(mut responses: ResponseStream) -> Response {
+    let first = responses.next().await;
     let code = match &first {
         Some(Err(status)) => http_code(status.code()),
         Some(Ok(_)) | None => StatusCode::OK,
     };
-    let answers = first.is_some().then_some(answers);
+    let responses = first.is_some().then_some(responses);
     // Send each line before waiting for the next response.
-    let lines = stream::unfold((first, answers), |(first, answers)| async {
-        let mut answers = answers?;
-        let answer = match first {
-            Some(answer) => answer,
-            None => answers.next().await?,
+    let lines = stream::unfold((first, responses), |(first, responses)| async {
+        let mut responses = responses?;
+        let message = match first {
+            Some(message) => message,
+            None => responses.next().await?,
         };
-        let (line, is_last) = line(answer);
-        let rest = (!is_last).then_some(answers);
+        let (line, is_last) = line(message);
+        let rest = (!is_last).then_some(responses);
         Some((Ok::<_, Infallible>(line), (None, rest)))
     });
     (code, [(CONTENT_TYPE, JSON)], Body::from_stream(lines)).into_response()
 }
 
 /// Formats a response as a line, and returns whether it is the last.
-fn line(answer: Result<DynamicMessage, Status>) -> (Bytes, bool) {
-    match answer.and_then(|answer| written(&answer)) {
+fn line(message: Result<DynamicMessage, Status>) -> (Bytes, bool) {
+    match message.and_then(|message| to_json(&message)) {
         Ok(json) => (
             Bytes::from([b"{\"result\":", &json[..], b"}\n"].concat()),
             false,
@@ -324,47 +342,47 @@ mod tests {
     fn message() -> DynamicMessage {
         let pool = DescriptorPool::decode(ETCD_DESCRIPTOR_SET).unwrap();
         let kind = pool.get_message_by_name("etcdserverpb.LeaseStatus");
-        read(kind.unwrap(), br#"{"ID":7}"#).unwrap()
+        from_json(kind.unwrap(), br#"{"ID":7}"#).unwrap()
     }
 
     /// Returns up to `limit` lines of a body that are available without waiting.
-    fn lines(response: Response, most: usize) -> Vec<Bytes> {
+    fn lines(response: Response, limit: usize) -> Vec<Bytes> {
         let mut body = response.into_body().into_data_stream();
         let next = || body.next().now_or_never().flatten().map(Result::unwrap);
-        std::iter::from_fn(next).take(most).collect()
+        std::iter::from_fn(next).take(limit).collect()
     }
 
     #[tokio::test]
-    async fn a_line_goes_out_before_the_next_answer_is_there() {
-        let answers = stream::iter([Ok(message())]).chain(stream::pending());
-        let told = told(answers.boxed()).await;
-        assert_eq!(told.status(), StatusCode::OK);
-        assert_eq!(lines(told, 2), ["{\"result\":{\"ID\":\"7\"}}\n"]);
+    async fn each_line_is_sent_without_waiting_for_the_next() {
+        let responses = stream::iter([Ok(message())]).chain(stream::pending());
+        let response = streaming_response(responses.boxed()).await;
+        assert_eq!(response.status(), StatusCode::OK);
+        assert_eq!(lines(response, 2), ["{\"result\":{\"ID\":\"7\"}}\n"]);
     }
 
     #[tokio::test]
-    async fn what_a_client_does_not_read_is_not_taken() {
+    async fn responses_are_pulled_only_as_the_client_reads() {
         let taken = Arc::new(AtomicUsize::new(0));
         let count = taken.clone();
-        let answers = stream::repeat_with(move || {
+        let responses = stream::repeat_with(move || {
             count.fetch_add(1, Ordering::Relaxed);
             Ok(message())
         });
-        let told = told(answers.boxed()).await;
-        assert_eq!(lines(told, 5).len(), 5);
+        let response = streaming_response(responses.boxed()).await;
+        assert_eq!(lines(response, 5).len(), 5);
         assert_eq!(taken.load(Ordering::Relaxed), 5);
     }
 
     #[tokio::test]
-    async fn an_error_is_the_last_line_and_as_the_first_decides_the_status() {
+    async fn error_ends_the_stream_and_sets_the_status_if_first() {
         let error = || Err(crate::errors::lease_not_found());
         let text =
             "{\"error\":{\"code\":5,\"message\":\"etcdserver: requested lease not found\"}}\n";
-        let answers = stream::iter([Ok(message()), error(), Ok(message())]);
-        let late = told(answers.boxed()).await;
-        assert_eq!(late.status(), StatusCode::OK);
-        assert_eq!(lines(late, 9)[1..], [text]);
-        let first = told(stream::iter([error(), Ok(message())]).boxed()).await;
+        let responses = stream::iter([Ok(message()), error(), Ok(message())]);
+        let late_error = streaming_response(responses.boxed()).await;
+        assert_eq!(late_error.status(), StatusCode::OK);
+        assert_eq!(lines(late_error, 9)[1..], [text]);
+        let first = streaming_response(stream::iter([error(), Ok(message())]).boxed()).await;
         assert_eq!(first.status(), StatusCode::NOT_FOUND);
         assert_eq!(lines(first, 9), [text]);
     }

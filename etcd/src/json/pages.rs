@@ -41,7 +41,7 @@ pub(super) const PATHS: [&str; 7] = [
 ];
 
 /// Serves the page at the request's path, if there is one.
-pub(super) async fn show(store: &EtcdStore, parts: &Parts) -> Option<Response> {
+pub(super) async fn serve_page(store: &EtcdStore, parts: &Parts) -> Option<Response> {
     let path = *PATHS.iter().find(|path| **path == parts.uri.path())?;
     let checks: &[Check] = match path {
         "/version" | "/health" => &[],
@@ -55,7 +55,7 @@ pub(super) async fn show(store: &EtcdStore, parts: &Parts) -> Option<Response> {
         _ if parts.method != Method::GET => not_allowed(),
         "/version" => version(),
         "/health" => health(store, &query).await,
-        _ => checked(store, checks, &query).await,
+        _ => run_checks(store, checks, &query).await,
     })
 }
 
@@ -79,52 +79,54 @@ fn version() -> Response {
 }
 
 async fn health(store: &EtcdStore, query: &[&str]) -> Response {
-    let is_sick = |reason: String| {
+    let unhealthy = |reason: String| {
         let health = json!({ "health": "false", "reason": reason });
         (StatusCode::SERVICE_UNAVAILABLE, format!("{health}\n")).into_response()
     };
     let alarms = store.alarms().unwrap_or_default();
     let mut names = alarms.iter().map(name_of);
     if let Some(alarm) = names.find(|name| !query.contains(&&*format!("exclude={name}"))) {
-        return is_sick(format!("ALARM {alarm}"));
+        return unhealthy(format!("ALARM {alarm}"));
     }
-    match look(store, !query.contains(&"serializable=true")).await {
+    match probe(store, !query.contains(&"serializable=true")).await {
         Ok(()) => json!({ "health": "true", "reason": "" })
             .to_string()
             .into_response(),
-        Err(why) => is_sick(format!("RANGE ERROR:{why}")),
+        Err(reason) => unhealthy(format!("RANGE ERROR:{reason}")),
     }
 }
 
 /// Runs health checks. Lists each result if the request is `verbose` or a check failed.
-async fn checked(store: &EtcdStore, checks: &[Check], query: &[&str]) -> Response {
-    let excluded = |check: &&Check| !query.contains(&&*format!("exclude={}", check.name));
+async fn run_checks(store: &EtcdStore, checks: &[Check], query: &[&str]) -> Response {
+    let is_included = |check: &&Check| !query.contains(&&*format!("exclude={}", check.name));
     let mut lines = String::new();
-    let mut is_well = true;
-    for check in checks.iter().filter(excluded) {
-        match look(store, check.linearizable).await {
+    let mut is_healthy = true;
+    for check in checks.iter().filter(is_included) {
+        match probe(store, check.linearizable).await {
             Ok(()) => lines.push_str(&format!("[+]{} ok\n", check.name)),
-            Err(why) => {
-                lines.push_str(&format!("[-]{} failed: {why}\n", check.name));
-                is_well = false;
+            Err(reason) => {
+                lines.push_str(&format!("[-]{} failed: {reason}\n", check.name));
+                is_healthy = false;
             }
         }
     }
     let is_verbose = query.iter().any(|word| word.starts_with("verbose"));
-    match is_well {
+    match is_healthy {
         true if is_verbose => format!("{lines}ok\n").into_response(),
         true => "ok\n".into_response(),
         false => (StatusCode::SERVICE_UNAVAILABLE, lines).into_response(),
     }
 }
 
-async fn look(store: &EtcdStore, linearizable: bool) -> Result<(), String> {
-    let look = EtcdLook {
+async fn probe(store: &EtcdStore, linearizable: bool) -> Result<(), String> {
+    let probe = EtcdLook {
         linearizable,
         ..EtcdLook::default()
     };
-    let looked = store.look(look, Instant::now() + TIMEOUT_DEFAULT).await;
-    looked
+    let result = store
+        .query_state(probe, Instant::now() + TIMEOUT_DEFAULT)
+        .await;
+    result
         .map(|_| ())
         .map_err(|status| status.message().to_owned())
 }

@@ -150,10 +150,10 @@ mod tests {
         let mut served = 0;
         for method in methods.filter(|method| method.name() != WITHOUT_PATH) {
             let service = method.parent_service().full_name().to_owned();
-            let of_it = PATHS
+            let matching = PATHS
                 .iter()
                 .filter(|(_, at, name)| (*at, *name) == (&service[..], method.name()));
-            let paths = of_it.count();
+            let paths = matching.count();
             assert!(paths > 0, "{} has no path", method.full_name());
             served += paths;
         }
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_whole() {
+    fn paths_must_match_exactly() {
         assert_eq!(find("/v3/kv/put"), Path::Method("etcdserverpb.KV", "Put"));
         for unknown in ["/v3/", "/v3/kv", "/v3/kv/put/", "/v3/kv/puts"] {
             assert_eq!(find(unknown), Path::Unknown, "{unknown}");

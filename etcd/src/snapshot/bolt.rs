@@ -116,13 +116,13 @@ impl<W: Write + Seek> BoltWriter<W> {
         kind: u16,
         rows: impl Iterator<Item = io::Result<Element>>,
     ) -> io::Result<Vec<Element>> {
-        let (mut above, mut page) = (Vec::new(), Vec::new());
+        let (mut parents, mut page) = (Vec::new(), Vec::new());
         let mut bytes = PAGE_HEADER_BYTES;
         for row in rows {
             let row = row?;
             let is_full = bytes + row.bytes() > PAGE_BYTES || page.len() == ELEMENTS_MAX;
             if is_full && !page.is_empty() {
-                above.push(self.page_and_key(kind, &page)?);
+                parents.push(self.page_and_key(kind, &page)?);
                 page.clear();
                 bytes = PAGE_HEADER_BYTES;
             }
@@ -130,9 +130,9 @@ impl<W: Write + Seek> BoltWriter<W> {
             page.push(row);
         }
         if !page.is_empty() {
-            above.push(self.page_and_key(kind, &page)?);
+            parents.push(self.page_and_key(kind, &page)?);
         }
-        Ok(above)
+        Ok(parents)
     }
 
     fn page_and_key(&mut self, kind: u16, rows: &[Element]) -> io::Result<Element> {
@@ -183,11 +183,11 @@ fn number(count: usize) -> io::Result<u32> {
     u32::try_from(count).map_err(io::Error::other)
 }
 
-fn header(id: u64, kind: u16, count: usize, further: usize) -> Vec<u8> {
+fn header(id: u64, kind: u16, count: usize, overflow: usize) -> Vec<u8> {
     let mut header = id.to_le_bytes().to_vec();
     header.extend(kind.to_le_bytes());
     header.extend((count as u16).to_le_bytes());
-    header.extend((further as u32).to_le_bytes());
+    header.extend((overflow as u32).to_le_bytes());
     header
 }
 
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_are_found_in_their_order() {
+    fn rows_read_back_in_order() {
         check(0, 0);
         check(3, 5);
         check(3, 3 * PAGE_BYTES);
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sum_is_that_of_the_standard() {
+    fn fnv_matches_the_reference_value() {
         assert_eq!(fnv(b"a"), 0xaf63_dc4c_8601_ec8c);
     }
 }

@@ -24,34 +24,34 @@ use tonic::Status;
 use super::EtcdStore;
 use super::maintenance::STORAGE_VERSION;
 use super::pages::Pages;
-use super::steps::Steps;
+use super::steps::StepDeadlines;
 use super::streams::Sender;
-use crate::edge::admit_etcd;
+use crate::admission::admit_etcd;
 use bolt::BoltWriter;
 
 /// Maximum number of snapshot bytes in one response message.
 const PART_BYTES: usize = 64 << 10;
-const MICROSECONDS: u64 = 1_000_000;
+const MICROS_PER_SECOND: u64 = 1_000_000;
 
 /// Rows spooled to a temporary file, with an index that uses 24 bytes of memory per row.
-struct Aside {
+struct RowSpool {
     file: File,
     bytes: u64,
-    rows: Vec<Place>,
+    rows: Vec<RowLocation>,
     /// The IDs of the leases that the rows are attached to.
     leases: BTreeSet<i64>,
 }
 
 #[derive(Clone, Copy)]
-struct Place {
+struct RowLocation {
     revision: i64,
-    at: u64,
+    offset: u64,
     bytes: u32,
 }
 
-impl Aside {
-    fn new(dir: &Path) -> io::Result<Aside> {
-        Ok(Aside {
+impl RowSpool {
+    fn new(dir: &Path) -> io::Result<RowSpool> {
+        Ok(RowSpool {
             file: tempfile::tempfile_in(dir)?,
             bytes: 0,
             rows: Vec::new(),
@@ -68,9 +68,9 @@ impl Aside {
             if row.lease != 0 {
                 self.leases.insert(row.lease);
             }
-            self.rows.push(Place {
+            self.rows.push(RowLocation {
                 revision: row.mod_revision,
-                at: self.bytes + before as u64,
+                offset: self.bytes + before as u64,
                 bytes,
             });
         }
@@ -82,16 +82,16 @@ impl Aside {
     /// Returns the rows in revision order, keyed as in etcd. Rows of one transaction get consecutive
     /// sub-revisions.
     fn by_revision(&mut self) -> impl Iterator<Item = io::Result<(Vec<u8>, Vec<u8>)>> {
-        self.rows.sort_by_key(|place| place.revision);
+        self.rows.sort_by_key(|location| location.revision);
         let mut last = (0, 0);
         let (rows, file) = (&self.rows, &self.file);
-        rows.iter().map(move |place| {
+        rows.iter().map(move |location| {
             last = match last {
-                (revision, count) if revision == place.revision => (revision, count + 1),
-                _ => (place.revision, 0),
+                (revision, count) if revision == location.revision => (revision, count + 1),
+                _ => (location.revision, 0),
             };
-            let mut row = vec![0; place.bytes as usize];
-            file.read_exact_at(&mut row, place.at)?;
+            let mut row = vec![0; location.bytes as usize];
+            file.read_exact_at(&mut row, location.offset)?;
             Ok((revision_key(last.0, last.1), row))
         })
     }
@@ -117,7 +117,7 @@ struct SavedLease {
 
 impl From<&EtcdLease> for SavedLease {
     fn from(lease: &EtcdLease) -> SavedLease {
-        let seconds = |microseconds: u64| (microseconds / MICROSECONDS).max(1).cast_signed();
+        let seconds = |microseconds: u64| (microseconds / MICROS_PER_SECOND).max(1).cast_signed();
         SavedLease {
             id: lease.id.cast_signed(),
             ttl: seconds(lease.ttl),
@@ -127,46 +127,51 @@ impl From<&EtcdLease> for SavedLease {
 }
 
 /// The state of the store other than its rows.
-struct Standing {
+struct StoreState {
     revision: i64,
     term: u64,
     leases: Vec<EtcdLease>,
 }
 
 /// Builds the snapshot. Returns the file, rewound to its start, and its length.
-fn copy(dir: &Path, mut aside: Aside, mut standing: Standing) -> io::Result<(File, u64)> {
+fn build_snapshot(
+    dir: &Path,
+    mut spool: RowSpool,
+    mut state: StoreState,
+) -> io::Result<(File, u64)> {
     // Leases are read after the rows, so a missing lease has ended since. Save it with a TTL of one second,
     // so that its keys expire soon after a restore.
-    let known: BTreeSet<u64> = standing.leases.iter().map(|lease| lease.id).collect();
-    let used = aside.leases.iter().map(|id| id.cast_unsigned());
+    let known: BTreeSet<u64> = state.leases.iter().map(|lease| lease.id).collect();
+    let used = spool.leases.iter().map(|id| id.cast_unsigned());
     let ended = used.filter(|id| !known.contains(id)).map(|id| EtcdLease {
         id,
-        ttl: MICROSECONDS,
-        remaining: MICROSECONDS,
+        ttl: MICROS_PER_SECOND,
+        remaining: MICROS_PER_SECOND,
         ..EtcdLease::default()
     });
-    standing.leases.extend(ended);
-    standing.leases.sort_by_key(|lease| lease.id);
+    state.leases.extend(ended);
+    state.leases.sort_by_key(|lease| lease.id);
     let mut writer = BoltWriter::new(tempfile::tempfile_in(dir)?)?;
-    let keys = writer.bucket(aside.by_revision())?;
-    let leases = writer.bucket(standing.leases.iter().map(|lease| {
+    let keys = writer.bucket(spool.by_revision())?;
+    let leases = writer.bucket(state.leases.iter().map(|lease| {
         let saved = SavedLease::from(lease);
         Ok((saved.id.to_be_bytes().to_vec(), saved.encode_to_vec()))
     }))?;
     // The snapshot has no history before this revision. Marking it as compacted also makes etcd continue from
     // this revision, even if the last change was a delete.
-    let revision = revision_key(standing.revision, 0);
+    let revision = revision_key(state.revision, 0);
     let voters = br#"{"voters":[1],"auto_leave":false}"#.to_vec();
-    let index = standing.revision.cast_unsigned().to_be_bytes().to_vec();
-    let about = [
+    let index = state.revision.cast_unsigned().to_be_bytes().to_vec();
+    let metadata = [
         ("confState", voters),
         ("consistent_index", index),
         ("finishedCompactRev", revision.clone()),
         ("scheduledCompactRev", revision),
-        ("term", standing.term.max(1).to_be_bytes().to_vec()),
+        ("term", state.term.max(1).to_be_bytes().to_vec()),
     ];
-    let about = about.into_iter();
-    let meta = writer.bucket(about.map(|(name, value)| Ok((name.as_bytes().to_vec(), value))))?;
+    let metadata = metadata.into_iter();
+    let meta =
+        writer.bucket(metadata.map(|(name, value)| Ok((name.as_bytes().to_vec(), value))))?;
     let mut file = writer.finish(&[("key", keys), ("lease", leases), ("meta", meta)])?;
     let bytes = file.seek(SeekFrom::End(0))?;
     file.seek(SeekFrom::Start(0))?;
@@ -174,23 +179,28 @@ fn copy(dir: &Path, mut aside: Aside, mut standing: Standing) -> io::Result<(Fil
 }
 
 /// Sends the file followed by its SHA-256, as etcd does.
-fn send(mut file: File, mut left: u64, parts: &Sender<SnapshotResponse>) -> io::Result<()> {
-    let mut sum = Sha256::new();
-    while left > 0 {
-        let mut blob = vec![0; PART_BYTES.min(usize::try_from(left).unwrap_or(PART_BYTES))];
+fn send(
+    mut file: File,
+    mut remaining_bytes: u64,
+    parts: &Sender<SnapshotResponse>,
+) -> io::Result<()> {
+    let mut checksum = Sha256::new();
+    while remaining_bytes > 0 {
+        let mut blob =
+            vec![0; PART_BYTES.min(usize::try_from(remaining_bytes).unwrap_or(PART_BYTES))];
         file.read_exact(&mut blob)?;
-        sum.update(&blob);
-        left -= blob.len() as u64;
+        checksum.update(&blob);
+        remaining_bytes -= blob.len() as u64;
         // Report one extra remaining byte, because the checksum still follows.
         if parts
-            .blocking_send(Ok(part(blob.into(), left + 1)))
+            .blocking_send(Ok(part(blob.into(), remaining_bytes + 1)))
             .is_err()
         {
             return Ok(());
         }
     }
     // Ignore a send error: the client may have disconnected, and nothing is left to do.
-    let _ = parts.blocking_send(Ok(part(sum.finalize().to_vec().into(), 0)));
+    let _ = parts.blocking_send(Ok(part(checksum.finalize().to_vec().into(), 0)));
     Ok(())
 }
 
@@ -204,7 +214,7 @@ fn part(blob: Bytes, remaining_bytes: u64) -> SnapshotResponse {
 }
 
 /// Runs file I/O on a blocking thread.
-async fn on_disk<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Status> {
     let done = tokio::task::spawn_blocking(work).await;
@@ -220,25 +230,25 @@ impl EtcdStore {
     /// Streams an etcd snapshot file with all rows at one revision and the current leases.
     pub(super) async fn snapshot(
         self,
-        steps: Steps,
+        steps: StepDeadlines,
         parts: Sender<SnapshotResponse>,
     ) -> Result<(), Status> {
         let _admitted = admit_etcd(&self.gateway, 0, true)?;
         let dir = self.gateway.node().dir().to_owned();
-        let within = dir.clone();
-        let mut aside = on_disk(move || Aside::new(&within)).await?;
+        let spool_dir = dir.clone();
+        let mut spool = run_blocking(move || RowSpool::new(&spool_dir)).await?;
         let mut pages = Pages::all(0, false);
         while let Some(page) = pages.next(&self, steps).await? {
-            aside = on_disk(move || aside.add(&page.response.kvs).map(|()| aside)).await?;
+            spool = run_blocking(move || spool.add(&page.response.kvs).map(|()| spool)).await?;
         }
         let (header, leases) = self.leases(EtcdLeaseLook::default(), steps.next()).await?;
-        let standing = Standing {
+        let state = StoreState {
             revision: pages.revision,
             term: header.raft_term,
             leases,
         };
-        on_disk(move || {
-            let (file, bytes) = copy(&dir, aside, standing)?;
+        run_blocking(move || {
+            let (file, bytes) = build_snapshot(&dir, spool, state)?;
             send(file, bytes, &parts)
         })
         .await

@@ -12,31 +12,31 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, Task};
 use tokio::task::AbortHandle;
 
-use crate::anti_entropy::pace;
+use crate::anti_entropy::throttle;
+use crate::dependencies::RangePlacement;
 use crate::error::EventualError;
 use crate::node::Inner;
 use crate::replica::Replica;
 use crate::replica::log_entry::Step;
-use crate::seam::RangePlacement;
 
 /// Most hints in one message.
 const BATCH_HINTS_MAX: usize = 256;
 /// Bytes of hints in one message; the hint that crosses it is the last.
 const BATCH_BYTES_MAX: usize = 512 << 10;
 /// Pause between handoff rounds.
-const HAND_OVER_INTERVAL: Duration = Duration::from_millis(250);
+const HANDOFF_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for a primary to store one batch.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
+const HANDOFF_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Starts the background handoff task.
 pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
     let weak = Arc::downgrade(inner);
     let task = tokio::spawn(async move {
         loop {
-            tokio::time::sleep(HAND_OVER_INTERVAL).await;
+            tokio::time::sleep(HANDOFF_INTERVAL).await;
             let Some(inner) = weak.upgrade() else { return };
-            for replica in inner.all_replicas() {
-                let delivered = HintedHandoff::new(&inner).hand_over(&replica).await;
+            for replica in inner.active_replicas() {
+                let delivered = HintedHandoff::new(&inner).deliver_hints(&replica).await;
                 inner.record_task(Task::HintedHandoff, replica.range, &delivered);
                 if let Err(error) = delivered {
                     tracing::debug!(range = %replica.range, %error, "hinted handoff failed");
@@ -58,18 +58,18 @@ impl<'a> HintedHandoff<'a> {
     }
 
     /// Delivers a range's hints to the reachable primaries.
-    async fn hand_over(&self, replica: &Arc<Replica>) -> Result<(), EventualError> {
+    async fn deliver_hints(&self, replica: &Arc<Replica>) -> Result<(), EventualError> {
         if replica.with_hints(|hints| hints.is_empty()) {
             return Ok(());
         }
-        let place = self.inner.place(replica.range)?;
+        let placement = self.inner.placement(replica.range)?;
         // One failing primary must not block delivery to the others.
         let mut result = Ok(());
-        for node in replica.with_hints(|hints| hints.targets(&place.holders.primaries)) {
+        for node in replica.with_hints(|hints| hints.targets(&placement.holders.primaries)) {
             if node == self.inner.node {
-                result = result.and(self.take_own(replica));
+                result = result.and(self.deliver_hints_locally(replica));
             } else if self.inner.peers.reachable(node) {
-                result = result.and(self.hand_over_to(replica, node).await);
+                result = result.and(self.deliver_hints_to(replica, node).await);
             }
         }
         result
@@ -77,8 +77,8 @@ impl<'a> HintedHandoff<'a> {
 
     /// Delivers hints to this node itself, which is a primary. The coordinator of a best-effort hint has
     /// already applied the write; a stand-in that became a primary applies it now.
-    fn take_own(&self, replica: &Replica) -> Result<(), EventualError> {
-        let dots = replica.with_hints(|hints| hints.wanted_by(self.inner.node, BATCH_HINTS_MAX));
+    fn deliver_hints_locally(&self, replica: &Replica) -> Result<(), EventualError> {
+        let dots = replica.with_hints(|hints| hints.missing_on(self.inner.node, BATCH_HINTS_MAX));
         let mut writes = Vec::new();
         let mut bytes = 0;
         for dot in &dots {
@@ -88,22 +88,22 @@ impl<'a> HintedHandoff<'a> {
             }
             if bytes >= BATCH_BYTES_MAX || Some(dot) == dots.last() {
                 for step in Step::accept_each(writes.drain(..)) {
-                    replica.do_step(&step)?;
+                    replica.submit_step(&step)?;
                 }
                 bytes = 0;
             }
         }
         let node = self.inner.node;
-        replica.do_step(&Step::Held { node, dots })?;
+        replica.submit_step(&Step::HintsDelivered { node, dots })?;
         Ok(())
     }
 
     /// Sends hints until the node has them all, fails, or is no longer a primary.
-    async fn hand_over_to(&self, replica: &Replica, node: NodeId) -> Result<(), EventualError> {
+    async fn deliver_hints_to(&self, replica: &Replica, node: NodeId) -> Result<(), EventualError> {
         loop {
-            let dots = replica.with_hints(|hints| hints.wanted_by(node, BATCH_HINTS_MAX));
+            let dots = replica.with_hints(|hints| hints.missing_on(node, BATCH_HINTS_MAX));
             let mut items = Vec::new();
-            let mut handed = Vec::new();
+            let mut sent_dots = Vec::new();
             let mut bytes = 0;
             for dot in dots {
                 if bytes >= BATCH_BYTES_MAX {
@@ -116,31 +116,31 @@ impl<'a> HintedHandoff<'a> {
                         key: hint.key,
                         delta: hint.delta,
                     });
-                    handed.push(dot);
+                    sent_dots.push(dot);
                 }
             }
-            if handed.is_empty() {
+            if sent_dots.is_empty() {
                 return Ok(());
             }
             let request = Request::HandOver(HandOver { items });
             match self
                 .inner
-                .ask(node, replica.range, request, HAND_OVER_TIMEOUT)
+                .request(node, replica.range, request, HANDOFF_TIMEOUT)
                 .await?
             {
                 Response::Stored(stored) if stored.primary => {}
                 _ => return Ok(()),
             }
-            let count = handed.len() as u64;
+            let count = sent_dots.len() as u64;
             metrics::counter!("quorate_hints_handed_over_total").increment(count);
             metrics::counter!("quorate_hint_bytes_handed_over_total").increment(bytes as u64);
             self.inner
                 .counts
                 .hints_handed_over
                 .fetch_add(count, Ordering::Relaxed);
-            let dots = handed;
-            replica.do_step(&Step::Held { node, dots })?;
-            pace(self.inner, node, bytes).await;
+            let dots = sent_dots;
+            replica.submit_step(&Step::HintsDelivered { node, dots })?;
+            throttle(self.inner, node, bytes).await;
         }
     }
 
@@ -149,21 +149,21 @@ impl<'a> HintedHandoff<'a> {
         &self,
         replica: &Replica,
         primary: bool,
-        hand_over: HandOver,
+        deliver_hints: HandOver,
     ) -> Result<Response, EventualError> {
         if !primary {
             return Err(EventualError::NoRange(replica.range));
         }
         // Another coordinator failed to replicate these writes.
-        self.inner.copy_stats.lost(self.inner.node);
-        let steps = Step::accept_each(hand_over.items.into_iter().map(|it| (it.key, it.delta)));
-        replica.do_steps(steps).await?;
+        self.inner.replication_stats.record_lost(self.inner.node);
+        let steps = Step::accept_each(deliver_hints.items.into_iter().map(|it| (it.key, it.delta)));
+        replica.submit_steps(steps).await?;
         Ok(Response::Stored(Stored { primary }))
     }
 
     /// Deletes hints that all primaries have, and best-effort hints that exceed their space limit.
-    pub(crate) fn sweep_hints(&self, replica: &Replica, place: &RangePlacement) {
-        let primaries = &place.holders.primaries;
+    pub(crate) fn sweep_hints(&self, replica: &Replica, placement: &RangePlacement) {
+        let primaries = &placement.holders.primaries;
         let needed = if is_planted(Bug::AnyPrimary) {
             1
         } else {
@@ -171,14 +171,14 @@ impl<'a> HintedHandoff<'a> {
         };
         let (done, surplus) = replica.with_hints(|hints| {
             (
-                hints.done(primaries, needed, BATCH_HINTS_MAX),
-                hints.surplus(primaries, self.inner.options.courtesy_max_bytes),
+                hints.deletable(primaries, needed, BATCH_HINTS_MAX),
+                hints.surplus(primaries, self.inner.options.best_effort_hints_max_bytes),
             )
         });
         metrics::counter!("quorate_hints_dropped_total").increment(surplus.len() as u64);
         for dots in [done, surplus] {
             if !dots.is_empty()
-                && let Err(error) = replica.do_step(&Step::Forget { dots })
+                && let Err(error) = replica.submit_step(&Step::DeleteHints { dots })
             {
                 tracing::error!(range = %replica.range, %error, "failed to delete hints");
             }

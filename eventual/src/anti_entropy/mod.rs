@@ -2,9 +2,9 @@
 //! a moved range, and retiring finished incarnations.
 
 pub(crate) mod hinted_handoff;
-pub(crate) mod moved;
 pub(crate) mod repair;
 mod repair_history;
+pub(crate) mod replica_moves;
 pub(crate) mod retire_incarnations;
 
 use std::time::Duration;
@@ -15,7 +15,7 @@ pub(crate) use self::repair_history::RepairHistory;
 use crate::node::Inner;
 
 /// Keeps background traffic within its budget.
-async fn pace(inner: &Inner, node: NodeId, bytes: usize) {
+async fn throttle(inner: &Inner, node: NodeId, bytes: usize) {
     inner.peers.pace(node, bytes).await;
     let budget = inner.options.background_bytes_per_second.max(1) as f64;
     tokio::time::sleep(Duration::from_secs_f64(bytes as f64 / budget)).await;

@@ -25,7 +25,8 @@ use quorate_types::{NodeId, RangeId, Task, boxed_future};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use crate::anti_entropy::pace;
+use crate::anti_entropy::throttle;
+use crate::dependencies::PeerFailure;
 use crate::error::EventualError;
 use crate::node::{EventualNode, Inner, settle_all};
 use crate::replica::Replica;
@@ -33,7 +34,6 @@ use crate::replica::log_entry::Step;
 use crate::replica::tree::{
     FANOUT, LEAVES, SUM_BYTES, Sum, decode_sums, differing, encode_sums, hash_of,
 };
-use crate::seam::PeerFailure;
 
 /// Most branches requested in one message.
 const BRANCHES_MAX: usize = 32;
@@ -46,26 +46,26 @@ const EXCHANGE_KEYS_MAX: usize = 256;
 /// Bytes of the states in one request; the key that crosses it is the last.
 const EXCHANGE_BYTES_MAX: usize = 1 << 20;
 /// Bytes of the states in the response; the key that crosses it is the last.
-const ANSWER_MAX_BYTES: u64 = 4 << 20;
+const RESPONSE_MAX_BYTES: u64 = 4 << 20;
 /// The bandwidth limit is applied each time this many bytes have been transferred.
-const PACE_BYTES: usize = 64 << 10;
+const THROTTLE_BYTES: usize = 64 << 10;
 /// Timeout of one repair request.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait for the local committed state to be durable as far as a peer's was.
 const LOG_TIMEOUT: Duration = Duration::from_secs(2);
 /// Polling interval during that wait.
-const LOG_PAUSE: Duration = Duration::from_millis(20);
+const LOG_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time allowed for absorption before the overlay is repaired as well.
-const ABSORBED_WITHIN: Duration = Duration::from_secs(2);
+const ABSORB_GRACE: Duration = Duration::from_secs(2);
 /// Extra time per overlay row on this node beyond `BACKLOG_ROWS`, up to a limit. Replicas trim absorbed rows
 /// at different times, so a repair would bring them back and grow the backlog.
-const ABSORBING_A_ROW: Duration = Duration::from_millis(10);
+const ABSORB_GRACE_PER_ROW: Duration = Duration::from_millis(10);
 const BACKLOG_ROWS: usize = 256;
-const ABSORBED_WITHIN_MAX: Duration = Duration::from_secs(60);
+const ABSORB_GRACE_MAX: Duration = Duration::from_secs(60);
 
 /// The result of repairing one range with one peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Repaired {
+pub struct RepairResult {
     /// Nothing differed.
     pub equal: bool,
     /// Keys that differed and were exchanged.
@@ -108,39 +108,39 @@ impl<'a> Repairer<'a> {
     }
 
     async fn compare_all(&self) {
-        let replicas = self.inner.all_replicas();
+        let replicas = self.inner.active_replicas();
         let rows: usize = replicas.iter().map(|replica| replica.overlay_rows()).sum();
         let backlog = u32::try_from(rows.saturating_sub(BACKLOG_ROWS)).unwrap_or(u32::MAX);
-        let with_backlog = (ABSORBED_WITHIN + ABSORBING_A_ROW * backlog).min(ABSORBED_WITHIN_MAX);
+        let with_backlog = (ABSORB_GRACE + ABSORB_GRACE_PER_ROW * backlog).min(ABSORB_GRACE_MAX);
         for replica in replicas {
-            let Ok(place) = self.inner.place(replica.range) else {
+            let Ok(placement) = self.inner.placement(replica.range) else {
                 continue;
             };
             // Repair with the nearest replicas first, so that less data comes from distant ones.
-            let mut primaries = place.holders.primaries.clone();
+            let mut primaries = placement.holders.primaries.clone();
             primaries.sort_by_cached_key(|node| self.inner.peers.distance(*node));
-            if place.holders.is_primary(self.inner.node) {
+            if placement.holders.is_primary(self.inner.node) {
                 // The Raft log replicates absorbed writes, so repair only when absorption is not progressing.
                 let has_log = replica.has_log() && replica.is_filled();
                 let leader = self.inner.committed_state.leader(replica.range);
-                let is_led = leader
+                let has_leader = leader
                     .is_some_and(|it| it == self.inner.node || self.inner.peers.reachable(it));
-                let within = if is_led {
+                let grace = if has_leader {
                     with_backlog
                 } else {
-                    ABSORBED_WITHIN
+                    ABSORB_GRACE
                 };
-                if has_log && !replica.lingers(within) {
+                if has_log && !replica.is_absorption_stalled(grace) {
                     continue;
                 }
-                let leaving = place.leaving.iter().filter(|_| !replica.is_filled());
+                let leaving = placement.leaving.iter().filter(|_| !replica.is_filled());
                 for node in primaries.iter().chain(leaving) {
                     if *node != self.inner.node && (has_log || self.is_due(&replica, *node)) {
                         self.compare(&replica, *node).await;
                     }
                 }
             } else {
-                self.inner.compare_as_other(&replica, &place).await;
+                self.inner.repair_as_non_primary(&replica, &placement).await;
             }
         }
     }
@@ -153,17 +153,17 @@ impl<'a> Repairer<'a> {
     /// See [`EventualNode::repair_lag`].
     pub(crate) fn repair_lag(&self) -> Duration {
         let mut lag = Duration::ZERO;
-        for replica in self.inner.all_replicas() {
-            let place = if replica.has_log() {
+        for replica in self.inner.active_replicas() {
+            let placement = if replica.has_log() {
                 continue;
             } else {
-                self.inner.place(replica.range)
+                self.inner.placement(replica.range)
             };
-            let Ok(place) = place else { continue };
-            if !place.holders.is_primary(self.inner.node) {
+            let Ok(placement) = placement else { continue };
+            if !placement.holders.is_primary(self.inner.node) {
                 continue;
             }
-            let others = place.holders.primaries.iter();
+            let others = placement.holders.primaries.iter();
             for node in others.filter(|node| **node != self.inner.node) {
                 let behind = self.inner.repair_history.behind(&replica, *node);
                 lag = lag.max(behind);
@@ -182,11 +182,11 @@ impl<'a> Repairer<'a> {
         let pair = (replica.range, node);
         self.inner
             .repair_history
-            .note_compared(pair, equal.then_some(index));
+            .record_comparison(pair, equal.then_some(index));
         self.inner
             .record_task(Task::Repair(node), replica.range, &repaired);
         match repaired {
-            Ok(_) => self.inner.repair_history.note_ended(pair),
+            Ok(_) => self.inner.repair_history.record_completed(pair),
             Err(error) => {
                 tracing::debug!(range = %replica.range, peer = %node, %error, "repair failed");
             }
@@ -199,20 +199,20 @@ impl<'a> Repairer<'a> {
         &self,
         replica: &Arc<Replica>,
         peer: NodeId,
-    ) -> Result<Repaired, EventualError> {
-        if !replica.is_warm() {
+    ) -> Result<RepairResult, EventualError> {
+        if !replica.is_tree_built() {
             return Err(EventualError::Filling(replica.range));
         }
-        let mut session = Session {
+        let mut session = RepairSession {
             inner: self.inner,
             replica,
             peer,
-            done: Repaired::default(),
-            owed_bytes: 0,
+            result: RepairResult::default(),
+            unthrottled_bytes: 0,
             refused: None,
         };
         session.run().await?;
-        let done = session.done;
+        let done = session.result;
         metrics::counter!("quorate_repairs_total").increment(1);
         metrics::counter!("quorate_repair_keys_total").increment(done.keys);
         metrics::counter!("quorate_repair_bytes_total").increment(done.bytes);
@@ -235,8 +235,8 @@ impl EventualNode {
 
 impl Repairer<'_> {
     pub(crate) async fn repair_now(&self, range: RangeId) -> Result<RepairedNow, EventualError> {
-        let place = self.inner.place(range)?;
-        if !place.holders.is_primary(self.inner.node) {
+        let placement = self.inner.placement(range)?;
+        if !placement.holders.is_primary(self.inner.node) {
             return Err(EventualError::NoRange(range));
         }
         let replica = self.inner.replica(range)?;
@@ -244,7 +244,7 @@ impl Repairer<'_> {
         // A second round gives the first peers the keys that were received from later ones.
         for round in 0..2 {
             let before = done.keys;
-            let peers = place.holders.primaries.iter();
+            let peers = placement.holders.primaries.iter();
             for peer in peers.filter(|node| **node != self.inner.node) {
                 match self.repair_with(&replica, *peer).await {
                     Ok(repaired) => {
@@ -275,7 +275,7 @@ pub(crate) struct PeerClock {
     /// This replica's epoch when the comparison began.
     pub(crate) epoch: u64,
     /// The peer's status, if this node initiated the comparison.
-    pub(crate) asked: Option<PeerState>,
+    pub(crate) peer_state: Option<PeerState>,
 }
 
 /// The status that a peer reports for its replica.
@@ -296,14 +296,14 @@ impl Repairer<'_> {
         peer: PeerClock,
     ) -> Result<(), EventualError> {
         if let Some(clock) = peer.clock {
-            if !self.knows_on_disk(replica, peer.committed).await {
+            if !self.wait_for_durable_log(replica, peer.committed).await {
                 tracing::debug!(range = %replica.range, "clock merge skipped: log not durable yet");
                 return Ok(());
             }
             let merged = if replica.has_log() {
-                replica.merge_beside_log(clock, peer.epoch)?
+                replica.merge_overlay_clock(clock, peer.epoch)?
             } else {
-                Some(replica.do_step(&Step::Merge { clock })?)
+                Some(replica.submit_step(&Step::Merge { clock })?)
             };
             let Some(merged) = merged else {
                 tracing::debug!(range = %replica.range, "clock merge skipped: rows were trimmed");
@@ -312,10 +312,10 @@ impl Repairer<'_> {
             merged.wait().await?;
             settle_all(replica).await?;
         }
-        if let Some(asked) = peer.asked.filter(|_| !replica.is_filled())
-            && self.inner.note_source(replica.range, asked)
+        if let Some(peer_state) = peer.peer_state.filter(|_| !replica.is_filled())
+            && self.inner.record_fill_source(replica.range, peer_state)
         {
-            replica.do_step(&Step::Filled)?.wait().await?;
+            replica.submit_step(&Step::Filled)?.wait().await?;
         }
         Ok(())
     }
@@ -323,7 +323,11 @@ impl Repairer<'_> {
     /// Waits until the committed state on this disk is as new as the peer's, and as this node's was when keys
     /// were compared; returns false on timeout. A key without a row on one side was not compared, so the
     /// clock is valid for it only together with that state.
-    pub(crate) async fn knows_on_disk(&self, replica: &Replica, peer_committed: u64) -> bool {
+    pub(crate) async fn wait_for_durable_log(
+        &self,
+        replica: &Replica,
+        peer_committed: u64,
+    ) -> bool {
         if !replica.has_log() || is_planted(Bug::ClockWithoutLog) {
             return true;
         }
@@ -340,19 +344,19 @@ impl Repairer<'_> {
                 return false;
             }
             self.inner.committed_state.flush(range).await;
-            tokio::time::sleep(LOG_PAUSE).await;
+            tokio::time::sleep(LOG_POLL_INTERVAL).await;
         }
     }
 }
 
 /// One comparison.
-struct Session<'a> {
+struct RepairSession<'a> {
     inner: &'a Inner,
     replica: &'a Arc<Replica>,
     peer: NodeId,
-    done: Repaired,
+    result: RepairResult,
     /// Bytes not yet charged to the bandwidth limit.
-    owed_bytes: usize,
+    unthrottled_bytes: usize,
     /// Why the peer refused some keys. The other keys are still exchanged, but the clocks are not.
     refused: Option<EventualError>,
 }
@@ -361,22 +365,22 @@ fn unexpected() -> EventualError {
     EventualError::Peer("unexpected response type".to_owned())
 }
 
-impl Session<'_> {
-    async fn ask(&mut self, request: Request) -> Result<Response, EventualError> {
-        let asked = request.encoded_len();
+impl RepairSession<'_> {
+    async fn call(&mut self, request: Request) -> Result<Response, EventualError> {
+        let request_bytes = request.encoded_len();
         let range = self.replica.range;
-        let answer = self
+        let response = self
             .inner
-            .ask(self.peer, range, request, STEP_TIMEOUT)
+            .request(self.peer, range, request, STEP_TIMEOUT)
             .await?;
-        let bytes = asked + answer.encoded_len();
-        self.done.bytes += bytes as u64;
-        self.owed_bytes += bytes;
-        if self.owed_bytes >= PACE_BYTES {
-            let owed = std::mem::take(&mut self.owed_bytes);
-            pace(self.inner, self.peer, owed).await;
+        let bytes = request_bytes + response.encoded_len();
+        self.result.bytes += bytes as u64;
+        self.unthrottled_bytes += bytes;
+        if self.unthrottled_bytes >= THROTTLE_BYTES {
+            let owed = std::mem::take(&mut self.unthrottled_bytes);
+            throttle(self.inner, self.peer, owed).await;
         }
-        Ok(answer)
+        Ok(response)
     }
 
     async fn run(&mut self) -> Result<(), EventualError> {
@@ -384,27 +388,27 @@ impl Session<'_> {
         let epoch = self.replica.begin_comparison();
         // Read before the first sum: the clock must not run ahead of the compared records.
         let clock = self.replica.base();
-        let question = TreeRoot {
+        let request = TreeRoot {
             root: sum_bytes(self.replica.with_tree(|tree| tree.root())),
             clock_hash: sum_bytes(hash_of(&clock)),
         };
-        let Response::TreeSums(sums) = self.ask(Request::TreeRoot(question)).await? else {
+        let Response::TreeSums(sums) = self.call(Request::TreeRoot(request)).await? else {
             return Err(unexpected());
         };
-        self.done.peer_is_filled = sums.filled;
-        let asked = Some(PeerState {
+        self.result.peer_is_filled = sums.filled;
+        let peer_state = Some(PeerState {
             node: self.peer,
             is_filled: sums.filled,
             has_left: sums.left,
         });
         if sums.equal {
-            self.done.equal = true;
-            self.replica.found_equal();
+            self.result.equal = true;
+            self.replica.record_equal();
             let peer = PeerClock {
                 clock: None,
                 committed: 0,
                 epoch,
-                asked,
+                peer_state,
             };
             return Repairer::new(self.inner)
                 .merge_clock(self.replica, peer)
@@ -418,7 +422,7 @@ impl Session<'_> {
                 clock: Some(peer_clock.clone()),
                 committed: 0,
                 epoch,
-                asked: None,
+                peer_state: None,
             };
             Repairer::new(self.inner)
                 .merge_clock(self.replica, peer)
@@ -426,10 +430,10 @@ impl Session<'_> {
         }
         let theirs = decode_sums(&sums.branches).ok_or_else(unexpected)?;
         let branches = differing(&self.replica.with_tree(|tree| tree.branches()), &theirs);
-        for some in branches.chunks(BRANCHES_MAX) {
-            let leaves = self.leaves(some).await?;
-            for some in leaves.chunks(LEAVES_MAX) {
-                let keys = self.keys(some).await?;
+        for batch in branches.chunks(BRANCHES_MAX) {
+            let leaves = self.differing_leaves(batch).await?;
+            for batch in leaves.chunks(LEAVES_MAX) {
+                let keys = self.differing_keys(batch).await?;
                 self.exchange(keys).await?;
             }
         }
@@ -451,14 +455,14 @@ impl Session<'_> {
             committed,
             epoch: sums.epoch,
         };
-        let Response::Joined(merged) = self.ask(Request::ClockMerge(merge)).await? else {
+        let Response::Joined(merged) = self.call(Request::ClockMerge(merge)).await? else {
             return Err(unexpected());
         };
         let peer = PeerClock {
             clock: Some(peer_clock),
             committed: merged.committed,
             epoch,
-            asked,
+            peer_state,
         };
         Repairer::new(self.inner)
             .merge_clock(self.replica, peer)
@@ -466,12 +470,12 @@ impl Session<'_> {
     }
 
     /// The leaves of some branches in which the trees differ.
-    async fn leaves(&mut self, branches: &[usize]) -> Result<Vec<u16>, EventualError> {
-        let asked = branches.iter().filter_map(|at| u32::try_from(*at).ok());
-        let question = TreeLeaves {
-            branches: asked.collect(),
+    async fn differing_leaves(&mut self, branches: &[usize]) -> Result<Vec<u16>, EventualError> {
+        let requested = branches.iter().filter_map(|at| u32::try_from(*at).ok());
+        let request = TreeLeaves {
+            branches: requested.collect(),
         };
-        let Response::TreeLeafSums(sums) = self.ask(Request::TreeLeaves(question)).await? else {
+        let Response::TreeLeafSums(sums) = self.call(Request::TreeLeaves(request)).await? else {
             return Err(unexpected());
         };
         let mut leaves = Vec::new();
@@ -488,16 +492,16 @@ impl Session<'_> {
     }
 
     /// The keys in these leaves whose records differ or exist on only one side.
-    async fn keys(&mut self, leaves: &[u16]) -> Result<Vec<Bytes>, EventualError> {
+    async fn differing_keys(&mut self, leaves: &[u16]) -> Result<Vec<Bytes>, EventualError> {
         let mut theirs: BTreeMap<Bytes, Sum> = BTreeMap::new();
         let mut rest = leaves;
         let mut after = Bytes::new();
         while !rest.is_empty() {
-            let question = TreeKeys {
+            let request = TreeKeys {
                 leaves: rest.iter().map(|leaf| u32::from(*leaf)).collect(),
                 after: std::mem::take(&mut after),
             };
-            let Response::TreeKeyHashes(hashes) = self.ask(Request::TreeKeys(question)).await?
+            let Response::TreeKeyHashes(hashes) = self.call(Request::TreeKeys(request)).await?
             else {
                 return Err(unexpected());
             };
@@ -544,12 +548,12 @@ impl Session<'_> {
         while !keys.is_empty() {
             let states = self.next_states(&keys)?;
             let sent = states.len();
-            let question = Join {
+            let request = Join {
                 states,
                 answer_states: true,
-                answer_max_bytes: ANSWER_MAX_BYTES,
+                answer_max_bytes: RESPONSE_MAX_BYTES,
             };
-            let answered = match self.ask(Request::Join(question)).await {
+            let returned_states = match self.call(Request::Join(request)).await {
                 Ok(Response::Joined(joined)) if (1..=sent).contains(&joined.states.len()) => {
                     joined.states
                 }
@@ -561,11 +565,11 @@ impl Session<'_> {
                 }
                 Err(error) => return Err(error),
             };
-            keys.drain(..answered.len());
-            self.done.keys += answered.len() as u64;
-            let steps = answered.into_iter();
+            keys.drain(..returned_states.len());
+            self.result.keys += returned_states.len() as u64;
+            let steps = returned_states.into_iter();
             let steps = steps.map(|WireState { key, state }| Step::Join { key, state });
-            self.replica.do_steps(steps).await?;
+            self.replica.submit_steps(steps).await?;
         }
         Ok(())
     }
@@ -574,7 +578,7 @@ impl Session<'_> {
     fn next_states(&self, keys: &VecDeque<Bytes>) -> Result<Vec<WireState>, EventualError> {
         let (mut states, mut bytes) = (Vec::new(), 0);
         for key in keys.iter().take(EXCHANGE_KEYS_MAX).cloned() {
-            let state = self.replica.held(&key)?.encode();
+            let state = self.replica.key_state(&key)?.encode();
             if state.len() >= EXCHANGE_BYTES_MAX && !states.is_empty() {
                 break;
             }
@@ -592,8 +596,8 @@ fn sum_bytes(sum: Sum) -> Bytes {
     Bytes::copy_from_slice(&sum.to_be_bytes())
 }
 
-fn warm(replica: &Replica) -> Result<(), EventualError> {
-    if replica.is_warm() {
+fn check_tree_built(replica: &Replica) -> Result<(), EventualError> {
+    if replica.is_tree_built() {
         return Ok(());
     }
     Err(EventualError::Filling(replica.range))
@@ -610,7 +614,7 @@ pub(crate) fn serve_root(
     root: &TreeRoot,
     left: bool,
 ) -> Result<Response, EventualError> {
-    warm(replica)?;
+    check_tree_built(replica)?;
     let filled = replica.is_filled();
     // Must come before reading the clock and the sums.
     let epoch = replica.begin_comparison();
@@ -619,7 +623,7 @@ pub(crate) fn serve_root(
     let clock_hash = sum_bytes(hash_of(&clock));
     let equal = root.root == sum_bytes(ours) && root.clock_hash == clock_hash;
     let sums = if equal {
-        replica.found_equal();
+        replica.record_equal();
         TreeSums {
             equal,
             filled,
@@ -644,9 +648,9 @@ pub(crate) fn serve_leaves(
     replica: &Replica,
     leaves: &TreeLeaves,
 ) -> Result<Response, EventualError> {
-    warm(replica)?;
-    let asked = leaves.branches.iter().take(BRANCHES_MAX);
-    let sums = asked.map(|branch| {
+    check_tree_built(replica)?;
+    let requested = leaves.branches.iter().take(BRANCHES_MAX);
+    let sums = requested.map(|branch| {
         let branch = usize::try_from(*branch).unwrap_or(LEAVES);
         encode_sums(&replica.with_tree(|tree| tree.leaves(branch))).into()
     });
@@ -656,33 +660,33 @@ pub(crate) fn serve_leaves(
 }
 
 /// Responds with the key hashes of the requested leaves.
-pub(crate) fn serve_keys(replica: &Replica, asked: &TreeKeys) -> Result<Response, EventualError> {
-    let mut answer = TreeKeyHashes::default();
-    let mut after = &asked.after[..];
-    for leaf in asked.leaves.iter().take(LEAVES_MAX) {
+pub(crate) fn serve_keys(replica: &Replica, request: &TreeKeys) -> Result<Response, EventualError> {
+    let mut response = TreeKeyHashes::default();
+    let mut after = &request.after[..];
+    for leaf in request.leaves.iter().take(LEAVES_MAX) {
         let leaf = u16::try_from(*leaf).map_err(|_| unexpected())?;
-        let room = KEYS_MAX.saturating_sub(answer.keys.len());
-        if room == 0 {
+        let capacity = KEYS_MAX.saturating_sub(response.keys.len());
+        if capacity == 0 {
             break;
         }
-        let (keys, more) = replica.leaf_keys(leaf, after, room)?;
-        let had = answer.keys.len();
-        answer
+        let (keys, more) = replica.leaf_keys(leaf, after, capacity)?;
+        let count_before = response.keys.len();
+        response
             .keys
             .extend(keys.into_iter().map(|(key, hash)| tree_key_hashes::Key {
                 key,
                 hash: sum_bytes(hash),
             }));
         if more {
-            if answer.keys.len() == had {
+            if response.keys.len() == count_before {
                 // All keys of the page were removed meanwhile, so there is no key to resume from.
                 return Err(EventualError::Peer("tree leaf changed too fast".to_owned()));
             }
-            answer.begun = true;
+            response.begun = true;
             break;
         }
-        answer.leaves_done += 1;
+        response.leaves_done += 1;
         after = &[];
     }
-    Ok(Response::TreeKeyHashes(answer))
+    Ok(Response::TreeKeyHashes(response))
 }

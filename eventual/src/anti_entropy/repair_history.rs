@@ -13,10 +13,10 @@ use crate::replica::Replica;
 const EQUAL_INTERVAL: Duration = Duration::from_secs(30);
 /// In each pair, the node with the lower ID initiates repair. If it has not done so for this long although
 /// the other node has changes, the other node does.
-const ASKED_IN_TURN: Duration = Duration::from_secs(3);
+const INITIATOR_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The repair history of one range with one peer.
-struct Compared {
+struct LastComparison {
     at: Instant,
     /// When a comparison last completed, whatever it found; initially, when the node started.
     ended: Instant,
@@ -28,68 +28,68 @@ struct Compared {
 pub(crate) struct RepairHistory {
     node: NodeId,
     /// When the node started.
-    began: Instant,
-    compared: Mutex<BTreeMap<(RangeId, NodeId), Compared>>,
+    started: Instant,
+    repair_history: Mutex<BTreeMap<(RangeId, NodeId), LastComparison>>,
 }
 
 impl RepairHistory {
-    pub(crate) fn new(node: NodeId, began: Instant) -> RepairHistory {
+    pub(crate) fn new(node: NodeId, started: Instant) -> RepairHistory {
         RepairHistory {
             node,
-            began,
-            compared: Mutex::default(),
+            started,
+            repair_history: Mutex::default(),
         }
     }
 
     /// Whether this node should start a comparison with `node` now.
     pub(crate) fn is_due(&self, replica: &Replica, node: NodeId) -> bool {
-        let mut compared = self.compared.lock();
-        let last = compared
+        let mut repair_history = self.repair_history.lock();
+        let last = repair_history
             .entry((replica.range, node))
-            .or_insert_with(|| Compared {
+            .or_insert_with(|| LastComparison {
                 at: Instant::now(),
-                ended: self.began,
+                ended: self.started,
                 equal_at: None,
             });
         let age = last.at.elapsed();
         let is_fresh = last.equal_at == Some(replica.index()) && age < EQUAL_INTERVAL;
         // Of two filled replicas, the lower ID initiates first. An unfilled replica initiates with all peers,
         // because only its own comparisons count towards filling it.
-        let is_asking_turn = node > self.node || age >= ASKED_IN_TURN;
-        !replica.is_filled() || is_asking_turn && !is_fresh
+        let may_initiate = node > self.node || age >= INITIATOR_TIMEOUT;
+        !replica.is_filled() || may_initiate && !is_fresh
     }
 
     /// Time since the last completed comparison with `node`, or zero if the replicas are known to be equal.
     pub(crate) fn behind(&self, replica: &Replica, node: NodeId) -> Duration {
-        let compared = self.compared.lock();
-        match compared.get(&(replica.range, node)) {
+        let repair_history = self.repair_history.lock();
+        match repair_history.get(&(replica.range, node)) {
             Some(last) if last.equal_at == Some(replica.index()) => Duration::ZERO,
             Some(last) => last.ended.elapsed(),
-            None => self.began.elapsed(),
+            None => self.started.elapsed(),
         }
     }
 
     /// Records a comparison, and the local log index if the replicas were equal.
-    pub(crate) fn note_compared(&self, pair: (RangeId, NodeId), equal_at: Option<u64>) {
+    pub(crate) fn record_comparison(&self, pair: (RangeId, NodeId), equal_at: Option<u64>) {
         let at = Instant::now();
-        let mut compared = self.compared.lock();
-        let ended = match (equal_at, compared.get(&pair)) {
+        let mut repair_history = self.repair_history.lock();
+        let ended = match (equal_at, repair_history.get(&pair)) {
             (Some(_), _) => at,
             (None, Some(before)) => before.ended,
-            (None, None) => self.began,
+            (None, None) => self.started,
         };
-        let now = Compared {
+        let now = LastComparison {
             at,
             ended,
             equal_at,
         };
-        compared.insert(pair, now);
+        repair_history.insert(pair, now);
     }
 
     /// Records that a comparison completed.
-    pub(crate) fn note_ended(&self, pair: (RangeId, NodeId)) {
-        if let Some(compared) = self.compared.lock().get_mut(&pair) {
-            compared.ended = Instant::now();
+    pub(crate) fn record_completed(&self, pair: (RangeId, NodeId)) {
+        if let Some(repair_history) = self.repair_history.lock().get_mut(&pair) {
+            repair_history.ended = Instant::now();
         }
     }
 }

@@ -30,56 +30,59 @@ use quorate_types::planted::{Bug, is_planted};
 use tokio::time::Instant;
 
 use crate::anti_entropy::repair::Repairer;
+use crate::dependencies::{PeerFailure, Proposal, RangePlacement};
 use crate::error::EventualError;
-use crate::mixed::merging::hinted;
+use crate::mixed::merging::hinted_dots;
 use crate::node::{Inner, settle_all};
 use crate::replica::Replica;
 use crate::replica::log_entry::Step;
-use crate::seam::{PeerFailure, Proposal, RangePlacement};
 
 /// Timeout for a node to report its incarnation and hints.
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for committing one entry.
-const DECIDE_TIMEOUT: Duration = Duration::from_secs(5);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// After this many rounds of repair between one primary and all others, each has every write that any had.
 const REPAIR_ROUNDS: usize = 2;
 
 /// For each disk, the lowest incarnation that must stay open.
-type Open = BTreeMap<u64, u32>;
+type OpenIncarnations = BTreeMap<u64, u32>;
 
 impl Inner {
     /// Closes finished incarnations in all ranges for which this node is responsible.
     pub(crate) async fn close_all(&self) {
-        for replica in self.all_replicas() {
-            let Ok(place) = self.place(replica.range) else {
+        for replica in self.active_replicas() {
+            let Ok(placement) = self.placement(replica.range) else {
                 continue;
             };
-            if !place.holders.is_primary(self.node) {
+            if !placement.holders.is_primary(self.node) {
                 continue;
             }
             if let Err(error) = self.close_rows(&replica).await {
                 tracing::debug!(range = %replica.range, %error, "failed to close overlay dots");
             }
-            let closes = self.is_to_close(&replica, &place);
-            if !closes || !replica.is_filled() || !has_old_starts(&self.taken_in(&replica)) {
+            let should_close = self.is_responsible(&replica, &placement);
+            if !should_close
+                || !replica.is_filled()
+                || !has_closable_dots(&self.received_dots(&replica))
+            {
                 continue;
             }
-            if let Err(error) = self.close_starts(&replica, &place).await {
+            if let Err(error) = self.close_incarnations(&replica, &placement).await {
                 tracing::debug!(range = %replica.range, %error, "failed to close incarnations");
             }
         }
     }
 
-    fn is_to_close(&self, replica: &Replica, place: &RangePlacement) -> bool {
+    fn is_responsible(&self, replica: &Replica, placement: &RangePlacement) -> bool {
         if replica.has_log() {
             self.committed_state.leader(replica.range) == Some(self.node)
         } else {
-            place.holders.primaries.iter().min() == Some(&self.node)
+            placement.holders.primaries.iter().min() == Some(&self.node)
         }
     }
 
     /// The union of the dots that this replica and its log have received.
-    fn taken_in(&self, replica: &Replica) -> Dots {
+    fn received_dots(&self, replica: &Replica) -> Dots {
         let mut dots = replica.clock().dots().clone();
         if let Some((committed, _)) = self.committed_state.taken_in(replica.range) {
             dots.union(&committed);
@@ -93,53 +96,62 @@ impl Inner {
             return Ok(());
         };
         let clock = replica.clock();
-        let mut names = Clock::default();
+        let mut closed_dots = Clock::default();
         for (disk, start) in committed.closed() {
-            names.close(disk, start);
+            closed_dots.close(disk, start);
         }
         for (actor, _) in clock.gaps().filter(|(actor, _)| *actor != Actor::LOG) {
-            names.merge_base(&committed.of_actor(actor));
+            closed_dots.merge_base(&committed.for_actor(actor));
         }
-        let is_known = names.dots().is_within(clock.dots());
+        let is_known = closed_dots.dots().is_subset(clock.dots());
         // The closing must be on disk first: after a crash, rows are seeded from the durable committed state.
-        if is_known || !Repairer::new(self).knows_on_disk(replica, index).await {
+        if is_known
+            || !Repairer::new(self)
+                .wait_for_durable_log(replica, index)
+                .await
+        {
             return Ok(());
         }
-        replica.close_beside_log(&names)?.wait().await?;
+        replica.close_overlay_dots(&closed_dots)?.wait().await?;
         settle_all(replica).await
     }
 
-    async fn close_starts(
+    async fn close_incarnations(
         &self,
         replica: &Arc<Replica>,
-        place: &RangePlacement,
+        placement: &RangePlacement,
     ) -> Result<(), EventualError> {
-        let held = self.ask_all(replica, place, 0).await?;
-        self.compare_with_all(replica, place).await?;
-        let taken_in = self.taken_in(replica);
+        let reports = self.query_incarnations(replica, placement, 0).await?;
+        self.compare_with_all(replica, placement).await?;
+        let received_dots = self.received_dots(replica);
         let is_old = |(disk, start): &(u64, u32)| {
-            let mut actors = taken_in.actors();
+            let mut actors = received_dots.actors();
             actors.any(|(actor, _)| actor.disk == *disk && actor.start < *start)
         };
-        let open = open_starts(&held, place).into_iter();
-        let starts: Vec<_> = open.filter(is_old).collect();
-        if !starts.is_empty() {
-            self.counts.starts_closed.fetch_add(1, Ordering::Relaxed);
+        let open = open_incarnations(&reports, placement).into_iter();
+        let incarnations: Vec<_> = open.filter(is_old).collect();
+        if !incarnations.is_empty() {
+            self.counts
+                .incarnations_closed
+                .fetch_add(1, Ordering::Relaxed);
         }
         if !replica.has_log() {
-            if starts.is_empty() {
+            if incarnations.is_empty() {
                 return Ok(());
             }
-            return replica.do_step(&Step::Close { starts })?.wait().await;
+            return replica
+                .submit_step(&Step::Close { incarnations })?
+                .wait()
+                .await;
         }
-        let mut names = Clock::of(unused_names(&held, &taken_in));
-        for (disk, start) in starts {
-            names.close(disk, start);
+        let mut closed_dots = Clock::from_dots(unused_dots(&reports, &received_dots));
+        for (disk, start) in incarnations {
+            closed_dots.close(disk, start);
         }
-        if names.dots().is_empty() {
+        if closed_dots.dots().is_empty() {
             return Ok(());
         }
-        self.close_by_log(replica, names.dots()).await
+        self.close_through_log(replica, closed_dots.dots()).await
     }
 
     /// Repairs with all other primaries, so that this replica has every write that any had when this was
@@ -147,9 +159,9 @@ impl Inner {
     pub(crate) async fn compare_with_all(
         &self,
         replica: &Arc<Replica>,
-        place: &RangePlacement,
+        placement: &RangePlacement,
     ) -> Result<(), EventualError> {
-        let others = place.holders.primaries.iter();
+        let others = placement.holders.primaries.iter();
         let others: Vec<NodeId> = others.copied().filter(|node| *node != self.node).collect();
         for _ in 0..REPAIR_ROUNDS {
             for node in &others {
@@ -158,38 +170,38 @@ impl Inner {
                 }
             }
         }
-        if self.place(replica.range)?.holders != place.holders {
+        if self.placement(replica.range)?.holders != placement.holders {
             return Err(EventualError::Peer("the primaries have changed".to_owned()));
         }
         Ok(())
     }
 
     /// Absorbs all rows of this replica, which must have been repaired with all primaries, and then commits
-    /// an entry that closes `names`.
-    pub(crate) async fn close_by_log(
+    /// an entry that closes `closed_dots`.
+    pub(crate) async fn close_through_log(
         &self,
         replica: &Replica,
-        names: &Dots,
+        closed_dots: &Dots,
     ) -> Result<(), EventualError> {
         let mut rows = replica.unabsorbed()?;
         if is_planted(Bug::CloseUnabsorbed) {
             rows.clear();
         }
-        for items in self.entries_of(replica.range, rows)? {
-            self.have_committed(replica, Proposal::Absorb { items, base: None })
+        for items in self.split_into_entries(replica.range, rows)? {
+            self.commit_proposal(replica, Proposal::Absorb { items, base: None })
                 .await?;
         }
-        let (items, base) = (Vec::new(), Some(names.to_bytes()));
-        self.have_committed(replica, Proposal::Absorb { items, base })
+        let (items, base) = (Vec::new(), Some(closed_dots.to_bytes()));
+        self.commit_proposal(replica, Proposal::Absorb { items, base })
             .await
     }
 
-    async fn have_committed(
+    async fn commit_proposal(
         &self,
         replica: &Replica,
         proposal: Proposal,
     ) -> Result<(), EventualError> {
-        let deadline = Instant::now() + DECIDE_TIMEOUT;
+        let deadline = Instant::now() + COMMIT_TIMEOUT;
         let committed = self
             .committed_state
             .decide(replica.range, proposal, deadline);
@@ -198,39 +210,42 @@ impl Inner {
 
     /// Asks every node for its incarnation, its counter, and its lowest hinted dots. `merge`: the number of
     /// the merge being prepared, or 0.
-    pub(crate) async fn ask_all(
+    pub(crate) async fn query_incarnations(
         &self,
         replica: &Replica,
-        place: &RangePlacement,
+        placement: &RangePlacement,
         merge: u64,
     ) -> Result<Vec<(NodeId, StartsHeld)>, EventualError> {
-        let holders = &place.holders;
+        let holders = &placement.holders;
         let mut all = Vec::new();
         for node in holders.primaries.iter().chain(&holders.stand_ins).copied() {
-            let mut held = if node == self.node {
-                self.starts_held(replica, true, merge)?
+            let mut report = if node == self.node {
+                self.incarnation_report(replica, true, merge)?
             } else {
                 let request = Request::StartsAsked(StartsAsked { merge });
-                match self.ask(node, replica.range, request, ASK_TIMEOUT).await? {
-                    Response::StartsHeld(held) => held,
-                    _ => return Err(PeerFailure::NoAnswer(node).into()),
+                match self
+                    .request(node, replica.range, request, QUERY_TIMEOUT)
+                    .await?
+                {
+                    Response::StartsHeld(report) => report,
+                    _ => return Err(PeerFailure::NoResponse(node).into()),
                 }
             };
             if is_planted(Bug::CloseDespiteHints) {
-                held.hinted.clear();
+                report.hinted.clear();
             }
-            if held.is_leaving {
+            if report.is_leaving {
                 return Err(EventualError::Peer(format!(
                     "{node} has not finished its handoff"
                 )));
             }
-            all.push((node, held));
+            all.push((node, report));
         }
         Ok(all)
     }
 
-    /// This node's response to `ask_all`.
-    pub(crate) fn starts_held(
+    /// This node's response to `query_incarnations`.
+    pub(crate) fn incarnation_report(
         &self,
         replica: &Replica,
         primary: bool,
@@ -239,9 +254,9 @@ impl Inner {
         // Read the counter before the hints: every dot issued by then is in a hint or on the primaries.
         let count = if merge == 0 {
             let merging = || EventualError::Peer("the range is being merged".to_owned());
-            replica.own_counter().ok_or_else(merging)?
+            replica.unshared_counter().ok_or_else(merging)?
         } else {
-            self.count_together(replica, merge)?
+            self.share_counter_for_merge(replica, merge)?
         };
         let hinted = replica
             .with_hints(crate::replica::hints::Hints::lowest)
@@ -256,45 +271,53 @@ impl Inner {
             count,
             hinted: hinted.collect(),
             // The leftovers of an ended range may still contain writes of this one.
-            is_leaving: !primary && replica.is_filled() || self.has_former(),
+            is_leaving: !primary && replica.is_filled() || self.has_ended_replicas(),
         })
     }
 }
 
 /// The lowest incarnation of each disk that is running or has hints.
-fn open_starts(held: &[(NodeId, StartsHeld)], place: &RangePlacement) -> Open {
-    let own = held.iter().map(|(node, held)| (node.0, held.start));
-    let hinted = hinted(held).map(|dot| (dot.actor.disk, dot.actor.start));
-    let mut open = Open::new();
+fn open_incarnations(
+    reports: &[(NodeId, StartsHeld)],
+    placement: &RangePlacement,
+) -> OpenIncarnations {
+    let own = reports
+        .iter()
+        .map(|(node, reports)| (node.0, reports.start));
+    let hinted = hinted_dots(reports).map(|dot| (dot.actor.disk, dot.actor.start));
+    let mut open = OpenIncarnations::new();
     for (disk, start) in hinted.chain(own) {
         let lowest = open.entry(disk).or_insert(start);
         *lowest = start.min(*lowest);
     }
     // If a hinted disk's node has left the cluster, its last incarnation is unknown.
-    open.retain(|disk, _| place.holders.is_present(NodeId(*disk)));
+    open.retain(|disk, _| placement.holders.is_member(NodeId(*disk)));
     open
 }
 
 /// All issued dots of the running incarnations that still have gaps after a full repair, provided that no
 /// hint can fill those gaps.
-fn unused_names(held: &[(NodeId, StartsHeld)], taken_in: &Dots) -> Dots {
-    let mut names = Dots::new();
-    for (node, told) in held {
-        let (disk, start) = (node.0, told.start);
-        let last = Dot::new(Actor { disk, start }, told.count);
-        let counters = taken_in.counters(last.actor);
+fn unused_dots(reports: &[(NodeId, StartsHeld)], received_dots: &Dots) -> Dots {
+    let mut closed_dots = Dots::new();
+    for (node, report) in reports {
+        let (disk, start) = (node.0, report.start);
+        let last = Dot::new(Actor { disk, start }, report.count);
+        let counters = received_dots.counters(last.actor);
         let has_gaps = counters.is_some_and(|all| all.gapless() < all.top().min(last.counter));
-        if has_gaps && !hinted(held).any(|dot| dot.actor.disk == disk && dot <= last) {
-            names.union(&Dots::up_to(last.actor, last.counter));
+        if has_gaps && !hinted_dots(reports).any(|dot| dot.actor.disk == disk && dot <= last) {
+            closed_dots.union(&Dots::up_to(last.actor, last.counter));
         }
     }
-    names
+    closed_dots
 }
 
 /// Whether there may be anything to close: two incarnations of one disk, or one with gaps.
-fn has_old_starts(taken_in: &Dots) -> bool {
-    let disks: Vec<u64> = taken_in.actors().map(|(actor, _)| actor.disk).collect();
-    let mut counters = taken_in.actors().map(|(_, counters)| counters);
+fn has_closable_dots(received_dots: &Dots) -> bool {
+    let disks: Vec<u64> = received_dots
+        .actors()
+        .map(|(actor, _)| actor.disk)
+        .collect();
+    let mut counters = received_dots.actors().map(|(_, counters)| counters);
     // Actors are sorted by disk.
     disks.windows(2).any(|pair| pair[0] == pair[1])
         || counters.any(|counters| counters.gapless() != counters.top())

@@ -16,19 +16,19 @@ use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
 use crate::coordinator::replicate::Replication;
+use crate::dependencies::PeerFailure;
 use crate::node::Inner;
-use crate::seam::PeerFailure;
 
 /// A node that has not stored a write within this time is treated as unreachable.
 const STORE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Most messages in flight per lane.
-const MESSAGES_UNDER_WAY_MAX: usize = 16;
+const MESSAGES_IN_FLIGHT_MAX: usize = 16;
 /// Another message is sent without waiting if it is full, or if the previous one has been in flight for this
 /// long: the node is then distant rather than busy.
-const FAR_AFTER: Duration = Duration::from_millis(10);
+const PIPELINE_AFTER: Duration = Duration::from_millis(10);
 /// How long a write waits for others to batch with, if its client needs no remote acknowledgement. Each
 /// message costs the receiver a sync.
-const COMPANY_PATIENCE: Duration = Duration::from_millis(1);
+const BATCH_DELAY: Duration = Duration::from_millis(1);
 /// Most writes in one message. The receiver holds the replica's lock while it applies them.
 const BATCH_STORES_MAX: usize = 128;
 /// Target size of one message; the write that crosses it is the last.
@@ -38,60 +38,64 @@ const WAITING_STORES_MAX: usize = 16_384;
 /// Most bytes queued per lane.
 const WAITING_BYTES_MAX: usize = 32 << 20;
 /// Acknowledgements delivered before yielding to other tasks.
-const ANSWERS_AT_ONCE_MAX: usize = 64;
+const ACKS_PER_YIELD: usize = 64;
 
 /// Identifies a lane: the queue of writes with the same destination, range and acknowledgement mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-struct LaneName {
+struct LaneKey {
     to: NodeId,
     range: RangeId,
     memory: bool,
 }
 
-struct Waiting {
+struct QueuedWrite {
     write: Arc<Replication>,
     since: Instant,
 }
 
 /// When a sender takes its first batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Start {
+enum SendTiming {
     Now,
-    /// After [`COMPANY_PATIENCE`].
-    Soon,
+    /// After [`BATCH_DELAY`].
+    Delayed,
 }
 
 #[derive(Default)]
 struct Lane {
-    waiting: VecDeque<Waiting>,
+    waiting: VecDeque<QueuedWrite>,
     bytes: usize,
     senders: usize,
     /// A sender has been spawned but has not taken a batch yet.
-    coming: Option<Start>,
+    pending_sender: Option<SendTiming>,
     /// When the last message was sent.
     sent: Option<Instant>,
 }
 
 impl Lane {
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.waiting.len() < WAITING_STORES_MAX && self.bytes < WAITING_BYTES_MAX
     }
 
     /// Registers another sender if one is needed, and returns whether it did.
-    fn begin_sender(&mut self, start: Start) -> bool {
-        let is_coming = self.coming == Some(Start::Now) || self.coming == Some(start);
+    fn try_add_sender(&mut self, timing: SendTiming) -> bool {
+        let has_pending_sender =
+            self.pending_sender == Some(SendTiming::Now) || self.pending_sender == Some(timing);
         let is_full = self.waiting.len() >= BATCH_STORES_MAX || self.bytes >= BATCH_BYTES_MAX;
-        let is_far = self.sent.is_some_and(|sent| sent.elapsed() >= FAR_AFTER);
-        let may_send = self.senders == usize::from(self.coming.is_some()) || is_full || is_far;
-        let begins = !is_coming && may_send && self.senders < MESSAGES_UNDER_WAY_MAX;
-        if begins {
+        let is_slow = self
+            .sent
+            .is_some_and(|sent| sent.elapsed() >= PIPELINE_AFTER);
+        let may_send =
+            self.senders == usize::from(self.pending_sender.is_some()) || is_full || is_slow;
+        let should_spawn = !has_pending_sender && may_send && self.senders < MESSAGES_IN_FLIGHT_MAX;
+        if should_spawn {
             self.senders += 1;
-            self.coming = Some(start);
+            self.pending_sender = Some(timing);
         }
-        begins
+        should_spawn
     }
 
-    fn take(&mut self) -> Vec<Waiting> {
+    fn take_batch(&mut self) -> Vec<QueuedWrite> {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while batch.len() < BATCH_STORES_MAX
             && bytes < BATCH_BYTES_MAX
@@ -109,22 +113,22 @@ impl Lane {
 
 /// All lanes of a node. Idle lanes are removed.
 #[derive(Default)]
-pub(crate) struct Lanes(Mutex<HashMap<LaneName, Lane>>);
+pub(crate) struct Lanes(Mutex<HashMap<LaneKey, Lane>>);
 
 impl Lanes {
     /// Takes the next batch. If it is empty, the sender must stop.
-    fn next(&self, name: LaneName) -> Vec<Waiting> {
+    fn next(&self, lane_key: LaneKey) -> Vec<QueuedWrite> {
         let mut lanes = self.0.lock();
-        let Some(lane) = lanes.get_mut(&name) else {
+        let Some(lane) = lanes.get_mut(&lane_key) else {
             return Vec::new();
         };
-        lane.coming = None;
-        let batch = lane.take();
+        lane.pending_sender = None;
+        let batch = lane.take_batch();
         lane.sent = Some(Instant::now());
         if batch.is_empty() {
             lane.senders -= 1;
             if lane.senders == 0 {
-                lanes.remove(&name);
+                lanes.remove(&lane_key);
             }
         }
         batch
@@ -134,100 +138,101 @@ impl Lanes {
 impl Inner {
     /// Queues a write for a node. The write is notified of the acknowledgement or the failure.
     pub(crate) fn send_store(self: &Arc<Self>, to: NodeId, write: Arc<Replication>) {
-        let name = LaneName {
+        let lane_key = LaneKey {
             to,
             range: write.range,
             memory: write.memory,
         };
         let mut lanes = self.lanes.0.lock();
-        let lane = lanes.entry(name).or_default();
-        if !lane.has_room() {
+        let lane = lanes.entry(lane_key).or_default();
+        if !lane.has_capacity() {
             drop(lanes);
-            return write.answered(self, to, Err(&PeerFailure::NotSent(to)));
+            return write.record_response(self, to, Err(&PeerFailure::NotSent(to)));
         }
         lane.bytes += write.bytes();
-        let start = if write.is_awaited {
-            Start::Now
+        let timing = if write.is_awaited {
+            SendTiming::Now
         } else {
-            Start::Soon
+            SendTiming::Delayed
         };
         let since = Instant::now();
-        lane.waiting.push_back(Waiting { write, since });
-        let begins = lane.begin_sender(start);
+        lane.waiting.push_back(QueuedWrite { write, since });
+        let should_spawn = lane.try_add_sender(timing);
         drop(lanes);
-        if begins {
-            tokio::spawn(self.clone().send_stores(name, start));
+        if should_spawn {
+            tokio::spawn(self.clone().send_stores(lane_key, timing));
         }
     }
 
     /// Sends batches until the queue is empty.
-    async fn send_stores(self: Arc<Self>, name: LaneName, start: Start) {
+    async fn send_stores(self: Arc<Self>, lane_key: LaneKey, timing: SendTiming) {
         // Writes that shared a sync arrive in quick succession: wait so that they share a message too.
-        match start {
-            Start::Now => tokio::task::yield_now().await,
-            Start::Soon => tokio::time::sleep(COMPANY_PATIENCE).await,
+        match timing {
+            SendTiming::Now => tokio::task::yield_now().await,
+            SendTiming::Delayed => tokio::time::sleep(BATCH_DELAY).await,
         }
         loop {
-            let mut batch = self.lanes.next(name);
+            let mut batch = self.lanes.next(lane_key);
             if batch.is_empty() {
                 return;
             }
-            let late = |waiting: &Waiting| waiting.since.elapsed() >= STORE_TIMEOUT;
-            let given_up: Vec<_> = batch.extract_if(.., |waiting| late(waiting)).collect();
-            let failure = Err(PeerFailure::NotSent(name.to));
-            self.tell(name, given_up, &failure).await;
+            let late = |waiting: &QueuedWrite| waiting.since.elapsed() >= STORE_TIMEOUT;
+            let timed_out: Vec<_> = batch.extract_if(.., |waiting| late(waiting)).collect();
+            let failure = Err(PeerFailure::NotSent(lane_key.to));
+            self.report_results(lane_key, timed_out, &failure).await;
             if let Some(queued) = batch.iter().map(|waiting| waiting.since).min() {
-                self.copy_stats.sent(name.to, queued);
-                let taken = self.ask_to_store(name, &batch).await;
-                self.copy_stats.finished(name.to, queued, taken.is_ok());
-                self.tell(name, batch, &taken).await;
+                self.replication_stats.record_sent(lane_key.to, queued);
+                let result = self.send_batch(lane_key, &batch).await;
+                self.replication_stats
+                    .record_finished(lane_key.to, queued, result.is_ok());
+                self.report_results(lane_key, batch, &result).await;
             }
         }
     }
 
-    async fn ask_to_store(
+    async fn send_batch(
         &self,
-        LaneName { to, range, memory }: LaneName,
-        batch: &[Waiting],
+        LaneKey { to, range, memory }: LaneKey,
+        batch: &[QueuedWrite],
     ) -> Result<StoresTaken, PeerFailure> {
         let stores = batch.iter().map(|waiting| waiting.write.store());
         let request = Request::Stores(Stores {
             stores: stores.collect(),
             memory,
         });
-        match self.ask(to, range, request, STORE_TIMEOUT).await? {
-            Response::StoresTaken(taken) => Ok(taken),
-            _ => Err(PeerFailure::NoAnswer(to)),
+        match self.request(to, range, request, STORE_TIMEOUT).await? {
+            Response::StoresTaken(result) => Ok(result),
+            _ => Err(PeerFailure::NoResponse(to)),
         }
     }
 
     /// Reports the outcome of a message to each of its writes.
-    async fn tell(
+    async fn report_results(
         self: &Arc<Self>,
-        LaneName { to, range, .. }: LaneName,
-        batch: Vec<Waiting>,
-        taken: &Result<StoresTaken, PeerFailure>,
+        LaneKey { to, range, .. }: LaneKey,
+        batch: Vec<QueuedWrite>,
+        result: &Result<StoresTaken, PeerFailure>,
     ) {
-        if let Err(error) = taken
+        if let Err(error) = result
             && !batch.is_empty()
         {
             tracing::debug!(%range, %error, writes = batch.len(), "failed to replicate writes");
         }
-        for (place, waiting) in batch.iter().enumerate() {
-            let refused = taken.as_ref().ok().and_then(|taken| {
-                let mut refused = taken.refused.iter();
-                refused.find(|refused| usize::try_from(refused.place) == Ok(place))
+        for (index, waiting) in batch.iter().enumerate() {
+            let refused = result.as_ref().ok().and_then(|result| {
+                let mut refused = result.refused.iter();
+                refused.find(|refused| usize::try_from(refused.place) == Ok(index))
             });
             let refused = refused.map(|refused| PeerFailure::Refused {
                 node: to,
                 problem: refused.problem.clone(),
             });
-            let answer = match (taken, &refused) {
+            let outcome = match (result, &refused) {
                 (Err(failure), _) | (Ok(_), Some(failure)) => Err(failure),
-                (Ok(taken), None) => Ok(taken.primary),
+                (Ok(result), None) => Ok(result.primary),
             };
-            waiting.write.answered(self, to, answer);
-            if (place + 1) % ANSWERS_AT_ONCE_MAX == 0 {
+            waiting.write.record_response(self, to, outcome);
+            if (index + 1) % ACKS_PER_YIELD == 0 {
                 tokio::task::yield_now().await;
             }
         }

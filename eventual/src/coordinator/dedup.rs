@@ -11,102 +11,108 @@ use quorate_types::{RangeId, RequestId, Timestamp};
 use crate::coordinator::removal::Removal;
 
 /// Most writes that a coordinator remembers for retries.
-const REMEMBERED_WRITES_MAX: usize = 65_536;
+const DEDUP_ENTRIES_MAX: usize = 65_536;
 
 /// The local result of an earlier attempt of a write.
 #[derive(Clone, Debug)]
-pub(crate) struct Remembered {
+pub(crate) struct AppliedRecord {
     pub(crate) dot: Dot,
     pub(crate) deltas: Vec<Bytes>,
     /// Deltas that the log must apply first; see `coordinator`.
-    pub(crate) beside: Vec<Bytes>,
+    pub(crate) prerequisites: Vec<Bytes>,
     /// What a delete removed.
     pub(crate) removal: Option<Removal>,
 }
 
 /// The result of looking up a request ID.
 #[derive(Debug)]
-pub(crate) enum Begun {
+pub(crate) enum DedupLookup {
     /// The ID is unknown. The caller assigns dots and must then call `end`.
     New,
     /// The write was already applied.
-    Known(Remembered),
+    Applied(AppliedRecord),
     /// Another attempt is applying the write.
-    Busy,
+    InFlight,
     /// The ID belongs to a different write.
     Reused,
 }
 
 /// A request ID within a range.
-type Name = (RangeId, RequestId);
+type DedupKey = (RangeId, RequestId);
 
 /// The write that a request ID belongs to.
 #[derive(Debug)]
-struct Known {
+struct DedupEntry {
     /// Digest of its request; 0: unknown.
     digest: u32,
     /// `None`: its first attempt is in flight.
-    written: Option<Remembered>,
+    written: Option<AppliedRecord>,
 }
 
 /// The writes that this incarnation has coordinated, for retries. The oldest are evicted first.
 #[derive(Debug, Default)]
-pub(crate) struct Names {
-    known: HashMap<Name, Known>,
+pub(crate) struct DedupTable {
+    known: HashMap<DedupKey, DedupEntry>,
     /// Eviction order, with the time of each write's first attempt.
-    order: VecDeque<(Name, Timestamp)>,
+    order: VecDeque<(DedupKey, Timestamp)>,
     /// Writes first tried at or before this time may have been evicted.
     floor: Option<Timestamp>,
 }
 
-impl Names {
+impl DedupTable {
     /// The range under which a request ID is recorded: the one that had the key at the first attempt.
-    pub(crate) fn range_of(&self, range: RangeId, before: &[RangeId], id: RequestId) -> RangeId {
-        let former = before.iter().rev().copied();
-        let mut former = former.filter(|former| self.known.contains_key(&(*former, id)));
-        former.next().unwrap_or(range)
+    pub(crate) fn range_of(&self, range: RangeId, ancestors: &[RangeId], id: RequestId) -> RangeId {
+        let ancestor = ancestors.iter().rev().copied();
+        let mut ancestor = ancestor.filter(|ancestor| self.known.contains_key(&(*ancestor, id)));
+        ancestor.next().unwrap_or(range)
     }
 
-    /// Begins an attempt of a write. After [`Begun::New`] the caller must call `end`.
-    pub(crate) fn begin(&mut self, range: RangeId, id: RequestId, digest: u32) -> Begun {
-        let differs = |known: &Known| known.digest != digest && known.digest != 0 && digest != 0;
+    /// Begins an attempt of a write. After [`DedupLookup::New`] the caller must call `end`.
+    pub(crate) fn begin(&mut self, range: RangeId, id: RequestId, digest: u32) -> DedupLookup {
+        let differs =
+            |known: &DedupEntry| known.digest != digest && known.digest != 0 && digest != 0;
         match self.known.entry((range, id)) {
-            Entry::Occupied(known) if differs(known.get()) => Begun::Reused,
+            Entry::Occupied(known) if differs(known.get()) => DedupLookup::Reused,
             Entry::Occupied(known) => match &known.get().written {
-                Some(remembered) => Begun::Known(remembered.clone()),
-                None => Begun::Busy,
+                Some(record) => DedupLookup::Applied(record.clone()),
+                None => DedupLookup::InFlight,
             },
             Entry::Vacant(vacant) => {
-                vacant.insert(Known {
+                vacant.insert(DedupEntry {
                     digest,
                     written: None,
                 });
-                Begun::New
+                DedupLookup::New
             }
         }
     }
 
     /// Whether a write first tried at that time would still be remembered.
-    pub(crate) fn would_know(&self, first_tried: Timestamp) -> bool {
+    pub(crate) fn is_in_window(&self, first_tried: Timestamp) -> bool {
         self.floor.is_none_or(|floor| first_tried > floor)
     }
 
     /// Records the result of an attempt; `None` if the write was rejected.
-    pub(crate) fn end(&mut self, name: Name, first_tried: Timestamp, written: Option<Remembered>) {
+    pub(crate) fn end(
+        &mut self,
+        key: DedupKey,
+        first_tried: Timestamp,
+        written: Option<AppliedRecord>,
+    ) {
         if written.is_none() {
-            self.known.remove(&name);
+            self.known.remove(&key);
             return;
         }
-        if self.order.len() == REMEMBERED_WRITES_MAX
+        if self.order.len() == DEDUP_ENTRIES_MAX
             && let Some((oldest, tried)) = self.order.pop_front()
         {
             self.known.remove(&oldest);
             self.floor = self.floor.max(Some(tried));
         }
-        if let Some(known) = self.known.get_mut(&name) {
+        if let Some(known) = self.known.get_mut(&key) {
             known.written = written;
         }
-        self.order.push_back((name, first_tried));
+        self.order.push_back((key, first_tried));
     }
 }
 
@@ -118,25 +124,25 @@ mod tests {
     use crate::coordinator::dedup::*;
 
     #[test]
-    fn a_forgotten_name_raises_the_floor() {
-        let mut names = Names::default();
-        let remembered = Remembered {
+    fn eviction_raises_the_floor() {
+        let mut table = DedupTable::default();
+        let record = AppliedRecord {
             dot: Dot::new(Actor { disk: 1, start: 1 }, 1),
             deltas: Vec::new(),
-            beside: Vec::new(),
+            prerequisites: Vec::new(),
             removal: None,
         };
-        for sequence in 0..=REMEMBERED_WRITES_MAX as u64 {
-            assert!(names.would_know(Timestamp(sequence)));
+        for sequence in 0..=DEDUP_ENTRIES_MAX as u64 {
+            assert!(table.is_in_window(Timestamp(sequence)));
             let id = RequestId {
                 client: ClientId(1),
                 sequence,
             };
-            let name = (RangeId(1), id);
-            assert!(matches!(names.begin(name.0, name.1, 0), Begun::New));
-            names.end(name, Timestamp(sequence), Some(remembered.clone()));
+            let key = (RangeId(1), id);
+            assert!(matches!(table.begin(key.0, key.1, 0), DedupLookup::New));
+            table.end(key, Timestamp(sequence), Some(record.clone()));
         }
-        assert!(!names.would_know(Timestamp(0)));
-        assert!(names.would_know(Timestamp(1)));
+        assert!(!table.is_in_window(Timestamp(0)));
+        assert!(table.is_in_window(Timestamp(1)));
     }
 }

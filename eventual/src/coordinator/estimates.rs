@@ -16,11 +16,11 @@ use crate::quorum::Holders;
 /// How long an estimate is cached. Computing one costs about as much as twenty reads.
 const AGE_MAX: Duration = Duration::from_secs(1);
 /// Most cached estimates. A full cache is cleared.
-const REMEMBERED_MAX: usize = 16_384;
+const CACHE_ENTRIES_MAX: usize = 16_384;
 
 #[derive(Clone, Copy, Debug)]
 struct Estimate {
-    made: Instant,
+    computed_at: Instant,
     visible_after: Option<Duration>,
 }
 
@@ -29,28 +29,28 @@ struct Estimate {
 pub(crate) struct Estimates(Mutex<HashMap<(RangeId, usize), Estimate>>);
 
 impl Estimates {
-    /// Returns the cached estimate, or computes one with `make`.
-    fn recall(
+    /// Returns the cached estimate, or computes one with `compute`.
+    fn get_or_compute(
         &self,
-        of: (RangeId, usize),
+        key: (RangeId, usize),
         now: Instant,
-        make: impl FnOnce() -> Option<Duration>,
+        compute: impl FnOnce() -> Option<Duration>,
     ) -> Option<Duration> {
-        let known = self.0.lock().get(&of).copied();
-        if let Some(known) = known.filter(|known| now < known.made + AGE_MAX) {
-            return known.visible_after;
+        let cached = self.0.lock().get(&key).copied();
+        if let Some(cached) = cached.filter(|cached| now < cached.computed_at + AGE_MAX) {
+            return cached.visible_after;
         }
         // Compute without the lock. Concurrent callers may repeat the work, with the same result.
-        let visible_after = make();
+        let visible_after = compute();
         let mut all = self.0.lock();
-        if all.len() == REMEMBERED_MAX {
+        if all.len() == CACHE_ENTRIES_MAX {
             all.clear();
         }
-        let made = now;
+        let computed_at = now;
         all.insert(
-            of,
+            key,
             Estimate {
-                made,
+                computed_at,
                 visible_after,
             },
         );
@@ -69,18 +69,18 @@ impl Inner {
         holders: &Holders,
         reads: usize,
     ) -> Option<Duration> {
-        let is_there = |node: &_| *node == self.node || self.peers.reachable(*node);
-        if !holders.primaries.iter().all(is_there) {
+        let is_reachable = |node: &_| *node == self.node || self.peers.reachable(*node);
+        if !holders.primaries.iter().all(is_reachable) {
             return None;
         }
-        let make = || from_latencies(self.node, &self.outlook(holders), reads);
+        let compute = || from_latencies(self.node, &self.measurements(holders), reads);
         let estimate = self
             .estimates
-            .recall((range, reads), Instant::now(), make)?;
+            .get_or_compute((range, reads), Instant::now(), compute)?;
         let primaries = holders.primaries.iter();
         with_unacknowledged(
             estimate,
-            primaries.map(|node| self.copy_stats.unacknowledged(*node)),
+            primaries.map(|node| self.replication_stats.unacknowledged(*node)),
         )
     }
 }
@@ -90,26 +90,30 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_estimate_is_made_again_when_it_is_old() {
+    async fn expired_estimate_is_recomputed() {
         let estimates = Estimates::default();
-        let of = (RangeId(1), 1);
-        let recall = |millis| {
-            let make = || Some(Duration::from_millis(millis));
-            estimates.recall(of, Instant::now(), make)
+        let key = (RangeId(1), 1);
+        let get_or_compute = |millis| {
+            let compute = || Some(Duration::from_millis(millis));
+            estimates.get_or_compute(key, Instant::now(), compute)
         };
-        assert_eq!(recall(3), Some(Duration::from_millis(3)));
-        assert_eq!(recall(4), Some(Duration::from_millis(3)), "cached");
+        assert_eq!(get_or_compute(3), Some(Duration::from_millis(3)));
+        assert_eq!(get_or_compute(4), Some(Duration::from_millis(3)), "cached");
         tokio::time::advance(AGE_MAX).await;
-        assert_eq!(recall(5), Some(Duration::from_millis(5)), "recomputed");
+        assert_eq!(
+            get_or_compute(5),
+            Some(Duration::from_millis(5)),
+            "recomputed"
+        );
     }
 
     #[test]
-    fn what_is_remembered_is_bounded() {
+    fn cache_size_is_bounded() {
         let estimates = Estimates::default();
         let now = Instant::now();
-        for range in 0..2 * REMEMBERED_MAX as u64 {
-            estimates.recall((RangeId(range), 1), now, || None);
+        for range in 0..2 * CACHE_ENTRIES_MAX as u64 {
+            estimates.get_or_compute((RangeId(range), 1), now, || None);
         }
-        assert!(estimates.0.lock().len() <= REMEMBERED_MAX);
+        assert!(estimates.0.lock().len() <= CACHE_ENTRIES_MAX);
     }
 }

@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use quorate_types::{NodeId, per_mille};
 
 /// Samples kept per peer.
-const RECENT_MAX: usize = 128;
+const SAMPLES_MAX: usize = 128;
 /// The percentile is recomputed after this many new samples.
-const REFRESH_ANSWERS: usize = 16;
+const REFRESH_SAMPLES: usize = 16;
 /// Hedge delay for a peer without samples.
 const HEDGE_DEFAULT: Duration = Duration::from_millis(20);
 /// Minimum hedge delay.
@@ -22,41 +22,41 @@ const HEDGE_MIN: Duration = Duration::from_millis(2);
 const HEDGE_MAX: Duration = Duration::from_millis(400);
 
 #[derive(Debug, Default)]
-struct Recent {
-    answers: VecDeque<Duration>,
-    fresh: usize,
+struct LatencyWindow {
+    samples: VecDeque<Duration>,
+    new_samples: usize,
     percentile: Option<Duration>,
 }
 
 /// The latencies of all peers.
 #[derive(Debug, Default)]
-pub struct Latencies(Mutex<HashMap<NodeId, Recent>>);
+pub struct Latencies(Mutex<HashMap<NodeId, LatencyWindow>>);
 
 impl Latencies {
     /// Records a peer's response time.
-    pub fn answered(&self, node: NodeId, after: Duration) {
+    pub fn record(&self, node: NodeId, latency: Duration) {
         let mut peers = self.0.lock();
         let recent = peers.entry(node).or_default();
-        if recent.answers.len() == RECENT_MAX {
-            recent.answers.pop_front();
+        if recent.samples.len() == SAMPLES_MAX {
+            recent.samples.pop_front();
         }
-        recent.answers.push_back(after);
-        recent.fresh += 1;
-        if recent.fresh >= REFRESH_ANSWERS || recent.percentile.is_none() {
-            recent.fresh = 0;
-            recent.percentile = per_mille(recent.answers.iter().copied().collect(), 990);
+        recent.samples.push_back(latency);
+        recent.new_samples += 1;
+        if recent.new_samples >= REFRESH_SAMPLES || recent.percentile.is_none() {
+            recent.new_samples = 0;
+            recent.percentile = per_mille(recent.samples.iter().copied().collect(), 990);
         }
     }
 
     /// A peer's recent response times, oldest first.
     pub fn recent(&self, node: NodeId) -> Vec<Duration> {
         let peers = self.0.lock();
-        let recent = peers.get(&node).map(|recent| recent.answers.iter());
+        let recent = peers.get(&node).map(|recent| recent.samples.iter());
         recent.into_iter().flatten().copied().collect()
     }
 
     /// How long to wait for a peer before another one is asked as well.
-    pub fn patience(&self, node: NodeId) -> Duration {
+    pub fn hedge_delay(&self, node: NodeId) -> Duration {
         let peers = self.0.lock();
         let percentile = peers.get(&node).and_then(|recent| recent.percentile);
         percentile
@@ -70,18 +70,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patience_follows_the_slowest_of_a_hundred() {
+    fn hedge_delay_follows_the_99th_percentile() {
         let latencies = Latencies::default();
         let node = NodeId(1);
-        assert_eq!(latencies.patience(node), HEDGE_DEFAULT);
-        for millis in 1..=RECENT_MAX as u64 {
-            latencies.answered(node, Duration::from_millis(millis));
+        assert_eq!(latencies.hedge_delay(node), HEDGE_DEFAULT);
+        for millis in 1..=SAMPLES_MAX as u64 {
+            latencies.record(node, Duration::from_millis(millis));
         }
-        let patience = latencies.patience(node);
-        assert!(patience >= Duration::from_millis(110), "{patience:?}");
-        for _ in 0..RECENT_MAX + REFRESH_ANSWERS {
-            latencies.answered(node, Duration::from_micros(10));
+        let hedge_delay = latencies.hedge_delay(node);
+        assert!(hedge_delay >= Duration::from_millis(110), "{hedge_delay:?}");
+        for _ in 0..SAMPLES_MAX + REFRESH_SAMPLES {
+            latencies.record(node, Duration::from_micros(10));
         }
-        assert_eq!(latencies.patience(node), HEDGE_MIN);
+        assert_eq!(latencies.hedge_delay(node), HEDGE_MIN);
     }
 }

@@ -1,6 +1,6 @@
 //! What an eventual delete removed, as far as its coordinator can tell.
 
-use quorate_types::causal::{Dot, Dots, KeyState, Planned, Reading, evaluate};
+use quorate_types::causal::{Dot, Dots, KeyState, PlannedDelta, Reading, evaluate};
 use quorate_types::{ConflictPolicy, Timestamp};
 
 /// The effect of a delete on the coordinator's view of the key.
@@ -16,10 +16,10 @@ pub enum Removal {
 
 impl Removal {
     /// The effect of the `planned` deltas on `view`. Values that have expired by `now` do not count.
-    pub(crate) fn of(
+    pub(crate) fn classify(
         policy: ConflictPolicy,
         view: &KeyState,
-        planned: &[Planned],
+        planned: &[PlannedDelta],
         now: Timestamp,
     ) -> Removal {
         let is_absent =
@@ -28,21 +28,21 @@ impl Removal {
             return Removal::NoValue(view.context().clone());
         }
         let is_removed = |dot: Dot| planned.iter().any(|delta| delta.context.contains(dot));
-        let left = view.live().filter(|(dot, _)| !is_removed(*dot));
-        if is_absent(&KeyState::of(left.cloned(), Dots::new())) {
+        let remaining = view.live().filter(|(dot, _)| !is_removed(*dot));
+        if is_absent(&KeyState::new(remaining.cloned(), Dots::new())) {
             Removal::All
         } else {
             Removal::ValueRemains
         }
     }
 
-    /// Whether the key existed and is gone. `shown` is the dot of a value that the delete's context
+    /// Whether the key existed and is gone. `seen_dot` is the dot of a value that the delete's context
     /// covers: the delete removes that value even if it has not reached the coordinator yet.
-    pub fn has_deleted_key(&self, shown: Option<Dot>) -> bool {
+    pub fn has_deleted_key(&self, seen_dot: Option<Dot>) -> bool {
         match self {
             Removal::All => true,
             Removal::ValueRemains => false,
-            Removal::NoValue(known) => shown.is_some_and(|dot| !known.contains(dot)),
+            Removal::NoValue(known) => seen_dot.is_some_and(|dot| !known.contains(dot)),
         }
     }
 }

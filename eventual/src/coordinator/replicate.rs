@@ -12,10 +12,10 @@ use quorate_types::causal::Dot;
 use quorate_types::{Copies, NodeId, RangeId};
 use tokio::sync::Notify;
 
+use crate::dependencies::PeerFailure;
 use crate::node::Inner;
-use crate::quorum::{Spread, Tally};
-use crate::replica::{Replica, Synced};
-use crate::seam::PeerFailure;
+use crate::quorum::{Acks, Targets};
+use crate::replica::{Replica, SyncHandle};
 
 /// A write that its coordinator has stored.
 pub(crate) struct Replication {
@@ -28,7 +28,7 @@ pub(crate) struct Replication {
     pub(crate) dot: Dot,
     replica: Arc<Replica>,
     /// The coordinator holds the range.
-    primary_here: bool,
+    is_local_primary: bool,
     store: Store,
     state: Mutex<State>,
     changed: Notify,
@@ -36,34 +36,34 @@ pub(crate) struct Replication {
 
 #[derive(Default)]
 struct State {
-    tally: Tally,
+    acks: Acks,
     /// Stand-ins not yet asked, in reverse order.
     stand_ins: Vec<NodeId>,
     /// Primaries and stand-ins that are unreachable or failed to store it.
     missing: Vec<NodeId>,
     /// The number of stand-ins used so far.
-    standing: usize,
+    stand_ins_used: usize,
     /// The number of outstanding responses.
-    under_way: usize,
+    in_flight: usize,
     /// Its client has received a response or stopped waiting.
-    is_left: bool,
+    is_waiter_dropped: bool,
 }
 
 /// A locally stored write that is to be replicated.
-pub(crate) struct Stored {
+pub(crate) struct StoredWrite {
     pub(crate) range: RangeId,
     pub(crate) key: Bytes,
     pub(crate) dot: Dot,
     pub(crate) deltas: Vec<Bytes>,
     pub(crate) memory: bool,
-    pub(crate) holders_wanted: u8,
+    pub(crate) required_copies: u8,
     /// The local replica that stores it.
     pub(crate) replica: Arc<Replica>,
-    pub(crate) primary_here: bool,
+    pub(crate) is_local_primary: bool,
     /// Whether the local copy counts as a primary's.
-    pub(crate) counts_here: bool,
+    pub(crate) counts_as_primary: bool,
     /// The coordinator's own sync, if it has not completed. Its copy counts only afterwards.
-    pub(crate) pending_sync: Option<Synced>,
+    pub(crate) pending_sync: Option<SyncHandle>,
 }
 
 /// The progress of a write's replication.
@@ -71,7 +71,7 @@ pub(crate) enum Progress {
     /// Enough nodes have acknowledged it.
     Met,
     /// Not met yet, and some responses are outstanding.
-    UnderWay,
+    InFlight,
     /// Not met, and no response is outstanding.
     Ended,
 }
@@ -84,50 +84,50 @@ pub(crate) struct Waiter {
 
 impl Replication {
     /// Sends a write to the reachable primaries, and to stand-ins for the others.
-    pub(crate) fn begin(inner: &Arc<Inner>, stored: Stored, spread: Spread) -> Waiter {
-        for node in &spread.missing {
-            inner.copy_stats.lost(*node);
+    pub(crate) fn begin(inner: &Arc<Inner>, stored: StoredWrite, targets: Targets) -> Waiter {
+        for node in &targets.missing {
+            inner.replication_stats.record_lost(*node);
         }
         let mut state = State {
-            standing: usize::from(!stored.primary_here),
-            stand_ins: spread.stand_ins.into_iter().rev().collect(),
-            missing: spread.missing,
+            stand_ins_used: usize::from(!stored.is_local_primary),
+            stand_ins: targets.stand_ins.into_iter().rev().collect(),
+            missing: targets.missing,
             ..State::default()
         };
         let is_synced = stored.pending_sync.is_none();
         if is_synced {
-            state.tally.add(inner.node, stored.counts_here);
+            state.acks.add(inner.node, stored.counts_as_primary);
         }
-        let mut to = spread.primaries;
+        let mut recipients = targets.primaries;
         // A flapping primary gets its copy as usual, and a stand-in also keeps a hint.
-        let standing_wanted = state.missing.len() + spread.flapping;
-        while state.standing < standing_wanted
+        let stand_ins_needed = state.missing.len() + targets.flapping;
+        while state.stand_ins_used < stand_ins_needed
             && let Some(stand_in) = state.stand_ins.pop()
         {
-            state.standing += 1;
-            to.push(stand_in);
+            state.stand_ins_used += 1;
+            recipients.push(stand_in);
         }
-        state.under_way = to.len() + usize::from(!is_synced);
+        state.in_flight = recipients.len() + usize::from(!is_synced);
         let write = Arc::new(Replication {
             range: stored.range,
             memory: stored.memory,
-            is_awaited: stored.holders_wanted > 1 || !is_synced,
+            is_awaited: stored.required_copies > 1 || !is_synced,
             dot: stored.dot,
             replica: stored.replica,
-            primary_here: stored.primary_here,
+            is_local_primary: stored.is_local_primary,
             store: Store {
                 key: stored.key,
                 deltas: stored.deltas,
-                holders_wanted: u32::from(stored.holders_wanted),
+                holders_wanted: u32::from(stored.required_copies),
             },
             state: Mutex::new(state),
             changed: Notify::new(),
         });
-        for node in to {
+        for node in recipients {
             inner.send_store(node, write.clone());
         }
         if let Some(sync) = stored.pending_sync {
-            write.count_after(inner, sync, stored.counts_here);
+            write.count_after(inner, sync, stored.counts_as_primary);
         }
         Waiter {
             inner: inner.clone(),
@@ -136,14 +136,14 @@ impl Replication {
     }
 
     /// Counts the coordinator's own copy once `sync` completes, like a response from another holder.
-    fn count_after(self: &Arc<Self>, inner: &Arc<Inner>, sync: Synced, is_primary: bool) {
+    fn count_after(self: &Arc<Self>, inner: &Arc<Inner>, sync: SyncHandle, is_primary: bool) {
         let (write, inner) = (self.clone(), Arc::downgrade(inner));
         tokio::spawn(async move {
             let synced = sync.wait().await;
             let Some(inner) = inner.upgrade() else { return };
-            let failure = PeerFailure::NoAnswer(inner.node);
-            let taken = synced.map(|()| is_primary).map_err(|_| &failure);
-            write.answered(&inner, inner.node, taken);
+            let failure = PeerFailure::NoResponse(inner.node);
+            let result = synced.map(|()| is_primary).map_err(|_| &failure);
+            write.record_response(&inner, inner.node, result);
         });
     }
 
@@ -160,30 +160,30 @@ impl Replication {
 
     /// Records a node's response; `Ok` holds whether it counts as a primary. On failure, asks the next
     /// stand-in.
-    pub(crate) fn answered(
+    pub(crate) fn record_response(
         self: &Arc<Self>,
         inner: &Arc<Inner>,
         node: NodeId,
-        taken: Result<bool, &PeerFailure>,
+        result: Result<bool, &PeerFailure>,
     ) {
-        if taken.is_err() {
-            inner.copy_stats.lost(node);
+        if result.is_err() {
+            inner.replication_stats.record_lost(node);
         }
         let mut state = self.state.lock();
-        state.under_way -= 1;
-        let mut instead = None;
-        match taken {
-            Ok(primary) => state.tally.add(node, primary),
+        state.in_flight -= 1;
+        let mut fallback = None;
+        match result {
+            Ok(primary) => state.acks.add(node, primary),
             Err(_) => {
                 if !state.missing.contains(&node) {
                     state.missing.push(node);
                 }
-                instead = state.next_stand_in();
+                fallback = state.next_stand_in();
             }
         }
-        let has_ended = state.is_left && state.under_way == 0;
+        let has_ended = state.is_waiter_dropped && state.in_flight == 0;
         drop(state);
-        if let Some(stand_in) = instead {
+        if let Some(stand_in) = fallback {
             inner.send_store(stand_in, self.clone());
         }
         self.changed.notify_one();
@@ -195,13 +195,15 @@ impl Replication {
     /// Stores a best-effort hint on this node if a primary lacks the write and no stand-in has a hint.
     fn end(&self) {
         let state = self.state.lock();
-        let has = |node: &NodeId| state.tally.primaries.contains(node);
+        let has = |node: &NodeId| state.acks.primaries.contains(node);
         let is_lacking = !state.missing.iter().all(has);
-        let hints_elsewhere = !state.tally.stand_ins.is_empty();
+        let hints_elsewhere = !state.acks.stand_ins.is_empty();
         drop(state);
-        if is_lacking && self.primary_here && !hints_elsewhere {
-            let kept = self.replica.keep(&self.store.key, &self.store.deltas, 0);
-            if let Err(error) = kept {
+        if is_lacking && self.is_local_primary && !hints_elsewhere {
+            let stored = self
+                .replica
+                .store_hints(&self.store.key, &self.store.deltas, 0);
+            if let Err(error) = stored {
                 tracing::debug!(range = %self.range, %error, "failed to store hint");
             }
         }
@@ -212,58 +214,58 @@ impl State {
     /// Takes the next stand-in, if there is one, and counts its request as outstanding.
     fn next_stand_in(&mut self) -> Option<NodeId> {
         let next = self.stand_ins.pop()?;
-        self.standing += 1;
-        self.under_way += 1;
+        self.stand_ins_used += 1;
+        self.in_flight += 1;
         Some(next)
     }
 }
 
 impl Waiter {
     /// The nodes that have acknowledged so far.
-    pub(crate) fn tally(&self) -> Tally {
-        self.write.state.lock().tally.clone()
+    pub(crate) fn acks(&self) -> Acks {
+        self.write.state.lock().acks.clone()
     }
 
     /// How many acknowledgements count towards a level.
     pub(crate) fn count(&self, copies: Copies, strict: bool) -> usize {
         if !strict && !copies.is_local() {
-            return self.write.state.lock().tally.count(false);
+            return self.write.state.lock().acks.count(false);
         }
         // Count only current primaries. Some may have acknowledged before the range moved, and a mix of old
         // and new primaries would be a majority of neither set.
-        let Ok(place) = self.inner.place(self.write.range) else {
+        let Ok(placement) = self.inner.placement(self.write.range) else {
             return if strict {
                 0
             } else {
-                self.write.state.lock().tally.count(false)
+                self.write.state.lock().acks.count(false)
             };
         };
-        let (holders, state) = (&place.holders, self.write.state.lock());
+        let (holders, state) = (&placement.holders, self.write.state.lock());
         let primaries = state
-            .tally
+            .acks
             .primaries
             .iter()
             .filter(|node| !strict || holders.is_primary(**node));
-        let all = primaries.chain(state.tally.stand_ins.iter().filter(|_| !strict));
+        let all = primaries.chain(state.acks.stand_ins.iter().filter(|_| !strict));
         all.filter(|node| holders.counts(copies, self.inner.node, **node))
             .count()
     }
 
-    /// Whether `wanted` nodes have acknowledged for a level, and whether more responses may come.
-    pub(crate) fn progress(&self, wanted: usize, copies: Copies, strict: bool) -> Progress {
+    /// Whether `required` nodes have acknowledged for a level, and whether more responses may come.
+    pub(crate) fn progress(&self, required: usize, copies: Copies, strict: bool) -> Progress {
         // Read this before the count, so that a response in between is either counted or still outstanding.
-        let under_way = self.write.state.lock().under_way;
-        if self.count(copies, strict) >= wanted {
+        let in_flight = self.write.state.lock().in_flight;
+        if self.count(copies, strict) >= required {
             Progress::Met
-        } else if under_way > 0 {
-            Progress::UnderWay
+        } else if in_flight > 0 {
+            Progress::InFlight
         } else {
             Progress::Ended
         }
     }
 
     /// Asks the next stand-in. Returns whether there was one.
-    pub(crate) fn ask_stand_in(&self) -> bool {
+    pub(crate) fn send_to_stand_in(&self) -> bool {
         let next = self.write.state.lock().next_stand_in();
         if let Some(stand_in) = next {
             self.inner.send_store(stand_in, self.write.clone());
@@ -280,8 +282,8 @@ impl Waiter {
 impl Drop for Waiter {
     fn drop(&mut self) {
         let mut state = self.write.state.lock();
-        state.is_left = true;
-        let has_ended = state.under_way == 0;
+        state.is_waiter_dropped = true;
+        let has_ended = state.in_flight == 0;
         drop(state);
         if has_ended {
             self.write.end();

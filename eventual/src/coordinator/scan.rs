@@ -20,7 +20,7 @@ use quorate_types::query::IndexPlace;
 use quorate_types::{Copies, KeyInterval, NodeId, RangeId};
 use tokio::time::Instant;
 
-use crate::coordinator::read::{SESSION_PAUSE, SESSION_PAUSE_MAX, Wanted};
+use crate::coordinator::read::{SESSION_BACKOFF, SESSION_BACKOFF_MAX, SessionRequirement};
 use crate::error::EventualError;
 use crate::node::{EventualNode, Inner, dots_from_wire, dots_to_wire};
 use crate::replica::{Replica, ViewPage};
@@ -50,14 +50,14 @@ pub struct ScanRequest {
     /// How many primaries must respond.
     pub copies: Copies,
     /// The writes that the responses must cover together.
-    pub wanted: Wanted,
+    pub wanted: SessionRequirement,
     /// When the scan times out.
     pub deadline: Instant,
 }
 
 /// One page of a scan's result.
 #[derive(Clone, Debug, Default)]
-pub struct ScanDone {
+pub struct ScanResult {
     /// Keys that some replica has, in the scan's order, deleted ones included.
     pub rows: Vec<(Bytes, KeyState)>,
     /// Where to resume: the next start, or the next end if reverse. `None` if the scan is complete.
@@ -66,16 +66,16 @@ pub struct ScanDone {
     pub replicas: Vec<NodeId>,
     /// The page's causal context: all dots that those primaries know for the range or for these keys.
     pub context: Dots,
-    /// The session's dots that no response covered, as in `ReadDone`.
+    /// The session's dots that no response covered, as in `ReadResult`.
     pub missing: Dots,
     /// In a `mixed` range, whether the page may contain uncommitted changes.
     pub tentative: bool,
-    /// The staleness estimate, as in `ReadDone`.
+    /// The staleness estimate, as in `ReadResult`.
     pub visible_after: Option<Duration>,
 }
 
 /// One replica's page.
-struct Part {
+struct ReplicaPage {
     node: NodeId,
     states: BTreeMap<Bytes, KeyState>,
     base: Dots,
@@ -92,9 +92,9 @@ impl EventualNode {
     ///
     /// # Errors
     /// [`EventualError`]; a scan changes nothing.
-    pub async fn scan(&self, request: ScanRequest) -> Result<ScanDone, EventualError> {
+    pub async fn scan(&self, request: ScanRequest) -> Result<ScanResult, EventualError> {
         let (parts, done) = self.gather(&request, None).await?;
-        Ok(done.with(joined(parts, request.reverse)))
+        Ok(done.attach_to(join_pages(parts, request.reverse)))
     }
 
     /// Reads the given sorted keys instead of the request's interval.
@@ -105,10 +105,10 @@ impl EventualNode {
         &self,
         request: &ScanRequest,
         keys: Vec<Bytes>,
-    ) -> Result<ScanDone, EventualError> {
+    ) -> Result<ScanResult, EventualError> {
         let only = Only::Keys(page::Keys { keys });
         let (parts, done) = self.gather(request, Some(&only)).await?;
-        Ok(done.with(joined(parts, false)))
+        Ok(done.attach_to(join_pages(parts, false)))
     }
 
     /// The union of the queried primaries' index entries for keys in the request's interval, starting at
@@ -131,12 +131,16 @@ impl EventualNode {
         let (parts, _) = self.gather(request, Some(&only)).await?;
         let pages = parts.iter().map(|part| {
             Ok(IndexPage {
-                entries: part.entries.iter().map(place).collect::<Result<_, _>>()?,
-                resume: part.resume.as_ref().map(place).transpose()?,
+                entries: part
+                    .entries
+                    .iter()
+                    .map(decode_position)
+                    .collect::<Result<_, _>>()?,
+                resume: part.resume.as_ref().map(decode_position).transpose()?,
             })
         });
         let pages = pages.collect::<Result<Vec<_>, EventualError>>()?;
-        Ok(IndexPage::joined(pages))
+        Ok(IndexPage::merge(pages))
     }
 
     /// A counter of the changes to this node's replica of a range; `None` if the replica is unavailable.
@@ -149,67 +153,71 @@ impl EventualNode {
         &self,
         request: &ScanRequest,
         only: Option<&Only>,
-    ) -> Result<(Vec<Part>, Gathered), EventualError> {
+    ) -> Result<(Vec<ReplicaPage>, GatherMetadata), EventualError> {
         let inner = &self.inner;
-        let place = inner.place(request.range)?;
-        let wanted = place.holders.wanted(request.copies)?;
+        let placement = inner.placement(request.range)?;
+        let required = placement.holders.required_copies(request.copies)?;
         let me = inner.node;
-        let spread = inner.spread(&place.holders);
+        let targets = inner.targets(&placement.holders);
         // The last in the list is asked first.
-        let mut others: Vec<NodeId> = spread.primaries.iter().rev().copied().collect();
-        if place.holders.is_primary(me) {
+        let mut candidates: Vec<NodeId> = targets.primaries.iter().rev().copied().collect();
+        if placement.holders.is_primary(me) {
             // Ask the local replica first: it needs no round trip.
-            others.push(me);
+            candidates.push(me);
         }
-        let everyone = others.clone();
-        others.retain(|node| place.holders.counts(request.copies, me, *node));
-        if others.len() < wanted {
+        let all_primaries = candidates.clone();
+        candidates.retain(|node| placement.holders.counts(request.copies, me, *node));
+        if candidates.len() < required {
             return Err(EventualError::Unreachable {
                 range: request.range,
-                wanted,
-                reachable: others.len(),
-                missing: spread.missing,
+                required,
+                reachable: candidates.len(),
+                missing: targets.missing,
             });
         }
-        let wanted_by = request.wanted.best_by.unwrap_or(request.deadline);
-        let mut pause = SESSION_PAUSE;
+        let best_effort_at = request.wanted.best_effort_after.unwrap_or(request.deadline);
+        let mut pause = SESSION_BACKOFF;
         loop {
-            let parts = parts(inner, (request, only), others, wanted).await?;
-            let all = parts.iter().fold(request.wanted.dots.clone(), |all, part| {
-                all.common(&part.missing)
-            });
-            let again = Instant::now() + pause;
-            if all.is_empty() || request.wanted.best_by.is_some() && again >= wanted_by {
-                let gathered = Gathered {
-                    missing: all,
-                    visible_after: inner.visible_after(request.range, &place.holders, wanted),
+            let parts = parts(inner, (request, only), candidates, required).await?;
+            let missing_dots = parts
+                .iter()
+                .fold(request.wanted.dots.clone(), |missing_dots, part| {
+                    missing_dots.intersection(&part.missing)
+                });
+            let retry_at = Instant::now() + pause;
+            if missing_dots.is_empty()
+                || request.wanted.best_effort_after.is_some() && retry_at >= best_effort_at
+            {
+                let gathered = GatherMetadata {
+                    missing: missing_dots,
+                    visible_after: inner.visible_after(request.range, &placement.holders, required),
                 };
                 return Ok((parts, gathered));
             }
-            if again >= request.deadline {
+            if retry_at >= request.deadline {
                 return Err(EventualError::SessionBehind {
                     range: request.range,
-                    missing: Box::new(all),
-                    asked: parts.iter().map(|part| part.node).collect(),
+                    missing: Box::new(missing_dots),
+                    queried: parts.iter().map(|part| part.node).collect(),
                 });
             }
-            tokio::time::sleep_until(again).await;
-            pause = SESSION_PAUSE_MAX.min(pause * 2);
-            let is_there = |node: &NodeId| *node == me || inner.peers.reachable(*node);
-            others = everyone.iter().copied().filter(is_there).collect();
+            tokio::time::sleep_until(retry_at).await;
+            pause = SESSION_BACKOFF_MAX.min(pause * 2);
+            let is_reachable = |node: &NodeId| *node == me || inner.peers.reachable(*node);
+            candidates = all_primaries.iter().copied().filter(is_reachable).collect();
         }
     }
 }
 
 /// Metadata of the gathered pages.
-struct Gathered {
+struct GatherMetadata {
     missing: Dots,
     visible_after: Option<Duration>,
 }
 
-impl Gathered {
-    fn with(self, rows: ScanDone) -> ScanDone {
-        ScanDone {
+impl GatherMetadata {
+    fn attach_to(self, rows: ScanResult) -> ScanResult {
+        ScanResult {
             missing: self.missing,
             visible_after: self.visible_after,
             ..rows
@@ -217,7 +225,7 @@ impl Gathered {
     }
 }
 
-fn place(encoded: &Bytes) -> Result<IndexPlace, EventualError> {
+fn decode_position(encoded: &Bytes) -> Result<IndexPlace, EventualError> {
     IndexPlace::decode(encoded)
         .ok_or_else(|| EventualError::Peer("invalid index position".to_owned()))
 }
@@ -226,27 +234,27 @@ fn place(encoded: &Bytes) -> Result<IndexPlace, EventualError> {
 async fn parts(
     inner: &Arc<Inner>,
     (request, only): (&ScanRequest, Option<&Only>),
-    mut others: Vec<NodeId>,
+    mut candidates: Vec<NodeId>,
     copies: usize,
-) -> Result<Vec<Part>, EventualError> {
-    let mut asked = FuturesUnordered::new();
-    let mut parts: Vec<Part> = Vec::new();
+) -> Result<Vec<ReplicaPage>, EventualError> {
+    let mut pending = FuturesUnordered::new();
+    let mut parts: Vec<ReplicaPage> = Vec::new();
     let mut missing = request.wanted.dots.clone();
     loop {
         let enough = parts.len() >= copies;
         if enough && missing.is_empty() {
             break;
         }
-        let least = if enough { parts.len() + 1 } else { copies };
-        while parts.len() + asked.len() < least
-            && let Some(node) = others.pop()
+        let needed = if enough { parts.len() + 1 } else { copies };
+        while parts.len() + pending.len() < needed
+            && let Some(node) = candidates.pop()
         {
-            asked.push(part(inner, node, request, only));
+            pending.push(part(inner, node, request, only));
         }
         tokio::select! {
-            part = asked.next() => match part {
+            part = pending.next() => match part {
                 Some(Ok(part)) => {
-                    missing = missing.common(&part.missing);
+                    missing = missing.intersection(&part.missing);
                     parts.push(part);
                 }
                 Some(Err(error)) => tracing::debug!(%error, "failed to fetch page"),
@@ -256,10 +264,10 @@ async fn parts(
         }
     }
     if parts.len() < copies {
-        return Err(EventualError::TooFewAnswers {
+        return Err(EventualError::TooFewResponses {
             range: request.range,
-            wanted: copies,
-            answered: parts.len(),
+            required: copies,
+            responded: parts.len(),
         });
     }
     Ok(parts)
@@ -270,7 +278,7 @@ async fn part(
     node: NodeId,
     request: &ScanRequest,
     only: Option<&Only>,
-) -> Result<Part, EventualError> {
+) -> Result<ReplicaPage, EventualError> {
     let page = Page {
         start: request.start.clone(),
         end: request.end.clone(),
@@ -280,30 +288,30 @@ async fn part(
         wanted: dots_to_wire(&request.wanted.dots),
         only: only.cloned(),
     };
-    let told = if node == inner.node {
-        page_of(&*inner.replica(request.range)?, &page)?
+    let response = if node == inner.node {
+        serve_page(&*inner.replica(request.range)?, &page)?
     } else {
-        let question = Request::Page(page);
+        let page_request = Request::Page(page);
         match inner
-            .ask(node, request.range, question, PAGE_TIMEOUT)
+            .request(node, request.range, page_request, PAGE_TIMEOUT)
             .await?
         {
-            Response::PageOf(told) => told,
+            Response::PageOf(response) => response,
             _ => return Err(EventualError::Peer("unexpected response type".to_owned())),
         }
     };
-    let states = told.states.into_iter().map(|WireState { key, state }| {
+    let states = response.states.into_iter().map(|WireState { key, state }| {
         let state = KeyState::decode(&state)?;
         Ok((key, state))
     });
-    Ok(Part {
+    Ok(ReplicaPage {
         node,
-        tentative: told.tentative,
-        entries: told.entries,
+        tentative: response.tentative,
+        entries: response.entries,
         states: states.collect::<Result<_, EventualError>>()?,
-        base: KeyState::decode(&told.base)?.context().clone(),
-        resume: (!told.resume.is_empty()).then_some(told.resume),
-        missing: match &told.missing {
+        base: KeyState::decode(&response.base)?.context().clone(),
+        resume: (!response.resume.is_empty()).then_some(response.resume),
+        missing: match &response.missing {
             Some(missing) => dots_from_wire(missing)?,
             None => request.wanted.dots.clone(),
         },
@@ -311,7 +319,7 @@ async fn part(
 }
 
 /// Joins pages up to the last key that all of them cover.
-fn joined(mut parts: Vec<Part>, reverse: bool) -> ScanDone {
+fn join_pages(mut parts: Vec<ReplicaPage>, reverse: bool) -> ScanResult {
     let bounds = parts.iter().filter_map(|part| part.resume.clone());
     let resume = if reverse { bounds.max() } else { bounds.min() };
     let within = |key: &Bytes| {
@@ -329,7 +337,7 @@ fn joined(mut parts: Vec<Part>, reverse: bool) -> ScanDone {
         for part in &parts {
             match part.states.get(key) {
                 Some(state) => row.join(state),
-                None => row.join(&KeyState::of([], part.base.clone())),
+                None => row.join(&KeyState::new([], part.base.clone())),
             }
         }
     }
@@ -342,7 +350,7 @@ fn joined(mut parts: Vec<Part>, reverse: bool) -> ScanDone {
     if reverse {
         rows.reverse();
     }
-    ScanDone {
+    ScanResult {
         rows,
         resume,
         replicas: parts.iter().map(|part| part.node).collect(),
@@ -354,11 +362,11 @@ fn joined(mut parts: Vec<Part>, reverse: bool) -> ScanDone {
 }
 
 /// Builds this primary's response to a page request.
-pub(crate) fn page_of(replica: &Replica, page: &Page) -> Result<PageOf, EventualError> {
+pub(crate) fn serve_page(replica: &Replica, page: &Page) -> Result<PageOf, EventualError> {
     let rows = usize::try_from(page.rows_max).unwrap_or(usize::MAX);
     let bytes = usize::try_from(page.bytes_max).unwrap_or(usize::MAX);
     // Check before reading the rows, so that they are at least as new.
-    let missing = replica.lacking(&dots_from_wire(&page.wanted)?)?;
+    let missing = replica.missing_dots(&dots_from_wire(&page.wanted)?)?;
     let (rows, bytes) = (rows.clamp(1, PAGE_ROWS_MAX), bytes.clamp(1, PAGE_BYTES_MAX));
     let interval = (&page.start, &page.end, page.reverse);
     let mut entries = Vec::new();
@@ -367,7 +375,7 @@ pub(crate) fn page_of(replica: &Replica, page: &Page) -> Result<PageOf, Eventual
         Some(Only::Entries(only)) => {
             let found = replica.entries(&IndexRequest {
                 index: only.index,
-                from: place(&only.from)?,
+                from: decode_position(&only.from)?,
                 end_term: only.end_term.clone(),
                 keys: KeyInterval::new(page.start.clone(), page.end.clone()),
                 at: None,
@@ -397,7 +405,7 @@ pub(crate) fn page_of(replica: &Replica, page: &Page) -> Result<PageOf, Eventual
     });
     Ok(PageOf {
         states: states.collect(),
-        base: KeyState::of([], page.base).encode(),
+        base: KeyState::new([], page.base).encode(),
         resume: page.resume.unwrap_or_default(),
         missing: Some(dots_to_wire(&missing)),
         tentative: page.tentative,
@@ -425,7 +433,7 @@ mod tests {
             expiry: None,
             author: Author::NONE,
         };
-        KeyState::of([(dot(counter), value)], Dots::new())
+        KeyState::new([(dot(counter), value)], Dots::new())
     }
 
     fn part(
@@ -433,12 +441,12 @@ mod tests {
         states: &[(&'static str, u64)],
         seen: u64,
         resume: Option<&'static str>,
-    ) -> Part {
+    ) -> ReplicaPage {
         let mut base = Dots::new();
         for counter in 1..=seen {
             base.insert(dot(counter));
         }
-        Part {
+        ReplicaPage {
             node: NodeId(node),
             states: states
                 .iter()
@@ -453,19 +461,19 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_the_other_replica_knows_to_be_deleted_is_shown_as_gone() {
+    fn key_deleted_on_the_other_replica_has_no_values() {
         let ours = part(1, &[("a", 1), ("b", 2)], 2, None);
         let theirs = part(2, &[("a", 1)], 2, None);
-        let done = joined(vec![ours, theirs], false);
+        let done = join_pages(vec![ours, theirs], false);
         let live: Vec<_> = done.rows.iter().map(|(_, row)| row.live().len()).collect();
         assert_eq!(live, [1, 0]);
     }
 
     #[test]
-    fn a_key_that_the_other_replica_has_not_heard_of_is_shown() {
+    fn key_unknown_to_the_other_replica_is_returned() {
         let ours = part(1, &[("a", 1), ("b", 2)], 2, None);
         let theirs = part(2, &[("a", 1)], 1, None);
-        let done = joined(vec![ours, theirs], false);
+        let done = join_pages(vec![ours, theirs], false);
         assert!(done.rows.iter().all(|(_, row)| row.live().len() == 1));
     }
 
@@ -473,7 +481,7 @@ mod tests {
     fn pages_are_joined_as_far_as_all_of_them_reach() {
         let ours = part(1, &[("a", 1), ("c", 3)], 3, None);
         let theirs = part(2, &[("a", 1), ("b", 2)], 3, Some("c"));
-        let done = joined(vec![ours, theirs], false);
+        let done = join_pages(vec![ours, theirs], false);
         assert_eq!(done.resume, Some(Bytes::from_static(b"c")));
         let keys: Vec<_> = done.rows.iter().map(|(key, _)| key.clone()).collect();
         assert_eq!(keys, ["a", "b"]);

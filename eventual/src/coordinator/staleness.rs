@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use quorate_types::{NodeId, RangeId};
 
-pub use crate::coordinator::copy_stats::Unacknowledged;
+pub use crate::coordinator::replication_stats::Unacknowledged;
 use crate::error::EventualError;
 use crate::node::{EventualNode, Inner};
 use crate::quorum::Holders;
 
 /// Simulated writes per estimate.
-const DRAWS: u32 = 2_000;
+const TRIALS: u32 = 2_000;
 /// Minimum number of latency samples per peer for an estimate.
 const SAMPLES_MIN: usize = 16;
 /// A write in flight is overdue once it is this much older than the estimate.
@@ -23,7 +23,7 @@ const OVERDUE_AFTER: Duration = Duration::from_millis(20);
 
 /// Recent measurements of one primary or stand-in.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct HolderOutlook {
+pub struct ReplicaMeasurements {
     /// The node that was measured.
     pub node: NodeId,
     /// Whether it is a primary; otherwise it is a stand-in.
@@ -43,24 +43,24 @@ impl EventualNode {
     ///
     /// # Errors
     /// [`EventualError`] if the catalog has no such range with an eventual store.
-    pub fn outlook(&self, range: RangeId) -> Result<Vec<HolderOutlook>, EventualError> {
+    pub fn measurements(&self, range: RangeId) -> Result<Vec<ReplicaMeasurements>, EventualError> {
         let inner = &self.inner;
-        Ok(inner.outlook(&inner.place(range)?.holders))
+        Ok(inner.measurements(&inner.placement(range)?.holders))
     }
 }
 
 impl Inner {
-    /// As [`EventualNode::outlook`].
-    pub(crate) fn outlook(&self, holders: &Holders) -> Vec<HolderOutlook> {
+    /// As [`EventualNode::measurements`].
+    pub(crate) fn measurements(&self, holders: &Holders) -> Vec<ReplicaMeasurements> {
         let all = holders.primaries.iter().map(|node| (*node, true));
         let all = all.chain(holders.stand_ins.iter().map(|node| (*node, false)));
-        let holders = all.map(|(node, is_primary)| HolderOutlook {
+        let holders = all.map(|(node, is_primary)| ReplicaMeasurements {
             node,
             is_primary,
             reachable: node == self.node || self.peers.reachable(node),
             reads: self.latencies.recent(node),
-            copies: self.copy_stats.latencies(node),
-            unacknowledged: self.copy_stats.unacknowledged(node),
+            copies: self.replication_stats.latencies(node),
+            unacknowledged: self.replication_stats.unacknowledged(node),
         });
         holders.collect()
     }
@@ -69,10 +69,14 @@ impl Inner {
 /// Estimates the time after which 99.9 % of reads of `reads` replicas through `me` see a write that any
 /// primary acknowledged with one copy. `None` if there are too few samples, or a primary is unreachable, has
 /// recently missed a write, or is overdue with one.
-pub fn visible_after(me: NodeId, holders: &[HolderOutlook], reads: usize) -> Option<Duration> {
+pub fn visible_after(
+    me: NodeId,
+    holders: &[ReplicaMeasurements],
+    reads: usize,
+) -> Option<Duration> {
     let estimate = from_latencies(me, holders, reads)?;
-    let primaries = holders.iter().filter(|one| one.is_primary);
-    with_unacknowledged(estimate, primaries.map(|one| one.unacknowledged))
+    let primaries = holders.iter().filter(|replica| replica.is_primary);
+    with_unacknowledged(estimate, primaries.map(|replica| replica.unacknowledged))
 }
 
 /// Corrects an estimate for the copies that primaries have not acknowledged. The latency of a lost or
@@ -94,11 +98,14 @@ pub(crate) fn with_unacknowledged(
 /// The estimate that holds if all copies arrive as the acknowledged ones did.
 pub(crate) fn from_latencies(
     me: NodeId,
-    holders: &[HolderOutlook],
+    holders: &[ReplicaMeasurements],
     reads: usize,
 ) -> Option<Duration> {
-    let primaries: Vec<&HolderOutlook> = holders.iter().filter(|one| one.is_primary).collect();
-    if primaries.iter().any(|one| !one.reachable) || reads == 0 {
+    let primaries: Vec<&ReplicaMeasurements> = holders
+        .iter()
+        .filter(|replica| replica.is_primary)
+        .collect();
+    if primaries.iter().any(|replica| !replica.reachable) || reads == 0 {
         return None;
     }
     if reads >= primaries.len() {
@@ -107,64 +114,66 @@ pub(crate) fn from_latencies(
     // Assume that latencies between other nodes resemble those measured from this one.
     let copies: Vec<Duration> = primaries
         .iter()
-        .flat_map(|one| &one.copies)
+        .flat_map(|replica| &replica.copies)
         .copied()
         .collect();
-    let mut others = primaries.iter().filter(|one| one.node != me);
-    let is_known = others.all(|one| {
-        one.copies.len() >= SAMPLES_MIN && (one.reads.len() >= SAMPLES_MIN || reads == 1)
+    let mut others = primaries.iter().filter(|replica| replica.node != me);
+    let is_known = others.all(|replica| {
+        replica.copies.len() >= SAMPLES_MIN && (replica.reads.len() >= SAMPLES_MIN || reads == 1)
     });
     if !is_known {
         return None;
     }
-    let mut draw = Draw(0x9e37_79b9_7f4a_7c15);
-    let mut waits: Vec<Duration> = (0..DRAWS)
-        .map(|_| one_write(me, &primaries, &copies, reads, &mut draw))
+    let mut rng = Xorshift(0x9e37_79b9_7f4a_7c15);
+    let mut waits: Vec<Duration> = (0..TRIALS)
+        .map(|_| simulate_write(me, &primaries, &copies, reads, &mut rng))
         .collect();
     waits.sort_unstable();
     waits.get(waits.len() * 999 / 1_000).copied()
 }
 
 /// How long a read must wait after one write's acknowledgement to see it.
-fn one_write(
+fn simulate_write(
     me: NodeId,
-    primaries: &[&HolderOutlook],
+    primaries: &[&ReplicaMeasurements],
     copies: &[Duration],
     reads: usize,
-    draw: &mut Draw,
+    rng: &mut Xorshift,
 ) -> Duration {
-    let writer = draw.below(primaries.len());
+    let writer = rng.below(primaries.len());
     // For each primary, when it responds to a read and when it has the write. Either direction may
     // account for a whole round trip, so the write arrives as late, and the read as early, as possible.
-    let mut answers: Vec<(Duration, Duration)> = primaries
+    let mut responses: Vec<(Duration, Duration)> = primaries
         .iter()
         .enumerate()
-        .map(|(at, one)| {
-            let arrived = if at == writer {
+        .map(|(at, replica)| {
+            let arrived_at = if at == writer {
                 Duration::ZERO
             } else {
-                copies[draw.below(copies.len())]
+                copies[rng.below(copies.len())]
             };
-            let answered = if one.node == me {
+            let responded_at = if replica.node == me {
                 Duration::ZERO
-            } else if one.reads.is_empty() {
+            } else if replica.reads.is_empty() {
                 Duration::MAX
             } else {
-                one.reads[draw.below(one.reads.len())]
+                replica.reads[rng.below(replica.reads.len())]
             };
-            (answered, arrived)
+            (responded_at, arrived_at)
         })
         .collect();
     // By response time alone: a read does not prefer the replica that has the write.
-    answers.sort_by_key(|(answered, _)| *answered);
-    let seen = answers.iter().take(reads);
-    seen.map(|(_, arrived)| *arrived).min().unwrap_or_default()
+    responses.sort_by_key(|(responded_at, _)| *responded_at);
+    let seen = responses.iter().take(reads);
+    seen.map(|(_, arrived_at)| *arrived_at)
+        .min()
+        .unwrap_or_default()
 }
 
 /// A deterministic RNG (xorshift, Marsaglia 2003).
-struct Draw(u64);
+struct Xorshift(u64);
 
-impl Draw {
+impl Xorshift {
     fn below(&mut self, bound: usize) -> usize {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -179,8 +188,8 @@ mod tests {
 
     const ME: NodeId = NodeId(1);
 
-    fn holders(copies_millis: u64) -> Vec<HolderOutlook> {
-        let holder = |node| HolderOutlook {
+    fn holders(copies_millis: u64) -> Vec<ReplicaMeasurements> {
+        let holder = |node| ReplicaMeasurements {
             node: NodeId(node),
             is_primary: node <= 3,
             reachable: true,
@@ -218,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_estimated_of_who_is_away_or_unknown() {
+    fn no_estimate_for_unreachable_or_unmeasured_primaries() {
         let mut away = holders(2);
         away[2].reachable = false;
         assert_eq!(visible_after(ME, &away, 1), None);

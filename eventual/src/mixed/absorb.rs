@@ -15,11 +15,11 @@ use quorate_types::{RangeId, Task};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
+use crate::dependencies::Proposal;
 use crate::error::EventualError;
 use crate::mixed::absorb_parts::Items;
 use crate::node::Inner;
-use crate::replica::{Replica, Trimming};
-use crate::seam::Proposal;
+use crate::replica::{Replica, TrimAction};
 
 /// Pause between absorption rounds.
 const ABSORB_INTERVAL: Duration = Duration::from_millis(100);
@@ -28,36 +28,36 @@ const ABSORB_TIMEOUT: Duration = Duration::from_secs(5);
 /// Most consecutive entries of one range before it yields to others.
 const ENTRIES_PER_ROUND: usize = 64;
 /// Ranges absorbed concurrently, so that a range that cannot commit delays few others.
-const RANGES_AT_ONCE: usize = 16;
+const CONCURRENT_RANGES_MAX: usize = 16;
 
 /// Trimming needs a flush, which costs the same for one range as for many. So all ranges trim together, after
 /// a pause of this length per range that has rows, and well before a repair would be due.
-const TRIM_PAUSE_A_RANGE: Duration = Duration::from_millis(50);
+const TRIM_PAUSE_PER_RANGE: Duration = Duration::from_millis(50);
 const TRIM_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Starts the background absorption task.
 pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
     let weak = Arc::downgrade(inner);
     let task = tokio::spawn(async move {
-        let (mut shown, mut trimmed) = (BTreeSet::new(), Instant::now());
+        let (mut reported, mut trimmed) = (BTreeSet::new(), Instant::now());
         loop {
             tokio::time::sleep(ABSORB_INTERVAL).await;
             let Some(inner) = weak.upgrade() else { return };
-            let mut replicas = inner.all_replicas();
+            let mut replicas = inner.active_replicas();
             replicas.retain(|replica| replica.has_log());
-            observe(&replicas, &mut shown);
-            let with_rows = u32::try_from(shown.len()).unwrap_or(u32::MAX);
-            let may_begin =
-                trimmed.elapsed() >= (TRIM_PAUSE_A_RANGE * with_rows).min(TRIM_PAUSE_MAX);
-            if may_begin {
+            update_gauges(&replicas, &mut reported);
+            let with_rows = u32::try_from(reported.len()).unwrap_or(u32::MAX);
+            let may_start_pass =
+                trimmed.elapsed() >= (TRIM_PAUSE_PER_RANGE * with_rows).min(TRIM_PAUSE_MAX);
+            if may_start_pass {
                 trimmed = Instant::now();
             }
             let inner = &inner;
             stream::iter(replicas)
-                .for_each_concurrent(RANGES_AT_ONCE, |replica| async move {
+                .for_each_concurrent(CONCURRENT_RANGES_MAX, |replica| async move {
                     let absorbed = inner.absorb(&replica).await;
                     inner.record_task(Task::Absorption, replica.range, &absorbed);
-                    inner.trim(&replica, may_begin).await;
+                    inner.trim(&replica, may_start_pass).await;
                 })
                 .await;
         }
@@ -65,39 +65,39 @@ pub(crate) fn start(inner: &Arc<Inner>) -> AbortHandle {
     task.abort_handle()
 }
 
-/// Updates the gauges for the size and age of each range's overlay. `shown`: the ranges whose last reported
+/// Updates the gauges for the size and age of each range's overlay. `reported`: the ranges whose last reported
 /// overlay was not empty.
-fn observe(replicas: &[Arc<Replica>], shown: &mut BTreeSet<RangeId>) {
+fn update_gauges(replicas: &[Arc<Replica>], reported: &mut BTreeSet<RangeId>) {
     let set = |range: RangeId, rows: usize, age: Duration| {
         let range = range.0.to_string();
         metrics::gauge!("quorate_overlay_rows", "range" => range.clone()).set(rows as f64);
         metrics::gauge!("quorate_overlay_age_seconds", "range" => range).set(age.as_secs_f64());
     };
     // Reset the gauges of ranges that have ended or moved away.
-    let mut gone = shown.clone();
+    let mut stale = reported.clone();
     for replica in replicas {
         let (range, rows) = (replica.range, replica.overlay_rows());
-        gone.remove(&range);
-        let is_shown = match rows {
-            0 => shown.remove(&range),
+        stale.remove(&range);
+        let should_report = match rows {
+            0 => reported.remove(&range),
             _ => {
-                shown.insert(range);
+                reported.insert(range);
                 true
             }
         };
-        if is_shown {
+        if should_report {
             set(range, rows, replica.overlay_age().unwrap_or_default());
         }
     }
-    for range in gone {
-        shown.remove(&range);
+    for range in stale {
+        reported.remove(&range);
         set(range, 0, Duration::ZERO);
     }
 }
 
 /// Keys that wait for absorption, with their encoded states.
 #[derive(Default)]
-struct Waiting {
+struct PendingKeys {
     items: Vec<(Bytes, Bytes)>,
     since: Vec<Instant>,
 }
@@ -106,20 +106,20 @@ impl Inner {
     /// Absorbs what has changed in a range that this node leads. Keys that failed are tried again
     /// by the next call.
     async fn absorb(&self, replica: &Replica) -> Result<(), EventualError> {
-        let mut reserved = Waiting::default();
-        let absorbed = self.absorb_free(replica, &mut reserved).await;
+        let mut reserved = PendingKeys::default();
+        let absorbed = self.absorb_unreserved(replica, &mut reserved).await;
         if !reserved.items.is_empty() {
-            replica.absorb_again(reserved.items, reserved.since);
+            replica.requeue_for_absorption(reserved.items, reserved.since);
         }
         absorbed
     }
 
     /// Absorbs the keys that are not reserved. A transaction can hold a reservation for as long as another
     /// range has no majority, and other keys must not wait for that.
-    async fn absorb_free(
+    async fn absorb_unreserved(
         &self,
         replica: &Replica,
-        reserved: &mut Waiting,
+        reserved: &mut PendingKeys,
     ) -> Result<(), EventualError> {
         for _ in 0..ENTRIES_PER_ROUND {
             if self.committed_state.leader(replica.range) != Some(self.node) {
@@ -129,11 +129,11 @@ impl Inner {
                 break;
             };
             if is_planted(Bug::TrimWhenProposed)
-                && let Err(error) = replica.trim_at_once(&next.items)
+                && let Err(error) = replica.trim_prematurely(&next.items)
             {
                 tracing::error!(range = %replica.range, %error, "failed to trim rows");
             }
-            let (mut small, mut large) = (Waiting::default(), Waiting::default());
+            let (mut small, mut large) = (PendingKeys::default(), PendingKeys::default());
             for (item, since) in next.items.into_iter().zip(next.since) {
                 let list = if self.committed_state.is_reserved(replica.range, &item.0) {
                     &mut *reserved
@@ -149,10 +149,10 @@ impl Inner {
             let base = next.base.filter(|_| reserved.items.is_empty());
             let base = base.map(|base| base.to_bytes());
             if let Err(error) = self.commit_keys(replica.range, &small, &large, base).await {
-                replica.absorb_again(small.items, small.since);
+                replica.requeue_for_absorption(small.items, small.since);
                 // A large key goes to the back of the queue, so that it cannot block the others.
                 let since = vec![Instant::now(); large.items.len()];
-                replica.absorb_again(large.items, since);
+                replica.requeue_for_absorption(large.items, since);
                 return Err(error);
             }
             let lag = metrics::histogram!("quorate_absorption_lag_seconds");
@@ -172,15 +172,15 @@ impl Inner {
     async fn commit_keys(
         &self,
         range: RangeId,
-        small: &Waiting,
-        large: &Waiting,
+        small: &PendingKeys,
+        large: &PendingKeys,
         mut base: Option<Bytes>,
     ) -> Result<(), EventualError> {
         let mut entries: Vec<Items> = Vec::new();
         if !small.items.is_empty() || large.items.is_empty() && base.is_some() {
             entries.push(small.items.clone());
         }
-        entries.extend(self.entries_of(range, large.items.clone())?);
+        entries.extend(self.split_into_entries(range, large.items.clone())?);
         let mut entries = entries.into_iter().peekable();
         while let Some(items) = entries.next() {
             let base = base.take_if(|_| entries.peek().is_none());
@@ -194,16 +194,16 @@ impl Inner {
         Ok(())
     }
 
-    async fn trim(&self, replica: &Replica, may_begin: bool) {
+    async fn trim(&self, replica: &Replica, may_start_pass: bool) {
         if replica.overlay_rows() > 0 {
-            let place = self.place(replica.range);
-            replica.note_ending(place.is_ok_and(|place| place.is_ending));
+            let placement = self.placement(replica.range);
+            replica.set_ending(placement.is_ok_and(|placement| placement.is_ending));
         }
         loop {
-            match replica.trim(may_begin) {
-                Ok(Trimming::Done) => return,
-                Ok(Trimming::GoOn) => tokio::task::yield_now().await,
-                Ok(Trimming::Flush) => return self.committed_state.flush(replica.range).await,
+            match replica.trim(may_start_pass) {
+                Ok(TrimAction::Done) => return,
+                Ok(TrimAction::Continue) => tokio::task::yield_now().await,
+                Ok(TrimAction::Flush) => return self.committed_state.flush(replica.range).await,
                 Err(error) => {
                     tracing::debug!(range = %replica.range, %error, "failed to trim rows");
                     return;

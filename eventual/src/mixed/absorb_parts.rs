@@ -35,7 +35,7 @@ impl Inner {
 
     /// Divides keys into entries, the large keys last. An entry must not be proposed unless all
     /// before it are committed.
-    pub(crate) fn entries_of(
+    pub(crate) fn split_into_entries(
         &self,
         range: RangeId,
         items: Items,
@@ -110,14 +110,14 @@ fn parts(state: &KeyState, known: &Dots, max_bytes: usize) -> Vec<KeyState> {
             }),
         "an absorbed state omits only payloads that the log knows"
     );
-    let earlier = earlier.into_iter().map(|it| KeyState::of(it, Dots::new()));
-    let last = KeyState::of(last, state.context().clone());
+    let earlier = earlier.into_iter().map(|it| KeyState::new(it, Dots::new()));
+    let last = KeyState::new(last, state.context().clone());
     earlier.chain([last]).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_types::causal::{Actor, Committed};
+    use quorate_types::causal::{Actor, CommittedState};
     use quorate_types::{Author, Revision, Timestamp};
 
     use super::*;
@@ -135,14 +135,14 @@ mod tests {
             };
             (Dot::new(ACTOR, u64::from(counter)), value)
         });
-        KeyState::of(values, context)
+        KeyState::new(values, context)
     }
 
     #[test]
-    fn the_parts_of_a_state_have_the_effect_of_the_whole() {
+    fn joining_the_parts_equals_joining_the_whole_state() {
         let (key, at) = (Bytes::from_static(b"key"), Revision(9));
         let (before, after) = (state(1..=3), state(3..=12));
-        let mut log = Committed::default();
+        let mut log = CommittedState::default();
         let mut live = log.join(at, &key, Vec::new(), &before).unwrap_or_default();
         let parts = parts(&after, before.context(), 3_000);
         assert_eq!(parts.len(), 5);

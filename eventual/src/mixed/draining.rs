@@ -9,15 +9,15 @@ use std::time::Duration;
 use quorate_types::RangeId;
 use tokio::time::Instant;
 
+use crate::dependencies::RangePlacement;
 use crate::node::{EventualNode, Inner};
 use crate::replica::Replica;
-use crate::seam::RangePlacement;
 
 /// Writes wait while the overlay has more rows than this.
 const ROWS_MAX: usize = 256;
 /// Maximum time that one write waits.
 const WAIT_MAX: Duration = Duration::from_millis(500);
-const LOOK_PAUSE: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Inner {
     /// Delays a write while a range drains, for at most half of the time until `deadline`. Without a majority
@@ -25,18 +25,18 @@ impl Inner {
     pub(crate) async fn await_drained(
         &self,
         replica: &Replica,
-        place: &RangePlacement,
+        placement: &RangePlacement,
         deadline: Instant,
     ) {
         let now = Instant::now();
         let until = now + (deadline.saturating_duration_since(now) / 2).min(WAIT_MAX);
-        replica.note_ending(true);
+        replica.set_ending(true);
         while replica.is_draining()
             && replica.overlay_rows() > ROWS_MAX
-            && self.has_majority(place)
+            && self.has_majority(placement)
             && Instant::now() < until
         {
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -46,7 +46,7 @@ impl EventualNode {
     pub fn is_drained(&self, range: RangeId) -> bool {
         let replica = self.inner.replicas.read().get(&range).cloned();
         replica.is_none_or(|replica| {
-            replica.note_ending(true);
+            replica.set_ending(true);
             replica.is_drained()
         })
     }

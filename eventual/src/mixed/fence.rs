@@ -7,7 +7,7 @@
 //! that are new to the log are committed together. A key whose state does not fit the shared round gets
 //! rounds of its own, so that it delays no other key.
 //!
-//! Not here: the log (`seam::CommittedState`), and finding its leader (`propose`).
+//! Not here: the log (`dependencies::CommittedState`), and finding its leader (`propose`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,11 +27,11 @@ use quorate_types::{RangeId, boxed_future};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::dependencies::Proposal;
 use crate::error::EventualError;
-use crate::mixed::propose::{Unmet, differs};
+use crate::mixed::propose::{ProposeError, differs};
 use crate::node::{EventualNode, Inner};
 use crate::replica::Replica;
-use crate::seam::Proposal;
 
 /// A round continues without a primary that has not responded within this time.
 const COLLECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -40,7 +40,7 @@ const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 /// Fences in one round; the others wait for the next.
 const FENCES_PER_ROUND_MAX: usize = 1_024;
 /// A peer's request for at most this many keys is served inline, without spawning a task.
-pub(crate) const COLLECT_AT_ONCE_KEYS_MAX: usize = 64;
+pub(crate) const COLLECT_INLINE_KEYS_MAX: usize = 64;
 /// Most bytes of states that one primary contributes to a shared round.
 const SHARED_MAX_BYTES: u64 = 4 << 20;
 
@@ -49,7 +49,7 @@ type Outcome = Result<Option<bool>, EventualError>;
 
 /// Which fences share rounds.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct LaneName {
+struct LaneKey {
     range: RangeId,
     /// The only key of the lane; `None` for the lane that all keys of the range try first.
     large_key: Option<Bytes>,
@@ -58,7 +58,7 @@ struct LaneName {
 struct Fence {
     key: Bytes,
     deadline: Instant,
-    told: oneshot::Sender<Outcome>,
+    result_sender: oneshot::Sender<Outcome>,
 }
 
 /// The fences of one lane that wait for a round.
@@ -70,32 +70,35 @@ struct Lane {
 
 /// Waiting fences, by lane. A lane exists while a round is in flight.
 #[derive(Default)]
-pub(crate) struct Fences(Mutex<BTreeMap<LaneName, Lane>>);
+pub(crate) struct Fences(Mutex<BTreeMap<LaneKey, Lane>>);
 
 impl Fences {
     /// Queues a fence. Returns true if the lane was idle, in which case the caller must run its rounds.
-    fn join(&self, name: &LaneName, fence: Fence) -> bool {
+    fn enqueue(&self, lane_key: &LaneKey, fence: Fence) -> bool {
         let mut lanes = self.0.lock();
-        let lane = lanes.entry(name.clone()).or_default();
+        let lane = lanes.entry(lane_key.clone()).or_default();
         lane.waiting.push(fence);
         !std::mem::replace(&mut lane.is_running, true)
     }
 
     /// Closes the lane if no fence waits, and returns whether it is closed.
-    fn close(&self, name: &LaneName) -> bool {
+    fn close(&self, lane_key: &LaneKey) -> bool {
         let mut lanes = self.0.lock();
-        if lanes.get(name).is_some_and(|lane| lane.waiting.is_empty()) {
-            lanes.remove(name);
+        if lanes
+            .get(lane_key)
+            .is_some_and(|lane| lane.waiting.is_empty())
+        {
+            lanes.remove(lane_key);
         }
-        !lanes.contains_key(name)
+        !lanes.contains_key(lane_key)
     }
 
     /// Takes the fences of the next round. If none waits, closes the lane and returns `None`.
-    fn next(&self, name: &LaneName) -> Option<Vec<Fence>> {
+    fn next(&self, lane_key: &LaneKey) -> Option<Vec<Fence>> {
         let mut lanes = self.0.lock();
-        let lane = lanes.get_mut(name)?;
+        let lane = lanes.get_mut(lane_key)?;
         if lane.waiting.is_empty() {
-            lanes.remove(name);
+            lanes.remove(lane_key);
             return None;
         }
         let taken = lane.waiting.len().min(FENCES_PER_ROUND_MAX);
@@ -104,12 +107,12 @@ impl Fences {
 }
 
 /// A guard that spawns a task for the remaining rounds when the first round finishes or is cancelled.
-struct Rest {
+struct RoundGuard {
     inner: Arc<Inner>,
-    lane: LaneName,
+    lane: LaneKey,
 }
 
-impl Drop for Rest {
+impl Drop for RoundGuard {
     fn drop(&mut self) {
         if self.inner.fences.close(&self.lane) {
             return;
@@ -117,21 +120,21 @@ impl Drop for Rest {
         let (inner, lane) = (self.inner.clone(), self.lane.clone());
         // Without a runtime, no fence is waiting any more.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(async move { while !inner.run_fences_once(&lane).await {} });
+            runtime.spawn(async move { while !inner.run_fence_round(&lane).await {} });
         }
     }
 }
 
 /// The joined states that primaries returned for a round's keys.
 #[derive(Default)]
-struct Shown {
+struct CollectedStates {
     states: BTreeMap<Bytes, KeyState>,
     /// Keys whose state some primary has left out as too large.
     omitted: BTreeSet<Bytes>,
 }
 
-impl Shown {
-    fn join(&mut self, other: Shown) {
+impl CollectedStates {
+    fn join(&mut self, other: CollectedStates) {
         for (key, state) in other.states {
             self.states.entry(key).or_default().join(&state);
         }
@@ -153,12 +156,12 @@ impl EventualNode {
         key: &Bytes,
         deadline: Instant,
     ) -> Result<bool, EventualError> {
-        let mut lane = LaneName {
+        let mut lane = LaneKey {
             range,
             large_key: None,
         };
         loop {
-            match self.inner.join_fences(&lane, key, deadline).await {
+            match self.inner.wait_for_round(&lane, key, deadline).await {
                 // The round timed out to unblock later fences: retry.
                 Err(EventualError::NotCommitted { .. }) if Instant::now() < deadline => {}
                 Err(error) => return Err(error),
@@ -171,44 +174,44 @@ impl EventualNode {
 
 impl Inner {
     /// Waits for the next round.
-    async fn join_fences(
+    async fn wait_for_round(
         self: &Arc<Self>,
-        lane: &LaneName,
+        lane: &LaneKey,
         key: &Bytes,
         deadline: Instant,
     ) -> Outcome {
-        let (told, outcome) = oneshot::channel();
+        let (result_sender, outcome) = oneshot::channel();
         let fence = Fence {
             key: key.clone(),
             deadline,
-            told,
+            result_sender,
         };
-        if self.fences.join(lane, fence) {
+        if self.fences.enqueue(lane, fence) {
             // Run the first round inline to save a task wakeup. The guard takes over if this future is
             // dropped, and serves the fences that have arrived since.
-            let rest = Rest {
+            let guard = RoundGuard {
                 inner: self.clone(),
                 lane: lane.clone(),
             };
-            let _ = tokio::time::timeout_at(deadline, self.run_fences_once(lane)).await;
-            drop(rest);
+            let _ = tokio::time::timeout_at(deadline, self.run_fence_round(lane)).await;
+            drop(guard);
         }
         match tokio::time::timeout_at(deadline, outcome).await {
             Ok(Ok(outcome)) => outcome,
             Ok(Err(_)) | Err(_) => Err(EventualError::NotCommitted {
                 range: lane.range,
-                why: "the fence timed out".to_owned(),
+                reason: "the fence timed out".to_owned(),
             }),
         }
     }
 
     /// Runs the next round, if any fence waits. Returns whether the lane is closed.
-    async fn run_fences_once(&self, lane: &LaneName) -> bool {
+    async fn run_fence_round(&self, lane: &LaneKey) -> bool {
         let Some(mut fences) = self.fences.next(lane) else {
             return true;
         };
         // Skip fences that have timed out.
-        fences.retain(|fence| !fence.told.is_closed());
+        fences.retain(|fence| !fence.result_sender.is_closed());
         let Some(deadline) = fences.iter().map(|fence| fence.deadline).max() else {
             return false;
         };
@@ -225,13 +228,13 @@ impl Inner {
             states_max_bytes: max_bytes,
         };
         let outcome = match self.collect(lane.range, &collect, deadline).await {
-            Ok(Shown {
+            Ok(CollectedStates {
                 mut states,
                 omitted,
             }) => {
                 states.retain(|key, _| !omitted.contains(key));
                 for fence in fences.extract_if(.., |fence| omitted.contains(&fence.key)) {
-                    let _ = fence.told.send(Ok(None));
+                    let _ = fence.result_sender.send(Ok(None));
                 }
                 self.commit_fence(lane.range, states, deadline)
                     .await
@@ -240,7 +243,7 @@ impl Inner {
             Err(error) => Err(error),
         };
         for fence in fences {
-            let _ = fence.told.send(outcome.clone());
+            let _ = fence.result_sender.send(outcome.clone());
         }
         false
     }
@@ -249,26 +252,26 @@ impl Inner {
     async fn commit_fence(
         &self,
         range: RangeId,
-        shown: BTreeMap<Bytes, KeyState>,
+        collected_states: BTreeMap<Bytes, KeyState>,
         deadline: Instant,
     ) -> Result<bool, EventualError> {
         let mut items = Vec::new();
-        for (key, state) in shown {
+        for (key, state) in collected_states {
             let committed = self.committed_state.committed(range, &key)?;
-            if committed.is_none_or(|(committed, _)| is_news(&state, &committed)) {
+            if committed.is_none_or(|(committed, _)| has_uncommitted_writes(&state, &committed)) {
                 items.push((key, state.encode()));
             }
         }
         let found = !items.is_empty();
         metrics::counter!("quorate_fences_absorbed_total").increment(items.len() as u64);
-        for items in self.entries_of(range, items)? {
+        for items in self.split_into_entries(range, items)? {
             let proposal = Proposal::Absorb { items, base: None };
-            match self.decide(range, &proposal, deadline).await {
+            match self.propose(range, &proposal, deadline).await {
                 Ok(_) => {}
-                Err(Unmet::NoMajority | Unmet::NotInTime) => {
+                Err(ProposeError::NoMajority | ProposeError::TimedOut) => {
                     return Err(EventualError::NotCommitted {
                         range,
-                        why: "no majority committed the fence in time".to_owned(),
+                        reason: "no majority committed the fence in time".to_owned(),
                     });
                 }
             }
@@ -283,84 +286,90 @@ impl Inner {
         range: RangeId,
         collect: &Collect,
         deadline: Instant,
-    ) -> Result<Shown, EventualError> {
-        let place = self.place(range)?;
-        let primaries = &place.holders.primaries;
-        let wanted = if is_planted(Bug::FenceOfOne) {
+    ) -> Result<CollectedStates, EventualError> {
+        let placement = self.placement(range)?;
+        let primaries = &placement.holders.primaries;
+        let required = if is_planted(Bug::FenceOfOne) {
             1
         } else {
             primaries.len() / 2 + 1
         };
-        let (mut shown, mut told) = (Shown::default(), 0);
-        let mut asked = FuturesUnordered::new();
+        let (mut collected_states, mut responded) = (CollectedStates::default(), 0);
+        let mut pending = FuturesUnordered::new();
         for node in primaries.iter().filter(|node| **node != self.node) {
             let request = Request::Collect(collect.clone());
-            let answer = self.ask(*node, range, request, COLLECT_TIMEOUT);
-            asked.push(async move { (*node, answer.await) });
+            let response = self.request(*node, range, request, COLLECT_TIMEOUT);
+            pending.push(async move { (*node, response.await) });
         }
         if primaries.contains(&self.node) {
             let replica = self.replica(range)?;
-            match shown_of(&replica, collect) {
+            match collect_local(&replica, collect) {
                 Ok(states) => {
-                    shown.join(states);
-                    told += 1;
+                    collected_states.join(states);
+                    responded += 1;
                 }
                 Err(error) => tracing::debug!(%range, %error, "fence skips this replica"),
             }
         }
-        while told < wanted {
-            let next = tokio::time::timeout_at(deadline, asked.next()).await;
-            let Ok(Some((node, answer))) = next else {
+        while responded < required {
+            let next = tokio::time::timeout_at(deadline, pending.next()).await;
+            let Ok(Some((node, response))) = next else {
                 break;
             };
-            match answer.map_err(EventualError::from).and_then(states_of) {
+            match response
+                .map_err(EventualError::from)
+                .and_then(decode_collected)
+            {
                 Ok(states) => {
-                    shown.join(states);
-                    told += 1;
+                    collected_states.join(states);
+                    responded += 1;
                 }
                 Err(error) => tracing::debug!(%range, %node, %error, "fence skips a replica"),
             }
         }
-        if told < wanted {
-            return Err(EventualError::TooFewAnswers {
+        if responded < required {
+            return Err(EventualError::TooFewResponses {
                 range,
-                wanted,
-                answered: told,
+                required,
+                responded,
             });
         }
-        Ok(shown)
+        Ok(collected_states)
     }
 
     /// Serves the collect request of another node's fence.
-    pub(crate) fn collect_here(
+    pub(crate) fn handle_collect(
         &self,
         range: RangeId,
         collect: &Collect,
     ) -> Result<Response, EventualError> {
-        let primary = self.place(range)?.holders.is_primary(self.node);
-        let shown = if primary {
-            shown_of(&*self.replica(range)?, collect)?
+        let primary = self.placement(range)?.holders.is_primary(self.node);
+        let collected_states = if primary {
+            collect_local(&*self.replica(range)?, collect)?
         } else {
-            Shown::default()
+            CollectedStates::default()
         };
-        let states = shown.states.into_iter().map(|(key, state)| WireState {
-            key,
-            state: state.encode(),
-        });
+        let states = collected_states
+            .states
+            .into_iter()
+            .map(|(key, state)| WireState {
+                key,
+                state: state.encode(),
+            });
         Ok(Response::Collected(Collected {
             primary,
             states: states.collect(),
-            omitted: shown.omitted.into_iter().collect(),
+            omitted: collected_states.omitted.into_iter().collect(),
         }))
     }
 }
 
 /// The states of the requested keys that have overlay rows on this primary.
-fn shown_of(replica: &Replica, collect: &Collect) -> Result<Shown, EventualError> {
+fn collect_local(replica: &Replica, collect: &Collect) -> Result<CollectedStates, EventualError> {
     replica.check_filled()?;
-    let (mut shown, mut total_bytes) = (Shown::default(), 0);
+    let (mut collected_states, mut total_bytes) = (CollectedStates::default(), 0);
     if !replica.may_have_rows() {
-        return Ok(shown);
+        return Ok(collected_states);
     }
     for key in &collect.keys {
         if !replica.has_row(key)? {
@@ -369,17 +378,17 @@ fn shown_of(replica: &Replica, collect: &Collect) -> Result<Shown, EventualError
         let state = replica.fetch(key)?;
         let bytes: u64 = state.live().map(|(_, it)| it.payload.len() as u64).sum();
         if collect.states_max_bytes > 0 && total_bytes + bytes > collect.states_max_bytes {
-            shown.omitted.insert(key.clone());
+            collected_states.omitted.insert(key.clone());
         } else {
             total_bytes += bytes;
-            shown.states.insert(key.clone(), state);
+            collected_states.states.insert(key.clone(), state);
         }
     }
-    Ok(shown)
+    Ok(collected_states)
 }
 
-fn states_of(answer: Response) -> Result<Shown, EventualError> {
-    let Response::Collected(collected) = answer else {
+fn decode_collected(response: Response) -> Result<CollectedStates, EventualError> {
+    let Response::Collected(collected) = response else {
         return Err(EventualError::Peer("unexpected response type".to_owned()));
     };
     if !collected.primary {
@@ -389,14 +398,14 @@ fn states_of(answer: Response) -> Result<Shown, EventualError> {
     }
     let states = collected.states.into_iter();
     let states = states.map(|known| Ok((known.key, KeyState::decode(&known.state)?)));
-    Ok(Shown {
+    Ok(CollectedStates {
         states: states.collect::<Result<_, EventualError>>()?,
         omitted: collected.omitted.into_iter().collect(),
     })
 }
 
 /// Whether a view has tentative writes of the key that the log does not know.
-fn is_news(view: &KeyState, committed: &KeyState) -> bool {
+fn has_uncommitted_writes(view: &KeyState, committed: &KeyState) -> bool {
     let tentative = view.context().actors();
     let tentative: Dots = tentative.filter(|(actor, _)| *actor != Actor::LOG).fold(
         Dots::new(),
@@ -405,5 +414,5 @@ fn is_news(view: &KeyState, committed: &KeyState) -> bool {
             all
         },
     );
-    differs(view, committed) || !tentative.is_within(committed.context())
+    differs(view, committed) || !tentative.is_subset(committed.context())
 }

@@ -22,18 +22,18 @@ use quorate_types::causal::{Actor, Clock, Dot, Dots};
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
+use crate::dependencies::{Merge, RangePlacement};
 use crate::error::EventualError;
 use crate::node::Inner;
 use crate::replica::Replica;
-use crate::seam::{Merge, RangePlacement};
 
 /// Timeout for recording the old dots in the catalog.
-const NOTE_TIMEOUT: Duration = Duration::from_secs(2);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Inner {
     /// Advances the preparation of each merging range that this node leads.
     pub(crate) async fn prepare_merges(&self) {
-        for range in self.places.merging() {
+        for range in self.placements.merging() {
             if self.committed_state.leader(range) == Some(self.node)
                 && let Err(error) = self.prepare_merge(range).await
             {
@@ -43,110 +43,122 @@ impl Inner {
     }
 
     async fn prepare_merge(&self, range: RangeId) -> Result<(), EventualError> {
-        let (mut place, replica) = (self.place(range)?, self.replica(range)?);
-        let is_here = |node: &NodeId| *node == self.node || self.peers.reachable(*node);
-        let holders = &place.holders;
+        let (mut placement, replica) = (self.placement(range)?, self.replica(range)?);
+        let is_reachable = |node: &NodeId| *node == self.node || self.peers.reachable(*node);
+        let holders = &placement.holders;
         let mut nodes = holders.primaries.iter().chain(&holders.stand_ins);
         // A shared counter leaves gaps, so do not start unless the preparation can finish.
-        if !replica.is_filled() || !nodes.all(is_here) {
+        if !replica.is_filled() || !nodes.all(is_reachable) {
             return Ok(());
         }
-        if let Some(merge) = &place.merge
-            && merge.is_to_ask
+        if let Some(merge) = &placement.merge
+            && merge.must_collect_old_dots
         {
-            let held = self.ask_all(&replica, &place, merge.number).await?;
-            let deadline = Instant::now() + NOTE_TIMEOUT;
+            let reports = self
+                .query_incarnations(&replica, &placement, merge.number)
+                .await?;
+            let deadline = Instant::now() + RECORD_TIMEOUT;
             let catalog = &self.committed_state;
-            let names = given_out(&held);
-            let noted = catalog.note_old_names(range, merge.number, &names, deadline);
-            noted.await?;
-            place = self.place(range)?;
+            let dots = issued_dots(&reports);
+            let recorded = catalog.note_old_names(range, merge.number, &dots, deadline);
+            recorded.await?;
+            placement = self.placement(range)?;
         }
-        match &place.merge {
-            Some(merge) => self.close_old_names(&replica, &place, merge).await,
+        match &placement.merge {
+            Some(merge) => self.close_old_dots(&replica, &placement, merge).await,
             None => Ok(()),
         }
     }
 
-    async fn close_old_names(
+    async fn close_old_dots(
         &self,
         replica: &Arc<Replica>,
-        place: &RangePlacement,
+        placement: &RangePlacement,
         merge: &Merge,
     ) -> Result<(), EventualError> {
-        let names = &merge.old_names;
+        let dots = &merge.old_dots;
         let committed = self.committed_state.taken_in(replica.range);
-        if committed.is_none_or(|(committed, _)| names.is_within(&committed)) {
+        if committed.is_none_or(|(committed, _)| dots.is_subset(&committed)) {
             return Ok(());
         }
-        let held = self.ask_all(replica, place, merge.number).await?;
+        let reports = self
+            .query_incarnations(replica, placement, merge.number)
+            .await?;
         // All dots of a node that has left the cluster are old.
         let is_old =
-            |dot: Dot| names.contains(dot) || !place.holders.is_present(NodeId(dot.actor.disk));
-        if hinted(&held).any(is_old) {
+            |dot: Dot| dots.contains(dot) || !placement.holders.is_member(NodeId(dot.actor.disk));
+        if hinted_dots(&reports).any(is_old) {
             return Err(EventualError::Peer("hinted handoff is pending".to_owned()));
         }
-        self.compare_with_all(replica, place).await?;
-        self.close_by_log(replica, names).await
+        self.compare_with_all(replica, placement).await?;
+        self.close_through_log(replica, dots).await
     }
 
     /// Makes a range and its neighbour share a counter until merge `number` ends. Returns the counter's
     /// value.
-    pub(crate) fn count_together(
+    pub(crate) fn share_counter_for_merge(
         &self,
         replica: &Replica,
         number: u64,
     ) -> Result<u64, EventualError> {
         let unknown = || EventualError::Peer("this node does not know the merge".to_owned());
         let neighbour = || {
-            let place = self.places.place(replica.range)?;
-            let merge = place.merge.as_ref()?;
+            let placement = self.placements.place(replica.range)?;
+            let merge = placement.merge.as_ref()?;
             // The merge must be in the saved catalog, so that it survives a restart.
-            (merge.number == number && self.places.has_saved(number)).then_some(merge.with)
+            (merge.number == number && self.placements.has_saved(number)).then_some(merge.neighbour)
         };
         let other = self.replica(neighbour().ok_or_else(unknown)?)?;
-        let _one_at_a_time = self.opening.lock();
+        let _guard = self.opening.lock();
         neighbour().ok_or_else(unknown)?;
-        self.count_with(replica, other.range);
-        self.count_with(&other, replica.range);
+        self.share_counter(replica, other.range);
+        self.share_counter(&other, replica.range);
         Ok(other.counter())
     }
 
     /// The caller must hold `opening`.
-    pub(crate) fn count_with(&self, replica: &Replica, neighbour: RangeId) {
-        let held = self.replicas.read().get(&neighbour).cloned();
-        replica.count_with(neighbour, held.as_deref(), self.moved.counter(neighbour));
+    pub(crate) fn share_counter(&self, replica: &Replica, neighbour: RangeId) {
+        let open_replica = self.replicas.read().get(&neighbour).cloned();
+        replica.share_counter(
+            neighbour,
+            open_replica.as_deref(),
+            self.move_state.counter(neighbour),
+        );
     }
 
     /// Gives a replica its own counter again if its merge was aborted.
-    pub(crate) fn end_shared_count(&self, replica: &Replica) {
-        if replica.counts_with().is_none() {
+    pub(crate) fn unshare_counter(&self, replica: &Replica) {
+        if replica.counter_shared_with().is_none() {
             return;
         }
-        let _one_at_a_time = self.opening.lock();
-        if let Some(place) = self.places.place(replica.range)
-            && place.merge.as_ref().map(|merge| merge.with) != replica.counts_with()
+        let _guard = self.opening.lock();
+        if let Some(placement) = self.placements.place(replica.range)
+            && placement.merge.as_ref().map(|merge| merge.neighbour)
+                != replica.counter_shared_with()
         {
-            replica.count_alone();
+            replica.unshare_counter();
         }
     }
 }
 
 /// All dots that the nodes report having issued.
-fn given_out(held: &[(NodeId, StartsHeld)]) -> Dots {
-    let mut names = Clock::default();
-    for (node, held) in held {
-        let (disk, start) = (node.0, held.start);
-        names.close(disk, start);
-        names.merge_base(&Dots::up_to(Actor { disk, start }, held.count));
+fn issued_dots(reports: &[(NodeId, StartsHeld)]) -> Dots {
+    let mut dots = Clock::default();
+    for (node, reports) in reports {
+        let (disk, start) = (node.0, reports.start);
+        dots.close(disk, start);
+        dots.merge_base(&Dots::up_to(Actor { disk, start }, reports.count));
     }
-    names.dots().clone()
+    dots.dots().clone()
 }
 
 /// The lowest hinted dot of each disk, from every node's response.
-pub(crate) fn hinted(held: &[(NodeId, StartsHeld)]) -> impl Iterator<Item = Dot> {
-    held.iter().flat_map(|(_, held)| &held.hinted).map(|one| {
-        let (disk, start) = (one.disk, one.start);
-        Dot::new(Actor { disk, start }, one.count)
-    })
+pub(crate) fn hinted_dots(reports: &[(NodeId, StartsHeld)]) -> impl Iterator<Item = Dot> {
+    reports
+        .iter()
+        .flat_map(|(_, reports)| &reports.hinted)
+        .map(|one| {
+            let (disk, start) = (one.disk, one.start);
+            Dot::new(Actor { disk, start }, one.count)
+        })
 }

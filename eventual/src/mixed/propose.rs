@@ -4,7 +4,7 @@
 //! A strong attempt proposes the same deltas that the next rung may replicate, so an attempt that commits
 //! late is a harmless duplicate.
 //!
-//! Not here: the log, which is reached through `seam::CommittedState`, and fences (`fence`).
+//! Not here: the log, which is reached through `dependencies::CommittedState`, and fences (`fence`).
 
 use std::time::Duration;
 
@@ -18,46 +18,46 @@ use quorate_types::{NodeId, RangeId, Revision};
 use tokio::time::Instant;
 
 use crate::coordinator::WriteRequest;
+use crate::dependencies::{Proposal, RangePlacement};
 use crate::error::EventualError;
 use crate::node::{EventualNode, Inner};
-use crate::seam::{Proposal, RangePlacement};
 
 /// Pause before a failed proposal is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
 
 /// Most bytes of other values that a strong attempt may carry to the log with its own. Above this the attempt
 /// is skipped, and absorption commits the values soon after.
-const BESIDE_BYTES_MAX: usize = 512 << 10;
+const PREREQUISITES_MAX_BYTES: usize = 512 << 10;
 
 /// Why a strong rung was not met.
-pub(crate) enum Unmet {
+pub(crate) enum ProposeError {
     /// No majority of primaries is reachable, so nothing was proposed.
     NoMajority,
     /// It was proposed and may still be committed.
-    NotInTime,
+    TimedOut,
 }
 
 impl Inner {
     /// Commits a proposal through the range's leader, retrying until `deadline`.
-    pub(crate) async fn decide(
+    pub(crate) async fn propose(
         &self,
         range: RangeId,
         proposal: &Proposal,
         deadline: Instant,
-    ) -> Result<Revision, Unmet> {
-        let Ok(place) = self.place(range) else {
-            return Err(Unmet::NoMajority);
+    ) -> Result<Revision, ProposeError> {
+        let Ok(placement) = self.placement(range) else {
+            return Err(ProposeError::NoMajority);
         };
-        if !self.has_majority(&place) {
-            return Err(Unmet::NoMajority);
+        if !self.has_majority(&placement) {
+            return Err(ProposeError::NoMajority);
         }
         let attempts = async {
-            let mut turn = 0;
+            let mut attempt = 0;
             // The log of a range that has ended commits nothing more.
-            while self.places.place(range).is_some() {
-                let to = self.next_to_decide(range, &place, turn);
-                turn += 1;
-                match self.decide_at(to, range, proposal, deadline).await {
+            while self.placements.place(range).is_some() {
+                let to = self.next_proposal_target(range, &placement, attempt);
+                attempt += 1;
+                match self.propose_at(to, range, proposal, deadline).await {
                     Ok(revision) => return Some(revision),
                     Err(error) => tracing::debug!(%range, %error, "failed to commit proposal"),
                 }
@@ -66,27 +66,32 @@ impl Inner {
             None
         };
         let committed = tokio::time::timeout_at(deadline, attempts).await;
-        committed.ok().flatten().ok_or(Unmet::NotInTime)
+        committed.ok().flatten().ok_or(ProposeError::TimedOut)
     }
 
     /// Whether a majority of the range's primaries is reachable.
-    pub(crate) fn has_majority(&self, place: &RangePlacement) -> bool {
-        let in_reach = |node: &&NodeId| **node == self.node || self.peers.reachable(**node);
-        let primaries = &place.holders.primaries;
-        primaries.iter().filter(in_reach).count() * 2 > primaries.len()
+    pub(crate) fn has_majority(&self, placement: &RangePlacement) -> bool {
+        let is_reachable = |node: &&NodeId| **node == self.node || self.peers.reachable(**node);
+        let primaries = &placement.holders.primaries;
+        primaries.iter().filter(is_reachable).count() * 2 > primaries.len()
     }
 
     /// The node to try next: the known leader on even turns, otherwise the primaries in rotation.
-    fn next_to_decide(&self, range: RangeId, place: &RangePlacement, turn: usize) -> NodeId {
-        let primaries = &place.holders.primaries;
-        let guessed = primaries.get(turn % primaries.len().max(1)).copied();
+    fn next_proposal_target(
+        &self,
+        range: RangeId,
+        placement: &RangePlacement,
+        attempt: usize,
+    ) -> NodeId {
+        let primaries = &placement.holders.primaries;
+        let guessed = primaries.get(attempt % primaries.len().max(1)).copied();
         let leader = self.committed_state.leader(range);
         // A leader that failed to commit may have been deposed without this node's knowledge.
-        let leader = leader.filter(|_| turn.is_multiple_of(2));
+        let leader = leader.filter(|_| attempt.is_multiple_of(2));
         leader.or(guessed).unwrap_or(self.node)
     }
 
-    async fn decide_at(
+    async fn propose_at(
         &self,
         to: NodeId,
         range: RangeId,
@@ -99,17 +104,17 @@ impl Inner {
                 .decide(range, proposal.clone(), deadline);
             return committed.await;
         }
-        let left = deadline.saturating_duration_since(Instant::now());
-        let timeout_ms = u32::try_from(left.as_millis()).unwrap_or(u32::MAX);
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let timeout_ms = u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX);
         let request = Request::Decide(proposal.to_wire(timeout_ms));
-        match self.ask(to, range, request, left).await? {
+        match self.request(to, range, request, remaining).await? {
             Response::Committed(committed) => Ok(Revision(committed.revision)),
             _ => Err(EventualError::Peer("unexpected response type".to_owned())),
         }
     }
 
     /// Proposes on behalf of a peer, if this node is the leader.
-    pub(crate) async fn serve_decide(
+    pub(crate) async fn handle_proposal(
         &self,
         range: RangeId,
         decide: Decide,
@@ -135,9 +140,9 @@ impl EventualNode {
         let Some(replica) = replica.filter(|replica| replica.may_have_rows()) else {
             return Ok(false);
         };
-        let shown = replica.held(key)?;
+        let view = replica.key_state(key)?;
         let committed = self.inner.committed_state.committed(range, key)?;
-        Ok(committed.is_some_and(|(committed, _)| differs(&shown, &committed)))
+        Ok(committed.is_some_and(|(committed, _)| differs(&view, &committed)))
     }
 
     /// Whether a key's state differs from the locally applied committed state. `None` if this node has no
@@ -207,9 +212,9 @@ impl Proposal {
 
 /// The outcome of a ladder's strong rungs.
 #[derive(Default)]
-pub(crate) struct Strong {
+pub(crate) struct StrongOutcome {
     /// The rung that was met, and the revision.
-    pub(crate) met: Option<(usize, Revision)>,
+    pub(crate) met_rung: Option<(usize, Revision)>,
     /// Why each earlier rung failed.
     pub(crate) failed: Vec<&'static str>,
 }
@@ -218,15 +223,15 @@ impl EventualNode {
     /// Catches up with the Raft log before a ladder's write is planned from the local view, using at most
     /// half of the first rung's time. Otherwise, on a lagging coordinator, a put would become a sibling of
     /// the put before it.
-    pub(crate) async fn look_up(&self, request: &WriteRequest) {
+    pub(crate) async fn catch_up_for_ladder(&self, request: &WriteRequest) {
         let Some(first) = request.strong.first().filter(|_| request.seen.is_none()) else {
             return;
         };
         let inner = &self.inner;
-        let Ok(place) = inner.place(request.range) else {
+        let Ok(placement) = inner.placement(request.range) else {
             return;
         };
-        if !inner.has_majority(&place) {
+        if !inner.has_majority(&placement) {
             return;
         }
         let now = Instant::now();
@@ -236,35 +241,39 @@ impl EventualNode {
         }
     }
 
-    /// Tries the strong rungs of a ladder, each until its deadline. The log applies `beside` first, in the
+    /// Tries the strong rungs of a ladder, each until its deadline. The log applies `prerequisites` first, in the
     /// same entry.
-    pub(crate) async fn strong_rungs(
+    pub(crate) async fn try_strong_rungs(
         &self,
         request: &WriteRequest,
-        beside: &[Bytes],
+        prerequisites: &[Bytes],
         deltas: &[Bytes],
-    ) -> Strong {
-        let mut strong = Strong::default();
+    ) -> StrongOutcome {
+        let mut strong = StrongOutcome::default();
         if request.strong.is_empty() {
             return strong;
         }
-        if beside.iter().map(Bytes::len).sum::<usize>() > BESIDE_BYTES_MAX {
-            let too_much = "the key has too much uncommitted data for one log entry";
-            strong.failed = vec![too_much; request.strong.len()];
+        if prerequisites.iter().map(Bytes::len).sum::<usize>() > PREREQUISITES_MAX_BYTES {
+            let reason = "the key has too much uncommitted data for one log entry";
+            strong.failed = vec![reason; request.strong.len()];
             return strong;
         }
         let proposal = Proposal::Tentative {
             key: request.key.clone(),
-            deltas: [beside, deltas].concat(),
+            deltas: [prerequisites, deltas].concat(),
         };
-        for (at, deadline) in request.strong.iter().enumerate() {
-            match self.inner.decide(request.range, &proposal, *deadline).await {
+        for (index, deadline) in request.strong.iter().enumerate() {
+            match self
+                .inner
+                .propose(request.range, &proposal, *deadline)
+                .await
+            {
                 Ok(revision) => {
-                    strong.met = Some((at, revision));
+                    strong.met_rung = Some((index, revision));
                     return strong;
                 }
-                Err(Unmet::NoMajority) => strong.failed.push("no majority in reach"),
-                Err(Unmet::NotInTime) => strong.failed.push("not committed in time"),
+                Err(ProposeError::NoMajority) => strong.failed.push("no majority in reach"),
+                Err(ProposeError::TimedOut) => strong.failed.push("not committed in time"),
             }
         }
         strong

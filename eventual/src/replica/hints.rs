@@ -16,20 +16,20 @@ use crate::replica::log_entry::Hint;
 
 /// The index entry of a stored hint.
 #[derive(Clone, Debug)]
-struct Kept {
+struct HintEntry {
     key: Bytes,
     bytes: usize,
-    wanted: u8,
+    required_copies: u8,
     holders: Vec<NodeId>,
 }
 
-impl Kept {
+impl HintEntry {
     /// Whether an acknowledgement still relies on it.
     fn is_counted(&self, primaries: &[NodeId]) -> bool {
-        self.wanted > 0 && self.held_by(primaries) < usize::from(self.wanted)
+        self.required_copies > 0 && self.copies_on(primaries) < usize::from(self.required_copies)
     }
 
-    fn held_by(&self, primaries: &[NodeId]) -> usize {
+    fn copies_on(&self, primaries: &[NodeId]) -> usize {
         primaries
             .iter()
             .filter(|node| self.holders.contains(node))
@@ -40,142 +40,146 @@ impl Kept {
 /// All hints of one range.
 #[derive(Clone, Debug, Default)]
 pub struct Hints {
-    kept: BTreeMap<Dot, Kept>,
-    of_key: BTreeMap<Bytes, BTreeSet<Dot>>,
+    entries: BTreeMap<Dot, HintEntry>,
+    by_key: BTreeMap<Bytes, BTreeSet<Dot>>,
     bytes: usize,
 }
 
 impl Hints {
     /// Records a stored hint. Returns whether it is new.
     pub fn add(&mut self, dot: Dot, hint: &Hint) -> bool {
-        if self.kept.contains_key(&dot) {
+        if self.entries.contains_key(&dot) {
             return false;
         }
-        let kept = Kept {
+        let entry = HintEntry {
             // Copy the key: a slice would keep the whole message in memory.
             key: Bytes::copy_from_slice(&hint.key),
             bytes: hint.bytes(),
-            wanted: hint.wanted,
+            required_copies: hint.required_copies,
             holders: hint.holders.clone(),
         };
-        self.bytes += kept.bytes;
-        let dots = self.of_key.entry(kept.key.clone()).or_default();
+        self.bytes += entry.bytes;
+        let dots = self.by_key.entry(entry.key.clone()).or_default();
         dots.insert(dot);
-        self.kept.insert(dot, kept);
+        self.entries.insert(dot, entry);
         true
     }
 
     /// Raises the number of copies required for an existing hint. Returns whether it increased.
-    pub fn want(&mut self, dot: Dot, wanted: u8) -> bool {
-        let kept = self.kept.get_mut(&dot);
-        let Some(kept) = kept.filter(|kept| kept.wanted < wanted) else {
+    pub fn raise_required_copies(&mut self, dot: Dot, required_copies: u8) -> bool {
+        let entry = self.entries.get_mut(&dot);
+        let Some(entry) = entry.filter(|entry| entry.required_copies < required_copies) else {
             return false;
         };
-        kept.wanted = wanted;
+        entry.required_copies = required_copies;
         true
     }
 
     /// Primaries known to have a hint's delta on disk.
     pub fn holders(&self, dot: Dot) -> Vec<NodeId> {
-        let kept = self.kept.get(&dot);
-        kept.map_or_else(Vec::new, |kept| kept.holders.clone())
+        let entry = self.entries.get(&dot);
+        entry.map_or_else(Vec::new, |entry| entry.holders.clone())
     }
 
     /// Removes a hint. Returns whether it existed.
     pub fn remove(&mut self, dot: Dot) -> bool {
-        let Some(kept) = self.kept.remove(&dot) else {
+        let Some(entry) = self.entries.remove(&dot) else {
             return false;
         };
-        self.bytes -= kept.bytes;
-        if let Some(dots) = self.of_key.get_mut(&kept.key) {
+        self.bytes -= entry.bytes;
+        if let Some(dots) = self.by_key.get_mut(&entry.key) {
             dots.remove(&dot);
             if dots.is_empty() {
-                self.of_key.remove(&kept.key);
+                self.by_key.remove(&entry.key);
             }
         }
         debug_assert!(
-            self.kept.is_empty() == self.of_key.is_empty(),
+            self.entries.is_empty() == self.by_key.is_empty(),
             "a hint is data: every hint must be found by its key"
         );
         debug_assert!(
-            !self.kept.is_empty() || self.bytes == 0,
+            !self.entries.is_empty() || self.bytes == 0,
             "only stored hints count towards the space limit"
         );
         true
     }
 
     /// Records that a primary has a hint's delta on disk. Returns whether that is new.
-    pub fn held(&mut self, dot: Dot, node: NodeId) -> bool {
-        let kept = self.kept.get_mut(&dot);
-        let Some(kept) = kept.filter(|kept| !kept.holders.contains(&node)) else {
+    pub fn record_delivered(&mut self, dot: Dot, node: NodeId) -> bool {
+        let entry = self.entries.get_mut(&dot);
+        let Some(entry) = entry.filter(|entry| !entry.holders.contains(&node)) else {
             return false;
         };
-        kept.holders.push(node);
+        entry.holders.push(node);
         true
     }
 
     /// The keys that have hints.
     pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
-        self.of_key.keys()
+        self.by_key.keys()
     }
 
     /// The hints of a key.
-    pub fn of_key(&self, key: &[u8]) -> Vec<Dot> {
-        let dots = self.of_key.get(key);
+    pub fn by_key(&self, key: &[u8]) -> Vec<Dot> {
+        let dots = self.by_key.get(key);
         dots.map_or_else(Vec::new, |dots| dots.iter().copied().collect())
     }
 
     /// The lowest hinted dot of each disk.
     pub fn lowest(&self) -> Vec<Dot> {
-        let mut lowest: Vec<Dot> = self.kept.keys().copied().collect();
+        let mut lowest: Vec<Dot> = self.entries.keys().copied().collect();
         lowest.dedup_by_key(|dot| dot.actor.disk);
         lowest
     }
 
     /// Up to `max` hints that a primary does not have yet, lowest dots first.
-    pub fn wanted_by(&self, node: NodeId, max: usize) -> Vec<Dot> {
-        let wanted = self
-            .kept
+    pub fn missing_on(&self, node: NodeId, max: usize) -> Vec<Dot> {
+        let missing = self
+            .entries
             .iter()
-            .filter(|(_, kept)| !kept.holders.contains(&node));
-        wanted.map(|(dot, _)| *dot).take(max).collect()
+            .filter(|(_, entry)| !entry.holders.contains(&node));
+        missing.map(|(dot, _)| *dot).take(max).collect()
     }
 
     /// Primaries that lack some hint.
     pub fn targets(&self, primaries: &[NodeId]) -> BTreeSet<NodeId> {
-        let lacks = |node: &&NodeId| self.kept.values().any(|kept| !kept.holders.contains(node));
+        let lacks = |node: &&NodeId| {
+            self.entries
+                .values()
+                .any(|entry| !entry.holders.contains(node))
+        };
         primaries.iter().filter(lacks).copied().collect()
     }
 
     /// Up to `max` hints that at least `needed` of the current primaries have.
-    pub fn done(&self, primaries: &[NodeId], needed: usize, max: usize) -> Vec<Dot> {
+    pub fn deletable(&self, primaries: &[NodeId], needed: usize, max: usize) -> Vec<Dot> {
         let done = self
-            .kept
+            .entries
             .iter()
-            .filter(|(_, kept)| kept.held_by(primaries) >= needed);
+            .filter(|(_, entry)| entry.copies_on(primaries) >= needed);
         done.map(|(dot, _)| *dot).take(max).collect()
     }
 
     /// The best-effort hints to drop, lowest dots first, so that the rest take at most `bytes_max`.
     pub fn surplus(&self, primaries: &[NodeId], bytes_max: usize) -> Vec<Dot> {
-        let courtesies: Vec<_> = self
-            .kept
+        let best_effort: Vec<_> = self
+            .entries
             .iter()
-            .filter(|(_, kept)| !kept.is_counted(primaries))
+            .filter(|(_, entry)| !entry.is_counted(primaries))
             .collect();
-        let mut bytes: usize = courtesies.iter().map(|(_, kept)| kept.bytes).sum();
+        let mut bytes: usize = best_effort.iter().map(|(_, entry)| entry.bytes).sum();
         let mut surplus = Vec::new();
-        for (dot, kept) in courtesies {
+        for (dot, entry) in best_effort {
             if bytes <= bytes_max {
                 break;
             }
-            bytes -= kept.bytes;
+            bytes -= entry.bytes;
             surplus.push(*dot);
         }
         debug_assert!(
             surplus
                 .iter()
-                .all(|dot| !self.kept[dot].is_counted(primaries)),
+                .all(|dot| !self.entries[dot].is_counted(primaries)),
             "a hint that counted towards a quorum is data: it must not be dropped for space"
         );
         surplus
@@ -183,18 +187,18 @@ impl Hints {
 
     /// The number of hints that an acknowledgement still relies on.
     pub fn counted(&self, primaries: &[NodeId]) -> usize {
-        let kept = self.kept.values();
-        kept.filter(|kept| kept.is_counted(primaries)).count()
+        let entry = self.entries.values();
+        entry.filter(|entry| entry.is_counted(primaries)).count()
     }
 
     /// The number of hints.
     pub fn len(&self) -> usize {
-        self.kept.len()
+        self.entries.len()
     }
 
     /// Whether there are no hints.
     pub fn is_empty(&self) -> bool {
-        self.kept.is_empty()
+        self.entries.is_empty()
     }
 
     /// The total size of all hints, in bytes.
@@ -213,36 +217,36 @@ mod tests {
         Dot::new(Actor { disk: 9, start: 1 }, counter)
     }
 
-    fn hint(wanted: u8) -> Hint {
+    fn hint(required_copies: u8) -> Hint {
         Hint {
             key: Bytes::from_static(b"k"),
             delta: Bytes::from_static(b"delta"),
-            wanted,
+            required_copies,
             holders: Vec::new(),
         }
     }
 
     #[test]
-    fn a_counted_hint_is_no_courtesy_until_enough_present_primaries_have_it() {
+    fn counted_hint_is_kept_until_enough_current_primaries_have_it() {
         let primaries = [NodeId(1), NodeId(2), NodeId(3)];
         let mut hints = Hints::default();
         assert!(hints.add(dot(1), &hint(2)));
         assert!(!hints.add(dot(1), &hint(2)));
         assert!(hints.surplus(&primaries, 0).is_empty());
-        assert!(hints.held(dot(1), NodeId(1)));
-        assert!(!hints.held(dot(1), NodeId(1)));
+        assert!(hints.record_delivered(dot(1), NodeId(1)));
+        assert!(!hints.record_delivered(dot(1), NodeId(1)));
         // A node that has left the range does not count.
-        hints.held(dot(1), NodeId(7));
+        hints.record_delivered(dot(1), NodeId(7));
         assert!(hints.surplus(&primaries, 0).is_empty());
-        hints.held(dot(1), NodeId(2));
+        hints.record_delivered(dot(1), NodeId(2));
         assert_eq!(hints.surplus(&primaries, 0), [dot(1)]);
-        assert!(hints.done(&primaries, 3, 9).is_empty());
-        hints.held(dot(1), NodeId(3));
-        assert_eq!(hints.done(&primaries, 3, 9), [dot(1)]);
+        assert!(hints.deletable(&primaries, 3, 9).is_empty());
+        hints.record_delivered(dot(1), NodeId(3));
+        assert_eq!(hints.deletable(&primaries, 3, 9), [dot(1)]);
     }
 
     #[test]
-    fn courtesies_are_bounded_and_the_oldest_go() {
+    fn best_effort_hints_are_evicted_oldest_first() {
         let mut hints = Hints::default();
         for counter in 1..=4 {
             hints.add(dot(counter), &hint(0));
@@ -251,7 +255,7 @@ mod tests {
         assert_eq!(hints.surplus(&[NodeId(1)], 2 * each), [dot(1), dot(2)]);
         hints.remove(dot(1));
         assert_eq!((hints.len(), hints.bytes()), (3, 3 * each));
-        assert_eq!(hints.of_key(b"k").len(), 3);
-        assert_eq!(hints.wanted_by(NodeId(1), 2), [dot(2), dot(3)]);
+        assert_eq!(hints.by_key(b"k").len(), 3);
+        assert_eq!(hints.missing_on(NodeId(1), 2), [dot(2), dot(3)]);
     }
 }

@@ -9,9 +9,9 @@ use quorate_types::{NodeId, Timestamp};
 const ACCEPT: u8 = 1;
 const JOIN: u8 = 2;
 const MERGE: u8 = 3;
-const KEEP: u8 = 4;
-const HELD: u8 = 5;
-const FORGET: u8 = 6;
+const STORE_HINTS: u8 = 4;
+const HINTS_DELIVERED: u8 = 5;
+const DELETE_HINTS: u8 = 6;
 const FILLED: u8 = 7;
 const EXPIRE: u8 = 8;
 const LEFT: u8 = 9;
@@ -37,7 +37,7 @@ pub struct Hint {
     pub delta: Bytes,
     /// How many distinct primaries must have it before it may be deleted. 0 for a best-effort hint, which
     /// counted towards no acknowledgement.
-    pub wanted: u8,
+    pub required_copies: u8,
     /// Primaries known to have it on disk.
     pub holders: Vec<NodeId>,
 }
@@ -70,19 +70,19 @@ pub enum Step {
         clock: Bytes,
     },
     /// Stores hints.
-    Keep {
+    StoreHints {
         /// The hints, with the dots of their writes.
         hints: Vec<(Dot, Hint)>,
     },
     /// Records that a primary has received these hints.
-    Held {
+    HintsDelivered {
         /// The primary that has them on disk.
         node: NodeId,
         /// The dots of the hinted writes.
         dots: Vec<Dot>,
     },
     /// Deletes hints that are no longer needed.
-    Forget {
+    DeleteHints {
         /// The dots of the hinted writes.
         dots: Vec<Dot>,
     },
@@ -105,7 +105,7 @@ pub enum Step {
     /// Closes finished incarnations: dots of theirs that have not arrived never will.
     Close {
         /// The lowest open incarnation of each disk.
-        starts: Vec<(u64, u32)>,
+        incarnations: Vec<(u64, u32)>,
     },
     /// Removes values that expired at or before a deadline.
     Expire {
@@ -167,7 +167,7 @@ impl Hint {
     fn put(&self, to: &mut BytesMut) {
         put_bytes(to, &self.key);
         put_bytes(to, &self.delta);
-        to.put_u8(self.wanted);
+        to.put_u8(self.required_copies);
         to.put_u8(u8::try_from(self.holders.len()).unwrap_or(u8::MAX));
         for holder in self.holders.iter().take(usize::from(u8::MAX)) {
             to.put_u64(holder.0);
@@ -177,14 +177,14 @@ impl Hint {
     fn take(from: &mut Bytes) -> Option<Hint> {
         let key = take_bytes(from)?;
         let delta = take_bytes(from)?;
-        let wanted = from.try_get_u8().ok()?;
+        let required_copies = from.try_get_u8().ok()?;
         let count = from.try_get_u8().ok()?;
         let holders = (0..count).map(|_| from.try_get_u64().ok().map(NodeId));
         let holders = holders.collect::<Option<_>>()?;
         Some(Hint {
             key,
             delta,
-            wanted,
+            required_copies,
             holders,
         })
     }
@@ -290,21 +290,21 @@ impl Step {
                 to.put_u8(INHERIT);
                 put_bytes(&mut to, clock);
             }
-            Step::Keep { hints } => {
-                to.put_u8(KEEP);
+            Step::StoreHints { hints } => {
+                to.put_u8(STORE_HINTS);
                 put_count(&mut to, hints.len());
                 for (dot, hint) in hints {
                     put_dot(&mut to, *dot);
                     hint.put(&mut to);
                 }
             }
-            Step::Held { node, dots } => {
-                to.put_u8(HELD);
+            Step::HintsDelivered { node, dots } => {
+                to.put_u8(HINTS_DELIVERED);
                 to.put_u64(node.0);
                 put_dots(&mut to, dots);
             }
-            Step::Forget { dots } => {
-                to.put_u8(FORGET);
+            Step::DeleteHints { dots } => {
+                to.put_u8(DELETE_HINTS);
                 put_dots(&mut to, dots);
             }
             Step::Filled => to.put_u8(FILLED),
@@ -321,10 +321,10 @@ impl Step {
                 }
             }
             Step::Left => to.put_u8(LEFT),
-            Step::Close { starts } => {
+            Step::Close { incarnations } => {
                 to.put_u8(CLOSE);
-                put_count(&mut to, starts.len());
-                for (disk, start) in starts {
+                put_count(&mut to, incarnations.len());
+                for (disk, start) in incarnations {
                     to.put_u64(*disk);
                     to.put_u32(*start);
                 }
@@ -366,14 +366,14 @@ impl Step {
             INHERIT => Step::Inherit {
                 clock: take_bytes(&mut from)?,
             },
-            KEEP => Step::Keep {
+            STORE_HINTS => Step::StoreHints {
                 hints: take_list(&mut from, |from| Some((take_dot(from)?, Hint::take(from)?)))?,
             },
-            HELD => Step::Held {
+            HINTS_DELIVERED => Step::HintsDelivered {
                 node: NodeId(from.try_get_u64().ok()?),
                 dots: take_list(&mut from, take_dot)?,
             },
-            FORGET => Step::Forget {
+            DELETE_HINTS => Step::DeleteHints {
                 dots: take_list(&mut from, take_dot)?,
             },
             FILLED => Step::Filled,
@@ -386,7 +386,7 @@ impl Step {
             },
             LEFT => Step::Left,
             CLOSE => Step::Close {
-                starts: take_list(&mut from, |from| {
+                incarnations: take_list(&mut from, |from| {
                     Some((from.try_get_u64().ok()?, from.try_get_u32().ok()?))
                 })?,
             },
@@ -426,12 +426,12 @@ mod tests {
     }
 
     #[test]
-    fn steps_survive_the_log_and_nothing_else_decodes() {
+    fn steps_round_trip_and_truncated_input_is_rejected() {
         let dot = Dot::new(Actor { disk: 7, start: 1 }, 3);
         let hint = Hint {
             key: Bytes::from_static(b"k"),
             delta: Bytes::from_static(b"delta"),
-            wanted: 2,
+            required_copies: 2,
             holders: vec![NodeId(4)],
         };
         let (key, other) = (Bytes::from_static(b"key"), Bytes::from_static(b"other"));
@@ -455,18 +455,18 @@ mod tests {
                 clock: other.clone(),
             },
             Step::Inherit { clock: other },
-            Step::Keep {
+            Step::StoreHints {
                 hints: vec![(dot, hint.clone())],
             },
-            Step::Held {
+            Step::HintsDelivered {
                 node: NodeId(1),
                 dots: vec![dot, dot],
             },
-            Step::Forget { dots: vec![dot] },
+            Step::DeleteHints { dots: vec![dot] },
             Step::Filled,
             Step::Left,
             Step::Close {
-                starts: vec![(7, 2)],
+                incarnations: vec![(7, 2)],
             },
             Step::Expire {
                 deadline: Timestamp(9),

@@ -9,29 +9,29 @@ use quorate_storage::disk::DiskMutex;
 use quorate_storage::engine::{Engine, Position};
 use quorate_storage::log::{LogId, NodeLog};
 use quorate_types::RangeId;
-use quorate_types::causal::{Actor, Clock, Record, Unsettled};
+use quorate_types::causal::{Actor, Clock, Record, UnsettledKeys};
 
-use super::count::Count;
+use super::dot_counter::DotCounter;
 use super::overlay::Overlay;
-use super::visible::Visible;
+use super::visible::VisibleWindow;
 use super::{META_CLOCK, META_FILLED, Replica, State, record_hash};
+use crate::dependencies::CommittedState;
 use crate::error::EventualError;
 use crate::replica::hints::Hints;
 use crate::replica::log_entry::{Hint, Reassembly, Step};
-use crate::replica::rows::{Rows, plane_id};
+use crate::replica::rows::{RowKeys, store_id};
 use crate::replica::tree::HashTree;
-use crate::seam::CommittedState;
 
 /// Bytes of WAL entries read per batch during replay.
 const REPLAY_BYTES_MAX: u64 = 4 << 20;
 
 /// Parameters for opening a replica.
-pub(crate) struct Opening {
+pub(crate) struct OpenParams {
     pub(crate) range: RangeId,
     /// The actor that issues this incarnation's dots.
     pub(crate) actor: Actor,
     /// The node is an initial member of the range, so its replica needs no filling.
-    pub(crate) is_founder: bool,
+    pub(crate) is_initial_member: bool,
     /// The last counter that this incarnation has issued.
     pub(crate) counter: u64,
     /// The committed state, if the range has a Raft log.
@@ -41,19 +41,19 @@ pub(crate) struct Opening {
 impl Replica {
     /// Opens this node's replica of a range, and replays the WAL entries that the table lacks.
     pub(crate) fn open(
-        opening: Opening,
+        params: OpenParams,
         log: &NodeLog,
         engine: &Engine,
     ) -> Result<Replica, EventualError> {
-        let Opening {
+        let OpenParams {
             range,
             actor,
-            is_founder,
+            is_initial_member,
             counter,
             committed_state,
-        } = opening;
-        let rows = Rows::of(range);
-        let id = plane_id(range);
+        } = params;
+        let rows = RowKeys::new(range);
+        let id = store_id(range);
         let table = engine.open_range(id, rows.interval())?;
         table.set_history(false);
         let clock = match table.meta(META_CLOCK)? {
@@ -62,7 +62,7 @@ impl Replica {
         };
         let filled = match table.meta(META_FILLED)? {
             Some(filled) => filled[..] == [1],
-            None => is_founder,
+            None => is_initial_member,
         };
         let replica = Replica {
             range,
@@ -70,19 +70,19 @@ impl Replica {
             log: log.group(id),
             rows,
             committed_state,
-            whole: AtomicBool::new(false),
+            has_inherited: AtomicBool::new(false),
             state: DiskMutex::new(State {
                 clock,
-                count: Count::new(counter),
+                count: DotCounter::new(counter),
                 index: table.durable().map_or(0, |position| position.index),
                 filled,
-                is_over: false,
+                has_ended: false,
                 tree: HashTree::default(),
-                unsettled: Unsettled::default(),
-                warming: Some(Bytes::new()),
+                unsettled: UnsettledKeys::default(),
+                tree_build_cursor: Some(Bytes::new()),
                 hints: Hints::default(),
                 overlay: Overlay::default(),
-                visible: Visible::default(),
+                visible: VisibleWindow::default(),
                 purged: 0,
             }),
             table,
@@ -94,11 +94,11 @@ impl Replica {
 
     fn load_hints(&self) -> Result<(), EventualError> {
         let mut state = self.state.lock();
-        self.each_row(self.rows.hints(), |row, version| {
-            let damaged = EventualError::DamagedRow("hint key");
-            let dot = Rows::dot_of(&row).ok_or(damaged)?;
+        self.for_each_row(self.rows.hints(), |row, version| {
+            let damaged = EventualError::CorruptRow("hint key");
+            let dot = RowKeys::dot_of(&row).ok_or(damaged)?;
             let hint = Hint::decode(version.value);
-            let hint = hint.ok_or(EventualError::DamagedRow("hint"))?;
+            let hint = hint.ok_or(EventualError::CorruptRow("hint"))?;
             state.hints.add(dot, &hint);
             Ok(())
         })
@@ -133,9 +133,9 @@ impl Replica {
                 let Some(step) = reassembly.push(entry.payload) else {
                     continue;
                 };
-                let step = Step::decode(step).ok_or(EventualError::DamagedRow("entry"))?;
+                let step = Step::decode(step).ok_or(EventualError::CorruptRow("entry"))?;
                 let mut changes = Vec::new();
-                self.take_in(&mut state, &step, None, entry.index, &mut changes)?;
+                self.apply_step(&mut state, &step, None, entry.index, &mut changes)?;
                 let position = Position {
                     term: entry.term,
                     index: entry.index,
@@ -148,24 +148,24 @@ impl Replica {
     }
 
     /// Builds a part of the tree. Returns whether there is more to do.
-    pub(crate) fn warm(&self) -> Result<bool, EventualError> {
+    pub(crate) fn build_tree_step(&self) -> Result<bool, EventualError> {
         let mut state = self.state.lock();
-        let Some(from) = state.warming.clone() else {
+        let Some(from) = state.tree_build_cursor.clone() else {
             return Ok(false);
         };
         let (start, end) = self.rows.records_from(&from);
         let page = self.page(start, end)?;
         for (row, version) in page.rows {
-            let key = Rows::key_of(&row);
+            let key = RowKeys::key_of(&row);
             let record = Record::decode(&version.value)?;
             let hash = record_hash(&key, &record);
             state.tree.change(&key, None, Some(hash));
-            state.unsettled.note(&key, &Record::default(), &record);
+            state.unsettled.update(&key, &Record::default(), &record);
             if self.committed_state.is_some() {
-                state.overlay.note(&key, true);
+                state.overlay.record_write(&key, true);
             }
         }
-        state.warming = page.resume.map(|row| Rows::key_of(&row));
-        Ok(state.warming.is_some())
+        state.tree_build_cursor = page.resume.map(|row| RowKeys::key_of(&row));
+        Ok(state.tree_build_cursor.is_some())
     }
 }

@@ -11,13 +11,13 @@ use quorate_types::causal::{Dot, Dots, KeyState, Record, overlay};
 use quorate_types::planted::{Bug, is_planted};
 use tokio::time::Instant;
 
-use super::absorb_queue::{Fresh, Turn};
+use super::absorb_queue::{AbsorbQueue, QueuePosition};
 use super::drain::Drain;
-use super::stillness::Stillness;
-use super::{Replica, State, Synced, record_hash};
+use super::trim_pause::TrimPause;
+use super::{Replica, State, SyncHandle, record_hash};
 use crate::error::EventualError;
 use crate::replica::log_entry::Step;
-use crate::replica::rows::Rows;
+use crate::replica::rows::RowKeys;
 use crate::replica::tree::Sum;
 
 /// Bytes of the states that one entry absorbs; the key that crosses it is the last.
@@ -28,16 +28,16 @@ const TRIM_ROWS_MAX: usize = 1_024;
 /// range, on a thread that heartbeats also need.
 const TRIM_BYTES_MAX: usize = 64 << 10;
 /// Most rows that wait together for a flush of the committed state.
-const LEAVING_ROWS_MAX: usize = 65_536;
+const TRIMMABLE_ROWS_MAX: usize = 65_536;
 /// A range without changes for this long is idle, and its rows are trimmed at once.
-const REST_MILLISECONDS: u64 = 300;
+const IDLE_MILLISECONDS: u64 = 300;
 /// In a busy range, a pass waits this long per change since the last pass, so that flushing the committed
 /// state costs only a few percent of the writes.
 const TRIM_PER_CHANGE_MICROSECONDS: u64 = 1_000;
 /// Upper bound on that wait. The engine flushes on its own after the same time.
 const TRIM_WAIT_MAX_MILLISECONDS: u64 = 5_000;
 /// Time after which a requested flush is requested again.
-const FLUSH_AGAIN: Duration = Duration::from_secs(2);
+const FLUSH_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Most overlay rows with which a peer's clock can be merged, because they are processed in one pass.
 pub(super) const MERGE_ROWS_MAX: usize = 16_384;
 /// How many attempts a mark is kept for while the log has not absorbed its base.
@@ -61,12 +61,12 @@ impl Row {
 
     /// Whether this is a new row seeded from the committed state.
     pub(super) fn is_seed(&self) -> bool {
-        !self.is_stored && !self.record.is_gone()
+        !self.is_stored && !self.record.is_empty()
     }
 
     /// The seed of a new row, for a step that grew the clock but left the record unchanged. The row is still
     /// written, so the tree and the overlay must track it.
-    pub(super) fn begun(&self) -> Option<Record> {
+    pub(super) fn seed_record(&self) -> Option<Record> {
         self.is_seed().then(|| self.record.clone())
     }
 
@@ -76,7 +76,7 @@ impl Row {
     }
 
     /// The stored record; empty for a new row.
-    pub(super) fn known(self) -> Record {
+    pub(super) fn into_stored_record(self) -> Record {
         if self.is_stored {
             self.record
         } else {
@@ -89,12 +89,12 @@ impl Row {
 /// moment. If the base were proposed only when the queue is empty, a range under constant writes would never
 /// propose it, and the log's clock would keep an interval for each write.
 struct Round {
-    until: Turn,
+    until: QueuePosition,
     base: Dots,
 }
 
 /// The start of a trim pass: the clock's base and the last WAL index at that moment.
-struct Mark {
+struct TrimMark {
     base: Dots,
     index: u64,
     passes: u32,
@@ -102,15 +102,15 @@ struct Mark {
 
 /// Rows that may be trimmed once the committed state as of entry `committed` is on this disk.
 #[derive(Default)]
-struct Leaving {
+struct TrimmableRows {
     rows: Vec<(Bytes, u64)>,
     committed: u64,
     /// When the flush was requested.
-    asked: Option<Instant>,
+    flush_requested_at: Option<Instant>,
 }
 
 /// Schedules trim passes.
-struct Pace {
+struct TrimScheduler {
     changes: u64,
     /// The time of the last change.
     changed: Instant,
@@ -118,10 +118,10 @@ struct Pace {
     passed: (Instant, u64),
 }
 
-impl Default for Pace {
-    fn default() -> Pace {
+impl Default for TrimScheduler {
+    fn default() -> TrimScheduler {
         let now = Instant::now();
-        Pace {
+        TrimScheduler {
             changes: 0,
             changed: now,
             passed: (now, 0),
@@ -129,7 +129,7 @@ impl Default for Pace {
     }
 }
 
-impl Pace {
+impl TrimScheduler {
     fn changed(&mut self) {
         self.changes += 1;
         self.changed = Instant::now();
@@ -145,18 +145,18 @@ impl Pace {
         let costs = (self.changes - changes).saturating_mul(TRIM_PER_CHANGE_MICROSECONDS);
         let wait =
             Duration::from_micros(costs).min(Duration::from_millis(TRIM_WAIT_MAX_MILLISECONDS));
-        let rests = self.changed.elapsed() >= Duration::from_millis(REST_MILLISECONDS);
-        rests || at.elapsed() >= wait
+        let is_idle = self.changed.elapsed() >= Duration::from_millis(IDLE_MILLISECONDS);
+        is_idle || at.elapsed() >= wait
     }
 }
 
 /// What the caller must do after a trim step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Trimming {
+pub(crate) enum TrimAction {
     /// Nothing, until the next round.
     Done,
     /// Yield, then run the next step.
-    GoOn,
+    Continue,
     /// Flush the committed state to disk.
     Flush,
 }
@@ -166,20 +166,20 @@ pub(crate) enum Trimming {
 pub(super) struct Overlay {
     pub(super) rows: usize,
     /// Keys whose rows changed since this node last proposed them.
-    pub(super) fresh: Fresh,
+    pub(super) absorb_queue: AbsorbQueue,
     /// The base that this node last proposed.
-    pub(super) told: Option<Dots>,
+    pub(super) proposed_base: Option<Dots>,
     round: Option<Round>,
-    stillness: Stillness,
-    mark: Option<Mark>,
+    trim_pause: TrimPause,
+    mark: Option<TrimMark>,
     /// The trimmable rows that the current pass has found.
-    found: Leaving,
-    leaving: Option<Leaving>,
+    found: TrimmableRows,
+    awaiting_flush: Option<TrimmableRows>,
     /// The key at which the pass continues.
     next: Bytes,
-    pace: Pace,
+    trim_scheduler: TrimScheduler,
     /// An earlier snapshot, used to detect stalled absorption.
-    watched: Option<Watched>,
+    snapshot: Option<ProgressSnapshot>,
     /// The number of trim steps so far.
     trims: u32,
     /// `None` unless the range is known to be about to end.
@@ -187,7 +187,7 @@ pub(super) struct Overlay {
 }
 
 /// A snapshot of an overlay's progress.
-struct Watched {
+struct ProgressSnapshot {
     since: Instant,
     index: u64,
     /// The clock's gaps.
@@ -196,44 +196,44 @@ struct Watched {
 
 impl Overlay {
     /// Records that a row was written; `is_new` if it did not exist before.
-    pub(super) fn note(&mut self, key: &Bytes, is_new: bool) {
+    pub(super) fn record_write(&mut self, key: &Bytes, is_new: bool) {
         self.rows += usize::from(is_new);
-        self.pace.changed();
-        self.fresh.insert(key.clone());
+        self.trim_scheduler.changed();
+        self.absorb_queue.insert(key.clone());
     }
 
     /// Records that a row was removed.
-    pub(super) fn forget(&mut self, key: &Bytes) {
+    pub(super) fn record_removal(&mut self, key: &Bytes) {
         self.rows = self.rows.saturating_sub(1);
-        self.fresh.remove(key);
+        self.absorb_queue.remove(key);
     }
 
     /// Requeues keys whose absorption may have failed. Starts a new round, because the base must not be
     /// proposed before them.
-    fn tell_again(&mut self, items: Vec<(Bytes, Bytes)>, since: Vec<Instant>) {
-        (self.told, self.round) = (None, None);
+    fn requeue(&mut self, items: Vec<(Bytes, Bytes)>, since: Vec<Instant>) {
+        (self.proposed_base, self.round) = (None, None);
         for ((key, _), since) in items.into_iter().zip(since) {
-            self.fresh.insert_since(key, since);
+            self.absorb_queue.insert_since(key, since);
         }
     }
 
     fn is_draining(&self) -> bool {
-        self.drain.is_some_and(|drain| drain.goes_on(self.rows))
+        self.drain.is_some_and(|drain| drain.is_active(self.rows))
     }
 
     /// Records that rows were trimmed.
-    pub(super) fn trimmed(&mut self) {
+    pub(super) fn record_trim(&mut self) {
         self.trims = self.trims.wrapping_add(1);
         if let Some(drain) = &mut self.drain {
-            drain.rows_went();
+            drain.record_progress();
         }
     }
 
     /// Discards the current trim pass. The clock gained dots without their records, which the mark does not
     /// cover.
-    pub(super) fn unmark(&mut self) {
-        (self.mark, self.leaving) = (None, None);
-        (self.found, self.next) = (Leaving::default(), Bytes::new());
+    pub(super) fn discard_pass(&mut self) {
+        (self.mark, self.awaiting_flush) = (None, None);
+        (self.found, self.next) = (TrimmableRows::default(), Bytes::new());
     }
 
     /// Ends the current pass. The next one starts with a new mark.
@@ -241,8 +241,8 @@ impl Overlay {
         (self.mark, self.next) = (None, Bytes::new());
         let found = std::mem::take(&mut self.found);
         if !found.rows.is_empty() {
-            self.pace.passed();
-            self.leaving = Some(found);
+            self.trim_scheduler.passed();
+            self.awaiting_flush = Some(found);
         }
     }
 }
@@ -266,10 +266,12 @@ impl State {
             return Some(round);
         }
         let base = self.clock.base();
-        if self.overlay.fresh.is_empty() && self.overlay.told.as_ref() == Some(&base) {
+        if self.overlay.absorb_queue.is_empty()
+            && self.overlay.proposed_base.as_ref() == Some(&base)
+        {
             return None;
         }
-        let until = self.overlay.fresh.turn();
+        let until = self.overlay.absorb_queue.end_position();
         Some(Round { until, base })
     }
 }
@@ -277,19 +279,19 @@ impl State {
 /// Reading the overlay.
 impl Replica {
     /// A key's row before a step, and its committed state.
-    pub(super) fn begin(
+    pub(super) fn load_row(
         &self,
         state: &State,
         key: &[u8],
     ) -> Result<(Row, KeyState), EventualError> {
         let mut row = self.row(key)?;
         let committed = self.committed(key)?.0;
-        self.begin_with(state, &mut row, &committed);
+        self.seed_if_new(state, &mut row, &committed);
         Ok((row, committed))
     }
 
     /// Seeds a row that does not exist yet from the committed state.
-    fn begin_with(&self, state: &State, row: &mut Row, committed: &KeyState) {
+    fn seed_if_new(&self, state: &State, row: &mut Row, committed: &KeyState) {
         if !row.is_stored && committed.live().len() > 0 && !is_planted(Bug::RowWithoutSeed) {
             row.record = overlay::seed(&state.clock, committed);
         }
@@ -298,7 +300,7 @@ impl Replica {
     /// Like `begin`, for a step that changes one key of a `mixed` range. Returns the seed, if any, and the
     /// row.
     #[expect(clippy::type_complexity, reason = "a pair of two options")]
-    pub(super) fn begin_step(
+    pub(super) fn load_row_for_step(
         &self,
         state: &State,
         step: &Step,
@@ -312,7 +314,7 @@ impl Replica {
         let mut row = self.row(key)?;
         if !row.is_stored {
             let committed = self.committed(key)?.0;
-            self.begin_with(state, &mut row, &committed);
+            self.seed_if_new(state, &mut row, &committed);
         }
         let seed = row.is_seed().then(|| (key.clone(), row.record.clone()));
         Ok((seed, Some(row)))
@@ -354,10 +356,10 @@ impl Replica {
 
     /// Whether any row or clock gap has been unchanged for `within`, which means that absorption alone will
     /// not clear it. Checks at most once per `within`.
-    pub(crate) fn lingers(&self, within: Duration) -> bool {
+    pub(crate) fn is_absorption_stalled(&self, within: Duration) -> bool {
         let mut guard = self.state.lock();
         let state = &mut *guard;
-        if state.warming.is_some() {
+        if state.tree_build_cursor.is_some() {
             return false;
         }
         let gaps: Dots = state
@@ -365,23 +367,23 @@ impl Replica {
             .gaps()
             .map(|(actor, counters)| Dot::new(actor, counters.gapless() + 1))
             .collect();
-        let watched = &mut state.overlay.watched;
-        match watched {
-            Some(watched) if watched.since.elapsed() < within => return false,
+        let snapshot = &mut state.overlay.snapshot;
+        match snapshot {
+            Some(snapshot) if snapshot.since.elapsed() < within => return false,
             Some(_) | None => {}
         }
-        let now = Watched {
+        let now = ProgressSnapshot {
             since: Instant::now(),
             index: state.index,
             gaps: gaps.clone(),
         };
-        let Some(before) = watched.replace(now) else {
+        let Some(before) = snapshot.replace(now) else {
             return false;
         };
         let has_rows = state.overlay.rows > 0;
         // Release the lock, so that writers do not wait for the scan.
         drop(guard);
-        !gaps.common(&before.gaps).is_empty()
+        !gaps.intersection(&before.gaps).is_empty()
             || has_rows && self.has_row_as_old_as(before.index).unwrap_or(true)
     }
 
@@ -407,7 +409,7 @@ impl Replica {
     /// Whether there may be any rows. The count is incomplete while the tree is being built.
     pub(crate) fn may_have_rows(&self) -> bool {
         let state = self.state.lock();
-        state.warming.is_some() || state.overlay.rows > 0
+        state.tree_build_cursor.is_some() || state.overlay.rows > 0
     }
 
     /// The number of rows, which the committed state on this disk may not cover yet.
@@ -416,7 +418,7 @@ impl Replica {
     }
 
     /// Records whether the range is about to end.
-    pub(crate) fn note_ending(&self, is_ending: bool) {
+    pub(crate) fn set_ending(&self, is_ending: bool) {
         let drain = &mut self.state.lock().overlay.drain;
         *drain = is_ending.then(|| drain.unwrap_or_else(Drain::begin));
     }
@@ -426,25 +428,26 @@ impl Replica {
         let state = self.state.lock();
         let Overlay { drain, rows, .. } = state.overlay;
         // The row count is incomplete while the tree is being built.
-        state.is_over || state.warming.is_none() && drain.is_some_and(|it| it.is_done(rows))
+        state.has_ended
+            || state.tree_build_cursor.is_none() && drain.is_some_and(|it| it.is_done(rows))
     }
 
     /// Whether rows are trimmed eagerly because the range is about to end.
     pub(crate) fn is_draining(&self) -> bool {
         let state = self.state.lock();
-        !state.is_over && state.overlay.is_draining()
+        !state.has_ended && state.overlay.is_draining()
     }
 
     /// The age of the oldest change that this node has not proposed. On a follower, a change counts until its
     /// row is trimmed.
     pub(crate) fn overlay_age(&self) -> Option<Duration> {
-        let since = self.state.lock().overlay.fresh.oldest()?;
+        let since = self.state.lock().overlay.absorb_queue.oldest()?;
         Some(since.elapsed())
     }
 
     /// Writes a seeded row to the table and adds its WAL entry to `entries`. The following step, which
     /// changes the key, updates the tree and the overlay.
-    pub(super) fn seeded(
+    pub(super) fn write_seed(
         &self,
         state: &mut State,
         key: Bytes,
@@ -457,7 +460,7 @@ impl Replica {
             self.put(self.rows.record(&key), record.clone(), index),
             self.put(self.rows.leaf(&key), Bytes::new(), index),
         ];
-        self.entered(state, &Step::Seed { key, record }, changes, entries);
+        self.write_step(state, &Step::Seed { key, record }, changes, entries);
     }
 }
 
@@ -467,13 +470,17 @@ impl Replica {
     /// trim.
     pub(crate) fn begin_comparison(&self) -> u64 {
         let mut state = self.state.lock();
-        state.overlay.stillness.comparison_begins();
+        state.overlay.trim_pause.on_comparison_start();
         self.epoch_of(&state)
     }
 
     /// Records that a comparison found no differences.
-    pub(crate) fn found_equal(&self) {
-        self.state.lock().overlay.stillness.comparison_ends(false);
+    pub(crate) fn record_equal(&self) {
+        self.state
+            .lock()
+            .overlay
+            .trim_pause
+            .on_comparison_end(false);
     }
 
     fn epoch_of(&self, state: &State) -> u64 {
@@ -487,23 +494,26 @@ impl Replica {
     /// All rows first join the committed state, because a row created during the comparison may lack a value
     /// that the peer's clock covers, and would mark it as dead. Afterwards all rows are queued for absorption
     /// again, because they now mark more dots as dead.
-    pub(crate) fn merge_beside_log(
+    pub(crate) fn merge_overlay_clock(
         &self,
         clock: Bytes,
         epoch: u64,
-    ) -> Result<Option<Synced>, EventualError> {
+    ) -> Result<Option<SyncHandle>, EventualError> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
-        let rows_went = self.epoch_of(state) != epoch;
-        state.overlay.stillness.comparison_ends(rows_went);
-        if rows_went || state.overlay.rows > MERGE_ROWS_MAX {
+        let were_rows_trimmed = self.epoch_of(state) != epoch;
+        state
+            .overlay
+            .trim_pause
+            .on_comparison_end(were_rows_trimmed);
+        if were_rows_trimmed || state.overlay.rows > MERGE_ROWS_MAX {
             return Ok(None);
         }
         let (keys, mut entries) =
-            self.join_committed(state, !is_planted(Bug::MergeBesideOldRows))?;
-        let merged = self.enter(state, &Step::Merge { clock })?;
+            self.join_committed(state, !is_planted(Bug::MergeClockWithStaleRows))?;
+        let merged = self.stage_step(state, &Step::Merge { clock })?;
         entries.extend(merged);
-        Ok(Some(self.grown(state, keys, entries)))
+        Ok(Some(self.finish_clock_growth(state, keys, entries)))
     }
 
     /// The next absorption entry, with at most `keys_max` keys. `None` if there is nothing to propose.
@@ -513,7 +523,7 @@ impl Replica {
     ) -> Result<Option<Absorption>, EventualError> {
         let mut guard = self.state.lock();
         let state = &mut *guard;
-        if state.warming.is_some() {
+        if state.tree_build_cursor.is_some() {
             return Ok(None);
         }
         let Some(Round { until, base }) = state.next_round() else {
@@ -522,29 +532,29 @@ impl Replica {
         let (mut items, mut since) = (Vec::new(), Vec::new());
         let mut bytes = 0;
         while items.len() < keys_max && bytes < ABSORB_BYTES_MAX {
-            let Some((key, waited)) = state.overlay.fresh.take_before(until) else {
+            let Some((key, queued_at)) = state.overlay.absorb_queue.take_before(until) else {
                 break;
             };
             let row = match self.row(&key) {
                 Ok(row) => row,
                 Err(error) => {
                     items.push((key, Bytes::new()));
-                    since.push(waited);
-                    state.overlay.tell_again(items, since);
+                    since.push(queued_at);
+                    state.overlay.requeue(items, since);
                     return Err(error);
                 }
             };
             if row.is_stored {
-                let known = row.record.state(&state.clock).encode();
-                bytes += key.len() + known.len();
-                items.push((key, known));
-                since.push(waited);
+                let encoded = row.record.state(&state.clock).encode();
+                bytes += key.len() + encoded.len();
+                items.push((key, encoded));
+                since.push(queued_at);
             }
         }
-        let is_last = state.overlay.fresh.is_empty_before(until);
+        let is_last = state.overlay.absorb_queue.is_empty_before(until);
         if is_last {
-            let told = state.overlay.told.replace(base.clone());
-            if items.is_empty() && told.as_ref() == Some(&base) {
+            let proposed_base = state.overlay.proposed_base.replace(base.clone());
+            if items.is_empty() && proposed_base.as_ref() == Some(&base) {
                 return Ok(None);
             }
         } else {
@@ -561,75 +571,79 @@ impl Replica {
     }
 
     /// For a planted bug: trims rows before the log has them.
-    pub(crate) fn trim_at_once(&self, items: &[(Bytes, Bytes)]) -> Result<(), EventualError> {
+    pub(crate) fn trim_prematurely(&self, items: &[(Bytes, Bytes)]) -> Result<(), EventualError> {
         let mut state = self.state.lock();
         let keys = items.iter().map(|(key, _)| key.clone()).collect();
         self.commit(&mut state, &Step::Trim { keys }).map(drop)
     }
 
     /// Requeues the keys of an entry that may not have been committed.
-    pub(crate) fn absorb_again(&self, items: Vec<(Bytes, Bytes)>, since: Vec<Instant>) {
-        self.state.lock().overlay.tell_again(items, since);
+    pub(crate) fn requeue_for_absorption(&self, items: Vec<(Bytes, Bytes)>, since: Vec<Instant>) {
+        self.state.lock().overlay.requeue(items, since);
     }
 
     /// Runs one step of trimming the rows that the committed state on this disk fully covers.
     ///
     /// A pass examines the rows that are unchanged since its mark. Absorbed rows then wait until the
-    /// committed state that covers them is on this disk. `may_begin`: a new pass may start now.
-    pub(crate) fn trim(&self, may_begin: bool) -> Result<Trimming, EventualError> {
+    /// committed state that covers them is on this disk. `may_start_pass`: a new pass may start now.
+    pub(crate) fn trim(&self, may_start_pass: bool) -> Result<TrimAction, EventualError> {
         let Some(committed_state) = &self.committed_state else {
-            return Ok(Trimming::Done);
+            return Ok(TrimAction::Done);
         };
         let (_, durable) = committed_state.applied_and_durable(self.range);
         {
             let mut guard = self.state.lock();
             let state = &mut *guard;
-            if state.warming.is_some()
+            if state.tree_build_cursor.is_some()
                 || state.overlay.rows == 0
-                || state.overlay.stillness.is_kept()
+                || state.overlay.trim_pause.is_active()
             {
-                return Ok(Trimming::Done);
+                return Ok(TrimAction::Done);
             }
-            if let Some(leaving) = &mut state.overlay.leaving {
-                if leaving.committed > durable {
-                    let asked = leaving.asked.is_some_and(|at| at.elapsed() < FLUSH_AGAIN);
-                    leaving.asked.get_or_insert_with(Instant::now);
-                    return Ok(if asked {
-                        Trimming::Done
+            if let Some(awaiting_flush) = &mut state.overlay.awaiting_flush {
+                if awaiting_flush.committed > durable {
+                    let is_flush_pending = awaiting_flush
+                        .flush_requested_at
+                        .is_some_and(|at| at.elapsed() < FLUSH_RETRY_INTERVAL);
+                    awaiting_flush
+                        .flush_requested_at
+                        .get_or_insert_with(Instant::now);
+                    return Ok(if is_flush_pending {
+                        TrimAction::Done
                     } else {
-                        Trimming::Flush
+                        TrimAction::Flush
                     });
                 }
-                let left = leaving.rows.len().saturating_sub(TRIM_ROWS_MAX);
-                let rows = leaving.rows.split_off(left);
-                if left == 0 {
-                    state.overlay.leaving = None;
+                let remaining = awaiting_flush.rows.len().saturating_sub(TRIM_ROWS_MAX);
+                let rows = awaiting_flush.rows.split_off(remaining);
+                if remaining == 0 {
+                    state.overlay.awaiting_flush = None;
                 }
-                self.let_go(state, rows)?;
-                return Ok(Trimming::GoOn);
+                self.trim_unchanged(state, rows)?;
+                return Ok(TrimAction::Continue);
             }
             if state.overlay.mark.is_none() {
-                let is_due = may_begin && state.overlay.pace.is_due();
+                let is_due = may_start_pass && state.overlay.trim_scheduler.is_due();
                 if !is_due && !state.overlay.is_draining() {
-                    return Ok(Trimming::Done);
+                    return Ok(TrimAction::Done);
                 }
                 let (base, index, passes) = (state.clock.base(), state.index, 0);
-                state.overlay.mark = Some(Mark {
+                state.overlay.mark = Some(TrimMark {
                     base,
                     index,
                     passes,
                 });
             }
         }
-        self.find_leaving()
+        self.find_trimmable()
     }
 
     /// Examines the next page of rows that are unchanged since the mark.
-    fn find_leaving(&self) -> Result<Trimming, EventualError> {
+    fn find_trimmable(&self) -> Result<TrimAction, EventualError> {
         let (base, index, start) = {
             let state = self.state.lock();
             let Some(mark) = &state.overlay.mark else {
-                return Ok(Trimming::Done);
+                return Ok(TrimAction::Done);
             };
             (mark.base.clone(), mark.index, state.overlay.next.clone())
         };
@@ -643,20 +657,20 @@ impl Replica {
             bytes_max: TRIM_BYTES_MAX,
             keys_only: false,
         })?;
-        let (mut rows, mut committed, mut behind) = (Vec::new(), 0, false);
+        let (mut rows, mut committed, mut is_log_behind) = (Vec::new(), 0, false);
         for (row, version) in page.rows {
             if version.revision > index {
                 continue;
             }
-            let key = Rows::key_of(&row);
+            let key = RowKeys::key_of(&row);
             let record = Record::decode(&version.value)?;
             let (in_log, at) = self.committed(&key)?;
             if overlay::is_absorbed(&record, &base, &in_log) {
                 rows.push((key, version.revision));
                 committed = committed.max(at);
-            } else if !base.is_within(in_log.context()) {
+            } else if !base.is_subset(in_log.context()) {
                 // The log has not absorbed the mark's base yet, so no row may be trimmed.
-                behind = true;
+                is_log_behind = true;
                 break;
             }
         }
@@ -664,31 +678,35 @@ impl Replica {
         let overlay = &mut guard.overlay;
         let Some(mark) = &mut overlay.mark else {
             // A peer's clock was merged meanwhile.
-            return Ok(Trimming::Done);
+            return Ok(TrimAction::Done);
         };
-        if behind {
+        if is_log_behind {
             // Retry this page later.
             mark.passes += 1;
             if mark.passes >= MARK_PASSES_MAX {
                 overlay.end_pass();
             }
-            return Ok(Trimming::Done);
+            return Ok(TrimAction::Done);
         }
         overlay.found.rows.append(&mut rows);
         overlay.found.committed = overlay.found.committed.max(committed);
-        let is_full = overlay.found.rows.len() >= LEAVING_ROWS_MAX;
+        let is_full = overlay.found.rows.len() >= TRIMMABLE_ROWS_MAX;
         match page.resume.filter(|_| !is_full) {
-            Some(row) => overlay.next = Rows::key_of(&row),
+            Some(row) => overlay.next = RowKeys::key_of(&row),
             None => overlay.end_pass(),
         }
-        if overlay.mark.is_some() || overlay.leaving.is_some() {
-            Ok(Trimming::GoOn)
+        if overlay.mark.is_some() || overlay.awaiting_flush.is_some() {
+            Ok(TrimAction::Continue)
         } else {
-            Ok(Trimming::Done)
+            Ok(TrimAction::Done)
         }
     }
 
-    fn let_go(&self, state: &mut State, rows: Vec<(Bytes, u64)>) -> Result<(), EventualError> {
+    fn trim_unchanged(
+        &self,
+        state: &mut State,
+        rows: Vec<(Bytes, u64)>,
+    ) -> Result<(), EventualError> {
         let mut keys = Vec::new();
         for (key, revision) in rows {
             let now = self.table.get(&self.rows.record(&key))?;

@@ -13,7 +13,7 @@ use quorate_types::causal::{Dots, KeyState};
 
 use super::Replica;
 use crate::error::EventualError;
-use crate::replica::rows::Rows;
+use crate::replica::rows::RowKeys;
 
 /// A page of keys with their states in the view.
 #[derive(Default)]
@@ -30,17 +30,17 @@ impl Replica {
     /// A page of the view's entries in an index, by encoded keys.
     pub(crate) fn entries(&self, request: &IndexRequest) -> Result<IndexPage, EventualError> {
         self.check_filled()?;
-        let (start, all) = self.rows.records_from(&request.keys.start);
+        let (start, records_end) = self.rows.records_from(&request.keys.start);
         let end = match &request.keys.end[..] {
-            [] => all,
+            [] => records_end,
             end => self.rows.record(end),
         };
-        let mut of_rows = request.clone();
-        of_rows.from.key = self.rows.record(&request.from.key);
-        of_rows.keys = KeyInterval::new(start.clone(), end.clone());
-        let mut page = self.table.index_page(&of_rows)?;
+        let mut row_request = request.clone();
+        row_request.from.key = self.rows.record(&request.from.key);
+        row_request.keys = KeyInterval::new(start.clone(), end.clone());
+        let mut page = self.table.index_page(&row_request)?;
         for entry in &mut page.entries {
-            entry.key = Rows::key_of(&entry.key);
+            entry.key = RowKeys::key_of(&entry.key);
         }
         // The resume position may lie among the rows of other ranges, whose order differs from key order.
         if let Some(resume) = &mut page.resume {
@@ -48,7 +48,7 @@ impl Replica {
                 resume.term = [&resume.term[..], &[0]].concat().into();
             }
             resume.key = if (&start..&end).contains(&&resume.key) {
-                Rows::key_of(&resume.key)
+                RowKeys::key_of(&resume.key)
             } else {
                 request.keys.start.clone()
             };
@@ -56,7 +56,7 @@ impl Replica {
         let committed = self.committed_state.iter();
         let committed = committed.map(|state| state.entries(self.range, request));
         let committed = committed.collect::<Result<Vec<_>, _>>()?;
-        Ok(IndexPage::joined(committed.into_iter().chain([page])))
+        Ok(IndexPage::merge(committed.into_iter().chain([page])))
     }
 
     /// The view of these sorted keys, until their values reach `bytes_max`.
@@ -102,13 +102,13 @@ impl Replica {
             keys_only: false,
         };
         // Read the base before both pages, so that it does not run ahead of them.
-        let nothing = request(start.clone(), start.clone());
+        let empty_request = request(start.clone(), start.clone());
         let before = committed_state
-            .keys(self.range, &nothing)?
+            .keys(self.range, &empty_request)?
             .unwrap_or_default();
-        let (first, all) = self.rows.records_from(start);
+        let (first, records_end) = self.rows.records_from(start);
         let last = if end.is_empty() {
-            all
+            records_end
         } else {
             self.rows.record(end)
         };
@@ -117,9 +117,15 @@ impl Replica {
         let committed = committed_state
             .keys(self.range, &committed)?
             .unwrap_or_default();
-        let row_keys: BTreeSet<Bytes> =
-            rows.rows.iter().map(|(row, _)| Rows::key_of(row)).collect();
-        let resumes = [committed.resume, rows.resume.map(|row| Rows::key_of(&row))];
+        let row_keys: BTreeSet<Bytes> = rows
+            .rows
+            .iter()
+            .map(|(row, _)| RowKeys::key_of(row))
+            .collect();
+        let resumes = [
+            committed.resume,
+            rows.resume.map(|row| RowKeys::key_of(&row)),
+        ];
         let resumes = resumes.into_iter().flatten();
         let resume = if reverse {
             resumes.max()
@@ -135,7 +141,7 @@ impl Replica {
         keys.extend(committed.keys);
         keys.retain(|key| within(key));
         let states = keys.into_iter().map(|key| {
-            let state = self.held(&key)?;
+            let state = self.key_state(&key)?;
             Ok((key, state))
         });
         let mut states = states.collect::<Result<Vec<_>, EventualError>>()?;

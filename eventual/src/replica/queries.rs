@@ -11,7 +11,7 @@ use super::{RecordsPage, Replica, State, record_hash};
 use crate::error::EventualError;
 use crate::replica::hints::Hints;
 use crate::replica::log_entry::Hint;
-use crate::replica::rows::Rows;
+use crate::replica::rows::RowKeys;
 use crate::replica::tree::{HashTree, Sum, hash_of};
 
 /// Most rows read at once, possibly while writers wait.
@@ -27,7 +27,7 @@ impl Replica {
     /// # Errors
     /// [`EventualError::Filling`] if the replica may lack acknowledged writes.
     pub(crate) fn fetch(&self, key: &[u8]) -> Result<KeyState, EventualError> {
-        Ok(self.fetch_with(key, &Dots::new())?.0)
+        Ok(self.fetch_with_missing(key, &Dots::new())?.0)
     }
 
     /// A key's state on this primary, and the dots in `wanted`, of any key of the range, that it does not
@@ -35,7 +35,7 @@ impl Replica {
     ///
     /// # Errors
     /// As [`Replica::fetch`].
-    pub(crate) fn fetch_with(
+    pub(crate) fn fetch_with_missing(
         &self,
         key: &[u8],
         wanted: &Dots,
@@ -65,7 +65,7 @@ impl Replica {
     ///
     /// # Errors
     /// As [`Replica::fetch`].
-    pub(crate) fn lacking(&self, wanted: &Dots) -> Result<Dots, EventualError> {
+    pub(crate) fn missing_dots(&self, wanted: &Dots) -> Result<Dots, EventualError> {
         let state = self.state.lock();
         if !state.filled {
             return Err(EventualError::Filling(self.range));
@@ -82,23 +82,23 @@ impl Replica {
     }
 
     /// A key's state for repair, whether or not the replica is filled.
-    pub(crate) fn held(&self, key: &[u8]) -> Result<KeyState, EventualError> {
+    pub(crate) fn key_state(&self, key: &[u8]) -> Result<KeyState, EventualError> {
         let state = self.state.lock();
         self.view(&state, key)
     }
 
     /// The join of this stand-in's hints for a key; `None` if it has none.
     pub(crate) fn fetch_hinted(&self, key: &[u8]) -> Result<Option<KeyState>, EventualError> {
-        self.hinted(&self.state.lock(), key)
+        self.join_hints(&self.state.lock(), key)
     }
 
-    pub(super) fn hinted(
+    pub(super) fn join_hints(
         &self,
         state: &State,
         key: &[u8],
     ) -> Result<Option<KeyState>, EventualError> {
         let mut deltas = Vec::new();
-        for dot in state.hints.of_key(key) {
+        for dot in state.hints.by_key(key) {
             let delta = self.hint(dot)?.map(|hint| Delta::decode(&hint.delta));
             deltas.extend(delta.transpose()?);
         }
@@ -114,7 +114,7 @@ impl Replica {
         };
         Hint::decode(stored.value)
             .map(Some)
-            .ok_or(EventualError::DamagedRow("hint"))
+            .ok_or(EventualError::CorruptRow("hint"))
     }
 
     /// A page of rows of any kind.
@@ -130,16 +130,16 @@ impl Replica {
         })?)
     }
 
-    /// Calls `look` for every row of an interval, page by page.
-    pub(super) fn each_row(
+    /// Calls `visit` for every row of an interval, page by page.
+    pub(super) fn for_each_row(
         &self,
         (mut start, end): (Bytes, Bytes),
-        mut look: impl FnMut(Bytes, Version) -> Result<(), EventualError>,
+        mut visit: impl FnMut(Bytes, Version) -> Result<(), EventualError>,
     ) -> Result<(), EventualError> {
         loop {
             let page = self.page(start, end.clone())?;
             for (row, version) in page.rows {
-                look(row, version)?;
+                visit(row, version)?;
             }
             match page.resume {
                 Some(next) => start = next,
@@ -148,9 +148,9 @@ impl Replica {
         }
     }
 
-    /// Calls `look` with the hints while holding the replica's lock; it must be brief.
-    pub(crate) fn with_hints<T>(&self, look: impl FnOnce(&Hints) -> T) -> T {
-        look(&self.state.lock().hints)
+    /// Calls `visit` with the hints while holding the replica's lock; it must be brief.
+    pub(crate) fn with_hints<T>(&self, visit: impl FnOnce(&Hints) -> T) -> T {
+        visit(&self.state.lock().hints)
     }
 
     /// A page of records in ascending or descending key order: their states, the base of the clock from
@@ -186,16 +186,16 @@ impl Replica {
             keys_only: false,
         })?;
         let states = page.rows.into_iter().map(|(row, version)| {
-            let key = Rows::key_of(&row);
+            let key = RowKeys::key_of(&row);
             if version.revision > index {
                 // Written after the clock was copied, so the copy is not valid for it.
-                let state = self.held(&key)?;
+                let state = self.key_state(&key)?;
                 return Ok((key, state));
             }
             Ok((key, Record::decode(&version.value)?.state(&clock)))
         });
         let states = states.collect::<Result<_, EventualError>>()?;
-        let resume = page.resume.map(|row| Rows::key_of(&row));
+        let resume = page.resume.map(|row| RowKeys::key_of(&row));
         Ok((states, clock.base(), resume))
     }
 
@@ -205,7 +205,7 @@ impl Replica {
     }
 
     /// Whether the replica is a leftover that no node will ask for: no hints, and only rows that others have.
-    pub(crate) fn is_left(&self) -> bool {
+    pub(crate) fn is_leftover(&self) -> bool {
         let state = self.state.lock();
         // A stand-in's clock is always empty.
         !state.filled && state.hints.is_empty() && state.clock != Clock::default()
@@ -213,7 +213,7 @@ impl Replica {
 
     /// The encoded base of the clock, which repair compares and sends.
     pub(crate) fn base(&self) -> Bytes {
-        Clock::of(self.state.lock().clock.base()).encode()
+        Clock::from_dots(self.state.lock().clock.base()).encode()
     }
 
     /// A copy of the current clock.
@@ -222,13 +222,13 @@ impl Replica {
     }
 
     /// Whether the tree is built.
-    pub(crate) fn is_warm(&self) -> bool {
-        self.state.lock().warming.is_none()
+    pub(crate) fn is_tree_built(&self) -> bool {
+        self.state.lock().tree_build_cursor.is_none()
     }
 
-    /// Calls `look` with the tree while holding the replica's lock; it must be brief.
-    pub(crate) fn with_tree<T>(&self, look: impl FnOnce(&HashTree) -> T) -> T {
-        look(&self.state.lock().tree)
+    /// Calls `visit` with the tree while holding the replica's lock; it must be brief.
+    pub(crate) fn with_tree<T>(&self, visit: impl FnOnce(&HashTree) -> T) -> T {
+        visit(&self.state.lock().tree)
     }
 
     /// The index of the last WAL entry. It increases with every change.
@@ -243,10 +243,10 @@ impl Replica {
         let clock = if self.has_log() {
             0
         } else {
-            hash_of(&Clock::of(state.clock.base()).encode())
+            hash_of(&Clock::from_dots(state.clock.base()).encode())
         };
         state
-            .warming
+            .tree_build_cursor
             .is_none()
             .then(|| state.tree.root().wrapping_add(clock))
     }
@@ -270,7 +270,7 @@ impl Replica {
         })?;
         let mut keys = BTreeMap::new();
         for (row, _) in page.rows {
-            let key = Rows::key_of_leaf(&row);
+            let key = RowKeys::key_of_leaf(&row);
             if let Some(hash) = self.row(&key)?.hash(&key) {
                 keys.insert(key, hash);
             }
@@ -296,9 +296,9 @@ impl Replica {
     /// Logical bytes of records and hints; for tests and reports. Reads everything.
     pub(crate) fn stored_bytes(&self) -> Result<(u64, u64), EventualError> {
         let (mut records, mut hints) = (0, 0);
-        self.each_row(self.rows.interval(), |row, version| {
+        self.for_each_row(self.rows.interval(), |row, version| {
             let bytes = (row.len() + version.value.len()) as u64;
-            match Rows::dot_of(&row).filter(|dot| self.rows.hint(*dot) == row) {
+            match RowKeys::dot_of(&row).filter(|dot| self.rows.hint(*dot) == row) {
                 Some(_) => hints += bytes,
                 None => records += bytes,
             }
@@ -307,31 +307,31 @@ impl Replica {
         Ok((records, hints))
     }
 
-    /// Checks the invariants of all records and of the tree. `broken` returns the invariant that a record
+    /// Checks the invariants of all records and of the tree. `check` returns the invariant that a record
     /// violates.
     pub(crate) fn validate(
         &self,
-        broken: impl Fn(&Clock, &Record) -> Option<&'static str>,
+        check: impl Fn(&Clock, &Record) -> Option<&'static str>,
     ) -> Result<(), String> {
         let state = self.state.lock();
         let due = state.unsettled.due(&state.clock, usize::MAX);
         let mut tree = HashTree::default();
-        let mut found = None;
-        let looked = self.each_row(self.rows.records_from(&[]), |row, version| {
-            let key = Rows::key_of(&row);
+        let mut violation = None;
+        let scanned = self.for_each_row(self.rows.records_from(&[]), |row, version| {
+            let key = RowKeys::key_of(&row);
             let record = Record::decode(&version.value)?;
-            if found.is_none() && state.is_warm(&key) && !due.contains(&key) {
-                found =
-                    broken(&state.clock, &record).map(|rule| format!("{rule}: {key:?} {record:?}"));
+            if violation.is_none() && state.is_in_tree(&key) && !due.contains(&key) {
+                violation =
+                    check(&state.clock, &record).map(|rule| format!("{rule}: {key:?} {record:?}"));
             }
             tree.change(&key, None, Some(record_hash(&key, &record)));
             Ok(())
         });
-        looked.map_err(|error| error.to_string())?;
-        if let Some(found) = found {
-            return Err(found);
+        scanned.map_err(|error| error.to_string())?;
+        if let Some(violation) = violation {
+            return Err(violation);
         }
-        if state.warming.is_none() && tree.root() != state.tree.root() {
+        if state.tree_build_cursor.is_none() && tree.root() != state.tree.root() {
             return Err("the hash tree does not match the records".to_owned());
         }
         Ok(())

@@ -28,31 +28,31 @@ const PREFIX_BYTES: usize = 10;
 /// Length of the timestamp in an expiry row.
 const EXPIRY_BYTES: usize = 8;
 /// The bit that marks a table ID or log group ID as belonging to the eventual store.
-const PLANE_BIT: u64 = 1 << 62;
+const STORE_BIT: u64 = 1 << 62;
 /// The log group that stores the node's incarnation number.
-pub const STARTS_GROUP: u64 = 1 << 63;
+pub const INCARNATION_GROUP: u64 = 1 << 63;
 
 /// The id of a range's eventual table, and of the group of its entries in the node log.
-pub const fn plane_id(range: RangeId) -> u64 {
-    range.0 | PLANE_BIT
+pub const fn store_id(range: RangeId) -> u64 {
+    range.0 | STORE_BIT
 }
 
 /// The range of an eventual store table or log group; `None` for any other ID.
-pub const fn range_of_plane(id: u64) -> Option<RangeId> {
-    if id & PLANE_BIT == 0 || id & STARTS_GROUP != 0 {
+pub const fn range_of_store(id: u64) -> Option<RangeId> {
+    if id & STORE_BIT == 0 || id & INCARNATION_GROUP != 0 {
         return None;
     }
-    Some(RangeId(id & !PLANE_BIT))
+    Some(RangeId(id & !STORE_BIT))
 }
 
 /// The row keys of one range.
 #[derive(Clone, Copy, Debug)]
-pub struct Rows(RangeId);
+pub struct RowKeys(RangeId);
 
-impl Rows {
+impl RowKeys {
     /// The row key builder for `range`.
-    pub const fn of(range: RangeId) -> Rows {
-        Rows(range)
+    pub const fn new(range: RangeId) -> RowKeys {
+        RowKeys(range)
     }
 
     /// The start and end of all rows of the range.
@@ -124,9 +124,9 @@ impl Rows {
 
     /// The start and end of the expiry rows that are due at or before `deadline`.
     pub fn expired(&self, deadline: Timestamp) -> (Bytes, Bytes) {
-        let behind = Timestamp(deadline.0.saturating_add(1));
+        let end = Timestamp(deadline.0.saturating_add(1));
         let start = self.prefix(EXPIRY, 0).freeze();
-        (start, self.expiry(behind, &[]))
+        (start, self.expiry(end, &[]))
     }
 
     /// The key of an expiry row.
@@ -169,45 +169,45 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_of_a_range_lie_in_its_interval_and_name_their_parts() {
-        let rows = Rows::of(RangeId(7));
+    fn row_keys_are_in_the_range_interval_and_decode() {
+        let rows = RowKeys::new(RangeId(7));
         let (start, end) = rows.interval();
         let dot = Dot::new(Actor { disk: 3, start: 2 }, 9);
         let expiry = rows.expiry(Timestamp(5), b"k");
         for row in [rows.record(b"k"), rows.leaf(b"k"), rows.hint(dot), expiry] {
             assert!(start <= row && row < end);
         }
-        assert_eq!(Rows::key_of(&rows.record(b"k")), "k");
-        assert_eq!(Rows::key_of_leaf(&rows.leaf(b"k")), "k");
-        assert_eq!(Rows::dot_of(&rows.hint(dot)), Some(dot));
-        assert_eq!(Rows::dot_of(b"short"), None);
-        assert!(Rows::of(RangeId(8)).interval().0 >= end);
+        assert_eq!(RowKeys::key_of(&rows.record(b"k")), "k");
+        assert_eq!(RowKeys::key_of_leaf(&rows.leaf(b"k")), "k");
+        assert_eq!(RowKeys::dot_of(&rows.hint(dot)), Some(dot));
+        assert_eq!(RowKeys::dot_of(b"short"), None);
+        assert!(RowKeys::new(RangeId(8)).interval().0 >= end);
     }
 
     #[test]
-    fn a_leafs_rows_go_on_after_a_key() {
-        let rows = Rows::of(RangeId(7));
+    fn leaf_scan_resumes_after_a_key() {
+        let rows = RowKeys::new(RangeId(7));
         let (start, end) = rows.leaf_after(leaf_of(b"k"), b"");
         assert!(start <= rows.leaf(b"k") && rows.leaf(b"k") < end);
         assert!(rows.leaf_after(leaf_of(b"k"), b"k").0 > rows.leaf(b"k"));
     }
 
     #[test]
-    fn what_has_expired_lies_before_what_has_not() {
-        let rows = Rows::of(RangeId(7));
+    fn expired_rows_sort_first() {
+        let rows = RowKeys::new(RangeId(7));
         let (start, end) = rows.expired(Timestamp(5));
         let has_expired = |at| {
             let row = rows.expiry(Timestamp(at), b"k");
-            assert_eq!(Rows::key_of_expiry(&row), "k");
+            assert_eq!(RowKeys::key_of_expiry(&row), "k");
             start <= row && row < end
         };
         assert_eq!([4, 5, 6].map(has_expired), [true, true, false]);
     }
 
     #[test]
-    fn ids_of_the_plane_are_no_range_ids() {
-        assert_eq!(range_of_plane(plane_id(RangeId(5))), Some(RangeId(5)));
-        assert_eq!(range_of_plane(5), None);
-        assert_eq!(range_of_plane(STARTS_GROUP), None);
+    fn store_ids_are_distinct_from_range_ids() {
+        assert_eq!(range_of_store(store_id(RangeId(5))), Some(RangeId(5)));
+        assert_eq!(range_of_store(5), None);
+        assert_eq!(range_of_store(INCARNATION_GROUP), None);
     }
 }

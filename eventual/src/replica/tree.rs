@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_of_another_number_are_refused() {
+    fn wrong_number_of_sums_is_rejected() {
         assert_eq!(decode_sums(&[0; SUM_BYTES]), None);
         assert_eq!(decode_sums(&[0; SUM_BYTES * FANOUT + 1]), None);
         assert!(decode_sums(&[0; SUM_BYTES * FANOUT]).is_some());

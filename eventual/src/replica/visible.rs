@@ -26,7 +26,7 @@ const WRITE_OVERHEAD_BYTES: usize = 200;
 /// How long a window is kept after its last subscriber leaves.
 const LINGER: Duration = Duration::from_secs(30);
 /// Most writes examined per read, because the replica's lock is held meanwhile.
-const LOOKED_AT_MAX: usize = 1_024;
+const EXAMINED_WRITES_MAX: usize = 1_024;
 
 /// A write of one key that became visible.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ impl VisibleWrite {
 
 /// A position in the stream of visible writes of one incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct VisiblePlace {
+pub struct VisiblePosition {
     /// The incarnation that numbers the writes.
     pub actor: Actor,
     /// The number of writes before this position.
@@ -57,20 +57,20 @@ pub struct VisiblePlace {
 
 /// The result of a subscriber's read.
 #[derive(Debug, PartialEq, Eq)]
-pub struct FoundVisible {
+pub struct VisibleBatch {
     /// The writes, in the order in which they became visible.
     pub writes: Vec<VisibleWrite>,
     /// The position to resume from.
-    pub place: VisiblePlace,
+    pub position: VisiblePosition,
     /// How many writes, of any key of the replica, were evicted before they could be read.
     pub missed: u64,
 }
 
 /// The window of one replica, and the channel that wakes its subscribers.
-pub(super) struct Visible {
-    is_on: bool,
+pub(super) struct VisibleWindow {
+    is_enabled: bool,
     subscribers: usize,
-    left_at: Instant,
+    last_unsubscribed_at: Instant,
     writes: VecDeque<VisibleWrite>,
     bytes: usize,
     /// The number of writes so far, including those before the window.
@@ -78,12 +78,12 @@ pub(super) struct Visible {
     changed: watch::Sender<u64>,
 }
 
-impl Default for Visible {
-    fn default() -> Visible {
-        Visible {
-            is_on: false,
+impl Default for VisibleWindow {
+    fn default() -> VisibleWindow {
+        VisibleWindow {
+            is_enabled: false,
             subscribers: 0,
-            left_at: Instant::now(),
+            last_unsubscribed_at: Instant::now(),
             writes: VecDeque::new(),
             bytes: 0,
             end: 0,
@@ -92,28 +92,29 @@ impl Default for Visible {
     }
 }
 
-impl Visible {
+impl VisibleWindow {
     /// The dots of a step that are new to a record, excluding those of the log. If the window is off, only
     /// counts the step and returns `None`.
-    pub(super) fn unknown(
+    pub(super) fn new_dots(
         &mut self,
         record: &Record,
         clock: &Clock,
         dots: impl Iterator<Item = Dot>,
     ) -> Option<Vec<Dot>> {
         let is_new = |dot: &Dot| dot.actor != Actor::LOG && !record.knows(clock, *dot);
-        self.wants().then(|| dots.filter(is_new).collect())
+        self.should_record().then(|| dots.filter(is_new).collect())
     }
 
-    fn wants(&mut self) -> bool {
-        if self.is_on && self.subscribers == 0 && self.left_at.elapsed() >= LINGER {
-            self.is_on = false;
+    fn should_record(&mut self) -> bool {
+        if self.is_enabled && self.subscribers == 0 && self.last_unsubscribed_at.elapsed() >= LINGER
+        {
+            self.is_enabled = false;
             (self.writes, self.bytes) = (VecDeque::new(), 0);
         }
-        if !self.is_on {
+        if !self.is_enabled {
             self.end += 1;
         }
-        self.is_on
+        self.is_enabled
     }
 
     fn push(&mut self, write: VisibleWrite) {
@@ -142,7 +143,7 @@ impl Visible {
         let mut at = from.max(start);
         let skip = usize::try_from(at - start).unwrap_or(usize::MAX);
         let (mut found, mut bytes) = (Vec::new(), 0);
-        for write in self.writes.iter().skip(skip).take(LOOKED_AT_MAX) {
+        for write in self.writes.iter().skip(skip).take(EXAMINED_WRITES_MAX) {
             if found.len() >= writes_max || bytes >= bytes_max {
                 break;
             }
@@ -173,46 +174,47 @@ impl VisibleSubscriber {
         let changed = {
             let visible = &mut replica.state.lock().visible;
             visible.subscribers += 1;
-            visible.is_on = true;
+            visible.is_enabled = true;
             visible.changed.subscribe()
         };
         VisibleSubscriber { replica, changed }
     }
 
     /// The position after all writes that are visible now.
-    pub fn now(&self) -> VisiblePlace {
-        VisiblePlace {
+    pub fn current_position(&self) -> VisiblePosition {
+        VisiblePosition {
             actor: self.replica.actor,
             number: self.replica.state.lock().visible.end,
         }
     }
 
-    /// Reads the writes after `from`. `most` limits their number and their bytes; the write that reaches the
+    /// Reads the writes after `from`. `limits` limits their number and their bytes; the write that reaches the
     /// byte limit is the last. If `from` belongs to another incarnation, reads from the start of the window.
     pub fn read(
         &mut self,
-        from: VisiblePlace,
+        from: VisiblePosition,
         interval: &KeyInterval,
-        most: (usize, usize),
-    ) -> FoundVisible {
+        limits: (usize, usize),
+    ) -> VisibleBatch {
         self.changed.mark_unchanged();
-        let is_ours = from.actor == self.replica.actor;
+        let is_same_incarnation = from.actor == self.replica.actor;
         let state = self.replica.state.lock();
-        let (writes, number, missed) =
-            state
-                .visible
-                .read(if is_ours { from.number } else { 0 }, interval, most);
-        let place = VisiblePlace {
+        let (writes, number, missed) = state.visible.read(
+            if is_same_incarnation { from.number } else { 0 },
+            interval,
+            limits,
+        );
+        let position = VisiblePosition {
             actor: self.replica.actor,
             number,
         };
         if number < state.visible.end {
             self.changed.mark_changed();
         }
-        FoundVisible {
+        VisibleBatch {
             writes,
-            place,
-            missed: if is_ours { missed } else { 0 },
+            position,
+            missed: if is_same_incarnation { missed } else { 0 },
         }
     }
 
@@ -228,14 +230,14 @@ impl Drop for VisibleSubscriber {
     fn drop(&mut self) {
         let visible = &mut self.replica.state.lock().visible;
         visible.subscribers = visible.subscribers.saturating_sub(1);
-        visible.left_at = Instant::now();
+        visible.last_unsubscribed_at = Instant::now();
     }
 }
 
 impl Replica {
     /// Publishes a step's effect on a key to subscribers. `dots`: the new dots, or `None` if the window is
     /// off.
-    pub(super) fn tell(
+    pub(super) fn publish(
         &self,
         state: &mut State,
         key: &Bytes,
@@ -259,7 +261,7 @@ impl Replica {
             key: key.clone(),
             dots,
             // Drop the context to save memory.
-            state: KeyState::of(view.live().cloned(), Dots::new()),
+            state: KeyState::new(view.live().cloned(), Dots::new()),
         });
     }
 }
@@ -277,14 +279,14 @@ mod tests {
         }
     }
 
-    fn window(count: u64) -> Visible {
-        let mut visible = Visible {
-            is_on: true,
+    fn window(count: u64) -> VisibleWindow {
+        let mut visible = VisibleWindow {
+            is_enabled: true,
             subscribers: 1,
-            ..Visible::default()
+            ..VisibleWindow::default()
         };
         for counter in 1..=count {
-            assert!(visible.wants());
+            assert!(visible.should_record());
             visible.push(write(
                 counter,
                 if counter % 2 == 0 { "even" } else { "odd" },
@@ -310,17 +312,17 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_missed_and_counted() {
+    fn evicted_writes_are_counted_as_missed() {
         let extra = 10;
         let mut visible = window(WINDOW_WRITES_MAX as u64 + extra);
         let (found, at, missed) = visible.read(3, &KeyInterval::all(), (9, 1));
         assert_eq!((missed, found[0].dots[0].counter), (extra - 3, extra + 1));
         assert_eq!(at, extra + 1);
         // Writes made while there was no subscriber are counted too.
-        visible.is_on = false;
+        visible.is_enabled = false;
         let end = visible.end;
         (visible.writes, visible.bytes) = (VecDeque::new(), 0);
-        assert!(!visible.wants());
+        assert!(!visible.should_record());
         let (found, at, missed) = visible.read(end, &KeyInterval::all(), (9, usize::MAX));
         assert_eq!((found.len(), at, missed), (0, end + 1, 1));
     }

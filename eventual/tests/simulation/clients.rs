@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_eventual::{
-    EventualError, EventualNode, ReadDone, ReadRequest, SeenBefore, Wanted, WriteDone,
-    WriteRequest, WriteRung,
+    EventualError, EventualNode, ReadRequest, ReadResult, SessionDots, SessionRequirement,
+    WriteRequest, WriteResult, WriteRung,
 };
 use quorate_types::causal::{Dots, Update};
 use quorate_types::{Ack, Author, ClientId, Copies, Effect, RangeId, RequestId, Timestamp};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::oracle::Promise;
-use crate::world::{SIBLINGS, Shared};
+use crate::oracle::Acknowledgement;
+use crate::world::{SIBLINGS, SharedWorld};
 
 /// Maximum number of attempts per write.
 const ATTEMPTS_MAX: usize = 3;
@@ -27,30 +27,30 @@ pub fn key(number: u64) -> Bytes {
 }
 
 /// Builds a write request with a single rung.
-pub fn write_of(range: RangeId, key: Bytes, update: Update, rung: WriteRung) -> WriteRequest {
+pub fn write_request(range: RangeId, key: Bytes, update: Update, rung: WriteRung) -> WriteRequest {
     WriteRequest {
         strong: Vec::new(),
         range,
         key,
         update,
         seen: None,
-        session: SeenBefore::default(),
+        session: SessionDots::default(),
         sent_at: None,
         expiry: None,
         timestamp: Timestamp(1_700_000_000_000_000),
-        name: None,
+        request_id: None,
         digest: 0,
         rungs: vec![rung],
         author: Author::NONE,
     }
 }
 
-pub fn rung(copies: Copies, within: Duration) -> WriteRung {
+pub fn rung(copies: Copies, timeout: Duration) -> WriteRung {
     WriteRung {
         copies,
         strict: false,
         ack: Ack::Disk,
-        deadline: Instant::now() + within,
+        deadline: Instant::now() + timeout,
     }
 }
 
@@ -59,12 +59,12 @@ pub async fn read(
     range: RangeId,
     key: Bytes,
     copies: Copies,
-) -> Result<ReadDone, EventualError> {
+) -> Result<ReadResult, EventualError> {
     let request = ReadRequest {
         range,
         key,
         copies,
-        wanted: Wanted::default(),
+        wanted: SessionRequirement::default(),
         deadline: Instant::now() + Duration::from_millis(800),
     };
     node.read(request).await
@@ -77,7 +77,7 @@ pub struct Clients {
 }
 
 impl Clients {
-    pub fn start(world: &Shared, count: u64, keys: u64, pause_max_millis: u64) -> Clients {
+    pub fn start(world: &SharedWorld, count: u64, keys: u64, pause_max_millis: u64) -> Clients {
         let stop = Arc::new(AtomicBool::new(false));
         let tasks = (1..=count).map(|number| {
             let client = Client {
@@ -105,7 +105,7 @@ impl Clients {
 }
 
 struct Client {
-    world: Shared,
+    world: SharedWorld,
     number: u64,
     keys: u64,
     pause_max_millis: u64,
@@ -117,27 +117,28 @@ struct Client {
 impl Client {
     async fn run(mut self, stop: Arc<AtomicBool>) {
         while !stop.load(Ordering::Relaxed) {
-            let pause = self.world.roll(self.pause_max_millis);
+            let pause = self.world.random_below(self.pause_max_millis);
             tokio::time::sleep(Duration::from_millis(pause)).await;
-            let at = self.world.any();
-            let Some(node) = self.world.node(at) else {
+            let index = self.world.random_index();
+            let Some(node) = self.world.node(index) else {
                 continue;
             };
-            let key = key(self.world.roll(self.keys));
-            match self.world.roll(100) {
+            let key = key(self.world.random_below(self.keys));
+            match self.world.random_below(100) {
                 0..30 => self.read(&node, key).await,
-                30..50 => self.write(at, key, Update::Delete).await,
+                30..50 => self.write(index, key, Update::Delete).await,
                 _ => {
                     self.sequence += 1;
                     let value = format!("{}-{}", self.number, self.sequence);
-                    self.write(at, key, Update::Put(Bytes::from(value))).await;
+                    self.write(index, key, Update::Put(Bytes::from(value)))
+                        .await;
                 }
             }
         }
     }
 
     fn copies(&self) -> Copies {
-        match self.world.roll(4) {
+        match self.world.random_below(4) {
             0 | 1 => Copies::One,
             2 => Copies::Quorum,
             _ => Copies::All,
@@ -148,22 +149,22 @@ impl Client {
         let Ok(done) = read(node, SIBLINGS, key.clone(), self.copies()).await else {
             return;
         };
-        self.world.answered.fetch_add(1, Ordering::Relaxed);
-        if let Some(problem) = self.world.oracle.lock().judge_read(&key, &done.state) {
+        self.world.responses.fetch_add(1, Ordering::Relaxed);
+        if let Some(problem) = self.world.oracle.lock().check_read(&key, &done.state) {
             self.world.report_violation(problem);
         }
         self.seen.insert(key, done.state.context().clone());
     }
 
     fn seen(&self, key: &Bytes) -> Option<Dots> {
-        match self.world.roll(10) {
+        match self.world.random_below(10) {
             0..4 => None,
             4 => Some(Dots::new()),
             _ => self.seen.get(key).cloned(),
         }
     }
 
-    async fn write(&mut self, at: usize, key: Bytes, update: Update) {
+    async fn write(&mut self, index: usize, key: Bytes, update: Update) {
         self.sequence += 1;
         let ack = if self.world.percent(20) {
             Ack::Memory
@@ -176,16 +177,16 @@ impl Client {
             sequence: self.sequence,
         };
         let seen = self.seen(&key);
-        let within = Duration::from_millis(50 + self.world.roll(1_200));
+        let timeout = Duration::from_millis(50 + self.world.random_below(1_200));
         for _ in 0..ATTEMPTS_MAX {
-            let Some(node) = self.world.node(at) else {
+            let Some(node) = self.world.node(index) else {
                 return;
             };
-            let deadline = Instant::now() + within;
+            let deadline = Instant::now() + timeout;
             let request = WriteRequest {
                 seen: seen.clone(),
-                name: Some((id, Timestamp(u64::MAX))),
-                ..write_of(
+                request_id: Some((id, Timestamp(u64::MAX))),
+                ..write_request(
                     SIBLINGS,
                     key.clone(),
                     update.clone(),
@@ -198,22 +199,22 @@ impl Client {
                 )
             };
             match node.write(&request).await {
-                Ok(done) => return self.written(&key, strict, ack, &done),
+                Ok(done) => return self.record_ack(&key, strict, ack, &done),
                 Err(error) if error.effect() == Effect::None => return,
                 Err(_) => {}
             }
         }
     }
 
-    fn written(&mut self, key: &Bytes, strict: bool, ack: Ack, done: &WriteDone) {
-        self.world.answered.fetch_add(1, Ordering::Relaxed);
-        let promise = Promise {
+    fn record_ack(&mut self, key: &Bytes, strict: bool, ack: Ack, done: &WriteResult) {
+        self.world.responses.fetch_add(1, Ordering::Relaxed);
+        let promise = Acknowledgement {
             holders: done.tally.count(strict),
             durable: ack == Ack::Disk,
         };
         let mut oracle = self.world.oracle.lock();
-        oracle.promise(done.dot, promise);
-        if let Some(problem) = oracle.judge_read(key, &done.state) {
+        oracle.record_ack(done.dot, promise);
+        if let Some(problem) = oracle.check_read(key, &done.state) {
             self.world.report_violation(problem);
         }
         if self.world.percent(50) {

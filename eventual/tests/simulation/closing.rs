@@ -11,10 +11,10 @@ use quorate_types::planted::{Bug, Bugs};
 use quorate_types::{Copies, NodeId};
 use tokio::time::Instant;
 
-use crate::clients::{key, read, rung, write_of};
-use crate::run::{must_be_found, run_all};
+use crate::clients::{key, read, rung, write_request};
+use crate::run::{assert_bug_detected, run_all};
 use crate::storm::{Storm, storm};
-use crate::world::{NODES, PATIENCE, PRIMARIES, SIBLINGS, Settings, Shared};
+use crate::world::{NODES, PRIMARIES, RECOVERY_TIMEOUT, SIBLINGS, Settings, SharedWorld};
 
 /// Number of node restarts, unless `QUORATE_RESTARTS` is set.
 const RESTARTS_DEFAULT: u64 = 100;
@@ -24,33 +24,33 @@ const ROUNDS: u64 = 12;
 const CLOCK_MAX_BYTES: usize = 4 << 10;
 
 /// Settings that close incarnations as early as possible.
-fn closing(planted: Bugs) -> Settings {
+fn eager_close_settings(planted: Bugs) -> Settings {
     let mut settings = Settings::with_planted(planted);
     settings.options.close_interval = Duration::ZERO;
     settings
 }
 
 /// Nodes write, crash and restart, one at a time.
-async fn start_often(world: Shared) {
+async fn restart_repeatedly(world: SharedWorld) {
     for _ in 0..number_from("QUORATE_RESTARTS").unwrap_or(RESTARTS_DEFAULT) {
-        let at = world.any();
+        let at = world.random_index();
         if let Some(node) = world.node(at) {
             let rung = rung(Copies::One, Duration::from_secs(1));
             let update = Update::Put(Bytes::from_static(b"value"));
             // A failed write also leaves a gap.
-            let request = write_of(SIBLINGS, key(world.roll(4)), update, rung);
+            let request = write_request(SIBLINGS, key(world.random_below(4)), update, rung);
             if node.write(&request).await.is_ok() {
-                world.answered.fetch_add(1, Ordering::Relaxed);
+                world.responses.fetch_add(1, Ordering::Relaxed);
             }
         }
         world.cut_power(at);
         world.restart(at).await;
-        tokio::time::sleep(Duration::from_millis(world.roll(100))).await;
+        tokio::time::sleep(Duration::from_millis(world.random_below(100))).await;
     }
-    world.make_whole().await;
-    let began = Instant::now();
-    while let Some(problem) = large_clock(&world) {
-        if began.elapsed() > PATIENCE {
+    world.heal_all().await;
+    let started = Instant::now();
+    while let Some(problem) = find_oversized_clock(&world) {
+        if started.elapsed() > RECOVERY_TIMEOUT {
             world.report_violation(problem);
             break;
         }
@@ -60,12 +60,13 @@ async fn start_often(world: Shared) {
 }
 
 /// Describes a primary whose clock still lists finished incarnations, if there is one.
-fn large_clock(world: &Shared) -> Option<String> {
+fn find_oversized_clock(world: &SharedWorld) -> Option<String> {
     (0..PRIMARIES).find_map(|at| {
         let clock = world.node(at)?.clock(SIBLINGS).ok()?;
-        let (starts, bytes) = (clock.dots().actors().count(), clock.encode().len());
-        (starts > NODES || bytes > CLOCK_MAX_BYTES)
-            .then(|| format!("the clock of node {at} lists {starts} incarnations in {bytes} bytes"))
+        let (incarnations, bytes) = (clock.dots().actors().count(), clock.encode().len());
+        (incarnations > NODES || bytes > CLOCK_MAX_BYTES).then(|| {
+            format!("the clock of node {at} lists {incarnations} incarnations in {bytes} bytes")
+        })
     })
 }
 
@@ -74,46 +75,46 @@ fn clocks_stay_small_however_often_nodes_start() {
     run_all(
         "clocks_stay_small_however_often_nodes_start",
         5,
-        &closing(Bugs::default()),
-        start_often,
+        &eager_close_settings(Bugs::default()),
+        restart_repeatedly,
     );
 }
 
 #[test]
-fn nothing_is_lost_while_starts_are_closed() {
+fn closing_incarnations_loses_no_writes() {
     run_all(
         "closing_incarnations_loses_no_writes",
         100,
-        &closing(Bugs::default()),
+        &eager_close_settings(Bugs::default()),
         |world| storm(world, Storm::ALL),
     );
 }
 
 /// Nodes write while isolated, crash before replicating, and restart. Each round leaves an
 /// incarnation to close, with a write that only one node has.
-async fn write_alone(world: Shared) {
-    let mut kept = Vec::new();
+async fn write_while_isolated(world: SharedWorld) {
+    let mut acknowledged = Vec::new();
     for number in 0..ROUNDS {
-        let at = world.any();
+        let at = world.random_index();
         let ids = world.all().map(|at| world.id(at));
         let others: Vec<NodeId> = ids.filter(|id| *id != world.id(at)).collect();
         world.network.partition(&[world.id(at)], &others);
-        tokio::time::sleep(Duration::from_millis(world.roll(600))).await;
+        tokio::time::sleep(Duration::from_millis(world.random_below(600))).await;
         let node = world.node(at).unwrap();
         let update = Update::Put(Bytes::from_static(b"value"));
         let rung = rung(Copies::One, Duration::from_millis(100));
-        let request = write_of(SIBLINGS, key(number), update, rung);
+        let request = write_request(SIBLINGS, key(number), update, rung);
         if node.write(&request).await.is_ok() {
-            world.answered.fetch_add(1, Ordering::Relaxed);
-            kept.push(key(number));
+            world.responses.fetch_add(1, Ordering::Relaxed);
+            acknowledged.push(key(number));
         }
         world.kill(at);
         world.network.heal();
         world.restart(at).await;
-        tokio::time::sleep(Duration::from_millis(world.roll(2_500))).await;
+        tokio::time::sleep(Duration::from_millis(world.random_below(2_500))).await;
     }
     world.converge(SIBLINGS).await;
-    for (key, at) in kept
+    for (key, at) in acknowledged
         .iter()
         .flat_map(|key| (0..PRIMARIES).map(move |at| (key, at)))
     {
@@ -126,13 +127,13 @@ async fn write_alone(world: Shared) {
 }
 
 #[test]
-fn what_one_node_alone_has_survives_the_closing_of_its_start() {
-    let settings = closing(Bugs::default());
+fn unreplicated_write_survives_closing_its_incarnation() {
+    let settings = eager_close_settings(Bugs::default());
     run_all(
         "unreplicated_write_survives_closing_its_incarnation",
         30,
         &settings,
-        write_alone,
+        write_while_isolated,
     );
 }
 
@@ -141,13 +142,13 @@ fn is_lost(violation: &str) -> bool {
 }
 
 #[test]
-fn closing_before_the_last_repair_is_noticed() {
-    let settings = closing(Bug::CloseBeforeRepair.into());
-    must_be_found(1_000, &settings, is_lost, write_alone);
+fn detects_closing_before_the_last_repair() {
+    let settings = eager_close_settings(Bug::CloseBeforeRepair.into());
+    assert_bug_detected(1_000, &settings, is_lost, write_while_isolated);
 }
 
 #[test]
-fn closing_starts_of_which_there_are_hints_is_noticed() {
-    let settings = closing(Bug::CloseDespiteHints.into());
-    must_be_found(1_000, &settings, is_lost, write_alone);
+fn detects_closing_incarnations_with_pending_hints() {
+    let settings = eager_close_settings(Bug::CloseDespiteHints.into());
+    assert_bug_detected(1_000, &settings, is_lost, write_while_isolated);
 }

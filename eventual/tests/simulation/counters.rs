@@ -14,9 +14,9 @@ use quorate_types::planted::Bug;
 use quorate_types::{ClientId, ConflictPolicy, Copies, Effect, RequestId, Timestamp};
 use tokio::task::JoinHandle;
 
-use crate::clients::{read, rung, write_of};
-use crate::run::{must_be_found, run_all};
-use crate::world::{COUNTERS, PRIMARIES, SETS, Settings, Shared};
+use crate::clients::{read, rung, write_request};
+use crate::run::{assert_bug_detected, run_all};
+use crate::world::{COUNTERS, PRIMARIES, SETS, Settings, SharedWorld};
 
 const CLIENTS: u64 = 8;
 const FAULTS: u64 = 6;
@@ -33,16 +33,16 @@ fn key() -> Bytes {
 
 /// The outcomes of the clients' writes.
 #[derive(Default)]
-struct Tally {
+struct Outcomes {
     acknowledged: AtomicI64,
     unknown: AtomicI64,
     added: Mutex<Vec<Bytes>>,
     stop: AtomicBool,
     /// All clients only increment, with short pauses.
-    counts_alone: bool,
+    only_increments: bool,
 }
 
-impl Tally {
+impl Outcomes {
     fn increments(&self) -> u64 {
         let sum = self.acknowledged.load(Ordering::Relaxed) + self.unknown.load(Ordering::Relaxed);
         u64::try_from(sum).unwrap()
@@ -50,7 +50,7 @@ impl Tally {
 }
 
 /// Retries a write, and returns whether it was applied. `None` if the outcome is unknown.
-async fn write(world: &Shared, request: WriteRequest, at: usize) -> Option<bool> {
+async fn write(world: &SharedWorld, request: WriteRequest, at: usize) -> Option<bool> {
     let mut was_unknown = false;
     for _ in 0..ATTEMPTS_MAX {
         let Some(node) = world.node(at) else {
@@ -60,7 +60,7 @@ async fn write(world: &Shared, request: WriteRequest, at: usize) -> Option<bool>
         let mut request = request.clone();
         request.rungs = vec![rung(
             Copies::Quorum,
-            Duration::from_millis(20 + world.roll(200)),
+            Duration::from_millis(20 + world.random_below(200)),
         )];
         match node.write(&request).await {
             Ok(_) => return Some(true),
@@ -72,45 +72,64 @@ async fn write(world: &Shared, request: WriteRequest, at: usize) -> Option<bool>
     (!was_unknown).then_some(false)
 }
 
-async fn client(world: Shared, tally: Arc<Tally>, number: u64) {
+async fn client(world: SharedWorld, outcomes: Arc<Outcomes>, number: u64) {
     for sequence in 1_u64.. {
-        if tally.stop.load(Ordering::Relaxed) {
+        if outcomes.stop.load(Ordering::Relaxed) {
             return;
         }
-        let pause_max = if tally.counts_alone { 4 } else { 40 };
-        tokio::time::sleep(Duration::from_millis(world.roll(pause_max))).await;
-        let at = world.any();
+        let pause_max = if outcomes.only_increments { 4 } else { 40 };
+        tokio::time::sleep(Duration::from_millis(world.random_below(pause_max))).await;
+        let at = world.random_index();
         let Some(node) = world.node(at) else { continue };
         let id = RequestId {
             client: ClientId(number),
             sequence,
         };
-        let name = Some((id, node.now()));
+        let request_id = Some((id, node.now()));
         let first = rung(Copies::One, Duration::ZERO);
-        if tally.counts_alone || number.is_multiple_of(2) {
-            let request = write_of(COUNTERS, key(), Update::Increment(1), first);
-            match write(&world, WriteRequest { name, ..request }, at).await {
-                Some(true) => tally.acknowledged.fetch_add(1, Ordering::Relaxed),
+        if outcomes.only_increments || number.is_multiple_of(2) {
+            let request = write_request(COUNTERS, key(), Update::Increment(1), first);
+            match write(
+                &world,
+                WriteRequest {
+                    request_id,
+                    ..request
+                },
+                at,
+            )
+            .await
+            {
+                Some(true) => outcomes.acknowledged.fetch_add(1, Ordering::Relaxed),
                 Some(false) => 0,
-                None => tally.unknown.fetch_add(1, Ordering::Relaxed),
+                None => outcomes.unknown.fetch_add(1, Ordering::Relaxed),
             };
         } else {
             let element = Bytes::from(format!("{number}-{sequence}"));
             let update = Update::Add(vec![element.clone()]);
-            let request = write_of(SETS, key(), update, first);
-            if write(&world, WriteRequest { name, ..request }, at).await == Some(true) {
-                tally.added.lock().push(element);
+            let request = write_request(SETS, key(), update, first);
+            if write(
+                &world,
+                WriteRequest {
+                    request_id,
+                    ..request
+                },
+                at,
+            )
+            .await
+                == Some(true)
+            {
+                outcomes.added.lock().push(element);
             }
         }
-        world.answered.fetch_add(1, Ordering::Relaxed);
+        world.responses.fetch_add(1, Ordering::Relaxed);
     }
 }
 
-async fn disturb(world: &Shared) {
+async fn inject_faults(world: &SharedWorld) {
     let ids: Vec<_> = world.all().map(|at| world.id(at)).collect();
     for _ in 0..FAULTS {
-        let at = world.any();
-        match world.roll(4) {
+        let at = world.random_index();
+        match world.random_below(4) {
             0 => {
                 let others: Vec<_> = ids.iter().copied().filter(|id| *id != ids[at]).collect();
                 world.network.partition(&[ids[at]], &others);
@@ -119,19 +138,19 @@ async fn disturb(world: &Shared) {
             2 => world.kill(at),
             _ => world.cut_power(at),
         }
-        tokio::time::sleep(Duration::from_millis(100 + world.roll(500))).await;
+        tokio::time::sleep(Duration::from_millis(100 + world.random_below(500))).await;
         for at in world.all() {
             world.restart(at).await;
         }
     }
 }
 
-async fn judge(world: &Shared, tally: &Tally) {
+async fn check(world: &SharedWorld, outcomes: &Outcomes) {
     let node = world.node(0).unwrap();
     let reading = |policy, state| evaluate(policy, &state, Timestamp(0)).unwrap();
     let counter = read(&node, COUNTERS, key(), Copies::One).await.unwrap();
-    let acknowledged = tally.acknowledged.load(Ordering::Relaxed);
-    let unknown = tally.unknown.load(Ordering::Relaxed);
+    let acknowledged = outcomes.acknowledged.load(Ordering::Relaxed);
+    let unknown = outcomes.unknown.load(Ordering::Relaxed);
     let sum = match reading(ConflictPolicy::Counter, counter.state) {
         Reading::Counter(sum) => sum,
         _ => 0,
@@ -142,67 +161,67 @@ async fn judge(world: &Shared, tally: &Tally) {
         ));
     }
     let set = read(&node, SETS, key(), Copies::One).await.unwrap();
-    let there = match reading(ConflictPolicy::Set, set.state) {
+    let elements_found = match reading(ConflictPolicy::Set, set.state) {
         Reading::Set(elements) => elements,
         _ => Default::default(),
     };
-    for element in tally.added.lock().iter() {
-        if !there.contains(element) {
+    for element in outcomes.added.lock().iter() {
+        if !elements_found.contains(element) {
             world.report_violation(format!("the set lacks {element:?}"));
         }
     }
 }
 
-fn start_clients(world: &Shared, tally: &Arc<Tally>) -> Vec<JoinHandle<()>> {
-    let start = |number| tokio::spawn(client(world.clone(), tally.clone(), number));
+fn start_clients(world: &SharedWorld, outcomes: &Arc<Outcomes>) -> Vec<JoinHandle<()>> {
+    let start = |number| tokio::spawn(client(world.clone(), outcomes.clone(), number));
     (1..=CLIENTS).map(start).collect()
 }
 
-async fn count(world: Shared) {
-    let tally = Arc::new(Tally::default());
-    let clients = start_clients(&world, &tally);
-    disturb(&world).await;
-    settle(world, clients, &tally).await;
+async fn count(world: SharedWorld) {
+    let outcomes = Arc::new(Outcomes::default());
+    let clients = start_clients(&world, &outcomes);
+    inject_faults(&world).await;
+    converge_and_check(world, clients, &outcomes).await;
 }
 
 /// Like `count`, but runs until the target number of increments is acknowledged or indeterminate.
-async fn count_many(world: Shared) {
+async fn count_many(world: SharedWorld) {
     let wanted = number_from("QUORATE_INCREMENTS").unwrap_or(MANY_DEFAULT);
-    let tally = Arc::new(Tally {
-        counts_alone: true,
-        ..Tally::default()
+    let outcomes = Arc::new(Outcomes {
+        only_increments: true,
+        ..Outcomes::default()
     });
-    let clients = start_clients(&world, &tally);
+    let clients = start_clients(&world, &outcomes);
     for round in 1..=MANY_ROUNDS {
-        disturb(&world).await;
+        inject_faults(&world).await;
         world.network.heal();
-        while tally.increments() < wanted * round / MANY_ROUNDS {
+        while outcomes.increments() < wanted * round / MANY_ROUNDS {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
-    settle(world, clients, &tally).await;
+    converge_and_check(world, clients, &outcomes).await;
     println!(
         "{} increments were acknowledged, {} more are indeterminate",
-        tally.acknowledged.load(Ordering::Relaxed),
-        tally.unknown.load(Ordering::Relaxed)
+        outcomes.acknowledged.load(Ordering::Relaxed),
+        outcomes.unknown.load(Ordering::Relaxed)
     );
 }
 
-async fn settle(world: Shared, clients: Vec<JoinHandle<()>>, tally: &Tally) {
-    tally.stop.store(true, Ordering::Relaxed);
+async fn converge_and_check(world: SharedWorld, clients: Vec<JoinHandle<()>>, outcomes: &Outcomes) {
+    outcomes.stop.store(true, Ordering::Relaxed);
     for client in clients {
         client.await.unwrap();
     }
-    world.make_whole().await;
+    world.heal_all().await;
     tokio::time::sleep(Duration::from_secs(4)).await;
     world.converge(COUNTERS).await;
     world.converge(SETS).await;
     for (range, at) in [(COUNTERS, 0), (SETS, PRIMARIES - 1)] {
-        if let Err(broken) = world.node(at).unwrap().validate(range) {
-            world.report_violation(format!("node {at}: {broken}"));
+        if let Err(violation) = world.node(at).unwrap().validate(range) {
+            world.report_violation(format!("node {at}: {violation}"));
         }
     }
-    judge(&world, tally).await;
+    check(&world, outcomes).await;
 }
 
 #[test]
@@ -226,7 +245,7 @@ fn many_increments_give_exactly_their_number() {
 }
 
 #[test]
-fn a_retry_under_a_new_name_is_noticed() {
-    let settings = Settings::with_planted(Bug::RenameRetries.into());
-    must_be_found(1_000, &settings, |v| v.contains("the counter is"), count);
+fn detects_a_retry_with_a_new_dot() {
+    let settings = Settings::with_planted(Bug::NewDotOnRetry.into());
+    assert_bug_detected(1_000, &settings, |v| v.contains("the counter is"), count);
 }

@@ -10,29 +10,29 @@ use quorate_types::planted::Bug;
 use quorate_types::{Copies, Timestamp};
 use tokio::time::Instant;
 
-use crate::clients::{key, read, rung, write_of};
-use crate::network::Quality;
-use crate::run::{must_be_found, run_all};
-use crate::world::{PRIMARIES, SIBLINGS, Settings, Shared};
+use crate::clients::{key, read, rung, write_request};
+use crate::network::FaultRates;
+use crate::run::{assert_bug_detected, run_all};
+use crate::world::{PRIMARIES, SIBLINGS, Settings, SharedWorld};
 
 const KEYS: u64 = 12;
-const LIFE_MIN_MILLIS: u64 = 500;
-const LIFE_MAX_MILLIS: u64 = 3_000;
+const TTL_MIN_MILLIS: u64 = 500;
+const TTL_MAX_MILLIS: u64 = 3_000;
 /// Maximum number of crashes while values expire.
 const CRASHES: u64 = 4;
 /// Maximum time for a node to remove expired values.
-const REMOVED_AFTER: Duration = Duration::from_secs(10);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn later(at: Timestamp, millis: u64) -> Timestamp {
     Timestamp(at.0 + millis * 1_000)
 }
 
 /// Puts all keys, each with its own expiry time. Returns those times.
-async fn put_all(world: &Shared) -> Vec<Timestamp> {
+async fn put_all(world: &SharedWorld) -> Vec<Timestamp> {
     let mut expiries = Vec::new();
     for number in 0..KEYS {
-        let life = LIFE_MIN_MILLIS + world.roll(LIFE_MAX_MILLIS - LIFE_MIN_MILLIS);
-        let expiry = later(world.network.now(), life);
+        let ttl = TTL_MIN_MILLIS + world.random_below(TTL_MAX_MILLIS - TTL_MIN_MILLIS);
+        let expiry = later(world.network.now(), ttl);
         let update = Update::Put(Bytes::from_static(b"value"));
         let rung = WriteRung {
             // If a stand-in counted, a primary could lack the value for a while.
@@ -41,9 +41,9 @@ async fn put_all(world: &Shared) -> Vec<Timestamp> {
         };
         let request = WriteRequest {
             expiry: Some(expiry),
-            ..write_of(SIBLINGS, key(number), update, rung)
+            ..write_request(SIBLINGS, key(number), update, rung)
         };
-        let node = world.node(world.any()).unwrap();
+        let node = world.node(world.random_index()).unwrap();
         if let Err(error) = node.write(&request).await {
             world.report_violation(format!("failed to put key {number}: {error}"));
         }
@@ -53,7 +53,7 @@ async fn put_all(world: &Shared) -> Vec<Timestamp> {
 }
 
 /// Reports a violation for each primary that lacks an unexpired value.
-async fn judge(world: &Shared, expiries: &[Timestamp]) {
+async fn check_no_early_removal(world: &SharedWorld, expiries: &[Timestamp]) {
     for (number, expiry) in (0..).zip(expiries) {
         for at in 0..PRIMARIES {
             let Some(node) = world.node(at) else { continue };
@@ -63,20 +63,20 @@ async fn judge(world: &Shared, expiries: &[Timestamp]) {
             if world.network.now() < *expiry && found.state.live().len() == 0 {
                 world.report_violation(format!("node {at} removed key {number} before it expired"));
             }
-            world.answered.fetch_add(1, Ordering::Relaxed);
+            world.responses.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
-async fn expire(world: Shared) {
+async fn expire(world: SharedWorld) {
     let expiries = put_all(&world).await;
     let last = expiries.iter().copied().max().unwrap();
     let mut crashes = 0;
     while world.network.now() < last {
-        judge(&world, &expiries).await;
+        check_no_early_removal(&world, &expiries).await;
         if crashes < CRASHES && world.percent(20) {
             crashes += 1;
-            let at = world.any();
+            let at = world.random_index();
             if world.percent(50) {
                 world.kill(at)
             } else {
@@ -84,40 +84,43 @@ async fn expire(world: Shared) {
             }
             world.restart(at).await;
         }
-        tokio::time::sleep(Duration::from_millis(50 + world.roll(100))).await;
+        tokio::time::sleep(Duration::from_millis(50 + world.random_below(100))).await;
     }
-    world.make_whole().await;
-    let left = || {
+    world.heal_all().await;
+    let remaining_bytes = || {
         let report = |at| world.report(at, SIBLINGS);
         let reports = (0..PRIMARIES).map(report);
         reports
             .map(|report| report.map_or(0, |report| report.record_bytes))
             .sum::<u64>()
     };
-    let began = Instant::now();
-    while left() > 0 && began.elapsed() < REMOVED_AFTER {
+    let started = Instant::now();
+    while remaining_bytes() > 0 && started.elapsed() < REMOVAL_TIMEOUT {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    if left() > 0 {
-        world.report_violation(format!("{} bytes of expired keys are left", left()));
+    if remaining_bytes() > 0 {
+        world.report_violation(format!(
+            "{} bytes of expired keys are left",
+            remaining_bytes()
+        ));
     }
     world.converge(SIBLINGS).await;
     for at in 0..PRIMARIES {
-        if let Err(broken) = world.node(at).unwrap().validate(SIBLINGS) {
-            world.report_violation(format!("node {at}: {broken}"));
+        if let Err(violation) = world.node(at).unwrap().validate(SIBLINGS) {
+            world.report_violation(format!("node {at}: {violation}"));
         }
     }
 }
 
 fn settings() -> Settings {
     Settings {
-        quality: Quality::GOOD,
+        quality: FaultRates::GOOD,
         ..Settings::default()
     }
 }
 
 #[test]
-fn what_expires_goes_and_nothing_before_its_time() {
+fn values_are_removed_only_after_expiry() {
     run_all(
         "values_are_removed_only_after_expiry",
         30,
@@ -143,11 +146,11 @@ fn a_clock_that_is_far_ahead_removes_nothing() {
 }
 
 #[test]
-fn a_clock_that_is_trusted_blindly_is_noticed() {
+fn detects_trusting_a_skewed_clock() {
     let mut settings = Settings {
         clock_ahead: Some((1, Duration::from_secs(600))),
         ..settings()
     };
     settings.planted = Bug::TrustAnyClock.into();
-    must_be_found(100, &settings, |v| v.contains("before it expired"), expire);
+    assert_bug_detected(100, &settings, |v| v.contains("before it expired"), expire);
 }

@@ -9,17 +9,17 @@ use quorate_types::Copies;
 use quorate_types::causal::{Dots, Update};
 use tokio::time::Instant;
 
-use crate::clients::{key, read, rung, write_of};
-use crate::network::Quality;
+use crate::clients::{key, read, rung, write_request};
+use crate::network::FaultRates;
 use crate::run::run;
-use crate::world::{PATIENCE, PRIMARIES, SIBLINGS, Settings, Shared};
+use crate::world::{PRIMARIES, RECOVERY_TIMEOUT, SIBLINGS, Settings, SharedWorld};
 
 const SIBLINGS_PER_NODE: usize = 4;
 const SMALL_KEYS: u64 = 50;
 
 /// Unlike `World::converge`, this does not wait for hints, which nothing delivers here.
-async fn await_equal_primaries(world: &Shared) {
-    let deadline = Instant::now() + PATIENCE;
+async fn await_equal_primaries(world: &SharedWorld) {
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
     let hash = |at| world.report(at, SIBLINGS).and_then(|report| report.hash);
     while !(0..PRIMARIES).all(|at| hash(at).is_some() && hash(at) == hash(0)) {
         assert!(Instant::now() < deadline, "repair did not converge");
@@ -29,7 +29,7 @@ async fn await_equal_primaries(world: &Shared) {
     tokio::time::sleep(Duration::from_secs(1)).await;
 }
 
-async fn assert_all_hold_everything(world: &Shared) {
+async fn assert_all_hold_everything(world: &SharedWorld) {
     for at in 0..PRIMARIES {
         let node = world.node(at).unwrap();
         for (number, values) in [(0, SIBLINGS_PER_NODE * PRIMARIES), (SMALL_KEYS, PRIMARIES)] {
@@ -42,14 +42,14 @@ async fn assert_all_hold_everything(world: &Shared) {
 #[test]
 fn repair_moves_a_key_in_chunks_and_the_log_keeps_it_in_fragments() {
     let mut settings = Settings {
-        quality: Quality::GOOD,
+        quality: FaultRates::GOOD,
         memory_bytes: 64 << 20,
         segment_bytes: 64 << 10,
         ..Settings::default()
     };
-    settings.options.hand_over = false;
+    settings.options.hinted_handoff = false;
     settings.options.message_max_bytes = 16 << 10;
-    let shown = run(1, settings, |world: Shared| async move {
+    let outcome = run(1, settings, |world: SharedWorld| async move {
         let ids: Vec<_> = world.all().map(|at| world.id(at)).collect();
         for at in 0..PRIMARIES {
             world.network.partition(&ids[at..=at], &ids[at + 1..]);
@@ -61,7 +61,7 @@ fn repair_moves_a_key_in_chunks_and_the_log_keeps_it_in_fragments() {
                 let rung = rung(Copies::One, Duration::from_secs(1));
                 let request = WriteRequest {
                     seen: Some(Dots::new()),
-                    ..write_of(SIBLINGS, key(number), update, rung)
+                    ..write_request(SIBLINGS, key(number), update, rung)
                 };
                 world.node(at).unwrap().write(&request).await.unwrap();
             }
@@ -75,5 +75,5 @@ fn repair_moves_a_key_in_chunks_and_the_log_keeps_it_in_fragments() {
         }
         assert_all_hold_everything(&world).await;
     });
-    assert!(shown.violations.is_empty(), "{:?}", shown.violations);
+    assert!(outcome.violations.is_empty(), "{:?}", outcome.violations);
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_eventual::{EventualNode, PeerFailure, Peers, WeakEventualNode};
 use quorate_proto::internal::{EventualRequest, EventualResponse};
-use quorate_storage::disk::sim::Dice;
+use quorate_storage::disk::sim::SeededRng;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::{NodeId, RangeId, Timestamp};
 use tokio::sync::oneshot;
@@ -30,33 +30,33 @@ const LATE_MAX_MICROSECONDS: u64 = 3_000_000;
 
 /// Fault rates, in percent of messages.
 #[derive(Clone, Copy, Debug)]
-pub struct Quality {
+pub struct FaultRates {
     pub lost: u64,
     pub late: u64,
-    pub repeated: u64,
+    pub duplicated: u64,
 }
 
-impl Quality {
-    pub const GOOD: Quality = Quality {
+impl FaultRates {
+    pub const GOOD: FaultRates = FaultRates {
         lost: 0,
         late: 0,
-        repeated: 0,
+        duplicated: 0,
     };
-    pub const BAD: Quality = Quality {
+    pub const BAD: FaultRates = FaultRates {
         lost: 3,
         late: 3,
-        repeated: 5,
+        duplicated: 5,
     };
 }
 
 struct State {
-    dice: Dice,
-    quality: Quality,
+    rng: SeededRng,
+    fault_rates: FaultRates,
     nodes: BTreeMap<NodeId, WeakEventualNode>,
     /// Blocked directions, as (from, to).
-    cuts: BTreeSet<(NodeId, NodeId)>,
+    blocked: BTreeSet<(NodeId, NodeId)>,
     /// Each node's view of each other node's reachability.
-    beliefs: BTreeMap<(NodeId, NodeId), Belief>,
+    detector_states: BTreeMap<(NodeId, NodeId), DetectorState>,
     started: Instant,
     /// Callers detect a lost message only by timeout, not immediately.
     is_silent: bool,
@@ -64,9 +64,9 @@ struct State {
 
 /// A peer's previous and current reachability, and when it changed.
 #[derive(Clone, Copy)]
-struct Belief {
-    was: bool,
-    is: bool,
+struct DetectorState {
+    was_reachable: bool,
+    is_reachable: bool,
     since: Instant,
     changes: u32,
 }
@@ -75,19 +75,19 @@ struct Belief {
 #[derive(Clone)]
 pub struct Network(Arc<Mutex<State>>);
 
-enum Fate {
+enum Delivery {
     Lost,
     After(Duration),
 }
 
 impl Network {
-    pub fn new(seed: u64, quality: Quality) -> Network {
+    pub fn new(seed: u64, fault_rates: FaultRates) -> Network {
         Network(Arc::new(Mutex::new(State {
-            dice: Dice::new(seed ^ 0x0ae7),
-            quality,
+            rng: SeededRng::new(seed ^ 0x0ae7),
+            fault_rates,
             nodes: BTreeMap::new(),
-            cuts: BTreeSet::new(),
-            beliefs: BTreeMap::new(),
+            blocked: BTreeSet::new(),
+            detector_states: BTreeMap::new(),
             started: Instant::now(),
             is_silent: false,
         })))
@@ -125,14 +125,14 @@ impl Network {
         self.0.lock().is_silent = true;
     }
 
-    pub fn set_quality(&self, quality: Quality) {
-        self.0.lock().quality = quality;
+    pub fn set_fault_rates(&self, fault_rates: FaultRates) {
+        self.0.lock().fault_rates = fault_rates;
     }
 
     /// Blocks messages in one direction.
-    pub fn cut(&self, from: NodeId, to: NodeId) {
+    pub fn block(&self, from: NodeId, to: NodeId) {
         self.change(|state| {
-            state.cuts.insert((from, to));
+            state.blocked.insert((from, to));
         });
     }
 
@@ -141,15 +141,15 @@ impl Network {
         self.change(|state| {
             for one in left {
                 for other in right {
-                    state.cuts.insert((*one, *other));
-                    state.cuts.insert((*other, *one));
+                    state.blocked.insert((*one, *other));
+                    state.blocked.insert((*other, *one));
                 }
             }
         });
     }
 
     pub fn heal(&self) {
-        self.change(|state| state.cuts.clear());
+        self.change(|state| state.blocked.clear());
     }
 
     /// Changes the network, and records the reachability changes that nodes will detect.
@@ -157,64 +157,64 @@ impl Network {
         let mut state = self.0.lock();
         change(&mut state);
         let ids: Vec<NodeId> = state.nodes.keys().copied().collect();
-        let known: BTreeSet<(NodeId, NodeId)> = state.beliefs.keys().copied().collect();
+        let known: BTreeSet<(NodeId, NodeId)> = state.detector_states.keys().copied().collect();
         let pairs = ids
             .iter()
             .flat_map(|one| ids.iter().map(move |other| (*one, *other)));
         let now = Instant::now();
         for pair in pairs.chain(known).collect::<BTreeSet<_>>() {
             // A node is reachable for those that receive its messages.
-            let heard =
-                state.nodes.contains_key(&pair.1) && !state.cuts.contains(&(pair.1, pair.0));
-            let belief = state.beliefs.entry(pair).or_insert(Belief {
-                was: false,
-                is: false,
+            let receives =
+                state.nodes.contains_key(&pair.1) && !state.blocked.contains(&(pair.1, pair.0));
+            let detector = state.detector_states.entry(pair).or_insert(DetectorState {
+                was_reachable: false,
+                is_reachable: false,
                 since: now,
                 changes: 0,
             });
-            if belief.is != heard {
-                *belief = Belief {
-                    was: belief.is,
-                    is: heard,
+            if detector.is_reachable != receives {
+                *detector = DetectorState {
+                    was_reachable: detector.is_reachable,
+                    is_reachable: receives,
                     since: now,
-                    changes: belief.changes + 1,
+                    changes: detector.changes + 1,
                 };
             }
         }
     }
 
-    fn believes(&self, from: NodeId, to: NodeId) -> bool {
+    fn appears_reachable(&self, from: NodeId, to: NodeId) -> bool {
         let state = self.0.lock();
-        let belief = state.beliefs.get(&(from, to));
-        belief.is_some_and(|belief| {
-            if belief.since.elapsed() < DETECTION {
-                belief.was
+        let detector = state.detector_states.get(&(from, to));
+        detector.is_some_and(|detector| {
+            if detector.since.elapsed() < DETECTION {
+                detector.was_reachable
             } else {
-                belief.is
+                detector.is_reachable
             }
         })
     }
 
-    fn flaps(&self, from: NodeId, to: NodeId) -> bool {
+    fn is_flapping(&self, from: NodeId, to: NodeId) -> bool {
         let state = self.0.lock();
-        let belief = state.beliefs.get(&(from, to));
-        belief.is_some_and(|belief| {
-            belief.changes > FIRST_CHANGES && belief.since.elapsed() < FLAPPING
+        let detector = state.detector_states.get(&(from, to));
+        detector.is_some_and(|detector| {
+            detector.changes > FIRST_CHANGES && detector.since.elapsed() < FLAPPING
         })
     }
 
-    fn fate(&self, from: NodeId, to: NodeId) -> Fate {
+    fn next_delivery(&self, from: NodeId, to: NodeId) -> Delivery {
         let mut state = self.0.lock();
-        let quality = state.quality;
-        if state.cuts.contains(&(from, to)) || state.dice.percent(quality.lost) {
-            return Fate::Lost;
+        let fault_rates = state.fault_rates;
+        if state.blocked.contains(&(from, to)) || state.rng.percent(fault_rates.lost) {
+            return Delivery::Lost;
         }
-        let most = if state.dice.percent(quality.late) {
+        let max_delay = if state.rng.percent(fault_rates.late) {
             LATE_MAX_MICROSECONDS
         } else {
             DELAY_MAX_MICROSECONDS
         };
-        Fate::After(Duration::from_micros(20 + state.dice.below(most)))
+        Delivery::After(Duration::from_micros(20 + state.rng.below(max_delay)))
     }
 
     fn target(&self, to: NodeId) -> Option<EventualNode> {
@@ -222,32 +222,32 @@ impl Network {
         node.and_then(|node| node.upgrade())
     }
 
-    fn is_repeated(&self) -> bool {
+    fn is_duplicated(&self) -> bool {
         let mut state = self.0.lock();
-        let percent = state.quality.repeated;
-        state.dice.percent(percent)
+        let percent = state.fault_rates.duplicated;
+        state.rng.percent(percent)
     }
 
     /// Delivers a request and returns its response.
-    async fn carry(
+    async fn deliver(
         self,
         pair: (NodeId, NodeId),
         range: RangeId,
         request: EventualRequest,
     ) -> Option<EventualResponse> {
         let (from, to) = pair;
-        let Fate::After(delay) = self.fate(from, to) else {
+        let Delivery::After(delay) = self.next_delivery(from, to) else {
             return None;
         };
         tokio::time::sleep(delay).await;
         let node = self.target(to)?;
-        let answer = node.answer(from, range, request).await;
+        let response = node.handle(from, range, request).await;
         drop(node);
-        let Fate::After(delay) = self.fate(to, from) else {
+        let Delivery::After(delay) = self.next_delivery(to, from) else {
             return None;
         };
         tokio::time::sleep(delay).await;
-        Some(answer)
+        Some(response)
     }
 }
 
@@ -267,33 +267,33 @@ impl Peers for Link {
         timeout: Duration,
     ) -> Result<EventualResponse, PeerFailure> {
         let pair = (self.from, to);
-        if self.network.is_repeated() {
-            tokio::spawn(self.network.clone().carry(pair, range, request.clone()));
+        if self.network.is_duplicated() {
+            tokio::spawn(self.network.clone().deliver(pair, range, request.clone()));
         }
         // The message is delivered even if the caller stops waiting.
-        let (answered, answer) = oneshot::channel();
-        let carried = self.network.clone().carry(pair, range, request);
+        let (response_sender, response) = oneshot::channel();
+        let delivery = self.network.clone().deliver(pair, range, request);
         let is_silent = self.network.0.lock().is_silent;
         tokio::spawn(async move {
-            match carried.await {
+            match delivery.await {
                 // The caller may have stopped waiting.
-                Some(answer) => drop(answered.send(answer)),
+                Some(response) => drop(response_sender.send(response)),
                 None if is_silent => tokio::time::sleep(timeout).await,
                 None => {}
             }
         });
-        match tokio::time::timeout(timeout, answer).await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(_)) | Err(_) => Err(PeerFailure::NoAnswer(to)),
+        match tokio::time::timeout(timeout, response).await {
+            Ok(Ok(response)) => Ok(response),
+            Ok(Err(_)) | Err(_) => Err(PeerFailure::NoResponse(to)),
         }
     }
 
     fn reachable(&self, node: NodeId) -> bool {
-        self.network.believes(self.from, node)
+        self.network.appears_reachable(self.from, node)
     }
 
     fn steady(&self, node: NodeId) -> bool {
-        self.reachable(node) && !self.network.flaps(self.from, node)
+        self.reachable(node) && !self.network.is_flapping(self.from, node)
     }
 
     fn now(&self) -> Timestamp {

@@ -10,7 +10,7 @@ use quorate_types::causal::{Delta, Dot, KeyState};
 
 /// A write that was assigned a dot.
 #[derive(Clone, Debug)]
-struct Written {
+struct WriteRecord {
     key: Bytes,
     value: Option<Bytes>,
     /// The dots that it replaces, transitively.
@@ -19,7 +19,7 @@ struct Written {
 
 /// The guarantee with which a write was acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Promise {
+pub struct Acknowledgement {
     /// The number of nodes that had the write.
     pub holders: usize,
     /// Whether they had it on disk.
@@ -29,20 +29,20 @@ pub struct Promise {
 /// All writes so far.
 #[derive(Debug, Default)]
 pub struct Oracle {
-    written: BTreeMap<Dot, Written>,
-    of_key: BTreeMap<Bytes, BTreeSet<Dot>>,
-    promised: BTreeMap<Dot, Promise>,
+    written: BTreeMap<Dot, WriteRecord>,
+    by_key: BTreeMap<Bytes, BTreeSet<Dot>>,
+    acknowledged: BTreeMap<Dot, Acknowledgement>,
     /// Violations found in the writes themselves.
     pub problems: Vec<String>,
 }
 
 impl Oracle {
     /// Records a write to which a coordinator has assigned dots.
-    pub fn named(&mut self, key: &Bytes, deltas: &[Bytes]) {
+    pub fn record_write(&mut self, key: &Bytes, deltas: &[Bytes]) {
         for delta in deltas {
             let delta = Delta::decode(delta).unwrap();
             let mut past = BTreeSet::new();
-            let known = self.of_key.entry(key.clone()).or_default();
+            let known = self.by_key.entry(key.clone()).or_default();
             for dot in known.iter().filter(|dot| delta.context.contains(**dot)) {
                 past.insert(*dot);
                 past.extend(&self.written[dot].past);
@@ -51,7 +51,7 @@ impl Oracle {
             if delta.value.is_none() {
                 past.insert(delta.dot);
             }
-            let written = Written {
+            let written = WriteRecord {
                 key: key.clone(),
                 value: delta.value,
                 past,
@@ -64,10 +64,10 @@ impl Oracle {
     }
 
     /// Records that a write was acknowledged to a client.
-    pub fn promise(&mut self, dot: Dot, promise: Promise) {
-        let best = self.promised.entry(dot).or_insert(promise);
-        best.holders = best.holders.max(promise.holders);
-        best.durable |= promise.durable;
+    pub fn record_ack(&mut self, dot: Dot, ack: Acknowledgement) {
+        let best = self.acknowledged.entry(dot).or_insert(ack);
+        best.holders = best.holders.max(ack.holders);
+        best.durable |= ack.durable;
     }
 
     /// The dots of all writes.
@@ -80,7 +80,7 @@ impl Oracle {
     }
 
     /// Checks a read, and returns the violation, if any.
-    pub fn judge_read(&self, key: &Bytes, state: &KeyState) -> Option<String> {
+    pub fn check_read(&self, key: &Bytes, state: &KeyState) -> Option<String> {
         for (dot, value) in state.live() {
             let Some(written) = self.written.get(dot) else {
                 return Some(format!("{key:?} shows {dot}, which was never written"));
@@ -88,10 +88,10 @@ impl Oracle {
             if written.key != *key || written.value.as_ref() != Some(&value.payload) {
                 return Some(format!("{key:?} shows the wrong value for {dot}"));
             }
-            let beside = |(other, _): &&(Dot, _)| {
+            let has_replaced = |(other, _): &&(Dot, _)| {
                 self.past_of(*other).is_some_and(|past| past.contains(dot))
             };
-            if let Some((other, _)) = state.live().find(beside) {
+            if let Some((other, _)) = state.live().find(has_replaced) {
                 return Some(format!(
                     "{key:?} shows {dot} along with {other}, which had replaced it"
                 ));
@@ -102,13 +102,13 @@ impl Oracle {
 
     /// Checks a key's final state, after all messages are delivered. `must_be_kept` returns whether
     /// an acknowledged write must have survived the disk faults.
-    pub fn judge_end(
+    pub fn check_final_state(
         &self,
         key: &Bytes,
         state: &KeyState,
-        must_be_kept: impl Fn(Promise) -> bool,
+        must_be_kept: impl Fn(Acknowledgement) -> bool,
     ) -> Option<String> {
-        if let Some(problem) = self.judge_read(key, state) {
+        if let Some(problem) = self.check_read(key, state) {
             return Some(problem);
         }
         let live: BTreeSet<Dot> = state.live().map(|(dot, _)| *dot).collect();
@@ -119,14 +119,19 @@ impl Oracle {
             .filter(|(dot, _)| state.context().contains(**dot));
         // A context covers all writes of a closed incarnation, including lost ones. Such a write
         // has certainly replaced its past only if it is live, or had to survive.
-        let is_kept = |dot: &Dot| self.promised.get(dot).copied().is_some_and(&must_be_kept);
+        let is_kept = |dot: &Dot| {
+            self.acknowledged
+                .get(dot)
+                .copied()
+                .is_some_and(&must_be_kept)
+        };
         let is_certain =
             |dot: &Dot| !state.context().is_closed(dot.actor) || live.contains(dot) || is_kept(dot);
-        let mut gone = BTreeSet::new();
+        let mut replaced = BTreeSet::new();
         let mut replaced_by = BTreeMap::new();
         for (dot, written) in survivors {
             for past in &written.past {
-                gone.insert(*past);
+                replaced.insert(*past);
                 if is_certain(dot) {
                     replaced_by.insert(*past, *dot);
                 }
@@ -138,13 +143,17 @@ impl Oracle {
             {
                 return Some(format!("{key:?}: {dot} came back, which {by} had replaced"));
             }
-            let kept = self.promised.get(dot).copied().filter(|p| must_be_kept(*p));
-            let is_there = live.contains(dot) || gone.contains(dot);
-            if let Some(promise) = kept
-                && !is_there
+            let kept = self
+                .acknowledged
+                .get(dot)
+                .copied()
+                .filter(|p| must_be_kept(*p));
+            let is_accounted_for = live.contains(dot) || replaced.contains(dot);
+            if let Some(ack) = kept
+                && !is_accounted_for
             {
                 let value = &written.value;
-                return Some(format!("{key:?}: {dot} ({value:?}) is lost: {promise:?}"));
+                return Some(format!("{key:?}: {dot} ({value:?}) is lost: {ack:?}"));
             }
         }
         None

@@ -11,26 +11,26 @@ use quorate_proto::internal::{
 use quorate_types::causal::{Actor, Clock, Delta, Dot, Dots, Update};
 use quorate_types::{Author, Copies, NodeId, RangeId, Timestamp};
 
-use crate::clients::{key, read, rung, write_of};
-use crate::network::Quality;
+use crate::clients::{key, read, rung, write_request};
+use crate::network::FaultRates;
 use crate::run::run;
-use crate::world::{PRIMARIES, SIBLINGS, Settings, Shared};
+use crate::world::{PRIMARIES, SIBLINGS, Settings, SharedWorld};
 
 const OTHER: NodeId = NodeId(2);
 
 /// A cluster without repair or hinted handoff.
 fn quiet() -> Settings {
     let mut settings = Settings {
-        quality: Quality::GOOD,
+        quality: FaultRates::GOOD,
         ..Settings::default()
     };
     settings.options.repair = false;
-    settings.options.hand_over = false;
+    settings.options.hinted_handoff = false;
     settings
 }
 
 /// A node whose replica is open and has its hash tree.
-async fn warm(world: &Shared, at: usize) -> EventualNode {
+async fn node_with_tree(world: &SharedWorld, at: usize) -> EventualNode {
     let node = world.node(at).unwrap();
     while world.report(at, SIBLINGS).unwrap().hash.is_none() {
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -62,39 +62,39 @@ fn store(number: u64, deltas: Vec<Bytes>, memory: bool) -> Request {
     })
 }
 
-async fn ask(node: &EventualNode, request: Request) -> Response {
+async fn call(node: &EventualNode, request: Request) -> Response {
     let request = EventualRequest {
         request: Some(request),
     };
-    let answer = node.answer(OTHER, SIBLINGS, request).await;
-    answer.response.unwrap()
+    let response = node.handle(OTHER, SIBLINGS, request).await;
+    response.response.unwrap()
 }
 
 /// Reporting on a range without an eventual store used to create one.
 #[test]
-fn to_look_at_a_range_that_is_not_here_does_not_open_it() {
+fn reporting_on_an_unknown_range_does_not_open_it() {
     run(1, quiet(), |world| async move {
         let node = world.node(0).unwrap();
-        let strange = RangeId(99);
-        assert!(node.report(strange).is_err());
-        assert!(!node.has(strange));
+        let unknown_range = RangeId(99);
+        assert!(node.report(unknown_range).is_err());
+        assert!(!node.has_replica(unknown_range));
     });
 }
 
 /// A late duplicate that changed nothing itself, but settled records of other keys, did not persist
 /// that change. The tree and the table then diverged permanently.
 #[test]
-fn what_a_late_copy_settles_is_stored() {
-    let shown = run(1, quiet(), |world: Shared| async move {
-        let node = warm(&world, 0).await;
+fn records_settled_by_a_duplicate_are_persisted() {
+    let outcome = run(1, quiet(), |world: SharedWorld| async move {
+        let node = node_with_tree(&world, 0).await;
         // More records than one step settles, all waiting for the first dot.
         for counter in 2..=600 {
-            ask(&node, store(counter, vec![delta(counter, None)], true)).await;
+            call(&node, store(counter, vec![delta(counter, None)], true)).await;
         }
-        ask(&node, store(1, vec![delta(1, None)], true)).await;
-        ask(&node, store(1, vec![delta(1, None)], true)).await;
-        if let Err(broken) = node.validate(SIBLINGS) {
-            world.report_violation(broken);
+        call(&node, store(1, vec![delta(1, None)], true)).await;
+        call(&node, store(1, vec![delta(1, None)], true)).await;
+        if let Err(violation) = node.validate(SIBLINGS) {
+            world.report_violation(violation);
         }
         tokio::time::sleep(Duration::from_secs(2)).await;
         let report = world.report(0, SIBLINGS).unwrap();
@@ -102,23 +102,23 @@ fn what_a_late_copy_settles_is_stored() {
             world.report_violation(format!("deleted keys are left: {report:?}"));
         }
     });
-    assert_eq!(shown.violations, Vec::<String>::new());
+    assert_eq!(outcome.violations, Vec::<String>::new());
 }
 
 /// Repair responses included records that were only in memory. A power cut lost them, and the clock
 /// of a peer that had found them equal then deleted them everywhere.
 #[test]
-fn what_repair_was_told_of_survives_a_power_cut() {
+fn records_reported_to_repair_survive_a_power_cut() {
     let settings = Settings {
         sync_latency: Duration::from_millis(500),
         ..quiet()
     };
-    let shown = run(1, settings, |world: Shared| async move {
-        let node = warm(&world, 0).await;
-        let stored = ask(&node, store(1, vec![delta(1, Some("told"))], true)).await;
+    let outcome = run(1, settings, |world: SharedWorld| async move {
+        let node = node_with_tree(&world, 0).await;
+        let stored = call(&node, store(1, vec![delta(1, Some("told"))], true)).await;
         assert!(matches!(stored, Response::StoresTaken(_)), "{stored:?}");
-        let told = ask(&node, Request::TreeRoot(TreeRoot::default())).await;
-        assert!(matches!(told, Response::TreeSums(_)), "{told:?}");
+        let response = call(&node, Request::TreeRoot(TreeRoot::default())).await;
+        assert!(matches!(response, Response::TreeSums(_)), "{response:?}");
         world.cut_power(0);
         world.restart(0).await;
         let node = world.node(0).unwrap();
@@ -127,28 +127,28 @@ fn what_repair_was_told_of_survives_a_power_cut() {
             world.report_violation("a record reported to repair is lost".to_owned());
         }
     });
-    assert_eq!(shown.violations, Vec::<String>::new());
+    assert_eq!(outcome.violations, Vec::<String>::new());
 }
 
 /// Only the lower node ID of a pair initiated repair, and only for its own changes. A write that
 /// only the other node had took half a minute to arrive.
 #[test]
-fn what_the_higher_of_two_took_in_is_repaired_soon() {
+fn changes_on_the_higher_node_id_are_repaired_promptly() {
     let mut settings = quiet();
     settings.options.repair = true;
-    let shown = run(1, settings, |world: Shared| async move {
+    let outcome = run(1, settings, |world: SharedWorld| async move {
         for at in 0..PRIMARIES {
-            warm(&world, at).await;
+            node_with_tree(&world, at).await;
         }
         tokio::time::sleep(Duration::from_secs(5)).await;
         let node = world.node(PRIMARIES - 1).unwrap();
-        ask(&node, store(1, vec![delta(1, Some("value"))], false)).await;
+        call(&node, store(1, vec![delta(1, Some("value"))], false)).await;
         let took = world.converge(SIBLINGS).await;
         if took > Duration::from_secs(8) {
             world.report_violation(format!("repairing a one-sided change took {took:?}"));
         }
     });
-    assert_eq!(shown.violations, Vec::<String>::new());
+    assert_eq!(outcome.violations, Vec::<String>::new());
 }
 
 /// A replaced primary did not hand off the writes that only it had.
@@ -156,12 +156,12 @@ fn what_the_higher_of_two_took_in_is_repaired_soon() {
 fn a_primary_that_leaves_hands_over() {
     let mut settings = quiet();
     settings.options.repair = true;
-    let shown = run(1, settings, |world: Shared| async move {
+    let outcome = run(1, settings, |world: SharedWorld| async move {
         for at in 0..PRIMARIES {
-            warm(&world, at).await;
+            node_with_tree(&world, at).await;
         }
         let node = world.node(PRIMARIES - 1).unwrap();
-        ask(&node, store(1, vec![delta(1, Some("value"))], false)).await;
+        call(&node, store(1, vec![delta(1, Some("value"))], false)).await;
         world.retire(PRIMARIES - 1);
         world.converge(SIBLINGS).await;
         let found = async |at| {
@@ -179,30 +179,30 @@ fn a_primary_that_leaves_hands_over() {
             }
             true
         };
-        let began = tokio::time::Instant::now();
+        let started = tokio::time::Instant::now();
         while !is_everywhere().await {
-            if began.elapsed() > Duration::from_secs(10) {
+            if started.elapsed() > Duration::from_secs(10) {
                 world.report_violation("the former primary's write is missing".to_owned());
                 break;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     });
-    assert_eq!(shown.violations, Vec::<String>::new());
+    assert_eq!(outcome.violations, Vec::<String>::new());
 }
 
 /// A step that failed halfway left its dots in the clock, so their values were treated as dead when
 /// they were sent again.
 #[test]
 fn a_step_that_fails_leaves_the_clock_alone() {
-    run(1, quiet(), |world: Shared| async move {
+    run(1, quiet(), |world: SharedWorld| async move {
         let node = world.node(0).unwrap();
         let torn = vec![delta(1, Some("good")), Bytes::from_static(b"torn")];
-        let refused = ask(&node, store(1, torn, false)).await;
+        let refused = call(&node, store(1, torn, false)).await;
         let is_refused =
             matches!(&refused, Response::StoresTaken(taken) if taken.refused.len() == 1);
         assert!(is_refused, "{refused:?}");
-        ask(&node, store(1, vec![delta(1, Some("good"))], false)).await;
+        call(&node, store(1, vec![delta(1, Some("good"))], false)).await;
         let found = read(&node, SIBLINGS, key(1), Copies::One).await.unwrap();
         assert_eq!(found.state.live().len(), 1);
     });
@@ -210,8 +210,8 @@ fn a_step_that_fails_leaves_the_clock_alone() {
 
 /// A best-effort hint stayed best-effort even after an acknowledgement came to rely on it.
 #[test]
-fn a_courtesy_that_is_counted_on_is_data() {
-    run(1, quiet(), |world: Shared| async move {
+fn best_effort_hint_is_upgraded_when_counted() {
+    run(1, quiet(), |world: SharedWorld| async move {
         let stand_in = world.node(3).unwrap();
         for holders_wanted in [0, 2] {
             let request = Store {
@@ -221,7 +221,7 @@ fn a_courtesy_that_is_counted_on_is_data() {
             };
             let stores = vec![request];
             let memory = false;
-            ask(&stand_in, Request::Stores(Stores { stores, memory })).await;
+            call(&stand_in, Request::Stores(Stores { stores, memory })).await;
         }
         assert_eq!(world.report(3, SIBLINGS).unwrap().counted_hints, 1);
         world.kill(3);
@@ -233,22 +233,24 @@ fn a_courtesy_that_is_counted_on_is_data() {
 /// An old copy of a disk reuses the incarnation number that the original took after the copy was
 /// made. Only the dot counter distinguishes them.
 #[test]
-fn a_write_that_this_start_never_made_shows_an_old_copy() {
-    run(1, quiet(), |world: Shared| async move {
+fn unissued_dot_reveals_a_stale_disk() {
+    run(1, quiet(), |world: SharedWorld| async move {
         let node = world.node(0).unwrap();
         let mut clock = Dots::new();
         clock.insert(Dot::new(node.actor(), 1));
         let merge = ClockMerge {
-            clock: Clock::of(clock).encode(),
+            clock: Clock::from_dots(clock).encode(),
             filled: true,
             committed: 0,
             epoch: 0,
         };
-        let refused = ask(&node, Request::ClockMerge(merge)).await;
+        let refused = call(&node, Request::ClockMerge(merge)).await;
         assert!(matches!(refused, Response::Problem(_)), "{refused:?}");
         let rung = rung(Copies::One, Duration::from_secs(1));
         let update = Update::Put(Bytes::from_static(b"value"));
-        let written = node.write(&write_of(SIBLINGS, key(1), update, rung)).await;
+        let written = node
+            .write(&write_request(SIBLINGS, key(1), update, rung))
+            .await;
         assert!(written.is_err());
     });
 }

@@ -5,16 +5,20 @@ use std::sync::atomic::Ordering;
 
 use quorate_seeds::{any_seed_finds, run_seeds, seeds};
 
-use crate::world::{Settings, Shared, World};
+use crate::world::{Settings, SharedWorld, World};
 
 /// What one seed showed.
-pub struct Shown {
-    pub answered: u64,
+pub struct RunOutcome {
+    pub responses: u64,
     pub violations: Vec<String>,
 }
 
 /// Runs one seed in simulated time.
-pub fn run<Test>(seed: u64, settings: Settings, test: impl FnOnce(Shared) -> Test) -> Shown
+pub fn run<Test>(
+    seed: u64,
+    settings: Settings,
+    test: impl FnOnce(SharedWorld) -> Test,
+) -> RunOutcome
 where
     Test: Future<Output = ()>,
 {
@@ -27,9 +31,9 @@ where
     runtime.block_on(async {
         let world = World::start(seed, settings).await;
         test(world.clone()).await;
-        world.end_all();
-        Shown {
-            answered: world.answered.load(Ordering::Relaxed),
+        world.kill_all();
+        RunOutcome {
+            responses: world.responses.load(Ordering::Relaxed),
             violations: world.violations(),
         }
     })
@@ -40,42 +44,42 @@ pub fn run_all<Test>(
     name: &str,
     seeds_default: u64,
     settings: &Settings,
-    test: impl Fn(Shared) -> Test,
+    test: impl Fn(SharedWorld) -> Test,
 ) where
     Test: Future<Output = ()>,
 {
     let selected = seeds(seeds_default);
     let seeds = selected.end - selected.start;
     let arguments = format!("-p quorate-eventual --test simulation {name}");
-    let answered = run_seeds(selected, &arguments, |seed| {
-        let shown = run(seed, settings.clone(), &test);
+    let responses = run_seeds(selected, &arguments, |seed| {
+        let outcome = run(seed, settings.clone(), &test);
         assert!(
-            shown.violations.is_empty(),
+            outcome.violations.is_empty(),
             "seed {seed}: {:#?}",
-            shown.violations
+            outcome.violations
         );
-        shown.answered
+        outcome.responses
     });
-    println!("{seeds} seeds, {answered} responses");
+    println!("{seeds} seeds, {responses} responses");
     assert!(
-        answered >= seeds * 10,
-        "{name} completed too few requests to be meaningful: {answered}"
+        responses >= seeds * 10,
+        "{name} completed too few requests to be meaningful: {responses}"
     );
 }
 
 /// Runs seeds with a planted bug until one shows a violation that matches `is_found`. If
 /// `QUORATE_SHARE` is set, runs that many seeds instead and prints how many show it.
-pub fn must_be_found<Test>(
+pub fn assert_bug_detected<Test>(
     seeds: u64,
     settings: &Settings,
     is_found: impl Fn(&str) -> bool,
-    test: impl Fn(Shared) -> Test,
+    test: impl Fn(SharedWorld) -> Test,
 ) where
     Test: Future<Output = ()>,
 {
-    let is_noticed = any_seed_finds(0..seeds, |seed| {
-        let shown = run(seed, settings.clone(), &test);
-        shown.violations.into_iter().find(|v| is_found(v))
+    let is_detected = any_seed_finds(0..seeds, |seed| {
+        let outcome = run(seed, settings.clone(), &test);
+        outcome.violations.into_iter().find(|v| is_found(v))
     });
-    assert!(is_noticed, "none of {seeds} seeds detected {settings:?}");
+    assert!(is_detected, "none of {seeds} seeds detected {settings:?}");
 }

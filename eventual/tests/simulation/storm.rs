@@ -8,10 +8,10 @@ use std::time::Duration;
 use quorate_types::causal::Update;
 use quorate_types::{Copies, NodeId};
 
-use crate::clients::{Clients, key, read, rung, write_of};
-use crate::oracle::Promise;
+use crate::clients::{Clients, key, read, rung, write_request};
+use crate::oracle::Acknowledgement;
 use crate::run::run_all;
-use crate::world::{PRIMARIES, SIBLINGS, Settings, Shared};
+use crate::world::{PRIMARIES, SIBLINGS, Settings, SharedWorld};
 
 /// The workload and faults of a run.
 #[derive(Clone, Copy, Debug)]
@@ -49,36 +49,41 @@ impl Storm {
 /// A scheduled power cut happens within this many mutating disk operations.
 const OPERATIONS_MAX: u64 = 60;
 /// Time after which all delayed messages have arrived.
-const QUIET: Duration = Duration::from_secs(4);
+const SETTLE_TIME: Duration = Duration::from_secs(4);
 
-fn partition(world: &Shared) {
-    let side = 1 + world.roll(30);
+fn partition(world: &SharedWorld) {
+    let side = 1 + world.random_below(30);
     let (left, right): (Vec<usize>, Vec<usize>) = world.all().partition(|at| side & (1 << at) != 0);
-    let ids = |of: &[usize]| of.iter().map(|at| world.id(*at)).collect::<Vec<NodeId>>();
+    let ids = |indexes: &[usize]| {
+        indexes
+            .iter()
+            .map(|at| world.id(*at))
+            .collect::<Vec<NodeId>>()
+    };
     let (left, right) = (ids(&left), ids(&right));
     if world.percent(70) {
         return world.network.partition(&left, &right);
     }
     for one in &left {
         for other in &right {
-            world.network.cut(*one, *other);
+            world.network.block(*one, *other);
         }
     }
 }
 
-async fn one_fault(world: &Shared, storm: Storm, away: Option<usize>) {
-    let at = world.any();
+async fn inject_fault(world: &SharedWorld, storm: Storm, down_node: Option<usize>) {
+    let at = world.random_index();
     let mut planned = None;
     let is_lost =
         world.lost_disks.load(Ordering::Relaxed) == 0 && world.percent(storm.lost_disks_percent);
-    match world.roll(92) {
+    match world.random_below(92) {
         _ if is_lost => world.lose_disk(at),
         0..30 => partition(world),
         30..55 => world.network.heal(),
         55..70 => world.kill(at),
         70..82 => world.cut_power(at),
         _ => {
-            let operations = world.roll(OPERATIONS_MAX);
+            let operations = world.random_below(OPERATIONS_MAX);
             world.disk(at).fail_power_after(operations);
             planned = Some(at);
         }
@@ -86,33 +91,35 @@ async fn one_fault(world: &Shared, storm: Storm, away: Option<usize>) {
     let millis = if world.percent(30) {
         0
     } else {
-        world.roll(700)
+        world.random_below(700)
     };
     tokio::time::sleep(Duration::from_millis(millis)).await;
     if let Some(at) = planned {
         world.cut_power(at);
     }
     for at in world.all() {
-        if Some(at) != away && world.percent(70) {
+        if Some(at) != down_node && world.percent(70) {
             world.restart(at).await;
         }
     }
 }
 
 /// Checks all keys on every primary.
-async fn judge(world: &Shared, storm: Storm) {
+async fn check_all_keys(world: &SharedWorld, storm: Storm) {
     let lost = world.lost_disks.load(Ordering::Relaxed) > 0;
-    let must_be_kept = |promise: Promise| promise.durable && (!lost || promise.holders >= 2);
+    let must_be_kept =
+        |promise: Acknowledgement| promise.durable && (!lost || promise.holders >= 2);
     for at in 0..PRIMARIES {
         let Some(node) = world.node(at) else { continue };
-        if let Err(broken) = node.validate(SIBLINGS) {
-            world.report_violation(format!("node {at}: {broken}"));
+        if let Err(violation) = node.validate(SIBLINGS) {
+            world.report_violation(format!("node {at}: {violation}"));
         }
         for key in (0..storm.keys).map(key) {
             match read(&node, SIBLINGS, key.clone(), Copies::One).await {
                 Ok(done) => {
                     let oracle = world.oracle.lock();
-                    if let Some(problem) = oracle.judge_end(&key, &done.state, must_be_kept) {
+                    if let Some(problem) = oracle.check_final_state(&key, &done.state, must_be_kept)
+                    {
                         world.report_violation(problem);
                     }
                 }
@@ -126,11 +133,11 @@ async fn judge(world: &Shared, storm: Storm) {
 
 /// Deletes all keys. Their records must then disappear, unless a write was lost with a disk or from
 /// memory: its dot is then missing until its incarnation is closed.
-async fn delete_all(world: &Shared, storm: Storm) {
+async fn delete_all(world: &SharedWorld, storm: Storm) {
     for number in 0..storm.keys {
         let Some(node) = world.node(0) else { return };
         let rung = rung(Copies::All, Duration::from_secs(2));
-        let request = write_of(SIBLINGS, key(number), Update::Delete, rung);
+        let request = write_request(SIBLINGS, key(number), Update::Delete, rung);
         if let Err(error) = node.write(&request).await {
             world.report_violation(format!("a delete failed on a healthy cluster: {error}"));
         }
@@ -141,42 +148,42 @@ async fn delete_all(world: &Shared, storm: Storm) {
             continue;
         };
         let clock = node.clock(SIBLINGS).unwrap();
-        let all_there = world.oracle.lock().dots().all(|dot| clock.covers(dot));
+        let has_all_dots = world.oracle.lock().dots().all(|dot| clock.covers(dot));
         let bytes = report.record_bytes;
-        if all_there && bytes > 0 {
+        if has_all_dots && bytes > 0 {
             world.report_violation(format!("node {at}: {bytes} bytes of deleted keys are left"));
         }
     }
 }
 
-pub async fn storm(world: Shared, storm: Storm) {
-    let away = world
+pub async fn storm(world: SharedWorld, storm: Storm) {
+    let down_node = world
         .percent(20)
-        .then(|| world.roll(PRIMARIES as u64) as usize);
-    if let Some(at) = away {
+        .then(|| world.random_below(PRIMARIES as u64) as usize);
+    if let Some(at) = down_node {
         world.kill(at);
     }
     let clients = Clients::start(&world, storm.clients, storm.keys, storm.pause_max_millis);
     for _ in 0..storm.faults {
-        one_fault(&world, storm, away).await;
+        inject_fault(&world, storm, down_node).await;
     }
     clients.stop().await;
-    world.make_whole().await;
-    tokio::time::sleep(QUIET).await;
+    world.heal_all().await;
+    tokio::time::sleep(SETTLE_TIME).await;
     world.converge(SIBLINGS).await;
-    judge(&world, storm).await;
+    check_all_keys(&world, storm).await;
     delete_all(&world, storm).await;
 }
 
-fn must_hold(name: &str, seeds: u64, what: Storm) {
+fn run_storm(name: &str, seeds: u64, config: Storm) {
     run_all(name, seeds, &Settings::default(), |world| {
-        storm(world, what)
+        storm(world, config)
     });
 }
 
 #[test]
 fn nothing_acknowledged_is_lost_and_nothing_replaced_comes_back() {
-    must_hold(
+    run_storm(
         "nothing_acknowledged_is_lost_and_nothing_replaced_comes_back",
         200,
         Storm::ALL,
@@ -185,7 +192,7 @@ fn nothing_acknowledged_is_lost_and_nothing_replaced_comes_back() {
 
 #[test]
 fn nothing_is_lost_while_repair_meets_many_writes() {
-    must_hold(
+    run_storm(
         "nothing_is_lost_while_repair_meets_many_writes",
         50,
         Storm::BUSY,
@@ -194,7 +201,7 @@ fn nothing_is_lost_while_repair_meets_many_writes() {
 
 #[test]
 fn a_lost_disk_loses_nothing_that_two_holders_have() {
-    must_hold(
+    run_storm(
         "a_lost_disk_loses_nothing_that_two_holders_have",
         100,
         Storm::LOST_DISKS,

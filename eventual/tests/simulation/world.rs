@@ -12,10 +12,10 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_eventual::quorum::Holders;
 use quorate_eventual::{
-    EventualNode, EventualOptions, EventualSeams, NoLogs, Placements, RangePlacement, RangeReport,
-    Witness,
+    EventualDependencies, EventualNode, EventualOptions, NoLogs, Placements, RangePlacement,
+    RangeReport, WriteObserver,
 };
-use quorate_storage::disk::sim::Dice;
+use quorate_storage::disk::sim::SeededRng;
 use quorate_storage::disk::{Disk, SimDisk};
 use quorate_storage::engine::{Engine, EngineOptions};
 use quorate_storage::log::{LogIdentity, LogOptions, NodeLog};
@@ -23,7 +23,7 @@ use quorate_types::planted::{Bugs, plant_in_thread};
 use quorate_types::{ConflictPolicy, NodeId, RangeId};
 use tokio::time::Instant;
 
-use crate::network::{Network, Quality};
+use crate::network::{FaultRates, Network};
 use crate::oracle::Oracle;
 
 pub const NODES: usize = 5;
@@ -33,7 +33,7 @@ pub const SIBLINGS: RangeId = RangeId(1);
 pub const COUNTERS: RangeId = RangeId(2);
 pub const SETS: RangeId = RangeId(3);
 /// Maximum simulated time for the cluster to recover.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum time for a catalog change to reach a node.
 const CATALOG_LAG_MAX_MILLIS: u64 = 1_500;
 
@@ -45,7 +45,7 @@ const CLOCK_AHEAD_MAX_MICROSECONDS: u64 = 100_000;
 pub struct Settings {
     pub planted: Bugs,
     pub options: EventualOptions,
-    pub quality: Quality,
+    pub quality: FaultRates,
     /// A planted bug: a primary that lost its disk rejoins empty under its old ID.
     pub rejoin_empty: bool,
     /// A member whose clock is ahead of the others', and how far.
@@ -60,7 +60,7 @@ impl Default for Settings {
         Settings {
             planted: Bugs::default(),
             options: EventualOptions::default(),
-            quality: Quality::BAD,
+            quality: FaultRates::BAD,
             rejoin_empty: false,
             clock_ahead: None,
             sync_latency: Duration::from_micros(300),
@@ -97,13 +97,13 @@ impl Placements for Catalog {
                 stand_ins: nodes[PRIMARIES..].to_vec(),
                 ..Holders::default()
             },
-            founders: (1..=PRIMARIES as u64).map(NodeId).collect(),
-            comes: None,
+            initial_primaries: (1..=PRIMARIES as u64).map(NodeId).collect(),
+            incoming: None,
             leaving: Vec::new(),
             policy,
             expires_whole_counters: policy.has_counters(),
             has_log: false,
-            before: Vec::new(),
+            ancestors: Vec::new(),
             is_ending: false,
             merge: None,
         }))
@@ -130,17 +130,17 @@ pub struct World {
     /// Number of crashes, each of which may have lost unsynced data.
     pub crashes: AtomicU64,
     /// Number of completed client requests.
-    pub answered: AtomicU64,
+    pub responses: AtomicU64,
     settings: Settings,
     members: Vec<Mutex<Member>>,
-    dice: Mutex<Dice>,
+    rng: Mutex<SeededRng>,
     violations: Mutex<Vec<String>>,
 }
 
-pub type Shared = Arc<World>;
+pub type SharedWorld = Arc<World>;
 
 impl World {
-    pub async fn start(seed: u64, settings: Settings) -> Shared {
+    pub async fn start(seed: u64, settings: Settings) -> SharedWorld {
         plant_in_thread(settings.planted);
         let ids: Vec<NodeId> = (1..=NODES as u64).map(NodeId).collect();
         let member = |id: &NodeId| {
@@ -156,14 +156,14 @@ impl World {
             oracle: Arc::default(),
             lost_disks: AtomicU64::new(0),
             crashes: AtomicU64::new(0),
-            answered: AtomicU64::new(0),
+            responses: AtomicU64::new(0),
             members: ids.iter().map(member).collect(),
-            dice: Mutex::new(Dice::new(seed ^ 0x5eed)),
+            rng: Mutex::new(SeededRng::new(seed ^ 0x5eed)),
             violations: Mutex::default(),
             settings,
         });
-        for at in world.all() {
-            world.restart(at).await;
+        for index in world.all() {
+            world.restart(index).await;
         }
         // Wait until all nodes see each other.
         tokio::time::sleep(Duration::from_millis(400)).await;
@@ -174,33 +174,33 @@ impl World {
         0..NODES
     }
 
-    pub fn roll(&self, bound: u64) -> u64 {
-        self.dice.lock().below(bound)
+    pub fn random_below(&self, bound: u64) -> u64 {
+        self.rng.lock().below(bound)
     }
 
     pub fn percent(&self, percent: u64) -> bool {
-        self.dice.lock().percent(percent)
+        self.rng.lock().percent(percent)
     }
 
-    pub fn any(&self) -> usize {
-        self.roll(NODES as u64) as usize
+    pub fn random_index(&self) -> usize {
+        self.random_below(NODES as u64) as usize
     }
 
-    pub fn id(&self, at: usize) -> NodeId {
-        self.members[at].lock().id
+    pub fn id(&self, index: usize) -> NodeId {
+        self.members[index].lock().id
     }
 
-    pub fn disk(&self, at: usize) -> SimDisk {
-        self.members[at].lock().disk.clone()
+    pub fn disk(&self, index: usize) -> SimDisk {
+        self.members[index].lock().disk.clone()
     }
 
     /// Returns a node if it is running.
-    pub fn node(&self, at: usize) -> Option<EventualNode> {
-        self.members[at].lock().node.clone()
+    pub fn node(&self, index: usize) -> Option<EventualNode> {
+        self.members[index].lock().node.clone()
     }
 
-    pub fn report_violation(&self, what: String) {
-        self.violations.lock().push(what);
+    pub fn report_violation(&self, violation: String) {
+        self.violations.lock().push(violation);
     }
 
     pub fn violations(&self) -> Vec<String> {
@@ -209,25 +209,25 @@ impl World {
         violations
     }
 
-    pub fn report(&self, at: usize, range: RangeId) -> Option<RangeReport> {
-        self.node(at)?.report(range).ok()
+    pub fn report(&self, index: usize, range: RangeId) -> Option<RangeReport> {
+        self.node(index)?.report(range).ok()
     }
 
     /// Kills a node's process. Its writes survive, whether synced or not.
-    pub fn kill(&self, at: usize) {
-        self.end(at, SimDisk::process_kill);
+    pub fn kill(&self, index: usize) {
+        self.crash(index, SimDisk::process_kill);
     }
 
     /// Cuts a node's power. Unsynced writes are lost, torn or reordered.
-    pub fn cut_power(&self, at: usize) {
-        let seed = self.roll(u64::MAX);
-        self.end(at, |disk| disk.power_cut(seed));
+    pub fn cut_power(&self, index: usize) {
+        let seed = self.random_below(u64::MAX);
+        self.crash(index, |disk| disk.power_cut(seed));
     }
 
-    fn end(&self, at: usize, what_is_left: impl FnOnce(&SimDisk) -> SimDisk) {
-        let mut member = self.members[at].lock();
+    fn crash(&self, index: usize, surviving_disk: impl FnOnce(&SimDisk) -> SimDisk) {
+        let mut member = self.members[index].lock();
         self.crashes.fetch_add(1, Ordering::Relaxed);
-        member.disk = what_is_left(&member.disk);
+        member.disk = surviving_disk(&member.disk);
         if let Some(node) = member.node.take() {
             self.network.detach(member.id);
             node.stop();
@@ -236,18 +236,18 @@ impl World {
 
     /// Loses a node's disk. A node with a new ID and an empty disk replaces it, and the others
     /// learn of that after a random delay.
-    pub fn lose_disk(self: &Arc<Self>, at: usize) {
-        self.kill(at);
+    pub fn lose_disk(self: &Arc<Self>, index: usize) {
+        self.kill(index);
         let lost = self.lost_disks.fetch_add(1, Ordering::Relaxed) + 1;
-        self.members[at].lock().disk = new_disk(&self.settings);
+        self.members[index].lock().disk = new_disk(&self.settings);
         if self.settings.rejoin_empty {
             return;
         }
-        self.members[at].lock().id = NodeId(NODES as u64 + lost);
-        let ids: Vec<NodeId> = self.all().map(|at| self.id(at)).collect();
+        self.members[index].lock().id = NodeId(NODES as u64 + lost);
+        let ids: Vec<NodeId> = self.all().map(|index| self.id(index)).collect();
         for other in self.all() {
             let (world, ids) = (self.clone(), ids.clone());
-            let lag = Duration::from_millis(self.roll(CATALOG_LAG_MAX_MILLIS));
+            let lag = Duration::from_millis(self.random_below(CATALOG_LAG_MAX_MILLIS));
             tokio::spawn(async move {
                 tokio::time::sleep(lag).await;
                 let catalog = world.members[other].lock().catalog.clone();
@@ -261,35 +261,37 @@ impl World {
     }
 
     /// Demotes a running primary by swapping it with the last stand-in.
-    pub fn retire(&self, at: usize) {
-        let mut leaving = self.members[at].lock();
-        let mut coming = self.members[NODES - 1].lock();
-        std::mem::swap(&mut *leaving, &mut *coming);
-        drop((leaving, coming));
-        let ids: Vec<NodeId> = self.all().map(|at| self.id(at)).collect();
-        for at in self.all() {
-            *self.members[at].lock().catalog.0.lock() = ids.clone();
+    pub fn retire(&self, index: usize) {
+        let mut leaving = self.members[index].lock();
+        let mut incoming = self.members[NODES - 1].lock();
+        std::mem::swap(&mut *leaving, &mut *incoming);
+        drop((leaving, incoming));
+        let ids: Vec<NodeId> = self.all().map(|index| self.id(index)).collect();
+        for index in self.all() {
+            *self.members[index].lock().catalog.0.lock() = ids.clone();
         }
     }
 
     /// Starts a stopped node from its disk.
-    pub async fn restart(self: &Arc<Self>, at: usize) {
-        if self.members[at].lock().node.is_some() {
+    pub async fn restart(self: &Arc<Self>, index: usize) {
+        if self.members[index].lock().node.is_some() {
             return;
         }
-        match self.open(at).await {
+        match self.open(index).await {
             Ok(node) => {
-                let mut member = self.members[at].lock();
+                let mut member = self.members[index].lock();
                 self.network.attach(member.id, &node);
                 member.node = Some(node);
             }
-            Err(problem) => self.report_violation(format!("node {at} failed to start: {problem}")),
+            Err(problem) => {
+                self.report_violation(format!("node {index} failed to start: {problem}"))
+            }
         }
     }
 
-    async fn open(&self, at: usize) -> Result<EventualNode, String> {
+    async fn open(&self, index: usize) -> Result<EventualNode, String> {
         let (id, disk, catalog) = {
-            let member = self.members[at].lock();
+            let member = self.members[index].lock();
             let disk: Arc<dyn Disk> = Arc::new(member.disk.clone());
             (member.id, disk, member.catalog.clone())
         };
@@ -313,42 +315,42 @@ impl World {
             .map_err(|e| format!("{e:?}"))?;
         let oracle = self.oracle.clone();
         let mut options = self.settings.options.clone();
-        options.witness = Witness(Some(Arc::new(
+        options.witness = WriteObserver(Some(Arc::new(
             move |range: RangeId, key: &Bytes, deltas: &[Bytes]| {
                 if range == SIBLINGS {
-                    oracle.lock().named(key, deltas);
+                    oracle.lock().record_write(key, deltas);
                 }
             },
         )));
         let ahead = match self.settings.clock_ahead {
-            Some((which, ahead)) if which == at => u64::try_from(ahead.as_micros()).unwrap(),
-            Some(_) | None => self.roll(CLOCK_AHEAD_MAX_MICROSECONDS),
+            Some((which, ahead)) if which == index => u64::try_from(ahead.as_micros()).unwrap(),
+            Some(_) | None => self.random_below(CLOCK_AHEAD_MAX_MICROSECONDS),
         };
         let peers = self.network.link(id, ahead);
-        let seams = EventualSeams {
+        let dependencies = EventualDependencies {
             log,
             engine,
             peers,
             placements: catalog,
             committed_state: Arc::new(NoLogs),
         };
-        EventualNode::start(id, seams, options)
+        EventualNode::start(id, dependencies, options)
             .await
             .map_err(|e| format!("{e:?}"))
     }
 
     /// Restarts all stopped nodes and removes all network faults.
-    pub async fn make_whole(self: &Arc<Self>) {
+    pub async fn heal_all(self: &Arc<Self>) {
         self.network.heal();
-        self.network.set_quality(Quality::GOOD);
-        for at in self.all() {
-            self.restart(at).await;
+        self.network.set_fault_rates(FaultRates::GOOD);
+        for index in self.all() {
+            self.restart(index).await;
         }
     }
 
     /// Whether all primaries have the same data, and no hints remain.
     pub fn is_converged(&self, range: RangeId) -> bool {
-        let reports: Vec<_> = self.all().map(|at| self.report(at, range)).collect();
+        let reports: Vec<_> = self.all().map(|index| self.report(index, range)).collect();
         let Some(first) = reports[0].and_then(|report| report.hash) else {
             return false;
         };
@@ -361,21 +363,23 @@ impl World {
 
     /// Waits until a range has converged, and returns how long that took.
     pub async fn converge(&self, range: RangeId) -> Duration {
-        let began = Instant::now();
+        let started = Instant::now();
         while !self.is_converged(range) {
-            if began.elapsed() > PATIENCE {
-                let reports: Vec<_> = self.all().map(|at| self.report(at, range)).collect();
-                self.report_violation(format!("not converged after {PATIENCE:?}: {reports:?}"));
+            if started.elapsed() > RECOVERY_TIMEOUT {
+                let reports: Vec<_> = self.all().map(|index| self.report(index, range)).collect();
+                self.report_violation(format!(
+                    "not converged after {RECOVERY_TIMEOUT:?}: {reports:?}"
+                ));
                 break;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        began.elapsed()
+        started.elapsed()
     }
 
     /// Kills all nodes, so that the runtime has no tasks left.
-    pub fn end_all(&self) {
-        self.all().for_each(|at| self.kill(at));
+    pub fn kill_all(&self) {
+        self.all().for_each(|index| self.kill(index));
     }
 }
 

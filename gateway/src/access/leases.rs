@@ -4,14 +4,14 @@
 
 use quorate_cluster::access::Permission::{self, Read, Write};
 use quorate_cluster::access::keys::Keys;
-use quorate_cluster::access::view::{Need, Refusal, User};
+use quorate_cluster::access::view::{AccessError, Requirement, User};
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::limits::LEASE_KEYS_MAX;
 use quorate_types::{LeaseId, RequestHandle, boxed_future};
 
-use super::Asker;
-use super::audit::{Line, code_of};
+use super::Principal;
+use super::audit::{AuditRecord, code_of};
 use crate::dispatch::request_bytes;
 use crate::gateway::Gateway;
 use crate::metrics::OperationLabel;
@@ -26,43 +26,46 @@ impl Gateway {
     /// # Errors
     ///
     /// `UNAUTHENTICATED`, `PERMISSION_DENIED`, or any error of [`Gateway::serve`].
-    pub(crate) async fn serve_for(
+    pub(crate) async fn authorize_and_serve(
         &self,
-        asker: &Asker,
+        principal: &Principal,
         request: Request,
         context: Context,
     ) -> Result<Response, GatewayError> {
-        let Some(needs) = self.audited(&request) else {
-            return self.serve_permitted(asker, request, context).await;
+        let Some(needs) = self.audited_permissions(&request) else {
+            return self.serve_with_limits(principal, request, context).await;
         };
-        let call = OperationLabel::of(&request).name();
-        let result = self.serve_permitted(asker, request, context).await;
-        let line = Line {
+        let call = OperationLabel::for_request(&request).name();
+        let result = self.serve_with_limits(principal, request, context).await;
+        let line = AuditRecord {
             call,
             needs: &needs,
-            about: None,
+            description: None,
         };
-        self.tell_audit(asker, &line, (context.arrived, code_of(&result)));
+        self.write_audit_record(principal, &line, (context.arrived, code_of(&result)));
         result
     }
 
-    async fn serve_permitted(
+    async fn serve_with_limits(
         &self,
-        asker: &Asker,
+        principal: &Principal,
         request: Request,
         context: Context,
     ) -> Result<Response, GatewayError> {
-        self.permit(asker, &request)?;
+        self.authorize(principal, &request)?;
         let admit = |user: &User| {
-            let in_flight = match operations_of(&request) {
+            let in_flight = match operation_count(&request) {
                 Some(operations) => self.accounts().admit(user, operations)?,
                 None => None,
             };
             Ok::<_, GatewayError>((user.author(), in_flight))
         };
-        let (author, mut in_flight) = self.of_user(asker, admit).transpose()?.unwrap_or_default();
+        let (author, mut in_flight) = self
+            .with_user(principal, admit)
+            .transpose()?
+            .unwrap_or_default();
         if let Some(in_flight) = &mut in_flight {
-            in_flight.carries(request_bytes(&request));
+            in_flight.add_request_bytes(request_bytes(&request));
         }
         if let Some(name) = keyspace_of(&request)
             && self.node().catalog().keyspace(name).is_none()
@@ -71,14 +74,15 @@ impl Gateway {
             // On timeout, the request is refused based on this node's catalog.
             let _ = tokio::time::timeout_at(context.deadline, learned).await;
             // Check again, against the catalog that will serve the request.
-            self.permit(asker, &request)?;
+            self.authorize(principal, &request)?;
         }
         match &request {
             Request::LeaseRevoke(revoke) => {
-                let ending = self.permit_lease(asker, &revoke.keyspace, revoke.id, context);
-                Box::pin(ending).await?;
+                let authorization =
+                    self.authorize_lease_revoke(principal, &revoke.keyspace, revoke.id, context);
+                Box::pin(authorization).await?;
             }
-            Request::Outcome(outcome) => self.permit_outcome(asker, &outcome.handle)?,
+            Request::Outcome(outcome) => self.authorize_outcome(principal, &outcome.handle)?,
             _ => {}
         }
         let keyspace = match &request {
@@ -89,22 +93,22 @@ impl Gateway {
         if let Some(in_flight) = in_flight {
             in_flight.meter.charge(payload_bytes(&response));
         }
-        if let (Some(keyspace), Response::LeaseShow(shown)) = (keyspace, &response) {
-            self.permit_attached(asker, &keyspace, shown.id, &shown.keys, Read)?;
+        if let (Some(keyspace), Response::LeaseShow(lease)) = (keyspace, &response) {
+            self.authorize_attached_keys(principal, &keyspace, lease.id, &lease.keys, Read)?;
         }
         Ok(response)
     }
 
     /// Checks that the caller may revoke a lease, which needs write permission on all attached keys.
     #[boxed_future]
-    async fn permit_lease(
+    async fn authorize_lease_revoke(
         &self,
-        asker: &Asker,
+        principal: &Principal,
         keyspace: &str,
         id: u64,
         context: Context,
     ) -> Result<(), GatewayError> {
-        if self.may_all(asker, keyspace, Write) {
+        if self.is_allowed_on_keyspace(principal, keyspace, Write) {
             return Ok(());
         }
         let show = v1::LeaseShowRequest {
@@ -114,37 +118,37 @@ impl Gateway {
             ..v1::LeaseShowRequest::default()
         };
         match self.serve(Request::LeaseShow(show), context).await? {
-            Response::LeaseShow(shown) => {
-                self.permit_attached(asker, keyspace, id, &shown.keys, Write)
+            Response::LeaseShow(lease) => {
+                self.authorize_attached_keys(principal, keyspace, id, &lease.keys, Write)
             }
             _ => Err(GatewayError::internal("unexpected response type")),
         }
     }
 
     /// Checks a permission on the keys attached to a lease. The error does not reveal the keys.
-    pub fn permit_attached(
+    pub fn authorize_attached_keys(
         &self,
-        asker: &Asker,
+        principal: &Principal,
         keyspace: &str,
         id: u64,
         attached: &[bytes::Bytes],
         permission: Permission,
     ) -> Result<(), GatewayError> {
-        if self.may_all(asker, keyspace, permission) {
+        if self.is_allowed_on_keyspace(principal, keyspace, permission) {
             return Ok(());
         }
-        let may = |key: &bytes::Bytes| {
-            let need = Need::Keys(keyspace.into(), Keys::One(key.clone()), permission);
-            self.permit_one(asker, &need).is_ok()
+        let is_allowed = |key: &bytes::Bytes| {
+            let need = Requirement::Keys(keyspace.into(), Keys::One(key.clone()), permission);
+            self.authorize_one(principal, &need).is_ok()
         };
         // A list of `LEASE_KEYS_MAX` keys may be incomplete.
-        if attached.len() < LEASE_KEYS_MAX && attached.iter().all(may) {
+        if attached.len() < LEASE_KEYS_MAX && attached.iter().all(is_allowed) {
             return Ok(());
         }
-        let whole = Need::Keys(keyspace.into(), Keys::ALL, permission);
-        let refused = self.permit_one(asker, &whole);
-        refused.map_err(|error| match error {
-            GatewayError::Access(Refusal::Missing {
+        let keyspace_need = Requirement::Keys(keyspace.into(), Keys::ALL, permission);
+        let result = self.authorize_one(principal, &keyspace_need);
+        result.map_err(|error| match error {
+            GatewayError::Access(AccessError::PermissionDenied {
                 user,
                 keyspace,
                 permission,
@@ -152,10 +156,10 @@ impl Gateway {
             }) => {
                 let id = LeaseId(id);
                 let what = format!("all keys attached to lease {id} in keyspace `{keyspace}`");
-                GatewayError::Access(Refusal::Missing {
+                GatewayError::Access(AccessError::PermissionDenied {
                     user,
                     keyspace,
-                    what,
+                    resource: what,
                     permission,
                 })
             }
@@ -163,24 +167,33 @@ impl Gateway {
         })
     }
 
-    fn may_all(&self, asker: &Asker, keyspace: &str, permission: Permission) -> bool {
-        let whole = Need::Keys(keyspace.into(), Keys::ALL, permission);
-        self.permit_one(asker, &whole).is_ok()
+    fn is_allowed_on_keyspace(
+        &self,
+        principal: &Principal,
+        keyspace: &str,
+        permission: Permission,
+    ) -> bool {
+        let keyspace_need = Requirement::Keys(keyspace.into(), Keys::ALL, permission);
+        self.authorize_one(principal, &keyspace_need).is_ok()
     }
 
     /// Asking for an outcome stops a write that has not arrived yet from applying, so it needs write
     /// permission.
-    fn permit_outcome(&self, asker: &Asker, handle: &str) -> Result<(), GatewayError> {
+    fn authorize_outcome(&self, principal: &Principal, handle: &str) -> Result<(), GatewayError> {
         // An invalid handle or an unknown range is rejected later.
         let Ok(handle) = handle.parse::<RequestHandle>() else {
             return Ok(());
         };
         let catalog = self.node().catalog();
-        let present = catalog.range(handle.range).map(|(keyspace, _)| keyspace);
+        let current = catalog.range(handle.range).map(|(keyspace, _)| keyspace);
         let mut keyspaces = catalog.keyspaces().iter();
-        let has_heirs = |keyspace: &&KeyspaceView| keyspace.heirs_of(handle.range).next().is_some();
-        match present.or_else(|| keyspaces.find(has_heirs)) {
-            Some(keyspace) => self.permit_one(asker, &Need::Any((&*keyspace.name).into(), Write)),
+        let has_successors =
+            |keyspace: &&KeyspaceView| keyspace.successors_of(handle.range).next().is_some();
+        match current.or_else(|| keyspaces.find(has_successors)) {
+            Some(keyspace) => self.authorize_one(
+                principal,
+                &Requirement::Any((&*keyspace.name).into(), Write),
+            ),
             None => Ok(()),
         }
     }
@@ -188,7 +201,7 @@ impl Gateway {
 
 /// Returns how many operations a request counts as toward the user's limits. `None` means exempt: refusing a
 /// keep-alive would let the lease expire, which causes more work than it saves.
-fn operations_of(request: &Request) -> Option<usize> {
+fn operation_count(request: &Request) -> Option<usize> {
     match request {
         Request::LeaseKeepAlive(_) => None,
         Request::Batch(batch) => Some(batch.operations.len()),

@@ -18,41 +18,44 @@ use crate::request::errors::GatewayError;
 use crate::state::limits::InFlight;
 
 /// Maximum body size of an unauthenticated call, and maximum time to receive it.
-const OPEN_BODY_MAX_BYTES: usize = 16 << 10;
-const OPEN_BODY_TIMEOUT: Duration = Duration::from_secs(5);
+const UNAUTHENTICATED_BODY_MAX_BYTES: usize = 16 << 10;
+const UNAUTHENTICATED_BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A body that reports the size of each data frame to a callback, which returns how long to pause after it.
-struct Counted<F> {
+struct MeteredBody<F> {
     body: Body,
-    count: F,
-    rest: Option<Pin<Box<Sleep>>>,
+    on_data: F,
+    pause: Option<Pin<Box<Sleep>>>,
 }
 
-fn counted(body: Body, count: impl Fn(usize) -> Option<Duration> + Send + Unpin + 'static) -> Body {
-    Body::new(Counted {
+fn metered_body(
+    body: Body,
+    on_data: impl Fn(usize) -> Option<Duration> + Send + Unpin + 'static,
+) -> Body {
+    Body::new(MeteredBody {
         body,
-        count,
-        rest: None,
+        on_data,
+        pause: None,
     })
 }
 
-impl<F: Fn(usize) -> Option<Duration> + Unpin> HttpBody for Counted<F> {
+impl<F: Fn(usize) -> Option<Duration> + Unpin> HttpBody for MeteredBody<F> {
     type Data = Bytes;
     type Error = axum::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
-        task: &mut Context<'_>,
+        cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        if let Some(rest) = &mut self.rest {
-            ready!(rest.as_mut().poll(task));
-            self.rest = None;
+        if let Some(pause) = &mut self.pause {
+            ready!(pause.as_mut().poll(cx));
+            self.pause = None;
         }
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(task));
+        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx));
         if let Some(Ok(frame)) = &frame
             && let Some(data) = frame.data_ref()
         {
-            self.rest = (self.count)(data.len()).map(|time| Box::pin(sleep(time)));
+            self.pause = (self.on_data)(data.len()).map(|time| Box::pin(sleep(time)));
         }
         Poll::Ready(frame)
     }
@@ -66,45 +69,49 @@ impl<F: Fn(usize) -> Option<Duration> + Unpin> HttpBody for Counted<F> {
 /// and is throttled to the user's byte rate.
 pub(super) async fn serve_user(
     in_flight: InFlight,
-    lasts: bool,
+    is_long_running: bool,
     call: Request,
     next: Next,
 ) -> Response {
     let meter = in_flight.meter.clone();
-    let charge = move |bytes| meter.charge(bytes).filter(|_| lasts);
-    let answer = if lasts {
+    let charge = move |bytes| meter.charge(bytes).filter(|_| is_long_running);
+    let response = if is_long_running {
         drop(in_flight);
-        next.run(call.map(|body| counted(body, charge.clone())))
+        next.run(call.map(|body| metered_body(body, charge.clone())))
             .await
     } else {
         let in_flight = Arc::new(Mutex::new(in_flight));
-        let carrier = Arc::clone(&in_flight);
-        let carry = move |bytes| {
-            carrier.lock().carries(bytes);
+        let shared = Arc::clone(&in_flight);
+        let charge_request = move |bytes| {
+            shared.lock().add_request_bytes(bytes);
             None
         };
-        next.run(call.map(|body| counted(body, carry))).await
+        next.run(call.map(|body| metered_body(body, charge_request)))
+            .await
     };
-    answer.map(|body| counted(body, charge))
+    response.map(|body| metered_body(body, charge))
 }
 
 /// Serves a call that needs no authentication. It counts as in flight until its response ends.
 ///
 /// # Errors
 ///
-/// See [`small_body`].
-pub(super) async fn serve_stranger(
+/// See [`read_small_body`].
+pub(super) async fn serve_unauthenticated(
     in_flight: Option<[InFlight; 2]>,
     call: Request,
     next: Next,
 ) -> Result<Response, GatewayError> {
     let (parts, body) = call.into_parts();
-    let call = Request::from_parts(parts, small_body(body).await?);
-    let hold = move |_| {
-        let _held = &in_flight;
+    let call = Request::from_parts(parts, read_small_body(body).await?);
+    let keep_in_flight = move |_| {
+        let _guard = &in_flight;
         None
     };
-    Ok(next.run(call).await.map(|body| counted(body, hold)))
+    Ok(next
+        .run(call)
+        .await
+        .map(|body| metered_body(body, keep_in_flight)))
 }
 
 /// Reads the whole body of a call that needs no authentication.
@@ -112,12 +119,17 @@ pub(super) async fn serve_stranger(
 /// # Errors
 ///
 /// `FIELD_INVALID` if the body is too large or arrives too slowly.
-pub(super) async fn small_body(body: Body) -> Result<Body, GatewayError> {
-    match timeout(OPEN_BODY_TIMEOUT, to_bytes(body, OPEN_BODY_MAX_BYTES)).await {
+pub(super) async fn read_small_body(body: Body) -> Result<Body, GatewayError> {
+    match timeout(
+        UNAUTHENTICATED_BODY_TIMEOUT,
+        to_bytes(body, UNAUTHENTICATED_BODY_MAX_BYTES),
+    )
+    .await
+    {
         Ok(Ok(bytes)) => Ok(Body::from(bytes)),
         Ok(Err(_)) | Err(_) => {
             let problem = format!(
-                "must be at most {OPEN_BODY_MAX_BYTES} bytes and arrive within {OPEN_BODY_TIMEOUT:?}"
+                "must be at most {UNAUTHENTICATED_BODY_MAX_BYTES} bytes and arrive within {UNAUTHENTICATED_BODY_TIMEOUT:?}"
             );
             Err(GatewayError::field("message", problem))
         }

@@ -1,9 +1,9 @@
 //! Authentication and authorization. Both happen where requests enter the node, and nowhere later.
 //!
-//! `rules` lists the permission that each call needs. `door` is the middleware in front of all
+//! `rules` lists the permission that each call needs. `middleware` is the middleware in front of all
 //! services of a port: it identifies the caller, performs the checks that do not need the request body, and
 //! ends streams that lose a permission. Checks that depend on the request's keys are made by the service
-//! ([`Gateway::permit`]): `demands` defines them for each message, and `leases` adds those for a lease's
+//! ([`Gateway::authorize`]): `required_permissions` defines them for each message, and `leases` adds those for a lease's
 //! keys. `service` is the API for users and roles, and `metered` enforces per-user limits. Password hashing,
 //! JWT verification and the usage counters are in `state`.
 //!
@@ -11,13 +11,13 @@
 //! that received it from the client.
 
 mod audit;
-mod demands;
-pub mod door;
-mod held;
 mod leases;
 mod metered;
+pub mod middleware;
+mod required_permissions;
 pub mod rules;
 pub mod service;
+mod stream_permissions;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,14 +26,14 @@ use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use quorate_cluster::access::secret;
-use quorate_cluster::access::view::{AccessView, Claim, Need, Refusal, User};
+use quorate_cluster::access::view::{AccessError, AccessView, Claim, Requirement, User};
 use quorate_tls::{Caller, Certificate};
 
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 
-use self::held::HeldNeeds;
-pub use self::held::Hold;
+pub use self::stream_permissions::PermissionGuard;
+use self::stream_permissions::StreamPermissions;
 use crate::state::jwt::{self, JwtKeys, JwtOptions};
 
 /// The prefix of a token in the `authorization` header.
@@ -42,155 +42,159 @@ const BEARER: &str = "bearer ";
 const ETCD_TOKEN: &str = "token";
 
 /// The permissions that a message needs, as far as they follow from the message alone.
-pub trait Demands {
+pub trait RequiresPermissions {
     /// Calls `check` for each required permission, stopping at the first refusal.
-    fn demand(&self, of: Demand<'_>) -> Result<(), Refusal>;
+    fn demand(&self, check: PermissionCheck<'_>) -> Result<(), AccessError>;
 }
 
 /// A callback that accepts or refuses a required permission.
-pub type Demand<'a> = &'a mut dyn FnMut(Need<'_>) -> Result<(), Refusal>;
+pub type PermissionCheck<'a> = &'a mut dyn FnMut(Requirement<'_>) -> Result<(), AccessError>;
 
 /// The caller of a request, with the credentials that it presented.
 #[derive(Clone, Debug)]
-pub struct Asker {
-    shown: Shown,
+pub struct Principal {
+    credential: Credential,
     /// The caller connected over TLS without a client certificate, which is allowed only while access control
     /// is on. It must authenticate even if access control is turned off later.
-    is_unproved: bool,
+    lacks_client_cert: bool,
     /// The permissions that the caller's stream needs while it is open.
-    held: Option<HeldNeeds>,
+    stream_permissions: Option<StreamPermissions>,
     /// The caller's address, if it is remote.
-    from: Option<SocketAddr>,
+    address: Option<SocketAddr>,
     /// Details for the audit log. `None` if the call has no audit line of its own.
-    noted: Option<Arc<Mutex<audit::Notes>>>,
+    audit_details: Option<Arc<Mutex<audit::AuditDetails>>>,
 }
 
 #[derive(Clone, Debug)]
-enum Shown {
+enum Credential {
     /// The request comes from this process.
     Process,
-    Nobody,
+    Anonymous,
     Certificate(Arc<Certificate>),
     Secret(Arc<str>),
 }
 
-impl Asker {
+impl Principal {
     /// A caller inside this process. It has all permissions.
-    pub(crate) const PROCESS: Asker = Asker {
-        shown: Shown::Process,
-        is_unproved: false,
-        held: None,
-        from: None,
-        noted: None,
+    pub(crate) const PROCESS: Principal = Principal {
+        credential: Credential::Process,
+        lacks_client_cert: false,
+        stream_permissions: None,
+        address: None,
+        audit_details: None,
     };
-    const NOBODY: Asker = Asker {
-        shown: Shown::Nobody,
-        ..Asker::PROCESS
+    const ANONYMOUS: Principal = Principal {
+        credential: Credential::Anonymous,
+        ..Principal::PROCESS
     };
 
     /// Returns the header value that carries a token, if any.
-    pub fn token_in(headers: &HeaderMap) -> Option<&HeaderValue> {
+    pub fn token_header(headers: &HeaderMap) -> Option<&HeaderValue> {
         headers
             .get(AUTHORIZATION)
             .or_else(|| headers.get(ETCD_TOKEN))
     }
 
     /// Builds the caller from its connection and headers. A token takes precedence over a certificate.
-    pub fn of(caller: Option<&Caller>, headers: &HeaderMap) -> Asker {
-        let shown = match (Asker::token_in(headers), caller) {
+    pub fn from_connection(caller: Option<&Caller>, headers: &HeaderMap) -> Principal {
+        let credential = match (Principal::token_header(headers), caller) {
             (Some(text), _) => {
                 let text = text.to_str().unwrap_or_default();
                 let is_bearer = text.get(..BEARER.len());
-                let is_bearer = is_bearer.is_some_and(|it| it.eq_ignore_ascii_case(BEARER));
+                let is_bearer = is_bearer.is_some_and(|prefix| prefix.eq_ignore_ascii_case(BEARER));
                 let secret = if is_bearer {
                     &text[BEARER.len()..]
                 } else {
                     text
                 };
-                Shown::Secret(secret.trim().into())
+                Credential::Secret(secret.trim().into())
             }
             // A node's certificate does not identify a user.
             (None, Some(caller)) if !caller.is_node() => match &caller.certificate {
-                Some(certificate) => Shown::Certificate(Arc::clone(certificate)),
-                None => Shown::Nobody,
+                Some(certificate) => Credential::Certificate(Arc::clone(certificate)),
+                None => Credential::Anonymous,
             },
-            (None, Some(_) | None) => Shown::Nobody,
+            (None, Some(_) | None) => Credential::Anonymous,
         };
-        let is_unproved = |caller: &Caller| caller.is_secure && caller.certificate.is_none();
-        Asker {
-            shown,
-            is_unproved: caller.is_some_and(is_unproved),
-            from: caller.and_then(|caller| caller.address),
-            ..Asker::NOBODY
+        let lacks_client_cert = |caller: &Caller| caller.is_secure && caller.certificate.is_none();
+        Principal {
+            credential,
+            lacks_client_cert: caller.is_some_and(lacks_client_cert),
+            address: caller.and_then(|caller| caller.address),
+            ..Principal::ANONYMOUS
         }
     }
 
     /// Returns the caller that the auth middleware attached to a call.
-    pub fn of_call(call: &tonic::Extensions) -> Asker {
-        call.get::<Asker>().cloned().unwrap_or(Asker::NOBODY)
+    pub fn from_extensions(call: &tonic::Extensions) -> Principal {
+        call.get::<Principal>()
+            .cloned()
+            .unwrap_or(Principal::ANONYMOUS)
     }
 
     /// Returns this caller for a call whose requests are authorized and audited individually.
-    pub fn for_each(self) -> Asker {
-        if let Some(noted) = &self.noted {
-            noted.lock().is_told = true;
+    pub fn per_request(self) -> Principal {
+        if let Some(audit_details) = &self.audit_details {
+            audit_details.lock().is_logged = true;
         }
-        Asker {
-            held: None,
-            noted: None,
+        Principal {
+            stream_permissions: None,
+            audit_details: None,
             ..self
         }
     }
 
     /// Records a required permission for the call's audit line.
-    fn note(&self, need: Need<'static>) {
-        if let Some(noted) = &self.noted {
-            let mut notes = noted.lock();
-            if !notes.is_told && notes.needs.last() != Some(&need) {
-                notes.needs.push(need);
+    fn record_permission(&self, need: Requirement<'static>) {
+        if let Some(audit_details) = &self.audit_details {
+            let mut details = audit_details.lock();
+            if !details.is_logged && details.needs.last() != Some(&need) {
+                details.needs.push(need);
             }
         }
     }
 
     /// Records why the call was refused, for the audit log.
-    fn note_refusal(&self, error: &GatewayError) {
-        if let Some(noted) = &self.noted {
-            noted.lock().refusal = Some(error.code());
+    fn record_refusal(&self, error: &GatewayError) {
+        if let Some(audit_details) = &self.audit_details {
+            audit_details.lock().refusal = Some(error.code());
         }
     }
 
     /// Returns the authentication method, for the audit log.
-    fn known_by(&self) -> String {
-        match &self.shown {
-            Shown::Process => "process".to_owned(),
-            Shown::Nobody => "nothing".to_owned(),
-            Shown::Certificate(_) => "certificate".to_owned(),
-            Shown::Secret(text) if jwt::is_jwt(text) => "jwt".to_owned(),
-            Shown::Secret(text) => secret::kind(text),
+    fn auth_method(&self) -> String {
+        match &self.credential {
+            Credential::Process => "process".to_owned(),
+            Credential::Anonymous => "nothing".to_owned(),
+            Credential::Certificate(_) => "certificate".to_owned(),
+            Credential::Secret(text) if jwt::is_jwt(text) => "jwt".to_owned(),
+            Credential::Secret(text) => secret::kind(text),
         }
     }
 
     /// Whether the caller's credential can expire.
-    fn may_end(&self) -> bool {
-        matches!(self.shown, Shown::Secret(_))
+    fn can_expire(&self) -> bool {
+        matches!(self.credential, Credential::Secret(_))
     }
 
-    fn shows_token(&self) -> bool {
-        matches!(&self.shown, Shown::Secret(text) if secret::is_token(text) || jwt::is_jwt(text))
+    fn uses_token(&self) -> bool {
+        matches!(&self.credential, Credential::Secret(text) if secret::is_token(text) || jwt::is_jwt(text))
     }
 
     /// Returns the name in the caller's certificate, whether or not such a user exists.
     fn certificate_name(&self) -> Option<String> {
-        match &self.shown {
-            Shown::Certificate(certificate) => Some(certificate.name.clone()),
-            Shown::Process | Shown::Nobody | Shown::Secret(_) => None,
+        match &self.credential {
+            Credential::Certificate(certificate) => Some(certificate.name.clone()),
+            Credential::Process | Credential::Anonymous | Credential::Secret(_) => None,
         }
     }
 
     /// Registers permissions with the caller's stream, if the call is one.
-    fn hold(&self, needs: Vec<Need<'static>>) -> Hold {
-        let held = self.held.as_ref();
-        held.map_or_else(Hold::default, |held| held.hold(needs))
+    fn register_permissions(&self, needs: Vec<Requirement<'static>>) -> PermissionGuard {
+        let stream_permissions = self.stream_permissions.as_ref();
+        stream_permissions.map_or_else(PermissionGuard::default, |stream_permissions| {
+            stream_permissions.register(needs)
+        })
     }
 }
 
@@ -198,7 +202,7 @@ impl Gateway {
     /// From now on, accepts only JWTs signed with these keys. Streams authenticated with other JWTs end
     /// within a second.
     pub fn accept_jwts(&self, options: JwtOptions, keys: JwtKeys) {
-        self.jwts().accept(options, keys);
+        self.jwts().set_keys(options, keys);
     }
 
     /// Checks the permissions that a message needs. If the call is a stream, revoking one of them ends it.
@@ -206,13 +210,13 @@ impl Gateway {
     /// # Errors
     ///
     /// `UNAUTHENTICATED`, `PERMISSION_DENIED`.
-    pub fn permit(
+    pub fn authorize(
         &self,
-        asker: &Asker,
-        message: &(impl Demands + ?Sized),
+        principal: &Principal,
+        message: &(impl RequiresPermissions + ?Sized),
     ) -> Result<(), GatewayError> {
-        let hold = self.permit_while_held(asker, message);
-        hold.map(Hold::until_stream_ends)
+        let guard = self.authorize_scoped(principal, message);
+        guard.map(PermissionGuard::keep_until_stream_ends)
     }
 
     /// Checks one of many messages of a stream. Revoking the permission ends the stream only until
@@ -221,84 +225,97 @@ impl Gateway {
     /// # Errors
     ///
     /// `UNAUTHENTICATED`, `PERMISSION_DENIED`.
-    pub fn permit_while_held(
+    pub fn authorize_scoped(
         &self,
-        asker: &Asker,
-        message: &(impl Demands + ?Sized),
-    ) -> Result<Hold, GatewayError> {
-        if asker.noted.is_some() {
+        principal: &Principal,
+        message: &(impl RequiresPermissions + ?Sized),
+    ) -> Result<PermissionGuard, GatewayError> {
+        if principal.audit_details.is_some() {
             // The callback only records permissions, so this cannot fail.
             let _ = message.demand(&mut |need| {
-                asker.note(need.into_owned());
+                principal.record_permission(need.into_owned());
                 Ok(())
             });
         }
-        let check = || self.ask_rights(asker, |user| message.demand(&mut |need| user(&need)));
+        let check =
+            || self.check_permissions(principal, |user| message.demand(&mut |need| user(&need)));
         check()?;
-        if asker.held.is_none() {
-            return Ok(Hold::default());
+        if principal.stream_permissions.is_none() {
+            return Ok(PermissionGuard::default());
         }
         let mut needs = Vec::new();
         message.demand(&mut |need| {
             needs.push(need.into_owned());
             Ok(())
         })?;
-        let hold = asker.hold(needs);
+        let guard = principal.register_permissions(needs);
         // Check again: the middleware does not notice a revocation that precedes the registration.
-        check().map(|()| hold)
+        check().map(|()| guard)
     }
 
     /// Authenticates the caller and runs `check_all` with a function that checks one permission. Skips the
     /// permission checks if access control is off.
-    fn ask_rights(
+    fn check_permissions(
         &self,
-        asker: &Asker,
-        judged: impl FnOnce(&dyn Fn(&Need<'_>) -> Result<(), Refusal>) -> Result<(), Refusal>,
+        principal: &Principal,
+        check_all: impl FnOnce(
+            &dyn Fn(&Requirement<'_>) -> Result<(), AccessError>,
+        ) -> Result<(), AccessError>,
     ) -> Result<(), GatewayError> {
         let catalog = self.node().catalog();
         let access = catalog.access();
-        if matches!(asker.shown, Shown::Process) {
+        if matches!(principal.credential, Credential::Process) {
             return Ok(());
         }
         if catalog.epoch() == 0 {
             // Without a catalog it is unknown whether access control is on. Refuse requests that need a
             // permission: a catalog could arrive while they wait, and they would be served unchecked.
-            let of_no_keys = judged(&|need| match need {
-                Need::User => Ok(()),
-                Need::Keys(..) | Need::Any(..) | Need::Everything(_) => Err(Refusal::Unknown),
+            let result = check_all(&|need| match need {
+                Requirement::User => Ok(()),
+                Requirement::Keys(..) | Requirement::Any(..) | Requirement::Everything(_) => {
+                    Err(AccessError::Unauthenticated)
+                }
             });
-            return of_no_keys.map_err(|_| GatewayError::CatalogUnknown);
+            return result.map_err(|_| GatewayError::CatalogUnknown);
         }
-        if !access.is_enabled() && !asker.is_unproved {
+        if !access.is_enabled() && !principal.lacks_client_cert {
             return Ok(());
         }
-        let user = self.identify(access, asker)?;
+        let user = self.identify(access, principal)?;
         if !access.is_enabled() {
             return Ok(());
         }
-        Ok(judged(&|need| user.may(need))?)
+        Ok(check_all(&|need| user.authorize(need))?)
     }
 
-    fn identify<'a>(&self, access: &'a AccessView, asker: &Asker) -> Result<&'a User, Refusal> {
+    fn identify<'a>(
+        &self,
+        access: &'a AccessView,
+        principal: &Principal,
+    ) -> Result<&'a User, AccessError> {
         let now = self.node().now();
-        let claim = match &asker.shown {
-            Shown::Process | Shown::Nobody => Claim::Nobody,
-            Shown::Certificate(certificate) => Claim::Proved(&certificate.name),
-            Shown::Secret(text) if jwt::is_jwt(text) => {
-                return access.identify(Claim::Proved(&self.jwts().user_of(text, now)?), now);
+        let claim = match &principal.credential {
+            Credential::Process | Credential::Anonymous => Claim::Anonymous,
+            Credential::Certificate(certificate) => Claim::Verified(&certificate.name),
+            Credential::Secret(text) if jwt::is_jwt(text) => {
+                return access
+                    .authenticate(Claim::Verified(&self.jwts().authenticate(text, now)?), now);
             }
-            Shown::Secret(text) => Claim::Secret(text),
+            Credential::Secret(text) => Claim::Secret(text),
         };
-        access.identify(claim, now)
+        access.authenticate(claim, now)
     }
 
     /// Applies `f` to the caller's user. Returns `None` if the caller is not a known user.
-    pub fn of_user<T>(&self, asker: &Asker, what: impl FnOnce(&User) -> T) -> Option<T> {
-        if matches!(asker.shown, Shown::Process | Shown::Nobody) {
+    pub fn with_user<T>(&self, principal: &Principal, f: impl FnOnce(&User) -> T) -> Option<T> {
+        if matches!(
+            principal.credential,
+            Credential::Process | Credential::Anonymous
+        ) {
             return None;
         }
         let catalog = self.node().catalog();
-        self.identify(catalog.access(), asker).ok().map(what)
+        self.identify(catalog.access(), principal).ok().map(f)
     }
 
     /// Checks one permission.
@@ -306,28 +323,40 @@ impl Gateway {
     /// # Errors
     ///
     /// `UNAUTHENTICATED`, `PERMISSION_DENIED`.
-    pub fn permit_one(&self, asker: &Asker, need: &Need<'_>) -> Result<(), GatewayError> {
-        self.ask_rights(asker, |user| user(need))
+    pub fn authorize_one(
+        &self,
+        principal: &Principal,
+        need: &Requirement<'_>,
+    ) -> Result<(), GatewayError> {
+        self.check_permissions(principal, |user| user(need))
     }
 
     /// Whether the caller has any permission on at least some keys with this prefix.
-    pub(crate) fn knows_of(&self, asker: &Asker, keyspace: &str, prefix: &[u8]) -> bool {
+    pub(crate) fn has_any_grant(
+        &self,
+        principal: &Principal,
+        keyspace: &str,
+        prefix: &[u8],
+    ) -> bool {
         let catalog = self.node().catalog();
         let access = catalog.access();
-        if !access.is_enabled() || matches!(asker.shown, Shown::Process) {
+        if !access.is_enabled() || matches!(principal.credential, Credential::Process) {
             return true;
         }
-        let user = self.identify(access, asker);
-        user.is_ok_and(|user| user.knows_of(keyspace, prefix))
+        let user = self.identify(access, principal);
+        user.is_ok_and(|user| user.has_grant_overlapping(keyspace, prefix))
     }
 
     /// Checks again the permissions that a stream depends on.
-    fn still_permits(&self, asker: &Asker) -> Result<(), GatewayError> {
-        let held = asker.held.as_ref().map(HeldNeeds::all);
-        let held = held.unwrap_or_default();
-        self.ask_rights(asker, |user| {
-            user(&Need::User)?;
-            held.iter().try_for_each(user)
+    fn reauthorize(&self, principal: &Principal) -> Result<(), GatewayError> {
+        let stream_permissions = principal
+            .stream_permissions
+            .as_ref()
+            .map(StreamPermissions::all);
+        let stream_permissions = stream_permissions.unwrap_or_default();
+        self.check_permissions(principal, |user| {
+            user(&Requirement::User)?;
+            stream_permissions.iter().try_for_each(user)
         })
     }
 }

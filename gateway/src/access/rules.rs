@@ -136,30 +136,30 @@ pub(crate) const fn rule(rpc: Rpc) -> Rule {
 }
 
 /// Whether a call can run for a long time, during which its permissions may be revoked.
-pub(crate) const fn lasts(rpc: Rpc) -> bool {
+pub(crate) const fn is_long_running(rpc: Rpc) -> bool {
     rpc.answers_with_stream() || matches!(rpc, Rpc::EtcdLockLock | Rpc::EtcdElectionCampaign)
 }
 
 /// Whether the auth middleware counts a call toward the user's limits. `Kv` and `Lease` requests are counted
 /// individually instead. Keep-alives are exempt, and so is the call that can lift a limit.
 pub(crate) fn is_metered(rpc: Rpc) -> bool {
-    let one_by_one = ["/quorate.v1.Kv/", "/quorate.v1.Lease/"];
-    !one_by_one
+    let metered_per_request = ["/quorate.v1.Kv/", "/quorate.v1.Lease/"];
+    !metered_per_request
         .iter()
         .any(|service| rpc.path().starts_with(service))
         && !matches!(rpc, Rpc::EtcdLeaseLeaseKeepAlive | Rpc::AccessChangeAccess)
 }
 
 /// Rules for standard gRPC services, by path prefix. The health service reveals no more than `/readyz`.
-const OTHERS: [(&str, Rule); 3] = [
+const STANDARD_SERVICES: [(&str, Rule); 3] = [
     ("/grpc.health.v1.Health/", Rule::Open),
     ("/grpc.reflection.v1.ServerReflection/", Rule::User),
     ("/grpc.reflection.v1alpha.ServerReflection/", Rule::User),
 ];
 
 /// Returns the rule for a call of a standard gRPC service, or `None` if the service is unknown.
-pub(crate) fn rule_of_others(path: &str) -> Option<Rule> {
-    let mut others = OTHERS.iter();
-    let found = others.find(|(service, _)| path.starts_with(service));
+pub(crate) fn standard_service_rule(path: &str) -> Option<Rule> {
+    let mut services = STANDARD_SERVICES.iter();
+    let found = services.find(|(service, _)| path.starts_with(service));
     found.map(|(_, rule)| *rule)
 }

@@ -2,20 +2,20 @@
 //! reports and from the levels that can be served, and changes nothing.
 
 use quorate_cluster::access::Permission;
-use quorate_cluster::access::view::Need;
+use quorate_cluster::access::view::Requirement;
 use quorate_proto::v1;
 use quorate_proto::v1::{HotKey, NodeStatus, StatusResponse};
 use quorate_types::NodeId;
 
+use super::availability::ClusterAvailability;
 use super::capacity::{Capacity, Layout};
-use super::outlook::ServedNow;
-use crate::access::Asker;
+use crate::access::Principal;
 use crate::gateway::Gateway;
 
 /// A node that lags by more committed entries than this is reported as not keeping up.
 const LAG_MAX_ENTRIES: u64 = 10_000;
 /// A disk is reported as almost full when less than `1 / DISK_FREE_PART` of it is free.
-const DISK_FREE_PART: u64 = 10;
+const DISK_FREE_DIVISOR: u64 = 10;
 /// A longer repair lag is reported. Anti-entropy repair normally finds differences within minutes.
 const REPAIR_LAG_MAX_MS: u64 = 15 * 60 * 1_000;
 
@@ -43,21 +43,21 @@ impl Urgency {
 /// A suggested action and the command that performs it. The command is empty if there is none.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Remedy {
-    what: String,
+    description: String,
     command: String,
 }
 
 impl Remedy {
-    pub(super) fn new(what: &str, command: String) -> Remedy {
+    pub(super) fn new(description: &str, command: String) -> Remedy {
         Remedy {
-            what: what.to_owned(),
+            description: description.to_owned(),
             command,
         }
     }
 
     fn to_wire(&self) -> v1::Remedy {
         v1::Remedy {
-            what: self.what.clone(),
+            what: self.description.clone(),
             command: self.command.clone(),
         }
     }
@@ -73,7 +73,8 @@ pub(crate) struct Notice {
 
 impl Notice {
     fn new(urgency: Urgency, text: String, remedies: &[(&str, String)]) -> Notice {
-        let remedy = |(what, command): &(&str, String)| Remedy::new(what, command.clone());
+        let remedy =
+            |(description, command): &(&str, String)| Remedy::new(description, command.clone());
         Notice {
             urgency,
             text,
@@ -100,15 +101,15 @@ pub(crate) struct Advice {
 }
 
 impl Advice {
-    pub(crate) fn of(status: &StatusResponse, served: &ServedNow) -> Advice {
-        let mut notices: Vec<Notice> = status.nodes.iter().flat_map(of_node).collect();
-        let answered = status.nodes.iter().find(|one| one.id == status.answered_by);
-        notices.extend(answered.into_iter().flat_map(of_peers));
-        notices.extend(status.hot_keys.iter().map(of_hot_key));
-        notices.extend(of_upgrade(status));
+    pub(crate) fn new(status: &StatusResponse, availability: &ClusterAvailability) -> Advice {
+        let mut notices: Vec<Notice> = status.nodes.iter().flat_map(node_notices).collect();
+        let responder = status.nodes.iter().find(|one| one.id == status.answered_by);
+        notices.extend(responder.into_iter().flat_map(flapping_notices));
+        notices.extend(status.hot_keys.iter().map(hot_key_notice));
+        notices.extend(upgrade_notice(status));
         // The sort is stable, so equally urgent notices stay in node order.
         notices.sort_by_key(|notice| notice.urgency);
-        let (urgency, headline) = headline(served);
+        let (urgency, headline) = headline(availability);
         Advice {
             headline,
             urgency,
@@ -126,7 +127,7 @@ impl Advice {
             verdict: capacity.verdict.name().to_owned(),
             reasons: capacity.reasons.clone(),
             remedies: capacity.remedies.iter().map(Remedy::to_wire).collect(),
-            processor_share: capacity.processor_share,
+            processor_share: capacity.cpu_share,
             disk_share: capacity.disk_share,
             full_in_days: capacity.full_in_days,
             headline: self.headline.clone(),
@@ -142,7 +143,7 @@ pub struct Overview {
     /// The status of the nodes.
     pub status: StatusResponse,
     /// The consistency levels that can be served now.
-    pub served: ServedNow,
+    pub availability: ClusterAvailability,
     /// The problems found, and their remedies.
     pub advice: v1::AdviseResponse,
 }
@@ -150,49 +151,49 @@ pub struct Overview {
 impl Gateway {
     /// Returns this node's view of all nodes, the availability of the keyspaces that the caller may read, and
     /// the resulting advice.
-    pub(crate) async fn overview(&self, asker: &Asker) -> Overview {
-        let status = self.status_for(asker).await;
-        let may_see = |keyspace: &str| {
-            let need = Need::Any(keyspace.into(), Permission::Read);
-            self.permit_one(asker, &need).is_ok()
+    pub(crate) async fn overview(&self, principal: &Principal) -> Overview {
+        let status = self.status_for(principal).await;
+        let is_visible = |keyspace: &str| {
+            let need = Requirement::Any(keyspace.into(), Permission::Read);
+            self.authorize_one(principal, &need).is_ok()
         };
-        let served = self.served_now(may_see);
+        let availability = self.availability(is_visible);
         let capacity = self.capacity(&status);
-        let advice = Advice::of(&status, &served).to_wire(self.node_id(), &capacity);
+        let advice = Advice::new(&status, &availability).to_wire(self.node_id(), &capacity);
         Overview {
             status,
-            served,
+            availability,
             advice,
         }
     }
 
     /// Estimates how many nodes the cluster needs.
     pub(crate) fn capacity(&self, status: &StatusResponse) -> Capacity {
-        Capacity::of(&status.nodes, &Layout::of(&self.node().catalog()))
+        Capacity::new(&status.nodes, &Layout::new(&self.node().catalog()))
     }
 }
 
 /// Formats a count, as in `1 range` or `2 ranges`.
-pub(super) fn counted(count: usize, what: &str) -> String {
+pub(super) fn pluralize(count: usize, noun: &str) -> String {
     let plural = if count == 1 { "" } else { "s" };
-    format!("{count} {what}{plural}")
+    format!("{count} {noun}{plural}")
 }
 
 /// Capitalizes the first letter of a name.
-fn capital(name: &str) -> String {
+fn capitalize(name: &str) -> String {
     let (first, rest) = name.split_at(name.len().min(1));
     first.to_uppercase() + rest
 }
 
 /// Formats node IDs, as in `Node 1` or `Nodes 1, 2 and 3`.
-pub(super) fn listed(nodes: &[NodeId]) -> String {
+pub(super) fn format_nodes(nodes: &[NodeId]) -> String {
     let names: Vec<String> = nodes.iter().map(ToString::to_string).collect();
     let plural = if names.len() == 1 { "" } else { "s" };
-    format!("Node{plural} {}", series(&names))
+    format!("Node{plural} {}", format_list(&names))
 }
 
 /// Formats a list, as in `a` or `a, b and c`.
-pub(super) fn series(names: &[String]) -> String {
+pub(super) fn format_list(names: &[String]) -> String {
     match names {
         [] => String::new(),
         [one] => one.clone(),
@@ -200,41 +201,41 @@ pub(super) fn series(names: &[String]) -> String {
     }
 }
 
-fn headline(served: &ServedNow) -> (Urgency, String) {
-    let of_keys = || {
-        served
+fn headline(availability: &ClusterAvailability) -> (Urgency, String) {
+    let key_levels = || {
+        availability
             .levels
             .iter()
             .filter(|level| level.operation != "change")
     };
-    let refused = of_keys().find(|level| level.is_lost());
-    let must_not_fail = served.must_not_fail();
-    let first = must_not_fail.first();
-    let next = match first.and_then(|node| served.first_lost_with(*node)) {
+    let refused = key_levels().find(|level| level.is_lost());
+    let critical_nodes = availability.critical_nodes();
+    let first = critical_nodes.first();
+    let next = match first.and_then(|node| availability.first_level_lost_without(*node)) {
         None => "Any one node may fail.".to_owned(),
         Some((level, ranges)) => format!(
             "{} must not fail next: {} requests would be refused in {}.",
-            listed(&must_not_fail),
+            format_nodes(&critical_nodes),
             level.level,
-            counted(ranges, "more range")
+            pluralize(ranges, "more range")
         ),
     };
     if let Some(level) = refused {
         let text = format!(
             "{} requests are refused in {} of {}. {next}",
-            capital(&level.level),
+            capitalize(&level.level),
             level.refused,
-            counted(level.ranges, "range")
+            pluralize(level.ranges, "range")
         );
         return (Urgency::Now, text);
     }
-    if served.levels.iter().any(|level| level.is_lost()) {
+    if availability.levels.iter().any(|level| level.is_lost()) {
         let text = format!(
             "All keys are served, but keyspaces, nodes and users cannot be changed. {next}"
         );
         return (Urgency::Now, text);
     }
-    let urgency = if must_not_fail.is_empty() {
+    let urgency = if critical_nodes.is_empty() {
         Urgency::Note
     } else {
         Urgency::Soon
@@ -242,7 +243,7 @@ fn headline(served: &ServedNow) -> (Urgency, String) {
     (urgency, format!("All ranges are served. {next}"))
 }
 
-fn of_node(node: &NodeStatus) -> Vec<Notice> {
+fn node_notices(node: &NodeStatus) -> Vec<Notice> {
     let id = node.id;
     if !node.reachable {
         let text = format!(
@@ -261,9 +262,9 @@ fn of_node(node: &NodeStatus) -> Vec<Notice> {
         ];
         return vec![Notice::new(Urgency::Soon, text, &remedies)];
     }
-    let mut notices = of_alarms(node);
+    let mut notices = alarm_notices(node);
     let (free, total) = (node.disk_free_bytes, node.disk_total_bytes);
-    if total > 0 && free < total / DISK_FREE_PART {
+    if total > 0 && free < total / DISK_FREE_DIVISOR {
         let text = format!(
             "The disk of node {id} is {} % full. The node stops serving when it runs out of space.",
             100 - free.saturating_mul(100) / total
@@ -293,7 +294,7 @@ fn of_node(node: &NodeStatus) -> Vec<Notice> {
     if node.draining {
         let text = format!(
             "Node {id} is draining and still holds {}.",
-            counted(node.ranges as usize, "range")
+            pluralize(node.ranges as usize, "range")
         );
         let remedies = [
             ("Check its progress:", format!("quorate node drain {id}")),
@@ -305,7 +306,7 @@ fn of_node(node: &NodeStatus) -> Vec<Notice> {
         notices.push(Notice::new(Urgency::Note, text, &remedies));
     }
     if node.hints > 0 {
-        let hints = counted(
+        let hints = pluralize(
             usize::try_from(node.hints).unwrap_or(usize::MAX),
             "eventual write",
         );
@@ -318,7 +319,7 @@ fn of_node(node: &NodeStatus) -> Vec<Notice> {
 }
 
 /// Returns the notices for the alarms of a reachable node.
-fn of_alarms(node: &NodeStatus) -> Vec<Notice> {
+fn alarm_notices(node: &NodeStatus) -> Vec<Notice> {
     if node.trouble.is_empty() {
         return Vec::new();
     }
@@ -343,8 +344,8 @@ fn of_alarms(node: &NodeStatus) -> Vec<Notice> {
 }
 
 /// Returns a notice for each peer that the responding node sees flapping.
-fn of_peers(node: &NodeStatus) -> Vec<Notice> {
-    let flaps = node
+fn flapping_notices(node: &NodeStatus) -> Vec<Notice> {
+    let flapping = node
         .peers
         .iter()
         .filter(|peer| peer.reachable && !peer.steady && peer.returns > 1);
@@ -356,15 +357,15 @@ fn of_peers(node: &NodeStatus) -> Vec<Notice> {
         );
         Notice::new(Urgency::Soon, text, &[])
     };
-    flaps.map(notice).collect()
+    flapping.map(notice).collect()
 }
 
 /// Returns a notice if all nodes run a newer version but the upgrade has not been finished.
-fn of_upgrade(status: &StatusResponse) -> Option<Notice> {
-    let known = status.nodes.iter();
-    let known = known.map(|node| node.reachable.then_some(node.knows_version));
-    let least = known.collect::<Option<Vec<u32>>>()?.into_iter().min()?;
-    if least <= status.cluster_version {
+fn upgrade_notice(status: &StatusResponse) -> Option<Notice> {
+    let versions = status.nodes.iter();
+    let versions = versions.map(|node| node.reachable.then_some(node.knows_version));
+    let min_version = versions.collect::<Option<Vec<u32>>>()?.into_iter().min()?;
+    if min_version <= status.cluster_version {
         return None;
     }
     let text = "All nodes run a newer version, but its features are not enabled yet.".to_owned();
@@ -376,7 +377,7 @@ fn of_upgrade(status: &StatusResponse) -> Option<Notice> {
 }
 
 /// Returns the notice for a hot key.
-fn of_hot_key(hot: &HotKey) -> Notice {
+fn hot_key_notice(hot: &HotKey) -> Notice {
     let text = format!(
         "Key `{}` in keyspace `{}` receives {:.0} % of the {} requests per second to range {}. Read it at a \
          level that any replica can serve, such as stale, or split it into several keys.",
@@ -402,38 +403,38 @@ mod tests {
     }
 
     #[test]
-    fn a_healthy_node_has_no_notice_and_each_trouble_has_its_command() {
-        assert!(of_node(&healthy(1)).is_empty());
+    fn each_node_problem_suggests_a_command() {
+        assert!(node_notices(&healthy(1)).is_empty());
         let check = |node: NodeStatus, expected: &str| {
-            let notices = of_node(&node);
+            let notices = node_notices(&node);
             let commands = notices.iter().flat_map(|notice| &notice.remedies);
             let commands: Vec<&str> = commands.map(|one| &*one.command).collect();
             assert!(commands.contains(&expected), "{notices:?}");
         };
-        let away = NodeStatus {
+        let unreachable = NodeStatus {
             reachable: false,
             ..healthy(3)
         };
-        check(away, "quorate node replace 3");
+        check(unreachable, "quorate node replace 3");
         let full = NodeStatus {
             disk_free_bytes: 5,
             disk_total_bytes: 100,
             ..healthy(2)
         };
         check(full, "quorate node drain 2");
-        let wrong = NodeStatus {
+        let clock_skewed = NodeStatus {
             trouble: "the clock is 3 s ahead".to_owned(),
             alarms: vec!["clock".to_owned()],
             ..healthy(1)
         };
-        check(wrong, "timedatectl set-ntp true");
+        check(clock_skewed, "timedatectl set-ntp true");
     }
 
     #[test]
-    fn an_upgrade_is_to_be_finished_once_all_nodes_have_made_it() {
-        let status = |cluster_version, known: [u32; 2]| StatusResponse {
+    fn upgrade_notice_appears_once_all_nodes_are_upgraded() {
+        let status = |cluster_version, versions: [u32; 2]| StatusResponse {
             cluster_version,
-            nodes: known
+            nodes: versions
                 .map(|knows_version| NodeStatus {
                     knows_version,
                     ..healthy(1)
@@ -441,9 +442,9 @@ mod tests {
                 .into(),
             ..StatusResponse::default()
         };
-        assert_eq!(of_upgrade(&status(5, [5, 5])), None);
-        assert_eq!(of_upgrade(&status(0, [5, 0])), None);
-        let notice = of_upgrade(&status(0, [5, 5])).unwrap();
+        assert_eq!(upgrade_notice(&status(5, [5, 5])), None);
+        assert_eq!(upgrade_notice(&status(0, [5, 0])), None);
+        let notice = upgrade_notice(&status(0, [5, 5])).unwrap();
         assert_eq!(notice.remedies[0].command, "quorate upgrade finish");
     }
 }

@@ -6,7 +6,7 @@ use base64::engine::general_purpose::STANDARD;
 use quorate_proto::v1;
 use serde_json::{Value, json};
 
-use crate::request::consistency::level_named;
+use crate::request::consistency::explicit_level;
 
 fn view_as_json(view: &v1::PeerView) -> Value {
     json!({
@@ -57,7 +57,7 @@ pub fn status_as_json(status: &v1::StatusResponse) -> Value {
             "disk_total_bytes": node.disk_total_bytes,
             "data_bytes": node.data_bytes,
             "growth_bytes_a_day": node.growth_bytes_a_day,
-            "processor_share": node.processor_share.map(rounded),
+            "processor_share": node.processor_share.map(round_share),
             "apply_lag": node.apply_lag,
             "trouble": node.trouble,
             "alarms": node.alarms,
@@ -80,7 +80,7 @@ pub fn status_as_json(status: &v1::StatusResponse) -> Value {
 }
 
 /// Rounds a fraction to three decimal places.
-fn rounded(share: f64) -> f64 {
+fn round_share(share: f64) -> f64 {
     (share * 1_000.0).round() / 1_000.0
 }
 
@@ -106,8 +106,8 @@ pub fn advice_as_json(advice: &v1::AdviseResponse) -> Value {
         "verdict": advice.verdict,
         "reasons": advice.reasons,
         "remedies": remedies_as_json(&advice.remedies),
-        "processor_share": advice.processor_share.map(rounded),
-        "disk_share": advice.disk_share.map(rounded),
+        "processor_share": advice.processor_share.map(round_share),
+        "disk_share": advice.disk_share.map(round_share),
         "full_in_days": advice.full_in_days,
         "headline": advice.headline,
         "urgency": advice.urgency,
@@ -117,10 +117,10 @@ pub fn advice_as_json(advice: &v1::AdviseResponse) -> Value {
 
 /// Converts a keyspace's region and zone placement to JSON. Unset options are null.
 pub fn geography_as_json(geography: &v1::Geography) -> Value {
-    let said = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
+    let non_empty = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
     json!({
-        "survive": said(geography.survive()),
-        "leaders": said(geography.leaders()),
+        "survive": non_empty(geography.survive()),
+        "leaders": non_empty(geography.leaders()),
         "lease_reads_ms": geography.lease_reads_ms.filter(|bound| *bound > 0),
     })
 }
@@ -128,12 +128,12 @@ pub fn geography_as_json(geography: &v1::Geography) -> Value {
 /// Formats a level as users write it.
 fn level_text(level: &v1::LevelOutlook) -> String {
     let rung = level.level.unwrap_or_default();
-    level_named(&rung).map_or_else(|| "unknown".to_owned(), |level| level.to_string())
+    explicit_level(&rung).map_or_else(|| "unknown".to_owned(), |level| level.to_string())
 }
 
 /// Converts an `explain` response to JSON: the outlook for each level, as the responding node sees it.
-pub fn explain_as_json(answer: &v1::ExplainResponse) -> Value {
-    let holders = answer.holders.iter().map(|holder| {
+pub fn explain_as_json(response: &v1::ExplainResponse) -> Value {
+    let holders = response.holders.iter().map(|holder| {
         json!({
             "node": holder.node,
             "region": holder.region,
@@ -145,7 +145,7 @@ pub fn explain_as_json(answer: &v1::ExplainResponse) -> Value {
             "copy_us": {"p50": holder.copy_p50_us, "p99": holder.copy_p99_us},
         })
     });
-    let levels = answer.levels.iter().map(|level| {
+    let levels = response.levels.iter().map(|level| {
         json!({
             "operation": level.operation,
             "level": level_text(level),
@@ -159,12 +159,12 @@ pub fn explain_as_json(answer: &v1::ExplainResponse) -> Value {
         })
     });
     json!({
-        "answered_by": answer.answered_by,
-        "mode": answer.mode,
-        "range": answer.range,
-        "geography": answer.geography.as_ref().map(geography_as_json),
+        "answered_by": response.answered_by,
+        "mode": response.mode,
+        "range": response.range,
+        "geography": response.geography.as_ref().map(geography_as_json),
         "holders": holders.collect::<Vec<_>>(),
         "levels": levels.collect::<Vec<_>>(),
-        "hot_key": answer.hot_key.as_ref().map(hot_key_as_json),
+        "hot_key": response.hot_key.as_ref().map(hot_key_as_json),
     })
 }

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
-use quorate_eventual::staleness::{HolderOutlook, visible_after};
+use quorate_eventual::staleness::{ReplicaMeasurements, visible_after};
 use quorate_proto::v1;
 use quorate_types::{Mode, NodeId, RangeId, Timestamp, per_mille};
 
@@ -14,17 +14,17 @@ use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::key::any_keyspace;
 use crate::request::receipt::as_micros;
-use crate::state::recent_latencies::Kind;
+use crate::state::recent_latencies::RequestKind;
 
-/// The staleness bound used to represent the `bounded` level.
-const BOUNDED: Duration = Duration::from_secs(5);
+/// The staleness bound used to represent the `bounded_availability` level.
+const STALENESS_BOUND: Duration = Duration::from_secs(5);
 
 /// A range that has made no progress for this long is no longer in an ordinary election.
 const STALLED_AFTER: Duration = Duration::from_secs(2);
 
 /// One row of the `explain` table: an operation at a level.
 #[derive(Clone, Copy)]
-pub(super) struct Asked {
+pub(super) struct LevelQuery {
     pub(super) is_put: bool,
     level: v1::Level,
     copies: v1::Copies,
@@ -32,15 +32,15 @@ pub(super) struct Asked {
 }
 
 /// Returns the rows of the table, gets first.
-pub(super) fn all_levels() -> Vec<Asked> {
-    let asked = |is_put, level, copies, strict| Asked {
+pub(super) fn all_levels() -> Vec<LevelQuery> {
+    let query = |is_put, level, copies, strict| LevelQuery {
         is_put,
         level,
         copies,
         strict,
     };
-    let strong = |is_put, level| asked(is_put, level, v1::Copies::Unspecified, false);
-    let eventual = |is_put, copies, strict| asked(is_put, v1::Level::Eventual, copies, strict);
+    let strong = |is_put, level| query(is_put, level, v1::Copies::Unspecified, false);
+    let eventual = |is_put, copies, strict| query(is_put, v1::Level::Eventual, copies, strict);
     vec![
         strong(false, v1::Level::Linearizable),
         strong(false, v1::Level::Bounded),
@@ -57,14 +57,14 @@ pub(super) fn all_levels() -> Vec<Asked> {
     ]
 }
 
-impl Asked {
+impl LevelQuery {
     pub(super) fn rung(&self) -> v1::Rung {
         v1::Rung {
             level: self.level as i32,
             copies: self.copies as i32,
             strict: self.strict,
             staleness_max_ms: match self.level {
-                v1::Level::Bounded => BOUNDED.as_millis() as u32,
+                v1::Level::Bounded => STALENESS_BOUND.as_millis() as u32,
                 v1::Level::Unspecified
                 | v1::Level::Linearizable
                 | v1::Level::Session
@@ -88,12 +88,12 @@ impl Asked {
     }
 
     /// Whether the level needs every replica, so that one failure makes it unavailable.
-    pub(super) fn wants_all(&self) -> bool {
+    pub(super) fn needs_all_replicas(&self) -> bool {
         self.copies == v1::Copies::All
     }
 
     /// Returns the number of copies that the level needs in a range with this many primaries.
-    fn wanted(&self, primaries: usize) -> usize {
+    fn required_copies(&self, primaries: usize) -> usize {
         match self.copies {
             v1::Copies::All => primaries,
             v1::Copies::Quorum | v1::Copies::LocalQuorum => primaries / 2 + 1,
@@ -104,8 +104,8 @@ impl Asked {
 
 /// A range as this node sees it.
 #[derive(Clone)]
-pub(super) struct Seen {
-    pub(super) holders: Vec<HolderOutlook>,
+pub(super) struct RangeState {
+    pub(super) holders: Vec<ReplicaMeasurements>,
     pub(super) leader: Option<NodeId>,
     /// An upper bound on the staleness of the local replica.
     pub(super) age: Option<Duration>,
@@ -119,7 +119,7 @@ pub(super) struct Health {
     slow_disks: Vec<NodeId>,
     /// The replicas connected to the leader, if that is another node and reports them. In a partial
     /// partition they differ from those connected to this node.
-    pub(super) at_leader: Option<Vec<NodeId>>,
+    pub(super) connected_to_leader: Option<Vec<NodeId>>,
     /// A replica that is connected to both this node and the leader, if those two are not connected.
     /// It can serve this node's reads, but not its writes.
     pub(super) relay: Option<NodeId>,
@@ -128,31 +128,31 @@ pub(super) struct Health {
 }
 
 /// Whether a level can be served, and if not, why.
-pub(super) struct Outlook {
+pub(super) struct Availability {
     through: Vec<NodeId>,
     pub(super) problem: Option<String>,
     refused_if: String,
 }
 
-impl Outlook {
-    fn of(reachable: Vec<NodeId>, wanted: usize, what: &str) -> Outlook {
-        let problem = (reachable.len() < wanted).then(|| {
+impl Availability {
+    fn from_reachable(reachable: Vec<NodeId>, required: usize, noun: &str) -> Availability {
+        let problem = (reachable.len() < required).then(|| {
             let count = reachable.len();
-            format!("needs {wanted} {what}, but only {count} can be reached")
+            format!("needs {required} {noun}, but only {count} can be reached")
         });
-        Outlook {
-            refused_if: unless(&reachable, wanted),
+        Availability {
+            refused_if: describe_fatal_failures(&reachable, required),
             problem,
             through: reachable,
         }
     }
 }
 
-impl Seen {
+impl RangeState {
     fn reachable(&self, stand_ins: bool) -> Vec<NodeId> {
         let holders = self.holders.iter();
-        let counted = holders.filter(|one| one.reachable && (one.is_primary || stand_ins));
-        counted.map(|one| one.node).collect()
+        let eligible = holders.filter(|one| one.reachable && (one.is_primary || stand_ins));
+        eligible.map(|one| one.node).collect()
     }
 
     fn primaries(&self) -> usize {
@@ -160,100 +160,112 @@ impl Seen {
     }
 
     /// The outlook for a level that needs `wanted` reachable nodes.
-    fn counted(&self, wanted: usize, stand_ins: bool, what: &str) -> Outlook {
-        Outlook::of(self.reachable(stand_ins), wanted, what)
+    fn reachable_availability(&self, required: usize, stand_ins: bool, noun: &str) -> Availability {
+        Availability::from_reachable(self.reachable(stand_ins), required, noun)
     }
 
     /// The outlook for a level that needs `wanted` of the `reachable` nodes to have working disks.
-    fn stored(&self, mut reachable: Vec<NodeId>, wanted: usize, what: &str) -> Outlook {
+    fn durable_availability(
+        &self,
+        mut reachable: Vec<NodeId>,
+        required: usize,
+        noun: &str,
+    ) -> Availability {
         let slow_disks = &self.health.slow_disks;
         let slow = slow_disks.iter().find(|node| reachable.contains(node));
         reachable.retain(|node| !slow_disks.contains(node));
-        let mut outlook = Outlook::of(reachable, wanted, what);
-        if let (Some(problem), Some(node)) = (&mut outlook.problem, slow) {
+        let mut availability = Availability::from_reachable(reachable, required, noun);
+        if let (Some(problem), Some(node)) = (&mut availability.problem, slow) {
             problem.push_str(&format!(": the disk of node {node} is stalled"));
         }
-        outlook
+        availability
     }
 
-    pub(super) fn committed(&self) -> Outlook {
+    pub(super) fn commit_availability(&self) -> Availability {
         let majority = self.primaries() / 2 + 1;
         let reachable = self.reachable(false);
-        let lost = self.leader.filter(|leader| !reachable.contains(leader));
-        let replicas = self.health.at_leader.clone().unwrap_or(reachable);
-        let mut outlook = self.stored(replicas, majority, "replicas");
-        if let (None, Some(leader)) = (&outlook.problem, lost) {
+        let lost_leader = self.leader.filter(|leader| !reachable.contains(leader));
+        let replicas = self.health.connected_to_leader.clone().unwrap_or(reachable);
+        let mut availability = self.durable_availability(replicas, majority, "replicas");
+        if let (None, Some(leader)) = (&availability.problem, lost_leader) {
             let remedy = self.health.relay.map_or_else(
                 || "a new leader is being elected".to_owned(),
                 |relay| format!("send writes to node {relay}, which can reach it"),
             );
-            outlook.problem = Some(format!(
+            availability.problem = Some(format!(
                 "the leader, node {leader}, is unreachable: {remedy}"
             ));
         }
-        if outlook.problem.is_none() && self.health.is_stalled {
+        if availability.problem.is_none() && self.health.is_stalled {
             let problem = "the range is stalled: it has no leader or is not committing entries";
-            outlook.problem = Some(problem.to_owned());
+            availability.problem = Some(problem.to_owned());
         }
-        outlook
+        availability
     }
 
-    /// Like [`Seen::committed`], for a read, which any replica that reaches the leader can serve.
-    fn confirmed(&self) -> Outlook {
+    /// Like [`RangeState::commit_availability`], for a read, which any replica that reaches the leader can serve.
+    fn linearizable_read_availability(&self) -> Availability {
         match self.health.relay {
-            Some(relay) => Outlook::of(vec![relay], 1, "replicas"),
-            None => self.committed(),
+            Some(relay) => Availability::from_reachable(vec![relay], 1, "replicas"),
+            None => self.commit_availability(),
         }
     }
 
-    /// Whether the local replica is fresh enough to serve `bounded` without contacting other nodes.
-    pub(super) fn is_young(&self) -> bool {
-        self.age.is_some_and(|age| age <= BOUNDED)
+    /// Whether the local replica is fresh enough to serve `bounded_availability` without contacting other nodes.
+    pub(super) fn is_fresh(&self) -> bool {
+        self.age.is_some_and(|age| age <= STALENESS_BOUND)
     }
 
-    fn bounded(&self) -> Outlook {
-        let mut outlook = self.confirmed();
-        if outlook.problem.is_some() && self.is_young() {
-            let left = BOUNDED.saturating_sub(self.age.unwrap_or_default());
-            outlook.problem = None;
-            outlook.refused_if = format!("this state lasts another {:.1} s", left.as_secs_f64());
+    fn bounded_availability(&self) -> Availability {
+        let mut availability = self.linearizable_read_availability();
+        if availability.problem.is_some() && self.is_fresh() {
+            let left = STALENESS_BOUND.saturating_sub(self.age.unwrap_or_default());
+            availability.problem = None;
+            availability.refused_if =
+                format!("this state lasts another {:.1} s", left.as_secs_f64());
         }
-        outlook
+        availability
     }
 
     /// The outlook for an eventual read. It needs a primary: stand-ins hold only the writes sent to them, and
     /// cannot tell whether any other key exists.
-    fn shown(&self, wanted: usize) -> Outlook {
-        let mut outlook = self.counted(wanted, true, "holders");
-        if outlook.problem.is_none() && self.reachable(false).is_empty() {
+    fn eventual_read_availability(&self, required: usize) -> Availability {
+        let mut availability = self.reachable_availability(required, true, "holders");
+        if availability.problem.is_none() && self.reachable(false).is_empty() {
             let problem =
                 "no primary is reachable, and stand-ins hold only the writes sent to them";
-            outlook.problem = Some(problem.to_owned());
+            availability.problem = Some(problem.to_owned());
         }
-        outlook
+        availability
     }
 
-    pub(super) fn of(&self, asked: &Asked) -> Outlook {
-        let wanted = asked.wanted(self.primaries());
-        match asked.level {
-            v1::Level::Linearizable | v1::Level::Unspecified if asked.is_put => self.committed(),
-            v1::Level::Linearizable | v1::Level::Unspecified => self.confirmed(),
-            v1::Level::Bounded => self.bounded(),
-            v1::Level::Session | v1::Level::Stale => self.counted(1, false, "replicas"),
-            v1::Level::Eventual if asked.strict => {
-                self.stored(self.reachable(false), wanted, "primaries")
+    pub(super) fn availability(&self, query: &LevelQuery) -> Availability {
+        let required = query.required_copies(self.primaries());
+        match query.level {
+            v1::Level::Linearizable | v1::Level::Unspecified if query.is_put => {
+                self.commit_availability()
             }
-            v1::Level::Eventual if asked.is_put => {
-                self.stored(self.reachable(true), wanted, "holders")
+            v1::Level::Linearizable | v1::Level::Unspecified => {
+                self.linearizable_read_availability()
             }
-            v1::Level::Eventual => self.shown(wanted),
+            v1::Level::Bounded => self.bounded_availability(),
+            v1::Level::Session | v1::Level::Stale => {
+                self.reachable_availability(1, false, "replicas")
+            }
+            v1::Level::Eventual if query.strict => {
+                self.durable_availability(self.reachable(false), required, "primaries")
+            }
+            v1::Level::Eventual if query.is_put => {
+                self.durable_availability(self.reachable(true), required, "holders")
+            }
+            v1::Level::Eventual => self.eventual_read_availability(required),
         }
     }
 }
 
 /// Describes the failures that would leave fewer than `wanted` nodes.
-fn unless(reachable: &[NodeId], wanted: usize) -> String {
-    let Some(spare) = reachable.len().checked_sub(wanted) else {
+fn describe_fatal_failures(reachable: &[NodeId], required: usize) -> String {
+    let Some(spare) = reachable.len().checked_sub(required) else {
         return String::new();
     };
     let nodes: Vec<String> = reachable.iter().map(ToString::to_string).collect();
@@ -279,25 +291,30 @@ impl Gateway {
         let explained = ranges
             .into_iter()
             .map(|range| self.explain_range(keyspace, range));
-        let refused = |answer: &v1::ExplainResponse| {
-            let levels = answer.levels.iter();
+        let refused_count = |response: &v1::ExplainResponse| {
+            let levels = response.levels.iter();
             levels.filter(|level| !level.servable).count()
         };
         explained
-            .max_by_key(refused)
+            .max_by_key(refused_count)
             .ok_or_else(|| GatewayError::internal("keyspace has no ranges"))
     }
 
     fn explain_range(&self, keyspace: &KeyspaceView, range: &RangeView) -> v1::ExplainResponse {
-        let seen = self.range_seen(range.id, &range.replicas);
+        let state = self.range_state(range.id, &range.replicas);
         let mode = keyspace.options.mode;
         let levels = all_levels()
             .into_iter()
-            .filter(|asked| asked.is_served_by(mode));
-        let mut levels: Vec<_> = levels.map(|asked| self.level(&asked, &seen)).collect();
-        levels.extend(self.local_levels(mode, &seen));
+            .filter(|query| query.is_served_by(mode));
+        let mut levels: Vec<_> = levels
+            .map(|query| self.level_outlook(&query, &state))
+            .collect();
+        levels.extend(self.local_levels(mode, &state));
         levels.sort_by_key(|level| level.operation == "put");
-        let holders = seen.holders.iter().map(|holder| self.holder(holder, &seen));
+        let holders = state
+            .holders
+            .iter()
+            .map(|holder| self.holder_outlook(holder, &state));
         v1::ExplainResponse {
             answered_by: self.node_id().0,
             mode: mode.to_string(),
@@ -311,17 +328,18 @@ impl Gateway {
     }
 
     /// Returns the outlook of the region-local levels, if the range has primaries in this node's region.
-    fn local_levels(&self, mode: Mode, seen: &Seen) -> Vec<v1::LevelOutlook> {
+    fn local_levels(&self, mode: Mode, state: &RangeState) -> Vec<v1::LevelOutlook> {
         let distances = self.node().distances();
-        let mut near = seen.clone();
-        near.holders
-            .retain(|holder| distances.to(holder.node).is_zero());
-        if !distances.has_regions() || mode == Mode::Strong || near.primaries() == 0 {
+        let mut regional = state.clone();
+        regional
+            .holders
+            .retain(|holder| distances.round_trip_to(holder.node).is_zero());
+        if !distances.has_regions() || mode == Mode::Strong || regional.primaries() == 0 {
             return Vec::new();
         }
-        let of = |is_put| {
+        let levels_for = |is_put| {
             [v1::Copies::Local, v1::Copies::LocalQuorum].map(|copies| {
-                let asked = Asked {
+                let query = LevelQuery {
                     is_put,
                     level: v1::Level::Eventual,
                     copies,
@@ -330,21 +348,21 @@ impl Gateway {
                 v1::LevelOutlook {
                     // No estimate: writes from other regions must reach this one first.
                     visible_after_us: None,
-                    ..self.level(&asked, &near)
+                    ..self.level_outlook(&query, &regional)
                 }
             })
         };
-        [false, true].into_iter().flat_map(of).collect()
+        [false, true].into_iter().flat_map(levels_for).collect()
     }
 
-    pub(super) fn range_seen(&self, range: RangeId, replicas: &[NodeId]) -> Seen {
-        let here = self.node_id();
-        let without_plane = || {
-            let holder = |node: &NodeId| HolderOutlook {
+    pub(super) fn range_state(&self, range: RangeId, replicas: &[NodeId]) -> RangeState {
+        let local_id = self.node_id();
+        let without_eventual_store = || {
+            let holder = |node: &NodeId| ReplicaMeasurements {
                 node: *node,
                 is_primary: true,
-                reachable: *node == here || self.node().peer_reachable(*node),
-                ..HolderOutlook::default()
+                reachable: *node == local_id || self.node().peer_reachable(*node),
+                ..ReplicaMeasurements::default()
             };
             replicas.iter().map(holder).collect()
         };
@@ -353,8 +371,9 @@ impl Gateway {
             let closed = Timestamp(group.closed().0);
             self.node().now().saturating_duration_since(closed) + group.clock_uncertainty()
         });
-        let holders = self.eventual().outlook(range);
-        let holders: Vec<HolderOutlook> = holders.unwrap_or_else(|_| without_plane());
+        let holders = self.eventual().measurements(range);
+        let holders: Vec<ReplicaMeasurements> =
+            holders.unwrap_or_else(|_| without_eventual_store());
         let leader = match &group {
             Some(group) => group.leader(),
             // The node that served the last request may have lost leadership since.
@@ -363,16 +382,19 @@ impl Gateway {
                 .filter(|node| replicas.contains(node) && self.node().peer_reachable(*node)),
         };
         let nodes = holders.iter().map(|holder| holder.node);
-        let slow_disks: Vec<NodeId> = nodes.filter(|it| self.node().is_disk_slow(*it)).collect();
+        let slow_disks: Vec<NodeId> = nodes
+            .filter(|node| self.node().is_disk_slow(*node))
+            .collect();
         // Requests bypass a local replica whose disk is slow, so its state says nothing about them.
-        let local = group.filter(|_| !slow_disks.contains(&here));
+        let local = group.filter(|_| !slow_disks.contains(&local_id));
         let health = Health {
-            at_leader: leader.and_then(|leader| self.node().connected_to(leader, replicas)),
+            connected_to_leader: leader
+                .and_then(|leader| self.node().connected_to(leader, replicas)),
             relay: leader.and_then(|leader| self.relay_to(leader, replicas)),
             is_stalled: local.is_some_and(|group| group.stalled_for() >= STALLED_AFTER),
             slow_disks,
         };
-        Seen {
+        RangeState {
             holders,
             leader,
             age,
@@ -392,15 +414,19 @@ impl Gateway {
         })
     }
 
-    fn holder(&self, holder: &HolderOutlook, seen: &Seen) -> v1::HolderOutlook {
+    fn holder_outlook(
+        &self,
+        holder: &ReplicaMeasurements,
+        state: &RangeState,
+    ) -> v1::HolderOutlook {
         let micros = |latencies: &[Duration], p| per_mille(latencies.to_vec(), p).map(as_micros);
         v1::HolderOutlook {
             node: holder.node.0,
             region: self.node().catalog().region_of(holder.node).to_owned(),
-            distance_us: as_micros(self.node().distances().to(holder.node)),
+            distance_us: as_micros(self.node().distances().round_trip_to(holder.node)),
             primary: holder.is_primary,
             reachable: holder.reachable,
-            leader: seen.leader == Some(holder.node),
+            leader: state.leader == Some(holder.node),
             read_p50_us: micros(&holder.reads, 500),
             read_p99_us: micros(&holder.reads, 990),
             copy_p50_us: micros(&holder.copies, 500),
@@ -408,29 +434,31 @@ impl Gateway {
         }
     }
 
-    fn level(&self, asked: &Asked, seen: &Seen) -> v1::LevelOutlook {
-        let outlook = seen.of(asked);
-        let rung = asked.rung();
-        let recent = self.costs().recent(Kind::of(asked.is_put, &rung));
-        let servable = outlook.problem.is_none();
-        let age = match asked.level {
-            _ if asked.is_put || !servable => None,
+    fn level_outlook(&self, query: &LevelQuery, state: &RangeState) -> v1::LevelOutlook {
+        let availability = state.availability(query);
+        let rung = query.rung();
+        let recent = self
+            .latencies()
+            .recent(RequestKind::new(query.is_put, &rung));
+        let servable = availability.problem.is_none();
+        let age = match query.level {
+            _ if query.is_put || !servable => None,
             v1::Level::Linearizable => Some(Duration::ZERO),
-            v1::Level::Bounded => Some(BOUNDED),
-            v1::Level::Session | v1::Level::Stale => seen.age,
+            v1::Level::Bounded => Some(STALENESS_BOUND),
+            v1::Level::Session | v1::Level::Stale => state.age,
             v1::Level::Eventual | v1::Level::Unspecified => None,
         };
-        let wanted = asked.wanted(seen.primaries());
-        let visible = (asked.is_eventual() && !asked.is_put && servable)
-            .then(|| visible_after(self.node_id(), &seen.holders, wanted))
+        let required = query.required_copies(state.primaries());
+        let visible = (query.is_eventual() && !query.is_put && servable)
+            .then(|| visible_after(self.node_id(), &state.holders, required))
             .flatten();
         v1::LevelOutlook {
-            operation: if asked.is_put { "put" } else { "get" }.to_owned(),
+            operation: if query.is_put { "put" } else { "get" }.to_owned(),
             level: Some(rung),
             servable,
-            problem: outlook.problem.unwrap_or_default(),
-            through: outlook.through.iter().map(|node| node.0).collect(),
-            refused_if: outlook.refused_if,
+            problem: availability.problem.unwrap_or_default(),
+            through: availability.through.iter().map(|node| node.0).collect(),
+            refused_if: availability.refused_if,
             p50_us: per_mille(recent.clone(), 500).map(as_micros),
             p99_us: per_mille(recent, 990).map(as_micros),
             staleness_ms: age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),

@@ -2,7 +2,7 @@
 //!
 //! `background::indexes` advances an index through its states.
 
-use quorate_cluster::catalog::{CatalogView, advance};
+use quorate_cluster::catalog::{CatalogView, next_epoch};
 use quorate_cluster::indexes::{IndexView, State, add_index, check_index, without_index};
 use quorate_proto::internal::{IndexReport, StatusRequest};
 use quorate_proto::v1;
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::status::META_NAME;
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
-use crate::request::key::{any_keyspace, is_open};
+use crate::request::key::{any_keyspace, check_open};
 
 impl Gateway {
     /// Starts building an index, unless the same index already exists.
@@ -24,28 +24,29 @@ impl Gateway {
         request: v1::CreateIndexRequest,
         deadline: Instant,
     ) -> Result<v1::CreateIndexResponse, GatewayError> {
-        let (name, asked) = (&request.keyspace, request.index.unwrap_or_default());
+        let (name, requested) = (&request.keyspace, request.index.unwrap_or_default());
         self.learn_keyspace(name).await;
         let catalog = self.node().catalog();
         let keyspace = any_keyspace(&catalog, name)?;
-        is_open(keyspace)?;
-        check_index(&asked, &keyspace.options)?;
-        let changed = self.change(deadline, name, |base| {
-            let mut next = advance(base);
-            add_index(&mut next, name, &asked).map(|()| next)
+        check_open(keyspace)?;
+        check_index(&requested, &keyspace.options)?;
+        let changed = self.change_catalog(deadline, name, |base| {
+            let mut next = next_epoch(base);
+            add_index(&mut next, name, &requested).map(|()| next)
         });
         let catalog = changed.await?;
-        let there = index(&catalog, name, &asked.name)?;
-        let told = &there.told;
-        if (&*told.on, &told.prefix, told.unique) != (asked.on.trim(), &asked.prefix, asked.unique)
+        let existing = index(&catalog, name, &requested.name)?;
+        let definition = &existing.descriptor;
+        if (&*definition.on, &definition.prefix, definition.unique)
+            != (requested.on.trim(), &requested.prefix, requested.unique)
         {
-            return Err(GatewayError::Taken(format!(
+            return Err(GatewayError::AlreadyInUse(format!(
                 "index `{0}` already exists with a different definition, on `{1}`; choose another name, or \
                  run `quorate index drop {0}`",
-                told.name, told.on
+                definition.name, definition.on
             )));
         }
-        let index = Some(told.clone());
+        let index = Some(definition.clone());
         Ok(v1::CreateIndexResponse { index })
     }
 
@@ -59,9 +60,13 @@ impl Gateway {
         request: v1::DropIndexRequest,
         deadline: Instant,
     ) -> Result<v1::DropIndexResponse, GatewayError> {
-        let catalog = self.newest_or_own_catalog(deadline).await;
-        let id = index(&catalog, &request.keyspace, &request.name)?.kept.id;
-        let changed = self.change(deadline, &request.keyspace, |it| Ok(without_index(it, id)));
+        let catalog = self.newest_or_local_catalog(deadline).await;
+        let id = index(&catalog, &request.keyspace, &request.name)?
+            .engine_index
+            .id;
+        let changed = self.change_catalog(deadline, &request.keyspace, |base| {
+            Ok(without_index(base, id))
+        });
         let epoch = changed.await?.epoch();
         // Otherwise the index could still make another node refuse the client's next write.
         self.node().await_catalog_everywhere(epoch, deadline).await;
@@ -78,14 +83,17 @@ impl Gateway {
         request: v1::ListIndexesRequest,
         deadline: Instant,
     ) -> Result<v1::ListIndexesResponse, GatewayError> {
-        let catalog = self.newest_or_own_catalog(deadline).await;
+        let catalog = self.newest_or_local_catalog(deadline).await;
         let all = &any_keyspace(&catalog, &request.keyspace)?.indexes;
         let reports = if all.iter().any(IndexView::is_unfinished) {
             self.index_reports().await
         } else {
             Vec::new()
         };
-        let indexes = all.iter().map(|it| with_progress(it, &reports)).collect();
+        let indexes = all
+            .iter()
+            .map(|view| with_progress(view, &reports))
+            .collect();
         Ok(v1::ListIndexesResponse { indexes })
     }
 
@@ -96,26 +104,30 @@ impl Gateway {
             ..StatusRequest::default()
         };
         let reports = self.node().reports(&request).await.into_iter();
-        let told = reports.filter_map(|(node, report)| match report {
+        let index_reports = reports.filter_map(|(node, report)| match report {
             Some(report) => Some(report.indexes),
             // A reachable node that did not respond in time counts as having an empty report.
             None => self.node().peer_reachable(node).then(Vec::new),
         });
-        told.collect()
+        index_reports.collect()
     }
 }
 
 /// Returns the client-facing description of an index, with its build progress.
 pub(crate) fn with_progress(index: &IndexView, reports: &[Vec<IndexReport>]) -> v1::Index {
-    let mut told = index.told.clone();
-    if told.state() == State::Building {
-        told.nodes = u32::try_from(reports.len()).unwrap_or(u32::MAX);
-        for report in reports.iter().flatten().filter(|it| it.id == index.kept.id) {
-            told.rows_read += report.rows;
-            told.nodes_done += u32::from(report.is_built);
+    let mut info = index.descriptor.clone();
+    if info.state() == State::Building {
+        info.nodes = u32::try_from(reports.len()).unwrap_or(u32::MAX);
+        for report in reports
+            .iter()
+            .flatten()
+            .filter(|it| it.id == index.engine_index.id)
+        {
+            info.rows_read += report.rows;
+            info.nodes_done += u32::from(report.is_built);
         }
     }
-    told
+    info
 }
 
 fn index<'a>(

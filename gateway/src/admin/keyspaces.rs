@@ -6,26 +6,26 @@
 use std::time::Duration;
 
 use quorate_cluster::access::Permission;
-use quorate_cluster::access::view::Need;
+use quorate_cluster::access::view::Requirement;
 use quorate_cluster::catalog::{
     CatalogError, CatalogView, KeyspaceView, with_keyspace, with_options, without_keyspace,
 };
+use quorate_cluster::colocation::set_colocation;
 use quorate_cluster::etcd_alarms::without_alarms;
 use quorate_cluster::eviction::set_eviction;
 use quorate_cluster::indexes::IndexView;
-use quorate_cluster::regions::{place_new, set_geography};
+use quorate_cluster::regions::{place_new_keyspace, set_geography};
 use quorate_cluster::splits::set_splitting;
-use quorate_cluster::together::set_together;
 use quorate_proto::options::{OptionsError, from_wire, to_wire};
 use quorate_proto::v1;
 use quorate_raft::UpdateError;
 use quorate_types::{Effect, KeyspaceOptions, Splitting, Survive, validate_keyspace_name};
 use tokio::time::Instant;
 
-use crate::access::Asker;
+use crate::access::Principal;
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
-use crate::request::key::{any_keyspace, is_open, known};
+use crate::request::key::{any_keyspace, check_catalog_loaded, check_open};
 
 /// Maximum time to wait for the ranges of a new keyspace to elect leaders.
 const LEADERS_WAIT_MAX: Duration = Duration::from_secs(3);
@@ -49,39 +49,40 @@ impl Gateway {
         let survive = request
             .geography
             .as_ref()
-            .and_then(|it| it.survive().parse().ok());
-        let options = from_wire(&wire, defaults(&catalog, survive)).map_err(bad_options)?;
+            .and_then(|geography| geography.survive().parse().ok());
+        let options =
+            from_wire(&wire, default_options(&catalog, survive)).map_err(options_error)?;
         self.schemas().check_new(&options, None, deadline).await?;
         let name = request.name.as_str();
         let splitting = splitting(&request.split)?;
         let catalog = self
-            .change(deadline, name, |base| {
+            .change_catalog(deadline, name, |base| {
                 let mut next = with_keyspace(base, name, &options)?;
                 if let Some(geography) = &request.geography {
                     set_geography(&mut next, name, geography)
-                        .map_err(CatalogError::of_field("geography"))?;
-                    place_new(&mut next, name)?;
+                        .map_err(CatalogError::for_field("geography"))?;
+                    place_new_keyspace(&mut next, name)?;
                 }
                 if let Some(splitting) = splitting {
                     set_splitting(&mut next, name, splitting)
-                        .map_err(CatalogError::of_field("split"))?;
+                        .map_err(CatalogError::for_field("split"))?;
                 }
                 if let Some(separator) = &request.together {
-                    set_together(&mut next, name, separator)
-                        .map_err(CatalogError::of_field("together"))?;
+                    set_colocation(&mut next, name, separator)
+                        .map_err(CatalogError::for_field("together"))?;
                 }
                 if let Some(bytes) = request.evict_above_bytes {
                     set_eviction(&mut next, name, bytes)
-                        .map_err(CatalogError::of_field("evict_above_bytes"))?;
+                        .map_err(CatalogError::for_field("evict_above_bytes"))?;
                 }
                 Ok(next)
             })
             .await?;
-        let made = any_keyspace(&catalog, name)?;
-        self.await_leaders(made, deadline.min(Instant::now() + LEADERS_WAIT_MAX))
+        let created = any_keyspace(&catalog, name)?;
+        self.await_leaders(created, deadline.min(Instant::now() + LEADERS_WAIT_MAX))
             .await;
         Ok(v1::CreateKeyspaceResponse {
-            keyspace: Some(shown(made)),
+            keyspace: Some(keyspace_to_wire(created)),
         })
     }
 
@@ -97,45 +98,45 @@ impl Gateway {
     ) -> Result<v1::AlterKeyspaceResponse, GatewayError> {
         self.learn_keyspace(&request.name).await;
         let catalog = self.node().catalog();
-        let present = any_keyspace(&catalog, &request.name)?;
-        is_open(present)?;
+        let current = any_keyspace(&catalog, &request.name)?;
+        check_open(current)?;
         let wire = request.options.unwrap_or_default();
-        let next = from_wire(&wire, present.options.clone()).map_err(bad_options)?;
-        unchangeable(&present.options, &next)?;
+        let next = from_wire(&wire, current.options.clone()).map_err(options_error)?;
+        check_immutable_options(&current.options, &next)?;
         self.schemas()
-            .check_new(&next, Some(&present.options), deadline)
+            .check_new(&next, Some(&current.options), deadline)
             .await?;
         let name = request.name.as_str();
         let splitting = splitting(&request.split)?;
         let catalog = self
-            .change(deadline, name, |base| {
+            .change_catalog(deadline, name, |base| {
                 // Start from the options in `base`: a concurrent request may have changed another option.
                 let view = CatalogView::new(base.clone())?;
                 let missing = || CatalogError::KeyspaceMissing(name.to_owned());
-                let present = view.keyspace(name).ok_or_else(missing)?.options.clone();
-                let mut next = with_options(base, name, &from_wire(&wire, present)?)?;
+                let current = view.keyspace(name).ok_or_else(missing)?.options.clone();
+                let mut next = with_options(base, name, &from_wire(&wire, current)?)?;
                 if let Some(geography) = &request.geography {
                     set_geography(&mut next, name, geography)
-                        .map_err(CatalogError::of_field("geography"))?;
+                        .map_err(CatalogError::for_field("geography"))?;
                 }
                 if let Some(splitting) = splitting {
                     set_splitting(&mut next, name, splitting)
-                        .map_err(CatalogError::of_field("split"))?;
+                        .map_err(CatalogError::for_field("split"))?;
                 }
                 if let Some(separator) = &request.together {
-                    set_together(&mut next, name, separator)
-                        .map_err(CatalogError::of_field("together"))?;
+                    set_colocation(&mut next, name, separator)
+                        .map_err(CatalogError::for_field("together"))?;
                 }
                 if let Some(bytes) = request.evict_above_bytes {
                     set_eviction(&mut next, name, bytes)
-                        .map_err(CatalogError::of_field("evict_above_bytes"))?;
+                        .map_err(CatalogError::for_field("evict_above_bytes"))?;
                 }
                 Ok(next)
             })
             .await?;
         let keyspace = any_keyspace(&catalog, name)?;
         Ok(v1::AlterKeyspaceResponse {
-            keyspace: Some(shown(keyspace)),
+            keyspace: Some(keyspace_to_wire(keyspace)),
         })
     }
 
@@ -153,7 +154,7 @@ impl Gateway {
         let catalog = self.node().catalog();
         let keyspace = any_keyspace(&catalog, &request.name)?;
         let (name, id) = (keyspace.name.as_str(), keyspace.id.0);
-        self.change(deadline, name, |base| {
+        self.change_catalog(deadline, name, |base| {
             Ok(without_alarms(without_keyspace(base, name)?, id))
         })
         .await?;
@@ -172,10 +173,10 @@ impl Gateway {
         self.learn_keyspace(&request.name).await;
         let catalog = self.node().catalog();
         let keyspaces = if request.name.is_empty() {
-            known(&catalog)?;
-            catalog.keyspaces().iter().map(shown).collect()
+            check_catalog_loaded(&catalog)?;
+            catalog.keyspaces().iter().map(keyspace_to_wire).collect()
         } else {
-            vec![shown(any_keyspace(&catalog, &request.name)?)]
+            vec![keyspace_to_wire(any_keyspace(&catalog, &request.name)?)]
         };
         Ok(v1::ListKeyspacesResponse { keyspaces })
     }
@@ -187,31 +188,33 @@ impl Gateway {
     ///
     /// `PERMISSION_DENIED`, whether or not the named keyspace exists, or any error of
     /// [`Gateway::list_keyspaces`].
-    pub(crate) async fn known_keyspaces(
+    pub(crate) async fn visible_keyspaces(
         &self,
-        asker: &Asker,
+        principal: &Principal,
         request: &v1::ListKeyspacesRequest,
     ) -> Result<v1::ListKeyspacesResponse, GatewayError> {
         let name = &*request.name;
-        if !name.is_empty() && !self.knows_of(asker, name, &[]) {
-            self.permit_one(asker, &Need::Any(name.into(), Permission::Read))?;
+        if !name.is_empty() && !self.has_any_grant(principal, name, &[]) {
+            self.authorize_one(principal, &Requirement::Any(name.into(), Permission::Read))?;
         }
         let mut listed = self.list_keyspaces(request).await?;
         listed.keyspaces.retain_mut(|keyspace| {
             let name = &keyspace.name;
             if let Some(options) = &mut keyspace.options {
-                let knows = |prefix: &str| self.knows_of(asker, name, prefix.as_bytes());
-                options.schemas.retain(|schema| knows(&schema.prefix));
-                options.quotas.retain(|quota| knows(&quota.prefix));
+                let is_visible =
+                    |prefix: &str| self.has_any_grant(principal, name, prefix.as_bytes());
+                options.schemas.retain(|schema| is_visible(&schema.prefix));
+                options.quotas.retain(|quota| is_visible(&quota.prefix));
             }
-            let knows = |index: &v1::Index| self.knows_of(asker, name, index.prefix.as_bytes());
-            keyspace.indexes.retain(knows);
-            self.knows_of(asker, name, &[])
+            let is_visible =
+                |index: &v1::Index| self.has_any_grant(principal, name, index.prefix.as_bytes());
+            keyspace.indexes.retain(is_visible);
+            self.has_any_grant(principal, name, &[])
         });
         Ok(listed)
     }
 
-    pub(crate) async fn change(
+    pub(crate) async fn change_catalog(
         &self,
         deadline: Instant,
         name: &str,
@@ -225,7 +228,7 @@ impl Gateway {
             .update_catalog(deadline, change)
             .await
             .map_err(|error| match error {
-                UpdateError::Refused(refused) => refusal(refused),
+                UpdateError::Refused(refused) => catalog_error(refused),
                 UpdateError::TimedOut => GatewayError::ChangeUnknown {
                     name: name.to_owned(),
                 },
@@ -234,11 +237,11 @@ impl Gateway {
 
     async fn await_leaders(&self, keyspace: &KeyspaceView, until: Instant) {
         while Instant::now() < until {
-            let led = keyspace
+            let local_ranges = keyspace
                 .ranges
                 .iter()
                 .filter(|range| range.replicas.contains(&self.node_id()));
-            let leaders = led.map(|range| self.node().group(range.id)?.leader());
+            let leaders = local_ranges.map(|range| self.node().group(range.id)?.leader());
             if leaders.into_iter().all(|leader| leader.is_some()) {
                 return;
             }
@@ -249,12 +252,12 @@ impl Gateway {
 
 /// Returns the default options of a new keyspace. The replication factor is the number of nodes, capped at
 /// the usual default. With `survive`, it is the number of replicas needed to survive that failure.
-pub fn defaults(catalog: &CatalogView, survive: Option<Survive>) -> KeyspaceOptions {
+pub fn default_options(catalog: &CatalogView, survive: Option<Survive>) -> KeyspaceOptions {
     let options = KeyspaceOptions::default();
-    let present = || catalog.nodes().iter().filter(|node| !node.removed);
-    let nodes = u8::try_from(present().count()).unwrap_or(u8::MAX);
+    let current = || catalog.nodes().iter().filter(|node| !node.removed);
+    let nodes = u8::try_from(current().count()).unwrap_or(u8::MAX);
     let replication = match survive {
-        Some(survive) => survive.replication(present().map(|node| node.region.as_str())),
+        Some(survive) => survive.replication(current().map(|node| node.region.as_str())),
         None => nodes.clamp(1, options.replication),
     };
     KeyspaceOptions {
@@ -264,13 +267,13 @@ pub fn defaults(catalog: &CatalogView, survive: Option<Survive>) -> KeyspaceOpti
 }
 
 /// Parses the `split` option of a request. Returns `None` if it is empty.
-pub fn splitting(said: &str) -> Result<Option<Splitting>, GatewayError> {
-    let parsed = (!said.is_empty()).then(|| said.parse::<Splitting>());
+pub fn splitting(text: &str) -> Result<Option<Splitting>, GatewayError> {
+    let parsed = (!text.is_empty()).then(|| text.parse::<Splitting>());
     let parsed = parsed.transpose();
     parsed.map_err(|error| GatewayError::field("split", error.to_string()))
 }
 
-fn bad_options(error: OptionsError) -> GatewayError {
+fn options_error(error: OptionsError) -> GatewayError {
     match error {
         OptionsError::Field(field) => {
             GatewayError::field(format!("options.{}", field.field), field.problem)
@@ -285,11 +288,11 @@ fn bad_options(error: OptionsError) -> GatewayError {
 }
 
 /// Converts a rejected catalog change to the error that the client receives.
-pub fn refusal(error: CatalogError) -> GatewayError {
+pub fn catalog_error(error: CatalogError) -> GatewayError {
     match error {
         CatalogError::KeyspaceExists(name) => GatewayError::KeyspaceExists { name },
         CatalogError::KeyspaceMissing(name) => GatewayError::KeyspaceNotFound { name },
-        CatalogError::Options(error) => bad_options(error),
+        CatalogError::Options(error) => options_error(error),
         CatalogError::TooFewNodes { .. } => {
             GatewayError::field("options.replication", error.to_string())
         }
@@ -297,7 +300,7 @@ pub fn refusal(error: CatalogError) -> GatewayError {
             GatewayError::field("options.partitioning", error.to_string())
         }
         CatalogError::Refused(_) => GatewayError::field("name", error.to_string()),
-        CatalogError::Field { field, why } => GatewayError::field(field, why),
+        CatalogError::Field { field, reason: why } => GatewayError::field(field, why),
         CatalogError::Corrupt(_) => GatewayError::Internal {
             what: error.to_string(),
             effect: Effect::None,
@@ -306,13 +309,16 @@ pub fn refusal(error: CatalogError) -> GatewayError {
 }
 
 /// Rejects changes to options that are fixed when a keyspace is created.
-fn unchangeable(present: &KeyspaceOptions, next: &KeyspaceOptions) -> Result<(), GatewayError> {
+fn check_immutable_options(
+    current: &KeyspaceOptions,
+    next: &KeyspaceOptions,
+) -> Result<(), GatewayError> {
     let fixed = [
-        ("mode", present.mode == next.mode),
-        ("conflict", present.conflict == next.conflict),
-        ("partitioning", present.partitioning == next.partitioning),
-        ("api", present.api == next.api),
-        ("replication", present.replication == next.replication),
+        ("mode", current.mode == next.mode),
+        ("conflict", current.conflict == next.conflict),
+        ("partitioning", current.partitioning == next.partitioning),
+        ("api", current.api == next.api),
+        ("replication", current.replication == next.replication),
     ];
     match fixed.iter().find(|(_, same)| !same) {
         None => Ok(()),
@@ -323,11 +329,11 @@ fn unchangeable(present: &KeyspaceOptions, next: &KeyspaceOptions) -> Result<(),
     }
 }
 
-fn shown(keyspace: &KeyspaceView) -> v1::Keyspace {
+fn keyspace_to_wire(keyspace: &KeyspaceView) -> v1::Keyspace {
     // Omit the problem text, because it contains keys.
     let without_problem = |index: &IndexView| v1::Index {
         problem: String::new(),
-        ..index.told.clone()
+        ..index.descriptor.clone()
     };
     v1::Keyspace {
         name: keyspace.name.clone(),
@@ -335,7 +341,7 @@ fn shown(keyspace: &KeyspaceView) -> v1::Keyspace {
         options: Some(to_wire(&keyspace.options)),
         ranges: keyspace.ranges.iter().map(|range| range.id.0).collect(),
         split: keyspace.splitting.to_string(),
-        together: keyspace.together.clone(),
+        together: keyspace.colocation_separator.clone(),
         indexes: keyspace.indexes.iter().map(without_problem).collect(),
         evict_above_bytes: keyspace.evict_above_bytes,
         geography: Some(keyspace.geography.to_wire()),
@@ -348,18 +354,18 @@ mod tests {
     use quorate_types::Mode;
 
     #[test]
-    fn what_is_fixed_is_named() {
-        let present = KeyspaceOptions::default();
+    fn changing_an_immutable_option_names_it() {
+        let current = KeyspaceOptions::default();
         let other = KeyspaceOptions {
             mode: Mode::Strong,
-            ..present.clone()
+            ..current.clone()
         };
-        let error = unchangeable(&present, &other).map_err(|error| error.to_string());
+        let error = check_immutable_options(&current, &other).map_err(|error| error.to_string());
         assert!(error.is_err_and(|error| error.starts_with("options.mode")));
         let shorter = KeyspaceOptions {
             history: Duration::ZERO,
-            ..present.clone()
+            ..current.clone()
         };
-        assert!(unchangeable(&present, &shorter).is_ok());
+        assert!(check_immutable_options(&current, &shorter).is_ok());
     }
 }

@@ -2,7 +2,7 @@
 //! merge continues independently of the caller: see `quorate_cluster::merges`.
 
 use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
-use quorate_cluster::merges::{nearer, with_merge};
+use quorate_cluster::merges::{next_aligning_move, with_merge};
 use quorate_proto::internal as wire;
 use quorate_proto::v1;
 use quorate_types::{Mode, encode_key};
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
-use crate::request::key::{any_keyspace, is_open};
+use crate::request::key::{any_keyspace, check_open};
 use crate::request::validate;
 
 impl Gateway {
@@ -28,52 +28,54 @@ impl Gateway {
         self.learn_keyspace(&request.keyspace).await;
         let catalog = self.node().catalog();
         let keyspace = any_keyspace(&catalog, &request.keyspace)?;
-        is_open(keyspace)?;
+        check_open(keyspace)?;
         validate::key("key", &request.key, &keyspace.options)?;
-        let at = encode_key(keyspace.id, &keyspace.options.partitioning, &request.key);
-        if let Some(told) = told(&catalog, keyspace, &at) {
+        let merge_key = encode_key(keyspace.id, &keyspace.options.partitioning, &request.key);
+        if let Some(told) = merge_progress(&catalog, keyspace, &merge_key) {
             return Ok(told);
         }
-        let change = |base: &wire::Catalog| with_merge(base, keyspace.id.0, &at);
+        let change = |base: &wire::Catalog| with_merge(base, keyspace.id.0, &merge_key);
         let changed = self.change_topology(deadline, "key", change).await?;
         let keyspace = any_keyspace(&changed, &request.keyspace)?;
-        told(&changed, keyspace, &at)
+        merge_progress(&changed, keyspace, &merge_key)
             .ok_or_else(|| GatewayError::internal("ranges to merge not found"))
     }
 }
 
 /// Returns the progress of the merge at a key, or `None` if it still has to be started.
-fn told(
+fn merge_progress(
     catalog: &CatalogView,
     keyspace: &KeyspaceView,
-    at: &[u8],
+    merge_key: &[u8],
 ) -> Option<v1::MergeRangeResponse> {
-    let answer =
+    let response =
         |range: u64, done: bool, step: String| Some(v1::MergeRangeResponse { range, done, step });
     // Skip a range that has successors: if it is being split at this key, its halves can be merged again.
     let is_inside = |range: &&RangeView| {
         let keys = &range.interval;
-        keys.contains(at) && keys.start != at && range.lineage.heirs.is_empty()
+        keys.contains(merge_key) && keys.start != merge_key && range.lineage.successors.is_empty()
     };
-    if let Some(heir) = keyspace.all_ranges().find(is_inside) {
-        let id = heir.id;
-        return match heir.lineage.parents[..] {
+    if let Some(successor) = keyspace.all_ranges().find(is_inside) {
+        let id = successor.id;
+        return match successor.lineage.parents[..] {
             [left, right] => {
                 let step = format!("closing ranges {left} and {right}");
-                answer(id.0, false, step)
+                response(id.0, false, step)
             }
-            _ => answer(id.0, true, format!("merged into range {id}")),
+            _ => response(id.0, true, format!("merged into range {id}")),
         };
     }
     let mut served = keyspace.ranges.iter();
-    let right = served.clone().find(|range| range.interval.start == at)?;
-    let left = served.find(|range| range.interval.end == at)?;
+    let right = served
+        .clone()
+        .find(|range| range.interval.start == merge_key)?;
+    let left = served.find(|range| range.interval.end == merge_key)?;
     let merge = right.lineage.merge.as_ref()?;
-    let is_naming = keyspace.options.mode == Mode::Mixed && merge.old_names.is_empty();
-    let step = match nearer(catalog, right, left) {
+    let is_collecting_dots = keyspace.options.mode == Mode::Mixed && merge.old_names.is_empty();
+    let step = match next_aligning_move(catalog, right, left) {
         Some((from, to)) => format!("moving range {} from node {from} to node {to}", right.id),
-        None if is_naming => "collecting eventual writes from all nodes".to_owned(),
+        None if is_collecting_dots => "collecting eventual writes from all nodes".to_owned(),
         None => format!("pausing the logs of ranges {} and {}", left.id, right.id),
     };
-    answer(0, false, step)
+    response(0, false, step)
 }

@@ -2,12 +2,12 @@
 
 pub(crate) mod advice;
 pub mod as_json;
+pub(crate) mod availability;
 pub(crate) mod capacity;
 pub(crate) mod explain;
 pub(crate) mod indexes;
 pub mod keyspaces;
 mod merge;
-pub(crate) mod outlook;
 pub(crate) mod repair;
 pub(crate) mod split;
 pub(crate) mod status;

@@ -34,10 +34,10 @@ impl Gateway {
             let problem = "a strong keyspace has no eventual store to repair; Raft keeps its replicas in sync";
             return Err(GatewayError::field("keyspace", problem));
         }
-        let asked = catalog.keyspaces().iter().filter(|one| {
+        let keyspaces = catalog.keyspaces().iter().filter(|one| {
             one.options.mode != Mode::Strong && (name.is_empty() || one.name == name)
         });
-        let ranges = asked.flat_map(|one| &one.ranges);
+        let ranges = keyspaces.flat_map(|one| &one.ranges);
         Ok(Repair {
             ranges: ranges
                 .map(|range| (range.id, range.replicas.clone()))
@@ -75,25 +75,25 @@ impl Gateway {
         range: RangeId,
         replicas: &[NodeId],
     ) -> Result<RepairedNow, String> {
-        let here = self.node_id();
-        if replicas.contains(&here) {
+        let local_id = self.node_id();
+        if replicas.contains(&local_id) {
             let repaired = self.eventual().repair_now(range).await;
             return repaired.map_err(|error| error.to_string());
         }
         let mut reachable = replicas.iter();
-        let asked = reachable.find(|node| self.node().peer_reachable(**node));
-        let asked = *asked.ok_or("no replica is reachable")?;
+        let peer = reachable.find(|node| self.node().peer_reachable(**node));
+        let peer = *peer.ok_or("no replica is reachable")?;
         let request = EventualRequest {
             request: Some(eventual_request::Request::RepairNow(RepairNow {})),
         };
-        let answer = self
-            .ask_peer(asked, range, request, REPAIR_TIMEOUT)
+        let response = self
+            .call_peer(peer, range, request, REPAIR_TIMEOUT)
             .await
             .map_err(|error| error.to_string())?;
-        match answer.response {
+        match response.response {
             Some(Response::RepairedNow(repaired)) => Ok(repaired),
             Some(Response::Problem(problem)) => Err(problem),
-            _ => Err(format!("unexpected response from node {asked}")),
+            _ => Err(format!("unexpected response from node {peer}")),
         }
     }
 }

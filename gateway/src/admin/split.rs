@@ -28,34 +28,42 @@ impl Gateway {
         let catalog = self.node().catalog();
         let keyspace = any_keyspace(&catalog, &request.keyspace)?;
         validate::key("key", &request.key, &keyspace.options)?;
-        let (range, at) = keyspace.route(&request.key);
-        if let Some(halves) = halves(keyspace, &at) {
-            return Ok(told(halves));
+        let (range, split_key) = keyspace.route(&request.key);
+        if let Some(halves) = halves(keyspace, &split_key) {
+            return Ok(split_progress(halves));
         }
-        let change = |base: &wire::Catalog| with_split(base, range.id, &at);
+        let change = |base: &wire::Catalog| with_split(base, range.id, &split_key);
         let changed = self.change_topology(deadline, "key", change).await?;
         let keyspace = any_keyspace(&changed, &request.keyspace)?;
-        let halves = halves(keyspace, &at);
+        let halves = halves(keyspace, &split_key);
         halves
-            .map(told)
+            .map(split_progress)
             .ok_or_else(|| GatewayError::internal("split produced no successor ranges"))
     }
 }
 
-/// Returns the ranges on both sides of `at`, if it is a range boundary.
-fn halves<'a>(keyspace: &'a KeyspaceView, at: &[u8]) -> Option<[&'a RangeView; 2]> {
+/// Returns the ranges on both sides of `split_key`, if it is a range boundary.
+fn halves<'a>(keyspace: &'a KeyspaceView, split_key: &[u8]) -> Option<[&'a RangeView; 2]> {
     // If several ranges match, the newest is the one that will serve.
     let newest = |found: Vec<&'a RangeView>| found.into_iter().max_by_key(|range| range.id);
     let all = || keyspace.all_ranges();
-    let left = newest(all().filter(|range| range.interval.end == at).collect())?;
-    let right = newest(all().filter(|range| range.interval.start == at).collect())?;
+    let left = newest(
+        all()
+            .filter(|range| range.interval.end == split_key)
+            .collect(),
+    )?;
+    let right = newest(
+        all()
+            .filter(|range| range.interval.start == split_key)
+            .collect(),
+    )?;
     Some([left, right])
 }
 
-fn told([left, right]: [&RangeView; 2]) -> v1::SplitRangeResponse {
-    let waits = |range: &&RangeView| !range.lineage.parents.is_empty();
-    let step = match [left, right].into_iter().find(waits) {
-        Some(range) if range.lineage.has_begun => {
+fn split_progress([left, right]: [&RangeView; 2]) -> v1::SplitRangeResponse {
+    let is_pending = |range: &&RangeView| !range.lineage.parents.is_empty();
+    let step = match [left, right].into_iter().find(is_pending) {
+        Some(range) if range.lineage.has_started => {
             "waiting for the other half to elect a leader".to_owned()
         }
         Some(range) => {
@@ -67,7 +75,7 @@ fn told([left, right]: [&RangeView; 2]) -> v1::SplitRangeResponse {
     };
     v1::SplitRangeResponse {
         ranges: vec![left.id.0, right.id.0],
-        done: ![left, right].iter().any(waits),
+        done: ![left, right].iter().any(is_pending),
         step,
     }
 }

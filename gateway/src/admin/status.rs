@@ -7,13 +7,13 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use quorate_cluster::access::Permission;
 use quorate_cluster::access::keys::Keys;
-use quorate_cluster::access::view::Need;
+use quorate_cluster::access::view::Requirement;
 use quorate_cluster::catalog::{KeyspaceView, NodeView, RangeView};
 use quorate_proto::internal::{ReplicaReport, StatusRequest, StatusResponse};
 use quorate_proto::v1;
 use quorate_types::{NodeId, Partitioning, RangeId};
 
-use crate::access::Asker;
+use crate::access::Principal;
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::key::any_keyspace;
@@ -35,15 +35,15 @@ impl Gateway {
     }
 
     /// Returns the status with the hot keys that the caller may read.
-    pub(crate) async fn status_for(&self, asker: &Asker) -> v1::StatusResponse {
+    pub(crate) async fn status_for(&self, principal: &Principal) -> v1::StatusResponse {
         let mut status = self.status_with_keys().await;
         status.hot_keys.retain(|hot| {
-            let need = Need::Keys(
+            let need = Requirement::Keys(
                 (&*hot.keyspace).into(),
                 Keys::One(hot.key.clone()),
                 Permission::Read,
             );
-            self.permit_one(asker, &need).is_ok()
+            self.authorize_one(principal, &need).is_ok()
         });
         status.hot_keys.truncate(HOT_KEYS_MAX);
         status
@@ -68,13 +68,15 @@ impl Gateway {
         };
         let reports = self.node().reports(&request).await;
         let hot_keys = hot_keys(&reports);
-        let mut told: HashMap<NodeId, v1::NodeStatus> = reports
+        let mut reported: HashMap<NodeId, v1::NodeStatus> = reports
             .into_iter()
             .filter_map(|(node, report)| Some((node, report?.node?)))
             .collect();
-        let present = catalog.nodes().iter().filter(|node| !node.removed);
-        let nodes = present.map(|node| {
-            let mut status = told.remove(&node.id).unwrap_or_else(|| silent(node));
+        let members = catalog.nodes().iter().filter(|node| !node.removed);
+        let nodes = members.map(|node| {
+            let mut status = reported
+                .remove(&node.id)
+                .unwrap_or_else(|| unreachable_status(node));
             status.clock_offset_ms = self.node().peer_clock_offset_ms(node.id).unwrap_or(0);
             status.draining = node.draining;
             status
@@ -92,18 +94,18 @@ impl Gateway {
 
     /// Returns the hot key of an explained range. Asks all reachable holders, since any of them may be the
     /// leader. The key itself is included only if it equals the key that was asked about.
-    pub(crate) async fn hot_key_beside(
+    pub(crate) async fn explained_hot_key(
         &self,
         key: &[u8],
-        answer: &v1::ExplainResponse,
+        response: &v1::ExplainResponse,
     ) -> Option<v1::HotKey> {
-        let reachable = answer.holders.iter().filter(|holder| holder.reachable);
+        let reachable = response.holders.iter().filter(|holder| holder.reachable);
         let reachable: Vec<NodeId> = reachable.map(|holder| NodeId(holder.node)).collect();
-        let asked = reachable.into_iter();
-        let asked = asked.map(|node| async move { self.node().hot_keys_of(node).await });
-        let told = futures::future::join_all(asked).await;
-        let mut told = told.into_iter().flatten();
-        let mut hot = told.find(|hot| hot.range == answer.range)?;
+        let queries = reachable.into_iter();
+        let queries = queries.map(|node| async move { self.node().hot_keys_of(node).await });
+        let reported = futures::future::join_all(queries).await;
+        let mut reported = reported.into_iter().flatten();
+        let mut hot = reported.find(|hot| hot.range == response.range)?;
         if hot.key != key {
             hot.key.clear();
         }
@@ -124,13 +126,13 @@ impl Gateway {
         if !all {
             any_keyspace(&catalog, &request.keyspace)?;
         }
-        let asked = StatusRequest {
+        let selected = StatusRequest {
             hash: request.hash,
             keyspace: request.keyspace.clone(),
             sizes: request.sizes,
             slice: None,
         };
-        let reports = self.node().reports(&asked).await;
+        let reports = self.node().reports(&selected).await;
         let hot_keys = hot_keys(&reports).into_iter();
         let mut hot_keys: HashMap<u64, v1::HotKey> = hot_keys.map(|hot| (hot.range, hot)).collect();
         let mut by_range = by_range(reports);
@@ -144,14 +146,14 @@ impl Gateway {
             };
             ranges.push(with_replicas(status, &catalog.meta_voters(), meta));
         }
-        let asked = catalog
+        let selected = catalog
             .keyspaces()
             .iter()
             .filter(|one| all || one.name == request.keyspace);
-        for keyspace in asked {
+        for keyspace in selected {
             for range in &keyspace.ranges {
                 let reports = by_range.remove(&range.id).unwrap_or_default();
-                let mut status = bounds_shown(keyspace, range);
+                let mut status = status_with_bounds(keyspace, range);
                 status.hot_key = hot_keys.remove(&range.id.0);
                 ranges.push(with_replicas(status, &range.replicas, reports));
             }
@@ -196,7 +198,7 @@ impl Gateway {
         if self.is_stopping() {
             return Err("the node is stopping".to_owned());
         }
-        if let Some(trouble) = self.node().trouble() {
+        if let Some(trouble) = self.node().problem() {
             return Err(trouble);
         }
         if self.node().is_disk_stalled() {
@@ -214,7 +216,7 @@ impl Gateway {
 }
 
 /// Returns the status of a node that is in the catalog but did not respond.
-fn silent(node: &NodeView) -> v1::NodeStatus {
+fn unreachable_status(node: &NodeView) -> v1::NodeStatus {
     v1::NodeStatus {
         id: node.id.0,
         endpoint: node.endpoint.clone(),
@@ -230,8 +232,10 @@ fn silent(node: &NodeView) -> v1::NodeStatus {
 
 /// Collects the hot keys that leaders report, busiest range first.
 fn hot_keys(reports: &Reports) -> Vec<v1::HotKey> {
-    let told = reports.iter().filter_map(|(_, report)| report.as_ref());
-    let mut hot: Vec<v1::HotKey> = told.flat_map(|report| report.hot_keys.clone()).collect();
+    let reported = reports.iter().filter_map(|(_, report)| report.as_ref());
+    let mut hot: Vec<v1::HotKey> = reported
+        .flat_map(|report| report.hot_keys.clone())
+        .collect();
     hot.sort_by_key(|hot| Reverse(hot.range_requests_per_second));
     hot
 }
@@ -262,12 +266,12 @@ fn with_replicas(
         .filter(|report| report.leader > 0)
         .max_by_key(term);
     status.leader = newest.map_or(0, |report| report.leader);
-    let of_leader = |report: &&ReplicaReport| {
+    let is_from_leader = |report: &&ReplicaReport| {
         let replica = report.replica.as_ref();
         replica.is_some_and(|replica| replica.node == status.leader)
     };
-    let counted = reports.iter().find(of_leader);
-    status.quotas = counted.map_or(Vec::new(), |report| report.quotas.clone());
+    let leader_report = reports.iter().find(is_from_leader);
+    status.quotas = leader_report.map_or(Vec::new(), |report| report.quotas.clone());
     status.revision = reports
         .iter()
         .map(|report| report.revision)
@@ -296,7 +300,7 @@ fn with_replicas(
 }
 
 /// Returns a range's status with its bounds decoded to user keys.
-fn bounds_shown(keyspace: &KeyspaceView, range: &RangeView) -> v1::RangeStatus {
+fn status_with_bounds(keyspace: &KeyspaceView, range: &RangeView) -> v1::RangeStatus {
     let partitioning = keyspace.options.partitioning;
     let user_key =
         |encoded: &Bytes| encoded.slice(partitioning.prefix_bytes().min(encoded.len())..);
@@ -335,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_term_names_the_leader_and_silent_replicas_are_shown() {
+    fn highest_term_determines_leader_and_unreachable_replicas_are_listed() {
         let expected = [NodeId(1), NodeId(2), NodeId(3)];
         let reports = vec![report(3, 5, 3), report(1, 4, 1)];
         let status = with_replicas(v1::RangeStatus::default(), &expected, reports);

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogError, CatalogView, with_node_removed};
 use quorate_cluster::moves::{with_draining, with_move};
-use quorate_cluster::placement::{Placement, held_by};
+use quorate_cluster::placement::{Placement, ranges_on_node};
 use quorate_cluster::version::ClusterVersion;
 use quorate_proto::internal as wire;
 use quorate_proto::v1;
@@ -21,10 +21,10 @@ use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 
 /// Maximum time to wait for live nodes to be detected as reachable.
-const HEAR_MAX: Duration = Duration::from_secs(2);
-const HEAR_PAUSE: Duration = Duration::from_millis(50);
+const PEER_DETECTION_TIMEOUT: Duration = Duration::from_secs(2);
+const PEER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of reasons for a blocked drain in one response.
-const BLOCKED_MAX: usize = 10;
+const BLOCKED_REASONS_MAX: usize = 10;
 
 impl Gateway {
     /// Starts moving a replica, or reports the progress of the move.
@@ -41,66 +41,66 @@ impl Gateway {
         let (range, from) = (RangeId(request.range), NodeId(request.from));
         let (holders, moves) = (view.replicas(range), view.moves(range));
         if holders.is_empty() {
-            let why = format!("range {range} not found; list ranges with `quorate ranges`");
-            return Err(GatewayError::field("range", why));
+            let reason = format!("range {range} not found; list ranges with `quorate ranges`");
+            return Err(GatewayError::field("range", reason));
         }
-        let under_way = moves.current.filter(|current| current.from == from.0);
-        let until = deadline.min(Instant::now() + HEAR_MAX);
-        let to = match (request.to, under_way) {
+        let in_flight = moves.current.filter(|current| current.from == from.0);
+        let until = deadline.min(Instant::now() + PEER_DETECTION_TIMEOUT);
+        let to = match (request.to, in_flight) {
             (0, Some(current)) => NodeId(current.to),
-            (0, None) => self.free_node(&view, range, from, until).await?,
+            (0, None) => self.choose_target(&view, range, from, until).await?,
             (to, _) => NodeId(to),
         };
-        let answer = |done, step: String| v1::MoveRangeResponse {
+        let response = |done, step: String| v1::MoveRangeResponse {
             to: to.0,
             done,
             step,
         };
-        if under_way.is_some_and(|current| current.to == to.0) {
-            return Ok(answer(false, self.filling(range, to).await));
+        if in_flight.is_some_and(|current| current.to == to.0) {
+            return Ok(response(false, self.catch_up_progress(range, to).await));
         }
         let has_moved = holders.contains(&to) && !holders.contains(&from);
         if has_moved && moves.leaving.contains(&from.0) {
             let step = format!("node {from} is handing off its data");
-            return Ok(answer(false, step));
+            return Ok(response(false, step));
         }
         if has_moved {
-            return Ok(answer(true, format!("node {to} holds range {range}")));
+            return Ok(response(true, format!("node {to} holds range {range}")));
         }
         // Skip the majority check if the move is invalid anyway, so that the error gives that reason.
         while with_move(view.wire(), range, from, to).is_ok()
-            && let Some(why) = self.would_lack_majority(holders, from, to)
+            && let Some(reason) = self.would_lack_majority(holders, from, to)
         {
             // Wait and retry: a node that has just started has not heard from its peers yet.
             if Instant::now() >= until {
-                return Err(GatewayError::field("to", format!("range {range} {why}")));
+                return Err(GatewayError::field("to", format!("range {range} {reason}")));
             }
-            tokio::time::sleep(HEAR_PAUSE).await;
+            tokio::time::sleep(PEER_POLL_INTERVAL).await;
         }
         self.change_topology(deadline, "range", |base| with_move(base, range, from, to))
             .await?;
-        Ok(answer(false, format!("adding a replica on node {to}")))
+        Ok(response(false, format!("adding a replica on node {to}")))
     }
 
     /// Chooses a reachable target node for a move whose request names none.
-    async fn free_node(
+    async fn choose_target(
         &self,
         view: &CatalogView,
         range: RangeId,
         from: NodeId,
         until: Instant,
     ) -> Result<NodeId, GatewayError> {
-        let placement = Placement::of(view);
+        let placement = Placement::new(view);
         loop {
-            let lives = |node: NodeId| self.node().peer_reachable(node);
-            if let Some(to) = placement.target(range, from, lives) {
+            let is_reachable = |node: NodeId| self.node().peer_reachable(node);
+            if let Some(to) = placement.target(range, from, is_reachable) {
                 return Ok(to);
             }
             if Instant::now() >= until {
-                let why = format!("no other reachable node can hold range {range}");
-                return Err(GatewayError::field("to", why));
+                let reason = format!("no other reachable node can hold range {range}");
+                return Err(GatewayError::field("to", reason));
             }
-            tokio::time::sleep(HEAR_PAUSE).await;
+            tokio::time::sleep(PEER_POLL_INTERVAL).await;
         }
     }
 
@@ -108,22 +108,22 @@ impl Gateway {
     fn would_lack_majority(&self, holders: &[NodeId], from: NodeId, to: NodeId) -> Option<String> {
         let staying = holders.iter().copied().filter(|node| *node != from);
         let next: Vec<NodeId> = staying.chain([to]).collect();
-        let away = self.majority_away(&next)?;
+        let unreachable = self.unreachable_majority(&next)?;
         Some(format!(
-            "would be left without a majority: node {away} is unreachable"
+            "would be left without a majority: node {unreachable} is unreachable"
         ))
     }
 
     /// Lists the unreachable nodes, if the reachable ones are not a majority.
-    fn majority_away(&self, nodes: &[NodeId]) -> Option<String> {
-        let is_away = |node: &&NodeId| !self.node().peer_reachable(**node);
-        let away = nodes.iter().filter(is_away).map(ToString::to_string);
-        let away: Vec<String> = away.collect();
-        (away.len() * 2 >= nodes.len()).then(|| away.join(", "))
+    fn unreachable_majority(&self, nodes: &[NodeId]) -> Option<String> {
+        let is_unreachable = |node: &&NodeId| !self.node().peer_reachable(**node);
+        let unreachable = nodes.iter().filter(is_unreachable).map(ToString::to_string);
+        let unreachable: Vec<String> = unreachable.collect();
+        (unreachable.len() * 2 >= nodes.len()).then(|| unreachable.join(", "))
     }
 
     /// Describes how far a range's new replica has caught up.
-    async fn filling(&self, range: RangeId, to: NodeId) -> String {
+    async fn catch_up_progress(&self, range: RangeId, to: NodeId) -> String {
         let view = self.node().catalog();
         let keyspace = view.range(range).map_or(META_NAME, |(one, _)| &one.name);
         let request = wire::StatusRequest {
@@ -135,14 +135,20 @@ impl Gateway {
             let mut replicas = report.replicas.iter().filter(|one| one.range == range.0);
             replicas.next()?.replica.as_ref().map(|one| one.applied)
         };
-        let known = reports.iter().filter_map(|(node, report)| {
+        let applied_by_node = reports.iter().filter_map(|(node, report)| {
             let applied = applied(report.as_ref()?)?;
             Some((*node, applied))
         });
-        let known: Vec<(NodeId, u64)> = known.collect();
-        let all = known.iter().map(|(_, applied)| *applied).max().unwrap_or(0);
-        match known.iter().find(|(node, _)| *node == to) {
-            Some((_, has)) if *has > 0 => format!("node {to} has applied {has} of {all} entries"),
+        let applied_by_node: Vec<(NodeId, u64)> = applied_by_node.collect();
+        let max_applied = applied_by_node
+            .iter()
+            .map(|(_, applied)| *applied)
+            .max()
+            .unwrap_or(0);
+        match applied_by_node.iter().find(|(node, _)| *node == to) {
+            Some((_, target_applied)) if *target_applied > 0 => {
+                format!("node {to} has applied {target_applied} of {max_applied} entries")
+            }
             Some(_) => format!("node {to} is waiting for its first data"),
             None => format!("node {to} has no replica yet"),
         }
@@ -168,57 +174,68 @@ impl Gateway {
             let change = |base: &wire::Catalog| with_draining(base, node, !request.cancel);
             view = self.change_topology(deadline, "node", change).await?;
         }
-        let held = held_by(&view, node);
+        let held_ranges = ranges_on_node(&view, node);
         let is_moving = |range: &&RangeId| {
             let moves = view.moves(**range);
             let current = moves.current.is_some_and(|current| current.from == node.0);
             current || moves.leaving.contains(&node.0)
         };
         let count = |ranges: usize| u32::try_from(ranges).unwrap_or(u32::MAX);
-        let told = self.node().report_of(node).await;
-        let hints = told.as_ref().map_or(0, |status| status.hints);
+        let report = self.node().node_status(node).await;
+        let hints = report.as_ref().map_or(0, |status| status.hints);
         Ok(v1::DrainNodeResponse {
             draining: is_draining(&view),
-            ranges_left: count(held.len()),
-            moving: count(held.iter().filter(is_moving).count()),
+            ranges_left: count(held_ranges.len()),
+            moving: count(held_ranges.iter().filter(is_moving).count()),
             hints,
-            done: held.is_empty() && hints == 0 && told.is_some(),
-            blocked: self.blocked(&view, node, &held),
+            done: held_ranges.is_empty() && hints == 0 && report.is_some(),
+            blocked: self.drain_blockers(&view, node, &held_ranges),
         })
     }
 
     /// Refuses to drain a node if one of its ranges has no possible target node.
     fn check_drainable(&self, view: &CatalogView, node: NodeId) -> Result<(), GatewayError> {
-        let placement = Placement::of(view);
-        for range in held_by(view, node) {
+        let placement = Placement::new(view);
+        for range in ranges_on_node(view, node) {
             if placement.target(range, node, |_| true).is_some() {
                 continue;
             }
             let name = view.range(range).map_or(META_NAME, |(one, _)| &one.name);
-            let why = format!(
+            let reason = format!(
                 "range {range} of keyspace {name} has {} replica(s), and no other node can take one; add a \
                  node first",
                 view.replicas(range).len()
             );
-            return Err(GatewayError::field("node", why));
+            return Err(GatewayError::field("node", reason));
         }
         Ok(())
     }
 
     /// Returns the reasons why ranges cannot leave a draining node yet.
-    fn blocked(&self, view: &CatalogView, node: NodeId, held: &[RangeId]) -> Vec<String> {
-        let placement = Placement::of(view);
-        let why = |range: &RangeId| {
+    fn drain_blockers(
+        &self,
+        view: &CatalogView,
+        node: NodeId,
+        held_ranges: &[RangeId],
+    ) -> Vec<String> {
+        let placement = Placement::new(view);
+        let reason = |range: &RangeId| {
             let holders = view.replicas(*range);
-            if let Some(away) = self.majority_away(holders) {
-                return Some(format!("range {range} has no majority without node {away}"));
+            if let Some(unreachable) = self.unreachable_majority(holders) {
+                return Some(format!(
+                    "range {range} has no majority without node {unreachable}"
+                ));
             }
-            let lives = |node: NodeId| self.node().peer_reachable(node);
-            let to = placement.target(*range, node, lives);
+            let is_reachable = |node: NodeId| self.node().peer_reachable(node);
+            let to = placement.target(*range, node, is_reachable);
             let is_here = holders.contains(&node);
             (is_here && to.is_none()).then(|| format!("no reachable node can take range {range}"))
         };
-        held.iter().filter_map(why).take(BLOCKED_MAX).collect()
+        held_ranges
+            .iter()
+            .filter_map(reason)
+            .take(BLOCKED_REASONS_MAX)
+            .collect()
     }
 
     /// Removes an empty node from the cluster.
@@ -232,14 +249,14 @@ impl Gateway {
         deadline: Instant,
     ) -> Result<v1::RemoveNodeResponse, GatewayError> {
         let node = NodeId(request.node);
-        let refused = |why: String| Err(GatewayError::field("node", why));
+        let refused = |reason: String| Err(GatewayError::field("node", reason));
         match self.node().catalog().node(node) {
             None => return refused(format!("node {node} not found")),
             // Already removed: this is a retry after a lost response.
-            Some(known) if known.removed => return Ok(v1::RemoveNodeResponse {}),
+            Some(member) if member.removed => return Ok(v1::RemoveNodeResponse {}),
             Some(_) => {}
         }
-        match self.node().report_of(node).await {
+        match self.node().node_status(node).await {
             Some(status) if status.hints > 0 => {
                 return refused(format!(
                     "node {node} holds {} hinted write(s) for unreachable nodes; run `quorate node drain \
@@ -256,10 +273,10 @@ impl Gateway {
             Some(_) | None => {}
         }
         self.change_topology(deadline, "node", |base| {
-            let held = held_by(&CatalogView::new(base.clone())?, node).len();
-            if held > 0 {
+            let held_ranges = ranges_on_node(&CatalogView::new(base.clone())?, node).len();
+            if held_ranges > 0 {
                 return Err(CatalogError::Refused(format!(
-                    "node {node} holds {held} range(s); run `quorate node drain {node}` first, or `quorate \
+                    "node {node} holds {held_ranges} range(s); run `quorate node drain {node}` first, or `quorate \
                      node replace {node}` if its data is lost"
                 )));
             }
@@ -275,8 +292,8 @@ impl Gateway {
     ///
     /// `FIELD_INVALID`, naming the nodes that do not respond.
     pub async fn finish_upgrade(&self, deadline: Instant) -> Result<ClusterVersion, GatewayError> {
-        let risen = self.node().finish_upgrade(deadline).await;
-        risen.map_err(|error| not_changed("upgrade", error))
+        let upgraded = self.node().finish_upgrade(deadline).await;
+        upgraded.map_err(|error| topology_error("upgrade", error))
     }
 
     pub(crate) async fn change_topology(
@@ -286,11 +303,11 @@ impl Gateway {
         change: impl Fn(&wire::Catalog) -> Result<wire::Catalog, CatalogError> + Send + Sync,
     ) -> Result<Arc<CatalogView>, GatewayError> {
         let changed = self.node().update_catalog(deadline, change).await;
-        changed.map_err(|error| not_changed(field, error))
+        changed.map_err(|error| topology_error(field, error))
     }
 }
 
-fn not_changed(field: &'static str, error: UpdateError) -> GatewayError {
+fn topology_error(field: &'static str, error: UpdateError) -> GatewayError {
     match error {
         UpdateError::Refused(refused) => GatewayError::field(field, refused.to_string()),
         UpdateError::TimedOut => GatewayError::ChangeUnknown {

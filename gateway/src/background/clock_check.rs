@@ -13,20 +13,20 @@ use quorate_types::limits::CLOCK_OFFSET_MAX;
 use crate::gateway::{Gateway, WeakGateway};
 
 /// The interval between checks of the peers' clock offsets.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns the median of the out-of-bounds `offsets_ms`, if more than half of all `peers` are out of bounds.
-fn far_from_most(peers: usize, mut offsets_ms: Vec<i64>) -> Option<i64> {
+fn majority_offset(peers: usize, mut offsets_ms: Vec<i64>) -> Option<i64> {
     offsets_ms.retain(|offset| u128::from(offset.unsigned_abs()) > CLOCK_OFFSET_MAX.as_millis());
     offsets_ms.sort_unstable();
     (offsets_ms.len() * 2 > peers).then(|| offsets_ms[offsets_ms.len() / 2])
 }
 
 /// Checks the clock offsets periodically until the gateway is dropped.
-pub(crate) async fn watch(gateway: WeakGateway) {
+pub(crate) async fn run(gateway: WeakGateway) {
     while let Some(gateway) = gateway.upgrade() {
         let (peers, offsets) = offsets(&gateway);
-        let offset = far_from_most(peers, offsets).unwrap_or(0);
+        let offset = majority_offset(peers, offsets).unwrap_or(0);
         let before = gateway.clock_offset_ms().swap(offset, Ordering::Relaxed);
         if (before == 0) != (offset == 0) {
             tracing::warn!(
@@ -35,7 +35,7 @@ pub(crate) async fn watch(gateway: WeakGateway) {
             );
         }
         drop(gateway);
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
@@ -43,11 +43,11 @@ pub(crate) async fn watch(gateway: WeakGateway) {
 fn offsets(gateway: &Gateway) -> (usize, Vec<i64>) {
     let node = gateway.node();
     let catalog = node.catalog();
-    let present = catalog.nodes().iter().filter(|peer| !peer.removed);
-    let mut peers: Vec<NodeId> = present.map(|peer| peer.id).collect();
+    let members = catalog.nodes().iter().filter(|peer| !peer.removed);
+    let mut peers: Vec<NodeId> = members.map(|peer| peer.id).collect();
     peers.retain(|peer| *peer != node.node_id());
-    let heard = peers.iter().filter(|peer| node.peer_reachable(**peer));
-    let offsets = heard.filter_map(|peer| node.peer_clock_offset_ms(*peer));
+    let reachable = peers.iter().filter(|peer| node.peer_reachable(**peer));
+    let offsets = reachable.filter_map(|peer| node.peer_clock_offset_ms(*peer));
     (peers.len(), offsets.collect())
 }
 
@@ -55,17 +55,17 @@ fn offsets(gateway: &Gateway) -> (usize, Vec<i64>) {
 mod tests {
     use super::*;
 
-    fn judged(offsets: &[i64]) -> Option<i64> {
-        far_from_most(offsets.len(), offsets.to_vec())
+    fn check(offsets: &[i64]) -> Option<i64> {
+        majority_offset(offsets.len(), offsets.to_vec())
     }
 
     #[test]
-    fn a_clock_far_from_most_is_noticed() {
-        assert_eq!(judged(&[]), None);
-        assert_eq!(judged(&[10, -20]), None);
-        assert_eq!(judged(&[5_000, 0]), None);
-        assert_eq!(judged(&[5_000, 4_000]), Some(5_000));
-        assert_eq!(judged(&[-5_000, -4_000, 0]), Some(-4_000));
-        assert_eq!(judged(&[499, -499]), None);
+    fn detects_offset_from_a_majority_of_peers() {
+        assert_eq!(check(&[]), None);
+        assert_eq!(check(&[10, -20]), None);
+        assert_eq!(check(&[5_000, 0]), None);
+        assert_eq!(check(&[5_000, 4_000]), Some(5_000));
+        assert_eq!(check(&[-5_000, -4_000, 0]), Some(-4_000));
+        assert_eq!(check(&[499, -499]), None);
     }
 }

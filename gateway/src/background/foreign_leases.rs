@@ -13,95 +13,95 @@ use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_proto::internal::{LeaseCut, command, lease_cut};
 use quorate_proto::v1;
 use quorate_raft::Group;
-use quorate_raft::machine::leases::LeaseName;
+use quorate_raft::machine::leases::LeaseKey;
 use quorate_types::{Mode, RangeId};
 use tokio::time::Instant;
 
 use crate::gateway::{Gateway, WeakGateway};
 use crate::request::context::Context;
-use crate::request::request_ids::unnamed;
+use crate::request::request_ids::command_without_id;
 
 /// The pause between two polling rounds.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout of one query. A range that does not respond is asked again in the next round.
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of leases in one query, and in one log entry.
-const LEASES_ASKED_MAX: usize = 1_000;
+const LEASES_PER_QUERY_MAX: usize = 1_000;
 /// Maximum number of concurrent queries.
-const QUESTIONS_MAX: usize = 8;
+const CONCURRENT_QUERIES_MAX: usize = 8;
 
 /// A query to one home range: the leases to ask about, and the group whose keys are attached to them.
-struct Question<'a> {
+struct LeaseQuery<'a> {
     keyspace: &'a KeyspaceView,
     home: &'a RangeView,
     group: Arc<Group>,
-    names: Vec<LeaseName>,
+    leases: Vec<LeaseKey>,
 }
 
 /// Polls until the gateway is dropped.
-pub(crate) async fn watch(gateway: WeakGateway) {
+pub(crate) async fn run(gateway: WeakGateway) {
     while let Some(gateway) = gateway.upgrade() {
-        look(&gateway).await;
+        poll_leases(&gateway).await;
         drop(gateway);
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn look(gateway: &Gateway) {
+async fn poll_leases(gateway: &Gateway) {
     let catalog = gateway.node().catalog();
     let leased = catalog
         .keyspaces()
         .iter()
         .filter(|keyspace| keyspace.options.mode != Mode::Eventual && keyspace.ranges.len() > 1)
         .filter(|keyspace| !keyspace.is_closed());
-    let mut questions = Vec::new();
+    let mut queries = Vec::new();
     for keyspace in leased {
         for range in &keyspace.ranges {
             if let Some(group) = gateway.node().group(range.id).filter(|g| g.is_leader()) {
-                questions_of(keyspace, &group, &mut questions);
+                collect_queries(keyspace, &group, &mut queries);
             }
         }
     }
-    stream::iter(questions)
-        .for_each_concurrent(QUESTIONS_MAX, |question| ask(gateway, question))
+    stream::iter(queries)
+        .for_each_concurrent(CONCURRENT_QUERIES_MAX, |query| run_query(gateway, query))
         .await;
 }
 
-fn questions_of<'a>(
+fn collect_queries<'a>(
     keyspace: &'a KeyspaceView,
     group: &Arc<Group>,
-    questions: &mut Vec<Question<'a>>,
+    queries: &mut Vec<LeaseQuery<'a>>,
 ) {
     let mut after = None;
     loop {
-        let names = group.foreign_leases(after, LEASES_ASKED_MAX);
-        let Some(last) = names.last().copied() else {
+        let leases = group.foreign_leases(after, LEASES_PER_QUERY_MAX);
+        let Some(last) = leases.last().copied() else {
             return;
         };
         after = Some(last);
-        let mut by_home: BTreeMap<RangeId, Question<'a>> = BTreeMap::new();
-        for name in names {
+        let mut by_home: BTreeMap<RangeId, LeaseQuery<'a>> = BTreeMap::new();
+        for name in leases {
             let (home, _) = keyspace.route(&name.id.home_key());
-            let question = by_home.entry(home.id).or_insert_with(|| Question {
+            let query = by_home.entry(home.id).or_insert_with(|| LeaseQuery {
                 keyspace,
                 home,
                 group: Arc::clone(group),
-                names: Vec::new(),
+                leases: Vec::new(),
             });
-            question.names.push(name);
+            query.leases.push(name);
         }
-        questions.extend(by_home.into_values());
+        queries.extend(by_home.into_values());
     }
 }
 
-async fn ask(gateway: &Gateway, question: Question<'_>) {
-    let Question {
+async fn run_query(gateway: &Gateway, query: LeaseQuery<'_>) {
+    let LeaseQuery {
         keyspace,
         home,
         group,
-        names,
-    } = question;
-    let named = names.iter().map(|name| v1::LeaseNamed {
+        leases,
+    } = query;
+    let named = leases.iter().map(|name| v1::LeaseNamed {
         id: name.id.0,
         granted: name.granted.0,
     });
@@ -112,23 +112,26 @@ async fn ask(gateway: &Gateway, question: Question<'_>) {
         ..v1::LeaseShowRequest::default()
     };
     let now = Instant::now();
-    let context = Context::new(now, now + ASK_TIMEOUT);
+    let context = Context::new(now, now + QUERY_TIMEOUT);
     // If the home range does not respond, assume that its leases are still alive.
-    let Ok(shown) = gateway.show_in(keyspace, home, request, context).await else {
+    let Ok(response) = gateway
+        .show_in_range(keyspace, home, request, context)
+        .await
+    else {
         return;
     };
-    if shown.over.is_empty() {
+    if response.over.is_empty() {
         return;
     }
-    let items = shown.over.iter().map(|over| lease_cut::Item {
-        id: over.id,
-        granted: over.granted,
+    let items = response.over.iter().map(|ended| lease_cut::Item {
+        id: ended.id,
+        granted: ended.granted,
     });
     let cut = LeaseCut {
         items: items.collect(),
     };
-    let command = unnamed(command::Operation::LeaseCut(cut));
-    if let Err(error) = group.propose(command, Instant::now() + ASK_TIMEOUT).await {
+    let command = command_without_id(command::Operation::LeaseCut(cut));
+    if let Err(error) = group.propose(command, Instant::now() + QUERY_TIMEOUT).await {
         tracing::debug!(range = %group.range_id(), %error, "failed to delete keys of ended leases");
     }
 }

@@ -20,25 +20,25 @@ use crate::admin::indexes::with_progress;
 use crate::gateway::{Gateway, WeakGateway};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
-use crate::strong::scan::RANGES_ASKED_MAX;
-use crate::strong::unique::{guards, shown};
+use crate::strong::scan::RANGE_CONCURRENCY_MAX;
+use crate::strong::unique::{format_term, guards};
 
 /// The interval between checks of unfinished indexes.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout of one step. A step that times out is retried at the next check.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of index entries per page in the search for duplicates.
 const PAGE_ENTRIES: u32 = 2_000;
 
 /// For each index, the term below which no duplicates were found.
-type Searched = BTreeMap<u64, Term>;
+type SearchProgress = BTreeMap<u64, Term>;
 
 /// Advances indexes until the gateway is dropped.
-pub(crate) async fn watch(gateway: WeakGateway) {
+pub(crate) async fn run(gateway: WeakGateway) {
     let Some(mut catalogs) = gateway.upgrade().map(|it| it.node().watch_catalog()) else {
         return;
     };
-    let mut searched = Searched::new();
+    let mut progress = SearchProgress::new();
     loop {
         let unfinished = catalogs.wait_for(|it| it.indexes().any(|(_, it)| it.is_unfinished()));
         let Ok(catalog) = unfinished.await.map(|catalog| catalog.clone()) else {
@@ -54,28 +54,28 @@ pub(crate) async fn watch(gateway: WeakGateway) {
                 .filter(|(it, _)| !it.is_closed())
                 .collect();
             for (keyspace, index) in open {
-                if let Err(error) = gateway.carry_on(keyspace, index, &mut searched).await {
-                    tracing::debug!(index = index.told.name, %error, "failed to advance index; will retry");
+                if let Err(error) = gateway.advance_index(keyspace, index, &mut progress).await {
+                    tracing::debug!(index = index.descriptor.name, %error, "failed to advance index; will retry");
                 }
             }
         }
         drop(gateway);
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 impl Gateway {
     /// Moves an index to its next state, if it is ready for that.
-    async fn carry_on(
+    async fn advance_index(
         &self,
         keyspace: &KeyspaceView,
         index: &IndexView,
-        searched: &mut Searched,
+        progress: &mut SearchProgress,
     ) -> Result<(), GatewayError> {
-        let (state, problem) = match index.told.state() {
+        let (state, problem) = match index.descriptor.state() {
             State::Building => {
-                let told = with_progress(index, &self.index_reports().await);
-                match (told.nodes_done == told.nodes, told.unique) {
+                let info = with_progress(index, &self.index_reports().await);
+                match (info.nodes_done == info.nodes, info.unique) {
                     (false, _) => return Ok(()),
                     (true, false) => (State::Ready, String::new()),
                     (true, true) => (State::Checking, String::new()),
@@ -85,40 +85,42 @@ impl Gateway {
                 for guard in guards(index.checked_from) {
                     self.guard_all(keyspace, Step::Guard(guard)).await?;
                 }
-                let found = self.duplicate(keyspace, index, searched).await?;
-                searched.remove(&index.kept.id);
-                found.map_or((State::Ready, String::new()), |it| (State::Failed, it))
+                let found = self.find_duplicate(keyspace, index, progress).await?;
+                progress.remove(&index.engine_index.id);
+                found.map_or((State::Ready, String::new()), |problem| {
+                    (State::Failed, problem)
+                })
             }
             State::Ready | State::Failed | State::Unspecified => return Ok(()),
         };
-        let changed = self.change(Instant::now() + STEP_TIMEOUT, &keyspace.name, |base| {
-            with_state(base, &index.told, state, &problem)
+        let changed = self.change_catalog(Instant::now() + STEP_TIMEOUT, &keyspace.name, |base| {
+            with_state(base, &index.descriptor, state, &problem)
         });
         changed.await.map(drop)
     }
 
     async fn guard_all(&self, keyspace: &KeyspaceView, step: Step) -> Result<(), GatewayError> {
-        let mut asked = Vec::with_capacity(keyspace.ranges.len());
+        let mut requests = Vec::with_capacity(keyspace.ranges.len());
         for range in &keyspace.ranges {
             let step = &step;
-            asked.push(async move {
-                self.take_step(range, step, Instant::now() + STEP_TIMEOUT)
+            requests.push(async move {
+                self.run_step(range, step, Instant::now() + STEP_TIMEOUT)
                     .await
             });
         }
-        let answers = stream::iter(asked).buffer_unordered(RANGES_ASKED_MAX);
-        answers.try_for_each(|_| std::future::ready(Ok(()))).await
+        let responses = stream::iter(requests).buffer_unordered(RANGE_CONCURRENCY_MAX);
+        responses.try_for_each(|_| std::future::ready(Ok(()))).await
     }
 
     /// Searches for two keys with the same term, and describes the first such pair. No new duplicates can be
     /// written at this stage, so an interrupted search resumes on a later snapshot.
-    async fn duplicate(
+    async fn find_duplicate(
         &self,
         keyspace: &KeyspaceView,
         index: &IndexView,
-        searched: &mut Searched,
+        progress: &mut SearchProgress,
     ) -> Result<Option<String>, GatewayError> {
-        let from = searched.get(&index.kept.id).cloned();
+        let from = progress.get(&index.engine_index.id).cloned();
         let texts = matches!(from, Some(Term::Integer(_) | Term::Real(_))).then(|| Term::text(""));
         let spans = [from].into_iter().chain(texts.map(Some));
         let mut request = v1::QueryRequest {
@@ -133,18 +135,21 @@ impl Gateway {
         let (mut stored, mut keys) = (Bytes::new(), BTreeMap::new());
         loop {
             let context = Context::new(Instant::now(), Instant::now() + STEP_TIMEOUT);
-            let page = self.query_of(keyspace, index, &request, context).await?;
+            let page = self.query_index(keyspace, index, &request, context).await?;
             for (row, term) in page.entries.into_iter().zip(page.terms) {
                 let Some(term) = term_from_wire(Some(term))? else {
                     continue;
                 };
                 if std::mem::replace(&mut stored, term.stored()) != stored {
                     keys.clear();
-                    searched.insert(index.kept.id, first_alike(&term));
+                    progress.insert(index.engine_index.id, lowest_equivalent_term(&term));
                 }
                 if let Some(other) = keys.insert(term.encode(), row.key.clone()) {
-                    let (one, other, term) =
-                        (other.escape_ascii(), row.key.escape_ascii(), shown(&term));
+                    let (one, other, term) = (
+                        other.escape_ascii(),
+                        row.key.escape_ascii(),
+                        format_term(&term),
+                    );
                     return Ok(Some(format!("keys `{one}` and `{other}` both have {term}")));
                 }
             }
@@ -157,7 +162,7 @@ impl Gateway {
 }
 
 /// Returns the lowest term whose stored (possibly truncated) form equals that of `term`.
-fn first_alike(term: &Term) -> Term {
+fn lowest_equivalent_term(term: &Term) -> Term {
     match term {
         Term::Text(text) => Term::text(&text[..text.len().min(TERM_STORED_MAX_BYTES)]),
         Term::Integer(_) | Term::Real(_) => term.clone(),

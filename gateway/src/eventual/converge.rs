@@ -17,34 +17,34 @@ use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 use crate::request::context::Context;
-use crate::request::errors::{GatewayError, Lack};
+use crate::request::errors::{GatewayError, MissingWrites};
 use crate::request::key::{KeyRef, keyspace};
-use crate::request::session_token::Seen;
+use crate::request::session_token::SeenWrites;
 use crate::request::validate;
-use crate::strong::session::{Session, in_words};
+use crate::strong::session::{Session, describe_missing};
 
 /// Maximum number of replicas that are asked at a time.
-const ASKED_MAX: usize = 64;
+const CONCURRENT_POLLS_MAX: usize = 64;
 /// Maximum time that a replica waits before it reports the writes it lacks.
-const HERE_MAX: Duration = Duration::from_millis(500);
+const LOCAL_WAIT_MAX: Duration = Duration::from_millis(500);
 /// Interval at which a replica rechecks its state.
-const LOOK_PAUSE: Duration = Duration::from_millis(10);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// Pause before a replica that did not confirm is asked again.
-const ASK_PAUSE: Duration = Duration::from_millis(50);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The awaited writes of one range.
-struct Named<'a> {
+struct RangeWrites<'a> {
     range: &'a RangeView,
-    seen: Seen,
+    seen: SeenWrites,
     /// The encoded key, if a context is awaited.
     key: Option<Bytes>,
 }
 
 /// The awaited writes of all ranges.
-struct Awaited<'a> {
+struct AwaitedWrites<'a> {
     keyspace: &'a KeyspaceView,
     session: Session,
-    named: Vec<Named<'a>>,
+    ranges: Vec<RangeWrites<'a>>,
 }
 
 impl Gateway {
@@ -61,114 +61,119 @@ impl Gateway {
     ) -> Result<v1::AwaitConvergedResponse, GatewayError> {
         let catalog = self.node().catalog();
         let keyspace = keyspace(&catalog, &request.keyspace)?;
-        let awaited = self.awaited(keyspace, &request)?;
+        let awaited = self.decode_awaited_writes(keyspace, &request)?;
         if let Some(forwarded) = context.forwarded {
             let range = forwarded.range;
             // The sender's catalog differs from this node's, which has nothing to check under that ID.
             if !keyspace.ranges.iter().any(|known| known.id == range) {
                 return Err(GatewayError::RangeMoved { range });
             }
-            let named = awaited.named.iter();
-            let named = named.filter(|named| named.range.id == forwarded.range);
-            let revision = self.all_here(&awaited, named, context.deadline).await?;
-            return Ok(self.converged(&awaited, &[(forwarded.range, revision)], &[]));
+            let writes = awaited.ranges.iter();
+            let writes = writes.filter(|writes| writes.range.id == forwarded.range);
+            let revision = self
+                .await_all_local(&awaited, writes, context.deadline)
+                .await?;
+            return Ok(self.converged_response(&awaited, &[(forwarded.range, revision)], &[]));
         }
-        let mut asked = Vec::new();
-        for named in &awaited.named {
-            for node in &named.range.replicas {
-                asked.push(self.ask_until(&awaited, named, *node, &request, context.deadline));
+        let mut polls = Vec::new();
+        for writes in &awaited.ranges {
+            for node in &writes.range.replicas {
+                polls.push(self.poll_replica(&awaited, writes, *node, &request, context.deadline));
             }
         }
-        let told: Vec<_> = futures::stream::iter(asked)
-            .buffer_unordered(ASKED_MAX)
+        let results: Vec<_> = futures::stream::iter(polls)
+            .buffer_unordered(CONCURRENT_POLLS_MAX)
             .collect()
             .await;
-        let (mut held, mut lacking) = (Vec::new(), Vec::new());
-        for one in told {
-            match one {
-                Ok(one) => held.push(one),
-                Err(lack) => lacking.push(lack),
+        let (mut confirmed, mut lacking) = (Vec::new(), Vec::new());
+        for result in results {
+            match result {
+                Ok(result) => confirmed.push(result),
+                Err(missing) => lacking.push(missing),
             }
         }
         let catalog = self.node().catalog();
-        if let Some(lack) = lacking.iter().find(|lack| catalog.has_ended(lack.range)) {
-            let (range, handle) = (lack.range, None);
+        if let Some(missing) = lacking
+            .iter()
+            .find(|missing| catalog.has_ended(missing.range))
+        {
+            let (range, handle) = (missing.range, None);
             return Err(GatewayError::RangeEnded { range, handle });
         }
         if !lacking.is_empty() {
-            lacking.sort_by_key(|lack| (lack.range, lack.node));
+            lacking.sort_by_key(|missing| (missing.range, missing.node));
             return Err(GatewayError::NotConverged { lacking });
         }
-        let nodes: Vec<NodeId> = held.iter().map(|(node, _, _)| *node).collect();
-        let ranges: Vec<_> = held
+        let nodes: Vec<NodeId> = confirmed.iter().map(|(node, _, _)| *node).collect();
+        let ranges: Vec<_> = confirmed
             .iter()
             .map(|(_, range, revision)| (*range, *revision))
             .collect();
-        Ok(self.converged(&awaited, &ranges, &nodes))
+        Ok(self.converged_response(&awaited, &ranges, &nodes))
     }
 
     /// Decodes the request's token or context.
-    fn awaited<'a>(
+    fn decode_awaited_writes<'a>(
         &self,
         keyspace: &'a KeyspaceView,
         request: &v1::AwaitConvergedRequest,
-    ) -> Result<Awaited<'a>, GatewayError> {
-        let wished = v1::Consistency {
+    ) -> Result<AwaitedWrites<'a>, GatewayError> {
+        let consistency = v1::Consistency {
             session_token: request.session_token.clone(),
             ..v1::Consistency::default()
         };
-        let session = self.session(keyspace, Some(&wished))?;
-        let named = match (session.is_some(), request.context.is_empty()) {
+        let session = self.session(keyspace, Some(&consistency))?;
+        let range_writes = match (session.has_token(), request.context.is_empty()) {
             (true, true) => {
                 let ranges = keyspace.ranges.iter();
                 let seen = ranges.filter(|range| session.has_seen(range.id));
-                let of_range = |range: &'a RangeView| Named {
+                let range_writes_of = |range: &'a RangeView| RangeWrites {
                     range,
-                    seen: session.wanted(range.id),
+                    seen: session.required(range.id),
                     key: None,
                 };
-                seen.map(of_range).collect()
+                seen.map(range_writes_of).collect()
             }
-            (false, false) => vec![self.named_by_context(keyspace, request)?],
+            (false, false) => vec![self.writes_of_context(keyspace, request)?],
             (true, false) | (false, true) => {
                 let problem = "specify either a session token, or a key and its context";
                 return Err(GatewayError::field("session_token", problem));
             }
         };
-        Ok(Awaited {
+        Ok(AwaitedWrites {
             keyspace,
             session,
-            named,
+            ranges: range_writes,
         })
     }
 
-    fn named_by_context<'a>(
+    fn writes_of_context<'a>(
         &self,
         keyspace: &'a KeyspaceView,
         request: &v1::AwaitConvergedRequest,
-    ) -> Result<Named<'a>, GatewayError> {
+    ) -> Result<RangeWrites<'a>, GatewayError> {
         validate::key("key", &request.key, &keyspace.options)?;
         let (range, key) = keyspace.route(&request.key);
-        let place = KeyRef {
+        let key_ref = KeyRef {
             keyspace,
             range,
             user_key: &request.key,
             key: key.clone(),
         };
-        let dots = place.with_binding(self.node().cluster(), |binding| {
+        let dots = key_ref.with_binding(self.node().cluster(), |binding| {
             Sealed(request.context.clone()).open(binding)
         });
         let dots = dots.map_err(EventualError::from)?;
-        Ok(Named {
+        Ok(RangeWrites {
             range,
-            seen: Seen::of_context(&dots),
+            seen: SeenWrites::from_context(&dots),
             key: Some(key),
         })
     }
 
-    fn converged(
+    fn converged_response(
         &self,
-        awaited: &Awaited<'_>,
+        awaited: &AwaitedWrites<'_>,
         ranges: &[(RangeId, Revision)],
         nodes: &[NodeId],
     ) -> v1::AwaitConvergedResponse {
@@ -178,8 +183,10 @@ impl Gateway {
         let revision = ranges.iter().map(|(_, revision)| revision.0).max();
         // Without a log, there is no revision that could replace the dots.
         let token = match awaited.keyspace.options.mode {
-            Mode::Strong | Mode::Mixed => awaited.session.settled(ranges.iter().copied()),
-            Mode::Eventual => awaited.session.settled(std::iter::empty()),
+            Mode::Strong | Mode::Mixed => {
+                awaited.session.token_after_commit(ranges.iter().copied())
+            }
+            Mode::Eventual => awaited.session.token_after_commit(std::iter::empty()),
         };
         v1::AwaitConvergedResponse {
             receipt: Some(v1::Receipt {
@@ -193,35 +200,39 @@ impl Gateway {
     }
 
     /// Polls one primary until it holds the awaited writes. Returns its log's revision at that point.
-    async fn ask_until(
+    async fn poll_replica(
         &self,
-        awaited: &Awaited<'_>,
-        named: &Named<'_>,
+        awaited: &AwaitedWrites<'_>,
+        writes: &RangeWrites<'_>,
         node: NodeId,
         request: &v1::AwaitConvergedRequest,
         deadline: Instant,
-    ) -> Result<(NodeId, RangeId, Revision), Lack> {
-        let range = named.range.id;
+    ) -> Result<(NodeId, RangeId, Revision), MissingWrites> {
+        let range = writes.range.id;
         loop {
-            let until = deadline.min(Instant::now() + self.node().time_for(HERE_MAX));
-            let told = if node == self.node_id() {
-                let here = self.all_here(awaited, std::iter::once(named), until);
-                here.await.map_err(|error| error.to_string())
+            let until = deadline.min(Instant::now() + self.node().scaled_timeout(LOCAL_WAIT_MAX));
+            let result = if node == self.node_id() {
+                let local = self.await_all_local(awaited, std::iter::once(writes), until);
+                local.await.map_err(|error| error.to_string())
             } else {
-                self.ask_there(node, range, request, until).await
+                self.poll_remote_replica(node, range, request, until).await
             };
-            let again = Instant::now() + ASK_PAUSE;
-            match told {
+            let retry_at = Instant::now() + RETRY_PAUSE;
+            match result {
                 Ok(revision) => return Ok((node, range, revision)),
-                Err(why) if again >= deadline || self.node().catalog().has_ended(range) => {
-                    return Err(Lack { node, range, why });
+                Err(reason) if retry_at >= deadline || self.node().catalog().has_ended(range) => {
+                    return Err(MissingWrites {
+                        node,
+                        range,
+                        description: reason,
+                    });
                 }
-                Err(_) => tokio::time::sleep_until(again).await,
+                Err(_) => tokio::time::sleep_until(retry_at).await,
             }
         }
     }
 
-    async fn ask_there(
+    async fn poll_remote_replica(
         &self,
         node: NodeId,
         range: RangeId,
@@ -231,15 +242,15 @@ impl Gateway {
         let request = Request::AwaitConverged(request.clone());
         let left = until.saturating_duration_since(Instant::now());
         let context = Context::new(Instant::now(), until);
-        let answer = self.forward(node, range, request, &context, left).await;
-        let answer = answer.map_err(|error| match error {
+        let response = self.forward(node, range, request, &context, left).await;
+        let response = response.map_err(|error| match error {
             CallError::NotSent(_) => "cannot be reached".to_owned(),
             error => error.to_string(),
         })?;
-        if answer.has_ended {
-            self.node().note_ended(range);
+        if response.has_ended {
+            self.node().record_ended(range);
         }
-        match answer.response.and_then(|answer| answer.response) {
+        match response.response.and_then(|response| response.response) {
             Some(Response::AwaitConverged(done)) => {
                 let receipt = done.receipt.unwrap_or_default();
                 Ok(Revision(receipt.revision))
@@ -250,58 +261,60 @@ impl Gateway {
     }
 
     /// Waits until the local replicas hold the awaited writes.
-    async fn all_here<'a>(
+    async fn await_all_local<'a>(
         &self,
-        awaited: &Awaited<'_>,
-        named: impl Iterator<Item = &'a Named<'a>>,
+        awaited: &AwaitedWrites<'_>,
+        ranges: impl Iterator<Item = &'a RangeWrites<'a>>,
         deadline: Instant,
     ) -> Result<Revision, GatewayError> {
         let mut revision = Revision::ZERO;
-        for one in named {
-            revision = revision.max(self.is_here(awaited, one, deadline).await?);
+        for writes in ranges {
+            revision = revision.max(self.await_local(awaited, writes, deadline).await?);
         }
         Ok(revision)
     }
 
-    async fn is_here(
+    async fn await_local(
         &self,
-        awaited: &Awaited<'_>,
-        named: &Named<'_>,
+        awaited: &AwaitedWrites<'_>,
+        writes: &RangeWrites<'_>,
         deadline: Instant,
     ) -> Result<Revision, GatewayError> {
-        self.advance_for_session(&awaited.session, named.range.id);
+        self.advance_for_session(&awaited.session, writes.range.id);
         loop {
-            let (missing, revision) = self.lacks(awaited.keyspace, named)?;
+            let (missing, revision) = self.missing_writes(awaited.keyspace, writes)?;
             if missing.is_empty() {
                 return Ok(revision);
             }
-            let again = Instant::now() + LOOK_PAUSE;
-            if again >= deadline {
+            let retry_at = Instant::now() + RECHECK_INTERVAL;
+            if retry_at >= deadline {
                 return Err(GatewayError::NotConverged {
-                    lacking: vec![Lack {
+                    lacking: vec![MissingWrites {
                         node: self.node_id(),
-                        range: named.range.id,
-                        why: missing,
+                        range: writes.range.id,
+                        description: missing,
                     }],
                 });
             }
-            tokio::time::sleep_until(again).await;
+            tokio::time::sleep_until(retry_at).await;
         }
     }
 
     /// Describes the writes of a range that this node lacks, and returns its log's revision.
-    fn lacks(
+    fn missing_writes(
         &self,
         keyspace: &KeyspaceView,
-        named: &Named<'_>,
+        writes: &RangeWrites<'_>,
     ) -> Result<(String, Revision), GatewayError> {
-        let (range, seen, key) = (named.range.id, &named.seen, named.key.as_deref());
+        let (range, seen, key) = (writes.range.id, &writes.seen, writes.key.as_deref());
         if keyspace.options.mode == Mode::Eventual {
             let missing = match key {
-                Some(key) => self.eventual().lacking_of_key(range, key, &seen.dots)?,
-                None => self.eventual().lacking(range, &seen.dots)?,
+                Some(key) => self
+                    .eventual()
+                    .missing_dots_of_key(range, key, &seen.dots)?,
+                None => self.eventual().missing_dots(range, &seen.dots)?,
             };
-            return Ok((in_words(&missing), Revision::ZERO));
+            return Ok((describe_missing(&missing), Revision::ZERO));
         }
         let Some(group) = self.node().group(range) else {
             return Ok(("has no replica yet".to_owned(), Revision::ZERO));
@@ -309,7 +322,10 @@ impl Gateway {
         let missing: Dots = group.uncommitted(key, &seen.dots);
         let revision = group.last_committed();
         if !missing.is_empty() {
-            return Ok((format!("uncommitted {}", in_words(&missing)), revision));
+            return Ok((
+                format!("uncommitted {}", describe_missing(&missing)),
+                revision,
+            ));
         }
         if group.closed().max(revision) < seen.revision {
             return Ok((format!("the log up to {}", seen.revision), revision));

@@ -32,7 +32,7 @@ pub(crate) struct KeyView {
     pub(crate) entry: Option<v1::KeyValue>,
     pub(crate) siblings: Vec<v1::KeyValue>,
     /// The number of live values besides the first.
-    pub(crate) beside: usize,
+    pub(crate) sibling_count: usize,
     pub(crate) typed: Option<v1::TypedValue>,
     pub(crate) context: Bytes,
     /// The dots of the context, if the key was read from committed state.
@@ -46,7 +46,7 @@ impl KeyView {
     }
 
     /// Converts it to a scan row, which holds only one value.
-    pub(crate) fn row(self) -> v1::KeyValue {
+    pub(crate) fn into_row(self) -> v1::KeyValue {
         let value = self.typed.as_ref().map(typed::row_value);
         let row = self.entry.unwrap_or_default();
         match value {
@@ -63,11 +63,11 @@ impl KeyView {
 
     /// For a watch, which must get past a key that exceeds a message: such a key shows only its
     /// first value and the number of the others, like a row of a scan.
-    pub(crate) fn fit_event(mut self) -> KeyView {
+    pub(crate) fn truncate_for_event(mut self) -> KeyView {
         if self.encoded_bytes() > RESPONSE_MAX_BYTES {
             (self.siblings, self.typed) = (Vec::new(), None);
             if let Some(entry) = &mut self.entry {
-                entry.siblings = u32::try_from(self.beside).unwrap_or(u32::MAX);
+                entry.siblings = u32::try_from(self.sibling_count).unwrap_or(u32::MAX);
             }
         }
         self
@@ -78,12 +78,15 @@ impl KeyView {
     /// # Errors
     ///
     /// `TOO_MANY_SIBLINGS` if the values exceed [`RESPONSE_MAX_BYTES`] together.
-    pub(crate) fn answer(self, mut receipt: v1::Receipt) -> Result<v1::GetResponse, GatewayError> {
+    pub(crate) fn into_get_response(
+        self,
+        mut receipt: v1::Receipt,
+    ) -> Result<v1::GetResponse, GatewayError> {
         let (bytes, max_bytes) = (self.encoded_bytes(), RESPONSE_MAX_BYTES);
         if bytes > max_bytes {
             return Err(EventualError::KeyTooLarge { bytes, max_bytes }.into());
         }
-        receipt.siblings = u32::try_from(self.beside).unwrap_or(u32::MAX);
+        receipt.siblings = u32::try_from(self.sibling_count).unwrap_or(u32::MAX);
         receipt.context = self.context;
         Ok(v1::GetResponse {
             found: self.entry.is_some(),
@@ -101,15 +104,15 @@ impl Gateway {
     /// tell, and reports any live value as tentative.
     pub(crate) fn is_tentative(
         &self,
-        place: &KeyRef<'_>,
+        key_ref: &KeyRef<'_>,
         state: &KeyState,
     ) -> Result<bool, GatewayError> {
-        if place.keyspace.options.mode != Mode::Mixed {
+        if key_ref.keyspace.options.mode != Mode::Mixed {
             return Ok(false);
         }
         let differs = self
             .eventual()
-            .differs_from_log(place.range.id, &place.key, state)?;
+            .differs_from_log(key_ref.range.id, &key_ref.key, state)?;
         Ok(differs.unwrap_or(state.live().len() > 0))
     }
 
@@ -146,20 +149,20 @@ impl Gateway {
             Ok(_) => Ok(()),
             // Even if the fence was committed, the request itself has not started.
             Err(EventualError::NotCommitted { range, .. }) => {
-                let unmet = EventualError::TooFewAnswers {
+                let error = EventualError::TooFewResponses {
                     range,
-                    wanted: 1,
-                    answered: 0,
+                    required: 1,
+                    responded: 0,
                 };
-                Err(self.or_ended(unmet, range))
+                Err(self.convert_read_error(error, range))
             }
-            Err(error) => Err(self.or_ended(error, range.id)),
+            Err(error) => Err(self.convert_read_error(error, range.id)),
         }
     }
 
     /// The dots that the client of a strong write has seen, encoded for the log entry. They come from its
     /// causal context, or else from its session.
-    pub(crate) fn seen_of(
+    pub(crate) fn encode_seen_dots(
         &self,
         keyspace: &KeyspaceView,
         user_key: &Bytes,
@@ -200,21 +203,21 @@ impl Gateway {
 
     /// The committed state of a key in a mixed keyspace: its values, and the context that the reader sends
     /// back with its next write to either store.
-    pub(crate) fn committed_key(
+    pub(crate) fn committed_key_view(
         &self,
-        place: &KeyRef<'_>,
+        key_ref: &KeyRef<'_>,
         group: &Group,
     ) -> Result<KeyView, GatewayError> {
         let (version, seen) = group
-            .version_and_seen(&place.key)
-            .map_err(crate::request::errors::range::stored)?;
-        let live = live_values(&place.key, version.clone())
-            .map_err(crate::request::errors::range::stored)?;
+            .version_and_seen(&key_ref.key)
+            .map_err(crate::request::errors::range::from_engine_error)?;
+        let live = live_values(&key_ref.key, version.clone())
+            .map_err(crate::request::errors::range::from_engine_error)?;
         let source = self.context_source(group.range_id(), live.iter());
-        let mut shown = self.shown_version(place, version)?;
-        shown.context = self.seal_context(place, &seen, source);
-        shown.seen = Some(seen);
-        Ok(shown)
+        let mut view = self.version_view(key_ref, version)?;
+        view.context = self.seal_context(key_ref, &seen, source);
+        view.seen = Some(seen);
+        Ok(view)
     }
 
     /// The source of a context that `range` issues for a key with these live values.
@@ -224,39 +227,39 @@ impl Gateway {
         mut live: impl Iterator<Item = &'a (Dot, Value)>,
     ) -> ContextSource {
         let now = self.node().now();
-        let shown = live.find(|(_, value)| value.is_visible(now));
+        let visible = live.find(|(_, value)| value.is_visible(now));
         ContextSource {
             range,
-            shown: shown.map(|(dot, _)| *dot),
+            shown: visible.map(|(dot, _)| *dot),
         }
     }
 
     /// The context of a key for a client. It records its source once all nodes can decode that.
     pub(crate) fn seal_context(
         &self,
-        place: &KeyRef<'_>,
+        key_ref: &KeyRef<'_>,
         seen: &Dots,
         source: ContextSource,
     ) -> Bytes {
-        let is_understood = self.node().catalog().cluster_version() >= CONTEXT_SOURCE_VERSION;
-        place.with_binding(self.node().cluster(), |binding| {
-            Seen::seal_with_source(seen, binding, is_understood.then_some(source)).0
+        let is_supported = self.node().catalog().cluster_version() >= CONTEXT_SOURCE_VERSION;
+        key_ref.with_binding(self.node().cluster(), |binding| {
+            Seen::seal_with_source(seen, binding, is_supported.then_some(source)).0
         })
     }
 
     /// The client's view of a version of a key.
-    pub(crate) fn shown_version(
+    pub(crate) fn version_view(
         &self,
-        place: &KeyRef<'_>,
+        key_ref: &KeyRef<'_>,
         version: Option<Version>,
     ) -> Result<KeyView, GatewayError> {
-        self.shown_version_at(place, version, self.node().now())
+        self.version_view_at(key_ref, version, self.node().now())
     }
 
-    /// Like `shown_version`, evaluated at the time `now`.
-    pub(crate) fn shown_version_at(
+    /// Like `version_view`, evaluated at the time `now`.
+    pub(crate) fn version_view_at(
         &self,
-        place: &KeyRef<'_>,
+        key_ref: &KeyRef<'_>,
         version: Option<Version>,
         now: Timestamp,
     ) -> Result<KeyView, GatewayError> {
@@ -264,55 +267,55 @@ impl Gateway {
             return Ok(KeyView::default());
         };
         if version.causal.is_none() {
-            let entry = crate::request::response::key_value(place.user_key.clone(), version);
+            let entry = crate::request::response::key_value(key_ref.user_key.clone(), version);
             return Ok(KeyView {
                 entry: Some(entry),
                 ..KeyView::default()
             });
         }
         let revision = version.revision;
-        let live = live_values(&place.key, Some(version))
-            .map_err(crate::request::errors::range::stored)?;
-        let state = KeyState::of(live, Dots::new());
-        let mut shown = self.shown_at(place, &state, now)?;
+        let live = live_values(&key_ref.key, Some(version))
+            .map_err(crate::request::errors::range::from_engine_error)?;
+        let state = KeyState::new(live, Dots::new());
+        let mut view = self.key_view_at(key_ref, &state, now)?;
         // All values are stored in one version, so compares use that version's revision.
-        for value in shown.entry.iter_mut().chain(&mut shown.siblings) {
+        for value in view.entry.iter_mut().chain(&mut view.siblings) {
             value.revision = revision;
         }
-        Ok(shown)
+        Ok(view)
     }
 
     /// The client's view of a key, without its context.
-    pub(crate) fn shown(
+    pub(crate) fn key_view(
         &self,
-        place: &KeyRef<'_>,
+        key_ref: &KeyRef<'_>,
         state: &KeyState,
     ) -> Result<KeyView, GatewayError> {
-        self.shown_at(place, state, self.node().now())
+        self.key_view_at(key_ref, state, self.node().now())
     }
 
-    fn shown_at(
+    fn key_view_at(
         &self,
-        place: &KeyRef<'_>,
+        key_ref: &KeyRef<'_>,
         state: &KeyState,
         now: Timestamp,
     ) -> Result<KeyView, GatewayError> {
-        let policy = place.keyspace.options.conflict;
-        let state = planted_bugs::shown(policy, state);
+        let policy = key_ref.keyspace.options.conflict;
+        let state = planted_bugs::returned_state(policy, state);
         let reading = quorate_types::causal::evaluate(policy, &state, now);
         let reading = reading.map_err(EventualError::from)?;
         let typed = typed::value(&reading);
-        let mut values = typed::values(place.user_key, &reading).into_iter();
+        let mut values = typed::values(key_ref.user_key, &reading).into_iter();
         let entry = values.next().or_else(|| {
             typed.is_some().then(|| v1::KeyValue {
-                key: place.user_key.clone(),
+                key: key_ref.user_key.clone(),
                 ..v1::KeyValue::default()
             })
         });
         Ok(KeyView {
             entry,
             siblings: values.collect(),
-            beside: reading.siblings().saturating_sub(1),
+            sibling_count: reading.siblings().saturating_sub(1),
             typed,
             context: Bytes::new(),
             seen: None,

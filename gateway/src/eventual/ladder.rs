@@ -2,7 +2,7 @@
 //! write without a context replaces. `quorate_eventual` runs the rungs.
 
 use bytes::Bytes;
-use quorate_eventual::{ReadRequest, Wanted};
+use quorate_eventual::{ReadRequest, SessionRequirement};
 use quorate_proto::v1;
 use quorate_types::Copies;
 use quorate_types::causal::{Dot, Dots, Update};
@@ -14,7 +14,7 @@ use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 
 /// The state of a key, as discovered by a node without a replica.
-pub(crate) struct Found {
+pub(crate) struct DiscoveredState {
     /// The dots that a write replaces.
     pub(crate) dots: Dots,
     /// The dot of one current value, if the key has any.
@@ -25,7 +25,7 @@ impl Gateway {
     /// Whether this node runs a ladder itself although it has no replica of the range. Forwarding to a
     /// replica that has just become unreachable would use up the deadline and leave the outcome unknown.
     /// Updates of typed keys are still forwarded, because they need a replica's state.
-    pub(crate) fn climbs_here(&self, write: &EventualWrite<'_>, context: &Context) -> bool {
+    pub(crate) fn runs_ladder_locally(&self, write: &EventualWrite<'_>, context: &Context) -> bool {
         let is_plain = match write.update {
             Update::Put(_) | Update::Delete => true,
             Update::PutLatest(_)
@@ -35,74 +35,78 @@ impl Gateway {
             | Update::Fields(_)
             | Update::Linked(_) => false,
         };
-        let is_holder = write.place.range.replicas.contains(&self.node_id());
+        let is_replica = write.key_ref.range.replicas.contains(&self.node_id());
         let is_ladder = !write.plan.strong.is_empty();
         // Coarse dots only tell which writes a replica needs, not which were seen. Checked last, because it
         // copies the session's dots.
-        let is_told = || !write.session.seen_before(write.place.range.id).is_coarse;
+        let has_exact_dots = || !write.session.seen_before(write.key_ref.range.id).is_coarse;
         is_plain
             && is_ladder
-            && !is_holder
+            && !is_replica
             && !self.node().is_disk_slow(self.node_id())
             && context.forwarded.is_none()
-            && is_told()
+            && has_exact_dots()
     }
 
     /// Finds the values that a ladder's write without a context replaces, on a node without a replica. It
     /// reads the committed state and one replica's view, and uses the responses that arrive within half of
     /// the first rung's budget.
-    pub(crate) async fn look_around(
+    pub(crate) async fn discover_key_state(
         &self,
         write: &EventualWrite<'_>,
         context: &Context,
-    ) -> Result<Found, GatewayError> {
-        let place = &write.place;
+    ) -> Result<DiscoveredState, GatewayError> {
+        let key_ref = &write.key_ref;
         let now = Instant::now();
         let budget = write.plan.strong.first().copied().flatten();
-        let first = budget.map_or(context.deadline, |budget| context.arrived + budget);
-        let first = first.min(context.deadline);
-        let half = now + first.saturating_duration_since(now) / 2;
+        let first_rung_deadline =
+            budget.map_or(context.deadline, |budget| context.arrived + budget);
+        let first_rung_deadline = first_rung_deadline.min(context.deadline);
+        let read_deadline = now + first_rung_deadline.saturating_duration_since(now) / 2;
         let linearizable = v1::Rung {
             level: v1::Level::Linearizable as i32,
             ..v1::Rung::default()
         };
         let get = v1::GetRequest {
-            keyspace: place.keyspace.name.clone(),
-            key: Bytes::copy_from_slice(place.user_key),
+            keyspace: key_ref.keyspace.name.clone(),
+            key: Bytes::copy_from_slice(key_ref.user_key),
             consistency: Some(v1::Consistency {
                 rungs: vec![linearizable],
                 ..v1::Consistency::default()
             }),
             at_revision: 0,
         };
-        let committed = self.get(get, Context::new(now, half));
-        let shown = self.eventual().read(ReadRequest {
-            range: place.range.id,
-            key: place.key.clone(),
+        let committed = self.get(get, Context::new(now, read_deadline));
+        let view_read = self.eventual().read(ReadRequest {
+            range: key_ref.range.id,
+            key: key_ref.key.clone(),
             copies: Copies::One,
-            wanted: Wanted::default(),
-            deadline: half,
+            wanted: SessionRequirement::default(),
+            deadline: read_deadline,
         });
-        let (committed, shown) = futures::join!(
-            tokio::time::timeout_at(half, committed),
-            tokio::time::timeout_at(half, shown)
+        let (committed, view_read) = futures::join!(
+            tokio::time::timeout_at(read_deadline, committed),
+            tokio::time::timeout_at(read_deadline, view_read)
         );
-        let mut seen = write.session.seen_before(place.range.id).dots;
+        let mut seen = write.session.seen_before(key_ref.range.id).dots;
         let mut value = None;
-        if let Ok(Ok(got)) = committed {
-            let sealed = got.receipt.map(|receipt| receipt.context);
-            value = sealed.as_ref().and_then(|sealed| self.shown_in(sealed));
-            let known = self.seen(place, sealed.as_ref().filter(|sealed| !sealed.is_empty()))?;
+        if let Ok(Ok(response)) = committed {
+            let sealed = response.receipt.map(|receipt| receipt.context);
+            value = sealed
+                .as_ref()
+                .and_then(|sealed| self.shown_dot_of_context(sealed));
+            let known =
+                self.decode_context(key_ref, sealed.as_ref().filter(|sealed| !sealed.is_empty()))?;
             seen.union(&known.unwrap_or_default());
         }
-        if let Ok(Ok(read)) = shown {
+        if let Ok(Ok(read)) = view_read {
             seen.union(read.state.context());
             // The view is newer than the log for the values that it knows.
             let unknown = value.filter(|dot| !read.state.context().contains(*dot));
-            let source = self.context_source(place.range.id, read.state.live());
+            let source = self.context_source(key_ref.range.id, read.state.live());
             value = source.shown.or(unknown);
         }
-        Ok(Found {
+        Ok(DiscoveredState {
             dots: seen,
             shown: value,
         })

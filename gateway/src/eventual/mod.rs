@@ -14,7 +14,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::StreamExt;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
-use quorate_eventual::{EventualError, ReadDone, ReadRequest, WriteDone, WriteRequest, WriteRung};
+use quorate_eventual::{
+    EventualError, ReadRequest, ReadResult, WriteRequest, WriteResult, WriteRung,
+};
 use quorate_proto::changes;
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::causal::{Context as Seen, Dot, Dots, KeyState, Update};
@@ -25,32 +27,32 @@ use quorate_types::{
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
-use crate::request::budget::{ResponseBudget, omitted, parts_at_once};
+use crate::request::budget::{ResponseBudget, omitted_result, part_concurrency};
 use crate::request::consistency::{self, EventualPlan, WritePlan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::{KeyRef, keyspace, range_of};
 use crate::request::receipt::{self, as_micros};
-use crate::request::request_ids::{WriteName, wire_name};
-use crate::request::response::{Answer, detached, effect_of_batch, is_get};
-use crate::request::session_token::Seen as SessionSeen;
+use crate::request::request_ids::{WriteId, request_id_to_wire};
+use crate::request::response::{OperationResponse, detached, effect_of_batch, is_get};
+use crate::request::session_token::SeenWrites as SessionSeen;
 use crate::request::validate;
-use crate::routing::coordinator::{Again, after_lost};
-use crate::strong::session::{Session, Views, in_words};
+use crate::routing::coordinator::{ResendPolicy, adjust_for_lost_attempt};
+use crate::strong::session::{Session, Views, describe_missing};
 use crate::{metrics, planted_bugs};
 
 /// Pause before a write is retried on a successor range.
-const HEIR_PAUSE: Duration = Duration::from_millis(5);
+const SUCCESSOR_RETRY_PAUSE: Duration = Duration::from_millis(5);
 /// Maximum number of operations of one batch that run at a time.
-const BATCH_OPERATIONS_SERVED_MAX: usize = 64;
+const BATCH_CONCURRENCY_MAX: usize = 64;
 /// The number of sequence numbers that are reserved for the operations of one batch.
-const BATCH_NAMES: u64 = 1 << 16;
+const BATCH_SEQUENCE_STRIDE: u64 = 1 << 16;
 /// XORed into the client ID, so that the request IDs of a batch's operations differ from the client's own.
-const BATCH_CLIENT: u64 = 0xba7c_4000_0000_0000;
+const BATCH_CLIENT_MASK: u64 = 0xba7c_4000_0000_0000;
 
 /// A write of the eventual store.
 pub(crate) struct EventualWrite<'a> {
-    pub(crate) place: KeyRef<'a>,
+    pub(crate) key_ref: KeyRef<'a>,
     pub(crate) session: Session,
     pub(crate) plan: &'a EventualPlan,
     pub(crate) update: Update,
@@ -58,16 +60,16 @@ pub(crate) struct EventualWrite<'a> {
     pub(crate) context: Option<&'a Bytes>,
     /// The TTL in microseconds; zero: none.
     pub(crate) ttl: u64,
-    pub(crate) name: WriteName,
+    pub(crate) request_id: WriteId,
     /// Whether the client sent a request ID, and so expects one application or an unknown outcome.
-    pub(crate) once: bool,
+    pub(crate) is_at_most_once: bool,
 }
 
 /// A request and its consistency field, kept for forwarding to another coordinator.
-type Asked<R> = (Option<v1::Consistency>, R);
+type WithConsistency<R> = (Option<v1::Consistency>, R);
 
 /// The result of an eventual write.
-pub(crate) struct EventualWritten {
+pub(crate) struct EventualWriteResult {
     pub(crate) dot: String,
     pub(crate) state: KeyState,
     /// The write was a delete of a key that existed, and the key is gone.
@@ -77,7 +79,7 @@ pub(crate) struct EventualWritten {
 
 /// The writes that a session has seen once a write returns. An update of a typed key returns the key's
 /// resulting value, so it also counts as a read.
-fn seen_by_writer(update: &Update, done: &WriteDone) -> SessionSeen {
+fn seen_by_writer(update: &Update, done: &WriteResult) -> SessionSeen {
     let mut seen = SessionSeen {
         revision: done.committed.unwrap_or(Revision::ZERO),
         dots: done.dots.clone(),
@@ -89,16 +91,16 @@ fn seen_by_writer(update: &Update, done: &WriteDone) -> SessionSeen {
         | Update::Increment(_)
         | Update::Add(_)
         | Update::Remove(_)
-        | Update::Fields(_) => seen.join(&SessionSeen::of_context(done.state.context())),
+        | Update::Fields(_) => seen.merge(&SessionSeen::from_context(done.state.context())),
     }
     seen
 }
 
 impl Gateway {
     /// The dots of a context that a client sent.
-    pub(crate) fn seen(
+    pub(crate) fn decode_context(
         &self,
-        place: &KeyRef<'_>,
+        key_ref: &KeyRef<'_>,
         sealed: Option<&Bytes>,
     ) -> Result<Option<Dots>, GatewayError> {
         let Some(sealed) = sealed else {
@@ -107,27 +109,27 @@ impl Gateway {
         if sealed.is_empty() {
             return Ok(Some(Dots::new()));
         }
-        let seen = place.with_binding(self.node().cluster(), |binding| {
+        let seen = key_ref.with_binding(self.node().cluster(), |binding| {
             Seen(sealed.clone()).open(binding)
         });
         Ok(Some(seen.map_err(EventualError::from)?))
     }
 
     /// The dot of a value that the reader of a context was shown, if the context records one.
-    pub(crate) fn shown_in(&self, sealed: &Bytes) -> Option<Dot> {
+    pub(crate) fn shown_dot_of_context(&self, sealed: &Bytes) -> Option<Dot> {
         let source = Seen(sealed.clone()).source(self.node().cluster().as_bytes());
         source?.shown
     }
 
     /// Converts a read error. If the range has ended meanwhile, returns `RangeEnded`, so that the request is
     /// retried on its successors.
-    pub(crate) fn or_ended(&self, error: EventualError, range: RangeId) -> GatewayError {
+    pub(crate) fn convert_read_error(&self, error: EventualError, range: RangeId) -> GatewayError {
         let is_final = matches!(
             error,
-            EventualError::TooMany(_)
+            EventualError::TooManyCopies(_)
                 | EventualError::Context(_)
                 | EventualError::Evaluate(_)
-                | EventualError::OldCopy
+                | EventualError::StaleDisk
         );
         if is_final || !self.has_ended(range) {
             return error.into();
@@ -151,15 +153,15 @@ impl Gateway {
         (primaries, stand_ins): (&[NodeId], &[NodeId]),
         context: &Context,
     ) -> v1::Receipt {
-        let here = self.node_id();
-        let role = if range.replicas.contains(&here) {
+        let local_id = self.node_id();
+        let role = if range.replicas.contains(&local_id) {
             v1::Role::Primary
         } else {
             v1::Role::StandIn
         };
         v1::Receipt {
             level: Some(rung),
-            node: here.0,
+            node: local_id.0,
             role: role as i32,
             replicas: primaries.iter().map(|node| node.0).collect(),
             stand_ins: stand_ins.iter().map(|node| node.0).collect(),
@@ -173,49 +175,51 @@ impl Gateway {
     }
 
     /// Writes one key in the eventual store.
-    pub(crate) async fn eventual_write<T: Answer>(
+    pub(crate) async fn eventual_write<T: OperationResponse>(
         &self,
         write: EventualWrite<'_>,
         context: &Context,
         request: impl Fn() -> Request,
-        answer: impl FnOnce(EventualWritten) -> Result<T, GatewayError>,
+        respond: impl FnOnce(EventualWriteResult) -> Result<T, GatewayError>,
     ) -> Result<T, GatewayError> {
         let lost = AtomicBool::new(false);
-        let written = self.attempt_write(write, &lost, context, request, answer);
-        after_lost(written.await, &lost)
+        let written = self.attempt_write(write, &lost, context, request, respond);
+        adjust_for_lost_attempt(written.await, &lost)
     }
 
-    async fn attempt_write<T: Answer>(
+    async fn attempt_write<T: OperationResponse>(
         &self,
         write: EventualWrite<'_>,
         lost: &AtomicBool,
         context: &Context,
         request: impl Fn() -> Request,
-        answer: impl FnOnce(EventualWritten) -> Result<T, GatewayError>,
+        respond: impl FnOnce(EventualWriteResult) -> Result<T, GatewayError>,
     ) -> Result<T, GatewayError> {
-        let place = &write.place;
+        let key_ref = &write.key_ref;
         // Another coordinator would assign another dot, and a client that has seen only the first dot would
         // not replace that copy.
-        let again = if write.update.is_repeatable() && !write.once {
-            Again::WhenLost
+        let resend_policy = if write.update.is_repeatable() && !write.is_at_most_once {
+            ResendPolicy::WhenLost
         } else {
-            Again::Never
+            ResendPolicy::Never
         };
-        let is_here = self.climbs_here(&write, context);
-        if !is_here
+        let is_local = self.runs_ladder_locally(&write, context);
+        if !is_local
             && let Some(done) = self
-                .elsewhere(place.range, context, again, lost, request)
+                .forward_to_coordinator(key_ref.range, context, resend_policy, lost, request)
                 .await?
         {
             return Ok(done);
         }
-        let mut seen = self.seen(place, write.context)?;
-        let mut shown = write.context.and_then(|sealed| self.shown_in(sealed));
-        if is_here && seen.is_none() {
-            let found = self.look_around(&write, context).await?;
+        let mut seen = self.decode_context(key_ref, write.context)?;
+        let mut shown = write
+            .context
+            .and_then(|sealed| self.shown_dot_of_context(sealed));
+        if is_local && seen.is_none() {
+            let found = self.discover_key_state(&write, context).await?;
             (seen, shown) = (Some(found.dots), found.shown);
         }
-        self.advance_for_session(&write.session, place.range.id);
+        self.advance_for_session(&write.session, key_ref.range.id);
         let now = self.node().clock();
         let expiry = (write.ttl > 0).then(|| Timestamp(now.0.saturating_add(write.ttl)));
         let mut deadline = context.arrived;
@@ -232,31 +236,31 @@ impl Gateway {
             deadline: until(rung.budget),
         });
         let request = WriteRequest {
-            range: place.range.id,
-            key: place.key.clone(),
+            range: key_ref.range.id,
+            key: key_ref.key.clone(),
             update: write.update.clone(),
             seen,
-            session: write.session.seen_before(place.range.id),
+            session: write.session.seen_before(key_ref.range.id),
             sent_at: context
                 .forwarded
-                .filter(|_| write.session.is_some())
+                .filter(|_| write.session.has_token())
                 .and_then(|forwarded| forwarded.sent_at),
             expiry,
             timestamp: now,
             author: context.author,
-            name: Some((write.name.id, write.name.first_tried)),
+            request_id: Some((write.request_id.id, write.request_id.first_tried)),
             digest: context.digest,
             strong,
             rungs: rungs.collect(),
         };
-        self.hold_eventual_writer(&request, context).await?;
+        self.throttle_eventual_write(&request, context).await?;
         let done = self.write_through_splits(request, context).await?;
-        answer(self.written(&write, &done, shown, context)?)
+        respond(self.write_result(&write, &done, shown, context)?)
     }
 
     /// Applies backpressure while this node's disk is behind. A write of a `mixed` keyspace with a
     /// linearizable rung is throttled by the log instead.
-    async fn hold_eventual_writer(
+    async fn throttle_eventual_write(
         &self,
         request: &WriteRequest,
         context: &Context,
@@ -265,8 +269,8 @@ impl Gateway {
             return Ok(());
         }
         let bytes = request.key.len() + request.update.value_bytes();
-        let held = self.node().hold_writer(bytes, context.deadline).await;
-        held.map_err(|full| GatewayError::memory_full(full.limit_bytes))
+        let throttled = self.node().throttle_write(bytes, context.deadline).await;
+        throttled.map_err(|full| GatewayError::memory_full(full.limit_bytes))
     }
 
     /// Writes, and retries if the range is split or merged meanwhile. The retry must happen here, because
@@ -275,7 +279,7 @@ impl Gateway {
         &self,
         mut request: WriteRequest,
         context: &Context,
-    ) -> Result<WriteDone, EventualError> {
+    ) -> Result<WriteResult, EventualError> {
         // The error of an attempt that a range may have accepted before it ended.
         let mut lost: Option<EventualError> = None;
         loop {
@@ -287,67 +291,74 @@ impl Gateway {
             let found = catalog.range(request.range);
             let lineage = found.map(|(_, range)| &range.lineage);
             // The range is a successor that is not open on this node yet.
-            let begins = matches!(error, EventualError::Filling(_))
+            let is_opening = matches!(error, EventualError::Filling(_))
                 && lineage.is_some_and(|lineage| !lineage.parents.is_empty());
             // A range's table ends shortly before this node's routing reflects that.
-            let ends = matches!(error, EventualError::NoRange(_))
+            let is_ending = matches!(error, EventualError::NoRange(_))
                 && lineage.is_some_and(|lineage| lineage.is_changing());
-            let goes_on = begins || ends || self.has_ended(request.range);
+            let should_retry = is_opening || is_ending || self.has_ended(request.range);
             let error = match lost.take() {
                 Some(lost) if error.effect() == Effect::None => lost,
                 _ => error,
             };
-            if !goes_on || context.is_over() {
+            if !should_retry || context.is_expired() {
                 return Err(error);
             }
             lost = Some(error).filter(|error| error.effect() != Effect::None);
             if let Some(range) = catalog.range_of(&request.key) {
                 request.range = range.id;
             }
-            tokio::time::sleep(HEIR_PAUSE).await;
+            tokio::time::sleep(SUCCESSOR_RETRY_PAUSE).await;
         }
     }
 
     /// The result of a write. `shown` is the dot of a value that its context covers.
-    fn written(
+    fn write_result(
         &self,
         write: &EventualWrite<'_>,
-        done: &WriteDone,
+        done: &WriteResult,
         shown: Option<Dot>,
         context: &Context,
-    ) -> Result<EventualWritten, GatewayError> {
-        let place = &write.place;
+    ) -> Result<EventualWriteResult, GatewayError> {
+        let key_ref = &write.key_ref;
         let rung = write.plan.rung_to_wire(done.rung);
         let rung = rung.ok_or_else(|| {
             GatewayError::internal("the write succeeded on a rung that was not requested")
         })?;
         let holders = (&done.tally.primaries[..], &done.tally.stand_ins[..]);
-        let mut receipt = self.eventual_receipt(place.range, rung, holders, context);
+        let mut receipt = self.eventual_receipt(key_ref.range, rung, holders, context);
         // After a split or merge this is a successor of `place.range`, with dots of its own.
         receipt.range = done.range.0;
         receipt.revision = done.committed.map_or(0, |revision| revision.0);
-        receipt.failed = done.failed.iter().map(|why| (*why).to_owned()).collect();
+        receipt.failed = done
+            .failed
+            .iter()
+            .map(|reason| (*reason).to_owned())
+            .collect();
         receipt.rung = u32::try_from(done.rung).unwrap_or(u32::MAX);
         receipt.replayed = done.replayed;
-        receipt.tentative = place.keyspace.options.mode == Mode::Mixed && done.committed.is_none();
-        let siblings = self.siblings_of(place.keyspace, &done.state);
+        receipt.tentative =
+            key_ref.keyspace.options.mode == Mode::Mixed && done.committed.is_none();
+        let siblings = self.count_siblings(key_ref.keyspace, &done.state);
         receipt.siblings = u32::try_from(siblings).unwrap_or(u32::MAX);
-        if !place.keyspace.options.conflict.is_typed() && siblings > 0 {
-            metrics::conflict_made(place.keyspace);
+        if !key_ref.keyspace.options.conflict.is_typed() && siblings > 0 {
+            metrics::record_conflict_created(key_ref.keyspace);
         }
         let source = self.context_source(done.range, done.state.live());
-        receipt.context = self.seal_context(place, &planted_bugs::context(&done.state), source);
+        receipt.context = self.seal_context(key_ref, &planted_bugs::context(&done.state), source);
         let group = self.node().group(done.range);
         if let Some(group) = &group {
-            group.count_request(Some(&place.key));
+            group.count_request(Some(&key_ref.key));
         }
         let seen = seen_by_writer(&write.update, done);
-        receipt.session_token = write.session.after(done.range, &seen, group.as_deref());
+        receipt.session_token = write
+            .session
+            .token_after(done.range, &seen, group.as_deref());
         if let Some(micros) = &mut receipt.micros {
             micros.disk = as_micros(done.stored_after);
         }
         let removal = done.removal.as_ref();
-        Ok(EventualWritten {
+        Ok(EventualWriteResult {
             has_deleted_key: removal.is_some_and(|removal| removal.has_deleted_key(shown)),
             dot: done.dot.to_string(),
             state: done.state.clone(),
@@ -357,7 +368,7 @@ impl Gateway {
 
     /// The number of siblings that a read reports. Elements of a set, amounts of a counter and expired
     /// values are not siblings.
-    fn siblings_of(&self, keyspace: &KeyspaceView, state: &KeyState) -> usize {
+    fn count_siblings(&self, keyspace: &KeyspaceView, state: &KeyState) -> usize {
         let policy = keyspace.options.conflict;
         let is_conflict_free = matches!(policy, ConflictPolicy::Counter | ConflictPolicy::Set);
         if is_conflict_free || state.live().len() <= 1 {
@@ -367,7 +378,7 @@ impl Gateway {
         reading.map_or(0, |reading| reading.siblings().saturating_sub(1))
     }
 
-    fn eventual_place<'a>(
+    fn eventual_key_ref<'a>(
         keyspace: &'a KeyspaceView,
         user_key: &'a Bytes,
         context: &Context,
@@ -387,35 +398,35 @@ impl Gateway {
         keyspace: &KeyspaceView,
         plan: &EventualPlan,
         ttl: u64,
-        (consistency, request): Asked<v1::PutRequest>,
+        (consistency, request): WithConsistency<v1::PutRequest>,
         context: Context,
     ) -> Result<v1::PutResponse, GatewayError> {
         let write = EventualWrite {
-            place: Self::eventual_place(keyspace, &request.key, &context)?,
+            key_ref: Self::eventual_key_ref(keyspace, &request.key, &context)?,
             session: self.session(keyspace, consistency.as_ref())?,
             plan,
             update: Update::Put(request.value.clone()),
             context: request.context.as_ref(),
             ttl,
-            name: self.name_of(request.request_id.as_ref())?,
-            once: request.request_id.is_some() && !context.is_named_here,
+            request_id: self.resolve_write_id(request.request_id.as_ref())?,
+            is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
         };
-        let name = wire_name(&write.name);
+        let request_id = request_id_to_wire(&write.request_id);
         let resend = || {
             Request::Put(v1::PutRequest {
                 consistency: consistency.clone(),
-                request_id: name,
+                request_id,
                 ..request.clone()
             })
         };
-        let answer = |written: EventualWritten| {
+        let respond = |written: EventualWriteResult| {
             Ok(v1::PutResponse {
                 revision: written.receipt.revision,
                 receipt: Some(written.receipt),
                 dot: written.dot,
             })
         };
-        self.eventual_write(write, &context, resend, answer).await
+        self.eventual_write(write, &context, resend, respond).await
     }
 
     /// Deletes a key in the eventual store.
@@ -423,28 +434,28 @@ impl Gateway {
         &self,
         keyspace: &KeyspaceView,
         plan: &EventualPlan,
-        (consistency, request): Asked<v1::DeleteRequest>,
+        (consistency, request): WithConsistency<v1::DeleteRequest>,
         context: Context,
     ) -> Result<v1::DeleteResponse, GatewayError> {
         let write = EventualWrite {
-            place: Self::eventual_place(keyspace, &request.key, &context)?,
+            key_ref: Self::eventual_key_ref(keyspace, &request.key, &context)?,
             session: self.session(keyspace, consistency.as_ref())?,
             plan,
             update: Update::Delete,
             context: request.context.as_ref(),
             ttl: 0,
-            name: self.name_of(request.request_id.as_ref())?,
-            once: request.request_id.is_some() && !context.is_named_here,
+            request_id: self.resolve_write_id(request.request_id.as_ref())?,
+            is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
         };
-        let name = wire_name(&write.name);
+        let request_id = request_id_to_wire(&write.request_id);
         let resend = || {
             Request::Delete(v1::DeleteRequest {
                 consistency: consistency.clone(),
-                request_id: name,
+                request_id,
                 ..request.clone()
             })
         };
-        let answer = |written: EventualWritten| {
+        let respond = |written: EventualWriteResult| {
             Ok(v1::DeleteResponse {
                 deleted: u64::from(written.has_deleted_key),
                 revision: written.receipt.revision,
@@ -453,7 +464,7 @@ impl Gateway {
                 ..v1::DeleteResponse::default()
             })
         };
-        self.eventual_write(write, &context, resend, answer).await
+        self.eventual_write(write, &context, resend, respond).await
     }
 
     /// Changes a counter, set or map.
@@ -485,40 +496,40 @@ impl Gateway {
             WritePlan::Strong(_) => {
                 return Err(GatewayError::NotImplemented {
                     what: "updating a counter, set or map in a strong keyspace".to_owned(),
-                    instead: "use a keyspace in mixed or eventual mode",
+                    alternative: "use a keyspace in mixed or eventual mode",
                 });
             }
         };
         let write = EventualWrite {
-            place: Self::eventual_place(keyspace, &request.key, &context)?,
+            key_ref: Self::eventual_key_ref(keyspace, &request.key, &context)?,
             session: self.session(keyspace, consistency.as_ref())?,
             plan: &plan,
             update,
             context: request.context.as_ref(),
             ttl: validate::ttl("ttl_ms", 0, &keyspace.options)?,
-            name: self.name_of(request.request_id.as_ref())?,
-            once: request.request_id.is_some() && !context.is_named_here,
+            request_id: self.resolve_write_id(request.request_id.as_ref())?,
+            is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
         };
-        let name = wire_name(&write.name);
+        let request_id = request_id_to_wire(&write.request_id);
         let resend = || {
             Request::Update(v1::UpdateRequest {
                 consistency: consistency.clone(),
-                request_id: name,
+                request_id,
                 ..request.clone()
             })
         };
-        let answer = |written: EventualWritten| {
+        let respond = |written: EventualWriteResult| {
             Ok(v1::UpdateResponse {
-                typed: self.typed_after(keyspace, &written.state)?,
+                typed: self.resulting_typed_value(keyspace, &written.state)?,
                 receipt: Some(written.receipt),
                 dot: written.dot,
             })
         };
-        self.eventual_write(write, &context, resend, answer).await
+        self.eventual_write(write, &context, resend, respond).await
     }
 
     /// The resulting value of a typed key, as far as its coordinator knows.
-    pub(crate) fn typed_after(
+    pub(crate) fn resulting_typed_value(
         &self,
         keyspace: &KeyspaceView,
         state: &KeyState,
@@ -533,66 +544,74 @@ impl Gateway {
     /// Reads one key in the eventual store.
     pub(crate) async fn eventual_get(
         &self,
-        place: &KeyRef<'_>,
-        views: &Views<'_>,
+        key_ref: &KeyRef<'_>,
+        read: &Views<'_>,
         context: &Context,
         request: impl Fn() -> Request,
     ) -> Result<v1::GetResponse, GatewayError> {
         // A read has no effect, so lost attempts do not matter.
         let lost = AtomicBool::new(false);
-        if let Some(got) = self
-            .elsewhere(place.range, context, Again::WhenSlow, &lost, request)
+        if let Some(response) = self
+            .forward_to_coordinator(
+                key_ref.range,
+                context,
+                ResendPolicy::WhenSlow,
+                &lost,
+                request,
+            )
             .await?
         {
-            return Ok(got);
+            return Ok(response);
         }
-        self.advance_for_session(views.session, place.range.id);
+        self.advance_for_session(read.session, key_ref.range.id);
         let request = ReadRequest {
-            range: place.range.id,
-            key: place.key.clone(),
-            copies: views.copies,
-            wanted: views
+            range: key_ref.range.id,
+            key: key_ref.key.clone(),
+            copies: read.copies,
+            wanted: read
                 .session
-                .wanted_of_views(place.range.id, context.deadline),
+                .eventual_requirement(key_ref.range.id, context.deadline),
             deadline: context.deadline,
         };
         let done = self.eventual().read(request).await;
-        let done = done.map_err(|error| self.or_ended(error, place.range.id))?;
-        self.eventual_got(place, views, &done, context)
+        let done = done.map_err(|error| self.convert_read_error(error, key_ref.range.id))?;
+        self.eventual_get_response(key_ref, read, &done, context)
     }
 
-    fn eventual_got(
+    fn eventual_get_response(
         &self,
-        place: &KeyRef<'_>,
-        views: &Views<'_>,
-        done: &ReadDone,
+        key_ref: &KeyRef<'_>,
+        read: &Views<'_>,
+        done: &ReadResult,
         context: &Context,
     ) -> Result<v1::GetResponse, GatewayError> {
-        let mut shown = self.shown(place, &done.state)?;
-        let source = self.context_source(place.range.id, done.state.live());
-        shown.context = self.seal_context(place, &planted_bugs::context(&done.state), source);
-        let rung = consistency::read_rung_to_wire(views.level);
+        let mut view = self.key_view(key_ref, &done.state)?;
+        let source = self.context_source(key_ref.range.id, done.state.live());
+        view.context = self.seal_context(key_ref, &planted_bugs::context(&done.state), source);
+        let rung = consistency::read_rung_to_wire(read.level);
         let holders = (&done.tally.primaries[..], &done.tally.stand_ins[..]);
-        let mut receipt = self.eventual_receipt(place.range, rung, holders, context);
-        let group = self.node().group(place.range.id);
+        let mut receipt = self.eventual_receipt(key_ref.range, rung, holders, context);
+        let group = self.node().group(key_ref.range.id);
         if let Some(group) = &group {
-            group.count_request(Some(&place.key));
+            group.count_request(Some(&key_ref.key));
         }
-        let seen = SessionSeen::of_context(done.state.context());
-        receipt.session_token = views.session.after(place.range.id, &seen, group.as_deref());
-        receipt.session_missing = in_words(&done.missing);
+        let seen = SessionSeen::from_context(done.state.context());
+        receipt.session_token = read
+            .session
+            .token_after(key_ref.range.id, &seen, group.as_deref());
+        receipt.session_missing = describe_missing(&done.missing);
         receipt.visible_after_us = done.visible_after.map(as_micros);
-        receipt.tentative = self.is_tentative(place, &done.state)?;
-        let mut answer = shown.answer(receipt)?;
-        if answer
+        receipt.tentative = self.is_tentative(key_ref, &done.state)?;
+        let mut response = view.into_get_response(receipt)?;
+        if response
             .receipt
             .as_ref()
             .is_some_and(|receipt| receipt.siblings > 0)
         {
-            metrics::conflict_seen(place.keyspace);
+            metrics::record_conflict_seen(key_ref.keyspace);
         }
-        answer.partial = done.partial;
-        Ok(answer)
+        response.partial = done.partial;
+        Ok(response)
     }
 
     /// Runs a batch in the eventual store, each operation independently.
@@ -606,27 +625,28 @@ impl Gateway {
         let mut budget = ResponseBudget::new(self.admission());
         let is_full = &AtomicBool::new(false);
         let mut served = Vec::with_capacity(request.operations.len());
-        for (place, operation) in request.operations.iter().enumerate() {
-            let name = request.request_id.map(|id| v1::RequestId {
+        for (index, operation) in request.operations.iter().enumerate() {
+            let request_id = request.request_id.map(|id| v1::RequestId {
                 // Each operation is a separate write with its own request ID.
-                client: id.client ^ BATCH_CLIENT,
+                client: id.client ^ BATCH_CLIENT_MASK,
                 sequence: id
                     .sequence
-                    .wrapping_mul(BATCH_NAMES)
-                    .wrapping_add(place as u64),
+                    .wrapping_mul(BATCH_SEQUENCE_STRIDE)
+                    .wrapping_add(index as u64),
                 ..id
             });
             served.push(async move {
                 if is_get(operation) && is_full.load(Ordering::Relaxed) {
-                    return Ok((omitted(), None));
+                    return Ok((omitted_result(), None));
                 }
-                self.batched(request, operation, name, context).await
+                self.execute_batch_operation(request, operation, request_id, context)
+                    .await
             });
         }
         let has_gets = request.operations.iter().any(is_get);
         let value_bytes = usize::from(has_gets) * keyspace.options.value_max_bytes as usize;
         let results: Vec<_> = futures::stream::iter(served)
-            .buffered(parts_at_once(BATCH_OPERATIONS_SERVED_MAX, value_bytes))
+            .buffered(part_concurrency(BATCH_CONCURRENCY_MAX, value_bytes))
             .map(|mut served| {
                 if let Ok((result, _)) = &mut served {
                     budget.fit(std::slice::from_mut(result));
@@ -636,15 +656,15 @@ impl Gateway {
             })
             .collect()
             .await;
-        if let Some(error) = results.iter().find_map(|one| one.as_ref().err())
+        if let Some(error) = results.iter().find_map(|result| result.as_ref().err())
             && results.iter().all(Result::is_err)
         {
             return Err(error.clone());
         }
         let mut receipts = Vec::new();
         let results = results.into_iter().map(|result| match result {
-            Ok((result, of)) => {
-                receipts.extend(of);
+            Ok((result, receipt)) => {
+                receipts.extend(receipt);
                 result
             }
             Err(error) => v1::OperationResult {
@@ -656,10 +676,10 @@ impl Gateway {
         let is_read_only = request.operations.iter().all(is_get);
         budget.check_load(effect_of_batch(&results, is_read_only))?;
         let tokens = receipts.iter().map(|receipt| &receipt.session_token);
-        let token = session.joined(tokens);
+        let token = session.merge_tokens(tokens);
         let receipt = receipts
             .into_iter()
-            .reduce(receipt::joined)
+            .reduce(receipt::merge)
             .map(|receipt| v1::Receipt {
                 session_token: token,
                 ..receipt
@@ -668,7 +688,7 @@ impl Gateway {
     }
 
     /// Serves an operation of a batch as a request of its own.
-    async fn one_of_many<T: Answer>(
+    async fn execute_as_request<T: OperationResponse>(
         &self,
         request: Request,
         context: Context,
@@ -677,7 +697,7 @@ impl Gateway {
         T::unpack(response).ok_or_else(|| GatewayError::internal("unexpected response type"))
     }
 
-    async fn batched(
+    async fn execute_batch_operation(
         &self,
         request: &v1::BatchRequest,
         operation: &v1::Operation,
@@ -699,7 +719,8 @@ impl Gateway {
                     context: None,
                     lease: put.lease,
                 };
-                let done: v1::PutResponse = self.one_of_many(Request::Put(put), context).await?;
+                let done: v1::PutResponse =
+                    self.execute_as_request(Request::Put(put), context).await?;
                 let result = v1::OperationResult {
                     revision: done.revision,
                     ..v1::OperationResult::default()
@@ -715,7 +736,7 @@ impl Gateway {
                     ..v1::DeleteRequest::default()
                 };
                 let delete = Request::Delete(delete);
-                let done: v1::DeleteResponse = self.one_of_many(delete, context).await?;
+                let done: v1::DeleteResponse = self.execute_as_request(delete, context).await?;
                 let result = v1::OperationResult {
                     found: done.deleted > 0,
                     revision: done.revision,
@@ -730,18 +751,20 @@ impl Gateway {
                     consistency,
                     at_revision: 0,
                 };
-                let mut got: v1::GetResponse = self.one_of_many(Request::Get(get), context).await?;
-                if !got.siblings.is_empty() || got.typed.is_some() {
+                let mut response: v1::GetResponse =
+                    self.execute_as_request(Request::Get(get), context).await?;
+                if !response.siblings.is_empty() || response.typed.is_some() {
                     // Copy the parts that are kept, so that they do not keep the peer's whole response in
                     // memory.
-                    (got.entry, got.receipt) = (got.entry.map(detached), got.receipt.map(detached));
+                    (response.entry, response.receipt) =
+                        (response.entry.map(detached), response.receipt.map(detached));
                 }
                 let result = v1::OperationResult {
-                    found: got.found,
-                    entry: got.entry,
+                    found: response.found,
+                    entry: response.entry,
                     ..v1::OperationResult::default()
                 };
-                Ok((result, got.receipt))
+                Ok((result, response.receipt))
             }
             None => Err(GatewayError::field(
                 "operations",

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_cluster::catalog::RangeView;
-use quorate_eventual::{EventualError, ScanDone};
+use quorate_eventual::{EventualError, ScanResult};
 use quorate_proto::v1;
 use quorate_types::Copies;
 use quorate_types::causal::KeyState;
@@ -12,9 +12,9 @@ use crate::gateway::Gateway;
 use crate::request::consistency;
 use crate::request::errors::GatewayError;
 use crate::request::receipt::as_micros;
-use crate::request::session_token::Seen as SessionSeen;
+use crate::request::session_token::SeenWrites as SessionSeen;
 use crate::strong::range_page::{Bounds, MORE, PageLimit, Scan};
-use crate::strong::session::in_words;
+use crate::strong::session::describe_missing;
 
 impl Gateway {
     /// Reads one page of one range in the eventual store. Pages with only deleted keys are skipped.
@@ -31,16 +31,16 @@ impl Gateway {
         loop {
             let page = quorate_eventual::ScanRequest {
                 reverse: bounds.reverse,
-                ..scan.of_views(range, keys.clone(), copies, limit)
+                ..scan.eventual_request(range, keys.clone(), copies, limit)
             };
             let done = self.eventual().scan(page).await;
-            let done = done.map_err(|error| self.or_ended(error, range.id))?;
+            let done = done.map_err(|error| self.convert_read_error(error, range.id))?;
             let mut entries = Vec::with_capacity(done.rows.len());
             for (key, state) in &done.rows {
                 entries.extend(self.eventual_row(scan, key, state)?);
             }
             // Merging replicas with different keys can yield more rows than each was asked for.
-            let more = done.resume.is_some() || entries.len() > limit.rows;
+            let has_more = done.resume.is_some() || entries.len() > limit.rows;
             entries.truncate(limit.rows);
             if entries.is_empty()
                 && let Some(resume) = done.resume.clone()
@@ -52,11 +52,11 @@ impl Gateway {
                 }
                 continue;
             }
-            let mut receipt = self.receipt_of_views(scan, range, &done);
+            let mut receipt = self.eventual_page_receipt(scan, range, &done);
             receipt.siblings = entries.iter().map(|row| row.siblings).sum();
             return Ok(v1::ScanResponse {
                 entries,
-                next_page_token: if more {
+                next_page_token: if has_more {
                     Bytes::from_static(MORE)
                 } else {
                     Bytes::new()
@@ -103,20 +103,20 @@ impl Gateway {
     }
 
     /// The receipt of a page from the eventual store.
-    pub(crate) fn receipt_of_views(
+    pub(crate) fn eventual_page_receipt(
         &self,
         scan: &Scan<'_>,
         range: &RangeView,
-        done: &ScanDone,
+        done: &ScanResult,
     ) -> v1::Receipt {
         let rung = consistency::read_rung_to_wire(scan.level);
         let holders = (&done.replicas[..], &[][..]);
-        let seen = SessionSeen::of_context(&done.context);
+        let seen = SessionSeen::from_context(&done.context);
         let group = self.node().group(range.id);
         v1::Receipt {
-            session_token: scan.session.after(range.id, &seen, group.as_deref()),
+            session_token: scan.session.token_after(range.id, &seen, group.as_deref()),
             tentative: done.tentative,
-            session_missing: in_words(&done.missing),
+            session_missing: describe_missing(&done.missing),
             visible_after_us: done.visible_after.map(as_micros),
             ..self.eventual_receipt(range, rung, holders, &scan.context)
         }

@@ -7,26 +7,26 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use quorate_cluster::catalog::{CatalogView, RangeView};
-use quorate_cluster::clock_offsets::is_far;
-use quorate_cluster::merges::{nearer, with_old_names};
+use quorate_cluster::clock_offsets::exceeds_max_offset;
+use quorate_cluster::merges::{next_aligning_move, with_old_dots};
 use quorate_cluster::transport::CallError;
 use quorate_eventual::quorum::Holders;
 use quorate_eventual::{
-    CommittedState, Ending, EventualError, EventualNode, EventualOptions, EventualSeams, KeysPage,
-    Merge, PeerFailure, Peers, Placements, Proposal, RangePlacement, WeakEventualNode,
+    CommittedState, EventualDependencies, EventualError, EventualNode, EventualOptions, KeysPage,
+    Merge, PeerFailure, Peers, Placements, Proposal, RangeEnd, RangePlacement, WeakEventualNode,
 };
 use quorate_proto::internal::{
     Absorb, EventualRequest, EventualResponse, Tentative, absorb, command, eventual_response,
 };
 use quorate_proto::v1::EventualStatus;
 use quorate_raft::machine::ApplyOutcome;
-use quorate_raft::{EventualAnswer, EventualHandler, RaftNode};
+use quorate_raft::{EventualHandler, EventualResponder, RaftNode};
 use quorate_storage::engine::{IndexPage, IndexRequest, ScanRequest};
 use quorate_types::causal::{Dots, KeyState};
 use quorate_types::{Mode, NodeId, RangeId, Revision, Ring, Task, Timestamp};
 use tokio::time::Instant;
 
-use crate::request::request_ids::unnamed;
+use crate::request::request_ids::command_without_id;
 
 /// Starts a node's eventual store, which shares the log, engine and connections of its Raft groups.
 ///
@@ -37,22 +37,22 @@ pub async fn start_eventual(
     raft: &RaftNode,
     options: EventualOptions,
 ) -> Result<EventualNode, EventualError> {
-    let seams = EventualSeams {
+    let dependencies = EventualDependencies {
         log: raft.log().clone(),
         engine: raft.engine().clone(),
         peers: Arc::new(RaftPeers(raft.clone())),
-        placements: Arc::new(CatalogPlaces::new(raft.clone())),
+        placements: Arc::new(CatalogPlacements::new(raft.clone())),
         committed_state: Arc::new(RaftCommittedState(raft.clone())),
     };
-    let eventual = EventualNode::start(raft.node_id(), seams, options).await?;
-    raft.set_eventual_handler(Arc::new(Answers(eventual.downgrade())));
+    let eventual = EventualNode::start(raft.node_id(), dependencies, options).await?;
+    raft.set_eventual_handler(Arc::new(PeerRequestHandler(eventual.downgrade())));
     let (weak, mut catalog) = (eventual.downgrade(), raft.watch_catalog());
     tokio::spawn(async move {
         while catalog.changed().await.is_ok() {
             let Some(eventual) = weak.upgrade() else {
                 return;
             };
-            eventual.follow_ranges();
+            eventual.on_catalog_change();
         }
     });
     Ok(eventual)
@@ -70,15 +70,17 @@ impl Peers for RaftPeers {
         request: EventualRequest,
         timeout: Duration,
     ) -> Result<EventualResponse, PeerFailure> {
-        let answer = self.0.ask(to, range, request, timeout).await;
-        answer.map_err(|error| match error {
+        let response = self.0.request(to, range, request, timeout).await;
+        response.map_err(|error| match error {
             CallError::NotSent(_) => PeerFailure::NotSent(to),
-            CallError::Lost | CallError::TimedOut => PeerFailure::NoAnswer(to),
+            CallError::ConnectionLost | CallError::TimedOut => PeerFailure::NoResponse(to),
             CallError::Refused(problem) => PeerFailure::Refused { node: to, problem },
-            CallError::TooLarge { .. } | CallError::AnswerTooLarge { .. } => PeerFailure::Refused {
-                node: to,
-                problem: error.to_string(),
-            },
+            CallError::TooLarge { .. } | CallError::ResponseTooLarge { .. } => {
+                PeerFailure::Refused {
+                    node: to,
+                    problem: error.to_string(),
+                }
+            }
         })
     }
 
@@ -99,11 +101,11 @@ impl Peers for RaftPeers {
     }
 
     fn distance(&self, node: NodeId) -> Duration {
-        self.0.distances().to(node)
+        self.0.distances().round_trip_to(node)
     }
 
     async fn pace(&self, node: NodeId, bytes: usize) {
-        self.0.distances().pace(node, bytes).await;
+        self.0.distances().throttle(node, bytes).await;
     }
 
     fn now(&self) -> Timestamp {
@@ -116,8 +118,9 @@ impl Peers for RaftPeers {
         let is_near = |node: &NodeId| {
             // Uses the offset's lower bound: a clock that may be ahead must not remove values early.
             let offset = self.0.peer_clock_offset(*node);
-            let heard = self.0.peer_reachable(*node);
-            *node == self.0.node_id() || heard && offset.is_some_and(|offset| !is_far(offset.lower))
+            let is_reachable = self.0.peer_reachable(*node);
+            *node == self.0.node_id()
+                || is_reachable && offset.is_some_and(|offset| !exceeds_max_offset(offset.lower))
         };
         let (near, all) = present.fold((0, 0), |(near, all), node| {
             (near + usize::from(is_near(&node.id)), all + 1)
@@ -176,7 +179,7 @@ impl CommittedState for RaftCommittedState {
     }
 
     fn taken_in(&self, range: RangeId) -> Option<(Dots, u64)> {
-        Some(self.0.group(range)?.taken_in())
+        Some(self.0.group(range)?.absorbed_dots())
     }
 
     fn applied_and_durable(&self, range: RangeId) -> (u64, u64) {
@@ -184,16 +187,18 @@ impl CommittedState for RaftCommittedState {
         group.map_or((0, 0), |group| group.applied_and_durable())
     }
 
-    fn ending(&self, range: RangeId) -> Option<Ending> {
+    fn ending(&self, range: RangeId) -> Option<RangeEnd> {
         let group = self.0.group(range)?;
         if !group.has_ended() {
-            return Some(Ending::Ahead);
+            return Some(RangeEnd::Pending);
         }
-        Some(match group.joined() {
-            None => Ending::Split,
+        Some(match group.merge_result() {
+            None => RangeEnd::Split,
             // While a parent is still on this node, the successor is open only if it was built from both.
-            Some((neighbour, heir)) if self.0.group(heir).is_some() => Ending::Joined(neighbour),
-            Some(_) => Ending::Ahead,
+            Some((neighbour, successor)) if self.0.group(successor).is_some() => {
+                RangeEnd::Merged(neighbour)
+            }
+            Some(_) => RangeEnd::Pending,
         })
     }
 
@@ -201,19 +206,19 @@ impl CommittedState for RaftCommittedState {
         &self,
         range: RangeId,
         merge: u64,
-        names: &Dots,
+        dots: &Dots,
         deadline: Instant,
     ) -> Result<(), EventualError> {
-        let names = names.to_bytes();
-        let noted = self
+        let dots = dots.to_bytes();
+        let update = self
             .0
-            .update_catalog(deadline, |base| with_old_names(base, merge, &names));
-        noted
+            .update_catalog(deadline, |base| with_old_dots(base, merge, &dots));
+        update
             .await
             .map(drop)
             .map_err(|error| EventualError::NotCommitted {
                 range,
-                why: error.to_string(),
+                reason: error.to_string(),
             })
     }
 
@@ -255,8 +260,8 @@ impl CommittedState for RaftCommittedState {
         let group = self.0.group(range).ok_or(EventualError::NoRange(range))?;
         // Its Raft core may be waiting for a vote to be synced, and would not even reject the proposal.
         if self.0.is_disk_slow(self.0.node_id()) && !group.is_leader() {
-            let why = "this replica is not the leader".to_owned();
-            return Err(EventualError::NotCommitted { range, why });
+            let reason = "this replica is not the leader".to_owned();
+            return Err(EventualError::NotCommitted { range, reason });
         }
         let operation = match proposal {
             Proposal::Absorb { items, base } => command::Operation::Absorb(Absorb {
@@ -270,17 +275,17 @@ impl CommittedState for RaftCommittedState {
                 command::Operation::Tentative(Tentative { key, deltas })
             }
         };
-        match group.propose(unnamed(operation), deadline).await {
+        match group.propose(command_without_id(operation), deadline).await {
             Ok(proposed) => match proposed.applied.outcome {
                 ApplyOutcome::Refused(refusal) => Err(EventualError::NotCommitted {
                     range,
-                    why: format!("the proposal was rejected: {refusal:?}"),
+                    reason: format!("the proposal was rejected: {refusal:?}"),
                 }),
                 _ => Ok(proposed.applied.revision),
             },
             Err(error) => Err(EventualError::NotCommitted {
                 range,
-                why: error.to_string(),
+                reason: error.to_string(),
             }),
         }
     }
@@ -288,51 +293,51 @@ impl CommittedState for RaftCommittedState {
 
 /// The placements derived from one catalog, cached.
 #[derive(Default)]
-struct Known {
+struct PlacementCache {
     /// The source catalog. A node may learn that a range has ended before the catalog records it.
     catalog: Arc<CatalogView>,
-    places: HashMap<RangeId, Arc<RangePlacement>>,
+    serving: HashMap<RangeId, Arc<RangePlacement>>,
     /// The placements of ranges that have ended, or that are waiting for another range to end.
-    aside: HashMap<RangeId, Arc<RangePlacement>>,
+    inactive: HashMap<RangeId, Arc<RangePlacement>>,
     /// Local successor ranges whose parents are still in the catalog.
-    begun: Vec<RangeId>,
+    early_successors: Vec<RangeId>,
     /// Ranges that are to be merged and have no successor yet.
     merging: Vec<RangeId>,
 }
 
 /// Derives placements from the Raft node's cached catalog.
-struct CatalogPlaces {
+struct CatalogPlacements {
     raft: RaftNode,
-    known: RwLock<Known>,
+    cache: RwLock<PlacementCache>,
 }
 
-impl CatalogPlaces {
-    fn new(raft: RaftNode) -> CatalogPlaces {
-        CatalogPlaces {
+impl CatalogPlacements {
+    fn new(raft: RaftNode) -> CatalogPlacements {
+        CatalogPlacements {
             raft,
-            known: RwLock::default(),
+            cache: RwLock::default(),
         }
     }
 
-    fn with_known<T>(&self, look: impl FnOnce(&Known) -> T) -> T {
+    fn with_cache<T>(&self, read: impl FnOnce(&PlacementCache) -> T) -> T {
         let catalog = self.raft.catalog();
         {
-            let known = self.known.read();
-            if Arc::ptr_eq(&known.catalog, &catalog) {
-                return look(&known);
+            let cache = self.cache.read();
+            if Arc::ptr_eq(&cache.catalog, &catalog) {
+                return read(&cache);
             }
         }
-        let mut known = self.known.write();
-        if !Arc::ptr_eq(&known.catalog, &catalog) {
-            *known = known_of(catalog, self.raft.node_id());
+        let mut cache = self.cache.write();
+        if !Arc::ptr_eq(&cache.catalog, &catalog) {
+            *cache = build_cache(catalog, self.raft.node_id());
         }
-        look(&known)
+        read(&cache)
     }
 }
 
-impl Placements for CatalogPlaces {
+impl Placements for CatalogPlacements {
     fn place(&self, range: RangeId) -> Option<Arc<RangePlacement>> {
-        self.with_known(|known| known.places.get(&range).cloned())
+        self.with_cache(|cache| cache.serving.get(&range).cloned())
     }
 
     fn was_dropped(&self, range: RangeId) -> bool {
@@ -341,14 +346,14 @@ impl Placements for CatalogPlaces {
     }
 
     fn former(&self, range: RangeId) -> Option<Arc<RangePlacement>> {
-        self.with_known(|known| known.aside.get(&range).cloned())
+        self.with_cache(|cache| cache.inactive.get(&range).cloned())
     }
 
-    fn heirs(&self, range: RangeId) -> Vec<RangeId> {
+    fn successors(&self, range: RangeId) -> Vec<RangeId> {
         let catalog = self.raft.catalog();
         let keyspaces = catalog.keyspaces().iter();
-        let heirs = keyspaces.flat_map(|keyspace| keyspace.heirs_of(range));
-        heirs.map(|heir| heir.id).collect()
+        let successors = keyspaces.flat_map(|keyspace| keyspace.successors_of(range));
+        successors.map(|successor| successor.id).collect()
     }
 
     fn range_of(&self, key: &[u8]) -> Option<RangeId> {
@@ -356,11 +361,11 @@ impl Placements for CatalogPlaces {
     }
 
     fn begun(&self) -> Vec<RangeId> {
-        self.with_known(|known| known.begun.clone())
+        self.with_cache(|cache| cache.early_successors.clone())
     }
 
     fn merging(&self) -> Vec<RangeId> {
-        self.with_known(|known| known.merging.clone())
+        self.with_cache(|cache| cache.merging.clone())
     }
 
     fn has_saved(&self, epoch: u64) -> bool {
@@ -368,14 +373,14 @@ impl Placements for CatalogPlaces {
     }
 }
 
-fn known_of(view: Arc<CatalogView>, me: NodeId) -> Known {
+fn build_cache(view: Arc<CatalogView>, local_id: NodeId) -> PlacementCache {
     let catalog = &*view;
     let ring = catalog.ring();
     let has_regions = catalog.has_regions();
     let regions = catalog.nodes().iter().filter(|_| has_regions);
     let regions: Arc<BTreeMap<_, _>> =
         Arc::new(regions.map(|node| (node.id, node.region.clone())).collect());
-    let place_of = |node: NodeId| {
+    let locality_of = |node: NodeId| {
         catalog.node(node).map(|node| {
             if has_regions {
                 &node.region
@@ -384,7 +389,7 @@ fn known_of(view: Arc<CatalogView>, me: NodeId) -> Known {
             }
         })
     };
-    let mut known = Known::default();
+    let mut cache = PlacementCache::default();
     for keyspace in catalog.keyspaces() {
         if keyspace.options.mode == Mode::Strong {
             continue;
@@ -392,11 +397,11 @@ fn known_of(view: Arc<CatalogView>, me: NodeId) -> Known {
         for range in keyspace.all_ranges() {
             let local = range.replicas.iter();
             let local = local
-                .filter(|node| place_of(**node) == place_of(me))
+                .filter(|node| locality_of(**node) == locality_of(local_id))
                 .count();
-            let founds = |node: &NodeId| {
+            let is_initial_member = |node: &NodeId| {
                 range
-                    .founders
+                    .initial_replica_ids
                     .contains(&catalog.replica_id(range.id, *node))
             };
             let holders = Holders {
@@ -405,58 +410,64 @@ fn known_of(view: Arc<CatalogView>, me: NodeId) -> Known {
                 local,
                 regions: regions.clone(),
             };
-            let place = RangePlacement {
+            let placement = RangePlacement {
                 holders,
                 // An initial member that has since lost its disk must be filled like a new replica.
-                founders: range.replicas.iter().copied().filter(founds).collect(),
-                comes: range.moves.current.map(|current| NodeId(current.to)),
+                initial_primaries: range
+                    .replicas
+                    .iter()
+                    .copied()
+                    .filter(is_initial_member)
+                    .collect(),
+                incoming: range.moves.current.map(|current| NodeId(current.to)),
                 leaving: range.moves.leaving.iter().copied().map(NodeId).collect(),
                 policy: keyspace.options.conflict,
                 expires_whole_counters: catalog.expires_whole_counters(keyspace.options.conflict),
                 has_log: keyspace.options.mode == Mode::Mixed,
-                before: range.lineage.before.clone(),
-                is_ending: !range.lineage.heirs.is_empty(),
-                merge: merge_of(catalog, range),
+                ancestors: range.lineage.ancestors.clone(),
+                is_ending: !range.lineage.successors.is_empty(),
+                merge: merge_progress(catalog, range),
             };
-            known
+            cache
                 .merging
                 .extend(range.lineage.merge.is_some().then_some(range.id));
             let serves = catalog.serves(range.id);
-            if serves && !range.lineage.parents.is_empty() && range.replicas.contains(&me) {
-                known.begun.push(range.id);
+            if serves && !range.lineage.parents.is_empty() && range.replicas.contains(&local_id) {
+                cache.early_successors.push(range.id);
             }
-            let places = if serves {
-                &mut known.places
+            let placements = if serves {
+                &mut cache.serving
             } else {
-                &mut known.aside
+                &mut cache.inactive
             };
-            places.insert(range.id, Arc::new(place));
+            placements.insert(range.id, Arc::new(placement));
         }
     }
-    known.catalog = view;
-    known
+    cache.catalog = view;
+    cache
 }
 
 /// The progress of a range's merge, if it is being merged.
-fn merge_of(catalog: &CatalogView, range: &RangeView) -> Option<Merge> {
+fn merge_progress(catalog: &CatalogView, range: &RangeView) -> Option<Merge> {
     let Some(merge) = &range.lineage.merge else {
-        let parents = catalog.joins(*range.lineage.heirs.first()?)?;
+        let parents = catalog.merge_parents(*range.lineage.successors.first()?)?;
         return Some(Merge {
-            with: parents.into_iter().find(|parent| *parent != range.id)?,
+            neighbour: parents.into_iter().find(|parent| *parent != range.id)?,
             number: 0,
-            is_to_ask: false,
-            old_names: Dots::new(),
+            must_collect_old_dots: false,
+            old_dots: Dots::new(),
         });
     };
     let (_, neighbour) = catalog.range(RangeId(merge.with))?;
-    let are_together =
-        nearer(catalog, range, neighbour).is_none() && range.rests() && neighbour.rests();
+    let are_colocated = next_aligning_move(catalog, range, neighbour).is_none()
+        && range.has_no_pending_move()
+        && neighbour.has_no_pending_move();
     let is_left = range.interval.end == neighbour.interval.start;
     Some(Merge {
-        with: neighbour.id,
+        neighbour: neighbour.id,
         number: merge.number,
-        is_to_ask: is_left && are_together && merge.old_names.is_empty(),
-        old_names: Dots::from_bytes(&merge.old_names).unwrap_or_default(),
+        must_collect_old_dots: is_left && are_colocated && merge.old_names.is_empty(),
+        old_dots: Dots::from_bytes(&merge.old_names).unwrap_or_default(),
     })
 }
 
@@ -472,19 +483,19 @@ fn stand_ins(catalog: &CatalogView, ring: &Ring, range: &RangeView) -> Vec<NodeI
 }
 
 /// Serves peers' requests for as long as the eventual store exists.
-struct Answers(WeakEventualNode);
+struct PeerRequestHandler(WeakEventualNode);
 
-impl EventualHandler for Answers {
+impl EventualHandler for PeerRequestHandler {
     fn handle(
         &self,
         from: NodeId,
         range: RangeId,
         request: EventualRequest,
-        answer: EventualAnswer,
+        respond: EventualResponder,
     ) {
         match self.0.upgrade() {
-            Some(eventual) => eventual.answer_then(from, range, request, answer),
-            None => answer(EventualResponse {
+            Some(eventual) => eventual.handle_with_callback(from, range, request, respond),
+            None => respond(EventualResponse {
                 response: Some(eventual_response::Response::Problem(
                     "this node is stopping".to_owned(),
                 )),
@@ -494,7 +505,7 @@ impl EventualHandler for Answers {
 
     fn report(&self, range: RangeId) -> Option<EventualStatus> {
         let eventual = self.0.upgrade()?;
-        if !eventual.has(range) {
+        if !eventual.has_replica(range) {
             return None;
         }
         match eventual.report(range) {
@@ -536,7 +547,7 @@ impl EventualHandler for Answers {
 
     fn has_handed_over(&self, range: RangeId) -> bool {
         let eventual = self.0.upgrade();
-        eventual.is_some_and(|eventual| eventual.has_handed_over(range))
+        eventual.is_some_and(|eventual| eventual.has_handed_off(range))
     }
 
     fn hints(&self) -> (u64, u64) {

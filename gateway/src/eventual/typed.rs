@@ -4,19 +4,22 @@
 
 use bytes::Bytes;
 use quorate_proto::v1::{self, typed_value};
-use quorate_types::causal::{Field, Reading, Shown};
+use quorate_types::causal::{Field, Reading, VisibleValue};
 
 /// The plain values of a key, starting with the one that reads return.
 pub fn values(key: &Bytes, reading: &Reading) -> Vec<v1::KeyValue> {
     match reading {
-        Reading::Siblings(shown) => shown.iter().map(|one| entry(key, one)).collect(),
+        Reading::Siblings(shown) => shown
+            .iter()
+            .map(|shown_value| entry(key, shown_value))
+            .collect(),
         // The losing values stay live until a write that has seen them replaces them. Receipts count them.
         Reading::Latest { shown, .. } => vec![entry(key, shown)],
         Reading::Absent | Reading::Counter(_) | Reading::Set(_) | Reading::Map(_) => Vec::new(),
     }
 }
 
-fn entry(key: &Bytes, shown: &Shown) -> v1::KeyValue {
+fn entry(key: &Bytes, shown: &VisibleValue) -> v1::KeyValue {
     v1::KeyValue {
         key: key.clone(),
         value: shown.value.clone(),
@@ -55,7 +58,7 @@ fn field((name, field_value): (&Bytes, &Field)) -> typed_value::Field {
     let shown = field_value.registers.iter().chain(&field_value.latest);
     typed_value::Field {
         name: name.clone(),
-        values: shown.map(|one| one.value.clone()).collect(),
+        values: shown.map(|shown_value| shown_value.value.clone()).collect(),
         counter: field_value.counter,
         elements: field_value.set.iter().cloned().collect(),
         fields: field_value.map.iter().map(field).collect(),

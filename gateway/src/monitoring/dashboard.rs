@@ -7,15 +7,19 @@ struct Panel {
     /// A Grafana unit ID.
     unit: &'static str,
     /// The legend and PromQL expression of each series.
-    lines: &'static [(&'static str, &'static str)],
+    series: &'static [(&'static str, &'static str)],
 }
 
 const fn panel(
     title: &'static str,
     unit: &'static str,
-    lines: &'static [(&'static str, &'static str)],
+    series: &'static [(&'static str, &'static str)],
 ) -> Panel {
-    Panel { title, unit, lines }
+    Panel {
+        title,
+        unit,
+        series,
+    }
 }
 
 const PANELS: &[Panel] = &[
@@ -137,18 +141,18 @@ const HEIGHT: usize = 8;
 /// Returns the dashboard in Grafana's import format. A variable selects the Prometheus data source.
 pub(super) fn as_json() -> Value {
     let source = json!({"type": "prometheus", "uid": "${source}"});
-    let panels = PANELS.iter().enumerate().map(|(at, panel)| {
-        let lines = panel.lines.iter().zip('A'..).map(|((legend, line), id)| {
-            json!({"refId": id.to_string(), "expr": line, "legendFormat": legend, "datasource": source})
+    let panels = PANELS.iter().enumerate().map(|(index, panel)| {
+        let series = panel.series.iter().zip('A'..).map(|((legend, expr), id)| {
+            json!({"refId": id.to_string(), "expr": expr, "legendFormat": legend, "datasource": source})
         });
         json!({
-            "id": at + 1,
+            "id": index + 1,
             "type": "timeseries",
             "title": panel.title,
             "datasource": source,
-            "gridPos": {"x": at % 2 * WIDTH, "y": at / 2 * HEIGHT, "w": WIDTH, "h": HEIGHT},
+            "gridPos": {"x": index % 2 * WIDTH, "y": index / 2 * HEIGHT, "w": WIDTH, "h": HEIGHT},
             "fieldConfig": {"defaults": {"unit": panel.unit, "min": 0}, "overrides": []},
-            "targets": lines.collect::<Vec<_>>(),
+            "targets": series.collect::<Vec<_>>(),
         })
     });
     json!({

@@ -36,11 +36,11 @@ mod tests {
     use super::*;
 
     /// Extracts all names that start with `quorate_`, without histogram suffixes.
-    fn named(text: &str) -> BTreeSet<String> {
+    fn metric_names(text: &str) -> BTreeSet<String> {
         let starts = text.match_indices("quorate_").map(|(at, _)| &text[at..]);
-        let is_of_name = |c: char| c.is_ascii_lowercase() || c == '_';
+        let is_name_char = |c: char| c.is_ascii_lowercase() || c == '_';
         starts
-            .map(|rest| rest.split(|c| !is_of_name(c)).next().unwrap_or_default())
+            .map(|rest| rest.split(|c| !is_name_char(c)).next().unwrap_or_default())
             .map(|name| name.strip_suffix("_bucket").unwrap_or(name))
             .map(|name| name.strip_suffix("_sum").unwrap_or(name))
             .map(|name| name.strip_suffix("_count").unwrap_or(name).to_owned())
@@ -53,17 +53,17 @@ mod tests {
     }
 
     #[test]
-    fn rules_and_dashboard_name_metrics_that_exist() {
-        let used = named(&(rules::as_yaml() + &dashboard::as_json().to_string()));
+    fn rules_and_dashboard_use_existing_metrics() {
+        let used = metric_names(&(rules::as_yaml() + &dashboard::as_json().to_string()));
         assert!(used.len() > 15, "{used:?}");
         let unknown: Vec<_> = used.difference(&described()).cloned().collect();
         assert!(unknown.is_empty(), "{unknown:?}");
     }
 
     #[test]
-    fn every_metric_that_is_counted_is_described() {
-        let ours = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-        let mut counted = BTreeSet::new();
+    fn every_emitted_metric_is_described() {
+        let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
+        let mut emitted = BTreeSet::new();
         for part in [
             "cluster/src",
             "etcd/src",
@@ -74,7 +74,7 @@ mod tests {
             "src",
             "storage/src",
         ] {
-            let files = walkdir::WalkDir::new(ours.join(part)).into_iter();
+            let files = walkdir::WalkDir::new(workspace.join(part)).into_iter();
             for file in files.map(Result::unwrap) {
                 if file.path().extension().is_none_or(|kind| kind != "rs")
                     || file.path().ends_with("monitoring/mod.rs")
@@ -84,17 +84,17 @@ mod tests {
                 let text = std::fs::read_to_string(file.path()).unwrap();
                 let text = text.split("#[cfg(test)]").next().unwrap();
                 let literals = text.split('"').skip(1).step_by(2);
-                let names = literals.filter(|literal| named(literal).contains(*literal));
-                counted.extend(names.map(str::to_owned));
+                let names = literals.filter(|literal| metric_names(literal).contains(*literal));
+                emitted.extend(names.map(str::to_owned));
             }
         }
         // Names with this prefix are not metrics: log filters use them to refer to the crate.
-        counted.retain(|name| !name.starts_with("quorate_raft"));
-        let unknown: Vec<_> = counted.difference(&described()).cloned().collect();
+        emitted.retain(|name| !name.starts_with("quorate_raft"));
+        let unknown: Vec<_> = emitted.difference(&described()).cloned().collect();
         assert!(
             unknown.is_empty(),
             "describe these metrics in described.rs: {unknown:?}"
         );
-        assert!(counted.len() > 40, "{counted:?}");
+        assert!(emitted.len() > 40, "{emitted:?}");
     }
 }

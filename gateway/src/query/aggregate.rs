@@ -31,9 +31,9 @@ use crate::request::key::keyspace;
 use crate::request::opaque::Kind;
 use crate::request::page_token::{Fingerprint, PageToken};
 use crate::routing::attempt::Prefer;
-use crate::routing::leader::Unserved;
+use crate::routing::leader::AttemptError;
 use crate::strong::range_page::{Bounds, PageLimit, Scan};
-use crate::strong::scan::{bounds_of, joined, ranges_within};
+use crate::strong::scan::{bounds_of, merge_receipts, ranges_within};
 
 /// Maximum number of pieces in one page. A piece is a span of keys within one range.
 const PIECES_MAX: usize = 8;
@@ -42,7 +42,7 @@ const PIECE_TIME: Duration = Duration::from_millis(200);
 const PIECE_KEYS_MAX: usize = 200_000;
 const PIECE_MAX_BYTES: usize = 1 << 20;
 /// The amount that a replica reads without yielding to other requests.
-const STEP: PageLimit = PageLimit {
+const STEP_LIMIT: PageLimit = PageLimit {
     rows: 256,
     bytes: 256 << 10,
 };
@@ -52,13 +52,13 @@ const TERM_MAX_BYTES: usize = 4 << 10;
 const LARGE_VALUE_BYTES: usize = 64 << 10;
 
 /// The expressions that are evaluated for each key.
-struct Question {
+struct Aggregation {
     group_by: Vec<Expression>,
     summarize: Vec<Expression>,
 }
 
-impl Question {
-    fn of(request: &v1::AggregateRequest) -> Result<Question, GatewayError> {
+impl Aggregation {
+    fn from_request(request: &v1::AggregateRequest) -> Result<Aggregation, GatewayError> {
         if request.group_by.len() + request.summarize.len() > AGGREGATE_EXPRESSIONS_MAX {
             let problem = format!(
                 "more than {AGGREGATE_EXPRESSIONS_MAX} expressions, including those in group_by"
@@ -66,10 +66,13 @@ impl Question {
             return Err(GatewayError::field("summarize", problem));
         }
         let parsed = |field: &'static str, texts: &[String]| {
-            let all: Result<_, _> = texts.iter().map(|it| it.parse::<Expression>()).collect();
+            let all: Result<_, _> = texts
+                .iter()
+                .map(|text| text.parse::<Expression>())
+                .collect();
             all.map_err(|error| GatewayError::field(field, error.to_string()))
         };
-        Ok(Question {
+        Ok(Aggregation {
             group_by: parsed("group_by", &request.group_by)?,
             summarize: parsed("summarize", &request.summarize)?,
         })
@@ -82,7 +85,7 @@ impl Question {
 
     /// Evaluates all expressions for a large value. One expression can make hundreds of passes over
     /// the value, so other tasks run and the deadline is checked in between.
-    async fn terms_of_large(
+    async fn evaluate_large_row(
         &self,
         row: &v1::KeyValue,
         deadline: Instant,
@@ -112,7 +115,7 @@ fn term_of(expression: &Expression, row: &Row<'_>) -> Result<Option<Term>, Gatew
 }
 
 /// One group: the keys with equal `group_by` terms.
-struct Alike {
+struct GroupTotals {
     terms: Vec<Option<Term>>,
     keys: u64,
     summaries: Vec<Summary>,
@@ -121,57 +124,57 @@ struct Alike {
 /// The groups of a set of keys, indexed by their terms.
 #[derive(Default)]
 struct Groups {
-    all: BTreeMap<Vec<u8>, Alike>,
+    by_key: BTreeMap<Vec<u8>, GroupTotals>,
     bytes: usize,
-    name: Vec<u8>,
+    key_buffer: Vec<u8>,
 }
 
 impl Groups {
     /// The group with these terms. 1 and 1.0 are different groups, because the client may distinguish them.
-    fn of(&mut self, terms: Vec<Option<Term>>, summaries: usize) -> &mut Alike {
-        self.name.clear();
+    fn get_or_insert(&mut self, terms: Vec<Option<Term>>, summaries: usize) -> &mut GroupTotals {
+        self.key_buffer.clear();
         for term in &terms {
             let (kind, bytes): (u8, &[u8]) = match term {
                 None => (0, &[]),
-                Some(Term::Integer(whole)) => (1, &whole.to_be_bytes()),
+                Some(Term::Integer(integer)) => (1, &integer.to_be_bytes()),
                 Some(Term::Real(real)) => (2, &real.to_be_bytes()),
                 Some(Term::Text(text)) => (3, text),
             };
-            self.name.push(kind);
-            self.name.extend(bytes.len().to_be_bytes());
-            self.name.extend(bytes);
+            self.key_buffer.push(kind);
+            self.key_buffer.extend(bytes.len().to_be_bytes());
+            self.key_buffer.extend(bytes);
         }
-        if !self.all.contains_key(&self.name) {
-            self.bytes += self.name.len() + size_of::<Alike>();
+        if !self.by_key.contains_key(&self.key_buffer) {
+            self.bytes += self.key_buffer.len() + size_of::<GroupTotals>();
             let summaries = vec![Summary::default(); summaries];
-            let alike = Alike {
+            let group = GroupTotals {
                 terms,
                 keys: 0,
                 summaries,
             };
-            self.all.insert(self.name.clone(), alike);
+            self.by_key.insert(self.key_buffer.clone(), group);
         }
-        self.all
-            .get_mut(&self.name)
+        self.by_key
+            .get_mut(&self.key_buffer)
             .expect("the group was just inserted")
     }
 
     /// Adds a row. `term` is called for each expression of the question, in order.
     fn add(
         &mut self,
-        question: &Question,
+        aggregation: &Aggregation,
         mut term: impl FnMut(&Expression) -> Result<Option<Term>, GatewayError>,
     ) -> Result<(), GatewayError> {
-        let terms = question
+        let terms = aggregation
             .group_by
             .iter()
             .map(&mut term)
             .collect::<Result<_, _>>()?;
-        let alike = self.of(terms, question.summarize.len());
-        alike.keys += 1;
+        let group = self.get_or_insert(terms, aggregation.summarize.len());
+        group.keys += 1;
         let mut grown = 0;
-        for (expression, summary) in question.summarize.iter().zip(&mut alike.summaries) {
-            let before = if alike.keys == 1 { 0 } else { summary.size() };
+        for (expression, summary) in aggregation.summarize.iter().zip(&mut group.summaries) {
+            let before = if group.keys == 1 { 0 } else { summary.size() };
             if let Some(term) = term(expression)? {
                 summary.add(&term);
             }
@@ -181,21 +184,22 @@ impl Groups {
         Ok(())
     }
 
-    fn join(&mut self, told: v1::Group) -> Result<(), GatewayError> {
-        let terms = told.terms.into_iter().map(Some).map(term_from_wire);
-        let alike = self.of(terms.collect::<Result<_, _>>()?, told.summaries.len());
-        alike.keys += told.keys;
-        for (summary, other) in alike.summaries.iter_mut().zip(told.summaries) {
+    fn merge(&mut self, wire_group: v1::Group) -> Result<(), GatewayError> {
+        let terms = wire_group.terms.into_iter().map(Some).map(term_from_wire);
+        let group =
+            self.get_or_insert(terms.collect::<Result<_, _>>()?, wire_group.summaries.len());
+        group.keys += wire_group.keys;
+        for (summary, other) in group.summaries.iter_mut().zip(wire_group.summaries) {
             summary.join(&summary_from_wire(other)?);
         }
         Ok(())
     }
 
     fn into_wire(self) -> Vec<v1::Group> {
-        let groups = self.all.into_values().map(|alike| v1::Group {
-            terms: alike.terms.into_iter().map(term_to_wire).collect(),
-            keys: alike.keys,
-            summaries: alike.summaries.into_iter().map(summary_to_wire).collect(),
+        let groups = self.by_key.into_values().map(|group| v1::Group {
+            terms: group.terms.into_iter().map(term_to_wire).collect(),
+            keys: group.keys,
+            summaries: group.summaries.into_iter().map(summary_to_wire).collect(),
         });
         groups.collect()
     }
@@ -210,8 +214,8 @@ fn pieces<'a>(
 ) -> (Vec<(&'a RangeView, KeyInterval)>, Vec<KeyInterval>) {
     let mut pieces = Vec::new();
     for (number, span) in spans.iter().enumerate() {
-        let passed = ranges.partition_point(|range| range.interval.end <= span.start);
-        let within = ranges[passed..].iter();
+        let first_range = ranges.partition_point(|range| range.interval.end <= span.start);
+        let within = ranges[first_range..].iter();
         for range in within.take_while(|range| range.interval.overlaps(span)) {
             let piece = scan.interval(range, bounds).intersect(span);
             if piece.is_empty() {
@@ -256,31 +260,32 @@ impl Gateway {
         if catalog.cluster_version() < QUERIES_VERSION && context.forwarded.is_none() {
             return Err(GatewayError::NotImplemented {
                 what: "aggregation".to_owned(),
-                instead: "run `quorate upgrade finish` to enable it",
+                alternative: "run `quorate upgrade finish` to enable it",
             });
         }
-        let question = &Question::of(&request)?;
+        let aggregation = &Aggregation::from_request(&request)?;
         let bounds = &bounds_of([&request.prefix, &request.start, &request.end], keyspace)?;
         let fingerprint = fingerprint_of(&request, keyspace);
-        let (spans, token_at) = self.spans_left(keyspace, &request.page_token, fingerprint)?;
-        let moment = (Revision(request.at_revision), token_at);
-        let (plan, session, at) = self.paged_read(keyspace, &request.consistency, moment)?;
+        let (spans, token_at) = self.remaining_spans(keyspace, &request.page_token, fingerprint)?;
+        let revisions = (Revision(request.at_revision), token_at);
+        let (plan, session, at) =
+            self.plan_paged_read(keyspace, &request.consistency, revisions)?;
         let (session, spans) = (&session, &spans);
-        self.climb(&plan, &context, |rung, context| async move {
+        self.run_ladder(&plan, &context, |rung, context| async move {
             let scan = Scan {
                 keyspace,
-                keys_only: !question.reads_values(),
+                keys_only: !aggregation.reads_values(),
                 level: rung.level,
                 session,
                 context,
             };
             if let Some(range) = forwarded_range(&scan)? {
                 return self
-                    .piece(&scan, question, (range, bounds.clone()), at)
+                    .aggregate_piece(&scan, aggregation, (range, bounds.clone()), at)
                     .await;
             }
             let (mut page, left) = self
-                .side_by_side(&scan, question, (bounds, spans), at)
+                .aggregate_page(&scan, aggregation, (bounds, spans), at)
                 .await?;
             let spans: Vec<KeySpan> = left.into_iter().map(KeySpan::from).collect();
             if !spans.is_empty() {
@@ -298,7 +303,7 @@ impl Gateway {
     }
 
     /// The encoded key spans that remain to be read, and the snapshot revision of the earlier pages.
-    fn spans_left(
+    fn remaining_spans(
         &self,
         keyspace: &KeyspaceView,
         sealed: &Bytes,
@@ -317,85 +322,88 @@ impl Gateway {
     }
 
     /// Computes one page, and returns it with the remaining spans.
-    async fn side_by_side(
+    async fn aggregate_page(
         &self,
         scan: &Scan<'_>,
-        question: &Question,
+        aggregation: &Aggregation,
         (bounds, spans): (&Bounds, &[KeyInterval]),
         at: Option<Revision>,
     ) -> Result<(v1::AggregateResponse, Vec<KeyInterval>), GatewayError> {
         let ranges = ranges_within(scan.keyspace, bounds);
-        let at = self.revision_of_all(scan, &ranges, at).await?;
+        let at = self.snapshot_revision(scan, &ranges, at).await?;
         let (pieces, later) = pieces(scan, (&ranges, bounds), spans);
-        let mut asked = Vec::with_capacity(pieces.len());
+        let mut requests = Vec::with_capacity(pieces.len());
         for (range, piece) in &pieces {
             let bounds = bounds_of_piece(scan.keyspace, piece);
-            asked.push(self.piece(scan, question, (range, bounds), at));
+            requests.push(self.aggregate_piece(scan, aggregation, (range, bounds), at));
         }
         let (mut groups, mut receipts, mut left) = (Groups::default(), Vec::new(), Vec::new());
         let mut page = v1::AggregateResponse {
             at_revision: at.unwrap_or_default().0,
             ..v1::AggregateResponse::default()
         };
-        for (told, (range, piece)) in try_join_all(asked).await?.into_iter().zip(pieces) {
-            page.at_revision = told.at_revision;
-            page.keys_with_siblings += told.keys_with_siblings;
-            receipts.extend(told.receipt);
-            told.groups.into_iter().try_for_each(|it| groups.join(it))?;
-            if !told.next_page_token.is_empty() {
+        for (response, (range, piece)) in try_join_all(requests).await?.into_iter().zip(pieces) {
+            page.at_revision = response.at_revision;
+            page.keys_with_siblings += response.keys_with_siblings;
+            receipts.extend(response.receipt);
+            response
+                .groups
+                .into_iter()
+                .try_for_each(|group| groups.merge(group))?;
+            if !response.next_page_token.is_empty() {
                 left.push(
-                    scan.interval_from(range, &told.next_page_token)
+                    scan.interval_from(range, &response.next_page_token)
                         .intersect(&piece),
                 );
             }
         }
         page.groups = groups.into_wire();
-        page.receipt = Some(joined(scan, receipts));
+        page.receipt = Some(merge_receipts(scan, receipts));
         left.extend(later);
         Ok((page, left))
     }
 
     /// Aggregates the first keys of one range within `bounds`. The token is the user key to resume from.
-    async fn piece(
+    async fn aggregate_piece(
         &self,
         scan: &Scan<'_>,
-        question: &Question,
+        aggregation: &Aggregation,
         (range, bounds): (&RangeView, Bounds),
         at: Option<Revision>,
     ) -> Result<v1::AggregateResponse, GatewayError> {
-        let mut errand = scan.errand(range, at);
+        let mut route = scan.route_params(range, at);
         if matches!(scan.level, ReadLevel::Stale | ReadLevel::Bounded(_)) || scan.is_eventual() {
-            errand.prefer = Prefer::Follower;
+            route.prefer = Prefer::Follower;
         }
         let bounds = &bounds;
-        let here = |_: Arc<Group>| async move {
-            let read = self.piece_here(scan, question, (range, bounds.clone()), at);
+        let serve_local = |_: Arc<Group>| async move {
+            let read = self.aggregate_piece_locally(scan, aggregation, (range, bounds.clone()), at);
             read.await.map_err(|error| match error.code() {
-                Code::Unavailable | Code::DeadlineExceeded => Unserved::NotNow(error),
-                _ => Unserved::Refused(error),
+                Code::Unavailable | Code::DeadlineExceeded => AttemptError::Retryable(error),
+                _ => AttemptError::Rejected(error),
             })
         };
         let request = || {
-            let like = scan.wire(bounds, at, STEP);
+            let scan_request = scan.to_wire(bounds, at, STEP_LIMIT);
             let texts = |all: &[Expression]| all.iter().map(ToString::to_string).collect();
             Request::Aggregate(v1::AggregateRequest {
-                keyspace: like.keyspace,
-                group_by: texts(&question.group_by),
-                summarize: texts(&question.summarize),
-                start: like.start,
-                end: like.end,
-                at_revision: like.at_revision,
-                consistency: like.consistency,
+                keyspace: scan_request.keyspace,
+                group_by: texts(&aggregation.group_by),
+                summarize: texts(&aggregation.summarize),
+                start: scan_request.start,
+                end: scan_request.end,
+                at_revision: scan_request.at_revision,
+                consistency: scan_request.consistency,
                 ..v1::AggregateRequest::default()
             })
         };
-        self.route(&errand, here, request).await
+        self.route(&route, serve_local, request).await
     }
 
-    async fn piece_here(
+    async fn aggregate_piece_locally(
         &self,
         scan: &Scan<'_>,
-        question: &Question,
+        aggregation: &Aggregation,
         (range, mut bounds): (&RangeView, Bounds),
         mut at: Option<Revision>,
     ) -> Result<v1::AggregateResponse, GatewayError> {
@@ -412,10 +420,12 @@ impl Gateway {
         let scan = &Scan { context, ..*scan };
         let time_left = context.deadline.saturating_duration_since(Instant::now());
         let until = Instant::now() + PIECE_TIME.min(time_left / 4);
-        let (mut answer, mut groups) = (v1::AggregateResponse::default(), Groups::default());
+        let (mut response, mut groups) = (v1::AggregateResponse::default(), Groups::default());
         let (mut keys, mut receipts) = (0, Vec::new());
         loop {
-            let page = self.range_page(scan, range, &bounds, at, STEP).await?;
+            let page = self
+                .range_page(scan, range, &bounds, at, STEP_LIMIT)
+                .await?;
             at = Some(Revision(page.at_revision)).filter(|at| !at.is_none());
             receipts.extend(page.receipt);
             keys += page.entries.len();
@@ -426,14 +436,16 @@ impl Gateway {
                 && (added == 0 || Instant::now() < until)
             {
                 if row.value.len() > LARGE_VALUE_BYTES {
-                    let terms = question.terms_of_large(row, context.deadline).await?;
+                    let terms = aggregation
+                        .evaluate_large_row(row, context.deadline)
+                        .await?;
                     let mut terms = terms.into_iter();
-                    groups.add(question, |_| Ok(terms.next().flatten()))?;
+                    groups.add(aggregation, |_| Ok(terms.next().flatten()))?;
                 } else {
                     let row = Row::new(&row.key, &row.value);
-                    groups.add(question, |expression| term_of(expression, &row))?;
+                    groups.add(aggregation, |expression| term_of(expression, &row))?;
                 }
-                answer.keys_with_siblings += u64::from(row.siblings > 0);
+                response.keys_with_siblings += u64::from(row.siblings > 0);
                 added += 1;
             }
             let has_more = added < page.entries.len() || !page.next_page_token.is_empty();
@@ -443,27 +455,27 @@ impl Gateway {
             bounds = bounds.after(&last.key);
             if keys >= PIECE_KEYS_MAX || groups.bytes >= PIECE_MAX_BYTES || Instant::now() >= until
             {
-                answer.next_page_token = bounds.start;
+                response.next_page_token = bounds.start;
                 break;
             }
             tokio::task::yield_now().await;
         }
-        answer.groups = groups.into_wire();
-        answer.at_revision = at.unwrap_or_default().0;
-        answer.receipt = Some(joined(scan, receipts));
-        Ok(answer)
+        response.groups = groups.into_wire();
+        response.at_revision = at.unwrap_or_default().0;
+        response.receipt = Some(merge_receipts(scan, receipts));
+        Ok(response)
     }
 }
 
 /// Hashes the parameters that must be the same on every page.
 fn fingerprint_of(request: &v1::AggregateRequest, keyspace: &KeyspaceView) -> u64 {
-    let fixed = v1::AggregateRequest {
+    let invariant_fields = v1::AggregateRequest {
         page_token: Bytes::new(),
         consistency: None,
         ..request.clone()
     };
     Fingerprint::new(keyspace.id)
-        .bytes(&fixed.encode_to_vec())
+        .bytes(&invariant_fields.encode_to_vec())
         .levels(request.consistency.as_ref())
         .finish()
 }

@@ -24,11 +24,13 @@ use crate::request::opaque::Kind;
 use crate::request::page_token::{Fingerprint, PageToken};
 use crate::request::validate;
 use crate::strong::range_page::{PageLimit, Scan};
-use crate::strong::scan::{RANGES_ASKED_MAX, bounds_of, joined, ranges_within, row_bytes};
+use crate::strong::scan::{
+    RANGE_CONCURRENCY_MAX, bounds_of, merge_receipts, ranges_within, row_bytes,
+};
 use crate::strong::surplus::{Surplus, beyond_page};
 
 /// Maximum number of follow-up fetches for one page, after every range was asked once.
-const ASKED_AGAIN_MAX: usize = 32;
+const REFETCHES_MAX: usize = 32;
 
 /// The rows that one range has returned and that are not in the page yet.
 struct Source {
@@ -38,14 +40,18 @@ struct Source {
 }
 
 impl Source {
-    fn of(page: v1::QueryResponse, range: RangeId) -> Result<Source, GatewayError> {
-        let broken =
+    fn from_page(page: v1::QueryResponse, range: RangeId) -> Result<Source, GatewayError> {
+        let missing_terms =
             || GatewayError::internal(format!("range {range} returned rows without terms"));
-        let rows = page.entries.into_iter().zip(page.terms).map(|(row, told)| {
-            let term = term_from_wire(Some(told.clone()))?.ok_or_else(broken)?;
-            let (term, key) = (term.stored(), row.key.clone());
-            Ok((IndexPlace { term, key }, row, told))
-        });
+        let rows = page
+            .entries
+            .into_iter()
+            .zip(page.terms)
+            .map(|(row, wire_term)| {
+                let term = term_from_wire(Some(wire_term.clone()))?.ok_or_else(missing_terms)?;
+                let (term, key) = (term.stored(), row.key.clone());
+                Ok((IndexPlace { term, key }, row, wire_term))
+            });
         Ok(Source {
             rows: rows.collect::<Result<_, GatewayError>>()?,
             next: IndexPlace::decode(&page.next_page_token),
@@ -54,14 +60,17 @@ impl Source {
 
     /// A lower bound on the position of the range's remaining rows.
     fn head(&self) -> Option<IndexPlace> {
-        let first = self.rows.front().map(|(place, ..)| place);
+        let first = self.rows.front().map(|(position, ..)| position);
         first.or(self.next.as_ref()).cloned()
     }
 }
 
 /// Empties the values and terms of the rows that follow the next `page_bytes`: a page takes no more.
 fn drop_values_beyond(sources: &mut [Source], page_bytes: usize) {
-    let mut rows: Vec<_> = sources.iter_mut().flat_map(|it| &mut it.rows).collect();
+    let mut rows: Vec<_> = sources
+        .iter_mut()
+        .flat_map(|source| &mut source.rows)
+        .collect();
     rows.sort_by(|left, right| left.0.cmp(&right.0));
     let beyond = beyond_page(rows, page_bytes, |(_, row, term)| {
         row_bytes(row) + super::range_rows::term_bytes(term)
@@ -85,16 +94,16 @@ impl Gateway {
     ) -> Result<v1::QueryResponse, GatewayError> {
         let mut catalog = self.node().catalog();
         if ready_index(keyspace(&catalog, &request.keyspace)?, &request, &context).is_err() {
-            catalog = self.newest_or_own_catalog(context.deadline).await;
+            catalog = self.newest_or_local_catalog(context.deadline).await;
         }
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         let index = ready_index(keyspace, &request, &context)?;
-        self.query_of(keyspace, index, &request, context).await
+        self.query_index(keyspace, index, &request, context).await
     }
 
     /// Like `query`, for an index in any state.
     #[boxed_future]
-    pub(crate) async fn query_of(
+    pub(crate) async fn query_index(
         &self,
         keyspace: &KeyspaceView,
         index: &IndexView,
@@ -106,11 +115,12 @@ impl Gateway {
         let bounds = bounds_of([&request.prefix, &request.start, &request.end], keyspace)?;
         let lookup = &Lookup::new(index, spans_of(request)?, bounds, request.first_values);
         let fingerprint = fingerprint_of(request, keyspace, index);
-        let (from, token_at) = self.place_of(request, fingerprint, &context)?;
-        let moment = (Revision(request.at_revision), token_at);
-        let (plan, session, at) = self.paged_read(keyspace, &request.consistency, moment)?;
+        let (from, token_at) = self.start_position(request, fingerprint, &context)?;
+        let revisions = (Revision(request.at_revision), token_at);
+        let (plan, session, at) =
+            self.plan_paged_read(keyspace, &request.consistency, revisions)?;
         let (session, from) = (&session, &from);
-        self.climb(&plan, &context, |rung, context| async move {
+        self.run_ladder(&plan, &context, |rung, context| async move {
             let scan = Scan {
                 keyspace,
                 keys_only: request.keys_only,
@@ -123,7 +133,9 @@ impl Gateway {
                     .range_rows(&scan, lookup, range, (from, at), limit)
                     .await;
             }
-            let (mut page, next) = self.merged(&scan, lookup, (from, at), limit).await?;
+            let (mut page, next) = self
+                .merge_range_rows(&scan, lookup, (from, at), limit)
+                .await?;
             let token = next.map(|next| PageToken {
                 fingerprint,
                 at: Revision(page.at_revision),
@@ -139,7 +151,7 @@ impl Gateway {
 
     /// The start position of a page, and the snapshot revision of the earlier pages. Between gateways, the
     /// token is only the position.
-    fn place_of(
+    fn start_position(
         &self,
         request: &v1::QueryRequest,
         fingerprint: u64,
@@ -154,12 +166,12 @@ impl Gateway {
         }
         let token = PageToken::decode(Kind::Query, self.cluster(), fingerprint, sealed)?;
         let problem = "malformed token";
-        let place = IndexPlace::decode(&token.key).ok_or(GatewayError::PageToken { problem })?;
-        Ok((place, token.at))
+        let position = IndexPlace::decode(&token.key).ok_or(GatewayError::PageToken { problem })?;
+        Ok((position, token.at))
     }
 
     /// Merges the rows of all ranges from a position, and returns the position to resume from.
-    async fn merged(
+    async fn merge_range_rows(
         &self,
         scan: &Scan<'_>,
         lookup: &Lookup<'_>,
@@ -167,52 +179,56 @@ impl Gateway {
         limit: PageLimit,
     ) -> Result<(v1::QueryResponse, Option<IndexPlace>), GatewayError> {
         let ranges = ranges_within(scan.keyspace, &lookup.bounds);
-        let mut at = self.revision_of_all(scan, &ranges, at).await?;
+        let mut at = self.snapshot_revision(scan, &ranges, at).await?;
         let share = limit.share(ranges.len());
-        let mut asked = Vec::with_capacity(ranges.len());
+        let mut requests = Vec::with_capacity(ranges.len());
         for range in &ranges {
-            asked.push(self.range_rows(scan, lookup, range, (from, at), share));
+            requests.push(self.range_rows(scan, lookup, range, (from, at), share));
         }
-        let mut firsts = stream::iter(asked).buffered(RANGES_ASKED_MAX);
+        let mut first_pages = stream::iter(requests).buffered(RANGE_CONCURRENCY_MAX);
         let mut surplus = Surplus::new(share.bytes);
         let (mut sources, mut receipts, mut heads) = (Vec::new(), Vec::new(), BinaryHeap::new());
-        while let Some(first) = firsts.try_next().await? {
-            let (number, mut first) = (sources.len(), surplus.count(first));
+        while let Some(first) = first_pages.try_next().await? {
+            let (source_index, mut first) = (sources.len(), surplus.count(first));
             at = at.or(Some(Revision(first.at_revision)).filter(|at| !at.is_none()));
             receipts.extend(first.receipt.take());
-            let source = Source::of(first, ranges[number].id)?;
-            heads.extend(source.head().map(|head| Reverse((head, number))));
+            let source = Source::from_page(first, ranges[source_index].id)?;
+            heads.extend(source.head().map(|head| Reverse((head, source_index))));
             sources.push(source);
             if surplus.take_due() {
                 drop_values_beyond(&mut sources, limit.bytes);
             }
         }
-        drop(firsts);
-        let (mut page, mut left, mut asked_again) = (v1::QueryResponse::default(), limit, 0);
-        while !left.is_used_up()
-            && asked_again < ASKED_AGAIN_MAX
-            && let Some(Reverse((head, number))) = heads.pop()
+        drop(first_pages);
+        let (mut page, mut remaining, mut refetches) = (v1::QueryResponse::default(), limit, 0);
+        while !remaining.is_exhausted()
+            && refetches < REFETCHES_MAX
+            && let Some(Reverse((head, source_index))) = heads.pop()
         {
-            if let Some((_, row, term)) = sources[number].rows.pop_front() {
-                left.take(row_bytes(&row) + super::range_rows::term_bytes(&term));
+            if let Some((_, row, term)) = sources[source_index].rows.pop_front() {
+                remaining.subtract_row(row_bytes(&row) + super::range_rows::term_bytes(&term));
                 page.entries.push(row);
                 page.terms.push(term);
             } else {
-                asked_again += 1;
-                let range: &RangeView = ranges[number];
+                refetches += 1;
+                let range: &RangeView = ranges[source_index];
                 let more = self
-                    .range_rows(scan, lookup, range, (&head, at), left)
+                    .range_rows(scan, lookup, range, (&head, at), remaining)
                     .await?;
                 let mut more = surplus.count(more);
                 receipts.extend(more.receipt.take());
-                sources[number] = Source::of(more, range.id)?;
+                sources[source_index] = Source::from_page(more, range.id)?;
                 if surplus.take_due() {
                     drop_values_beyond(&mut sources, limit.bytes);
                 }
             }
-            heads.extend(sources[number].head().map(|head| Reverse((head, number))));
+            heads.extend(
+                sources[source_index]
+                    .head()
+                    .map(|head| Reverse((head, source_index))),
+            );
         }
-        let mut receipt = joined(scan, receipts);
+        let mut receipt = merge_receipts(scan, receipts);
         receipt.siblings = page.entries.iter().map(|row| row.siblings).sum();
         page.receipt = Some(receipt);
         page.at_revision = at.unwrap_or_default().0;
@@ -231,10 +247,10 @@ fn ready_index<'a>(
     // The forwarding gateway has checked the index's state. This replica may not know the index yet.
     if context.forwarded.is_some() {
         return index
-            .filter(|it| it.kept.id == request.index_id)
+            .filter(|it| it.engine_index.id == request.index_id)
             .ok_or_else(building);
     }
-    match index.map(|index| (index, index.told.state())) {
+    match index.map(|index| (index, index.descriptor.state())) {
         Some((index, State::Ready)) => Ok(index),
         Some((_, State::Building | State::Checking | State::Unspecified)) => Err(building()),
         Some((_, State::Failed)) | None => Err(GatewayError::IndexNotFound {
@@ -266,7 +282,7 @@ fn fingerprint_of(request: &v1::QueryRequest, keyspace: &KeyspaceView, index: &I
         bytes_max: 0,
         page_token: Bytes::new(),
         consistency: None,
-        index_id: index.kept.id,
+        index_id: index.engine_index.id,
         ..request.clone()
     };
     Fingerprint::new(keyspace.id)

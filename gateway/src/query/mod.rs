@@ -22,7 +22,7 @@ impl Gateway {
     /// # Errors
     ///
     /// The level guarantees a snapshot, but the keyspace keeps no history.
-    async fn revision_of_all(
+    async fn snapshot_revision(
         &self,
         scan: &Scan<'_>,
         ranges: &[&RangeView],

@@ -22,14 +22,14 @@ use quorate_types::{Copies, KeyInterval, Revision};
 use crate::eventual::key_view::KeyView;
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
-use crate::request::errors::range::stored;
+use crate::request::errors::range::from_engine_error;
 use crate::request::key::KeyRef;
 use crate::request::receipt;
-use crate::routing::leader::Unserved;
+use crate::routing::leader::AttemptError;
 use crate::strong::range_page::{Bounds, PageLimit, Scan};
 use crate::strong::read_point::ReadSnapshot;
 use crate::strong::scan::row_bytes;
-use crate::strong::session::Saw;
+use crate::strong::session::Observed;
 
 /// Maximum number of entries that are processed without yielding to other requests.
 const STEP_ENTRIES: usize = 256;
@@ -80,15 +80,15 @@ impl<'a> Lookup<'a> {
     /// The row for an entry, if one of the key's visible values has the entry's term, and the query asks for
     /// it.
     fn row(&self, stored_term: &Bytes, key: KeyView) -> Option<(v1::KeyValue, Term)> {
-        let siblings = u32::try_from(key.beside).unwrap_or(u32::MAX);
+        let siblings = u32::try_from(key.sibling_count).unwrap_or(u32::MAX);
         let others = key.siblings.into_iter().filter(|_| !self.first_values);
         key.entry.into_iter().chain(others).find_map(|row| {
-            let term = self.index.kept.term(&row.key, &row.value)?;
+            let term = self.index.engine_index.term(&row.key, &row.value)?;
             let encoded = term.encode();
             let mut spans = self.encoded.iter();
-            let is_asked = spans.any(|(start, end)| (start..end).contains(&&encoded));
-            let fits = is_asked && term.stored() == *stored_term;
-            (fits || is_planted(Bug::TrustEntries))
+            let is_requested = spans.any(|(start, end)| (start..end).contains(&&encoded));
+            let matches = is_requested && term.stored() == *stored_term;
+            (matches || is_planted(Bug::TrustEntries))
                 .then_some((v1::KeyValue { siblings, ..row }, term))
         })
     }
@@ -103,7 +103,7 @@ pub(super) fn term_bytes(term: &v1::Term) -> usize {
 /// earlier ones fill a page. Returns whether it dropped entries.
 fn shorten_step(found: &mut IndexPage, states: &mut BTreeMap<Bytes, KeyState>) -> bool {
     let bytes_of =
-        |state: &KeyState| -> usize { state.live().map(|(_, it)| it.payload.len()).sum() };
+        |state: &KeyState| -> usize { state.live().map(|(_, value)| value.payload.len()).sum() };
     let mut bytes = 0;
     let overflowing = found.entries.iter().position(|entry| {
         bytes += states.get(&entry.key).map_or(0, bytes_of);
@@ -118,31 +118,31 @@ fn shorten_step(found: &mut IndexPage, states: &mut BTreeMap<Bytes, KeyState>) -
 }
 
 /// One range's response while it is being built. Its positions have encoded keys.
-struct Answering<'a> {
+struct ResponseBuilder<'a> {
     scan: &'a Scan<'a>,
     lookup: &'a Lookup<'a>,
     range: &'a RangeView,
     keys: KeyInterval,
     /// The position to resume from, and the end of its span.
     next: Option<(IndexPlace, Bytes)>,
-    left: PageLimit,
+    remaining: PageLimit,
     empty_steps: usize,
     page: v1::QueryResponse,
 }
 
-impl<'a> Answering<'a> {
+impl<'a> ResponseBuilder<'a> {
     fn new(
         scan: &'a Scan<'a>,
         lookup: &'a Lookup<'a>,
         range: &'a RangeView,
         from: &IndexPlace,
-        left: PageLimit,
-    ) -> Answering<'a> {
+        remaining: PageLimit,
+    ) -> ResponseBuilder<'a> {
         let from = IndexPlace {
             term: from.term.clone(),
             key: scan.interval_from(range, &from.key).start,
         };
-        Answering {
+        ResponseBuilder {
             keys: scan.interval(range, &lookup.bounds),
             next: lookup.next_from(from),
             page: v1::QueryResponse::default(),
@@ -150,48 +150,49 @@ impl<'a> Answering<'a> {
             scan,
             lookup,
             range,
-            left,
+            remaining,
         }
     }
 
     /// The next request to the index; `None`: the response is complete.
-    fn request(&self, at: Option<Revision>) -> Option<IndexRequest> {
-        let is_over = self.left.is_used_up() || self.empty_steps == EMPTY_STEPS_MAX;
-        let (from, end_term) = self.next.clone().filter(|_| !is_over)?;
+    fn next_request(&self, at: Option<Revision>) -> Option<IndexRequest> {
+        let is_complete = self.remaining.is_exhausted() || self.empty_steps == EMPTY_STEPS_MAX;
+        let (from, end_term) = self.next.clone().filter(|_| !is_complete)?;
         Some(IndexRequest {
-            index: self.lookup.index.kept.id,
+            index: self.lookup.index.engine_index.id,
             from,
             end_term,
             keys: self.keys.clone(),
             at: at.map(|at| at.0),
-            entries_max: STEP_ENTRIES.min(self.left.rows + 1),
+            entries_max: STEP_ENTRIES.min(self.remaining.rows + 1),
         })
     }
 
-    /// Adds the rows of some entries until the page is full. `show` reads a key.
-    fn take(
+    /// Adds the rows of some entries until the page is full. `read_key` reads a key.
+    fn add_entries(
         &mut self,
         (found, end_term): (IndexPage, Bytes),
-        mut show: impl FnMut(&KeyRef<'_>) -> Result<KeyView, GatewayError>,
+        mut read_key: impl FnMut(&KeyRef<'_>) -> Result<KeyView, GatewayError>,
     ) -> Result<(), GatewayError> {
         let prefix_bytes = self.scan.keyspace.options.partitioning.prefix_bytes();
         let rows_before = self.page.entries.len();
         let mut entries = found.entries.into_iter();
-        while !self.left.is_used_up()
+        while !self.remaining.is_exhausted()
             && let Some(IndexPlace { term, key }) = entries.next()
         {
-            let place = KeyRef {
+            let key_ref = KeyRef {
                 keyspace: self.scan.keyspace,
                 range: self.range,
                 user_key: &key.slice(prefix_bytes..),
                 key,
             };
-            if let Some((mut row, term)) = self.lookup.row(&term, show(&place)?) {
+            if let Some((mut row, term)) = self.lookup.row(&term, read_key(&key_ref)?) {
                 if self.scan.keys_only {
                     row.value = Bytes::new();
                 }
                 let term = term_to_wire(Some(term));
-                self.left.take(row_bytes(&row) + term_bytes(&term));
+                self.remaining
+                    .subtract_row(row_bytes(&row) + term_bytes(&term));
                 self.page.entries.push(row);
                 self.page.terms.push(term);
             }
@@ -233,125 +234,135 @@ impl Gateway {
         (from, at): (&IndexPlace, Option<Revision>),
         limit: PageLimit,
     ) -> Result<v1::QueryResponse, GatewayError> {
-        let answering = || Answering::new(scan, lookup, range, from, limit);
+        let builder = || ResponseBuilder::new(scan, lookup, range, from, limit);
         if let Some(copies) = scan.copies() {
-            return Box::pin(self.rows_of_views(answering(), copies)).await;
+            return Box::pin(self.eventual_rows(builder(), copies)).await;
         }
-        let here = |group: Arc<Group>| async move {
-            let standing = self.stand_for_page(scan, &group, at).await?;
-            let rows = self.rows_of_log(answering(), &group, standing).await;
+        let serve_local = |group: Arc<Group>| async move {
+            let snapshot = self.await_page_snapshot(scan, &group, at).await?;
+            let rows = self.committed_rows(builder(), &group, snapshot).await;
             rows.map_err(|error| match error {
-                GatewayError::IndexBuilding(_) => Unserved::NotNow(error),
-                error => Unserved::Refused(error),
+                GatewayError::IndexBuilding(_) => AttemptError::Retryable(error),
+                error => AttemptError::Rejected(error),
             })
         };
         let request = || {
-            let like = scan.wire(&lookup.bounds, at, limit);
+            let scan_request = scan.to_wire(&lookup.bounds, at, limit);
             Request::Query(v1::QueryRequest {
-                keyspace: like.keyspace,
-                index: lookup.index.told.name.clone(),
+                keyspace: scan_request.keyspace,
+                index: lookup.index.descriptor.name.clone(),
                 terms: lookup.spans.iter().cloned().map(span_to_wire).collect(),
                 prefix: Bytes::new(),
-                start: like.start,
-                end: like.end,
-                keys_only: like.keys_only,
-                limit: like.limit,
-                bytes_max: like.bytes_max,
-                at_revision: like.at_revision,
+                start: scan_request.start,
+                end: scan_request.end,
+                keys_only: scan_request.keys_only,
+                limit: scan_request.limit,
+                bytes_max: scan_request.bytes_max,
+                at_revision: scan_request.at_revision,
                 page_token: from.encode(),
-                consistency: like.consistency,
+                consistency: scan_request.consistency,
                 first_values: lookup.first_values,
-                index_id: lookup.index.kept.id,
+                index_id: lookup.index.engine_index.id,
             })
         };
-        self.route(&scan.errand(range, at), here, request).await
+        self.route(&scan.route_params(range, at), serve_local, request)
+            .await
     }
 
-    async fn rows_of_log(
+    async fn committed_rows(
         &self,
-        mut answering: Answering<'_>,
+        mut builder: ResponseBuilder<'_>,
         group: &Group,
-        standing: ReadSnapshot,
+        snapshot: ReadSnapshot,
     ) -> Result<v1::QueryResponse, GatewayError> {
-        let (scan, lookup, table, at) =
-            (answering.scan, answering.lookup, group.table(), standing.at);
+        let (scan, lookup, table, at) = (builder.scan, builder.lookup, group.table(), snapshot.at);
         group.count_request(None);
-        while let Some(request) = answering.request(at) {
+        while let Some(request) = builder.next_request(at) {
             let found = table.index_page(&request).map_err(|error| match error {
-                EngineError::Unindexed { .. } => {
-                    GatewayError::IndexBuilding(lookup.index.told.name.clone())
+                EngineError::IndexNotBuilt { .. } => {
+                    GatewayError::IndexBuilding(lookup.index.descriptor.name.clone())
                 }
-                error => stored(error),
+                error => from_engine_error(error),
             })?;
             let has_more = found.resume.is_some();
-            answering.take((found, request.end_term), |place| {
+            builder.add_entries((found, request.end_term), |key_ref| {
                 let version = match at {
-                    Some(at) => table.get_at(&place.key, at.0),
-                    None => table.get(&place.key),
+                    Some(at) => table.get_at(&key_ref.key, at.0),
+                    None => table.get(&key_ref.key),
                 };
-                let mut version = version.map_err(stored)?;
+                let mut version = version.map_err(from_engine_error)?;
                 if let Some(version) = version.as_mut().filter(|_| lookup.first_values) {
                     version.causal = None;
                 }
-                self.shown_version(place, version)
+                self.version_view(key_ref, version)
             })?;
             if has_more {
                 tokio::task::yield_now().await;
             }
         }
         let (level, context) = (scan.level, &scan.context);
-        let receipt = self.read_receipt(scan.session, group, standing, Saw::Values, level, context);
-        Ok(answering.finish(at, receipt))
+        let receipt = self.read_receipt(
+            scan.session,
+            group,
+            snapshot,
+            Observed::Values,
+            level,
+            context,
+        );
+        Ok(builder.finish(at, receipt))
     }
 
     /// Reads rows from the eventual store. An entry on any of the queried replicas selects a key, whose value
     /// is the merge of their states.
-    async fn rows_of_views(
+    async fn eventual_rows(
         &self,
-        mut answering: Answering<'_>,
+        mut builder: ResponseBuilder<'_>,
         copies: Copies,
     ) -> Result<v1::QueryResponse, GatewayError> {
-        let (scan, range) = (answering.scan, answering.range);
-        let failed = |error| self.or_ended(error, range.id);
+        let (scan, range) = (builder.scan, builder.range);
+        let convert_error = |error| self.convert_read_error(error, range.id);
         let mut receipts = Vec::new();
-        while let Some(request) = answering.request(None) {
+        while let Some(request) = builder.next_request(None) {
             let limit = PageLimit {
                 rows: request.entries_max,
-                ..answering.left
+                ..builder.remaining
             };
-            let asked = scan.of_views(range, request.keys, copies, limit);
+            let scan_request = scan.eventual_request(range, request.keys, copies, limit);
             let span = (&request.from, &request.end_term);
-            let found = self.eventual().entries(&asked, request.index, span).await;
-            let mut found = found.map_err(failed)?;
-            let mut keys: Vec<Bytes> = found.entries.iter().map(|it| it.key.clone()).collect();
+            let found = self
+                .eventual()
+                .entries(&scan_request, request.index, span)
+                .await;
+            let mut found = found.map_err(convert_error)?;
+            let mut keys: Vec<Bytes> = found.entries.iter().map(|item| item.key.clone()).collect();
             keys.sort_unstable();
             keys.dedup();
             let mut states: BTreeMap<Bytes, KeyState> = BTreeMap::new();
             while !keys.is_empty() || receipts.is_empty() {
-                let done = self.eventual().scan_keys(&asked, keys.clone()).await;
-                let done = done.map_err(failed)?;
-                receipts.push(self.receipt_of_views(scan, range, &done));
+                let done = self.eventual().scan_keys(&scan_request, keys.clone()).await;
+                let done = done.map_err(convert_error)?;
+                receipts.push(self.eventual_page_receipt(scan, range, &done));
                 keys.retain(|key| done.resume.as_ref().is_some_and(|next| key >= next));
                 states.extend(done.rows);
                 if !keys.is_empty() && shorten_step(&mut found, &mut states) {
                     keys.retain(|key| found.entries.iter().any(|entry| entry.key == key));
                 }
             }
-            answering.take((found, request.end_term), |place| {
-                match states.get(&place.key) {
-                    Some(state) => self.shown(place, state),
+            builder.add_entries((found, request.end_term), |key_ref| {
+                match states.get(&key_ref.key) {
+                    Some(state) => self.key_view(key_ref, state),
                     None => Ok(KeyView::default()),
                 }
             })?;
         }
         let tokens = scan
             .session
-            .joined(receipts.iter().map(|it| &it.session_token));
-        let receipt = receipts.into_iter().reduce(receipt::joined);
+            .merge_tokens(receipts.iter().map(|item| &item.session_token));
+        let receipt = receipts.into_iter().reduce(receipt::merge);
         let receipt = v1::Receipt {
             session_token: tokens,
-            ..receipt.unwrap_or_else(|| crate::strong::scan::joined(scan, Vec::new()))
+            ..receipt.unwrap_or_else(|| crate::strong::scan::merge_receipts(scan, Vec::new()))
         };
-        Ok(answering.finish(None, receipt))
+        Ok(builder.finish(None, receipt))
     }
 }

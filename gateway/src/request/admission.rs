@@ -16,7 +16,7 @@ pub(crate) const REQUESTS_MAX_DEFAULT: usize = 16_384;
 /// Default limit on the bytes of requests in flight on one node.
 pub(crate) const REQUEST_BYTES_MAX_DEFAULT: usize = 256 << 20;
 /// Default limit on the bytes of large responses that clients have not received yet.
-pub(crate) const ANSWER_BYTES_MAX_DEFAULT: usize = 256 << 20;
+pub(crate) const RESPONSE_BYTES_MAX_DEFAULT: usize = 256 << 20;
 /// A response that is being assembled is never refused below this size.
 const ASSEMBLING_MIN_BYTES: usize = 1 << 20;
 /// Default limit on the events in one watch message.
@@ -30,7 +30,7 @@ pub struct Limits {
     /// Maximum bytes of keys and values of the requests in flight.
     pub request_bytes_max: usize,
     /// Maximum bytes of large unsent responses and, separately, of responses that are being assembled.
-    pub answer_bytes_max: usize,
+    pub response_bytes_max: usize,
     /// Maximum number of events in one watch message.
     pub watch_events_max: usize,
 }
@@ -40,7 +40,7 @@ impl Default for Limits {
         Self {
             requests_max: REQUESTS_MAX_DEFAULT,
             request_bytes_max: REQUEST_BYTES_MAX_DEFAULT,
-            answer_bytes_max: ANSWER_BYTES_MAX_DEFAULT,
+            response_bytes_max: RESPONSE_BYTES_MAX_DEFAULT,
             watch_events_max: WATCH_EVENTS_MAX_DEFAULT,
         }
     }
@@ -51,7 +51,7 @@ impl Default for Limits {
 struct Counts {
     requests: AtomicUsize,
     request_bytes: AtomicUsize,
-    answer_bytes: AtomicUsize,
+    response_bytes: AtomicUsize,
     assembling_bytes: AtomicUsize,
 }
 
@@ -64,27 +64,27 @@ pub struct Admission {
 
 /// A permit for one request; released when dropped.
 #[derive(Debug)]
-pub struct Admitted {
+pub struct RequestPermit {
     counts: Arc<Counts>,
     bytes: usize,
 }
 
 /// A memory reservation for one large response; released when dropped.
 #[derive(Debug)]
-pub struct AnswerRoom {
+pub struct ResponseReservation {
     counts: Arc<Counts>,
     bytes: usize,
 }
 
 /// Memory of one response that is assembled in several steps; released when dropped.
 #[derive(Debug)]
-pub struct Assembling {
+pub struct AssemblyReservation {
     counts: Arc<Counts>,
     max_bytes: usize,
     bytes: usize,
 }
 
-impl Assembling {
+impl AssemblyReservation {
     /// Records that the response now holds `bytes`. One that holds more than all others together
     /// always passes, so that concurrent large responses cannot all fail.
     ///
@@ -104,14 +104,14 @@ impl Assembling {
         let all = &self.counts.assembling_bytes;
         let others = all.fetch_add(bytes.wrapping_sub(before), Ordering::Relaxed) - before;
         if bytes > before && others >= bytes && others + bytes > self.max_bytes {
-            let what = "the size of responses that are being assembled";
-            return Err(overloaded(what, self.max_bytes, "bytes"));
+            let resource = "the size of responses that are being assembled";
+            return Err(overloaded(resource, self.max_bytes, "bytes"));
         }
         Ok(())
     }
 }
 
-impl Drop for Assembling {
+impl Drop for AssemblyReservation {
     fn drop(&mut self) {
         let all = &self.counts.assembling_bytes;
         all.fetch_sub(self.bytes, Ordering::Relaxed);
@@ -133,14 +133,14 @@ impl Admission {
     /// # Errors
     ///
     /// `OVERLOADED`: a limit would be exceeded.
-    pub fn admit(&self, bytes: usize) -> Result<Admitted, GatewayError> {
+    pub fn admit(&self, bytes: usize) -> Result<RequestPermit, GatewayError> {
         let requests = self.counts.requests.fetch_add(1, Ordering::Relaxed);
         let queued = self
             .counts
             .request_bytes
             .fetch_add(bytes, Ordering::Relaxed);
         // From here on, dropping the guard decrements both counters.
-        let admitted = Admitted {
+        let permit = RequestPermit {
             counts: Arc::clone(&self.counts),
             bytes,
         };
@@ -155,7 +155,7 @@ impl Admission {
             let max = self.limits.request_bytes_max;
             return Err(overloaded("the size of requests in flight", max, "bytes"));
         }
-        Ok(admitted)
+        Ok(permit)
     }
 
     /// Reserves memory for a large response until the client has received it. `effect` is the request's
@@ -164,40 +164,49 @@ impl Admission {
     /// # Errors
     ///
     /// `OVERLOADED`: clients have not yet received enough of the earlier responses.
-    pub fn answer(&self, bytes: usize, effect: Effect) -> Result<AnswerRoom, GatewayError> {
-        let waiting = self.counts.answer_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let room = AnswerRoom {
+    pub fn reserve_response(
+        &self,
+        bytes: usize,
+        effect: Effect,
+    ) -> Result<ResponseReservation, GatewayError> {
+        let waiting = self
+            .counts
+            .response_bytes
+            .fetch_add(bytes, Ordering::Relaxed);
+        let reservation = ResponseReservation {
             counts: Arc::clone(&self.counts),
             bytes,
         };
-        if waiting > 0 && waiting + bytes > self.limits.answer_bytes_max {
-            let limit = format!("{} bytes", self.limits.answer_bytes_max).into();
-            let what = "the size of responses that clients have not read";
+        if waiting > 0 && waiting + bytes > self.limits.response_bytes_max {
+            let limit = format!("{} bytes", self.limits.response_bytes_max).into();
+            let resource = "the size of responses that clients have not read";
             return Err(GatewayError::Overloaded {
-                what,
+                what: resource,
                 limit,
                 effect,
             });
         }
-        Ok(room)
+        Ok(reservation)
     }
 
     /// Counts an encoded response until it is sent. It counts for at most half of the limit, so that a
     /// single very large one does not block all others.
-    pub fn unsent(&self, bytes: usize) -> AnswerRoom {
-        let bytes = bytes.min(self.limits.answer_bytes_max / 2);
-        self.counts.answer_bytes.fetch_add(bytes, Ordering::Relaxed);
-        AnswerRoom {
+    pub fn reserve_unsent(&self, bytes: usize) -> ResponseReservation {
+        let bytes = bytes.min(self.limits.response_bytes_max / 2);
+        self.counts
+            .response_bytes
+            .fetch_add(bytes, Ordering::Relaxed);
+        ResponseReservation {
             counts: Arc::clone(&self.counts),
             bytes,
         }
     }
 
     /// Starts to account for a response that holds memory while it waits for more of its parts.
-    pub fn assembling(&self) -> Assembling {
-        Assembling {
+    pub fn start_assembly(&self) -> AssemblyReservation {
+        AssemblyReservation {
             counts: Arc::clone(&self.counts),
-            max_bytes: self.limits.answer_bytes_max,
+            max_bytes: self.limits.response_bytes_max,
             bytes: 0,
         }
     }
@@ -218,20 +227,20 @@ impl Admission {
     }
 
     /// The bytes of large responses that clients have not received yet.
-    pub(crate) fn answer_bytes(&self) -> usize {
-        self.counts.answer_bytes.load(Ordering::Relaxed)
+    pub(crate) fn response_bytes(&self) -> usize {
+        self.counts.response_bytes.load(Ordering::Relaxed)
     }
 }
 
-fn overloaded(what: &'static str, max: usize, unit: &str) -> GatewayError {
+fn overloaded(resource: &'static str, max: usize, unit: &str) -> GatewayError {
     GatewayError::Overloaded {
-        what,
+        what: resource,
         limit: format!("{max} {unit}").into(),
         effect: Effect::None,
     }
 }
 
-impl Drop for Admitted {
+impl Drop for RequestPermit {
     fn drop(&mut self) {
         self.counts.requests.fetch_sub(1, Ordering::Relaxed);
         self.counts
@@ -240,10 +249,10 @@ impl Drop for Admitted {
     }
 }
 
-impl Drop for AnswerRoom {
+impl Drop for ResponseReservation {
     fn drop(&mut self) {
         self.counts
-            .answer_bytes
+            .response_bytes
             .fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
@@ -254,41 +263,47 @@ mod tests {
 
     use super::*;
 
-    fn gate() -> Admission {
+    fn admission() -> Admission {
         Admission::new(Limits {
             requests_max: 2,
             request_bytes_max: 100,
-            answer_bytes_max: 100,
+            response_bytes_max: 100,
             ..Limits::default()
         })
     }
 
     #[test]
-    fn the_count_is_limited_and_given_back() {
-        let gate = gate();
-        let first = gate.admit(1).unwrap();
-        let _second = gate.admit(1).unwrap();
-        let refused = gate.admit(1).unwrap_err();
+    fn request_count_is_limited_and_released() {
+        let admission = admission();
+        let first = admission.admit(1).unwrap();
+        let _second = admission.admit(1).unwrap();
+        let refused = admission.admit(1).unwrap_err();
         assert!(refused.to_string().contains("2 requests"));
-        assert_eq!((gate.requests(), gate.request_bytes()), (2, 2));
+        assert_eq!((admission.requests(), admission.request_bytes()), (2, 2));
         drop(first);
-        assert!(gate.admit(1).is_ok());
+        assert!(admission.admit(1).is_ok());
     }
 
     #[test]
     fn bytes_are_limited_but_a_single_large_request_passes() {
-        let gate = gate();
-        let large = gate.admit(1000).unwrap();
-        assert!(gate.admit(1).unwrap_err().to_string().contains("100 bytes"));
+        let admission = admission();
+        let large = admission.admit(1000).unwrap();
+        assert!(
+            admission
+                .admit(1)
+                .unwrap_err()
+                .to_string()
+                .contains("100 bytes")
+        );
         drop(large);
-        assert!(gate.admit(1).is_ok());
-        assert_eq!((gate.requests(), gate.request_bytes()), (0, 0));
+        assert!(admission.admit(1).is_ok());
+        assert_eq!((admission.requests(), admission.request_bytes()), (0, 0));
     }
 
     #[test]
     fn the_largest_response_is_assembled_and_others_wait_for_it() {
-        let gate = gate();
-        let (mut large, mut small) = (gate.assembling(), gate.assembling());
+        let admission = admission();
+        let (mut large, mut small) = (admission.start_assembly(), admission.start_assembly());
         large.resize(4 * ASSEMBLING_MIN_BYTES).unwrap();
         small.resize(ASSEMBLING_MIN_BYTES - 1).unwrap();
         assert!(small.resize(ASSEMBLING_MIN_BYTES).is_err());
@@ -298,12 +313,12 @@ mod tests {
     }
 
     #[test]
-    fn answers_wait_for_their_readers() {
-        let gate = gate();
-        let untaken = gate.answer(90, Effect::None).unwrap();
-        assert!(gate.answer(20, Effect::Applied).is_err());
-        drop(untaken);
-        assert!(gate.answer(20, Effect::Applied).is_ok());
-        assert_eq!(gate.answer_bytes(), 0);
+    fn unread_responses_count_against_the_limit() {
+        let admission = admission();
+        let unread = admission.reserve_response(90, Effect::None).unwrap();
+        assert!(admission.reserve_response(20, Effect::Applied).is_err());
+        drop(unread);
+        assert!(admission.reserve_response(20, Effect::Applied).is_ok());
+        assert_eq!(admission.response_bytes(), 0);
     }
 }

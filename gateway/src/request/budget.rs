@@ -5,7 +5,7 @@ use quorate_raft::machine::ByteBudget;
 use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{Effect, Reason};
 
-use crate::request::admission::{Admission, Assembling};
+use crate::request::admission::{Admission, AssemblyReservation};
 use crate::request::errors::GatewayError;
 use crate::request::response::entry_bytes;
 
@@ -13,7 +13,7 @@ use crate::request::response::entry_bytes;
 const PARTS_IN_FLIGHT_MAX_BYTES: usize = 256 << 20;
 
 /// How many parts of a request run at once, at most `parts_max`, if each may return `part_bytes`.
-pub(crate) fn parts_at_once(parts_max: usize, part_bytes: usize) -> usize {
+pub(crate) fn part_concurrency(parts_max: usize, part_bytes: usize) -> usize {
     let part_bytes = part_bytes.clamp(1, RESPONSE_MAX_BYTES);
     parts_max.min(PARTS_IN_FLIGHT_MAX_BYTES / part_bytes)
 }
@@ -28,7 +28,7 @@ pub(crate) fn omitted_error() -> GatewayError {
 }
 
 /// The result of such a get.
-pub(crate) fn omitted() -> v1::OperationResult {
+pub(crate) fn omitted_result() -> v1::OperationResult {
     v1::OperationResult {
         error: Some(omitted_error().into()),
         ..v1::OperationResult::default()
@@ -47,7 +47,7 @@ pub(crate) fn is_omitted(result: &v1::OperationResult) -> bool {
 pub(crate) struct ResponseBudget {
     budget: ByteBudget,
     kept_bytes: usize,
-    assembling: Assembling,
+    assembling: AssemblyReservation,
     overloaded: Option<GatewayError>,
 }
 
@@ -56,12 +56,12 @@ impl ResponseBudget {
         ResponseBudget {
             budget: ByteBudget::new(RESPONSE_MAX_BYTES),
             kept_bytes: 0,
-            assembling: admission.assembling(),
+            assembling: admission.start_assembly(),
             overloaded: None,
         }
     }
 
-    /// Charges the values of `results`, and replaces those that do not fit with [`omitted`].
+    /// Charges the values of `results`, and replaces those that do not fit with [`omitted_result`].
     pub(crate) fn fit(&mut self, results: &mut [v1::OperationResult]) {
         for result in results {
             let Some(bytes) = result.entry.as_ref().map(entry_bytes) else {
@@ -72,7 +72,7 @@ impl ResponseBudget {
                 self.overloaded = self.assembling.resize(self.kept_bytes).err();
             }
             if self.is_exceeded() {
-                *result = omitted();
+                *result = omitted_result();
             }
         }
     }

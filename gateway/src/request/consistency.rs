@@ -76,24 +76,24 @@ pub(crate) fn read_plan(
     consistency: Option<&v1::Consistency>,
 ) -> Result<ReadPlan, GatewayError> {
     let rungs = consistency.map_or(&[][..], |consistency| &consistency.rungs);
-    let place = LevelCheck {
+    let checker = LevelCheck {
         keyspace,
         mode,
         operation,
     };
     let plan = match rungs {
         [] => ReadPlan {
-            first: place.read_rung(0, &v1::Rung::default())?,
+            first: checker.read_rung(0, &v1::Rung::default())?,
             rest: Vec::new(),
         },
         [first, rest @ ..] => {
-            count_within_limit(rungs.len())?;
+            check_rung_count(rungs.len())?;
             let rest = rest
                 .iter()
                 .enumerate()
-                .map(|(at, rung)| place.read_rung(at + 1, rung));
+                .map(|(index, rung)| checker.read_rung(index + 1, rung));
             ReadPlan {
-                first: place.read_rung(0, first)?,
+                first: checker.read_rung(0, first)?,
                 rest: rest.collect::<Result<_, _>>()?,
             }
         }
@@ -152,11 +152,11 @@ pub struct EventualPlan {
 }
 
 impl EventualPlan {
-    /// The protobuf form of the rung at index `at`, for a receipt.
-    pub(crate) fn rung_to_wire(&self, at: usize) -> Option<v1::Rung> {
-        match at.checked_sub(self.strong.len()) {
+    /// The protobuf form of the rung at index `index`, for a receipt.
+    pub(crate) fn rung_to_wire(&self, index: usize) -> Option<v1::Rung> {
+        match index.checked_sub(self.strong.len()) {
             None => Some(write_rung_to_wire()),
-            Some(at) => self.rungs.get(at).map(|rung| rung.to_wire()),
+            Some(index) => self.rungs.get(index).map(|rung| rung.to_wire()),
         }
     }
 }
@@ -173,17 +173,21 @@ pub(crate) fn write_plan(
     consistency: Option<&v1::Consistency>,
 ) -> Result<WritePlan, GatewayError> {
     let rungs = consistency.map_or(&[][..], |consistency| &consistency.rungs);
-    let place = LevelCheck {
+    let checker = LevelCheck {
         keyspace,
         mode,
         operation,
     };
-    count_within_limit(rungs.len())?;
-    let unnamed = [v1::Rung::default()];
-    let rungs = if rungs.is_empty() { &unnamed } else { rungs };
+    check_rung_count(rungs.len())?;
+    let default_rungs = [v1::Rung::default()];
+    let rungs = if rungs.is_empty() {
+        &default_rungs
+    } else {
+        rungs
+    };
     let (mut strong, mut eventual) = (Vec::new(), Vec::new());
-    for (at, rung) in rungs.iter().enumerate() {
-        match place.check(at, rung)? {
+    for (index, rung) in rungs.iter().enumerate() {
+        match checker.check(index, rung)? {
             Level::Eventual {
                 copies,
                 strict,
@@ -198,7 +202,7 @@ pub(crate) fn write_plan(
                 if !eventual.is_empty() {
                     let problem = "a linearizable rung must not follow an eventual rung, \
                                    which is weaker and would be tried first";
-                    return Err(refused_kind(at, problem));
+                    return Err(invalid_level(index, problem));
                 }
                 strong.push(budget_of(rung));
             }
@@ -223,9 +227,9 @@ pub(crate) fn write_plan(
 pub fn is_eventual(mode: Mode, consistency: Option<&v1::Consistency>) -> bool {
     let rungs = consistency.map_or(&[][..], |consistency| &consistency.rungs);
     let eventual = |rung: &v1::Rung| {
-        let of_mode = [v1::Level::Unspecified as i32, v1::Level::Session as i32];
+        let mode_dependent = [v1::Level::Unspecified as i32, v1::Level::Session as i32];
         rung.level == v1::Level::Eventual as i32
-            || of_mode.contains(&rung.level) && mode == Mode::Eventual
+            || mode_dependent.contains(&rung.level) && mode == Mode::Eventual
     };
     if rungs.is_empty() {
         return mode == Mode::Eventual;
@@ -247,7 +251,7 @@ pub(crate) fn write_budget(
 ) -> Result<Option<Duration>, GatewayError> {
     match write_plan(keyspace, mode, operation, consistency)? {
         WritePlan::Strong(budget) => Ok(budget),
-        WritePlan::Eventual(_) => Err(GatewayError::no_eventual_plane(
+        WritePlan::Eventual(_) => Err(GatewayError::unsupported_in_eventual_store(
             format!("this kind of {operation} at an eventual level"),
             mode,
         )),
@@ -262,11 +266,11 @@ struct LevelCheck<'a> {
 }
 
 impl LevelCheck<'_> {
-    fn read_rung(&self, at: usize, rung: &v1::Rung) -> Result<ReadRung, GatewayError> {
+    fn read_rung(&self, index: usize, rung: &v1::Rung) -> Result<ReadRung, GatewayError> {
         let level = self
-            .check(at, rung)?
+            .check(index, rung)?
             .read()
-            .map_err(|error| refused_kind(at, error))?;
+            .map_err(|error| invalid_level(index, error))?;
         Ok(ReadRung {
             level,
             budget: budget_of(rung),
@@ -274,13 +278,13 @@ impl LevelCheck<'_> {
     }
 
     /// The level of a rung, if the mode and this version serve it.
-    fn check(&self, at: usize, rung: &v1::Rung) -> Result<Level, GatewayError> {
-        let level = match level_of(at, rung)? {
+    fn check(&self, index: usize, rung: &v1::Rung) -> Result<Level, GatewayError> {
+        let level = match level_of(index, rung)? {
             Some(level) => level,
             None => default_level(self.mode, self.operation),
         };
         served(self.mode, self.operation, &level).map_err(|refusal| match refusal {
-            Refusal::Kind(error) => refused_kind(at, error),
+            Refusal::Kind(error) => invalid_level(index, error),
             Refusal::Operation { .. } | Refusal::Level { .. } => {
                 GatewayError::not_served(self.keyspace, refusal)
             }
@@ -289,11 +293,14 @@ impl LevelCheck<'_> {
     }
 }
 
-fn refused_kind(at: usize, error: impl std::fmt::Display) -> GatewayError {
-    GatewayError::field(format!("consistency.rungs[{at}].level"), error.to_string())
+fn invalid_level(index: usize, error: impl std::fmt::Display) -> GatewayError {
+    GatewayError::field(
+        format!("consistency.rungs[{index}].level"),
+        error.to_string(),
+    )
 }
 
-fn count_within_limit(rungs: usize) -> Result<(), GatewayError> {
+fn check_rung_count(rungs: usize) -> Result<(), GatewayError> {
     if rungs <= LADDER_RUNGS_MAX {
         return Ok(());
     }
@@ -306,7 +313,7 @@ fn budget_of(rung: &v1::Rung) -> Option<Duration> {
 }
 
 /// The level of a rung; `None` if it is unspecified or invalid.
-pub fn level_named(rung: &v1::Rung) -> Option<Level> {
+pub fn explicit_level(rung: &v1::Rung) -> Option<Level> {
     level_of(0, rung).ok().flatten()
 }
 
@@ -322,10 +329,10 @@ pub fn ladder_to_wire(ladder: &Ladder) -> Vec<v1::Rung> {
 }
 
 /// The level of a rung; `None`: the keyspace's default.
-fn level_of(at: usize, rung: &v1::Rung) -> Result<Option<Level>, GatewayError> {
-    let refused = |field: &str, problem: String| {
+fn level_of(index: usize, rung: &v1::Rung) -> Result<Option<Level>, GatewayError> {
+    let invalid = |field: &str, problem: String| {
         Err(GatewayError::field(
-            format!("consistency.rungs[{at}].{field}"),
+            format!("consistency.rungs[{index}].{field}"),
             problem,
         ))
     };
@@ -334,7 +341,7 @@ fn level_of(at: usize, rung: &v1::Rung) -> Result<Option<Level>, GatewayError> {
             "{} is not a valid level; expected 0 to 5, as in quorate.v1.Level",
             rung.level
         );
-        return refused("level", problem);
+        return invalid("level", problem);
     };
     Ok(Some(match level {
         v1::Level::Unspecified => return Ok(None),
@@ -342,7 +349,7 @@ fn level_of(at: usize, rung: &v1::Rung) -> Result<Option<Level>, GatewayError> {
         v1::Level::Session => Level::Session,
         v1::Level::Stale => Level::Stale,
         v1::Level::Bounded if rung.staleness_max_ms == 0 => {
-            return refused(
+            return invalid(
                 "staleness_max_ms",
                 "level bounded requires a maximum staleness above 0".to_owned(),
             );
@@ -356,7 +363,7 @@ fn level_of(at: usize, rung: &v1::Rung) -> Result<Option<Level>, GatewayError> {
                 strict: rung.strict,
                 ack: ack_of(rung),
             },
-            Err(problem) => return refused("copies", problem),
+            Err(problem) => return invalid("copies", problem),
         },
     }))
 }
@@ -474,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_named_is_the_default() {
+    fn unspecified_level_uses_the_default() {
         let plan = read_plan("shop", Mode::Mixed, Operation::Read, None).unwrap();
         assert_eq!(plan.len(), 1);
         assert_eq!(
@@ -487,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_survive_the_wire() {
+    fn levels_round_trip_through_protobuf() {
         for text in [
             "linearizable",
             "bounded:5s",
@@ -501,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mode_refuses_what_it_does_not_serve() {
+    fn mode_rejects_unsupported_levels() {
         let refused = |mode, operation, levels: &[&str]| {
             let error = read(mode, operation, levels).unwrap_err();
             assert_eq!(error.effect(), Effect::None);
@@ -527,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ladder_goes_from_the_log_to_the_eventual_plane_and_not_back() {
+    fn linearizable_rungs_must_precede_eventual_rungs() {
         let plan = |levels: &[&str]| {
             write_plan(
                 "shop",
@@ -548,17 +555,17 @@ mod tests {
             panic!("the ladder was rejected")
         };
         assert_eq!((ladder.strong.len(), ladder.rungs.len()), (2, 1));
-        let met = |at| ladder.rung_to_wire(at).map(|rung| rung.level);
-        assert_eq!(met(1), Some(v1::Level::Linearizable as i32));
-        assert_eq!(met(2), Some(v1::Level::Eventual as i32));
-        assert_eq!(met(3), None);
+        let level_at = |index| ladder.rung_to_wire(index).map(|rung| rung.level);
+        assert_eq!(level_at(1), Some(v1::Level::Linearizable as i32));
+        assert_eq!(level_at(2), Some(v1::Level::Eventual as i32));
+        assert_eq!(level_at(3), None);
         let strong = plan(&["linearizable@2ms", "linearizable@3ms"]);
         let sum = Duration::from_millis(5);
         assert_eq!(strong.unwrap(), WritePlan::Strong(Some(sum)));
     }
 
     #[test]
-    fn eventual_levels_go_to_the_eventual_plane() {
+    fn eventual_levels_use_the_eventual_store() {
         assert!(
             read(
                 Mode::Mixed,
@@ -582,7 +589,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rung_without_a_budget_leaves_time_for_those_below() {
+    fn rung_without_budget_leaves_time_for_later_rungs() {
         let rung = ReadRung {
             level: ReadLevel::Stale,
             budget: None,
@@ -630,8 +637,8 @@ mod tests {
     }
 
     #[test]
-    fn strange_numbers_are_named() {
-        let unexpected_outcome = v1::Consistency {
+    fn invalid_level_and_rung_count_are_rejected() {
+        let invalid_level_request = v1::Consistency {
             rungs: vec![v1::Rung {
                 level: 77,
                 ..v1::Rung::default()
@@ -642,7 +649,7 @@ mod tests {
             "shop",
             Mode::Mixed,
             Operation::Read,
-            Some(&unexpected_outcome),
+            Some(&invalid_level_request),
         )
         .unwrap_err();
         assert!(error.to_string().contains("77"));

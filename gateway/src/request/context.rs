@@ -18,7 +18,7 @@ pub struct Context {
     pub forwarded: Option<Forwarded>,
     /// Whether the gateway assigned the write's request ID, for its own retries, because the client sent
     /// none.
-    pub is_named_here: bool,
+    pub is_id_generated: bool,
     /// The author, as determined by the node that the client is connected to.
     pub author: Author,
     /// Digest of the client's request (see `digest`); 0: none.
@@ -43,7 +43,7 @@ impl Context {
             arrived,
             deadline,
             forwarded: None,
-            is_named_here: false,
+            is_id_generated: false,
             author: Author::NONE,
             digest: 0,
         }
@@ -58,7 +58,7 @@ impl Context {
     }
 
     /// Whether the deadline has passed.
-    pub fn is_over(&self) -> bool {
+    pub fn is_expired(&self) -> bool {
         Instant::now() >= self.deadline
     }
 }

@@ -19,7 +19,7 @@ pub fn keyspace<'a>(
     name: &str,
 ) -> Result<&'a KeyspaceView, GatewayError> {
     let keyspace = any_keyspace(catalog, name)?;
-    is_open(keyspace)?;
+    check_open(keyspace)?;
     match keyspace.options.api {
         Api::Quorate => Ok(keyspace),
         Api::Etcd => {
@@ -37,7 +37,7 @@ pub fn keyspace<'a>(
 /// # Errors
 ///
 /// `NO_LEADER`: a later retry may succeed.
-pub fn is_open(keyspace: &KeyspaceView) -> Result<(), GatewayError> {
+pub fn check_open(keyspace: &KeyspaceView) -> Result<(), GatewayError> {
     if keyspace.is_closed() {
         return Err(GatewayError::Restoring(keyspace.name.clone()));
     }
@@ -49,7 +49,7 @@ pub fn is_open(keyspace: &KeyspaceView) -> Result<(), GatewayError> {
 /// # Errors
 ///
 /// `NO_LEADER`: another node may have one.
-pub fn known(catalog: &CatalogView) -> Result<(), GatewayError> {
+pub fn check_catalog_loaded(catalog: &CatalogView) -> Result<(), GatewayError> {
     match catalog.epoch() {
         0 => Err(GatewayError::CatalogUnknown),
         _ => Ok(()),
@@ -69,7 +69,7 @@ pub fn any_keyspace<'a>(
         return Ok(keyspace);
     }
     quorate_types::validate_keyspace_name(name)?;
-    known(catalog)?;
+    check_catalog_loaded(catalog)?;
     Err(GatewayError::KeyspaceNotFound {
         name: name.to_owned(),
     })
@@ -102,8 +102,12 @@ pub(crate) struct KeyRef<'a> {
 }
 
 impl KeyRef<'_> {
-    pub(crate) fn with_binding<T>(&self, cluster: &str, then: impl FnOnce(&Binding<'_>) -> T) -> T {
-        then(&Binding {
+    pub(crate) fn with_binding<T>(
+        &self,
+        cluster: &str,
+        use_binding: impl FnOnce(&Binding<'_>) -> T,
+    ) -> T {
+        use_binding(&Binding {
             cluster: cluster.as_bytes(),
             keyspace: &identity_of(self.keyspace),
             key: self.user_key,

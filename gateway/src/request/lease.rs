@@ -18,7 +18,7 @@ pub(crate) fn check(keyspace: &KeyspaceView, lease: u64) -> Result<(), GatewayEr
         return Ok(());
     }
     lease_id("lease", lease)?;
-    has_log(keyspace)
+    check_has_log(keyspace)
 }
 
 /// Rejects a lease on a write that the eventual store may serve, even on a later rung.
@@ -26,7 +26,7 @@ pub(crate) fn check(keyspace: &KeyspaceView, lease: u64) -> Result<(), GatewayEr
 /// # Errors
 ///
 /// [`GatewayError::Field`], which suggests alternatives.
-pub(crate) fn refuse_eventual(lease: u64) -> Result<(), GatewayError> {
+pub(crate) fn reject_eventual(lease: u64) -> Result<(), GatewayError> {
     match lease {
         0 => Ok(()),
         _ => Err(GatewayError::field(
@@ -36,7 +36,7 @@ pub(crate) fn refuse_eventual(lease: u64) -> Result<(), GatewayError> {
     }
 }
 
-pub(crate) fn has_log(keyspace: &KeyspaceView) -> Result<(), GatewayError> {
+pub(crate) fn check_has_log(keyspace: &KeyspaceView) -> Result<(), GatewayError> {
     match keyspace.options.mode {
         Mode::Strong | Mode::Mixed => Ok(()),
         Mode::Eventual => {

@@ -210,22 +210,22 @@ impl Scanner {
 
 /// Wraps the body of a call. Reading it fails with the status from `refused` at a message that has
 /// too many list entries.
-pub(crate) fn limited(body: Body, rpc: Rpc, refused: fn(GatewayError) -> Status) -> Body {
-    Body::new(Limited {
+pub(crate) fn limit_body(body: Body, rpc: Rpc, to_status: fn(GatewayError) -> Status) -> Body {
+    Body::new(LimitedBody {
         body,
         scanner: Some(Scanner::new(rpc)),
-        refused,
+        to_status,
     })
 }
 
-struct Limited {
+struct LimitedBody {
     body: Body,
     /// `None` after an error.
     scanner: Option<Scanner>,
-    refused: fn(GatewayError) -> Status,
+    to_status: fn(GatewayError) -> Status,
 }
 
-impl HttpBody for Limited {
+impl HttpBody for LimitedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -243,7 +243,7 @@ impl HttpBody for Limited {
             && let Err(problem) = scanner.scan(data)
         {
             this.scanner = None;
-            let status = (this.refused)(GatewayError::field("message", problem));
+            let status = (this.to_status)(GatewayError::field("message", problem));
             return Poll::Ready(Some(Err(axum::Error::new(status))));
         }
         Poll::Ready(frame)

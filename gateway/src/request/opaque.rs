@@ -7,7 +7,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 const VERSION: u8 = 1;
-const HEAD_BYTES: usize = 2 + size_of::<u64>();
+const HEADER_BYTES: usize = 2 + size_of::<u64>();
 const CRC_BYTES: usize = size_of::<u32>();
 
 /// The purpose of a token.
@@ -32,7 +32,7 @@ pub struct ClusterTag(u64);
 
 impl ClusterTag {
     /// Hashes the cluster ID from the catalog.
-    pub fn of(cluster: &[u8]) -> ClusterTag {
+    pub fn from_id(cluster: &[u8]) -> ClusterTag {
         ClusterTag(quorate_types::stable_hash(cluster))
     }
 }
@@ -51,7 +51,7 @@ pub fn seal(kind: Kind, cluster: ClusterTag, body: impl FnOnce(&mut BytesMut)) -
 
 /// Returns the body of a token, or the reason why the token is invalid.
 pub fn open(kind: Kind, cluster: ClusterTag, sealed: &Bytes) -> Result<Bytes, &'static str> {
-    if sealed.len() < HEAD_BYTES + CRC_BYTES {
+    if sealed.len() < HEADER_BYTES + CRC_BYTES {
         return Err("token is too short");
     }
     let (content, crc) = sealed.split_at(sealed.len() - CRC_BYTES);
@@ -65,10 +65,10 @@ pub fn open(kind: Kind, cluster: ClusterTag, sealed: &Bytes) -> Result<Bytes, &'
     if content[1] != kind as u8 {
         return Err("token belongs to another kind of request");
     }
-    if content[2..HEAD_BYTES] != cluster.0.to_be_bytes() {
+    if content[2..HEADER_BYTES] != cluster.0.to_be_bytes() {
         return Err("token belongs to another cluster");
     }
-    Ok(sealed.slice(HEAD_BYTES..content.len()))
+    Ok(sealed.slice(HEADER_BYTES..content.len()))
 }
 
 #[cfg(test)]
@@ -78,31 +78,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_same_kind_and_cluster_open_it_and_no_bit_may_change() {
-        let here = ClusterTag::of(b"one");
-        let sealed = seal(Kind::Scan, here, |body| body.put_slice(b"hello"));
-        assert_eq!(open(Kind::Scan, here, &sealed).unwrap(), "hello");
+    fn rejects_wrong_kind_wrong_cluster_and_corruption() {
+        let cluster = ClusterTag::from_id(b"one");
+        let sealed = seal(Kind::Scan, cluster, |body| body.put_slice(b"hello"));
+        assert_eq!(open(Kind::Scan, cluster, &sealed).unwrap(), "hello");
         assert_eq!(
-            open(Kind::Session, here, &sealed),
+            open(Kind::Session, cluster, &sealed),
             Err("token belongs to another kind of request")
         );
         assert_eq!(
-            open(Kind::Scan, ClusterTag::of(b"two"), &sealed),
+            open(Kind::Scan, ClusterTag::from_id(b"two"), &sealed),
             Err("token belongs to another cluster")
         );
         let mut future = sealed.to_vec();
         future[0] = VERSION + 1;
         assert_eq!(
-            open(Kind::Scan, here, &future.into()),
+            open(Kind::Scan, cluster, &future.into()),
             Err("unsupported token version, or not a Quorate token")
         );
         for bit in 0..sealed.len() * 8 {
             let mut damaged = sealed.to_vec();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(open(Kind::Scan, here, &damaged.into()).is_err());
+            assert!(open(Kind::Scan, cluster, &damaged.into()).is_err());
         }
-        for cut in 0..sealed.len() {
-            assert!(open(Kind::Scan, here, &sealed.slice(..cut)).is_err());
+        for length in 0..sealed.len() {
+            assert!(open(Kind::Scan, cluster, &sealed.slice(..length)).is_err());
         }
     }
 }

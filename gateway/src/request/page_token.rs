@@ -45,11 +45,11 @@ impl PageToken {
         fingerprint: u64,
         sealed: &Bytes,
     ) -> Result<PageToken, GatewayError> {
-        let refused = |problem| GatewayError::PageToken { problem };
-        let body = opaque::open(kind, cluster, sealed).map_err(refused)?;
-        let token = Self::decode_body(body).ok_or_else(|| refused("malformed token"))?;
+        let invalid = |problem| GatewayError::PageToken { problem };
+        let body = opaque::open(kind, cluster, sealed).map_err(invalid)?;
+        let token = Self::decode_body(body).ok_or_else(|| invalid("malformed token"))?;
         if token.fingerprint != fingerprint {
-            return Err(refused(
+            return Err(invalid(
                 "token belongs to a request with different parameters",
             ));
         }
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     fn tag() -> ClusterTag {
-        ClusterTag::of(b"cluster")
+        ClusterTag::from_id(b"cluster")
     }
 
     fn fingerprint(start: &[u8], end: &[u8]) -> u64 {
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn it_opens_for_the_same_request_only() {
+    fn token_is_valid_only_for_the_same_request() {
         let token = PageToken {
             fingerprint: fingerprint(b"a", b"bc"),
             at: Revision(99),

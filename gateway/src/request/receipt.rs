@@ -18,32 +18,32 @@ pub(crate) fn as_micros(time: Duration) -> u64 {
 
 /// The latency breakdown of a request.
 #[derive(Clone, Copy, Debug)]
-pub struct Spent {
+pub struct Timing {
     /// When processing at the range began.
-    pub began: Instant,
+    pub started: Instant,
     /// The time until the log had committed the write, or the read was confirmed.
     pub consensus: Duration,
 }
 
-impl Spent {
+impl Timing {
     /// Starts measuring.
-    pub fn begin() -> Spent {
-        Spent {
-            began: Instant::now(),
+    pub fn start() -> Timing {
+        Timing {
+            started: Instant::now(),
             consensus: Duration::ZERO,
         }
     }
 
     /// Attributes all time since the start to consensus.
-    pub fn confirmed(self) -> Spent {
-        Spent {
-            consensus: self.began.elapsed(),
+    pub fn confirmed(self) -> Timing {
+        Timing {
+            consensus: self.started.elapsed(),
             ..self
         }
     }
 
     fn micros(&self, context: &Context) -> v1::Micros {
-        let queue = self.began.saturating_duration_since(context.arrived);
+        let queue = self.started.saturating_duration_since(context.arrived);
         let total = context.arrived.elapsed();
         v1::Micros {
             queue: as_micros(queue),
@@ -60,10 +60,10 @@ pub fn receipt(
     group: &Group,
     level: v1::Rung,
     revision: Revision,
-    spent: Spent,
+    timing: Timing,
     context: &Context,
 ) -> v1::Receipt {
-    let leads = group.is_leader();
+    let is_leader = group.is_leader();
     let mut replicas = Vec::with_capacity(2);
     replicas.push(node.0);
     let committed = level.level == v1::Level::Linearizable as i32;
@@ -73,14 +73,14 @@ pub fn receipt(
     v1::Receipt {
         level: Some(level),
         node: node.0,
-        role: if leads {
+        role: if is_leader {
             v1::Role::Leader
         } else {
             v1::Role::Follower
         } as i32,
         replicas,
         revision: revision.0,
-        micros: Some(spent.micros(context)),
+        micros: Some(timing.micros(context)),
         range: group.range_id().0,
         ..v1::Receipt::default()
     }
@@ -88,31 +88,33 @@ pub fn receipt(
 
 /// Merges the receipts of two parts of a request, keeping only the guarantees that both give. The session
 /// merges the session tokens.
-pub fn joined(mut all: v1::Receipt, other: v1::Receipt) -> v1::Receipt {
-    let larger = |one: Option<u64>, two: Option<u64>| one.zip(two).map(|(one, two)| one.max(two));
-    all.revision = all.revision.max(other.revision);
-    all.staleness_ms = larger(all.staleness_ms, other.staleness_ms);
-    all.visible_after_us = larger(all.visible_after_us, other.visible_after_us);
-    all.tentative |= other.tentative;
-    all.by_lease |= other.by_lease;
-    all.replayed |= other.replayed;
-    all.siblings = all.siblings.saturating_add(other.siblings);
-    all.replaced_unseen = all.replaced_unseen.saturating_add(other.replaced_unseen);
-    if other.rung > all.rung {
-        (all.level, all.rung, all.failed) = (other.level, other.rung, other.failed);
+pub fn merge(mut merged: v1::Receipt, other: v1::Receipt) -> v1::Receipt {
+    let larger = |left: Option<u64>, right: Option<u64>| {
+        left.zip(right).map(|(left, right)| left.max(right))
+    };
+    merged.revision = merged.revision.max(other.revision);
+    merged.staleness_ms = larger(merged.staleness_ms, other.staleness_ms);
+    merged.visible_after_us = larger(merged.visible_after_us, other.visible_after_us);
+    merged.tentative |= other.tentative;
+    merged.by_lease |= other.by_lease;
+    merged.replayed |= other.replayed;
+    merged.siblings = merged.siblings.saturating_add(other.siblings);
+    merged.replaced_unseen = merged.replaced_unseen.saturating_add(other.replaced_unseen);
+    if other.rung > merged.rung {
+        (merged.level, merged.rung, merged.failed) = (other.level, other.rung, other.failed);
     }
-    if all.session_missing.is_empty() {
-        all.session_missing = other.session_missing;
+    if merged.session_missing.is_empty() {
+        merged.session_missing = other.session_missing;
     }
-    for (mine, others) in [
-        (&mut all.replicas, other.replicas),
-        (&mut all.stand_ins, other.stand_ins),
+    for (nodes, others) in [
+        (&mut merged.replicas, other.replicas),
+        (&mut merged.stand_ins, other.stand_ins),
     ] {
-        mine.extend(others);
-        mine.sort_unstable();
-        mine.dedup();
+        nodes.extend(others);
+        nodes.sort_unstable();
+        nodes.dedup();
     }
-    all
+    merged
 }
 
 #[cfg(test)]
@@ -120,18 +122,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_one_part_does_not_promise_the_whole_does_not() {
+    fn merge_keeps_only_common_guarantees() {
         let part = |staleness_ms, visible_after_us| v1::Receipt {
             staleness_ms,
             visible_after_us,
             ..v1::Receipt::default()
         };
-        let both = joined(part(Some(3), Some(5)), part(Some(4), Some(2)));
+        let both = merge(part(Some(3), Some(5)), part(Some(4), Some(2)));
         assert_eq!(
             (both.staleness_ms, both.visible_after_us),
             (Some(4), Some(5))
         );
-        let unknown = joined(part(None, Some(5)), part(Some(4), None));
+        let unknown = merge(part(None, Some(5)), part(Some(4), None));
         assert_eq!(
             (unknown.staleness_ms, unknown.visible_after_us),
             (None, None)
@@ -139,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lowest_rung_that_was_met_and_everyone_who_took_part_are_named() {
+    fn merge_reports_weakest_rung_and_all_participants() {
         let part = |rung, primary, stand_in, missing: &str| v1::Receipt {
             rung,
             replicas: vec![primary],
@@ -149,7 +151,7 @@ mod tests {
             siblings: 1,
             ..v1::Receipt::default()
         };
-        let all = joined(part(0, 2, 4, ""), part(1, 1, 4, "1.1:7"));
+        let all = merge(part(0, 2, 4, ""), part(1, 1, 4, "1.1:7"));
         assert_eq!((all.rung, all.failed.len(), all.siblings), (1, 1, 2));
         assert_eq!((all.replicas, all.stand_ins), (vec![1, 2], vec![4]));
         assert_eq!(all.session_missing, "1.1:7");

@@ -10,17 +10,17 @@ use quorate_proto::v1;
 use quorate_types::{ClientId, RangeId, RequestHandle, RequestId, Timestamp};
 
 /// The number of client IDs that one gateway uses; a power of two.
-const NAME_CLIENTS: u64 = 16;
+const CLIENT_IDS: u64 = 16;
 
 /// The identity of one write, which is the same on all attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WriteName {
+pub struct WriteId {
     /// The client ID and sequence number.
     pub id: RequestId,
     /// When it was first tried.
     pub first_tried: Timestamp,
     /// Whether the gateway assigned it, in which case only the gateway can retry it.
-    pub ours: bool,
+    pub is_generated: bool,
 }
 
 /// Generates request IDs that are unique across gateways and restarts.
@@ -34,7 +34,7 @@ impl RequestIds {
     /// `client` must be chosen at random for each start of the process.
     pub fn new(client: ClientId) -> RequestIds {
         // On the wire, a client ID of zero means none.
-        let base = (client.0 & !(NAME_CLIENTS - 1)).max(NAME_CLIENTS);
+        let base = (client.0 & !(CLIENT_IDS - 1)).max(CLIENT_IDS);
         RequestIds {
             base,
             count: AtomicU64::new(0),
@@ -42,50 +42,50 @@ impl RequestIds {
     }
 
     /// Returns a new request ID.
-    pub fn next(&self, first_tried: Timestamp) -> WriteName {
+    pub fn next(&self, first_tried: Timestamp) -> WriteId {
         let count = self.count.fetch_add(1, Ordering::Relaxed);
-        let client = ClientId(self.base | (count % NAME_CLIENTS));
+        let client = ClientId(self.base | (count % CLIENT_IDS));
         let id = RequestId {
             client,
-            sequence: count / NAME_CLIENTS + 1,
+            sequence: count / CLIENT_IDS + 1,
         };
-        WriteName {
+        WriteId {
             id,
             first_tried,
-            ours: true,
+            is_generated: true,
         }
     }
 }
 
 /// Combines a write's request ID with the range that remembers it.
-pub(crate) fn handle(range: RangeId, name: &WriteName) -> RequestHandle {
+pub(crate) fn handle(range: RangeId, write_id: &WriteId) -> RequestHandle {
     RequestHandle {
         range,
-        request: name.id,
+        request: write_id.id,
     }
 }
 
 /// Converts a write's request ID to protobuf.
-pub(crate) fn wire_name(name: &WriteName) -> Option<v1::RequestId> {
+pub(crate) fn request_id_to_wire(write_id: &WriteId) -> Option<v1::RequestId> {
     Some(v1::RequestId {
-        client: name.id.client.0,
-        sequence: name.id.sequence,
-        first_tried: name.first_tried.0,
+        client: write_id.id.client.0,
+        sequence: write_id.id.sequence,
+        first_tried: write_id.first_tried.0,
     })
 }
 
 /// A command with a request ID.
-pub(crate) fn command_of(name: &WriteName, operation: command::Operation) -> Command {
+pub(crate) fn command_with_id(write_id: &WriteId, operation: command::Operation) -> Command {
     Command {
-        client: name.id.client.0,
-        sequence: name.id.sequence,
-        first_tried: name.first_tried.0,
-        ..unnamed(operation)
+        client: write_id.id.client.0,
+        sequence: write_id.id.sequence,
+        first_tried: write_id.first_tried.0,
+        ..command_without_id(operation)
     }
 }
 
 /// A command without a request ID, for idempotent operations.
-pub fn unnamed(operation: command::Operation) -> Command {
+pub fn command_without_id(operation: command::Operation) -> Command {
     Command {
         operation: Some(operation),
         ..Command::default()
@@ -98,14 +98,14 @@ mod tests {
     use std::collections::HashSet;
 
     #[test]
-    fn names_are_distinct_and_sequences_grow_by_one_for_each_client() {
-        let namer = RequestIds::new(ClientId(0));
+    fn ids_are_unique_and_sequential_per_client() {
+        let generator = RequestIds::new(ClientId(0));
         let mut seen = HashSet::new();
         for count in 0..1000 {
-            let name = namer.next(Timestamp(1));
-            assert_ne!(name.id.client, ClientId(0));
-            assert_eq!(name.id.sequence, count / NAME_CLIENTS + 1);
-            assert!(seen.insert(name.id));
+            let write_id = generator.next(Timestamp(1));
+            assert_ne!(write_id.id.client, ClientId(0));
+            assert_eq!(write_id.id.sequence, count / CLIENT_IDS + 1);
+            assert!(seen.insert(write_id.id));
         }
     }
 }

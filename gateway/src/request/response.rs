@@ -10,7 +10,7 @@ use quorate_types::Effect;
 use crate::request::budget::is_omitted;
 
 /// The response of an operation.
-pub trait Answer: Sized + Send {
+pub trait OperationResponse: Sized + Send {
     /// Extracts it from a peer's response, if that is of this type.
     fn unpack(response: Response) -> Option<Self>;
     /// Wraps it in a pipeline response.
@@ -19,12 +19,12 @@ pub trait Answer: Sized + Send {
     fn receipt(&mut self) -> &mut v1::Receipt;
 }
 
-macro_rules! answers {
-    ($($answer:ident = $variant:ident,)*) => {
-        $(impl Answer for v1::$answer {
+macro_rules! impl_operation_response {
+    ($($response:ident = $variant:ident,)*) => {
+        $(impl OperationResponse for v1::$response {
             fn unpack(response: Response) -> Option<Self> {
                 match response {
-                    Response::$variant(answer) => Some(answer),
+                    Response::$variant(inner) => Some(inner),
                     _ => None,
                 }
             }
@@ -41,14 +41,14 @@ macro_rules! answers {
         /// The receipt of a response of any type, if it has one.
         pub(crate) fn receipt_in(response: &mut Response) -> Option<&mut v1::Receipt> {
             match response {
-                $(Response::$variant(answer) => answer.receipt.as_mut(),)*
+                $(Response::$variant(inner) => inner.receipt.as_mut(),)*
                 Response::Error(_) => None,
             }
         }
     };
 }
 
-answers! {
+impl_operation_response! {
     GetResponse = Get,
     PutResponse = Put,
     DeleteResponse = Delete,
@@ -70,17 +70,17 @@ answers! {
 
 /// The bytes of keys and values in a response, which admission control counts until it is sent.
 pub fn payload_bytes(response: &Response) -> usize {
-    let of = |entry: &Option<v1::KeyValue>| entry.as_ref().map_or(0, entry_bytes);
+    let bytes_of = |entry: &Option<v1::KeyValue>| entry.as_ref().map_or(0, entry_bytes);
     match response {
         Response::Get(get) => {
-            of(&get.entry)
+            bytes_of(&get.entry)
                 + get.siblings.iter().map(entry_bytes).sum::<usize>()
                 + typed_bytes(get.typed.as_ref())
         }
         Response::Update(update) => typed_bytes(update.typed.as_ref()),
         Response::LeaseShow(show) => {
-            let held = show.held.iter().flat_map(|lease| &lease.keys);
-            show.keys.iter().chain(held).map(Bytes::len).sum()
+            let lease_keys = show.held.iter().flat_map(|lease| &lease.keys);
+            show.keys.iter().chain(lease_keys).map(Bytes::len).sum()
         }
         Response::Scan(scan) => scan.entries.iter().map(entry_bytes).sum(),
         Response::Query(query) => {
@@ -88,10 +88,22 @@ pub fn payload_bytes(response: &Response) -> usize {
             query.entries.iter().map(entry_bytes).chain(terms).sum()
         }
         Response::Aggregate(aggregate) => aggregate.groups.iter().map(Message::encoded_len).sum(),
-        Response::Batch(batch) => batch.results.iter().map(|result| of(&result.entry)).sum(),
-        Response::Txn(txn) => txn.results.iter().map(|result| of(&result.entry)).sum(),
-        Response::CompareAndSet(cas) => of(&cas.current),
-        Response::History(history) => history.entries.iter().map(|entry| of(&entry.version)).sum(),
+        Response::Batch(batch) => batch
+            .results
+            .iter()
+            .map(|result| bytes_of(&result.entry))
+            .sum(),
+        Response::Txn(txn) => txn
+            .results
+            .iter()
+            .map(|result| bytes_of(&result.entry))
+            .sum(),
+        Response::CompareAndSet(cas) => bytes_of(&cas.current),
+        Response::History(history) => history
+            .entries
+            .iter()
+            .map(|entry| bytes_of(&entry.version))
+            .sum(),
         Response::Put(_)
         | Response::Delete(_)
         | Response::Outcome(_)
@@ -125,13 +137,19 @@ pub(crate) fn entry_bytes(entry: &v1::KeyValue) -> usize {
 
 /// Attaches a guard to a response's bytes. It is dropped with them, once the response has been encoded for a
 /// client that is reading.
-pub fn hold<G: Send + Sync + 'static>(response: &mut Response, guard: G) {
+pub fn attach_guard<G: Send + Sync + 'static>(response: &mut Response, guard: G) {
     let entry = match response {
         Response::Get(get) => get.entry.as_mut(),
         Response::Scan(scan) => scan.entries.first_mut(),
         Response::Query(query) => query.entries.first_mut(),
-        Response::Batch(batch) => batch.results.iter_mut().find_map(|one| one.entry.as_mut()),
-        Response::Txn(txn) => txn.results.iter_mut().find_map(|one| one.entry.as_mut()),
+        Response::Batch(batch) => batch
+            .results
+            .iter_mut()
+            .find_map(|result| result.entry.as_mut()),
+        Response::Txn(txn) => txn
+            .results
+            .iter_mut()
+            .find_map(|result| result.entry.as_mut()),
         Response::CompareAndSet(cas) => cas.current.as_mut(),
         Response::History(history) => history
             .entries
@@ -150,7 +168,7 @@ pub fn hold<G: Send + Sync + 'static>(response: &mut Response, guard: G) {
         | Response::Error(_) => None,
     };
     if let Some(entry) = entry {
-        entry.key = held(std::mem::take(&mut entry.key), guard);
+        entry.key = with_guard(std::mem::take(&mut entry.key), guard);
     }
 }
 
@@ -160,19 +178,19 @@ pub fn detached<M: Message + Default>(message: M) -> M {
 }
 
 /// Returns the same bytes with a guard that is dropped with them.
-pub fn held<G: Send + Sync + 'static>(bytes: Bytes, guard: G) -> Bytes {
-    Bytes::from_owner(Held {
+pub fn with_guard<G: Send + Sync + 'static>(bytes: Bytes, guard: G) -> Bytes {
+    Bytes::from_owner(GuardedBytes {
         bytes,
         _guard: guard,
     })
 }
 
-struct Held<G> {
+struct GuardedBytes<G> {
     bytes: Bytes,
     _guard: G,
 }
 
-impl<G> AsRef<[u8]> for Held<G> {
+impl<G> AsRef<[u8]> for GuardedBytes<G> {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -195,7 +213,7 @@ pub(crate) fn effect_of_batch(results: &[v1::OperationResult], is_read_only: boo
         Effect::None
     } else if results
         .iter()
-        .all(|one| one.error.is_none() || is_omitted(one))
+        .all(|result| result.error.is_none() || is_omitted(result))
     {
         Effect::Applied
     } else {
@@ -218,7 +236,7 @@ pub(crate) fn effect_of(response: &Response, is_read_only_batch: bool) -> Effect
         // The response is only large if it has the current value, which means that the condition failed.
         Response::CompareAndSet(cas) if !cas.succeeded => Effect::None,
         Response::Batch(batch) => effect_of_batch(&batch.results, is_read_only_batch),
-        Response::Txn(txn) if txn.results.iter().all(|one| one.revision == 0) => Effect::None,
+        Response::Txn(txn) if txn.results.iter().all(|result| result.revision == 0) => Effect::None,
         Response::CompareAndSet(_)
         | Response::Txn(_)
         | Response::Put(_)
@@ -262,7 +280,7 @@ mod tests {
         };
         let mut response = Response::Get(get);
         assert_eq!(payload_bytes(&response), 4);
-        hold(&mut response, Arc::clone(&guard));
+        attach_guard(&mut response, Arc::clone(&guard));
         assert_eq!(Arc::strong_count(&guard), 2);
         let Response::Get(get) = response else { return };
         let key = get.entry.clone().unwrap_or_default().key;

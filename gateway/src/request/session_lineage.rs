@@ -11,11 +11,11 @@ use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
 use quorate_types::RangeId;
 use quorate_types::limits::RANGE_ANCESTORS_MAX;
 
-use crate::request::session_token::{Seen, SessionToken};
+use crate::request::session_token::{SeenWrites, SessionToken};
 
 /// Entries of ranges that may be ancestors, by the range that may be their successor. A replica must
 /// have caught up with them, but no write replaces their dots, and no token stores them under that range.
-pub(crate) type Unproven = BTreeMap<RangeId, Seen>;
+pub(crate) type UnprovenEntries = BTreeMap<RangeId, SeenWrites>;
 
 /// Moves the entries of ended ranges to the ranges that serve their keys. An entry stays in the token
 /// while the catalog cannot identify all of its successors.
@@ -25,61 +25,63 @@ pub(crate) fn translate(
     token: &mut SessionToken,
     catalog: &CatalogView,
     keyspace: &KeyspaceView,
-) -> Unproven {
-    let named: Vec<RangeId> = token.ranges().map(|(range, _)| range).collect();
+) -> UnprovenEntries {
+    let token_ranges: Vec<RangeId> = token.ranges().map(|(range, _)| range).collect();
     let serves =
         |id: &RangeId| catalog.serves(*id) || keyspace.ranges.iter().any(|range| range.id == *id);
-    let mut unproven = Unproven::new();
-    for former in named.iter().copied().filter(|id| !serves(id)) {
-        let seen = token.wanted(former);
-        let successors = keyspace.heirs_of(former);
+    let mut unproven = UnprovenEntries::new();
+    for ancestor in token_ranges.iter().copied().filter(|id| !serves(id)) {
+        let seen = token.required(ancestor);
+        let successors = keyspace.successors_of(ancestor);
         let successors: Vec<&RangeView> = successors
-            .filter(|range| range.keys_from(former).is_some())
+            .filter(|range| range.keys_inherited_from(ancestor).is_some())
             .collect();
         // Up to cluster version 8, a lagging node copied the entries of successors to their ancestor.
-        let is_suspect = successors.iter().any(|range| named.contains(&range.id));
+        let is_suspect = successors
+            .iter()
+            .any(|range| token_ranges.contains(&range.id));
         for range in &successors {
             // After a merge, the other parent's writes may have the same dots and revisions.
-            let is_partial = range.keys_from(former).as_ref() != Some(&range.interval);
-            let inherited = Seen {
+            let is_partial = range.keys_inherited_from(ancestor).as_ref() != Some(&range.interval);
+            let inherited = SeenWrites {
                 is_coarse: seen.is_coarse || is_partial || is_suspect,
                 ..seen.clone()
             };
-            token.saw(range.id, &inherited);
+            token.record(range.id, &inherited);
         }
-        let possible = possible_successors(keyspace, former);
+        let possible = possible_successors(keyspace, ancestor);
         if possible.is_empty() && !successors.is_empty() {
-            token.leave(former);
+            token.remove_range(ancestor);
         }
         for range in possible {
             let wanted = unproven.entry(range).or_default();
-            wanted.join(&seen);
+            wanted.merge(&seen);
             wanted.is_coarse = true;
         }
     }
     unproven
 }
 
-/// The ranges that may have had `former` as an ancestor before the catalog dropped it from their lineage.
-fn possible_successors(keyspace: &KeyspaceView, former: RangeId) -> Vec<RangeId> {
-    let is_known = |range: &RangeView| range.keys_from(former).is_some();
-    let is_candidate = |range: &RangeView| is_known(range) || may_have_dropped(range, former);
+/// The ranges that may have had `ancestor` as an ancestor before the catalog dropped it from their lineage.
+fn possible_successors(keyspace: &KeyspaceView, ancestor: RangeId) -> Vec<RangeId> {
+    let is_known = |range: &RangeView| range.keys_inherited_from(ancestor).is_some();
+    let is_candidate = |range: &RangeView| is_known(range) || may_have_dropped(range, ancestor);
     let is_any_known = keyspace.ranges.iter().any(is_known);
-    // The keys of `former` were contiguous, so all of its successors are neighbours.
+    // The keys of `ancestor` were contiguous, so all of its successors are neighbours.
     let runs = keyspace
         .ranges
         .chunk_by(|left, right| is_candidate(left) == is_candidate(right));
     let runs = runs.filter(|run| !is_any_known || run.iter().any(is_known));
     let possible = runs
         .flatten()
-        .filter(|range| may_have_dropped(range, former));
+        .filter(|range| may_have_dropped(range, ancestor));
     possible.map(|range| range.id).collect()
 }
 
 /// A full lineage drops its lowest IDs first, except that it keeps the two parents of a merge.
-fn may_have_dropped(range: &RangeView, former: RangeId) -> bool {
-    let ancestors = &range.lineage.before;
+fn may_have_dropped(range: &RangeView, ancestor: RangeId) -> bool {
+    let ancestors = &range.lineage.ancestors;
     ancestors.len() >= RANGE_ANCESTORS_MAX
-        && !ancestors.contains(&former)
-        && ancestors.iter().filter(|id| **id < former).count() <= 2
+        && !ancestors.contains(&ancestor)
+        && ancestors.iter().filter(|id| **id < ancestor).count() <= 2
 }

@@ -35,7 +35,7 @@ pub struct KeyspaceTag(u64);
 
 impl KeyspaceTag {
     /// Hashes a keyspace's ID and incarnation.
-    pub fn of(identity: &[u8]) -> KeyspaceTag {
+    pub fn from_identity(identity: &[u8]) -> KeyspaceTag {
         KeyspaceTag(quorate_types::stable_hash(identity))
     }
 }
@@ -45,7 +45,7 @@ pub type Binding = (ClusterTag, KeyspaceTag);
 
 /// The writes of one range that a client has seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Seen {
+pub struct SeenWrites {
     /// The client has seen the committed writes up to this revision.
     pub revision: Revision,
     /// The dots of writes that the log may not have committed yet.
@@ -56,18 +56,18 @@ pub struct Seen {
     pub is_coarse: bool,
 }
 
-impl Seen {
+impl SeenWrites {
     /// Returns everything as dots. The log's dots use revisions as their counters.
-    pub fn all(&self) -> Dots {
+    pub fn to_dots(&self) -> Dots {
         let mut all = self.dots.clone();
         all.insert_all(Actor::LOG, &Intervals::up_to(self.revision.0));
         all
     }
 
     /// The writes seen by a reader whose response has this causal context.
-    pub fn of_context(context: &Dots) -> Seen {
+    pub fn from_context(context: &Dots) -> SeenWrites {
         let log = context.counters(Actor::LOG);
-        Seen {
+        SeenWrites {
             revision: Revision(log.map_or(0, Intervals::top)),
             dots: context.without_actor(Actor::LOG),
             is_coarse: false,
@@ -75,13 +75,13 @@ impl Seen {
     }
 
     /// Merges `other` into this entry.
-    pub fn join(&mut self, other: &Seen) {
+    pub fn merge(&mut self, other: &SeenWrites) {
         self.revision = self.revision.max(other.revision);
         self.dots.union(&other.dots);
         self.is_coarse |= other.is_coarse;
     }
 
-    fn bound(&mut self) {
+    fn enforce_limit(&mut self) {
         if self.dots.intervals() > RANGE_INTERVALS_MAX {
             let filled = self.dots.without_gaps();
             self.is_coarse |= filled != self.dots;
@@ -94,7 +94,7 @@ impl Seen {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SessionToken {
     floor: Revision,
-    ranges: BTreeMap<RangeId, Seen>,
+    ranges: BTreeMap<RangeId, SeenWrites>,
     /// The session has seen more dots than fit in a token, so the token can no longer be used.
     is_full: bool,
 }
@@ -106,22 +106,22 @@ impl SessionToken {
     ///
     /// `TOKEN_INVALID`: it is corrupt, too long, full, or from another cluster, keyspace or version.
     pub fn decode(binding: Binding, sealed: &Bytes) -> Result<SessionToken, GatewayError> {
-        let refused = |problem| GatewayError::SessionToken { problem };
+        let invalid = |problem| GatewayError::SessionToken { problem };
         if sealed.len() > TOKEN_MAX_BYTES {
-            return Err(refused("token is longer than the limit of 64 KiB"));
+            return Err(invalid("token is longer than the limit of 64 KiB"));
         }
-        let body = opaque::open(Kind::Session, binding.0, sealed).map_err(refused)?;
+        let body = opaque::open(Kind::Session, binding.0, sealed).map_err(invalid)?;
         let (keyspace, token) =
-            Self::decode_body(body).ok_or_else(|| refused("malformed token"))?;
+            Self::decode_body(body).ok_or_else(|| invalid("malformed token"))?;
         if keyspace != binding.1 {
-            return Err(refused(
+            return Err(invalid(
                 "token belongs to another keyspace, or predates a restore",
             ));
         }
         if token.is_full {
             let problem = "token is full: the session has seen more uncommitted writes than fit in \
                            64 KiB; wait until they have replicated, then start a new session";
-            return Err(refused(problem));
+            return Err(invalid(problem));
         }
         Ok(token)
     }
@@ -144,7 +144,7 @@ impl SessionToken {
                 0 => Dots::new(),
                 _ => Dots::from_bytes(&body.split_to(dots_bytes)).ok()?,
             };
-            let seen = Seen {
+            let seen = SeenWrites {
                 revision,
                 dots,
                 is_coarse,
@@ -213,77 +213,81 @@ impl SessionToken {
     }
 
     /// The state that a replica of this range needs to serve the session.
-    pub fn wanted(&self, range: RangeId) -> Seen {
-        let mut wanted = self.ranges.get(&range).cloned().unwrap_or_else(|| Seen {
-            revision: self.floor,
-            ..Seen::default()
-        });
+    pub fn required(&self, range: RangeId) -> SeenWrites {
+        let mut required = self
+            .ranges
+            .get(&range)
+            .cloned()
+            .unwrap_or_else(|| SeenWrites {
+                revision: self.floor,
+                ..SeenWrites::default()
+            });
         // The floor is a revision of another range: it does not identify writes of this one.
-        wanted.is_coarse |= self.is_at_floor(range);
-        wanted
+        required.is_coarse |= self.is_at_floor(range);
+        required
     }
 
     /// Whether the revision that is wanted of a range comes from the floor.
     pub fn is_at_floor(&self, range: RangeId) -> bool {
-        let known = self.ranges.get(&range);
-        self.floor > Revision::ZERO && known.is_none_or(|known| known.revision <= self.floor)
+        let entry = self.ranges.get(&range);
+        self.floor > Revision::ZERO && entry.is_none_or(|entry| entry.revision <= self.floor)
     }
 
     /// The entries of the token.
-    pub fn ranges(&self) -> impl Iterator<Item = (RangeId, &Seen)> {
+    pub fn ranges(&self) -> impl Iterator<Item = (RangeId, &SeenWrites)> {
         self.ranges.iter().map(|(range, seen)| (*range, seen))
     }
 
     /// Records a write to, or a read from, a range.
-    pub fn saw(&mut self, range: RangeId, seen: &Seen) {
+    pub fn record(&mut self, range: RangeId, seen: &SeenWrites) {
         let floor = self.floor;
-        let known = self.ranges.entry(range).or_default();
-        known.revision = known.revision.max(floor);
-        known.join(seen);
-        known.bound();
-        self.bound();
+        let entry = self.ranges.entry(range).or_default();
+        entry.revision = entry.revision.max(floor);
+        entry.merge(seen);
+        entry.enforce_limit();
+        self.enforce_limit();
     }
 
     /// Removes a range whose entry has been moved to other ranges.
-    pub fn leave(&mut self, range: RangeId) {
+    pub fn remove_range(&mut self, range: RangeId) {
         self.ranges.remove(&range);
     }
 
     /// Keeps only the dots in `left` for a range. The log has committed the others as of `revision`.
-    pub fn forget(&mut self, range: RangeId, left: Dots, revision: Revision) {
-        if let Some(known) = self.ranges.get_mut(&range)
-            && left != known.dots
+    pub fn drop_committed_dots(&mut self, range: RangeId, uncommitted: Dots, revision: Revision) {
+        if let Some(entry) = self.ranges.get_mut(&range)
+            && uncommitted != entry.dots
         {
-            known.dots = left;
-            known.is_coarse = true;
-            known.revision = known.revision.max(revision);
+            entry.dots = uncommitted;
+            entry.is_coarse = true;
+            entry.revision = entry.revision.max(revision);
         }
     }
 
     /// Merges another token into this one.
-    pub fn join(&mut self, other: &SessionToken) {
+    pub fn merge(&mut self, other: &SessionToken) {
         let floor = self.floor.max(other.floor);
-        let named: Vec<RangeId> = self
+        let range_ids: Vec<RangeId> = self
             .ranges
             .keys()
             .chain(other.ranges.keys())
             .copied()
             .collect();
-        for range in named {
-            let mut wanted = self.wanted(range);
-            wanted.join(&other.wanted(range));
-            wanted.bound();
-            self.ranges.insert(range, wanted);
+        for range in range_ids {
+            let mut required = self.required(range);
+            required.merge(&other.required(range));
+            required.enforce_limit();
+            self.ranges.insert(range, required);
         }
         self.floor = floor;
         self.is_full |= other.is_full;
-        self.bound();
+        self.enforce_limit();
     }
 
-    fn bound(&mut self) {
+    fn enforce_limit(&mut self) {
         while self.ranges.len() > TOKEN_RANGES_MAX {
-            let plain = self.ranges.iter().filter(|(_, seen)| seen.dots.is_empty());
-            let lowest = plain.min_by_key(|(_, seen)| seen.revision);
+            let without_dots = self.ranges.iter().filter(|(_, seen)| seen.dots.is_empty());
+            let lowest = without_dots.min_by_key(|(_, seen)| seen.revision);
             let Some((range, revision)) = lowest.map(|(range, seen)| (*range, seen.revision))
             else {
                 self.is_full = true;
@@ -312,13 +316,16 @@ mod tests {
     use super::*;
 
     fn binding() -> Binding {
-        (ClusterTag::of(b"cluster"), KeyspaceTag::of(b"keyspace"))
+        (
+            ClusterTag::from_id(b"cluster"),
+            KeyspaceTag::from_identity(b"keyspace"),
+        )
     }
 
-    fn at(revision: u64) -> Seen {
-        Seen {
+    fn at(revision: u64) -> SeenWrites {
+        SeenWrites {
             revision: Revision(revision),
-            ..Seen::default()
+            ..SeenWrites::default()
         }
     }
 
@@ -326,36 +333,36 @@ mod tests {
         Actor { disk, start: 1 }
     }
 
-    fn dots(counters: &[u64]) -> Seen {
-        let named = counters.iter().map(|counter| Dot::new(actor(3), *counter));
-        Seen {
-            dots: named.collect(),
-            ..Seen::default()
+    fn dots(counters: &[u64]) -> SeenWrites {
+        let all_dots = counters.iter().map(|counter| Dot::new(actor(3), *counter));
+        SeenWrites {
+            dots: all_dots.collect(),
+            ..SeenWrites::default()
         }
     }
 
     #[test]
     fn round_trip() {
         let mut token = SessionToken::default();
-        token.saw(RangeId(2), &at(10));
-        token.saw(RangeId(3), &at(20));
-        token.saw(RangeId(2), &at(5));
-        token.saw(RangeId(2), &dots(&[4, 9]));
+        token.record(RangeId(2), &at(10));
+        token.record(RangeId(3), &at(20));
+        token.record(RangeId(2), &at(5));
+        token.record(RangeId(2), &dots(&[4, 9]));
         let read = SessionToken::decode(binding(), &token.encode(binding())).unwrap();
         assert_eq!(read, token);
-        let wanted = read.wanted(RangeId(2));
-        assert_eq!(wanted.revision, Revision(10));
-        assert_eq!(wanted.dots, dots(&[4, 9]).dots);
-        assert_eq!(read.wanted(RangeId(9)), Seen::default());
+        let required = read.required(RangeId(2));
+        assert_eq!(required.revision, Revision(10));
+        assert_eq!(required.dots, dots(&[4, 9]).dots);
+        assert_eq!(read.required(RangeId(9)), SeenWrites::default());
     }
 
     #[test]
-    fn garbage_is_refused_by_name() {
+    fn invalid_tokens_are_rejected_with_a_reason() {
         let token = SessionToken::default().encode(binding());
         let mut future = token.to_vec();
         future[0] += 1;
-        let elsewhere = (ClusterTag::of(b"other"), binding().1);
-        let other = (binding().0, KeyspaceTag::of(b"other"));
+        let elsewhere = (ClusterTag::from_id(b"other"), binding().1);
+        let other = (binding().0, KeyspaceTag::from_identity(b"other"));
         let cases = [
             (Bytes::from_static(b"x"), "too short"),
             (Bytes::from(vec![1; 100]), "corrupt"),
@@ -373,24 +380,24 @@ mod tests {
     }
 
     #[test]
-    fn a_full_token_forgets_ranges_but_never_asks_for_less() {
+    fn evicting_ranges_never_weakens_the_requirement() {
         let mut token = SessionToken::default();
         let ranges = TOKEN_RANGES_MAX as u64 * 2;
         for range in 1..=ranges {
-            token.saw(RangeId(range), &at(range * 10));
+            token.record(RangeId(range), &at(range * 10));
         }
-        token.saw(RangeId(1), &dots(&[7]));
+        token.record(RangeId(1), &dots(&[7]));
         assert_eq!(token.ranges.len(), TOKEN_RANGES_MAX);
         assert!(
-            token.wanted(RangeId(2)).is_coarse,
+            token.required(RangeId(2)).is_coarse,
             "the floor must not allow a write to replace values"
         );
-        assert!(!token.wanted(RangeId(ranges)).is_coarse);
+        assert!(!token.required(RangeId(ranges)).is_coarse);
         for range in 1..=ranges {
-            let wanted = token.wanted(RangeId(range));
-            assert!(wanted.revision >= Revision(range * 10), "range {range}");
+            let required = token.required(RangeId(range));
+            assert!(required.revision >= Revision(range * 10), "range {range}");
         }
-        assert_eq!(token.wanted(RangeId(1)).dots.len(), 1);
+        assert_eq!(token.required(RangeId(1)).dots.len(), 1);
         assert!(token.encode(binding()).len() < TOKEN_MAX_BYTES);
     }
 
@@ -398,24 +405,24 @@ mod tests {
     fn gaps_are_filled_once_there_are_many() {
         let mut token = SessionToken::default();
         for counter in 1..=100_000 {
-            token.saw(RangeId(1), &dots(&[counter * 3]));
-            let wanted = token.wanted(RangeId(1)).dots;
-            assert!(wanted.contains(Dot::new(actor(3), counter * 3)));
+            token.record(RangeId(1), &dots(&[counter * 3]));
+            let required = token.required(RangeId(1)).dots;
+            assert!(required.contains(Dot::new(actor(3), counter * 3)));
         }
-        assert!(token.wanted(RangeId(1)).is_coarse);
+        assert!(token.required(RangeId(1)).is_coarse);
         assert!(token.encode(binding()).len() < 200);
     }
 
     #[test]
-    fn a_token_without_room_says_so() {
+    fn overflowing_token_is_rejected_as_full() {
         let mut token = SessionToken::default();
         for disk in 1..=20_000 {
             let one = [Dot::new(actor(disk), u64::MAX)].into_iter().collect();
-            let seen = Seen {
+            let seen = SeenWrites {
                 dots: one,
-                ..Seen::default()
+                ..SeenWrites::default()
             };
-            token.saw(RangeId(disk % 300), &seen);
+            token.record(RangeId(disk % 300), &seen);
         }
         let sealed = token.encode(binding());
         assert!(sealed.len() <= TOKEN_MAX_BYTES);
@@ -424,25 +431,25 @@ mod tests {
     }
 
     #[test]
-    fn what_the_log_has_committed_is_forgotten_for_its_revision() {
+    fn committed_dots_are_replaced_by_a_revision() {
         let mut token = SessionToken::default();
-        token.saw(RangeId(1), &dots(&[4, 9]));
-        token.forget(RangeId(1), dots(&[4, 9]).dots, Revision(50));
-        assert_eq!(token.wanted(RangeId(1)).revision, Revision::ZERO);
-        token.forget(RangeId(1), dots(&[9]).dots, Revision(50));
-        let wanted = token.wanted(RangeId(1));
-        assert_eq!((wanted.revision, wanted.dots.len()), (Revision(50), 1));
-        assert!(wanted.is_coarse);
+        token.record(RangeId(1), &dots(&[4, 9]));
+        token.drop_committed_dots(RangeId(1), dots(&[4, 9]).dots, Revision(50));
+        assert_eq!(token.required(RangeId(1)).revision, Revision::ZERO);
+        token.drop_committed_dots(RangeId(1), dots(&[9]).dots, Revision(50));
+        let required = token.required(RangeId(1));
+        assert_eq!((required.revision, required.dots.len()), (Revision(50), 1));
+        assert!(required.is_coarse);
     }
 
     #[test]
-    fn joined_tokens_want_what_either_wanted() {
+    fn merged_token_requires_the_writes_of_both() {
         let (mut left, mut right) = (SessionToken::default(), SessionToken::default());
-        left.saw(RangeId(1), &at(10));
-        right.saw(RangeId(1), &at(30));
-        right.saw(RangeId(2), &dots(&[7]));
-        left.join(&right);
-        assert_eq!(left.wanted(RangeId(1)).revision, Revision(30));
-        assert_eq!(left.wanted(RangeId(2)).dots.len(), 1);
+        left.record(RangeId(1), &at(10));
+        right.record(RangeId(1), &at(30));
+        right.record(RangeId(2), &dots(&[7]));
+        left.merge(&right);
+        assert_eq!(left.required(RangeId(1)).revision, Revision(30));
+        assert_eq!(left.required(RangeId(2)).dots.len(), 1);
     }
 }

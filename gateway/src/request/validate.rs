@@ -19,7 +19,7 @@ pub(crate) const HISTORY_ENTRIES_MAX: usize = 1000;
 /// Maximum bytes of keys and values in one batch or transaction.
 pub(crate) const OPERATIONS_MAX_BYTES: usize = MESSAGE_MAX_BYTES - (1 << 20);
 
-fn refused(
+fn field_error(
     field: impl Into<Cow<'static, str>>,
     reason: Reason,
     problem: String,
@@ -34,13 +34,13 @@ fn refused(
 /// Validates the key of a single record.
 pub fn key(field: &'static str, key: &[u8], options: &KeyspaceOptions) -> Result<(), GatewayError> {
     if key.is_empty() {
-        return refused(
+        return field_error(
             field,
             Reason::KeyEmpty,
             "a key must have at least 1 byte".to_owned(),
         );
     }
-    within_length(field, key, options.key_max_bytes as usize)
+    check_length(field, key, options.key_max_bytes as usize)
 }
 
 /// Validates a prefix or an interval bound. It may be empty, or one byte longer than a key, because the first
@@ -50,15 +50,15 @@ pub fn bound(
     key: &[u8],
     options: &KeyspaceOptions,
 ) -> Result<(), GatewayError> {
-    within_length(field, key, options.key_max_bytes as usize + 1)
+    check_length(field, key, options.key_max_bytes as usize + 1)
 }
 
-fn within_length(field: &'static str, key: &[u8], max: usize) -> Result<(), GatewayError> {
+fn check_length(field: &'static str, key: &[u8], max: usize) -> Result<(), GatewayError> {
     if key.len() <= max {
         return Ok(());
     }
     let problem = format!("{} bytes exceed the keyspace's limit of {max}", key.len());
-    refused(field, Reason::KeyTooLong, problem)
+    field_error(field, Reason::KeyTooLong, problem)
 }
 
 /// Validates the size of a value.
@@ -72,7 +72,7 @@ pub fn value(
         return Ok(());
     }
     let problem = format!("{} bytes exceed the keyspace's limit of {max}", value.len());
-    refused(field, Reason::ValueTooLong, problem)
+    field_error(field, Reason::ValueTooLong, problem)
 }
 
 /// The request's TTL, or else the keyspace's default, in microseconds; zero: none.
@@ -91,7 +91,7 @@ pub fn ttl(
             "{ttl_ms} ms exceeds the limit of {}; to keep a key longer, omit the TTL",
             format_duration(TTL_MAX)
         );
-        refused(field, Reason::FieldInvalid, problem)?;
+        field_error(field, Reason::FieldInvalid, problem)?;
     }
     Ok(u64::try_from(ttl.as_micros()).unwrap_or(u64::MAX))
 }
@@ -118,7 +118,8 @@ pub fn request_id(
     now: Timestamp,
 ) -> Result<Option<(RequestId, Timestamp)>, GatewayError> {
     let Some(id) = id else { return Ok(None) };
-    let invalid = |field, problem: &str| refused(field, Reason::FieldInvalid, problem.to_owned());
+    let invalid =
+        |field, problem: &str| field_error(field, Reason::FieldInvalid, problem.to_owned());
     if id.client == 0 {
         invalid(
             "request_id.client",
@@ -143,31 +144,31 @@ pub fn request_id(
             "{} is in the future; the current time is {now}",
             id.first_tried
         );
-        refused("request_id.first_tried", Reason::ClockOffset, problem)?;
+        field_error("request_id.first_tried", Reason::ClockOffset, problem)?;
     }
-    let name = RequestId {
+    let request_id = RequestId {
         client: ClientId(id.client),
         sequence: id.sequence,
     };
-    Ok(Some((name, Timestamp(id.first_tried))))
+    Ok(Some((request_id, Timestamp(id.first_tried))))
 }
 
 /// Validates the row and byte limits of a page. Zero selects the server's limit.
 pub fn page(limit: u32, bytes_max: u32) -> Result<(usize, usize), GatewayError> {
-    let within = |field, given: u32, max: usize| -> Result<usize, GatewayError> {
-        let given = given as usize;
-        if given > max {
-            refused(
+    let check_limit = |field, requested: u32, max: usize| -> Result<usize, GatewayError> {
+        let requested = requested as usize;
+        if requested > max {
+            field_error(
                 field,
                 Reason::FieldInvalid,
-                format!("{given} exceeds the limit of {max}; use next_page_token to get more"),
+                format!("{requested} exceeds the limit of {max}; use next_page_token to get more"),
             )?;
         }
-        Ok(if given == 0 { max } else { given })
+        Ok(if requested == 0 { max } else { requested })
     };
     Ok((
-        within("limit", limit, SCAN_ROWS_MAX)?,
-        within("bytes_max", bytes_max, SCAN_BYTES_MAX)?,
+        check_limit("limit", limit, SCAN_ROWS_MAX)?,
+        check_limit("bytes_max", bytes_max, SCAN_BYTES_MAX)?,
     ))
 }
 
@@ -175,9 +176,9 @@ pub fn page(limit: u32, bytes_max: u32) -> Result<(usize, usize), GatewayError> 
 pub(crate) fn history_limit(limit: u32) -> Result<usize, GatewayError> {
     match limit as usize {
         0 => Ok(HISTORY_ENTRIES_MAX),
-        given if given <= HISTORY_ENTRIES_MAX => Ok(given),
-        given => {
-            let problem = format!("{given} exceeds the limit of {HISTORY_ENTRIES_MAX}");
+        requested if requested <= HISTORY_ENTRIES_MAX => Ok(requested),
+        requested => {
+            let problem = format!("{requested} exceeds the limit of {HISTORY_ENTRIES_MAX}");
             Err(GatewayError::field("limit", problem))
         }
     }
@@ -186,7 +187,7 @@ pub(crate) fn history_limit(limit: u32) -> Result<usize, GatewayError> {
 /// Validates the operations of a batch.
 pub fn batch(operations: &[v1::Operation], options: &KeyspaceOptions) -> Result<(), GatewayError> {
     count("operations", operations.len(), BATCH_OPERATIONS_MAX)?;
-    all_of("operations", operations, options)
+    check_operations("operations", operations, options)
 }
 
 /// Validates the compares and operations of a transaction.
@@ -197,16 +198,16 @@ pub fn transaction(
     count("compare", request.compare.len(), TXN_OPERATIONS_MAX)?;
     count("then", request.then.len(), TXN_OPERATIONS_MAX)?;
     count("otherwise", request.otherwise.len(), TXN_OPERATIONS_MAX)?;
-    for (at, compare) in request.compare.iter().enumerate() {
-        within("compare", at, key("key", &compare.key, options))?;
-        within(
+    for (index, compare) in request.compare.iter().enumerate() {
+        with_list_index("compare", index, key("key", &compare.key, options))?;
+        with_list_index(
             "compare",
-            at,
+            index,
             expect("expect", compare.expect.as_ref()).map(|_| ()),
         )?;
     }
-    all_of("then", &request.then, options)?;
-    all_of("otherwise", &request.otherwise, options)
+    check_operations("then", &request.then, options)?;
+    check_operations("otherwise", &request.otherwise, options)
 }
 
 /// Validates and returns the state that a compare expects.
@@ -215,10 +216,10 @@ pub fn expect<'a>(
     expect: Option<&'a v1::Expect>,
 ) -> Result<&'a v1::expect::State, GatewayError> {
     use v1::expect::State;
-    let wanted = "specify one of revision (above 0), value, absent: true, present: true";
+    let problem = "specify one of revision (above 0), value, absent: true, present: true";
     match expect.and_then(|expect| expect.state.as_ref()) {
         Some(State::Revision(0) | State::Absent(false) | State::Present(false)) | None => {
-            Err(GatewayError::field(field, wanted))
+            Err(GatewayError::field(field, problem))
         }
         Some(state) => Ok(state),
     }
@@ -228,32 +229,35 @@ fn count(field: &'static str, count: usize, max: usize) -> Result<(), GatewayErr
     if count <= max {
         return Ok(());
     }
-    refused(
+    field_error(
         field,
         Reason::FieldInvalid,
         format!("{count} entries exceed the limit of {max}"),
     )
 }
 
-fn all_of(
+fn check_operations(
     list: &'static str,
     operations: &[v1::Operation],
     options: &KeyspaceOptions,
 ) -> Result<(), GatewayError> {
     let mut bytes = 0;
-    for (at, operation) in operations.iter().enumerate() {
-        within(list, at, one_of(operation, options))?;
+    for (index, operation) in operations.iter().enumerate() {
+        with_list_index(list, index, check_operation(operation, options))?;
         bytes += operation_bytes(operation);
     }
     if bytes > OPERATIONS_MAX_BYTES {
         let problem =
             format!("{bytes} bytes of keys and values exceed the limit of {OPERATIONS_MAX_BYTES}");
-        refused(list, Reason::FieldInvalid, problem)?;
+        field_error(list, Reason::FieldInvalid, problem)?;
     }
     Ok(())
 }
 
-fn one_of(operation: &v1::Operation, options: &KeyspaceOptions) -> Result<(), GatewayError> {
+fn check_operation(
+    operation: &v1::Operation,
+    options: &KeyspaceOptions,
+) -> Result<(), GatewayError> {
     use v1::operation::Operation as Op;
     match &operation.operation {
         Some(Op::Put(put)) => {
@@ -293,9 +297,9 @@ pub(crate) fn operation_bytes(operation: &v1::Operation) -> usize {
 }
 
 /// Prefixes the field name in an error with the list name and index.
-pub fn within(
+pub fn with_list_index(
     list: &'static str,
-    at: usize,
+    index: usize,
     result: Result<(), GatewayError>,
 ) -> Result<(), GatewayError> {
     result.map_err(|error| match error {
@@ -304,7 +308,7 @@ pub fn within(
             problem,
             reason,
         } => GatewayError::Field {
-            field: format!("{list}[{at}].{field}").into(),
+            field: format!("{list}[{index}].{field}").into(),
             problem,
             reason,
         },
@@ -369,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn request_names() {
+    fn request_ids() {
         let now = Timestamp::from_millis(1000);
         let id = |client, sequence, first_tried| {
             request_id(
@@ -383,13 +387,13 @@ mod tests {
         };
         assert!(request_id(None, now).unwrap().is_none());
         assert!(id(1, 1, 1).unwrap().is_some());
-        for (refused, field) in [
+        for (result, field) in [
             (id(0, 1, 1), "request_id.client"),
             (id(1, 0, 1), "request_id.sequence"),
             (id(1, 1, 0), "request_id.first_tried"),
             (id(1, 1, u64::MAX), "request_id.first_tried"),
         ] {
-            assert!(refused.unwrap_err().to_string().starts_with(field));
+            assert!(result.unwrap_err().to_string().starts_with(field));
         }
     }
 
@@ -410,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_operation_is_named_by_its_place() {
+    fn error_identifies_the_invalid_operation_by_index() {
         use v1::operation::{Operation as Op, Put};
         let put = |key: &'static [u8]| v1::Operation {
             operation: Some(Op::Put(Put {

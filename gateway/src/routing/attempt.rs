@@ -19,22 +19,22 @@ use crate::gateway::Gateway;
 use crate::routing::replica_order::{ReplicaOrder, Step};
 
 /// Maximum time that a request waits for an unreachable majority to return before it fails.
-const MAJORITY_PATIENCE: Duration = Duration::from_millis(1500);
+const MAJORITY_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Rounds over all replicas for a read that any of them may serve.
 const ANY_REPLICA_ROUNDS: u32 = 3;
 
 /// Why one replica did not serve a request. `E` is the error type of the client's API.
 #[derive(Debug)]
-pub enum Unserved<E> {
+pub enum AttemptError<E> {
     /// No effect. `hint`, or else another replica, may serve it.
-    Elsewhere {
+    Redirect {
         /// The leader, as far as the replica knows.
         hint: Option<NodeId>,
     },
     /// No effect. Another replica, or a later retry, may serve it.
-    NotNow(E),
+    Retryable(E),
     /// A final error: no replica will serve it.
-    Refused(E),
+    Rejected(E),
     /// The request may have been applied, or may still be.
     Unknown,
 }
@@ -49,26 +49,28 @@ pub trait ReplicaError {
     fn memory_full(limit_bytes: usize) -> Self;
 }
 
-impl<E: ReplicaError> From<ReadError> for Unserved<E> {
+impl<E: ReplicaError> From<ReadError> for AttemptError<E> {
     fn from(error: ReadError) -> Self {
         match error {
-            ReadError::NotLeader { hint } => Unserved::Elsewhere { hint },
-            ReadError::NoMajority | ReadError::Stopped => Unserved::Elsewhere { hint: None },
-            ReadError::TimedOut => Unserved::NotNow(E::timed_out()),
+            ReadError::NotLeader { hint } => AttemptError::Redirect { hint },
+            ReadError::NoMajority | ReadError::Stopped => AttemptError::Redirect { hint: None },
+            ReadError::TimedOut => AttemptError::Retryable(E::timed_out()),
         }
     }
 }
 
-impl<E: ReplicaError> From<ProposeError> for Unserved<E> {
+impl<E: ReplicaError> From<ProposeError> for AttemptError<E> {
     fn from(error: ProposeError) -> Self {
         match error {
-            ProposeError::NotLeader { hint } => Unserved::Elsewhere { hint },
-            ProposeError::NoMajority | ProposeError::Stopped => Unserved::Elsewhere { hint: None },
-            ProposeError::Unknown => Unserved::Unknown,
-            ProposeError::Reserved => Unserved::NotNow(E::timed_out()),
-            ProposeError::TooLarge { .. } => Unserved::Refused(E::too_large(&error)),
+            ProposeError::NotLeader { hint } => AttemptError::Redirect { hint },
+            ProposeError::NoMajority | ProposeError::Stopped => {
+                AttemptError::Redirect { hint: None }
+            }
+            ProposeError::Unknown => AttemptError::Unknown,
+            ProposeError::Reserved => AttemptError::Retryable(E::timed_out()),
+            ProposeError::TooLarge { .. } => AttemptError::Rejected(E::too_large(&error)),
             ProposeError::Overloaded { limit_bytes, .. } => {
-                Unserved::Refused(E::memory_full(limit_bytes))
+                AttemptError::Rejected(E::memory_full(limit_bytes))
             }
         }
     }
@@ -80,7 +82,7 @@ pub enum Prefer {
     /// The leader; used for writes.
     Leader,
     /// The local replica if there is one, else the leader.
-    Here,
+    Local,
     /// The local replica if there is one; any other can serve the request too.
     AnyReplica,
     /// Like `AnyReplica`, but prefers a reachable follower; used for long-running work.
@@ -90,17 +92,17 @@ pub enum Prefer {
 impl Prefer {
     /// The preference for a get. With read leases, only the leader can serve a linearizable get without a
     /// round trip.
-    pub(crate) fn of_get(keyspace: &KeyspaceView, level: ReadLevel) -> Prefer {
+    pub(crate) fn for_get(keyspace: &KeyspaceView, level: ReadLevel) -> Prefer {
         match (level, keyspace.geography.lease_reads) {
             (ReadLevel::Linearizable, Some(_)) => Prefer::Leader,
-            _ => Prefer::of(level),
+            _ => Prefer::for_level(level),
         }
     }
 
     /// The preference for a read at `level`.
-    pub(crate) fn of(level: ReadLevel) -> Prefer {
+    pub(crate) fn for_level(level: ReadLevel) -> Prefer {
         match level {
-            ReadLevel::Linearizable | ReadLevel::Session => Prefer::Here,
+            ReadLevel::Linearizable | ReadLevel::Session => Prefer::Local,
             ReadLevel::Bounded(_) | ReadLevel::Stale | ReadLevel::Eventual(_) => Prefer::AnyReplica,
         }
     }
@@ -121,7 +123,7 @@ pub struct Policy {
 
 impl Policy {
     /// One round over all replicas, however long each takes.
-    pub(crate) fn once_around(prefer: Prefer) -> Policy {
+    pub(crate) fn single_round(prefer: Prefer) -> Policy {
         Policy {
             prefer,
             deadline: None,
@@ -135,21 +137,21 @@ impl Policy {
         Policy {
             deadline: Some(deadline),
             pauses_max: u32::MAX,
-            ..Policy::once_around(prefer)
+            ..Policy::single_round(prefer)
         }
     }
 
     /// The policy for requests of the native API. It fails early if no majority is reachable, or if no
     /// replica is fresh enough for the level.
-    pub(crate) fn of_request(prefer: Prefer, arrived: Instant, deadline: Instant) -> Policy {
+    pub(crate) fn for_request(prefer: Prefer, arrived: Instant, deadline: Instant) -> Policy {
         let until = Policy::until(prefer, deadline);
         match prefer {
             Prefer::AnyReplica | Prefer::Follower => Policy {
                 pauses_max: ANY_REPLICA_ROUNDS,
                 ..until
             },
-            Prefer::Leader | Prefer::Here => Policy {
-                majority_deadline: Some(arrived + MAJORITY_PATIENCE),
+            Prefer::Leader | Prefer::Local => Policy {
+                majority_deadline: Some(arrived + MAJORITY_TIMEOUT),
                 ..until
             },
         }
@@ -174,7 +176,8 @@ impl Search<'_> {
                 return None;
             }
             match self.order.step() {
-                Step::Try(node) if self.is_beyond_reach(node) || self.avoids_slow_disk(node) => {}
+                Step::Try(node)
+                    if self.is_unreachable_remote(node) || self.avoids_slow_disk(node) => {}
                 Step::Try(node) => {
                     self.has_tried = true;
                     return Some(node);
@@ -207,31 +210,34 @@ impl Search<'_> {
 
     /// Whether to skip an unreachable node in another region. If any replica will do, a partitioned region
     /// does not wait for the others, because a lower rung may serve the request.
-    fn is_beyond_reach(&self, node: NodeId) -> bool {
-        let here = self.gateway.node();
+    fn is_unreachable_remote(&self, node: NodeId) -> bool {
+        let local_node = self.gateway.node();
         self.policy.prefer == Prefer::AnyReplica
-            && !here.distances().to(node).is_zero()
-            && !here.peer_reachable(node)
+            && !local_node.distances().round_trip_to(node).is_zero()
+            && !local_node.peer_reachable(node)
     }
 
     /// Whether a read skips `node` because its disk is slow and other replicas can serve the read. Such
     /// a replica may fall behind and make the read wait until its deadline.
     fn avoids_slow_disk(&self, node: NodeId) -> bool {
-        let here = self.gateway.node();
-        if self.policy.prefer == Prefer::Leader || !here.is_disk_slow(node) {
+        let local_node = self.gateway.node();
+        if self.policy.prefer == Prefer::Leader || !local_node.is_disk_slow(node) {
             return false;
         }
         let replicas = &self.range.replicas;
-        let healthy = replicas.iter().filter(|it| here.is_healthy(**it)).count();
+        let healthy = replicas
+            .iter()
+            .filter(|replica| local_node.is_healthy(**replica))
+            .count();
         match self.policy.prefer {
-            Prefer::Leader | Prefer::Here => healthy * 2 > replicas.len(),
+            Prefer::Leader | Prefer::Local => healthy * 2 > replicas.len(),
             Prefer::AnyReplica | Prefer::Follower => healthy > 0 && self.order.rounds() == 0,
         }
     }
 
     /// After a round that found no leader, the local replica must not stay quiesced.
     fn probe_leader(&self) {
-        if matches!(self.policy.prefer, Prefer::Leader | Prefer::Here)
+        if matches!(self.policy.prefer, Prefer::Leader | Prefer::Local)
             && let Some(group) = self.gateway.node().group(self.range.id)
         {
             group.probe_leader();
@@ -241,7 +247,7 @@ impl Search<'_> {
     fn lacks_majority(&self) -> bool {
         let is_due = |deadline| Instant::now() >= deadline;
         self.policy.majority_deadline.is_some_and(is_due)
-            && !has_majority(self.range, &self.gateway.missing(self.range))
+            && !has_majority(self.range, &self.gateway.unreachable_replicas(self.range))
     }
 }
 
@@ -258,7 +264,7 @@ impl Gateway {
         let mut order = ReplicaOrder::new(&range.replicas, first);
         let distances = self.node().distances();
         if distances.has_regions() {
-            order.nearest_first(|node| distances.to(node));
+            order.nearest_first(|node| distances.round_trip_to(node));
         }
         Search {
             gateway: self,
@@ -271,37 +277,44 @@ impl Gateway {
 
     fn first_choice(&self, range: &RangeView, prefer: Prefer) -> Option<NodeId> {
         let group = self.node().group(range.id);
-        let distance = |node| self.node().distances().to(node);
+        let distance = |node| self.node().distances().round_trip_to(node);
         match (prefer, group) {
             (Prefer::Follower, group) => {
                 // The first replica is normally the leader.
-                let leader = group.map_or(range.replicas.first().copied(), |it| it.leader());
+                let leader =
+                    group.map_or(range.replicas.first().copied(), |replica| replica.leader());
                 let others = range.replicas.iter().copied();
-                let others =
-                    others.filter(|it| Some(*it) != leader && self.node().peer_reachable(*it));
+                let others = others.filter(|replica| {
+                    Some(*replica) != leader && self.node().peer_reachable(*replica)
+                });
                 others
                     .min_by_key(|node| (*node != self.node_id(), distance(*node)))
                     .or(leader)
             }
-            (Prefer::Here | Prefer::AnyReplica, Some(_)) => Some(self.node_id()),
+            (Prefer::Local | Prefer::AnyReplica, Some(_)) => Some(self.node_id()),
             (Prefer::Leader, Some(group)) => group.leader(),
-            (Prefer::Leader | Prefer::Here | Prefer::AnyReplica, None) => {
+            (Prefer::Leader | Prefer::Local | Prefer::AnyReplica, None) => {
                 let is_reachable = |node: &&NodeId| self.node().peer_reachable(**node);
                 let reachable = range.replicas.iter().filter(is_reachable).copied();
                 let nearest = || reachable.min_by_key(|node| distance(*node));
                 // A node in another region is only worth the latency if the leader is needed.
-                let is_of_use =
+                let is_useful =
                     |node: &NodeId| prefer == Prefer::Leader || distance(*node).is_zero();
                 self.last_served(range.id)
-                    .filter(is_of_use)
+                    .filter(is_useful)
                     .or_else(nearest)
             }
         }
     }
 
     /// Replicas that this node cannot reach now.
-    pub fn missing(&self, range: &RangeView) -> Vec<NodeId> {
-        let is_gone = |node: &NodeId| !self.node().peer_reachable(*node);
-        range.replicas.iter().copied().filter(is_gone).collect()
+    pub fn unreachable_replicas(&self, range: &RangeView) -> Vec<NodeId> {
+        let is_unreachable = |node: &NodeId| !self.node().peer_reachable(*node);
+        range
+            .replicas
+            .iter()
+            .copied()
+            .filter(is_unreachable)
+            .collect()
     }
 }

@@ -18,15 +18,15 @@ use tokio::time::Instant;
 use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
-use crate::request::response::Answer;
+use crate::request::response::OperationResponse;
 
 /// The hedging delay for reads. A coordinator that has not responded by then may have just become
 /// unreachable, so the next one is asked too.
-const READ_PATIENCE: Duration = Duration::from_millis(100);
+const READ_HEDGE_DELAY: Duration = Duration::from_millis(100);
 
 /// Whether a request may be sent to a second coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Again {
+pub(crate) enum ResendPolicy {
     /// Never, once the first may have received it.
     Never,
     /// If the first one's response is lost.
@@ -39,15 +39,15 @@ impl Gateway {
     /// The nodes that should coordinate instead of this one, in order of preference. Empty if the
     /// request was forwarded here, or this node holds the range and its disk keeps up.
     fn coordinators(&self, range: &RangeView, context: &Context) -> Vec<NodeId> {
-        let here = self.node_id();
-        let is_holder = range.replicas.contains(&here);
-        if context.forwarded.is_some() || is_holder && !self.node().is_disk_slow(here) {
+        let local_id = self.node_id();
+        let is_replica = range.replicas.contains(&local_id);
+        if context.forwarded.is_some() || is_replica && !self.node().is_disk_slow(local_id) {
             return Vec::new();
         }
         let mut others: Vec<NodeId> = range.replicas.clone();
         others.retain(|node| {
             // A holder gains nothing by forwarding to another slow disk.
-            self.node().peer_reachable(*node) && !(is_holder && self.node().is_disk_slow(*node))
+            self.node().peer_reachable(*node) && !(is_replica && self.node().is_disk_slow(*node))
         });
         if !others.is_empty() {
             let first = usize::try_from(self.node().random() % others.len() as u64).unwrap_or(0);
@@ -55,68 +55,75 @@ impl Gateway {
         }
         // Nearest first; nodes that are flapping or have a slow disk last.
         let node = self.node();
-        others.sort_by_cached_key(|other| (!node.peer_steady(*other), node.distances().to(*other)));
+        others.sort_by_cached_key(|other| {
+            (
+                !node.peer_steady(*other),
+                node.distances().round_trip_to(*other),
+            )
+        });
         others
     }
 
     /// Forwards the request to a coordinator; `None`: serve it locally. Sets `lost` if a node may have
     /// received the request but did not respond, so that a later attempt's result does not tell the whole
     /// outcome.
-    pub(crate) async fn elsewhere<T: Answer>(
+    pub(crate) async fn forward_to_coordinator<T: OperationResponse>(
         &self,
         range: &RangeView,
         context: &Context,
-        again: Again,
+        resend_policy: ResendPolicy,
         lost: &AtomicBool,
         request: impl Fn() -> Request,
     ) -> Result<Option<T>, GatewayError> {
         let mut others = self.coordinators(range, context).into_iter();
-        let ask = |node| {
-            let left = context.deadline.saturating_duration_since(Instant::now());
-            self.forward(node, range.id, request(), context, left)
+        let send = |node| {
+            let remaining = context.deadline.saturating_duration_since(Instant::now());
+            self.forward(node, range.id, request(), context, remaining)
         };
-        let mut asked = FuturesUnordered::new();
+        let mut in_flight = FuturesUnordered::new();
         loop {
-            if asked.is_empty() {
+            if in_flight.is_empty() {
                 let Some(node) = others.next() else {
                     return Ok(None);
                 };
-                asked.push(ask(node));
+                in_flight.push(send(node));
             }
-            let slow = tokio::time::sleep(READ_PATIENCE);
-            let answer = tokio::select! {
+            let hedge_timer = tokio::time::sleep(READ_HEDGE_DELAY);
+            let response = tokio::select! {
                 biased;
-                Some(answer) = asked.next() => answer,
-                () = slow, if again == Again::WhenSlow && others.len() > 0 => {
-                    asked.extend(others.next().map(ask));
+                Some(response) = in_flight.next() => response,
+                () = hedge_timer, if resend_policy == ResendPolicy::WhenSlow && others.len() > 0 => {
+                    in_flight.extend(others.next().map(send));
                     continue;
                 }
             };
-            match answer {
-                Ok(answer) => {
-                    let has_ended = answer.has_ended;
-                    let answer = taken(answer);
+            match response {
+                Ok(response) => {
+                    let has_ended = response.has_ended;
+                    let response = unpack_response(response);
                     // Only retry if there was no effect: another coordinator would give the write a new dot.
-                    let is_undone = |error: &GatewayError| error.effect() == Effect::None;
-                    if has_ended && answer.as_ref().is_err_and(is_undone) {
-                        self.node().note_ended(range.id);
+                    let had_no_effect = |error: &GatewayError| error.effect() == Effect::None;
+                    if has_ended && response.as_ref().is_err_and(had_no_effect) {
+                        self.node().record_ended(range.id);
                         let (range, handle) = (range.id, None);
                         return Err(GatewayError::RangeEnded { range, handle });
                     }
-                    return answer;
+                    return response;
                 }
                 Err(
                     CallError::NotSent(_)
                     | CallError::Refused(_)
                     | CallError::TooLarge { .. }
-                    | CallError::AnswerTooLarge { .. },
+                    | CallError::ResponseTooLarge { .. },
                 ) => {}
-                Err(CallError::Lost | CallError::TimedOut)
-                    if again != Again::Never && !context.is_over() =>
+                Err(CallError::ConnectionLost | CallError::TimedOut)
+                    if resend_policy != ResendPolicy::Never && !context.is_expired() =>
                 {
                     lost.store(true, Ordering::Relaxed);
                 }
-                Err(CallError::Lost | CallError::TimedOut) => return Err(outcome_unknown()),
+                Err(CallError::ConnectionLost | CallError::TimedOut) => {
+                    return Err(outcome_unknown());
+                }
             }
         }
     }
@@ -125,26 +132,32 @@ impl Gateway {
 /// The error for a write that a coordinator may have accepted without responding.
 fn outcome_unknown() -> GatewayError {
     let (wanted, stored) = (1, 0);
-    EventualError::TooFewHolders { wanted, stored }.into()
+    EventualError::TooFewAcks {
+        required: wanted,
+        stored,
+    }
+    .into()
 }
 
 /// Adjusts the result of a write after an earlier attempt was lost. That attempt may have taken effect, so no
 /// error may claim otherwise.
-pub(crate) fn after_lost<T>(
-    written: Result<T, GatewayError>,
+pub(crate) fn adjust_for_lost_attempt<T>(
+    result: Result<T, GatewayError>,
     lost: &AtomicBool,
 ) -> Result<T, GatewayError> {
-    match written {
+    match result {
         Err(error) if lost.load(Ordering::Relaxed) && error.effect() == Effect::None => {
             Err(outcome_unknown())
         }
-        written => written,
+        result => result,
     }
 }
 
 /// Unpacks a coordinator's response.
-fn taken<T: Answer>(answer: ForwardResponse) -> Result<Option<T>, GatewayError> {
-    match answer.response.and_then(|answer| answer.response) {
+fn unpack_response<T: OperationResponse>(
+    response: ForwardResponse,
+) -> Result<Option<T>, GatewayError> {
+    match response.response.and_then(|response| response.response) {
         Some(Response::Error(error)) => Err(GatewayError::Remote(Box::new(error))),
         Some(response) => Ok(T::unpack(response)),
         None => Err(GatewayError::internal(

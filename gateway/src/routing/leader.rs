@@ -19,14 +19,14 @@ use tokio::time::Instant;
 use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
-use crate::request::response::Answer;
+use crate::request::response::OperationResponse;
 use crate::routing::attempt::{self, Policy, Prefer, ReplicaError, Search};
 
 /// Initial time to wait for the response to a write before it is sent again.
-const ANSWER_PATIENCE: Duration = Duration::from_millis(1_500);
+const RESEND_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Why one replica did not serve a request of the native API.
-pub type Unserved = attempt::Unserved<GatewayError>;
+pub type AttemptError = attempt::AttemptError<GatewayError>;
 
 impl ReplicaError for GatewayError {
     fn timed_out() -> GatewayError {
@@ -43,7 +43,7 @@ impl ReplicaError for GatewayError {
 }
 
 /// The routing parameters of a single-range request.
-pub(crate) struct Errand<'a> {
+pub(crate) struct RouteParams<'a> {
     /// The range whose replicas are tried.
     pub range: &'a RangeView,
     /// Which replica is tried first.
@@ -58,43 +58,43 @@ pub(crate) struct Errand<'a> {
 #[derive(Default)]
 struct Failures {
     /// One of them may have taken effect.
-    is_sent: bool,
+    may_be_applied: bool,
     /// The last replica's error. A timeout never replaces another error, because it is the least informative.
     last: Option<GatewayError>,
 }
 
 impl Failures {
-    fn not_now(&mut self, error: GatewayError) {
+    fn record_retryable(&mut self, error: GatewayError) {
         if self.last.is_none() || error.reason() != Some(Reason::TimedOut) {
             self.last = Some(error);
         }
     }
 
-    fn refused(&self, errand: &Errand<'_>, error: GatewayError) -> GatewayError {
-        truthful(error, errand.handle.filter(|_| self.is_sent))
+    fn rejection_error(&self, route: &RouteParams<'_>, error: GatewayError) -> GatewayError {
+        adjust_error_effect(error, route.handle.filter(|_| self.may_be_applied))
     }
 
     /// The error for a range that has ended. The caller retries on its successors.
-    fn range_ended(&self, errand: &Errand<'_>) -> GatewayError {
+    fn range_ended(&self, route: &RouteParams<'_>) -> GatewayError {
         GatewayError::RangeEnded {
-            range: errand.range.id,
-            handle: errand.handle.filter(|_| self.is_sent),
+            range: route.range.id,
+            handle: route.handle.filter(|_| self.may_be_applied),
         }
     }
 
     /// The error for a search in which no replica served the request.
-    fn given_up(
+    fn final_error(
         self,
-        errand: &Errand<'_>,
+        route: &RouteParams<'_>,
         search: &Search<'_>,
         missing: Vec<NodeId>,
     ) -> GatewayError {
-        let range = errand.range.id;
-        if let (true, Some(handle)) = (self.is_sent, errand.handle) {
+        let range = route.range.id;
+        if let (true, Some(handle)) = (self.may_be_applied, route.handle) {
             return GatewayError::OutcomeUnknown { handle };
         }
-        let needs_majority = matches!(errand.prefer, Prefer::Leader | Prefer::Here);
-        if needs_majority && !attempt::has_majority(errand.range, &missing) {
+        let needs_majority = matches!(route.prefer, Prefer::Leader | Prefer::Local);
+        if needs_majority && !attempt::has_majority(route.range, &missing) {
             return GatewayError::NoMajority { range, missing };
         }
         self.last.unwrap_or(if search.has_tried() {
@@ -111,8 +111,11 @@ impl Failures {
 
 /// Adjusts a write's final error if an attempt with the handle `lost` got no response. "No effect" is then
 /// reported only if the range itself decided that outcome.
-pub(crate) fn truthful(error: GatewayError, lost: Option<RequestHandle>) -> GatewayError {
-    let is_decided = error.reason().is_some_and(decides);
+pub(crate) fn adjust_error_effect(
+    error: GatewayError,
+    lost: Option<RequestHandle>,
+) -> GatewayError {
+    let is_decided = error.reason().is_some_and(is_range_decision);
     match lost {
         Some(handle) if !is_decided && error.effect() == Effect::None => {
             GatewayError::OutcomeUnknown { handle }
@@ -122,7 +125,7 @@ pub(crate) fn truthful(error: GatewayError, lost: Option<RequestHandle>) -> Gate
 }
 
 /// Whether the reason is a write's outcome as decided by the range, as opposed to a failure to try it.
-pub(crate) fn decides(reason: Reason) -> bool {
+pub(crate) fn is_range_decision(reason: Reason) -> bool {
     matches!(
         reason,
         Reason::BelowWindow
@@ -139,139 +142,143 @@ pub(crate) fn decides(reason: Reason) -> bool {
 impl Gateway {
     /// Finds a replica that serves the request, and returns its response.
     ///
-    /// `here` serves it on the local replica. `request` builds the message for another node.
+    /// `serve_local` serves it on the local replica. `request` builds the message for another node.
     ///
     /// # Errors
     ///
     /// The error that the range committed, or, when the search ends, why no replica served the request.
-    pub(crate) async fn route<T, Here, Served>(
+    pub(crate) async fn route<T, ServeLocal, LocalFuture>(
         &self,
-        errand: &Errand<'_>,
-        here: Here,
+        route: &RouteParams<'_>,
+        serve_local: ServeLocal,
         request: impl Fn() -> Request,
     ) -> Result<T, GatewayError>
     where
-        T: Answer,
-        Here: Fn(Arc<Group>) -> Served,
-        Served: Future<Output = Result<T, Unserved>>,
+        T: OperationResponse,
+        ServeLocal: Fn(Arc<Group>) -> LocalFuture,
+        LocalFuture: Future<Output = Result<T, AttemptError>>,
     {
-        let context = errand.context;
+        let context = route.context;
         if context.forwarded.is_some() {
-            return Box::pin(self.serve_forwarded(errand, here)).await;
+            return Box::pin(self.serve_forwarded(route, serve_local)).await;
         }
-        let policy = Policy::of_request(errand.prefer, context.arrived, context.deadline);
-        let mut search = self.search(errand.range, policy);
+        let policy = Policy::for_request(route.prefer, context.arrived, context.deadline);
+        let mut search = self.search(route.range, policy);
         let mut failures = Failures::default();
         // A response may be lost in a partition that has since healed. A write has an ID, so it is safe to
         // resend.
-        let mut patience = errand.handle.map(|_| ANSWER_PATIENCE);
+        let mut timeout = route.handle.map(|_| RESEND_TIMEOUT);
         while let Some(node) = search.next().await {
-            let served = if node == self.node_id() {
-                self.try_here(errand, &here).await
+            let result = if node == self.node_id() {
+                self.try_local(route, &serve_local).await
             } else {
                 // Boxed, so that this rarer path does not enlarge every request's future.
-                Box::pin(self.try_there(node, errand, request(), patience)).await
+                Box::pin(self.try_remote(node, route, request(), timeout)).await
             };
-            match served {
-                Ok(answer) => return Ok(answer),
+            match result {
+                Ok(reply) => return Ok(reply),
                 // The replica was removed during the read.
-                Err(Unserved::Refused(GatewayError::RangeMoved { .. })) => {}
-                Err(Unserved::Refused(GatewayError::RangeEnded { range, .. })) => {
-                    let handle = errand.handle.filter(|_| failures.is_sent);
+                Err(AttemptError::Rejected(GatewayError::RangeMoved { .. })) => {}
+                Err(AttemptError::Rejected(GatewayError::RangeEnded { range, .. })) => {
+                    let handle = route.handle.filter(|_| failures.may_be_applied);
                     return Err(GatewayError::RangeEnded { range, handle });
                 }
-                Err(Unserved::Refused(error)) => return Err(failures.refused(errand, error)),
-                Err(Unserved::Elsewhere { hint }) => search.hint(hint),
-                Err(Unserved::NotNow(error)) => failures.not_now(error),
-                Err(Unserved::Unknown) => {
+                Err(AttemptError::Rejected(error)) => {
+                    return Err(failures.rejection_error(route, error));
+                }
+                Err(AttemptError::Redirect { hint }) => search.hint(hint),
+                Err(AttemptError::Retryable(error)) => failures.record_retryable(error),
+                Err(AttemptError::Unknown) => {
                     // Back off, so that a write that is merely slow is not sent many times.
-                    patience = patience.map(|patience| patience * 2);
-                    failures.is_sent = true;
-                    failures.not_now(GatewayError::TimedOut);
+                    timeout = timeout.map(|timeout| timeout * 2);
+                    failures.may_be_applied = true;
+                    failures.record_retryable(GatewayError::TimedOut);
                 }
             }
-            if self.node().catalog().has_ended(errand.range.id) {
-                return Err(failures.range_ended(errand));
+            if self.node().catalog().has_ended(route.range.id) {
+                return Err(failures.range_ended(route));
             }
         }
-        Err(failures.given_up(errand, &search, self.missing(errand.range)))
+        Err(failures.final_error(route, &search, self.unreachable_replicas(route.range)))
     }
 
-    async fn try_here<T, Here, Served>(
+    async fn try_local<T, ServeLocal, LocalFuture>(
         &self,
-        errand: &Errand<'_>,
-        here: &Here,
-    ) -> Result<T, Unserved>
+        route: &RouteParams<'_>,
+        serve_local: &ServeLocal,
+    ) -> Result<T, AttemptError>
     where
-        Here: Fn(Arc<Group>) -> Served,
-        Served: Future<Output = Result<T, Unserved>>,
+        ServeLocal: Fn(Arc<Group>) -> LocalFuture,
+        LocalFuture: Future<Output = Result<T, AttemptError>>,
     {
-        let Some(group) = self.node().group(errand.range.id) else {
-            return Err(Unserved::Elsewhere { hint: None });
+        let Some(group) = self.node().group(route.range.id) else {
+            return Err(AttemptError::Redirect { hint: None });
         };
-        if errand.prefer == Prefer::Leader {
+        if route.prefer == Prefer::Leader {
             if !group.is_leader() {
-                return Err(Unserved::Elsewhere {
+                return Err(AttemptError::Redirect {
                     hint: group.leader(),
                 });
             }
-            let forwarded = errand.context.forwarded;
-            group.count_writer(forwarded.map_or(self.node_id(), |it| it.from));
+            let forwarded = route.context.forwarded;
+            group.record_request_origin(
+                forwarded.map_or(self.node_id(), |forwarded| forwarded.from),
+            );
         }
-        here(group).await
+        serve_local(group).await
     }
 
     /// Makes the single attempt at a request that another gateway forwarded.
-    async fn serve_forwarded<T, Here, Served>(
+    async fn serve_forwarded<T, ServeLocal, LocalFuture>(
         &self,
-        errand: &Errand<'_>,
-        here: Here,
+        route: &RouteParams<'_>,
+        serve_local: ServeLocal,
     ) -> Result<T, GatewayError>
     where
-        Here: Fn(Arc<Group>) -> Served,
-        Served: Future<Output = Result<T, Unserved>>,
+        ServeLocal: Fn(Arc<Group>) -> LocalFuture,
+        LocalFuture: Future<Output = Result<T, AttemptError>>,
     {
-        let range = errand.range.id;
-        self.try_here(errand, &here)
+        let range = route.range.id;
+        self.try_local(route, &serve_local)
             .await
-            .map_err(|unserved| match unserved {
-                Unserved::Refused(error) | Unserved::NotNow(error) => error,
-                Unserved::Elsewhere { hint } if self.node().group(range).is_some() => {
+            .map_err(|failure| match failure {
+                AttemptError::Rejected(error) | AttemptError::Retryable(error) => error,
+                AttemptError::Redirect { hint } if self.node().group(range).is_some() => {
                     GatewayError::NoLeader {
                         range,
-                        missing: self.missing(errand.range),
+                        missing: self.unreachable_replicas(route.range),
                         hint,
                     }
                 }
-                Unserved::Elsewhere { .. } => GatewayError::RangeMoved { range },
-                Unserved::Unknown => match errand.handle {
+                AttemptError::Redirect { .. } => GatewayError::RangeMoved { range },
+                AttemptError::Unknown => match route.handle {
                     Some(handle) => GatewayError::OutcomeUnknown { handle },
                     None => GatewayError::TimedOut,
                 },
             })
     }
 
-    async fn try_there<T: Answer>(
+    async fn try_remote<T: OperationResponse>(
         &self,
         node: NodeId,
-        errand: &Errand<'_>,
+        route: &RouteParams<'_>,
         request: Request,
-        patience: Option<Duration>,
-    ) -> Result<T, Unserved> {
-        let (range, deadline) = (errand.range.id, errand.context.deadline);
-        let left = deadline.saturating_duration_since(Instant::now());
-        let wait = patience.map_or(left, |patience| left.min(patience));
-        let asking = self.forward_again(node, range, request, errand.context, [left, wait]);
-        match asking.await {
-            Ok(response) => self.judge(errand, node, response),
-            Err(CallError::NotSent(_)) => Err(Unserved::Elsewhere { hint: None }),
-            Err(CallError::Lost | CallError::TimedOut | CallError::Refused(_)) => {
-                Err(Unserved::Unknown)
+        timeout: Option<Duration>,
+    ) -> Result<T, AttemptError> {
+        let (range, deadline) = (route.range.id, route.context.deadline);
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let wait = timeout.map_or(remaining, |timeout| remaining.min(timeout));
+        let call = self.forward_with_wait(node, range, request, route.context, [remaining, wait]);
+        match call.await {
+            Ok(response) => self.classify_response(route, node, response),
+            Err(CallError::NotSent(_)) => Err(AttemptError::Redirect { hint: None }),
+            Err(CallError::ConnectionLost | CallError::TimedOut | CallError::Refused(_)) => {
+                Err(AttemptError::Unknown)
             }
-            Err(error @ (CallError::TooLarge { .. } | CallError::AnswerTooLarge { .. })) => {
-                Err(Unserved::Refused(match (errand.handle, &error) {
+            Err(error @ (CallError::TooLarge { .. } | CallError::ResponseTooLarge { .. })) => {
+                Err(AttemptError::Rejected(match (route.handle, &error) {
                     // The write was executed, but its response is too large to send.
-                    (Some(handle), CallError::AnswerTooLarge { .. }) => {
+                    (Some(handle), CallError::ResponseTooLarge { .. }) => {
                         GatewayError::OutcomeUnknown { handle }
                     }
                     _ => GatewayError::field(
@@ -284,32 +291,32 @@ impl Gateway {
     }
 
     /// Classifies another node's response for the search.
-    fn judge<T: Answer>(
+    fn classify_response<T: OperationResponse>(
         &self,
-        errand: &Errand<'_>,
+        route: &RouteParams<'_>,
         node: NodeId,
-        answer: ForwardResponse,
-    ) -> Result<T, Unserved> {
-        let hint = (answer.leader_hint > 0).then_some(NodeId(answer.leader_hint));
-        if answer.has_ended {
-            self.node().note_ended(errand.range.id);
+        reply: ForwardResponse,
+    ) -> Result<T, AttemptError> {
+        let hint = (reply.leader_hint > 0).then_some(NodeId(reply.leader_hint));
+        if reply.has_ended {
+            self.node().record_ended(route.range.id);
         }
-        let response = answer.response.and_then(|response| response.response);
+        let response = reply.response.and_then(|response| response.response);
         let error = match response {
             Some(Response::Error(error)) => GatewayError::Remote(Box::new(error)),
             Some(response) => {
-                let answer = T::unpack(response).ok_or_else(|| unexpected(node))?;
+                let reply = T::unpack(response).ok_or_else(|| unexpected_response(node))?;
                 // With regions, a nearby follower must not replace the leader in the cache.
-                if errand.prefer == Prefer::Leader || !self.node().distances().has_regions() {
-                    self.served_by(errand.range.id, node);
+                if route.prefer == Prefer::Leader || !self.node().distances().has_regions() {
+                    self.record_served_by(route.range.id, node);
                 }
-                return Ok(answer);
+                return Ok(reply);
             }
-            None => return Err(unexpected(node)),
+            None => return Err(unexpected_response(node)),
         };
         Err(match (error.reason(), error.effect()) {
             (Some(Reason::NoLeader | Reason::RangeMoved | Reason::NodeStopping), Effect::None) => {
-                Unserved::Elsewhere { hint }
+                AttemptError::Redirect { hint }
             }
             (
                 Some(
@@ -320,15 +327,15 @@ impl Gateway {
                     | Reason::TimedOut,
                 ),
                 Effect::None,
-            ) => Unserved::NotNow(error),
-            (Some(Reason::TimedOut), Effect::Unknown | Effect::Applied) => Unserved::Unknown,
-            _ => Unserved::Refused(error),
+            ) => AttemptError::Retryable(error),
+            (Some(Reason::TimedOut), Effect::Unknown | Effect::Applied) => AttemptError::Unknown,
+            _ => AttemptError::Rejected(error),
         })
     }
 }
 
-fn unexpected(node: NodeId) -> Unserved {
-    Unserved::Refused(GatewayError::Internal {
+fn unexpected_response(node: NodeId) -> AttemptError {
+    AttemptError::Rejected(GatewayError::Internal {
         what: format!("node {node} returned an unexpected response type"),
         effect: Effect::Unknown,
     })
@@ -341,7 +348,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_range_decides_that_a_lost_write_was_not_done() {
+    fn lost_write_has_unknown_effect_unless_the_range_decided() {
         let range = RangeId(7);
         let request = RequestId {
             client: ClientId(1),
@@ -353,13 +360,19 @@ mod tests {
             missing: Vec::new(),
             hint: None,
         };
-        assert_eq!(truthful(no_leader(), None).effect(), Effect::None);
-        assert_eq!(truthful(no_leader(), lost).effect(), Effect::Unknown);
+        assert_eq!(
+            adjust_error_effect(no_leader(), None).effect(),
+            Effect::None
+        );
+        assert_eq!(
+            adjust_error_effect(no_leader(), lost).effect(),
+            Effect::Unknown
+        );
         let decided = GatewayError::Remote(Box::new(quorate_proto::v1::Error {
             reason: Reason::CompareFailed.to_string(),
             effect: Effect::None.to_string(),
             ..quorate_proto::v1::Error::default()
         }));
-        assert_eq!(truthful(decided, lost).effect(), Effect::None);
+        assert_eq!(adjust_error_effect(decided, lost).effect(), Effect::None);
     }
 }

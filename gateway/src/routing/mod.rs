@@ -2,9 +2,9 @@
 
 pub mod attempt;
 pub(crate) mod coordinator;
-pub(crate) mod heirs;
 pub mod leader;
 pub(crate) mod newer_ranges;
 pub(crate) mod newest_catalog;
 pub(crate) mod peer;
 pub(crate) mod replica_order;
+pub(crate) mod successors;

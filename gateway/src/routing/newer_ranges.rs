@@ -34,7 +34,7 @@ struct CausalFields<'a> {
 }
 
 impl<'a> CausalFields<'a> {
-    fn of(request: &'a Request) -> CausalFields<'a> {
+    fn from_request(request: &'a Request) -> CausalFields<'a> {
         let (consistency, context) = match request {
             Request::Put(v1::PutRequest {
                 consistency,
@@ -102,7 +102,7 @@ impl Gateway {
         request: Request,
         context: Context,
     ) -> Result<Response, GatewayError> {
-        let fields = CausalFields::of(&request);
+        let fields = CausalFields::from_request(&request);
         let token = fields.token.filter(|token| !token.is_empty());
         let mut ranges = token.map_or_else(Vec::new, |token| {
             SessionToken::ranges_in(self.cluster(), token)
@@ -144,16 +144,16 @@ impl Gateway {
     /// Waits until none of the ranges is newer than the catalog, for at most half of the time left.
     #[boxed_future]
     async fn learn_ranges(&self, ranges: &[RangeId], deadline: Instant) {
-        let left = deadline.saturating_duration_since(Instant::now());
-        let timeout = self.node().time_for(LEARN_TIMEOUT).min(left / 2);
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let timeout = self.node().scaled_timeout(LEARN_TIMEOUT).min(remaining / 2);
         let mut catalogs = self.node().watch_catalog();
         let learned = catalogs.wait_for(|catalog| !ranges.iter().any(|id| is_newer(catalog, *id)));
         let learned = async { drop(learned.await) };
-        let asking = async {
+        let polling = async {
             while let Some(range) = self.first_newer(ranges) {
                 // On failure the loop asks again.
                 let _ = self.learn_range(range).await;
-                self.ask_whether_parent_ended(range, timeout).await;
+                self.probe_parent_ended(range, timeout).await;
                 tokio::time::sleep(LEARN_PAUSE).await;
             }
         };
@@ -161,13 +161,13 @@ impl Gateway {
             biased;
             () = learned => {}
             () = tokio::time::sleep(timeout) => {}
-            () = asking => {}
+            () = polling => {}
         }
     }
 
     /// Asks the replicas of a range's parent whether the parent has ended. A token does not prove it,
     /// because any client can construct one.
-    async fn ask_whether_parent_ended(&self, range: RangeId, timeout: Duration) {
+    async fn probe_parent_ended(&self, range: RangeId, timeout: Duration) {
         let catalog = self.node().catalog();
         let pending = catalog.range(range).filter(|_| !catalog.serves(range));
         let Some(&parent) = pending.and_then(|(_, range)| range.lineage.parents.first()) else {
@@ -175,16 +175,16 @@ impl Gateway {
         };
         let context = Context::new(Instant::now(), Instant::now() + timeout);
         // An empty request is refused at once, and every refusal reports whether the range has ended.
-        let ask = |node| {
+        let probe = |node| {
             let request = Request::Get(v1::GetRequest::default());
             self.forward(node, parent, request, &context, timeout)
         };
         let replicas = catalog.replicas(parent).iter().copied();
         let peers = replicas.filter(|node| *node != self.node_id());
-        let mut responses: FuturesUnordered<_> = peers.map(ask).collect();
+        let mut responses: FuturesUnordered<_> = peers.map(probe).collect();
         while let Some(response) = responses.next().await {
             if response.is_ok_and(|response| response.has_ended) {
-                self.node().note_ended(parent);
+                self.node().record_ended(parent);
                 return;
             }
         }

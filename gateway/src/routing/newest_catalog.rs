@@ -27,8 +27,8 @@ impl Gateway {
     }
 
     /// The newest catalog if it can be fetched quickly, else the local copy.
-    pub(crate) async fn newest_or_own_catalog(&self, deadline: Instant) -> Arc<CatalogView> {
-        let until = deadline.min(Instant::now() + self.node().time_for(NEWEST_WAIT_MAX));
+    pub(crate) async fn newest_or_local_catalog(&self, deadline: Instant) -> Arc<CatalogView> {
+        let until = deadline.min(Instant::now() + self.node().scaled_timeout(NEWEST_WAIT_MAX));
         let newest = self.newest_catalog(until).await;
         newest.unwrap_or_else(|| self.node().catalog())
     }
@@ -42,7 +42,7 @@ impl Gateway {
         if range.0 < self.node().catalog().wire().next_range {
             return Ok(());
         }
-        let deadline = Instant::now() + self.node().time_for(RANGE_WAIT_MAX);
+        let deadline = Instant::now() + self.node().scaled_timeout(RANGE_WAIT_MAX);
         let newest = self.newest_catalog(deadline).await;
         newest.map(drop).ok_or(GatewayError::RangeMoved { range })
     }
@@ -57,15 +57,15 @@ impl Gateway {
         let arrived = Instant::now();
         let until = arrived + NEWEST_WAIT_MAX;
         let learned = async {
-            let mut asked = self.newest_asked().lock().await;
-            if is_known() || asked.is_some_and(|asked| asked >= arrived) {
+            let mut last_query = self.catalog_requested_at().lock().await;
+            if is_known() || last_query.is_some_and(|last_query| last_query >= arrived) {
                 return;
             }
-            let asks = Instant::now();
-            let is_there = self.is_there(name, until).await;
-            *asked = Some(asks);
-            drop(asked);
-            if is_there {
+            let query_started = Instant::now();
+            let exists = self.keyspace_exists(name, until).await;
+            *last_query = Some(query_started);
+            drop(last_query);
+            if exists {
                 let mut catalogs = self.node().watch_catalog();
                 // This fails only if the node is stopping.
                 let _ = catalogs
@@ -79,8 +79,8 @@ impl Gateway {
 
     /// Whether the newest catalog has the keyspace. Updates are validated against the newest catalog, so this
     /// submits one that always fails, and inspects the error.
-    async fn is_there(&self, name: &str, deadline: Instant) -> bool {
-        let judged = self.node().update_catalog(deadline, |newest| {
+    async fn keyspace_exists(&self, name: &str, deadline: Instant) -> bool {
+        let update = self.node().update_catalog(deadline, |newest| {
             let mut keyspaces = newest.keyspaces.iter();
             Err(if keyspaces.any(|keyspace| keyspace.name == name) {
                 CatalogError::KeyspaceExists(name.to_owned())
@@ -89,7 +89,7 @@ impl Gateway {
             })
         });
         matches!(
-            judged.await,
+            update.await,
             Err(UpdateError::Refused(CatalogError::KeyspaceExists(_)))
         )
     }

@@ -20,22 +20,24 @@ impl Gateway {
     /// # Errors
     ///
     /// A [`CallError`], which states whether the peer may have executed the request.
-    pub async fn ask_peer<Q: PeerRequest>(
+    pub async fn call_peer<Q: PeerRequest>(
         &self,
         node: NodeId,
         range: RangeId,
-        question: Q,
+        request: Q,
         timeout: Duration,
     ) -> Result<Q::Answer, CallError> {
         if !self.node().peer_reachable(node) {
             return Err(SendError::NotConnected.into());
         }
-        let asking = self.node().ask(node, range, question, timeout);
-        tokio::pin!(asking);
+        let call = self.node().request(node, range, request, timeout);
+        tokio::pin!(call);
         loop {
-            match tokio::time::timeout(PEER_CHECK_INTERVAL, &mut asking).await {
+            match tokio::time::timeout(PEER_CHECK_INTERVAL, &mut call).await {
                 Ok(result) => return result,
-                Err(_) if !self.node().peer_reachable(node) => return Err(CallError::Lost),
+                Err(_) if !self.node().peer_reachable(node) => {
+                    return Err(CallError::ConnectionLost);
+                }
                 Err(_) => {}
             }
         }
@@ -45,7 +47,7 @@ impl Gateway {
     ///
     /// # Errors
     ///
-    /// As [`Gateway::ask_peer`].
+    /// As [`Gateway::call_peer`].
     pub(crate) async fn forward(
         &self,
         node: NodeId,
@@ -54,13 +56,13 @@ impl Gateway {
         context: &Context,
         timeout: Duration,
     ) -> Result<ForwardResponse, CallError> {
-        self.forward_again(node, range, request, context, [timeout; 2])
+        self.forward_with_wait(node, range, request, context, [timeout; 2])
             .await
     }
 
     /// Like `forward`, for callers that may resend early: the peer has `timeout` to execute the request, but
     /// this call waits only `wait` for the response.
-    pub(crate) async fn forward_again(
+    pub(crate) async fn forward_with_wait(
         &self,
         node: NodeId,
         range: RangeId,
@@ -81,10 +83,10 @@ impl Gateway {
             digest: context.digest,
             incarnation: self.node().peer_incarnation(node).unwrap_or(0),
         };
-        let response = self.ask_peer(node, range, forward, wait).await?;
+        let response = self.call_peer(node, range, forward, wait).await?;
         if response.has_restarted {
             // The request may have been a second copy of one that the earlier process executed.
-            return Err(CallError::Lost);
+            return Err(CallError::ConnectionLost);
         }
         Ok(response)
     }

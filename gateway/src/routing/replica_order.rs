@@ -106,9 +106,9 @@ mod tests {
 
     const REPLICAS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
-    fn tried(chase: &mut ReplicaOrder<'_>) -> Vec<u64> {
+    fn tried(order: &mut ReplicaOrder<'_>) -> Vec<u64> {
         let mut tried = Vec::new();
-        while let Step::Try(node) = chase.step() {
+        while let Step::Try(node) = order.step() {
             tried.push(node.0);
         }
         tried
@@ -116,31 +116,31 @@ mod tests {
 
     #[test]
     fn all_replicas_each_round() {
-        let mut chase = ReplicaOrder::new(&REPLICAS, None);
-        assert_eq!(tried(&mut chase), [1, 2, 3]);
-        assert_eq!(tried(&mut chase), [1, 2, 3]);
-        assert_eq!(chase.rounds(), 2);
+        let mut order = ReplicaOrder::new(&REPLICAS, None);
+        assert_eq!(tried(&mut order), [1, 2, 3]);
+        assert_eq!(tried(&mut order), [1, 2, 3]);
+        assert_eq!(order.rounds(), 2);
     }
 
     #[test]
     fn the_hint_is_first_and_not_repeated_at_once() {
-        let mut chase = ReplicaOrder::new(&REPLICAS, Some(NodeId(1)));
-        assert_eq!(tried(&mut chase), [1, 2, 3]);
-        chase.hint(Some(NodeId(3)));
-        assert_eq!(tried(&mut chase), [3, 1, 2, 3]);
+        let mut order = ReplicaOrder::new(&REPLICAS, Some(NodeId(1)));
+        assert_eq!(tried(&mut order), [1, 2, 3]);
+        order.hint(Some(NodeId(3)));
+        assert_eq!(tried(&mut order), [3, 1, 2, 3]);
     }
 
     #[test]
     fn nodes_that_point_at_each_other_lead_to_a_pause() {
-        let mut chase = ReplicaOrder::new(&REPLICAS, Some(NodeId(1)));
+        let mut order = ReplicaOrder::new(&REPLICAS, Some(NodeId(1)));
         let mut hops = 0;
-        while let Step::Try(node) = chase.step() {
+        while let Step::Try(node) = order.step() {
             let other = if node == NodeId(1) {
                 NodeId(2)
             } else {
                 NodeId(1)
             };
-            chase.hint(Some(other));
+            order.hint(Some(other));
             hops += 1;
         }
         assert_eq!(hops, 6);
@@ -148,8 +148,8 @@ mod tests {
 
     #[test]
     fn pauses_grow_to_their_limit() {
-        let mut chase = ReplicaOrder::new(&[], None);
-        let pauses: Vec<Step> = (0..6).map(|_| chase.step()).collect();
+        let mut order = ReplicaOrder::new(&[], None);
+        let pauses: Vec<Step> = (0..6).map(|_| order.step()).collect();
         assert_eq!(pauses[0], Step::Pause(PAUSE_MIN));
         assert_eq!(pauses[5], Step::Pause(PAUSE_MAX));
     }

@@ -24,7 +24,7 @@ use tonic::transport::server::TcpIncoming;
 
 /// A connection that was read from within this time is in use, and is not evicted. Peers send heartbeats more
 /// often than this.
-const IN_USE: Duration = Duration::from_secs(1);
+const IDLE_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// The open connections of one port.
 #[derive(Debug)]
@@ -32,14 +32,14 @@ pub(crate) struct Connections {
     port: &'static str,
     max: usize,
     origin: Instant,
-    open: Mutex<HashMap<u64, Arc<Open>>>,
-    last: AtomicU64,
+    open: Mutex<HashMap<u64, Arc<ConnectionState>>>,
+    next_id: AtomicU64,
 }
 
 #[derive(Debug, Default)]
-struct Open {
+struct ConnectionState {
     /// When it was last read from, in microseconds since the port's `origin`.
-    heard: AtomicU64,
+    last_read: AtomicU64,
     is_closed: AtomicBool,
     reader: AtomicWaker,
     /// The client's verified certificate chain, with TLS.
@@ -48,11 +48,11 @@ struct Open {
 
 /// A connection, counted until it is dropped.
 #[derive(Debug)]
-pub struct Held {
+pub struct TrackedStream {
     stream: TcpStream,
-    number: u64,
-    open: Arc<Open>,
-    all: Arc<Connections>,
+    id: u64,
+    state: Arc<ConnectionState>,
+    connections: Arc<Connections>,
 }
 
 impl Connections {
@@ -63,7 +63,7 @@ impl Connections {
             max,
             origin: Instant::now(),
             open: Mutex::default(),
-            last: AtomicU64::new(0),
+            next_id: AtomicU64::new(0),
         })
     }
 
@@ -71,50 +71,51 @@ impl Connections {
     pub(crate) fn limit(
         self: Arc<Self>,
         incoming: TcpIncoming,
-    ) -> impl Stream<Item = io::Result<Held>> {
+    ) -> impl Stream<Item = io::Result<TrackedStream>> {
         incoming.filter_map(move |stream| {
-            let held = match stream {
-                Ok(stream) => self.hold(stream).map(Ok),
+            let tracked = match stream {
+                Ok(stream) => self.track(stream).map(Ok),
                 Err(error) => Some(Err(error)),
             };
-            std::future::ready(held)
+            std::future::ready(tracked)
         })
     }
 
     /// Accepts a connection, evicting an idle one if the port is full. `None`: it was rejected.
-    fn hold(self: &Arc<Self>, stream: TcpStream) -> Option<Held> {
-        let number = self.last.fetch_add(1, Ordering::Relaxed);
-        let open = Arc::new(Open::default());
-        open.heard.store(self.now(), Ordering::Relaxed);
+    fn track(self: &Arc<Self>, stream: TcpStream) -> Option<TrackedStream> {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let open = Arc::new(ConnectionState::default());
+        open.last_read.store(self.now(), Ordering::Relaxed);
         let mut all = self.open.lock();
-        if all.len() >= self.max && !self.close_silent(&mut all) {
+        if all.len() >= self.max && !self.evict_idle(&mut all) {
             metrics::counter!("quorate_connections_refused_total", "port" => self.port)
                 .increment(1);
             return None;
         }
-        all.insert(number, open.clone());
-        self.gauge(all.len());
+        all.insert(id, open.clone());
+        self.update_gauge(all.len());
         drop(all);
-        Some(Held {
+        Some(TrackedStream {
             stream,
-            number,
-            open,
-            all: self.clone(),
+            id,
+            state: open,
+            connections: self.clone(),
         })
     }
 
     /// Closes the connection that has been idle longest. Returns whether there was an idle one.
-    fn close_silent(&self, all: &mut HashMap<u64, Arc<Open>>) -> bool {
-        let heard =
-            |(number, open): (&u64, &Arc<Open>)| (open.heard.load(Ordering::Relaxed), *number);
-        let Some((heard, number)) = all.iter().map(heard).min() else {
+    fn evict_idle(&self, all: &mut HashMap<u64, Arc<ConnectionState>>) -> bool {
+        let last_read = |(id, open): (&u64, &Arc<ConnectionState>)| {
+            (open.last_read.load(Ordering::Relaxed), *id)
+        };
+        let Some((last_read, id)) = all.iter().map(last_read).min() else {
             return false;
         };
-        let silent = Duration::from_micros(self.now().saturating_sub(heard));
-        if silent < IN_USE {
+        let idle = Duration::from_micros(self.now().saturating_sub(last_read));
+        if idle < IDLE_THRESHOLD {
             return false;
         }
-        if let Some(open) = all.remove(&number) {
+        if let Some(open) = all.remove(&id) {
             self.close(&open);
         }
         true
@@ -125,18 +126,18 @@ impl Connections {
     pub(crate) fn close_unless(&self, accepts: impl Fn(&[CertificateDer<'_>]) -> bool) {
         let all: Vec<_> = self.open.lock().values().cloned().collect();
         // Most callers have several connections.
-        let mut judged = HashMap::new();
+        let mut verdicts = HashMap::new();
         for open in &all {
             let Some(chain) = open.chain.get() else {
                 continue;
             };
-            if !*judged.entry(chain).or_insert_with(|| accepts(chain)) {
+            if !*verdicts.entry(chain).or_insert_with(|| accepts(chain)) {
                 self.close(open);
             }
         }
     }
 
-    fn close(&self, open: &Open) {
+    fn close(&self, open: &ConnectionState) {
         open.is_closed.store(true, Ordering::Release);
         open.reader.wake();
         metrics::counter!("quorate_connections_closed_total", "port" => self.port).increment(1);
@@ -146,51 +147,53 @@ impl Connections {
         u64::try_from(self.origin.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
-    fn gauge(&self, count: usize) {
+    fn update_gauge(&self, count: usize) {
         metrics::gauge!("quorate_connections", "port" => self.port).set(count as f64);
     }
 }
 
-impl Held {
+impl TrackedStream {
     /// The remote address.
     pub(crate) fn address(&self) -> Option<SocketAddr> {
         self.stream.peer_addr().ok()
     }
 
     /// Records the client's verified certificate chain. Later calls have no effect.
-    pub(crate) fn prove(&self, chain: Vec<CertificateDer<'static>>) {
-        let _ = self.open.chain.set(chain);
+    pub(crate) fn set_certificate_chain(&self, chain: Vec<CertificateDer<'static>>) {
+        let _ = self.state.chain.set(chain);
     }
 }
 
-impl Drop for Held {
+impl Drop for TrackedStream {
     fn drop(&mut self) {
-        let mut all = self.all.open.lock();
+        let mut all = self.connections.open.lock();
         // An evicted connection has already been removed.
-        all.remove(&self.number);
-        self.all.gauge(all.len());
+        all.remove(&self.id);
+        self.connections.update_gauge(all.len());
     }
 }
 
-impl AsyncRead for Held {
+impl AsyncRead for TrackedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         task: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.open.reader.register(task.waker());
-        if self.open.is_closed.load(Ordering::Acquire) {
+        self.state.reader.register(task.waker());
+        if self.state.is_closed.load(Ordering::Acquire) {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         let read = Pin::new(&mut self.stream).poll_read(task, buffer);
         if read.is_ready() {
-            self.open.heard.store(self.all.now(), Ordering::Relaxed);
+            self.state
+                .last_read
+                .store(self.connections.now(), Ordering::Relaxed);
         }
         read
     }
 }
 
-impl AsyncWrite for Held {
+impl AsyncWrite for TrackedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         task: &mut Context<'_>,
@@ -232,23 +235,23 @@ mod tests {
     async fn pair(
         listener: &TcpListener,
         connections: &Arc<Connections>,
-    ) -> (TcpStream, Option<Held>) {
+    ) -> (TcpStream, Option<TrackedStream>) {
         let address = listener.local_addr().unwrap();
         let (client, accepted) = tokio::join!(TcpStream::connect(address), listener.accept());
-        (client.unwrap(), connections.hold(accepted.unwrap().0))
+        (client.unwrap(), connections.track(accepted.unwrap().0))
     }
 
     #[tokio::test]
-    async fn the_silent_make_room_and_those_in_use_do_not() {
+    async fn only_idle_connections_are_evicted() {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let connections = Connections::new("test", 2);
-        let (_silent_client, silent) = pair(&listener, &connections).await;
-        let mut silent = silent.unwrap();
-        let waiting = tokio::spawn(async move { silent.read_u8().await });
+        let (_idle_client, idle) = pair(&listener, &connections).await;
+        let mut idle = idle.unwrap();
+        let waiting = tokio::spawn(async move { idle.read_u8().await });
         let (mut busy_client, busy) = pair(&listener, &connections).await;
         let mut busy = busy.unwrap();
         assert!(pair(&listener, &connections).await.1.is_none());
-        tokio::time::sleep(IN_USE).await;
+        tokio::time::sleep(IDLE_THRESHOLD).await;
         busy_client.write_u8(7).await.unwrap();
         assert_eq!(busy.read_u8().await.unwrap(), 7);
         let (_new_client, new) = pair(&listener, &connections).await;

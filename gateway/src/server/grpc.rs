@@ -12,7 +12,7 @@ use quorate_proto::v1::access_server::AccessServer;
 use quorate_proto::v1::kv_server::KvServer;
 use quorate_proto::v1::lease_server::LeaseServer;
 use quorate_proto::v1::watch_server::WatchServer;
-use quorate_tls::Gathering;
+use quorate_tls::CoalescingStream;
 use quorate_types::limits::MESSAGE_MAX_BYTES;
 use thiserror::Error;
 use tonic::service::Routes;
@@ -86,7 +86,7 @@ pub fn serve_grpc(
     stopped: BoxFuture<'static, ()>,
 ) -> BoxFuture<'static, Result<(), ServeError>> {
     let router = routes.into_axum_router();
-    let routes = Routes::from(router.layer(map_response(name_refusal)));
+    let routes = Routes::from(router.layer(map_response(add_size_error_details)));
     serve_routes("grpc", routes, false, listener, stopped)
 }
 
@@ -104,7 +104,7 @@ pub fn serve_routes(
 ) -> BoxFuture<'static, Result<(), ServeError>> {
     Box::pin(async move {
         let incoming = listener.connections(port, CONNECTIONS_MAX);
-        let incoming = incoming.map_ok(Gathering::of_answers);
+        let incoming = incoming.map_ok(CoalescingStream::for_server);
         Server::builder()
             .accept_http1(accepts_http1)
             .max_concurrent_streams(CONNECTION_STREAMS_MAX)
@@ -122,19 +122,19 @@ pub fn serve_routes(
 
 /// Adds error details to the codec's rejection of an oversized message. The gateway's own errors already have
 /// details, and are left unchanged.
-async fn name_refusal(response: AxumResponse) -> AxumResponse {
+async fn add_size_error_details(response: AxumResponse) -> AxumResponse {
     let status = response.headers().get(Status::GRPC_STATUS);
     if status.is_none_or(|code| Code::from_bytes(code.as_bytes()) != Code::OutOfRange) {
         return response;
     }
     match Status::from_header_map(response.headers()) {
-        Some(status) => named(status).into_http(),
+        Some(status) => with_size_error_details(status).into_http(),
         None => response,
     }
 }
 
-/// Like `name_refusal`, for a status.
-pub(crate) fn named(status: Status) -> Status {
+/// Like `add_size_error_details`, for a status.
+pub(crate) fn with_size_error_details(status: Status) -> Status {
     if status.code() != Code::OutOfRange || !status.details().is_empty() {
         return status;
     }
@@ -149,7 +149,7 @@ pub(crate) fn named(status: Status) -> Status {
 pub async fn watch_health(
     gateway: Gateway,
     is_ready: impl Fn(&Gateway) -> bool,
-    tell: impl Fn(bool) -> BoxFuture<'static, ()>,
+    report: impl Fn(bool) -> BoxFuture<'static, ()>,
 ) {
     let gateway = {
         let weak = gateway.downgrade();
@@ -160,7 +160,7 @@ pub async fn watch_health(
     while let Some(gateway) = gateway.upgrade() {
         let ready = is_ready(&gateway);
         if serving != Some(ready) {
-            tell(ready).await;
+            report(ready).await;
             serving = Some(ready);
         }
         if gateway.is_stopping() {

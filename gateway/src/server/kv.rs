@@ -5,9 +5,9 @@ use quorate_proto::v1::kv_server::Kv;
 use quorate_proto::v1::{self, pipeline_request::Request};
 use tonic::{Response, Status, Streaming};
 
-use crate::access::Asker;
+use crate::access::Principal;
 use crate::gateway::Gateway;
-use crate::server::pipeline::{self, Answers};
+use crate::server::pipeline::{self, ResponseStream};
 use crate::server::unary::unary;
 
 /// The `Kv` service of one node.
@@ -23,11 +23,11 @@ impl KvService {
     }
 
     /// Runs a pipeline over an in-process stream of requests, without permission checks.
-    pub fn run_pipeline<Requests>(&self, requests: Requests) -> Answers
+    pub fn run_pipeline<Requests>(&self, requests: Requests) -> ResponseStream
     where
         Requests: Stream<Item = Result<v1::PipelineRequest, Status>> + Send + Unpin + 'static,
     {
-        pipeline::run(self.gateway.clone(), Asker::PROCESS, requests)
+        pipeline::run(self.gateway.clone(), Principal::PROCESS, requests)
     }
 }
 
@@ -124,16 +124,16 @@ impl Kv for KvService {
         unary(&self.gateway, request, Request::AwaitConverged).await
     }
 
-    type PipelineStream = Answers;
+    type PipelineStream = ResponseStream;
 
     async fn pipeline(
         &self,
         request: tonic::Request<Streaming<v1::PipelineRequest>>,
-    ) -> Result<Response<Answers>, Status> {
-        let asker = Asker::of_call(request.extensions()).for_each();
+    ) -> Result<Response<ResponseStream>, Status> {
+        let principal = Principal::from_extensions(request.extensions()).per_request();
         Ok(Response::new(pipeline::run(
             self.gateway.clone(),
-            asker,
+            principal,
             request.into_inner(),
         )))
     }

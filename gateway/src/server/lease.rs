@@ -8,14 +8,14 @@ use quorate_proto::v1::{self, pipeline_request::Request};
 use tokio::time::Instant;
 use tonic::{Response, Status, Streaming};
 
-use crate::access::Asker;
+use crate::access::Principal;
 use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::deadline;
-use crate::server::unary::{served, unary};
+use crate::server::unary::{serve_typed, unary};
 
 /// Maximum number of keep-alives of one stream in flight. At the limit, the stream is not read.
-const KEEP_ALIVES_IN_WORK_MAX: usize = 64;
+const KEEP_ALIVES_IN_FLIGHT_MAX: usize = 64;
 
 /// The `Lease` service of one node.
 #[derive(Clone, Debug)]
@@ -24,7 +24,8 @@ pub struct LeaseService {
 }
 
 /// The responses to a stream of keep-alives, in order of completion.
-type Kept = Pin<Box<dyn Stream<Item = Result<v1::LeaseKeepAliveResponse, Status>> + Send>>;
+type KeepAliveResponses =
+    Pin<Box<dyn Stream<Item = Result<v1::LeaseKeepAliveResponse, Status>> + Send>>;
 
 impl LeaseService {
     /// Creates the service for a gateway.
@@ -42,30 +43,36 @@ impl Lease for LeaseService {
         unary(&self.gateway, request, Request::LeaseGrant).await
     }
 
-    type KeepAliveStream = Kept;
+    type KeepAliveStream = KeepAliveResponses;
 
     async fn keep_alive(
         &self,
         request: tonic::Request<Streaming<v1::LeaseKeepAliveRequest>>,
-    ) -> Result<Response<Kept>, Status> {
+    ) -> Result<Response<KeepAliveResponses>, Status> {
         let gateway = self.gateway.clone();
-        let asker = Asker::of_call(request.extensions()).for_each();
+        let principal = Principal::from_extensions(request.extensions()).per_request();
         let mut stopping = gateway.watch_stop();
         let stopped = async move {
             // The client reconnects to another node.
             let _ = stopping.wait_for(|stop| *stop).await;
         };
         let requests = request.into_inner().take_until(stopped);
-        let answers = requests.map(move |request| {
-            let (gateway, asker) = (gateway.clone(), asker.clone());
+        let responses = requests.map(move |request| {
+            let (gateway, principal) = (gateway.clone(), principal.clone());
             async move {
                 let now = Instant::now();
-                let context = Context::new(now, deadline::of_pipelined(0, now)?);
-                served(&gateway, &asker, Request::LeaseKeepAlive(request?), context).await
+                let context = Context::new(now, deadline::for_pipelined(0, now)?);
+                serve_typed(
+                    &gateway,
+                    &principal,
+                    Request::LeaseKeepAlive(request?),
+                    context,
+                )
+                .await
             }
         });
-        let answers = answers.buffer_unordered(KEEP_ALIVES_IN_WORK_MAX);
-        Ok(Response::new(Box::pin(answers)))
+        let responses = responses.buffer_unordered(KEEP_ALIVES_IN_FLIGHT_MAX);
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn renew(

@@ -50,7 +50,7 @@ impl Handler {
 impl ForwardHandler for Handler {
     async fn handle(&self, from: NodeId, forward: Forward) -> ForwardResponse {
         let Some(gateway) = self.gateway.upgrade() else {
-            return refused(GatewayError::Stopping);
+            return error_response(GatewayError::Stopping);
         };
         // An earlier process may have executed the request, and this one has no record of an eventual
         // write: it would issue a second dot, and the value would reappear next to what replaced it.
@@ -66,7 +66,7 @@ impl ForwardHandler for Handler {
             ..
         }) = forward.request
         else {
-            return refused(GatewayError::internal("the forwarded request is empty"));
+            return error_response(GatewayError::internal("the forwarded request is empty"));
         };
         let arrived = Instant::now();
         let context = Context {
@@ -77,15 +77,15 @@ impl ForwardHandler for Handler {
                 range: RangeId(forward.range),
                 sent_at: (forward.sent_at > 0).then_some(Timestamp(forward.sent_at)),
             }),
-            is_named_here: false,
+            is_id_generated: false,
             author: Author(forward.author),
             digest: forward.digest,
         };
         match gateway.serve(request, context).await {
-            Ok(response) => answered(id, response),
+            Ok(response) => success_response(id, response),
             Err(error) => ForwardResponse {
                 has_ended: gateway.node().catalog().has_ended(RangeId(forward.range)),
-                ..refused(error)
+                ..error_response(error)
             },
         }
     }
@@ -97,7 +97,7 @@ impl ForwardHandler for Handler {
                 ..EventsResponse::default()
             };
         };
-        gateway.events_for_peer(range, request).await
+        gateway.serve_peer_events(range, request).await
     }
 
     async fn etcd(&self, range: RangeId, call: EtcdCall) -> EtcdAnswer {
@@ -116,13 +116,13 @@ impl ForwardHandler for Handler {
 
     async fn transaction(&self, range: RangeId, step: TransactionStep) -> TransactionAnswer {
         match self.gateway.upgrade() {
-            Some(gateway) => gateway.step_for_peer(range, step).await,
+            Some(gateway) => gateway.serve_peer_step(range, step).await,
             None => TransactionAnswer::default(),
         }
     }
 }
 
-fn answered(id: u64, response: Response) -> ForwardResponse {
+fn success_response(id: u64, response: Response) -> ForwardResponse {
     let response = v1::PipelineResponse {
         id,
         response: Some(response),
@@ -133,7 +133,7 @@ fn answered(id: u64, response: Response) -> ForwardResponse {
     }
 }
 
-fn refused(error: GatewayError) -> ForwardResponse {
+fn error_response(error: GatewayError) -> ForwardResponse {
     let leader_hint = error.leader_hint().map_or(0, |hint| hint.0);
     let response = Some(Response::Error(v1::Error::from(error)));
     let response = v1::PipelineResponse { id: 0, response };

@@ -20,178 +20,187 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::access::Asker;
+use crate::access::Principal;
 use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::deadline;
 use crate::request::errors::GatewayError;
 use crate::request::response::{effect_of, is_read_only_batch, payload_bytes};
-use crate::server::grpc::named;
+use crate::server::grpc::with_size_error_details;
 
 /// Maximum number of requests of one stream that were read and whose responses were not yet received.
 pub const PIPELINE_IN_FLIGHT_MAX: usize = 1024;
 /// Maximum bytes of keys and values in one stream's queued responses.
-pub const PIPELINE_ANSWER_BYTES_MAX: usize = 16 << 20;
+pub const PIPELINE_RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// A response before it is queued.
-struct Answered {
+struct CompletedRequest {
     response: v1::PipelineResponse,
     /// The request's effect, for the error in case the response is dropped.
     effect: Effect,
-    place: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 }
 
 /// A queued response, with its share of the stream's limits.
-struct Queued {
+struct QueuedResponse {
     response: v1::PipelineResponse,
-    _place: OwnedSemaphorePermit,
-    _bytes: Untaken,
+    _permit: OwnedSemaphorePermit,
+    _bytes: UnreadBytes,
 }
 
 /// Counts the bytes of a queued response until dropped.
-struct Untaken {
-    all: Arc<AtomicUsize>,
+struct UnreadBytes {
+    total: Arc<AtomicUsize>,
     bytes: usize,
 }
 
-impl Drop for Untaken {
+impl Drop for UnreadBytes {
     fn drop(&mut self) {
-        self.all.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
 /// The response stream of one pipeline.
-pub struct Answers {
-    queue: mpsc::Receiver<Result<Queued, Status>>,
+pub struct ResponseStream {
+    queue: mpsc::Receiver<Result<QueuedResponse, Status>>,
 }
 
-impl Stream for Answers {
+impl Stream for ResponseStream {
     type Item = Result<v1::PipelineResponse, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, task: &mut TaskContext<'_>) -> Poll<Option<Self::Item>> {
         // Dequeuing a response releases its permit and its bytes.
         self.queue
             .poll_recv(task)
-            .map(|next| next.map(|item| item.map(|queued| queued.response)))
+            .map(|next| next.map(|item| item.map(|queued_response| queued_response.response)))
     }
 }
 
 /// Runs a pipeline until the client has finished sending or has disconnected.
-pub(crate) fn run<Requests>(gateway: Gateway, asker: Asker, requests: Requests) -> Answers
+pub(crate) fn run<Requests>(
+    gateway: Gateway,
+    principal: Principal,
+    requests: Requests,
+) -> ResponseStream
 where
     Requests: Stream<Item = Result<v1::PipelineRequest, Status>> + Send + Unpin + 'static,
 {
     // One more for the error that ends a stream.
     let (sender, queue) = mpsc::channel(PIPELINE_IN_FLIGHT_MAX + 1);
-    tokio::spawn(drive(gateway, asker, requests, sender));
-    Answers { queue }
+    tokio::spawn(drive(gateway, principal, requests, sender));
+    ResponseStream { queue }
 }
 
 async fn drive<Requests>(
     gateway: Gateway,
-    asker: Asker,
+    principal: Principal,
     mut requests: Requests,
-    queue: mpsc::Sender<Result<Queued, Status>>,
+    queue: mpsc::Sender<Result<QueuedResponse, Status>>,
 ) where
     Requests: Stream<Item = Result<v1::PipelineRequest, Status>> + Unpin,
 {
-    let places = Arc::new(Semaphore::new(PIPELINE_IN_FLIGHT_MAX));
-    let untaken = Arc::new(AtomicUsize::new(0));
+    let permits = Arc::new(Semaphore::new(PIPELINE_IN_FLIGHT_MAX));
+    let unread_bytes = Arc::new(AtomicUsize::new(0));
     let mut running = FuturesUnordered::new();
-    let mut place: Option<OwnedSemaphorePermit> = None;
-    let mut open = true;
+    let mut permit: Option<OwnedSemaphorePermit> = None;
+    let mut is_open = true;
     let mut stopping = gateway.watch_stop();
-    while open || !running.is_empty() {
+    while is_open || !running.is_empty() {
         tokio::select! {
             biased;
-            acquired = Arc::clone(&places).acquire_owned(), if open && place.is_none() => {
-                place = Some(acquired.expect("the semaphore is never closed"));
+            acquired = Arc::clone(&permits).acquire_owned(), if is_open && permit.is_none() => {
+                permit = Some(acquired.expect("the semaphore is never closed"));
             }
-            request = requests.next(), if open && place.is_some() => match (request, place.take()) {
-                (Some(Ok(request)), Some(place)) => running.push(answer(&gateway, &asker, request, place)),
+            request = requests.next(), if is_open && permit.is_some() => match (request, permit.take()) {
+                (Some(Ok(request)), Some(permit)) => running.push(handle_request(&gateway, &principal, request, permit)),
                 (Some(Err(status)), _) => {
                     // A read error ends the stream, after the responses that are already queued.
-                    open = false;
-                    let _ = queue.try_send(Err(named(status)));
+                    is_open = false;
+                    let _ = queue.try_send(Err(with_size_error_details(status)));
                 }
-                (None, _) | (_, None) => open = false,
+                (None, _) | (_, None) => is_open = false,
             },
-            Some(answered) = running.next() => {
-                let queued = queued(answered, &untaken);
+            Some(completed) = running.next() => {
+                let queued_response = prepare_for_queue(completed, &unread_bytes);
                 // The queue has a slot for every permit, so this fails only if it is closed.
-                if queue.try_send(Ok(queued)).is_err() {
+                if queue.try_send(Ok(queued_response)).is_err() {
                     return;
                 }
             }
             () = queue.closed() => return,
             // Pending responses are still sent. The client reconnects to another node.
-            _ = stopping.wait_for(|stop| *stop), if open => open = false,
+            _ = stopping.wait_for(|stop| *stop), if is_open => is_open = false,
         }
     }
 }
 
-async fn answer(
+async fn handle_request(
     gateway: &Gateway,
-    asker: &Asker,
+    principal: &Principal,
     request: v1::PipelineRequest,
-    place: OwnedSemaphorePermit,
-) -> Answered {
+    permit: OwnedSemaphorePermit,
+) -> CompletedRequest {
     let id = request.id;
     let is_read_only_batch = request.request.as_ref().is_some_and(is_read_only_batch);
-    let response = match served(gateway, asker, request).await {
+    let response = match serve(gateway, principal, request).await {
         Ok(response) => response,
         Err(error) => Response::Error(error.into()),
     };
-    Answered {
+    CompletedRequest {
         effect: effect_of(&response, is_read_only_batch),
         response: v1::PipelineResponse {
             id,
             response: Some(response),
         },
-        place,
+        permit,
     }
 }
 
-async fn served(
+async fn serve(
     gateway: &Gateway,
-    asker: &Asker,
+    principal: &Principal,
     request: v1::PipelineRequest,
 ) -> Result<Response, GatewayError> {
     let now = Instant::now();
-    let deadline = deadline::of_pipelined(request.timeout_ms, now)?;
-    let wanted =
+    let deadline = deadline::for_pipelined(request.timeout_ms, now)?;
+    let problem =
         "specify one of get, put, delete, scan, batch, compare_and_set, txn, history, outcome";
     let request = request
         .request
-        .ok_or_else(|| GatewayError::field("request", wanted))?;
+        .ok_or_else(|| GatewayError::field("request", problem))?;
     let context = Context::new(now, deadline);
-    gateway.serve_for(asker, request, context).await
+    gateway
+        .authorize_and_serve(principal, request, context)
+        .await
 }
 
 /// Prepares a response for the queue, or replaces it with an error if the stream's byte limit is exceeded.
-fn queued(answered: Answered, untaken: &Arc<AtomicUsize>) -> Queued {
-    let Answered {
+fn prepare_for_queue(
+    completed: CompletedRequest,
+    unread_bytes: &Arc<AtomicUsize>,
+) -> QueuedResponse {
+    let CompletedRequest {
         mut response,
         effect,
-        place,
-    } = answered;
+        permit,
+    } = completed;
     let mut bytes = response.response.as_ref().map_or(0, payload_bytes);
-    let waiting = untaken.load(Ordering::Relaxed);
-    if bytes > 0 && waiting > 0 && waiting + bytes > PIPELINE_ANSWER_BYTES_MAX {
+    let waiting = unread_bytes.load(Ordering::Relaxed);
+    if bytes > 0 && waiting > 0 && waiting + bytes > PIPELINE_RESPONSE_BYTES_MAX {
         let error = GatewayError::Overloaded {
             what: "the size of this stream's unread responses",
-            limit: format!("{PIPELINE_ANSWER_BYTES_MAX} bytes").into(),
+            limit: format!("{PIPELINE_RESPONSE_BYTES_MAX} bytes").into(),
             effect,
         };
         response.response = Some(Response::Error(error.into()));
         bytes = 0;
     }
-    untaken.fetch_add(bytes, Ordering::Relaxed);
-    Queued {
+    unread_bytes.fetch_add(bytes, Ordering::Relaxed);
+    QueuedResponse {
         response,
-        _place: place,
-        _bytes: Untaken {
-            all: Arc::clone(untaken),
+        _permit: permit,
+        _bytes: UnreadBytes {
+            total: Arc::clone(unread_bytes),
             bytes,
         },
     }

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures::{Stream, StreamExt};
-use quorate_tls::{Accepted, Acceptor, Caller};
+use quorate_tls::{AcceptedStream, Acceptor, Caller};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpListener;
 use tonic::transport::server::{Connected, TcpIncoming};
 
-use crate::server::connections::{Connections, Held};
+use crate::server::connections::{Connections, TrackedStream};
 
 /// A port's TCP listener and its optional TLS acceptor.
 #[derive(Debug)]
@@ -55,38 +55,44 @@ impl Listener {
     ) -> impl Stream<Item = io::Result<Connection>> + Send + 'static {
         let connections = Connections::new(port, max);
         if let Some(tls) = &self.tls {
-            tokio::spawn(hold_to_certificates(tls.clone(), connections.clone()));
+            tokio::spawn(enforce_certificate_changes(
+                tls.clone(),
+                connections.clone(),
+            ));
         }
         let incoming = TcpIncoming::from(self.tcp).with_nodelay(Some(true));
         let tls = self.tls;
         connections
             .limit(incoming)
-            .map(move |held| open(port, held, tls.clone()))
+            .map(move |tracked| establish(port, tracked, tls.clone()))
             .buffer_unordered(max)
             .filter_map(std::future::ready)
     }
 }
 
 /// Performs the TLS handshake, if the port uses TLS. `None`: the client was rejected.
-async fn open(
+async fn establish(
     port: &'static str,
-    held: io::Result<Held>,
+    tracked: io::Result<TrackedStream>,
     tls: Option<Acceptor>,
 ) -> Option<io::Result<Connection>> {
-    let held = match held {
-        Ok(held) => held,
+    let tracked = match tracked {
+        Ok(tracked) => tracked,
         Err(error) => return Some(Err(error)),
     };
     let Some(tls) = tls else {
-        return Some(Ok(Connection::Clear(held)));
+        return Some(Ok(Connection::Plaintext(tracked)));
     };
-    let address = held.address();
+    let address = tracked.address();
     // Spawned, because signatures are CPU-intensive and other connections wait in this task.
-    let shaken = tokio::spawn(async move {
-        let stream = tls.accept(held).await?;
-        Connection::known(stream, address, &tls)
+    let handshake = tokio::spawn(async move {
+        let stream = tls.accept(tracked).await?;
+        Connection::from_tls(stream, address, &tls)
     });
-    match shaken.await.unwrap_or_else(|ended| Err(ended.into())) {
+    match handshake
+        .await
+        .unwrap_or_else(|join_error| Err(join_error.into()))
+    {
         Ok(connection) => Some(Ok(connection)),
         Err(error) => {
             metrics::counter!("quorate_tls_refused_total", "port" => port).increment(1);
@@ -97,7 +103,7 @@ async fn open(
 }
 
 /// Whenever the certificates change, closes the connections that would now be rejected.
-async fn hold_to_certificates(tls: Acceptor, connections: Arc<Connections>) {
+async fn enforce_certificate_changes(tls: Acceptor, connections: Arc<Connections>) {
     let mut changes = tls.changes();
     let connections = {
         let weak = Arc::downgrade(&connections);
@@ -118,19 +124,19 @@ async fn hold_to_certificates(tls: Acceptor, connections: Arc<Connections>) {
 /// An established connection.
 pub enum Connection {
     /// Without TLS.
-    Clear(Held),
+    Plaintext(TrackedStream),
     /// With TLS.
     Secure {
         /// The decrypted stream.
-        stream: Box<Accepted<Held>>,
+        stream: Box<AcceptedStream<TrackedStream>>,
         /// The client, as the handshake identified it.
         caller: Caller,
     },
 }
 
 impl Connection {
-    fn known(
-        stream: Accepted<Held>,
+    fn from_tls(
+        stream: AcceptedStream<TrackedStream>,
         address: Option<SocketAddr>,
         tls: &Acceptor,
     ) -> io::Result<Connection> {
@@ -141,7 +147,11 @@ impl Connection {
         };
         if let Some((certificate, chain)) = Acceptor::certificates(&stream) {
             caller.certificate = Some(Arc::new(certificate));
-            stream.get_ref().0.get_ref().prove(chain.clone());
+            stream
+                .get_ref()
+                .0
+                .get_ref()
+                .set_certificate_chain(chain.clone());
             // Check again: the certificates may have changed before the chain was recorded above.
             if !tls.still_accepts(&chain) {
                 return Err(io::Error::other("the certificate is no longer accepted"));
@@ -154,8 +164,8 @@ impl Connection {
     /// The client's address and certificate.
     pub fn caller(&self) -> Caller {
         match self {
-            Connection::Clear(held) => Caller {
-                address: held.address(),
+            Connection::Plaintext(tracked) => Caller {
+                address: tracked.address(),
                 certificate: None,
                 is_secure: false,
             },
@@ -179,7 +189,7 @@ impl AsyncRead for Connection {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Connection::Clear(held) => Pin::new(held).poll_read(task, buffer),
+            Connection::Plaintext(tracked) => Pin::new(tracked).poll_read(task, buffer),
             Connection::Secure { stream, .. } => Pin::new(stream).poll_read(task, buffer),
         }
     }
@@ -192,21 +202,21 @@ impl AsyncWrite for Connection {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            Connection::Clear(held) => Pin::new(held).poll_write(task, bytes),
+            Connection::Plaintext(tracked) => Pin::new(tracked).poll_write(task, bytes),
             Connection::Secure { stream, .. } => Pin::new(stream).poll_write(task, bytes),
         }
     }
 
     fn poll_flush(self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Connection::Clear(held) => Pin::new(held).poll_flush(task),
+            Connection::Plaintext(tracked) => Pin::new(tracked).poll_flush(task),
             Connection::Secure { stream, .. } => Pin::new(stream).poll_flush(task),
         }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
-            Connection::Clear(held) => Pin::new(held).poll_shutdown(task),
+            Connection::Plaintext(tracked) => Pin::new(tracked).poll_shutdown(task),
             Connection::Secure { stream, .. } => Pin::new(stream).poll_shutdown(task),
         }
     }
@@ -217,14 +227,14 @@ impl AsyncWrite for Connection {
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         match self.get_mut() {
-            Connection::Clear(held) => Pin::new(held).poll_write_vectored(task, slices),
+            Connection::Plaintext(tracked) => Pin::new(tracked).poll_write_vectored(task, slices),
             Connection::Secure { stream, .. } => Pin::new(stream).poll_write_vectored(task, slices),
         }
     }
 
     fn is_write_vectored(&self) -> bool {
         match self {
-            Connection::Clear(held) => held.is_write_vectored(),
+            Connection::Plaintext(tracked) => tracked.is_write_vectored(),
             Connection::Secure { stream, .. } => stream.is_write_vectored(),
         }
     }

@@ -4,35 +4,37 @@ use quorate_proto::v1::pipeline_request::Request;
 use tokio::time::Instant;
 use tonic::{Response, Status};
 
-use crate::access::Asker;
+use crate::access::Principal;
 use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::deadline;
 use crate::request::errors::GatewayError;
-use crate::request::response::Answer;
+use crate::request::response::OperationResponse;
 
 /// Serves a call within its own deadline.
-pub(crate) async fn unary<T, A: Answer>(
+pub(crate) async fn unary<T, A: OperationResponse>(
     gateway: &Gateway,
     request: tonic::Request<T>,
     wrap: fn(T) -> Request,
 ) -> Result<Response<A>, Status> {
     let now = Instant::now();
-    let deadline = deadline::of_call(request.metadata(), now)?;
-    let asker = Asker::of_call(request.extensions()).for_each();
+    let deadline = deadline::for_call(request.metadata(), now)?;
+    let principal = Principal::from_extensions(request.extensions()).per_request();
     let request = wrap(request.into_inner());
-    let answer = served(gateway, &asker, request, Context::new(now, deadline)).await?;
-    Ok(Response::new(answer))
+    let typed = serve_typed(gateway, &principal, request, Context::new(now, deadline)).await?;
+    Ok(Response::new(typed))
 }
 
 /// Serves a request whose response has the type `A`.
-pub(crate) async fn served<A: Answer>(
+pub(crate) async fn serve_typed<A: OperationResponse>(
     gateway: &Gateway,
-    asker: &Asker,
+    principal: &Principal,
     request: Request,
     context: Context,
 ) -> Result<A, Status> {
-    let response = gateway.serve_for(asker, request, context).await?;
-    let answer = A::unpack(response);
-    Ok(answer.ok_or_else(|| GatewayError::internal("unexpected response type"))?)
+    let response = gateway
+        .authorize_and_serve(principal, request, context)
+        .await?;
+    let typed = A::unpack(response);
+    Ok(typed.ok_or_else(|| GatewayError::internal("unexpected response type"))?)
 }

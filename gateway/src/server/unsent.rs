@@ -13,7 +13,7 @@ use axum::response::Response;
 use http_body::{Frame, SizeHint};
 
 use crate::request::admission::Admission;
-use crate::request::response::held;
+use crate::request::response::with_guard;
 
 /// Smaller frames are not counted, so that watches that are not read do not block reads.
 const COUNTED_MIN_BYTES: usize = 256 << 10;
@@ -23,16 +23,16 @@ pub fn count_unsent(router: Router, admission: &Admission) -> Router {
     let admission = admission.clone();
     router.layer(map_response(move |response: Response| {
         let admission = admission.clone();
-        std::future::ready(response.map(|body| Body::new(Counted { body, admission })))
+        std::future::ready(response.map(|body| Body::new(CountedBody { body, admission })))
     }))
 }
 
-struct Counted {
+struct CountedBody {
     body: Body,
     admission: Admission,
 }
 
-impl HttpBody for Counted {
+impl HttpBody for CountedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -43,7 +43,7 @@ impl HttpBody for Counted {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(task));
         let counted = |data: Bytes| match data.len() {
             ..COUNTED_MIN_BYTES => data,
-            bytes => held(data, self.admission.unsent(bytes)),
+            bytes => with_guard(data, self.admission.reserve_unsent(bytes)),
         };
         Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(counted))))
     }
@@ -67,13 +67,13 @@ mod tests {
     #[tokio::test]
     async fn a_large_frame_counts_until_the_transport_drops_it() {
         let admission = Admission::new(Limits::default());
-        let counted = Counted {
+        let counted = CountedBody {
             body: Body::from(vec![0; COUNTED_MIN_BYTES]),
             admission: admission.clone(),
         };
         let frame = Body::new(counted).into_data_stream().next().await;
-        assert_eq!(admission.answer_bytes(), COUNTED_MIN_BYTES);
+        assert_eq!(admission.response_bytes(), COUNTED_MIN_BYTES);
         drop(frame);
-        assert_eq!(admission.answer_bytes(), 0);
+        assert_eq!(admission.response_bytes(), 0);
     }
 }

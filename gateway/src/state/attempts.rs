@@ -10,38 +10,41 @@ use quorate_types::{Revision, Timestamp};
 
 /// How long a home range keeps a decision after the attempt's deadline. It then makes sure that all
 /// participants have finished, and discards the decision.
-pub(crate) const KEPT: Duration = Duration::from_millis(500);
+pub(crate) const DECISION_RETENTION: Duration = Duration::from_millis(500);
 
 /// The transaction attempts that this gateway coordinates.
 #[derive(Debug, Default)]
-pub(crate) struct OwnAttempts {
+pub(crate) struct CoordinatedAttempts {
     /// Attempts in progress. The coordinator runs on the home range's leader, so an attempt that is missing
     /// from the leader's set has no coordinator.
-    driven: Mutex<BTreeSet<Attempt>>,
+    in_progress: Mutex<BTreeSet<Attempt>>,
     /// Attempts that all participants have finished, so the home range need not contact them.
     finished: Mutex<BTreeSet<Attempt>>,
 }
 
 /// A guard that marks an attempt as in progress until it is dropped.
-pub(crate) struct Driven<'a> {
-    own: &'a OwnAttempts,
+pub(crate) struct AttemptGuard<'a> {
+    attempts: &'a CoordinatedAttempts,
     attempt: Attempt,
 }
 
-impl Drop for Driven<'_> {
+impl Drop for AttemptGuard<'_> {
     fn drop(&mut self) {
-        self.own.driven.lock().remove(&self.attempt);
+        self.attempts.in_progress.lock().remove(&self.attempt);
     }
 }
 
-impl OwnAttempts {
-    pub(crate) fn drive(&self, attempt: Attempt) -> Driven<'_> {
-        self.driven.lock().insert(attempt);
-        Driven { own: self, attempt }
+impl CoordinatedAttempts {
+    pub(crate) fn begin(&self, attempt: Attempt) -> AttemptGuard<'_> {
+        self.in_progress.lock().insert(attempt);
+        AttemptGuard {
+            attempts: self,
+            attempt,
+        }
     }
 
-    pub(crate) fn is_driven(&self, attempt: Attempt) -> bool {
-        self.driven.lock().contains(&attempt)
+    pub(crate) fn is_in_progress(&self, attempt: Attempt) -> bool {
+        self.in_progress.lock().contains(&attempt)
     }
 
     pub(crate) fn finished(&self, attempt: Attempt) {
@@ -54,8 +57,8 @@ impl OwnAttempts {
 
     /// Drops attempts whose deadline passed long ago. The home range's leader then contacts their
     /// participants.
-    pub(crate) fn tend(&self, now: Timestamp) {
-        let old = Revision(now.saturating_sub(KEPT * 20).0);
+    pub(crate) fn prune(&self, now: Timestamp) {
+        let old = Revision(now.saturating_sub(DECISION_RETENTION * 20).0);
         let mut attempts = self.finished.lock();
         while attempts.first().is_some_and(|one| one.until < old) {
             attempts.pop_first();

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_cluster::access::Permission;
 use quorate_cluster::access::keys::Keys;
-use quorate_cluster::access::view::Need;
+use quorate_cluster::access::view::Requirement;
 use quorate_types::FieldError;
 
 /// A destination for audit log lines.
@@ -19,7 +19,7 @@ pub trait AuditSink: fmt::Debug + Send + Sync {
 
 /// The audit level. Each level includes the previous ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Audited {
+pub enum AuditLevel {
     /// No requests.
     Off,
     /// Requests that need the admin permission: changes to keyspaces, nodes, users and roles.
@@ -30,26 +30,26 @@ pub enum Audited {
     All,
 }
 
-impl Audited {
+impl AuditLevel {
     /// Returns the lowest audit level that logs a request needing this permission.
-    fn least(permission: Permission) -> Audited {
+    fn required_for(permission: Permission) -> AuditLevel {
         match permission {
-            Permission::Read => Audited::All,
-            Permission::Write => Audited::Writes,
-            Permission::Admin => Audited::Admin,
+            Permission::Read => AuditLevel::All,
+            Permission::Write => AuditLevel::Writes,
+            Permission::Admin => AuditLevel::Admin,
         }
     }
 }
 
-impl FromStr for Audited {
+impl FromStr for AuditLevel {
     type Err = FieldError;
 
     fn from_str(text: &str) -> Result<Self, FieldError> {
         match text {
-            "off" => Ok(Audited::Off),
-            "admin" => Ok(Audited::Admin),
-            "writes" => Ok(Audited::Writes),
-            "all" => Ok(Audited::All),
+            "off" => Ok(AuditLevel::Off),
+            "admin" => Ok(AuditLevel::Admin),
+            "writes" => Ok(AuditLevel::Writes),
+            "all" => Ok(AuditLevel::All),
             _ => {
                 let problem = format!("unknown level `{text}`; expected off, admin, writes or all");
                 Err(FieldError::new("audit", problem))
@@ -63,7 +63,7 @@ struct Rule {
     /// `None` matches all keyspaces.
     keyspace: Option<String>,
     prefix: Bytes,
-    audited: Audited,
+    audited: AuditLevel,
 }
 
 /// Audit levels by keyspace and key prefix. The longest matching prefix wins. By default nothing is audited.
@@ -78,8 +78,8 @@ impl FromStr for AuditPolicy {
     /// Parses a policy such as `admin,orders=writes,orders/pay/=all`.
     fn from_str(text: &str) -> Result<Self, FieldError> {
         let rule = |text: &str| {
-            let (place, audited) = text.rsplit_once('=').unwrap_or(("", text));
-            let (keyspace, prefix) = place.split_once('/').unwrap_or((place, ""));
+            let (scope, audited) = text.rsplit_once('=').unwrap_or(("", text));
+            let (keyspace, prefix) = scope.split_once('/').unwrap_or((scope, ""));
             Ok(Rule {
                 keyspace: (!keyspace.is_empty()).then(|| keyspace.to_owned()),
                 prefix: Bytes::copy_from_slice(prefix.as_bytes()),
@@ -94,38 +94,50 @@ impl FromStr for AuditPolicy {
 impl AuditPolicy {
     /// Whether the policy audits nothing.
     pub fn is_off(&self) -> bool {
-        self.rules.iter().all(|rule| rule.audited == Audited::Off)
+        self.rules
+            .iter()
+            .all(|rule| rule.audited == AuditLevel::Off)
     }
 
-    pub(crate) fn wants(&self, need: &Need<'_>) -> bool {
-        let everywhere = |least: Audited| {
+    pub(crate) fn should_log(&self, need: &Requirement<'_>) -> bool {
+        let everywhere = |min_level: AuditLevel| {
             let mut general = self.rules.iter().filter(|rule| rule.keyspace.is_none());
-            general.any(|rule| rule.audited >= least)
+            general.any(|rule| rule.audited >= min_level)
         };
         match need {
-            Need::User => everywhere(Audited::All),
-            Need::Everything(permission) => {
-                let least = Audited::least(*permission);
-                self.rules.iter().any(|rule| rule.audited >= least)
+            Requirement::User => everywhere(AuditLevel::All),
+            Requirement::Everything(permission) => {
+                let min_level = AuditLevel::required_for(*permission);
+                self.rules.iter().any(|rule| rule.audited >= min_level)
             }
-            Need::Any(keyspace, permission) => self.wants_of(keyspace, &Keys::ALL, *permission),
-            Need::Keys(keyspace, keys, permission) => self.wants_of(keyspace, keys, *permission),
+            Requirement::Any(keyspace, permission) => {
+                self.should_log_keys(keyspace, &Keys::ALL, *permission)
+            }
+            Requirement::Keys(keyspace, keys, permission) => {
+                self.should_log_keys(keyspace, keys, *permission)
+            }
         }
     }
 
-    fn wants_of(&self, keyspace: &str, keys: &Keys, permission: Permission) -> bool {
-        let least = Audited::least(permission);
-        let of = |rule: &&Rule| rule.keyspace.as_deref().is_none_or(|of| of == keyspace);
-        let rules = self.rules.iter().filter(of);
-        let (around, others): (Vec<&Rule>, Vec<&Rule>) =
-            rules.partition(|rule| keys.are_within([Keys::Prefix(rule.prefix.clone())].iter()));
-        let closest = around
+    fn should_log_keys(&self, keyspace: &str, keys: &Keys, permission: Permission) -> bool {
+        let min_level = AuditLevel::required_for(permission);
+        let applies = |rule: &&Rule| {
+            rule.keyspace
+                .as_deref()
+                .is_none_or(|applies| applies == keyspace)
+        };
+        let rules = self.rules.iter().filter(applies);
+        let (enclosing, others): (Vec<&Rule>, Vec<&Rule>) =
+            rules.partition(|rule| keys.is_covered_by([Keys::Prefix(rule.prefix.clone())].iter()));
+        let closest = enclosing
             .into_iter()
             .max_by_key(|rule| (rule.keyspace.is_some(), rule.prefix.len()));
         // Rules for narrower prefixes also apply if the call's keys overlap them.
-        let mut inside = others.into_iter().filter(|rule| keys.meets(&rule.prefix));
-        closest.is_some_and(|rule| rule.audited >= least)
-            || inside.any(|rule| rule.audited >= least)
+        let mut overlapping = others
+            .into_iter()
+            .filter(|rule| keys.overlaps_prefix(&rule.prefix));
+        closest.is_some_and(|rule| rule.audited >= min_level)
+            || overlapping.any(|rule| rule.audited >= min_level)
     }
 }
 
@@ -141,12 +153,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_prefix_counts_and_wider_calls_reach_into_it() {
+    fn longest_prefix_wins_and_overlapping_rules_apply() {
         let policy: AuditPolicy = "admin,orders=writes,orders/pay/=all,orders/tmp/=off"
             .parse()
             .unwrap();
-        let wants = |keyspace: &str, keys, permission| {
-            policy.wants(&Need::Keys(keyspace.into(), keys, permission))
+        let should_log = |keyspace: &str, keys, permission| {
+            policy.should_log(&Requirement::Keys(keyspace.into(), keys, permission))
         };
         let one = |key: &'static str| Keys::One(key.into());
         for (keyspace, keys, permission, expected) in [
@@ -160,12 +172,12 @@ mod tests {
             ("orders", Keys::Prefix("q".into()), Permission::Read, false),
         ] {
             assert_eq!(
-                wants(keyspace, keys.clone(), permission),
+                should_log(keyspace, keys.clone(), permission),
                 expected,
                 "{permission} {keyspace}: {keys}"
             );
         }
-        assert!(!policy.wants(&Need::User));
+        assert!(!policy.should_log(&Requirement::User));
         assert!("weekly".parse::<AuditPolicy>().is_err());
         assert!("off".parse::<AuditPolicy>().unwrap().is_off());
     }

@@ -19,74 +19,75 @@ use tokio::time::Instant;
 use crate::request::errors::GatewayError;
 
 /// Maximum number of unauthenticated calls in flight, per address and in total.
-const OPEN_CALLS_OF_ADDRESS_MAX: u64 = 1024;
-const OPEN_CALLS_MAX: u64 = 8192;
+const UNAUTHENTICATED_CALLS_PER_ADDRESS_MAX: u64 = 1024;
+const UNAUTHENTICATED_CALLS_MAX: u64 = 8192;
 
 /// The owner of an account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Holder {
+enum AccountKey {
     User(Author),
     Address(IpAddr),
-    Strangers,
+    Unauthenticated,
 }
 
 /// Usage counted against a rate limit. It drains at that rate, as in a leaky bucket.
 #[derive(Debug, Default)]
-struct Debt(f64);
+struct LeakyBucket(f64);
 
-impl Debt {
-    fn pay(&mut self, rate: Option<u64>, time: Duration) {
-        let left = |rate: u64| self.0 - rate as f64 * time.as_secs_f64();
+impl LeakyBucket {
+    fn drain(&mut self, rate: Option<u64>, elapsed: Duration) {
+        let left = |rate: u64| self.0 - rate as f64 * elapsed.as_secs_f64();
         self.0 = rate.map_or(0.0, left).max(0.0);
     }
 
     /// Returns the time until one more unit is available, or `None` if it is now. Bursts of up to one
     /// second's worth are allowed.
-    fn wait(&self, rate: Option<u64>) -> Option<Duration> {
+    fn wait_time(&self, rate: Option<u64>) -> Option<Duration> {
         let rate = rate? as f64;
-        let over = self.0 + 1.0 - rate;
-        (over > 0.0).then(|| Duration::from_secs_f64(over / rate))
+        let excess = self.0 + 1.0 - rate;
+        (excess > 0.0).then(|| Duration::from_secs_f64(excess / rate))
     }
 }
 
 #[derive(Debug, Default)]
 struct Account {
     limits: UserLimits,
-    paid: Option<Instant>,
-    requests: Debt,
-    bytes: Debt,
+    drained_at: Option<Instant>,
+    requests: LeakyBucket,
+    bytes: LeakyBucket,
     requests_in_flight: u64,
     bytes_in_flight: u64,
 }
 
 impl Account {
-    fn pay(&mut self) {
+    fn drain(&mut self) {
         let now = Instant::now();
-        let time = now - self.paid.replace(now).unwrap_or(now);
-        self.requests.pay(self.limits.requests_per_second, time);
-        self.bytes.pay(self.limits.bytes_per_second, time);
+        let elapsed = now - self.drained_at.replace(now).unwrap_or(now);
+        self.requests
+            .drain(self.limits.requests_per_second, elapsed);
+        self.bytes.drain(self.limits.bytes_per_second, elapsed);
     }
 
     /// Returns the limit that blocks another request, if any, formatted with its unit.
-    fn reached(&self) -> Option<String> {
+    fn exceeded_limit(&self) -> Option<String> {
         let limits = &self.limits;
-        let of_rate = |debt: &Debt, rate| debt.wait(rate).and(rate);
-        let of_count = |count, limit: Option<u64>| limit.filter(|limit| count >= *limit);
+        let rate_exceeded = |bucket: &LeakyBucket, rate| bucket.wait_time(rate).and(rate);
+        let count_exceeded = |count, limit: Option<u64>| limit.filter(|limit| count >= *limit);
         let all = [
             (
-                of_rate(&self.requests, limits.requests_per_second),
+                rate_exceeded(&self.requests, limits.requests_per_second),
                 "requests per second",
             ),
             (
-                of_rate(&self.bytes, limits.bytes_per_second),
+                rate_exceeded(&self.bytes, limits.bytes_per_second),
                 "bytes per second",
             ),
             (
-                of_count(self.requests_in_flight, limits.requests_in_flight),
+                count_exceeded(self.requests_in_flight, limits.requests_in_flight),
                 "requests in flight",
             ),
             (
-                of_count(self.bytes_in_flight, limits.bytes_in_flight),
+                count_exceeded(self.bytes_in_flight, limits.bytes_in_flight),
                 "bytes in flight",
             ),
         ];
@@ -97,13 +98,13 @@ impl Account {
 
 /// The usage accounts of one node. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Accounts(Arc<Mutex<HashMap<Holder, Account>>>);
+pub(crate) struct Accounts(Arc<Mutex<HashMap<AccountKey, Account>>>);
 
 /// A handle for charging bytes to one account.
 #[derive(Clone, Debug)]
 pub(crate) struct Meter {
     accounts: Accounts,
-    holder: Holder,
+    key: AccountKey,
 }
 
 /// A guard that counts a request as in flight until it is dropped.
@@ -127,7 +128,7 @@ impl Accounts {
         let Some(limits) = user.limits() else {
             return Ok(None);
         };
-        let admitted = self.take(Holder::User(user.author()), limits, operations);
+        let admitted = self.acquire(AccountKey::User(user.author()), limits, operations);
         admitted.map(Some).map_err(|limit| {
             let name = user.name().to_owned();
             metrics::counter!("quorate_user_limited_total", "user" => name).increment(1);
@@ -143,48 +144,54 @@ impl Accounts {
     /// # Errors
     ///
     /// `OVERLOADED` if too many such calls are in flight.
-    pub(crate) fn admit_stranger(&self, from: IpAddr) -> Result<[InFlight; 2], GatewayError> {
-        let take = |holder, most| {
+    pub(crate) fn admit_unauthenticated(
+        &self,
+        from: IpAddr,
+    ) -> Result<[InFlight; 2], GatewayError> {
+        let acquire = |key, limit_in_flight| {
             let limits = UserLimits {
-                requests_in_flight: Some(most),
+                requests_in_flight: Some(limit_in_flight),
                 ..UserLimits::default()
             };
-            let taken = self.take(holder, limits, 1);
-            taken.map_err(|limit| overloaded("the number of unauthenticated calls", limit))
+            let acquired = self.acquire(key, limits, 1);
+            acquired.map_err(|limit| overloaded("the number of unauthenticated calls", limit))
         };
         Ok([
-            take(Holder::Address(from), OPEN_CALLS_OF_ADDRESS_MAX)?,
-            take(Holder::Strangers, OPEN_CALLS_MAX)?,
+            acquire(
+                AccountKey::Address(from),
+                UNAUTHENTICATED_CALLS_PER_ADDRESS_MAX,
+            )?,
+            acquire(AccountKey::Unauthenticated, UNAUTHENTICATED_CALLS_MAX)?,
         ])
     }
 
-    fn take(
+    fn acquire(
         &self,
-        holder: Holder,
+        key: AccountKey,
         limits: UserLimits,
         operations: usize,
     ) -> Result<InFlight, String> {
         let mut accounts = self.0.lock();
-        let account = accounts.entry(holder).or_default();
-        account.pay();
+        let account = accounts.entry(key).or_default();
+        account.drain();
         account.limits = limits;
-        if let Some(limit) = account.reached() {
+        if let Some(limit) = account.exceeded_limit() {
             return Err(limit);
         }
         account.requests.0 += operations.max(1) as f64;
         account.requests_in_flight += 1;
         let meter = Meter {
             accounts: self.clone(),
-            holder,
+            key,
         };
         Ok(InFlight { meter, bytes: 0 })
     }
 }
 
 /// Builds an `OVERLOADED` error for a request that had no effect. `limit` includes its unit.
-pub(crate) fn overloaded(what: &'static str, limit: String) -> GatewayError {
+pub(crate) fn overloaded(resource: &'static str, limit: String) -> GatewayError {
     GatewayError::Overloaded {
-        what,
+        what: resource,
         limit: limit.into(),
         effect: Effect::None,
     }
@@ -194,17 +201,17 @@ impl Meter {
     /// Charges bytes to the account. Returns how long a stream must pause before it transfers more.
     pub(crate) fn charge(&self, bytes: usize) -> Option<Duration> {
         let mut accounts = self.accounts.0.lock();
-        let account = accounts.get_mut(&self.holder)?;
-        account.pay();
+        let account = accounts.get_mut(&self.key)?;
+        account.drain();
         account.bytes.0 += bytes as f64;
-        account.bytes.wait(account.limits.bytes_per_second)
+        account.bytes.wait_time(account.limits.bytes_per_second)
     }
 }
 
 impl InFlight {
     /// Charges request bytes. They count as in flight until the request ends.
-    pub(crate) fn carries(&mut self, bytes: usize) {
-        if let Some(account) = self.meter.accounts.0.lock().get_mut(&self.meter.holder) {
+    pub(crate) fn add_request_bytes(&mut self, bytes: usize) {
+        if let Some(account) = self.meter.accounts.0.lock().get_mut(&self.meter.key) {
             account.bytes.0 += bytes as f64;
             account.bytes_in_flight += bytes as u64;
             self.bytes += bytes as u64;
@@ -214,16 +221,16 @@ impl InFlight {
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        let holder = self.meter.holder;
+        let key = self.meter.key;
         let mut accounts = self.meter.accounts.0.lock();
-        let Some(account) = accounts.get_mut(&holder) else {
+        let Some(account) = accounts.get_mut(&key) else {
             return;
         };
         account.requests_in_flight -= 1;
         account.bytes_in_flight -= self.bytes;
         // Remove idle address accounts: they have no rate limits, and their number is unbounded.
-        if account.requests_in_flight == 0 && matches!(holder, Holder::Address(_)) {
-            accounts.remove(&holder);
+        if account.requests_in_flight == 0 && matches!(key, AccountKey::Address(_)) {
+            accounts.remove(&key);
         }
     }
 }
@@ -236,72 +243,72 @@ mod tests {
 
     use super::*;
 
-    const ANN: Holder = Holder::User(Author(1));
+    const ANN: AccountKey = AccountKey::User(Author(1));
 
     #[tokio::test(start_paused = true)]
-    async fn a_rate_holds_and_no_more_than_a_second_is_saved_up() {
+    async fn rate_limit_allows_a_burst_of_one_second() {
         let limits = UserLimits {
             requests_per_second: Some(100),
             ..UserLimits::default()
         };
         let accounts = Accounts::default();
-        let passed = |holder| {
+        let admitted = |key| {
             (0..1000)
-                .filter(|_| accounts.take(holder, limits, 1).is_ok())
+                .filter(|_| accounts.acquire(key, limits, 1).is_ok())
                 .count()
         };
-        assert_eq!(passed(ANN), 100);
-        assert_eq!(passed(Holder::User(Author(2))), 100);
+        assert_eq!(admitted(ANN), 100);
+        assert_eq!(admitted(AccountKey::User(Author(2))), 100);
         advance(Duration::from_millis(250)).await;
-        assert_eq!(passed(ANN), 25);
+        assert_eq!(admitted(ANN), 25);
         advance(Duration::from_secs(60)).await;
-        assert_eq!(passed(ANN), 100);
+        assert_eq!(admitted(ANN), 100);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_large_answer_passes_and_is_paid_for_afterwards() {
+    async fn large_response_is_admitted_and_charged_afterwards() {
         let limits = UserLimits {
             bytes_per_second: Some(1000),
             ..UserLimits::default()
         };
         let accounts = Accounts::default();
-        let rest = accounts.take(ANN, limits, 1).unwrap().meter.charge(4999);
-        assert_eq!(rest, Some(Duration::from_secs(4)));
+        let pause = accounts.acquire(ANN, limits, 1).unwrap().meter.charge(4999);
+        assert_eq!(pause, Some(Duration::from_secs(4)));
         advance(Duration::from_secs(3)).await;
         assert_eq!(
-            accounts.take(ANN, limits, 1).unwrap_err(),
+            accounts.acquire(ANN, limits, 1).unwrap_err(),
             "1000 bytes per second"
         );
         advance(Duration::from_secs(1)).await;
-        assert!(accounts.take(ANN, limits, 1).is_ok());
+        assert!(accounts.acquire(ANN, limits, 1).is_ok());
     }
 
     #[test]
-    fn what_is_in_flight_is_given_back() {
+    fn in_flight_usage_is_released_on_drop() {
         let limits = UserLimits {
             requests_in_flight: Some(2),
             bytes_in_flight: Some(10),
             ..UserLimits::default()
         };
         let accounts = Accounts::default();
-        let take = || accounts.take(ANN, limits, 1);
-        let (mut first, second) = (take().unwrap(), take().unwrap());
-        assert_eq!(take().unwrap_err(), "2 requests in flight");
+        let acquire = || accounts.acquire(ANN, limits, 1);
+        let (mut first, second) = (acquire().unwrap(), acquire().unwrap());
+        assert_eq!(acquire().unwrap_err(), "2 requests in flight");
         drop(second);
-        first.carries(10);
-        assert_eq!(take().unwrap_err(), "10 bytes in flight");
+        first.add_request_bytes(10);
+        assert_eq!(acquire().unwrap_err(), "10 bytes in flight");
         drop(first);
-        assert!(take().is_ok());
+        assert!(acquire().is_ok());
     }
 
     #[test]
-    fn one_address_locks_no_other_out_and_leaves_nothing_behind() {
+    fn address_limits_are_independent_and_idle_accounts_are_removed() {
         let accounts = Accounts::default();
-        let from = |last| accounts.admit_stranger(IpAddr::from([127, 0, 0, last]));
-        let held: Vec<_> = (0..2000).flat_map(|_| from(1)).collect();
-        assert_eq!(held.len() as u64, OPEN_CALLS_OF_ADDRESS_MAX);
+        let from = |last| accounts.admit_unauthenticated(IpAddr::from([127, 0, 0, last]));
+        let guards: Vec<_> = (0..2000).flat_map(|_| from(1)).collect();
+        assert_eq!(guards.len() as u64, UNAUTHENTICATED_CALLS_PER_ADDRESS_MAX);
         assert!(from(2).is_ok());
-        drop(held);
+        drop(guards);
         assert_eq!(accounts.0.lock().len(), 1);
     }
 }

@@ -16,7 +16,7 @@ const RECENT_MAX: usize = 256;
 
 /// The operation and level by which samples are grouped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Kind {
+pub(crate) struct RequestKind {
     /// True for a put, false for a get.
     pub(crate) is_put: bool,
     level: i32,
@@ -25,9 +25,9 @@ pub(crate) struct Kind {
     strict: bool,
 }
 
-impl Kind {
-    pub(crate) fn of(is_put: bool, rung: &v1::Rung) -> Kind {
-        Kind {
+impl RequestKind {
+    pub(crate) fn new(is_put: bool, rung: &v1::Rung) -> RequestKind {
+        RequestKind {
             is_put,
             level: rung.level,
             copies: rung.copies,
@@ -40,13 +40,13 @@ impl Kind {
 /// The recent latency samples of one gateway.
 #[derive(Debug, Default)]
 pub(crate) struct RecentLatencies {
-    turn: AtomicU32,
-    recent: Mutex<HashMap<Kind, VecDeque<Duration>>>,
+    request_count: AtomicU32,
+    recent: Mutex<HashMap<RequestKind, VecDeque<Duration>>>,
 }
 
 impl RecentLatencies {
     /// Records the latency of a served request, if it is sampled.
-    pub(crate) fn served(&self, response: &Response, took: Duration) {
+    pub(crate) fn record(&self, response: &Response, latency: Duration) {
         let (is_put, receipt) = match response {
             Response::Get(get) => (false, &get.receipt),
             Response::Put(put) => (true, &put.receipt),
@@ -68,7 +68,7 @@ impl RecentLatencies {
             | Response::Error(_) => return,
         };
         if !self
-            .turn
+            .request_count
             .fetch_add(1, Ordering::Relaxed)
             .is_multiple_of(SAMPLE_EVERY)
         {
@@ -78,15 +78,15 @@ impl RecentLatencies {
             return;
         };
         let mut recent = self.recent.lock();
-        let recent = recent.entry(Kind::of(is_put, rung)).or_default();
+        let recent = recent.entry(RequestKind::new(is_put, rung)).or_default();
         if recent.len() == RECENT_MAX {
             recent.pop_front();
         }
-        recent.push_back(took);
+        recent.push_back(latency);
     }
 
     /// Returns the samples for a kind of request.
-    pub(crate) fn recent(&self, kind: Kind) -> Vec<Duration> {
+    pub(crate) fn recent(&self, kind: RequestKind) -> Vec<Duration> {
         let recent = self.recent.lock();
         recent.get(&kind).into_iter().flatten().copied().collect()
     }
@@ -97,8 +97,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn levels_are_kept_apart_and_old_requests_go() {
-        let costs = RecentLatencies::default();
+    fn samples_are_per_level_and_bounded() {
+        let latencies = RecentLatencies::default();
         let rung = |level: v1::Level| v1::Rung {
             level: level as i32,
             ..v1::Rung::default()
@@ -112,7 +112,7 @@ mod tests {
                 receipt,
                 ..v1::GetResponse::default()
             };
-            costs.served(&Response::Get(get), Duration::from_micros(micros));
+            latencies.record(&Response::Get(get), Duration::from_micros(micros));
         };
         for _ in 0..RECENT_MAX * SAMPLE_EVERY as usize {
             get(v1::Level::Stale, 1);
@@ -120,7 +120,7 @@ mod tests {
         for _ in 0..RECENT_MAX * SAMPLE_EVERY as usize {
             get(v1::Level::Linearizable, 9);
         }
-        let recent = |level| costs.recent(Kind::of(false, &rung(level)));
+        let recent = |level| latencies.recent(RequestKind::new(false, &rung(level)));
         assert_eq!(
             recent(v1::Level::Stale),
             [Duration::from_micros(1); RECENT_MAX]

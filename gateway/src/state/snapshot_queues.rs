@@ -33,7 +33,7 @@ pub(crate) struct Turn {
 }
 
 impl SnapshotQueues {
-    pub(crate) fn of(&self, ranges: &[&RangeView]) -> Arc<Queue> {
+    pub(crate) fn queue_for(&self, ranges: &[&RangeView]) -> Arc<Queue> {
         let mut ids: Vec<RangeId> = ranges.iter().map(|range| range.id).collect();
         ids.sort_unstable();
         let mut queues = self.0.lock();

@@ -14,20 +14,22 @@ use quorate_raft::Group;
 use quorate_types::{Effect, Operation, RequestHandle, Revision, boxed_future};
 
 use crate::gateway::Gateway;
-use crate::request::budget::{ResponseBudget, omitted, parts_at_once};
+use crate::request::budget::{ResponseBudget, omitted_result, part_concurrency};
 use crate::request::consistency::{self, ReadPlan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::{keyspace, range_of};
-use crate::request::request_ids::{WriteName, handle, wire_name};
+use crate::request::request_ids::{WriteId, handle, request_id_to_wire};
 use crate::request::response::effect_of_batch;
 use crate::request::{receipt, validate};
 use crate::routing::attempt::Prefer;
-use crate::routing::heirs::tell_truthfully;
-use crate::routing::leader::{Errand, Unserved, truthful};
-use crate::strong::operations::{Attach, Prepared, read_together, results, take_puts};
-use crate::strong::session::{Saw, Session, consistency_of};
-use crate::strong::write::{Committed, Write};
+use crate::routing::leader::{AttemptError, RouteParams, adjust_error_effect};
+use crate::routing::successors::adjust_batch_errors;
+use crate::strong::operations::{
+    EncodedOperation, LeaseAttachment, check_puts_allowed, read_atomically, results,
+};
+use crate::strong::session::{Observed, Session, consistency_of};
+use crate::strong::write::{CommittedWrite, Write};
 
 /// Maximum number of ranges that one batch is sent to at a time.
 const RANGES_SENT_MAX: usize = 64;
@@ -35,15 +37,15 @@ const RANGES_SENT_MAX: usize = 64;
 /// The operations of one range, with their indexes in the request.
 struct Part<'a> {
     range: &'a RangeView,
-    places: Vec<usize>,
-    operations: Vec<Prepared>,
+    indexes: Vec<usize>,
+    operations: Vec<EncodedOperation>,
 }
 
 /// The state that all parts of a batch share.
 struct Batch<'a> {
     keyspace: &'a KeyspaceView,
     session: &'a Session,
-    name: WriteName,
+    write_id: WriteId,
     context: Context,
     /// The response has no space for more values, so ranges that are only read are skipped.
     is_full: AtomicBool,
@@ -70,116 +72,117 @@ impl Gateway {
                 checker.operations("operations", &request.operations)
             })
             .await?;
-        let (mode, leveled) = (keyspace.options.mode, request.consistency.as_ref());
-        if consistency::is_eventual(mode, leveled) {
+        let (mode, requested_levels) = (keyspace.options.mode, request.consistency.as_ref());
+        if consistency::is_eventual(mode, requested_levels) {
             return self.eventual_batch(keyspace, &request, context).await;
         }
-        take_puts("operations", &request.operations, &keyspace.options)?;
+        check_puts_allowed("operations", &request.operations, &keyspace.options)?;
         let count = request.operations.len();
         let consistency = request.consistency;
-        let parts = parts_of(keyspace, request.operations, &context)?;
-        let writes = parts
+        let parts = split_by_range(keyspace, request.operations, &context)?;
+        let has_writes = parts
             .iter()
-            .any(|part| part.operations.iter().any(Prepared::is_write));
-        let (plan, context) = if writes {
-            let leveled = consistency.as_ref();
+            .any(|part| part.operations.iter().any(EncodedOperation::is_write));
+        let (plan, context) = if has_writes {
+            let requested_levels = consistency.as_ref();
             (
                 None,
-                Self::write_context(keyspace, Operation::Write, leveled, context)?,
+                Self::write_context(keyspace, Operation::Write, requested_levels, context)?,
             )
         } else {
             let mode = keyspace.options.mode;
-            let leveled = consistency.as_ref();
+            let requested_levels = consistency.as_ref();
             (
                 Some(consistency::read_plan(
                     &keyspace.name,
                     mode,
                     Operation::Read,
-                    leveled,
+                    requested_levels,
                 )?),
                 context,
             )
         };
-        let name = self.name_of(request.request_id.as_ref())?;
+        let write_id = self.resolve_write_id(request.request_id.as_ref())?;
         let session = self.session(keyspace, consistency.as_ref())?;
         let batch = Batch {
             keyspace,
             session: &session,
-            name,
+            write_id,
             context,
             is_full: AtomicBool::new(false),
         };
         let (batch, plan) = (&batch, plan.as_ref());
-        let gets = parts.iter().map(Part::gets).max().unwrap_or(0);
+        let gets = parts.iter().map(Part::count_gets).max().unwrap_or(0);
         let part_bytes = gets.saturating_mul(keyspace.options.value_max_bytes as usize);
         let mut budget = ResponseBudget::new(self.admission());
-        let mut sent = Vec::with_capacity(parts.len());
+        let mut requests = Vec::with_capacity(parts.len());
         for mut part in parts {
-            sent.push(async move {
-                let answer = self.part(batch, plan, &mut part).await;
-                (part, answer)
+            requests.push(async move {
+                let result = self.serve_part(batch, plan, &mut part).await;
+                (part, result)
             });
         }
-        let served: Vec<(Part<'_>, _)> = stream::iter(sent)
-            .buffer_unordered(parts_at_once(RANGES_SENT_MAX, part_bytes))
+        let served: Vec<(Part<'_>, _)> = stream::iter(requests)
+            .buffer_unordered(part_concurrency(RANGES_SENT_MAX, part_bytes))
             .map(|mut served| {
-                if let Ok(answer) = &mut served.1 {
-                    budget.fit(&mut answer.results);
+                if let Ok(result) = &mut served.1 {
+                    budget.fit(&mut result.results);
                     batch.is_full.store(budget.is_exceeded(), Ordering::Relaxed);
                 }
                 served
             })
             .collect()
             .await;
-        let is_final = context.forwarded.is_some() || context.is_over();
+        let is_final = context.forwarded.is_some() || context.is_expired();
         let mut ended = Vec::new();
-        let mut answers: Vec<Served> = Vec::with_capacity(served.len());
-        for (part, answer) in served {
-            match answer {
+        let mut part_results: Vec<PartResult> = Vec::with_capacity(served.len());
+        for (part, result) in served {
+            match result {
                 Err(GatewayError::RangeEnded { range, .. }) if !is_final => {
                     ended.push((range, part))
                 }
-                answer => answers.push((part.places, answer)),
+                result => part_results.push((part.indexes, result)),
             }
         }
         if let Some((range, _)) = ended.first() {
-            let lost = writes.then(|| handle(*range, &name));
-            self.until_heirs_serve(*range).await;
+            let lost = has_writes.then(|| handle(*range, &write_id));
+            self.wait_for_successors(*range).await;
             let parts = ended.into_iter().map(|(_, part)| part);
-            let (places, operations) = in_order(parts);
-            let asked = v1::BatchRequest {
+            let (indexes, operations) = in_request_order(parts);
+            let retry_request = v1::BatchRequest {
                 keyspace: request.keyspace,
                 operations,
                 consistency,
-                request_id: wire_name(&name),
+                request_id: request_id_to_wire(&write_id),
             };
-            let mut again = self.again_in_heirs(asked, lost, context).await;
-            if let Ok(answer) = &mut again {
-                budget.fit(&mut answer.results);
+            let mut retried = self.retry_in_successors(retry_request, lost, context).await;
+            if let Ok(result) = &mut retried {
+                budget.fit(&mut result.results);
             }
-            answers.push((places, again));
+            part_results.push((indexes, retried));
         }
-        let response = assembled(count, answers, &session, context.forwarded.is_some())?;
-        budget.check_load(effect_of_batch(&response.results, !writes))?;
+        let response =
+            assemble_response(count, part_results, &session, context.forwarded.is_some())?;
+        budget.check_load(effect_of_batch(&response.results, !has_writes))?;
         Ok(response)
     }
 
     /// Retries the parts whose ranges have ended on their successors, with the same request ID. The other
     /// parts must not be resent: a merged range would treat the batch as a duplicate.
     #[boxed_future]
-    async fn again_in_heirs(
+    async fn retry_in_successors(
         &self,
-        asked: v1::BatchRequest,
+        retry_request: v1::BatchRequest,
         lost: Option<RequestHandle>,
         context: Context,
     ) -> Result<v1::BatchResponse, GatewayError> {
-        let answer = self.batch(asked, context).await;
-        let mut answer = answer.map_err(|error| truthful(error, lost))?;
-        tell_truthfully(&mut answer, lost);
-        Ok(answer)
+        let result = self.batch(retry_request, context).await;
+        let mut result = result.map_err(|error| adjust_error_effect(error, lost))?;
+        adjust_batch_errors(&mut result, lost);
+        Ok(result)
     }
 
-    async fn part(
+    async fn serve_part(
         &self,
         batch: &Batch<'_>,
         plan: Option<&ReadPlan>,
@@ -188,7 +191,7 @@ impl Gateway {
         // In a batch with writes, gets are part of the log entry, and see the writes earlier in the list.
         match plan {
             Some(_) if batch.is_full.load(Ordering::Relaxed) => Ok(v1::BatchResponse {
-                results: vec![omitted(); part.operations.len()],
+                results: vec![omitted_result(); part.operations.len()],
                 receipt: None,
             }),
             Some(plan) => self.read_part(batch, plan, part).await,
@@ -204,9 +207,9 @@ impl Gateway {
         let mut write = Write {
             range: part.range,
             key: Bytes::new(),
-            name: batch.name,
+            write_id: batch.write_id,
             session: batch.session.clone(),
-            looks: true,
+            reads_state: true,
             leases: Vec::new(),
             context: batch.context,
         };
@@ -217,12 +220,12 @@ impl Gateway {
             let operations = part
                 .operations
                 .iter()
-                .map(|one| one.command(batch.keyspace));
+                .map(|prepared| prepared.command(batch.keyspace));
             command::Operation::Batch(WriteBatch {
                 operations: operations.collect(),
             })
         };
-        let answer = |committed: Committed<'_>| {
+        let respond = |committed: CommittedWrite<'_>| {
             let revision = Revision(committed.receipt.revision);
             let outcome = committed.proposed.applied.outcome;
             Ok(v1::BatchResponse {
@@ -231,7 +234,7 @@ impl Gateway {
             })
         };
         let resend = || part.request(batch, write.consistency(), write.request_id());
-        self.decide(&write, operation, answer, resend).await
+        self.commit_write(&write, operation, respond, resend).await
     }
 
     async fn read_part(
@@ -241,26 +244,33 @@ impl Gateway {
         part: &Part<'_>,
     ) -> Result<v1::BatchResponse, GatewayError> {
         let session = batch.session;
-        self.climb(plan, &batch.context, |rung, context| async move {
+        self.run_ladder(plan, &batch.context, |rung, context| async move {
             let level = rung.level;
-            let want = session.want(level, part.range.id);
-            let here = |group: Arc<Group>| async move {
-                let stood = self.stand_in_session(&group, None, want, session, context.deadline);
-                let standing = stood.await?;
-                let read = read_together(&part.operations, &group);
-                let receipt =
-                    || self.read_receipt(session, &group, standing, Saw::Values, level, &context);
-                read_results(read, receipt).map_err(Unserved::Refused)
+            let requirement = session.requirement(level, part.range.id);
+            let serve_local = |group: Arc<Group>| async move {
+                let waiting = self.await_session_read_point(
+                    &group,
+                    None,
+                    requirement,
+                    session,
+                    context.deadline,
+                );
+                let snapshot = waiting.await?;
+                let read = read_atomically(&part.operations, &group);
+                let receipt = || {
+                    self.read_receipt(session, &group, snapshot, Observed::Values, level, &context)
+                };
+                read_results(read, receipt).map_err(AttemptError::Rejected)
             };
             let resend = || part.request(batch, Some(consistency_of(level, session)), None);
-            let prefer = Prefer::of(level);
-            let errand = Errand {
+            let prefer = Prefer::for_level(level);
+            let route = RouteParams {
                 range: part.range,
                 prefer,
                 handle: None,
                 context: &context,
             };
-            self.route(&errand, here, resend).await
+            self.route(&route, serve_local, resend).await
         })
         .await
     }
@@ -277,8 +287,11 @@ fn read_results(
 }
 
 impl Part<'_> {
-    fn gets(&self) -> usize {
-        self.operations.iter().filter(|one| !one.is_write()).count()
+    fn count_gets(&self) -> usize {
+        self.operations
+            .iter()
+            .filter(|prepared| !prepared.is_write())
+            .count()
     }
 
     fn request(
@@ -292,7 +305,7 @@ impl Part<'_> {
             operations: self
                 .operations
                 .iter()
-                .map(|one| one.operation.clone())
+                .map(|prepared| prepared.operation.clone())
                 .collect(),
             consistency,
             request_id,
@@ -301,66 +314,68 @@ impl Part<'_> {
 }
 
 /// Groups the operations by range. Ranges are ordered by their first operation.
-fn parts_of<'a>(
+fn split_by_range<'a>(
     keyspace: &'a KeyspaceView,
     operations: Vec<v1::Operation>,
     context: &Context,
 ) -> Result<Vec<Part<'a>>, GatewayError> {
     let mut parts: Vec<Part<'a>> = Vec::new();
-    let mut of_range = std::collections::HashMap::new();
-    for (place, operation) in operations.into_iter().enumerate() {
+    let mut part_of_range = std::collections::HashMap::new();
+    for (index, operation) in operations.into_iter().enumerate() {
         let (range, key) = range_of(keyspace, &validate::operation_key(&operation), context)?;
-        let part = *of_range.entry(range.id).or_insert_with(|| {
+        let part = *part_of_range.entry(range.id).or_insert_with(|| {
             parts.push(Part {
                 range,
-                places: Vec::new(),
+                indexes: Vec::new(),
                 operations: Vec::new(),
             });
             parts.len() - 1
         });
-        parts[part].places.push(place);
-        parts[part].operations.push(Prepared {
+        parts[part].indexes.push(index);
+        parts[part].operations.push(EncodedOperation {
             key,
             operation,
-            attach: Attach::default(),
+            attach: LeaseAttachment::default(),
         });
     }
     Ok(parts)
 }
 
 /// The request indexes and the operations of some parts, in request order.
-fn in_order<'a>(parts: impl Iterator<Item = Part<'a>>) -> (Vec<usize>, Vec<v1::Operation>) {
-    let operations = parts.flat_map(|part| part.places.into_iter().zip(part.operations));
-    let mut operations: Vec<_> = operations.map(|(at, one)| (at, one.operation)).collect();
-    operations.sort_unstable_by_key(|(place, _)| *place);
+fn in_request_order<'a>(parts: impl Iterator<Item = Part<'a>>) -> (Vec<usize>, Vec<v1::Operation>) {
+    let operations = parts.flat_map(|part| part.indexes.into_iter().zip(part.operations));
+    let mut operations: Vec<_> = operations
+        .map(|(index, prepared)| (index, prepared.operation))
+        .collect();
+    operations.sort_unstable_by_key(|(index, _)| *index);
     operations.into_iter().unzip()
 }
 
 /// The request indexes of one part, and its results or its error.
-type Served = (Vec<usize>, Result<v1::BatchResponse, GatewayError>);
+type PartResult = (Vec<usize>, Result<v1::BatchResponse, GatewayError>);
 
 /// The results in the order of the operations.
-fn assembled(
+fn assemble_response(
     count: usize,
-    served: Vec<Served>,
+    served: Vec<PartResult>,
     session: &Session,
     forwarded: bool,
 ) -> Result<v1::BatchResponse, GatewayError> {
     let mut results = vec![v1::OperationResult::default(); count];
     let mut receipts: Vec<v1::Receipt> = Vec::new();
     let mut failed: Option<GatewayError> = None;
-    for (places, answer) in served {
+    for (indexes, answer) in served {
         match answer {
             Ok(mut answer) => {
                 receipts.extend(answer.receipt.take());
-                for (place, result) in places.into_iter().zip(answer.results) {
-                    results[place] = result;
+                for (index, result) in indexes.into_iter().zip(answer.results) {
+                    results[index] = result;
                 }
             }
             Err(error) => {
                 let wire = v1::Error::from(error.clone());
-                for place in places {
-                    results[place].error = Some(wire.clone());
+                for index in indexes {
+                    results[index].error = Some(wire.clone());
                 }
                 if failed.is_none() || error.effect() != Effect::None {
                     failed = Some(error);
@@ -371,10 +386,10 @@ fn assembled(
     if let Some(error) = failed.filter(|_| forwarded || receipts.is_empty()) {
         return Err(error);
     }
-    let token = session.joined(receipts.iter().map(|receipt| &receipt.session_token));
+    let token = session.merge_tokens(receipts.iter().map(|receipt| &receipt.session_token));
     let mut receipt = receipts
         .into_iter()
-        .reduce(receipt::joined)
+        .reduce(receipt::merge)
         .unwrap_or_default();
     receipt.session_token = token;
     Ok(v1::BatchResponse {
@@ -392,7 +407,7 @@ mod tests {
     use crate::request::session_token::KeyspaceTag;
 
     fn session() -> Session {
-        Session::none((ClusterTag::of(b"c"), KeyspaceTag::of(b"k")))
+        Session::none((ClusterTag::from_id(b"c"), KeyspaceTag::from_identity(b"k")))
     }
 
     fn found(revision: u64) -> v1::BatchResponse {
@@ -412,25 +427,25 @@ mod tests {
     }
 
     #[test]
-    fn one_part_that_fails_leaves_the_others_their_results() {
+    fn failed_part_does_not_affect_other_results() {
         let served = vec![
             (vec![1], Ok(found(7))),
             (vec![0, 2], Err(GatewayError::TimedOut)),
         ];
-        let answer = assembled(3, served, &session(), false).unwrap();
-        assert_eq!(answer.results[1].revision, 7);
-        assert!(answer.results[1].error.is_none());
+        let result = assemble_response(3, served, &session(), false).unwrap();
+        assert_eq!(result.results[1].revision, 7);
+        assert!(result.results[1].error.is_none());
         for failed in [0, 2] {
             assert_eq!(
-                answer.results[failed].error.as_ref().unwrap().reason,
+                result.results[failed].error.as_ref().unwrap().reason,
                 "TIMED_OUT"
             );
         }
-        assert_eq!(answer.receipt.unwrap().revision, 7);
+        assert_eq!(result.receipt.unwrap().revision, 7);
     }
 
     #[test]
-    fn nothing_but_failures_is_an_error_and_the_worst_is_told() {
+    fn all_parts_failing_returns_the_worst_error() {
         let unknown = GatewayError::Internal {
             what: "x".to_owned(),
             effect: Effect::Unknown,
@@ -439,7 +454,7 @@ mod tests {
             (vec![0], Err(unknown)),
             (vec![1], Err(GatewayError::TimedOut)),
         ];
-        let error = assembled(2, served, &session(), false).unwrap_err();
+        let error = assemble_response(2, served, &session(), false).unwrap_err();
         assert_eq!(error.effect(), Effect::Unknown);
     }
 }

@@ -19,7 +19,7 @@ use crate::request::key::keyspace;
 use crate::request::opaque::Kind;
 use crate::request::page_token::{Fingerprint, PageToken};
 use crate::request::validate;
-use crate::strong::write::{Committed, Write};
+use crate::strong::write::{CommittedWrite, Write};
 
 /// Maximum number of keys that one call deletes from one range. A call ends once its total reaches this.
 pub const STEP_KEYS_MAX: u32 = 1000;
@@ -39,9 +39,9 @@ impl Gateway {
             let problem = "a condition is only allowed when deleting a single key";
             return Err(GatewayError::field("if_revision", problem));
         }
-        let leveled = request.consistency.as_ref();
-        let context = Self::write_context(keyspace, Operation::Write, leveled, context)?;
-        let ranges = self.ranges_left(keyspace, &request)?;
+        let consistency = request.consistency.as_ref();
+        let context = Self::write_context(keyspace, Operation::Write, consistency, context)?;
+        let ranges = self.remaining_ranges(keyspace, &request)?;
         if let Some(forwarded) = context.forwarded {
             let moved = GatewayError::RangeMoved {
                 range: forwarded.range,
@@ -50,13 +50,15 @@ impl Gateway {
                 .iter()
                 .find(|range| range.id == forwarded.range)
                 .ok_or(moved)?;
-            return self.delete_within(keyspace, range, &request, context).await;
+            return self
+                .delete_in_range(keyspace, range, &request, context)
+                .await;
         }
         self.delete_step(keyspace, &ranges, &request, context).await
     }
 
     /// The ranges that may still have matching keys, in the order in which steps visit them.
-    fn ranges_left<'a>(
+    fn remaining_ranges<'a>(
         &self,
         keyspace: &'a KeyspaceView,
         request: &v1::DeleteRequest,
@@ -77,11 +79,11 @@ impl Gateway {
                 .filter(|range| range.bucket >= u32::from(bucket))
                 .collect(),
             Partitioning::Ordered => {
-                let asked = user_interval(keyspace.id, None, &start, &end);
+                let requested = user_interval(keyspace.id, None, &start, &end);
                 keyspace
                     .ranges
                     .iter()
-                    .filter(|range| range.interval.overlaps(&asked))
+                    .filter(|range| range.interval.overlaps(&requested))
                     .collect()
             }
         })
@@ -97,17 +99,24 @@ impl Gateway {
         let session = self.session(keyspace, request.consistency.as_ref())?;
         let mut step = v1::DeleteResponse::default();
         let mut tokens = Vec::new();
-        for (asked, range) in ranges.iter().enumerate() {
-            let full = step.deleted >= u64::from(STEP_KEYS_MAX) || asked >= STEP_RANGES_MAX;
+        for (visited, range) in ranges.iter().enumerate() {
+            let full = step.deleted >= u64::from(STEP_KEYS_MAX) || visited >= STEP_RANGES_MAX;
             if full {
                 step.next_page_token = self.step_token(keyspace, range, request);
                 break;
             }
-            match self.delete_within(keyspace, range, request, context).await {
+            match self
+                .delete_in_range(keyspace, range, request, context)
+                .await
+            {
                 Ok(part) => {
                     step.deleted += part.deleted;
                     step.revision = step.revision.max(part.revision);
-                    tokens.extend(part.receipt.iter().map(|of| of.session_token.clone()));
+                    tokens.extend(
+                        part.receipt
+                            .iter()
+                            .map(|receipt| receipt.session_token.clone()),
+                    );
                     step.receipt = part.receipt.or(step.receipt);
                     if part.deleted >= u64::from(STEP_KEYS_MAX) {
                         step.next_page_token = self.step_token(keyspace, range, request);
@@ -116,7 +125,7 @@ impl Gateway {
                 }
                 // Leave the successors to the next step. If this whole step were retried, a merged range
                 // would treat it as a duplicate.
-                Err(GatewayError::RangeEnded { handle: None, .. }) if asked > 0 => {
+                Err(GatewayError::RangeEnded { handle: None, .. }) if visited > 0 => {
                     step.next_page_token = self.step_token(keyspace, range, request);
                     break;
                 }
@@ -128,7 +137,7 @@ impl Gateway {
             }
         }
         if let Some(receipt) = &mut step.receipt {
-            receipt.session_token = session.joined(tokens.iter());
+            receipt.session_token = session.merge_tokens(tokens.iter());
         }
         Ok(step)
     }
@@ -152,7 +161,7 @@ impl Gateway {
     }
 
     /// One range's part of a step.
-    async fn delete_within(
+    async fn delete_in_range(
         &self,
         keyspace: &KeyspaceView,
         range: &RangeView,
@@ -163,9 +172,9 @@ impl Gateway {
         let write = Write {
             range,
             key: Bytes::new(),
-            name: self.name_of(request.request_id.as_ref())?,
+            write_id: self.resolve_write_id(request.request_id.as_ref())?,
             session: self.session(keyspace, consistency)?,
-            looks: true,
+            reads_state: true,
             leases: Vec::new(),
             context,
         };
@@ -173,8 +182,8 @@ impl Gateway {
             Partitioning::Ordered => None,
             Partitioning::Hash(_) => u16::try_from(range.bucket).ok(),
         };
-        let asked = user_interval(keyspace.id, bucket, &request.key, &prefix_end(&request.key));
-        let interval = asked.intersect(&range.interval);
+        let requested = user_interval(keyspace.id, bucket, &request.key, &prefix_end(&request.key));
+        let interval = requested.intersect(&range.interval);
         let operation = || {
             command::Operation::DeleteInterval(DeleteInterval {
                 start: interval.start.clone(),
@@ -192,13 +201,14 @@ impl Gateway {
                 ..v1::DeleteRequest::default()
             })
         };
-        self.decide(&write, operation, removed, resend).await
+        self.commit_write(&write, operation, delete_response, resend)
+            .await
     }
 }
 
-fn removed(committed: Committed<'_>) -> Result<v1::DeleteResponse, GatewayError> {
+fn delete_response(committed: CommittedWrite<'_>) -> Result<v1::DeleteResponse, GatewayError> {
     let deleted = match &committed.proposed.applied.outcome {
-        ApplyOutcome::Written { deleted, .. } | ApplyOutcome::Remembered { deleted, .. } => {
+        ApplyOutcome::Written { deleted, .. } | ApplyOutcome::Deduplicated { deleted, .. } => {
             *deleted
         }
         ApplyOutcome::Compared { .. }

@@ -14,7 +14,7 @@ use quorate_proto::internal::{LeaseGrant, LeaseRevoke, command};
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::Group;
 use quorate_raft::machine::ApplyOutcome;
-use quorate_raft::machine::leases::LeaseName;
+use quorate_raft::machine::leases::LeaseKey;
 use quorate_types::limits::{KEEP_ALIVES_MAX, LEASE_KEYS_MAX};
 use quorate_types::{LeaseId, RangeId, Reason, Revision, boxed_future};
 
@@ -24,16 +24,16 @@ use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::unexpected_outcome;
 use crate::request::key::any_keyspace;
-use crate::request::lease::{check, has_log, lease_id, lease_ttl};
-use crate::request::receipt::{Spent, receipt};
-use crate::request::request_ids::WriteName;
+use crate::request::lease::{check, check_has_log, lease_id, lease_ttl};
+use crate::request::receipt::{Timing, receipt};
+use crate::request::request_ids::WriteId;
 use crate::routing::attempt::Prefer;
-use crate::routing::leader::{Errand, Unserved};
-use crate::strong::operations::{Attach, Prepared};
-use crate::strong::write::{Committed, Write};
+use crate::routing::leader::{AttemptError, RouteParams};
+use crate::strong::operations::{EncodedOperation, LeaseAttachment};
+use crate::strong::write::{CommittedWrite, Write};
 
 /// Maximum number of ranges that are asked at a time for a lease's keys, or to renew leases.
-const RANGES_ASKED_MAX: usize = 16;
+const RANGE_CONCURRENCY_MAX: usize = 16;
 /// Maximum number of leases in one page of a range's lease list.
 const PAGE_LEASES_MAX: usize = 1_000;
 /// A page ends with the lease whose keys bring it to this size.
@@ -52,14 +52,14 @@ impl Gateway {
         context: Context,
     ) -> Result<v1::LeaseGrantResponse, GatewayError> {
         let catalog = self.node().catalog();
-        let keyspace = leased(&catalog, &request.keyspace)?;
+        let keyspace = lease_keyspace(&catalog, &request.keyspace)?;
         let ttl = lease_ttl(request.ttl_ms)?;
-        let name = self.name_of(request.request_id.as_ref())?;
+        let write_id = self.resolve_write_id(request.request_id.as_ref())?;
         let id = match request.id {
-            0 => LeaseId::drawn(&name.id),
+            0 => LeaseId::drawn(&write_id.id),
             id => lease_id("id", id)?,
         };
-        let write = self.lease_write(keyspace, id, name, context)?;
+        let write = self.lease_write(keyspace, id, write_id, context)?;
         let operation = || command::Operation::LeaseGrant(LeaseGrant { id: id.0, ttl });
         let resend = || {
             Request::LeaseGrant(v1::LeaseGrantRequest {
@@ -69,9 +69,9 @@ impl Gateway {
                 request_id: write.request_id(),
             })
         };
-        let answer = |committed: Committed<'_>| match committed.proposed.applied.outcome {
+        let respond = |committed: CommittedWrite<'_>| match committed.proposed.applied.outcome {
             ApplyOutcome::Compared { succeeded, .. }
-            | ApplyOutcome::Remembered { succeeded, .. } => {
+            | ApplyOutcome::Deduplicated { succeeded, .. } => {
                 if succeeded {
                     Ok(v1::LeaseGrantResponse {
                         id: id.0,
@@ -90,7 +90,7 @@ impl Gateway {
             | ApplyOutcome::Refused(_)
             | ApplyOutcome::Nothing => Err(unexpected_outcome(&committed.proposed)),
         };
-        self.decide(&write, operation, answer, resend).await
+        self.commit_write(&write, operation, respond, resend).await
     }
 
     /// Revokes a lease.
@@ -105,10 +105,10 @@ impl Gateway {
         context: Context,
     ) -> Result<v1::LeaseRevokeResponse, GatewayError> {
         let catalog = self.node().catalog();
-        let keyspace = leased(&catalog, &request.keyspace)?;
+        let keyspace = lease_keyspace(&catalog, &request.keyspace)?;
         let id = lease_id("id", request.id)?;
-        let name = self.name_of(request.request_id.as_ref())?;
-        let write = self.lease_write(keyspace, id, name, context)?;
+        let write_id = self.resolve_write_id(request.request_id.as_ref())?;
+        let write = self.lease_write(keyspace, id, write_id, context)?;
         let operation = || command::Operation::LeaseRevoke(LeaseRevoke { id: id.0 });
         let resend = || {
             Request::LeaseRevoke(v1::LeaseRevokeRequest {
@@ -117,15 +117,15 @@ impl Gateway {
                 request_id: write.request_id(),
             })
         };
-        let answer = |committed: Committed<'_>| {
+        let respond = |committed: CommittedWrite<'_>| {
             let deleted = match committed.proposed.applied.outcome {
                 ApplyOutcome::Written { deleted, .. }
-                | ApplyOutcome::Remembered {
+                | ApplyOutcome::Deduplicated {
                     succeeded: true,
                     deleted,
                     ..
                 } => deleted,
-                ApplyOutcome::Compared { .. } | ApplyOutcome::Remembered { .. } => {
+                ApplyOutcome::Compared { .. } | ApplyOutcome::Deduplicated { .. } => {
                     return Err(GatewayError::LeaseNotFound { ids: vec![id] });
                 }
                 ApplyOutcome::Transacted { .. }
@@ -140,7 +140,7 @@ impl Gateway {
                 receipt: Some(committed.receipt),
             })
         };
-        self.decide(&write, operation, answer, resend).await
+        self.commit_write(&write, operation, respond, resend).await
     }
 
     /// Renews leases for their full TTL. A missing lease is not an error; it is returned with a TTL of zero.
@@ -155,7 +155,7 @@ impl Gateway {
         context: Context,
     ) -> Result<v1::LeaseKeepAliveResponse, GatewayError> {
         let catalog = self.node().catalog();
-        let keyspace = leased(&catalog, &request.keyspace)?;
+        let keyspace = lease_keyspace(&catalog, &request.keyspace)?;
         if request.ids.is_empty() || request.ids.len() > KEEP_ALIVES_MAX {
             let problem = format!(
                 "got {} leases; one request can renew 1 to {KEEP_ALIVES_MAX}",
@@ -172,35 +172,35 @@ impl Gateway {
                 None => parts.push((home, vec![id])),
             }
         }
-        let mut asked = Vec::with_capacity(parts.len());
+        let mut requests = Vec::with_capacity(parts.len());
         for (range, ids) in parts {
-            asked.push(self.keep_in(keyspace, range, ids, context));
+            requests.push(self.renew_in_range(keyspace, range, ids, context));
         }
-        let answers: Vec<_> = stream::iter(asked)
-            .buffer_unordered(RANGES_ASKED_MAX)
+        let responses: Vec<_> = stream::iter(requests)
+            .buffer_unordered(RANGE_CONCURRENCY_MAX)
             .try_collect()
             .await?;
-        Ok(assembled(&request.ids, answers))
+        Ok(merge_keep_alive_responses(&request.ids, responses))
     }
 
-    async fn keep_in(
+    async fn renew_in_range(
         &self,
         keyspace: &KeyspaceView,
         range: &RangeView,
         ids: Vec<LeaseId>,
         context: Context,
     ) -> Result<v1::LeaseKeepAliveResponse, GatewayError> {
-        let errand = Errand {
+        let route = RouteParams {
             range,
             prefer: Prefer::Leader,
             handle: None,
             context: &context,
         };
         let ids = &ids;
-        let here = |group: Arc<Group>| async move {
-            let spent = Spent::begin();
+        let serve_local = |group: Arc<Group>| async move {
+            let timing = Timing::start();
             let ttls = group.keep_alive(ids.clone(), context.deadline).await?;
-            Ok(self.kept(&group, ids, &ttls, spent, &context))
+            Ok(self.keep_alive_response(&group, ids, &ttls, timing, &context))
         };
         let resend = || {
             Request::LeaseKeepAlive(v1::LeaseKeepAliveRequest {
@@ -208,8 +208,8 @@ impl Gateway {
                 ids: ids.iter().map(|id| id.0).collect(),
             })
         };
-        let kept = self.route(&errand, here, resend).await;
-        kept.map_err(|error| match error.reason() {
+        let result = self.route(&route, serve_local, resend).await;
+        result.map_err(|error| match error.reason() {
             // A lost attempt may have been committed.
             Some(Reason::TimedOut) => GatewayError::Interrupted {
                 what: "it is unknown whether the leases were renewed; renew them again".to_owned(),
@@ -218,28 +218,28 @@ impl Gateway {
         })
     }
 
-    fn kept(
+    fn keep_alive_response(
         &self,
         group: &Group,
         ids: &[LeaseId],
         ttls: &[u64],
-        spent: Spent,
+        timing: Timing,
         context: &Context,
     ) -> v1::LeaseKeepAliveResponse {
-        let kept = ids.iter().zip(ttls).map(|(id, ttl)| v1::LeaseKept {
+        let renewed = ids.iter().zip(ttls).map(|(id, ttl)| v1::LeaseKept {
             id: id.0,
             ttl_ms: ttl / 1_000,
         });
         v1::LeaseKeepAliveResponse {
-            kept: kept.collect(),
-            receipt: Some(self.lease_receipt(group, spent.confirmed(), context)),
+            kept: renewed.collect(),
+            receipt: Some(self.lease_receipt(group, timing.confirmed(), context)),
         }
     }
 
-    fn lease_receipt(&self, group: &Group, spent: Spent, context: &Context) -> v1::Receipt {
+    fn lease_receipt(&self, group: &Group, timing: Timing, context: &Context) -> v1::Receipt {
         let rung = consistency::write_rung_to_wire();
         let revision = group.applied_revision();
-        receipt(self.node_id(), group, rung, revision, spent, context)
+        receipt(self.node_id(), group, rung, revision, timing, context)
     }
 
     /// Returns a lease's remaining time and its keys.
@@ -254,10 +254,10 @@ impl Gateway {
         context: Context,
     ) -> Result<v1::LeaseShowResponse, GatewayError> {
         let catalog = self.node().catalog();
-        let keyspace = leased(&catalog, &request.keyspace)?;
+        let keyspace = lease_keyspace(&catalog, &request.keyspace)?;
         if request.range != 0 {
-            let range = range_named(keyspace, RangeId(request.range), &context)?;
-            return self.show_in(keyspace, range, request, context).await;
+            let range = find_range(keyspace, RangeId(request.range), &context)?;
+            return self.show_in_range(keyspace, range, request, context).await;
         }
         if request.all {
             let problem = "must not be 0: leases are listed one range at a time";
@@ -266,78 +266,79 @@ impl Gateway {
         let id = lease_id("id", request.id)?;
         let home = home_of(keyspace, id, &context)?;
         let wants_keys = request.keys;
-        let mut shown = self.show_in(keyspace, home, request, context).await?;
+        let mut response = self.show_in_range(keyspace, home, request, context).await?;
         if !wants_keys || context.forwarded.is_some() {
-            return Ok(shown);
+            return Ok(response);
         }
-        let mut asked = Vec::with_capacity(keyspace.ranges.len());
+        let mut requests = Vec::with_capacity(keyspace.ranges.len());
         for range in &keyspace.ranges {
             let part = v1::LeaseShowRequest {
                 keyspace: keyspace.name.clone(),
                 id: id.0,
                 keys: true,
                 range: range.id.0,
-                granted: shown.granted,
+                granted: response.granted,
                 named: Vec::new(),
                 all: false,
             };
-            asked.push(self.show_in(keyspace, range, part, context));
+            requests.push(self.show_in_range(keyspace, range, part, context));
         }
-        let mut parts = stream::iter(asked).buffer_unordered(RANGES_ASKED_MAX);
-        let mut first = BTreeSet::new();
+        let mut parts = stream::iter(requests).buffer_unordered(RANGE_CONCURRENCY_MAX);
+        let mut first_keys = BTreeSet::new();
         while let Some(part) = parts.try_next().await? {
             // Copied, so that a key does not keep the whole response of its range in memory.
-            first.extend(part.keys.iter().map(|key| Bytes::copy_from_slice(key)));
-            while first.len() > LEASE_KEYS_MAX {
-                first.pop_last();
+            first_keys.extend(part.keys.iter().map(|key| Bytes::copy_from_slice(key)));
+            while first_keys.len() > LEASE_KEYS_MAX {
+                first_keys.pop_last();
             }
         }
-        shown.keys = first.into_iter().collect();
-        Ok(shown)
+        response.keys = first_keys.into_iter().collect();
+        Ok(response)
     }
 
     /// Asks the leader of one range for a lease that it stores, for the keys attached to a lease there, or
     /// which of some leases have ended.
     #[boxed_future]
-    pub(crate) async fn show_in(
+    pub(crate) async fn show_in_range(
         &self,
         keyspace: &KeyspaceView,
         range: &RangeView,
         request: v1::LeaseShowRequest,
         context: Context,
     ) -> Result<v1::LeaseShowResponse, GatewayError> {
-        let errand = Errand {
+        let route = RouteParams {
             range,
             prefer: Prefer::Leader,
             handle: None,
             context: &context,
         };
         let request = &request;
-        let here = |group: Arc<Group>| async move {
-            let spent = Spent::begin();
+        let serve_local = |group: Arc<Group>| async move {
+            let timing = Timing::start();
             // Transactions never reserve leases, so there is no key to wait for.
-            group.read_barrier_of(b"", context.deadline).await?;
-            let mut shown = shown(keyspace, &group, request).map_err(Unserved::Refused)?;
-            shown.receipt = Some(self.lease_receipt(&group, spent.confirmed(), &context));
-            Ok(shown)
+            group.read_barrier_for_key(b"", context.deadline).await?;
+            let mut response =
+                show_response(keyspace, &group, request).map_err(AttemptError::Rejected)?;
+            response.receipt = Some(self.lease_receipt(&group, timing.confirmed(), &context));
+            Ok(response)
         };
         let resend = || Request::LeaseShow(request.clone());
-        Box::pin(self.route(&errand, here, resend)).await
+        Box::pin(self.route(&route, serve_local, resend)).await
     }
 
     fn lease_write<'a>(
         &self,
         keyspace: &'a KeyspaceView,
         id: LeaseId,
-        name: WriteName,
+        write_id: WriteId,
         context: Context,
     ) -> Result<Write<'a>, GatewayError> {
         Ok(Write {
             range: home_of(keyspace, id, &context)?,
             key: Bytes::new(),
-            name,
+            write_id,
             session: self.session(keyspace, None)?,
-            looks: false,
+            reads_state: false,
             leases: vec![id],
             context,
         })
@@ -350,15 +351,15 @@ impl Gateway {
         keyspace: &KeyspaceView,
         write: &mut Write<'_>,
         is_one_range: bool,
-        operations: impl Iterator<Item = &mut Prepared>,
+        operations: impl Iterator<Item = &mut EncodedOperation>,
     ) -> Result<(), GatewayError> {
-        let mut known: HashMap<u64, Attach> = HashMap::new();
+        let mut known: HashMap<u64, LeaseAttachment> = HashMap::new();
         for prepared in operations {
             let lease = prepared.lease();
             prepared.attach = match known.get(&lease) {
                 Some(attach) => *attach,
                 None if is_one_range => self.attach(keyspace, write, lease).await?,
-                None => self.attach_elsewhere(keyspace, write, lease).await?,
+                None => self.attach_via_home(keyspace, write, lease).await?,
             };
             known.insert(lease, prepared.attach);
         }
@@ -376,28 +377,28 @@ impl Gateway {
         keyspace: &KeyspaceView,
         write: &mut Write<'_>,
         lease: u64,
-    ) -> Result<Attach, GatewayError> {
+    ) -> Result<LeaseAttachment, GatewayError> {
         if lease == 0 {
-            return Ok(Attach::default());
+            return Ok(LeaseAttachment::default());
         }
         let (home, _) = keyspace.route(&LeaseId(lease).home_key());
         if home.id == write.range.id {
             check(keyspace, lease)?;
             write.leases.push(LeaseId(lease));
-            return Ok(Attach { lease, granted: 0 });
+            return Ok(LeaseAttachment { lease, granted: 0 });
         }
-        self.attach_elsewhere(keyspace, write, lease).await
+        self.attach_via_home(keyspace, write, lease).await
     }
 
     /// Like `attach`, but always asks the lease's home range for the grant revision.
-    async fn attach_elsewhere(
+    async fn attach_via_home(
         &self,
         keyspace: &KeyspaceView,
         write: &mut Write<'_>,
         lease: u64,
-    ) -> Result<Attach, GatewayError> {
+    ) -> Result<LeaseAttachment, GatewayError> {
         if lease == 0 {
-            return Ok(Attach::default());
+            return Ok(LeaseAttachment::default());
         }
         check(keyspace, lease)?;
         let id = LeaseId(lease);
@@ -413,80 +414,83 @@ impl Gateway {
             forwarded: None,
             ..write.context
         };
-        let shown = self.show_in(keyspace, home, request, context).await?;
-        let granted = shown.granted;
-        Ok(Attach { lease, granted })
+        let response = self.show_in_range(keyspace, home, request, context).await?;
+        let granted = response.granted;
+        Ok(LeaseAttachment { lease, granted })
     }
 }
 
 /// Builds the response on a range's leader, after it has confirmed its leadership.
-fn shown(
+fn show_response(
     keyspace: &KeyspaceView,
     group: &Group,
     request: &v1::LeaseShowRequest,
 ) -> Result<v1::LeaseShowResponse, GatewayError> {
-    let mut answer = v1::LeaseShowResponse {
+    let mut response = v1::LeaseShowResponse {
         id: request.id,
         granted: request.granted,
         ..v1::LeaseShowResponse::default()
     };
     if request.all {
-        return Ok(all_shown(keyspace, group, LeaseId(request.id)));
+        return Ok(list_page(keyspace, group, LeaseId(request.id)));
     }
     if request.range != 0 {
-        let name = LeaseName {
+        let name = LeaseKey {
             id: LeaseId(request.id),
             granted: Revision(request.granted),
         };
-        answer.keys = if request.keys {
+        response.keys = if request.keys {
             user_keys(keyspace, group.lease_keys(name))
         } else {
             Vec::new()
         };
-        let is_over = |named: &&v1::LeaseNamed| {
-            let lease = group.lease(LeaseId(named.id));
-            lease.is_none_or(|(lease, _)| lease.granted.0 != named.granted)
+        let has_ended = |lease_ref: &&v1::LeaseNamed| {
+            let lease = group.lease(LeaseId(lease_ref.id));
+            lease.is_none_or(|(lease, _)| lease.granted.0 != lease_ref.granted)
         };
-        answer.over = request.named.iter().filter(is_over).copied().collect();
-        return Ok(answer);
+        response.over = request.named.iter().filter(has_ended).copied().collect();
+        return Ok(response);
     }
     let id = LeaseId(request.id);
-    let (lease, left) = group
+    let (lease, remaining) = group
         .lease(id)
         .ok_or_else(|| GatewayError::LeaseNotFound { ids: vec![id] })?;
-    answer.ttl_ms = lease.ttl / 1_000;
-    answer.remaining_ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
-    answer.granted = lease.granted.0;
-    Ok(answer)
+    response.ttl_ms = lease.ttl / 1_000;
+    response.remaining_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
+    response.granted = lease.granted.0;
+    Ok(response)
 }
 
 /// A page of all leases that a range stores, or that its keys are attached to.
-fn all_shown(keyspace: &KeyspaceView, group: &Group, from: LeaseId) -> v1::LeaseShowResponse {
+fn list_page(keyspace: &KeyspaceView, group: &Group, from: LeaseId) -> v1::LeaseShowResponse {
     let names = group.leases_from(from, PAGE_LEASES_MAX + 1);
-    let mut answer = v1::LeaseShowResponse {
+    let mut response = v1::LeaseShowResponse {
         all: true,
         ..v1::LeaseShowResponse::default()
     };
     let mut bytes = 0;
     for name in names {
         // Leases with the same ID stay on one page, because the next page starts at another ID.
-        let is_new = answer.held.last().is_some_and(|last| last.id != name.id.0);
-        if is_new && (answer.held.len() >= PAGE_LEASES_MAX || bytes >= PAGE_KEYS_BYTES_MAX) {
-            answer.next = name.id.0;
+        let is_new = response
+            .held
+            .last()
+            .is_some_and(|last| last.id != name.id.0);
+        if is_new && (response.held.len() >= PAGE_LEASES_MAX || bytes >= PAGE_KEYS_BYTES_MAX) {
+            response.next = name.id.0;
             break;
         }
-        let kept = group.lease(name.id).map(|(lease, _)| lease);
-        let kept = kept.filter(|lease| lease.granted == name.granted);
+        let stored_lease = group.lease(name.id).map(|(lease, _)| lease);
+        let stored_lease = stored_lease.filter(|lease| lease.granted == name.granted);
         let keys = user_keys(keyspace, group.lease_keys(name));
         bytes += keys.iter().map(Bytes::len).sum::<usize>();
-        answer.held.push(v1::LeaseHeld {
+        response.held.push(v1::LeaseHeld {
             id: name.id.0,
             granted: name.granted.0,
-            ttl_ms: kept.map_or(0, |lease| lease.ttl / 1_000),
+            ttl_ms: stored_lease.map_or(0, |lease| lease.ttl / 1_000),
             keys,
         });
     }
-    answer
+    response
 }
 
 fn user_keys(keyspace: &KeyspaceView, keys: Vec<Bytes>) -> Vec<Bytes> {
@@ -496,19 +500,27 @@ fn user_keys(keyspace: &KeyspaceView, keys: Vec<Bytes>) -> Vec<Bytes> {
 }
 
 /// Combines the responses of several ranges in request order.
-fn assembled(ids: &[u64], answers: Vec<v1::LeaseKeepAliveResponse>) -> v1::LeaseKeepAliveResponse {
+fn merge_keep_alive_responses(
+    ids: &[u64],
+    responses: Vec<v1::LeaseKeepAliveResponse>,
+) -> v1::LeaseKeepAliveResponse {
     let mut receipt = None;
     let mut ttls = HashMap::new();
-    for answer in answers {
-        receipt = receipt.or(answer.receipt);
-        ttls.extend(answer.kept.into_iter().map(|kept| (kept.id, kept.ttl_ms)));
+    for response in responses {
+        receipt = receipt.or(response.receipt);
+        ttls.extend(
+            response
+                .kept
+                .into_iter()
+                .map(|renewed| (renewed.id, renewed.ttl_ms)),
+        );
     }
-    let kept = ids.iter().map(|id| v1::LeaseKept {
+    let renewed = ids.iter().map(|id| v1::LeaseKept {
         id: *id,
         ttl_ms: ttls.get(id).copied().unwrap_or(0),
     });
     v1::LeaseKeepAliveResponse {
-        kept: kept.collect(),
+        kept: renewed.collect(),
         receipt,
     }
 }
@@ -522,24 +534,26 @@ fn home_of<'a>(
     crate::request::key::range_of(keyspace, &id.home_key(), context).map(|(range, _)| range)
 }
 
-fn range_named<'a>(
+fn find_range<'a>(
     keyspace: &'a KeyspaceView,
     id: RangeId,
     context: &Context,
 ) -> Result<&'a RangeView, GatewayError> {
     let range = keyspace.ranges.iter().find(|range| range.id == id);
-    let meant = context.forwarded.is_none_or(|sent| sent.range == id);
+    let is_target = context
+        .forwarded
+        .is_none_or(|forwarded| forwarded.range == id);
     range
-        .filter(|_| meant)
+        .filter(|_| is_target)
         .ok_or(GatewayError::RangeMoved { range: id })
 }
 
 /// Looks up the keyspace of a request, and checks that it supports leases.
-fn leased<'a>(
+fn lease_keyspace<'a>(
     catalog: &'a quorate_cluster::catalog::CatalogView,
     name: &str,
 ) -> Result<&'a KeyspaceView, GatewayError> {
     let keyspace = any_keyspace(catalog, name)?;
-    has_log(keyspace)?;
+    check_has_log(keyspace)?;
     Ok(keyspace)
 }

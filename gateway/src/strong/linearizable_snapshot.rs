@@ -29,8 +29,8 @@ use tonic::Code;
 
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
-use crate::routing::leader::Unserved;
-use crate::strong::scan::RANGES_ASKED_MAX;
+use crate::routing::leader::AttemptError;
+use crate::strong::scan::RANGE_CONCURRENCY_MAX;
 
 /// How long the first pause may last among near nodes. It doubles whenever it was too short.
 const PAUSE_FIRST: Duration = Duration::from_millis(250);
@@ -55,7 +55,7 @@ impl Drop for ResumeOnDrop<'_> {
             runtime.spawn(async move {
                 let (step, deadline) = (Step::Resume(pause.id), Instant::now() + PAUSE_FIRST);
                 // If this fails, the pause expires.
-                let _ = gateway.take_step(&range, &step, deadline).await;
+                let _ = gateway.run_step(&range, &step, deadline).await;
             });
         }
     }
@@ -73,16 +73,16 @@ impl Gateway {
         ranges: &[&RangeView],
         deadline: Instant,
     ) -> Result<Revision, GatewayError> {
-        let mut lasts = self.node().time_for(PAUSE_FIRST);
+        let mut pause_duration = self.node().scaled_timeout(PAUSE_FIRST);
         loop {
             // This also fails for a range that is unavailable, before the others are paused for it.
             if let Some(revision) = self.try_snapshot(ranges, None, deadline).await? {
                 return Ok(revision);
             }
-            let paused = self.snapshot_with_pauses(ranges, lasts, deadline);
+            let paused = self.snapshot_with_pauses(ranges, pause_duration, deadline);
             match tokio::time::timeout_at(deadline, paused).await {
                 Ok(Err(error)) if is_transient(&error) && Instant::now() < deadline => {
-                    lasts = WRITE_PAUSE_MAX.min(lasts * 2);
+                    pause_duration = WRITE_PAUSE_MAX.min(pause_duration * 2);
                 }
                 Ok(result) => return result,
                 Err(_) => return Err(GatewayError::TimedOut),
@@ -90,27 +90,27 @@ impl Gateway {
         }
     }
 
-    /// Makes attempts that pause writes for at most `lasts`, or takes the result of another read's.
+    /// Makes attempts that pause writes for at most `pause_duration`, or takes the result of another read's.
     async fn snapshot_with_pauses(
         &self,
         ranges: &[&RangeView],
-        lasts: Duration,
+        pause_duration: Duration,
         deadline: Instant,
     ) -> Result<Revision, GatewayError> {
-        let queue = self.snapshot_queues().of(ranges);
+        let queue = self.snapshot_queues().queue_for(ranges);
         // An attempt that has already begun may miss a write that this read must see.
         let earlier = queue.attempts.load(Ordering::SeqCst);
         let mut turn = queue.turn.lock().await;
-        let mut began = None;
+        let mut started = None;
         while turn.attempt <= earlier {
-            if let Some(rest_until) = turn.rest_until {
-                tokio::time::sleep_until(rest_until).await;
+            if let Some(next_pause_at) = turn.rest_until {
+                tokio::time::sleep_until(next_pause_at).await;
             }
             let now = Instant::now();
             let pause = WritePause {
                 id: self.node().random().max(1),
-                began: *began.get_or_insert(now),
-                until: deadline.min(now + lasts),
+                started: *started.get_or_insert(now),
+                until: deadline.min(now + pause_duration),
             };
             let attempt = queue.attempts.fetch_add(1, Ordering::SeqCst) + 1;
             let result = self.try_snapshot(ranges, Some(pause), pause.until).await;
@@ -135,17 +135,17 @@ impl Gateway {
             pause,
         };
         let now = Instant::now();
-        let began = pause.map_or(now, |pause| pause.began);
+        let started = pause.map_or(now, |pause| pause.started);
         let pause_id = pause.map_or(0, |pause| pause.id);
-        let lasts = pause.map_or(Duration::ZERO, |pause| pause.until - now);
+        let pause_duration = pause.map_or(Duration::ZERO, |pause| pause.until - now);
         let mark = Step::Mark(MarkRange {
             pause_id,
-            pause_micros: u64::try_from(lasts.as_micros()).unwrap_or(u64::MAX),
+            pause_micros: u64::try_from(pause_duration.as_micros()).unwrap_or(u64::MAX),
         });
         let steps = vec![mark; ranges.len()];
         let mut marks = Vec::with_capacity(ranges.len());
-        for answer in self.take_steps(ranges, steps, began, deadline).await? {
-            let Answer::Marked(marked) = answer else {
+        for response in self.run_steps(ranges, steps, started, deadline).await? {
+            let Answer::Marked(marked) = response else {
                 return Err(GatewayError::internal("unexpected response to a mark"));
             };
             marks.push(marked);
@@ -160,43 +160,46 @@ impl Gateway {
             })
         });
         let steps = steps.collect();
-        let answers = self.take_steps(ranges, steps, began, deadline).await?;
+        let responses = self.run_steps(ranges, steps, started, deadline).await?;
         resume.pause = None;
-        let is_unchanged = |answer: &Answer| matches!(answer, Answer::Unchanged(true));
-        let is_valid = answers.iter().all(is_unchanged);
+        let is_unchanged = |response: &Answer| matches!(response, Answer::Unchanged(true));
+        let is_valid = responses.iter().all(is_unchanged);
         Ok(is_valid.then_some(Revision(revision)))
     }
 
     /// Has each range take its step, concurrently. Returns the responses in the order of the ranges.
-    async fn take_steps(
+    async fn run_steps(
         &self,
         ranges: &[&RangeView],
         steps: Vec<Step>,
-        began: Instant,
+        started: Instant,
         deadline: Instant,
     ) -> Result<Vec<Answer>, GatewayError> {
         let mut calls: Vec<BoxFuture<'_, Result<Answer, GatewayError>>> = Vec::new();
         for (range, step) in ranges.iter().zip(steps) {
             calls.push(Box::pin(async move {
-                self.take_step_since(range, &step, began, deadline).await
+                self.run_step_since(range, &step, started, deadline).await
             }));
         }
-        let answers = stream::iter(calls).buffered(RANGES_ASKED_MAX);
-        answers.try_collect().await
+        let responses = stream::iter(calls).buffered(RANGE_CONCURRENCY_MAX);
+        responses.try_collect().await
     }
 
     /// A replica's part of the second round.
     #[boxed_future]
-    pub(crate) async fn verify_here(
+    pub(crate) async fn verify_locally(
         &self,
         group: &Group,
         verify: VerifyRange,
         deadline: Instant,
-    ) -> Result<Answer, Unserved> {
+    ) -> Result<Answer, AttemptError> {
         let (at, now) = (Revision(verify.revision), self.node().now());
         if at > group.closed() && at.0 > now.saturating_add(CLOSE_AHEAD_MAX).0 {
             let now = Revision(now.0);
-            return Err(Unserved::Refused(GatewayError::RevisionFuture { at, now }));
+            return Err(AttemptError::Rejected(GatewayError::RevisionFuture {
+                at,
+                now,
+            }));
         }
         let is_unchanged = group.is_unchanged_since(verify.index, at, deadline).await;
         group.resume_writes(verify.pause_id);
@@ -204,20 +207,20 @@ impl Gateway {
     }
 }
 
-/// A replica's part of the first round, for a read that began at `began`.
-pub(crate) async fn mark_here(
+/// A replica's part of the first round, for a read that began at `started`.
+pub(crate) async fn mark_locally(
     group: &Group,
     mark: MarkRange,
-    began: Instant,
+    started: Instant,
     deadline: Instant,
-) -> Result<Answer, Unserved> {
+) -> Result<Answer, AttemptError> {
     let at = if mark.pause_id == 0 {
         group.read_barrier(deadline).await?;
         group.applied()
     } else {
         let pause = WritePause {
             id: mark.pause_id,
-            began,
+            started,
             until: Instant::now() + WRITE_PAUSE_MAX.min(Duration::from_micros(mark.pause_micros)),
         };
         group.pause_writes(pause, deadline).await?

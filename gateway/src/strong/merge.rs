@@ -24,7 +24,7 @@ pub enum Next {
 #[derive(Debug)]
 struct Source {
     rows: VecDeque<v1::KeyValue>,
-    more: bool,
+    has_more: bool,
 }
 
 /// The merge of several sorted sources without keys in common.
@@ -46,7 +46,7 @@ impl Merge {
             sources: (0..sources)
                 .map(|_| Source {
                     rows: VecDeque::new(),
-                    more: true,
+                    has_more: true,
                 })
                 .collect(),
             heads: BTreeMap::new(),
@@ -54,12 +54,12 @@ impl Merge {
         }
     }
 
-    /// Adds a source's next page; `more`: it is not the last one.
-    pub fn fill(&mut self, source: usize, rows: Vec<v1::KeyValue>, more: bool) {
+    /// Adds a source's next page; `has_more`: it is not the last one.
+    pub fn fill(&mut self, source: usize, rows: Vec<v1::KeyValue>, has_more: bool) {
         self.empty.retain(|empty| *empty != source);
-        self.sources[source].more = more;
+        self.sources[source].has_more = has_more;
         self.sources[source].rows.extend(rows);
-        self.show_head(source);
+        self.update_head(source);
     }
 
     /// Returns the next row, or the source that must be fetched first.
@@ -79,7 +79,7 @@ impl Merge {
             .rows
             .pop_front()
             .expect("a head is its source's first row");
-        self.show_head(source);
+        self.update_head(source);
         Next::Row(row)
     }
 
@@ -88,7 +88,7 @@ impl Merge {
         let mut rows: Vec<_> = self
             .sources
             .iter_mut()
-            .flat_map(|it| &mut it.rows)
+            .flat_map(|source| &mut source.rows)
             .collect();
         rows.sort_by(|left, right| left.key.cmp(&right.key));
         if self.reverse {
@@ -104,12 +104,12 @@ impl Merge {
         !self.heads.is_empty() || !self.empty.is_empty()
     }
 
-    fn show_head(&mut self, source: usize) {
+    fn update_head(&mut self, source: usize) {
         match self.sources[source].rows.front() {
             Some(row) => {
                 self.heads.insert(row.key.clone(), source);
             }
-            None if self.sources[source].more => self.empty.push(source),
+            None if self.sources[source].has_more => self.empty.push(source),
             None => {}
         }
     }
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_come_in_order_whatever_the_pages() {
+    fn rows_are_ordered_across_page_boundaries() {
         assert_eq!(
             merged(&[&["a", "d", "e", "f"], &[], &["b", "c", "g"]], false),
             "a b c d e f g"
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_is_known() {
+    fn has_more_reflects_remaining_rows() {
         let mut merge = Merge::new(1, false);
         assert!(merge.has_more());
         merge.fill(0, Vec::new(), false);

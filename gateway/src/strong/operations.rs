@@ -12,36 +12,36 @@ use quorate_raft::machine::{ApplyOutcome, GetReader, Results, TxnResult};
 use quorate_storage::engine::Version;
 use quorate_types::{KeyspaceOptions, Revision};
 
-use crate::request::budget::omitted;
+use crate::request::budget::omitted_result;
 use crate::request::errors::GatewayError;
-use crate::request::errors::range::stored;
+use crate::request::errors::range::from_engine_error;
 use crate::request::response::key_value;
 use crate::request::validate;
-use crate::strong::write::takes_puts;
+use crate::strong::write::check_put_allowed;
 
 /// Rejects puts to keys that hold counters, sets or maps.
-pub(crate) fn take_puts(
+pub(crate) fn check_puts_allowed(
     list: &'static str,
     operations: &[v1::Operation],
     options: &KeyspaceOptions,
 ) -> Result<(), GatewayError> {
-    for (at, operation) in operations.iter().enumerate() {
+    for (index, operation) in operations.iter().enumerate() {
         if let Some(Op::Put(put)) = &operation.operation {
-            validate::within(list, at, takes_puts(&put.key, options))?;
+            validate::with_list_index(list, index, check_put_allowed(&put.key, options))?;
         }
     }
     Ok(())
 }
 
 /// An operation with its encoded key.
-pub(crate) struct Prepared {
+pub(crate) struct EncodedOperation {
     pub(crate) key: Bytes,
     pub(crate) operation: v1::Operation,
     /// The lease fields of a put.
-    pub(crate) attach: Attach,
+    pub(crate) attach: LeaseAttachment,
 }
 
-impl Prepared {
+impl EncodedOperation {
     /// Whether it changes its key.
     pub(crate) fn is_write(&self) -> bool {
         matches!(self.operation.operation, Some(Op::Put(_) | Op::Delete(_)))
@@ -97,20 +97,23 @@ impl Prepared {
 
 /// Reads all gets from the table atomically, so no log entry is seen in part. Gets beyond the response's
 /// budget are omitted.
-pub(crate) fn read_together(
-    gets: &[Prepared],
+pub(crate) fn read_atomically(
+    gets: &[EncodedOperation],
     group: &Group,
 ) -> Result<Vec<v1::OperationResult>, GatewayError> {
     // The reader asks for each key once, in this order.
     let mut seen = HashSet::with_capacity(gets.len());
     let keys = gets.iter().map(|get| &get.key[..]);
     let keys: Vec<&[u8]> = keys.filter(|key| seen.insert(*key)).collect();
-    let mut versions = group.table().get_each(&keys).map_err(stored)?;
+    let mut versions = group
+        .table()
+        .multi_get_iter(&keys)
+        .map_err(from_engine_error)?;
     let mut reader = GetReader::new(Results::Wanted);
     let results = gets.iter().map(|get| {
         group.count_request(Some(&get.key));
         let result = reader.get(&get.key, || versions.next().unwrap_or(Ok(None)));
-        Ok(get.result(result.map_err(stored)?))
+        Ok(get.result(result.map_err(from_engine_error)?))
     });
     results.collect()
 }
@@ -120,7 +123,7 @@ pub(crate) fn read_together(
 pub(crate) fn results(
     outcome: ApplyOutcome,
     revision: Revision,
-    operations: &[Prepared],
+    operations: &[EncodedOperation],
     group: &Group,
 ) -> Result<Vec<v1::OperationResult>, GatewayError> {
     match outcome {
@@ -130,13 +133,13 @@ pub(crate) fn results(
                 .map(|(result, operation)| result_of(result, operation))
                 .collect())
         }
-        _ => remembered(operations, revision, group),
+        _ => reconstruct_results(operations, revision, group),
     }
 }
 
-fn result_of(result: TxnResult, operation: &Prepared) -> v1::OperationResult {
+fn result_of(result: TxnResult, operation: &EncodedOperation) -> v1::OperationResult {
     if result.is_omitted {
-        return omitted();
+        return omitted_result();
     }
     v1::OperationResult {
         found: result.found,
@@ -151,19 +154,24 @@ fn result_of(result: TxnResult, operation: &Prepared) -> v1::OperationResult {
 /// Reconstructs the results of operations that ran at `revision`, from each key's previous version and the
 /// operations earlier in the list. If that version was garbage-collected, a get returns an error, and a
 /// delete reports that it found nothing.
-fn remembered(
-    operations: &[Prepared],
+fn reconstruct_results(
+    operations: &[EncodedOperation],
     revision: Revision,
     group: &Group,
 ) -> Result<Vec<v1::OperationResult>, GatewayError> {
-    let at = |key: &Bytes, revision| group.table().get_at(key, revision).map_err(stored);
+    let version_at = |key: &Bytes, revision| {
+        group
+            .table()
+            .get_at(key, revision)
+            .map_err(from_engine_error)
+    };
     let mut reader = GetReader::new(Results::Wanted);
     // The final version of each key that the list puts, without its value.
-    let mut left: HashMap<&Bytes, Option<Version>> = HashMap::new();
+    let mut final_versions: HashMap<&Bytes, Option<Version>> = HashMap::new();
     let mut results = Vec::with_capacity(operations.len());
     for operation in operations {
         let key = &operation.key;
-        let before = || at(key, revision.0 - 1);
+        let before = || version_at(key, revision.0 - 1);
         let written = |found| TxnResult {
             found,
             revision,
@@ -172,15 +180,21 @@ fn remembered(
         let result = match &operation.operation.operation {
             Some(Op::Put(put)) => {
                 // Only the last put of a key is stored. Use that version with this put's value.
-                let now = left.entry(key).or_insert_with(|| {
-                    at(key, revision.0).ok().flatten().map(|now| Version {
-                        value: Bytes::new(),
-                        causal: None,
-                        ..now
-                    })
+                let current = final_versions.entry(key).or_insert_with(|| {
+                    version_at(key, revision.0)
+                        .ok()
+                        .flatten()
+                        .map(|current| Version {
+                            value: Bytes::new(),
+                            causal: None,
+                            ..current
+                        })
                 });
                 let value = put.value.clone();
-                reader.set(key, now.clone().map(|now| Version { value, ..now }));
+                reader.set(
+                    key,
+                    current.clone().map(|current| Version { value, ..current }),
+                );
                 written(false)
             }
             Some(Op::Delete(_)) => match reader.delete(key, before) {
@@ -205,7 +219,7 @@ fn remembered(
 
 /// The lease fields of a write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Attach {
+pub(crate) struct LeaseAttachment {
     /// The lease ID; zero: none.
     pub(crate) lease: u64,
     /// The revision that granted the lease; zero: the key's own range stores the lease.

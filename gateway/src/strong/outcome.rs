@@ -7,7 +7,7 @@ use quorate_cluster::catalog::{CatalogView, RangeView};
 use quorate_proto::internal::{CloseRequest, Command, command};
 use quorate_proto::v1::{self, outcome_response::State, pipeline_request::Request};
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal};
-use quorate_raft::{Group, Proposed};
+use quorate_raft::{CommittedProposal, Group};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{RangeId, RequestHandle, boxed_future};
 
@@ -15,10 +15,10 @@ use crate::gateway::Gateway;
 use crate::request::consistency;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
-use crate::request::receipt::{Spent, receipt};
-use crate::request::request_ids::unnamed;
+use crate::request::receipt::{Timing, receipt};
+use crate::request::request_ids::command_without_id;
 use crate::routing::attempt::Prefer;
-use crate::routing::leader::Errand;
+use crate::routing::leader::RouteParams;
 
 impl Gateway {
     /// Returns the outcome of a write.
@@ -39,36 +39,43 @@ impl Gateway {
                 .map_err(|error: quorate_types::ParseError| {
                     GatewayError::field("handle", error.to_string())
                 })?;
-        let asked = context.forwarded.map_or(handle.range, |sent| sent.range);
+        let range_id = context
+            .forwarded
+            .map_or(handle.range, |forwarded| forwarded.range);
         loop {
-            match self.outcome_in(asked, handle, &request, context).await {
-                Err(GatewayError::RangeEnded { .. }) if !context.is_over() => {}
-                told => return told,
+            match self
+                .outcome_in_lineage(range_id, handle, &request, context)
+                .await
+            {
+                Err(GatewayError::RangeEnded { .. }) if !context.is_expired() => {}
+                result => return result,
             }
         }
     }
 
     /// Asks the range, or all of its successors, since it is unknown which of them has the write's key. Each
     /// one closes the request ID.
-    async fn outcome_in(
+    async fn outcome_in_lineage(
         &self,
-        asked: RangeId,
+        range_id: RangeId,
         handle: RequestHandle,
         request: &v1::OutcomeRequest,
         context: Context,
     ) -> Result<v1::OutcomeResponse, GatewayError> {
         let catalog = self.node().catalog();
-        let mut told: Option<v1::OutcomeResponse> = None;
-        for range in serving(&catalog, asked) {
-            let answer = self.outcome_of(range, handle, request, &context).await?;
-            if answer.state() == State::Applied || is_planted(Bug::OutcomeOfFirstHeir) {
-                return Ok(answer);
+        let mut combined: Option<v1::OutcomeResponse> = None;
+        for range in serving_ranges(&catalog, range_id) {
+            let response = self
+                .outcome_in_range(range, handle, request, &context)
+                .await?;
+            if response.state() == State::Applied || is_planted(Bug::OutcomeOfFirstSuccessor) {
+                return Ok(response);
             }
-            told = told
+            combined = combined
                 .filter(|before| before.state() == State::TooOld)
-                .or(Some(answer));
+                .or(Some(response));
         }
-        told.ok_or_else(|| {
+        combined.ok_or_else(|| {
             let problem = format!(
                 "there is no range {}: it never existed, or was removed",
                 handle.range
@@ -77,61 +84,61 @@ impl Gateway {
         })
     }
 
-    async fn outcome_of(
+    async fn outcome_in_range(
         &self,
         range: &RangeView,
         handle: RequestHandle,
         request: &v1::OutcomeRequest,
         context: &Context,
     ) -> Result<v1::OutcomeResponse, GatewayError> {
-        let errand = Errand {
+        let route = RouteParams {
             range,
             prefer: Prefer::Leader,
             handle: None,
             context,
         };
-        let here = |group: Arc<Group>| async move {
-            let spent = Spent::begin();
+        let serve_local = |group: Arc<Group>| async move {
+            let timing = Timing::start();
             let proposed = group
                 .propose(close(handle, range), context.deadline)
                 .await?;
-            Ok(self.told(&group, &proposed, spent, context))
+            Ok(self.outcome_response(&group, &proposed, timing, context))
         };
         let resend = || {
             Request::Outcome(v1::OutcomeRequest {
                 handle: request.handle.clone(),
             })
         };
-        self.route(&errand, here, resend).await
+        self.route(&route, serve_local, resend).await
     }
 
-    fn told(
+    fn outcome_response(
         &self,
         group: &Group,
-        proposed: &Proposed,
-        spent: Spent,
+        proposed: &CommittedProposal,
+        timing: Timing,
         context: &Context,
     ) -> v1::OutcomeResponse {
         let applied = &proposed.applied;
         let (state, succeeded) = match &applied.outcome {
-            ApplyOutcome::Remembered {
+            ApplyOutcome::Deduplicated {
                 closed: false,
                 succeeded,
                 ..
             } => (State::Applied, *succeeded),
             ApplyOutcome::Refused(ApplyRefusal::BelowWindow) => (State::TooOld, false),
-            ApplyOutcome::Remembered { closed: true, .. }
+            ApplyOutcome::Deduplicated { closed: true, .. }
             | ApplyOutcome::Refused(
                 ApplyRefusal::QuotaExceeded
                 | ApplyRefusal::PrefixFull(_)
                 | ApplyRefusal::LeaseNotFound
                 | ApplyRefusal::Reserved
-                | ApplyRefusal::Late
+                | ApplyRefusal::AttemptExpired
                 | ApplyRefusal::Unchecked
                 | ApplyRefusal::RequestIdReused
                 | ApplyRefusal::Duplicate(_)
                 | ApplyRefusal::LeaseFull
-                | ApplyRefusal::LeasesMany
+                | ApplyRefusal::TooManyLeases
                 | ApplyRefusal::Ended,
             )
             | ApplyOutcome::Renewed(_)
@@ -141,9 +148,9 @@ impl Gateway {
             | ApplyOutcome::Compared { .. }
             | ApplyOutcome::Transacted { .. } => (State::NotApplied, false),
         };
-        let spent = Spent {
+        let timing = Timing {
             consensus: proposed.consensus,
-            ..spent
+            ..timing
         };
         let rung = consistency::write_rung_to_wire();
         let revision = if state == State::Applied {
@@ -160,7 +167,7 @@ impl Gateway {
                 group,
                 rung,
                 applied.revision,
-                spent,
+                timing,
                 context,
             )),
         }
@@ -168,27 +175,27 @@ impl Gateway {
 }
 
 /// The range itself if it is serving, else its successors.
-fn serving(catalog: &CatalogView, asked: RangeId) -> Vec<&RangeView> {
-    let found = catalog.range(asked).filter(|_| catalog.serves(asked));
-    let heirs = catalog
+fn serving_ranges(catalog: &CatalogView, range_id: RangeId) -> Vec<&RangeView> {
+    let found = catalog.range(range_id).filter(|_| catalog.serves(range_id));
+    let successors = catalog
         .keyspaces()
         .iter()
-        .flat_map(|keyspace| keyspace.heirs_of(asked));
+        .flat_map(|keyspace| keyspace.successors_of(range_id));
     found
         .map(|(_, range)| range)
         .into_iter()
-        .chain(heirs)
+        .chain(successors)
         .collect()
 }
 
 /// Closing is idempotent, so the command needs no request ID of its own.
 fn close(handle: RequestHandle, range: &RangeView) -> Command {
     // After a merge, the write can only concern the keys of its original range.
-    let keys = range.keys_from(handle.range).unwrap_or_default();
+    let keys = range.keys_inherited_from(handle.range).unwrap_or_default();
     let close = CloseRequest {
         client: handle.request.client.0,
         sequence: handle.request.sequence,
         keys: Some(keys.into()),
     };
-    unnamed(command::Operation::CloseRequest(close))
+    command_without_id(command::Operation::CloseRequest(close))
 }

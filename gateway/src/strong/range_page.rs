@@ -15,13 +15,13 @@ use quorate_types::{
 use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
-use crate::request::errors::range::stored;
+use crate::request::errors::range::from_engine_error;
 use crate::request::key::KeyRef;
 use crate::request::response::key_value;
 use crate::routing::attempt::Prefer;
-use crate::routing::leader::{Errand, Unserved};
+use crate::routing::leader::{AttemptError, RouteParams};
 use crate::strong::read_point::{ReadRequirement, ReadSnapshot};
-use crate::strong::session::{Saw, Session, consistency_of};
+use crate::strong::session::{Observed, Session, consistency_of};
 
 /// Between gateways, the page token only signals that there are more rows.
 pub(crate) const MORE: &[u8] = &[1];
@@ -92,13 +92,13 @@ impl PageLimit {
     }
 
     /// Subtracts one row of `bytes` from the limits.
-    pub(crate) fn take(&mut self, bytes: usize) {
+    pub(crate) fn subtract_row(&mut self, bytes: usize) {
         self.rows = self.rows.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(bytes);
     }
 
     /// Whether no more rows fit.
-    pub(crate) fn is_used_up(self) -> bool {
+    pub(crate) fn is_exhausted(self) -> bool {
         self.rows == 0 || self.bytes == 0
     }
 }
@@ -140,18 +140,22 @@ impl Scan<'_> {
 
     /// The encoded keys of a range that lie within the bounds.
     pub(crate) fn interval(&self, range: &RangeView, bounds: &Bounds) -> KeyInterval {
-        let asked = self.in_bucket(range, &bounds.start, &bounds.end);
-        asked.intersect(&range.interval)
+        let requested = self.in_bucket(range, &bounds.start, &bounds.end);
+        requested.intersect(&range.interval)
     }
 
     /// The routing parameters for a page of a range.
-    pub(crate) fn errand<'a>(&'a self, range: &'a RangeView, at: Option<Revision>) -> Errand<'a> {
+    pub(crate) fn route_params<'a>(
+        &'a self,
+        range: &'a RangeView,
+        at: Option<Revision>,
+    ) -> RouteParams<'a> {
         // A snapshot that is not closed yet needs the leader's help, so it is worth waiting for.
         let prefer = match (at, self.level) {
-            (Some(_), level) if level != ReadLevel::Stale => Prefer::Here,
-            (_, level) => Prefer::of(level),
+            (Some(_), level) if level != ReadLevel::Stale => Prefer::Local,
+            (_, level) => Prefer::for_level(level),
         };
-        Errand {
+        RouteParams {
             range,
             prefer,
             handle: None,
@@ -160,7 +164,7 @@ impl Scan<'_> {
     }
 
     /// Builds the eventual store's request for a page of encoded keys.
-    pub(crate) fn of_views(
+    pub(crate) fn eventual_request(
         &self,
         range: &RangeView,
         keys: KeyInterval,
@@ -176,13 +180,13 @@ impl Scan<'_> {
             rows_max: limit.rows,
             bytes_max: limit.bytes,
             copies,
-            wanted: self.session.wanted_of_views(range.id, deadline),
+            wanted: self.session.eventual_requirement(range.id, deadline),
             deadline,
         }
     }
 
     /// Builds the request to a range's table.
-    fn request(
+    fn table_request(
         &self,
         range: &RangeView,
         bounds: &Bounds,
@@ -202,7 +206,7 @@ impl Scan<'_> {
     }
 
     /// Builds the request to another node.
-    pub(crate) fn wire(
+    pub(crate) fn to_wire(
         &self,
         bounds: &Bounds,
         at: Option<Revision>,
@@ -238,57 +242,57 @@ impl Gateway {
         if let Some(copies) = scan.copies() {
             return self.eventual_page(scan, range, bounds, copies, limit).await;
         }
-        let here = |group: Arc<Group>| async move {
-            let standing = self.stand_for_page(scan, &group, at).await?;
-            let page = self.page_here(scan, range, bounds, &group, standing, limit);
-            page.await.map_err(Unserved::Refused)
+        let serve_local = |group: Arc<Group>| async move {
+            let snapshot = self.await_page_snapshot(scan, &group, at).await?;
+            let page = self.read_local_page(scan, range, bounds, &group, snapshot, limit);
+            page.await.map_err(AttemptError::Rejected)
         };
-        self.route(&scan.errand(range, at), here, || {
-            Request::Scan(scan.wire(bounds, at, limit))
+        self.route(&scan.route_params(range, at), serve_local, || {
+            Request::Scan(scan.to_wire(bounds, at, limit))
         })
         .await
     }
 
     /// Waits until a replica can serve a page: at `at`, or else, if the keyspace keeps history, at a revision
     /// that fits the level.
-    pub(crate) async fn stand_for_page(
+    pub(crate) async fn await_page_snapshot(
         &self,
         scan: &Scan<'_>,
         group: &Arc<Group>,
         at: Option<Revision>,
-    ) -> Result<ReadSnapshot, Unserved> {
-        let want = match at {
+    ) -> Result<ReadSnapshot, AttemptError> {
+        let requirement = match at {
             Some(at) => ReadRequirement::At(at),
-            None => scan.session.want(scan.level, group.range_id()),
+            None => scan.session.requirement(scan.level, group.range_id()),
         };
         let (session, deadline) = (scan.session, scan.context.deadline);
-        let stood = self.stand_in_session(group, None, want, session, deadline);
-        let mut standing = stood.await?;
-        if standing.at.is_none() && scan.keeps_history() {
-            standing.at = Some(match scan.level {
-                ReadLevel::Linearizable => standing.revision,
+        let waiting = self.await_session_read_point(group, None, requirement, session, deadline);
+        let mut snapshot = waiting.await?;
+        if snapshot.at.is_none() && scan.keeps_history() {
+            snapshot.at = Some(match scan.level {
+                ReadLevel::Linearizable => snapshot.revision,
                 // This replica has everything up to the closed revision, even if the range is idle.
-                _ => group.complete(),
+                _ => group.complete_revision(),
             });
         }
-        Ok(standing)
+        Ok(snapshot)
     }
 
-    async fn page_here(
+    async fn read_local_page(
         &self,
         scan: &Scan<'_>,
         range: &RangeView,
         bounds: &Bounds,
         group: &Group,
-        standing: ReadSnapshot,
+        snapshot: ReadSnapshot,
         limit: PageLimit,
     ) -> Result<v1::ScanResponse, GatewayError> {
         group.count_request(None);
-        let mut request = scan.request(range, bounds, standing.at, limit);
+        let mut request = scan.table_request(range, bounds, snapshot.at, limit);
         // The table ends a page early after skipping many deleted or newer keys. The client's next page
         // starts after the last row, so this page needs at least one.
         let page = loop {
-            let mut page = group.table().scan(&request).map_err(stored)?;
+            let mut page = group.table().scan(&request).map_err(from_engine_error)?;
             match page.resume.take_if(|_| page.rows.is_empty()) {
                 Some(resume) if bounds.reverse => request.end = resume,
                 Some(resume) => request.start = resume,
@@ -303,14 +307,14 @@ impl Gateway {
                 return Ok(key_value(user_key, version));
             }
             let (revision, keyspace) = (version.revision, scan.keyspace);
-            let place = KeyRef {
+            let key_ref = KeyRef {
                 keyspace,
                 range,
                 user_key: &user_key,
                 key,
             };
-            let shown = self.shown_version(&place, Some(version))?;
-            let row = shown.row();
+            let view = self.version_view(&key_ref, Some(version))?;
+            let row = view.into_row();
             Ok(v1::KeyValue {
                 revision,
                 key: user_key,
@@ -324,12 +328,12 @@ impl Gateway {
             next_page_token: page
                 .resume
                 .map_or_else(Bytes::new, |_| Bytes::from_static(MORE)),
-            at_revision: standing.at.map_or(0, |at| at.0),
+            at_revision: snapshot.at.map_or(0, |at| at.0),
             receipt: Some(self.read_receipt(
                 scan.session,
                 group,
-                standing,
-                Saw::Values,
+                snapshot,
+                Observed::Values,
                 scan.level,
                 context,
             )),
@@ -350,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_goes_on_after_its_last_row() {
+    fn page_resumes_after_its_last_row() {
         assert_eq!(
             bounds("a", "z", false).after(b"c"),
             bounds("c\0", "z", false)

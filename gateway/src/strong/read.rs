@@ -21,19 +21,19 @@ use crate::gateway::Gateway;
 use crate::request::consistency::{self, ReadPlan, ReadRung};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
-use crate::request::errors::range::stored;
+use crate::request::errors::range::from_engine_error;
 use crate::request::key::{KeyRef, any_keyspace, keyspace, range_of};
 use crate::request::receipt::receipt;
-use crate::request::response::{Answer, key_value};
+use crate::request::response::{OperationResponse, key_value};
 use crate::request::validate;
 use crate::routing::attempt::Prefer;
-use crate::routing::leader::{Errand, Unserved};
+use crate::routing::leader::{AttemptError, RouteParams};
 use crate::strong::read_point::{ReadRequirement, ReadSnapshot};
 use crate::strong::session::Views;
-use crate::strong::session::{Saw, Session, consistency_of};
+use crate::strong::session::{Observed, Session, consistency_of};
 
 /// The parameters that all single-key reads share.
-struct Read<'a> {
+struct ReadParams<'a> {
     range: &'a RangeView,
     key: Bytes,
     mode: Mode,
@@ -42,10 +42,10 @@ struct Read<'a> {
     at: Revision,
 }
 
-impl Read<'_> {
-    fn want(&self, level: ReadLevel) -> ReadRequirement {
+impl ReadParams<'_> {
+    fn requirement(&self, level: ReadLevel) -> ReadRequirement {
         if self.at.is_none() {
-            self.session.want(level, self.range.id)
+            self.session.requirement(level, self.range.id)
         } else {
             ReadRequirement::At(self.at)
         }
@@ -53,21 +53,22 @@ impl Read<'_> {
 
     /// How many replicas' views are merged; `None`: read committed state. A session reads the view if, as far
     /// as this node knows, the log has not committed all of its writes.
-    fn views(&self, gateway: &Gateway, level: ReadLevel) -> Option<Copies> {
+    fn eventual_copies(&self, gateway: &Gateway, level: ReadLevel) -> Option<Copies> {
         if !self.at.is_none() {
             return None;
         }
-        let has_more = || {
-            let dots = self.session.wanted(self.range.id).dots;
+        let has_uncommitted = || {
+            let dots = self.session.required(self.range.id).dots;
             let group = gateway.node().group(self.range.id);
-            let knows_all = |group: &Group| group.uncommitted(Some(&self.key), &dots).is_empty();
-            !dots.is_empty() && !group.as_deref().is_some_and(knows_all)
+            let has_committed_all =
+                |group: &Group| group.uncommitted(Some(&self.key), &dots).is_empty();
+            !dots.is_empty() && !group.as_deref().is_some_and(has_committed_all)
         };
         match level {
             ReadLevel::Eventual(copies) => Some(copies),
             ReadLevel::Session => match self.mode {
                 Mode::Eventual => Some(Copies::One),
-                Mode::Mixed => has_more().then_some(Copies::One),
+                Mode::Mixed => has_uncommitted().then_some(Copies::One),
                 Mode::Strong => None,
             },
             ReadLevel::Linearizable | ReadLevel::Bounded(_) | ReadLevel::Stale => None,
@@ -81,7 +82,7 @@ impl Read<'_> {
 }
 
 /// Whether the error means that the level cannot be met now, so the next rung may be tried.
-fn is_unmet(error: &GatewayError) -> bool {
+fn allows_fallback(error: &GatewayError) -> bool {
     // The successors of a range that has ended may still serve the first rung.
     !matches!(error, GatewayError::RangeEnded { .. })
         && matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded)
@@ -106,13 +107,13 @@ impl Gateway {
         let at = Revision(request.at_revision);
         let fence = request.consistency.as_ref();
         self.fence(keyspace, &request.key, fence, &context).await?;
-        let read = self.read_of(keyspace, &request.key, at, request.consistency, &context)?;
+        let read = self.read_params(keyspace, &request.key, at, request.consistency, &context)?;
         let (request, read) = (&request.key, &read);
         let name = &keyspace.name;
-        self.climb(&read.plan, &context, |rung, context| async move {
+        self.run_ladder(&read.plan, &context, |rung, context| async move {
             let level = rung.level;
-            if let Some(copies) = read.views(self, level) {
-                let place = KeyRef {
+            if let Some(copies) = read.eventual_copies(self, level) {
+                let key_ref = KeyRef {
                     keyspace,
                     range: read.range,
                     user_key: request,
@@ -126,26 +127,34 @@ impl Gateway {
                         at_revision: 0,
                     })
                 };
-                let views = Views {
+                let eventual_read = Views {
                     level,
                     copies,
                     session: &read.session,
                 };
-                return self.eventual_get(&place, &views, &context, resend).await;
+                return self
+                    .eventual_get(&key_ref, &eventual_read, &context, resend)
+                    .await;
             }
-            let here = |group: Arc<Group>| async move {
+            let serve_local = |group: Arc<Group>| async move {
                 let key = Some(&read.key[..]);
-                let (want, deadline) = (read.want(level), context.deadline);
-                let stood = self.stand_in_session(&group, key, want, &read.session, deadline);
-                let standing = stood.await?;
-                let place = KeyRef {
+                let (requirement, deadline) = (read.requirement(level), context.deadline);
+                let waiting = self.await_session_read_point(
+                    &group,
+                    key,
+                    requirement,
+                    &read.session,
+                    deadline,
+                );
+                let snapshot = waiting.await?;
+                let key_ref = KeyRef {
                     keyspace,
                     range: read.range,
                     user_key: request,
                     key: read.key.clone(),
                 };
-                let got = self.got(read, &place, &group, standing, level, &context);
-                got.map_err(Unserved::Refused)
+                let response = self.get_response(read, &key_ref, &group, snapshot, level, &context);
+                response.map_err(AttemptError::Rejected)
             };
             let resend = || {
                 Request::Get(v1::GetRequest {
@@ -155,25 +164,25 @@ impl Gateway {
                     at_revision: read.at.0,
                 })
             };
-            let errand = Errand {
+            let route = RouteParams {
                 range: read.range,
-                prefer: Prefer::of_get(keyspace, level),
+                prefer: Prefer::for_get(keyspace, level),
                 handle: None,
                 context: &context,
             };
-            self.route(&errand, here, resend).await
+            self.route(&route, serve_local, resend).await
         })
         .await
     }
 
-    fn read_of<'a>(
+    fn read_params<'a>(
         &self,
         keyspace: &'a KeyspaceView,
         key: &[u8],
         at: Revision,
         consistency: Option<v1::Consistency>,
         context: &Context,
-    ) -> Result<Read<'a>, GatewayError> {
+    ) -> Result<ReadParams<'a>, GatewayError> {
         let operation = if at.is_none() {
             Operation::Read
         } else {
@@ -183,7 +192,7 @@ impl Gateway {
         let plan = consistency::read_plan(&keyspace.name, mode, operation, consistency.as_ref())?;
         let session = self.session(keyspace, consistency.as_ref())?;
         let (range, key) = range_of(keyspace, key, context)?;
-        Ok(Read {
+        Ok(ReadParams {
             range,
             key,
             mode,
@@ -193,52 +202,53 @@ impl Gateway {
         })
     }
 
-    fn got(
+    fn get_response(
         &self,
-        read: &Read<'_>,
-        place: &KeyRef<'_>,
+        read: &ReadParams<'_>,
+        key_ref: &KeyRef<'_>,
         group: &Group,
-        standing: ReadSnapshot,
+        snapshot: ReadSnapshot,
         level: ReadLevel,
         context: &Context,
     ) -> Result<v1::GetResponse, GatewayError> {
         group.count_request(Some(&read.key));
         let table = group.table();
-        let at = standing.at;
-        let shown = match at {
-            None if place.keyspace.options.mode == Mode::Mixed => {
-                self.committed_key(place, group)?
+        let at = snapshot.at;
+        let view = match at {
+            None if key_ref.keyspace.options.mode == Mode::Mixed => {
+                self.committed_key_view(key_ref, group)?
             }
-            None => self.shown_version(place, table.get(&read.key).map_err(stored)?)?,
+            None => self.version_view(key_ref, table.get(&read.key).map_err(from_engine_error)?)?,
             Some(at) => {
-                let version = table.get_at(&read.key, at.0).map_err(stored)?;
-                self.shown_version(place, version)?
+                let version = table.get_at(&read.key, at.0).map_err(from_engine_error)?;
+                self.version_view(key_ref, version)?
             }
         };
         // The receipt must be built after the table was read.
-        let saw = shown.seen.as_ref().map_or(Saw::Values, Saw::Key);
-        let mut receipt = self.read_receipt(&read.session, group, standing, saw, level, context);
-        if at.is_none() && place.keyspace.options.mode == Mode::Mixed {
-            let range = place.range.id;
-            receipt.tentative = self.eventual().is_tentative(range, &place.key)?;
+        let observed = view.seen.as_ref().map_or(Observed::Values, Observed::Key);
+        let mut receipt =
+            self.read_receipt(&read.session, group, snapshot, observed, level, context);
+        if at.is_none() && key_ref.keyspace.options.mode == Mode::Mixed {
+            let range = key_ref.range.id;
+            receipt.tentative = self.eventual().is_tentative(range, &key_ref.key)?;
         }
-        shown.answer(receipt)
+        view.into_get_response(receipt)
     }
 
     /// Builds the receipt of a read. Call it after reading the table: the state that was read may be newer
-    /// than `standing`, and the session must not fall behind it.
+    /// than `snapshot`, and the session must not fall behind it.
     pub(crate) fn read_receipt(
         &self,
         session: &Session,
         group: &Group,
-        standing: ReadSnapshot,
-        saw: Saw<'_>,
+        snapshot: ReadSnapshot,
+        observed: Observed<'_>,
         level: ReadLevel,
         context: &Context,
     ) -> v1::Receipt {
-        let revision = match standing.at {
+        let revision = match snapshot.at {
             Some(at) => at,
-            None => standing
+            None => snapshot
                 .revision
                 .max(Revision(group.table().last_revision())),
         };
@@ -248,44 +258,44 @@ impl Gateway {
             group,
             rung,
             revision,
-            standing.spent,
+            snapshot.timing,
             context,
         );
-        receipt.staleness_ms = standing
+        receipt.staleness_ms = snapshot
             .staleness
             .map(|staleness| u64::try_from(staleness.as_millis()).unwrap_or(u64::MAX));
-        receipt.session_missing = standing.missing;
-        receipt.by_lease = standing.by_lease;
-        receipt.session_token = session.after_log(group, revision, saw);
+        receipt.session_missing = snapshot.missing;
+        receipt.by_lease = snapshot.by_lease;
+        receipt.session_token = session.token_after_log_access(group, revision, observed);
         receipt
     }
 
     /// Tries the rungs of a ladder in order, each within its budget. The receipt lists why earlier rungs
     /// failed.
-    pub(crate) async fn climb<T, Attempt, Attempted>(
+    pub(crate) async fn run_ladder<T, Attempt, AttemptFuture>(
         &self,
         plan: &ReadPlan,
         context: &Context,
         attempt: Attempt,
     ) -> Result<T, GatewayError>
     where
-        T: Answer,
-        Attempt: Fn(ReadRung, Context) -> Attempted,
-        Attempted: Future<Output = Result<T, GatewayError>>,
+        T: OperationResponse,
+        Attempt: Fn(ReadRung, Context) -> AttemptFuture,
+        AttemptFuture: Future<Output = Result<T, GatewayError>>,
     {
         let last = plan.len() - 1;
         let mut failed = Vec::new();
-        for (at, rung) in plan.rungs().enumerate() {
+        for (index, rung) in plan.rungs().enumerate() {
             let limit =
-                consistency::rung_deadline(rung, at == last, Instant::now(), context.deadline);
+                consistency::rung_deadline(rung, index == last, Instant::now(), context.deadline);
             match attempt(rung, context.until(limit)).await {
-                Ok(mut answer) => {
-                    let receipt = answer.receipt();
-                    receipt.rung = u32::try_from(at).unwrap_or(u32::MAX);
+                Ok(mut response) => {
+                    let receipt = response.receipt();
+                    receipt.rung = u32::try_from(index).unwrap_or(u32::MAX);
                     receipt.failed = failed;
-                    return Ok(answer);
+                    return Ok(response);
                 }
-                Err(error) if at == last || !is_unmet(&error) => return Err(error),
+                Err(error) if index == last || !allows_fallback(&error) => return Err(error),
                 Err(error) => failed.push(error.to_string()),
             }
         }
@@ -311,10 +321,10 @@ impl Gateway {
         if consistency::is_eventual(keyspace.options.mode, consistency.as_ref()) {
             return Err(GatewayError::NotImplemented {
                 what: "reading the history of a key from the eventual store".to_owned(),
-                instead: "strong and mixed keyspaces keep a history of committed writes",
+                alternative: "strong and mixed keyspaces keep a history of committed writes",
             });
         }
-        let read = self.read_of(
+        let read = self.read_params(
             keyspace,
             &request.key,
             Revision::ZERO,
@@ -323,19 +333,27 @@ impl Gateway {
         )?;
         let (user_key, read) = (&request.key, &read);
         let name = &keyspace.name;
-        self.climb(&read.plan, &context, |rung, context| async move {
+        self.run_ladder(&read.plan, &context, |rung, context| async move {
             let level = rung.level;
-            let here = |group: Arc<Group>| async move {
+            let serve_local = |group: Arc<Group>| async move {
                 let key = Some(&read.key[..]);
-                let (want, deadline) = (read.want(level), context.deadline);
-                let stood = self.stand_in_session(&group, key, want, &read.session, deadline);
-                let (session, standing) = (&read.session, stood.await?);
-                let receipt =
-                    || self.read_receipt(session, &group, standing, Saw::Values, level, &context);
+                let (requirement, deadline) = (read.requirement(level), context.deadline);
+                let waiting = self.await_session_read_point(
+                    &group,
+                    key,
+                    requirement,
+                    &read.session,
+                    deadline,
+                );
+                let (session, snapshot) = (&read.session, waiting.await?);
+                let receipt = || {
+                    self.read_receipt(session, &group, snapshot, Observed::Values, level, &context)
+                };
                 let catalog = self.node().catalog();
-                let shown =
-                    |entry| entry_of(user_key, keyspace.options.api, catalog.access(), entry);
-                told(read, &group, limit, shown, receipt).map_err(Unserved::Refused)
+                let to_entry =
+                    |entry| history_entry(user_key, keyspace.options.api, catalog.access(), entry);
+                history_response(read, &group, limit, to_entry, receipt)
+                    .map_err(AttemptError::Rejected)
             };
             let resend = || {
                 Request::History(v1::HistoryRequest {
@@ -345,37 +363,37 @@ impl Gateway {
                     consistency: read.consistency(level),
                 })
             };
-            let errand = Errand {
+            let route = RouteParams {
                 range: read.range,
-                prefer: Prefer::of(level),
+                prefer: Prefer::for_level(level),
                 handle: None,
                 context: &context,
             };
-            self.route(&errand, here, resend).await
+            self.route(&route, serve_local, resend).await
         })
         .await
     }
 }
 
-fn told(
-    read: &Read<'_>,
+fn history_response(
+    read: &ReadParams<'_>,
     group: &Group,
     limit: usize,
-    shown: impl Fn(HistoryEntry) -> Result<v1::history_response::Entry, GatewayError>,
+    to_entry: impl Fn(HistoryEntry) -> Result<v1::history_response::Entry, GatewayError>,
     receipt: impl FnOnce() -> v1::Receipt,
 ) -> Result<v1::HistoryResponse, GatewayError> {
     group.count_request(Some(&read.key));
     let entries = group
         .table()
         .history_within(&read.key, limit, RESPONSE_MAX_BYTES);
-    let entries = entries.map_err(stored)?;
+    let entries = entries.map_err(from_engine_error)?;
     let mut budget = ByteBudget::new(RESPONSE_MAX_BYTES);
     let bytes =
         |entry: &HistoryEntry| read.key.len() + entry.value.as_ref().map_or(0, Version::bytes);
     // The first version is returned whatever its siblings take.
     let fitting = entries
         .iter()
-        .take_while(|it| budget.charge(bytes(it)))
+        .take_while(|entry| budget.charge(bytes(entry)))
         .count();
     if budget.is_exceeded() && limit > 1 {
         return Err(GatewayError::ResponseTooLarge {
@@ -384,7 +402,10 @@ fn told(
             transaction: None,
         });
     }
-    let entries = entries.into_iter().map(shown).collect::<Result<_, _>>()?;
+    let entries = entries
+        .into_iter()
+        .map(to_entry)
+        .collect::<Result<_, _>>()?;
     let floor = group.table().floor();
     Ok(v1::HistoryResponse {
         entries,
@@ -393,7 +414,7 @@ fn told(
     })
 }
 
-fn entry_of(
+fn history_entry(
     user_key: &Bytes,
     api: Api,
     access: &AccessView,
@@ -410,14 +431,17 @@ fn entry_of(
     };
     if api == Api::Etcd {
         // Values written through the etcd API are stored together with their counters.
-        let kept = mvccpb::KeyValue::decode(version.value);
-        version.value = kept
+        let decoded = mvccpb::KeyValue::decode(version.value);
+        version.value = decoded
             .map_err(|error| GatewayError::internal(error.to_string()))?
             .value;
     }
     Ok(v1::history_response::Entry {
         version: Some(version),
         deleted,
-        author: access.name_of(entry.author).unwrap_or_default().to_owned(),
+        author: access
+            .author_name(entry.author)
+            .unwrap_or_default()
+            .to_owned(),
     })
 }

@@ -15,14 +15,14 @@ use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
-use crate::request::receipt::Spent;
+use crate::request::receipt::Timing;
 use crate::routing::attempt::has_majority;
-use crate::routing::leader::Unserved;
+use crate::routing::leader::AttemptError;
 
 /// Maximum time for one replica to confirm a read before another is tried, among near nodes.
-const CONFIRM_MAX: Duration = Duration::from_millis(1_000);
+const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Maximum time for one replica to catch up with a session or to close a timestamp, among near nodes.
-pub(crate) const CATCH_UP_MAX: Duration = Duration::from_millis(500);
+pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The state that a read requires of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub(crate) struct ReadSnapshot {
     /// An upper bound on the state's age; `None`: unknown.
     pub(crate) staleness: Option<Duration>,
     /// The time spent reaching this point.
-    pub(crate) spent: Spent,
+    pub(crate) timing: Timing,
     /// A description of the session's writes that the replica lacks; usually empty.
     pub(crate) missing: String,
     /// Whether the read relies on the leader's read lease.
@@ -52,53 +52,53 @@ pub(crate) struct ReadSnapshot {
 
 impl Gateway {
     /// Waits until a local replica may serve a read of `key`, or of the whole range.
-    pub(crate) async fn stand(
+    pub(crate) async fn await_read_point(
         &self,
         group: &Arc<Group>,
         key: Option<&[u8]>,
-        want: ReadRequirement,
+        requirement: ReadRequirement,
         deadline: Instant,
-    ) -> Result<ReadSnapshot, Unserved> {
-        let spent = Spent::begin();
-        // The larger branches are boxed, except `confirm`. Otherwise every read's future would be as large as
+    ) -> Result<ReadSnapshot, AttemptError> {
+        let timing = Timing::start();
+        // The larger branches are boxed, except `confirm_read`. Otherwise every read's future would be as large as
         // the largest branch.
-        match want {
-            ReadRequirement::At(at) => self.stand_at(group, at, spent, deadline).await,
+        match requirement {
+            ReadRequirement::At(at) => self.await_revision(group, at, timing, deadline).await,
             ReadRequirement::Level(ReadLevel::Linearizable, _) => {
-                self.confirm(group, key, spent, deadline).await
+                self.confirm_read(group, key, timing, deadline).await
             }
             ReadRequirement::Level(ReadLevel::Bounded(age), wanted) => {
-                close(group, wanted, deadline).await?;
-                self.stand_within(group, key, age, spent, deadline).await
+                await_closed(group, wanted, deadline).await?;
+                self.await_bounded_staleness(group, key, age, timing, deadline)
+                    .await
             }
             ReadRequirement::Level(ReadLevel::Session | ReadLevel::Stale, wanted) => {
-                if group.closed() == Revision::ZERO && self.has_former(group) {
-                    return Err(Unserved::Elsewhere { hint: None });
+                if group.closed() == Revision::ZERO && self.has_ancestors(group) {
+                    return Err(AttemptError::Redirect { hint: None });
                 }
-                close(group, wanted, deadline).await?;
-                Ok(self.newest(group, spent.confirmed()))
+                await_closed(group, wanted, deadline).await?;
+                Ok(self.newest_snapshot(group, timing.confirmed()))
             }
             // This is rejected before routing, but a peer of another version may still send it.
             ReadRequirement::Level(ReadLevel::Eventual(_), _) => {
                 let mode = quorate_types::Mode::Mixed;
-                Err(Unserved::Refused(GatewayError::no_eventual_plane(
-                    "an eventual read",
-                    mode,
-                )))
+                Err(AttemptError::Rejected(
+                    GatewayError::unsupported_in_eventual_store("an eventual read", mode),
+                ))
             }
         }
     }
 
     /// Ensures that the replica has all acknowledged writes: through its read lease, if it has one and the
     /// keyspace allows lease reads, or else through a majority (ReadIndex).
-    async fn confirm(
+    async fn confirm_read(
         &self,
         group: &Arc<Group>,
         key: Option<&[u8]>,
-        spent: Spent,
+        timing: Timing,
         deadline: Instant,
-    ) -> Result<ReadSnapshot, Unserved> {
-        let limit = deadline.min(Instant::now() + group.time_for(CONFIRM_MAX));
+    ) -> Result<ReadSnapshot, AttemptError> {
+        let limit = deadline.min(Instant::now() + group.scaled_timeout(CONFIRM_TIMEOUT));
         let range = group.range_id();
         let bound = self.node().catalog().geography(range).lease_reads;
         let leased = match bound {
@@ -108,38 +108,39 @@ impl Gateway {
         let by_lease = leased.is_some();
         let point = match (leased, key) {
             (Some(point), _) => point?,
-            (None, Some(key)) => group.read_barrier_of(key, limit).await?,
+            (None, Some(key)) => group.read_barrier_for_key(key, limit).await?,
             (None, None) => group.read_barrier(limit).await?,
         };
         Ok(ReadSnapshot {
             at: None,
             revision: point.revision,
             staleness: Some(Duration::ZERO),
-            spent: spent.confirmed(),
+            timing: timing.confirmed(),
             missing: String::new(),
             by_lease,
         })
     }
 
     /// Whether the range has ancestors. If so, a replica without any state has yet to receive their data.
-    fn has_former(&self, group: &Group) -> bool {
+    fn has_ancestors(&self, group: &Group) -> bool {
         let catalog = self.node().catalog();
         let found = catalog.range(group.range_id());
-        found.is_some_and(|(_, range)| !range.lineage.before.is_empty())
+        found.is_some_and(|(_, range)| !range.lineage.ancestors.is_empty())
     }
 
     #[boxed_future]
-    async fn stand_at(
+    async fn await_revision(
         &self,
         group: &Group,
         at: Revision,
-        spent: Spent,
+        timing: Timing,
         deadline: Instant,
-    ) -> Result<ReadSnapshot, Unserved> {
-        let limit = deadline.min(Instant::now() + group.time_for(CONFIRM_MAX));
+    ) -> Result<ReadSnapshot, AttemptError> {
+        let limit = deadline.min(Instant::now() + group.scaled_timeout(CONFIRM_TIMEOUT));
         // A revision that the range has closed is readable, even if this node's clock has not reached it.
         if let Err(error) = group.close_at(at, limit).await {
-            self.not_in_future(at).map_err(Unserved::Refused)?;
+            self.check_not_in_future(at)
+                .map_err(AttemptError::Rejected)?;
             return Err(error.into());
         }
         let staleness = Some(self.age_bound(group, at));
@@ -147,14 +148,14 @@ impl Gateway {
             at: Some(at),
             revision: at,
             staleness,
-            spent: spent.confirmed(),
+            timing: timing.confirmed(),
             missing: String::new(),
             by_lease: false,
         })
     }
 
     /// Rejects a revision that is further in the future than the maximum clock offset.
-    pub fn not_in_future(&self, at: Revision) -> Result<(), GatewayError> {
+    pub fn check_not_in_future(&self, at: Revision) -> Result<(), GatewayError> {
         let now = self.node().now();
         if at.0 <= now.saturating_add(CLOCK_OFFSET_MAX).0 {
             return Ok(());
@@ -168,49 +169,49 @@ impl Gateway {
     /// A `bounded` read is served if local time - closed timestamp <= `age` - clock uncertainty. A closed
     /// timestamp that is too old, as on an idle range, is advanced on demand.
     #[boxed_future]
-    async fn stand_within(
+    async fn await_bounded_staleness(
         &self,
         group: &Arc<Group>,
         key: Option<&[u8]>,
         age: Duration,
-        spent: Spent,
+        timing: Timing,
         deadline: Instant,
-    ) -> Result<ReadSnapshot, Unserved> {
+    ) -> Result<ReadSnapshot, AttemptError> {
         let Some(allowed) = age
             .checked_sub(group.clock_uncertainty())
             .filter(|left| !left.is_zero())
         else {
             // The bound is within the clock uncertainty, so only a confirmed read can meet it.
-            return self.confirm(group, key, spent, deadline).await;
+            return self.confirm_read(group, key, timing, deadline).await;
         };
         let now = self.node().now();
         let age_now = age_of(now, group.closed());
         if age_now <= allowed || is_planted(Bug::ServePastBound) {
             // Advance it now, so that the next read need not wait for a cross-region round trip.
             if age_now > allowed / 2 && self.node().distances().has_regions() {
-                group.close_in_background(Revision(now.0), CATCH_UP_MAX);
+                group.close_in_background(Revision(now.0), CATCH_UP_TIMEOUT);
             }
-            return Ok(self.newest(group, spent));
+            return Ok(self.newest_snapshot(group, timing));
         }
         // Advance to half of the allowed age, so that the following reads need not ask again.
         let target = Revision(now.saturating_sub(allowed / 2).0);
-        let limit = deadline.min(Instant::now() + group.time_for(CATCH_UP_MAX));
-        let closed = if self.is_in_lone_region(group) {
+        let limit = deadline.min(Instant::now() + group.scaled_timeout(CATCH_UP_TIMEOUT));
+        let closed = if self.is_region_isolated(group) {
             Err(ReadError::NoMajority)
         } else {
             group.close_at(target, limit).await
         };
         let best = self.age_bound(group, group.closed());
         if best <= age {
-            return Ok(self.newest(group, spent.confirmed()));
+            return Ok(self.newest_snapshot(group, timing.confirmed()));
         }
         if let Err(ReadError::NotLeader { hint: Some(leader) }) = closed
             && leader != self.node_id()
         {
-            return Err(Unserved::Elsewhere { hint: Some(leader) });
+            return Err(AttemptError::Redirect { hint: Some(leader) });
         }
         let range = group.range_id();
-        Err(Unserved::NotNow(GatewayError::StalenessExceeded {
+        Err(AttemptError::Retryable(GatewayError::StalenessExceeded {
             range,
             wanted: age,
             best: Some(best),
@@ -218,12 +219,12 @@ impl Gateway {
     }
 
     /// Whether this node's region is partitioned from a range's majority, so that waiting is pointless.
-    fn is_in_lone_region(&self, group: &Group) -> bool {
+    fn is_region_isolated(&self, group: &Group) -> bool {
         let catalog = self.node().catalog();
         let range = catalog
             .range(group.range_id())
             .filter(|_| catalog.has_regions());
-        range.is_some_and(|(_, range)| !has_majority(range, &self.missing(range)))
+        range.is_some_and(|(_, range)| !has_majority(range, &self.unreachable_replicas(range)))
     }
 
     /// An upper bound on the age of the state at `closed`, on any node's clock.
@@ -232,13 +233,13 @@ impl Gateway {
     }
 
     /// The newest local state: a prefix of the log that includes everything up to the closed timestamp.
-    pub(crate) fn newest(&self, group: &Group, spent: Spent) -> ReadSnapshot {
+    pub(crate) fn newest_snapshot(&self, group: &Group, timing: Timing) -> ReadSnapshot {
         let staleness = Some(self.age_bound(group, group.closed()));
         ReadSnapshot {
             at: None,
             revision: group.applied_revision(),
             staleness,
-            spent,
+            timing,
             missing: String::new(),
             by_lease: false,
         }
@@ -246,11 +247,15 @@ impl Gateway {
 }
 
 /// Waits until the replica has everything up to `wanted`.
-async fn close(group: &Group, wanted: Revision, deadline: Instant) -> Result<(), Unserved> {
-    let limit = deadline.min(Instant::now() + group.time_for(CATCH_UP_MAX));
+async fn await_closed(
+    group: &Group,
+    wanted: Revision,
+    deadline: Instant,
+) -> Result<(), AttemptError> {
+    let limit = deadline.min(Instant::now() + group.scaled_timeout(CATCH_UP_TIMEOUT));
     if group.closed() < wanted && group.close_at(wanted, limit).await.is_err() {
         let range = group.range_id();
-        return Err(Unserved::NotNow(GatewayError::NotCaughtUp {
+        return Err(AttemptError::Retryable(GatewayError::NotCaughtUp {
             range,
             wanted,
         }));

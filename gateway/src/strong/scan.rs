@@ -27,7 +27,7 @@ use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
 use crate::request::opaque::Kind;
 use crate::request::page_token::{Fingerprint, PageToken};
-use crate::request::response::Answer;
+use crate::request::response::OperationResponse;
 use crate::request::{consistency, receipt, validate};
 use crate::strong::merge::{Merge, Next};
 use crate::strong::range_page::{Bounds, PageLimit, Scan};
@@ -35,26 +35,26 @@ use crate::strong::session::Session;
 use crate::strong::surplus::Surplus;
 
 /// Maximum number of ranges that one scan asks at a time.
-pub(crate) const RANGES_ASKED_MAX: usize = 64;
+pub(crate) const RANGE_CONCURRENCY_MAX: usize = 64;
 /// Maximum number of additional key intervals that one snapshot may cover.
 const SNAPSHOT_INTERVALS_MAX: usize = 256;
 /// How long a stale scan waits for its ranges to agree on a recent revision.
-const STALE_AGREE_MAX: Duration = Duration::from_millis(200);
+const STALE_AGREE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Rows gathered for one page, and whether there are more.
-struct Gathered {
+struct PageRows {
     entries: Vec<v1::KeyValue>,
-    more: bool,
+    has_more: bool,
     receipts: Vec<v1::Receipt>,
     at: Revision,
 }
 
-impl Gathered {
-    fn new(at: Option<Revision>) -> Gathered {
+impl PageRows {
+    fn new(at: Option<Revision>) -> PageRows {
         let at = at.unwrap_or(Revision::ZERO);
-        Gathered {
+        PageRows {
             entries: Vec::new(),
-            more: false,
+            has_more: false,
             receipts: Vec::new(),
             at,
         }
@@ -77,22 +77,23 @@ impl Gateway {
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         let (rows, bytes) = validate::page(request.limit, request.bytes_max)?;
         let limit = PageLimit { rows, bytes };
-        let whole = Bounds {
+        let full_bounds = Bounds {
             reverse: request.reverse,
             ..bounds_of([&request.prefix, &request.start, &request.end], keyspace)?
         };
         let fingerprint = fingerprint_of(&request, keyspace);
-        let (bounds, token_at) = self.resumed(&request, whole, fingerprint)?;
-        let moment = (Revision(request.at_revision), token_at);
-        let (plan, session, at) = self.paged_read(keyspace, &request.consistency, moment)?;
+        let (bounds, token_at) = self.resume_bounds(&request, full_bounds, fingerprint)?;
+        let revisions = (Revision(request.at_revision), token_at);
+        let (plan, session, at) =
+            self.plan_paged_read(keyspace, &request.consistency, revisions)?;
         let (session, bounds) = (&session, &bounds);
-        let resumes = !request.page_token.is_empty();
+        let is_resumed = !request.page_token.is_empty();
         let others = &request.snapshot_with[..];
         if others.len() > SNAPSHOT_INTERVALS_MAX {
             let problem = format!("at most {SNAPSHOT_INTERVALS_MAX} intervals are allowed");
             return Err(GatewayError::field("snapshot_with", problem));
         }
-        self.climb(&plan, &context, |rung, context| {
+        self.run_ladder(&plan, &context, |rung, context| {
             let keys_only = request.keys_only;
             async move {
                 let level = rung.level;
@@ -114,64 +115,68 @@ impl Gateway {
                     }
                     at => at,
                 };
-                let gathered = self.gather(&scan, bounds, at, resumes, limit).await?;
-                Ok(self.page_of(&scan, bounds, fingerprint, gathered))
+                let page_rows = self.gather(&scan, bounds, at, is_resumed, limit).await?;
+                Ok(self.build_page(&scan, bounds, fingerprint, page_rows))
             }
         })
         .await
     }
 
-    /// The read plan, session and revision of a paginated read. `asked_at` comes from the request and
+    /// The read plan, session and revision of a paginated read. `requested_at` comes from the request and
     /// `token_at` from its page token; zero: none.
-    pub(crate) fn paged_read(
+    pub(crate) fn plan_paged_read(
         &self,
         keyspace: &KeyspaceView,
         consistency: &Option<v1::Consistency>,
-        (asked_at, token_at): (Revision, Revision),
+        (requested_at, token_at): (Revision, Revision),
     ) -> Result<(ReadPlan, Session, Option<Revision>), GatewayError> {
-        let at = Some(token_at.max(asked_at)).filter(|at| !at.is_none());
+        let at = Some(token_at.max(requested_at)).filter(|at| !at.is_none());
         let operation = at.map_or(Operation::Read, |_| Operation::Snapshot);
         // The log served the first page, and only the log has that snapshot, so drop the eventual rungs.
-        let mut of_log = consistency
+        let mut log_only = consistency
             .as_ref()
             .filter(|_| !token_at.is_none())
             .cloned();
-        if let Some(ladder) = &mut of_log {
+        if let Some(ladder) = &mut log_only {
             ladder
                 .rungs
                 .retain(|rung| rung.level() != v1::Level::Eventual);
         }
-        let consistency = of_log.as_ref().or(consistency.as_ref());
+        let consistency = log_only.as_ref().or(consistency.as_ref());
         let mode = keyspace.options.mode;
         let plan = consistency::read_plan(&keyspace.name, mode, operation, consistency)?;
         Ok((plan, self.session(keyspace, consistency)?, at))
     }
 
     /// The bounds and snapshot of a later page.
-    fn resumed(
+    fn resume_bounds(
         &self,
         request: &v1::ScanRequest,
-        whole: Bounds,
+        full_bounds: Bounds,
         fingerprint: u64,
     ) -> Result<(Bounds, Revision), GatewayError> {
         if request.page_token.is_empty() {
-            return Ok((whole, Revision::ZERO));
+            return Ok((full_bounds, Revision::ZERO));
         }
         let token =
             PageToken::decode(Kind::Scan, self.cluster(), fingerprint, &request.page_token)?;
         // The token is untrusted input: it must not reach beyond the request's own bounds.
-        let bounds = if whole.reverse {
+        let bounds = if full_bounds.reverse {
             // An empty end means unbounded.
-            let is_below = whole.end.is_empty() || token.key < whole.end;
+            let is_below = full_bounds.end.is_empty() || token.key < full_bounds.end;
             let is_within = !token.key.is_empty() && is_below;
             Bounds {
-                end: if is_within { token.key } else { whole.end },
-                ..whole
+                end: if is_within {
+                    token.key
+                } else {
+                    full_bounds.end
+                },
+                ..full_bounds
             }
         } else {
             Bounds {
-                start: token.key.max(whole.start),
-                ..whole
+                start: token.key.max(full_bounds.start),
+                ..full_bounds
             }
         };
         Ok((bounds, token.at))
@@ -196,17 +201,17 @@ impl Gateway {
         scan: &Scan<'_>,
         bounds: &Bounds,
         at: Option<Revision>,
-        resumes: bool,
+        is_resumed: bool,
         limit: PageLimit,
-    ) -> Result<Gathered, GatewayError> {
+    ) -> Result<PageRows, GatewayError> {
         let ranges = ranges_within(scan.keyspace, bounds);
         // Stale and eventual scans do not need a snapshot.
         let stale = scan.level == ReadLevel::Stale || scan.is_eventual();
-        if !scan.keeps_history() && !stale && (at.is_some() || resumes || ranges.len() > 1) {
+        if !scan.keeps_history() && !stale && (at.is_some() || is_resumed || ranges.len() > 1) {
             return Err(no_history(scan));
         }
         if ranges.is_empty() {
-            return Ok(Gathered::new(at));
+            return Ok(PageRows::new(at));
         }
         let at = match at {
             None if ranges.len() > 1 && scan.keeps_history() && !scan.is_eventual() => {
@@ -214,19 +219,19 @@ impl Gateway {
             }
             chosen => chosen,
         };
-        let gathered = match scan.keyspace.options.partitioning {
+        let page_rows = match scan.keyspace.options.partitioning {
             Partitioning::Hash(_) if ranges.len() > 1 => {
                 self.gather_merged(scan, &ranges, bounds, at, limit).await?
             }
             Partitioning::Ordered | Partitioning::Hash(_) => {
-                self.gather_in_turn(scan, &ranges, bounds, at, limit)
+                self.gather_sequentially(scan, &ranges, bounds, at, limit)
                     .await?
             }
         };
-        if gathered.more && !scan.keeps_history() && !stale {
+        if page_rows.has_more && !scan.keeps_history() && !stale {
             return Err(no_history(scan));
         }
-        Ok(gathered)
+        Ok(page_rows)
     }
 
     /// The revision at which all ranges are read.
@@ -241,17 +246,17 @@ impl Gateway {
                 .linearizable_revision(ranges, scan.context.deadline)
                 .await;
         }
-        let known = self.ask_all(scan, ranges).await?;
-        let newest = known.iter().copied().max().unwrap_or(Revision::ZERO);
+        let revisions = self.query_read_revisions(scan, ranges).await?;
+        let newest = revisions.iter().copied().max().unwrap_or(Revision::ZERO);
         let wanted = ranges
             .iter()
-            .map(|range| scan.session.wanted(range.id).revision)
+            .map(|range| scan.session.required(range.id).revision)
             .max();
         // The oldest revision may lack writes of the session that the log committed only recently.
         let oldest = if has_dots(scan, ranges) {
             newest
         } else {
-            known.iter().copied().min().unwrap_or(Revision::ZERO)
+            revisions.iter().copied().min().unwrap_or(Revision::ZERO)
         };
         let oldest = oldest.max(wanted.unwrap_or(Revision::ZERO));
         match scan.level {
@@ -265,12 +270,16 @@ impl Gateway {
                     // No clock can show that an older state is fresh enough.
                     return Ok(newest.max(oldest));
                 }
-                let least = Revision(now.saturating_sub(allowed / 2).0);
+                let lower_bound = Revision(now.saturating_sub(allowed / 2).0);
                 let fresh = now.saturating_duration_since(Timestamp(oldest.0)) <= allowed;
-                Ok(if fresh { oldest } else { least.max(oldest) })
+                Ok(if fresh {
+                    oldest
+                } else {
+                    lower_bound.max(oldest)
+                })
             }
             ReadLevel::Stale | ReadLevel::Eventual(_) => {
-                Ok(if self.agree(scan, ranges, newest).await {
+                Ok(if self.try_close_all(scan, ranges, newest).await {
                     newest
                 } else {
                     oldest
@@ -310,8 +319,8 @@ impl Gateway {
             let deadline = scan.context.deadline;
             match self.linearizable_revision(&ranges, deadline).await {
                 // The caller retries only for ranges of the scan's own keyspace.
-                Err(GatewayError::RangeEnded { range, .. }) if !scan.context.is_over() => {
-                    self.until_heirs_serve(range).await;
+                Err(GatewayError::RangeEnded { range, .. }) if !scan.context.is_expired() => {
+                    self.wait_for_successors(range).await;
                 }
                 chosen => return chosen,
             }
@@ -325,7 +334,7 @@ impl Gateway {
         ranges: &[&RangeView],
     ) -> Result<(), GatewayError> {
         if has_dots(scan, ranges) {
-            self.ask_all(scan, ranges).await?;
+            self.query_read_revisions(scan, ranges).await?;
         }
         Ok(())
     }
@@ -337,38 +346,38 @@ impl Gateway {
     }
 
     /// Asks each range for the revision at which it would serve the scan's level.
-    async fn ask_all(
+    async fn query_read_revisions(
         &self,
         scan: &Scan<'_>,
         ranges: &[&RangeView],
     ) -> Result<Vec<Revision>, GatewayError> {
         // The rows do not matter, only the revision at which they were read.
         let limit = PageLimit { rows: 1, bytes: 1 };
-        let nothing = Bounds {
+        let empty_bounds = Bounds {
             start: Bytes::new(),
             end: Bytes::from_static(&[0]),
             reverse: false,
         };
-        let mut asked = Vec::with_capacity(ranges.len());
+        let mut requests = Vec::with_capacity(ranges.len());
         for range in ranges {
-            asked.push(self.range_page(scan, range, &nothing, None, limit));
+            requests.push(self.range_page(scan, range, &empty_bounds, None, limit));
         }
-        stream::iter(asked)
-            .buffer_unordered(RANGES_ASKED_MAX)
+        stream::iter(requests)
+            .buffer_unordered(RANGE_CONCURRENCY_MAX)
             .map_ok(|page| Revision(page.at_revision))
             .try_collect()
             .await
     }
 
-    /// Whether all ranges close a revision within `STALE_AGREE_MAX`.
-    async fn agree(&self, scan: &Scan<'_>, ranges: &[&RangeView], at: Revision) -> bool {
+    /// Whether all ranges close a revision within `STALE_AGREE_TIMEOUT`.
+    async fn try_close_all(&self, scan: &Scan<'_>, ranges: &[&RangeView], at: Revision) -> bool {
         let limit = PageLimit { rows: 1, bytes: 1 };
-        let nothing = Bounds {
+        let empty_bounds = Bounds {
             start: Bytes::new(),
             end: Bytes::from_static(&[0]),
             reverse: false,
         };
-        let until = Instant::now() + self.node().time_for(STALE_AGREE_MAX);
+        let until = Instant::now() + self.node().scaled_timeout(STALE_AGREE_TIMEOUT);
         let scan = Scan {
             keyspace: scan.keyspace,
             keys_only: true,
@@ -378,45 +387,45 @@ impl Gateway {
         };
         let mut closing = Vec::with_capacity(ranges.len());
         for range in ranges {
-            closing.push(self.range_page(&scan, range, &nothing, Some(at), limit));
+            closing.push(self.range_page(&scan, range, &empty_bounds, Some(at), limit));
         }
         stream::iter(closing)
-            .buffer_unordered(RANGES_ASKED_MAX)
+            .buffer_unordered(RANGE_CONCURRENCY_MAX)
             .try_for_each(|_| std::future::ready(Ok(())))
             .await
             .is_ok()
     }
 
     /// Reads the ranges one after another until the page is full.
-    async fn gather_in_turn(
+    async fn gather_sequentially(
         &self,
         scan: &Scan<'_>,
         ranges: &[&RangeView],
         bounds: &Bounds,
         at: Option<Revision>,
         limit: PageLimit,
-    ) -> Result<Gathered, GatewayError> {
-        let mut gathered = Gathered::new(at);
-        let mut left = limit;
+    ) -> Result<PageRows, GatewayError> {
+        let mut page_rows = PageRows::new(at);
+        let mut remaining = limit;
         for (done, range) in ranges.iter().enumerate() {
-            let mut page = self.range_page(scan, range, bounds, at, left).await?;
-            gathered.at = Revision(page.at_revision);
-            gathered.more = !page.next_page_token.is_empty();
-            gathered.receipts.push(std::mem::take(page.receipt()));
-            left.rows = left.rows.saturating_sub(page.entries.len());
-            left.bytes = left
+            let mut page = self.range_page(scan, range, bounds, at, remaining).await?;
+            page_rows.at = Revision(page.at_revision);
+            page_rows.has_more = !page.next_page_token.is_empty();
+            page_rows.receipts.push(std::mem::take(page.receipt()));
+            remaining.rows = remaining.rows.saturating_sub(page.entries.len());
+            remaining.bytes = remaining
                 .bytes
                 .saturating_sub(page.entries.iter().map(row_bytes).sum());
-            gathered.entries.extend(page.entries);
-            if gathered.more {
+            page_rows.entries.extend(page.entries);
+            if page_rows.has_more {
                 break;
             }
-            if left.rows == 0 || left.bytes == 0 {
-                gathered.more = done + 1 < ranges.len();
+            if remaining.rows == 0 || remaining.bytes == 0 {
+                page_rows.has_more = done + 1 < ranges.len();
                 break;
             }
         }
-        Ok(gathered)
+        Ok(page_rows)
     }
 
     /// Reads the buckets concurrently and merges their rows by key.
@@ -427,34 +436,34 @@ impl Gateway {
         bounds: &Bounds,
         at: Option<Revision>,
         limit: PageLimit,
-    ) -> Result<Gathered, GatewayError> {
+    ) -> Result<PageRows, GatewayError> {
         let share = limit.share(ranges.len());
-        let mut gathered = Gathered::new(at);
+        let mut page_rows = PageRows::new(at);
         let mut merge = Merge::new(ranges.len(), bounds.reverse);
         let mut next_bounds = vec![bounds.clone(); ranges.len()];
-        let mut firsts = Vec::with_capacity(ranges.len());
+        let mut first_pages = Vec::with_capacity(ranges.len());
         for (source, range) in ranges.iter().enumerate() {
-            firsts.push(async move {
+            first_pages.push(async move {
                 let page = self.range_page(scan, range, bounds, at, share).await?;
                 Ok::<_, GatewayError>((source, page))
             });
         }
-        let mut firsts = stream::iter(firsts).buffer_unordered(RANGES_ASKED_MAX);
+        let mut first_pages = stream::iter(first_pages).buffer_unordered(RANGE_CONCURRENCY_MAX);
         let mut surplus = Surplus::new(share.bytes);
-        while let Some((source, page)) = firsts.try_next().await? {
+        while let Some((source, page)) = first_pages.try_next().await? {
             let page = surplus.count(page);
-            take_page(&mut gathered, &mut merge, &mut next_bounds, source, page);
+            add_page(&mut page_rows, &mut merge, &mut next_bounds, source, page);
             if surplus.take_due() {
                 merge.drop_values_beyond(limit.bytes);
             }
         }
-        drop(firsts);
+        drop(first_pages);
         let mut bytes = 0;
-        while gathered.entries.len() < limit.rows && bytes < limit.bytes {
+        while page_rows.entries.len() < limit.rows && bytes < limit.bytes {
             match merge.next() {
                 Next::Row(row) => {
                     bytes += row_bytes(&row);
-                    gathered.entries.push(row);
+                    page_rows.entries.push(row);
                 }
                 Next::Fetch(source) => {
                     let bounds = next_bounds[source].clone();
@@ -462,7 +471,7 @@ impl Gateway {
                         .range_page(scan, ranges[source], &bounds, at, share)
                         .await?;
                     let page = surplus.count(page);
-                    take_page(&mut gathered, &mut merge, &mut next_bounds, source, page);
+                    add_page(&mut page_rows, &mut merge, &mut next_bounds, source, page);
                     if surplus.take_due() {
                         merge.drop_values_beyond(limit.bytes);
                     }
@@ -470,60 +479,60 @@ impl Gateway {
                 Next::End => break,
             }
         }
-        gathered.more = merge.has_more();
-        Ok(gathered)
+        page_rows.has_more = merge.has_more();
+        Ok(page_rows)
     }
 
-    fn page_of(
+    fn build_page(
         &self,
         scan: &Scan<'_>,
         bounds: &Bounds,
         fingerprint: u64,
-        mut gathered: Gathered,
+        mut page_rows: PageRows,
     ) -> v1::ScanResponse {
-        let last = gathered.entries.last().filter(|_| gathered.more);
+        let last = page_rows.entries.last().filter(|_| page_rows.has_more);
         let next_page_token = last.map_or_else(Bytes::new, |last| {
             let next = bounds.after(&last.key);
             let key = if bounds.reverse { next.end } else { next.start };
             let token = PageToken {
                 fingerprint,
-                at: gathered.at,
+                at: page_rows.at,
                 bucket: 0,
                 key,
             };
             token.encode(Kind::Scan, self.cluster())
         });
-        if is_planted(Bug::LoseBorderRow) && gathered.more {
-            gathered.entries.pop();
+        if is_planted(Bug::LoseBorderRow) && page_rows.has_more {
+            page_rows.entries.pop();
         }
         v1::ScanResponse {
             next_page_token,
-            at_revision: gathered.at.0,
-            receipt: Some(joined(scan, gathered.receipts)),
-            entries: gathered.entries,
+            at_revision: page_rows.at.0,
+            receipt: Some(merge_receipts(scan, page_rows.receipts)),
+            entries: page_rows.entries,
         }
     }
 }
 
 /// Whether the session has seen writes in these ranges that their logs may not have committed.
 fn has_dots(scan: &Scan<'_>, ranges: &[&RangeView]) -> bool {
-    let mut wanted = ranges.iter().map(|range| scan.session.wanted(range.id));
+    let mut wanted = ranges.iter().map(|range| scan.session.required(range.id));
     wanted.any(|seen| !seen.dots.is_empty())
 }
 
-fn take_page(
-    gathered: &mut Gathered,
+fn add_page(
+    page_rows: &mut PageRows,
     merge: &mut Merge,
     next_bounds: &mut [Bounds],
     source: usize,
     mut page: v1::ScanResponse,
 ) {
-    gathered.receipts.push(std::mem::take(page.receipt()));
+    page_rows.receipts.push(std::mem::take(page.receipt()));
     if let Some(last) = page.entries.last() {
         next_bounds[source] = next_bounds[source].after(&last.key);
     }
-    let more = !page.next_page_token.is_empty();
-    merge.fill(source, page.entries, more);
+    let has_more = !page.next_page_token.is_empty();
+    merge.fill(source, page.entries, has_more);
 }
 
 pub(crate) fn row_bytes(row: &v1::KeyValue) -> usize {
@@ -541,7 +550,7 @@ pub(crate) fn ranges_within<'a>(keyspace: &'a KeyspaceView, bounds: &Bounds) -> 
     if bounds.is_empty() {
         return Vec::new();
     }
-    let asked = match keyspace.options.partitioning {
+    let requested = match keyspace.options.partitioning {
         Partitioning::Hash(_) => return keyspace.ranges.iter().collect(),
         Partitioning::Ordered => {
             quorate_types::user_interval(keyspace.id, None, &bounds.start, &bounds.end)
@@ -550,7 +559,7 @@ pub(crate) fn ranges_within<'a>(keyspace: &'a KeyspaceView, bounds: &Bounds) -> 
     let mut ranges: Vec<_> = keyspace
         .ranges
         .iter()
-        .filter(|range| range.interval.overlaps(&asked))
+        .filter(|range| range.interval.overlaps(&requested))
         .collect();
     if bounds.reverse {
         ranges.reverse();
@@ -595,11 +604,11 @@ fn fingerprint_of(request: &v1::ScanRequest, keyspace: &KeyspaceView) -> u64 {
 }
 
 /// Merges the receipts of several ranges.
-pub(crate) fn joined(scan: &Scan<'_>, receipts: Vec<v1::Receipt>) -> v1::Receipt {
+pub(crate) fn merge_receipts(scan: &Scan<'_>, receipts: Vec<v1::Receipt>) -> v1::Receipt {
     let token = scan
         .session
-        .joined(receipts.iter().map(|receipt| &receipt.session_token));
-    let all = receipts.into_iter().reduce(receipt::joined);
+        .merge_tokens(receipts.iter().map(|receipt| &receipt.session_token));
+    let all = receipts.into_iter().reduce(receipt::merge);
     v1::Receipt {
         session_token: token,
         ..all.unwrap_or_else(|| v1::Receipt {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_cluster::catalog::KeyspaceView;
-use quorate_eventual::{SeenBefore, Wanted};
+use quorate_eventual::{SessionDots, SessionRequirement};
 use quorate_proto::v1;
 use quorate_raft::Group;
 use quorate_types::causal::Dots;
@@ -21,24 +21,24 @@ use tokio::time::Instant;
 use crate::gateway::Gateway;
 use crate::request::consistency;
 use crate::request::errors::GatewayError;
-use crate::request::errors::text::shortened;
+use crate::request::errors::text::truncate_message;
 use crate::request::key::identity_of;
-use crate::request::receipt::Spent;
-use crate::request::session_lineage::{self, Unproven};
+use crate::request::receipt::Timing;
+use crate::request::session_lineage::{self, UnprovenEntries};
 use crate::request::session_token::{
-    Binding, KeyspaceTag, RANGE_INTERVALS_KEPT, Seen, SessionToken,
+    Binding, KeyspaceTag, RANGE_INTERVALS_KEPT, SeenWrites, SessionToken,
 };
-use crate::routing::leader::Unserved;
-use crate::strong::read_point::{CATCH_UP_MAX, ReadRequirement, ReadSnapshot};
+use crate::routing::leader::AttemptError;
+use crate::strong::read_point::{CATCH_UP_TIMEOUT, ReadRequirement, ReadSnapshot};
 
 /// The token that starts a new session.
 const SESSION_BEGIN: &[u8] = &[0];
 /// Polling interval while waiting for a replica's log.
-const COVER_PAUSE: Duration = Duration::from_millis(5);
+const COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The data that a response from committed state reveals, besides its revision.
 #[derive(Clone, Copy)]
-pub(crate) enum Saw<'a> {
+pub(crate) enum Observed<'a> {
     /// Only that a write was committed.
     Nothing,
     /// One key, for which the log has these dots.
@@ -53,7 +53,7 @@ pub(crate) enum Saw<'a> {
 pub(crate) struct Session {
     binding: Binding,
     token: Option<SessionToken>,
-    unproven: Unproven,
+    unproven: UnprovenEntries,
     /// The token as the client sent it.
     sealed: Bytes,
     /// Whether the client prefers state older than the session to an error.
@@ -77,7 +77,7 @@ impl Session {
         Session {
             binding,
             token: None,
-            unproven: Unproven::new(),
+            unproven: UnprovenEntries::new(),
             sealed: Bytes::new(),
             best_available: false,
             is_mixed: false,
@@ -89,7 +89,7 @@ impl Session {
     /// # Errors
     ///
     /// `TOKEN_INVALID`, see [`SessionToken::decode`].
-    pub(crate) fn of(
+    pub(crate) fn from_consistency(
         binding: Binding,
         consistency: Option<&v1::Consistency>,
     ) -> Result<Session, GatewayError> {
@@ -105,7 +105,7 @@ impl Session {
         Ok(Session {
             binding,
             token,
-            unproven: Unproven::new(),
+            unproven: UnprovenEntries::new(),
             sealed,
             best_available: consistency.best_available,
             is_mixed: false,
@@ -124,7 +124,7 @@ impl Session {
     }
 
     /// The consistency field for a read at `level` that starts a new session.
-    pub(crate) fn anew(&self, level: ReadLevel) -> v1::Consistency {
+    pub(crate) fn new_session_consistency(&self, level: ReadLevel) -> v1::Consistency {
         v1::Consistency {
             rungs: vec![consistency::read_rung_to_wire(level)],
             session_token: Bytes::from_static(SESSION_BEGIN),
@@ -133,14 +133,14 @@ impl Session {
     }
 
     /// Whether the request belongs to a session.
-    pub(crate) fn is_some(&self) -> bool {
+    pub(crate) fn has_token(&self) -> bool {
         self.token.is_some()
     }
 
     /// Whether it has seen something of a range, or of a range that may be its ancestor.
     pub(crate) fn has_seen(&self, range: RangeId) -> bool {
-        let mut named = self.token.iter().flat_map(SessionToken::ranges);
-        named.any(|(id, _)| id == range) || self.is_inferred(range)
+        let mut entries = self.token.iter().flat_map(SessionToken::ranges);
+        entries.any(|(id, _)| id == range) || self.is_inferred(range)
     }
 
     /// Whether part of its requirement for a range may come from an unrelated range.
@@ -149,113 +149,136 @@ impl Session {
         self.has_unproven(range) || token.is_some_and(|token| token.is_at_floor(range))
     }
 
-    /// Whether it requires dots of a range that no write may replace; see [`Unproven`].
+    /// Whether it requires dots of a range that no write may replace; see [`UnprovenEntries`].
     pub(crate) fn has_unproven(&self, range: RangeId) -> bool {
         self.unproven.contains_key(&range)
     }
 
     /// Its token after each range has committed, by the given revision, all writes that the session has seen
     /// there.
-    pub(crate) fn settled(&self, ranges: impl Iterator<Item = (RangeId, Revision)>) -> Bytes {
+    pub(crate) fn token_after_commit(
+        &self,
+        ranges: impl Iterator<Item = (RangeId, Revision)>,
+    ) -> Bytes {
         let Some(token) = &self.token else {
             return Bytes::new();
         };
         let mut token = token.clone();
         for (range, revision) in ranges {
-            token.forget(range, Dots::new(), revision);
+            token.drop_committed_dots(range, Dots::new(), revision);
         }
         token.encode(self.binding)
     }
 
     /// The state that a replica of a range must have; empty if there is no session.
-    pub(crate) fn wanted(&self, range: RangeId) -> Seen {
+    pub(crate) fn required(&self, range: RangeId) -> SeenWrites {
         let mut wanted = self.proven(range);
         if let Some(unproven) = self.unproven.get(&range) {
-            wanted.join(unproven);
+            wanted.merge(unproven);
         }
         wanted
     }
 
     /// The part of that state that is known to belong to the range.
-    pub(crate) fn proven(&self, range: RangeId) -> Seen {
+    pub(crate) fn proven(&self, range: RangeId) -> SeenWrites {
         let token = self.token.as_ref();
-        token.map_or_else(Seen::default, |token| token.wanted(range))
+        token.map_or_else(SeenWrites::default, |token| token.required(range))
     }
 
     /// The requirement on committed state for a read at `level`.
-    pub(crate) fn want(&self, level: ReadLevel, range: RangeId) -> ReadRequirement {
-        ReadRequirement::Level(level, self.wanted(range).revision)
+    pub(crate) fn requirement(&self, level: ReadLevel, range: RangeId) -> ReadRequirement {
+        ReadRequirement::Level(level, self.required(range).revision)
     }
 
     /// The requirement on the eventual store's views.
-    pub(crate) fn wanted_of_views(&self, range: RangeId, deadline: Instant) -> Wanted {
-        Wanted {
-            dots: self.wanted(range).all(),
-            best_by: self.best_available.then(|| self.patience(deadline)),
+    pub(crate) fn eventual_requirement(
+        &self,
+        range: RangeId,
+        deadline: Instant,
+    ) -> SessionRequirement {
+        SessionRequirement {
+            dots: self.required(range).to_dots(),
+            best_effort_after: self
+                .best_available
+                .then(|| self.catch_up_deadline(deadline)),
         }
     }
 
     /// The writes that an eventual write must causally follow.
-    pub(crate) fn seen_before(&self, range: RangeId) -> SeenBefore {
-        let seen = self.wanted(range);
-        SeenBefore {
-            dots: seen.all(),
+    pub(crate) fn seen_before(&self, range: RangeId) -> SessionDots {
+        let seen = self.required(range);
+        SessionDots {
+            dots: seen.to_dots(),
             is_coarse: seen.is_coarse,
         }
     }
 
     /// The deadline for a replica to catch up.
-    fn patience(&self, deadline: Instant) -> Instant {
+    fn catch_up_deadline(&self, deadline: Instant) -> Instant {
         let now = Instant::now();
-        let left = deadline.saturating_duration_since(now);
+        let remaining = deadline.saturating_duration_since(now);
         // With `best_available`, leave time to serve the read anyway.
-        let given = if self.best_available { left / 2 } else { left };
-        now + given.min(CATCH_UP_MAX)
+        let allowed = if self.best_available {
+            remaining / 2
+        } else {
+            remaining
+        };
+        now + allowed.min(CATCH_UP_TIMEOUT)
     }
 
     /// The token after an access to a replica's committed state; empty if there is no session. Call it after
     /// reading the replica.
-    pub(crate) fn after_log(&self, group: &Group, revision: Revision, saw: Saw<'_>) -> Bytes {
-        let seen = match saw {
-            Saw::Nothing => Seen::default(),
-            Saw::Key(context) => Seen::of_context(context),
-            Saw::Values => Seen {
+    pub(crate) fn token_after_log_access(
+        &self,
+        group: &Group,
+        revision: Revision,
+        observed: Observed<'_>,
+    ) -> Bytes {
+        let seen = match observed {
+            Observed::Nothing => SeenWrites::default(),
+            Observed::Key(context) => SeenWrites::from_context(context),
+            Observed::Values => SeenWrites {
                 is_coarse: self.is_mixed,
-                ..Seen::default()
+                ..SeenWrites::default()
             },
         };
         // A write of a cross-range transaction has the revision of the decision, but the dot of a later
         // entry.
-        let newest = match saw {
-            Saw::Values if self.is_mixed => group.last_committed(),
+        let newest = match observed {
+            Observed::Values if self.is_mixed => group.last_committed(),
             _ => Revision::ZERO,
         };
-        let seen = Seen {
+        let seen = SeenWrites {
             revision: seen.revision.max(revision).max(newest),
             ..seen
         };
-        self.after(group.range_id(), &seen, Some(group))
+        self.token_after(group.range_id(), &seen, Some(group))
     }
 
     /// The token after the session has seen `seen` in a range; empty if there is no session. `group` is the
     /// local replica, if any.
-    pub(crate) fn after(&self, range: RangeId, seen: &Seen, group: Option<&Group>) -> Bytes {
+    pub(crate) fn token_after(
+        &self,
+        range: RangeId,
+        seen: &SeenWrites,
+        group: Option<&Group>,
+    ) -> Bytes {
         let Some(token) = &self.token else {
             return Bytes::new();
         };
         let mut token = token.clone();
-        token.saw(range, seen);
-        let dots = token.wanted(range).dots;
+        token.record(range, seen);
+        let dots = token.required(range).dots;
         if let Some(group) = group.filter(|_| dots.intervals() > RANGE_INTERVALS_KEPT) {
-            let left = group.uncommitted(None, &dots);
+            let uncommitted = group.uncommitted(None, &dots);
             // Read the revision afterwards, so that it covers all dots that are dropped.
-            token.forget(range, left, group.last_committed());
+            token.drop_committed_dots(range, uncommitted, group.last_committed());
         }
         token.encode(self.binding)
     }
 
     /// Merges `tokens` into this session's token; empty if there is no session.
-    pub(crate) fn joined<'a>(&self, tokens: impl Iterator<Item = &'a Bytes>) -> Bytes {
+    pub(crate) fn merge_tokens<'a>(&self, tokens: impl Iterator<Item = &'a Bytes>) -> Bytes {
         let Some(token) = &self.token else {
             return Bytes::new();
         };
@@ -263,7 +286,7 @@ impl Session {
         for sealed in tokens.filter(|sealed| !sealed.is_empty()) {
             // This node or a peer has just issued these. One that cannot be decoded is skipped.
             if let Ok(other) = SessionToken::decode(self.binding, sealed) {
-                token.join(&other);
+                token.merge(&other);
             }
         }
         token.encode(self.binding)
@@ -271,11 +294,11 @@ impl Session {
 }
 
 /// Describes missing writes, for a receipt or an error.
-pub(crate) fn in_words(missing: &Dots) -> String {
+pub(crate) fn describe_missing(missing: &Dots) -> String {
     if missing.is_empty() {
         String::new()
     } else {
-        shortened(&format!("writes {missing}"))
+        truncate_message(&format!("writes {missing}"))
     }
 }
 
@@ -290,7 +313,7 @@ impl Gateway {
         keyspace: &KeyspaceView,
         consistency: Option<&v1::Consistency>,
     ) -> Result<Session, GatewayError> {
-        let session = Session::of(self.binding(keyspace), consistency)?;
+        let session = Session::from_consistency(self.binding(keyspace), consistency)?;
         if is_planted(Bug::IgnoreTokens) {
             return Ok(Session::none(self.binding(keyspace)));
         }
@@ -310,59 +333,65 @@ impl Gateway {
     pub(crate) fn advance_for_session(&self, session: &Session, range: RangeId) {
         if session.is_inferred(range)
             && let Some(group) = self.node().group(range)
-            && let revision = session.wanted(range).revision
+            && let revision = session.required(range).revision
             && group.closed() < revision
         {
-            group.close_in_background(revision, CATCH_UP_MAX);
+            group.close_in_background(revision, CATCH_UP_TIMEOUT);
         }
     }
 
     /// The cluster and keyspace identity that the keyspace's tokens are bound to.
     pub(crate) fn binding(&self, keyspace: &KeyspaceView) -> Binding {
-        (self.cluster(), KeyspaceTag::of(&identity_of(keyspace)))
+        (
+            self.cluster(),
+            KeyspaceTag::from_identity(&identity_of(keyspace)),
+        )
     }
 
-    /// Like `stand`, but also waits for the writes that the session has seen in either store, for `key` or
+    /// Like `await_read_point`, but also waits for the writes that the session has seen in either store, for `key` or
     /// for the whole range.
-    pub(crate) async fn stand_in_session(
+    pub(crate) async fn await_session_read_point(
         &self,
         group: &Arc<Group>,
         key: Option<&[u8]>,
-        want: ReadRequirement,
+        requirement: ReadRequirement,
         session: &Session,
         deadline: Instant,
-    ) -> Result<ReadSnapshot, Unserved> {
-        let missing = match (want, session.is_some()) {
+    ) -> Result<ReadSnapshot, AttemptError> {
+        let missing = match (requirement, session.has_token()) {
             (ReadRequirement::Level(..), true) => {
-                let covered = self.cover(group, key, session, deadline);
-                covered.await.map_err(Unserved::NotNow)?
+                let waiting = self.await_session_commits(group, key, session, deadline);
+                waiting.await.map_err(AttemptError::Retryable)?
             }
             (ReadRequirement::Level(..), false) | (ReadRequirement::At(_), _) => String::new(),
         };
-        let spent = Spent::begin();
-        match self.stand(group, key, want, deadline).await {
-            Ok(standing) => Ok(ReadSnapshot {
+        let timing = Timing::start();
+        match self
+            .await_read_point(group, key, requirement, deadline)
+            .await
+        {
+            Ok(snapshot) => Ok(ReadSnapshot {
                 missing,
-                ..standing
+                ..snapshot
             }),
-            Err(Unserved::NotNow(GatewayError::NotCaughtUp { wanted, .. }))
-                if session.best_available && !needs_more(want) =>
+            Err(AttemptError::Retryable(GatewayError::NotCaughtUp { wanted, .. }))
+                if session.best_available && !is_stronger_than_session(requirement) =>
             {
                 Ok(ReadSnapshot {
                     missing: format!("the log up to {wanted} {missing}")
                         .trim_end()
                         .to_owned(),
-                    ..self.newest(group, spent.confirmed())
+                    ..self.newest_snapshot(group, timing.confirmed())
                 })
             }
-            Err(unmet) => Err(unmet),
+            Err(failure) => Err(failure),
         }
     }
 
     /// Waits until the locally applied log has the writes that the session has seen, for `key` or for the
     /// whole range. With `best_available`, returns a description of the missing writes instead of failing.
     #[boxed_future]
-    pub(crate) async fn cover(
+    pub(crate) async fn await_session_commits(
         &self,
         group: &Group,
         key: Option<&[u8]>,
@@ -370,12 +399,12 @@ impl Gateway {
         deadline: Instant,
     ) -> Result<String, GatewayError> {
         let range = group.range_id();
-        let dots = session.wanted(range).dots;
+        let dots = session.required(range).dots;
         let mut missing = group.uncommitted(key, &dots);
         if missing.is_empty() {
             return Ok(String::new());
         }
-        let until = session.patience(deadline);
+        let until = session.catch_up_deadline(deadline);
         if let Some(key) = key {
             // A fence speeds up absorption. If it fails, regular absorption may still be in time.
             let key = Bytes::copy_from_slice(key);
@@ -388,14 +417,14 @@ impl Gateway {
             if missing.is_empty() {
                 return Ok(String::new());
             }
-            let again = Instant::now() + COVER_PAUSE;
-            if again >= until {
+            let retry_at = Instant::now() + COMMIT_POLL_INTERVAL;
+            if retry_at >= until {
                 break;
             }
-            tokio::time::sleep_until(again).await;
+            tokio::time::sleep_until(retry_at).await;
         }
         if session.best_available {
-            return Ok(in_words(&missing));
+            return Ok(describe_missing(&missing));
         }
         let missing = Box::new(missing);
         Err(GatewayError::SessionBehind { range, missing })
@@ -403,9 +432,9 @@ impl Gateway {
 }
 
 /// Whether the level has a guarantee beyond the session's, which `best_available` must not weaken.
-fn needs_more(want: ReadRequirement) -> bool {
+fn is_stronger_than_session(requirement: ReadRequirement) -> bool {
     !matches!(
-        want,
+        requirement,
         ReadRequirement::Level(ReadLevel::Session | ReadLevel::Stale, _)
     )
 }

@@ -21,7 +21,7 @@ use quorate_proto::internal::{
 use quorate_proto::query::{term_from_wire, term_to_wire};
 use quorate_raft::machine::transactions::Attempt;
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal};
-use quorate_raft::{Claim, Group, ProposeError, Proposed};
+use quorate_raft::{Claim, CommittedProposal, Group, ProposeError};
 use quorate_storage::engine::{EngineError, IndexRequest};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::query::{IndexPlace, Term, TermSpan};
@@ -30,47 +30,50 @@ use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
-use crate::request::errors::range::stored;
-use crate::routing::leader::Unserved;
-use crate::strong::scan::RANGES_ASKED_MAX;
+use crate::request::errors::range::from_engine_error;
+use crate::routing::leader::AttemptError;
+use crate::strong::scan::RANGE_CONCURRENCY_MAX;
 
 /// Maximum initial backoff after a conflict with another write's claim. It doubles with each retry.
-const STEP_BACK: Duration = Duration::from_millis(2);
-const STEP_BACK_DOUBLINGS_MAX: u32 = 7;
+const BACKOFF_INITIAL: Duration = Duration::from_millis(2);
+const BACKOFF_DOUBLINGS_MAX: u32 = 7;
 /// Maximum number of keys that a range reports for one term. Duplicates exist only while an index is checked.
 const HOLDERS_MAX: usize = 4;
 /// The number of terms that are looked up without yielding.
 const STEP_CLAIMS: usize = 64;
 /// Maximum number of characters of a term in an error message.
-const SHOWN_MAX_CHARACTERS: usize = 80;
+const TERM_DISPLAY_MAX_CHARACTERS: usize = 80;
 
 /// For each of a command's two lists, the final value of each key that it writes; `None`: deleted.
 #[derive(Default)]
-pub(crate) struct Lists([BTreeMap<Bytes, Option<Bytes>>; 2]);
+pub(crate) struct BranchWrites([BTreeMap<Bytes, Option<Bytes>>; 2]);
 
-impl Lists {
-    pub(crate) fn of(operation: Option<&Operation>) -> Lists {
-        let mut lists = Lists::default();
+impl BranchWrites {
+    pub(crate) fn from_operation(operation: Option<&Operation>) -> BranchWrites {
+        let mut writes = BranchWrites::default();
         match operation {
-            Some(Operation::Put(write)) => lists.put(0, write),
+            Some(Operation::Put(write)) => writes.put(0, write),
             Some(Operation::Conditional(conditional)) if !conditional.delete => {
-                conditional.write.iter().for_each(|it| lists.put(0, it));
+                conditional
+                    .write
+                    .iter()
+                    .for_each(|write| writes.put(0, write));
             }
-            Some(Operation::Batch(batch)) => lists.run(0, &batch.operations),
+            Some(Operation::Batch(batch)) => writes.add_operations(0, &batch.operations),
             Some(Operation::Transaction(transaction)) => {
-                lists.run(0, &transaction.then);
-                lists.run(1, &transaction.otherwise);
+                writes.add_operations(0, &transaction.then);
+                writes.add_operations(1, &transaction.otherwise);
             }
             _ => {}
         }
-        lists
+        writes
     }
 
     fn put(&mut self, list: usize, write: &wire::Write) {
         self.0[list].insert(write.key.clone(), Some(write.value.clone()));
     }
 
-    fn run(&mut self, list: usize, operations: &[TransactionOperation]) {
+    fn add_operations(&mut self, list: usize, operations: &[TransactionOperation]) {
         for operation in operations.iter().filter_map(|it| it.operation.as_ref()) {
             match operation {
                 transaction_operation::Operation::Put(write) => self.put(list, write),
@@ -83,12 +86,12 @@ impl Lists {
     }
 
     /// The terms that the lists add to unique indexes.
-    fn wanted<'a>(&self, keyspace: &'a KeyspaceView) -> Vec<Wanted<'a>> {
-        let mut wanted = Vec::new();
+    fn new_terms<'a>(&self, keyspace: &'a KeyspaceView) -> Vec<NewTerm<'a>> {
+        let mut new_terms = Vec::new();
         for (list, written) in self.0.iter().enumerate() {
-            for (index, (key, value)) in pairs(keyspace, written) {
+            for (index, (key, value)) in with_unique_indexes(keyspace, written) {
                 let term = value.as_ref().and_then(|value| term_of(index, key, value));
-                wanted.extend(term.map(|term| Wanted {
+                new_terms.extend(term.map(|term| NewTerm {
                     list,
                     index,
                     claim: claim(index, &term, key),
@@ -96,32 +99,34 @@ impl Lists {
                 }));
             }
         }
-        wanted
+        new_terms
     }
 }
 
-fn pairs<T: IntoIterator + Copy>(
+fn with_unique_indexes<T: IntoIterator + Copy>(
     keyspace: &KeyspaceView,
-    things: T,
+    items: T,
 ) -> impl Iterator<Item = (&IndexView, T::Item)> {
     let indexes = keyspace.unique_indexes();
-    indexes.flat_map(move |index| things.into_iter().map(move |thing| (index, thing)))
+    indexes.flat_map(move |index| items.into_iter().map(move |item| (index, item)))
 }
 
 fn term_of(index: &IndexView, encoded_key: &[u8], value: &[u8]) -> Option<Term> {
-    index.kept.term(index.kept.user_key(encoded_key)?, value)
+    index
+        .engine_index
+        .term(index.engine_index.user_key(encoded_key)?, value)
 }
 
 fn claim(index: &IndexView, term: &Term, key: &Bytes) -> Claim {
     Claim {
-        index: index.kept.id,
+        index: index.engine_index.id,
         term: term.encode(),
         key: key.clone(),
     }
 }
 
 /// A term that one of the lists adds.
-struct Wanted<'a> {
+struct NewTerm<'a> {
     list: usize,
     index: &'a IndexView,
     term: Term,
@@ -129,45 +134,49 @@ struct Wanted<'a> {
 }
 
 /// Formats a term for a message, truncating it if it is long.
-pub(crate) fn shown(term: &Term) -> String {
+pub(crate) fn format_term(term: &Term) -> String {
     let whole = term.to_string();
-    let mut shown: String = whole.chars().take(SHOWN_MAX_CHARACTERS).collect();
-    if shown.len() < whole.len() {
-        shown.push('…');
+    let mut text: String = whole.chars().take(TERM_DISPLAY_MAX_CHARACTERS).collect();
+    if text.len() < whole.len() {
+        text.push('…');
     }
-    shown
+    text
 }
 
 /// For each list, the reason to reject it, or an empty string. `None`: another write has a conflicting claim.
 /// The reason omits the other key, which the writer may not be permitted to see.
-fn verdict(lists: &Lists, wanted: &[Wanted<'_>], holders: &[Holder]) -> Option<[String; 2]> {
+fn rejection_reasons(
+    writes: &BranchWrites,
+    new_terms: &[NewTerm<'_>],
+    holders: &[Holder],
+) -> Option<[String; 2]> {
     let (mut refusals, mut is_contended) = ([String::new(), String::new()], [false; 2]);
-    let mut refuse = |one: &Wanted<'_>, who: &str| {
-        let (name, term) = (&one.index.told.name, shown(&one.term));
-        refusals[one.list] = format!("index `{name}` is unique, and {who} {term}");
+    let mut refuse = |new_term: &NewTerm<'_>, subject: &str| {
+        let (name, term) = (&new_term.index.descriptor.name, format_term(&new_term.term));
+        refusals[new_term.list] = format!("index `{name}` is unique, and {subject} {term}");
     };
-    let mut brought = BTreeSet::new();
-    for one in wanted {
-        if !brought.insert((one.list, one.claim.index, &one.claim.term)) {
-            refuse(one, "two keys of this write have");
+    let mut added = BTreeSet::new();
+    for new_term in new_terms {
+        if !added.insert((new_term.list, new_term.claim.index, &new_term.claim.term)) {
+            refuse(new_term, "two keys of this write have");
         }
     }
     for holder in holders {
-        let Some(one) = wanted.get(holder.claim as usize) else {
+        let Some(new_term) = new_terms.get(holder.claim as usize) else {
             continue;
         };
         if holder.key.is_empty() {
-            is_contended[one.list] = !is_planted(Bug::IgnoreClaims);
-        } else if !lists.0[one.list].contains_key(&holder.key) {
-            refuse(one, "another key has");
+            is_contended[new_term.list] = !is_planted(Bug::IgnoreClaims);
+        } else if !writes.0[new_term.list].contains_key(&holder.key) {
+            refuse(new_term, "another key has");
         }
     }
-    let is_open = |list: usize| is_contended[list] && refusals[list].is_empty();
-    (!is_open(0) && !is_open(1)).then_some(refusals)
+    let is_undecided = |list: usize| is_contended[list] && refusals[list].is_empty();
+    (!is_undecided(0) && !is_undecided(1)).then_some(refusals)
 }
 
 /// Whether the log rejected a write because it lacked a valid uniqueness check.
-pub(crate) fn is_unchecked(proposed: &Proposed) -> bool {
+pub(crate) fn is_unchecked(proposed: &CommittedProposal) -> bool {
     proposed.applied.outcome == ApplyOutcome::Refused(ApplyRefusal::Unchecked)
 }
 
@@ -179,24 +188,25 @@ impl Gateway {
         group: &Group,
         command: Command,
         deadline: Instant,
-    ) -> Result<Proposed, Unserved> {
-        let lists = Lists::of(command.operation.as_ref());
+    ) -> Result<CommittedProposal, AttemptError> {
+        let writes = BranchWrites::from_operation(command.operation.as_ref());
         for tries in 0.. {
-            let tried = self.try_checked(group, command.clone(), (&lists, None), deadline);
-            if let Some(proposed) = tried.await? {
+            let result = self.try_checked(group, command.clone(), (&writes, None), deadline);
+            if let Some(proposed) = result.await? {
                 return Ok(proposed);
             }
-            self.step_back(tries, deadline).await;
+            self.back_off(tries, deadline).await;
             if Instant::now() >= deadline {
                 break;
             }
         }
-        Err(Unserved::NotNow(GatewayError::TimedOut))
+        Err(AttemptError::Retryable(GatewayError::TimedOut))
     }
 
     /// Sleeps for a randomized exponential backoff.
-    pub(crate) async fn step_back(&self, tries: u32, deadline: Instant) {
-        let longest = self.node().time_for(STEP_BACK) * (1 << tries.min(STEP_BACK_DOUBLINGS_MAX));
+    pub(crate) async fn back_off(&self, tries: u32, deadline: Instant) {
+        let longest =
+            self.node().scaled_timeout(BACKOFF_INITIAL) * (1 << tries.min(BACKOFF_DOUBLINGS_MAX));
         let pause = longest.mul_f64(self.node().random() as f64 / u64::MAX as f64);
         tokio::time::sleep_until(deadline.min(Instant::now() + pause)).await;
     }
@@ -208,71 +218,77 @@ impl Gateway {
         &self,
         group: &Group,
         mut command: Command,
-        (lists, attempt): (&Lists, Option<Attempt>),
+        (writes, attempt): (&BranchWrites, Option<Attempt>),
         deadline: Instant,
-    ) -> Result<Option<Proposed>, Unserved> {
+    ) -> Result<Option<CommittedProposal>, AttemptError> {
         let guard = group.applied().guard;
         let mut catalog = self.node().catalog();
         if catalog.epoch() < epoch_of(guard) {
-            catalog = self.newest_or_own_catalog(deadline).await;
+            catalog = self.newest_or_local_catalog(deadline).await;
         }
         let found = catalog.range(group.range_id());
         let Some((keyspace, _)) = found.filter(|_| catalog.epoch() >= epoch_of(guard)) else {
-            return Err(Unserved::NotNow(GatewayError::CatalogUnknown));
+            return Err(AttemptError::Retryable(GatewayError::CatalogUnknown));
         };
-        let wanted = lists.wanted(keyspace);
+        let new_terms = writes.new_terms(keyspace);
         let mut check = UniqueCheck::default();
         let mut claimed = None;
-        if !wanted.is_empty() {
-            let claims = wanted.iter().map(|one| one.claim.clone()).collect();
-            let shown = group.claim(claims, attempt);
-            let shown = shown.ok_or(Unserved::Elsewhere { hint: None })?;
-            let question = question(&wanted, attempt, catalog.epoch());
-            let holders = self.holders(keyspace, question, deadline).await?;
-            let Some([then, otherwise]) = holders.and_then(|it| verdict(lists, &wanted, &it))
+        if !new_terms.is_empty() {
+            let claims = new_terms
+                .iter()
+                .map(|new_term| new_term.claim.clone())
+                .collect();
+            let published = group.claim(claims, attempt);
+            let published = published.ok_or(AttemptError::Redirect { hint: None })?;
+            let request = find_holders_step(&new_terms, attempt, catalog.epoch());
+            let holders = self.find_holders(keyspace, request, deadline).await?;
+            let Some([then, otherwise]) =
+                holders.and_then(|found| rejection_reasons(writes, &new_terms, &found))
             else {
                 return Ok(None);
             };
             check = UniqueCheck {
                 then,
                 otherwise,
-                ..shown.check()
+                ..published.check()
             };
-            claimed = Some(shown);
+            claimed = Some(published);
         }
         command.checked = Some(Box::new(UniqueCheck { guard, ..check }));
-        claimed.iter_mut().for_each(|it| it.set_in_flight(true));
+        claimed
+            .iter_mut()
+            .for_each(|found| found.set_in_flight(true));
         let proposed = group.propose(command, deadline).await;
         let is_unknown = proposed == Err(ProposeError::Unknown);
         claimed
             .iter_mut()
-            .for_each(|it| it.set_in_flight(is_unknown));
+            .for_each(|found| found.set_in_flight(is_unknown));
         Ok(Some(proposed?).filter(|proposed| !is_unchecked(proposed)))
     }
 
     /// Collects the holders from all ranges of a keyspace. `None`: a range has ended, so its successors must
     /// be asked.
-    async fn holders(
+    async fn find_holders(
         &self,
         keyspace: &KeyspaceView,
-        question: Step,
+        request: Step,
         deadline: Instant,
-    ) -> Result<Option<Vec<Holder>>, Unserved> {
-        let mut asked = Vec::with_capacity(keyspace.ranges.len());
+    ) -> Result<Option<Vec<Holder>>, AttemptError> {
+        let mut requests = Vec::with_capacity(keyspace.ranges.len());
         for range in &keyspace.ranges {
-            asked.push(self.take_step(range, &question, deadline));
+            requests.push(self.run_step(range, &request, deadline));
         }
-        let answers = stream::iter(asked).buffer_unordered(RANGES_ASKED_MAX);
-        let answers: Vec<Answer> = match answers.try_collect().await {
-            Ok(answers) => answers,
+        let responses = stream::iter(requests).buffer_unordered(RANGE_CONCURRENCY_MAX);
+        let responses: Vec<Answer> = match responses.try_collect().await {
+            Ok(responses) => responses,
             Err(GatewayError::RangeEnded { .. }) => return Ok(None),
-            Err(error) => return Err(Unserved::NotNow(error)),
+            Err(error) => return Err(AttemptError::Retryable(error)),
         };
         let mut holders = Vec::new();
-        for answer in answers {
-            let Answer::Holders(found) = answer else {
-                let what = "unexpected response to a uniqueness check";
-                return Err(Unserved::Refused(GatewayError::internal(what)));
+        for response in responses {
+            let Answer::Holders(found) = response else {
+                let message = "unexpected response to a uniqueness check";
+                return Err(AttemptError::Rejected(GatewayError::internal(message)));
             };
             holders.extend(found.holders);
         }
@@ -282,43 +298,48 @@ impl Gateway {
     /// On a range's leader, finds the other keys that have the given terms, or pending writes that claim
     /// them.
     #[boxed_future]
-    pub(crate) async fn holders_here(
+    pub(crate) async fn find_local_holders(
         &self,
         group: &Group,
-        question: FindHolders,
+        request: FindHolders,
         deadline: Instant,
-    ) -> Result<wire::Holders, Unserved> {
+    ) -> Result<wire::Holders, AttemptError> {
         let mut catalog = self.node().catalog();
-        let knows = |it: &wire::Claim| {
+        let is_known_index = |item: &wire::Claim| {
             catalog
                 .indexes()
-                .any(|(_, known)| known.kept.id == it.index)
+                .any(|(_, known)| known.engine_index.id == item.index)
         };
-        if catalog.epoch() < question.epoch && !question.claims.iter().all(knows) {
-            catalog = self.newest_or_own_catalog(deadline).await;
+        if catalog.epoch() < request.epoch && !request.claims.iter().all(is_known_index) {
+            catalog = self.newest_or_local_catalog(deadline).await;
         }
-        let mut asked = Vec::with_capacity(question.claims.len());
-        for (number, one) in (0..).zip(question.claims) {
-            let index = catalog.indexes().find(|(_, it)| it.kept.id == one.index);
-            match (index, term_from_wire(one.term)) {
+        let mut lookups = Vec::with_capacity(request.claims.len());
+        for (number, wire_claim) in (0..).zip(request.claims) {
+            let index = catalog
+                .indexes()
+                .find(|(_, item)| item.engine_index.id == wire_claim.index);
+            match (index, term_from_wire(wire_claim.term)) {
                 (Some((_, index)), Ok(Some(term))) => {
-                    asked.push((number, index, claim(index, &term, &one.key), term));
+                    lookups.push((number, index, claim(index, &term, &wire_claim.key), term));
                 }
                 // The index was dropped.
-                (None, _) if catalog.epoch() >= question.epoch => {}
-                _ => return Err(Unserved::NotNow(GatewayError::CatalogUnknown)),
+                (None, _) if catalog.epoch() >= request.epoch => {}
+                _ => return Err(AttemptError::Retryable(GatewayError::CatalogUnknown)),
             }
         }
-        let claims: Vec<Claim> = asked.iter().map(|(_, _, claim, _)| claim.clone()).collect();
-        let attempt = question.attempt.as_ref().map(Attempt::from);
+        let claims: Vec<Claim> = lookups
+            .iter()
+            .map(|(_, _, claim, _)| claim.clone())
+            .collect();
+        let attempt = request.attempt.as_ref().map(Attempt::from);
         let pending = group.pending(&claims, attempt, deadline).await?;
         let indexes: BTreeMap<u64, &IndexView> =
-            asked.iter().map(|it| (it.2.index, it.1)).collect();
+            lookups.iter().map(|item| (item.2.index, item.1)).collect();
         let mut reserved: BTreeMap<(u64, Bytes), Vec<&Bytes>> = BTreeMap::new();
         for (write, (id, index)) in pending
             .reserved
             .iter()
-            .flat_map(|it| indexes.iter().map(move |index| (it, index)))
+            .flat_map(|item| indexes.iter().map(move |index| (item, index)))
         {
             if let Some(term) = term_of(index, &write.key, &write.value) {
                 reserved
@@ -328,21 +349,26 @@ impl Gateway {
             }
         }
         let mut holders = Vec::new();
-        for ((claim, index, own, term), is_claimed) in asked.into_iter().zip(pending.is_claimed) {
+        for ((claim, index, own_claim, term), is_claimed) in
+            lookups.into_iter().zip(pending.is_claimed)
+        {
             let mut reserving = reserved
-                .get(&(own.index, own.term.clone()))
+                .get(&(own_claim.index, own_claim.term.clone()))
                 .into_iter()
                 .flatten();
-            let is_pending = is_claimed || reserving.any(|key| **key != own.key);
-            let keys = keys_with(group, index, (term, &own)).map_err(|error| match error {
-                EngineError::Unindexed { .. } => {
-                    Unserved::NotNow(GatewayError::IndexBuilding(index.told.name.clone()))
-                }
-                EngineError::Ended { .. } | EngineError::Dropped { .. } => {
-                    Unserved::Elsewhere { hint: None }
-                }
-                error => Unserved::Refused(stored(error)),
-            })?;
+            let is_pending = is_claimed || reserving.any(|key| **key != own_claim.key);
+            let keys =
+                other_keys_with_term(group, index, (term, &own_claim)).map_err(
+                    |error| match error {
+                        EngineError::IndexNotBuilt { .. } => AttemptError::Retryable(
+                            GatewayError::IndexBuilding(index.descriptor.name.clone()),
+                        ),
+                        EngineError::Ended { .. } | EngineError::Dropped { .. } => {
+                            AttemptError::Redirect { hint: None }
+                        }
+                        error => AttemptError::Rejected(from_engine_error(error)),
+                    },
+                )?;
             let keys = keys.into_iter().chain(is_pending.then(Bytes::new));
             holders.extend(keys.map(|key| Holder { claim, key }));
             if claim as usize % STEP_CLAIMS == STEP_CLAIMS - 1 {
@@ -353,11 +379,11 @@ impl Gateway {
     }
 }
 
-fn question(wanted: &[Wanted<'_>], attempt: Option<Attempt>, epoch: u64) -> Step {
-    let claims = wanted.iter().map(|one| wire::Claim {
-        index: one.claim.index,
-        term: Some(term_to_wire(Some(one.term.clone()))),
-        key: one.claim.key.clone(),
+fn find_holders_step(new_terms: &[NewTerm<'_>], attempt: Option<Attempt>, epoch: u64) -> Step {
+    let claims = new_terms.iter().map(|new_term| wire::Claim {
+        index: new_term.claim.index,
+        term: Some(term_to_wire(Some(new_term.term.clone()))),
+        key: new_term.claim.key.clone(),
     });
     Step::Find(FindHolders {
         claims: claims.collect(),
@@ -367,27 +393,31 @@ fn question(wanted: &[Wanted<'_>], attempt: Option<Attempt>, epoch: u64) -> Step
 }
 
 /// The other keys of a range that currently have the term of a claim.
-fn keys_with(
+fn other_keys_with_term(
     group: &Group,
     index: &IndexView,
-    (term, own): (Term, &Claim),
+    (term, own_claim): (Term, &Claim),
 ) -> Result<Vec<Bytes>, EngineError> {
     let (term, end_term) = TermSpan::equal(term).stored();
     let (mut keys, key) = (Vec::new(), Bytes::new());
     let mut next = Some(IndexPlace { term, key });
     while let Some(from) = next.filter(|_| keys.len() < HOLDERS_MAX) {
         let page = group.table().index_page(&IndexRequest {
-            index: own.index,
+            index: own_claim.index,
             from,
             end_term: end_term.clone(),
             keys: KeyInterval::all(),
             at: None,
             entries_max: HOLDERS_MAX,
         })?;
-        for IndexPlace { key, .. } in page.entries.into_iter().filter(|it| it.key != own.key) {
+        for IndexPlace { key, .. } in page
+            .entries
+            .into_iter()
+            .filter(|entry| entry.key != own_claim.key)
+        {
             let version = group.table().get(&key)?;
-            let has = version.and_then(|version| term_of(index, &key, &version.value));
-            if has.is_some_and(|has| has.encode() == own.term) {
+            let current_term = version.and_then(|version| term_of(index, &key, &version.value));
+            if current_term.is_some_and(|current_term| current_term.encode() == own_claim.term) {
                 keys.push(key);
             }
         }

@@ -9,7 +9,7 @@ use quorate_eventual::EventualError;
 use quorate_proto::internal::{self, Command, command};
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_raft::machine::{ApplyOutcome, ApplyRefusal, PrefixFull};
-use quorate_raft::{Group, ProposeError, Proposed};
+use quorate_raft::{CommittedProposal, Group, ProposeError};
 use quorate_types::causal::WriteError;
 use quorate_types::limits::{LEASE_KEYS_MAX, LEASES_MAX};
 use quorate_types::planted::{Bug, is_planted};
@@ -23,52 +23,52 @@ use crate::planted_bugs;
 use crate::request::consistency::{self, EventualPlan, WritePlan};
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
-use crate::request::errors::range::{prefix_full, stored, unexpected_outcome};
+use crate::request::errors::range::{from_engine_error, prefix_quota_message, unexpected_outcome};
 use crate::request::key::{KeyRef, keyspace, range_of};
 use crate::request::lease;
-use crate::request::receipt::{Spent, receipt};
-use crate::request::request_ids::{WriteName, command_of, handle, wire_name};
-use crate::request::response::{Answer, key_value};
+use crate::request::receipt::{Timing, receipt};
+use crate::request::request_ids::{WriteId, command_with_id, handle, request_id_to_wire};
+use crate::request::response::{OperationResponse, key_value};
 use crate::request::validate;
 use crate::routing::attempt::Prefer;
-use crate::routing::leader::{Errand, Unserved};
-use crate::strong::session::{Saw, Session};
+use crate::routing::leader::{AttemptError, RouteParams};
+use crate::strong::session::{Observed, Session};
 use crate::strong::unique::is_unchecked;
 
 /// The parameters of a write other than its operation.
 pub(crate) struct Write<'a> {
     pub(crate) range: &'a RangeView,
     pub(crate) key: Bytes,
-    pub(crate) name: WriteName,
+    pub(crate) write_id: WriteId,
     pub(crate) session: Session,
     /// Whether it reads committed state, which must then include the writes that the session has seen.
-    pub(crate) looks: bool,
+    pub(crate) reads_state: bool,
     /// The leases that it refers to.
     pub(crate) leases: Vec<LeaseId>,
     pub(crate) context: Context,
 }
 
 /// A write that the log has committed, with its receipt.
-pub(crate) struct Committed<'a> {
+pub(crate) struct CommittedWrite<'a> {
     pub(crate) group: &'a Group,
-    pub(crate) proposed: Proposed,
+    pub(crate) proposed: CommittedProposal,
     pub(crate) receipt: v1::Receipt,
 }
 
 impl Write<'_> {
     pub(crate) fn handle(&self) -> RequestHandle {
-        handle(self.range.id, &self.name)
+        handle(self.range.id, &self.write_id)
     }
 
     /// The protobuf request ID, which is the same on every attempt.
     pub(crate) fn request_id(&self) -> Option<v1::RequestId> {
-        wire_name(&self.name)
+        request_id_to_wire(&self.write_id)
     }
 
     /// The consistency field for a peer: the default level, and the session.
     pub(crate) fn consistency(&self) -> Option<v1::Consistency> {
         self.session
-            .is_some()
+            .has_token()
             .then(|| self.session.consistency(Vec::new()))
     }
 
@@ -77,18 +77,18 @@ impl Write<'_> {
         Command {
             author: self.context.author.0,
             digest: self.context.digest,
-            ..command_of(&self.name, operation)
+            ..command_with_id(&self.write_id, operation)
         }
     }
 }
 
 /// Rejects a put to a counter, set or map, which would make its parts unreadable. Quorate's own reserved keys
 /// in such keyspaces hold plain values.
-pub(crate) fn takes_puts(key: &[u8], options: &KeyspaceOptions) -> Result<(), GatewayError> {
+pub(crate) fn check_put_allowed(key: &[u8], options: &KeyspaceOptions) -> Result<(), GatewayError> {
     if !options.conflict.is_typed() || key.starts_with(RESERVED_PREFIX.as_bytes()) {
         return Ok(());
     }
-    Err(EventualError::Write(WriteError::Misfit {
+    Err(EventualError::Write(WriteError::PolicyMismatch {
         update: "put",
         holder: "a key",
         policy: options.conflict,
@@ -98,14 +98,14 @@ pub(crate) fn takes_puts(key: &[u8], options: &KeyspaceOptions) -> Result<(), Ga
 
 impl Gateway {
     /// The client's request ID, or a new one if it sent none.
-    pub fn name_of(&self, id: Option<&v1::RequestId>) -> Result<WriteName, GatewayError> {
+    pub fn resolve_write_id(&self, id: Option<&v1::RequestId>) -> Result<WriteId, GatewayError> {
         Ok(match validate::request_id(id, self.node().now())? {
-            Some((id, first_tried)) => WriteName {
+            Some((id, first_tried)) => WriteId {
                 id,
                 first_tried,
-                ours: false,
+                is_generated: false,
             },
-            None => self.names().next(self.node().clock()),
+            None => self.request_ids().next(self.node().clock()),
         })
     }
 
@@ -124,7 +124,7 @@ impl Gateway {
         })
     }
 
-    fn write_of<'a>(
+    fn prepare_write<'a>(
         &self,
         keyspace: &'a KeyspaceView,
         key: &[u8],
@@ -136,50 +136,50 @@ impl Gateway {
         let session = self.session(keyspace, consistency.as_ref())?;
         let (range, key) = range_of(keyspace, key, &context)?;
         // A write replaces unproven dots only by waiting until the log has committed them.
-        let looks = operation != Operation::Write || session.has_unproven(range.id);
+        let reads_state = operation != Operation::Write || session.has_unproven(range.id);
         Ok(Write {
             range,
             key,
-            name: self.name_of(id)?,
+            write_id: self.resolve_write_id(id)?,
             session,
-            looks,
+            reads_state,
             leases: Vec::new(),
             context,
         })
     }
 
     /// Proposes a write to the range's log through its leader, which may be local or remote.
-    pub(crate) async fn decide<T: Answer>(
+    pub(crate) async fn commit_write<T: OperationResponse>(
         &self,
         write: &Write<'_>,
         operation: impl Fn() -> command::Operation,
-        answer: impl Fn(Committed<'_>) -> Result<T, GatewayError>,
+        respond: impl Fn(CommittedWrite<'_>) -> Result<T, GatewayError>,
         request: impl Fn() -> Request,
     ) -> Result<T, GatewayError> {
-        let errand = Errand {
+        let route = RouteParams {
             range: write.range,
             prefer: Prefer::Leader,
             handle: Some(write.handle()),
             context: &write.context,
         };
-        let (operation, answer) = (&operation, &answer);
-        let here = |group: Arc<Group>| async move {
-            let spent = Spent::begin();
+        let (operation, respond) = (&operation, &respond);
+        let serve_local = |group: Arc<Group>| async move {
+            let timing = Timing::start();
             let (session, until) = (&write.session, write.context.deadline);
             let key = (!write.key.is_empty()).then_some(&write.key[..]);
-            let missing = if write.looks {
-                let covered = self.cover(&group, key, session, until);
-                covered.await.map_err(Unserved::NotNow)?
+            let missing = if write.reads_state {
+                let waiting = self.await_session_commits(&group, key, session, until);
+                waiting.await.map_err(AttemptError::Retryable)?
             } else {
                 String::new()
             };
-            let command = || write.command(planted_bugs::compared_early(&group, operation()));
+            let command = || write.command(planted_bugs::compare_before_log(&group, operation()));
             let mut proposed = None;
             if group.applied().guard == 0 {
                 proposed = match group.propose(command(), until).await {
                     Err(ProposeError::Unknown) if is_planted(Bug::UnknownAsFailed) => {
-                        let failed = planted_bugs::refused_though_unknown(write.range.id);
-                        return Err(Unserved::Refused(failed));
+                        let failed = planted_bugs::report_unknown_as_refused(write.range.id);
+                        return Err(AttemptError::Rejected(failed));
                     }
                     proposed => Some(proposed?).filter(|proposed| !is_unchecked(proposed)),
                 };
@@ -189,41 +189,41 @@ impl Gateway {
                 // Boxed, so that this rare path does not enlarge every write's future.
                 None => self.propose_checked(&group, command(), until).await?,
             };
-            let committed = self.committed(write, &group, proposed, spent);
-            let answered = committed.and_then(|mut committed| {
+            let committed = self.check_committed(write, &group, proposed, timing);
+            let response = committed.and_then(|mut committed| {
                 committed.receipt.session_missing = missing;
-                answer(committed)
+                respond(committed)
             });
-            answered.map_err(|error| match error {
+            response.map_err(|error| match error {
                 // The write is committed, but the data for its response is no longer on this node.
-                GatewayError::RangeMoved { .. } => Unserved::Unknown,
-                error => Unserved::Refused(error),
+                GatewayError::RangeMoved { .. } => AttemptError::Unknown,
+                error => AttemptError::Rejected(error),
             })
         };
-        self.route(&errand, here, request).await
+        self.route(&route, serve_local, request).await
     }
 
     /// The error for the exhausted quota of `prefix`, or of the keyspace if that is `None`.
     fn quota_exceeded(&self, range: RangeId, prefix: Option<&PrefixFull>) -> GatewayError {
         let catalog = self.node().catalog();
         let keyspace = catalog.range(range).map(|(keyspace, _)| keyspace);
-        let name = keyspace.map_or(String::new(), |k| k.name.clone());
-        let what = match (prefix, keyspace.and_then(|k| k.options.quota_bytes)) {
-            (Some(full), _) => prefix_full(full),
+        let keyspace_name = keyspace.map_or(String::new(), |k| k.name.clone());
+        let message = match (prefix, keyspace.and_then(|k| k.options.quota_bytes)) {
+            (Some(full), _) => prefix_quota_message(full),
             (None, Some(quota)) => format!(
-                "the quota of keyspace `{name}` is used up: {quota} bytes, divided evenly among its ranges"
+                "the quota of keyspace `{keyspace_name}` is used up: {quota} bytes, divided evenly among its ranges"
             ),
-            (None, None) => format!("the quota of keyspace `{name}` is used up"),
+            (None, None) => format!("the quota of keyspace `{keyspace_name}` is used up"),
         };
         GatewayError::QuotaExceeded {
-            keyspace: name,
-            what,
+            keyspace: keyspace_name,
+            what: message,
         }
     }
 
     /// The client's error for a range's final rejection of a write that refers to `leases`. `None` for the
     /// other rejections, which the caller handles.
-    pub(crate) fn refused(
+    pub(crate) fn rejection_error(
         &self,
         refusal: &ApplyRefusal,
         range: RangeId,
@@ -240,28 +240,28 @@ impl Gateway {
                     "a lease of this write has reached the limit of {LEASE_KEYS_MAX} keys in one range; attach further keys to another lease"
                 ),
             },
-            ApplyRefusal::LeasesMany => GatewayError::LeaseLimit {
+            ApplyRefusal::TooManyLeases => GatewayError::LeaseLimit {
                 what: format!(
                     "range {range} has reached the limit of {LEASES_MAX} leases; attach several keys to one lease"
                 ),
             },
             ApplyRefusal::RequestIdReused => GatewayError::RequestIdReused,
-            ApplyRefusal::Duplicate(what) => GatewayError::Taken(what.clone()),
+            ApplyRefusal::Duplicate(message) => GatewayError::AlreadyInUse(message.clone()),
             ApplyRefusal::BelowWindow
             | ApplyRefusal::Unchecked
             | ApplyRefusal::Ended
             | ApplyRefusal::Reserved
-            | ApplyRefusal::Late => return None,
+            | ApplyRefusal::AttemptExpired => return None,
         })
     }
 
-    pub(crate) fn committed<'a>(
+    pub(crate) fn check_committed<'a>(
         &self,
         write: &Write<'_>,
         group: &'a Group,
-        proposed: Proposed,
-        spent: Spent,
-    ) -> Result<Committed<'a>, GatewayError> {
+        proposed: CommittedProposal,
+        timing: Timing,
+    ) -> Result<CommittedWrite<'a>, GatewayError> {
         let applied = &proposed.applied;
         match &applied.outcome {
             ApplyOutcome::Refused(ApplyRefusal::BelowWindow) => {
@@ -270,19 +270,19 @@ impl Gateway {
                 });
             }
             ApplyOutcome::Refused(refusal) => {
-                let refused = self.refused(refusal, group.range_id(), &write.leases);
+                let refused = self.rejection_error(refusal, group.range_id(), &write.leases);
                 return Err(refused.unwrap_or_else(|| unexpected_outcome(&proposed)));
             }
-            ApplyOutcome::Remembered { closed: true, .. } => {
-                return Err(GatewayError::Closed {
+            ApplyOutcome::Deduplicated { closed: true, .. } => {
+                return Err(GatewayError::RequestClosed {
                     handle: write.handle(),
                 });
             }
             _ => {}
         }
-        let spent = Spent {
+        let timing = Timing {
             consensus: proposed.consensus,
-            ..spent
+            ..timing
         };
         let rung = consistency::write_rung_to_wire();
         let mut receipt = receipt(
@@ -290,19 +290,22 @@ impl Gateway {
             group,
             rung,
             applied.revision,
-            spent,
+            timing,
             &write.context,
         );
         let followers = proposed.followers.iter().map(|node| node.0);
         receipt.replicas.extend(followers);
         receipt.replayed = applied.replayed;
-        let saw = if write.looks {
-            Saw::Values
+        let observed = if write.reads_state {
+            Observed::Values
         } else {
-            Saw::Nothing
+            Observed::Nothing
         };
-        receipt.session_token = write.session.after_log(group, applied.revision, saw);
-        Ok(Committed {
+        receipt.session_token =
+            write
+                .session
+                .token_after_log_access(group, applied.revision, observed);
+        Ok(CommittedWrite {
             group,
             proposed,
             receipt,
@@ -323,10 +326,10 @@ impl Gateway {
         let catalog = self.node().catalog();
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         let options = &keyspace.options;
-        let leveled = (Operation::Write, request.consistency.take());
+        let level_request = (Operation::Write, request.consistency.take());
         validate::key("key", &request.key, options)?;
         validate::value("value", &request.value, options)?;
-        takes_puts(&request.key, options)?;
+        check_put_allowed(&request.key, options)?;
         self.schemas()
             .check(options, context.deadline, |checker| {
                 checker.value("value", &request.key, &request.value)
@@ -339,19 +342,20 @@ impl Gateway {
             request.lease,
             options,
         )?;
-        self.fence(keyspace, &request.key, leveled.1.as_ref(), &context)
+        self.fence(keyspace, &request.key, level_request.1.as_ref(), &context)
             .await?;
         lease::check(keyspace, request.lease)?;
-        if let Some(plan) = eventual_plan(keyspace, leveled.1.as_ref())? {
-            lease::refuse_eventual(request.lease)?;
+        if let Some(plan) = eventual_plan(keyspace, level_request.1.as_ref())? {
+            lease::reject_eventual(request.lease)?;
             return self
-                .eventual_put(keyspace, &plan, ttl, (leveled.1, request), context)
+                .eventual_put(keyspace, &plan, ttl, (level_request.1, request), context)
                 .await;
         }
         let id = request.request_id.as_ref();
-        let mut write = self.write_of(keyspace, &request.key, leveled, id, context)?;
+        let mut write = self.prepare_write(keyspace, &request.key, level_request, id, context)?;
         let attach = self.attach(keyspace, &mut write, request.lease).await?;
-        let seen = self.seen_of(keyspace, &request.key, request.context.as_ref(), &write)?;
+        let seen =
+            self.encode_seen_dots(keyspace, &request.key, request.context.as_ref(), &write)?;
         let operation = || {
             command::Operation::Put(internal::Write {
                 key: write.key.clone(),
@@ -374,17 +378,19 @@ impl Gateway {
                 lease: request.lease,
             })
         };
-        let answer = |mut committed: Committed<'_>| {
+        let respond = |mut committed: CommittedWrite<'_>| {
             let revision = committed.receipt.revision;
             committed.receipt.replaced_unseen = replaced_unseen(&committed.proposed);
             if request.context.is_some() {
-                let place = KeyRef {
+                let key_ref = KeyRef {
                     keyspace,
                     range: write.range,
                     user_key: &request.key,
                     key: write.key.clone(),
                 };
-                committed.receipt.context = self.committed_key(&place, committed.group)?.context();
+                committed.receipt.context = self
+                    .committed_key_view(&key_ref, committed.group)?
+                    .context();
             }
             Ok(v1::PutResponse {
                 revision,
@@ -392,7 +398,7 @@ impl Gateway {
                 dot: String::new(),
             })
         };
-        self.decide(&write, operation, answer, resend).await
+        self.commit_write(&write, operation, respond, resend).await
     }
 
     /// Deletes one key, or runs one step of a prefix deletion.
@@ -425,19 +431,20 @@ impl Gateway {
         } else {
             Operation::CompareAndSet
         };
-        let leveled = (kind, request.consistency.take());
-        self.fence(keyspace, &request.key, leveled.1.as_ref(), &context)
+        let level_request = (kind, request.consistency.take());
+        self.fence(keyspace, &request.key, level_request.1.as_ref(), &context)
             .await?;
         if expected.is_none()
-            && let Some(plan) = eventual_plan(keyspace, leveled.1.as_ref())?
+            && let Some(plan) = eventual_plan(keyspace, level_request.1.as_ref())?
         {
             return self
-                .eventual_delete(keyspace, &plan, (leveled.1, request), context)
+                .eventual_delete(keyspace, &plan, (level_request.1, request), context)
                 .await;
         }
         let id = request.request_id.as_ref();
-        let write = self.write_of(keyspace, &request.key, leveled, id, context)?;
-        let seen = self.seen_of(keyspace, &request.key, request.context.as_ref(), &write)?;
+        let write = self.prepare_write(keyspace, &request.key, level_request, id, context)?;
+        let seen =
+            self.encode_seen_dots(keyspace, &request.key, request.context.as_ref(), &write)?;
         let operation = || delete_operation(write.key.clone(), seen.clone(), expected);
         let resend = || {
             Request::Delete(v1::DeleteRequest {
@@ -450,8 +457,8 @@ impl Gateway {
                 ..v1::DeleteRequest::default()
             })
         };
-        let answer = |committed: Committed<'_>| deleted(committed, &write.key, expected);
-        self.decide(&write, operation, answer, resend).await
+        let respond = |committed: CommittedWrite<'_>| deleted(committed, &write.key, expected);
+        self.commit_write(&write, operation, respond, resend).await
     }
 
     /// Writes one key if its current state is the expected one.
@@ -470,7 +477,7 @@ impl Gateway {
         let options = &keyspace.options;
         validate::key("key", &request.key, options)?;
         validate::value("value", &request.value, options)?;
-        takes_puts(&request.key, options)?;
+        check_put_allowed(&request.key, options)?;
         self.schemas()
             .check(options, context.deadline, |checker| {
                 checker.value("value", &request.key, &request.value)
@@ -486,9 +493,9 @@ impl Gateway {
         )?;
         let fence = request.consistency.as_ref();
         self.fence(keyspace, &request.key, fence, &context).await?;
-        let leveled = (Operation::CompareAndSet, request.consistency);
+        let level_request = (Operation::CompareAndSet, request.consistency);
         let id = request.request_id.as_ref();
-        let mut write = self.write_of(keyspace, &request.key, leveled, id, context)?;
+        let mut write = self.prepare_write(keyspace, &request.key, level_request, id, context)?;
         let attach = self.attach(keyspace, &mut write, request.lease).await?;
         let operation = || {
             let (key, value) = (write.key.clone(), request.value.clone());
@@ -517,8 +524,10 @@ impl Gateway {
                 lease: request.lease,
             })
         };
-        let answer = |committed: Committed<'_>| compared(committed, &write.key, &request.key);
-        self.decide(&write, operation, answer, resend).await
+        let respond = |committed: CommittedWrite<'_>| {
+            compare_and_set_response(committed, &write.key, &request.key)
+        };
+        self.commit_write(&write, operation, respond, resend).await
     }
 }
 
@@ -553,10 +562,10 @@ fn delete_operation(key: Bytes, seen: Bytes, expected: Revision) -> command::Ope
 }
 
 /// How many values a put replaced that its client had not seen.
-fn replaced_unseen(proposed: &Proposed) -> u32 {
+fn replaced_unseen(proposed: &CommittedProposal) -> u32 {
     let count = match &proposed.applied.outcome {
         ApplyOutcome::Written { unseen, .. } => *unseen,
-        ApplyOutcome::Remembered { deleted, .. } => *deleted,
+        ApplyOutcome::Deduplicated { deleted, .. } => *deleted,
         ApplyOutcome::Compared { .. }
         | ApplyOutcome::Transacted { .. }
         | ApplyOutcome::Renewed(_)
@@ -568,7 +577,7 @@ fn replaced_unseen(proposed: &Proposed) -> u32 {
 }
 
 fn deleted(
-    committed: Committed<'_>,
+    committed: CommittedWrite<'_>,
     key: &[u8],
     expected: Revision,
 ) -> Result<v1::DeleteResponse, GatewayError> {
@@ -586,7 +595,7 @@ fn deleted(
                 .map_or(Revision::ZERO, |version| Revision(version.revision));
             return Err(GatewayError::CompareFailed { expected, current });
         }
-        ApplyOutcome::Remembered {
+        ApplyOutcome::Deduplicated {
             succeeded: true,
             deleted,
             ..
@@ -597,15 +606,19 @@ fn deleted(
                 1
             }
         }
-        ApplyOutcome::Remembered {
+        ApplyOutcome::Deduplicated {
             succeeded: false, ..
         } if !expected.is_none() => {
             // The revision at the time of the first attempt is not remembered, so report the current one.
-            let current = committed.group.table().get(key).map_err(stored)?;
+            let current = committed
+                .group
+                .table()
+                .get(key)
+                .map_err(from_engine_error)?;
             let current = current.map_or(Revision::ZERO, |version| Revision(version.revision));
             return Err(GatewayError::CompareFailed { expected, current });
         }
-        ApplyOutcome::Remembered { deleted, .. } => *deleted,
+        ApplyOutcome::Deduplicated { deleted, .. } => *deleted,
         ApplyOutcome::Transacted { .. }
         | ApplyOutcome::Renewed(_)
         | ApplyOutcome::Etcd(_)
@@ -623,19 +636,26 @@ fn deleted(
     })
 }
 
-fn compared(
-    committed: Committed<'_>,
+fn compare_and_set_response(
+    committed: CommittedWrite<'_>,
     key: &[u8],
     user_key: &Bytes,
 ) -> Result<v1::CompareAndSetResponse, GatewayError> {
     let (succeeded, current) = match &committed.proposed.applied.outcome {
         ApplyOutcome::Compared { succeeded, current } => (*succeeded, current.clone()),
-        ApplyOutcome::Remembered {
+        ApplyOutcome::Deduplicated {
             succeeded: true, ..
         } => (true, None),
-        ApplyOutcome::Remembered {
+        ApplyOutcome::Deduplicated {
             succeeded: false, ..
-        } => (false, committed.group.table().get(key).map_err(stored)?),
+        } => (
+            false,
+            committed
+                .group
+                .table()
+                .get(key)
+                .map_err(from_engine_error)?,
+        ),
         ApplyOutcome::Written { .. }
         | ApplyOutcome::Transacted { .. }
         | ApplyOutcome::Renewed(_)

@@ -14,7 +14,7 @@
 //! message.
 
 mod events;
-mod places;
+mod positions;
 mod source;
 mod stream;
 mod tentative;
@@ -34,8 +34,8 @@ use quorate_types::{
 use crate::request::errors::GatewayError;
 use crate::request::validate;
 
-pub use self::events::{Asked, Page};
-use self::places::{Source, resumed};
+pub use self::events::{Page, PageRequest};
+use self::positions::{RangeCursor, resume_cursor};
 pub use self::stream::WatchService;
 
 /// A message ends with the event that brings its keys and values to this size.
@@ -48,7 +48,7 @@ const POSITIONS_MAX: usize = 32_768;
 
 /// The parameters of a watch, which are fixed for its lifetime.
 #[derive(Clone, Debug)]
-pub struct Watched {
+pub struct WatchSpec {
     keyspace: String,
     /// Distinguishes the keyspace from another one with the same name.
     incarnation: u64,
@@ -66,22 +66,22 @@ pub struct Watched {
 }
 
 /// The start position of each range of a watch.
-type Begins = Vec<Source>;
+type StartPositions = Vec<RangeCursor>;
 
-impl Watched {
+impl WatchSpec {
     /// A watch of the requested keys in an etcd keyspace.
-    pub fn keys(keyspace: &KeyspaceView, asked: &Asked) -> Watched {
-        Watched {
+    pub fn for_etcd(keyspace: &KeyspaceView, request: &PageRequest) -> WatchSpec {
+        WatchSpec {
             keyspace: keyspace.name.clone(),
             incarnation: keyspace.incarnation,
-            start: asked.start.clone(),
-            end: asked.end.clone(),
-            no_puts: asked.no_puts,
-            no_deletes: asked.no_deletes,
-            previous: asked.previous,
+            start: request.start.clone(),
+            end: request.end.clone(),
+            no_puts: request.no_puts,
+            no_deletes: request.no_deletes,
+            previous: request.previous,
             tentative: false,
             is_eventual: false,
-            progress_interval: asked.wait,
+            progress_interval: request.wait,
         }
     }
 
@@ -90,18 +90,18 @@ impl Watched {
     /// # Errors
     ///
     /// A field is invalid or not supported by the keyspace's mode, or a position belongs to another keyspace.
-    fn of(
+    fn from_request(
         request: &v1::WatchRequest,
         keyspace: &KeyspaceView,
         progress_interval: Duration,
-    ) -> Result<(Watched, Begins), GatewayError> {
-        fits_mode(request, keyspace)?;
+    ) -> Result<(WatchSpec, StartPositions), GatewayError> {
+        check_mode(request, keyspace)?;
         if request.no_puts && request.no_deletes {
             let problem = "cannot be combined with no_puts, which would filter out all events; omit one of them";
             return Err(GatewayError::field("no_deletes", problem));
         }
         let (start, end) = interval_of(request, &keyspace.options)?;
-        let watched = Watched {
+        let spec = WatchSpec {
             keyspace: keyspace.name.clone(),
             incarnation: keyspace.incarnation,
             start,
@@ -113,8 +113,8 @@ impl Watched {
             is_eventual: keyspace.options.mode == Mode::Eventual,
             progress_interval,
         };
-        let begins = begins_of(request, keyspace, &watched)?;
-        Ok((watched, begins))
+        let starts = start_positions(request, keyspace, &spec)?;
+        Ok((spec, starts))
     }
 
     /// The encoded interval of the watched keys in a range.
@@ -124,36 +124,36 @@ impl Watched {
 }
 
 /// Rejects options that the keyspace's mode does not support.
-fn fits_mode(request: &v1::WatchRequest, keyspace: &KeyspaceView) -> Result<(), GatewayError> {
+fn check_mode(request: &v1::WatchRequest, keyspace: &KeyspaceView) -> Result<(), GatewayError> {
     let name = &keyspace.name;
-    let refused = |field, problem| Err(GatewayError::field(field, problem));
+    let invalid = |field, problem| Err(GatewayError::field(field, problem));
     match (keyspace.options.mode, request.tentative) {
         (Mode::Strong, true) => {
             let problem = format!(
                 "keyspace `{name}` is in strong mode, where writes are visible only once they are \
                  committed; omit `tentative`, which requires mode mixed or eventual"
             );
-            refused("tentative", problem)
+            invalid("tentative", problem)
         }
         (Mode::Eventual, false) => {
             let problem = format!(
                 "keyspace `{name}` is in eventual mode and has no log, so writes are never committed; \
                  set `tentative` to watch writes as they become visible"
             );
-            refused("tentative", problem)
+            invalid("tentative", problem)
         }
         (Mode::Eventual, true) if request.from_revision > 0 || !request.positions.is_empty() => {
             let problem = format!(
                 "keyspace `{name}` is in eventual mode and has no revisions to start from; omit this \
                  field to watch the writes that become visible from now on"
             );
-            refused("from_revision", problem)
+            invalid("from_revision", problem)
         }
         (Mode::Eventual, true) if request.previous => {
             let problem = format!(
                 "keyspace `{name}` is in eventual mode and keeps no previous values; omit this field"
             );
-            refused("previous", problem)
+            invalid("previous", problem)
         }
         _ => Ok(()),
     }
@@ -186,8 +186,8 @@ fn interval_of(
             return Err(GatewayError::field("key", problem));
         }
         validate::key("key", &request.key, options)?;
-        let behind = [&request.key[..], &[0]].concat();
-        return Ok((request.key.clone(), behind.into()));
+        let successor_key = [&request.key[..], &[0]].concat();
+        return Ok((request.key.clone(), successor_key.into()));
     }
     validate::bound("prefix", &request.prefix, options)?;
     validate::bound("start", &request.start, options)?;
@@ -207,42 +207,47 @@ fn interval_of(
     Ok((start, end.cloned().unwrap_or_default()))
 }
 
-fn begins_of(
+fn start_positions(
     request: &v1::WatchRequest,
     keyspace: &KeyspaceView,
-    watched: &Watched,
-) -> Result<Begins, GatewayError> {
+    spec: &WatchSpec,
+) -> Result<StartPositions, GatewayError> {
     if request.positions.len() > POSITIONS_MAX {
         let problem = format!("at most {POSITIONS_MAX} are allowed; send the latest of each range");
         return Err(GatewayError::field("positions", problem));
     }
-    let of_all = (request.from_revision > 0)
-        .then(|| EventPosition::behind(Revision(request.from_revision - 1)));
-    let mut told: Vec<(RangeId, EventPosition)> = Vec::with_capacity(request.positions.len());
-    let (mut named, mut unknown) = (BTreeSet::new(), None);
+    let default_position = (request.from_revision > 0)
+        .then(|| EventPosition::after(Revision(request.from_revision - 1)));
+    let mut client_positions: Vec<(RangeId, EventPosition)> =
+        Vec::with_capacity(request.positions.len());
+    let (mut seen_ranges, mut unknown) = (BTreeSet::new(), None);
     for position in &request.positions {
         let range = RangeId(position.range);
-        if !named.insert(range) {
+        if !seen_ranges.insert(range) {
             let problem = format!("range {range} appears twice; send only its latest position");
             return Err(GatewayError::field("positions", problem));
         }
-        if keyspace.aside.iter().any(|view| view.id == range) {
+        if keyspace.inactive_ranges.iter().any(|view| view.id == range) {
             // This node does not know yet that the range serves.
             return Err(GatewayError::RangeMoved { range });
         }
-        if !keyspace.ranges.iter().any(|view| view.knows(range)) {
+        if !keyspace
+            .ranges
+            .iter()
+            .any(|view| view.is_or_descends_from(range))
+        {
             unknown = Some(range);
         }
-        told.push((range, place_of(position)));
+        client_positions.push((range, position_from_wire(position)));
     }
-    let covered = |range: &&RangeView| !watched.interval(keyspace, range).is_empty();
+    let covered = |range: &&RangeView| !spec.interval(keyspace, range).is_empty();
     // One key is in one bucket.
     let home = (!request.key.is_empty()).then(|| keyspace.route(&request.key).0.id);
     let covered = keyspace.ranges.iter().filter(covered);
     let covered = covered.filter(|range| home.is_none_or(|home| range.id == home));
-    let mut begins = Vec::new();
+    let mut starts = Vec::new();
     for range in covered {
-        let resumed = resumed(range, watched.interval(keyspace, range), &told);
+        let resumed = resume_cursor(range, spec.interval(keyspace, range), &client_positions);
         // Positions of forgotten ancestor ranges do not matter if later positions cover the range.
         if let (None, Some(range)) = (&resumed, unknown) {
             let problem = format!(
@@ -252,22 +257,23 @@ fn begins_of(
             );
             return Err(GatewayError::field("positions", problem));
         }
-        begins.push(resumed.unwrap_or_else(|| Source::new(range.id, of_all.clone())));
+        starts
+            .push(resumed.unwrap_or_else(|| RangeCursor::new(range.id, default_position.clone())));
     }
-    Ok(begins)
+    Ok(starts)
 }
 
-fn place_of(position: &v1::WatchPosition) -> EventPosition {
+fn position_from_wire(position: &v1::WatchPosition) -> EventPosition {
     EventPosition {
         revision: Revision(position.revision),
         key: position.key.clone(),
     }
 }
 
-fn position_of(range: RangeId, place: &EventPosition) -> v1::WatchPosition {
+fn position_to_wire(range: RangeId, position: &EventPosition) -> v1::WatchPosition {
     v1::WatchPosition {
         range: range.0,
-        revision: place.revision.0,
-        key: place.key.clone(),
+        revision: position.revision.0,
+        key: position.key.clone(),
     }
 }

@@ -12,29 +12,29 @@ use quorate_raft::EventPosition;
 use quorate_types::{Effect, KeyInterval, NodeId, RangeId, Reason, boxed_future};
 use tokio::time::Instant;
 
-use super::events::{Asked, Page};
-use super::places::KEYSPACE_BYTES;
-use super::tentative::{TentativeAsked, asked_to_wire, found_of_wire};
-use super::{Watched, place_of, position_of};
+use super::events::{Page, PageRequest};
+use super::positions::KEYSPACE_BYTES;
+use super::tentative::{TentativeRequest, tentative_progress_from_wire, tentative_request_to_wire};
+use super::{WatchSpec, position_from_wire, position_to_wire};
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::routing::attempt::{Policy, Prefer};
-use crate::routing::leader::Unserved;
+use crate::routing::leader::AttemptError;
 
 /// Maximum time that a replica is asked to wait for events before it reports its progress.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 /// Additional time allowed for its response.
-const ANSWER_GRACE: Duration = Duration::from_secs(2);
+const RESPONSE_GRACE: Duration = Duration::from_secs(2);
 /// Maximum time without a response from any replica of a range. The watch then ends, and the client resumes
 /// at another gateway.
-const PATIENCE: Duration = Duration::from_secs(5);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a round in which no replica responded.
 const ROUND_PAUSE: Duration = Duration::from_millis(5);
 /// Pause after a round in which the replicas could not reach a leader.
-const CUT_OFF_PAUSE: Duration = Duration::from_millis(100);
+const ISOLATED_PAUSE: Duration = Duration::from_millis(100);
 
 /// Classifies an error by whether another replica, or a later retry, may return the page.
-fn unserved(error: GatewayError) -> Unserved {
+fn classify_error(error: GatewayError) -> AttemptError {
     match error.reason() {
         None
         | Some(
@@ -44,8 +44,8 @@ fn unserved(error: GatewayError) -> Unserved {
             | Reason::NodeStopping
             | Reason::TimedOut
             | Reason::KeyspaceNotFound,
-        ) => Unserved::NotNow(error),
-        Some(_) => Unserved::Refused(error),
+        ) => AttemptError::Retryable(error),
+        Some(_) => AttemptError::Rejected(error),
     }
 }
 
@@ -55,114 +55,128 @@ impl Gateway {
     #[boxed_future]
     pub(crate) async fn next_page(
         &self,
-        watched: &Watched,
+        spec: &WatchSpec,
         range: RangeId,
-        asked: &Asked,
+        page_request: &PageRequest,
     ) -> Result<Page, GatewayError> {
-        let began = Instant::now();
-        let mut last = GatewayError::NoLeader {
+        let started = Instant::now();
+        let mut last_error = GatewayError::NoLeader {
             range,
             missing: Vec::new(),
             hint: None,
         };
         loop {
             let catalog = self.node().catalog();
-            let (keyspace, view) = find(catalog.keyspace(&watched.keyspace), watched, range)?;
-            let mut search = self.search(view, Policy::once_around(Prefer::AnyReplica));
-            let mut cut_off = None;
+            let (keyspace, view) =
+                find_watched_range(catalog.keyspace(&spec.keyspace), spec, range)?;
+            let mut search = self.search(view, Policy::single_round(Prefer::AnyReplica));
+            let mut isolated_page = None;
             while let Some(node) = search.next().await {
-                match self.page_at(node, (keyspace, view), asked).await {
-                    Ok(page) if page.is_cut_off && page.events.is_empty() => cut_off = Some(page),
+                match self.fetch_page(node, (keyspace, view), page_request).await {
+                    Ok(page) if page.is_isolated && page.events.is_empty() => {
+                        isolated_page = Some(page)
+                    }
                     Ok(page) => {
                         if node != self.node_id() {
-                            self.served_by(range, node);
+                            self.record_served_by(range, node);
                         }
                         return Ok(page);
                     }
-                    Err(Unserved::NotNow(error)) => last = error,
-                    Err(Unserved::Refused(error)) => return Err(error),
-                    Err(Unserved::Elsewhere { .. } | Unserved::Unknown) => {}
+                    Err(AttemptError::Retryable(error)) => last_error = error,
+                    Err(AttemptError::Rejected(error)) => return Err(error),
+                    Err(AttemptError::Redirect { .. } | AttemptError::Unknown) => {}
                 }
             }
-            if let Some(page) = cut_off {
-                tokio::time::sleep(CUT_OFF_PAUSE).await;
+            if let Some(page) = isolated_page {
+                tokio::time::sleep(ISOLATED_PAUSE).await;
                 return Ok(page);
             }
-            if began.elapsed() >= PATIENCE {
-                return Err(self.named_missing(last, view));
+            if started.elapsed() >= UNREACHABLE_TIMEOUT {
+                return Err(self.with_unreachable_replicas(last_error, view));
             }
             tokio::time::sleep(ROUND_PAUSE).await;
         }
     }
 
-    async fn page_at(
+    async fn fetch_page(
         &self,
         node: NodeId,
         (keyspace, range): (&KeyspaceView, &RangeView),
-        asked: &Asked,
-    ) -> Result<Page, Unserved> {
+        page_request: &PageRequest,
+    ) -> Result<Page, AttemptError> {
         if node != self.node_id() {
-            return self.page_from(node, keyspace, range.id, asked).await;
+            return self
+                .fetch_remote_page(node, keyspace, range.id, page_request)
+                .await;
         }
-        let until = Instant::now() + asked.wait.min(WAIT_MAX);
-        let page = self.watch_page_here((keyspace, range), asked, until);
-        page.await.map_err(unserved)
+        let until = Instant::now() + page_request.wait.min(WAIT_MAX);
+        let page = self.local_watch_page((keyspace, range), page_request, until);
+        page.await.map_err(classify_error)
     }
 
-    async fn page_from(
+    async fn fetch_remote_page(
         &self,
         node: NodeId,
         keyspace: &KeyspaceView,
         range: RangeId,
-        asked: &Asked,
-    ) -> Result<Page, Unserved> {
-        let wait = asked.wait.min(WAIT_MAX);
+        page_request: &PageRequest,
+    ) -> Result<Page, AttemptError> {
+        let wait = page_request.wait.min(WAIT_MAX);
         let count = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         let request = EventsRequest {
             keyspace: keyspace.name.clone(),
-            start: asked.start.clone(),
-            end: asked.end.clone(),
-            after: asked.after.as_ref().map(|place| position_of(range, place)),
-            events_max: count(asked.events_max),
-            bytes_max: count(asked.bytes_max),
+            start: page_request.start.clone(),
+            end: page_request.end.clone(),
+            after: page_request
+                .after
+                .as_ref()
+                .map(|position| position_to_wire(range, position)),
+            events_max: count(page_request.events_max),
+            bytes_max: count(page_request.bytes_max),
             wait_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX),
-            no_puts: asked.no_puts,
-            no_deletes: asked.no_deletes,
-            previous: asked.previous,
-            tentative: asked.tentative.as_ref().map(asked_to_wire),
+            no_puts: page_request.no_puts,
+            no_deletes: page_request.no_deletes,
+            previous: page_request.previous,
+            tentative: page_request
+                .tentative
+                .as_ref()
+                .map(tentative_request_to_wire),
         };
-        let asking = self.ask_peer(node, range, request, wait + ANSWER_GRACE);
-        let answer = asking.await.map_err(|_| {
-            Unserved::NotNow(GatewayError::NoLeader {
+        let call = self.call_peer(node, range, request, wait + RESPONSE_GRACE);
+        let response = call.await.map_err(|_| {
+            AttemptError::Retryable(GatewayError::NoLeader {
                 range,
                 missing: vec![node],
                 hint: None,
             })
         })?;
-        if let Some(error) = answer.error {
-            return Err(unserved(GatewayError::Remote(Box::new(error))));
+        if let Some(error) = response.error {
+            return Err(classify_error(GatewayError::Remote(Box::new(error))));
         }
-        let position = answer.position.ok_or_else(|| {
-            unserved(GatewayError::Internal {
+        let position = response.position.ok_or_else(|| {
+            classify_error(GatewayError::Internal {
                 what: format!("node {node} returned no position"),
                 effect: Effect::None,
             })
         })?;
         Ok(Page {
-            events: answer.events,
-            place: place_of(&position),
-            tentative: answer.tentative.as_ref().and_then(found_of_wire),
-            is_cut_off: answer.is_cut_off,
+            events: response.events,
+            position: position_from_wire(&position),
+            tentative: response
+                .tentative
+                .as_ref()
+                .and_then(tentative_progress_from_wire),
+            is_isolated: response.is_cut_off,
         })
     }
 
-    fn named_missing(&self, error: GatewayError, range: &RangeView) -> GatewayError {
+    fn with_unreachable_replicas(&self, error: GatewayError, range: &RangeView) -> GatewayError {
         match error {
             GatewayError::NoLeader {
                 range: id, hint, ..
             } => GatewayError::NoLeader {
                 range: id,
-                missing: self.missing(range),
+                missing: self.unreachable_replicas(range),
                 hint,
             },
             other => other,
@@ -171,20 +185,20 @@ impl Gateway {
 }
 
 /// The keyspace and the range, if they are still those that are watched.
-fn find<'a>(
+fn find_watched_range<'a>(
     keyspace: Option<&'a KeyspaceView>,
-    watched: &Watched,
+    spec: &WatchSpec,
     range: RangeId,
 ) -> Result<(&'a KeyspaceView, &'a RangeView), GatewayError> {
-    let same = keyspace.filter(|found| found.incarnation == watched.incarnation);
-    if same.is_some_and(|keyspace| keyspace.heirs_of(range).next().is_some()) {
+    let same = keyspace.filter(|found| found.incarnation == spec.incarnation);
+    if same.is_some_and(|keyspace| keyspace.successors_of(range).next().is_some()) {
         return Err(GatewayError::RangeEnded {
             range,
             handle: None,
         });
     }
     // This node has restarted, and does not know yet that the range is serving.
-    if same.is_some_and(|keyspace| keyspace.aside.iter().any(|view| view.id == range)) {
+    if same.is_some_and(|keyspace| keyspace.inactive_ranges.iter().any(|view| view.id == range)) {
         return Err(GatewayError::RangeMoved { range });
     }
     let found = same.and_then(|keyspace| {
@@ -192,36 +206,36 @@ fn find<'a>(
         Some((keyspace, view))
     });
     found.ok_or_else(|| GatewayError::KeyspaceNotFound {
-        name: watched.keyspace.clone(),
+        name: spec.keyspace.clone(),
     })
 }
 
 /// Builds the request for one range of a watch that covers `ranges` ranges. `within` restricts it to these
 /// encoded keys.
-pub(super) fn asked_of(
-    watched: &Watched,
+pub(super) fn build_page_request(
+    spec: &WatchSpec,
     (after, within): (Option<EventPosition>, Option<KeyInterval>),
-    tentative: Option<TentativeAsked>,
+    tentative: Option<TentativeRequest>,
     ranges: usize,
     events_max: usize,
-) -> Asked {
+) -> PageRequest {
     let share = super::MESSAGE_BYTES_MAX * 2 / ranges.max(1);
     // These keys are within the watched interval.
     let user_key = |key: &Bytes| key.slice(KEYSPACE_BYTES.min(key.len())..);
     let (start, end) = match &within {
         Some(keys) => (user_key(&keys.start), user_key(&keys.end)),
-        None => (watched.start.clone(), watched.end.clone()),
+        None => (spec.start.clone(), spec.end.clone()),
     };
-    Asked {
+    PageRequest {
         start,
         end,
         after,
         events_max,
         bytes_max: share.clamp(super::SHARE_BYTES_MIN, super::MESSAGE_BYTES_MAX),
-        no_puts: watched.no_puts,
-        no_deletes: watched.no_deletes,
-        previous: watched.previous,
+        no_puts: spec.no_puts,
+        no_deletes: spec.no_deletes,
+        previous: spec.previous,
         tentative,
-        wait: watched.progress_interval,
+        wait: spec.progress_interval,
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, Stream, StreamExt};
 use quorate_cluster::catalog::RangeView;
-use quorate_eventual::VisiblePlace;
+use quorate_eventual::VisiblePosition;
 use quorate_proto::v1;
 use quorate_proto::v1::watch_server::Watch;
 use quorate_raft::EventPosition;
@@ -22,18 +22,18 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior};
 use tonic::{Response, Status};
 
-use super::events::{Page, first_wanted};
-use super::places::{Source, successors};
-use super::source::asked_of;
-use super::tentative::TentativeAsked;
-use super::uncommitted::Uncommitted;
-use super::{Begins, Watched, position_of};
-use crate::access::Asker;
+use super::events::{Page, first_needed_revision};
+use super::positions::{RangeCursor, successors};
+use super::source::build_page_request;
+use super::tentative::TentativeRequest;
+use super::uncommitted::UncommittedWrites;
+use super::{StartPositions, WatchSpec, position_to_wire};
+use crate::access::Principal;
 use crate::gateway::Gateway;
 use crate::request::context::address_of;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
-use crate::state::watch::limits::Opened;
+use crate::state::watch::limits::WatchPermit;
 
 /// Default interval between progress notifications.
 const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
@@ -54,11 +54,11 @@ impl WatchService {
 }
 
 /// The messages of one watch.
-pub struct Messages {
+pub struct WatchMessages {
     queue: mpsc::Receiver<Result<v1::WatchResponse, Status>>,
 }
 
-impl Stream for Messages {
+impl Stream for WatchMessages {
     type Item = Result<v1::WatchResponse, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, task: &mut TaskContext<'_>) -> Poll<Option<Self::Item>> {
@@ -68,24 +68,24 @@ impl Stream for Messages {
 
 #[tonic::async_trait]
 impl Watch for WatchService {
-    type WatchStream = Messages;
+    type WatchStream = WatchMessages;
 
     async fn watch(
         &self,
         request: tonic::Request<v1::WatchRequest>,
-    ) -> Result<Response<Messages>, Status> {
-        let asker = Asker::of_call(request.extensions());
-        self.gateway.permit(&asker, request.get_ref())?;
+    ) -> Result<Response<WatchMessages>, Status> {
+        let principal = Principal::from_extensions(request.extensions());
+        self.gateway.authorize(&principal, request.get_ref())?;
         let connection = address_of(request.extensions());
-        let opened = self.gateway.watches().open(connection)?;
+        let permit = self.gateway.watches().open(connection)?;
         let name = &request.get_ref().keyspace;
         self.gateway.learn_keyspace(name).await;
         // With a stale catalog, the watch would resume in an ancestor and repeat its successors' events.
-        let told = request.get_ref().positions.iter();
-        if let Some(youngest) = told.map(|position| RangeId(position.range)).max() {
-            self.gateway.learn_range(youngest).await?;
+        let positions = request.get_ref().positions.iter();
+        if let Some(newest_range) = positions.map(|position| RangeId(position.range)).max() {
+            self.gateway.learn_range(newest_range).await?;
         }
-        let messages = self.gateway.watch(request.into_inner(), opened)?;
+        let messages = self.gateway.watch(request.into_inner(), permit)?;
         Ok(Response::new(messages))
     }
 }
@@ -95,35 +95,43 @@ impl Gateway {
     pub fn watch(
         &self,
         request: v1::WatchRequest,
-        mut opened: Opened,
-    ) -> Result<Messages, GatewayError> {
+        mut permit: WatchPermit,
+    ) -> Result<WatchMessages, GatewayError> {
         if self.is_stopping() {
             return Err(GatewayError::Stopping);
         }
         let catalog = self.node().catalog();
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         let interval = progress_interval(request.progress_interval_ms)?;
-        let (watched, mut begins) = Watched::of(&request, keyspace, interval)?;
-        opened.follow(begins.len())?;
-        if is_planted(Bug::WatchForgetsPlaces) && !request.positions.is_empty() {
-            let forget = |source: &mut Source| *source = Source::new(source.range, None);
-            begins.iter_mut().for_each(forget);
+        let (spec, mut starts) = WatchSpec::from_request(&request, keyspace, interval)?;
+        permit.add_ranges(starts.len())?;
+        if is_planted(Bug::WatchForgetsPositions) && !request.positions.is_empty() {
+            let forget = |source: &mut RangeCursor| *source = RangeCursor::new(source.range, None);
+            starts.iter_mut().for_each(forget);
         }
         // A position from the client is one that some node had reached. Do not reject it as being in the
         // future just because the local clock is behind.
-        let is_told = |range: RangeId| request.positions.iter().any(|one| one.range == range.0);
-        for source in begins.iter().filter(|source| !is_told(source.range)) {
-            if let Some(place) = &source.place {
-                self.not_in_future(first_wanted(place))?;
+        let has_client_position = |range: RangeId| {
+            request
+                .positions
+                .iter()
+                .any(|position| position.range == range.0)
+        };
+        for source in starts
+            .iter()
+            .filter(|source| !has_client_position(source.range))
+        {
+            if let Some(position) = &source.position {
+                self.check_not_in_future(first_needed_revision(position))?;
             }
         }
         let (sender, queue) = mpsc::channel(1);
-        let running = Running::new(self.clone(), watched, begins);
+        let task = WatchTask::new(self.clone(), spec, starts);
         tokio::spawn(async move {
-            let _opened = opened;
-            running.run(interval, sender).await;
+            let _permit = permit;
+            task.run(interval, sender).await;
         });
-        Ok(Messages { queue })
+        Ok(WatchMessages { queue })
     }
 }
 
@@ -134,45 +142,44 @@ fn progress_interval(millis: u32) -> Result<Duration, GatewayError> {
             Ok(Duration::from_millis(u64::from(millis)))
         }
         millis => {
-            let (least, most) = (PROGRESS_INTERVAL_MS.start(), PROGRESS_INTERVAL_MS.end());
-            let problem = format!(
-                "{millis} is not between {least} and {most}; 0 selects the default of 5,000"
-            );
+            let (min, max) = (PROGRESS_INTERVAL_MS.start(), PROGRESS_INTERVAL_MS.end());
+            let problem =
+                format!("{millis} is not between {min} and {max}; 0 selects the default of 5,000");
             Err(GatewayError::field("progress_interval_ms", problem))
         }
     }
 }
 
 /// The state of a running watch.
-struct Running {
+struct WatchTask {
     gateway: Gateway,
-    watched: Arc<Watched>,
-    ranges: Vec<Source>,
+    spec: Arc<WatchSpec>,
+    ranges: Vec<RangeCursor>,
     /// For each range, the position in its tentative events.
-    visible: Vec<Option<VisiblePlace>>,
-    uncommitted: Uncommitted,
+    tentative_positions: Vec<Option<VisiblePosition>>,
+    uncommitted: UncommittedWrites,
     /// Ranges whose position has advanced since it was last sent to the client.
-    moved: BTreeSet<usize>,
+    advanced: BTreeSet<usize>,
     /// The number of ranges whose current position is not known yet.
-    unknown: usize,
+    unpositioned: usize,
 }
 
 type NextPage = BoxFuture<'static, (usize, Result<Page, GatewayError>)>;
 
-impl Running {
-    fn new(gateway: Gateway, watched: Watched, begins: Begins) -> Running {
-        Running {
+impl WatchTask {
+    fn new(gateway: Gateway, spec: WatchSpec, starts: StartPositions) -> WatchTask {
+        WatchTask {
             gateway,
-            visible: vec![None; begins.len()],
-            uncommitted: Uncommitted::default(),
+            tentative_positions: vec![None; starts.len()],
+            uncommitted: UncommittedWrites::default(),
             // A keyspace without a log has no positions.
-            moved: (0..begins.len()).filter(|_| !watched.is_eventual).collect(),
-            unknown: begins
+            advanced: (0..starts.len()).filter(|_| !spec.is_eventual).collect(),
+            unpositioned: starts
                 .iter()
-                .filter(|source| source.place.is_none())
+                .filter(|source| source.position.is_none())
                 .count(),
-            ranges: begins,
-            watched: Arc::new(watched),
+            ranges: starts,
+            spec: Arc::new(spec),
         }
     }
 
@@ -183,11 +190,11 @@ impl Running {
     ) {
         let mut stopping = self.gateway.watch_stop();
         let mut pages: FuturesUnordered<NextPage> = FuturesUnordered::new();
-        let is_unknown = |at: &usize| self.ranges[*at].place.is_none();
+        let is_unknown = |index: &usize| self.ranges[*index].position.is_none();
         pages.extend(
             (0..self.ranges.len())
                 .filter(is_unknown)
-                .map(|at| self.ask(at)),
+                .map(|index| self.request_page(index)),
         );
         let mut progress = tokio::time::interval_at(Instant::now() + interval, interval);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -198,42 +205,43 @@ impl Running {
                 return;
             };
             let message = loop {
-                if !is_opened && self.unknown == 0 {
+                if !is_opened && self.unpositioned == 0 {
                     is_opened = true;
-                    let served = (0..self.ranges.len()).filter(|at| !self.ranges[*at].is_over);
-                    pages.extend(served.map(|at| self.ask(at)));
-                    break Ok(self.mark());
+                    let active =
+                        (0..self.ranges.len()).filter(|index| !self.ranges[*index].has_ended);
+                    pages.extend(active.map(|index| self.request_page(index)));
+                    break Ok(self.progress_message());
                 }
-                let (at, page) = tokio::select! {
+                let (index, page) = tokio::select! {
                     biased;
                     () = sender.closed() => return,
                     _ = stopping.wait_for(|stop| *stop) => break Err(GatewayError::Stopping),
                     Some(page) = pages.next() => page,
-                    _ = progress.tick(), if is_opened => break Ok(self.mark()),
+                    _ = progress.tick(), if is_opened => break Ok(self.progress_message()),
                 };
                 match page {
                     // Reported uncommitted writes are tracked by range ID, so the watch cannot continue. A
                     // client that reconnects receives everything that was committed since.
-                    Err(GatewayError::RangeEnded { range, .. }) if self.watched.tentative => {
+                    Err(GatewayError::RangeEnded { range, .. }) if self.spec.tentative => {
                         break Err(GatewayError::RangeMoved { range });
                     }
                     Err(error @ GatewayError::RangeEnded { .. }) => {
-                        let heirs = self.go_on_in_heirs(at);
+                        let successors = self.continue_in_successors(index);
                         // The other parent of a merge has not ended yet, and must be read to its end first.
-                        let waits = is_opened && !self.ranges[at].is_gone;
-                        if heirs.is_empty() && !waits {
+                        let is_waiting = is_opened && !self.ranges[index].is_superseded;
+                        if successors.is_empty() && !is_waiting {
                             break Err(error);
                         }
                         // Before the watch is open, only ranges without a position are asked.
-                        let asked =
-                            heirs.filter(|at| is_opened || self.ranges[*at].place.is_none());
-                        pages.extend(asked.map(|at| self.ask(at)));
+                        let to_request = successors
+                            .filter(|index| is_opened || self.ranges[*index].position.is_none());
+                        pages.extend(to_request.map(|index| self.request_page(index)));
                     }
                     Err(error) => break Err(error),
                     Ok(page) => {
-                        let message = self.take(at, page);
+                        let message = self.process_page(index, page);
                         if is_opened {
-                            pages.push(self.ask(at));
+                            pages.push(self.request_page(index));
                         }
                         if let Some(message) = message {
                             break Ok(message);
@@ -241,9 +249,9 @@ impl Running {
                     }
                 }
             };
-            let is_over = message.is_err();
+            let is_final = message.is_err();
             permit.send(message.map_err(Status::from));
-            if is_over {
+            if is_final {
                 return;
             }
         }
@@ -251,67 +259,71 @@ impl Running {
 
     /// Continues in the successors of a range that has ended, at its position, since they inherit its
     /// history. Returns their indexes among the watch's ranges.
-    fn go_on_in_heirs(&mut self, at: usize) -> Range<usize> {
+    fn continue_in_successors(&mut self, index: usize) -> Range<usize> {
         let catalog = self.gateway.node().catalog();
-        let ended = &mut self.ranges[at];
-        ended.is_over = true;
-        self.unknown -= usize::from(ended.place.is_none());
-        self.moved.remove(&at);
+        let ended = &mut self.ranges[index];
+        ended.has_ended = true;
+        self.unpositioned -= usize::from(ended.position.is_none());
+        self.advanced.remove(&index);
         let first = self.ranges.len();
-        if let Some(keyspace) = catalog.keyspace(&self.watched.keyspace) {
-            let watched = &self.watched;
-            let covered = |range: &RangeView| watched.interval(keyspace, range);
-            let heirs = successors(&mut self.ranges, keyspace, covered);
-            self.unknown += heirs.iter().filter(|heir| heir.place.is_none()).count();
-            self.visible.extend(heirs.iter().map(|_| None));
-            self.ranges.extend(heirs);
+        if let Some(keyspace) = catalog.keyspace(&self.spec.keyspace) {
+            let spec = &self.spec;
+            let covered = |range: &RangeView| spec.interval(keyspace, range);
+            let successors = successors(&mut self.ranges, keyspace, covered);
+            self.unpositioned += successors
+                .iter()
+                .filter(|successor| successor.position.is_none())
+                .count();
+            self.tentative_positions
+                .extend(successors.iter().map(|_| None));
+            self.ranges.extend(successors);
         }
-        self.moved.extend(first..self.ranges.len());
+        self.advanced.extend(first..self.ranges.len());
         first..self.ranges.len()
     }
 
     /// Asks for the next page of a range.
-    fn ask(&self, at: usize) -> NextPage {
-        let (range, next) = (self.ranges[at].range, self.ranges[at].next());
-        let (gateway, watched) = (self.gateway.clone(), Arc::clone(&self.watched));
+    fn request_page(&self, index: usize) -> NextPage {
+        let (range, next) = (self.ranges[index].range, self.ranges[index].next());
+        let (gateway, spec) = (self.gateway.clone(), Arc::clone(&self.spec));
         let events_max = gateway.admission().watch_events_max();
-        let tentative = watched.tentative.then(|| TentativeAsked {
-            after: self.visible[at],
-            waits: self.uncommitted.waits(range),
+        let tentative = spec.tentative.then(|| TentativeRequest {
+            after: self.tentative_positions[index],
+            awaits_commit: self.uncommitted.has_waiting(range),
         });
-        let asked = asked_of(&watched, next, tentative, self.ranges.len(), events_max);
-        Box::pin(async move { (at, gateway.next_page(&watched, range, &asked).await) })
+        let request = build_page_request(&spec, next, tentative, self.ranges.len(), events_max);
+        Box::pin(async move { (index, gateway.next_page(&spec, range, &request).await) })
     }
 
     /// Advances a range past a page, and builds the message for its events, if there are any.
-    fn take(&mut self, at: usize, mut page: Page) -> Option<v1::WatchResponse> {
-        let settled = self.take_visible(at, &mut page);
+    fn process_page(&mut self, index: usize, mut page: Page) -> Option<v1::WatchResponse> {
+        let settled = self.filter_tentative(index, &mut page);
         let tentative_skipped = std::mem::take(&mut self.uncommitted.skipped);
         if is_planted(Bug::WatchWholeRevisions) {
-            page.place = EventPosition::behind(page.place.revision);
+            page.position = EventPosition::after(page.position.revision);
         }
-        let source = &mut self.ranges[at];
-        if source.place.is_none() {
-            self.unknown -= 1;
+        let source = &mut self.ranges[index];
+        if source.position.is_none() {
+            self.unpositioned -= 1;
         }
         let before = source.next();
-        let (range, place) = source.take(&mut page);
-        if before != source.next() && !self.watched.is_eventual {
-            self.moved.insert(at);
+        let (range, position) = source.advance(&mut page);
+        if before != source.next() && !self.spec.is_eventual {
+            self.advanced.insert(index);
         }
         if page.events.is_empty() && settled.is_empty() && tentative_skipped == 0 {
             return None;
         }
         // For a part of a merged range, the other parts' positions follow in the next progress message.
         if range == source.range {
-            self.moved.remove(&at);
+            self.advanced.remove(&index);
         }
-        let place = Some(place).filter(|_| !self.watched.is_eventual);
-        let position = place.map(|place| position_of(range, &place));
+        let position = Some(position).filter(|_| !self.spec.is_eventual);
+        let position = position.map(|position| position_to_wire(range, &position));
         let message = v1::WatchResponse {
             events: page.events,
             positions: position.into_iter().collect(),
-            complete_revision: self.complete().0,
+            complete_revision: self.complete_revision().0,
             settled,
             tentative_skipped,
         };
@@ -321,16 +333,17 @@ impl Running {
 
     /// Filters a page's tentative events to those that the client should receive. Returns the dots of earlier
     /// tentative events that are now settled.
-    fn take_visible(&mut self, at: usize, page: &mut Page) -> Vec<String> {
-        let (Some(found), range) = (page.tentative.take(), &self.ranges[at].range) else {
+    fn filter_tentative(&mut self, index: usize, page: &mut Page) -> Vec<String> {
+        let (Some(found), range) = (page.tentative.take(), &self.ranges[index].range) else {
             return Vec::new();
         };
-        self.visible[at] = Some(found.place);
+        self.tentative_positions[index] = Some(found.position);
         self.uncommitted.skipped += found.missed;
         metrics::counter!("quorate_watch_tentative_skipped_total").increment(found.missed);
-        if self.watched.is_eventual {
-            let actor = found.place.actor;
-            self.uncommitted.admit_from(*range, actor, &mut page.events);
+        if self.spec.is_eventual {
+            let actor = found.position.actor;
+            self.uncommitted
+                .admit_without_log(*range, actor, &mut page.events);
             return Vec::new();
         }
         self.uncommitted.admit(*range, &mut page.events);
@@ -339,22 +352,28 @@ impl Running {
     }
 
     /// Builds a progress notification.
-    fn mark(&mut self) -> v1::WatchResponse {
-        let moved = std::mem::take(&mut self.moved);
-        let told = moved.into_iter().flat_map(|at| self.ranges[at].told());
-        let positions = told.map(|(range, place)| position_of(range, &place));
+    fn progress_message(&mut self) -> v1::WatchResponse {
+        let moved = std::mem::take(&mut self.advanced);
+        let client_positions = moved
+            .into_iter()
+            .flat_map(|index| self.ranges[index].client_positions());
+        let positions =
+            client_positions.map(|(range, position)| position_to_wire(range, &position));
         v1::WatchResponse {
             events: Vec::new(),
             positions: positions.collect(),
-            complete_revision: self.complete().0,
+            complete_revision: self.complete_revision().0,
             ..v1::WatchResponse::default()
         }
     }
 
     /// The revision up to which all events of all ranges were sent.
-    fn complete(&self) -> Revision {
+    fn complete_revision(&self) -> Revision {
         // Ended ranges count until their successors have taken over their positions.
-        let served = self.ranges.iter().filter(|source| !source.is_gone);
-        served.map(Source::complete).min().unwrap_or(Revision::ZERO)
+        let active = self.ranges.iter().filter(|source| !source.is_superseded);
+        active
+            .map(RangeCursor::complete_revision)
+            .min()
+            .unwrap_or(Revision::ZERO)
     }
 }

@@ -4,59 +4,59 @@
 //! `uncommitted` tracks which of them a client has already received.
 
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
-use quorate_eventual::{VisiblePlace, VisibleSubscriber, VisibleWrite};
+use quorate_eventual::{VisiblePosition, VisibleSubscriber, VisibleWrite};
 use quorate_proto::internal as wire;
 use quorate_proto::v1;
-use quorate_raft::{AppliedAt, EventPosition, Group, Wanted};
+use quorate_raft::{AppliedState, EventFilter, EventPosition, Group};
 use quorate_types::causal::{Actor, Dots};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{RangeId, Revision};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::events::{Asked, Page, Reading, user_key};
+use super::events::{Page, PageRequest, RangeRead, user_key};
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::key::KeyRef;
 
 /// The part of a page request that concerns tentative events.
 #[derive(Clone, Debug)]
-pub struct TentativeAsked {
+pub struct TentativeRequest {
     /// The position to resume after; `None`: start from now.
-    pub(crate) after: Option<VisiblePlace>,
+    pub(crate) after: Option<VisiblePosition>,
     /// Whether the client has tentative writes that are waiting to be reported as committed.
-    pub(crate) waits: bool,
+    pub(crate) awaits_commit: bool,
 }
 
 /// A page's metadata about tentative events.
 #[derive(Clone, Debug)]
-pub struct TentativeFound {
-    pub(crate) place: VisiblePlace,
+pub struct TentativeProgress {
+    pub(crate) position: VisiblePosition,
     pub(crate) missed: u64,
     /// Dots that the log has committed as of the page's position; `None`: not reported.
     pub(crate) committed: Option<Dots>,
 }
 
 /// A cursor over a replica's tentative events.
-pub(super) struct Reader {
+pub(super) struct TentativeReader {
     subscriber: VisibleSubscriber,
-    place: VisiblePlace,
+    position: VisiblePosition,
     missed: u64,
-    waits: bool,
+    awaits_commit: bool,
 }
 
-impl Reader {
-    fn next(&mut self, wanted: Wanted<'_>) -> Vec<VisibleWrite> {
-        let most = (wanted.events_max, wanted.bytes_max);
-        let found = self.subscriber.read(self.place, wanted.interval, most);
-        self.place = found.place;
+impl TentativeReader {
+    fn next(&mut self, wanted: EventFilter<'_>) -> Vec<VisibleWrite> {
+        let limits = (wanted.events_max, wanted.bytes_max);
+        let found = self.subscriber.read(self.position, wanted.interval, limits);
+        self.position = found.position;
         self.missed += found.missed;
         found.writes
     }
 
-    const fn found(&self, committed: Option<Dots>) -> TentativeFound {
-        TentativeFound {
-            place: self.place,
+    const fn progress(&self, committed: Option<Dots>) -> TentativeProgress {
+        TentativeProgress {
+            position: self.position,
             missed: self.missed,
             committed,
         }
@@ -65,7 +65,7 @@ impl Reader {
 
 /// The tentative events of a range at one moment.
 #[derive(Default)]
-pub(super) struct Beside {
+pub(super) struct TentativeBatch {
     pub(super) visible: Vec<v1::WatchEvent>,
     /// Whether the tentative events were read.
     pub(super) is_read: bool,
@@ -73,20 +73,21 @@ pub(super) struct Beside {
     committed: Option<(Dots, Revision)>,
 }
 
-impl Beside {
+impl TentativeBatch {
     /// Whether it may settle writes that the client is waiting for.
-    pub(super) const fn settles(&self) -> bool {
+    pub(super) const fn may_settle(&self) -> bool {
         self.committed.is_some()
     }
 
     /// Adds it to a page of committed events that was read after that moment.
-    pub(super) fn into_page(self, mut page: Page, reader: Option<&Reader>) -> Page {
+    pub(super) fn into_page(self, mut page: Page, reader: Option<&TentativeReader>) -> Page {
         page.events.splice(..0, self.visible);
         let committed = self.committed;
         page.tentative = reader.map(|reader| {
             // Report them only once the client has received their committed events.
-            let told = committed.filter(|(_, last)| page.place.whole() >= *last);
-            reader.found(told.map(|(dots, _)| dots))
+            let reportable =
+                committed.filter(|(_, last)| page.position.complete_revision() >= *last);
+            reader.progress(reportable.map(|(dots, _)| dots))
         });
         page
     }
@@ -94,8 +95,8 @@ impl Beside {
 
 /// Returns once the log has committed more, or there is more to read.
 pub(super) async fn changed(
-    applied: &mut watch::Receiver<AppliedAt>,
-    reader: Option<&mut Reader>,
+    applied: &mut watch::Receiver<AppliedState>,
+    reader: Option<&mut TentativeReader>,
 ) -> Result<(), watch::error::RecvError> {
     let Some(reader) = reader else {
         return applied.changed().await;
@@ -110,25 +111,27 @@ pub(super) async fn changed(
 impl Gateway {
     /// Reads the current tentative events. Call it before reading committed events, so that a write that is
     /// committed meanwhile follows its tentative event.
-    pub(super) fn look_beside(
+    pub(super) fn read_tentative(
         &self,
         group: &Group,
-        reading: &Reading<'_>,
-        mut reader: Option<&mut Reader>,
-        at: AppliedAt,
-        place: &EventPosition,
-    ) -> Result<Beside, GatewayError> {
+        range_read: &RangeRead<'_>,
+        mut reader: Option<&mut TentativeReader>,
+        at: AppliedState,
+        position: &EventPosition,
+    ) -> Result<TentativeBatch, GatewayError> {
         // A replica that lags behind the client cannot know which events the client has received.
-        let is_far = at.closed >= place.revision;
-        let visible = match reader.as_deref_mut().filter(|_| is_far) {
-            Some(reader) => self.visible_events(Some(group), reading, reader)?,
+        let is_caught_up = at.closed >= position.revision;
+        let visible = match reader.as_deref_mut().filter(|_| is_caught_up) {
+            Some(reader) => self.visible_events(Some(group), range_read, reader)?,
             None => Vec::new(),
         };
-        let waits = reader.is_some_and(|it| it.waits || !visible.is_empty());
-        let committed = waits.then(|| (group.taken_in().0.gapless(), group.last_committed()));
-        Ok(Beside {
+        let awaits_commit =
+            reader.is_some_and(|reader| reader.awaits_commit || !visible.is_empty());
+        let committed =
+            awaits_commit.then(|| (group.absorbed_dots().0.gapless(), group.last_committed()));
+        Ok(TentativeBatch {
             visible,
-            is_read: is_far,
+            is_read: is_caught_up,
             committed,
         })
     }
@@ -137,17 +140,19 @@ impl Gateway {
     pub(super) fn visible_reader(
         &self,
         range: RangeId,
-        asked: &Asked,
-    ) -> Result<Option<Reader>, GatewayError> {
-        let Some(tentative) = &asked.tentative else {
+        request: &PageRequest,
+    ) -> Result<Option<TentativeReader>, GatewayError> {
+        let Some(tentative) = &request.tentative else {
             return Ok(None);
         };
         let subscriber = self.eventual().subscribe(range)?;
-        Ok(Some(Reader {
-            place: tentative.after.unwrap_or_else(|| subscriber.now()),
+        Ok(Some(TentativeReader {
+            position: tentative
+                .after
+                .unwrap_or_else(|| subscriber.current_position()),
             subscriber,
             missed: 0,
-            waits: tentative.waits,
+            awaits_commit: tentative.awaits_commit,
         }))
     }
 
@@ -155,12 +160,12 @@ impl Gateway {
     fn visible_events(
         &self,
         group: Option<&Group>,
-        reading: &Reading<'_>,
-        reader: &mut Reader,
+        range_read: &RangeRead<'_>,
+        reader: &mut TentativeReader,
     ) -> Result<Vec<v1::WatchEvent>, GatewayError> {
-        let mut told = Vec::new();
-        for mut write in reader.next(reading.wanted()) {
-            if let Some(group) = group.filter(|_| !is_planted(Bug::WatchTellsCommitted)) {
+        let mut events = Vec::new();
+        for mut write in reader.next(range_read.wanted()) {
+            if let Some(group) = group.filter(|_| !is_planted(Bug::WatchCommittedAsTentative)) {
                 let dots: Dots = write.dots.iter().copied().collect();
                 let uncommitted = group.uncommitted(Some(&write.key), &dots);
                 write.dots.retain(|dot| uncommitted.contains(*dot));
@@ -168,34 +173,34 @@ impl Gateway {
                     continue;
                 }
             }
-            let event = self.visible_event(reading, write)?;
-            if reading.takes(event.kind()) {
-                told.push(event);
+            let event = self.visible_event(range_read, write)?;
+            if range_read.wants_kind(event.kind()) {
+                events.push(event);
             }
         }
-        Ok(told)
+        Ok(events)
     }
 
     fn visible_event(
         &self,
-        reading: &Reading<'_>,
+        range_read: &RangeRead<'_>,
         write: VisibleWrite,
     ) -> Result<v1::WatchEvent, GatewayError> {
         use v1::watch_event::{Kind, State};
-        let user_key = user_key(reading.keyspace, &write.key);
-        let place = KeyRef {
-            keyspace: reading.keyspace,
-            range: reading.range,
+        let user_key = user_key(range_read.keyspace, &write.key);
+        let key_ref = KeyRef {
+            keyspace: range_read.keyspace,
+            range: range_read.range,
             user_key: &user_key,
             key: write.key,
         };
-        let mut shown = self.shown(&place, &write.state)?.fit_event();
-        for value in shown.entry.iter_mut().chain(&mut shown.siblings) {
+        let mut view = self.key_view(&key_ref, &write.state)?.truncate_for_event();
+        for value in view.entry.iter_mut().chain(&mut view.siblings) {
             // A tentative write has no revision to resume from.
             value.revision = 0;
         }
-        let is_delete = write.state.live().len() == 0 || shown.entry.is_none();
-        let entry = shown.entry.filter(|_| !is_delete);
+        let is_delete = write.state.live().len() == 0 || view.entry.is_none();
+        let entry = view.entry.filter(|_| !is_delete);
         Ok(v1::WatchEvent {
             kind: if is_delete { Kind::Delete } else { Kind::Put }.into(),
             state: State::Tentative.into(),
@@ -203,9 +208,9 @@ impl Gateway {
                 key: user_key.clone(),
                 ..v1::KeyValue::default()
             })),
-            siblings: shown.siblings,
-            typed: shown.typed.filter(|_| !is_delete),
-            range: reading.range.id.0,
+            siblings: view.siblings,
+            typed: view.typed.filter(|_| !is_delete),
+            range: range_read.range.id.0,
             dots: write.dots.iter().map(ToString::to_string).collect(),
             ..v1::WatchEvent::default()
         })
@@ -213,82 +218,84 @@ impl Gateway {
 
     /// The next events from the local replica of a range without a log; an empty page if none arrive by
     /// `until`.
-    pub(super) async fn visible_here(
+    pub(super) async fn local_tentative_page(
         &self,
         (keyspace, range): (&KeyspaceView, &RangeView),
-        asked: &Asked,
+        request: &PageRequest,
         until: Instant,
     ) -> Result<Page, GatewayError> {
         let moved = GatewayError::RangeMoved { range: range.id };
         if !range.replicas.contains(&self.node_id()) {
             return Err(moved);
         }
-        let reading = Reading::new(keyspace, range, asked);
-        let mut reader = self.visible_reader(range.id, asked)?.ok_or(moved)?;
+        let range_read = RangeRead::new(keyspace, range, request);
+        let mut reader = self.visible_reader(range.id, request)?.ok_or(moved)?;
         let mut events = Vec::new();
         // A request without a position returns the start position immediately.
-        while asked.after.is_some() {
-            events = self.visible_events(None, &reading, &mut reader)?;
-            let is_over = !events.is_empty() || Instant::now() >= until;
+        while request.after.is_some() {
+            events = self.visible_events(None, &range_read, &mut reader)?;
+            let is_done = !events.is_empty() || Instant::now() >= until;
             let changed = tokio::time::timeout_at(until, reader.subscriber.changed());
-            if is_over || changed.await.is_err() {
+            if is_done || changed.await.is_err() {
                 break;
             }
         }
         Ok(Page {
             events,
-            tentative: Some(reader.found(None)),
+            tentative: Some(reader.progress(None)),
             ..Page::default()
         })
     }
 }
 
-pub(super) fn asked_to_wire(asked: &TentativeAsked) -> wire::TentativeAsked {
+pub(super) fn tentative_request_to_wire(request: &TentativeRequest) -> wire::TentativeAsked {
     wire::TentativeAsked {
-        after: asked.after.map(place_to_wire),
-        waits: asked.waits,
+        after: request.after.map(visible_position_to_wire),
+        waits: request.awaits_commit,
     }
 }
 
-pub(super) fn asked_of_wire(asked: wire::TentativeAsked) -> TentativeAsked {
-    TentativeAsked {
-        after: asked.after.map(place_of_wire),
-        waits: asked.waits,
+pub(super) fn tentative_request_from_wire(request: wire::TentativeAsked) -> TentativeRequest {
+    TentativeRequest {
+        after: request.after.map(visible_position_from_wire),
+        awaits_commit: request.waits,
     }
 }
 
-pub(super) fn found_to_wire(found: &TentativeFound) -> wire::TentativeFound {
+pub(super) fn tentative_progress_to_wire(found: &TentativeProgress) -> wire::TentativeFound {
     wire::TentativeFound {
-        place: Some(place_to_wire(found.place)),
+        place: Some(visible_position_to_wire(found.position)),
         missed: found.missed,
         committed: found.committed.as_ref().map(Dots::to_bytes),
     }
 }
 
 /// Returns `None` if the message cannot be decoded.
-pub(super) fn found_of_wire(found: &wire::TentativeFound) -> Option<TentativeFound> {
+pub(super) fn tentative_progress_from_wire(
+    found: &wire::TentativeFound,
+) -> Option<TentativeProgress> {
     let committed = found.committed.as_ref().map(Dots::from_bytes);
-    Some(TentativeFound {
-        place: place_of_wire(found.place?),
+    Some(TentativeProgress {
+        position: visible_position_from_wire(found.place?),
         missed: found.missed,
         committed: committed.transpose().ok()?,
     })
 }
 
-const fn place_to_wire(place: VisiblePlace) -> wire::VisiblePlace {
+const fn visible_position_to_wire(position: VisiblePosition) -> wire::VisiblePlace {
     wire::VisiblePlace {
-        disk: place.actor.disk,
-        start: place.actor.start,
-        number: place.number,
+        disk: position.actor.disk,
+        start: position.actor.start,
+        number: position.number,
     }
 }
 
-const fn place_of_wire(place: wire::VisiblePlace) -> VisiblePlace {
-    VisiblePlace {
+const fn visible_position_from_wire(position: wire::VisiblePlace) -> VisiblePosition {
+    VisiblePosition {
         actor: Actor {
-            disk: place.disk,
-            start: place.start,
+            disk: position.disk,
+            start: position.start,
         },
-        number: place.number,
+        number: position.number,
     }
 }

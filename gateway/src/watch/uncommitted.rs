@@ -9,11 +9,11 @@ use quorate_types::RangeId;
 use quorate_types::causal::{Actor, Dot, Dots};
 
 /// Maximum number of one watch's writes that are waiting for the log. Further tentative events are skipped.
-const UNDECIDED_MAX: usize = 16_384;
+const WAITING_MAX: usize = 16_384;
 
 /// The state of one watch.
 #[derive(Debug, Default)]
-pub(super) struct Uncommitted {
+pub(super) struct UncommittedWrites {
     /// Writes that were reported as tentative, and not yet as committed.
     waiting: BTreeSet<(RangeId, Dot)>,
     /// Committed in one range, and not reported yet because another range has a write with the same dot.
@@ -28,20 +28,20 @@ pub(super) struct Uncommitted {
 #[derive(Debug)]
 struct Source {
     actor: Actor,
-    told: BTreeMap<Actor, u64>,
-    before: BTreeMap<Actor, u64>,
+    reported: BTreeMap<Actor, u64>,
+    reported_earlier: BTreeMap<Actor, u64>,
 }
 
 fn dots_of(event: &v1::WatchEvent) -> impl Iterator<Item = Dot> + '_ {
     event.dots.iter().filter_map(|dot| dot.parse().ok())
 }
 
-impl Uncommitted {
+impl UncommittedWrites {
     /// Whether any write of a range is waiting for the log.
-    pub(super) fn waits(&self, range: RangeId) -> bool {
+    pub(super) fn has_waiting(&self, range: RangeId) -> bool {
         let first = (range, Dot::new(Actor::LOG, 0));
         let next = self.waiting.range(first..).next();
-        next.is_some_and(|(of, _)| *of == range)
+        next.is_some_and(|(write_range, _)| *write_range == range)
     }
 
     /// For a range with a log: removes the tentative events that were already reported or exceed the limit,
@@ -54,9 +54,11 @@ impl Uncommitted {
                 }
                 return true;
             }
-            let names = dots_of(event).map(|dot| (range, dot));
-            let new: Vec<_> = names.filter(|name| !self.waiting.contains(name)).collect();
-            let fits = self.waiting.len() + new.len() <= UNDECIDED_MAX;
+            let write_dots = dots_of(event).map(|dot| (range, dot));
+            let new: Vec<_> = write_dots
+                .filter(|write_dot| !self.waiting.contains(write_dot))
+                .collect();
+            let fits = self.waiting.len() + new.len() <= WAITING_MAX;
             self.skipped += u64::from(!fits);
             if fits {
                 self.waiting.extend(&new);
@@ -69,8 +71,8 @@ impl Uncommitted {
     /// Returns the waiting writes that the log has now committed. The client gets dots without their range,
     /// so a dot is reported only once no range of the watch has a write waiting under it.
     pub(super) fn settle(&mut self, range: RangeId, committed: &Dots) -> Vec<String> {
-        self.waiting.retain(|(of, dot)| {
-            let is_settled = *of == range && committed.contains(*dot);
+        self.waiting.retain(|(write_range, dot)| {
+            let is_settled = *write_range == range && committed.contains(*dot);
             if is_settled {
                 self.withheld.insert(*dot);
             }
@@ -85,7 +87,7 @@ impl Uncommitted {
 
     /// Like `admit`, for a range without a log, where nothing is ever committed. After the source changes,
     /// dots up to the highest ones that earlier sources reported are treated as duplicates.
-    pub(super) fn admit_from(
+    pub(super) fn admit_without_log(
         &mut self,
         range: RangeId,
         actor: Actor,
@@ -93,35 +95,44 @@ impl Uncommitted {
     ) {
         let source = self.sources.entry(range).or_insert_with(|| Source {
             actor,
-            told: BTreeMap::new(),
-            before: BTreeMap::new(),
+            reported: BTreeMap::new(),
+            reported_earlier: BTreeMap::new(),
         });
         if source.actor != actor {
             source.actor = actor;
-            raise(&mut source.before, std::mem::take(&mut source.told));
+            raise_maxima(
+                &mut source.reported_earlier,
+                std::mem::take(&mut source.reported),
+            );
         }
-        let before = &source.before;
+        let before = &source.reported_earlier;
         let is_old = |dot: Dot| {
             before
                 .get(&dot.actor)
-                .is_some_and(|top| dot.counter <= *top)
+                .is_some_and(|highest| dot.counter <= *highest)
         };
         events.retain_mut(|event| {
-            let is_unnamed = event.dots.is_empty();
+            let has_no_dots = event.dots.is_empty();
             event
                 .dots
                 .retain(|dot| dot.parse().is_ok_and(|dot| !is_old(dot)));
-            is_unnamed || !event.dots.is_empty()
+            has_no_dots || !event.dots.is_empty()
         });
-        let told = events.iter().flat_map(dots_of);
-        raise(&mut source.told, told.map(|dot| (dot.actor, dot.counter)));
+        let reported = events.iter().flat_map(dots_of);
+        raise_maxima(
+            &mut source.reported,
+            reported.map(|dot| (dot.actor, dot.counter)),
+        );
     }
 }
 
-fn raise(tops: &mut BTreeMap<Actor, u64>, by: impl IntoIterator<Item = (Actor, u64)>) {
-    for (actor, counter) in by {
-        let top = tops.entry(actor).or_default();
-        *top = counter.max(*top);
+fn raise_maxima(
+    maxima: &mut BTreeMap<Actor, u64>,
+    counters: impl IntoIterator<Item = (Actor, u64)>,
+) {
+    for (actor, counter) in counters {
+        let highest = maxima.entry(actor).or_default();
+        *highest = counter.max(*highest);
     }
 }
 
@@ -141,50 +152,54 @@ mod tests {
         }
     }
 
-    fn told_of(uncommitted: &mut Uncommitted, state: State, dots: &[&str]) -> Vec<String> {
+    fn reported_dots(
+        uncommitted: &mut UncommittedWrites,
+        state: State,
+        dots: &[&str],
+    ) -> Vec<String> {
         let mut events = vec![event(state, dots)];
         uncommitted.admit(RANGE, &mut events);
         events.into_iter().flat_map(|event| event.dots).collect()
     }
 
-    fn admitted(uncommitted: &mut Uncommitted, state: State, dots: &[&str]) -> bool {
-        !told_of(uncommitted, state, dots).is_empty()
+    fn admitted(uncommitted: &mut UncommittedWrites, state: State, dots: &[&str]) -> bool {
+        !reported_dots(uncommitted, state, dots).is_empty()
     }
 
     #[test]
-    fn each_write_is_told_once_and_settled_once() {
-        let mut uncommitted = Uncommitted::default();
-        assert!(!uncommitted.waits(RANGE));
+    fn each_write_is_reported_once_and_settled_once() {
+        let mut uncommitted = UncommittedWrites::default();
+        assert!(!uncommitted.has_waiting(RANGE));
         assert!(admitted(&mut uncommitted, State::Tentative, &["1.1:1"]));
         assert!(!admitted(&mut uncommitted, State::Tentative, &["1.1:1"]));
         let both = ["1.1:1", "1.1:2"];
-        let told = told_of(&mut uncommitted, State::Tentative, &both);
-        assert_eq!(told, ["1.1:2"], "the other dot was already reported");
+        let reported = reported_dots(&mut uncommitted, State::Tentative, &both);
+        assert_eq!(reported, ["1.1:2"], "the other dot was already reported");
         assert!(admitted(&mut uncommitted, State::Tentative, &["2.1:5"]));
         assert!(admitted(
             &mut uncommitted,
             State::Committed,
             &["1.1:2", "2.1:9"]
         ));
-        assert!(uncommitted.waits(RANGE) && !uncommitted.waits(RangeId(6)));
+        assert!(uncommitted.has_waiting(RANGE) && !uncommitted.has_waiting(RangeId(6)));
         let committed: Dots = (1..9).map(|counter| Dot::new(ONE, counter)).collect();
         assert!(uncommitted.settle(RangeId(8), &committed).is_empty());
         assert_eq!(uncommitted.settle(RANGE, &committed), ["1.1:1"]);
         assert!(uncommitted.settle(RANGE, &committed).is_empty());
-        assert!(uncommitted.waits(RANGE) && uncommitted.skipped == 0);
+        assert!(uncommitted.has_waiting(RANGE) && uncommitted.skipped == 0);
     }
 
     #[test]
-    fn what_waits_is_bounded_and_what_is_left_out_is_counted() {
-        let mut uncommitted = Uncommitted::default();
-        for counter in 1..=UNDECIDED_MAX {
+    fn waiting_writes_are_bounded_and_skips_are_counted() {
+        let mut uncommitted = UncommittedWrites::default();
+        for counter in 1..=WAITING_MAX {
             let dot = format!("1.1:{counter}");
             assert!(admitted(&mut uncommitted, State::Tentative, &[&dot]));
         }
         assert!(!admitted(&mut uncommitted, State::Tentative, &["2.1:1"]));
         assert_eq!(
             (uncommitted.waiting.len(), uncommitted.skipped),
-            (UNDECIDED_MAX, 1)
+            (WAITING_MAX, 1)
         );
         // A skipped write is reported when it is committed, like any other.
         assert!(admitted(
@@ -196,28 +211,28 @@ mod tests {
     }
 
     #[test]
-    fn without_a_log_another_source_repeats_nothing() {
-        let mut uncommitted = Uncommitted::default();
-        let mut told = |actor, dots: &[&str]| {
+    fn source_change_without_a_log_causes_no_duplicates() {
+        let mut uncommitted = UncommittedWrites::default();
+        let mut reported = |actor, dots: &[&str]| {
             let mut events: Vec<_> = dots
                 .iter()
                 .map(|dot| event(State::Tentative, &[dot]))
                 .collect();
-            uncommitted.admit_from(RANGE, actor, &mut events);
-            let names = events.into_iter().flat_map(|event| event.dots);
-            names.collect::<Vec<_>>()
+            uncommitted.admit_without_log(RANGE, actor, &mut events);
+            let write_dots = events.into_iter().flat_map(|event| event.dots);
+            write_dots.collect::<Vec<_>>()
         };
-        assert_eq!(told(ONE, &["1.1:2", "1.1:1", "2.1:4"]).len(), 3);
+        assert_eq!(reported(ONE, &["1.1:2", "1.1:1", "2.1:4"]).len(), 3);
         assert_eq!(
-            told(TWO, &["1.1:1", "1.1:2", "1.1:3", "2.1:4", "2.1:5"]),
+            reported(TWO, &["1.1:1", "1.1:2", "1.1:3", "2.1:4", "2.1:5"]),
             ["1.1:3", "2.1:5"]
         );
-        assert_eq!(told(ONE, &["1.1:3", "1.1:4"]), ["1.1:4"]);
+        assert_eq!(reported(ONE, &["1.1:3", "1.1:4"]), ["1.1:4"]);
     }
 
     #[test]
     fn a_dot_that_two_ranges_issued_is_settled_when_both_have_committed_it() {
-        let mut uncommitted = Uncommitted::default();
+        let mut uncommitted = UncommittedWrites::default();
         let other = RangeId(RANGE.0 + 1);
         for range in [RANGE, other] {
             uncommitted.admit(range, &mut vec![event(State::Tentative, &["1.1:1"])]);

@@ -3,21 +3,21 @@
 use std::fmt;
 
 /// Steps between deadline checks. A check costs a system call, a step a few hundred nanoseconds.
-const STEPS_BETWEEN_LOOKS: u32 = 4096;
+const DEADLINE_CHECK_STEPS: u32 = 4096;
 
 /// The resource limits of a check. The caller supplies the clock, as a closure that reports expiry.
 pub struct Budget<'a> {
     expired: &'a dyn Fn() -> bool,
     memory_max_bytes: usize,
     steps: u32,
-    spent: Option<Spent>,
+    exceeded: Option<LimitExceeded>,
     /// Steps remaining for the current unit of work.
-    left: u64,
+    steps_left: u64,
 }
 
 /// The limit that was exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Spent {
+pub enum LimitExceeded {
     /// The deadline has passed.
     Time,
     /// The memory limit is reached.
@@ -28,7 +28,7 @@ pub enum Spent {
     Steps,
 }
 
-impl fmt::Display for Spent {
+impl fmt::Display for LimitExceeded {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Time => "deadline exceeded",
@@ -46,14 +46,14 @@ impl<'a> Budget<'a> {
             expired,
             memory_max_bytes,
             steps: 0,
-            spent: None,
-            left: u64::MAX,
+            exceeded: None,
+            steps_left: u64::MAX,
         }
     }
 
     /// Sets the step limit for the next unit of work; `u64::MAX` means unlimited.
-    pub fn grant(&mut self, steps: u64) {
-        self.left = steps;
+    pub fn set_step_limit(&mut self, steps: u64) {
+        self.steps_left = steps;
     }
 
     /// A budget without limits, for histories that are known to be small.
@@ -66,20 +66,20 @@ impl<'a> Budget<'a> {
     /// # Errors
     ///
     /// Returns the exceeded limit, on this and every later call.
-    pub fn step(&mut self, memory_bytes: usize) -> Result<(), Spent> {
+    pub fn step(&mut self, memory_bytes: usize) -> Result<(), LimitExceeded> {
         self.steps += 1;
-        match self.left.checked_sub(1) {
-            Some(left) => self.left = left,
-            None => return Err(Spent::Steps),
+        match self.steps_left.checked_sub(1) {
+            Some(steps_left) => self.steps_left = steps_left,
+            None => return Err(LimitExceeded::Steps),
         }
         if memory_bytes > self.memory_max_bytes {
-            self.spent = Some(Spent::Memory);
+            self.exceeded = Some(LimitExceeded::Memory);
         }
-        if self.steps >= STEPS_BETWEEN_LOOKS {
+        if self.steps >= DEADLINE_CHECK_STEPS {
             self.steps = 0;
-            return self.look();
+            return self.check_deadline();
         }
-        self.spent.map_or(Ok(()), Err)
+        self.exceeded.map_or(Ok(()), Err)
     }
 
     /// Checks the deadline immediately. Call this between larger units of work.
@@ -87,10 +87,10 @@ impl<'a> Budget<'a> {
     /// # Errors
     ///
     /// See [`Budget::step`].
-    pub fn look(&mut self) -> Result<(), Spent> {
-        if self.spent.is_none() && (self.expired)() {
-            self.spent = Some(Spent::Time);
+    pub fn check_deadline(&mut self) -> Result<(), LimitExceeded> {
+        if self.exceeded.is_none() && (self.expired)() {
+            self.exceeded = Some(LimitExceeded::Time);
         }
-        self.spent.map_or(Ok(()), Err)
+        self.exceeded.map_or(Ok(()), Err)
     }
 }

@@ -12,29 +12,29 @@ pub const OPERATIONS_MAX: u32 = 1 << 30;
 
 /// An operation that does not fit the model.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-#[error("line {line}: the operation does not fit the model: {what}")]
-pub struct Misfit {
+#[error("line {line}: the operation does not fit the model: {reason}")]
+pub struct ModelMismatch {
     /// The line of its invocation.
     pub line: u64,
     /// Why it does not fit.
-    pub what: String,
+    pub reason: String,
 }
 
-impl Misfit {
-    /// Creates an error for `operation` with the reason `what`.
-    pub fn new(operation: &Operation, what: impl Into<String>) -> Self {
+impl ModelMismatch {
+    /// Creates an error for `operation` with the reason `reason`.
+    pub fn new(operation: &Operation, reason: impl Into<String>) -> Self {
         Self {
             line: operation.invoked.line,
-            what: what.into(),
+            reason: reason.into(),
         }
     }
 
-    /// Creates an error for an unsupported function. `known` lists the supported ones.
-    pub fn function(operation: &Operation, known: &str) -> Self {
+    /// Creates an error for an unsupported function. `supported` lists the supported ones.
+    pub fn unknown_function(operation: &Operation, supported: &str) -> Self {
         let f = &operation.f;
         Self::new(
             operation,
-            format!("unknown function `{f}`; expected one of: {known}"),
+            format!("unknown function `{f}`; expected one of: {supported}"),
         )
     }
 }
@@ -44,20 +44,20 @@ impl Misfit {
 /// # Errors
 ///
 /// The completion has a different value, so it is unclear which one took effect.
-pub(crate) fn put(operation: &Operation) -> Result<&Value, Misfit> {
-    let (asked, answered) = (&operation.asked, &operation.answered);
-    if operation.outcome != Outcome::Ok || answered.is_nil() || asked == answered {
-        return Ok(asked);
+pub(crate) fn write_value(operation: &Operation) -> Result<&Value, ModelMismatch> {
+    let (input, output) = (&operation.input, &operation.output);
+    if operation.outcome != Outcome::Ok || output.is_nil() || input == output {
+        return Ok(input);
     }
-    if asked.is_nil() {
-        return Ok(answered);
+    if input.is_nil() {
+        return Ok(output);
     }
-    let (f, asked, answered) = (&operation.f, asked.shortened(), answered.shortened());
-    let what = format!(
-        "`{f}` was invoked with `{asked}` and completed with `{answered}`: a completion must \
+    let (f, input, output) = (&operation.f, input.shortened(), output.shortened());
+    let reason = format!(
+        "`{f}` was invoked with `{input}` and completed with `{output}`: a completion must \
          repeat the value or omit it"
     );
-    Err(Misfit::new(operation, what))
+    Err(ModelMismatch::new(operation, reason))
 }
 
 /// The result of a successful read.
@@ -65,41 +65,45 @@ pub(crate) fn put(operation: &Operation) -> Result<&Value, Misfit> {
 /// # Errors
 ///
 /// The read was invoked with an argument, perhaps a key that the model does not expect.
-pub(crate) fn saw(operation: &Operation) -> Result<&Value, Misfit> {
-    let (asked, answered) = (&operation.asked, &operation.answered);
-    let is_pair = matches!(asked.as_pair(), Some((_, Value::Nil)));
-    if asked.is_nil() || (asked == answered && !is_pair) {
-        return Ok(answered);
+pub(crate) fn read_result(operation: &Operation) -> Result<&Value, ModelMismatch> {
+    let (input, output) = (&operation.input, &operation.output);
+    let is_pair = matches!(input.as_pair(), Some((_, Value::Nil)));
+    if input.is_nil() || (input == output && !is_pair) {
+        return Ok(output);
     }
-    let what = if is_pair {
+    let reason = if is_pair {
         format!(
             "a read was invoked with `{}`: if values are [KEY VALUE], check each key separately \
              (--independent)",
-            asked.shortened()
+            input.shortened()
         )
     } else {
         format!(
             "a read takes no value, found `{}`: if it is a key, move it to the `key` field",
-            asked.shortened()
+            input.shortened()
         )
     };
-    Err(Misfit::new(operation, what))
+    Err(ModelMismatch::new(operation, reason))
 }
 
 /// The elements that a read of a set returned, in any order.
 ///
 /// # Errors
 ///
-/// See [`saw`]. Also fails if the result is not a list or set.
-pub(crate) fn saw_elements(operation: &Operation) -> Result<&[Value], Misfit> {
-    let (asked, answered) = (&operation.asked, &operation.answered);
-    let key = asked.as_pair().map(|(key, _)| key);
+/// See [`read_result`]. Also fails if the result is not a list or set.
+pub(crate) fn read_elements(operation: &Operation) -> Result<&[Value], ModelMismatch> {
+    let (input, output) = (&operation.input, &operation.output);
+    let key = input.as_pair().map(|(key, _)| key);
     // Some clients omit the key from the result of a per-key set read.
-    let keyed = key.is_none() || answered.as_pair().map(|(key, _)| key) == key;
-    let elements = if keyed { saw(operation)? } else { answered };
+    let keyed = key.is_none() || output.as_pair().map(|(key, _)| key) == key;
+    let elements = if keyed {
+        read_result(operation)?
+    } else {
+        output
+    };
     elements.as_elements().ok_or_else(|| {
-        let what = format!("a read must return a list, not `{}`", answered.shortened());
-        Misfit::new(operation, what)
+        let reason = format!("a read must return a list, not `{}`", output.shortened());
+        ModelMismatch::new(operation, reason)
     })
 }
 
@@ -111,7 +115,7 @@ pub trait Checker {
     /// # Errors
     ///
     /// The operation does not fit the model.
-    fn operation(&mut self, operation: &Operation) -> Result<(), Misfit>;
+    fn operation(&mut self, operation: &Operation) -> Result<(), ModelMismatch>;
 
     /// Checks all consumed operations and reports the anomalies.
     fn check(self: Box<Self>, budget: &mut Budget<'_>) -> Report;

@@ -7,25 +7,26 @@ use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasherDefault, Hasher};
 
 /// A `HashMap` that uses the fast hasher.
-pub type QuickMap<K, V> = HashMap<K, V, BuildHasherDefault<QuickHasher>>;
+pub type FastMap<K, V> = HashMap<K, V, BuildHasherDefault<FastHasher>>;
 /// A `HashSet` that uses the fast hasher.
-pub type QuickSet<K> = HashSet<K, BuildHasherDefault<QuickHasher>>;
+pub type FastSet<K> = HashSet<K, BuildHasherDefault<FastHasher>>;
 
 /// An odd number with well-spread bits: 2^64 divided by the golden ratio.
-const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
+const MULTIPLIER: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// A multiply-and-fold hasher that processes one 64-bit word at a time.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct QuickHasher(u64);
+pub struct FastHasher(u64);
 
-impl QuickHasher {
+impl FastHasher {
     fn word(&mut self, word: u64) {
-        let product = u128::from(self.0.rotate_left(23) ^ word ^ SPREAD) * u128::from(SPREAD);
+        let product =
+            u128::from(self.0.rotate_left(23) ^ word ^ MULTIPLIER) * u128::from(MULTIPLIER);
         self.0 = (product as u64) ^ ((product >> 64) as u64);
     }
 }
 
-impl Hasher for QuickHasher {
+impl Hasher for FastHasher {
     fn finish(&self) -> u64 {
         self.0
     }

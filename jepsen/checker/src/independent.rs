@@ -6,70 +6,70 @@
 use std::rc::Rc;
 
 use crate::budget::Budget;
-use crate::checker::{Checker, Misfit};
-use crate::hash::QuickMap;
+use crate::checker::{Checker, ModelMismatch};
+use crate::hash::FastMap;
 use crate::history::{Operation, Outcome};
 use crate::report::Report;
 use crate::value::Value;
 
 /// A factory for per-key checkers.
-pub type Make = Rc<dyn Fn() -> Box<dyn Checker>>;
+pub type CheckerFactory = Rc<dyn Fn() -> Box<dyn Checker>>;
 
 /// Checks each key separately.
 pub struct Independent {
-    make: Make,
-    tells_key: bool,
-    numbers: QuickMap<Value, usize>,
+    factory: CheckerFactory,
+    keeps_key: bool,
+    indexes: FastMap<Value, usize>,
     keys: Vec<(Value, Box<dyn Checker>)>,
 }
 
 impl Independent {
-    /// Checks each key with a checker created by `make`. If `tells_key`, operations keep their `key`
+    /// Checks each key with a checker created by `factory`. If `keeps_key`, operations keep their `key`
     /// field, which some models require.
-    pub fn new(make: Make, tells_key: bool) -> Self {
+    pub fn new(factory: CheckerFactory, keeps_key: bool) -> Self {
         Self {
-            make,
-            tells_key,
-            numbers: QuickMap::default(),
+            factory,
+            keeps_key,
+            indexes: FastMap::default(),
             keys: Vec::new(),
         }
     }
 }
 
 /// Splits an operation on `[key value]` into the key and an operation on the value alone.
-fn inner(operation: &Operation) -> Result<(Value, Operation), Misfit> {
+fn inner(operation: &Operation) -> Result<(Value, Operation), ModelMismatch> {
     let mut inner = operation.clone();
     if let Some(key) = &inner.key {
         return Ok((key.clone(), inner));
     }
-    let wanted = |found: &Value| {
-        let found = found.shortened();
-        let what = format!("expected [KEY VALUE] or a separate `key` field, found `{found}`");
-        Misfit::new(operation, what)
+    let mismatch = |value: &Value| {
+        let value = value.shortened();
+        let message = format!("expected [KEY VALUE] or a separate `key` field, found `{value}`");
+        ModelMismatch::new(operation, message)
     };
-    let asked = operation.asked.as_pair();
-    let (key, asked) = asked.ok_or_else(|| wanted(&operation.asked))?;
-    let answered = operation.answered.as_pair();
-    inner.asked = asked.clone();
-    inner.answered = match (answered, operation.outcome) {
-        (Some((answered_key, answered)), _) if answered_key == key => answered.clone(),
+    let input = operation.input.as_pair();
+    let (key, input) = input.ok_or_else(|| mismatch(&operation.input))?;
+    let output = operation.output.as_pair();
+    inner.input = input.clone();
+    inner.output = match (output, operation.outcome) {
+        (Some((output_key, output)), _) if output_key == key => output.clone(),
         (_, Outcome::Fail | Outcome::Unknown) => Value::Nil,
-        (None, Outcome::Ok) if operation.answered.is_nil() => Value::Nil,
-        (_, Outcome::Ok) => return Err(wanted(&operation.answered)),
+        (None, Outcome::Ok) if operation.output.is_nil() => Value::Nil,
+        (_, Outcome::Ok) => return Err(mismatch(&operation.output)),
     };
     inner.key = Some(key.clone());
     Ok((key.clone(), inner))
 }
 
 impl Checker for Independent {
-    fn operation(&mut self, operation: &Operation) -> Result<(), Misfit> {
+    fn operation(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
         let (key, mut inner) = inner(operation)?;
-        inner.key = inner.key.filter(|_| self.tells_key);
-        let number = match self.numbers.get(&key) {
+        inner.key = inner.key.filter(|_| self.keeps_key);
+        let number = match self.indexes.get(&key) {
             Some(number) => *number,
             None => {
-                self.numbers.insert(key.clone(), self.keys.len());
-                self.keys.push((key, (self.make)()));
+                self.indexes.insert(key.clone(), self.keys.len());
+                self.keys.push((key, (self.factory)()));
                 self.keys.len() - 1
             }
         };
@@ -79,7 +79,7 @@ impl Checker for Independent {
     fn check(self: Box<Self>, budget: &mut Budget<'_>) -> Report {
         let mut report = Report::valid(0);
         for (key, checker) in self.keys {
-            report.absorb(&key.label(), checker.check(budget));
+            report.merge(&key.label(), checker.check(budget));
         }
         report
     }
@@ -87,26 +87,29 @@ impl Checker for Independent {
 
 /// Wraps a single-object checker. If operations have a `key`, each key is checked as a separate object.
 pub struct PerKey {
-    make: Make,
+    factory: CheckerFactory,
     /// Set by the first operation: whether it has a key, its line, and the checker chosen for it.
     chosen: Option<(bool, u64, Box<dyn Checker>)>,
 }
 
 impl PerKey {
-    /// Checks the object, or each key, with a checker created by `make`.
-    pub fn new(make: Make) -> Self {
-        Self { make, chosen: None }
+    /// Checks the object, or each key, with a checker created by `factory`.
+    pub fn new(factory: CheckerFactory) -> Self {
+        Self {
+            factory,
+            chosen: None,
+        }
     }
 }
 
 impl Checker for PerKey {
-    fn operation(&mut self, operation: &Operation) -> Result<(), Misfit> {
+    fn operation(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
         let keyed = operation.key.is_some();
         let (chosen, first, checker) = self.chosen.get_or_insert_with(|| {
             let checker: Box<dyn Checker> = if keyed {
-                Box::new(Independent::new(self.make.clone(), false))
+                Box::new(Independent::new(self.factory.clone(), false))
             } else {
-                (self.make)()
+                (self.factory)()
             };
             (keyed, operation.invoked.line, checker)
         });
@@ -114,8 +117,8 @@ impl Checker for PerKey {
             return checker.operation(operation);
         }
         let (has, other) = if keyed { ("a", "none") } else { ("no", "one") };
-        let what = format!("it has {has} `key`, but the operation on line {first} has {other}");
-        Err(Misfit::new(operation, what))
+        let message = format!("it has {has} `key`, but the operation on line {first} has {other}");
+        Err(ModelMismatch::new(operation, message))
     }
 
     fn check(self: Box<Self>, budget: &mut Budget<'_>) -> Report {

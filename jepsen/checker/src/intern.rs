@@ -1,13 +1,13 @@
 //! Interns values as small integers, which checkers can compare cheaply.
 
-use crate::hash::QuickMap;
+use crate::hash::FastMap;
 use crate::value::Value;
 
 /// Assigns each distinct value an ID, starting at 0.
 #[derive(Debug, Default)]
 pub struct Interner {
-    numbers: QuickMap<i64, u32>,
-    others: QuickMap<Value, u32>,
+    numbers: FastMap<i64, u32>,
+    others: FastMap<Value, u32>,
     values: Vec<Value>,
 }
 

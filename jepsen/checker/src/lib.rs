@@ -22,7 +22,7 @@ pub mod state;
 pub mod txn;
 pub mod value;
 
-pub use budget::{Budget, Spent};
-pub use checker::{Checker, Misfit};
+pub use budget::{Budget, LimitExceeded};
+pub use checker::{Checker, ModelMismatch};
 pub use model::{CheckError, Model, Options, check};
 pub use report::{Finding, Report, Verdict};

@@ -8,9 +8,9 @@ use thiserror::Error;
 
 use crate::budget::Budget;
 use crate::causal::{Bounded, Mixed, Sessions, Siblings};
-use crate::checker::{Checker, Misfit, OPERATIONS_MAX};
+use crate::checker::{Checker, ModelMismatch, OPERATIONS_MAX};
 use crate::history::{Operation, ReadError};
-use crate::independent::{Independent, Make, PerKey};
+use crate::independent::{CheckerFactory, Independent, PerKey};
 use crate::linear::{AppendKv, CasRegister, Mutex};
 use crate::report::Report;
 use crate::state::{Bank, Counter, LongFork, Set, SetFull, Watch};
@@ -92,7 +92,7 @@ impl Model {
         }
     }
 
-    const fn keys(self) -> Keys {
+    const fn keys(self) -> KeyLocation {
         match self {
             Self::CasRegister
             | Self::Mutex
@@ -100,25 +100,25 @@ impl Model {
             | Self::SetFull
             | Self::Counter
             | Self::Bank
-            | Self::LongFork => Keys::None,
-            Self::ListAppend | Self::RwRegister => Keys::Within,
+            | Self::LongFork => KeyLocation::None,
+            Self::ListAppend | Self::RwRegister => KeyLocation::InSteps,
             Self::AppendKv
             | Self::Sessions
             | Self::Bounded
             | Self::Causal
             | Self::Mixed
-            | Self::Watch => Keys::Beside,
+            | Self::Watch => KeyLocation::Field,
         }
     }
 }
 
 /// Where a model's operations specify their keys.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Keys {
+enum KeyLocation {
     /// In the `key` field.
-    Beside,
+    Field,
     /// Inside the value, in a transaction's steps.
-    Within,
+    InSteps,
     /// Nowhere: the model has a single object.
     None,
 }
@@ -176,7 +176,7 @@ pub enum CheckError {
     Read(#[from] ReadError),
     /// An operation does not fit the model.
     #[error(transparent)]
-    Misfit(#[from] Misfit),
+    Misfit(#[from] ModelMismatch),
     /// The model does not support an option.
     #[error("{0}")]
     Option(String),
@@ -191,17 +191,17 @@ pub enum CheckError {
 ///
 /// The model does not support one of the options.
 pub fn checker(model: Model, options: &Options) -> Result<Box<dyn Checker>, CheckError> {
-    let made = make(model, options)?;
+    let checker = make(model, options)?;
     let keys = model.keys();
-    if !options.independent && keys != Keys::None {
-        return Ok(made);
+    if !options.independent && keys != KeyLocation::None {
+        return Ok(checker);
     }
     let independent = options.independent;
     let options = options.clone();
-    let make: Make =
+    let make: CheckerFactory =
         Rc::new(move || make(model, &options).expect("the options were already validated"));
     Ok(if independent {
-        Box::new(Independent::new(make, keys == Keys::Beside))
+        Box::new(Independent::new(make, keys == KeyLocation::Field))
     } else {
         Box::new(PerKey::new(make))
     })
@@ -211,10 +211,10 @@ fn make(model: Model, options: &Options) -> Result<Box<dyn Checker>, CheckError>
     let consistency = options.consistency.as_deref();
     let linearizable = consistency == Some("linearizable");
     let transactions = || {
-        let asked = consistency.unwrap_or(txn::STRICT);
-        txn::parse_consistency(asked).map_err(CheckError::Option)
+        let requested = consistency.unwrap_or(txn::STRICT);
+        txn::parse_consistency(requested).map_err(CheckError::Option)
     };
-    let known = match model {
+    let is_supported = match model {
         Model::ListAppend | Model::RwRegister => true,
         Model::CasRegister | Model::AppendKv | Model::Mutex | Model::SetFull => linearizable,
         Model::Set
@@ -227,9 +227,9 @@ fn make(model: Model, options: &Options) -> Result<Box<dyn Checker>, CheckError>
         | Model::Mixed
         | Model::Watch => false,
     };
-    if let Some(name) = consistency.filter(|_| !known) {
-        let what = format!("model {model} does not support consistency `{name}`");
-        return Err(CheckError::Option(what));
+    if let Some(name) = consistency.filter(|_| !is_supported) {
+        let message = format!("model {model} does not support consistency `{name}`");
+        return Err(CheckError::Option(message));
     }
     Ok(match model {
         Model::CasRegister => Box::new(CasRegister::default()),

@@ -23,7 +23,7 @@ pub(crate) fn decimal(text: &str) -> Option<Value> {
         Some((whole, fraction)) => (whole, Some(fraction)),
         None => (mantissa, None),
     };
-    let is_number = is_whole(whole) && fraction.is_none_or(is_digits);
+    let is_number = is_integer(whole) && fraction.is_none_or(is_digits);
     if !is_number {
         return None;
     }
@@ -40,15 +40,15 @@ pub(crate) fn decimal(text: &str) -> Option<Value> {
         return Some(Value::Int(0));
     }
     let sign = if negative { "-" } else { "" };
-    let written = format!("{sign}{}", written(significant, exponent));
-    Some(match written.parse() {
+    let canonical = format!("{sign}{}", canonical(significant, exponent));
+    Some(match canonical.parse() {
         Ok(number) => Value::Int(number),
-        Err(_) => Value::Number(written.into()),
+        Err(_) => Value::Number(canonical.into()),
     })
 }
 
 /// Formats `digits` times ten to the `exponent` in canonical form.
-fn written(digits: &str, exponent: i64) -> String {
+fn canonical(digits: &str, exponent: i64) -> String {
     if (0..=ZEROS_WRITTEN_MAX).contains(&exponent) {
         return format!("{digits}{}", "0".repeat(exponent as usize));
     }
@@ -72,13 +72,13 @@ pub(crate) fn hexadecimal(text: &str) -> Option<Value> {
 
 /// Parses a Clojure ratio such as `1/3`.
 pub(crate) fn ratio(text: &str) -> Option<Value> {
-    let (above, below) = text.split_once('/')?;
-    let whole = is_whole(above.strip_prefix('-').unwrap_or(above));
-    (whole && is_whole(below) && below != "0").then(|| Value::Number(text.into()))
+    let (numerator, denominator) = text.split_once('/')?;
+    let whole = is_integer(numerator.strip_prefix('-').unwrap_or(numerator));
+    (whole && is_integer(denominator) && denominator != "0").then(|| Value::Number(text.into()))
 }
 
 /// Whether `text` is digits without a leading zero, which some parsers read as octal and others ignore.
-fn is_whole(text: &str) -> bool {
+fn is_integer(text: &str) -> bool {
     is_digits(text) && (text == "0" || !text.starts_with('0'))
 }
 
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_of_equal_worth_are_equal() {
+    fn numerically_equal_values_are_equal() {
         for (one, other) in [
             ("1", "1.0"),
             ("100", "1e2"),
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_shown_as_people_write_them() {
+    fn numbers_display_in_canonical_form() {
         check("12345678901234567890", "12345678901234567890");
         check("-12.50", "-12.5");
         check("0.001", "0.001");
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_are_no_numbers() {
+    fn invalid_numbers_are_rejected() {
         for text in [
             "",
             "-",

@@ -14,7 +14,7 @@ pub enum Picture {
     /// Calls on a timeline.
     Timeline(Vec<Bar>),
     /// A cycle of transactions, each with the reason why it precedes the next.
-    Circle(Vec<(String, String)>),
+    Cycle(Vec<(String, String)>),
 }
 
 /// One call in a timeline.
@@ -29,7 +29,7 @@ pub struct Bar {
     /// A description of the call.
     pub label: String,
     /// Whether this is the call that cannot be linearized.
-    pub wrong: bool,
+    pub is_violation: bool,
 }
 
 const BAR_HEIGHT: usize = 26;
@@ -57,8 +57,8 @@ pub fn html(report: &Report, model: &str) -> String {
         verdict = report.verdict,
         operations = report.operations,
     );
-    if let Some(because) = &report.unknown {
-        page += &format!("<p>Inconclusive: {}</p>", escaped(because));
+    if let Some(reason) = &report.unknown {
+        page += &format!("<p>Inconclusive: {}</p>", escape(reason));
     }
     if !report.ruled_out.is_empty() {
         let models = report.ruled_out.join(", ");
@@ -71,25 +71,25 @@ pub fn html(report: &Report, model: &str) -> String {
 pub fn findings(report: &Report) -> String {
     let sections: String = report.findings.iter().map(section).collect();
     let remarks = report.remarks.iter();
-    let remarks = remarks.map(|remark| format!("<p>{}</p>", escaped(remark)));
+    let remarks = remarks.map(|remark| format!("<p>{}</p>", escape(remark)));
     sections + &remarks.collect::<String>()
 }
 
 fn section(finding: &Finding) -> String {
     let key = finding.key.as_ref();
-    let key = key.map(|key| format!(" (key {})", escaped(key)));
+    let key = key.map(|key| format!(" (key {})", escape(key)));
     let mut section = format!(
         "<section><h2>{}{}</h2><p>{}</p>",
-        escaped(&finding.anomaly),
+        escape(&finding.anomaly),
         key.unwrap_or_default(),
-        escaped(&finding.summary)
+        escape(&finding.summary)
     );
     match &finding.picture {
         Some(Picture::Timeline(bars)) => section += &timeline(bars),
-        Some(Picture::Circle(nodes)) => section += &circle(nodes),
+        Some(Picture::Cycle(nodes)) => section += &cycle(nodes),
         None => {
             let steps = finding.steps.iter();
-            let steps = steps.map(|step| format!("<li>{}</li>", escaped(step)));
+            let steps = steps.map(|step| format!("<li>{}</li>", escape(step)));
             section += &format!("<ul>{}</ul>", steps.collect::<String>());
         }
     }
@@ -97,7 +97,7 @@ fn section(finding: &Finding) -> String {
 }
 
 /// Escapes text for HTML content and attributes.
-pub fn escaped(text: &str) -> String {
+pub fn escape(text: &str) -> String {
     let text = text.replace('&', "&amp;").replace('<', "&lt;");
     text.replace('>', "&gt;").replace('"', "&quot;")
 }
@@ -106,33 +106,28 @@ pub fn escaped(text: &str) -> String {
 fn timeline(bars: &[Bar]) -> String {
     let ends = bars.iter().flat_map(|bar| [Some(bar.begin), bar.end]);
     let mut columns: BTreeMap<u64, usize> = ends.flatten().map(|at| (at, 0)).collect();
-    for (column, (_, place)) in columns.iter_mut().enumerate() {
-        *place = LEFT + column * EVENT_WIDTH;
+    for (column, (_, coordinate)) in columns.iter_mut().enumerate() {
+        *coordinate = LEFT + column * EVENT_WIDTH;
     }
     let mut rows: BTreeMap<&str, usize> = bars.iter().map(|bar| (bar.row.as_str(), 0)).collect();
-    for (row, (_, place)) in rows.iter_mut().enumerate() {
-        *place = row * ROW_HEIGHT;
+    for (row, (_, coordinate)) in rows.iter_mut().enumerate() {
+        *coordinate = row * ROW_HEIGHT;
     }
     let (width, height) = (LEFT + columns.len() * EVENT_WIDTH, rows.len() * ROW_HEIGHT);
     let mut svg = format!("<div class=\"scroll\"><svg width=\"{width}\" height=\"{height}\">");
     for (row, y) in &rows {
         // Writing to a string does not fail.
-        let _ = write!(
-            svg,
-            "<text x=\"0\" y=\"{}\">{}</text>",
-            y + 18,
-            escaped(row)
-        );
+        let _ = write!(svg, "<text x=\"0\" y=\"{}\">{}</text>", y + 18, escape(row));
     }
     for bar in bars {
         let (x, y) = (columns[&bar.begin], rows[bar.row.as_str()]);
         let end = bar.end.map_or(width, |end| columns[&end]);
-        let fill = match (bar.wrong, bar.end) {
+        let fill = match (bar.is_violation, bar.end) {
             (true, _) => "#f4b6b1",
             (false, Some(_)) => "#cfe0f5",
             (false, None) => "#eee3c2",
         };
-        let label = escaped(&bar.label);
+        let label = escape(&bar.label);
         let _ = write!(
             svg,
             "<rect x=\"{x}\" y=\"{y}\" width=\"{}\" height=\"{BAR_HEIGHT}\" rx=\"4\" \
@@ -145,15 +140,15 @@ fn timeline(bars: &[Bar]) -> String {
     svg + "</svg></div>"
 }
 
-fn circle(nodes: &[(String, String)]) -> String {
+fn cycle(nodes: &[(String, String)]) -> String {
     let mut text = String::new();
-    for (node, why) in nodes {
-        let (node, why) = (escaped(node), escaped(why));
+    for (node, reason) in nodes {
+        let (node, reason) = (escape(node), escape(reason));
         let _ = write!(
             text,
-            "<div class=\"node\">{node}</div><div class=\"why\">{why}</div>"
+            "<div class=\"node\">{node}</div><div class=\"why\">{reason}</div>"
         );
     }
-    let first = nodes.first().map(|(node, _)| escaped(node));
+    let first = nodes.first().map(|(node, _)| escape(node));
     text + &format!("<div class=\"node\">{}</div>", first.unwrap_or_default())
 }

@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde_json::{Map, Value as Json, json};
 
-use crate::budget::Spent;
-use crate::history::{Operation, Process, Tally};
+use crate::budget::LimitExceeded;
+use crate::history::{Operation, Process, ReadStats};
 use crate::picture::Picture;
 
 /// Maximum findings reported in full per anomaly. Further ones are only counted.
@@ -45,15 +45,15 @@ impl fmt::Display for Verdict {
 
 /// The process that ran an operation, and the operation's lines in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
-    who: Who,
+pub struct Location {
+    process: ProcessLabel,
     invoked: u64,
     completed: Option<u64>,
 }
 
 /// A compact process identifier. Long histories store one per operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Who {
+enum ProcessLabel {
     Unnamed,
     Number(i64),
     /// A zero-padded name. Long names keep only their start and end.
@@ -63,10 +63,10 @@ enum Who {
 /// Bytes of a client's name that are kept.
 const NAME_MAX_BYTES: usize = 23;
 
-impl Who {
+impl ProcessLabel {
     fn named(name: &str) -> Self {
         const HALF_BYTES: usize = (NAME_MAX_BYTES - '…'.len_utf8()) / 2;
-        let cut;
+        let shortened;
         let kept = if name.len() <= NAME_MAX_BYTES {
             name
         } else {
@@ -74,8 +74,8 @@ impl Who {
             let begin = (0..=HALF_BYTES).rev().find(is_boundary);
             let end = (name.len() - HALF_BYTES..name.len()).find(is_boundary);
             let (begin, end) = (begin.unwrap_or_default(), end.unwrap_or(name.len()));
-            cut = format!("{}…{}", &name[..begin], &name[end..]);
-            &cut
+            shortened = format!("{}…{}", &name[..begin], &name[end..]);
+            &shortened
         };
         let mut bytes = [0; NAME_MAX_BYTES];
         bytes[..kept.len()].copy_from_slice(kept.as_bytes());
@@ -83,7 +83,7 @@ impl Who {
     }
 }
 
-impl fmt::Display for Who {
+impl fmt::Display for ProcessLabel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unnamed => f.write_str("no process"),
@@ -96,14 +96,14 @@ impl fmt::Display for Who {
     }
 }
 
-impl Place {
+impl Location {
     /// Returns the process and lines of `operation`.
-    pub fn of(operation: &Operation) -> Self {
+    pub fn from_operation(operation: &Operation) -> Self {
         Self {
-            who: match &operation.process {
-                Process::Client(number) => Who::Number(*number),
-                Process::Named(name) | Process::Nemesis(name) => Who::named(name),
-                Process::Unnamed => Who::Unnamed,
+            process: match &operation.process {
+                Process::Client(number) => ProcessLabel::Number(*number),
+                Process::Named(name) | Process::Nemesis(name) => ProcessLabel::named(name),
+                Process::Unnamed => ProcessLabel::Unnamed,
             },
             invoked: operation.invoked.line,
             completed: operation.completed.map(|moment| moment.line),
@@ -112,14 +112,14 @@ impl Place {
 
     /// The process, as a row label for a timeline.
     pub fn row(&self) -> String {
-        self.who.to_string()
+        self.process.to_string()
     }
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.who != Who::Unnamed {
-            write!(f, "{}, ", self.who)?;
+        if self.process != ProcessLabel::Unnamed {
+            write!(f, "{}, ", self.process)?;
         }
         match self.completed {
             Some(completed) => write!(f, "lines {}–{completed}", self.invoked),
@@ -197,7 +197,7 @@ pub struct Report {
     /// Why the verdict is unknown.
     pub unknown: Option<String>,
     /// Read statistics, if the report covers a whole file.
-    pub read: Option<Tally>,
+    pub read: Option<ReadStats>,
     /// Additional notes that do not affect the verdict.
     pub remarks: Vec<String>,
 }
@@ -220,11 +220,11 @@ impl Report {
     /// Adds a finding and marks the history invalid.
     pub fn invalid(&mut self, finding: Finding) {
         self.verdict = Verdict::Invalid;
-        self.mention(finding);
+        self.add_finding(finding);
     }
 
     /// Adds a finding without changing the verdict.
-    pub fn mention(&mut self, finding: Finding) {
+    pub fn add_finding(&mut self, finding: Finding) {
         let at = self
             .counts
             .iter()
@@ -240,21 +240,21 @@ impl Report {
     }
 
     /// Sets the verdict to unknown because a limit was exceeded, unless it is already invalid.
-    pub fn unknown(&mut self, spent: Spent) {
+    pub fn unknown(&mut self, limit: LimitExceeded) {
         self.verdict = self.verdict.and(Verdict::Unknown);
-        self.unknown.get_or_insert_with(|| spent.to_string());
+        self.unknown.get_or_insert_with(|| limit.to_string());
     }
 
     /// Sets the verdict to unknown for a model-specific reason, unless it is already invalid.
     #[must_use]
-    pub fn not_known(mut self, because: &str) -> Self {
+    pub fn inconclusive(mut self, reason: &str) -> Self {
         self.verdict = self.verdict.and(Verdict::Unknown);
-        self.unknown.get_or_insert_with(|| because.to_owned());
+        self.unknown.get_or_insert_with(|| reason.to_owned());
         self
     }
 
     /// Merges the report of one key into this one.
-    pub fn absorb(&mut self, key: &str, part: Self) {
+    pub fn merge(&mut self, key: &str, part: Self) {
         self.verdict = self.verdict.and(part.verdict);
         self.operations += part.operations;
         for (name, count) in part.counts {
@@ -322,8 +322,8 @@ impl Report {
         if let Some(tally) = &self.read {
             text += &format!("{tally}\n");
         }
-        if let Some(because) = &self.unknown {
-            text += &format!("inconclusive: {because}\n");
+        if let Some(reason) = &self.unknown {
+            text += &format!("inconclusive: {reason}\n");
         }
         for finding in &self.findings {
             let key = finding.key.as_ref();

@@ -206,14 +206,14 @@ impl From<i64> for Value {
 }
 
 /// Whether a string would be ambiguous if printed without quotes.
-fn is_mistakable(text: &str) -> bool {
+fn needs_quotes(text: &str) -> bool {
     let first = text.bytes().next();
     first.is_none_or(|byte| byte.is_ascii_digit() || b"-:".contains(&byte))
         || ["nil", "null", "true", "false"].contains(&text)
         || text.contains(char::is_whitespace)
 }
 
-fn separated<'a>(
+fn write_separated<'a>(
     f: &mut fmt::Formatter<'_>,
     values: impl Iterator<Item = &'a Value>,
 ) -> fmt::Result {
@@ -232,16 +232,16 @@ impl fmt::Display for Value {
             Self::Nil => f.write_str("nil"),
             Self::Bool(value) => value.fmt(f),
             Self::Int(number) => number.fmt(f),
-            Self::Text(text) if is_mistakable(text) => write!(f, "{text:?}"),
+            Self::Text(text) if needs_quotes(text) => write!(f, "{text:?}"),
             Self::Number(text) | Self::Text(text) | Self::Name(text) => f.write_str(text),
             Self::List(values) => {
                 f.write_str("[")?;
-                separated(f, values.iter())?;
+                write_separated(f, values.iter())?;
                 f.write_str("]")
             }
             Self::Set(values) => {
                 f.write_str("#{")?;
-                separated(f, values.iter())?;
+                write_separated(f, values.iter())?;
                 f.write_str("}")
             }
             Self::Map(entries) => {

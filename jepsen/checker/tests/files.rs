@@ -2,23 +2,29 @@
 
 use std::path::Path;
 
-use quorate_jepsen::history::{Tally, operations};
+use quorate_jepsen::history::{ReadStats, operations};
 use quorate_jepsen::{Budget, CheckError, Model, Options, Verdict, check};
 
-fn checked(name: &str, bytes: &[u8]) -> Result<Verdict, CheckError> {
-    let told = operations(bytes, Path::new(name));
+fn check_file(name: &str, bytes: &[u8]) -> Result<Verdict, CheckError> {
+    let stream = operations(bytes, Path::new(name));
     let options = Options::default();
-    check(told, Model::CasRegister, &options, &mut Budget::unbounded()).map(|report| report.verdict)
+    check(
+        stream,
+        Model::CasRegister,
+        &options,
+        &mut Budget::unbounded(),
+    )
+    .map(|report| report.verdict)
 }
 
 /// Asserts that a file is rejected at `line` with a message that contains `reason`.
-fn refused(name: &str, bytes: impl AsRef<[u8]>, line: u64, reason: &str) {
+fn assert_rejected(name: &str, bytes: impl AsRef<[u8]>, line: u64, reason: &str) {
     let bytes = bytes.as_ref();
     let shown = String::from_utf8_lossy(bytes);
-    let (found, problem) = match checked(name, bytes) {
+    let (found, problem) = match check_file(name, bytes) {
         Ok(verdict) => panic!("{name} is {verdict}: {shown}"),
         Err(CheckError::Read(error)) => (error.line, error.problem.to_string()),
-        Err(CheckError::Misfit(misfit)) => (misfit.line, misfit.what),
+        Err(CheckError::Misfit(misfit)) => (misfit.line, misfit.reason),
         Err(other) => panic!("{other:?}"),
     };
     assert!(
@@ -49,14 +55,14 @@ fn all_formats_are_read() {
         ("h.txt", &format!("{INVOKE}{OK}")),
     ] {
         let verdict =
-            checked(name, text.as_bytes()).unwrap_or_else(|error| panic!("{name}: {error:?}"));
+            check_file(name, text.as_bytes()).unwrap_or_else(|error| panic!("{name}: {error:?}"));
         assert_eq!(verdict, Verdict::Valid, "{name}");
     }
 }
 
 /// Covers the logger prefixes that Jepsen has used since 2014.
 #[test]
-fn logs_of_all_ages_are_read() {
+fn logs_of_all_jepsen_versions_are_parsed() {
     let events = [
         ":nemesis\t:info\t:start\t\"halves {:n1 #{:n2}}\"",
         "0\t:invoke\t:write\t4",
@@ -68,7 +74,7 @@ fn logs_of_all_ages_are_read() {
         "3\t:invoke\t:write\t6",
         "3\t:info\t:write\t6\tUnable to connect (\"n1",
     ];
-    for (name, front) in [
+    for (name, prefix) in [
         ("console.txt", "INFO  jepsen.util - "),
         (
             "h.log",
@@ -86,18 +92,18 @@ fn logs_of_all_ages_are_read() {
         ("history.txt", ""),
     ] {
         for end in ["\n", "\r\n", "\r"] {
-            let lines = events.iter().map(|event| format!("{front}{event}{end}"));
+            let lines = events.iter().map(|event| format!("{prefix}{event}{end}"));
             let wrong: String = lines.collect();
             let right = wrong.replace(":read\t5", ":read\t4");
-            let [wrong, right] = [wrong, right].map(|text| checked(name, text.as_bytes()));
-            assert_eq!(wrong.expect(front), Verdict::Invalid, "{front}");
-            assert_eq!(right.expect(front), Verdict::Valid, "{front}");
+            let [wrong, right] = [wrong, right].map(|text| check_file(name, text.as_bytes()));
+            assert_eq!(wrong.expect(prefix), Verdict::Invalid, "{prefix}");
+            assert_eq!(right.expect(prefix), Verdict::Valid, "{prefix}");
         }
     }
 }
 
 #[test]
-fn what_a_log_says_beside_events_is_counted() {
+fn non_event_log_lines_are_counted() {
     let text = "2026-01-02 10:00:00,001{GMT}\tINFO\t[main] jepsen.core: Command line:\n\
                 lein run test\n\
                 INFO  jepsen.os - :n1 set up\n\
@@ -105,27 +111,27 @@ fn what_a_log_says_beside_events_is_counted() {
                 :depth 2 :width 2\n\
                 INFO  jepsen.util - :nemesis\t:info\t:start\tnil\n\
                 {:valid? true, :op {:process 0, :type :ok, :f :read}}\n";
-    let mut told = operations(text.as_bytes(), Path::new("jepsen.log"));
-    assert_eq!(told.by_ref().filter_map(Result::ok).count(), 1);
-    let expected = Tally {
+    let mut stream = operations(text.as_bytes(), Path::new("jepsen.log"));
+    assert_eq!(stream.by_ref().filter_map(Result::ok).count(), 1);
+    let expected = ReadStats {
         events: 2,
         nemesis_events: 1,
         open_operations: 1,
         other_lines: 5,
     };
-    assert_eq!(told.tally(), expected);
-    refused(
+    assert_eq!(stream.stats(), expected);
+    assert_rejected(
         "jepsen.log",
         "INFO jepsen.util - 3\t:inv",
         1,
         "`type` must be",
     );
-    refused("h.log", "0\t:ok\t:read\t[1\n", 1, "truncated");
-    refused("h.log", "0 :ok :read 4 1 :ok :read 5\n", 1, "two lines");
+    assert_rejected("h.log", "0\t:ok\t:read\t[1\n", 1, "truncated");
+    assert_rejected("h.log", "0 :ok :read 4 1 :ok :read 5\n", 1, "two lines");
 }
 
 #[test]
-fn a_file_is_read_by_what_is_in_it() {
+fn format_is_detected_from_content() {
     let json = "{\"process\":0,\"type\":\"invoke\",\"f\":\"read\"}\n\
                 {\"process\":0,\"type\":\"ok\",\"f\":\"read\",\"value\":null}\n";
     let edn = "; a comment\n#jepsen.history.Op{:process 0, :type :invoke, :f :read, :value nil}\n\
@@ -135,7 +141,7 @@ fn a_file_is_read_by_what_is_in_it() {
                   \"message\":\"0\\t:invoke\\t:read\\tnil\"}\n";
     for name in ["h.edn", "h.json", "h.log", "h.txt", "h"] {
         for text in [json, edn, &format!("[{edn}]"), logged] {
-            let verdict = checked(name, text.as_bytes());
+            let verdict = check_file(name, text.as_bytes());
             let verdict = verdict.unwrap_or_else(|error| panic!("{name}: {error:?}\n{text}"));
             assert_eq!(verdict, Verdict::Valid, "{name}: {text}");
         }
@@ -143,55 +149,55 @@ fn a_file_is_read_by_what_is_in_it() {
 }
 
 #[test]
-fn files_that_must_be_unpacked_say_so() {
-    refused("h.edn.gz", b"\x1f\x8b\x08\0", 1, "gunzip");
-    refused("test.jepsen", b"JEPSEN\0\0", 1, "history.edn");
+fn binary_files_are_rejected_with_advice() {
+    assert_rejected("h.edn.gz", b"\x1f\x8b\x08\0", 1, "gunzip");
+    assert_rejected("test.jepsen", b"JEPSEN\0\0", 1, "history.edn");
 }
 
 #[test]
-fn empty_files_are_no_histories() {
+fn empty_files_are_rejected() {
     for name in ["h.edn", "h.json", "h.jsonl", "h.log", "h"] {
-        refused(name, "", 1, "empty");
-        refused(name, "\n\n", 3, "empty");
+        assert_rejected(name, "", 1, "empty");
+        assert_rejected(name, "\n\n", 3, "empty");
     }
-    refused("h.edn", "[]", 1, "empty");
-    refused("h.json", "[]", 1, "empty");
+    assert_rejected("h.edn", "[]", 1, "empty");
+    assert_rejected("h.json", "[]", 1, "empty");
 }
 
 #[test]
-fn files_that_were_cut_off_say_where() {
-    refused(
+fn truncated_files_report_the_line() {
+    assert_rejected(
         "h.edn",
         format!("{INVOKE}{{:process 0 :type"),
         2,
         "truncated",
     );
-    refused("h.edn", format!("[{INVOKE}{OK}"), 3, "truncated");
-    refused("h.json", r#"{"process":0,"type":"inv"#, 1, "truncated");
-    refused(
+    assert_rejected("h.edn", format!("[{INVOKE}{OK}"), 3, "truncated");
+    assert_rejected("h.json", r#"{"process":0,"type":"inv"#, 1, "truncated");
+    assert_rejected(
         "h.json",
         r#"[{"process":0,"type":"invoke"}"#,
         1,
         "truncated",
     );
-    refused("h.edn", "{:process 0 :error \"never ends", 1, "truncated");
+    assert_rejected("h.edn", "{:process 0 :error \"never ends", 1, "truncated");
 }
 
 #[test]
-fn lines_of_two_writers_in_one_are_refused() {
-    refused(
+fn interleaved_lines_are_rejected() {
+    assert_rejected(
         "h.jsonl",
         "{\"process\":0,\"type\":\"inv{\"process\":1}\noke\"}",
         1,
         "unexpected character",
     );
-    refused(
+    assert_rejected(
         "h.edn",
         "{:process 0 :type {:process 1 :type :invoke}}",
         1,
         "`type` must be",
     );
-    refused(
+    assert_rejected(
         "h.log",
         "INFO  jepsen.util - 0 :invINFO  jepsen.util - 1 :invoke :read nil\n",
         1,
@@ -200,35 +206,35 @@ fn lines_of_two_writers_in_one_are_refused() {
 }
 
 #[test]
-fn bytes_that_are_no_text_are_refused() {
-    refused(
+fn invalid_utf8_is_rejected() {
+    assert_rejected(
         "h.edn",
         [INVOKE.as_bytes(), b"{:process 0 :type :ok :value \"\xff\"}"].concat(),
         2,
         "UTF-8",
     );
-    refused("h.json", b"{\"process\":\"\xc3\x28\"}", 1, "UTF-8");
-    refused("h.log", b"INFO \xff", 1, "UTF-8");
+    assert_rejected("h.json", b"{\"process\":\"\xc3\x28\"}", 1, "UTF-8");
+    assert_rejected("h.log", b"INFO \xff", 1, "UTF-8");
 }
 
 #[test]
-fn foreign_files_are_refused() {
-    refused("h.json", "hello", 1, "not valid JSON");
-    refused("h.edn", "hello world", 1, "expected an event map");
-    refused("h.log", "GET / HTTP/1.1", 1, "expected: INFO");
-    refused("h.json", "{\"a\":1}", 1, "has no `type`");
-    refused("h.edn", "\u{1}\u{2}[", 1, "expected an event map");
-    refused("h.edn", "[".repeat(1000), 1, "too deep");
-    refused("h.json", format!("[{}", "[".repeat(1000)), 1, "too deep");
+fn non_history_files_are_rejected() {
+    assert_rejected("h.json", "hello", 1, "not valid JSON");
+    assert_rejected("h.edn", "hello world", 1, "expected an event map");
+    assert_rejected("h.log", "GET / HTTP/1.1", 1, "expected: INFO");
+    assert_rejected("h.json", "{\"a\":1}", 1, "has no `type`");
+    assert_rejected("h.edn", "\u{1}\u{2}[", 1, "expected an event map");
+    assert_rejected("h.edn", "[".repeat(1000), 1, "too deep");
+    assert_rejected("h.json", format!("[{}", "[".repeat(1000)), 1, "too deep");
 }
 
 #[test]
 fn completions_need_an_invocation() {
-    refused("h.edn", OK, 1, "without an invocation");
-    refused("h.edn", format!("{INVOKE}{OK}{OK}"), 3, "twice");
-    refused("h.edn", format!("{INVOKE}{INVOKE}"), 2, "is still pending");
+    assert_rejected("h.edn", OK, 1, "without an invocation");
+    assert_rejected("h.edn", format!("{INVOKE}{OK}{OK}"), 3, "twice");
+    assert_rejected("h.edn", format!("{INVOKE}{INVOKE}"), 2, "is still pending");
     let other = OK.replace(":write", ":read");
-    refused(
+    assert_rejected(
         "h.edn",
         format!("{INVOKE}{other}"),
         2,
@@ -237,51 +243,51 @@ fn completions_need_an_invocation() {
 }
 
 #[test]
-fn time_goes_forward() {
+fn events_must_be_in_time_order() {
     let event = |kind: &str, process: u32, time: i64| {
         format!("{{:process {process} :type :{kind} :f :read :time {time}}}\n")
     };
     let second = 1_000_000_000;
     let own = event("invoke", 0, 10) + &event("ok", 0, 9);
-    refused("h.edn", own, 2, "out of time order");
+    assert_rejected("h.edn", own, 2, "out of time order");
     let far = event("invoke", 0, 5 * second) + &event("invoke", 1, second);
-    refused("h.edn", far, 2, "out of time order");
+    assert_rejected("h.edn", far, 2, "out of time order");
     let near = event("invoke", 0, 5 * second) + &event("invoke", 1, 5 * second - 9);
     assert!(
-        checked("h.edn", near.as_bytes()).is_ok(),
+        check_file("h.edn", near.as_bytes()).is_ok(),
         "adjacent events may be slightly out of order"
     );
     let client = |process| event("invoke", process, 10) + &event("ok", process, 20);
     let joined = client(0) + &event("invoke", 0, 30) + &event("ok", 0, 40) + &client(1);
-    refused("h.edn", joined, 6, "sort the events by `time`");
+    assert_rejected("h.edn", joined, 6, "sort the events by `time`");
     let index =
         "{:index 4 :process 0 :type :invoke :f :read}\n{:index 4 :process 0 :type :ok :f :read}";
-    refused("h.edn", index, 2, "index 4 follows index 4");
+    assert_rejected("h.edn", index, 2, "index 4 follows index 4");
 }
 
 #[test]
 fn operations_must_fit_the_model() {
-    refused(
+    assert_rejected(
         "h.edn",
         INVOKE.replace("write", "transfer"),
         1,
         "expected one of: read, write, cas",
     );
-    refused("h.edn", INVOKE.replace("write", "cas"), 1, "[OLD NEW]");
+    assert_rejected("h.edn", INVOKE.replace("write", "cas"), 1, "[OLD NEW]");
 }
 
 #[test]
-fn a_deadline_makes_it_unknown() {
-    let told = operations(INVOKE.as_bytes(), Path::new("h.edn"));
+fn expired_deadline_gives_unknown_verdict() {
+    let stream = operations(INVOKE.as_bytes(), Path::new("h.edn"));
     let mut budget = Budget::new(&|| true, usize::MAX);
-    let report = check(told, Model::ListAppend, &Options::default(), &mut budget);
+    let report = check(stream, Model::ListAppend, &Options::default(), &mut budget);
     assert!(
         matches!(report, Err(CheckError::Misfit(_))),
         "a write is not a transaction"
     );
     let text = "{:process 0 :type :invoke :f :txn :value [[:append :x 1]]}";
-    let told = operations(text.as_bytes(), Path::new("h.edn"));
+    let stream = operations(text.as_bytes(), Path::new("h.edn"));
     let report =
-        check(told, Model::ListAppend, &Options::default(), &mut budget).expect("a report");
+        check(stream, Model::ListAppend, &Options::default(), &mut budget).expect("a report");
     assert_eq!(report.verdict, Verdict::Unknown);
 }

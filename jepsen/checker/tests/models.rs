@@ -21,8 +21,8 @@ fn report(model: &str, options: &str, edn: &str) -> Report {
         ..Options::default()
     };
     let model: Model = model.parse().expect("a model");
-    let told = operations(edn.as_bytes(), Path::new("history.edn"));
-    check(told, model, &options, &mut Budget::unbounded())
+    let stream = operations(edn.as_bytes(), Path::new("history.edn"));
+    check(stream, model, &options, &mut Budget::unbounded())
         .unwrap_or_else(|error| panic!("{edn}\n{error:?}"))
 }
 
@@ -48,14 +48,14 @@ fn sequence(lines: &[(i64, &str, &str, &str)]) -> String {
     let event = |process: i64, kind: &str, f: &str, value: &str| {
         format!("{{:process {process} :type :{kind} :f :{f} {value}}}\n")
     };
-    let lines = lines.iter().map(|(process, f, asked, answered)| {
-        event(*process, "invoke", f, asked) + &event(*process, "ok", f, answered)
+    let lines = lines.iter().map(|(process, f, input, output)| {
+        event(*process, "invoke", f, input) + &event(*process, "ok", f, output)
     });
     lines.collect()
 }
 
 #[test]
-fn a_register_is_read_as_it_was_written() {
+fn register_reads_return_the_last_write() {
     expect(
         "cas-register",
         "",
@@ -93,7 +93,7 @@ fn a_read_of_nil_is_the_initial_value() {
 }
 
 #[test]
-fn a_lost_write_may_take_effect_late_or_never() {
+fn indeterminate_write_may_take_effect_late_or_never() {
     let lost = "{:process 0 :type :invoke :f :write :value 1}
                 {:process 0 :type :info :f :write :value :timed-out}";
     let reads = |values: &[&str]| {
@@ -117,7 +117,7 @@ fn a_lost_write_may_take_effect_late_or_never() {
 }
 
 #[test]
-fn keys_are_checked_apart() {
+fn keys_are_checked_independently() {
     let history = sequence(&[
         (0, "write", ":value [:x 1]", ":value [:x 1]"),
         (0, "read", ":value [:y nil]", ":value [:y nil]"),
@@ -157,7 +157,7 @@ fn a_lock_has_one_holder() {
 }
 
 #[test]
-fn strings_grow_at_their_end() {
+fn appends_extend_the_end_of_a_string() {
     expect(
         "append-kv",
         "",
@@ -204,7 +204,7 @@ fn concurrent(steps: &[&str]) -> String {
 }
 
 #[test]
-fn anomalies_of_lists_have_their_names() {
+fn list_append_anomalies_are_classified() {
     let all = "strict-serializable";
     expect(
         "list-append",
@@ -327,7 +327,7 @@ fn aborted_writes_are_not_read() {
 }
 
 #[test]
-fn anomalies_of_registers_have_their_names() {
+fn register_anomalies_are_classified() {
     expect(
         "rw-register",
         "serializable",
@@ -357,7 +357,7 @@ fn anomalies_of_registers_have_their_names() {
 }
 
 #[test]
-fn what_nobody_wrote_matters_where_nobody_else_writes() {
+fn garbage_reads_are_anomalies_only_in_closed_histories() {
     let history = concurrent(&["[[:r :x 7]]"]);
     expect("rw-register", "", &[], &history);
     expect("rw-register", "--closed", &["garbage-read"], &history);
@@ -426,7 +426,7 @@ fn counters_and_banks_add_up() {
 }
 
 #[test]
-fn forks_need_two_reads() {
+fn long_fork_needs_two_conflicting_reads() {
     let read = |value| (0, "read", ":value [[:r 0 nil] [:r 1 nil]]", value);
     expect(
         "long-fork",
@@ -449,7 +449,7 @@ fn forks_need_two_reads() {
 }
 
 #[test]
-fn the_four_guarantees_of_sessions() {
+fn session_guarantees_are_checked() {
     let history = |acts: &[(&'static str, i64)]| {
         let values: Vec<(&str, String)> = acts
             .iter()
@@ -527,7 +527,7 @@ fn siblings_are_neither_lost_nor_resurrected() {
 }
 
 #[test]
-fn strong_reads_see_eventual_writes_once_and_for_all() {
+fn absorbed_eventual_writes_stay_visible() {
     let eventual = (
         0,
         "eventual-write",
@@ -551,7 +551,7 @@ fn strong_reads_see_eventual_writes_once_and_for_all() {
 }
 
 #[test]
-fn who_has_seen_a_value_has_seen_what_that_had_replaced() {
+fn causal_contexts_are_transitive() {
     let eventual = |value| (0, "eventual-write", value, ":key :k");
     let read = |value| (2, "read", ":key :k", value);
     let chain = |last| {
@@ -569,7 +569,7 @@ fn who_has_seen_a_value_has_seen_what_that_had_replaced() {
 }
 
 #[test]
-fn a_strong_write_that_nobody_saw_end_is_known_by_who_replaced_it() {
+fn indeterminate_strong_write_is_observed_through_a_context() {
     let history = |last| {
         let lost = "{:process 9 :type :invoke :f :write :key :k :value 2}\n";
         let replaced = ":key :k :value {:value 3 :context [2]}";
@@ -586,7 +586,7 @@ fn a_strong_write_that_nobody_saw_end_is_known_by_who_replaced_it() {
 
 /// Builds a history of writes and two watchers' events. One starts from now, the other from the beginning.
 fn watched(now: &str, beginning: &str) -> String {
-    let put = |key, asked, answered| (0, "put", key, asked, answered);
+    let put = |key, input, output| (0, "put", key, input, output);
     let before = [put("k", "1", ":value {:value 1 :revision 10}")];
     let after = [
         put("k", "2", ":value {:value 2 :revision 20}"),
@@ -594,23 +594,23 @@ fn watched(now: &str, beginning: &str) -> String {
         put("k", "4", ":value {:value 4 :revision 40}"),
     ];
     let puts = |puts: &[(i64, &str, &str, &str, &str)]| -> String {
-        let one = |(process, f, key, asked, answered): &(i64, &str, &str, &str, &str)| {
-            let (asked, answered) = (
-                format!(":key :{key} :value {asked}"),
-                format!(":key :{key} {answered}"),
+        let one = |(process, f, key, input, output): &(i64, &str, &str, &str, &str)| {
+            let (input, output) = (
+                format!(":key :{key} :value {input}"),
+                format!(":key :{key} {output}"),
             );
-            sequence(&[(*process, f, &asked, &answered)])
+            sequence(&[(*process, f, &input, &output)])
         };
         puts.iter().map(one).collect()
     };
     let begin = |number, from| {
-        let asked = format!(":value {{:watcher {number} :from {from}}}");
-        sequence(&[(number, "watch", &asked, &asked)])
+        let input = format!(":value {{:watcher {number} :from {from}}}");
+        sequence(&[(number, "watch", &input, &input)])
     };
-    let told = |number, events: &str| {
-        let asked = format!(":value {{:watcher {number}}}");
-        let answered = format!(":value {{:watcher {number} :events [{events}]}}");
-        sequence(&[(number, "last-events", &asked, &answered)])
+    let last_events = |number, events: &str| {
+        let input = format!(":value {{:watcher {number}}}");
+        let output = format!(":value {{:watcher {number} :events [{events}]}}");
+        sequence(&[(number, "last-events", &input, &output)])
     };
     let lost = "{:process 7 :type :invoke :f :put :key :k :value 5}\n\
                 {:process 7 :type :info :f :put :key :k :value 5}\n\
@@ -624,14 +624,14 @@ fn watched(now: &str, beginning: &str) -> String {
         puts(&after),
         lost.to_owned(),
         delete,
-        told(1, now),
-        told(2, beginning),
+        last_events(1, now),
+        last_events(2, beginning),
     ]
     .concat()
 }
 
 #[test]
-fn watchers_are_told_each_change_once_and_in_order() {
+fn watchers_receive_each_change_once_and_in_order() {
     // Key k is in range 1 and key l in range 2. Events of different ranges may interleave freely.
     const NOW: &str = "[1 20 :k 2] [2 30 :l 3] [1 40 :k 4] [1 50 :k nil]";
     const ALL: &str = "[2 30 :l 3] [1 10 :k 1] [1 20 :k 2] [1 40 :k 4] [1 50 :k nil]";
@@ -710,27 +710,27 @@ fn watchers_are_told_each_change_once_and_in_order() {
 }
 
 #[test]
-fn a_watcher_that_nobody_asks_to_the_end_proves_nothing() {
+fn watch_without_last_events_is_inconclusive() {
     let history = watched("", "").replace("last-events", "events");
     assert_eq!(report("watch", "", &history).verdict, Verdict::Unknown);
 }
 
 #[test]
-fn findings_are_drawn_and_their_text_cannot_break_the_page() {
+fn findings_render_as_escaped_html() {
     let stale = sequence(&[
         (0, "write", ":value \"<b>\"", ":value \"<b>\""),
         (1, "cas", ":value [\"<b>\" 2]", ":value [\"<b>\" 2]"),
         (2, "read", "", ":value \"<b>\""),
     ]);
     let page = html(&report("cas-register", "", &stale), "cas-register");
-    for wanted in ["<svg", "invalid", "process 2", "read &lt;b&gt;"] {
-        assert!(page.contains(wanted), "no {wanted} in {page}");
+    for expected in ["<svg", "invalid", "process 2", "read &lt;b&gt;"] {
+        assert!(page.contains(expected), "no {expected} in {page}");
     }
     assert!(!page.contains("<b>\""), "{page}");
-    let circle = concurrent(&[
+    let cycle = concurrent(&[
         "[[:append :x 1] [:r :y [2]]]",
         "[[:append :y 2] [:r :x [1]]]",
     ]);
-    let page = html(&report("list-append", "", &circle), "list-append");
+    let page = html(&report("list-append", "", &cycle), "list-append");
     assert_eq!(page.matches("class=\"why\"").count(), 2, "{page}");
 }

@@ -35,7 +35,7 @@ fn options(text: &str) -> Options {
     options
 }
 
-fn checked(path: &Path, model: Model, options: &Options) -> Report {
+fn check_file(path: &Path, model: Model, options: &Options) -> Report {
     let begin = Instant::now();
     let expired = || begin.elapsed() > FILE_TIMEOUT;
     let mut budget = Budget::new(&expired, 4 << 30);
@@ -45,12 +45,12 @@ fn checked(path: &Path, model: Model, options: &Options) -> Report {
 }
 
 #[test]
-fn declared_verdicts_come_out() {
+fn recorded_histories_match_expected_verdicts() {
     let bundled = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/histories");
-    let folder = std::env::var_os("QUORATE_HISTORIES").unwrap_or_else(|| bundled.into());
-    let folder = Path::new(&folder);
-    let verdicts = fs::read_to_string(folder.join("verdicts.tsv")).expect("verdicts.tsv");
-    let mut wrong = Vec::new();
+    let dir = std::env::var_os("QUORATE_HISTORIES").unwrap_or_else(|| bundled.into());
+    let dir = Path::new(&dir);
+    let verdicts = fs::read_to_string(dir.join("verdicts.tsv")).expect("verdicts.tsv");
+    let mut mismatches = Vec::new();
     let mut times: BTreeMap<&str, (u32, Duration)> = BTreeMap::new();
     for line in verdicts.lines().skip(1) {
         let fields: Vec<&str> = line.split('\t').collect();
@@ -61,13 +61,13 @@ fn declared_verdicts_come_out() {
         let model = model
             .parse()
             .unwrap_or_else(|error| panic!("{model}: {error}"));
-        let report = checked(&folder.join(file), model, &options(given));
+        let report = check_file(&dir.join(file), model, &options(given));
         let sum = times
             .entry(file.split('/').next().unwrap_or(file))
             .or_default();
         *sum = (sum.0 + 1, sum.1 + begin.elapsed());
         if report.verdict.to_string() != declared {
-            wrong.push(format!(
+            mismatches.push(format!(
                 "{file}: declared {declared}\n{}",
                 report.to_text("found")
             ));
@@ -77,10 +77,10 @@ fn declared_verdicts_come_out() {
         eprintln!("{group}: {files} files in {} ms", time.as_millis());
     }
     assert!(
-        wrong.is_empty(),
+        mismatches.is_empty(),
         "{} disagree:\n{}",
-        wrong.len(),
-        wrong.join("\n")
+        mismatches.len(),
+        mismatches.join("\n")
     );
     assert!(!times.is_empty(), "verdicts.tsv lists no files");
 }

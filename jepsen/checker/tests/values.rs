@@ -6,15 +6,15 @@ use std::path::Path;
 use quorate_jepsen::history::operations;
 use quorate_jepsen::{Budget, CheckError, Model, Options, Report, Verdict, check};
 
-fn checked(model: &str, file: &str, text: &str) -> Result<Report, CheckError> {
+fn check_file(model: &str, file: &str, text: &str) -> Result<Report, CheckError> {
     let model: Model = model.parse().expect("a model");
-    let told = operations(text.as_bytes(), Path::new(file));
-    check(told, model, &Options::default(), &mut Budget::unbounded())
+    let stream = operations(text.as_bytes(), Path::new(file));
+    check(stream, model, &Options::default(), &mut Budget::unbounded())
 }
 
 /// Asserts that a history gets this verdict.
 fn expect(model: &str, file: &str, text: &str, expected: Verdict) {
-    let report = checked(model, file, text);
+    let report = check_file(model, file, text);
     let report = report.unwrap_or_else(|error| panic!("{model}: {text}\n{error:?}"));
     assert_eq!(
         report.verdict,
@@ -25,11 +25,11 @@ fn expect(model: &str, file: &str, text: &str, expected: Verdict) {
 }
 
 /// Asserts that a history is rejected at `line` with a message that contains `reason`.
-fn refused(model: &str, text: &str, line: u64, reason: &str) {
-    let (found, problem) = match checked(model, "h", text) {
+fn assert_rejected(model: &str, text: &str, line: u64, reason: &str) {
+    let (found, problem) = match check_file(model, "h", text) {
         Ok(report) => panic!("{model} is {}: {text}", report.verdict),
         Err(CheckError::Read(error)) => (error.line, error.problem.to_string()),
-        Err(CheckError::Misfit(misfit)) => (misfit.line, misfit.what),
+        Err(CheckError::Misfit(misfit)) => (misfit.line, misfit.reason),
         Err(other) => panic!("{other:?}"),
     };
     assert!(
@@ -57,7 +57,7 @@ fn value(value: &str) -> String {
 }
 
 /// Builds register, set and list histories that write one value and read another.
-fn shown(written: &str, read: &str) -> [(&'static str, String); 3] {
+fn write_then_read(written: &str, read: &str) -> [(&'static str, String); 3] {
     let [put, seen] = [written, read].map(value);
     let [lists, list] = [
         format!(":value [[:append 1 {written}]]"),
@@ -95,7 +95,7 @@ fn shown(written: &str, read: &str) -> [(&'static str, String); 3] {
 }
 
 #[test]
-fn values_are_equal_if_they_are_worth_the_same() {
+fn equivalent_values_are_equal() {
     for (written, read) in [
         ("9223372036854775808", "9223372036854775808N"),
         ("100000000000000000001", "100000000000000000001"),
@@ -114,14 +114,14 @@ fn values_are_equal_if_they_are_worth_the_same() {
         ("true", "true"),
         ("##Inf", "##Inf"),
     ] {
-        for (model, history) in shown(written, read) {
+        for (model, history) in write_then_read(written, read) {
             expect(model, "h.edn", &history, Verdict::Valid);
         }
     }
 }
 
 #[test]
-fn values_that_differ_by_little_differ() {
+fn nearly_equal_values_differ() {
     for (written, read) in [
         ("9223372036854775808", "9223372036854775809"),
         ("100000000000000000001", "100000000000000000002"),
@@ -136,7 +136,7 @@ fn values_that_differ_by_little_differ() {
         ("#inst \"2026-01-02\"", "\"2026-01-02\""),
         ("true", "\"true\""),
     ] {
-        for (model, history) in shown(written, read) {
+        for (model, history) in write_then_read(written, read) {
             // A list element that was never appended may come from a writer outside the history.
             if model != "list-append" {
                 expect(model, "h.edn", &history, Verdict::Invalid);
@@ -146,15 +146,20 @@ fn values_that_differ_by_little_differ() {
 }
 
 #[test]
-fn values_that_nobody_can_compare_are_refused() {
-    for (value, why) in [
+fn incomparable_values_are_rejected() {
+    for (value, reason) in [
         ("#{1 2 ...}", "truncated when"),
         ("##NaN", "NaN is not equal"),
         ("#object[java.util.Date 0x1f \"x\"]", "address"),
         ("#<Object java.lang.Object@1f>", "address"),
         ("[1 #]", "truncated when"),
     ] {
-        refused("cas-register", &shown(value, value)[0].1, 1, why);
+        assert_rejected(
+            "cas-register",
+            &write_then_read(value, value)[0].1,
+            1,
+            reason,
+        );
     }
     // Such values are harmless outside the values that clients wrote or read.
     let history = "{:process :nemesis :type :info :f :start :value #<Node n1>}\n\
@@ -164,7 +169,7 @@ fn values_that_nobody_can_compare_are_refused() {
 }
 
 #[test]
-fn clients_with_names_are_clients() {
+fn named_processes_are_clients() {
     for (writer, reader) in [
         ("\"client-1\"", "\"client-2\""),
         (":a", ":b"),
@@ -186,10 +191,10 @@ fn clients_with_names_are_clients() {
         expect("cas-register", "h", &history(4), Verdict::Valid);
         expect("cas-register", "h", &history(7), Verdict::Invalid);
     }
-    let report = checked(
+    let report = check_file(
         "cas-register",
         "h",
-        &shown("4", "7")[0]
+        &write_then_read("4", "7")[0]
             .1
             .replace(":process 0", ":process \"a client with quite a long name\""),
     );
@@ -201,13 +206,13 @@ fn clients_with_names_are_clients() {
 }
 
 #[test]
-fn a_chaos_monkey_by_another_name_is_refused() {
+fn misnamed_nemesis_is_rejected() {
     let history = "{:process \"monkey\" :type :info :f :kill}\n";
-    refused("cas-register", history, 1, "must be named `nemesis`");
+    assert_rejected("cas-register", history, 1, "must be named `nemesis`");
 }
 
 #[test]
-fn objects_with_keys_are_judged_by_key() {
+fn keyed_objects_are_checked_per_key() {
     let two = |second: i64| {
         edn(&[
             ("invoke", "write", ":key :x :value 1"),
@@ -227,24 +232,24 @@ fn objects_with_keys_are_judged_by_key() {
         ("ok", "acquire", ":key :b"),
     ]);
     expect("mutex", "h", &locks, Verdict::Valid);
-    refused(
+    assert_rejected(
         "mutex",
         &locks.replace(":key", ":value"),
         3,
         "move them to the `key` field",
     );
-    refused(
+    assert_rejected(
         "cas-register",
         &two(1).replacen(":key :x", "", 2),
         3,
         "line 1",
     );
     let other = two(1).replacen(":ok :f :write :key :x", ":ok :f :write :key :y", 1);
-    refused("cas-register", &other, 2, "completes key");
+    assert_rejected("cas-register", &other, 2, "completes key");
 }
 
 #[test]
-fn pairs_with_keys_are_not_taken_for_values() {
+fn key_value_pairs_require_independent() {
     let write = ":value [:x 1]";
     let read = edn(&[
         ("invoke", "write", write),
@@ -254,16 +259,16 @@ fn pairs_with_keys_are_not_taken_for_values() {
         ("invoke", "read", ":value [:x nil]"),
         ("ok", "read", ":value [:x 1]"),
     ]);
-    refused("cas-register", &read, 3, "--independent");
+    assert_rejected("cas-register", &read, 3, "--independent");
     let cas = edn(&[
         ("invoke", "cas", ":value [:x [1 2]]"),
         ("ok", "cas", ":value [:x [1 2]]"),
     ]);
-    refused("cas-register", &cas, 1, "--independent");
+    assert_rejected("cas-register", &cas, 1, "--independent");
 }
 
 #[test]
-fn answers_repeat_what_was_asked() {
+fn completions_must_match_invocations() {
     let written = |answer: &str| {
         edn(&[
             ("invoke", "write", ":value 4"),
@@ -273,7 +278,7 @@ fn answers_repeat_what_was_asked() {
         ])
     };
     expect("cas-register", "h", &written(""), Verdict::Valid);
-    refused(
+    assert_rejected(
         "cas-register",
         &written(":value \"OK\""),
         1,
@@ -283,7 +288,7 @@ fn answers_repeat_what_was_asked() {
         ("invoke", "cas", ":value [nil 4]"),
         ("ok", "cas", ":value false"),
     ]);
-    refused("cas-register", &cas, 1, "completed with");
+    assert_rejected("cas-register", &cas, 1, "completed with");
     let transaction = |answer: &str| {
         edn(&[
             ("invoke", "txn", ":value [[:append 1 2] [:r 1 nil]]"),
@@ -292,8 +297,8 @@ fn answers_repeat_what_was_asked() {
     };
     let right = transaction(":value [[:append 1 2] [:r 1 [2]]]");
     expect("list-append", "h", &right, Verdict::Valid);
-    refused("list-append", &transaction(""), 1, "results are unknown");
-    refused(
+    assert_rejected("list-append", &transaction(""), 1, "results are unknown");
+    assert_rejected(
         "list-append",
         &transaction(":value [[:append 1 3] [:r 1 [3]]]"),
         1,
@@ -302,27 +307,27 @@ fn answers_repeat_what_was_asked() {
 }
 
 #[test]
-fn fields_by_another_name_are_refused() {
+fn misnamed_fields_are_rejected() {
     let json = |fields: &str| {
         format!(
             "{{\"process\":0,\"type\":\"invoke\",\"f\":\"read\"}}\n\
              {{\"process\":0,\"type\":\"ok\",\"f\":\"read\",{fields}}}\n"
         )
     };
-    refused(
+    assert_rejected(
         "cas-register",
         &json("\"result\":7"),
         2,
         "rename it to `value`",
     );
-    refused(
+    assert_rejected(
         "cas-register",
         &json("\"k\":\"x\",\"value\":7"),
         2,
         "rename it to `key`",
     );
-    refused("cas-register", &json("\"value\":7,\"value\":8"), 2, "twice");
-    refused("cas-register", &json("\"value\":7,\"Value\":8"), 2, "twice");
+    assert_rejected("cas-register", &json("\"value\":7,\"value\":8"), 2, "twice");
+    assert_rejected("cas-register", &json("\"value\":7,\"Value\":8"), 2, "twice");
     expect("cas-register", "h", &json("\"VALUE\":7"), Verdict::Invalid);
     expect(
         "cas-register",
@@ -333,7 +338,7 @@ fn fields_by_another_name_are_refused() {
 }
 
 #[test]
-fn what_came_after_the_last_read_is_not_lost() {
+fn adds_after_the_final_read_are_not_lost() {
     let history = |read: &str| {
         edn(&[
             ("invoke", "add", ":value 1"),
@@ -351,12 +356,12 @@ fn what_came_after_the_last_read_is_not_lost() {
 }
 
 #[test]
-fn numbers_that_a_model_cannot_add_up_are_refused() {
+fn oversized_integers_are_rejected() {
     let history = edn(&[("invoke", "add", ":value 9223372036854775808")]);
-    refused("counter", &history, 1, "9223372036854775808");
+    assert_rejected("counter", &history, 1, "9223372036854775808");
     let history = edn(&[
         ("invoke", "read", ""),
         ("ok", "read", ":value {0 9223372036854775808}"),
     ]);
-    refused("bank", &history, 1, "9223372036854775808");
+    assert_rejected("bank", &history, 1, "9223372036854775808");
 }

@@ -17,16 +17,16 @@ use serde_json::{Value as Json, json};
 use crate::certificates;
 use crate::error::LabError;
 use crate::random::Random;
-use crate::record::{End, Line, Recorder};
+use crate::record::{CallOutcome, Event, Recorder};
 
 /// The timeout of a call. After it, the outcome is unknown.
-const CALL_MAX: Duration = Duration::from_millis(1500);
+const CALL_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The timeout of one attempt, after which the call is retried if retries are enabled.
-const ATTEMPT_MAX: Duration = Duration::from_millis(500);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The connection settings of callers.
 #[derive(Clone, Debug)]
-pub(crate) struct Ways {
+pub(crate) struct ConnectionOptions {
     /// One endpoint per node.
     pub(crate) endpoints: Vec<String>,
     pub(crate) keyspace: String,
@@ -36,25 +36,25 @@ pub(crate) struct Ways {
     pub(crate) certs_dir: Option<PathBuf>,
 }
 
-impl Ways {
+impl ConnectionOptions {
     /// Creates a client with its own connections to one node.
-    pub(crate) fn client(&self, place: usize) -> Result<Client, LabError> {
-        self.client_at(vec![self.endpoints[place].clone()])
+    pub(crate) fn client(&self, node_index: usize) -> Result<Client, LabError> {
+        self.connect(vec![self.endpoints[node_index].clone()])
     }
 
-    /// Creates a client with its own connections to all nodes, starting with the node at `place`.
-    fn client_from(&self, place: usize) -> Result<Client, LabError> {
+    /// Creates a client with its own connections to all nodes, starting with the node at `node_index`.
+    fn client_starting_at(&self, node_index: usize) -> Result<Client, LabError> {
         let mut endpoints = self.endpoints.clone();
-        endpoints.rotate_left(place);
-        self.client_at(endpoints)
+        endpoints.rotate_left(node_index);
+        self.connect(endpoints)
     }
 
-    fn client_at(&self, endpoints: Vec<String>) -> Result<Client, LabError> {
+    fn connect(&self, endpoints: Vec<String>) -> Result<Client, LabError> {
         let options = ClientOptions {
             endpoints,
             keyspace: self.keyspace.clone(),
-            timeout: CALL_MAX,
-            attempt_timeout: ATTEMPT_MAX,
+            timeout: CALL_TIMEOUT,
+            attempt_timeout: ATTEMPT_TIMEOUT,
             retries: self.retries,
             ..ClientOptions::default()
         };
@@ -64,20 +64,20 @@ impl Ways {
 
 /// The values that a caller last read for a key, and their causal context.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Seen {
+pub(crate) struct LastRead {
     pub(crate) values: Vec<i64>,
     pub(crate) context: Bytes,
 }
 
 /// A call's invocation, as recorded in the history.
-pub(crate) struct Ask<'a> {
+pub(crate) struct Invocation<'a> {
     pub(crate) f: &'a str,
     pub(crate) key: Option<i64>,
     pub(crate) value: Json,
 }
 
 /// The store's response.
-pub(crate) enum Told<T> {
+pub(crate) enum Response<T> {
     /// Success: the result to record, and the value to return to the workload.
     Done(Json, T),
     /// A condition failed, and nothing was changed.
@@ -101,14 +101,14 @@ pub(crate) struct Caller {
     pub(crate) number: usize,
     pub(crate) random: Random,
     /// The most recent read of each key.
-    pub(crate) seen: HashMap<i64, Seen>,
+    pub(crate) last_reads: HashMap<i64, LastRead>,
     /// The current process's session token.
     pub(crate) token: Bytes,
     /// How many times this caller has switched to a new process ID.
-    pub(crate) lives: i64,
+    pub(crate) incarnation: i64,
     stride: i64,
     home: usize,
-    ways: Ways,
+    connection: ConnectionOptions,
     clients: Vec<Option<Client>>,
     recorder: Arc<Recorder>,
 }
@@ -118,20 +118,20 @@ impl Caller {
     pub(crate) fn new(
         number: usize,
         stride: usize,
-        ways: Ways,
+        connection: ConnectionOptions,
         random: Random,
         recorder: Arc<Recorder>,
     ) -> Self {
         Self {
             number,
             random,
-            seen: HashMap::new(),
+            last_reads: HashMap::new(),
             token: SESSION_BEGIN,
-            lives: 0,
+            incarnation: 0,
             stride: i64::try_from(stride).expect("the caller count fits in an i64"),
-            home: number % ways.endpoints.len(),
-            clients: vec![None; ways.endpoints.len()],
-            ways,
+            home: number % connection.endpoints.len(),
+            clients: vec![None; connection.endpoints.len()],
+            connection,
             recorder,
         }
     }
@@ -139,55 +139,55 @@ impl Caller {
     /// The caller's current process ID.
     pub(crate) fn process(&self) -> i64 {
         i64::try_from(self.number).expect("the caller count fits in an i64")
-            + self.lives * self.stride
+            + self.incarnation * self.stride
     }
 
-    /// Returns a client for the home node or, with probability `strays_percent`, for a random node.
-    pub(crate) fn client(&mut self, strays_percent: usize) -> Client {
-        let place = if self.random.percent(strays_percent) {
+    /// Returns a client for the home node or, with probability `random_node_percent`, for a random node.
+    pub(crate) fn client(&mut self, random_node_percent: usize) -> Client {
+        let node_index = if self.random.percent(random_node_percent) {
             self.random.below(self.clients.len())
         } else {
             self.home
         };
-        self.client_of(place)
+        self.cached_client(node_index)
     }
 
-    fn client_of(&mut self, place: usize) -> Client {
-        if let Some(client) = &self.clients[place] {
+    fn cached_client(&mut self, node_index: usize) -> Client {
+        if let Some(client) = &self.clients[node_index] {
             return client.clone();
         }
-        let client = self.ways.client(place);
+        let client = self.connection.client(node_index);
         let client = client.expect("these options already worked for the run's first client");
-        self.clients[place] = Some(client.clone());
+        self.clients[node_index] = Some(client.clone());
         client
     }
 
     /// Creates a client with its own connections that starts at the home node and fails over to the others.
-    pub(crate) fn roaming_client(&self) -> Client {
-        let client = self.ways.client_from(self.home);
+    pub(crate) fn failover_client(&self) -> Client {
+        let client = self.connection.client_starting_at(self.home);
         client.expect("these options already worked for the run's first client")
     }
 
     /// The endpoint of the caller's home node.
     pub(crate) fn home(&self) -> &str {
-        &self.ways.endpoints[self.home]
+        &self.connection.endpoints[self.home]
     }
 
     /// The endpoints of all nodes.
     pub(crate) fn endpoints(&self) -> &[String] {
-        &self.ways.endpoints
+        &self.connection.endpoints
     }
 
     /// Runs and records one call. Returns its result if it succeeded.
     pub(crate) async fn call<T>(
         &mut self,
-        ask: Ask<'_>,
-        work: impl Future<Output = Result<Told<T>, ClientError>>,
+        invocation: Invocation<'_>,
+        operation: impl Future<Output = Result<Response<T>, ClientError>>,
     ) -> Option<T> {
-        let work = async {
-            match work.await {
-                Ok(Told::Done(value, told)) => Came::Done(value, told),
-                Ok(Told::Refused) => Came::Refused,
+        let operation = async {
+            match operation.await {
+                Ok(Response::Done(value, output)) => Came::Done(value, output),
+                Ok(Response::Refused) => Came::Refused,
                 Err(error) => match error.effect() {
                     Effect::None => Came::Failed(problem(&error)),
                     // A partly applied write may still complete or be lost.
@@ -195,50 +195,55 @@ impl Caller {
                 },
             }
         };
-        self.record(ask, work).await
+        self.record(invocation, operation).await
     }
 
     /// Runs and records one call to any store. Returns its result if it succeeded.
     pub(crate) async fn record<T>(
         &mut self,
-        ask: Ask<'_>,
-        work: impl Future<Output = Came<T>>,
+        invocation: Invocation<'_>,
+        operation: impl Future<Output = Came<T>>,
     ) -> Option<T> {
-        let line = |value| Line {
+        let line = |value| Event {
             process: json!(self.process()),
-            f: ask.f,
-            key: ask.key,
+            f: invocation.f,
+            key: invocation.key,
             value,
         };
-        self.recorder.invoke(&line(&ask.value));
-        match work.await {
-            Came::Done(value, told) => {
-                self.recorder.end(&line(&value), End::Ok, None);
-                return Some(told);
+        self.recorder.invoke(&line(&invocation.value));
+        match operation.await {
+            Came::Done(value, output) => {
+                self.recorder.end(&line(&value), CallOutcome::Ok, None);
+                return Some(output);
             }
-            Came::Refused => self.recorder.end(&line(&ask.value), End::Refused, None),
+            Came::Refused => {
+                self.recorder
+                    .end(&line(&invocation.value), CallOutcome::Refused, None)
+            }
             Came::Failed(problem) => {
-                let line = line(&ask.value);
-                self.recorder.end(&line, End::Failed, Some(&problem));
+                let line = line(&invocation.value);
+                self.recorder
+                    .end(&line, CallOutcome::Failed, Some(&problem));
             }
             Came::Unknown(problem) => {
-                let line = line(&ask.value);
-                self.recorder.end(&line, End::Unknown, Some(&problem));
-                self.be_somebody_else();
+                let line = line(&invocation.value);
+                self.recorder
+                    .end(&line, CallOutcome::Unknown, Some(&problem));
+                self.switch_process();
             }
         }
         None
     }
 
-    fn be_somebody_else(&mut self) {
-        self.lives += 1;
+    fn switch_process(&mut self) {
+        self.incarnation += 1;
         self.clients.fill(None);
-        self.seen.clear();
+        self.last_reads.clear();
         self.token = SESSION_BEGIN;
     }
 
     /// Stores the session's new token, unless it is empty.
-    pub(crate) fn remember(&mut self, token: &Bytes) {
+    pub(crate) fn save_token(&mut self, token: &Bytes) {
         if !token.is_empty() {
             self.token = token.clone();
         }
@@ -255,8 +260,8 @@ pub(crate) fn problem(error: &ClientError) -> String {
 
 /// Parses a key's values as integers, in ascending order. A corrupt value becomes a number that no
 /// client writes.
-pub(crate) fn numbers(got: &Got) -> Vec<i64> {
-    let entries = got.entry.iter().chain(&got.siblings);
+pub(crate) fn numbers(response: &Got) -> Vec<i64> {
+    let entries = response.entry.iter().chain(&response.siblings);
     let mut numbers: Vec<i64> = entries.map(|entry| number(&entry.value)).collect();
     numbers.sort_unstable();
     numbers

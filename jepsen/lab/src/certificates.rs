@@ -14,7 +14,7 @@ use crate::error::LabError;
 const USER: &str = "lab";
 
 /// Runs `program` to create the certificates in the run's directory, valid for the node addresses `hosts`.
-pub(crate) async fn make(
+pub(crate) async fn create(
     program: &Path,
     dir: &Path,
     hosts: BTreeSet<IpAddr>,
@@ -31,12 +31,14 @@ pub(crate) async fn make(
         let mut command = Command::new(program);
         command.arg("cert").args(&arguments);
         command.arg("--certs-dir").arg(&certs_dir);
-        let made = command.stdin(Stdio::null()).kill_on_drop(true).output();
-        let made = made.await.map_err(|error| LabError::file(program, error))?;
-        if !made.status.success() {
-            let problem = String::from_utf8_lossy(&made.stderr).trim().to_owned();
-            let what = format!("failed to create certificates: {problem}");
-            return Err(LabError::refused(what, "use another --dir"));
+        let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
+        let output = output
+            .await
+            .map_err(|error| LabError::file(program, error))?;
+        if !output.status.success() {
+            let problem = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+            let message = format!("failed to create certificates: {problem}");
+            return Err(LabError::refused(message, "use another --dir"));
         }
     }
     Ok(certs_dir)

@@ -16,30 +16,30 @@ use tokio::sync::{Mutex, MutexGuard};
 use crate::certificates;
 use crate::disk::DiskFiles;
 use crate::error::LabError;
-use crate::foreign::{Answer, ForeignStore, NodeWords, shell};
-use crate::hosts::{Cut, Hosts, HostsKind, Meet, Strains};
+use crate::foreign::{ForeignStore, NodeConfig, Response, shell};
+use crate::hosts::{Hosts, HostsKind, Link, LinkFaults, PeerPort};
 use crate::nemesis::DATA_LOSS;
 use crate::node::Node;
 use crate::plan::Plan;
-use crate::regions::{locality, oceans};
+use crate::regions::{locality, wan_latency};
 use crate::versions::Versions;
 
 /// The cluster name stored in the nodes' data.
 const CLUSTER_NAME: &str = "lab";
 /// Maximum time for a new cluster to start serving.
-const READY_MAX: Duration = Duration::from_secs(60);
-pub(crate) const LOOK_PAUSE: Duration = Duration::from_millis(100);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for status requests, such as finding the leader.
-pub(crate) const ASK_MAX: Duration = Duration::from_secs(1);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// The key that is read to check whether a third-party store is serving.
 const UNWRITTEN_KEY: i64 = -1;
-const HAND_OVER_MAX: Duration = Duration::from_secs(4);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum time to wait for a replica move, during other faults, before trying the next one.
-const MOVE_MAX: Duration = Duration::from_secs(15);
+const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Maximum time for a spare to replace a lost node. Other nodes may be down or partitioned meanwhile.
-const REPLACE_MAX: Duration = Duration::from_secs(40);
-const REPLACE_PAUSE: Duration = Duration::from_millis(500);
+const REPLACE_TIMEOUT: Duration = Duration::from_secs(40);
+const REPLACE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A planned replica move.
 #[derive(Clone, Copy, Debug)]
@@ -61,7 +61,7 @@ pub(crate) struct Cluster {
     hosts: Arc<dyn Hosts>,
     /// The initial members, followed by the spares.
     nodes: Vec<Mutex<Node>>,
-    founders: usize,
+    initial_members: usize,
     /// The current members and the next unused spare.
     members: RwLock<Members>,
     versions: Versions,
@@ -78,13 +78,13 @@ pub(crate) struct Cluster {
     /// Whether nodes are assigned to regions.
     has_regions: bool,
     /// Whether inter-region latency is enabled. It is independent of other link faults and of healing.
-    has_oceans: AtomicBool,
+    has_wan_latency: AtomicBool,
     /// The links that each nemesis blocks.
-    cuts: Mutex<BTreeMap<usize, BTreeSet<Cut>>>,
+    blocked_links: Mutex<BTreeMap<usize, BTreeSet<Link>>>,
     /// The links that each nemesis degrades.
-    strains: Mutex<BTreeMap<usize, Strains>>,
+    link_faults: Mutex<BTreeMap<usize, LinkFaults>>,
     /// The node whose files were corrupted.
-    damaged: Mutex<Option<usize>>,
+    corrupt_node: Mutex<Option<usize>>,
 }
 
 #[derive(Clone, Debug)]
@@ -97,16 +97,16 @@ impl Cluster {
     /// Starts all nodes, and waits until they serve.
     pub(crate) async fn start(plan: &Plan) -> Result<Self, LabError> {
         let options = &plan.options;
-        let places = options.nodes + plan.spares();
-        let meet = match options.foreign {
-            None => Meet::WithClients,
-            Some(_) => Meet::Apart,
+        let host_count = options.nodes + plan.spares();
+        let peer_port = match options.foreign {
+            None => PeerPort::Shared,
+            Some(_) => PeerPort::Separate,
         };
-        let hosts = plan.hosts.open(places, meet).await?;
+        let hosts = plan.hosts.open(host_count, peer_port).await?;
         let certs_dir = if options.secure {
-            let addresses = (1..=places).map(|id| hosts.listen(id).ip()).collect();
-            let made = certificates::make(&options.program, &options.dir, addresses).await;
-            match made {
+            let addresses = (1..=host_count).map(|id| hosts.listen(id).ip()).collect();
+            let created = certificates::create(&options.program, &options.dir, addresses).await;
+            match created {
                 Ok(dir) => Some(dir),
                 Err(error) => {
                     hosts.close().await;
@@ -118,59 +118,63 @@ impl Cluster {
         };
         let cluster = Self {
             certs_dir,
-            founders: options.nodes,
+            initial_members: options.nodes,
             members: RwLock::new(Members {
                 ids: (1..=options.nodes).collect(),
                 next_spare: options.nodes + 1,
             }),
             foreign: options.foreign.clone(),
             node_arguments: options.node_arguments.clone(),
-            fault_disks: options.nemeses.iter().any(|nemesis| nemesis.is_of_disks()),
+            fault_disks: options
+                .nemeses
+                .iter()
+                .any(|nemesis| nemesis.needs_disk_faults()),
             has_regions: options.regions,
-            has_oceans: options.regions.into(),
-            versions: Versions::one(&options.program).from(options.before.clone(), places),
-            ..Self::plain(hosts, places, &options.dir, &options.program)
+            has_wan_latency: options.regions.into(),
+            versions: Versions::single(&options.program)
+                .with_old_program(options.old_program.clone(), host_count),
+            ..Self::new(hosts, host_count, &options.dir, &options.program)
         };
-        cluster.started().await
+        cluster.start_or_close().await
     }
 
-    /// Starts `nodes` nodes with `program`'s `server` command, without spares, and waits until they serve.
+    /// Starts `nodes` nodes with `program`'s `server_command` command, without spares, and waits until they serve.
     pub(crate) async fn start_on(
         hosts: HostsKind,
         nodes: usize,
         dir: &Path,
         program: &Path,
     ) -> Result<Self, LabError> {
-        let hosts = hosts.open(nodes, Meet::WithClients).await?;
-        Self::plain(hosts, nodes, dir, program).started().await
+        let hosts = hosts.open(nodes, PeerPort::Shared).await?;
+        Self::new(hosts, nodes, dir, program).start_or_close().await
     }
 
-    /// Starts a cluster in three regions, with no latency between them until [`Cluster::lay_oceans`].
+    /// Starts a cluster in three regions, with no latency between them until [`Cluster::enable_wan_latency`].
     pub(crate) async fn start_in_regions(
         nodes: usize,
         dir: &Path,
         program: &Path,
     ) -> Result<Self, LabError> {
-        let hosts = HostsKind::Proxy.open(nodes, Meet::WithClients).await?;
+        let hosts = HostsKind::Proxy.open(nodes, PeerPort::Shared).await?;
         let cluster = Self {
             has_regions: true,
-            ..Self::plain(hosts, nodes, dir, program)
+            ..Self::new(hosts, nodes, dir, program)
         };
-        cluster.started().await
+        cluster.start_or_close().await
     }
 
-    fn plain(hosts: Arc<dyn Hosts>, nodes: usize, dir: &Path, program: &Path) -> Self {
+    fn new(hosts: Arc<dyn Hosts>, nodes: usize, dir: &Path, program: &Path) -> Self {
         Self {
             hosts,
             nodes: (1..=nodes)
                 .map(|id| Mutex::new(Node::new(id, dir.join(format!("node-{id}.log")))))
                 .collect(),
-            founders: nodes,
+            initial_members: nodes,
             members: RwLock::new(Members {
                 ids: (1..=nodes).collect(),
                 next_spare: nodes + 1,
             }),
-            versions: Versions::one(program),
+            versions: Versions::single(program),
             is_upgraded: AtomicBool::new(false),
             foreign: None,
             node_arguments: Vec::new(),
@@ -178,14 +182,14 @@ impl Cluster {
             data: dir.join("data"),
             fault_disks: false,
             has_regions: false,
-            has_oceans: AtomicBool::new(false),
-            cuts: Mutex::default(),
-            strains: Mutex::default(),
-            damaged: Mutex::default(),
+            has_wan_latency: AtomicBool::new(false),
+            blocked_links: Mutex::default(),
+            link_faults: Mutex::default(),
+            corrupt_node: Mutex::default(),
         }
     }
 
-    async fn started(self) -> Result<Self, LabError> {
+    async fn start_or_close(self) -> Result<Self, LabError> {
         match self.start_all().await {
             Ok(()) => Ok(self),
             Err(error) => {
@@ -196,9 +200,9 @@ impl Cluster {
     }
 
     async fn start_all(&self) -> Result<(), LabError> {
-        let made = std::fs::create_dir_all(&self.data);
-        made.map_err(|error| LabError::file(&self.data, error))?;
-        self.hosts.strain(&self.oceans()).await?;
+        let created = std::fs::create_dir_all(&self.data);
+        created.map_err(|error| LabError::file(&self.data, error))?;
+        self.hosts.strain(&self.wan_latency()).await?;
         for id in self.ids() {
             self.start_node(id).await?;
         }
@@ -210,9 +214,9 @@ impl Cluster {
 
     async fn wait_until_all_serve(&self) -> Result<(), LabError> {
         for id in self.ids() {
-            let served = self.serves(id, READY_MAX).await;
+            let served = self.wait_until_serving(id, READY_TIMEOUT).await;
             served.map_err(|problem| LabError::NotReady {
-                waited_seconds: READY_MAX.as_secs(),
+                waited_seconds: READY_TIMEOUT.as_secs(),
                 problem: format!("node {id}: {problem}"),
             })?;
         }
@@ -221,19 +225,19 @@ impl Cluster {
 
     /// Retries a put until it succeeds, because a cluster rejects requests while it bootstraps.
     async fn wait_until_ready(&self) -> Result<(), LabError> {
-        let begin = Instant::now();
+        let start_time = Instant::now();
         loop {
-            let client = self.client(&self.endpoints(), "default", ASK_MAX)?;
+            let client = self.client(&self.endpoints(), "default", REQUEST_TIMEOUT)?;
             let Err(error) = client.put("lab/ready", "yes").await else {
                 return Ok(());
             };
-            if begin.elapsed() > READY_MAX {
+            if start_time.elapsed() > READY_TIMEOUT {
                 return Err(LabError::NotReady {
-                    waited_seconds: READY_MAX.as_secs(),
+                    waited_seconds: READY_TIMEOUT.as_secs(),
                     problem: error.to_string(),
                 });
             }
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -330,36 +334,36 @@ impl Cluster {
 
     fn command(&self, id: usize) -> Result<Command, LabError> {
         match &self.foreign {
-            None => Ok(self.server(id)),
-            Some(store) => self.foreign_node(id, store),
+            None => Ok(self.server_command(id)),
+            Some(store) => self.foreign_command(id, store),
         }
     }
 
-    fn foreign_node(&self, id: usize, store: &ForeignStore) -> Result<Command, LabError> {
-        let dir = self.folder(id);
+    fn foreign_command(&self, id: usize, store: &ForeignStore) -> Result<Command, LabError> {
+        let dir = self.data_dir(id);
         std::fs::create_dir_all(&dir).map_err(|error| LabError::file(&dir, error))?;
         let peers = self.ids().into_iter().filter(|peer| *peer != id);
-        let reached = |peer| {
+        let peer_address = |peer| {
             let relay = self.hosts.detour(id, peer);
             relay.unwrap_or_else(|| self.hosts.http(peer)).to_string()
         };
-        let words = NodeWords {
+        let config = NodeConfig {
             node: id,
             nodes: self.nodes.len(),
             listen: self.hosts.listen(id).to_string(),
             peer_listen: self.hosts.http(id).to_string(),
-            peers: peers.map(reached).collect(),
+            peers: peers.map(peer_address).collect(),
             dir: dir.display().to_string(),
         };
         let mut command = self.hosts.command(id, Path::new("sh"));
-        command.args(shell(&store.node)).envs(words.environment());
+        command.args(shell(&store.node)).envs(config.environment());
         Ok(command)
     }
 
-    fn server(&self, id: usize) -> Command {
-        let mut command = self.hosts.command(id, self.versions.of(id));
+    fn server_command(&self, id: usize) -> Command {
+        let mut command = self.hosts.command(id, self.versions.program_of(id));
         command.arg("server").arg(format!("--id={id}"));
-        command.arg(format!("--dir={}", self.folder(id).display()));
+        command.arg(format!("--dir={}", self.data_dir(id).display()));
         command.arg(format!("--listen={}", self.hosts.listen(id)));
         command.arg(format!("--http-listen={}", self.hosts.http(id)));
         command.arg(format!("--cluster={CLUSTER_NAME}"));
@@ -372,26 +376,33 @@ impl Cluster {
         };
         command.args(&self.node_arguments);
         let locality = |node| self.has_regions.then(|| locality(node));
-        command.args(locality(id).map(|place| format!("--locality={place}")));
+        command.args(locality(id).map(|locality_arg| format!("--locality={locality_arg}")));
         command.arg(format!(
             "--clock-offset-file={}",
             self.clock_file(id).display()
         ));
         if self.fault_disks {
-            let orders = self.disk(id);
-            command.arg(format!("--disk-fault-file={}", orders.path().display()));
+            let fault_files = self.disk(id);
+            command.arg(format!(
+                "--disk-fault-file={}",
+                fault_files.path().display()
+            ));
         }
         // Spares join through the current members; initial members always list each other.
-        let is_founder = id <= self.founders;
-        let peers = if is_founder {
-            (1..=self.founders).collect()
+        let is_initial_member = id <= self.initial_members;
+        let peers = if is_initial_member {
+            (1..=self.initial_members).collect()
         } else {
             self.ids()
         };
-        command.args((!is_founder).then_some("--join"));
+        command.args((!is_initial_member).then_some("--join"));
         for peer in peers.into_iter().filter(|peer| *peer != id) {
-            let place = locality(peer).map_or(String::new(), |place| format!(",{place}"));
-            command.arg(format!("--peer={peer}={}{place}", self.hosts.listen(peer)));
+            let locality_arg =
+                locality(peer).map_or(String::new(), |locality_arg| format!(",{locality_arg}"));
+            command.arg(format!(
+                "--peer={peer}={}{locality_arg}",
+                self.hosts.listen(peer)
+            ));
         }
         for peer in (1..=self.nodes.len()).filter(|peer| *peer != id) {
             if let Some(relay) = self.hosts.detour(id, peer) {
@@ -402,13 +413,13 @@ impl Cluster {
     }
 
     /// A node's data directory.
-    pub(crate) fn folder(&self, id: usize) -> PathBuf {
+    pub(crate) fn data_dir(&self, id: usize) -> PathBuf {
         self.data.join(format!("node-{id}"))
     }
 
     /// The files that control a node's disk faults.
     pub(crate) fn disk(&self, id: usize) -> DiskFiles {
-        DiskFiles::of(id, &self.data)
+        DiskFiles::new(id, &self.data)
     }
 
     fn clock_file(&self, id: usize) -> PathBuf {
@@ -423,56 +434,66 @@ impl Cluster {
     }
 
     /// The largest clock offset that the other nodes observe for the nodes `of`, in milliseconds.
-    pub(crate) async fn clock_offset(&self, of: &[usize]) -> Option<i64> {
-        let others = self.ids().into_iter().filter(|id| !of.contains(id));
+    pub(crate) async fn clock_offset(&self, observed: &[usize]) -> Option<i64> {
+        let others = self.ids().into_iter().filter(|id| !observed.contains(id));
         let endpoints: Vec<String> = others.map(|id| self.endpoint(id)).collect();
-        let client = self.client(&endpoints, "default", ASK_MAX).ok()?;
+        let client = self.client(&endpoints, "default", REQUEST_TIMEOUT).ok()?;
         let status = client.admin().status().await.ok()?;
-        let of = |id: u64| of.iter().any(|node| *node as u64 == id);
-        let offsets = status.nodes.iter().filter(|node| of(node.id));
+        let observed = |id: u64| observed.iter().any(|node| *node as u64 == id);
+        let offsets = status.nodes.iter().filter(|node| observed(node.id));
         offsets
             .map(|node| node.clock_offset_ms)
             .max_by_key(|offset| offset.abs())
     }
 
     /// Sets the links that one nemesis blocks, in addition to those of the others.
-    pub(crate) async fn cut(&self, nemesis: usize, cuts: BTreeSet<Cut>) -> Result<(), LabError> {
-        let mut all = self.cuts.lock().await;
-        all.insert(nemesis, cuts);
-        let joined = all.values().flatten().copied().collect();
-        self.hosts.cut(&joined).await
+    pub(crate) async fn block_links(
+        &self,
+        nemesis: usize,
+        blocked_links: BTreeSet<Link>,
+    ) -> Result<(), LabError> {
+        let mut all = self.blocked_links.lock().await;
+        all.insert(nemesis, blocked_links);
+        let combined = all.values().flatten().copied().collect();
+        self.hosts.cut(&combined).await
     }
 
-    fn oceans(&self) -> Strains {
-        let is_apart = self.has_oceans.load(Ordering::Relaxed);
-        oceans(if is_apart { self.nodes.len() } else { 0 })
+    fn wan_latency(&self) -> LinkFaults {
+        let is_enabled = self.has_wan_latency.load(Ordering::Relaxed);
+        wan_latency(if is_enabled { self.nodes.len() } else { 0 })
     }
 
     /// Enables inter-region latency permanently.
-    pub(crate) async fn lay_oceans(&self) -> Result<(), LabError> {
-        self.has_oceans.store(true, Ordering::Relaxed);
-        self.hosts.strain(&self.oceans()).await
+    pub(crate) async fn enable_wan_latency(&self) -> Result<(), LabError> {
+        self.has_wan_latency.store(true, Ordering::Relaxed);
+        self.hosts.strain(&self.wan_latency()).await
     }
 
     /// Sets the links that one nemesis degrades, in addition to those of the others.
-    pub(crate) async fn strain(&self, nemesis: usize, strains: Strains) -> Result<(), LabError> {
-        let mut all = self.strains.lock().await;
-        all.insert(nemesis, strains);
-        let mut joined = self.oceans();
-        for (way, strain) in all.values().flatten() {
-            let both = joined.get(way).map_or(*strain, |other| strain.and(*other));
-            joined.insert(*way, both);
+    pub(crate) async fn degrade_links(
+        &self,
+        nemesis: usize,
+        link_faults: LinkFaults,
+    ) -> Result<(), LabError> {
+        let mut all = self.link_faults.lock().await;
+        all.insert(nemesis, link_faults);
+        let mut combined = self.wan_latency();
+        for (link, fault) in all.values().flatten() {
+            let both = combined
+                .get(link)
+                .map_or(*fault, |other| fault.combine(*other));
+            combined.insert(*link, both);
         }
-        self.hosts.strain(&joined).await
+        self.hosts.strain(&combined).await
     }
 
     /// Asks a node to transfer its leaderships. Returns how many ranges it led and how many it transferred.
-    pub(crate) async fn hand_over(&self, id: usize) -> Option<(u32, u32)> {
+    pub(crate) async fn transfer_leadership(&self, id: usize) -> Option<(u32, u32)> {
         let client = self
-            .client(&[self.endpoint(id)], "default", HAND_OVER_MAX)
+            .client(&[self.endpoint(id)], "default", LEADER_TRANSFER_TIMEOUT)
             .ok()?;
-        let handed = client.admin().hand_over().await.ok()?;
-        Some((handed.led, handed.handed_over))
+        let response = client.admin().hand_over().await.ok()?;
+        Some((response.led, response.handed_over))
     }
 
     /// Picks a replica of one of the keyspace's ranges and a target node without one. `choice` is two
@@ -482,7 +503,9 @@ impl Cluster {
         keyspace: &str,
         choice: (usize, usize),
     ) -> Option<PlannedMove> {
-        let client = self.client(&self.endpoints(), keyspace, ASK_MAX).ok()?;
+        let client = self
+            .client(&self.endpoints(), keyspace, REQUEST_TIMEOUT)
+            .ok()?;
         let ranges = client.admin().ranges(keyspace, false).await.ok()?;
         let range = ranges.get(choice.0 % ranges.len().max(1))?;
         let holders: Vec<u64> = range.replicas.iter().map(|replica| replica.node).collect();
@@ -499,43 +522,43 @@ impl Cluster {
     /// accepted the move.
     pub(crate) async fn move_replica(&self, planned: PlannedMove, progress: &mut String) {
         let PlannedMove { range, from, to } = planned;
-        let begin = Instant::now();
-        while begin.elapsed() < MOVE_MAX {
-            let Ok(client) = self.client(&self.endpoints(), "default", ASK_MAX) else {
+        let start_time = Instant::now();
+        while start_time.elapsed() < MOVE_TIMEOUT {
+            let Ok(client) = self.client(&self.endpoints(), "default", REQUEST_TIMEOUT) else {
                 return;
             };
-            if let Ok(answer) = client.admin().move_range(range, from, to).await {
-                *progress = format!("{} after {:.1?}", answer.step, begin.elapsed());
-                if answer.done {
+            if let Ok(response) = client.admin().move_range(range, from, to).await {
+                *progress = format!("{} after {:.1?}", response.step, start_time.elapsed());
+                if response.done {
                     return;
                 }
             }
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// The node whose files were corrupted, unless it has been replaced.
-    pub(crate) async fn damaged(&self) -> Option<usize> {
-        *self.damaged.lock().await
+    pub(crate) async fn corrupt_node(&self) -> Option<usize> {
+        *self.corrupt_node.lock().await
     }
 
-    pub(crate) async fn set_damaged(&self, id: usize) {
-        *self.damaged.lock().await = Some(id);
+    pub(crate) async fn set_corrupt_node(&self, id: usize) {
+        *self.corrupt_node.lock().await = Some(id);
     }
 
     /// The exit code of a node's last process, if it exited on its own.
-    pub(crate) async fn exit_of(&self, id: usize) -> Option<i32> {
+    pub(crate) async fn exit_code(&self, id: usize) -> Option<i32> {
         let mut node = self.node(id).await;
         if node.is_running() { None } else { node.exit }
     }
 
     /// Replaces the corrupted node with a spare, if it has exited with the data-loss code.
     pub(crate) async fn replace_lost(&self) -> Result<(), LabError> {
-        let mut damaged = self.damaged.lock().await;
-        let Some(lost) = *damaged else {
+        let mut corrupt_node = self.corrupt_node.lock().await;
+        let Some(lost) = *corrupt_node else {
             return Ok(());
         };
-        if self.exit_of(lost).await != Some(DATA_LOSS) {
+        if self.exit_code(lost).await != Some(DATA_LOSS) {
             return Ok(());
         }
         let Some(spare) = self.take_spare() else {
@@ -546,29 +569,31 @@ impl Cluster {
             .unwrap_or_else(PoisonError::into_inner)
             .ids
             .remove(&lost);
-        *damaged = None;
+        *corrupt_node = None;
         self.start_node(spare).await?;
         let endpoints: Vec<String> = self.endpoints();
-        let client = self.client(&endpoints, "default", REPLACE_MAX)?;
-        let begin = Instant::now();
+        let client = self.client(&endpoints, "default", REPLACE_TIMEOUT)?;
+        let start_time = Instant::now();
         let (lost_id, spare_id) = (lost as u64, spare as u64);
         // Retry until the other nodes see that the lost node is down and the spare is up.
         while let Err(error) = client.admin().replace_node(lost_id, spare_id, |_| {}).await {
-            if begin.elapsed() > REPLACE_MAX {
+            if start_time.elapsed() > REPLACE_TIMEOUT {
                 return Err(LabError::NotReplaced {
                     node: lost,
-                    waited_seconds: REPLACE_MAX.as_secs(),
+                    waited_seconds: REPLACE_TIMEOUT.as_secs(),
                     problem: error.to_string(),
                 });
             }
-            tokio::time::sleep(REPLACE_PAUSE).await;
+            tokio::time::sleep(REPLACE_RETRY_INTERVAL).await;
         }
         Ok(())
     }
 
     /// The node that leads the most ranges of a keyspace, or `None` if that cannot be determined.
     pub(crate) async fn leader(&self, keyspace: &str) -> Option<usize> {
-        let client = self.client(&self.endpoints(), keyspace, ASK_MAX).ok()?;
+        let client = self
+            .client(&self.endpoints(), keyspace, REQUEST_TIMEOUT)
+            .ok()?;
         let ranges = client.admin().ranges(keyspace, false).await.ok()?;
         let mut led: BTreeMap<u64, usize> = BTreeMap::new();
         for range in ranges.iter().filter(|range| range.leader > 0) {
@@ -580,14 +605,14 @@ impl Cluster {
 
     /// Removes all faults: restores links, clocks and disks, and resumes or restarts all nodes.
     pub(crate) async fn heal(&self) -> Result<(), LabError> {
-        self.cuts.lock().await.clear();
+        self.blocked_links.lock().await.clear();
         self.hosts.cut(&BTreeSet::new()).await?;
-        self.strains.lock().await.clear();
-        self.hosts.strain(&self.oceans()).await?;
+        self.link_faults.lock().await.clear();
+        self.hosts.strain(&self.wan_latency()).await?;
         for id in self.ids() {
             self.set_clock(id, 0)?;
             if self.fault_disks {
-                self.disk(id).order("")?;
+                self.disk(id).set_faults("")?;
             }
             self.node(id).await.resume()?;
             self.start_node(id).await?;
@@ -596,42 +621,46 @@ impl Cluster {
     }
 
     /// Waits until a request sent directly to the node succeeds, and returns the time that took.
-    pub(crate) async fn serves(&self, id: usize, longest: Duration) -> Result<Duration, String> {
-        let begin = Instant::now();
+    pub(crate) async fn wait_until_serving(
+        &self,
+        id: usize,
+        timeout: Duration,
+    ) -> Result<Duration, String> {
+        let start_time = Instant::now();
         let endpoint = [self.endpoint(id)];
         let mut problem = "no request was sent".to_owned();
-        while begin.elapsed() < longest {
+        while start_time.elapsed() < timeout {
             if !self.node(id).await.is_running() {
                 return Err("its process exited unexpectedly".to_owned());
             }
-            let asked = match &self.foreign {
-                None => self.ask_node(id, &endpoint).await,
-                Some(store) => self.ask_foreign_node(store, &endpoint[0]).await,
+            let result = match &self.foreign {
+                None => self.probe_node(id, &endpoint).await,
+                Some(store) => self.probe_foreign_node(store, &endpoint[0]).await,
             };
-            match asked {
-                Ok(()) => return Ok(begin.elapsed()),
-                Err(told) => problem = told,
+            match result {
+                Ok(()) => return Ok(start_time.elapsed()),
+                Err(error) => problem = error,
             }
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Err(problem)
     }
 
-    async fn ask_node(&self, id: usize, endpoint: &[String]) -> Result<(), String> {
-        let client = self.client(endpoint, "default", ASK_MAX);
+    async fn probe_node(&self, id: usize, endpoint: &[String]) -> Result<(), String> {
+        let client = self.client(endpoint, "default", REQUEST_TIMEOUT);
         let client = client.map_err(|error| error.to_string())?;
         let put = client.put(format!("lab/serves/{id}"), "yes").await;
         put.map(drop).map_err(|error| error.to_string())
     }
 
     /// Starts a new client process and reads a key that is never written.
-    async fn ask_foreign_node(&self, store: &ForeignStore, endpoint: &str) -> Result<(), String> {
-        let program = store.program(endpoint, &self.endpoints());
+    async fn probe_foreign_node(&self, store: &ForeignStore, endpoint: &str) -> Result<(), String> {
+        let program = store.start_client(endpoint, &self.endpoints());
         let mut program = program.map_err(|error| error.to_string())?;
         match program.call("read", UNWRITTEN_KEY, &Json::Null).await.0 {
-            Answer::Ok(_) => Ok(()),
-            Answer::Fail(problem) => Err(problem.unwrap_or_else(|| "a read failed".to_owned())),
-            Answer::Info(problem) => Err(problem),
+            Response::Ok(_) => Ok(()),
+            Response::Fail(problem) => Err(problem.unwrap_or_else(|| "a read failed".to_owned())),
+            Response::Info(problem) => Err(problem),
         }
     }
 

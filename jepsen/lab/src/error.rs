@@ -11,10 +11,10 @@ use thiserror::Error;
 #[allow(missing_docs, reason = "the error messages describe the fields")]
 pub enum LabError {
     /// The plan is invalid or unsupported; nothing was started.
-    #[error("{what}")]
+    #[error("{message}")]
     Refused {
         /// The problem and its cause.
-        what: String,
+        message: String,
         /// What to do instead.
         hint: String,
     },
@@ -34,11 +34,11 @@ pub enum LabError {
         source: io::Error,
     },
     /// A node's process cannot be started, signalled or waited for.
-    #[error("node {node}: {what}")]
+    #[error("node {node}: {message}")]
     Process {
         node: usize,
         /// What failed.
-        what: &'static str,
+        message: &'static str,
         #[source]
         source: io::Error,
     },
@@ -72,9 +72,9 @@ pub enum LabError {
 
 impl LabError {
     /// Creates an error that rejects a plan.
-    pub(crate) fn refused(what: impl Into<String>, hint: impl Into<String>) -> Self {
+    pub(crate) fn refused(message: impl Into<String>, hint: impl Into<String>) -> Self {
         Self::Refused {
-            what: what.into(),
+            message: message.into(),
             hint: hint.into(),
         }
     }

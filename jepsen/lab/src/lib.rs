@@ -7,13 +7,13 @@
 
 mod caller;
 mod certificates;
+mod check;
 mod cluster;
 pub mod compare;
 mod disk;
 mod error;
 mod foreign;
 pub mod hosts;
-mod judge;
 pub mod matrix;
 pub mod nemesis;
 mod node;

@@ -17,7 +17,7 @@ pub const NIGHTLY: &str = include_str!("../matrix/nightly.txt");
 pub const CELLS_MAX: usize = 2000;
 
 /// Selects a column's default.
-const USUAL: &str = "-";
+const DEFAULT_MARKER: &str = "-";
 
 /// One run of a matrix.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub struct Cell {
 
 impl Cell {
     /// The nemeses' names joined with `+`, or `none`.
-    pub fn trouble(&self) -> String {
+    pub fn nemesis_names(&self) -> String {
         let names: Vec<&str> = self.nemeses.iter().map(|nemesis| nemesis.name()).collect();
         if names.is_empty() {
             "none".to_owned()
@@ -63,22 +63,22 @@ pub fn parse(text: &str) -> Result<Matrix, LabError> {
     for (number, line) in text.lines().enumerate() {
         let line = line.split('#').next().unwrap_or_default();
         let words: Vec<&str> = line.split_whitespace().collect();
-        let wrong = |what: String| {
+        let line_error = |message: String| {
             let hint = "expected WORKLOADS NEMESES LEVELS MODES as comma-separated lists, or `-` for the default";
-            LabError::refused(format!("line {}: {what}", number + 1), hint)
+            LabError::refused(format!("line {}: {message}", number + 1), hint)
         };
         match words.as_slice() {
             [] => {}
             ["time", time] => {
-                let time = parse_duration(time).map_err(|error| wrong(error.to_string()))?;
+                let time = parse_duration(time).map_err(|error| line_error(error.to_string()))?;
                 matrix.time = Some(time);
             }
             [workloads, nemeses, levels, modes] => {
-                let cells = product([workloads, nemeses, levels, modes]).map_err(wrong)?;
+                let cells = product([workloads, nemeses, levels, modes]).map_err(line_error)?;
                 matrix.cells.extend(cells);
             }
             _ => {
-                return Err(wrong(format!(
+                return Err(line_error(format!(
                     "unexpected number of fields: {}",
                     words.len()
                 )));
@@ -86,11 +86,11 @@ pub fn parse(text: &str) -> Result<Matrix, LabError> {
         }
     }
     if matrix.cells.is_empty() || matrix.cells.len() > CELLS_MAX {
-        let what = format!(
+        let message = format!(
             "the matrix has {} runs, but must have 1 to {CELLS_MAX}",
             matrix.cells.len()
         );
-        return Err(LabError::refused(what, ""));
+        return Err(LabError::refused(message, ""));
     }
     Ok(matrix)
 }
@@ -110,17 +110,17 @@ fn product([workloads, nemeses, levels, modes]: [&str; 4]) -> Result<Vec<Cell>, 
 }
 
 fn cell([workload, nemeses, level, mode]: [&str; 4]) -> Result<Cell, String> {
-    let usual = |word: &str| word == USUAL;
+    let is_default = |word: &str| word == DEFAULT_MARKER;
     let nemeses = match nemeses {
         "none" => Vec::new(),
         names => names.split('+').map(str::parse).collect::<Result<_, _>>()?,
     };
-    let level = if usual(level) {
+    let level = if is_default(level) {
         None
     } else {
         Some(level.parse::<Ladder>().map_err(|error| error.to_string())?)
     };
-    let mode = if usual(mode) {
+    let mode = if is_default(mode) {
         None
     } else {
         Some(mode.parse::<Mode>().map_err(|error| error.to_string())?)
@@ -140,29 +140,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_matrices_that_come_along_are_readable() {
+    fn built_in_matrices_parse() {
         assert!(parse(QUICK).unwrap().cells.len() >= 20);
         assert!(parse(NIGHTLY).unwrap().cells.len() >= 96);
     }
 
     #[test]
-    fn lists_are_multiplied() {
+    fn lists_expand_to_all_combinations() {
         let matrix = parse("time 3s\nregister,bank kill,halves+pause - mixed # both\n").unwrap();
         assert_eq!(matrix.time, Some(Duration::from_secs(3)));
-        let troubles: Vec<String> = matrix.cells.iter().map(Cell::trouble).collect();
-        assert_eq!(troubles, ["kill", "halves+pause", "kill", "halves+pause"]);
+        let names: Vec<String> = matrix.cells.iter().map(Cell::nemesis_names).collect();
+        assert_eq!(names, ["kill", "halves+pause", "kill", "halves+pause"]);
     }
 
     #[test]
-    fn what_is_wrong_is_told_with_its_line() {
-        for (text, wanted) in [
+    fn errors_include_the_line_number() {
+        for (text, expected) in [
             ("", "0 runs"),
             ("register kill", "line 1"),
             ("\nregister gremlin - -", "line 2"),
             ("register kill eventual:never -", "line 1"),
         ] {
             let error = parse(text).unwrap_err().to_string();
-            assert!(error.contains(wanted), "{text}: {error}");
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 }

@@ -13,7 +13,7 @@ use tokio::process::{Child, ChildStdin, Command};
 use crate::error::LabError;
 
 /// Maximum time for a graceful stop, after which the node is killed.
-const STOP_MAX: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A node, which may or may not be running.
 pub(crate) struct Node {
@@ -45,9 +45,13 @@ impl Node {
         }
     }
 
-    fn failed(&self, what: &'static str) -> impl FnOnce(std::io::Error) -> LabError {
+    fn process_error(&self, message: &'static str) -> impl FnOnce(std::io::Error) -> LabError {
         let node = self.id;
-        move |source| LabError::Process { node, what, source }
+        move |source| LabError::Process {
+            node,
+            message,
+            source,
+        }
     }
 
     /// Starts the process unless one is running.
@@ -66,7 +70,7 @@ impl Node {
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
-            .map_err(self.failed("failed to start"))?;
+            .map_err(self.process_error("failed to start"))?;
         let stdin = child.stdin.take();
         self.running = Some(Running { child, stdin });
         self.paused = false;
@@ -101,7 +105,7 @@ impl Node {
             return Ok(false);
         };
         kill_process(pid, signal)
-            .map_err(|error| self.failed("failed to send a signal")(error.into()))?;
+            .map_err(|error| self.process_error("failed to send a signal")(error.into()))?;
         Ok(true)
     }
 
@@ -110,7 +114,7 @@ impl Node {
         let id = self.process_id();
         if let Some(mut running) = self.running.take() {
             let killed = running.child.kill().await;
-            killed.map_err(self.failed("failed to kill the process"))?;
+            killed.map_err(self.process_error("failed to kill the process"))?;
         }
         self.paused = false;
         Ok(id)
@@ -125,7 +129,7 @@ impl Node {
             self.signal(Signal::TERM)?;
         }
         if let Some(running) = &mut self.running
-            && tokio::time::timeout(STOP_MAX, running.child.wait())
+            && tokio::time::timeout(STOP_TIMEOUT, running.child.wait())
                 .await
                 .is_err()
         {
@@ -150,7 +154,7 @@ impl Node {
     }
 
     /// Whether the OS reports the process as stopped.
-    pub(crate) fn stands_still(&self) -> bool {
+    pub(crate) fn is_stopped(&self) -> bool {
         let Some(id) = self.process_id() else {
             return false;
         };

@@ -4,7 +4,7 @@
 use std::fmt::Write;
 use std::time::Duration;
 
-use quorate_jepsen::picture::{STYLE, escaped, findings};
+use quorate_jepsen::picture::{STYLE, escape, findings};
 
 use crate::nemesis::Fault;
 use crate::record::{Counts, SLICE};
@@ -46,35 +46,35 @@ pub(crate) fn html(results: &Results) -> String {
         name = options.workload.name(),
         nodes = options.nodes,
         hosts = results.plan.hosts.name(),
-        model = results.judgement.model.name(),
+        model = results.check.model.name(),
         verdict = results.verdict(),
-        command = escaped(&results.plan.command()),
+        command = escape(&results.plan.command()),
     );
-    for doubt in results.doubts() {
-        let _ = write!(page, "<p>Inconclusive: {}</p>", escaped(&doubt));
+    for reason in results.inconclusive_reasons() {
+        let _ = write!(page, "<p>Inconclusive: {}</p>", escape(&reason));
     }
     for problem in results
         .recovery
         .iter()
         .flat_map(|recovery| recovery.problems())
     {
-        let _ = write!(page, "<p><b>{}</b></p>", escaped(&problem));
+        let _ = write!(page, "<p><b>{}</b></p>", escape(&problem));
     }
     page += &timeline(results);
     page += &faults(&results.faults);
-    page += &findings(&results.judgement.report);
+    page += &findings(&results.check.report);
     page + "</html>\n"
 }
 
 /// Maps a time to an x coordinate.
-fn across(moment: Duration, whole: Duration) -> f64 {
-    LEFT + (WIDTH - LEFT) * moment.as_secs_f64() / whole.as_secs_f64()
+fn time_to_x(moment: Duration, total: Duration) -> f64 {
+    LEFT + (WIDTH - LEFT) * moment.as_secs_f64() / total.as_secs_f64()
 }
 
 fn timeline(results: &Results) -> String {
     let slices = &results.slices;
-    let whole = SLICE * u32::try_from(slices.len().max(1)).unwrap_or(u32::MAX);
-    let most = slices.iter().map(Counts::total).max().unwrap_or(0).max(1) as f64;
+    let total = SLICE * u32::try_from(slices.len().max(1)).unwrap_or(u32::MAX);
+    let max_count = slices.iter().map(Counts::total).max().unwrap_or(0).max(1) as f64;
     let nemeses = &results.plan.options.nemeses;
     let height = HEIGHT + AXIS + LANE * nemeses.len() as f64;
     let mut svg = format!(
@@ -82,10 +82,10 @@ fn timeline(results: &Results) -> String {
          viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" aria-label=\"calls over time\">"
     );
     for fault in &results.faults {
-        let (begin, end) = (across(fault.begin, whole), across(fault.end, whole));
+        let (begin, end) = (time_to_x(fault.begin, total), time_to_x(fault.end, total));
         let lane = nemeses.iter().position(|nemesis| *nemesis == fault.nemesis);
         let lane = HEIGHT + AXIS + LANE * lane.unwrap_or(0) as f64;
-        let (width, title) = ((end - begin).max(1.0), escaped(&fault.what));
+        let (width, title) = ((end - begin).max(1.0), escape(&fault.description));
         // Writing to a string does not fail.
         let _ = write!(
             svg,
@@ -94,10 +94,10 @@ fn timeline(results: &Results) -> String {
              height=\"10\" fill=\"#c2571a\"><title>{title}</title></rect>"
         );
     }
-    bars(&mut svg, slices, most, whole);
-    axes(&mut svg, most, whole);
-    for (place, nemesis) in nemeses.iter().enumerate() {
-        let y = HEIGHT + AXIS + LANE * place as f64 + 10.0;
+    bars(&mut svg, slices, max_count, total);
+    axes(&mut svg, max_count, total);
+    for (index, nemesis) in nemeses.iter().enumerate() {
+        let y = HEIGHT + AXIS + LANE * index as f64 + 10.0;
         let _ = write!(
             svg,
             "<text x=\"0\" y=\"{y}\" font-size=\"11\">{}</text>",
@@ -114,13 +114,13 @@ fn timeline(results: &Results) -> String {
     svg + "<span class=\"key\" style=\"background:#f3ddd0\"></span>fault</p>"
 }
 
-fn bars(svg: &mut String, slices: &[Counts], most: f64, whole: Duration) {
-    for (place, counts) in slices.iter().enumerate() {
-        let begin = SLICE * u32::try_from(place).unwrap_or(u32::MAX);
-        let (x, next) = (across(begin, whole), across(begin + SLICE, whole));
+fn bars(svg: &mut String, slices: &[Counts], max_count: f64, total: Duration) {
+    for (index, counts) in slices.iter().enumerate() {
+        let begin = SLICE * u32::try_from(index).unwrap_or(u32::MAX);
+        let (x, next) = (time_to_x(begin, total), time_to_x(begin + SLICE, total));
         let mut top = HEIGHT;
         for (_, colour, count) in KINDS {
-            let height = count(counts) as f64 / most * (HEIGHT - 10.0);
+            let height = count(counts) as f64 / max_count * (HEIGHT - 10.0);
             if height == 0.0 {
                 continue;
             }
@@ -135,17 +135,17 @@ fn bars(svg: &mut String, slices: &[Counts], most: f64, whole: Duration) {
     }
 }
 
-fn axes(svg: &mut String, most: f64, whole: Duration) {
-    let per_second = most / SLICE.as_secs_f64();
+fn axes(svg: &mut String, max_count: f64, total: Duration) {
+    let per_second = max_count / SLICE.as_secs_f64();
     let _ = write!(
         svg,
         "<text x=\"0\" y=\"12\" font-size=\"11\">{per_second:.0}/s</text>\
          <text x=\"0\" y=\"{HEIGHT}\" font-size=\"11\">0</text>\
          <line x1=\"{LEFT}\" y1=\"{HEIGHT}\" x2=\"{WIDTH}\" y2=\"{HEIGHT}\" stroke=\"#777\"/>"
     );
-    let step = (whole.as_secs() / 10).max(1);
-    for second in (0..=whole.as_secs()).step_by(usize::try_from(step).unwrap_or(usize::MAX)) {
-        let x = across(Duration::from_secs(second), whole);
+    let step = (total.as_secs() / 10).max(1);
+    for second in (0..=total.as_secs()).step_by(usize::try_from(step).unwrap_or(usize::MAX)) {
+        let x = time_to_x(Duration::from_secs(second), total);
         let y = HEIGHT + 14.0;
         let _ = write!(
             svg,
@@ -165,8 +165,8 @@ fn faults(faults: &[Fault]) -> String {
             fault.begin.as_secs_f64(),
             fault.end.as_secs_f64(),
             fault.nemesis.name(),
-            escaped(&fault.what),
-            escaped(proof)
+            escape(&fault.description),
+            escape(proof)
         );
     }
     table + "</table>"

@@ -42,7 +42,7 @@ pub struct PlanOptions {
     /// The binary whose `server` command runs a node.
     pub program: PathBuf,
     /// An older binary that nodes start with; `None` means that all run `program`.
-    pub before: Option<PathBuf>,
+    pub old_program: Option<PathBuf>,
     /// The number of concurrent clients.
     pub clients: usize,
     /// Total calls per second, across all clients.
@@ -87,30 +87,30 @@ impl Plan {
     ///
     /// [`LabError::Refused`] describes the invalid option.
     pub async fn new(options: PlanOptions) -> Result<Self, LabError> {
-        within("--nodes", options.nodes, 1, NODES_MAX)?;
-        within("--clients", options.clients, 1, CLIENTS_MAX)?;
+        check_range("--nodes", options.nodes, 1, NODES_MAX)?;
+        check_range("--clients", options.clients, 1, CLIENTS_MAX)?;
         if options.time.is_zero() || options.time > TIME_MAX {
-            let what = format!(
+            let message = format!(
                 "--time {:?} must be above 0 and at most {TIME_MAX:?}",
                 options.time
             );
-            return Err(LabError::refused(what, ""));
+            return Err(LabError::refused(message, ""));
         }
         if !(options.rate_per_second > 0.0 && options.rate_per_second <= 100_000.0) {
-            let what = format!("--rate {} is out of range", options.rate_per_second);
+            let message = format!("--rate {} is out of range", options.rate_per_second);
             return Err(LabError::refused(
-                what,
+                message,
                 "use a rate above 0 and at most 100000",
             ));
         }
         for nemesis in &options.nemeses {
             nemesis.check(options.nodes)?;
         }
-        if options.nemeses.contains(&Nemesis::Upgrade) != options.before.is_some() {
-            let what = "the nemesis upgrade and --upgrade-from must be used together";
+        if options.nemeses.contains(&Nemesis::Upgrade) != options.old_program.is_some() {
+            let message = "the nemesis upgrade and --upgrade-from must be used together";
             let hint =
                 "use --nemesis upgrade --upgrade-from PROGRAM with the previous release's binary";
-            return Err(LabError::refused(what, hint));
+            return Err(LabError::refused(message, hint));
         }
         check_copies(&options)?;
         check_regions(&options)?;
@@ -192,8 +192,8 @@ impl Plan {
         if options.lease_reads {
             command += " --lease-reads";
         }
-        if let Some(before) = &options.before {
-            command += &format!(" --upgrade-from '{}'", before.display());
+        if let Some(old_program) = &options.old_program {
+            command += &format!(" --upgrade-from '{}'", old_program.display());
         }
         for argument in &options.node_arguments {
             command += &format!(" {argument}");
@@ -210,8 +210,8 @@ fn check_regions(options: &PlanOptions) -> Result<(), LabError> {
         ));
     }
     if options.regions && (options.nodes < 3 || options.hosts == Some(HostsKind::Netns)) {
-        let what = "--regions needs at least three nodes, on hosts that support delays";
-        return Err(LabError::refused(what, "try --nodes 6 --hosts proxy"));
+        let message = "--regions needs at least three nodes, on hosts that support delays";
+        return Err(LabError::refused(message, "try --nodes 6 --hosts proxy"));
     }
     Ok(())
 }
@@ -220,39 +220,39 @@ fn check_regions(options: &PlanOptions) -> Result<(), LabError> {
 /// write has another copy, and power loss can lose a write that was acknowledged from memory.
 fn check_copies(options: &PlanOptions) -> Result<(), LabError> {
     let has = |nemesis| options.nemeses.contains(&nemesis);
-    let own = options.workload.own_level();
+    let default_level = options.workload.default_level();
     let levels = options
         .level
         .iter()
         .flat_map(Ladder::rungs)
         .map(|rung| rung.level);
-    for level in levels.chain(own.filter(|_| options.level.is_none())) {
+    for level in levels.chain(default_level.filter(|_| options.level.is_none())) {
         let Level::Eventual { copies, ack, .. } = level else {
             continue;
         };
         if has(Nemesis::BitFlip) && matches!(copies, Copies::One | Copies::Count(1)) {
-            let what =
+            let message =
                 format!("a write at {level} may exist only on the disk that bit-flip corrupts");
-            return Err(LabError::refused(what, "try --level eventual:quorum"));
+            return Err(LabError::refused(message, "try --level eventual:quorum"));
         }
-        let cuts = has(Nemesis::PowerCut) || has(Nemesis::PowerCutAll);
-        if cuts && ack == Ack::Memory {
-            let what = format!("a write at {level} may be lost in a power cut");
-            return Err(LabError::refused(what, "try a level without `,memory`"));
+        let has_power_cuts = has(Nemesis::PowerCut) || has(Nemesis::PowerCutAll);
+        if has_power_cuts && ack == Ack::Memory {
+            let message = format!("a write at {level} may be lost in a power cut");
+            return Err(LabError::refused(message, "try a level without `,memory`"));
         }
     }
     let replication = options.replication.map_or(options.nodes, usize::from);
     if has(Nemesis::BitFlip) && replication < 3 {
-        let what = format!("bit-flip needs at least 3 replicas per range, got {replication}");
-        return Err(LabError::refused(what, ""));
+        let message = format!("bit-flip needs at least 3 replicas per range, got {replication}");
+        return Err(LabError::refused(message, ""));
     }
     Ok(())
 }
 
-fn within(flag: &str, number: usize, least: usize, most: usize) -> Result<(), LabError> {
-    if (least..=most).contains(&number) {
+fn check_range(flag: &str, number: usize, min: usize, max: usize) -> Result<(), LabError> {
+    if (min..=max).contains(&number) {
         return Ok(());
     }
-    let what = format!("{flag} {number} must be from {least} to {most}");
-    Err(LabError::refused(what, ""))
+    let message = format!("{flag} {number} must be from {min} to {max}");
+    Err(LabError::refused(message, ""))
 }

@@ -19,13 +19,13 @@ const CLAIMS_MAX: usize = 128;
 const PROCESS_STRIDE: u32 = 997;
 
 /// This process's allocation state.
-struct Given {
+struct Allocator {
     /// The number of ports tried so far. The next search continues after them.
     tried: u32,
     claims: VecDeque<UdpSocket>,
 }
 
-static GIVEN: Mutex<Given> = Mutex::new(Given {
+static ALLOCATOR: Mutex<Allocator> = Mutex::new(Allocator {
     tried: 0,
     claims: VecDeque::new(),
 });
@@ -35,13 +35,13 @@ static GIVEN: Mutex<Given> = Mutex::new(Given {
 /// # Errors
 ///
 /// Returns the OS error for the last port tried if no such block exists.
-pub fn free_row(count: u16) -> io::Result<u16> {
-    let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
-    let firsts = u32::from((PORT_END - PORT_FIRST).saturating_sub(count));
-    let mut refused = io::Error::from(io::ErrorKind::AddrNotAvailable);
-    for _ in 0..firsts {
-        let own = std::process::id().wrapping_mul(PROCESS_STRIDE);
-        let offset = own.wrapping_add(given.tried) % firsts;
+pub fn free_block(count: u16) -> io::Result<u16> {
+    let mut allocator = ALLOCATOR.lock().unwrap_or_else(PoisonError::into_inner);
+    let candidates = u32::from((PORT_END - PORT_FIRST).saturating_sub(count));
+    let mut last_error = io::Error::from(io::ErrorKind::AddrNotAvailable);
+    for _ in 0..candidates {
+        let process_offset = std::process::id().wrapping_mul(PROCESS_STRIDE);
+        let offset = process_offset.wrapping_add(allocator.tried) % candidates;
         let first =
             PORT_FIRST + u16::try_from(offset).expect("the offset is within the port range");
         match (first..first + count)
@@ -49,29 +49,29 @@ pub fn free_row(count: u16) -> io::Result<u16> {
             .collect::<io::Result<Vec<_>>>()
         {
             Ok(claims) => {
-                given.tried = given.tried.wrapping_add(u32::from(count));
-                given.claims.extend(claims);
-                let old = given.claims.len().saturating_sub(CLAIMS_MAX);
-                given.claims.drain(..old);
+                allocator.tried = allocator.tried.wrapping_add(u32::from(count));
+                allocator.claims.extend(claims);
+                let old = allocator.claims.len().saturating_sub(CLAIMS_MAX);
+                allocator.claims.drain(..old);
                 return Ok(first);
             }
             Err(error) => {
-                given.tried = given.tried.wrapping_add(1);
-                refused = error;
+                allocator.tried = allocator.tried.wrapping_add(1);
+                last_error = error;
             }
         }
     }
-    Err(refused)
+    Err(last_error)
 }
 
 /// Claims `count` free ports and returns their loopback addresses.
 ///
 /// # Errors
 ///
-/// See [`free_row`].
+/// See [`free_block`].
 pub fn free_addresses(count: usize) -> io::Result<Vec<SocketAddr>> {
     let address = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    (0..count).map(|_| free_row(1).map(address)).collect()
+    (0..count).map(|_| free_block(1).map(address)).collect()
 }
 
 /// Claims a port before probing it, because probing another process's port could make its `bind` fail.
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_whose_nodes_do_not_listen_yet_are_not_given_again() {
+    fn claimed_ports_are_not_reallocated() {
         let first = free_addresses(4).unwrap();
         let second = free_addresses(4).unwrap();
         assert!(first.iter().all(|port| !second.contains(port)), "{first:?}");
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_somebody_listens_at_is_not_claimed() {
+    fn port_in_use_is_not_claimed() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         assert!(claim(listener.local_addr().unwrap().port()).is_err());
     }

@@ -4,25 +4,25 @@
 
 use std::time::Duration;
 
-use quorate_types::dice::Dice;
+use quorate_types::rng::SeededRng;
 
 /// A multiplier that separates the random streams for different purposes.
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// One stream of random numbers.
 #[derive(Clone, Debug)]
-pub(crate) struct Random(Dice);
+pub(crate) struct Random(SeededRng);
 
 impl Random {
     /// Creates the stream for one `purpose` under a seed.
-    pub(crate) fn of(seed: u64, purpose: u64) -> Self {
-        let mut dice = Dice::new(seed ^ purpose.wrapping_mul(SPREAD));
-        dice.any();
-        Self(dice)
+    pub(crate) fn new(seed: u64, purpose: u64) -> Self {
+        let mut rng = SeededRng::new(seed ^ purpose.wrapping_mul(SPREAD));
+        rng.next_u64();
+        Self(rng)
     }
 
     pub(crate) fn next(&mut self) -> u64 {
-        self.0.any()
+        self.0.next_u64()
     }
 
     /// A random number below `bound`, which must not be 0.
@@ -36,23 +36,23 @@ impl Random {
     }
 
     /// A random element of a non-empty slice.
-    pub(crate) fn pick<'a, T>(&mut self, all: &'a [T]) -> &'a T {
-        &all[self.below(all.len())]
+    pub(crate) fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
+        &items[self.below(items.len())]
     }
 
-    /// A random duration between `least` and `most`.
-    pub(crate) fn between(&mut self, least: Duration, most: Duration) -> Duration {
-        let span = u64::try_from((most - least).as_micros()).unwrap_or(u64::MAX);
-        least + Duration::from_micros(self.next() % span.max(1))
+    /// A random duration between `min` and `max`.
+    pub(crate) fn between(&mut self, min: Duration, max: Duration) -> Duration {
+        let span = u64::try_from((max - min).as_micros()).unwrap_or(u64::MAX);
+        min + Duration::from_micros(self.next() % span.max(1))
     }
 
     /// Returns the elements in random order.
-    pub(crate) fn shuffled<T>(&mut self, mut all: Vec<T>) -> Vec<T> {
-        for end in (1..all.len()).rev() {
+    pub(crate) fn shuffled<T>(&mut self, mut items: Vec<T>) -> Vec<T> {
+        for end in (1..items.len()).rev() {
             let other = self.below(end + 1);
-            all.swap(end, other);
+            items.swap(end, other);
         }
-        all
+        items
     }
 }
 
@@ -61,9 +61,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_repeats_itself_and_no_other() {
+    fn streams_depend_on_seed_and_purpose() {
         let draws = |seed, purpose| {
-            let mut random = Random::of(seed, purpose);
+            let mut random = Random::new(seed, purpose);
             (0..4).map(|_| random.next()).collect::<Vec<_>>()
         };
         assert_eq!(draws(1, 2), draws(1, 2));
@@ -72,8 +72,8 @@ mod tests {
     }
 
     #[test]
-    fn shuffling_keeps_all() {
-        let mut shuffled = Random::of(7, 0).shuffled((0..20).collect::<Vec<_>>());
+    fn shuffle_keeps_all_elements() {
+        let mut shuffled = Random::new(7, 0).shuffled((0..20).collect::<Vec<_>>());
         shuffled.sort_unstable();
         assert_eq!(shuffled, (0..20).collect::<Vec<_>>());
     }

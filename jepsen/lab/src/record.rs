@@ -19,7 +19,7 @@ pub(crate) const SLICE: Duration = Duration::from_millis(250);
 
 /// How a call ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum CallOutcome {
     /// It took effect.
     Ok,
     /// It had no effect because a condition failed. This counts as a response.
@@ -40,12 +40,12 @@ pub(crate) struct Counts {
 }
 
 impl Counts {
-    fn add(&mut self, end: End) {
+    fn add(&mut self, end: CallOutcome) {
         match end {
-            End::Ok => self.ok += 1,
-            End::Refused => self.refused += 1,
-            End::Failed => self.failed += 1,
-            End::Unknown => self.unknown += 1,
+            CallOutcome::Ok => self.ok += 1,
+            CallOutcome::Refused => self.refused += 1,
+            CallOutcome::Failed => self.failed += 1,
+            CallOutcome::Unknown => self.unknown += 1,
         }
     }
 
@@ -60,7 +60,7 @@ impl Counts {
     }
 }
 
-struct Tape {
+struct HistoryLog {
     file: File,
     index: u64,
     failed: Option<io::Error>,
@@ -72,11 +72,11 @@ struct Tape {
 /// A history that is being written.
 pub(crate) struct Recorder {
     begin: Instant,
-    tape: Mutex<Tape>,
+    log: Mutex<HistoryLog>,
 }
 
 /// An event's fields other than its type.
-pub(crate) struct Line<'a> {
+pub(crate) struct Event<'a> {
     pub(crate) process: Json,
     pub(crate) f: &'a str,
     pub(crate) key: Option<i64>,
@@ -89,7 +89,7 @@ impl Recorder {
         let file = File::create(path).map_err(|error| LabError::file(path, error))?;
         Ok(Self {
             begin: Instant::now(),
-            tape: Mutex::new(Tape {
+            log: Mutex::new(HistoryLog {
                 file,
                 index: 0,
                 failed: None,
@@ -105,46 +105,46 @@ impl Recorder {
         self.begin.elapsed()
     }
 
-    pub(crate) fn invoke(&self, line: &Line<'_>) {
-        self.write(&mut self.tape(), "invoke", line);
+    pub(crate) fn invoke(&self, line: &Event<'_>) {
+        self.write(&mut self.log(), "invoke", line);
     }
 
     /// Records a completion, with the error if the call was not served.
-    pub(crate) fn end(&self, line: &Line<'_>, end: End, problem: Option<&str>) {
+    pub(crate) fn end(&self, line: &Event<'_>, end: CallOutcome, problem: Option<&str>) {
         let kind = match end {
-            End::Ok => "ok",
-            End::Refused | End::Failed => "fail",
-            End::Unknown => "info",
+            CallOutcome::Ok => "ok",
+            CallOutcome::Refused | CallOutcome::Failed => "fail",
+            CallOutcome::Unknown => "info",
         };
-        let mut tape = self.tape();
-        self.write(&mut tape, kind, line);
-        tape.counts.add(end);
+        let mut log = self.log();
+        self.write(&mut log, kind, line);
+        log.counts.add(end);
         let slice = self.begin.elapsed().as_millis() / SLICE.as_millis();
         let slice = usize::try_from(slice).expect("runs take hours at most");
-        if tape.slices.len() <= slice {
-            tape.slices.resize(slice + 1, Counts::default());
+        if log.slices.len() <= slice {
+            log.slices.resize(slice + 1, Counts::default());
         }
-        tape.slices[slice].add(end);
+        log.slices[slice].add(end);
         if let Some(problem) = problem {
-            *tape.problems.entry(problem.to_owned()).or_default() += 1;
+            *log.problems.entry(problem.to_owned()).or_default() += 1;
         }
     }
 
     /// Records an event that is not a client call. Checkers ignore it.
-    pub(crate) fn remark(&self, who: &str, f: &str, value: &Json) {
-        let line = Line {
-            process: json!(who),
+    pub(crate) fn annotate(&self, process: &str, f: &str, value: &Json) {
+        let line = Event {
+            process: json!(process),
             f,
             key: None,
             value,
         };
-        self.write(&mut self.tape(), "info", &line);
+        self.write(&mut self.log(), "info", &line);
     }
 
-    fn write(&self, tape: &mut Tape, kind: &str, line: &Line<'_>) {
+    fn write(&self, log: &mut HistoryLog, kind: &str, line: &Event<'_>) {
         let nanoseconds = u64::try_from(self.begin.elapsed().as_nanos()).unwrap_or(u64::MAX);
         let mut event = json!({
-            "index": tape.index,
+            "index": log.index,
             "time": nanoseconds,
             "process": line.process,
             "type": kind,
@@ -154,36 +154,36 @@ impl Recorder {
         if let Some(key) = line.key {
             event["key"] = json!(key);
         }
-        tape.index += 1;
+        log.index += 1;
         let mut text = event.to_string();
         text.push('\n');
-        if let Err(error) = tape.file.write_all(text.as_bytes()) {
-            tape.failed.get_or_insert(error);
+        if let Err(error) = log.file.write_all(text.as_bytes()) {
+            log.failed.get_or_insert(error);
         }
     }
 
-    fn tape(&self) -> MutexGuard<'_, Tape> {
-        let tape = self.tape.lock();
-        tape.expect("lock is not poisoned")
+    fn log(&self) -> MutexGuard<'_, HistoryLog> {
+        let log = self.log.lock();
+        log.expect("lock is not poisoned")
     }
 
     /// All counts so far.
     pub(crate) fn counts(&self) -> Counts {
-        self.tape().counts
+        self.log().counts
     }
 
     /// The counts for each time slice.
     pub(crate) fn slices(&self) -> Vec<Counts> {
-        self.tape().slices.clone()
+        self.log().slices.clone()
     }
 
     /// The number of unserved calls by error.
     pub(crate) fn problems(&self) -> BTreeMap<String, u64> {
-        self.tape().problems.clone()
+        self.log().problems.clone()
     }
 
     /// Takes the first write error, if any. The history is incomplete if there was one.
-    pub(crate) fn failure(&self) -> Option<io::Error> {
-        self.tape().failed.take()
+    pub(crate) fn take_error(&self) -> Option<io::Error> {
+        self.log().failed.take()
     }
 }

@@ -10,15 +10,15 @@ use crate::cluster::Cluster;
 use crate::workload::KEYSPACE;
 
 /// Maximum time after the heal for each node to serve a linearizable put.
-const SERVES_MAX: Duration = Duration::from_secs(20);
+const SERVING_TIMEOUT: Duration = Duration::from_secs(20);
 /// The word that identifies a problem as diverged replicas.
 const DIFFER: &str = "differ";
 /// If the same replicas differ for this long, they are assumed never to converge.
-const STILL_MAX: Duration = Duration::from_secs(25);
+const DIVERGENCE_TIMEOUT: Duration = Duration::from_secs(25);
 /// Maximum further time for replicas to converge, with no hints or absorption pending.
-const SAME_MAX: Duration = Duration::from_secs(45);
-const LOOK_PAUSE: Duration = Duration::from_millis(250);
-const ASK_MAX: Duration = Duration::from_secs(10);
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(45);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The result of the recovery check.
 #[derive(Clone, Debug)]
@@ -26,38 +26,41 @@ pub(crate) struct Recovery {
     /// For each node, how long it took to serve, or why it did not.
     pub(crate) serves: Vec<(usize, Result<Duration, String>)>,
     /// How long replicas took to converge, or why they did not. `None` if they cannot be inspected.
-    pub(crate) same: Option<Result<Duration, String>>,
+    pub(crate) converged: Option<Result<Duration, String>>,
 }
 
 impl Recovery {
     /// Whether the cluster recovered fully and in time.
-    pub(crate) fn is_whole(&self) -> bool {
-        self.same.as_ref().is_none_or(Result::is_ok)
+    pub(crate) fn is_complete(&self) -> bool {
+        self.converged.as_ref().is_none_or(Result::is_ok)
             && self.serves.iter().all(|(_, serves)| serves.is_ok())
     }
 
     /// Describes each recovery failure.
     pub(crate) fn problems(&self) -> Vec<String> {
-        let silent = self.serves.iter().filter_map(|(node, serves)| {
+        let not_serving = self.serves.iter().filter_map(|(node, serves)| {
             let problem = serves.as_ref().err()?;
             Some(format!("node {node} does not serve again: {problem}"))
         });
-        let differ = self.same.as_ref().and_then(|same| same.as_ref().err());
+        let differ = self
+            .converged
+            .as_ref()
+            .and_then(|converged| converged.as_ref().err());
         let differ = differ.map(|problem| format!("replicas did not converge: {problem}"));
-        silent.chain(differ).collect()
+        not_serving.chain(differ).collect()
     }
 
     pub(crate) fn to_json(&self) -> Json {
-        let told = |result: &Result<Duration, String>| match result {
+        let result_json = |result: &Result<Duration, String>| match result {
             Ok(after) => json!({"ms": after.as_millis() as u64}),
             Err(problem) => json!({"problem": problem}),
         };
         let serves = self.serves.iter().map(|(node, serves)| {
-            let mut serves = told(serves);
+            let mut serves = result_json(serves);
             serves["node"] = json!(node);
             serves
         });
-        json!({"serves": serves.collect::<Vec<_>>(), "same": self.same.as_ref().map(told)})
+        json!({"serves": serves.collect::<Vec<_>>(), "same": self.converged.as_ref().map(result_json)})
     }
 }
 
@@ -66,30 +69,34 @@ impl Recovery {
 pub(crate) async fn recover(cluster: &Cluster, mode: Option<Mode>) -> Recovery {
     let begin = Instant::now();
     let serving = cluster.ids().into_iter().map(async |id| {
-        let serves = cluster.serves(id, SERVES_MAX).await;
+        let serves = cluster.wait_until_serving(id, SERVING_TIMEOUT).await;
         (id, serves.map(|_| begin.elapsed()))
     });
     let serves = futures::future::join_all(serving).await;
-    let same = match (mode, serves.iter().any(|(_, serves)| serves.is_err())) {
+    let converged = match (mode, serves.iter().any(|(_, serves)| serves.is_err())) {
         (None, _) => None,
         (Some(_), true) => Some(Err("not checked because some nodes are down".to_owned())),
-        (Some(mode), false) => Some(same(cluster, mode, begin).await),
+        (Some(mode), false) => Some(wait_for_convergence(cluster, mode, begin).await),
     };
-    Recovery { serves, same }
+    Recovery { serves, converged }
 }
 
-async fn same(cluster: &Cluster, mode: Mode, begin: Instant) -> Result<Duration, String> {
-    let deadline = Instant::now() + SAME_MAX;
+async fn wait_for_convergence(
+    cluster: &Cluster,
+    mode: Mode,
+    begin: Instant,
+) -> Result<Duration, String> {
+    let deadline = Instant::now() + CONVERGENCE_TIMEOUT;
     let mut last = String::new();
     let mut since = Instant::now();
     let mut is_delivered = false;
     loop {
-        let rest = if is_delivered {
-            rest(cluster, mode).await.map(|()| true)
+        let status = if is_delivered {
+            check_converged(cluster, mode).await.map(|()| true)
         } else {
-            delivered(cluster).await.map(|()| false)
+            check_delivered(cluster).await.map(|()| false)
         };
-        let problem = match rest {
+        let problem = match status {
             Ok(true) => return Ok(begin.elapsed()),
             // Pause once, so that receivers can process the data before replicas are first compared.
             Ok(false) => {
@@ -104,17 +111,17 @@ async fn same(cluster: &Cluster, mode: Mode, begin: Instant) -> Result<Duration,
         if problem != last || !problem.contains(DIFFER) {
             (last, since) = (problem.clone(), Instant::now());
         }
-        if Instant::now() >= deadline || since.elapsed() >= STILL_MAX {
+        if Instant::now() >= deadline || since.elapsed() >= DIVERGENCE_TIMEOUT {
             return Err(problem);
         }
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Checks that all data sent between nodes has arrived. An abandoned write may still be buffered in a
 /// connection that was partitioned. TCP retransmits with exponential backoff, so it can arrive seconds
 /// after the heal, when the replicas already appear to have converged.
-async fn delivered(cluster: &Cluster) -> Result<(), String> {
+async fn check_delivered(cluster: &Cluster) -> Result<(), String> {
     let bytes = cluster.hosts().on_their_way().await;
     match bytes.map_err(|error| error.to_string())? {
         0 => Ok(()),
@@ -122,14 +129,16 @@ async fn delivered(cluster: &Cluster) -> Result<(), String> {
     }
 }
 
-async fn rest(cluster: &Cluster, mode: Mode) -> Result<(), String> {
-    let (nodes, ranges) = look(cluster).await?;
-    nothing_kept(&nodes)?;
-    ranges.iter().try_for_each(|range| at_rest(range, mode))
+async fn check_converged(cluster: &Cluster, mode: Mode) -> Result<(), String> {
+    let (nodes, ranges) = fetch_status(cluster).await?;
+    check_no_hints(&nodes)?;
+    ranges
+        .iter()
+        .try_for_each(|range| check_range_converged(range, mode))
 }
 
-async fn look(cluster: &Cluster) -> Result<(Vec<NodeStatus>, Vec<RangeStatus>), String> {
-    let client = cluster.client(&cluster.endpoints(), KEYSPACE, ASK_MAX);
+async fn fetch_status(cluster: &Cluster) -> Result<(Vec<NodeStatus>, Vec<RangeStatus>), String> {
+    let client = cluster.client(&cluster.endpoints(), KEYSPACE, REQUEST_TIMEOUT);
     let admin = client.map_err(|error| error.to_string())?.admin();
     // Query hints first, so that any hint delivered between the two requests is already in the replicas.
     let nodes = admin.status().await;
@@ -144,7 +153,7 @@ async fn look(cluster: &Cluster) -> Result<(Vec<NodeStatus>, Vec<RangeStatus>), 
 }
 
 /// Checks that no stand-in holds a hint. Even equal replicas may all lack a hinted write.
-fn nothing_kept(nodes: &[NodeStatus]) -> Result<(), String> {
+fn check_no_hints(nodes: &[NodeStatus]) -> Result<(), String> {
     nodes.iter().try_for_each(|node| match node.hints {
         _ if !node.reachable => Err(format!("node {} does not respond", node.id)),
         0 => Ok(()),
@@ -153,13 +162,17 @@ fn nothing_kept(nodes: &[NodeStatus]) -> Result<(), String> {
 }
 
 /// Checks that all replicas of a range are equal and have no pending work.
-fn at_rest(range: &RangeStatus, mode: Mode) -> Result<(), String> {
-    let problem = |what: String| Err(format!("range {}: {what}", range.id));
+fn check_range_converged(range: &RangeStatus, mode: Mode) -> Result<(), String> {
+    let problem = |message: String| Err(format!("range {}: {message}", range.id));
     let Some((first, others)) = range.replicas.split_first() else {
         return problem("no replicas".to_owned());
     };
-    if let Some(away) = range.replicas.iter().find(|one| one.role == "unreachable") {
-        return problem(format!("node {} is unreachable", away.node));
+    if let Some(unreachable) = range
+        .replicas
+        .iter()
+        .find(|replica| replica.role == "unreachable")
+    {
+        return problem(format!("node {} is unreachable", unreachable.node));
     }
     if mode != Mode::Eventual && first.hash.is_empty() {
         return problem(format!("node {} reported no hash", first.node));
@@ -176,10 +189,10 @@ fn at_rest(range: &RangeStatus, mode: Mode) -> Result<(), String> {
             return problem(format!("nodes {} and {} differ", first.node, other.node));
         }
     }
-    eventual_at_rest(&range.replicas).or_else(problem)
+    check_eventual_converged(&range.replicas).or_else(problem)
 }
 
-fn eventual_at_rest(replicas: &[ReplicaStatus]) -> Result<(), String> {
+fn check_eventual_converged(replicas: &[ReplicaStatus]) -> Result<(), String> {
     let mut first: Option<&str> = None;
     for replica in replicas {
         let Some(eventual) = &replica.eventual else {
@@ -219,12 +232,12 @@ mod tests {
     }
 
     #[test]
-    fn replicas_at_rest_are_equal_at_one_position() {
+    fn converged_replicas_have_equal_hash_and_index() {
         let range = |replicas| RangeStatus {
             replicas,
             ..RangeStatus::default()
         };
-        let check = |replicas| at_rest(&range(replicas), Mode::Mixed);
+        let check = |replicas| check_range_converged(&range(replicas), Mode::Mixed);
         assert_eq!(check(vec![replica(1, "a", 7), replica(2, "a", 7)]), Ok(()));
         assert!(check(vec![replica(1, "a", 7), replica(2, "b", 7)]).is_err());
         assert!(check(vec![replica(1, "a", 7), replica(2, "a", 8)]).is_err());
@@ -233,15 +246,15 @@ mod tests {
     }
 
     #[test]
-    fn a_stand_in_that_keeps_a_hint_is_not_at_rest() {
+    fn pending_hints_prevent_convergence() {
         let node = |id, hints| NodeStatus {
             id,
             hints,
             reachable: true,
             ..NodeStatus::default()
         };
-        assert_eq!(nothing_kept(&[node(1, 0), node(2, 0)]), Ok(()));
-        let kept = nothing_kept(&[node(1, 0), node(2, 3)]);
+        assert_eq!(check_no_hints(&[node(1, 0), node(2, 0)]), Ok(()));
+        let kept = check_no_hints(&[node(1, 0), node(2, 3)]);
         assert_eq!(kept, Err("node 2 still has 3 hints".to_owned()));
     }
 }

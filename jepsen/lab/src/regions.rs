@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_proto::v1::Geography;
 
-use crate::hosts::{Cut, Strain, Strains};
+use crate::hosts::{Link, LinkFault, LinkFaults};
 
 /// The region names. Nodes are assigned round-robin.
 pub(crate) const REGIONS: [&str; 3] = ["eu", "us", "asia"];
@@ -25,17 +25,17 @@ pub(crate) fn locality(node: usize) -> String {
 }
 
 /// The inter-region link delays for a cluster of `nodes` nodes.
-pub(crate) fn oceans(nodes: usize) -> Strains {
-    let ways = (1..=nodes).flat_map(|from| (1..=nodes).map(move |to| Cut { from, to }));
-    let over_water = ways.filter(|way| region_of(way.from) != region_of(way.to));
-    let delayed = over_water.map(|way| {
-        let round_trip = ROUND_TRIPS_MS[region_of(way.from)][region_of(way.to)];
+pub(crate) fn wan_latency(nodes: usize) -> LinkFaults {
+    let links = (1..=nodes).flat_map(|from| (1..=nodes).map(move |to| Link { from, to }));
+    let inter_region = links.filter(|link| region_of(link.from) != region_of(link.to));
+    let delayed = inter_region.map(|link| {
+        let round_trip = ROUND_TRIPS_MS[region_of(link.from)][region_of(link.to)];
         let delay = Duration::from_millis(round_trip) / 2;
         (
-            way,
-            Strain {
+            link,
+            LinkFault {
                 delay,
-                ..Strain::default()
+                ..LinkFault::default()
             },
         )
     });
@@ -43,7 +43,7 @@ pub(crate) fn oceans(nodes: usize) -> Strains {
 }
 
 /// The placement settings of a keyspace that survives the loss of a region.
-pub(crate) fn surviving(lease_reads: bool) -> Geography {
+pub(crate) fn region_survival(lease_reads: bool) -> Geography {
     Geography {
         survive: Some("region".to_owned()),
         leaders: None,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_jepsen::Verdict;
 use serde_json::{Value as Json, json};
 
-use crate::judge::Judgement;
+use crate::check::CheckResult;
 use crate::nemesis::Fault;
 use crate::plan::Plan;
 use crate::record::Counts;
@@ -38,14 +38,14 @@ impl Outcome {
 /// The complete results of a run.
 pub struct Results {
     pub(crate) plan: Plan,
-    pub(crate) judgement: Judgement,
+    pub(crate) check: CheckResult,
     pub(crate) counts: Counts,
     pub(crate) slices: Vec<Counts>,
     pub(crate) problems: BTreeMap<String, u64>,
     pub(crate) faults: Vec<Fault>,
     pub(crate) recovery: Option<Recovery>,
     /// Violations that were detected outside the history check.
-    pub(crate) breaches: Vec<String>,
+    pub(crate) violations: Vec<String>,
     pub(crate) interrupted: bool,
     pub(crate) took: Duration,
 }
@@ -53,44 +53,46 @@ pub struct Results {
 impl Results {
     /// The overall outcome of the run.
     pub fn outcome(&self) -> Outcome {
-        let verdict = self.judgement.report.verdict;
+        let verdict = self.check.report.verdict;
         let control = self.plan.options.workload.is_control();
-        let back = self.recovery.as_ref().is_none_or(Recovery::is_whole);
+        let recovered = self.recovery.as_ref().is_none_or(Recovery::is_complete);
         match verdict {
-            _ if !self.breaches.is_empty() => Outcome::Broken,
-            _ if !back => Outcome::Broken,
+            _ if !self.violations.is_empty() => Outcome::Broken,
+            _ if !recovered => Outcome::Broken,
             Verdict::Invalid if !control => Outcome::Broken,
             Verdict::Unknown => Outcome::Open,
             // A negative control that finds no anomaly is inconclusive.
             Verdict::Valid if control => Outcome::Open,
-            Verdict::Valid | Verdict::Invalid if !self.doubts().is_empty() => Outcome::Open,
+            Verdict::Valid | Verdict::Invalid if !self.inconclusive_reasons().is_empty() => {
+                Outcome::Open
+            }
             Verdict::Valid | Verdict::Invalid => Outcome::Held,
         }
     }
 
     /// The reasons why the run is inconclusive, regardless of the verdict.
-    pub fn doubts(&self) -> Vec<String> {
-        let mut doubts = Vec::new();
+    pub fn inconclusive_reasons(&self) -> Vec<String> {
+        let mut reasons = Vec::new();
         if self.interrupted {
-            doubts.push("the run was interrupted".to_owned());
+            reasons.push("the run was interrupted".to_owned());
         }
         for nemesis in &self.plan.options.nemeses {
             let proven = |fault: &&Fault| fault.nemesis == *nemesis && fault.proof.is_some();
             if self.faults.iter().filter(proven).count() == 0 {
                 let name = nemesis.name();
-                doubts.push(format!("no {name} fault was confirmed"));
+                reasons.push(format!("no {name} fault was confirmed"));
             }
         }
-        let (served, least) = (
+        let (served, min_percent) = (
             self.counts.served_percent(),
             self.plan.options.served_min_percent,
         );
-        if served < f64::from(least) {
-            doubts.push(format!(
-                "{served:.0} % of calls got a response; the minimum is {least} %"
+        if served < f64::from(min_percent) {
+            reasons.push(format!(
+                "{served:.0} % of calls got a response; the minimum is {min_percent} %"
             ));
         }
-        doubts
+        reasons
     }
 
     /// The number of completed calls, and the percentage that got a response.
@@ -100,7 +102,7 @@ impl Results {
 
     /// The checker's verdict on the history.
     pub fn verdict(&self) -> Verdict {
-        self.judgement.report.verdict
+        self.check.report.verdict
     }
 
     /// The number of faults confirmed to have taken effect.
@@ -111,11 +113,11 @@ impl Results {
 
     /// The anomalies with their counts, followed by recovery failures and other violations.
     pub fn findings(&self) -> Vec<String> {
-        let counts = self.judgement.report.counts.iter();
+        let counts = self.check.report.counts.iter();
         let anomalies = counts.map(|(name, count)| format!("{name} ×{count}"));
         let recovery = self.recovery.iter().flat_map(Recovery::problems);
-        let breaches = self.breaches.iter().cloned();
-        anomalies.chain(recovery).chain(breaches).collect()
+        let violations = self.violations.iter().cloned();
+        anomalies.chain(recovery).chain(violations).collect()
     }
 
     /// Whether the run was stopped early.
@@ -136,7 +138,7 @@ impl Results {
     /// Formats the results as JSON.
     pub fn to_json(&self) -> Json {
         let options = &self.plan.options;
-        let model = self.judgement.model.name();
+        let model = self.check.model.name();
         let nemeses: Vec<&str> = options
             .nemeses
             .iter()
@@ -145,7 +147,7 @@ impl Results {
         let faults: Vec<Json> = self.faults.iter().map(Fault::to_json).collect();
         json!({
             "outcome": self.outcome().name(),
-            "doubts": self.doubts(),
+            "doubts": self.inconclusive_reasons(),
             "workload": options.workload.name(),
             "control": options.workload.is_control(),
             "nemeses": nemeses,
@@ -163,10 +165,10 @@ impl Results {
             },
             "problems": self.problems,
             "faults": faults,
-            "breaches": self.breaches,
+            "breaches": self.violations,
             "recovery": self.recovery.as_ref().map(Recovery::to_json),
-            "check": self.judgement.report.to_json(model),
-            "check_ms": self.judgement.took.as_millis() as u64,
+            "check": self.check.report.to_json(model),
+            "check_ms": self.check.took.as_millis() as u64,
             "took_ms": self.took.as_millis() as u64,
         })
     }
@@ -198,7 +200,7 @@ impl Results {
             self.faults_proven()
         );
         if let Some(recovery) = &self.recovery {
-            text += &match (&recovery.same, recovery.is_whole()) {
+            text += &match (&recovery.converged, recovery.is_complete()) {
                 (Some(Ok(after)), true) => {
                     format!("recovery: replicas converged after {after:.1?}\n")
                 }
@@ -206,13 +208,13 @@ impl Results {
                 _ => format!("recovery: {}\n", recovery.problems().join("; ")),
             };
         }
-        for breach in &self.breaches {
-            text += &format!("violation: {breach}\n");
+        for violation in &self.violations {
+            text += &format!("violation: {violation}\n");
         }
-        for doubt in self.doubts() {
-            text += &format!("inconclusive: {doubt}\n");
+        for reason in self.inconclusive_reasons() {
+            text += &format!("inconclusive: {reason}\n");
         }
-        text += &self.judgement.report.to_text(self.judgement.model.name());
+        text += &self.check.report.to_text(self.check.model.name());
         text += &format!("reproduce: {}\n", self.plan.command());
         text
     }

@@ -12,17 +12,17 @@ use quorate_types::{KeyspaceOptions, Mode, Reason};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::caller::{Caller, Ways};
+use crate::caller::{Caller, ConnectionOptions};
+use crate::check::check_history;
 use crate::cluster::Cluster;
 use crate::error::LabError;
-use crate::judge::judge;
-use crate::nemesis::{Fault, Scene, disturb, finish_upgrade};
+use crate::nemesis::{Fault, NemesisContext, finish_upgrade, run_nemesis};
 use crate::page;
 use crate::plan::Plan;
 use crate::random::Random;
 use crate::record::Recorder;
 use crate::recovery::{Recovery, recover};
-use crate::regions::surviving;
+use crate::regions::region_survival;
 use crate::results::{Outcome, Results};
 use crate::workload::{KEYSPACE, Workload};
 
@@ -31,8 +31,8 @@ pub(crate) const RESULTS: &str = "results.json";
 const REPORT: &str = "report.html";
 const DATA: &str = "data";
 /// Maximum time to create the keyspace and the workload's initial data.
-const PREPARE_MAX: Duration = Duration::from_secs(30);
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
+const PREPARE_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs a plan until its time is up or `stop` completes, and returns the results. Writes
 /// `history.jsonl`, `results.json`, `report.html` and the nodes' logs to the output directory. The
@@ -44,93 +44,103 @@ const LOOK_PAUSE: Duration = Duration::from_millis(50);
 pub async fn run(plan: Plan, stop: impl Future<Output = ()>) -> Result<Results, LabError> {
     let begin = Instant::now();
     let options = &plan.options;
-    let workload = options.workload.make(options)?;
+    let workload = options.workload.create(options)?;
     let mode = match options.foreign {
         None => Some(options.workload.keyspace(options)?.mode),
         Some(_) => None,
     };
-    fresh_folder(&options.dir, HISTORY)?;
+    prepare_output_dir(&options.dir, HISTORY)?;
     let history = options.dir.join(HISTORY);
     let cluster = Arc::new(Cluster::start(&plan).await?);
-    let worked = work(&plan, &cluster, workload.clone(), mode, &history, stop).await;
+    let data = run_load(&plan, &cluster, workload.clone(), mode, &history, stop).await;
     cluster.close().await;
-    let worked = worked?;
-    if let Some(source) = worked.recorder.failure() {
+    let data = data?;
+    if let Some(source) = data.recorder.take_error() {
         return Err(LabError::file(history, source));
     }
-    let of_faults = worked
+    let fault_violations = data
         .faults
         .iter()
-        .filter_map(|fault| fault.breach.clone());
-    let breaches = of_faults.chain(workload.breaches());
-    let breaches = breaches.chain(worked.unfinished).collect();
+        .filter_map(|fault| fault.violation.clone());
+    let violations = fault_violations.chain(workload.breaches());
+    let violations = violations.chain(data.upgrade_error).collect();
     let results = Results {
-        breaches,
-        judgement: judge(history, workload.model()).await?,
-        counts: worked.recorder.counts(),
-        slices: worked.recorder.slices(),
-        problems: worked.recorder.problems(),
-        faults: worked.faults,
-        recovery: worked.recovery,
-        interrupted: worked.interrupted,
+        violations,
+        check: check_history(history, workload.model()).await?,
+        counts: data.recorder.counts(),
+        slices: data.recorder.slices(),
+        problems: data.recorder.problems(),
+        faults: data.faults,
+        recovery: data.recovery,
+        interrupted: data.interrupted,
         took: begin.elapsed(),
         plan,
     };
-    leave(&results)?;
+    write_results(&results)?;
     Ok(results)
 }
 
 /// The raw data collected during a run.
-struct Worked {
+struct RunData {
     recorder: Arc<Recorder>,
     faults: Vec<Fault>,
     /// `None` if the run was interrupted first.
     recovery: Option<Recovery>,
     interrupted: bool,
     /// Why an upgrade could not be finished.
-    unfinished: Option<String>,
+    upgrade_error: Option<String>,
 }
 
-async fn work(
+async fn run_load(
     plan: &Plan,
     cluster: &Arc<Cluster>,
     workload: Arc<dyn Workload>,
     mode: Option<Mode>,
     history: &Path,
     stop: impl Future<Output = ()>,
-) -> Result<Worked, LabError> {
+) -> Result<RunData, LabError> {
     if plan.options.foreign.is_none() {
         prepare(plan, cluster, &*workload).await?;
     }
     let recorder = Arc::new(Recorder::create(history)?);
-    let (tell_over, over) = watch::channel(false);
-    let scene = Arc::new(Scene {
+    let (stop_sender, stopped) = watch::channel(false);
+    let context = Arc::new(NemesisContext {
         cluster: cluster.clone(),
         recorder: recorder.clone(),
         keyspace: KEYSPACE.to_owned(),
         ranges_min: plan.options.ranges,
         faults: Mutex::default(),
-        over: over.clone(),
+        stopped: stopped.clone(),
     });
-    let ways = Ways {
+    let connection = ConnectionOptions {
         endpoints: cluster.endpoints(),
         keyspace: KEYSPACE.to_owned(),
         retries: workload.retries() || plan.options.retries,
         certs_dir: cluster.certs_dir().map(Path::to_owned),
     };
     let mut callers = JoinSet::new();
-    for caller in callers_of(plan, &ways, &recorder) {
-        callers.spawn(call(caller, workload.clone(), pause(plan), over.clone()));
+    for caller in create_callers(plan, &connection, &recorder) {
+        callers.spawn(run_caller(
+            caller,
+            workload.clone(),
+            call_interval(plan),
+            stopped.clone(),
+        ));
     }
     let mut nemeses = JoinSet::new();
     for (number, nemesis) in plan.options.nemeses.iter().enumerate() {
-        nemeses.spawn(disturb(scene.clone(), *nemesis, number, plan.options.seed));
+        nemeses.spawn(run_nemesis(
+            context.clone(),
+            *nemesis,
+            number,
+            plan.options.seed,
+        ));
     }
     let interrupted = tokio::select! {
         () = tokio::time::sleep(plan.options.time) => false,
         () = stop => true,
     };
-    tell_over.send_replace(true);
+    stop_sender.send_replace(true);
     let mut failed = None;
     while let Some(ended) = nemeses.join_next().await {
         let ended = ended.unwrap_or_else(|error| Err(LabError::Check(error.to_string())));
@@ -138,7 +148,7 @@ async fn work(
     }
     cluster.heal().await?;
     callers.join_all().await;
-    let unfinished = if cluster.versions().are_two() && !cluster.is_upgraded() {
+    let upgrade_error = if cluster.versions().has_old_program() && !cluster.is_upgraded() {
         finish_upgrade(cluster).await.err()
     } else {
         None
@@ -152,102 +162,108 @@ async fn work(
         Some(recover(cluster, mode).await)
     };
     // Skip the final reads if replicas have not converged: they would report delayed writes as lost.
-    if recovery.as_ref().is_some_and(Recovery::is_whole) {
-        let ways = Ways {
+    if recovery.as_ref().is_some_and(Recovery::is_complete) {
+        let connection = ConnectionOptions {
             // A node may have been replaced.
             endpoints: cluster.endpoints(),
-            ..ways
+            ..connection
         };
-        last_reads(plan, &ways, &recorder, &*workload).await;
+        run_final_reads(plan, &connection, &recorder, &*workload).await;
     }
-    let mut faults = std::mem::take(&mut *scene.faults.lock().expect("lock is not poisoned"));
+    let mut faults = std::mem::take(&mut *context.faults.lock().expect("lock is not poisoned"));
     faults.sort_by_key(|fault| fault.begin);
-    Ok(Worked {
+    Ok(RunData {
         recorder,
         faults,
         recovery,
         interrupted,
-        unfinished,
+        upgrade_error,
     })
 }
 
 async fn prepare(plan: &Plan, cluster: &Cluster, workload: &dyn Workload) -> Result<(), LabError> {
     let keyspace = plan.options.workload.keyspace(&plan.options)?;
     let options = &plan.options;
-    let geography = options.regions.then(|| surviving(options.lease_reads));
-    make_keyspace(cluster, KEYSPACE, &keyspace, geography).await?;
-    let client = cluster.client(&cluster.endpoints(), KEYSPACE, PREPARE_MAX)?;
+    let geography = options
+        .regions
+        .then(|| region_survival(options.lease_reads));
+    create_keyspace(cluster, KEYSPACE, &keyspace, geography).await?;
+    let client = cluster.client(&cluster.endpoints(), KEYSPACE, PREPARE_TIMEOUT)?;
     workload.prepare(&client).await.map_err(LabError::Prepare)
 }
 
 /// Creates a keyspace and waits until every node knows it.
-pub(crate) async fn make_keyspace(
+pub(crate) async fn create_keyspace(
     cluster: &Cluster,
     name: &str,
     keyspace: &KeyspaceOptions,
     geography: Option<Geography>,
 ) -> Result<(), LabError> {
     let admin = cluster
-        .client(&cluster.endpoints(), name, PREPARE_MAX)?
+        .client(&cluster.endpoints(), name, PREPARE_TIMEOUT)?
         .admin();
-    let upkeep = Upkeep {
+    let maintenance = Upkeep {
         geography,
         ..Upkeep::default()
     };
     let begin = Instant::now();
     while let Err(error) = admin
-        .create_keyspace_with(name, keyspace, upkeep.clone())
+        .create_keyspace_with(name, keyspace, maintenance.clone())
         .await
     {
         match error.reason() {
             // An earlier attempt created it, but its response was lost.
             Some(Reason::KeyspaceExists) => break,
-            Some(_) | None if begin.elapsed() > PREPARE_MAX => {
+            Some(_) | None if begin.elapsed() > PREPARE_TIMEOUT => {
                 return Err(LabError::Prepare(error));
             }
-            Some(_) | None => tokio::time::sleep(LOOK_PAUSE).await,
+            Some(_) | None => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
     for endpoint in cluster.endpoints() {
-        let client = cluster.client(&[endpoint], name, PREPARE_MAX)?;
+        let client = cluster.client(&[endpoint], name, PREPARE_TIMEOUT)?;
         // Nodes learn of a new keyspace shortly after it is created.
         while let Err(error) = client.get("lab/ready").await {
-            if begin.elapsed() > PREPARE_MAX {
+            if begin.elapsed() > PREPARE_TIMEOUT {
                 return Err(LabError::Prepare(error));
             }
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
     Ok(())
 }
 
-fn callers_of(plan: &Plan, ways: &Ways, recorder: &Arc<Recorder>) -> Vec<Caller> {
+fn create_callers(
+    plan: &Plan,
+    connection: &ConnectionOptions,
+    recorder: &Arc<Recorder>,
+) -> Vec<Caller> {
     let count = plan.options.clients;
     let caller = |number| {
-        let random = Random::of(plan.options.seed, 1 + number as u64);
+        let random = Random::new(plan.options.seed, 1 + number as u64);
         // Reserve one process ID per node for the final reads.
-        let stride = count + ways.endpoints.len() + plan.spares();
-        Caller::new(number, stride, ways.clone(), random, recorder.clone())
+        let stride = count + connection.endpoints.len() + plan.spares();
+        Caller::new(number, stride, connection.clone(), random, recorder.clone())
     };
     (0..count).map(caller).collect()
 }
 
 /// The average pause between two calls of one caller.
-fn pause(plan: &Plan) -> Duration {
+fn call_interval(plan: &Plan) -> Duration {
     Duration::from_secs_f64(plan.options.clients as f64 / plan.options.rate_per_second)
 }
 
 /// Makes calls at a steady average rate until the run ends. A call in flight is allowed to finish.
-async fn call(
+async fn run_caller(
     mut caller: Caller,
     workload: Arc<dyn Workload>,
-    pause: Duration,
-    mut over: watch::Receiver<bool>,
+    interval: Duration,
+    mut stopped: watch::Receiver<bool>,
 ) {
     loop {
-        let wait = caller.random.between(Duration::ZERO, pause * 2);
+        let wait = caller.random.between(Duration::ZERO, interval * 2);
         let due = Instant::now() + wait;
-        let ended = tokio::time::timeout_at(due.into(), over.wait_for(|over| *over));
+        let ended = tokio::time::timeout_at(due.into(), stopped.wait_for(|stopped| *stopped));
         if ended.await.is_ok() {
             return;
         }
@@ -256,19 +272,24 @@ async fn call(
 }
 
 /// Runs the final reads after recovery, with one new caller per node.
-async fn last_reads(plan: &Plan, ways: &Ways, recorder: &Arc<Recorder>, workload: &dyn Workload) {
-    let (clients, nodes) = (plan.options.clients, ways.endpoints.len());
-    let reading = (0..nodes).map(async |place| {
+async fn run_final_reads(
+    plan: &Plan,
+    connection: &ConnectionOptions,
+    recorder: &Arc<Recorder>,
+    workload: &dyn Workload,
+) {
+    let (clients, nodes) = (plan.options.clients, connection.endpoints.len());
+    let reading = (0..nodes).map(async |index| {
         // This caller uses a reserved process ID and connects only to its own node.
-        let only = Ways {
-            endpoints: vec![ways.endpoints[place].clone()],
+        let single_node = ConnectionOptions {
+            endpoints: vec![connection.endpoints[index].clone()],
             retries: true,
-            ..ways.clone()
+            ..connection.clone()
         };
-        let random = Random::of(plan.options.seed, 10_000 + place as u64);
-        let number = clients + place;
+        let random = Random::new(plan.options.seed, 10_000 + index as u64);
+        let number = clients + index;
         let stride = clients + plan.options.nodes + plan.spares();
-        let mut caller = Caller::new(number, stride, only, random, recorder.clone());
+        let mut caller = Caller::new(number, stride, single_node, random, recorder.clone());
         workload.finish(&mut caller).await;
     });
     futures::future::join_all(reading).await;
@@ -276,14 +297,17 @@ async fn last_reads(plan: &Plan, ways: &Ways, recorder: &Arc<Recorder>, workload
 
 /// Creates the output directory and removes the files of an earlier run. A run's directory is
 /// recognized by the file named `record`, which this function creates.
-pub(crate) fn fresh_folder(dir: &Path, record: &str) -> Result<(), LabError> {
+pub(crate) fn prepare_output_dir(dir: &Path, record: &str) -> Result<(), LabError> {
     let is_used = |dir: &Path| fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
     if is_used(dir) && !dir.join(record).exists() {
-        let what = format!(
+        let message = format!(
             "{} is not empty and is not the output of an earlier run",
             dir.display()
         );
-        return Err(LabError::refused(what, "pass an empty directory to --dir"));
+        return Err(LabError::refused(
+            message,
+            "pass an empty directory to --dir",
+        ));
     }
     fs::create_dir_all(dir).map_err(|error| LabError::file(dir, error))?;
     for name in [record, RESULTS, REPORT] {
@@ -308,8 +332,8 @@ fn logs(dir: &Path) -> Vec<PathBuf> {
     paths.filter(is_log).collect()
 }
 
-fn remove(path: &Path, how: impl Fn(&Path) -> std::io::Result<()>) -> Result<(), LabError> {
-    match how(path) {
+fn remove(path: &Path, remove_fn: impl Fn(&Path) -> std::io::Result<()>) -> Result<(), LabError> {
+    match remove_fn(path) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             Err(LabError::file(path, error))
         }
@@ -317,10 +341,10 @@ fn remove(path: &Path, how: impl Fn(&Path) -> std::io::Result<()>) -> Result<(),
     }
 }
 
-fn leave(results: &Results) -> Result<(), LabError> {
+fn write_results(results: &Results) -> Result<(), LabError> {
     let json = format!("{:#}\n", results.to_json());
     let keep_data = results.outcome() != Outcome::Held || results.plan.options.keep_data;
-    leave_files(
+    write_files(
         results.dir(),
         &[(RESULTS, &json), (REPORT, &page::html(results))],
         keep_data,
@@ -328,7 +352,7 @@ fn leave(results: &Results) -> Result<(), LabError> {
 }
 
 /// Writes the result files, and deletes the nodes' data unless `keep_data` is set.
-pub(crate) fn leave_files(
+pub(crate) fn write_files(
     dir: &Path,
     files: &[(&str, &str)],
     keep_data: bool,

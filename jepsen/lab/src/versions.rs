@@ -8,66 +8,69 @@ use std::sync::{PoisonError, RwLock};
 /// The binaries of a run.
 #[derive(Debug)]
 pub(crate) struct Versions {
-    today: PathBuf,
+    new_program: PathBuf,
     /// The older binary; `None` if all nodes run the same one.
-    before: Option<PathBuf>,
+    old_program: Option<PathBuf>,
     /// The nodes that run the older binary.
-    old: RwLock<BTreeSet<usize>>,
-    one_went_back: AtomicBool,
+    old_nodes: RwLock<BTreeSet<usize>>,
+    has_rolled_back: AtomicBool,
 }
 
 impl Versions {
     /// Makes all nodes run `program`.
-    pub(crate) fn one(program: &Path) -> Versions {
+    pub(crate) fn single(program: &Path) -> Versions {
         Versions {
-            today: program.to_owned(),
-            before: None,
-            old: RwLock::default(),
-            one_went_back: AtomicBool::new(false),
+            new_program: program.to_owned(),
+            old_program: None,
+            old_nodes: RwLock::default(),
+            has_rolled_back: AtomicBool::new(false),
         }
     }
 
     /// Makes all nodes start with the older binary, if there is one.
-    pub(crate) fn from(self, before: Option<PathBuf>, nodes: usize) -> Versions {
-        let old = before.iter().flat_map(|_| 1..=nodes).collect();
+    pub(crate) fn with_old_program(self, old_program: Option<PathBuf>, nodes: usize) -> Versions {
+        let old_nodes = old_program.iter().flat_map(|_| 1..=nodes).collect();
         Versions {
-            before,
-            old: RwLock::new(old),
+            old_program,
+            old_nodes: RwLock::new(old_nodes),
             ..self
         }
     }
 
     /// Whether the run has two binaries.
-    pub(crate) fn are_two(&self) -> bool {
-        self.before.is_some()
+    pub(crate) fn has_old_program(&self) -> bool {
+        self.old_program.is_some()
     }
 
     /// The binary that a node runs at its next start.
-    pub(crate) fn of(&self, id: usize) -> &Path {
-        match &self.before {
-            Some(before) if self.old().contains(&id) => before,
-            Some(_) | None => &self.today,
+    pub(crate) fn program_of(&self, id: usize) -> &Path {
+        match &self.old_program {
+            Some(old_program) if self.old_nodes().contains(&id) => old_program,
+            Some(_) | None => &self.new_program,
         }
     }
 
     /// The nodes that run the older binary.
-    pub(crate) fn old(&self) -> BTreeSet<usize> {
-        let old = self.old.read();
-        old.unwrap_or_else(PoisonError::into_inner).clone()
+    pub(crate) fn old_nodes(&self) -> BTreeSet<usize> {
+        let old_nodes = self.old_nodes.read();
+        old_nodes.unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Switches a node to the other binary from its next start.
-    pub(crate) fn change(&self, id: usize) {
-        let mut old = self.old.write().unwrap_or_else(PoisonError::into_inner);
-        if !old.remove(&id) {
-            old.insert(id);
-            self.one_went_back.store(true, Ordering::Relaxed);
+    pub(crate) fn switch(&self, id: usize) {
+        let mut old_nodes = self
+            .old_nodes
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
+        if !old_nodes.remove(&id) {
+            old_nodes.insert(id);
+            self.has_rolled_back.store(true, Ordering::Relaxed);
         }
     }
 
     /// Whether any node has rolled back from the new binary to the older one.
-    pub(crate) fn one_went_back(&self) -> bool {
-        self.one_went_back.load(Ordering::Relaxed)
+    pub(crate) fn has_rolled_back(&self) -> bool {
+        self.has_rolled_back.load(Ordering::Relaxed)
     }
 }
 
@@ -77,14 +80,14 @@ mod tests {
 
     #[test]
     fn each_node_runs_one_of_two_programs() {
-        let (today, before) = (Path::new("today"), PathBuf::from("before"));
-        let versions = Versions::one(today).from(Some(before.clone()), 2);
-        assert_eq!(versions.of(1), before);
-        versions.change(1);
-        assert_eq!(versions.of(1), today);
-        assert_eq!(versions.old(), [2].into());
-        versions.change(1);
-        assert_eq!(versions.of(1), before);
-        assert_eq!(Versions::one(today).of(1), today);
+        let (new_program, old_program) = (Path::new("today"), PathBuf::from("before"));
+        let versions = Versions::single(new_program).with_old_program(Some(old_program.clone()), 2);
+        assert_eq!(versions.program_of(1), old_program);
+        versions.switch(1);
+        assert_eq!(versions.program_of(1), new_program);
+        assert_eq!(versions.old_nodes(), [2].into());
+        versions.switch(1);
+        assert_eq!(versions.program_of(1), old_program);
+        assert_eq!(Versions::single(new_program).program_of(1), new_program);
     }
 }

@@ -22,8 +22,8 @@ use chromium::chromium;
 /// Results recorded by `quorate jepsen compare`.
 const RECORDED: &str = include_str!("recorded/compare.json");
 /// The timeout after which the browser is considered hung.
-const BROWSER_MAX: Duration = Duration::from_secs(60);
-const LOOK_PAUSE: Duration = Duration::from_millis(20);
+const BROWSER_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The window size in pixels, tall enough for the whole page.
 const WINDOW: (usize, usize) = (1160, 5200);
 /// The RGB colours of served and rejected calls, in the light and the dark theme.
@@ -31,21 +31,21 @@ const DONE: [&str; 2] = ["0,114,178", "74,168,232"];
 const REFUSED: [&str; 2] = ["230,159,0", "240,178,60"];
 
 /// The browser's standard output and standard error.
-struct Said {
+struct BrowserOutput {
     out: String,
     log: String,
 }
 
-impl Said {
+impl BrowserOutput {
     /// The page's console messages, such as script errors and failed loads.
-    fn complaints(&self) -> Vec<&str> {
+    fn console_messages(&self) -> Vec<&str> {
         let lines = self.log.lines();
         lines.filter(|line| line.contains(":CONSOLE")).collect()
     }
 }
 
 /// Renders a page in a new browser process with a fresh profile.
-fn browse(chromium: &Path, page: &Path, arguments: &[&str]) -> Said {
+fn browse(chromium: &Path, page: &Path, arguments: &[&str]) -> BrowserOutput {
     let profile = TempDir::new().unwrap();
     let log = profile.path().join("log");
     let out = profile.path().join("out");
@@ -71,38 +71,43 @@ fn browse(chromium: &Path, page: &Path, arguments: &[&str]) -> Said {
         if let Some(status) = browser.try_wait().unwrap() {
             break Some(status);
         }
-        if begin.elapsed() > BROWSER_MAX {
+        if begin.elapsed() > BROWSER_TIMEOUT {
             browser.kill().unwrap();
             browser.wait().unwrap();
             break None;
         }
-        std::thread::sleep(LOOK_PAUSE);
+        std::thread::sleep(POLL_INTERVAL);
     };
     let read = |path| String::from_utf8_lossy(&std::fs::read(path).unwrap()).into_owned();
-    let said = Said {
+    let output = BrowserOutput {
         out: read(&out),
         log: read(&log),
     };
-    let status = ended.unwrap_or_else(|| panic!("the browser timed out: {}", said.log));
-    assert!(status.success(), "{status}: {}", said.log);
-    said
+    let status = ended.unwrap_or_else(|| panic!("the browser timed out: {}", output.log));
+    assert!(status.success(), "{status}: {}", output.log);
+    output
 }
 
 /// Takes a screenshot of a page.
-fn photograph(chromium: &Path, folder: &Path, page: &str, arguments: &[&str]) -> (Vec<u8>, Said) {
-    let (path, picture) = (folder.join("page.html"), folder.join("page.png"));
+fn take_screenshot(
+    chromium: &Path,
+    dir: &Path,
+    page: &str,
+    arguments: &[&str],
+) -> (Vec<u8>, BrowserOutput) {
+    let (path, picture) = (dir.join("page.html"), dir.join("page.png"));
     std::fs::write(&path, page).unwrap();
     let screenshot = format!("--screenshot={}", picture.display());
-    let said = browse(
+    let output = browse(
         chromium,
         &path,
         &[&[screenshot.as_str()], arguments].concat(),
     );
-    (std::fs::read(picture).unwrap(), said)
+    (std::fs::read(picture).unwrap(), output)
 }
 
 /// Counts the pixels of each colour. A helper page decodes the PNG, so the test needs no decoder.
-fn colours(chromium: &Path, folder: &Path, png: &[u8]) -> Vec<(String, usize)> {
+fn colours(chromium: &Path, dir: &Path, png: &[u8]) -> Vec<(String, usize)> {
     let mut page = "<!doctype html><meta charset=\"utf-8\"><pre id=\"told\"></pre><script>\
         const image=new Image();image.onload=()=>{const canvas=document.createElement('canvas');\
         canvas.width=image.width;canvas.height=image.height;const context=canvas.getContext('2d');\
@@ -115,13 +120,13 @@ fn colours(chromium: &Path, folder: &Path, png: &[u8]) -> Vec<(String, usize)> {
         .to_owned();
     let encoded = STANDARD.encode(png);
     write!(page, "image.src='data:image/png;base64,{encoded}'</script>").unwrap();
-    let path = folder.join("colours.html");
+    let path = dir.join("colours.html");
     std::fs::write(&path, page).unwrap();
-    let said = browse(chromium, &path, &["--dump-dom"]);
-    let (_, rest) = said
+    let output = browse(chromium, &path, &["--dump-dom"]);
+    let (_, rest) = output
         .out
         .split_once("BEGIN\n")
-        .unwrap_or_else(|| panic!("{}", said.log));
+        .unwrap_or_else(|| panic!("{}", output.log));
     let lines = rest.split_once("\nEND").unwrap().0.lines();
     let counted = lines.map(|line| {
         let (colour, count) = line.rsplit_once(' ').unwrap();
@@ -137,25 +142,25 @@ fn report() -> String {
 
 #[test]
 #[ignore = "needs chromium"]
-fn a_browser_draws_the_report_without_a_complaint() {
+fn report_renders_without_console_errors() {
     let chromium = chromium();
     let page = report();
-    for (place, dark) in [false, true].into_iter().enumerate() {
-        let folder = TempDir::new().unwrap();
+    for (theme, dark) in [false, true].into_iter().enumerate() {
+        let dir = TempDir::new().unwrap();
         let arguments: &[&str] = if !dark {
             &[]
         } else {
             &["--blink-settings=preferredColorScheme=0"]
         };
-        let (png, said) = photograph(&chromium, folder.path(), &page, arguments);
-        assert_eq!(said.complaints(), [""; 0]);
+        let (png, output) = take_screenshot(&chromium, dir.path(), &page, arguments);
+        assert_eq!(output.console_messages(), [""; 0]);
         assert!(png.starts_with(b"\x89PNG\r\n\x1a\n"), "{} bytes", png.len());
-        let colours = colours(&chromium, folder.path(), &png);
+        let colours = colours(&chromium, dir.path(), &png);
         let total: usize = colours.iter().map(|(_, count)| count).sum();
         assert_eq!(total, WINDOW.0 * WINDOW.1);
         assert!(colours.len() > 50, "{} colours", colours.len());
         // The charts were drawn, with both served and rejected calls.
-        for colour in [DONE[place], REFUSED[place]] {
+        for colour in [DONE[theme], REFUSED[theme]] {
             let count = colours
                 .iter()
                 .find(|(name, _)| name == colour)
@@ -168,12 +173,12 @@ fn a_browser_draws_the_report_without_a_complaint() {
 /// Negative control: the checks detect a script error and a blank page.
 #[test]
 #[ignore = "needs chromium"]
-fn a_page_with_an_error_is_noticed() {
+fn script_errors_are_detected() {
     let chromium = chromium();
-    let folder = TempDir::new().unwrap();
+    let dir = TempDir::new().unwrap();
     let page = "<!doctype html><script>noSuchFunction()</script>";
-    let (png, said) = photograph(&chromium, folder.path(), page, &[]);
-    assert_eq!(said.complaints().len(), 1, "{}", said.log);
-    let empty = colours(&chromium, folder.path(), &png);
+    let (png, output) = take_screenshot(&chromium, dir.path(), page, &[]);
+    assert_eq!(output.console_messages().len(), 1, "{}", output.log);
+    let empty = colours(&chromium, dir.path(), &png);
     assert_eq!(empty.len(), 1, "{empty:?}");
 }

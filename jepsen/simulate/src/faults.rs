@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use quorate_cluster::transport::Quality;
-use quorate_storage::disk::sim::{Dice, Fault as DiskFault, FaultError, Operation};
+use quorate_cluster::transport::FaultRates;
+use quorate_storage::disk::sim::{Fault as DiskFault, FaultError, Operation, SeededRng};
 
-use crate::node::id_of;
+use crate::node::node_id;
 use crate::plan::Family;
-use crate::world::Shared;
+use crate::world::SharedWorld;
 
 /// An arbitrary number, taken modulo the node count, so that a plan keeps its faults with fewer nodes.
 type Node = u64;
@@ -17,7 +17,7 @@ const OFFSET_MAX_MILLIS: u64 = 400;
 /// Maximum permanent clock jump, in either direction.
 const JUMP_MAX_MILLIS: u64 = 4_000;
 /// Maximum delay of a late duplicate of a message.
-const LATE_MAX: Duration = Duration::from_secs(6);
+const DUPLICATE_DELAY_MAX: Duration = Duration::from_secs(6);
 /// Maximum number of bits that one fault flips.
 const FLIPS_MAX: u64 = 12;
 /// Maximum time to wait for a snapshot transfer to interrupt.
@@ -31,11 +31,11 @@ pub enum Fault {
     /// A node is partitioned from all others.
     Isolate(Node),
     /// The nodes whose bit is set are partitioned from the others, in both directions.
-    Part(u64),
+    Partition(u64),
     /// One-way partition: the nodes whose bit is set receive from the others, but cannot send to them.
-    Mute(u64),
+    OneWayPartition(u64),
     /// Partial partition: two nodes cannot reach each other, but the others reach both.
-    Split(Node, Node),
+    PartialPartition(Node, Node),
     /// Links drop, delay and duplicate messages.
     BadLinks {
         /// Dropped messages, per thousand.
@@ -43,12 +43,12 @@ pub enum Fault {
         /// Delayed messages, per thousand.
         slow: u64,
         /// Duplicated messages, per thousand.
-        doubled: u64,
+        duplicated: u64,
     },
     /// A node's messages, in both directions, are held for a while and then delivered.
     Pause(Node),
     /// The connections from one node to another break.
-    Break(Node, Node),
+    BreakConnections(Node, Node),
     /// A process is killed. Its writes survive, synced or not.
     Kill(Node),
     /// A node loses power: unsynced writes are lost, torn or reordered.
@@ -64,19 +64,19 @@ pub enum Fault {
     /// A disk's syncs take this many microseconds.
     SlowDisk(Node, u64),
     /// A clock is temporarily skewed by this many milliseconds.
-    Clock(Node, i64),
+    ClockSkew(Node, i64),
     /// Range leaders transfer leadership to this node, where it has a replica.
-    HandOver(Node),
+    TransferLeadership(Node),
     /// This many messages per thousand are delivered again seconds later, even to a restarted process.
-    Late(u64),
+    LateDuplicates(u64),
     /// A node's messages and syncs take up to this many microseconds longer.
     SlowNode(Node, u64),
     /// The next snapshot transfer is interrupted after this many chunks, in the given way.
-    CutSnapshot(u64, Cutting),
+    InterruptSnapshot(u64, Interruption),
     /// A process is killed, and many messages that it received at startup are replayed to its successor.
-    Echo(Node),
+    ReplayAfterRestart(Node),
     /// A clock jumps by this many milliseconds and stays there.
-    Jump(Node, i64),
+    ClockJump(Node, i64),
     /// Reads of a node's log or engine files fail until it restarts.
     ReadFails(Node, Part),
     /// A node's process is killed, and this many bits of its log or engine files are flipped permanently.
@@ -92,10 +92,10 @@ pub enum Fault {
         to: u64,
     },
     /// A node's region is partitioned from the other regions.
-    CutRegion(Node),
+    IsolateRegion(Node),
     /// The leader of a range (selected by an arbitrary number) is partitioned, and all other clocks run ahead
     /// of its clock.
-    Overtake(u64),
+    ExpireLeaderLease(u64),
     /// A node is drained for a while.
     Drain(Node),
     /// The last node, which is then not an initial member, joins the cluster.
@@ -112,11 +112,11 @@ pub enum Fault {
         /// Selects the keyspace.
         keyspace: u64,
         /// Selects the range boundary to remove.
-        border: u64,
+        boundary: u64,
     },
     /// A misdirected engine write: (node, writes before it, sectors by which it is displaced). The node loses
     /// power before that write is synced.
-    Misdirect(Node, u64, u64),
+    MisdirectWrite(Node, u64, u64),
 }
 
 /// The files of a node that a disk fault targets.
@@ -129,7 +129,7 @@ pub enum Part {
 }
 
 impl Part {
-    pub(crate) const fn folder(self) -> &'static str {
+    pub(crate) const fn dir(self) -> &'static str {
         match self {
             Part::Log => "log",
             Part::Engine => "engine",
@@ -139,7 +139,7 @@ impl Part {
 
 /// How a snapshot transfer is interrupted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cutting {
+pub enum Interruption {
     /// The sender and receiver are partitioned from each other.
     Link,
     /// The receiver is killed.
@@ -150,8 +150,8 @@ pub enum Cutting {
 
 impl Fault {
     /// Whether the fault permanently corrupts one copy of stored data.
-    pub(crate) const fn damages(self) -> bool {
-        matches!(self, Fault::FlipBits(..) | Fault::Misdirect(..))
+    pub(crate) const fn corrupts_data(self) -> bool {
+        matches!(self, Fault::FlipBits(..) | Fault::MisdirectWrite(..))
     }
 }
 
@@ -159,73 +159,89 @@ impl Fault {
 #[derive(Clone, Copy)]
 pub(crate) struct Kind {
     pub(crate) family: Family,
-    pub(crate) draw: fn(&mut Dice) -> Fault,
+    pub(crate) generate: fn(&mut SeededRng) -> Fault,
 }
 
-const fn kind(family: Family, draw: fn(&mut Dice) -> Fault) -> Kind {
-    Kind { family, draw }
+const fn kind(family: Family, generate: fn(&mut SeededRng) -> Fault) -> Kind {
+    Kind { family, generate }
 }
 
 /// The kinds of network, crash, disk and clock faults.
 pub(crate) const KINDS: &[Kind] = &[
-    kind(Family::Network, |dice| Fault::Isolate(dice.any())),
-    kind(Family::Network, |dice| Fault::Part(dice.any())),
-    kind(Family::Network, |dice| Fault::Mute(dice.any())),
-    kind(Family::Network, |dice| Fault::Split(dice.any(), dice.any())),
-    kind(Family::Network, |dice| Fault::BadLinks {
-        lost: dice.below(80),
-        slow: dice.below(80),
-        doubled: 0,
+    kind(Family::Network, |rng| Fault::Isolate(rng.next_u64())),
+    kind(Family::Network, |rng| Fault::Partition(rng.next_u64())),
+    kind(Family::Network, |rng| {
+        Fault::OneWayPartition(rng.next_u64())
     }),
-    kind(Family::Network, |dice| Fault::BadLinks {
-        lost: dice.below(20),
-        slow: dice.below(20),
-        doubled: dice.below(60),
+    kind(Family::Network, |rng| {
+        Fault::PartialPartition(rng.next_u64(), rng.next_u64())
     }),
-    kind(Family::Network, |dice| Fault::Pause(dice.any())),
-    kind(Family::Network, |dice| Fault::Break(dice.any(), dice.any())),
-    kind(Family::Network, |dice| Fault::HandOver(dice.any())),
-    kind(Family::Crashes, |dice| Fault::Kill(dice.any())),
-    kind(Family::Crashes, |dice| Fault::PowerCut(dice.any())),
+    kind(Family::Network, |rng| Fault::BadLinks {
+        lost: rng.below(80),
+        slow: rng.below(80),
+        duplicated: 0,
+    }),
+    kind(Family::Network, |rng| Fault::BadLinks {
+        lost: rng.below(20),
+        slow: rng.below(20),
+        duplicated: rng.below(60),
+    }),
+    kind(Family::Network, |rng| Fault::Pause(rng.next_u64())),
+    kind(Family::Network, |rng| {
+        Fault::BreakConnections(rng.next_u64(), rng.next_u64())
+    }),
+    kind(Family::Network, |rng| {
+        Fault::TransferLeadership(rng.next_u64())
+    }),
+    kind(Family::Crashes, |rng| Fault::Kill(rng.next_u64())),
+    kind(Family::Crashes, |rng| Fault::PowerCut(rng.next_u64())),
     kind(Family::Crashes, |_| Fault::PowerCutAll),
-    kind(Family::Crashes, |dice| {
-        Fault::PowerFails(dice.any(), dice.below(OPERATIONS_MAX))
+    kind(Family::Crashes, |rng| {
+        Fault::PowerFails(rng.next_u64(), rng.below(OPERATIONS_MAX))
     }),
-    kind(Family::Disks, |dice| Fault::SyncFails(dice.any())),
-    kind(Family::Disks, |dice| Fault::DiskFull(dice.any())),
-    kind(Family::Disks, |dice| {
-        Fault::SlowDisk(dice.any(), 2_000 + dice.below(60_000))
+    kind(Family::Disks, |rng| Fault::SyncFails(rng.next_u64())),
+    kind(Family::Disks, |rng| Fault::DiskFull(rng.next_u64())),
+    kind(Family::Disks, |rng| {
+        Fault::SlowDisk(rng.next_u64(), 2_000 + rng.below(60_000))
     }),
-    kind(Family::Clocks, |dice| {
-        let millis = dice.below(2 * OFFSET_MAX_MILLIS) as i64 - OFFSET_MAX_MILLIS as i64;
-        Fault::Clock(dice.any(), millis)
+    kind(Family::Clocks, |rng| {
+        let millis = rng.below(2 * OFFSET_MAX_MILLIS) as i64 - OFFSET_MAX_MILLIS as i64;
+        Fault::ClockSkew(rng.next_u64(), millis)
     }),
-    kind(Family::Network, |dice| Fault::Late(5 + dice.below(60))),
-    kind(Family::Network, |dice| {
-        Fault::SlowNode(dice.any(), 2_000 + dice.below(80_000))
+    kind(Family::Network, |rng| {
+        Fault::LateDuplicates(5 + rng.below(60))
     }),
-    kind(Family::Network, |dice| {
-        let cutting = [Cutting::Link, Cutting::Receiver, Cutting::Sender];
-        Fault::CutSnapshot(dice.below(4), cutting[dice.below(3) as usize])
+    kind(Family::Network, |rng| {
+        Fault::SlowNode(rng.next_u64(), 2_000 + rng.below(80_000))
     }),
-    kind(Family::Crashes, |dice| Fault::Echo(dice.any())),
-    kind(Family::Clocks, |dice| {
-        let millis = dice.below(2 * JUMP_MAX_MILLIS) as i64 - JUMP_MAX_MILLIS as i64;
-        Fault::Jump(dice.any(), millis)
+    kind(Family::Network, |rng| {
+        let interruption = [
+            Interruption::Link,
+            Interruption::Receiver,
+            Interruption::Sender,
+        ];
+        Fault::InterruptSnapshot(rng.below(4), interruption[rng.below(3) as usize])
     }),
-    kind(Family::Disks, |dice| {
-        Fault::ReadFails(dice.any(), part(dice))
+    kind(Family::Crashes, |rng| {
+        Fault::ReplayAfterRestart(rng.next_u64())
     }),
-    kind(Family::Disks, |dice| {
-        Fault::FlipBits(dice.any(), part(dice), 1 + dice.below(FLIPS_MAX))
+    kind(Family::Clocks, |rng| {
+        let millis = rng.below(2 * JUMP_MAX_MILLIS) as i64 - JUMP_MAX_MILLIS as i64;
+        Fault::ClockJump(rng.next_u64(), millis)
     }),
-    kind(Family::Disks, |dice| {
-        Fault::Misdirect(dice.any(), dice.below(40), 1 + dice.below(64))
+    kind(Family::Disks, |rng| {
+        Fault::ReadFails(rng.next_u64(), part(rng))
+    }),
+    kind(Family::Disks, |rng| {
+        Fault::FlipBits(rng.next_u64(), part(rng), 1 + rng.below(FLIPS_MAX))
+    }),
+    kind(Family::Disks, |rng| {
+        Fault::MisdirectWrite(rng.next_u64(), rng.below(40), 1 + rng.below(64))
     }),
 ];
 
-fn part(dice: &mut Dice) -> Part {
-    if dice.percent(50) {
+fn part(rng: &mut SeededRng) -> Part {
+    if rng.percent(50) {
         Part::Log
     } else {
         Part::Engine
@@ -234,13 +250,13 @@ fn part(dice: &mut Dice) -> Part {
 
 /// A scheduled fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Planned {
+pub struct ScheduledFault {
     /// The fault's index in the seed's plan.
     pub number: usize,
     /// Start time, measured from the start of the workload.
     pub at: Duration,
     /// Time until the fault is undone.
-    pub lasts: Duration,
+    pub duration: Duration,
     /// The fault to inject.
     pub fault: Fault,
 }
@@ -249,12 +265,12 @@ pub struct Planned {
 const SLOW_MAX_MICROS: u64 = 150_000;
 
 /// Injects one fault at its planned time, and later undoes it.
-pub(crate) async fn inject(world: Shared, planned: Planned) {
+pub(crate) async fn inject(world: SharedWorld, planned: ScheduledFault) {
     tokio::time::sleep(planned.at).await;
-    let Planned { number, fault, .. } = planned;
+    let ScheduledFault { number, fault, .. } = planned;
     world
         .trace
-        .line(|| format!("fault {number}: {}", fault.told(&world)));
+        .line(|| format!("fault {number}: {}", fault.describe(&world)));
     world.count_fault();
     let at = |node: Node| (node % world.len() as u64) as usize;
     let sides = |bits: u64| {
@@ -266,145 +282,166 @@ pub(crate) async fn inject(world: Shared, planned: Planned) {
         Fault::Isolate(node) => {
             let others = world.all().filter(|other| *other != at(node)).collect();
             world
-                .cut_for((vec![at(node)], others), true, planned.lasts)
+                .partition_for((vec![at(node)], others), true, planned.duration)
                 .await;
         }
-        Fault::Part(bits) => world.cut_for(sides(bits), true, planned.lasts).await,
-        Fault::Mute(bits) => world.cut_for(sides(bits), false, planned.lasts).await,
-        Fault::Split(one, other) if at(one) != at(other) => {
-            let pair = (vec![at(one)], vec![at(other)]);
-            world.cut_for(pair, true, planned.lasts).await;
+        Fault::Partition(bits) => {
+            world
+                .partition_for(sides(bits), true, planned.duration)
+                .await
         }
-        Fault::Split(..) => {}
+        Fault::OneWayPartition(bits) => {
+            world
+                .partition_for(sides(bits), false, planned.duration)
+                .await
+        }
+        Fault::PartialPartition(one, other) if at(one) != at(other) => {
+            let pair = (vec![at(one)], vec![at(other)]);
+            world.partition_for(pair, true, planned.duration).await;
+        }
+        Fault::PartialPartition(..) => {}
         Fault::BadLinks {
             lost,
             slow,
-            doubled,
+            duplicated,
         } => {
-            world.network.set_quality(Quality {
+            world.network.set_fault_rates(FaultRates {
                 lost_per_mille: lost,
                 slow_per_mille: slow,
                 slow_max_micros: SLOW_MAX_MICROS,
-                doubled_per_mille: doubled,
-                ..Quality::default()
+                duplicated_per_mille: duplicated,
+                ..FaultRates::default()
             });
-            tokio::time::sleep(planned.lasts).await;
-            world.network.set_quality(Quality::default());
+            tokio::time::sleep(planned.duration).await;
+            world.network.set_fault_rates(FaultRates::default());
         }
-        Fault::Pause(node) => world.pause(at(node), planned.lasts),
-        Fault::Break(one, other) => world.break_connections(at(one), at(other)),
-        Fault::HandOver(node) => world.hand_over(at(node)).await,
+        Fault::Pause(node) => world.pause(at(node), planned.duration),
+        Fault::BreakConnections(one, other) => world.break_connections(at(one), at(other)),
+        Fault::TransferLeadership(node) => world.transfer_leadership(at(node)).await,
         Fault::Kill(node) => {
             world.kill(at(node));
-            world.restart_after(at(node), planned.lasts);
+            world.restart_after(at(node), planned.duration);
         }
         Fault::PowerCut(node) => {
             world.cut_power(at(node));
-            world.restart_after(at(node), planned.lasts);
+            world.restart_after(at(node), planned.duration);
         }
         Fault::PowerCutAll => {
             world.all().for_each(|at| world.cut_power(at));
             for at in world.all() {
-                world.restart_after(at, planned.lasts / 4);
+                world.restart_after(at, planned.duration / 4);
             }
         }
         Fault::PowerFails(node, operations) => {
             world.disk(at(node)).fail_power_after(operations);
-            tokio::time::sleep(planned.lasts).await;
+            tokio::time::sleep(planned.duration).await;
             world.cut_power(at(node));
-            world.restart_after(at(node), planned.lasts);
+            world.restart_after(at(node), planned.duration);
         }
         Fault::SyncFails(node) => {
-            world.fail_disk(at(node), Operation::Sync, FaultError::Broken);
+            world.fail_disk(at(node), Operation::Sync, FaultError::Io);
         }
         Fault::DiskFull(node) => world.fail_disk(at(node), Operation::Write, FaultError::Full),
         Fault::SlowDisk(node, micros) => {
             let slow = Duration::from_micros(micros);
             world.disk(at(node)).set_sync_latency(slow);
-            tokio::time::sleep(planned.lasts).await;
-            let usual = world.plan.settings.sync_latency;
-            world.disk(at(node)).set_sync_latency(usual);
+            tokio::time::sleep(planned.duration).await;
+            let default_latency = world.plan.settings.sync_latency;
+            world.disk(at(node)).set_sync_latency(default_latency);
         }
-        Fault::Clock(node, millis) => {
+        Fault::ClockSkew(node, millis) => {
             world.clock(at(node)).set_offset(millis * 1_000);
-            tokio::time::sleep(planned.lasts).await;
+            tokio::time::sleep(planned.duration).await;
             world.clock(at(node)).set_offset(0);
         }
-        Fault::Late(late) => {
-            world.network.set_quality(Quality {
+        Fault::LateDuplicates(late) => {
+            world.network.set_fault_rates(FaultRates {
                 late_per_mille: late,
-                late_max: LATE_MAX,
-                ..Quality::default()
+                late_max: DUPLICATE_DELAY_MAX,
+                ..FaultRates::default()
             });
-            tokio::time::sleep(planned.lasts).await;
-            world.network.set_quality(Quality::default());
+            tokio::time::sleep(planned.duration).await;
+            world.network.set_fault_rates(FaultRates::default());
         }
         Fault::SlowNode(node, micros) => {
             world.slow_down(at(node), Duration::from_micros(micros));
-            tokio::time::sleep(planned.lasts).await;
+            tokio::time::sleep(planned.duration).await;
             world.slow_down(at(node), Duration::ZERO);
         }
-        Fault::CutSnapshot(chunks, cutting) => {
-            cut_snapshot(&world, chunks, cutting, planned.lasts).await;
+        Fault::InterruptSnapshot(chunks, interruption) => {
+            interrupt_snapshot(&world, chunks, interruption, planned.duration).await;
         }
-        Fault::Echo(node) => {
-            world.network.echo(id_of(at(node)));
+        Fault::ReplayAfterRestart(node) => {
+            world.network.replay_startup(node_id(at(node)));
             world.kill(at(node));
-            world.restart_after(at(node), planned.lasts);
+            world.restart_after(at(node), planned.duration);
         }
-        Fault::Jump(node, millis) => world.clock(at(node)).set_offset(millis * 1_000),
+        Fault::ClockJump(node, millis) => world.clock(at(node)).set_offset(millis * 1_000),
         Fault::ReadFails(node, part) => {
             let fault = DiskFault {
-                path_contains: format!("/{}", part.folder()),
-                ..for_ever(Operation::Read, FaultError::Broken)
+                path_contains: format!("/{}", part.dir()),
+                ..permanent_fault(Operation::Read, FaultError::Io)
             };
             world.disk(at(node)).inject(fault);
         }
-        Fault::FlipBits(node, part, bits) if world.mark_damaged(at(node)) => {
+        Fault::FlipBits(node, part, bits) if world.mark_corrupt(at(node)) => {
             world.kill(at(node));
             world.flip_bits(at(node), part, bits);
-            world.restart_after(at(node), planned.lasts);
+            world.restart_after(at(node), planned.duration);
         }
-        Fault::Misdirect(node, writes, sectors) if world.mark_damaged(at(node)) => {
-            let part = Part::Engine.folder();
+        Fault::MisdirectWrite(node, writes, sectors) if world.mark_corrupt(at(node)) => {
+            let part = Part::Engine.dir();
             let disk = world.disk(at(node));
             disk.misdirect_after(&format!("/{part}"), writes, sectors);
-            tokio::time::sleep(planned.lasts).await;
+            tokio::time::sleep(planned.duration).await;
             world.cut_power(at(node));
-            world.restart_after(at(node), planned.lasts);
+            world.restart_after(at(node), planned.duration);
         }
-        Fault::FlipBits(..) | Fault::Misdirect(..) => {}
+        Fault::FlipBits(..) | Fault::MisdirectWrite(..) => {}
         Fault::Move { range, from, to } => world.begin_move(range, from, to).await,
         Fault::SplitRange { keyspace, key } => world.begin_split(keyspace, key).await,
-        Fault::MergeRange { keyspace, border } => world.begin_merge(keyspace, border).await,
+        Fault::MergeRange { keyspace, boundary } => world.begin_merge(keyspace, boundary).await,
         Fault::Join => world.join(),
-        Fault::CutRegion(node) => world.cut_region(at(node), planned.lasts).await,
-        Fault::Overtake(range) => world.overtake_leader(range, planned.lasts).await,
+        Fault::IsolateRegion(node) => world.isolate_region(at(node), planned.duration).await,
+        Fault::ExpireLeaderLease(range) => world.expire_leader_lease(range, planned.duration).await,
         Fault::Drain(node) => {
             world.drain(at(node), true).await;
-            tokio::time::sleep(planned.lasts).await;
+            tokio::time::sleep(planned.duration).await;
             world.drain(at(node), false).await;
         }
     }
 }
 
 /// Waits for a snapshot transfer and interrupts it midway.
-async fn cut_snapshot(world: &Shared, chunks: u64, cutting: Cutting, lasts: Duration) {
-    let Some((from, to)) = world.snapshot_seen(chunks, SNAPSHOT_WAIT).await else {
+async fn interrupt_snapshot(
+    world: &SharedWorld,
+    chunks: u64,
+    interruption: Interruption,
+    duration: Duration,
+) {
+    let Some((from, to)) = world.await_snapshot_chunk(chunks, SNAPSHOT_WAIT).await else {
         return;
     };
-    match cutting {
-        Cutting::Link => world.cut_for((vec![from], vec![to]), true, lasts).await,
-        Cutting::Receiver | Cutting::Sender => {
-            let at = if cutting == Cutting::Sender { from } else { to };
+    match interruption {
+        Interruption::Link => {
+            world
+                .partition_for((vec![from], vec![to]), true, duration)
+                .await
+        }
+        Interruption::Receiver | Interruption::Sender => {
+            let at = if interruption == Interruption::Sender {
+                from
+            } else {
+                to
+            };
             world.kill(at);
-            world.restart_after(at, lasts);
+            world.restart_after(at, duration);
         }
     }
 }
 
 /// A disk fault that fails every operation of one kind from now on.
-pub(crate) fn for_ever(operation: Operation, error: FaultError) -> DiskFault {
+pub(crate) fn permanent_fault(operation: Operation, error: FaultError) -> DiskFault {
     DiskFault {
         operation,
         path_contains: String::new(),
@@ -416,7 +453,7 @@ pub(crate) fn for_ever(operation: Operation, error: FaultError) -> DiskFault {
 
 impl Fault {
     /// Describes the fault, with concrete node numbers starting at 1.
-    fn told(self, world: &Shared) -> String {
+    fn describe(self, world: &SharedWorld) -> String {
         let name = |node: Node| node % world.len() as u64 + 1;
         let names = |bits: u64| {
             let side = world.all().filter(|at| bits >> at & 1 == 1);
@@ -424,9 +461,13 @@ impl Fault {
         };
         match self {
             Fault::Isolate(node) => format!("node {} is isolated", name(node)),
-            Fault::Part(bits) => format!("nodes {:?} are partitioned from the rest", names(bits)),
-            Fault::Mute(bits) => format!("messages from nodes {:?} are dropped", names(bits)),
-            Fault::Split(one, other) => {
+            Fault::Partition(bits) => {
+                format!("nodes {:?} are partitioned from the rest", names(bits))
+            }
+            Fault::OneWayPartition(bits) => {
+                format!("messages from nodes {:?} are dropped", names(bits))
+            }
+            Fault::PartialPartition(one, other) => {
                 format!(
                     "nodes {} and {} are partitioned from each other",
                     name(one),
@@ -436,10 +477,10 @@ impl Fault {
             Fault::BadLinks {
                 lost,
                 slow,
-                doubled,
-            } => format!("per 1000 messages: {lost} lost, {slow} delayed, {doubled} duplicated"),
+                duplicated,
+            } => format!("per 1000 messages: {lost} lost, {slow} delayed, {duplicated} duplicated"),
             Fault::Pause(node) => format!("node {} is paused", name(node)),
-            Fault::Break(one, other) => {
+            Fault::BreakConnections(one, other) => {
                 format!(
                     "connections from node {} to {} break",
                     name(one),
@@ -460,48 +501,50 @@ impl Fault {
             Fault::SlowDisk(node, micros) => {
                 format!("node {}'s syncs take {micros} us", name(node))
             }
-            Fault::Clock(node, millis) => {
+            Fault::ClockSkew(node, millis) => {
                 format!("node {}'s clock is off by {millis} ms", name(node))
             }
             Fault::Move { .. } => "replica move requested".to_owned(),
             Fault::SplitRange { .. } => "range split requested".to_owned(),
             Fault::MergeRange { .. } => "range merge requested".to_owned(),
-            Fault::CutRegion(node) => format!("the region of node {} is isolated", name(node)),
-            Fault::Overtake(_) => {
+            Fault::IsolateRegion(node) => format!("the region of node {} is isolated", name(node)),
+            Fault::ExpireLeaderLease(_) => {
                 let millis = world.plan.settings.clock_error_ms;
                 format!("a leader is isolated, and other clocks advance by {millis} ms")
             }
             Fault::Join => "the last node joins".to_owned(),
             Fault::Drain(node) => format!("node {} is drained temporarily", name(node)),
-            Fault::HandOver(node) => format!("leadership is transferred to node {}", name(node)),
-            Fault::Late(late) => format!("{late} per 1000 messages are redelivered late"),
+            Fault::TransferLeadership(node) => {
+                format!("leadership is transferred to node {}", name(node))
+            }
+            Fault::LateDuplicates(late) => format!("{late} per 1000 messages are redelivered late"),
             Fault::SlowNode(node, micros) => {
                 format!("node {} is slowed by up to {micros} us", name(node))
             }
-            Fault::CutSnapshot(chunks, cutting) => {
-                format!("the next snapshot is interrupted after {chunks} chunks: {cutting:?}")
+            Fault::InterruptSnapshot(chunks, interruption) => {
+                format!("the next snapshot is interrupted after {chunks} chunks: {interruption:?}")
             }
-            Fault::Echo(node) => {
+            Fault::ReplayAfterRestart(node) => {
                 let node = name(node);
                 format!("node {node} is killed, and its earliest messages are redelivered")
             }
-            Fault::Jump(node, millis) => {
+            Fault::ClockJump(node, millis) => {
                 format!(
                     "node {}'s clock jumps by {millis} ms permanently",
                     name(node)
                 )
             }
             Fault::ReadFails(node, part) => {
-                format!("reads of node {}'s {} fail", name(node), part.folder())
+                format!("reads of node {}'s {} fail", name(node), part.dir())
             }
             Fault::FlipBits(node, part, bits) => {
-                let part = part.folder();
+                let part = part.dir();
                 format!(
                     "{bits} bits of node {}'s {part} flip while it is down",
                     name(node)
                 )
             }
-            Fault::Misdirect(node, writes, sectors) => format!(
+            Fault::MisdirectWrite(node, writes, sectors) => format!(
                 "node {}'s engine misdirects a write by {sectors} sectors after {writes} writes, then loses power",
                 name(node)
             ),

@@ -6,110 +6,118 @@ use std::time::Duration;
 use quorate_types::RangeId;
 use tokio::time::Instant;
 
-use crate::ask::{Asked, Level, Write};
-use crate::node::id_of;
-use crate::work::Work;
-use crate::world::{Shared, World};
+use crate::node::node_id;
+use crate::request::{Level, RequestResult, Write};
+use crate::workload::Workload;
+use crate::world::{SharedWorld, World};
 
 /// Maximum time after healing for every node to serve requests and for replicas to converge.
-pub(crate) const WHOLE_MAX: Duration = Duration::from_secs(30);
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
+pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A key that no client uses.
 const UNUSED_KEY: i64 = -1;
 
 /// Waits for all of these conditions, and reports a violation for any that is not met in time.
-pub(crate) async fn await_whole(world: &Shared) {
-    let deadline = Instant::now() + WHOLE_MAX;
-    for work in world.plan.work.clone() {
-        for at in world.sound() {
-            if let Err(problem) = serves(world, at, work, deadline).await {
+pub(crate) async fn await_recovery(world: &SharedWorld) {
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
+    for workload in world.plan.workloads.clone() {
+        for at in world.healthy_nodes() {
+            if let Err(problem) = await_serving(world, at, workload, deadline).await {
                 world.report_violation(problem);
             }
         }
     }
     let mut problem = String::new();
     while Instant::now() < deadline {
-        match world.rest() {
+        match world.check_converged() {
             Ok(()) => return,
             Err(other) => problem = other,
         }
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     world.report_violation(format!(
-        "not recovered {WHOLE_MAX:?} after healing: {problem}"
+        "not recovered {RECOVERY_TIMEOUT:?} after healing: {problem}"
     ));
 }
 
-async fn serves(world: &World, at: usize, work: Work, deadline: Instant) -> Result<(), String> {
-    let level = match work {
-        Work::Registers
-        | Work::Mixed
-        | Work::Transactions
-        | Work::Sessions
-        | Work::Watches
-        | Work::Locks
-        | Work::Fences
-        | Work::Sets
-        | Work::Batches
-        | Work::Index
-        | Work::Unique
-        | Work::Expiring => Level::Linearizable,
-        Work::Siblings | Work::EventualIndex => Level::Eventual {
+async fn await_serving(
+    world: &World,
+    at: usize,
+    workload: Workload,
+    deadline: Instant,
+) -> Result<(), String> {
+    let level = match workload {
+        Workload::Registers
+        | Workload::Mixed
+        | Workload::Transactions
+        | Workload::Sessions
+        | Workload::Watches
+        | Workload::Locks
+        | Workload::Fences
+        | Workload::Sets
+        | Workload::Batches
+        | Workload::Index
+        | Workload::Unique
+        | Workload::Expiring => Level::Linearizable,
+        Workload::Siblings | Workload::EventualIndex => Level::Eventual {
             copies: quorate_proto::v1::Copies::Quorum,
             strict: true,
         },
     };
     while Instant::now() < deadline {
         let write = Write {
-            keyspace: work.keyspace(),
+            keyspace: workload.keyspace(),
             key: UNUSED_KEY,
             value: Some(0),
             level,
             context: None,
-            name: None,
+            request_id: None,
         };
-        let asked = world.write(at, write, Duration::from_secs(2)).await;
-        if matches!(asked, Asked::Done(())) {
+        let result = world.write(at, write, Duration::from_secs(2)).await;
+        if matches!(result, RequestResult::Done(())) {
             return Ok(());
         }
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let name = work.name();
+    let name = workload.name();
     Err(format!("node {} still does not serve {name}", at + 1))
 }
 
 impl World {
     /// Checks that all replicas have converged and have no pending work.
-    pub(crate) fn rest(&self) -> Result<(), String> {
-        self.moves_are_over()?;
-        let damaged = self.is_damaged();
-        for at in self.sound() {
+    pub(crate) fn check_converged(&self) -> Result<(), String> {
+        self.check_changes_complete()?;
+        let has_corrupt_node = self.has_corrupt_node();
+        for at in self.healthy_nodes() {
             let process = self.process(at);
             let process = process.ok_or_else(|| format!("node {} is not running", at + 1))?;
             let hints = process.eventual.hints().0;
             // Hints for a node that stays down are kept.
-            if hints > 0 && !damaged {
+            if hints > 0 && !has_corrupt_node {
                 return Err(format!("node {} still has {hints} hints", at + 1));
             }
-            let hinted = process.eventual.hinted();
-            if let Some(other) = self.sound().find(|other| hinted.contains(&id_of(*other))) {
+            let hinted = process.eventual.hint_targets();
+            if let Some(other) = self
+                .healthy_nodes()
+                .find(|other| hinted.contains(&node_id(*other)))
+            {
                 let (name, other) = (at + 1, other + 1);
                 return Err(format!("node {name} still has hints for node {other}"));
             }
         }
         for (range, primaries) in self.ranges() {
-            self.same(range, &primaries)?;
+            self.check_range_converged(range, &primaries)?;
         }
         Ok(())
     }
 
-    fn same(&self, range: RangeId, primaries: &[usize]) -> Result<(), String> {
+    fn check_range_converged(&self, range: RangeId, primaries: &[usize]) -> Result<(), String> {
         let mut states = Vec::new();
-        let mut planes = Vec::new();
+        let mut store_hashes = Vec::new();
         // A node whose eventual store is not open. Strong keyspaces have none on any node. In a mixed range
         // the log brings all replicas to the same state, so an unused store may stay closed.
         let mut closed = None;
-        for at in primaries.iter().filter(|at| !self.is_condemned(**at)) {
+        for at in primaries.iter().filter(|at| !self.is_corrupt(**at)) {
             let name = at + 1;
             let process = self.process(*at);
             let process = process.ok_or_else(|| format!("node {name} is not running"))?;
@@ -120,7 +128,7 @@ impl World {
                 let (position, hash) = hash.map_err(|error| format!("node {name}: {error}"))?;
                 states.push((*at, position.index, hash));
             }
-            if !process.eventual.has(range) {
+            if !process.eventual.has_replica(range) {
                 if !has_log {
                     closed = Some(name);
                 }
@@ -134,9 +142,9 @@ impl World {
                 let rows = report.overlay_rows;
                 return Err(format!("node {name} has {rows} overlay rows"));
             }
-            planes.push(hash);
+            store_hashes.push(hash);
         }
-        if let Some(name) = closed.filter(|_| !planes.is_empty()) {
+        if let Some(name) = closed.filter(|_| !store_hashes.is_empty()) {
             let range = range.0;
             return Err(format!(
                 "node {name} has not opened its replica of range {range}"
@@ -156,7 +164,7 @@ impl World {
                 "range {range}: committed states differ: applied indexes are {applied}"
             ));
         }
-        if planes.iter().all(|hash| *hash == planes[0]) {
+        if store_hashes.iter().all(|hash| *hash == store_hashes[0]) {
             Ok(())
         } else {
             Err(format!("range {range}: eventual stores differ"))

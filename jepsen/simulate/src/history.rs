@@ -10,17 +10,17 @@ use quorate_jepsen::{Budget, Verdict, check};
 use serde_json::{Value as Json, json};
 
 use crate::trace::{CallLine, Trace};
-use crate::work::Work;
+use crate::workload::Workload;
 
 /// Memory limit of one check.
 const MEMORY_MAX_BYTES: usize = 1 << 30;
 /// Histories are short, so a check's steps are not counted. A check gives up after polling its deadline this
 /// many times, which it does every few thousand steps.
-const LOOKS_MAX: u64 = 20_000;
+const DEADLINE_POLLS_MAX: u64 = 20_000;
 
 /// How a call ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum CallOutcome {
     /// The call took effect.
     Ok,
     /// The call did not take effect and never will.
@@ -31,7 +31,7 @@ pub(crate) enum End {
 
 /// A violation found in a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Found {
+pub struct Violation {
     /// A description of the violation.
     pub text: String,
     /// The affected key, if any, prefixed with its keyspace: `mixed/key-3`.
@@ -40,12 +40,12 @@ pub struct Found {
     pub steps: Vec<String>,
 }
 
-impl Found {
+impl Violation {
     /// A violation that concerns no particular key.
-    pub(crate) fn other(text: String) -> Found {
-        Found {
+    pub(crate) fn other(text: String) -> Violation {
+        Violation {
             text,
-            ..Found::default()
+            ..Violation::default()
         }
     }
 }
@@ -74,8 +74,8 @@ impl Call {
 
 /// The history of one workload. Clones share the same history.
 #[derive(Clone)]
-pub(crate) struct Tape {
-    work: Work,
+pub(crate) struct Recorder {
+    workload: Workload,
     trace: Trace,
     events: Arc<Mutex<Events>>,
 }
@@ -87,17 +87,17 @@ struct Events {
     ok: u64,
 }
 
-impl Tape {
-    pub(crate) fn new(work: Work, trace: Trace) -> Tape {
-        Tape {
-            work,
+impl Recorder {
+    pub(crate) fn new(workload: Workload, trace: Trace) -> Recorder {
+        Recorder {
+            workload,
             trace,
             events: Arc::default(),
         }
     }
 
-    pub(crate) fn work(&self) -> Work {
-        self.work
+    pub(crate) fn workload(&self) -> Workload {
+        self.workload
     }
 
     /// Number of calls that took effect.
@@ -109,31 +109,31 @@ impl Tape {
         self.event(call, "invoke", &call.value);
     }
 
-    pub(crate) fn end(&self, call: &Call, end: End, value: &Json) {
+    pub(crate) fn end(&self, call: &Call, end: CallOutcome, value: &Json) {
         let kind = match end {
-            End::Ok => "ok",
-            End::Fail => "fail",
-            End::Unknown => "info",
+            CallOutcome::Ok => "ok",
+            CallOutcome::Fail => "fail",
+            CallOutcome::Unknown => "info",
         };
         self.event(call, kind, value);
-        self.events.lock().ok += u64::from(end == End::Ok);
+        self.events.lock().ok += u64::from(end == CallOutcome::Ok);
     }
 
     fn event(&self, call: &Call, kind: &str, value: &Json) {
         let Call { client, f, key, .. } = call;
-        let work = self.work.name();
-        let named = key.map_or(String::new(), |key| format!(" {key}"));
+        let workload = self.workload.name();
+        let key_suffix = key.map_or(String::new(), |key| format!(" {key}"));
         let mut events = self.events.lock();
-        let text = format!("client {client} {kind} {work} {f}{named} {value}");
+        let text = format!("client {client} {kind} {workload} {f}{key_suffix} {value}");
         self.trace.call(&text, || CallLine {
-            begins: kind == "invoke",
+            is_invocation: kind == "invoke",
             client: *client,
             key: match key {
-                Some(key) => format!("{}/key-{key}", self.work.keyspace()),
-                None => self.work.keyspace().to_owned(),
+                Some(key) => format!("{}/key-{key}", self.workload.keyspace()),
+                None => self.workload.keyspace().to_owned(),
             },
             number: events.count + 1,
-            text: told(call, kind, value),
+            text: describe_call(call, kind, value),
         });
         let mut event = json!({
             "index": events.count,
@@ -151,37 +151,37 @@ impl Tape {
     }
 
     /// Checks the history against the workload's model and returns the violations.
-    pub(crate) fn judge(&self) -> Vec<Found> {
+    pub(crate) fn check_history(&self) -> Vec<Violation> {
         let lines = self.events.lock().lines.clone();
         if lines.is_empty() {
             // With fewer clients than workloads, some workloads have no client.
             return Vec::new();
         }
-        let looks = std::cell::Cell::new(0_u64);
+        let polls = std::cell::Cell::new(0_u64);
         let expired = || {
-            looks.set(looks.get() + 1);
-            looks.get() > LOOKS_MAX
+            polls.set(polls.get() + 1);
+            polls.get() > DEADLINE_POLLS_MAX
         };
         let mut budget = Budget::new(&expired, MEMORY_MAX_BYTES);
-        let (model, options) = self.work.model();
+        let (model, options) = self.workload.model();
         let operations = operations(Cursor::new(lines), Path::new("history.jsonl"));
-        let name = self.work.name();
+        let name = self.workload.name();
         match check(operations, model, &options, &mut budget) {
-            Err(error) => vec![Found::other(format!(
+            Err(error) => vec![Violation::other(format!(
                 "{name}: failed to check the history: {error}"
             ))],
             Ok(report) if report.verdict == Verdict::Invalid => {
                 let findings = report.findings.iter();
-                let told = findings.map(|finding| {
+                let violations = findings.map(|finding| {
                     let key = finding.key.as_deref();
                     let (anomaly, summary) = (&finding.anomaly, &finding.summary);
-                    Found {
+                    Violation {
                         text: format!("{name}: {anomaly} {}: {summary}", key.unwrap_or("")),
-                        key: key.map(|key| format!("{}/key-{key}", self.work.keyspace())),
+                        key: key.map(|key| format!("{}/key-{key}", self.workload.keyspace())),
                         steps: finding.steps.clone(),
                     }
                 });
-                told.collect()
+                violations.collect()
             }
             Ok(_) => Vec::new(),
         }
@@ -189,7 +189,7 @@ impl Tape {
 }
 
 /// Describes a call's invocation or completion for the trace.
-fn told(call: &Call, kind: &str, value: &Json) -> String {
+fn describe_call(call: &Call, kind: &str, value: &Json) -> String {
     let Call { f, key, .. } = call;
     let key = key.map_or(String::new(), |key| format!(" key-{key}"));
     let written = match value {

@@ -8,47 +8,48 @@ use std::collections::BTreeMap;
 use quorate_raft::Group;
 use quorate_types::RangeId;
 
-use crate::world::{Shared, World};
+use crate::world::{SharedWorld, World};
 
 /// Number of entries checked before the last entry of a log.
 const TAIL_ENTRIES: u64 = 64;
 const TAIL_BYTES: u64 = 1 << 20;
 
 /// A range and a log index or term.
-type Place = (RangeId, u64);
+type RangePosition = (RangeId, u64);
 
 /// The observations of all replicas so far.
 #[derive(Default)]
-pub(crate) struct Inspector {
+pub(crate) struct InvariantChecker {
     /// The state hash observed at each applied index.
-    states: BTreeMap<Place, [u8; 16]>,
+    states: BTreeMap<RangePosition, [u8; 16]>,
     /// The leader of each term.
-    leaders: BTreeMap<Place, usize>,
+    leaders: BTreeMap<RangePosition, usize>,
     /// For each entry, by index and term: its payload's checksum and the previous entry's term.
-    entries: BTreeMap<(Place, u64), (u32, Option<u64>)>,
+    entries: BTreeMap<(RangePosition, u64), (u32, Option<u64>)>,
 }
 
-impl Inspector {
+impl InvariantChecker {
     /// Checks every replica once and returns the first violation, if any.
-    pub(crate) fn look(&mut self, world: &Shared) -> Result<(), String> {
+    pub(crate) fn check_all(&mut self, world: &SharedWorld) -> Result<(), String> {
         for (range, primaries) in world.ranges() {
             for at in primaries {
                 let Some(group) = world.group(at, range) else {
                     continue;
                 };
-                let wrong = |what: String| format!("range {}, node {}: {what}", range.0, at + 1);
-                group.validate().map_err(wrong)?;
-                self.state(range, &group).map_err(wrong)?;
-                self.leader(range, at, &group).map_err(wrong)?;
-                self.log(world, at, range).map_err(wrong)?;
-                eventual(world, at, range).map_err(wrong)?;
+                let with_context =
+                    |message: String| format!("range {}, node {}: {message}", range.0, at + 1);
+                group.validate().map_err(with_context)?;
+                self.check_state(range, &group).map_err(with_context)?;
+                self.check_leader(range, at, &group).map_err(with_context)?;
+                self.check_log(world, at, range).map_err(with_context)?;
+                check_eventual(world, at, range).map_err(with_context)?;
             }
         }
         Ok(())
     }
 
     /// State machine safety: replicas at the same applied index have the same state.
-    fn state(&mut self, range: RangeId, group: &Group) -> Result<(), String> {
+    fn check_state(&mut self, range: RangeId, group: &Group) -> Result<(), String> {
         // Skip a table that cannot be read because its disk is failing.
         let Ok((position, hash)) = group.table().hash() else {
             return Ok(());
@@ -63,8 +64,8 @@ impl Inspector {
     }
 
     /// Election safety: at most one leader per term.
-    fn leader(&mut self, range: RangeId, at: usize, group: &Group) -> Result<(), String> {
-        let Some(term) = group.leads_in() else {
+    fn check_leader(&mut self, range: RangeId, at: usize, group: &Group) -> Result<(), String> {
+        let Some(term) = group.leader_term() else {
             return Ok(());
         };
         match *self.leaders.entry((range, term)).or_insert(at) {
@@ -77,7 +78,7 @@ impl Inspector {
     }
 
     /// Log matching: entries with the same index and term are identical, and so are all preceding entries.
-    fn log(&mut self, world: &World, at: usize, range: RangeId) -> Result<(), String> {
+    fn check_log(&mut self, world: &World, at: usize, range: RangeId) -> Result<(), String> {
         let Some(process) = world.process(at) else {
             return Ok(());
         };
@@ -113,12 +114,12 @@ impl Inspector {
 
 /// Checks the invariants of an eventual store replica. Mixed ranges are skipped: their overlay rows may be
 /// empty, and other rows derive from both the overlay and the log.
-fn eventual(world: &World, at: usize, range: RangeId) -> Result<(), String> {
+fn check_eventual(world: &World, at: usize, range: RangeId) -> Result<(), String> {
     let Some(process) = world.process(at) else {
         return Ok(());
     };
-    let is_alone = process.raft.group(range).is_none();
-    if is_alone && process.eventual.has(range) && !world.is_struck(at) {
+    let is_eventual_only = process.raft.group(range).is_none();
+    if is_eventual_only && process.eventual.has_replica(range) && !world.has_faulty_disk(at) {
         process.eventual.validate(range)
     } else {
         Ok(())

@@ -21,7 +21,7 @@ const PAYLOAD_COMMAND: u8 = 1;
 /// Length of the keyspace ID that precedes the user key in an encoded key.
 const KEYSPACE_BYTES: usize = 4;
 /// Maximum number of keys listed for a message with many keys.
-const KEYS_NAMED_MAX: usize = 3;
+const KEYS_LISTED_MAX: usize = 3;
 
 /// Readable names for the numeric IDs in messages.
 #[derive(Clone, Debug, Default)]
@@ -34,22 +34,22 @@ pub(crate) struct Names {
 
 /// The description of a message and the keys that it concerns, formatted by [`Names::key`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Said {
+pub(crate) struct Description {
     pub(crate) text: String,
     pub(crate) keys: Vec<String>,
 }
 
 /// The description of a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct EntrySaid {
+pub(crate) struct EntryDescription {
     pub(crate) index: u64,
     pub(crate) term: u64,
-    pub(crate) said: Said,
+    pub(crate) description: Description,
 }
 
-impl Said {
-    fn new(text: impl Into<String>) -> Said {
-        Said {
+impl Description {
+    fn new(text: impl Into<String>) -> Description {
+        Description {
             text: text.into(),
             keys: Vec::new(),
         }
@@ -57,11 +57,11 @@ impl Said {
 }
 
 /// The user key in `keyspace/key`.
-fn short(key: &str) -> &str {
+fn user_key(key: &str) -> &str {
     key.split_once('/').map_or(key, |(_, key)| key)
 }
 
-pub(crate) fn text_of(value: &[u8]) -> String {
+pub(crate) fn lossy_text(value: &[u8]) -> String {
     String::from_utf8_lossy(value).into_owned()
 }
 
@@ -69,12 +69,12 @@ impl Names {
     /// Formats an encoded key as `keyspace/key`.
     pub(crate) fn key(&self, encoded: &[u8]) -> String {
         let Some((keyspace, key)) = encoded.split_first_chunk::<KEYSPACE_BYTES>() else {
-            return text_of(encoded);
+            return lossy_text(encoded);
         };
         let keyspace = u32::from_be_bytes(*keyspace);
         let name = self.keyspaces.get(&keyspace);
         let name = name.cloned().unwrap_or_else(|| keyspace.to_string());
-        format!("{name}/{}", text_of(key))
+        format!("{name}/{}", lossy_text(key))
     }
 
     /// Formats a dot as its node, incarnation and counter.
@@ -90,7 +90,7 @@ impl Names {
     }
 
     fn dots(&self, dots: &Dots) -> String {
-        let named = dots.actors().flat_map(|(actor, counters)| {
+        let labels = dots.actors().flat_map(|(actor, counters)| {
             counters.ranges().map(move |(first, last)| {
                 let name = self.dot(Dot::new(actor, first));
                 if last > first {
@@ -99,15 +99,15 @@ impl Names {
                 name
             })
         });
-        named.collect::<Vec<_>>().join(" ")
+        labels.collect::<Vec<_>>().join(" ")
     }
 
     fn delta(&self, bytes: &Bytes) -> String {
         let Ok(delta) = Delta::decode(bytes) else {
             return "(undecodable)".to_owned();
         };
-        let what = match &delta.value {
-            Some(value) => format!("= {}", text_of(value)),
+        let action = match &delta.value {
+            Some(value) => format!("= {}", lossy_text(value)),
             None => "deleted".to_owned(),
         };
         let replaced = if delta.context.is_empty() {
@@ -115,14 +115,14 @@ impl Names {
         } else {
             format!(" over {}", self.dots(&delta.context))
         };
-        format!("{what} as {}{replaced}", self.dot(delta.dot))
+        format!("{action} as {}{replaced}", self.dot(delta.dot))
     }
 
-    fn deltas(&self, key: &[u8], deltas: &[Bytes]) -> Said {
+    fn deltas(&self, key: &[u8], deltas: &[Bytes]) -> Description {
         let key = self.key(key);
         let deltas: Vec<String> = deltas.iter().map(|delta| self.delta(delta)).collect();
-        Said {
-            text: format!("{} {}", short(&key), deltas.join("; ")),
+        Description {
+            text: format!("{} {}", user_key(&key), deltas.join("; ")),
             keys: vec![key],
         }
     }
@@ -134,7 +134,7 @@ impl Names {
         };
         let live = state.live();
         let live: Vec<String> = live
-            .map(|(dot, value)| format!("{} as {}", text_of(&value.payload), self.dot(*dot)))
+            .map(|(dot, value)| format!("{} as {}", lossy_text(&value.payload), self.dot(*dot)))
             .collect();
         if live.is_empty() {
             "nothing".to_owned()
@@ -143,17 +143,17 @@ impl Names {
         }
     }
 
-    fn states<'a>(&self, states: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Said {
+    fn states<'a>(&self, states: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Description {
         let states: Vec<(String, String)> = states
             .map(|(key, state)| (self.key(key), self.state(state)))
             .collect();
-        let named = states.iter().take(KEYS_NAMED_MAX);
-        let named = named.map(|(key, state)| format!("{}: {state}", short(key)));
-        let mut text = named.collect::<Vec<_>>().join(", ");
-        if states.len() > KEYS_NAMED_MAX {
-            text += &format!(", and {} more keys", states.len() - KEYS_NAMED_MAX);
+        let labels = states.iter().take(KEYS_LISTED_MAX);
+        let labels = labels.map(|(key, state)| format!("{}: {state}", user_key(key)));
+        let mut text = labels.collect::<Vec<_>>().join(", ");
+        if states.len() > KEYS_LISTED_MAX {
+            text += &format!(", and {} more keys", states.len() - KEYS_LISTED_MAX);
         }
-        Said {
+        Description {
             text: if text.is_empty() {
                 "no keys".to_owned()
             } else {
@@ -163,46 +163,46 @@ impl Names {
         }
     }
 
-    fn key_states(&self, states: &[wire::KeyState]) -> Said {
+    fn key_states(&self, states: &[wire::KeyState]) -> Description {
         self.states(states.iter().map(|state| (&state.key, &state.state)))
     }
 
-    fn write(&self, what: &str, write: &wire::Write, value: bool) -> Said {
+    fn write(&self, action: &str, write: &wire::Write, value: bool) -> Description {
         let key = self.key(&write.key);
         let value = if value {
-            format!(" = {}", text_of(&write.value))
+            format!(" = {}", lossy_text(&write.value))
         } else {
             String::new()
         };
-        Said {
-            text: format!("{what} {}{value}", short(&key)),
+        Description {
+            text: format!("{action} {}{value}", user_key(&key)),
             keys: vec![key],
         }
     }
 
     /// Describes a log entry.
-    pub(crate) fn entry(&self, entry: &wire::Entry) -> EntrySaid {
-        EntrySaid {
+    pub(crate) fn entry(&self, entry: &wire::Entry) -> EntryDescription {
+        EntryDescription {
             index: entry.index,
             term: entry.term,
-            said: self.payload(&entry.payload),
+            description: self.payload(&entry.payload),
         }
     }
 
-    fn payload(&self, payload: &Bytes) -> Said {
+    fn payload(&self, payload: &Bytes) -> Description {
         match payload.first() {
-            Some(&PAYLOAD_BLANK) => Said::new("no-op"),
+            Some(&PAYLOAD_BLANK) => Description::new("no-op"),
             Some(&PAYLOAD_COMMAND) => match wire::Command::decode(payload.slice(1..)) {
                 Ok(command) => self.command(&command),
-                Err(_) => Said::new("(undecodable)"),
+                Err(_) => Description::new("(undecodable)"),
             },
-            Some(_) | None => Said::new("membership"),
+            Some(_) | None => Description::new("membership"),
         }
     }
 
-    fn command(&self, command: &wire::Command) -> Said {
+    fn command(&self, command: &wire::Command) -> Description {
         let Some(operation) = &command.operation else {
-            return Said::new("nothing");
+            return Description::new("nothing");
         };
         match operation {
             Operation::Put(write) => self.write("put", write, true),
@@ -213,170 +213,182 @@ impl Names {
             }
             Operation::Absorb(absorb) => {
                 let items = absorb.items.iter();
-                let said = self.states(items.map(|item| (&item.key, &item.state)));
-                Said {
-                    text: format!("absorb {}", said.text),
-                    ..said
+                let description = self.states(items.map(|item| (&item.key, &item.state)));
+                Description {
+                    text: format!("absorb {}", description.text),
+                    ..description
                 }
             }
             Operation::Tentative(tentative) => {
-                let said = self.deltas(&tentative.key, &tentative.deltas);
-                Said {
-                    text: format!("tentative {}", said.text),
-                    ..said
+                let description = self.deltas(&tentative.key, &tentative.deltas);
+                Description {
+                    text: format!("tentative {}", description.text),
+                    ..description
                 }
             }
-            Operation::Ceiling(_) => Said::new("revision ceiling"),
-            Operation::CollectBelow(_) => Said::new("collect old versions"),
-            Operation::CloseRequest(_) => Said::new("close request ID"),
-            other => Said::new(first_word(&format!("{other:?}")).to_lowercase()),
+            Operation::Ceiling(_) => Description::new("revision ceiling"),
+            Operation::CollectBelow(_) => Description::new("collect old versions"),
+            Operation::CloseRequest(_) => Description::new("close request ID"),
+            other => Description::new(first_word(&format!("{other:?}")).to_lowercase()),
         }
     }
 
     /// Describes a message's body.
-    pub(crate) fn body(&self, body: &Body) -> Said {
+    pub(crate) fn body(&self, body: &Body) -> Description {
         match body {
             Body::Append(append) => self.append(append),
-            Body::AppendResponse(response) => Said::new(appended(response)),
+            Body::AppendResponse(response) => Description::new(describe_append_response(response)),
             Body::Vote(vote) => {
                 let term = vote.vote.map_or(0, |vote| vote.term);
-                let what = if vote.pre_vote { "pre-vote" } else { "vote" };
-                Said::new(format!("{what} request for term {term}"))
+                let action = if vote.pre_vote { "pre-vote" } else { "vote" };
+                Description::new(format!("{action} request for term {term}"))
             }
             Body::VoteResponse(response) => {
                 let term = response.vote.map_or(0, |vote| vote.term);
-                let what = if response.granted {
+                let action = if response.granted {
                     "vote granted"
                 } else {
                     "vote denied"
                 };
-                Said::new(format!("{what}, term {term}"))
+                Description::new(format!("{action}, term {term}"))
             }
             Body::Snapshot(chunk) => {
                 let index = chunk.last.map_or(0, |last| last.index);
-                Said::new(format!("snapshot at index {index}"))
+                Description::new(format!("snapshot at index {index}"))
             }
             Body::SnapshotResponse(response) if response.installed => {
-                Said::new("snapshot installed")
+                Description::new("snapshot installed")
             }
             Body::TransferLeader(transfer) => {
-                Said::new(format!("transfer leadership to n{}", transfer.to))
+                Description::new(format!("transfer leadership to n{}", transfer.to))
             }
             Body::Forward(forward) => self.forward(forward),
-            Body::ForwardResponse(response) => self.forwarded(response),
+            Body::ForwardResponse(response) => self.forward_response(response),
             Body::TransferLeaderResponse(response) => {
-                Said::new(if response.accepted { "yes" } else { "no" })
+                Description::new(if response.accepted { "yes" } else { "no" })
             }
-            Body::ReadIndex(_) => Said::new("read index request"),
+            Body::ReadIndex(_) => Description::new("read index request"),
             Body::ReadIndexResponse(response) => {
                 let index = response.log_id.map_or(0, |log_id| log_id.index);
                 if response.ok {
-                    Said::new(format!("committed up to {index}"))
+                    Description::new(format!("committed up to {index}"))
                 } else {
-                    Said::new("not the leader")
+                    Description::new("not the leader")
                 }
             }
-            Body::Failure(failure) => Said::new(format!("failed: {}", failure.problem)),
-            Body::Eventual(request) => self.asks(request),
-            Body::EventualResponse(response) => self.answers(response),
-            other => Said::new(first_word(&format!("{other:?}"))),
+            Body::Failure(failure) => Description::new(format!("failed: {}", failure.problem)),
+            Body::Eventual(request) => self.eventual_request(request),
+            Body::EventualResponse(response) => self.eventual_response(response),
+            other => Description::new(first_word(&format!("{other:?}"))),
         }
     }
 
-    fn append(&self, append: &wire::AppendRequest) -> Said {
-        let entries: Vec<EntrySaid> = append.entries.iter().map(|one| self.entry(one)).collect();
+    fn append(&self, append: &wire::AppendRequest) -> Description {
+        let entries: Vec<EntryDescription> =
+            append.entries.iter().map(|one| self.entry(one)).collect();
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             let committed = append.committed.map_or(0, |committed| committed.index);
-            return Said::new(format!("committed up to {committed}"));
+            return Description::new(format!("committed up to {committed}"));
         };
         let texts: Vec<&str> = entries
             .iter()
-            .map(|entry| entry.said.text.as_str())
+            .map(|entry| entry.description.text.as_str())
             .collect();
-        let place = if first.index == last.index {
+        let indexes = if first.index == last.index {
             first.index.to_string()
         } else {
             format!("{}..{}", first.index, last.index)
         };
-        Said {
-            text: format!("append {place} of term {}: {}", last.term, texts.join("; ")),
-            keys: entries.into_iter().flat_map(|one| one.said.keys).collect(),
+        Description {
+            text: format!(
+                "append {indexes} of term {}: {}",
+                last.term,
+                texts.join("; ")
+            ),
+            keys: entries
+                .into_iter()
+                .flat_map(|one| one.description.keys)
+                .collect(),
         }
     }
 
-    fn forward(&self, forward: &wire::Forward) -> Said {
+    fn forward(&self, forward: &wire::Forward) -> Description {
         use pipeline_request::Request;
         let request = forward.request.as_ref();
         let Some(request) = request.and_then(|request| request.request.as_ref()) else {
-            return Said::new("serve nothing");
+            return Description::new("serve nothing");
         };
-        let (what, keyspace, key) = match request {
+        let (action, keyspace, key) = match request {
             Request::Get(get) => ("get", &get.keyspace, &get.key),
             Request::Put(put) => ("put", &put.keyspace, &put.key),
             Request::Delete(delete) => ("delete", &delete.keyspace, &delete.key),
             Request::CompareAndSet(set) => ("compare-and-set", &set.keyspace, &set.key),
-            other => return Said::new(format!("serve {}", first_word(&format!("{other:?}")))),
+            other => {
+                return Description::new(format!("serve {}", first_word(&format!("{other:?}"))));
+            }
         };
         let value = match request {
-            Request::Put(put) => format!(" = {}", text_of(&put.value)),
-            Request::CompareAndSet(set) => format!(" = {}", text_of(&set.value)),
+            Request::Put(put) => format!(" = {}", lossy_text(&put.value)),
+            Request::CompareAndSet(set) => format!(" = {}", lossy_text(&set.value)),
             _ => String::new(),
         };
-        let key = text_of(key);
-        Said {
-            text: format!("serve {what} {key}{value}"),
+        let key = lossy_text(key);
+        Description {
+            text: format!("serve {action} {key}{value}"),
             keys: vec![format!("{keyspace}/{key}")],
         }
     }
 
-    fn forwarded(&self, response: &wire::ForwardResponse) -> Said {
+    fn forward_response(&self, response: &wire::ForwardResponse) -> Description {
         use pipeline_response::Response;
         let response = response.response.as_ref();
         let response = response.and_then(|response| response.response.as_ref());
         match response {
-            Some(Response::Error(error)) => Said::new(format!("refused: {}", error.message)),
+            Some(Response::Error(error)) => Description::new(format!("refused: {}", error.message)),
             Some(Response::Get(get)) => match &get.entry {
-                Some(entry) => Said::new(format!("value {}", text_of(&entry.value))),
-                None => Said::new("not found"),
+                Some(entry) => Description::new(format!("value {}", lossy_text(&entry.value))),
+                None => Description::new("not found"),
             },
-            Some(Response::CompareAndSet(set)) if !set.succeeded => Said::new("comparison failed"),
-            Some(_) => Said::new("done"),
-            None => Said::new("nothing"),
+            Some(Response::CompareAndSet(set)) if !set.succeeded => {
+                Description::new("comparison failed")
+            }
+            Some(_) => Description::new("done"),
+            None => Description::new("nothing"),
         }
     }
 
-    fn asks(&self, request: &wire::EventualRequest) -> Said {
+    fn eventual_request(&self, request: &wire::EventualRequest) -> Description {
         let Some(request) = &request.request else {
-            return Said::new("nothing");
+            return Description::new("nothing");
         };
-        let with = |verb: &str, said: Said| Said {
-            text: format!("{verb} {}", said.text),
-            keys: said.keys,
+        let with = |verb: &str, description: Description| Description {
+            text: format!("{verb} {}", description.text),
+            keys: description.keys,
         };
         match request {
             Asks::Stores(stores) => {
                 let stores = stores.stores.iter();
-                let stores: Vec<Said> = stores
+                let stores: Vec<Description> = stores
                     .map(|store| self.deltas(&store.key, &store.deltas))
                     .collect();
-                with("store", joined(stores))
+                with("store", concat(stores))
             }
             Asks::HandOver(hints) => {
                 let hints = hints.items.iter();
-                let hints: Vec<Said> = hints
+                let hints: Vec<Description> = hints
                     .map(|hint| self.deltas(&hint.key, std::slice::from_ref(&hint.delta)))
                     .collect();
-                with("hand over", joined(hints))
+                with("hand over", concat(hints))
             }
             Asks::Fetch(fetch) => {
                 let key = self.key(&fetch.key);
-                Said {
-                    text: format!("fetch {}", short(&key)),
+                Description {
+                    text: format!("fetch {}", user_key(&key)),
                     keys: vec![key],
                 }
             }
-            Asks::Chunk(_) => Said::new("request chunk"),
-            Asks::NextChunk(_) => Said::new("fetch next response chunk"),
+            Asks::Chunk(_) => Description::new("request chunk"),
+            Asks::NextChunk(_) => Description::new("fetch next response chunk"),
             Asks::Join(join) => with("join", self.key_states(&join.states)),
             Asks::Decide(decide) if decide.states.is_empty() => {
                 with("decide", self.deltas(&decide.key, &decide.deltas))
@@ -384,24 +396,26 @@ impl Names {
             Asks::Decide(decide) => with("decide", self.key_states(&decide.states)),
             Asks::Collect(collect) => {
                 let keys: Vec<String> = collect.keys.iter().map(|key| self.key(key)).collect();
-                let named: Vec<&str> = keys.iter().map(|key| short(key)).collect();
-                Said {
-                    text: format!("collect overlay rows of {}", named.join(", ")),
+                let labels: Vec<&str> = keys.iter().map(|key| user_key(key)).collect();
+                Description {
+                    text: format!("collect overlay rows of {}", labels.join(", ")),
                     keys,
                 }
             }
-            Asks::TreeRoot(_) => Said::new("compare hash tree roots"),
-            Asks::TreeLeaves(_) | Asks::TreeKeys(_) => Said::new("find hash tree differences"),
-            Asks::ClockMerge(_) => Said::new("merge clock"),
-            Asks::Page(_) => Said::new("fetch page"),
-            Asks::RepairNow(_) => Said::new("repair now"),
-            Asks::StartsAsked(_) => Said::new("query incarnations"),
+            Asks::TreeRoot(_) => Description::new("compare hash tree roots"),
+            Asks::TreeLeaves(_) | Asks::TreeKeys(_) => {
+                Description::new("find hash tree differences")
+            }
+            Asks::ClockMerge(_) => Description::new("merge clock"),
+            Asks::Page(_) => Description::new("fetch page"),
+            Asks::RepairNow(_) => Description::new("repair now"),
+            Asks::StartsAsked(_) => Description::new("query incarnations"),
         }
     }
 
-    fn answers(&self, response: &wire::EventualResponse) -> Said {
+    fn eventual_response(&self, response: &wire::EventualResponse) -> Description {
         let Some(response) = &response.response else {
-            return Said::new("nothing");
+            return Description::new("nothing");
         };
         let holder = |primary: bool| {
             if primary {
@@ -411,49 +425,56 @@ impl Names {
             }
         };
         match response {
-            Answers::Stored(stored) => Said::new(format!("stored {}", holder(stored.primary))),
+            Answers::Stored(stored) => {
+                Description::new(format!("stored {}", holder(stored.primary)))
+            }
             Answers::StoresTaken(taken) if !taken.refused.is_empty() => {
                 let refused = taken.refused.iter().map(|one| one.problem.as_str());
-                Said::new(format!(
+                Description::new(format!(
                     "refused: {}",
                     refused.collect::<Vec<_>>().join(", ")
                 ))
             }
-            Answers::StoresTaken(taken) => Said::new(format!("stored {}", holder(taken.primary))),
-            Answers::Fetched(fetched) => {
-                let beside = if fetched.tentative { ", tentative" } else { "" };
-                Said::new(format!("{}{beside}", self.state(&fetched.state)))
+            Answers::StoresTaken(taken) => {
+                Description::new(format!("stored {}", holder(taken.primary)))
             }
-            Answers::Joined(joined) => with_states("joined", self.key_states(&joined.states)),
+            Answers::Fetched(fetched) => {
+                let suffix = if fetched.tentative { ", tentative" } else { "" };
+                Description::new(format!("{}{suffix}", self.state(&fetched.state)))
+            }
+            Answers::Joined(response) => with_states("joined", self.key_states(&response.states)),
             Answers::Collected(collected) => {
                 with_states("overlay rows", self.key_states(&collected.states))
             }
-            Answers::Committed(_) => Said::new("committed"),
-            Answers::Chunk(_) => Said::new("response chunk"),
-            Answers::Problem(problem) => Said::new(format!("refused: {problem}")),
-            Answers::TreeSums(sums) if sums.equal => Said::new("hash trees match"),
-            Answers::TreeSums(_) => Said::new("hash trees differ"),
-            other => Said::new(first_word(&format!("{other:?}"))),
+            Answers::Committed(_) => Description::new("committed"),
+            Answers::Chunk(_) => Description::new("response chunk"),
+            Answers::Problem(problem) => Description::new(format!("refused: {problem}")),
+            Answers::TreeSums(sums) if sums.equal => Description::new("hash trees match"),
+            Answers::TreeSums(_) => Description::new("hash trees differ"),
+            other => Description::new(first_word(&format!("{other:?}"))),
         }
     }
 }
 
-fn with_states(verb: &str, states: Said) -> Said {
-    Said {
+fn with_states(verb: &str, states: Description) -> Description {
+    Description {
         text: format!("{verb}: {}", states.text),
         keys: states.keys,
     }
 }
 
-fn joined(said: Vec<Said>) -> Said {
-    let texts: Vec<&str> = said.iter().map(|one| one.text.as_str()).collect();
-    Said {
+fn concat(description: Vec<Description>) -> Description {
+    let texts: Vec<&str> = description.iter().map(|one| one.text.as_str()).collect();
+    Description {
         text: texts.join("; "),
-        keys: said.iter().flat_map(|one| one.keys.clone()).collect(),
+        keys: description
+            .iter()
+            .flat_map(|one| one.keys.clone())
+            .collect(),
     }
 }
 
-fn appended(response: &wire::AppendResponse) -> String {
+fn describe_append_response(response: &wire::AppendResponse) -> String {
     let index = response.log_id.map_or(0, |log_id| log_id.index);
     let term = response.vote.map_or(0, |vote| vote.term);
     match response.kind() {
@@ -504,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn an_append_says_what_it_carries() {
+    fn append_description_lists_its_entries() {
         let entry = |index, payload| wire::Entry {
             term: 3,
             index,
@@ -515,14 +536,14 @@ mod tests {
             entries: vec![entry(17, blank), entry(18, put("key-2", "41"))],
             ..wire::AppendRequest::default()
         };
-        let said = names().body(&Body::Append(append));
+        let description = names().body(&Body::Append(append));
         let text = "append 17..18 of term 3: no-op; put key-2 = 41";
-        assert_eq!(said.text, text);
-        assert_eq!(said.keys, ["mixed/key-2"]);
+        assert_eq!(description.text, text);
+        assert_eq!(description.keys, ["mixed/key-2"]);
     }
 
     #[test]
-    fn a_copy_says_what_it_is_and_what_it_replaces() {
+    fn store_description_shows_dot_and_context() {
         let actor = Actor {
             disk: 0xabc,
             start: 1,
@@ -549,9 +570,9 @@ mod tests {
         let request = wire::EventualRequest {
             request: Some(Asks::Stores(stores)),
         };
-        let said = names().body(&Body::Eventual(Box::new(request)));
-        assert_eq!(said.text, "store key-2 = 41 as n2.1:5 over n2.1:4");
-        assert_eq!(said.keys, ["mixed/key-2"]);
+        let description = names().body(&Body::Eventual(Box::new(request)));
+        assert_eq!(description.text, "store key-2 = 41 as n2.1:5 over n2.1:4");
+        assert_eq!(description.keys, ["mixed/key-2"]);
         let state = names().state(&delta.state().encode());
         assert_eq!(state, "41 as n2.1:5");
     }

@@ -13,7 +13,7 @@ use quorate_eventual::{EventualNode, EventualOptions};
 use quorate_gateway::{Context, Gateway, GatewayError, GatewayOptions, Limits, start_eventual};
 use quorate_proto::internal::CatalogNode;
 use quorate_proto::v1::{pipeline_request::Request, pipeline_response::Response};
-use quorate_raft::{RaftNode, RaftNodeOptions, Seams};
+use quorate_raft::{Environment, RaftNode, RaftNodeOptions};
 use quorate_server::start_gateway;
 use quorate_storage::disk::{Disk, SimDisk};
 use quorate_storage::engine::{Engine, EngineOptions};
@@ -64,16 +64,16 @@ pub struct Process {
     /// The node's gateway.
     pub gateway: Gateway,
     /// Closes when the process ends.
-    pub life: watch::Receiver<()>,
+    pub alive: watch::Receiver<()>,
 }
 
 /// The ID of the node at index `at`. Indexes start at 0 and IDs at 1.
-pub fn id_of(at: usize) -> NodeId {
+pub fn node_id(at: usize) -> NodeId {
     NodeId(at as u64 + 1)
 }
 
 impl NodeSettings {
-    /// Starts a node from the contents of its disk. `starts` counts its starts, including this one.
+    /// Starts a node from the contents of its disk. `incarnation` counts its starts, including this one.
     ///
     /// # Errors
     ///
@@ -81,19 +81,19 @@ impl NodeSettings {
     pub async fn start(
         &self,
         at: usize,
-        starts: u64,
+        incarnation: u64,
         disk: SimDisk,
         clock: SimulatedClock,
         network: &SimulatedNetwork,
-        life: watch::Receiver<()>,
+        alive: watch::Receiver<()>,
     ) -> Result<Process, String> {
         let disk: Arc<dyn Disk> = Arc::new(disk);
-        let id = id_of(at);
+        let id = node_id(at);
         let dir = PathBuf::from(format!("/node{id}"));
         disk.create_dir_all(&dir).map_err(|error| chain(&error))?;
         let (log, engine) = self.storage(&disk, &dir, id)?;
-        let seed = self.seed.wrapping_mul(31).wrapping_add(id.0) ^ starts << 48;
-        let seams = Seams {
+        let seed = self.seed.wrapping_mul(31).wrapping_add(id.0) ^ incarnation << 48;
+        let seams = Environment {
             clock: Arc::new(clock),
             randomness: Arc::new(SeededRandomness::new(seed)),
             transport: network.link(id),
@@ -108,7 +108,7 @@ impl NodeSettings {
         })?;
         let options = GatewayOptions {
             // The gateway uses the low bits. Two incarnations must not issue the same request IDs.
-            client: ClientId(id.0 << 32 | starts << 8),
+            client: ClientId(id.0 << 32 | incarnation << 8),
             limits: self.limits,
         };
         let gateway = start_gateway(raft.clone(), eventual.clone(), options);
@@ -116,7 +116,7 @@ impl NodeSettings {
             raft,
             eventual,
             gateway,
-            life,
+            alive,
         })
     }
 
@@ -146,32 +146,34 @@ impl NodeSettings {
 
     fn raft_options(&self, at: usize, dir: PathBuf) -> RaftNodeOptions {
         let node = |at| CatalogNode {
-            id: id_of(at).0,
+            id: node_id(at).0,
             weight: 1,
             region: if self.has_regions { region_of(at) } else { "" }.to_owned(),
             ..CatalogNode::default()
         };
-        let usual = RaftNodeOptions::new(node(at), "simulated", dir);
-        let founders = 0..self.nodes;
-        let (bootstrap, join) = if founders.contains(&at) {
-            (founders.map(node).collect(), Vec::new())
+        let defaults = RaftNodeOptions::new(node(at), "simulated", dir);
+        let initial_members = 0..self.nodes;
+        let (bootstrap, join) = if initial_members.contains(&at) {
+            (initial_members.map(node).collect(), Vec::new())
         } else {
             (
                 Vec::new(),
-                founders.map(|at| (id_of(at), String::new())).collect(),
+                initial_members
+                    .map(|at| (node_id(at), String::new()))
+                    .collect(),
             )
         };
         RaftNodeOptions {
             // The default lease has nearly expired when a new leader is elected, leaving little to wait out.
-            read_lease: usual.read_lease * 2,
+            read_lease: defaults.read_lease * 2,
             bootstrap,
             join,
             purge_entries: self.purge_entries,
-            kept_entries: self.kept_entries,
-            followed_events_max: self
+            retained_entries: self.kept_entries,
+            recent_events_max: self
                 .followed_events_max
-                .unwrap_or(usual.followed_events_max),
-            ..usual
+                .unwrap_or(defaults.recent_events_max),
+            ..defaults
         }
     }
 }
@@ -181,27 +183,27 @@ impl Process {
     pub async fn serve(
         &mut self,
         request: Request,
-        within: Duration,
+        timeout: Duration,
     ) -> Option<Result<Response, GatewayError>> {
         let now = Instant::now();
         let gateway = self.gateway.clone();
         let served = gateway
             .boxed()
-            .serve(request, Context::new(now, now + within));
-        self.outlive(served).await
+            .serve(request, Context::new(now, now + timeout));
+        self.run_while_alive(served).await
     }
 
     /// Runs `work` and returns its result, or `None` if the process ends first.
-    pub async fn outlive<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+    pub async fn run_while_alive<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
             done = work => Some(done),
-            _ = self.life.changed() => None,
+            _ = self.alive.changed() => None,
         }
     }
 
     /// Stops the process without notifying its peers.
-    pub fn end(self) {
+    pub fn stop(self) {
         self.gateway.stop();
         self.eventual.stop();
         self.raft.abandon();

@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
-use quorate_storage::disk::sim::Dice;
+use quorate_storage::disk::sim::SeededRng;
 use quorate_types::planted::Bugs;
 
-use crate::faults::{Fault, KINDS, Planned};
+use crate::faults::{Fault, KINDS, ScheduledFault};
 use crate::settings::{Setting, Settings};
-use crate::work::Work;
+use crate::workload::Workload;
 
 /// Inclusive bounds of the counts that a seed chooses.
 const NODES: (u64, u64) = (3, 7);
@@ -23,7 +23,7 @@ const REGIONS: (u64, u64) = (1, 4);
 /// Default clock error bound for read leases.
 const LEASE_BOUND_MS: u64 = 200;
 /// Maximum number of workloads in a run. With more, each has too few clients to cause contention.
-const WORK_MAX: usize = 4;
+const WORKLOADS_MAX: usize = 4;
 /// Default duration of the workload, in simulated time.
 const TIME_DEFAULT: Duration = Duration::from_secs(8);
 
@@ -67,7 +67,7 @@ impl Family {
     /// # Errors
     ///
     /// The name is unknown. The message lists the valid names.
-    pub fn named(name: &str) -> Result<Family, String> {
+    pub fn from_name(name: &str) -> Result<Family, String> {
         let names = Family::ALL.map(Family::name).join(", ");
         let found = Family::ALL.into_iter().find(|family| family.name() == name);
         found.ok_or_else(|| format!("expected one of: {names}"))
@@ -100,11 +100,11 @@ pub struct Options {
     /// Duration of the workload, in simulated time.
     pub time: Option<Duration>,
     /// The workloads to run. If empty, the seed chooses them.
-    pub work: Vec<Work>,
+    pub workloads: Vec<Workload>,
     /// If set, inject only these faults of the plan.
-    pub only: Option<Vec<Chosen>>,
-    /// Overrides the seed for randomness during execution. See [`Plan::course`].
-    pub course: Option<u64>,
+    pub only: Option<Vec<FaultSelection>>,
+    /// Overrides the seed for randomness during execution. See [`Plan::execution_seed`].
+    pub execution_seed: Option<u64>,
     /// Overrides for the settings that the seed chooses.
     pub settings: Vec<(&'static Setting, u64)>,
     /// Check invariants and compare replicas throughout the run, not only at the end.
@@ -120,9 +120,9 @@ impl Default for Options {
             nodes: None,
             clients: None,
             time: None,
-            work: Vec::new(),
+            workloads: Vec::new(),
             only: None,
-            course: None,
+            execution_seed: None,
             settings: Vec::new(),
             thorough: false,
             planted: Bugs::default(),
@@ -132,13 +132,13 @@ impl Default for Options {
 
 /// Selects one of a seed's faults, optionally overriding its timing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Chosen {
+pub struct FaultSelection {
     /// The fault's index in the seed's plan.
     pub number: usize,
     /// Overrides the start time.
     pub at: Option<Duration>,
     /// Overrides the duration.
-    pub lasts: Option<Duration>,
+    pub duration: Option<Duration>,
 }
 
 /// A complete description of a run.
@@ -148,7 +148,7 @@ pub struct Plan {
     pub seed: u64,
     /// The seed for all randomness during execution. Equals `seed` unless overridden. A shrunk plan executes
     /// differently anyway, so it can be tried with several values.
-    pub course: u64,
+    pub execution_seed: u64,
     /// Number of nodes.
     pub nodes: usize,
     /// Total number of clients across all workloads.
@@ -156,9 +156,9 @@ pub struct Plan {
     /// Duration of the workload, in simulated time.
     pub time: Duration,
     /// The workloads that clients run.
-    pub work: Vec<Work>,
+    pub workloads: Vec<Workload>,
     /// The faults to inject, ordered by start time.
-    pub faults: Vec<Planned>,
+    pub faults: Vec<ScheduledFault>,
     /// The configuration of nodes and clients.
     pub settings: Settings,
     /// Check invariants and compare replicas throughout the run.
@@ -167,34 +167,34 @@ pub struct Plan {
     pub planted: Bugs,
 }
 
-/// A random number from `least` to `most`, inclusive.
-fn between(dice: &mut Dice, (least, most): (u64, u64)) -> u64 {
-    least + dice.below(most - least + 1)
+/// A random number from `min` to `max`, inclusive.
+fn between(rng: &mut SeededRng, (min, max): (u64, u64)) -> u64 {
+    min + rng.below(max - min + 1)
 }
 
-fn one_of<T: Copy>(dice: &mut Dice, choices: &[T]) -> T {
-    choices[dice.below(choices.len() as u64) as usize]
+fn one_of<T: Copy>(rng: &mut SeededRng, choices: &[T]) -> T {
+    choices[rng.below(choices.len() as u64) as usize]
 }
 
 /// A random non-empty subset of `all`.
-fn some_of<T: Copy>(dice: &mut Dice, all: &[T]) -> Vec<T> {
-    let sure = dice.below(all.len() as u64) as usize;
+fn random_subset<T: Copy>(rng: &mut SeededRng, all: &[T]) -> Vec<T> {
+    let required = rng.below(all.len() as u64) as usize;
     let chosen = all.iter().enumerate();
-    let chosen = chosen.filter(|(at, _)| *at == sure || dice.percent(50));
+    let chosen = chosen.filter(|(at, _)| *at == required || rng.percent(50));
     chosen.map(|(_, one)| *one).collect()
 }
 
 impl Plan {
     /// Derives a plan from a seed, subject to the options.
-    pub fn of(seed: u64, options: &Options) -> Plan {
-        let mut dice = Dice::new(seed ^ 0x71a1);
+    pub fn from_seed(seed: u64, options: &Options) -> Plan {
+        let mut rng = SeededRng::new(seed ^ 0x71a1);
         // Draw everything in the same order regardless of the options, so that overriding one choice (as
         // shrinking does) leaves the others unchanged.
-        let nodes = between(&mut dice, NODES) as usize;
-        let clients = between(&mut dice, CLIENTS) as usize;
-        let pause_max = Duration::from_millis(one_of(&mut dice, &[20, 60, 150, 400]));
-        let work = work(seed);
-        let settings = Settings::draw(&mut dice, pause_max, flush_interval(seed), ranges(seed));
+        let nodes = between(&mut rng, NODES) as usize;
+        let clients = between(&mut rng, CLIENTS) as usize;
+        let pause_max = Duration::from_millis(one_of(&mut rng, &[20, 60, 150, 400]));
+        let workloads = workloads(seed);
+        let settings = Settings::random(&mut rng, pause_max, flush_interval(seed), ranges(seed));
         let nodes = options.nodes.unwrap_or(nodes);
         let has_regions = options.family == Family::Regions;
         let bound_ms = if has_regions && seed.is_multiple_of(2) {
@@ -214,31 +214,31 @@ impl Plan {
             settings.with(setting, *value)
         });
         let time = options.time.unwrap_or(TIME_DEFAULT);
-        let mut drawn = faults(&mut dice, options.family, TIME_DEFAULT);
-        drawn.extend(changes_of_topology(seed, options.family, drawn.len()));
-        drawn.extend(splits(seed, options.family, drawn.len()));
-        drawn.extend(merges(seed, options.family, drawn.len()));
-        drawn.extend(of_regions(seed, options.family, drawn.len()));
+        let mut generated = faults(&mut rng, options.family, TIME_DEFAULT);
+        generated.extend(topology_changes(seed, options.family, generated.len()));
+        generated.extend(splits(seed, options.family, generated.len()));
+        generated.extend(merges(seed, options.family, generated.len()));
+        generated.extend(region_faults(seed, options.family, generated.len()));
         if nodes > settings.replication.max(3) as usize {
-            drawn.extend(join(seed, options.family, drawn.len()));
+            generated.extend(join(seed, options.family, generated.len()));
         }
         let faults = match &options.only {
-            Some(only) => chosen(&drawn, only),
+            Some(only) => chosen(&generated, only),
             None => {
-                drawn.sort_by_key(|fault| (fault.at, fault.number));
-                drawn
+                generated.sort_by_key(|fault| (fault.at, fault.number));
+                generated
             }
         };
         Plan {
             seed,
-            course: options.course.unwrap_or(seed),
+            execution_seed: options.execution_seed.unwrap_or(seed),
             nodes,
             clients: options.clients.unwrap_or(clients),
             time,
-            work: if options.work.is_empty() {
-                work
+            workloads: if options.workloads.is_empty() {
+                workloads
             } else {
-                options.work.clone()
+                options.workloads.clone()
             },
             faults: faults.into_iter().filter(|fault| fault.at < time).collect(),
             settings,
@@ -250,7 +250,7 @@ impl Plan {
 
 impl Plan {
     /// Number of initial members of the cluster.
-    pub(crate) fn founders(&self) -> usize {
+    pub(crate) fn initial_members(&self) -> usize {
         let joins = self
             .faults
             .iter()
@@ -266,147 +266,149 @@ impl Plan {
     }
 
     /// Whether the plan permanently corrupts a copy of stored data.
-    pub(crate) fn damages(&self) -> bool {
-        self.faults.iter().any(|planned| planned.fault.damages())
+    pub(crate) fn corrupts_data(&self) -> bool {
+        self.faults
+            .iter()
+            .any(|planned| planned.fault.corrupts_data())
     }
 }
 
 /// Chooses the workloads. A separate RNG ensures that adding a workload changes no seed's faults.
-fn work(seed: u64) -> Vec<Work> {
-    let mut dice = Dice::new(seed ^ 0x303b);
-    let mut left = Work::ALL.to_vec();
-    while left.len() > WORK_MAX || (left.len() > 1 && dice.percent(25)) {
-        left.remove(dice.below(left.len() as u64) as usize);
+fn workloads(seed: u64) -> Vec<Workload> {
+    let mut rng = SeededRng::new(seed ^ 0x303b);
+    let mut left = Workload::ALL.to_vec();
+    while left.len() > WORKLOADS_MAX || (left.len() > 1 && rng.percent(25)) {
+        left.remove(rng.below(left.len() as u64) as usize);
     }
     left
 }
 
 /// Chooses the engine's flush interval with a separate RNG. The last choice is the server's default.
 fn flush_interval(seed: u64) -> Duration {
-    let mut dice = Dice::new(seed ^ 0xf1a5);
-    Duration::from_millis(one_of(&mut dice, &[300, 1_000, 5_000]))
+    let mut rng = SeededRng::new(seed ^ 0xf1a5);
+    Duration::from_millis(one_of(&mut rng, &[300, 1_000, 5_000]))
 }
 
 /// Chooses, with a separate RNG, the number of ranges that transactions span.
 fn ranges(seed: u64) -> u64 {
-    let mut dice = Dice::new(seed ^ 0x7a45);
-    one_of(&mut dice, &[1, 3, 8])
+    let mut rng = SeededRng::new(seed ^ 0x7a45);
+    one_of(&mut rng, &[1, 3, 8])
 }
 
 /// Plans replica moves and drains with a separate RNG, numbered from `first`.
-fn changes_of_topology(seed: u64, family: Family, first: usize) -> Vec<Planned> {
-    let mut dice = Dice::new(seed ^ 0x70b0);
+fn topology_changes(seed: u64, family: Family, first: usize) -> Vec<ScheduledFault> {
+    let mut rng = SeededRng::new(seed ^ 0x70b0);
     let moves = match family {
         Family::Topology => true,
-        Family::All | Family::Regions => dice.percent(40),
+        Family::All | Family::Regions => rng.percent(40),
         _ => false,
     };
-    let count = between(&mut dice, TOPOLOGY) as usize;
+    let count = between(&mut rng, TOPOLOGY) as usize;
     let planned = (0..count).map(|number| {
-        let micros = dice.below(TIME_DEFAULT.as_micros() as u64);
-        let fault = if dice.percent(80) {
-            let (range, from, to) = (dice.any(), dice.any(), dice.any());
+        let micros = rng.below(TIME_DEFAULT.as_micros() as u64);
+        let fault = if rng.percent(80) {
+            let (range, from, to) = (rng.next_u64(), rng.next_u64(), rng.next_u64());
             Fault::Move { range, from, to }
         } else {
-            Fault::Drain(dice.any())
+            Fault::Drain(rng.next_u64())
         };
-        Planned {
+        ScheduledFault {
             number: first + number,
             at: Duration::from_micros(micros),
-            lasts: Duration::from_millis(500 + dice.below(4_000)),
+            duration: Duration::from_millis(500 + rng.below(4_000)),
             fault,
         }
     });
     planned.filter(|_| moves).collect()
 }
 
-/// Plans region partitions and `Overtake` faults with a separate RNG.
-fn of_regions(seed: u64, family: Family, first: usize) -> Vec<Planned> {
-    let mut dice = Dice::new(seed ^ 0x0cea);
-    let count = between(&mut dice, REGIONS) as usize;
-    let planned = (0..count).map(|number| Planned {
+/// Plans region partitions and `ExpireLeaderLease` faults with a separate RNG.
+fn region_faults(seed: u64, family: Family, first: usize) -> Vec<ScheduledFault> {
+    let mut rng = SeededRng::new(seed ^ 0x0cea);
+    let count = between(&mut rng, REGIONS) as usize;
+    let planned = (0..count).map(|number| ScheduledFault {
         number: first + number,
-        at: Duration::from_micros(dice.below(TIME_DEFAULT.as_micros() as u64)),
-        lasts: Duration::from_millis(1_000 + dice.below(2_000)),
+        at: Duration::from_micros(rng.below(TIME_DEFAULT.as_micros() as u64)),
+        duration: Duration::from_millis(1_000 + rng.below(2_000)),
         fault: if number % 2 == 0 {
-            Fault::Overtake(dice.any())
+            Fault::ExpireLeaderLease(rng.next_u64())
         } else {
-            Fault::CutRegion(dice.any())
+            Fault::IsolateRegion(rng.next_u64())
         },
     });
     planned.filter(|_| family == Family::Regions).collect()
 }
 
 /// For even `Topology` seeds, plans a node join early enough for the node to receive ranges.
-fn join(seed: u64, family: Family, number: usize) -> Option<Planned> {
-    let micros = Dice::new(seed ^ 0x1015).below(TIME_DEFAULT.as_micros() as u64 / 2);
-    (family == Family::Topology && seed.is_multiple_of(2)).then_some(Planned {
+fn join(seed: u64, family: Family, number: usize) -> Option<ScheduledFault> {
+    let micros = SeededRng::new(seed ^ 0x1015).below(TIME_DEFAULT.as_micros() as u64 / 2);
+    (family == Family::Topology && seed.is_multiple_of(2)).then_some(ScheduledFault {
         number,
         at: Duration::from_micros(micros),
-        lasts: Duration::ZERO,
+        duration: Duration::ZERO,
         fault: Fault::Join,
     })
 }
 
 /// Plans range splits with a separate RNG, numbered from `first`.
-fn splits(seed: u64, family: Family, first: usize) -> Vec<Planned> {
-    changes_of_ranges(seed ^ 0x5b17, family, SPLITS, first, |dice| {
+fn splits(seed: u64, family: Family, first: usize) -> Vec<ScheduledFault> {
+    range_changes(seed ^ 0x5b17, family, SPLITS, first, |rng| {
         Fault::SplitRange {
-            keyspace: dice.any(),
-            key: dice.any(),
+            keyspace: rng.next_u64(),
+            key: rng.next_u64(),
         }
     })
 }
 
 /// Plans range merges with a separate RNG, numbered from `first`.
-fn merges(seed: u64, family: Family, first: usize) -> Vec<Planned> {
-    changes_of_ranges(seed ^ 0x3e46, family, MERGES, first, |dice| {
+fn merges(seed: u64, family: Family, first: usize) -> Vec<ScheduledFault> {
+    range_changes(seed ^ 0x3e46, family, MERGES, first, |rng| {
         Fault::MergeRange {
-            keyspace: dice.any(),
-            border: dice.any(),
+            keyspace: rng.next_u64(),
+            boundary: rng.next_u64(),
         }
     })
 }
 
-fn changes_of_ranges(
+fn range_changes(
     seed: u64,
     family: Family,
     count: (u64, u64),
     first: usize,
-    fault: impl Fn(&mut Dice) -> Fault,
-) -> Vec<Planned> {
-    let mut dice = Dice::new(seed);
-    let is_wanted = match family {
-        Family::Topology => dice.percent(80),
-        Family::All | Family::Regions => dice.percent(30),
+    fault: impl Fn(&mut SeededRng) -> Fault,
+) -> Vec<ScheduledFault> {
+    let mut rng = SeededRng::new(seed);
+    let is_enabled = match family {
+        Family::Topology => rng.percent(80),
+        Family::All | Family::Regions => rng.percent(30),
         _ => false,
     };
-    let count = between(&mut dice, count) as usize;
-    let planned = (0..count).map(|number| Planned {
+    let count = between(&mut rng, count) as usize;
+    let planned = (0..count).map(|number| ScheduledFault {
         number: first + number,
-        at: Duration::from_micros(dice.below(TIME_DEFAULT.as_micros() as u64)),
-        lasts: Duration::ZERO,
-        fault: fault(&mut dice),
+        at: Duration::from_micros(rng.below(TIME_DEFAULT.as_micros() as u64)),
+        duration: Duration::ZERO,
+        fault: fault(&mut rng),
     });
-    planned.filter(|_| is_wanted).collect()
+    planned.filter(|_| is_enabled).collect()
 }
 
 /// The selected faults, ordered by start time.
-fn chosen(drawn: &[Planned], only: &[Chosen]) -> Vec<Planned> {
+fn chosen(generated: &[ScheduledFault], only: &[FaultSelection]) -> Vec<ScheduledFault> {
     let chosen = only.iter().filter_map(|chosen| {
-        let fault = drawn.get(chosen.number)?;
-        Some(Planned {
+        let fault = generated.get(chosen.number)?;
+        Some(ScheduledFault {
             at: chosen.at.unwrap_or(fault.at),
-            lasts: chosen.lasts.unwrap_or(fault.lasts),
+            duration: chosen.duration.unwrap_or(fault.duration),
             ..*fault
         })
     });
-    let mut chosen: Vec<Planned> = chosen.collect();
+    let mut chosen: Vec<ScheduledFault> = chosen.collect();
     chosen.sort_by_key(|fault| (fault.at, fault.number));
     chosen
 }
 
-fn faults(dice: &mut Dice, family: Family, time: Duration) -> Vec<Planned> {
+fn faults(rng: &mut SeededRng, family: Family, time: Duration) -> Vec<ScheduledFault> {
     let of_family: Vec<_> = KINDS
         .iter()
         .filter(|kind| match family {
@@ -422,22 +424,22 @@ fn faults(dice: &mut Dice, family: Family, time: Duration) -> Vec<Planned> {
     if of_family.is_empty() {
         return Vec::new();
     }
-    let kinds = some_of(dice, &of_family);
-    let count = between(dice, FAULTS);
-    let mut faults: Vec<Planned> = (0..count)
+    let kinds = random_subset(rng, &of_family);
+    let count = between(rng, FAULTS);
+    let mut faults: Vec<ScheduledFault> = (0..count)
         .map(|number| {
-            let kind = one_of(dice, &kinds);
-            let micros = dice.below(time.as_micros() as u64);
-            let millis = if dice.percent(70) {
-                50 + dice.below(900)
+            let kind = one_of(rng, &kinds);
+            let micros = rng.below(time.as_micros() as u64);
+            let millis = if rng.percent(70) {
+                50 + rng.below(900)
             } else {
-                500 + dice.below(4_000)
+                500 + rng.below(4_000)
             };
-            let fault: Fault = (kind.draw)(dice);
-            Planned {
+            let fault: Fault = (kind.generate)(rng);
+            ScheduledFault {
                 number: number as usize,
                 at: Duration::from_micros(micros),
-                lasts: Duration::from_millis(millis),
+                duration: Duration::from_millis(millis),
                 fault,
             }
         })
@@ -454,25 +456,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_decides_all_of_it() {
-        let plan = |seed| format!("{:?}", Plan::of(seed, &Options::default()));
+    fn seed_determines_the_plan() {
+        let plan = |seed| format!("{:?}", Plan::from_seed(seed, &Options::default()));
         assert_eq!(plan(7), plan(7));
         assert_ne!(plan(7), plan(8));
     }
 
     #[test]
-    fn choices_leave_the_rest_of_a_plan_as_it_was() {
-        let whole = Plan::of(7, &Options::default());
+    fn overrides_leave_the_rest_of_the_plan_unchanged() {
+        let whole = Plan::from_seed(7, &Options::default());
         let less = Options {
             clients: Some(1),
-            only: Some(vec![Chosen {
+            only: Some(vec![FaultSelection {
                 number: 0,
                 at: None,
-                lasts: None,
+                duration: None,
             }]),
             ..Options::default()
         };
-        let less = Plan::of(7, &less);
+        let less = Plan::from_seed(7, &less);
         assert_eq!((less.nodes, less.clients), (whole.nodes, 1));
         assert_eq!(
             format!("{:?}", less.faults),
@@ -486,6 +488,6 @@ mod tests {
             family: Family::Calm,
             ..Options::default()
         };
-        assert!((0..50).all(|seed| Plan::of(seed, &calm).faults.is_empty()));
+        assert!((0..50).all(|seed| Plan::from_seed(seed, &calm).faults.is_empty()));
     }
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use quorate_proto::v1;
 
-use crate::node::id_of;
-use crate::work::Work;
+use crate::node::node_id;
+use crate::workload::Workload;
 use crate::world::World;
 
 /// Nodes are assigned to these regions round-robin.
@@ -20,19 +20,19 @@ pub(crate) fn region_of(at: usize) -> &'static str {
 
 impl World {
     /// Sets the latency between regions, if the plan has regions.
-    pub(crate) fn lay_oceans(&self) {
+    pub(crate) fn set_region_latencies(&self) {
         for from in self.all().filter(|_| self.plan.settings.has_regions) {
             for to in self.all() {
                 let round_trip = Duration::from_millis(ROUND_TRIPS_MS[from % 3][to % 3]);
                 self.network
-                    .set_ocean(id_of(from), id_of(to), round_trip / 2);
+                    .set_link_latency(node_id(from), node_id(to), round_trip / 2);
             }
         }
     }
 
     /// The geography options for a workload's keyspace, if any. Half of all seeds pin its leaders to a
     /// region.
-    pub(crate) fn geography(&self, work: Work) -> Option<v1::Geography> {
+    pub(crate) fn geography(&self, workload: Workload) -> Option<v1::Geography> {
         let (settings, seed) = (&self.plan.settings, self.plan.seed);
         let bound = settings.lease_bound_ms as u32;
         let geography = v1::Geography {
@@ -41,22 +41,22 @@ impl World {
                 .then(|| "region".to_owned()),
             leaders: (settings.has_regions && seed % 4 >= 2)
                 .then(|| region_of(seed as usize).to_owned()),
-            lease_reads_ms: Some(bound).filter(|bound| *bound > 0 && work.mode() != "eventual"),
+            lease_reads_ms: Some(bound).filter(|bound| *bound > 0 && workload.mode() != "eventual"),
         };
         (geography != v1::Geography::default()).then_some(geography)
     }
 
-    /// Partitions a node's region from the others for `lasts`.
-    pub(crate) async fn cut_region(&self, at: usize, lasts: Duration) {
+    /// Partitions a node's region from the others for `duration`.
+    pub(crate) async fn isolate_region(&self, at: usize, duration: Duration) {
         let sides = self
             .all()
             .partition(|other| region_of(*other) == region_of(at));
-        self.cut_for(sides, true, lasts).await;
+        self.partition_for(sides, true, duration).await;
     }
 
-    /// Partitions a range's leader for `lasts` and sets all other clocks ahead of its clock, so that the
+    /// Partitions a range's leader for `duration` and sets all other clocks ahead of its clock, so that the
     /// other nodes consider its lease expired before it does.
-    pub(crate) async fn overtake_leader(&self, range: u64, lasts: Duration) {
+    pub(crate) async fn expire_leader_lease(&self, range: u64, duration: Duration) {
         let ranges = self.ranges();
         let Some((range, primaries)) = ranges.get(range as usize % ranges.len().max(1)) else {
             return;
@@ -74,7 +74,8 @@ impl World {
             .iter()
             .for_each(|at| self.clock(*at).set_offset(ahead));
         self.clock(leader).set_offset(0);
-        self.cut_for((vec![leader], others), true, lasts).await;
+        self.partition_for((vec![leader], others), true, duration)
+            .await;
         self.all().for_each(|at| self.clock(at).set_offset(0));
     }
 }

@@ -8,24 +8,24 @@ use quorate_types::planted::{Bugs, plant_in_thread};
 use tokio::time::Instant;
 
 use crate::faults::inject;
-use crate::final_checks::await_whole;
-use crate::history::{Found, Tape};
-use crate::invariants::Inspector;
+use crate::final_checks::await_recovery;
+use crate::history::{Recorder, Violation};
+use crate::invariants::InvariantChecker;
 use crate::plan::Plan;
-use crate::run_thread::{apart, heard_panics, seeded_runtime};
+use crate::run_thread::{run_isolated, seeded_runtime, take_panics};
 use crate::trace::Trace;
-use crate::work::Workers;
-use crate::world::{Shared, World};
+use crate::workload::Workers;
+use crate::world::{SharedWorld, World};
 
 /// Time allowed beyond the workload for healing and final checks. A longer run counts as hung.
-const BESIDE_MAX: Duration = Duration::from_secs(240);
+const EXTRA_TIME_MAX: Duration = Duration::from_secs(240);
 /// Maximum time for the tasks of stopped processes to exit.
-const ENDED_MAX: Duration = Duration::from_secs(60);
-const THOROUGH_PAUSE: Duration = Duration::from_millis(25);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
+const INVARIANT_CHECK_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Statistics of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Spent {
+pub struct RunStats {
     /// Elapsed simulated time.
     pub simulated: Duration,
     /// Number of faults injected.
@@ -48,25 +48,25 @@ pub struct Outcome {
     /// Descriptions of the violations. Empty if the run passed.
     pub problems: Vec<String>,
     /// The same violations, with details.
-    pub found: Vec<Found>,
+    pub violations: Vec<Violation>,
     /// A hash of all messages, faults, calls, responses and disk writes. The same plan yields the same hash.
     pub hash: u64,
     /// The run's statistics.
-    pub spent: Spent,
+    pub stats: RunStats,
 }
 
 /// A handle for inspecting a run from another thread while it executes, since a hung run never returns.
 #[derive(Clone, Debug)]
-pub struct Running {
+pub struct RunHandle {
     /// The events so far.
     pub trace: Trace,
 }
 
-impl Running {
-    /// Creates a handle for a run that has not started. If `told` is set, the trace keeps readable lines.
-    pub fn new(told: bool) -> Running {
-        Running {
-            trace: Trace::new(told),
+impl RunHandle {
+    /// Creates a handle for a run that has not started. If `keep_lines` is set, the trace keeps readable lines.
+    pub fn new(keep_lines: bool) -> RunHandle {
+        RunHandle {
+            trace: Trace::new(keep_lines),
         }
     }
 
@@ -75,9 +75,9 @@ impl Running {
         self.trace.lines()
     }
 
-    /// The trace lines that are relevant to the violations. See [`Trace::telling`].
-    pub fn telling(&self, found: &[Found]) -> Vec<String> {
-        self.trace.telling(found)
+    /// The trace lines that are relevant to the violations. See [`Trace::summary`].
+    pub fn summary(&self, violations: &[Violation]) -> Vec<String> {
+        self.trace.summary(violations)
     }
 }
 
@@ -86,73 +86,77 @@ impl Running {
 /// # Panics
 ///
 /// If the system cannot create a thread or a runtime.
-pub fn run(plan: &Plan, running: &Running) -> Outcome {
-    let (own, to_tell) = (plan.clone(), running.clone());
-    let mut outcome = apart(move || run_here(&own, &to_tell)).unwrap_or_else(|| {
-        // A real server would abort too. That is not a violation if the plan corrupts a disk.
-        let found = if plan.damages() {
-            Vec::new()
-        } else {
-            vec![Found::other("the process aborted".to_owned())]
-        };
-        cut_short(&running.trace, found)
-    });
-    let texts = outcome.found.iter().map(|found| found.text.clone());
+pub fn run(plan: &Plan, handle: &RunHandle) -> Outcome {
+    let (thread_plan, thread_handle) = (plan.clone(), handle.clone());
+    let mut outcome = run_isolated(move || run_on_this_thread(&thread_plan, &thread_handle))
+        .unwrap_or_else(|| {
+            // A real server would abort too. That is not a violation if the plan corrupts a disk.
+            let violations = if plan.corrupts_data() {
+                Vec::new()
+            } else {
+                vec![Violation::other("the process aborted".to_owned())]
+            };
+            aborted_outcome(&handle.trace, violations)
+        });
+    let texts = outcome
+        .violations
+        .iter()
+        .map(|violations| violations.text.clone());
     outcome.problems = texts.collect();
     outcome
 }
 
-fn cut_short(trace: &Trace, found: Vec<Found>) -> Outcome {
+fn aborted_outcome(trace: &Trace, violations: Vec<Violation>) -> Outcome {
     Outcome {
         problems: Vec::new(),
-        found,
+        violations,
         hash: trace.hash(),
-        spent: Spent {
+        stats: RunStats {
             messages: trace.messages(),
-            ..Spent::default()
+            ..RunStats::default()
         },
     }
 }
 
-fn run_here(plan: &Plan, running: &Running) -> Outcome {
-    let runtime = seeded_runtime(plan.course);
-    let trace = running.trace.clone();
-    let whole = || runtime.block_on(played(plan.clone(), trace.clone()));
-    let mut outcome = catch_unwind(AssertUnwindSafe(whole)).unwrap_or_else(|_| {
-        let what = "the run itself panicked".to_owned();
-        cut_short(&trace, vec![Found::other(what)])
+fn run_on_this_thread(plan: &Plan, handle: &RunHandle) -> Outcome {
+    let runtime = seeded_runtime(plan.execution_seed);
+    let trace = handle.trace.clone();
+    let run_to_end = || runtime.block_on(execute(plan.clone(), trace.clone()));
+    let mut outcome = catch_unwind(AssertUnwindSafe(run_to_end)).unwrap_or_else(|_| {
+        let message = "the run itself panicked".to_owned();
+        aborted_outcome(&trace, vec![Violation::other(message)])
     });
     seed_thread(None);
     plant_in_thread(Bugs::default());
     outcome
-        .found
-        .extend(heard_panics().into_iter().map(Found::other));
+        .violations
+        .extend(take_panics().into_iter().map(Violation::other));
     outcome
 }
 
-async fn played(plan: Plan, trace: Trace) -> Outcome {
-    let begun = Instant::now();
-    let longest = plan.time + BESIDE_MAX;
+async fn execute(plan: Plan, trace: Trace) -> Outcome {
+    let started = Instant::now();
+    let timeout = plan.time + EXTRA_TIME_MAX;
     let world = match World::start(plan, trace.clone()).await {
         Ok(world) => world,
         Err(problem) => {
-            return cut_short(&trace, vec![Found::other(problem)]);
+            return aborted_outcome(&trace, vec![Violation::other(problem)]);
         }
     };
     let mut calls = 0;
-    let mut found = match tokio::time::timeout(longest, course(&world)).await {
-        Ok(tapes) => {
-            calls = tapes.iter().map(Tape::ok).sum();
-            tapes.iter().flat_map(Tape::judge).collect()
+    let mut violations = match tokio::time::timeout(timeout, run_phases(&world)).await {
+        Ok(recorders) => {
+            calls = recorders.iter().map(Recorder::ok).sum();
+            recorders.iter().flat_map(Recorder::check_history).collect()
         }
-        Err(_) => vec![Found::other(format!(
-            "the run hung: not finished after {longest:?}"
+        Err(_) => vec![Violation::other(format!(
+            "the run hung: not finished after {timeout:?}"
         ))],
     };
-    trace.take(&world.disks_digest());
-    let [moves, splits, merges] = world.changes();
-    let spent = Spent {
-        simulated: begun.elapsed(),
+    trace.mix_numbers(&world.disks_digest());
+    let [moves, splits, merges] = world.change_counts();
+    let stats = RunStats {
+        simulated: started.elapsed(),
         faults: world.faults(),
         moves,
         splits,
@@ -160,33 +164,33 @@ async fn played(plan: Plan, trace: Trace) -> Outcome {
         messages: trace.messages(),
         calls,
     };
-    found.extend(world.violations().into_iter().map(Found::other));
-    world.end_all();
-    found.extend(left_over(world).await.map(Found::other));
+    violations.extend(world.violations().into_iter().map(Violation::other));
+    world.stop_all();
+    violations.extend(leaked_tasks(world).await.map(Violation::other));
     Outcome {
         problems: Vec::new(),
-        found,
+        violations,
         hash: trace.hash(),
-        spent,
+        stats,
     }
 }
 
 /// Runs the clients and faults, then heals the cluster, then performs the final reads.
-async fn course(world: &Shared) -> Vec<Tape> {
+async fn run_phases(world: &SharedWorld) -> Vec<Recorder> {
     let plan = &world.plan;
     let reaper = tokio::spawn(world.clone().reap());
     let inspector = plan.thorough.then(|| tokio::spawn(inspect(world.clone())));
     let faults = plan.faults.iter();
     let faults = faults.map(|fault| tokio::spawn(inject(world.clone(), *fault)));
     let faults: Vec<_> = faults.collect();
-    let mut workers = start_work(world);
+    let mut workers = start_workloads(world);
     tokio::time::sleep(plan.time).await;
     faults.iter().for_each(tokio::task::JoinHandle::abort);
     for worker in &mut workers {
         worker.0.stop().await;
     }
-    world.make_whole().await;
-    await_whole(world).await;
+    world.heal_all().await;
+    await_recovery(world).await;
     // A failure from just before healing surfaces a moment later, so the reaper runs until now.
     reaper.abort();
     if let Some(inspector) = inspector {
@@ -195,46 +199,49 @@ async fn course(world: &Shared) -> Vec<Tape> {
     for (worker, _) in &workers {
         worker.finish(FINAL_CLIENTS).await;
     }
-    workers.into_iter().map(|(_, tape)| tape).collect()
+    workers.into_iter().map(|(_, recorder)| recorder).collect()
 }
 
 /// The first ID of the clients that perform the final reads.
 pub(crate) const FINAL_CLIENTS: u64 = 1 << 32;
 
-fn start_work(world: &Shared) -> Vec<(Workers, Tape)> {
+fn start_workloads(world: &SharedWorld) -> Vec<(Workers, Recorder)> {
     let plan = &world.plan;
-    let kinds = plan.work.len();
+    let kinds = plan.workloads.len();
     let share = |at: usize| (plan.clients + kinds - 1 - at) / kinds;
     let mut first = 0;
     let mut workers = Vec::new();
-    for (at, work) in plan.work.iter().enumerate() {
-        let (tape, count) = (Tape::new(*work, world.trace.clone()), share(at) as u64);
-        workers.push((Workers::start(world, tape.clone(), first, count), tape));
+    for (at, work) in plan.workloads.iter().enumerate() {
+        let (recorder, count) = (Recorder::new(*work, world.trace.clone()), share(at) as u64);
+        workers.push((
+            Workers::start(world, recorder.clone(), first, count),
+            recorder,
+        ));
         first += count;
     }
     workers
 }
 
 /// Checks all replicas periodically until one violates an invariant.
-async fn inspect(world: Shared) {
-    let mut inspector = Inspector::default();
+async fn inspect(world: SharedWorld) {
+    let mut inspector = InvariantChecker::default();
     loop {
-        tokio::time::sleep(THOROUGH_PAUSE).await;
-        if let Err(problem) = inspector.look(&world) {
+        tokio::time::sleep(INVARIANT_CHECK_INTERVAL).await;
+        if let Err(problem) = inspector.check_all(&world) {
             return world.report_violation(problem);
         }
     }
 }
 
 /// Reports tasks that keep running after all processes have ended.
-async fn left_over(world: Shared) -> Option<String> {
+async fn leaked_tasks(world: SharedWorld) -> Option<String> {
     let alive = || {
         tokio::runtime::Handle::current()
             .metrics()
             .num_alive_tasks()
     };
     drop(world);
-    let deadline = Instant::now() + ENDED_MAX;
+    let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
     while alive() > 0 {
         if Instant::now() >= deadline {
             return Some(format!(

@@ -10,13 +10,13 @@ thread_local! {
     /// Panics in tasks, which would otherwise go unnoticed.
     static PANICS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
     /// Called when a double panic on this thread is about to abort the process.
-    static DOOM: RefCell<Option<Box<dyn FnOnce()>>> = const { RefCell::new(None) };
-    /// The worker thread that runs this thread's `apart` jobs.
-    static APART: RefCell<Option<Sender<Job>>> = const { RefCell::new(None) };
+    static ON_DOUBLE_PANIC: RefCell<Option<Box<dyn FnOnce()>>> = const { RefCell::new(None) };
+    /// The worker thread that runs this thread's `run_isolated` jobs.
+    static WORKER: RefCell<Option<Sender<Job>>> = const { RefCell::new(None) };
 }
 
 /// Rust's message for a panic during unwinding. The process aborts after it.
-const DOOMED: &str = "panic in a destructor during cleanup";
+const DOUBLE_PANIC_MESSAGE: &str = "panic in a destructor during cleanup";
 
 /// Builds a single-threaded runtime with a paused clock and a seeded RNG.
 ///
@@ -36,25 +36,28 @@ pub fn seeded_runtime(seed: u64) -> Runtime {
 }
 
 /// Starts recording panics on every thread, and clears those recorded for this thread.
-pub fn hear_panics() {
+pub fn record_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         let print = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |info| {
-            if info.to_string().contains(DOOMED)
-                && let Some(tell) = DOOM.take()
+            if info.to_string().contains(DOUBLE_PANIC_MESSAGE)
+                && let Some(notify) = ON_DOUBLE_PANIC.take()
             {
-                tell();
+                notify();
                 // Returning would abort the process, and all other runs with it.
                 loop {
                     std::thread::park();
                 }
             }
-            let place = info.location().map_or(String::new(), ToString::to_string);
+            let location = info.location().map_or(String::new(), ToString::to_string);
             // Ignore expected panics. openraft's core panics when its disk is gone, but its process is dead
             // by then. redb panics on a corrupt file, which the engine catches and reports.
-            if !["openraft", "redb-"].iter().any(|of| place.contains(of)) {
-                PANICS.with_borrow_mut(|panics| panics.push(format!("panicked at {place}")));
+            if !["openraft", "redb-"]
+                .iter()
+                .any(|name| location.contains(name))
+            {
+                PANICS.with_borrow_mut(|panics| panics.push(format!("panicked at {location}")));
                 print(info);
             }
         }));
@@ -62,8 +65,8 @@ pub fn hear_panics() {
     PANICS.take();
 }
 
-/// Takes the panics recorded on this thread since [`hear_panics`].
-pub fn heard_panics() -> Vec<String> {
+/// Takes the panics recorded on this thread since [`record_panics`].
+pub fn take_panics() -> Vec<String> {
     PANICS.take()
 }
 
@@ -78,33 +81,33 @@ type Job = Box<dyn FnOnce() + Send>;
 /// # Panics
 ///
 /// If the closure panics, or the system cannot create a thread.
-pub fn apart<T: Send + 'static>(what: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+pub fn run_isolated<T: Send + 'static>(task: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let (sender, receiver) = mpsc::channel();
     let job = move || {
         // Clear the previous job's panics.
-        hear_panics();
-        let doom = sender.clone();
-        DOOM.set(Some(Box::new(move || {
+        record_panics();
+        let abort_sender = sender.clone();
+        ON_DOUBLE_PANIC.set(Some(Box::new(move || {
             // The caller is waiting for this message.
-            let _ = doom.send(None);
+            let _ = abort_sender.send(None);
         })));
-        let done = what();
-        DOOM.take();
-        let _ = sender.send(Some(done));
+        let result = task();
+        ON_DOUBLE_PANIC.take();
+        let _ = sender.send(Some(result));
     };
     // Reuse the thread: a new one would have to allocate all its memory from the system again.
-    let thread = APART.take().unwrap_or_else(start_thread);
+    let thread = WORKER.take().unwrap_or_else(start_thread);
     thread
         .send(Box::new(job))
         .expect("the worker thread outlives its sender");
     // A thread that panics exits without sending a result.
-    let done = receiver
+    let result = receiver
         .recv()
         .expect("the job panicked on the worker thread");
-    if done.is_some() {
-        APART.set(Some(thread));
+    if result.is_some() {
+        WORKER.set(Some(thread));
     }
-    done
+    result
 }
 
 /// Starts a thread that runs jobs in sequence until its sender is dropped.
@@ -119,16 +122,16 @@ mod tests {
     use crate::run_thread::*;
 
     #[test]
-    fn what_panicked_before_is_not_heard_again() {
+    fn earlier_panics_are_not_reported_again() {
         let panicking = || std::panic::catch_unwind(|| panic!("of the first")).is_err();
-        assert_eq!(apart(panicking), Some(true));
-        assert_eq!(apart(heard_panics), Some(Vec::new()));
+        assert_eq!(run_isolated(panicking), Some(true));
+        assert_eq!(run_isolated(take_panics), Some(Vec::new()));
     }
 
     // Double panics are tested in tests/doomed.rs.
     #[test]
-    fn one_panic_is_its_callers() {
-        let panics = || apart::<i32>(|| panic!("once"));
+    fn single_panic_propagates_to_the_caller() {
+        let panics = || run_isolated::<i32>(|| panic!("once"));
         assert!(std::panic::catch_unwind(panics).is_err());
     }
 }

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_storage::disk::sim::Dice;
+use quorate_storage::disk::sim::SeededRng;
 
 /// The configuration of nodes and clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -49,7 +49,7 @@ pub struct Setting {
     /// The inclusive range of valid values.
     bounds: (u64, u64),
     /// The simplest value, which a reader of a trace can ignore.
-    plain: u64,
+    simplest: u64,
     get: fn(&Settings) -> u64,
     set: fn(&mut Settings, u64),
 }
@@ -59,105 +59,105 @@ pub const SETTINGS: &[Setting] = &[
     Setting {
         name: "replication",
         bounds: (3, 7),
-        plain: 3,
+        simplest: 3,
         get: |settings| u64::from(settings.replication),
         set: |settings, value| settings.replication = value as u32,
     },
     Setting {
         name: "memory-bytes",
         bounds: (4 << 10, 1 << 30),
-        plain: 256 << 10,
+        simplest: 256 << 10,
         get: |settings| settings.memory_bytes as u64,
         set: |settings, value| settings.memory_bytes = value as usize,
     },
     Setting {
         name: "flush-millis",
         bounds: (10, 60_000),
-        plain: 300,
+        simplest: 300,
         get: |settings| settings.flush_interval.as_millis() as u64,
         set: |settings, value| settings.flush_interval = Duration::from_millis(value),
     },
     Setting {
         name: "segment-bytes",
         bounds: (64 << 10, 1 << 30),
-        plain: 1 << 20,
+        simplest: 1 << 20,
         get: |settings| settings.segment_bytes,
         set: |settings, value| settings.segment_bytes = value,
     },
     Setting {
         name: "sync-micros",
         bounds: (0, 10_000_000),
-        plain: 100,
+        simplest: 100,
         get: |settings| settings.sync_latency.as_micros() as u64,
         set: |settings, value| settings.sync_latency = Duration::from_micros(value),
     },
     Setting {
         name: "purge-entries",
         bounds: (1, 1 << 30),
-        plain: 400,
+        simplest: 400,
         get: |settings| settings.purge_entries,
         set: |settings, value| settings.purge_entries = value,
     },
     Setting {
         name: "kept-entries",
         bounds: (0, 1 << 30),
-        plain: 133,
+        simplest: 133,
         get: |settings| settings.kept_entries,
         set: |settings, value| settings.kept_entries = value,
     },
     Setting {
         name: "absorb-keys",
         bounds: (1, 1 << 20),
-        plain: 64,
+        simplest: 64,
         get: |settings| settings.absorb_keys_max as u64,
         set: |settings, value| settings.absorb_keys_max = value as usize,
     },
     Setting {
         name: "closes-at-once",
         bounds: (0, 1),
-        plain: 0,
+        simplest: 0,
         get: |settings| u64::from(settings.closes_at_once),
         set: |settings, value| settings.closes_at_once = value == 1,
     },
     Setting {
         name: "pause-millis",
         bounds: (1, 60_000),
-        plain: 400,
+        simplest: 400,
         get: |settings| settings.pause_max.as_millis() as u64,
         set: |settings, value| settings.pause_max = Duration::from_millis(value),
     },
     Setting {
         name: "keys",
         bounds: (1, 1_000),
-        plain: 1,
+        simplest: 1,
         get: |settings| settings.keys as u64,
         set: |settings, value| settings.keys = value as i64,
     },
     Setting {
         name: "ranges",
         bounds: (1, 64),
-        plain: 1,
+        simplest: 1,
         get: |settings| settings.ranges,
         set: |settings, value| settings.ranges = value,
     },
     Setting {
         name: "regions",
         bounds: (0, 1),
-        plain: 0,
+        simplest: 0,
         get: |settings| u64::from(settings.has_regions),
         set: |settings, value| settings.has_regions = value == 1,
     },
     Setting {
         name: "lease-bound-millis",
         bounds: (0, 500),
-        plain: 0,
+        simplest: 0,
         get: |settings| settings.lease_bound_ms,
         set: |settings, value| settings.lease_bound_ms = value,
     },
     Setting {
         name: "clock-error-millis",
         bounds: (0, 60_000),
-        plain: 0,
+        simplest: 0,
         get: |settings| settings.clock_error_ms,
         set: |settings, value| settings.clock_error_ms = value,
     },
@@ -176,10 +176,10 @@ impl Setting {
             let names: Vec<&str> = SETTINGS.iter().map(|setting| setting.name).collect();
             format!("expected one of: {}", names.join(", "))
         })?;
-        let (least, most) = setting.bounds;
+        let (min, max) = setting.bounds;
         let value = value.parse().ok();
-        let value = value.filter(|value| (least..=most).contains(value));
-        let value = value.ok_or_else(|| format!("`{name}` must be from {least} to {most}"))?;
+        let value = value.filter(|value| (min..=max).contains(value));
+        let value = value.ok_or_else(|| format!("`{name}` must be from {min} to {max}"))?;
         Ok((setting, value))
     }
 }
@@ -201,12 +201,12 @@ impl Settings {
 
     /// Returns a copy with one setting at its simplest value.
     #[must_use]
-    pub fn with_plain(&self, setting: &Setting) -> Settings {
-        self.with(setting, setting.plain)
+    pub fn with_simplest(&self, setting: &Setting) -> Settings {
+        self.with(setting, setting.simplest)
     }
 
     /// The settings that differ from `others`, with their values in `self`.
-    pub fn beside<'a>(
+    pub fn diff<'a>(
         &'a self,
         others: &'a Settings,
     ) -> impl Iterator<Item = (&'static Setting, u64)> + 'a {
@@ -216,13 +216,13 @@ impl Settings {
     }
 
     /// Chooses random settings. The caller has already chosen the pause, flush interval and range count.
-    pub(crate) fn draw(
-        dice: &mut Dice,
+    pub(crate) fn random(
+        rng: &mut SeededRng,
         pause_max: Duration,
         flush_interval: Duration,
         ranges: u64,
     ) -> Settings {
-        let mut one_of = |choices: &[u64]| choices[dice.below(choices.len() as u64) as usize];
+        let mut one_of = |choices: &[u64]| choices[rng.below(choices.len() as u64) as usize];
         let purge_entries = one_of(&[20, 50, 400]);
         Settings {
             replication: one_of(&[3, 3, 3, 5]) as u32,
@@ -232,7 +232,7 @@ impl Settings {
             purge_entries,
             kept_entries: purge_entries / 3,
             absorb_keys_max: one_of(&[1, 2, 8, 64]) as usize,
-            closes_at_once: dice.percent(30),
+            closes_at_once: rng.percent(30),
             pause_max,
             keys: KEYS,
             ranges,
@@ -252,30 +252,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_said_is_what_is_set() {
-        let drawn = Settings::draw(
-            &mut Dice::new(7),
+    fn parsed_settings_are_applied() {
+        let initial = Settings::random(
+            &mut SeededRng::new(7),
             Duration::from_millis(20),
             Duration::from_secs(5),
             1,
         );
         for setting in SETTINGS {
-            let said = format!("{}={}", setting.name, setting.bounds.0);
-            let (found, value) = Setting::parse(&said).unwrap();
-            let set = drawn.with(found, value);
+            let text = format!("{}={}", setting.name, setting.bounds.0);
+            let (found, value) = Setting::parse(&text).unwrap();
+            let set = initial.with(found, value);
             assert_eq!((setting.get)(&set), value, "{}", setting.name);
-            let (plain, value) = Setting::parse(&format!("{}={}", setting.name, setting.plain))
-                .unwrap_or_else(|problem| panic!("{problem}"));
-            assert_eq!(drawn.with_plain(setting), drawn.with(plain, value));
+            let (simplest, value) =
+                Setting::parse(&format!("{}={}", setting.name, setting.simplest))
+                    .unwrap_or_else(|problem| panic!("{problem}"));
+            assert_eq!(
+                initial.with_simplest(setting),
+                initial.with(simplest, value)
+            );
         }
-        let mut told = drawn.with_plain(&SETTINGS[10]);
-        told.replication = 7;
-        let names: Vec<&str> = told.beside(&drawn).map(|(one, _)| one.name).collect();
+        let mut changed = initial.with_simplest(&SETTINGS[10]);
+        changed.replication = 7;
+        let names: Vec<&str> = changed.diff(&initial).map(|(one, _)| one.name).collect();
         assert_eq!(names, ["replication", "keys"]);
     }
 
     #[test]
-    fn what_is_not_a_setting_is_told_what_is() {
+    fn invalid_settings_list_the_valid_choices() {
         assert!(Setting::parse("copies=3").unwrap_err().contains("keys"));
         assert!(Setting::parse("keys").unwrap_err().contains("1 to 1000"));
         assert!(Setting::parse("keys=0").is_err());

@@ -3,7 +3,7 @@
 //! TSE 2002), and the rest one at a time.
 //!
 //! A smaller plan executes differently and may miss the failure. Each candidate is therefore tried with
-//! several execution seeds (`Plan::course`), more for smaller plans, and keeps the one that fails. A small
+//! several execution seeds (`Plan::execution_seed`), more for smaller plans, and keeps the one that fails. A small
 //! plan runs ten times as fast as a large one, so very small ones are tried first: three nodes, one key, and
 //! one or two faults.
 //!
@@ -12,46 +12,46 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::faults::Planned;
+use crate::faults::ScheduledFault;
 use crate::plan::Plan;
 use crate::settings::{SETTINGS, Settings};
-use crate::work::Work;
+use crate::workload::Workload;
 
 /// Minimum duration of the workload.
 const TIME_MIN: Duration = Duration::from_millis(100);
 /// Minimum duration of a fault.
-const LASTS_MIN: Duration = Duration::from_millis(50);
+const FAULT_DURATION_MIN: Duration = Duration::from_millis(50);
 /// Client pauses to try, longest first, because fewer calls are easier to follow.
 const PAUSES_MILLIS: [u64; 4] = [1_000, 400, 150, 60];
 /// Minimum and maximum number of execution seeds tried per plan.
-const COURSES: (u64, u64) = (2, 32);
+const EXECUTION_SEEDS: (u64, u64) = (2, 32);
 /// Number of execution seeds tried for each of the initial, very small plans.
-const COURSES_FIRST: u64 = 6;
+const TINY_EXECUTION_SEEDS: u64 = 6;
 /// Upper limits for a very small plan: clients, their pause, and the workload's duration.
-const CLIENTS_FIRST: usize = 4;
-const PAUSE_FIRST: Duration = Duration::from_millis(60);
-const TIME_FIRST_MAX: Duration = Duration::from_secs(4);
+const TINY_CLIENTS_MAX: usize = 4;
+const TINY_PAUSE_MAX: Duration = Duration::from_millis(60);
+const TINY_TIME_MAX: Duration = Duration::from_secs(4);
 /// The interval at which a very small plan's faults start, and their maximum duration.
-const FAULT_FIRST_AT: Duration = Duration::from_millis(300);
-const FAULT_FIRST_MAX: Duration = Duration::from_millis(2_500);
+const TINY_FAULT_INTERVAL: Duration = Duration::from_millis(300);
+const TINY_FAULT_DURATION_MAX: Duration = Duration::from_millis(2_500);
 /// Budget per plan across its execution seeds, in client-seconds (clients times simulated seconds).
 const CLIENT_SECONDS_MAX: u64 = 40;
 
 /// A class of failures: a failure's message without its details.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Class(String);
+pub struct FailureClass(String);
 
-impl Class {
+impl FailureClass {
     /// Classifies a failure. A checker's finding is identified by its workload and anomaly, and any other
     /// failure by its message without digits.
-    pub fn of(problem: &str) -> Class {
-        let checked = Work::ALL.iter().find_map(|work| {
+    pub fn classify(problem: &str) -> FailureClass {
+        let checked = Workload::ALL.iter().find_map(|work| {
             let rest = problem.strip_prefix(work.name())?.strip_prefix(": ")?;
             let anomaly = rest.split([' ', ':']).next()?;
             Some(format!("{}: {anomaly}", work.name()))
         });
         let words = || problem.chars().filter(|letter| !letter.is_ascii_digit());
-        Class(checked.unwrap_or_else(|| words().collect()))
+        FailureClass(checked.unwrap_or_else(|| words().collect()))
     }
 }
 
@@ -64,37 +64,40 @@ pub struct Budget {
 
 /// The result of shrinking.
 #[derive(Clone, Debug)]
-pub struct Shrunk {
+pub struct ShrinkResult {
     /// The smallest failing plan found.
     pub plan: Plan,
     /// Number of runs used.
     pub runs: u64,
 }
 
-/// Shrinks a plan that failed with `problems`. `play` runs a candidate and returns its failures, or `None` to
-/// stop the search. `better` is called with each smaller plan that fails.
+/// Shrinks a plan that failed with `problems`. `run_plan` runs a candidate and returns its failures, or `None` to
+/// stop the search. `on_improvement` is called with each smaller plan that fails.
 pub fn shrink(
     plan: &Plan,
     problems: &[String],
     budget: Budget,
-    play: impl FnMut(&Plan) -> Option<Vec<String>>,
-    better: impl FnMut(&Plan, u64),
-) -> Shrunk {
+    run_plan: impl FnMut(&Plan) -> Option<Vec<String>>,
+    on_improvement: impl FnMut(&Plan, u64),
+) -> ShrinkResult {
     let mut search = Search {
         best: plan.clone(),
-        classes: problems.iter().map(|problem| Class::of(problem)).collect(),
+        classes: problems
+            .iter()
+            .map(|problem| FailureClass::classify(problem))
+            .collect(),
         runs: 0,
         runs_max: budget.runs_max,
         is_over: false,
-        play,
-        better,
+        run_plan,
+        on_improvement,
     };
     search.very_small();
     loop {
         let before = search.best.clone();
         search.all_passes();
         if search.best == before || search.is_over() {
-            return Shrunk {
+            return ShrinkResult {
                 plan: search.best,
                 runs: search.runs,
             };
@@ -104,18 +107,18 @@ pub fn shrink(
 
 struct Search<P, B> {
     best: Plan,
-    classes: BTreeSet<Class>,
+    classes: BTreeSet<FailureClass>,
     runs: u64,
     runs_max: u64,
     is_over: bool,
-    play: P,
-    better: B,
+    run_plan: P,
+    on_improvement: B,
 }
 
 /// The number of execution seeds to try for a plan.
-fn courses(plan: &Plan) -> u64 {
+fn seed_count(plan: &Plan) -> u64 {
     let client_millis = (plan.time.as_millis() as u64 + 500) * plan.clients as u64;
-    (CLIENT_SECONDS_MAX * 1_000 / client_millis.max(1)).clamp(COURSES.0, COURSES.1)
+    (CLIENT_SECONDS_MAX * 1_000 / client_millis.max(1)).clamp(EXECUTION_SEEDS.0, EXECUTION_SEEDS.1)
 }
 
 impl<P, B> Search<P, B>
@@ -129,30 +132,30 @@ where
 
     /// Whether the candidate fails like the original with some execution seed. If so, it becomes the best.
     fn attempt(&mut self, candidate: Plan) -> bool {
-        let courses = courses(&candidate);
-        candidate != self.best && self.attempt_courses(candidate, courses)
+        let seed_count = seed_count(&candidate);
+        candidate != self.best && self.attempt_seeds(candidate, seed_count)
     }
 
-    fn attempt_courses(&mut self, candidate: Plan, courses: u64) -> bool {
-        let old = candidate.course;
-        let others = (1..).filter(|course| *course != old);
+    fn attempt_seeds(&mut self, candidate: Plan, seed_count: u64) -> bool {
+        let old = candidate.execution_seed;
+        let others = (1..).filter(|execution_seed| *execution_seed != old);
         let tried = std::iter::once(old).chain(others);
-        for course in tried.take(courses as usize) {
+        for execution_seed in tried.take(seed_count as usize) {
             if self.is_over() {
                 return false;
             }
             let plan = Plan {
-                course,
+                execution_seed,
                 ..candidate.clone()
             };
-            let Some(problems) = (self.play)(&plan) else {
+            let Some(problems) = (self.run_plan)(&plan) else {
                 self.is_over = true;
                 return false;
             };
             self.runs += 1;
-            let same = |problem: &String| self.classes.contains(&Class::of(problem));
+            let same = |problem: &String| self.classes.contains(&FailureClass::classify(problem));
             if problems.iter().any(same) {
-                (self.better)(&plan, self.runs);
+                (self.on_improvement)(&plan, self.runs);
                 self.best = plan;
                 return true;
             }
@@ -168,30 +171,30 @@ where
     }
 
     fn all_passes(&mut self) {
-        self.less_work();
+        self.fewer_workloads();
         self.fewer_faults();
         self.fewer_nodes();
         self.fewer_clients();
         self.less_time();
-        self.plain_settings();
+        self.simplify_settings();
         self.shorter_faults();
     }
 
     /// Tries very small plans with zero, one or two faults.
     fn very_small(&mut self) {
-        let mut sets: Vec<Vec<Planned>> = vec![Vec::new()];
+        let mut sets: Vec<Vec<ScheduledFault>> = vec![Vec::new()];
         let kinds = longest_of_each_kind(&self.best.faults);
         sets.extend(kinds.iter().map(|one| vec![*one]));
         for (at, one) in kinds.iter().enumerate() {
             sets.extend(kinds[..at].iter().map(|other| vec![*other, *one]));
         }
-        let named = |work: &Work| {
+        let named = |work: &Workload| {
             let mut classes = self.classes.iter();
             classes.any(|class| class.0.starts_with(&format!("{}: ", work.name())))
         };
-        let some: Vec<Work> = self.best.work.iter().copied().filter(named).collect();
+        let some: Vec<Workload> = self.best.workloads.iter().copied().filter(named).collect();
         let work = if some.is_empty() {
-            self.best.work.clone()
+            self.best.workloads.clone()
         } else {
             some
         };
@@ -207,16 +210,16 @@ where
                     nodes,
                     ..very_small(&self.best, *work, faults)
                 };
-                if self.attempt_courses(candidate, COURSES_FIRST) {
+                if self.attempt_seeds(candidate, TINY_EXECUTION_SEEDS) {
                     return;
                 }
             }
         }
     }
 
-    fn less_work(&mut self) {
-        for work in self.best.work.clone() {
-            if self.best.work.len() > 1 && self.change(|plan| plan.work = vec![work]) {
+    fn fewer_workloads(&mut self) {
+        for work in self.best.workloads.clone() {
+            if self.best.workloads.len() > 1 && self.change(|plan| plan.workloads = vec![work]) {
                 return;
             }
         }
@@ -224,15 +227,15 @@ where
 
     /// Removes chunks of the fault list, largest first.
     fn fewer_faults(&mut self) {
-        let mut piece = self.best.faults.len();
-        while piece > 0 {
+        let mut chunk = self.best.faults.len();
+        while chunk > 0 {
             let mut from = 0;
             while from < self.best.faults.len() {
-                let to = (from + piece).min(self.best.faults.len());
+                let to = (from + chunk).min(self.best.faults.len());
                 let taken = self.change(|plan| drop(plan.faults.drain(from..to)));
-                from += if taken { 0 } else { piece };
+                from += if taken { 0 } else { chunk };
             }
-            piece /= 2;
+            chunk /= 2;
         }
     }
 
@@ -256,23 +259,23 @@ where
 
     /// Shortens the run by truncating it or by compressing its schedule.
     fn less_time(&mut self) {
-        while self.best.time / 2 >= TIME_MIN && self.change(|plan| cut_off(plan, plan.time / 2)) {}
-        while self.best.time / 2 >= TIME_MIN && self.change(sooner) {}
+        while self.best.time / 2 >= TIME_MIN && self.change(|plan| truncate(plan, plan.time / 2)) {}
+        while self.best.time / 2 >= TIME_MIN && self.change(compress_schedule) {}
         while self.best.time * 3 / 4 >= TIME_MIN
-            && self.change(|plan| cut_off(plan, plan.time * 3 / 4))
+            && self.change(|plan| truncate(plan, plan.time * 3 / 4))
         {}
     }
 
-    fn plain_settings(&mut self) {
-        let all_plain = |plan: &mut Plan| {
+    fn simplify_settings(&mut self) {
+        let simplify_all = |plan: &mut Plan| {
             let pause_max = plan.settings.pause_max;
-            let plain = |settings, setting| Settings::with_plain(&settings, setting);
-            plan.settings = SETTINGS.iter().fold(plan.settings.clone(), plain);
+            let simplify = |settings, setting| Settings::with_simplest(&settings, setting);
+            plan.settings = SETTINGS.iter().fold(plan.settings.clone(), simplify);
             plan.settings.pause_max = pause_max;
         };
-        if !self.change(all_plain) {
+        if !self.change(simplify_all) {
             for setting in SETTINGS.iter().filter(|one| one.name != "pause-millis") {
-                self.change(|plan| plan.settings = plan.settings.with_plain(setting));
+                self.change(|plan| plan.settings = plan.settings.with_simplest(setting));
             }
         }
         for pause in PAUSES_MILLIS.map(Duration::from_millis) {
@@ -285,22 +288,22 @@ where
 
     fn shorter_faults(&mut self) {
         for at in 0..self.best.faults.len() {
-            while self.best.faults[at].lasts / 2 >= LASTS_MIN
-                && self
-                    .change(|plan| plan.faults[at].lasts = whole_millis(plan.faults[at].lasts / 2))
-            {
-            }
+            while self.best.faults[at].duration / 2 >= FAULT_DURATION_MIN
+                && self.change(|plan| {
+                    plan.faults[at].duration = whole_millis(plan.faults[at].duration / 2)
+                })
+            {}
         }
     }
 }
 
-fn longest_of_each_kind(faults: &[Planned]) -> Vec<Planned> {
-    let mut kinds: Vec<Planned> = Vec::new();
+fn longest_of_each_kind(faults: &[ScheduledFault]) -> Vec<ScheduledFault> {
+    let mut kinds: Vec<ScheduledFault> = Vec::new();
     for fault in faults {
         let kind = std::mem::discriminant(&fault.fault);
         let mut known = kinds.iter_mut();
         match known.find(|one| std::mem::discriminant(&one.fault) == kind) {
-            Some(one) if one.lasts < fault.lasts => *one = *fault,
+            Some(one) if one.duration < fault.duration => *one = *fault,
             Some(_) => {}
             None => kinds.push(*fault),
         }
@@ -308,26 +311,26 @@ fn longest_of_each_kind(faults: &[Planned]) -> Vec<Planned> {
     kinds
 }
 
-fn very_small(plan: &Plan, work: Work, faults: &[Planned]) -> Plan {
-    let plain = |settings, setting| Settings::with_plain(&settings, setting);
+fn very_small(plan: &Plan, work: Workload, faults: &[ScheduledFault]) -> Plan {
+    let simplify = |settings, setting| Settings::with_simplest(&settings, setting);
     let mut faults = faults.to_vec();
-    let mut at = FAULT_FIRST_AT;
+    let mut at = TINY_FAULT_INTERVAL;
     for fault in &mut faults {
         fault.at = at;
-        fault.lasts = whole_millis(fault.lasts.min(FAULT_FIRST_MAX));
-        at += FAULT_FIRST_AT;
+        fault.duration = whole_millis(fault.duration.min(TINY_FAULT_DURATION_MAX));
+        at += TINY_FAULT_INTERVAL;
     }
-    let last = faults.iter().map(|fault| fault.at + fault.lasts).max();
-    let time = last.unwrap_or_default() + 2 * FAULT_FIRST_AT;
+    let last = faults.iter().map(|fault| fault.at + fault.duration).max();
+    let time = last.unwrap_or_default() + 2 * TINY_FAULT_INTERVAL;
     Plan {
         nodes: 3,
-        clients: plan.clients.min(CLIENTS_FIRST),
-        time: time.min(plan.time).min(TIME_FIRST_MAX),
-        work: vec![work],
+        clients: plan.clients.min(TINY_CLIENTS_MAX),
+        time: time.min(plan.time).min(TINY_TIME_MAX),
+        workloads: vec![work],
         faults,
         settings: Settings {
-            pause_max: plan.settings.pause_max.min(PAUSE_FIRST),
-            ..SETTINGS.iter().fold(plan.settings.clone(), plain)
+            pause_max: plan.settings.pause_max.min(TINY_PAUSE_MAX),
+            ..SETTINGS.iter().fold(plan.settings.clone(), simplify)
         },
         ..plan.clone()
     }
@@ -338,14 +341,14 @@ fn whole_millis(time: Duration) -> Duration {
     Duration::from_millis(time.as_millis() as u64)
 }
 
-fn cut_off(plan: &mut Plan, time: Duration) {
+fn truncate(plan: &mut Plan, time: Duration) {
     let time = whole_millis(time);
     plan.time = time;
     plan.faults.retain(|fault| fault.at < time);
 }
 
 /// Halves the run's duration and the start time of each fault.
-fn sooner(plan: &mut Plan) {
+fn compress_schedule(plan: &mut Plan) {
     plan.time = whole_millis(plan.time / 2);
     for fault in &mut plan.faults {
         fault.at = whole_millis(fault.at / 2);
@@ -360,59 +363,65 @@ mod tests {
     const MANY: Budget = Budget { runs_max: 10_000 };
 
     fn large() -> Plan {
-        let plan = (0..).map(|seed| Plan::of(seed, &Options::default()));
+        let plan = (0..).map(|seed| Plan::from_seed(seed, &Options::default()));
         let mut large = plan.filter(|plan| {
-            let kinds = plan.work.len();
+            let kinds = plan.workloads.len();
             plan.faults.len() > 10 && plan.nodes > 4 && plan.clients > 8 && kinds > 1
         });
         large.next().unwrap()
     }
 
-    fn told(wrong: bool) -> Option<Vec<String>> {
+    fn failures(fails: bool) -> Option<Vec<String>> {
         let problem = "mixed: lost 3: 17 is gone".to_owned();
-        Some(wrong.then_some(problem).into_iter().collect())
+        Some(fails.then_some(problem).into_iter().collect())
     }
 
     #[test]
-    fn a_plan_shrinks_to_what_matters() {
+    fn plan_shrinks_to_the_required_faults() {
         let plan = large();
         let (one, other) = (plan.faults[3].fault, plan.faults[7].fault);
         let fails = |plan: &Plan| {
             let is_there = |fault| plan.faults.iter().any(|planned| planned.fault == fault);
-            told(is_there(one) && is_there(other))
+            failures(is_there(one) && is_there(other))
         };
         let problems = fails(&plan).unwrap();
         let small = shrink(&plan, &problems, MANY, fails, |_, _| ()).plan;
         let left: Vec<_> = small.faults.iter().map(|planned| planned.fault).collect();
         assert_eq!(left, [one, other]);
-        assert_eq!((small.nodes, small.clients, small.work.len()), (3, 1, 1));
+        assert_eq!(
+            (small.nodes, small.clients, small.workloads.len()),
+            (3, 1, 1)
+        );
         assert_eq!(small.settings.keys, 1);
         assert!(small.time < Duration::from_millis(500), "{:?}", small.time);
     }
 
     #[test]
-    fn a_smaller_plan_fails_in_whichever_course() {
+    fn shrinking_tries_other_execution_seeds() {
         let plan = large();
         // Smaller plans fail with one execution seed in ten, and the original seed is not among those.
-        let fails = |tried: &Plan| told(*tried == plan || tried.course % 10 == 2);
+        let fails = |tried: &Plan| failures(*tried == plan || tried.execution_seed % 10 == 2);
         let problems = fails(&plan).unwrap();
         let small = shrink(&plan, &problems, MANY, fails, |_, _| ()).plan;
-        assert_eq!((small.course, small.nodes, small.clients), (2, 3, 1));
+        assert_eq!(
+            (small.execution_seed, small.nodes, small.clients),
+            (2, 3, 1)
+        );
         assert!(small.faults.is_empty());
     }
 
     #[test]
-    fn what_fails_otherwise_is_not_smaller() {
+    fn different_failure_is_not_accepted() {
         let plan = large();
-        let problems = told(true).unwrap();
+        let problems = failures(true).unwrap();
         let other = |_: &Plan| Some(vec!["siblings: lost 3: 17 is gone".to_owned()]);
         let small = shrink(&plan, &problems, MANY, other, |_, _| ()).plan;
         assert_eq!(small, plan);
     }
 
     #[test]
-    fn problems_are_of_a_kind_whatever_their_numbers() {
-        let class = Class::of;
+    fn failure_class_ignores_numbers() {
+        let class = FailureClass::classify;
         assert_eq!(class("mixed: lost 3: of 4"), class("mixed: lost 12: of 7"));
         assert_ne!(class("mixed: lost 3: of 4"), class("mixed: stale 3: of 4"));
         assert_ne!(
@@ -426,14 +435,14 @@ mod tests {
     }
 
     #[test]
-    fn no_more_is_tried_than_is_granted() {
+    fn run_budget_is_respected() {
         let (plan, mut tried) = (large(), 0);
         let count = |_: &Plan| {
             tried += 1;
-            told(true)
+            failures(true)
         };
         let budget = Budget { runs_max: 5 };
-        let runs = shrink(&plan, &told(true).unwrap(), budget, count, |_, _| ()).runs;
+        let runs = shrink(&plan, &failures(true).unwrap(), budget, count, |_, _| ()).runs;
         assert_eq!((runs, tried), (5, 5));
     }
 
@@ -444,7 +453,7 @@ mod tests {
             tried += 1;
             None
         };
-        let small = shrink(&plan, &told(true).unwrap(), MANY, stop, |_, _| ()).plan;
+        let small = shrink(&plan, &failures(true).unwrap(), MANY, stop, |_, _| ()).plan;
         assert_eq!((small, tried), (plan, 1));
     }
 }

@@ -11,11 +11,11 @@
 //!
 //! The commands are implemented in `story_commands`.
 
-use crate::run_thread::{hear_panics, heard_panics, seeded_runtime};
-use crate::story_commands::Scene;
+use crate::run_thread::{record_panics, seeded_runtime, take_panics};
+use crate::story_commands::StoryCluster;
 
 /// Ends a block's commands; its output follows, up to an empty line.
-const MARK: &str = "---";
+const OUTPUT_SEPARATOR: &str = "---";
 /// The seed of all stories.
 const SEED: u64 = 1;
 
@@ -50,44 +50,46 @@ pub const STORIES: &[Story] = stories![
 
 impl Story {
     /// Looks up a story by name.
-    pub fn named(name: &str) -> Option<&'static Story> {
+    pub fn from_name(name: &str) -> Option<&'static Story> {
         STORIES.iter().find(|story| story.name == name)
     }
 }
 
 /// A part of a story.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Piece {
+enum Section {
     /// A comment, or an empty line.
-    Aside(String),
+    Comment(String),
     /// A block of commands.
     Block(Vec<String>),
 }
 
 /// Parses a story, dropping its expected output.
-fn pieces(text: &str) -> Vec<Piece> {
-    let mut pieces = Vec::new();
+fn sections(text: &str) -> Vec<Section> {
+    let mut sections = Vec::new();
     let mut commands: Vec<String> = Vec::new();
     let mut in_output = false;
     for line in text.lines() {
         match line {
-            MARK => {
-                pieces.push(Piece::Block(std::mem::take(&mut commands)));
+            OUTPUT_SEPARATOR => {
+                sections.push(Section::Block(std::mem::take(&mut commands)));
                 in_output = true;
             }
             "" => {
                 in_output = false;
-                pieces.push(Piece::Aside(String::new()));
+                sections.push(Section::Comment(String::new()));
             }
             _ if in_output => {}
-            comment if comment.starts_with('#') => pieces.push(Piece::Aside(comment.to_owned())),
+            comment if comment.starts_with('#') => {
+                sections.push(Section::Comment(comment.to_owned()))
+            }
             command => commands.push(command.to_owned()),
         }
     }
     if !commands.is_empty() {
-        pieces.push(Piece::Block(commands));
+        sections.push(Section::Block(commands));
     }
-    pieces
+    sections
 }
 
 /// Runs a story on this thread and returns the script with the actual output. The result equals `text` if the
@@ -101,23 +103,23 @@ fn pieces(text: &str) -> Vec<Piece> {
 ///
 /// If a runtime cannot be created, or one is already running on this thread.
 pub fn play(text: &str) -> Result<String, String> {
-    hear_panics();
+    record_panics();
     let runtime = seeded_runtime(SEED);
-    let told = runtime.block_on(told(text));
+    let transcript = runtime.block_on(run_script(text));
     quorate_raft::seed_thread(None);
-    match heard_panics().first() {
+    match take_panics().first() {
         Some(panic) => Err(panic.clone()),
-        None => told,
+        None => transcript,
     }
 }
 
-async fn told(text: &str) -> Result<String, String> {
-    let mut scene = Scene::new(SEED);
-    let mut told = String::new();
-    for piece in pieces(text) {
-        match piece {
-            Piece::Aside(line) => told += &format!("{line}\n"),
-            Piece::Block(commands) => {
+async fn run_script(text: &str) -> Result<String, String> {
+    let mut scene = StoryCluster::new(SEED);
+    let mut transcript = String::new();
+    for section in sections(text) {
+        match section {
+            Section::Comment(line) => transcript += &format!("{line}\n"),
+            Section::Block(commands) => {
                 let mut output = Vec::new();
                 for command in &commands {
                     let lines = scene.perform(command).await;
@@ -125,14 +127,14 @@ async fn told(text: &str) -> Result<String, String> {
                 }
                 let lines = commands.iter().map(String::as_str);
                 let output = output.iter().map(String::as_str);
-                for line in lines.chain([MARK]).chain(output) {
-                    told += &format!("{line}\n");
+                for line in lines.chain([OUTPUT_SEPARATOR]).chain(output) {
+                    transcript += &format!("{line}\n");
                 }
             }
         }
     }
     scene.end();
-    Ok(told)
+    Ok(transcript)
 }
 
 #[cfg(test)]
@@ -140,22 +142,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_expected_is_no_command() {
+    fn expected_output_is_not_parsed_as_commands() {
         let text = "# A tale.\n\nput a\nget a\n---\ndone\n1\n\nheal\n---\n";
-        let aside = |line: &str| Piece::Aside(line.to_owned());
-        let block = |lines: &[&str]| Piece::Block(lines.iter().map(ToString::to_string).collect());
+        let comment = |line: &str| Section::Comment(line.to_owned());
+        let block =
+            |lines: &[&str]| Section::Block(lines.iter().map(ToString::to_string).collect());
         let expected = [
-            aside("# A tale."),
-            aside(""),
+            comment("# A tale."),
+            comment(""),
             block(&["put a", "get a"]),
-            aside(""),
+            comment(""),
             block(&["heal"]),
         ];
-        assert_eq!(pieces(text), expected);
+        assert_eq!(sections(text), expected);
     }
 
     #[test]
-    fn what_is_no_command_is_refused() {
+    fn unknown_command_is_rejected() {
         let problem = play("cluster nodes=3 keyspaces=registers\ndance\n---\n").unwrap_err();
         assert!(problem.contains("`dance`: expected one of"), "{problem}");
     }

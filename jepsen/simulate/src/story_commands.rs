@@ -13,19 +13,19 @@ use quorate_types::causal::Dots;
 use quorate_types::{Copies, Effect, Ladder, Level, NodeId, RangeId, chain, parse_duration};
 use tokio::time::Instant;
 
-use crate::ask::level_told;
-use crate::message::text_of;
-use crate::node::{Process, id_of};
+use crate::message::lossy_text;
+use crate::node::{Process, node_id};
 use crate::plan::{Family, Options, Plan};
+use crate::request::format_level;
 use crate::settings::{SETTINGS, Setting, Settings};
 use crate::trace::Trace;
-use crate::work::Work;
-use crate::world::{Shared, World};
+use crate::workload::Workload;
+use crate::world::{SharedWorld, World};
 
 /// Default request timeout.
-const WITHIN: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum simulated time to wait for a condition.
-const AWAIT_MAX: Duration = Duration::from_secs(60);
+const AWAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of log bytes shown.
 const LOG_BYTES_MAX: u64 = 1 << 20;
 const COMMANDS: &str = "cluster, put, get, delete, fill, cut, heal, lose, kill, power-cut, start, \
@@ -34,17 +34,17 @@ const COMMANDS: &str = "cluster, put, get, delete, fill, cut, heal, lose, kill, 
 type Lines = Result<Vec<String>, String>;
 
 /// The cluster on which a story runs.
-pub(crate) struct Scene {
+pub(crate) struct StoryCluster {
     seed: u64,
     trace: Trace,
-    world: Option<Shared>,
+    world: Option<SharedWorld>,
     /// Revisions are timestamps, so they are shown as r1, r2, … in order of appearance.
     revisions: BTreeMap<u64, usize>,
     /// Number of trace lines that the `trace` command has already covered.
     shown: usize,
 }
 
-fn quiet() -> Lines {
+fn no_output() -> Lines {
     Ok(Vec::new())
 }
 
@@ -69,8 +69,8 @@ fn consistency(text: &str, fence: bool) -> Result<v1::Consistency, String> {
             Level::Linearizable => rung_of(v1::Level::Linearizable),
             Level::Stale => rung_of(v1::Level::Stale),
             Level::Session => rung_of(v1::Level::Session),
-            Level::Bounded(most) => v1::Rung {
-                staleness_max_ms: most.as_millis() as u32,
+            Level::Bounded(staleness) => v1::Rung {
+                staleness_max_ms: staleness.as_millis() as u32,
                 ..rung_of(v1::Level::Bounded)
             },
             Level::Eventual { copies, strict, .. } => {
@@ -110,47 +110,47 @@ fn rung_of(level: v1::Level) -> v1::Rung {
 }
 
 /// The parsed form of `put KEYSPACE KEY=VALUE at NODE [fenced] [within DURATION] LEVEL`.
-struct Ask<'a> {
+struct RequestCommand<'a> {
     keyspace: &'a str,
-    what: &'a str,
+    argument: &'a str,
     at: usize,
-    within: Duration,
+    timeout: Duration,
     consistency: v1::Consistency,
 }
 
-impl<'a> Ask<'a> {
-    fn parse(rest: &'a str) -> Result<Ask<'a>, String> {
-        let wanted = "usage: KEYSPACE WHAT at NODE [fenced] [within DURATION] LEVEL";
-        let (head, rest) = rest.split_once(" at ").ok_or(wanted)?;
-        let (keyspace, what) = head.split_once(' ').ok_or(wanted)?;
-        let (at, rest) = rest.split_once(' ').ok_or(wanted)?;
+impl<'a> RequestCommand<'a> {
+    fn parse(rest: &'a str) -> Result<RequestCommand<'a>, String> {
+        let usage = "usage: KEYSPACE WHAT at NODE [fenced] [within DURATION] LEVEL";
+        let (head, rest) = rest.split_once(" at ").ok_or(usage)?;
+        let (keyspace, argument) = head.split_once(' ').ok_or(usage)?;
+        let (at, rest) = rest.split_once(' ').ok_or(usage)?;
         let (fenced, rest) = match rest.strip_prefix("fenced ") {
             Some(rest) => (true, rest),
             None => (false, rest),
         };
-        let (within, level) = match rest.strip_prefix("within ") {
+        let (timeout, level) = match rest.strip_prefix("within ") {
             Some(rest) => {
-                let (within, level) = rest.split_once(' ').ok_or(wanted)?;
+                let (timeout, level) = rest.split_once(' ').ok_or(usage)?;
                 (
-                    parse_duration(within).map_err(|error| chain(&error))?,
+                    parse_duration(timeout).map_err(|error| chain(&error))?,
                     level,
                 )
             }
-            None => (WITHIN, rest),
+            None => (REQUEST_TIMEOUT, rest),
         };
-        Ok(Ask {
+        Ok(RequestCommand {
             keyspace,
-            what,
-            at: *nodes(at)?.first().ok_or(wanted)?,
-            within,
+            argument,
+            at: *nodes(at)?.first().ok_or(usage)?,
+            timeout,
             consistency: consistency(level, fenced)?,
         })
     }
 }
 
-impl Scene {
-    pub(crate) fn new(seed: u64) -> Scene {
-        Scene {
+impl StoryCluster {
+    pub(crate) fn new(seed: u64) -> StoryCluster {
+        StoryCluster {
             seed,
             trace: Trace::new(true),
             world: None,
@@ -161,7 +161,7 @@ impl Scene {
 
     pub(crate) fn end(&self) {
         if let Some(world) = &self.world {
-            world.end_all();
+            world.stop_all();
         }
     }
 
@@ -170,7 +170,7 @@ impl Scene {
         let (name, rest) = command.split_once(' ').unwrap_or((command, ""));
         match name {
             "cluster" => self.cluster(rest).await,
-            "put" | "get" | "delete" => self.ask(name, rest).await,
+            "put" | "get" | "delete" => self.request(name, rest).await,
             "fill" => self.fill(rest).await,
             "cut" | "heal" | "lose" => self.links(name, rest),
             "kill" | "power-cut" | "start" => self.processes(name, rest).await,
@@ -178,18 +178,18 @@ impl Scene {
             "elapse" => {
                 let time = parse_duration(rest).map_err(|error| chain(&error))?;
                 tokio::time::sleep(time).await;
-                quiet()
+                no_output()
             }
-            "await" => self.awaited(rest).await,
+            "await" => self.await_condition(rest).await,
             "nodes" => self.nodes(rest).await,
             "holds" => self.holds(rest).await,
             "log" => self.log(rest),
-            "trace" => self.traced(rest),
+            "trace" => self.show_trace(rest),
             _ => Err(format!("expected one of: {COMMANDS}")),
         }
     }
 
-    fn world(&self) -> Result<Shared, String> {
+    fn world(&self) -> Result<SharedWorld, String> {
         self.world
             .clone()
             .ok_or_else(|| "there is no cluster yet".to_owned())
@@ -208,26 +208,28 @@ impl Scene {
                     options.nodes = number.parse().ok();
                 }
                 Some(("keyspaces", names)) => {
-                    let named: Result<_, _> = names.split(',').map(Work::named).collect();
-                    options.work = named?;
+                    let named: Result<_, _> = names.split(',').map(Workload::from_name).collect();
+                    options.workloads = named?;
                 }
                 _ => options.settings.push(Setting::parse(word)?),
             }
         }
-        let plan = Plan::of(self.seed, &options);
-        let plain = |settings, setting: &Setting| Settings::with_plain(&settings, setting);
-        let plain = SETTINGS.iter().fold(plan.settings, plain);
-        let said = options.settings.iter();
+        let plan = Plan::from_seed(self.seed, &options);
+        let simplest = |settings, setting: &Setting| Settings::with_simplest(&settings, setting);
+        let simplest = SETTINGS.iter().fold(plan.settings, simplest);
+        let overrides = options.settings.iter();
         let plan = Plan {
-            settings: said.fold(plain, |settings, (one, value)| settings.with(one, *value)),
+            settings: overrides.fold(simplest, |settings, (one, value)| {
+                settings.with(one, *value)
+            }),
             ..plan
         };
         let world = World::start(plan, self.trace.clone()).await?;
         self.world = Some(world);
-        quiet()
+        no_output()
     }
 
-    fn place(&self, keyspace: &str) -> Result<(RangeId, Vec<usize>, u32), String> {
+    fn locate(&self, keyspace: &str) -> Result<(RangeId, Vec<usize>, u32), String> {
         let world = self.world()?;
         let process = world.all().find_map(|at| world.process(at));
         let catalog = process.ok_or("no node is running")?.raft.catalog();
@@ -241,7 +243,7 @@ impl Scene {
 
     fn process(&self, at: usize) -> Result<Process, String> {
         let process = self.world()?.process(at);
-        process.ok_or_else(|| format!("n{} is not running", id_of(at)))
+        process.ok_or_else(|| format!("n{} is not running", node_id(at)))
     }
 
     fn revision(&mut self, revision: u64) -> String {
@@ -249,11 +251,17 @@ impl Scene {
         format!("r{}", self.revisions.entry(revision).or_insert(next))
     }
 
-    async fn ask(&mut self, name: &str, rest: &str) -> Lines {
-        let ask = Ask::parse(rest)?;
-        let (key, value) = ask.what.split_once('=').unwrap_or((ask.what, ""));
-        let (keyspace, key) = (ask.keyspace.to_owned(), key.to_owned().into_bytes().into());
-        let consistency = Some(ask.consistency);
+    async fn request(&mut self, name: &str, rest: &str) -> Lines {
+        let command = RequestCommand::parse(rest)?;
+        let (key, value) = command
+            .argument
+            .split_once('=')
+            .unwrap_or((command.argument, ""));
+        let (keyspace, key) = (
+            command.keyspace.to_owned(),
+            key.to_owned().into_bytes().into(),
+        );
+        let consistency = Some(command.consistency);
         let request = match name {
             "get" => Request::Get(v1::GetRequest {
                 keyspace,
@@ -275,13 +283,13 @@ impl Scene {
                 ..v1::DeleteRequest::default()
             }),
         };
-        let process = self.process(ask.at)?;
+        let process = self.process(command.at)?;
         let now = Instant::now();
-        let context = quorate_gateway::Context::new(now, now + ask.within);
+        let context = quorate_gateway::Context::new(now, now + command.timeout);
         let line = match process.gateway.boxed().serve(request, context).await {
             Ok(Response::Get(got)) => {
                 let entries = got.entry.into_iter().chain(got.siblings);
-                let values: Vec<String> = entries.map(|entry| text_of(&entry.value)).collect();
+                let values: Vec<String> = entries.map(|entry| lossy_text(&entry.value)).collect();
                 let values = if values.is_empty() {
                     "nothing".to_owned()
                 } else {
@@ -302,7 +310,7 @@ impl Scene {
     fn receipt(&mut self, receipt: Option<v1::Receipt>) -> String {
         let receipt = receipt.unwrap_or_default();
         let level = receipt.level.unwrap_or_default();
-        let level = level_told(&v1::Rung {
+        let level = format_level(&v1::Rung {
             budget_ms: 0,
             ..level
         });
@@ -334,14 +342,14 @@ impl Scene {
 
     /// `fill KEYSPACE N at NODE LEVEL`: writes N keys.
     async fn fill(&mut self, rest: &str) -> Lines {
-        let wanted = "usage: KEYSPACE N at NODE LEVEL";
-        let (keyspace, rest) = rest.split_once(' ').ok_or(wanted)?;
-        let (count, rest) = rest.split_once(' ').ok_or(wanted)?;
-        for number in 1..=count.parse::<u64>().map_err(|_| wanted)? {
+        let usage = "usage: KEYSPACE N at NODE LEVEL";
+        let (keyspace, rest) = rest.split_once(' ').ok_or(usage)?;
+        let (count, rest) = rest.split_once(' ').ok_or(usage)?;
+        for number in 1..=count.parse::<u64>().map_err(|_| usage)? {
             let one = format!("{keyspace} k{number}={number} {rest}");
-            let told = self.ask("put", &one).await?;
-            if told.iter().any(|line| !line.starts_with("done")) {
-                return Ok(told);
+            let output = self.request("put", &one).await?;
+            if output.iter().any(|line| !line.starts_with("done")) {
+                return Ok(output);
             }
         }
         Ok(vec![format!("{count} keys written")])
@@ -352,26 +360,26 @@ impl Scene {
         let network = self.world()?.network.clone();
         if name == "heal" {
             network.heal();
-            return quiet();
+            return no_output();
         }
         let both = rest.split_once('|');
-        let wanted = "usage: A,B | C, or A -> B";
-        let (left, right) = both.or_else(|| rest.split_once("->")).ok_or(wanted)?;
+        let usage = "usage: A,B | C, or A -> B";
+        let (left, right) = both.or_else(|| rest.split_once("->")).ok_or(usage)?;
         for one in nodes(left)? {
             for other in nodes(right)? {
                 if name == "lose" {
                     for class in [Class::Consensus, Class::Bulk] {
-                        network.lose_after(0, id_of(one), id_of(other), class);
+                        network.lose_after(0, node_id(one), node_id(other), class);
                     }
                     continue;
                 }
-                network.cut(id_of(one), id_of(other));
+                network.block(node_id(one), node_id(other));
                 if both.is_some() {
-                    network.cut(id_of(other), id_of(one));
+                    network.block(node_id(other), node_id(one));
                 }
             }
         }
-        quiet()
+        no_output()
     }
 
     /// `kill 1,2`, `power-cut all`, `start all`
@@ -388,13 +396,13 @@ impl Scene {
                 _ => world.restart(at).await,
             }
         }
-        quiet()
+        no_output()
     }
 
     /// `lead KEYSPACE NODE`: transfers leadership to the node.
     async fn lead(&mut self, rest: &str) -> Lines {
         let (keyspace, node) = rest.split_once(' ').ok_or("usage: KEYSPACE NODE")?;
-        let (range, primaries, _) = self.place(keyspace)?;
+        let (range, primaries, _) = self.locate(keyspace)?;
         let to = *nodes(node)?.first().ok_or("expected a node")?;
         let world = self.world()?;
         let leads = |at: usize| {
@@ -403,36 +411,37 @@ impl Scene {
                 .is_some_and(|group| group.is_leader())
         };
         if leads(to) {
-            return quiet();
+            return no_output();
         }
         let mut groups = primaries.iter().filter_map(|at| world.group(*at, range));
         let leader = groups.find(|group| group.is_leader()).ok_or("no leader")?;
-        let deadline = Instant::now() + WITHIN;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
         leader
-            .move_leader(id_of(to), deadline)
+            .transfer_leadership(node_id(to), deadline)
             .await
             .map_err(|error| chain(&error))?;
         world
-            .eventually("the node becomes leader", AWAIT_MAX, || leads(to))
+            .eventually("the node becomes leader", AWAIT_TIMEOUT, || leads(to))
             .await?;
-        quiet()
+        no_output()
     }
 
     /// `await whole`, `await leader KEYSPACE among NODES`
-    async fn awaited(&mut self, rest: &str) -> Lines {
+    async fn await_condition(&mut self, rest: &str) -> Lines {
         let world = self.world()?;
         let words: Vec<&str> = rest.split(' ').collect();
         match words[..] {
             ["whole"] => {
-                let same =
-                    world.eventually("all replicas converge", AWAIT_MAX, || world.rest().is_ok());
-                match (same.await, world.rest()) {
-                    (Err(problem), Err(why)) => Err(format!("{problem}: {why}")),
-                    (_, _) => quiet(),
+                let converged = world.eventually("all replicas converge", AWAIT_TIMEOUT, || {
+                    world.check_converged().is_ok()
+                });
+                match (converged.await, world.check_converged()) {
+                    (Err(problem), Err(reason)) => Err(format!("{problem}: {reason}")),
+                    (_, _) => no_output(),
                 }
             }
             ["leader", keyspace, "among", among] => {
-                let (range, _, _) = self.place(keyspace)?;
+                let (range, _, _) = self.locate(keyspace)?;
                 let among = nodes(among)?;
                 let leader = || {
                     let mut groups = among.iter().filter_map(|at| world.group(*at, range));
@@ -441,7 +450,7 @@ impl Scene {
                         .and_then(|group| group.leader())
                 };
                 world
-                    .eventually("a leader is elected", AWAIT_MAX, || leader().is_some())
+                    .eventually("a leader is elected", AWAIT_TIMEOUT, || leader().is_some())
                     .await?;
                 let leader = leader().map_or(0, |node| node.0);
                 Ok(vec![format!("n{leader} leads")])
@@ -452,11 +461,11 @@ impl Scene {
 
     /// `nodes KEYSPACE`: shows each node's role, term, applied index, hints and overlay rows.
     async fn nodes(&mut self, keyspace: &str) -> Lines {
-        let (range, primaries, _) = self.place(keyspace)?;
+        let (range, primaries, _) = self.locate(keyspace)?;
         let world = self.world()?;
         let mut lines = Vec::new();
         for at in world.all() {
-            let name = format!("n{}", id_of(at));
+            let name = format!("n{}", node_id(at));
             let Ok(process) = self.process(at) else {
                 lines.push(format!("{name}: not running"));
                 continue;
@@ -491,25 +500,28 @@ impl Scene {
     /// `holds KEYSPACE KEY`: shows each node's local state of a key.
     async fn holds(&mut self, rest: &str) -> Lines {
         let (keyspace, key) = rest.split_once(' ').ok_or("usage: KEYSPACE KEY")?;
-        let (range, primaries, number) = self.place(keyspace)?;
+        let (range, primaries, number) = self.locate(keyspace)?;
         let world = self.world()?;
         let mut encoded = number.to_be_bytes().to_vec();
         encoded.extend(key.as_bytes());
         let encoded = bytes::Bytes::from(encoded);
         let mut lines = Vec::new();
         for at in world.all() {
-            let name = format!("n{}", id_of(at));
+            let name = format!("n{}", node_id(at));
             let Ok(process) = self.process(at) else {
                 lines.push(format!("{name}: not running"));
                 continue;
             };
             let mut parts = Vec::new();
             let group = process.raft.group(range);
-            if let Some(group) = group.filter(|_| keyspace != Work::Siblings.keyspace()) {
+            if let Some(group) = group.filter(|_| keyspace != Workload::Siblings.keyspace()) {
                 let version = group.table().get(&encoded).map_err(|error| chain(&error))?;
                 let live = quorate_raft::machine::live_values(&encoded, version);
                 let live = live.map_err(|error| chain(&error))?;
-                let live: Vec<String> = live.iter().map(|(_, one)| text_of(&one.payload)).collect();
+                let live: Vec<String> = live
+                    .iter()
+                    .map(|(_, one)| lossy_text(&one.payload))
+                    .collect();
                 let live = if live.is_empty() {
                     "nothing".to_owned()
                 } else {
@@ -517,10 +529,10 @@ impl Scene {
                 };
                 parts.push(format!("committed: {live}"));
             }
-            if keyspace != Work::Registers.keyspace() && primaries.contains(&at) {
+            if keyspace != Workload::Registers.keyspace() && primaries.contains(&at) {
                 parts.push(format!(
                     "view: {}",
-                    self.shows(&process, range, &encoded).await
+                    self.eventual_view(&process, range, &encoded).await
                 ));
             }
             if !parts.is_empty() {
@@ -530,7 +542,7 @@ impl Scene {
         Ok(lines)
     }
 
-    async fn shows(&self, process: &Process, range: RangeId, key: &bytes::Bytes) -> String {
+    async fn eventual_view(&self, process: &Process, range: RangeId, key: &bytes::Bytes) -> String {
         use wire::eventual_request::Request as Asks;
         use wire::eventual_response::Response as Answers;
         let fetch = wire::Fetch {
@@ -541,7 +553,7 @@ impl Scene {
             request: Some(Asks::Fetch(fetch)),
         };
         let me = process.raft.node_id();
-        match process.eventual.answer(me, range, request).await.response {
+        match process.eventual.handle(me, range, request).await.response {
             Some(Answers::Fetched(fetched)) => self.trace.state(&fetched.state),
             Some(Answers::Problem(problem)) => problem,
             _ => "nothing".to_owned(),
@@ -550,10 +562,10 @@ impl Scene {
 
     /// `log KEYSPACE`: shows each node's log entries.
     fn log(&mut self, keyspace: &str) -> Lines {
-        let (range, primaries, _) = self.place(keyspace)?;
+        let (range, primaries, _) = self.locate(keyspace)?;
         let mut lines = Vec::new();
         for at in primaries {
-            let name = format!("n{}", id_of(at));
+            let name = format!("n{}", node_id(at));
             let Ok(process) = self.process(at) else {
                 lines.push(format!("{name}: not running"));
                 continue;
@@ -583,13 +595,13 @@ impl Scene {
     }
 
     /// `trace KEYSPACE [KEY]`: shows the relevant messages between nodes since the last `trace`.
-    fn traced(&mut self, rest: &str) -> Lines {
+    fn show_trace(&mut self, rest: &str) -> Lines {
         let (keyspace, key) = match rest.split_once(' ') {
             Some((keyspace, key)) => (keyspace, Some(format!("{keyspace}/{key}"))),
             None => (rest, None),
         };
-        let (range, _, _) = self.place(keyspace)?;
-        let lines = self.trace.told_since(self.shown, range.0, key);
+        let (range, _, _) = self.locate(keyspace)?;
+        let lines = self.trace.messages_since(self.shown, range.0, key);
         self.shown = self.trace.len();
         Ok(lines)
     }

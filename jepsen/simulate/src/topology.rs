@@ -8,9 +8,9 @@ use quorate_proto::v1;
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
-use crate::ask::name;
-use crate::node::{Process, id_of};
-use crate::work::Work;
+use crate::node::{Process, node_id};
+use crate::request::encode_key;
+use crate::workload::Workload;
 use crate::world::World;
 
 /// Split keys are chosen below this number, among the keys that most runs use.
@@ -18,7 +18,7 @@ const SPLIT_KEYS: u64 = 30;
 /// Length of the keyspace ID at the start of an encoded key.
 const KEYSPACE_BYTES: usize = 4;
 /// Timeout of an operator's request.
-const ASK_MAX: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl World {
     fn any_process(&self) -> Option<Process> {
@@ -28,7 +28,7 @@ impl World {
     /// Starts a replica move, if some node has no replica of the range. Does nothing once a disk is corrupt:
     /// that node no longer participates, and a move that waits for it would require replacing it.
     pub(crate) async fn begin_move(&self, range: u64, from: u64, to: u64) {
-        let Some(process) = self.any_process().filter(|_| !self.is_damaged()) else {
+        let Some(process) = self.any_process().filter(|_| !self.has_corrupt_node()) else {
             return;
         };
         let catalog = process.raft.catalog();
@@ -36,7 +36,7 @@ impl World {
         ranges.push(RangeId::META);
         let range = ranges[(range % ranges.len() as u64) as usize];
         let holders = catalog.replicas(range);
-        let nodes = self.all().map(id_of);
+        let nodes = self.all().map(node_id);
         let free: Vec<NodeId> = nodes.filter(|node| !holders.contains(node)).collect();
         if holders.is_empty() || free.is_empty() {
             return;
@@ -46,37 +46,41 @@ impl World {
             from: holders[(from % holders.len() as u64) as usize].0,
             to: free[(to % free.len() as u64) as usize].0,
         };
-        let deadline = Instant::now() + ASK_MAX;
-        let told = match process.gateway.boxed().move_range(&request, deadline).await {
-            Ok(answer) => answer.step,
-            Err(refused) => refused.to_string(),
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let status = match process.gateway.boxed().move_range(&request, deadline).await {
+            Ok(response) => response.step,
+            Err(error) => error.to_string(),
         };
         let v1::MoveRangeRequest { range, from, to } = request;
         self.trace
-            .line(|| format!("move range {range} from node {from} to node {to}: {told}"));
+            .line(|| format!("move range {range} from node {from} to node {to}: {status}"));
     }
 
-    /// Chooses a keyspace whose ranges can be split, among the workloads that satisfy `wanted`.
-    fn divisible(&self, choice: u64, wanted: impl Fn(Work) -> bool) -> Option<&'static str> {
+    /// Chooses a keyspace whose ranges can be split, among the workloads that satisfy `filter`.
+    fn choose_splittable(
+        &self,
+        choice: u64,
+        filter: impl Fn(Workload) -> bool,
+    ) -> Option<&'static str> {
         // A batch is atomic only within one range.
-        let splits = |work: &&Work| work.mode() != "eventual" && **work != Work::Batches;
-        let found = self.plan.work.iter().filter(splits);
-        let found: Vec<Work> = found.copied().filter(|work| wanted(*work)).collect();
-        let place = choice.checked_rem(found.len() as u64)?;
-        found.get(place as usize).map(|work| work.keyspace())
+        let splits = |work: &&Workload| work.mode() != "eventual" && **work != Workload::Batches;
+        let found = self.plan.workloads.iter().filter(splits);
+        let found: Vec<Workload> = found.copied().filter(|work| filter(*work)).collect();
+        let index = choice.checked_rem(found.len() as u64)?;
+        found.get(index as usize).map(|work| work.keyspace())
     }
 
     /// Starts merging two adjacent ranges, if some keyspace has more than one.
-    pub(crate) async fn begin_merge(&self, keyspace: u64, border: u64) {
-        let Some(process) = self.any_process().filter(|_| !self.is_damaged()) else {
+    pub(crate) async fn begin_merge(&self, keyspace: u64, boundary: u64) {
+        let Some(process) = self.any_process().filter(|_| !self.has_corrupt_node()) else {
             return;
         };
         let catalog = process.raft.catalog();
-        let has_border = |work: Work| {
+        let has_boundary = |work: Workload| {
             let keyspace = catalog.keyspace(work.keyspace());
             keyspace.is_some_and(|keyspace| keyspace.ranges.len() > 1)
         };
-        let name = self.divisible(keyspace, has_border);
+        let name = self.choose_splittable(keyspace, has_boundary);
         let Some(keyspace) = name.and_then(|name| catalog.keyspace(name)) else {
             return;
         };
@@ -86,76 +90,76 @@ impl World {
             .map(|range| &range.interval.start)
             .collect();
         starts.sort_unstable();
-        let Some(border) = border.checked_rem(starts.len().saturating_sub(1) as u64) else {
+        let Some(boundary) = boundary.checked_rem(starts.len().saturating_sub(1) as u64) else {
             return;
         };
         let request = v1::MergeRangeRequest {
             keyspace: keyspace.name.clone(),
-            key: starts[border as usize + 1].slice(KEYSPACE_BYTES..),
+            key: starts[boundary as usize + 1].slice(KEYSPACE_BYTES..),
         };
-        let deadline = Instant::now() + ASK_MAX;
-        let told = match process
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let status = match process
             .gateway
             .boxed()
             .merge_range(&request, deadline)
             .await
         {
-            Ok(answer) => answer.step,
-            Err(refused) => refused.to_string(),
+            Ok(response) => response.step,
+            Err(error) => error.to_string(),
         };
         let v1::MergeRangeRequest { keyspace, key } = request;
         self.trace
-            .line(|| format!("merge keyspace {keyspace} at {key:?}: {told}"));
+            .line(|| format!("merge keyspace {keyspace} at {key:?}: {status}"));
     }
 
     /// Starts splitting a range at one of the keys that clients use.
     pub(crate) async fn begin_split(&self, keyspace: u64, key: u64) {
-        let Some(process) = self.any_process().filter(|_| !self.is_damaged()) else {
+        let Some(process) = self.any_process().filter(|_| !self.has_corrupt_node()) else {
             return;
         };
-        let Some(keyspace) = self.divisible(keyspace, |_| true) else {
+        let Some(keyspace) = self.choose_splittable(keyspace, |_| true) else {
             return;
         };
-        let key = name((key % SPLIT_KEYS) as i64);
+        let key = encode_key((key % SPLIT_KEYS) as i64);
         let request = v1::SplitRangeRequest {
             keyspace: keyspace.to_owned(),
             key: key.clone(),
         };
-        let deadline = Instant::now() + ASK_MAX;
-        let told = match process
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
+        let status = match process
             .gateway
             .boxed()
             .split_range(&request, deadline)
             .await
         {
-            Ok(answer) => answer.step,
-            Err(refused) => refused.to_string(),
+            Ok(response) => response.step,
+            Err(error) => error.to_string(),
         };
         self.trace
-            .line(|| format!("split keyspace {keyspace} at {key:?}: {told}"));
+            .line(|| format!("split keyspace {keyspace} at {key:?}: {status}"));
     }
 
     /// Starts draining a node, or cancels the drain.
     pub(crate) async fn drain(&self, at: usize, begin: bool) {
-        let Some(process) = self.any_process().filter(|_| !self.is_damaged()) else {
+        let Some(process) = self.any_process().filter(|_| !self.has_corrupt_node()) else {
             return;
         };
         let request = v1::DrainNodeRequest {
-            node: id_of(at).0,
+            node: node_id(at).0,
             cancel: !begin,
         };
-        let deadline = Instant::now() + ASK_MAX;
+        let deadline = Instant::now() + REQUEST_TIMEOUT;
         // The request is rejected if no other node can take over.
         let _ = process.gateway.boxed().drain_node(&request, deadline).await;
     }
 
-    pub(crate) fn is_damaged(&self) -> bool {
-        self.sound().count() < self.len()
+    pub(crate) fn has_corrupt_node(&self) -> bool {
+        self.healthy_nodes().count() < self.len()
     }
 
     /// Checks that all started moves, splits and merges have completed.
-    pub(crate) fn moves_are_over(&self) -> Result<(), String> {
-        let Some(process) = self.any_process().filter(|_| !self.is_damaged()) else {
+    pub(crate) fn check_changes_complete(&self) -> Result<(), String> {
+        let Some(process) = self.any_process().filter(|_| !self.has_corrupt_node()) else {
             return Ok(());
         };
         let catalog = process.raft.catalog();
@@ -177,7 +181,7 @@ impl World {
     }
 
     /// The numbers of completed moves, splits and merges.
-    pub(crate) fn changes(&self) -> [u64; 3] {
+    pub(crate) fn change_counts(&self) -> [u64; 3] {
         let Some(process) = self.any_process() else {
             return [0; 3];
         };
@@ -189,17 +193,17 @@ impl World {
         });
         // A split allocates two range IDs and adds one range. A merge allocates one and removes one.
         let keyspaces = catalog.keyspaces();
-        let made = keyspaces.iter().map(|keyspace| {
+        let initial = keyspaces.iter().map(|keyspace| {
             let partitioning = &keyspace.options.partitioning;
             partitioning.intervals(keyspace.id).len() as u64
         });
-        let made: u64 = made.sum();
-        let there: usize = keyspaces.iter().map(|keyspace| keyspace.ranges.len()).sum();
-        let taken = catalog
+        let initial: u64 = initial.sum();
+        let current: usize = keyspaces.iter().map(|keyspace| keyspace.ranges.len()).sum();
+        let allocated = catalog
             .wire()
             .next_range
-            .saturating_sub(1 + RangeId::META.0 + made);
-        let splits = (taken + there as u64).saturating_sub(made) / 3;
-        [counts.sum(), splits, taken.saturating_sub(2 * splits)]
+            .saturating_sub(1 + RangeId::META.0 + initial);
+        let splits = (allocated + current as u64).saturating_sub(initial) / 3;
+        [counts.sum(), splits, allocated.saturating_sub(2 * splits)]
     }
 }

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use prost::Message as _;
-use quorate_cluster::transport::Passage;
+use quorate_cluster::transport::DeliveryEvent;
 use quorate_proto::internal::{Envelope, envelope::Body};
 use quorate_types::NodeId;
 use tokio::time::Instant;
 
-use crate::history::Found;
+use crate::history::Violation;
 use crate::message::Names;
 
 /// Maximum number of lines kept. Older lines are dropped.
@@ -29,11 +29,11 @@ pub struct Trace {
 #[derive(Debug)]
 struct State {
     /// Set once simulated time has begun.
-    begun: Option<Instant>,
+    started: Option<Instant>,
     hash: u64,
     messages: u64,
     /// Whether lines are kept.
-    told: bool,
+    keep_lines: bool,
     lines: VecDeque<Line>,
     names: Names,
 }
@@ -43,25 +43,25 @@ struct State {
 pub(crate) struct Line {
     /// Microseconds since simulated time began.
     pub(crate) micros: u64,
-    pub(crate) what: What,
+    pub(crate) event: TraceEvent,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) enum What {
+pub(crate) enum TraceEvent {
     /// A fault, a process start or stop, or a violation.
     Event(String),
     Call(CallLine),
     /// The request to a node, recorded just after its call's invocation.
-    Asked(String),
+    Request(String),
     /// The node's response, recorded just before its call's completion.
-    Answered(String),
-    Message(Box<Sent>),
+    Response(String),
+    Message(Box<MessageEvent>),
 }
 
 /// The invocation or completion of a call.
 #[derive(Clone, Debug)]
 pub(crate) struct CallLine {
-    pub(crate) begins: bool,
+    pub(crate) is_invocation: bool,
     pub(crate) client: u64,
     /// The key with its keyspace, formatted as by [`Names::key`].
     pub(crate) key: String,
@@ -72,24 +72,24 @@ pub(crate) struct CallLine {
 
 /// A network event for one message.
 #[derive(Clone, Debug)]
-pub(crate) struct Sent {
+pub(crate) struct MessageEvent {
     pub(crate) from: u64,
     pub(crate) to: u64,
-    pub(crate) passage: Passage,
+    pub(crate) passage: DeliveryEvent,
     /// CRC-32 of the encoded message.
     pub(crate) digest: u32,
     pub(crate) envelope: Envelope,
 }
 
 impl Trace {
-    /// Creates an empty trace. If `told` is set, it keeps readable lines.
-    pub fn new(told: bool) -> Trace {
+    /// Creates an empty trace. If `keep_lines` is set, it keeps readable lines.
+    pub fn new(keep_lines: bool) -> Trace {
         Trace {
             state: Arc::new(Mutex::new(State {
-                begun: None,
+                started: None,
                 hash: 0,
                 messages: 0,
-                told,
+                keep_lines,
                 lines: VecDeque::new(),
                 names: Names::default(),
             })),
@@ -98,11 +98,11 @@ impl Trace {
 
     /// Marks the start of simulated time.
     pub(crate) fn begin(&self) {
-        self.state.lock().begun = Some(Instant::now());
+        self.state.lock().started = Some(Instant::now());
     }
 
     /// Mixes the current time and `numbers` into the hash.
-    pub(crate) fn take(&self, numbers: &[u64]) {
+    pub(crate) fn mix_numbers(&self, numbers: &[u64]) {
         let mut state = self.state.lock();
         state.mix_time();
         numbers.iter().for_each(|number| state.mix(*number));
@@ -112,44 +112,50 @@ impl Trace {
     pub(crate) fn line(&self, text: impl FnOnce() -> String) {
         let text = text();
         self.state.lock().mix_text(&text);
-        self.keep(|| What::Event(text));
+        self.keep(|| TraceEvent::Event(text));
     }
 
     /// Mixes the current time and a call into the hash, and keeps the call as a line.
     pub(crate) fn call(&self, text: &str, line: impl FnOnce() -> CallLine) {
         self.state.lock().mix_text(text);
-        self.keep(|| What::Call(line()));
+        self.keep(|| TraceEvent::Call(line()));
     }
 
     /// Keeps a line without hashing it, for information that the hash already covers.
-    pub(crate) fn keep(&self, what: impl FnOnce() -> What) {
+    pub(crate) fn keep(&self, event: impl FnOnce() -> TraceEvent) {
         let mut state = self.state.lock();
-        if state.told {
-            state.keep(what());
+        if state.keep_lines {
+            state.keep(event());
         }
     }
 
     /// Updates the readable names for the numeric IDs in messages.
-    pub(crate) fn learn(&self, learn: impl FnOnce(&mut Names)) {
-        learn(&mut self.state.lock().names);
+    pub(crate) fn update_names(&self, update_names: impl FnOnce(&mut Names)) {
+        update_names(&mut self.state.lock().names);
     }
 
     /// Records a network event.
-    pub(crate) fn message(&self, from: NodeId, to: NodeId, envelope: &Envelope, passage: Passage) {
+    pub(crate) fn message(
+        &self,
+        from: NodeId,
+        to: NodeId,
+        envelope: &Envelope,
+        passage: DeliveryEvent,
+    ) {
         let mut state = self.state.lock();
-        let is_new = passage != Passage::Delivered;
-        if !is_new && !state.told {
+        let is_new = passage != DeliveryEvent::Delivered;
+        if !is_new && !state.keep_lines {
             return;
         }
         let digest = crc32fast::hash(&envelope.encode_to_vec());
         if is_new {
             state.messages += 1;
             state.mix_time();
-            state.mix(from.0 << 32 | to.0 << 8 | u64::from(passage == Passage::Lost));
+            state.mix(from.0 << 32 | to.0 << 8 | u64::from(passage == DeliveryEvent::Lost));
             state.mix(u64::from(digest));
         }
-        if state.told && !says_nothing(envelope) {
-            state.keep(What::Message(Box::new(Sent {
+        if state.keep_lines && !is_housekeeping(envelope) {
+            state.keep(TraceEvent::Message(Box::new(MessageEvent {
                 from: from.0,
                 to: to.0,
                 passage,
@@ -172,15 +178,18 @@ impl Trace {
     /// All kept lines, oldest first, except heartbeats and append responses.
     pub fn lines(&self) -> Vec<String> {
         let state = self.state.lock();
-        let lines = state.lines.iter().filter(|line| match &line.what {
-            What::Message(sent) => !is_beat(&sent.envelope),
-            What::Event(_) | What::Call(_) | What::Asked(_) | What::Answered(_) => true,
+        let lines = state.lines.iter().filter(|line| match &line.event {
+            TraceEvent::Message(sent) => !is_heartbeat(&sent.envelope),
+            TraceEvent::Event(_)
+            | TraceEvent::Call(_)
+            | TraceEvent::Request(_)
+            | TraceEvent::Response(_) => true,
         });
         lines.map(|line| state.text(line)).collect()
     }
 
     /// A short summary of the events relevant to the first of these violations, followed by the violations.
-    pub fn telling(&self, found: &[Found]) -> Vec<String> {
+    pub fn summary(&self, violations: &[Violation]) -> Vec<String> {
         let (lines, names) = {
             let state = self.state.lock();
             (
@@ -188,7 +197,7 @@ impl Trace {
                 state.names.clone(),
             )
         };
-        crate::summary::telling(&lines, &names, found)
+        crate::summary::summarize(&lines, &names, violations)
     }
 
     /// Describes a key's live values in a replica's encoded state.
@@ -198,7 +207,7 @@ impl Trace {
 
     /// Describes a log entry.
     pub(crate) fn entry(&self, entry: &quorate_proto::internal::Entry) -> String {
-        self.state.lock().names.entry(entry).said.text
+        self.state.lock().names.entry(entry).description.text
     }
 
     /// Number of lines currently kept.
@@ -208,7 +217,12 @@ impl Trace {
 
     /// Renders the messages about a key of a range (all keys if `None`) after the first `len` lines, without
     /// timestamps.
-    pub(crate) fn told_since(&self, len: usize, range: u64, key: Option<String>) -> Vec<String> {
+    pub(crate) fn messages_since(
+        &self,
+        len: usize,
+        range: u64,
+        key: Option<String>,
+    ) -> Vec<String> {
         let (lines, names) = {
             let state = self.state.lock();
             (
@@ -216,19 +230,19 @@ impl Trace {
                 state.names.clone(),
             )
         };
-        crate::summary::told_since(&lines, len, &names, range, key)
+        crate::summary::messages_since(&lines, len, &names, range, key)
     }
 }
 
 /// Formats a line's timestamp as seconds since simulated time began.
-pub(crate) fn moment(micros: u64) -> String {
+pub(crate) fn format_timestamp(micros: u64) -> String {
     let (seconds, rest) = (micros / 1_000_000, micros % 1_000_000);
     format!("{seconds:>3}.{rest:06}  ")
 }
 
 impl State {
     fn micros(&self) -> u64 {
-        let elapsed = self.begun.map(|begun| begun.elapsed());
+        let elapsed = self.started.map(|started| started.elapsed());
         elapsed.map_or(0, |elapsed| elapsed.as_micros() as u64)
     }
 
@@ -245,29 +259,33 @@ impl State {
         self.mix(u64::from(crc32fast::hash(text.as_bytes())));
     }
 
-    fn keep(&mut self, what: What) {
+    fn keep(&mut self, event: TraceEvent) {
         if self.lines.len() >= LINES_MAX {
             self.lines.pop_front();
         }
         let micros = self.micros();
-        self.lines.push_back(Line { micros, what });
+        self.lines.push_back(Line { micros, event });
     }
 
     fn text(&self, line: &Line) -> String {
-        let text = match &line.what {
-            What::Event(text) => text.clone(),
-            What::Call(call) => {
-                let way = if call.begins { "invokes" } else { "receives" };
+        let text = match &line.event {
+            TraceEvent::Event(text) => text.clone(),
+            TraceEvent::Call(call) => {
+                let label = if call.is_invocation {
+                    "invokes"
+                } else {
+                    "receives"
+                };
                 let (number, client, text) = (call.number, call.client, &call.text);
-                format!("[{number}] client {client} {way}: {text}")
+                format!("[{number}] client {client} {label}: {text}")
             }
-            What::Asked(text) | What::Answered(text) => format!("    {text}"),
-            What::Message(sent) => {
-                let way = match sent.passage {
-                    Passage::Sent => "->",
-                    Passage::Lost => "-x",
-                    Passage::Delivered => "=>",
-                    Passage::Again => "+>",
+            TraceEvent::Request(text) | TraceEvent::Response(text) => format!("    {text}"),
+            TraceEvent::Message(sent) => {
+                let label = match sent.passage {
+                    DeliveryEvent::Sent => "->",
+                    DeliveryEvent::Lost => "-x",
+                    DeliveryEvent::Delivered => "=>",
+                    DeliveryEvent::Redelivered => "+>",
                 };
                 let body = sent.envelope.body.as_ref();
                 let text = body.map_or_else(
@@ -275,15 +293,15 @@ impl State {
                     |body| self.names.body(body).text,
                 );
                 let (from, to, range) = (sent.from, sent.to, sent.envelope.group);
-                format!("n{from} {way} n{to}, range {range}: {text}")
+                format!("n{from} {label} n{to}, range {range}: {text}")
             }
         };
-        moment(line.micros) + &text
+        format_timestamp(line.micros) + &text
     }
 }
 
 /// Whether a message is housekeeping between nodes, which the trace never keeps as a line.
-fn says_nothing(envelope: &Envelope) -> bool {
+fn is_housekeeping(envelope: &Envelope) -> bool {
     matches!(
         &envelope.body,
         Some(Body::Beat(_) | Body::CatalogRequest(_) | Body::Catalog(_) | Body::CloseAt(_))
@@ -291,7 +309,7 @@ fn says_nothing(envelope: &Envelope) -> bool {
 }
 
 /// Whether a message is a Raft heartbeat or an append response. These are frequent and uninformative.
-fn is_beat(envelope: &Envelope) -> bool {
+fn is_heartbeat(envelope: &Envelope) -> bool {
     match &envelope.body {
         Some(Body::Append(append)) => append.entries.is_empty(),
         Some(Body::AppendResponse(_)) => true,

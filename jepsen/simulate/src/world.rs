@@ -12,34 +12,34 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_cluster::environment::SimulatedClock;
-use quorate_cluster::transport::{Passage, Quality, SimulatedNetwork};
+use quorate_cluster::transport::{DeliveryEvent, FaultRates, SimulatedNetwork};
 use quorate_cluster::version::REGIONS_VERSION;
 use quorate_eventual::EventualOptions;
 use quorate_gateway::Limits;
 use quorate_proto::internal::envelope::Body;
 use quorate_proto::v1;
 use quorate_raft::{Group, seed_thread};
-use quorate_storage::disk::sim::{Dice, FaultError, Operation};
+use quorate_storage::disk::sim::{FaultError, Operation, SeededRng};
 use quorate_storage::disk::{Disk, SimDisk};
 use quorate_types::planted::{Bug, Bugs, plant_in_thread};
 use quorate_types::{NodeId, RangeId, chain};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::faults::{Fault, Part, for_ever};
-use crate::node::{EPOCH, NodeSettings, Process, id_of};
+use crate::faults::{Fault, Part, permanent_fault};
+use crate::node::{EPOCH, NodeSettings, Process, node_id};
 use crate::plan::Plan;
 use crate::trace::Trace;
-use crate::work::Work;
-use crate::work::indexes::await_index;
+use crate::workload::Workload;
+use crate::workload::indexes::await_index;
 
 /// Maximum simulated time for a fault-free cluster to become ready.
-const READY_MAX: Duration = Duration::from_secs(60);
-const LOOK_PAUSE: Duration = Duration::from_millis(10);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Polling interval for failed nodes. A real server would notice its failure immediately.
-const REAP_PAUSE: Duration = Duration::from_millis(20);
+const REAP_INTERVAL: Duration = Duration::from_millis(20);
 /// Delay before restarting a node that stopped because of its disk.
-const RESTART_PAUSE: Duration = Duration::from_millis(300);
+const RESTART_DELAY: Duration = Duration::from_millis(300);
 /// Length of the log's tail that bit flips never touch.
 const LOG_END_BYTES: u64 = 4_096;
 
@@ -50,12 +50,12 @@ struct Member {
     disk: SimDisk,
     clock: SimulatedClock,
     process: Option<Process>,
-    life: Option<watch::Sender<()>>,
-    starts: u64,
+    alive_signal: Option<watch::Sender<()>>,
+    incarnation: u64,
     /// The incarnation that is currently starting, if any.
     starting: Option<u64>,
     /// The node's disk was corrupted. The node need not restart, but must not return wrong data.
-    condemned: bool,
+    corrupt: bool,
 }
 
 /// The most recently sent snapshot chunk: its number, sender and receiver.
@@ -66,8 +66,8 @@ struct Snapshots {
 }
 
 impl Snapshots {
-    fn saw(&self, number: u64, way: (NodeId, NodeId)) {
-        *self.last.lock() = (number, way);
+    fn record(&self, number: u64, endpoints: (NodeId, NodeId)) {
+        *self.last.lock() = (number, endpoints);
         self.sent.notify_waiters();
     }
 }
@@ -78,10 +78,10 @@ pub(crate) struct World {
     pub(crate) network: SimulatedNetwork,
     pub(crate) trace: Trace,
     members: Vec<Mutex<Member>>,
-    dice: Mutex<Dice>,
+    rng: Mutex<SeededRng>,
     snapshots: Snapshots,
     /// The active partitions: each one's number, its two sides, and whether it blocks both directions.
-    cuts: Mutex<Vec<(u64, Sides, bool)>>,
+    partitions: Mutex<Vec<(u64, Sides, bool)>>,
     faults: AtomicU64,
     violations: Mutex<Vec<String>>,
     /// The cluster has been healed. From then on, nodes with corrupt disks stay down.
@@ -89,27 +89,27 @@ pub(crate) struct World {
     /// The node that is not an initial member may start.
     joins: AtomicBool,
     /// The run is over, and no node starts any more.
-    over: AtomicBool,
+    finished: AtomicBool,
 }
 
 /// With lying syncs, also disables the node's own detection of lost data, so that readers see the loss.
-fn planted_by(asked: Bugs) -> Bugs {
-    if asked.has(Bug::LyingSyncs) || asked.has(Bug::LyingSync) {
-        asked.and(Bug::TrustAnyDisk)
+fn effective_bugs(requested: Bugs) -> Bugs {
+    if requested.has(Bug::LyingSyncs) || requested.has(Bug::LyingSync) {
+        requested.and(Bug::TrustAnyDisk)
     } else {
-        asked
+        requested
     }
 }
 
 type Sides = (Vec<usize>, Vec<usize>);
 
-pub(crate) type Shared = Arc<World>;
+pub(crate) type SharedWorld = Arc<World>;
 
 impl World {
     /// Starts all nodes, creates the keyspaces, and waits until they are known everywhere and have leaders.
-    pub(crate) async fn start(plan: Plan, trace: Trace) -> Result<Shared, String> {
-        seed_thread(Some(plan.course));
-        plant_in_thread(planted_by(plan.planted));
+    pub(crate) async fn start(plan: Plan, trace: Trace) -> Result<SharedWorld, String> {
+        seed_thread(Some(plan.execution_seed));
+        plant_in_thread(effective_bugs(plan.planted));
         trace.begin();
         let member = || {
             let disk = SimDisk::new();
@@ -119,65 +119,65 @@ impl World {
                 disk,
                 clock: SimulatedClock::new(EPOCH),
                 process: None,
-                life: None,
-                starts: 0,
+                alive_signal: None,
+                incarnation: 0,
                 starting: None,
-                condemned: false,
+                corrupt: false,
             })
         };
-        let network = SimulatedNetwork::new(plan.course);
-        let sees = trace.clone();
+        let network = SimulatedNetwork::new(plan.execution_seed);
+        let observer = trace.clone();
         let snapshots = Snapshots::default();
         let chunks = snapshots.clone();
         network.watch(move |from, to, _, envelope, passage| {
-            sees.message(from, to, envelope, passage);
-            if let (Some(Body::Snapshot(chunk)), Passage::Sent) = (&envelope.body, passage) {
-                chunks.saw(chunk.number, (from, to));
+            observer.message(from, to, envelope, passage);
+            if let (Some(Body::Snapshot(chunk)), DeliveryEvent::Sent) = (&envelope.body, passage) {
+                chunks.record(chunk.number, (from, to));
             }
         });
         if plan
             .faults
             .iter()
-            .any(|planned| matches!(planned.fault, Fault::Echo(_)))
+            .any(|planned| matches!(planned.fault, Fault::ReplayAfterRestart(_)))
         {
-            network.keep_beginnings();
+            network.record_startups();
         }
         let world = Arc::new(World {
             members: (0..plan.nodes).map(|_| member()).collect(),
-            dice: Mutex::new(Dice::new(plan.course ^ 0x5eed)),
+            rng: Mutex::new(SeededRng::new(plan.execution_seed ^ 0x5eed)),
             plan,
             network,
             trace,
             snapshots,
-            cuts: Mutex::default(),
+            partitions: Mutex::default(),
             faults: AtomicU64::new(0),
             violations: Mutex::default(),
             healed: AtomicBool::new(false),
             joins: AtomicBool::new(false),
-            over: AtomicBool::new(false),
+            finished: AtomicBool::new(false),
         });
-        world.lay_oceans();
+        world.set_region_latencies();
         for at in world.all() {
             world.restart(at).await;
         }
-        world.make_keyspaces().await?;
+        world.create_keyspaces().await?;
         // Other indexes are built during the workload. Uniqueness must be enforced from a known point on.
-        if world.plan.work.contains(&Work::Unique) {
-            await_index(&world, 0, Work::Unique).await?;
+        if world.plan.workloads.contains(&Workload::Unique) {
+            await_index(&world, 0, Workload::Unique).await?;
         }
         Ok(world)
     }
 
-    async fn make_keyspaces(&self) -> Result<(), String> {
+    async fn create_keyspaces(&self) -> Result<(), String> {
         let knows = |at: usize, name: &str| {
             let process = self.process(at);
             process.is_some_and(|process| process.raft.catalog().keyspace(name).is_some())
         };
-        self.eventually("the catalog is known everywhere", READY_MAX, || {
-            (0..self.plan.founders()).all(|at| knows(at, "default"))
+        self.eventually("the catalog is known everywhere", READY_TIMEOUT, || {
+            (0..self.plan.initial_members()).all(|at| knows(at, "default"))
         })
         .await?;
-        for work in &self.plan.work {
+        for work in &self.plan.workloads {
             let name = work.keyspace();
             if knows(0, name) {
                 continue;
@@ -185,7 +185,7 @@ impl World {
             let geography = self.geography(*work);
             let is_known =
                 |process: Process| process.raft.catalog().cluster_version() >= REGIONS_VERSION;
-            self.eventually("all nodes support regions", READY_MAX, || {
+            self.eventually("all nodes support regions", READY_TIMEOUT, || {
                 geography.is_none() || self.process(0).is_some_and(is_known)
             })
             .await?;
@@ -203,26 +203,26 @@ impl World {
             let gateway = self.process(0).ok_or("node 1 failed to start")?.gateway;
             let created = gateway
                 .boxed()
-                .create_keyspace(request, Instant::now() + READY_MAX);
+                .create_keyspace(request, Instant::now() + READY_TIMEOUT);
             created.await.map_err(|error| chain(&error))?;
-            self.eventually("a keyspace is known everywhere", READY_MAX, || {
-                (0..self.plan.founders()).all(|at| knows(at, name))
+            self.eventually("a keyspace is known everywhere", READY_TIMEOUT, || {
+                (0..self.plan.initial_members()).all(|at| knows(at, name))
             })
             .await?;
         }
-        let led = |(range, primaries): (RangeId, Vec<usize>)| {
+        let has_leader = |(range, primaries): (RangeId, Vec<usize>)| {
             let groups = primaries.iter().filter_map(|at| self.group(*at, range));
             groups.filter(|group| group.is_leader()).count() > 0
         };
-        self.trace.learn(|names| {
+        self.trace.update_names(|names| {
             let known = self.process(0).map(|process| process.raft.catalog());
-            let keyspaces = self.plan.work.iter().map(|work| work.keyspace());
+            let keyspaces = self.plan.workloads.iter().map(|work| work.keyspace());
             let found =
                 keyspaces.filter_map(|name| Some((known.as_ref()?.keyspace(name)?.id, name)));
             names.keyspaces = found.map(|(id, name)| (id.0, name.to_owned())).collect();
         });
-        self.eventually("all ranges have leaders", READY_MAX, || {
-            self.ranges().into_iter().all(led)
+        self.eventually("all ranges have leaders", READY_TIMEOUT, || {
+            self.ranges().into_iter().all(has_leader)
         })
         .await
     }
@@ -254,7 +254,7 @@ impl World {
             return Vec::new();
         };
         let catalog = process.raft.catalog();
-        let keyspaces = self.plan.work.iter().map(|work| work.keyspace());
+        let keyspaces = self.plan.workloads.iter().map(|work| work.keyspace());
         let mut ranges: Vec<_> = keyspaces
             .filter_map(|name| catalog.keyspace(name))
             .flat_map(KeyspaceView::all_ranges)
@@ -273,26 +273,28 @@ impl World {
         self.process(at)?.raft.group(range)
     }
 
-    /// Polls until the condition `so` holds, or fails after `within`.
+    /// Polls until the condition `condition` holds, or fails after `timeout`.
     pub(crate) async fn eventually(
         &self,
-        what: &str,
-        within: Duration,
-        mut so: impl FnMut() -> bool,
+        description: &str,
+        timeout: Duration,
+        mut condition: impl FnMut() -> bool,
     ) -> Result<(), String> {
-        let deadline = Instant::now() + within;
-        while !so() {
+        let deadline = Instant::now() + timeout;
+        while !condition() {
             if Instant::now() >= deadline {
-                return Err(format!("timed out after {within:?} waiting until {what}"));
+                return Err(format!(
+                    "timed out after {timeout:?} waiting until {description}"
+                ));
             }
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
 
-    pub(crate) fn report_violation(&self, what: String) {
-        self.trace.line(|| format!("WRONG: {what}"));
-        self.violations.lock().push(what);
+    pub(crate) fn report_violation(&self, description: String) {
+        self.trace.line(|| format!("WRONG: {description}"));
+        self.violations.lock().push(description);
     }
 
     pub(crate) fn violations(&self) -> Vec<String> {
@@ -308,81 +310,85 @@ impl World {
         self.faults.load(Ordering::Relaxed)
     }
 
-    /// Partitions two groups of nodes for `lasts`, in one or both directions. Other partitions are
+    /// Partitions two groups of nodes for `duration`, in one or both directions. Other partitions are
     /// unaffected.
-    pub(crate) async fn cut_for(&self, sides: Sides, both: bool, lasts: Duration) {
+    pub(crate) async fn partition_for(&self, sides: Sides, both: bool, duration: Duration) {
         let number = {
-            let mut cuts = self.cuts.lock();
-            let number = cuts.last().map_or(0, |(last, _, _)| last + 1);
-            cuts.push((number, sides, both));
+            let mut partitions = self.partitions.lock();
+            let number = partitions.last().map_or(0, |(last, _, _)| last + 1);
+            partitions.push((number, sides, both));
             number
         };
-        self.cut_again();
-        tokio::time::sleep(lasts).await;
-        self.cuts.lock().retain(|(other, _, _)| *other != number);
-        self.cut_again();
+        self.apply_partitions();
+        tokio::time::sleep(duration).await;
+        self.partitions
+            .lock()
+            .retain(|(other, _, _)| *other != number);
+        self.apply_partitions();
     }
 
-    fn cut_again(&self) {
+    fn apply_partitions(&self) {
         self.network.heal();
-        for (_, (left, right), both) in self.cuts.lock().iter() {
-            let pairs = left
-                .iter()
-                .flat_map(|one| right.iter().map(move |other| (id_of(*one), id_of(*other))));
+        for (_, (left, right), both) in self.partitions.lock().iter() {
+            let pairs = left.iter().flat_map(|one| {
+                right
+                    .iter()
+                    .map(move |other| (node_id(*one), node_id(*other)))
+            });
             for (one, other) in pairs {
-                self.network.cut(one, other);
+                self.network.block(one, other);
                 if *both {
-                    self.network.cut(other, one);
+                    self.network.block(other, one);
                 }
             }
         }
     }
 
-    pub(crate) fn pause(&self, at: usize, lasts: Duration) {
-        self.network.pause(id_of(at), lasts);
+    pub(crate) fn pause(&self, at: usize, duration: Duration) {
+        self.network.pause(node_id(at), duration);
     }
 
     pub(crate) fn break_connections(&self, one: usize, other: usize) {
-        self.network.break_connections(id_of(one), id_of(other));
+        self.network.break_connections(node_id(one), node_id(other));
     }
 
     /// Asks range leaders to transfer leadership to a node.
-    pub(crate) async fn hand_over(&self, to: usize) {
+    pub(crate) async fn transfer_leadership(&self, to: usize) {
         for (range, primaries) in self.ranges() {
             let mut groups = primaries.iter().filter_map(|at| self.group(*at, range));
             let leader = groups.find(|group| group.is_leader());
             if let Some(leader) = leader.filter(|_| primaries.contains(&to)) {
                 let deadline = Instant::now() + Duration::from_secs(1);
                 // If the transfer fails, the current leader stays.
-                let _ = leader.move_leader(id_of(to), deadline).await;
+                let _ = leader.transfer_leadership(node_id(to), deadline).await;
             }
         }
     }
 
     pub(crate) fn fail_disk(&self, at: usize, operation: Operation, error: FaultError) {
-        self.disk(at).inject(for_ever(operation, error));
+        self.disk(at).inject(permanent_fault(operation, error));
     }
 
     /// Kills a node's process. Its writes survive, synced or not.
     pub(crate) fn kill(&self, at: usize) {
-        self.end(at, SimDisk::process_kill);
+        self.stop_node(at, SimDisk::process_kill);
     }
 
     /// Cuts a node's power: unsynced writes are lost, torn or reordered.
     pub(crate) fn cut_power(&self, at: usize) {
-        let seed = self.dice.lock().any();
-        self.end(at, |disk| disk.power_cut(seed));
+        let seed = self.rng.lock().next_u64();
+        self.stop_node(at, |disk| disk.power_cut(seed));
     }
 
-    fn end(&self, at: usize, what_is_left: impl FnOnce(&SimDisk) -> SimDisk) {
-        self.trace.line(|| format!("node {} stops", id_of(at)));
-        self.network.crash(id_of(at));
+    fn stop_node(&self, at: usize, crash_disk: impl FnOnce(&SimDisk) -> SimDisk) {
+        self.trace.line(|| format!("node {} stops", node_id(at)));
+        self.network.crash(node_id(at));
         let mut member = self.members[at].lock();
-        member.disk = what_is_left(&member.disk);
-        member.life = None;
+        member.disk = crash_disk(&member.disk);
+        member.alive_signal = None;
         member.starting = None;
         if let Some(process) = member.process.take() {
-            process.end();
+            process.stop();
         }
     }
 
@@ -390,12 +396,12 @@ impl World {
     /// dropped.
     pub(crate) async fn reap(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(REAP_PAUSE).await;
+            tokio::time::sleep(REAP_INTERVAL).await;
             for at in self.all().filter(|at| self.has_failed(*at)) {
                 self.kill(at);
                 // Do not restart a node that has read corrupt data.
-                if !self.is_condemned(at) {
-                    self.restart_after(at, RESTART_PAUSE);
+                if !self.is_corrupt(at) {
+                    self.restart_after(at, RESTART_DELAY);
                 }
             }
         }
@@ -409,7 +415,7 @@ impl World {
             if let Some(failed) = &failed
                 && failed.has_panicked
                 && !has_disk_failed
-                && !self.is_condemned(at)
+                && !self.is_corrupt(at)
                 && !self.disk(at).is_powered_off()
             {
                 self.report_violation(format!("node {}: {failed}", at + 1));
@@ -435,31 +441,31 @@ impl World {
 
     /// Starts a stopped node from the contents of its disk.
     pub(crate) async fn restart(self: &Arc<Self>, at: usize) {
-        let starts = {
+        let incarnation = {
             let mut member = self.members[at].lock();
             let runs = member.process.is_some() || member.starting.is_some();
-            let stays_away = member.condemned && self.healed.load(Ordering::Relaxed);
-            let over = self.over.load(Ordering::Relaxed) || stays_away;
-            let waits = at >= self.plan.founders() && !self.joins.load(Ordering::Relaxed);
-            if runs || over || waits || member.disk.is_powered_off() {
+            let stays_down = member.corrupt && self.healed.load(Ordering::Relaxed);
+            let finished = self.finished.load(Ordering::Relaxed) || stays_down;
+            let waits = at >= self.plan.initial_members() && !self.joins.load(Ordering::Relaxed);
+            if runs || finished || waits || member.disk.is_powered_off() {
                 return;
             }
-            member.starts += 1;
-            member.starting = Some(member.starts);
-            member.starts
+            member.incarnation += 1;
+            member.starting = Some(member.incarnation);
+            member.incarnation
         };
-        self.trace.line(|| format!("node {} starts", id_of(at)));
+        self.trace.line(|| format!("node {} starts", node_id(at)));
         if self.plan.planted.has(Bug::LyingSync) {
-            let after = self.dice.lock().below(LYING_SYNC_MAX);
+            let after = self.rng.lock().below(LYING_SYNC_MAX);
             self.disk(at).lie_once_after(after);
         }
-        let (alive, life) = watch::channel(());
-        let opened = self.open(at, starts, life).await;
+        let (alive, alive_signal) = watch::channel(());
+        let opened = self.open(at, incarnation, alive_signal).await;
         let mut member = self.members[at].lock();
-        if member.starting != Some(starts) {
+        if member.starting != Some(incarnation) {
             // The node was killed while it was starting.
             if let Ok(process) = opened {
-                process.end();
+                process.stop();
             }
             return;
         }
@@ -467,11 +473,11 @@ impl World {
         match opened {
             Ok(process) => {
                 member.process = Some(process);
-                member.life = Some(alive);
+                member.alive_signal = Some(alive);
             }
             Err(_) if member.disk.is_powered_off() => {}
-            Err(problem) if member.condemned => {
-                let name = id_of(at);
+            Err(problem) if member.corrupt => {
+                let name = node_id(at);
                 self.trace
                     .line(|| format!("node {name} refuses to start: {problem}"));
             }
@@ -479,11 +485,11 @@ impl World {
             Err(_) if member.disk.has_faults() => {
                 drop(member);
                 self.kill(at);
-                self.restart_after(at, RESTART_PAUSE);
+                self.restart_after(at, RESTART_DELAY);
             }
             Err(problem) => {
                 drop(member);
-                self.report_violation(format!("node {} failed to start: {problem}", id_of(at)));
+                self.report_violation(format!("node {} failed to start: {problem}", node_id(at)));
             }
         }
     }
@@ -491,27 +497,27 @@ impl World {
     async fn open(
         &self,
         at: usize,
-        starts: u64,
-        life: watch::Receiver<()>,
+        incarnation: u64,
+        alive_signal: watch::Receiver<()>,
     ) -> Result<Process, String> {
         let (disk, clock) = (self.disk(at), self.clock(at));
-        let made = self.node_settings();
-        let process = made.start(at, starts, disk, clock, &self.network, life);
+        let settings = self.node_settings();
+        let process = settings.start(at, incarnation, disk, clock, &self.network, alive_signal);
         let process = process.await?;
         let disk = process.eventual.actor().disk;
-        self.trace.learn(|names| {
-            names.disks.insert(disk, id_of(at).0);
+        self.trace.update_names(|names| {
+            names.disks.insert(disk, node_id(at).0);
         });
         Ok(process)
     }
 
     fn node_settings(&self) -> NodeSettings {
         let settings = &self.plan.settings;
-        let usual = EventualOptions::default();
+        let defaults = EventualOptions::default();
         NodeSettings {
-            nodes: self.plan.founders(),
+            nodes: self.plan.initial_members(),
             has_regions: settings.has_regions,
-            seed: self.plan.course,
+            seed: self.plan.execution_seed,
             segment_bytes: settings.segment_bytes,
             memory_bytes: settings.memory_bytes,
             flush_interval: settings.flush_interval,
@@ -523,22 +529,22 @@ impl World {
                 close_interval: if settings.closes_at_once {
                     Duration::ZERO
                 } else {
-                    usual.close_interval
+                    defaults.close_interval
                 },
-                ..usual
+                ..defaults
             },
             limits: Limits::default(),
         }
     }
 
     /// Heals the cluster: clears network, disk and clock faults, and restarts all nodes with intact disks.
-    pub(crate) async fn make_whole(self: &Arc<Self>) {
+    pub(crate) async fn heal_all(self: &Arc<Self>) {
         self.trace.line(|| "all faults are healed".to_owned());
         self.healed.store(true, Ordering::Relaxed);
-        self.cuts.lock().clear();
+        self.partitions.lock().clear();
         self.network.heal();
-        self.network.end_echoes();
-        self.network.set_quality(Quality::default());
+        self.network.cancel_redeliveries();
+        self.network.set_fault_rates(FaultRates::default());
         for at in self.all() {
             let disk = self.disk(at);
             disk.clear_faults();
@@ -553,7 +559,7 @@ impl World {
             self.slow_down(at, Duration::ZERO);
             disk.set_sync_latency(self.plan.settings.sync_latency);
             // While a node with a corrupt disk runs, it could spread data that no other node has.
-            if self.is_condemned(at) {
+            if self.is_corrupt(at) {
                 self.kill(at);
             }
             self.restart(at).await;
@@ -561,26 +567,26 @@ impl World {
     }
 
     /// The nodes whose disks are not corrupt. All checks apply to them.
-    pub(crate) fn sound(&self) -> impl Iterator<Item = usize> + '_ {
-        self.all().filter(|at| !self.is_condemned(*at))
+    pub(crate) fn healthy_nodes(&self) -> impl Iterator<Item = usize> + '_ {
+        self.all().filter(|at| !self.is_corrupt(*at))
     }
 
     /// Whether a node's disk is faulty, so that reads from it may fail.
-    pub(crate) fn is_struck(&self, at: usize) -> bool {
+    pub(crate) fn has_faulty_disk(&self, at: usize) -> bool {
         let disk = self.disk(at);
-        self.is_condemned(at) || disk.has_faults() || disk.is_powered_off()
+        self.is_corrupt(at) || disk.has_faults() || disk.is_powered_off()
     }
 
-    pub(crate) fn is_condemned(&self, at: usize) -> bool {
-        self.members[at].lock().condemned
+    pub(crate) fn is_corrupt(&self, at: usize) -> bool {
+        self.members[at].lock().corrupt
     }
 
     /// Marks a node's disk as corrupt unless one already is, so that a majority of the copies of all data
     /// survives. Returns whether it did.
-    pub(crate) fn mark_damaged(&self, at: usize) -> bool {
-        let is_first = self.sound().count() == self.len();
+    pub(crate) fn mark_corrupt(&self, at: usize) -> bool {
+        let is_first = self.healthy_nodes().count() == self.len();
         if is_first {
-            self.members[at].lock().condemned = true;
+            self.members[at].lock().corrupt = true;
         }
         is_first
     }
@@ -588,7 +594,7 @@ impl World {
     /// Flips bits in one of a stopped node's log or engine files.
     pub(crate) fn flip_bits(&self, at: usize, part: Part, bits: u64) {
         let disk = self.disk(at);
-        let dir = PathBuf::from(format!("/node{}", id_of(at))).join(part.folder());
+        let dir = PathBuf::from(format!("/node{}", node_id(at))).join(part.dir());
         let Ok(names) = disk.list(&dir) else { return };
         let last = names.last().cloned();
         let used = |name: String| {
@@ -605,13 +611,13 @@ impl World {
             (used > 0).then_some((path, used))
         };
         let files: Vec<_> = names.into_iter().filter_map(used).collect();
-        let mut dice = self.dice.lock();
-        let chosen = dice.below(files.len() as u64) as usize;
+        let mut rng = self.rng.lock();
+        let chosen = rng.below(files.len() as u64) as usize;
         let Some((path, used)) = files.get(chosen) else {
             return;
         };
         for _ in 0..bits {
-            let (offset, bit) = (dice.below(*used), dice.below(8) as u8);
+            let (offset, bit) = (rng.below(*used), rng.below(8) as u8);
             // This cannot fail: the offset is within an existing file.
             let _ = disk.flip_bit(path, offset, bit);
         }
@@ -619,18 +625,18 @@ impl World {
 
     /// Adds latency to a node's messages and syncs.
     pub(crate) fn slow_down(&self, at: usize, by: Duration) {
-        self.network.slow_down(id_of(at), by);
-        let usual = self.plan.settings.sync_latency;
-        self.disk(at).set_sync_latency(usual + by);
+        self.network.slow_down(node_id(at), by);
+        let defaults = self.plan.settings.sync_latency;
+        self.disk(at).set_sync_latency(defaults + by);
     }
 
     /// Waits for a snapshot transfer to reach chunk number `chunks`. Returns its sender and receiver.
-    pub(crate) async fn snapshot_seen(
+    pub(crate) async fn await_snapshot_chunk(
         &self,
         chunks: u64,
-        within: Duration,
+        timeout: Duration,
     ) -> Option<(usize, usize)> {
-        let deadline = Instant::now() + within;
+        let deadline = Instant::now() + timeout;
         loop {
             let sent = self.snapshots.sent.notified();
             tokio::time::timeout_at(deadline, sent).await.ok()?;
@@ -648,8 +654,8 @@ impl World {
     }
 
     /// Stops all processes, so that the runtime has no tasks left.
-    pub(crate) fn end_all(&self) {
-        self.over.store(true, Ordering::Relaxed);
+    pub(crate) fn stop_all(&self) {
+        self.finished.store(true, Ordering::Relaxed);
         self.all().for_each(|at| self.kill(at));
     }
 }

@@ -1,7 +1,7 @@
 //! A double panic parks its thread instead of aborting the process. This test needs its own process: the
 //! thread stays in the panic hook, which the standard harness tries to replace when it exits.
 
-use quorate_simulate::apart;
+use quorate_simulate::run_isolated;
 
 struct PanicsAgain;
 
@@ -12,11 +12,11 @@ impl Drop for PanicsAgain {
 }
 
 fn main() {
-    assert_eq!(apart(|| 1), Some(1));
-    let doomed = || {
+    assert_eq!(run_isolated(|| 1), Some(1));
+    let double_panic = || {
         let _again = PanicsAgain;
         panic!("at first");
     };
-    assert_eq!(apart::<i32>(doomed), None);
-    assert_eq!(apart(|| 2), Some(2));
+    assert_eq!(run_isolated::<i32>(double_panic), None);
+    assert_eq!(run_isolated(|| 2), Some(2));
 }

@@ -4,26 +4,26 @@
 
 use std::time::Duration;
 
-use quorate_simulate::{Family, Options, Plan, Running, Setting, Work, run};
+use quorate_simulate::{Family, Options, Plan, RunHandle, Setting, Workload, run};
 use quorate_types::planted::Bug;
 
 /// Maximum number of seeds to try per bug. The rarest bug appears in about one seed in fifty.
 const SEEDS_MAX: u64 = 300;
 
 /// Runs seeds with a planted bug until one exposes it.
-fn must_be_noticed(first: u64, family: Family, work: Work, bug: Bug) {
+fn assert_detected(first: u64, family: Family, work: Workload, bug: Bug) {
     let options = Options {
         family,
-        work: vec![work],
+        workloads: vec![work],
         planted: bug.into(),
         ..Options::default()
     };
-    hunt(first, &options);
+    find_failing_seed(first, &options);
 }
 
-fn hunt(first: u64, options: &Options) {
+fn find_failing_seed(first: u64, options: &Options) {
     for seed in first..first + SEEDS_MAX {
-        let outcome = run(&Plan::of(seed, options), &Running::new(false));
+        let outcome = run(&Plan::from_seed(seed, options), &RunHandle::new(false));
         if let Some(problem) = outcome.problems.first() {
             println!("seed {seed}: {problem}");
             return;
@@ -33,56 +33,61 @@ fn hunt(first: u64, options: &Options) {
 }
 
 #[test]
-fn a_sync_that_lies_once_is_noticed() {
-    must_be_noticed(20, Family::All, Work::Registers, Bug::LyingSync);
+fn single_lying_sync_is_detected() {
+    assert_detected(20, Family::All, Workload::Registers, Bug::LyingSync);
 }
 
 #[test]
-fn a_lease_by_a_clock_that_jumps_is_noticed() {
-    must_be_noticed(3, Family::All, Work::Registers, Bug::LeaseByWallClock);
+fn wall_clock_lease_is_detected() {
+    assert_detected(3, Family::All, Workload::Registers, Bug::LeaseByWallClock);
 }
 
 #[test]
-fn a_hint_that_brings_back_what_was_collected_is_noticed() {
-    must_be_noticed(10, Family::All, Work::Siblings, Bug::ReviveCollected);
+fn hint_resurrecting_collected_value_is_detected() {
+    assert_detected(10, Family::All, Workload::Siblings, Bug::ReviveCollected);
 }
 
 #[test]
-fn a_replica_that_comes_back_under_its_old_number_is_noticed() {
-    must_be_noticed(0, Family::Topology, Work::Registers, Bug::NumberAgain);
+fn reused_replica_number_is_detected() {
+    assert_detected(
+        0,
+        Family::Topology,
+        Workload::Registers,
+        Bug::ReuseReplicaNumber,
+    );
 }
 
 #[test]
-fn keys_that_are_compared_and_not_reserved_are_noticed() {
+fn unreserved_compare_keys_are_detected() {
     // Two transactions must interleave their steps: use many clients and few keys, each in its own range.
     let settings = ["ranges=8", "keys=6", "pause-millis=10"];
     let options = Options {
         family: Family::Calm,
         clients: Some(16),
         time: Some(Duration::from_secs(2)),
-        work: vec![Work::Transactions],
+        workloads: vec![Workload::Transactions],
         settings: settings.map(|text| Setting::parse(text).unwrap()).into(),
         planted: Bug::ReserveOnlyWrites.into(),
         ..Options::default()
     };
-    hunt(44, &options);
+    find_failing_seed(44, &options);
 }
 
 #[test]
-fn reads_by_a_lease_go_wrong_where_clocks_are_beyond_its_bound() {
+fn lease_reads_fail_when_clock_skew_exceeds_the_bound() {
     let settings = ["lease-bound-millis=200", "clock-error-millis=2000"];
     let options = Options {
         family: Family::Regions,
-        work: vec![Work::Registers],
+        workloads: vec![Workload::Registers],
         settings: settings.map(|text| Setting::parse(text).unwrap()).into(),
         ..Options::default()
     };
-    hunt(0, &options);
+    find_failing_seed(0, &options);
 }
 
 #[test]
-fn indexes_that_do_not_agree_with_their_values_are_noticed() {
-    must_be_noticed(0, Family::All, Work::Index, Bug::IndexAfterValue);
-    must_be_noticed(0, Family::All, Work::EventualIndex, Bug::TrustEntries);
-    must_be_noticed(0, Family::All, Work::Unique, Bug::IgnoreClaims);
+fn inconsistent_indexes_are_detected() {
+    assert_detected(0, Family::All, Workload::Index, Bug::IndexAfterValue);
+    assert_detected(0, Family::All, Workload::EventualIndex, Bug::TrustEntries);
+    assert_detected(0, Family::All, Workload::Unique, Bug::IgnoreClaims);
 }

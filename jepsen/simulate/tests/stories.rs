@@ -14,38 +14,42 @@ fn path(name: &str) -> PathBuf {
 }
 
 /// The first line in which two texts differ.
-fn difference(expected: &str, seen: &str) -> String {
-    let longest = expected.lines().count().max(seen.lines().count());
+fn difference(expected: &str, actual: &str) -> String {
+    let longest = expected.lines().count().max(actual.lines().count());
     let line = |text: &str, at: usize| text.lines().nth(at).unwrap_or("(nothing)").to_owned();
-    let lines = (0..longest).map(|at| (at, line(expected, at), line(seen, at)));
-    let mut differ = lines.filter(|(_, expected, seen)| expected != seen);
-    let told = differ.next().map(|(at, expected, seen)| {
-        format!("line {}\n  expected {expected}\n  actual   {seen}", at + 1)
+    let lines = (0..longest).map(|at| (at, line(expected, at), line(actual, at)));
+    let mut differ = lines.filter(|(_, expected, actual)| expected != actual);
+    let message = differ.next().map(|(at, expected, actual)| {
+        format!(
+            "line {}\n  expected {expected}\n  actual   {actual}",
+            at + 1
+        )
     });
-    told.unwrap_or_else(|| "line endings differ".to_owned())
+    message.unwrap_or_else(|| "line endings differ".to_owned())
 }
 
 #[test]
-fn stories_come_to_pass_as_they_are_told() {
+fn stories_match_expected_output() {
     let update = std::env::var_os("UPDATE_GOLDEN").is_some();
-    let mut wrong = Vec::new();
+    let mut failures = Vec::new();
     for story in STORIES {
         let path = path(story.name);
         // Read the file at run time, so that editing a story needs no rebuild.
         let text = fs::read_to_string(&path).unwrap();
         match play(&text) {
-            Ok(seen) if update => fs::write(&path, seen).unwrap(),
-            Ok(seen) if seen == text => {}
-            Ok(seen) => wrong.push(format!("{}: {}", story.name, difference(&text, &seen))),
-            Err(problem) => wrong.push(format!("{}: {problem}", story.name)),
+            Ok(actual) if update => fs::write(&path, actual).unwrap(),
+            Ok(actual) if actual == text => {}
+            Ok(actual) => failures.push(format!("{}: {}", story.name, difference(&text, &actual))),
+            Err(problem) => failures.push(format!("{}: {problem}", story.name)),
         }
     }
-    let how = "run `UPDATE_GOLDEN=1 cargo test -p quorate-simulate stories::` to accept the output";
-    assert!(wrong.is_empty(), "{}\n{how}", wrong.join("\n"));
+    let hint =
+        "run `UPDATE_GOLDEN=1 cargo test -p quorate-simulate stories::` to accept the output";
+    assert!(failures.is_empty(), "{}\n{hint}", failures.join("\n"));
 }
 
 #[test]
-fn every_story_opens_with_what_it_tells() {
+fn every_story_starts_with_a_description() {
     for story in STORIES {
         let comment = story.text.lines().take_while(|line| line.starts_with('#'));
         let words: Vec<&str> = comment.collect();

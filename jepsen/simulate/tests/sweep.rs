@@ -4,20 +4,24 @@
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 use quorate_seeds::seeds;
-use quorate_simulate::{Options, Outcome, Plan, Running, run};
+use quorate_simulate::{Options, Outcome, Plan, RunHandle, run};
 
-fn played(seed: u64, options: &Options) -> Outcome {
-    let plan = Plan::of(seed, options);
-    run(&plan, &Running::new(false))
+fn run_seed(seed: u64, options: &Options) -> Outcome {
+    let plan = Plan::from_seed(seed, options);
+    run(&plan, &RunHandle::new(false))
 }
 
 #[test]
-fn no_seed_finds_anything_wrong() {
+fn seeds_find_no_violations() {
     let mut failed = Vec::new();
     for seed in seeds(12) {
-        let begun = std::time::Instant::now();
-        let outcome = played(seed, &Options::default());
-        println!("seed {seed}: {:?} in {:?}", outcome.spent, begun.elapsed());
+        let started = std::time::Instant::now();
+        let outcome = run_seed(seed, &Options::default());
+        println!(
+            "seed {seed}: {:?} in {:?}",
+            outcome.stats,
+            started.elapsed()
+        );
         if !outcome.problems.is_empty() {
             println!("seed {seed} failed: {:#?}", outcome.problems);
             failed.push(seed);
@@ -30,14 +34,14 @@ fn no_seed_finds_anything_wrong() {
 }
 
 #[test]
-fn a_seed_decides_the_whole_course() {
+fn runs_are_deterministic() {
     for seed in seeds(4) {
-        let once = played(seed, &Options::default());
-        let again = played(seed, &Options::default());
+        let once = run_seed(seed, &Options::default());
+        let again = run_seed(seed, &Options::default());
         assert_eq!(
             once.hash, again.hash,
             "seed {seed}: {:?}, {:?}",
-            once.spent, again.spent
+            once.stats, again.stats
         );
     }
 }

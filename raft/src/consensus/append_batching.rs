@@ -22,19 +22,19 @@ use crate::consensus::types::Consensus;
 
 /// Maximum time to hold a commit index update while waiting for entries. This delays applying on followers,
 /// and would delay watches there, but not the leader's responses.
-const COMMIT_HOLD: Duration = Duration::from_millis(1);
+const COMMIT_DELAY_MAX: Duration = Duration::from_millis(1);
 
 /// Maximum time that entries wait for the response to the previous request. The cost of a request depends
 /// little on its size, so a few large ones are cheaper. With distant peers, however, a request must not wait
 /// a full round trip.
-const ENTRIES_HOLD: Duration = Duration::from_millis(2);
+const ENTRIES_DELAY_MAX: Duration = Duration::from_millis(2);
 
 type Request = AppendEntriesRequest<Consensus>;
 
 /// The AppendEntries requests of one replication stream, without those that a later request supersedes.
 ///
 /// Dropped requests need no response: a response covers all requests of the stream up to its log position.
-pub(crate) struct Merged<S> {
+pub(crate) struct CoalescedAppends<S> {
     input: S,
     /// An empty request, held until a later one supersedes it or the timer fires.
     held: Option<(Request, Pin<Box<Sleep>>)>,
@@ -42,28 +42,28 @@ pub(crate) struct Merged<S> {
     next: Option<Request>,
     ended: bool,
     /// Whether the follower has subscribers waiting for commits.
-    is_followed: Arc<AtomicBool>,
+    has_subscribers: Arc<AtomicBool>,
 }
 
-impl<S: Stream<Item = Request> + Unpin> Merged<S> {
-    pub(crate) fn new(input: S, is_followed: Arc<AtomicBool>) -> Merged<S> {
-        Merged {
+impl<S: Stream<Item = Request> + Unpin> CoalescedAppends<S> {
+    pub(crate) fn new(input: S, has_subscribers: Arc<AtomicBool>) -> CoalescedAppends<S> {
+        CoalescedAppends {
             input,
             held: None,
             next: None,
             ended: false,
-            is_followed,
+            has_subscribers,
         }
     }
 
-    fn poll_input(&mut self, task: &mut Context<'_>) -> Option<Request> {
+    fn poll_input(&mut self, cx: &mut Context<'_>) -> Option<Request> {
         if let Some(next) = self.next.take() {
             return Some(next);
         }
         if self.ended {
             return None;
         }
-        match Pin::new(&mut self.input).poll_next(task) {
+        match Pin::new(&mut self.input).poll_next(cx) {
             Poll::Ready(Some(next)) => Some(next),
             Poll::Ready(None) => {
                 self.ended = true;
@@ -74,10 +74,10 @@ impl<S: Stream<Item = Request> + Unpin> Merged<S> {
     }
 
     /// Accepts a request and returns the one to send now, if any.
-    fn take(&mut self, next: Request) -> Option<Request> {
+    fn accept(&mut self, next: Request) -> Option<Request> {
         let held = self.held.take();
         let timer = match held {
-            Some((held, _)) if !covers(&next, &held) => {
+            Some((held, _)) if !supersedes(&next, &held) => {
                 self.next = Some(next);
                 return Some(held);
             }
@@ -87,7 +87,7 @@ impl<S: Stream<Item = Request> + Unpin> Merged<S> {
         if !next.entries.is_empty() {
             return Some(next);
         }
-        let timer = timer.unwrap_or_else(|| Box::pin(tokio::time::sleep(COMMIT_HOLD)));
+        let timer = timer.unwrap_or_else(|| Box::pin(tokio::time::sleep(COMMIT_DELAY_MAX)));
         self.held = Some((next, timer));
         None
     }
@@ -95,19 +95,19 @@ impl<S: Stream<Item = Request> + Unpin> Merged<S> {
 
 /// Whether `later` supersedes `held`. A response to `later` then covers `held`: the leader is the same, and
 /// its log up to `held` is a prefix of its log up to `later`.
-fn covers(later: &Request, held: &Request) -> bool {
+fn supersedes(later: &Request, held: &Request) -> bool {
     later.vote == held.vote
         && later.prev_log_id >= held.prev_log_id
         && later.leader_commit >= held.leader_commit
 }
 
-impl<S: Stream<Item = Request> + Unpin> Stream for Merged<S> {
+impl<S: Stream<Item = Request> + Unpin> Stream for CoalescedAppends<S> {
     type Item = Request;
 
-    fn poll_next(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<Option<Request>> {
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Request>> {
         let this = &mut *self;
-        while let Some(next) = this.poll_input(task) {
-            if let Some(due) = this.take(next) {
+        while let Some(next) = this.poll_input(cx) {
+            if let Some(due) = this.accept(next) {
                 return Poll::Ready(Some(due));
             }
         }
@@ -119,8 +119,8 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Merged<S> {
             };
         };
         // Do not hold a request once the stream has ended.
-        let waits = !this.ended && !this.is_followed.load(Ordering::Relaxed);
-        if waits && timer.as_mut().poll(task).is_pending() {
+        let should_wait = !this.ended && !this.has_subscribers.load(Ordering::Relaxed);
+        if should_wait && timer.as_mut().poll(cx).is_pending() {
             return Poll::Pending;
         }
         Poll::Ready(this.held.take().map(|(request, _)| request))
@@ -129,65 +129,65 @@ impl<S: Stream<Item = Request> + Unpin> Stream for Merged<S> {
 
 /// Limits the requests in flight on one replication stream. openraft builds the next request only when
 /// polled, from all entries available by then.
-pub(crate) struct Paced<S> {
+pub(crate) struct PacedAppends<S> {
     input: S,
-    under_way: Arc<UnderWay>,
+    in_flight: Arc<InFlight>,
     /// Timer started by the last request with entries.
-    hold: Option<Pin<Box<Sleep>>>,
+    delay: Option<Pin<Box<Sleep>>>,
 }
 
 #[derive(Default)]
-struct UnderWay {
+struct InFlight {
     appends: AtomicUsize,
-    waiting: AtomicWaker,
+    waker: AtomicWaker,
 }
 
 /// Counts a request with entries as in flight until dropped.
-pub(crate) struct Ticket(Arc<UnderWay>);
+pub(crate) struct InFlightGuard(Arc<InFlight>);
 
-impl Drop for Ticket {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.0.appends.fetch_sub(1, Ordering::AcqRel);
-        self.0.waiting.wake();
+        self.0.waker.wake();
     }
 }
 
-impl<S: Stream<Item = Request> + Unpin> Paced<S> {
-    pub(crate) fn new(input: S) -> Paced<S> {
-        Paced {
+impl<S: Stream<Item = Request> + Unpin> PacedAppends<S> {
+    pub(crate) fn new(input: S) -> PacedAppends<S> {
+        PacedAppends {
             input,
-            under_way: Arc::default(),
-            hold: None,
+            in_flight: Arc::default(),
+            delay: None,
         }
     }
 
-    fn must_wait(&mut self, task: &mut Context<'_>) -> bool {
-        self.under_way.waiting.register(task.waker());
-        self.under_way.appends.load(Ordering::Acquire) > 0
+    fn must_wait(&mut self, cx: &mut Context<'_>) -> bool {
+        self.in_flight.waker.register(cx.waker());
+        self.in_flight.appends.load(Ordering::Acquire) > 0
             && self
-                .hold
+                .delay
                 .as_mut()
-                .is_some_and(|hold| hold.as_mut().poll(task).is_pending())
+                .is_some_and(|delay| delay.as_mut().poll(cx).is_pending())
     }
 }
 
-impl<S: Stream<Item = Request> + Unpin> Stream for Paced<S> {
-    type Item = (Request, Option<Ticket>);
+impl<S: Stream<Item = Request> + Unpin> Stream for PacedAppends<S> {
+    type Item = (Request, Option<InFlightGuard>);
 
-    fn poll_next(mut self: Pin<&mut Self>, task: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
-        if this.must_wait(task) {
+        if this.must_wait(cx) {
             return Poll::Pending;
         }
-        Pin::new(&mut this.input).poll_next(task).map(|next| {
+        Pin::new(&mut this.input).poll_next(cx).map(|next| {
             let request = next?;
             if request.entries.is_empty() {
                 return Some((request, None));
             }
-            this.under_way.appends.fetch_add(1, Ordering::AcqRel);
-            this.hold = Some(Box::pin(tokio::time::sleep(ENTRIES_HOLD)));
-            let ticket = Ticket(this.under_way.clone());
-            Some((request, Some(ticket)))
+            this.in_flight.appends.fetch_add(1, Ordering::AcqRel);
+            this.delay = Some(Box::pin(tokio::time::sleep(ENTRIES_DELAY_MAX)));
+            let guard = InFlightGuard(this.in_flight.clone());
+            Some((request, Some(guard)))
         })
     }
 }
@@ -219,7 +219,7 @@ mod tests {
         }
     }
 
-    fn sent(request: &Request) -> (u64, u64, usize) {
+    fn summary(request: &Request) -> (u64, u64, usize) {
         let index = |id: &Option<crate::consensus::types::LogId>| id.as_ref().unwrap().index;
         (
             index(&request.prev_log_id),
@@ -229,83 +229,91 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_commit_waits_for_entries_but_not_for_long() {
+    async fn commit_update_waits_briefly_for_entries() {
         let (sender, requests) = mpsc::unbounded_channel();
-        let mut merged = Merged::new(UnboundedReceiverStream::new(requests), Arc::default());
+        let mut merged =
+            CoalescedAppends::new(UnboundedReceiverStream::new(requests), Arc::default());
         sender.send(request(1, 4, 3, 1)).unwrap();
         sender.send(request(1, 5, 4, 0)).unwrap();
         sender.send(request(1, 5, 5, 0)).unwrap();
         sender.send(request(1, 5, 5, 2)).unwrap();
-        assert_eq!(sent(&merged.next().await.unwrap()), (4, 3, 1));
-        assert_eq!(sent(&merged.next().await.unwrap()), (5, 5, 2));
-        let began = tokio::time::Instant::now();
+        assert_eq!(summary(&merged.next().await.unwrap()), (4, 3, 1));
+        assert_eq!(summary(&merged.next().await.unwrap()), (5, 5, 2));
+        let started = tokio::time::Instant::now();
         sender.send(request(1, 7, 6, 0)).unwrap();
         sender.send(request(1, 7, 7, 0)).unwrap();
-        assert_eq!(sent(&merged.next().await.unwrap()), (7, 7, 0));
-        assert!(began.elapsed() <= 2 * COMMIT_HOLD);
+        assert_eq!(summary(&merged.next().await.unwrap()), (7, 7, 0));
+        assert!(started.elapsed() <= 2 * COMMIT_DELAY_MAX);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_commit_waits_for_nothing_where_somebody_follows() {
+    async fn commit_update_is_not_delayed_with_subscribers() {
         let (sender, requests) = mpsc::unbounded_channel();
-        let is_followed = Arc::new(AtomicBool::new(true));
-        let mut merged = Merged::new(UnboundedReceiverStream::new(requests), is_followed.clone());
-        let began = tokio::time::Instant::now();
+        let has_subscribers = Arc::new(AtomicBool::new(true));
+        let mut merged = CoalescedAppends::new(
+            UnboundedReceiverStream::new(requests),
+            has_subscribers.clone(),
+        );
+        let started = tokio::time::Instant::now();
         sender.send(request(1, 5, 4, 0)).unwrap();
         sender.send(request(1, 5, 5, 0)).unwrap();
-        assert_eq!(sent(&merged.next().await.unwrap()), (5, 5, 0));
-        assert_eq!(began.elapsed(), Duration::ZERO);
-        is_followed.store(false, Ordering::Relaxed);
+        assert_eq!(summary(&merged.next().await.unwrap()), (5, 5, 0));
+        assert_eq!(started.elapsed(), Duration::ZERO);
+        has_subscribers.store(false, Ordering::Relaxed);
         sender.send(request(1, 5, 6, 0)).unwrap();
-        assert_eq!(sent(&merged.next().await.unwrap()), (5, 6, 0));
-        assert!(began.elapsed() >= COMMIT_HOLD);
+        assert_eq!(summary(&merged.next().await.unwrap()), (5, 6, 0));
+        assert!(started.elapsed() >= COMMIT_DELAY_MAX);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_is_not_covered_and_what_comes_last_goes_out() {
+    async fn unsuperseded_and_final_requests_are_sent() {
         let (sender, requests) = mpsc::unbounded_channel();
-        let mut merged = Merged::new(UnboundedReceiverStream::new(requests), Arc::default());
+        let mut merged =
+            CoalescedAppends::new(UnboundedReceiverStream::new(requests), Arc::default());
         // The stream moves back to an earlier position, then the term changes.
-        for sending in [(1, 9, 9, 0), (1, 4, 9, 2), (1, 6, 9, 0), (2, 6, 9, 0)] {
-            let (term, previous, committed, entries) = sending;
+        for fields in [(1, 9, 9, 0), (1, 4, 9, 2), (1, 6, 9, 0), (2, 6, 9, 0)] {
+            let (term, previous, committed, entries) = fields;
             sender
                 .send(request(term, previous, committed, entries))
                 .unwrap();
         }
         drop(sender);
-        let began = tokio::time::Instant::now();
-        let all: Vec<_> = merged.by_ref().map(|next| sent(&next)).collect().await;
+        let started = tokio::time::Instant::now();
+        let all: Vec<_> = merged.by_ref().map(|next| summary(&next)).collect().await;
         assert_eq!(all, [(9, 9, 0), (4, 9, 2), (6, 9, 0), (6, 9, 0)]);
         assert_eq!(
-            began.elapsed(),
+            started.elapsed(),
             Duration::ZERO,
             "a closed stream must not hold requests"
         );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn entries_wait_for_the_answer_before_them_but_not_for_long() {
+    async fn entries_wait_briefly_for_the_previous_response() {
         let (sender, requests) = mpsc::unbounded_channel();
-        let mut paced = Paced::new(UnboundedReceiverStream::new(requests));
-        let began = tokio::time::Instant::now();
+        let mut paced = PacedAppends::new(UnboundedReceiverStream::new(requests));
+        let started = tokio::time::Instant::now();
         for at in [4, 5, 6, 7] {
             sender.send(request(1, at, 3, 1)).unwrap();
         }
         let (_, first) = paced.next().await.unwrap();
-        let answered = async {
-            tokio::time::sleep(ENTRIES_HOLD / 2).await;
+        let respond = async {
+            tokio::time::sleep(ENTRIES_DELAY_MAX / 2).await;
             drop(first);
         };
-        let (second, ()) = futures::join!(paced.next(), answered);
+        let (second, ()) = futures::join!(paced.next(), respond);
         assert!(
-            began.elapsed() < ENTRIES_HOLD,
+            started.elapsed() < ENTRIES_DELAY_MAX,
             "the response releases the next request"
         );
         let third = paced.next().await.unwrap();
-        assert!(began.elapsed() >= ENTRIES_HOLD, "a request is in flight");
+        assert!(
+            started.elapsed() >= ENTRIES_DELAY_MAX,
+            "a request is in flight"
+        );
         drop((second, third));
         let before = tokio::time::Instant::now();
-        assert_eq!(sent(&paced.next().await.unwrap().0), (7, 3, 1));
+        assert_eq!(summary(&paced.next().await.unwrap().0), (7, 3, 1));
         assert_eq!(before.elapsed(), Duration::ZERO);
     }
 }

@@ -29,7 +29,7 @@ const READ_BYTES_MAX: u64 = 4 << 20;
 pub struct LogStore {
     log: GroupLog,
     /// The term of the latest vote, updated before the vote is persisted.
-    pub(crate) voted: Arc<AtomicU64>,
+    pub(crate) voted_term: Arc<AtomicU64>,
     /// For a planted bug: the first entry removed by the last truncation.
     truncated: Arc<Mutex<Option<Entry>>>,
 }
@@ -38,21 +38,21 @@ impl LogStore {
     /// Wraps one group of a node log.
     pub fn new(log: GroupLog) -> LogStore {
         LogStore {
-            voted: Arc::new(AtomicU64::new(log.vote().map_or(0, |vote| vote.term))),
+            voted_term: Arc::new(AtomicU64::new(log.vote().map_or(0, |vote| vote.term))),
             log,
             truncated: Arc::default(),
         }
     }
 
     /// Planted bug: replaces a new entry's payload with that of the truncated entry at its index.
-    fn with_truncated(&self, entries: &mut [LogEntry]) {
+    fn reuse_truncated_payload(&self, entries: &mut [LogEntry]) {
         let mut truncated = self.truncated.lock();
         let Some(old) = truncated.as_ref() else {
             return;
         };
         let is_at = |entry: &&mut LogEntry| entry.index == old.log_id.index;
         if let Some(entry) = entries.iter_mut().find(is_at) {
-            entry.payload = types::payload_of(old);
+            entry.payload = types::encode_payload(old);
             *truncated = None;
         }
     }
@@ -73,7 +73,7 @@ impl LogStore {
     }
 
     /// Reads entries in `start..end`: at least one if any exists, and at most about [`READ_BYTES_MAX`] bytes.
-    fn read_some(&self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
+    fn read_batch(&self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
         let entries = self.log.read(start..end, READ_BYTES_MAX);
         decode(entries.map_err(io::Error::other)?)
     }
@@ -82,11 +82,15 @@ impl LogStore {
     ///
     /// # Errors
     /// Entries that the table lacks were purged from the log, which means that engine files are lost.
-    pub(crate) fn check_continues(&self, table: Option<Position>) -> Result<(), io::Error> {
-        let has = table.map_or(0, |position| position.index);
-        match self.log.purged().filter(|purged| purged.index > has) {
+    pub(crate) fn check_no_gap(&self, table: Option<Position>) -> Result<(), io::Error> {
+        let durable_index = table.map_or(0, |position| position.index);
+        match self
+            .log
+            .purged()
+            .filter(|purged| purged.index > durable_index)
+        {
             Some(purged) => Err(io::Error::other(format!(
-                "the log is purged up to entry {}, but the engine only has entries up to {has}",
+                "the log is purged up to entry {}, but the engine only has entries up to {durable_index}",
                 purged.index
             ))),
             None => Ok(()),
@@ -97,12 +101,12 @@ impl LogStore {
 fn decode(entries: Vec<LogEntry>) -> Result<Vec<Entry>, io::Error> {
     entries
         .into_iter()
-        .map(|e| types::entry_of(e.term, e.index, e.payload))
+        .map(|e| types::decode_entry(e.term, e.index, e.payload))
         .collect()
 }
 
 /// A callback that hands the result of a sync to an awaiting task.
-fn waiter() -> (Done, oneshot::Receiver<Result<(), Arc<LogError>>>) {
+fn sync_callback() -> (Done, oneshot::Receiver<Result<(), Arc<LogError>>>) {
     let (sender, receiver) = oneshot::channel();
     let done: Done = Box::new(move |result| {
         // The receiver is gone if the group is stopping.
@@ -111,7 +115,9 @@ fn waiter() -> (Done, oneshot::Receiver<Result<(), Arc<LogError>>>) {
     (done, receiver)
 }
 
-async fn outcome(receiver: oneshot::Receiver<Result<(), Arc<LogError>>>) -> Result<(), io::Error> {
+async fn await_sync(
+    receiver: oneshot::Receiver<Result<(), Arc<LogError>>>,
+) -> Result<(), io::Error> {
     match receiver.await {
         Ok(result) => result.map_err(io::Error::other),
         Err(_) => Err(io::Error::other("the node log was closed")),
@@ -119,10 +125,10 @@ async fn outcome(receiver: oneshot::Receiver<Result<(), Arc<LogError>>>) -> Resu
 }
 
 /// Waits until all earlier writes to the log are durable.
-pub(crate) async fn synced(log: &GroupLog) -> Result<(), io::Error> {
-    let (done, receiver) = waiter();
+pub(crate) async fn wait_synced(log: &GroupLog) -> Result<(), io::Error> {
+    let (done, receiver) = sync_callback();
     log.append(Vec::new(), done);
-    outcome(receiver).await
+    await_sync(receiver).await
 }
 
 impl RaftLogReader<Consensus> for LogStore {
@@ -133,10 +139,10 @@ impl RaftLogReader<Consensus> for LogStore {
         let (mut start, end) = self.bounds(range);
         let mut all = Vec::new();
         while start < end {
-            let some = self.read_some(start, end)?;
-            let Some(last) = some.last() else { break };
+            let batch = self.read_batch(start, end)?;
+            let Some(last) = batch.last() else { break };
             start = last.log_id.index + 1;
-            all.extend(some);
+            all.extend(batch);
         }
         Ok(all)
     }
@@ -190,8 +196,8 @@ impl Iterator for Chunks {
 
     fn next(&mut self) -> Option<Self::Item> {
         if self.ready.len() == 0 && self.next < self.end {
-            match self.store.read_some(self.next, self.end) {
-                Ok(some) => self.ready = some.into_iter(),
+            match self.store.read_batch(self.next, self.end) {
+                Ok(batch) => self.ready = batch.into_iter(),
                 Err(error) => {
                     self.next = self.end;
                     return Some(Err(error));
@@ -221,14 +227,14 @@ impl RaftLogStorage<Consensus> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        self.voted
+        self.voted_term
             .fetch_max(vote_to_disk(vote).term, Ordering::Release);
         if is_planted(Bug::ForgetVotes) {
             return Ok(());
         }
-        let (done, receiver) = waiter();
+        let (done, receiver) = sync_callback();
         self.log.save_vote(vote_to_disk(vote), done);
-        outcome(receiver).await
+        await_sync(receiver).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
@@ -255,11 +261,11 @@ impl RaftLogStorage<Consensus> for LogStore {
             .map(|entry| LogEntry {
                 term: types::log_id_term(&entry.log_id),
                 index: entry.log_id.index,
-                payload: types::payload_of(&entry),
+                payload: types::encode_payload(&entry),
             })
             .collect();
         if is_planted(Bug::ReuseTruncated) {
-            self.with_truncated(&mut entries);
+            self.reuse_truncated_payload(&mut entries);
         }
         let done: Done =
             Box::new(move |result| callback.io_completed(result.map_err(io::Error::other)));
@@ -270,7 +276,7 @@ impl RaftLogStorage<Consensus> for LogStore {
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         if is_planted(Bug::ReuseTruncated) {
             let next = last.map_or(0, |id| id.index + 1);
-            *self.truncated.lock() = self.read_some(next, next + 1)?.pop();
+            *self.truncated.lock() = self.read_batch(next, next + 1)?.pop();
         }
         let next = last.map_or(0, |id| id.index + 1);
         if let Some(committed) = self.log.committed().filter(|id| id.index >= next) {
@@ -279,9 +285,9 @@ impl RaftLogStorage<Consensus> for LogStore {
                 committed.index
             )));
         }
-        let (done, receiver) = waiter();
+        let (done, receiver) = sync_callback();
         self.log.truncate_after(last.map(|id| id.index), done);
-        outcome(receiver).await
+        await_sync(receiver).await
     }
 
     async fn purge(&mut self, upto: LogId) -> Result<(), io::Error> {

@@ -2,17 +2,17 @@
 //! log, engine and transport.
 
 pub(crate) mod append_batching;
-pub(crate) mod contradiction;
 pub(crate) mod lease_wait;
+pub(crate) mod log_conflict;
 pub(crate) mod log_store;
 pub(crate) mod network;
 pub(crate) mod pace;
+mod pre_vote_tiebreak;
 mod probes;
 pub(crate) mod recent_events;
-mod rivals;
 pub(crate) mod runtime;
 pub(crate) mod snapshot;
-pub(crate) mod snapshot_nearby;
+pub(crate) mod snapshot_delegation;
 pub(crate) mod snapshot_transfer;
 mod staged;
 pub(crate) mod state_machine;

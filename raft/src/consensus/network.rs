@@ -18,19 +18,19 @@ use openraft::raft::{
 use openraft::{AnyError, OptionalSend};
 use parking_lot::Mutex;
 use quorate_cluster::distances::Distances;
-use quorate_cluster::replica_ids::{added_of, node_of};
+use quorate_cluster::replica_ids::{generation_of, node_of};
 use quorate_cluster::transport::{CallError, Calls, Class};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
 use quorate_types::{NodeId, RangeId};
 
-use crate::consensus::append_batching::{Merged, Paced};
+use crate::consensus::append_batching::{CoalescedAppends, PacedAppends};
 use crate::consensus::pace;
-use crate::consensus::probes::{Election, Probed};
-use crate::consensus::rivals::Rivals;
+use crate::consensus::pre_vote_tiebreak::PreVoteTiebreak;
+use crate::consensus::probes::{Election, ProbeResult};
 use crate::consensus::snapshot::SnapshotData;
 use crate::consensus::types::{
-    Consensus, LogId, Vote, log_id_from_wire, log_id_term, log_id_to_wire, payload_of,
+    Consensus, LogId, Vote, encode_payload, log_id_from_wire, log_id_term, log_id_to_wire,
     vote_from_wire, vote_to_wire,
 };
 
@@ -42,46 +42,46 @@ const APPENDS_IN_FLIGHT_MAX: usize = 128;
 const APPEND_TIMEOUT: Duration = Duration::from_millis(2_000);
 /// Bandwidth assumed when extending the timeout for large requests. An entry that can never arrive in time
 /// would block its range forever.
-const APPEND_BYTES_A_MILLISECOND: usize = 1 << 10;
+const APPEND_BYTES_PER_MILLISECOND: usize = 1 << 10;
 
 pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<Consensus, SnapshotData>;
 
 /// Creates the network clients of one group.
 #[derive(Clone, Debug)]
-pub(crate) struct Factory {
+pub(crate) struct NetworkFactory {
     pub(crate) range: RangeId,
     pub(crate) calls: Arc<Calls>,
     pub(crate) distances: Arc<Distances>,
-    pub(crate) acknowledged: Arc<Acknowledged>,
+    pub(crate) replication: Arc<ReplicationState>,
 }
 
 /// The last entry that each follower has acknowledged, for receipts: openraft only reports that a majority
 /// has an entry. It is updated before openraft sees the response, so the followers that committed an entry
 /// are recorded by the time it is applied.
 #[derive(Debug, Default)]
-pub(crate) struct Acknowledged {
-    upto: Mutex<BTreeMap<NodeId, LogId>>,
+pub(crate) struct ReplicationState {
+    match_index: Mutex<BTreeMap<NodeId, LogId>>,
     pub(super) election: Mutex<Election>,
-    pub(crate) rivals: Rivals,
+    pub(crate) tiebreak: PreVoteTiebreak,
     /// Each follower's memory usage for unflushed data, in percent.
     memory: Mutex<BTreeMap<NodeId, u32>>,
     /// The highest usage among the least loaded followers that form a majority with the leader.
     majority_memory: AtomicU32,
-    told_committed: AtomicU64,
+    sent_commit_index: AtomicU64,
     /// Set by check-quorum: this leader sends no appends.
     pub(crate) is_muted: AtomicBool,
     /// Set by check-quorum: the ID of the leader's node if it is unreachable from here, or 0.
     pub(crate) unreachable_leader: AtomicU64,
 }
 
-impl Acknowledged {
+impl ReplicationState {
     /// The highest commit index that this node may have sent to any follower.
-    pub(crate) fn told_committed(&self) -> u64 {
-        self.told_committed.load(Ordering::SeqCst)
+    pub(crate) fn sent_commit_index(&self) -> u64 {
+        self.sent_commit_index.load(Ordering::SeqCst)
     }
 
     /// Records a follower's memory usage for unflushed data.
-    fn note_memory(&self, node: NodeId, percent: u32) {
+    fn record_memory(&self, node: NodeId, percent: u32) {
         let mut memory = self.memory.lock();
         if memory.insert(node, percent) == Some(percent) {
             return;
@@ -90,8 +90,8 @@ impl Acknowledged {
         all.sort_unstable();
         // A majority needs one of two followers, or two of four.
         let needed = all.len().div_ceil(2);
-        let most = all.get(needed - 1).copied().unwrap_or(0);
-        self.majority_memory.store(most, Ordering::Relaxed);
+        let highest = all.get(needed - 1).copied().unwrap_or(0);
+        self.majority_memory.store(highest, Ordering::Relaxed);
     }
 
     /// Memory usage for unflushed data, in percent, on the fastest followers that form a majority with the
@@ -101,27 +101,27 @@ impl Acknowledged {
     }
 
     /// The last index that a follower has acknowledged to this node, in any term.
-    pub(super) fn upto(&self, node: NodeId) -> u64 {
-        self.upto.lock().get(&node).map_or(0, |id| id.index)
+    pub(super) fn match_index(&self, node: NodeId) -> u64 {
+        self.match_index.lock().get(&node).map_or(0, |id| id.index)
     }
 
-    fn note(&self, node: NodeId, upto: LogId) {
-        let mut followers = self.upto.lock();
+    fn record_match(&self, node: NodeId, upto: LogId) {
+        let mut followers = self.match_index.lock();
         let known = followers.entry(node).or_insert(upto);
         *known = upto.max(*known);
     }
 
     /// The followers that acknowledged an entry in the term in which it was created.
-    pub(crate) fn of(&self, entry: &LogId) -> Vec<NodeId> {
+    pub(crate) fn followers_with(&self, entry: &LogId) -> Vec<NodeId> {
         let term = log_id_term(entry);
-        let has = |upto: &LogId| log_id_term(upto) == term && upto.index >= entry.index;
-        let followers = self.upto.lock();
-        let having = followers.iter().filter(|(_, upto)| has(upto));
-        having.map(|(node, _)| *node).collect()
+        let has_entry = |upto: &LogId| log_id_term(upto) == term && upto.index >= entry.index;
+        let followers = self.match_index.lock();
+        let matching = followers.iter().filter(|(_, upto)| has_entry(upto));
+        matching.map(|(node, _)| *node).collect()
     }
 }
 
-impl RaftNetworkFactory<Consensus> for Factory {
+impl RaftNetworkFactory<Consensus> for NetworkFactory {
     type Network = Network;
 
     async fn new_client(&mut self, target: u64, _node: &openraft::impls::EmptyNode) -> Network {
@@ -129,7 +129,7 @@ impl RaftNetworkFactory<Consensus> for Factory {
     }
 }
 
-impl Factory {
+impl NetworkFactory {
     /// Creates a client for a member of the group.
     pub(crate) fn network(&self, target: u64) -> Network {
         Network {
@@ -137,11 +137,11 @@ impl Factory {
             member: target,
             distances: self.distances.clone(),
             target: node_of(target),
-            added: added_of(target),
+            generation: generation_of(target),
             calls: self.calls.clone(),
-            acknowledged: self.acknowledged.clone(),
-            is_followed: Arc::default(),
-            probed: Arc::default(),
+            replication: self.replication.clone(),
+            has_subscribers: Arc::default(),
+            probe: Arc::default(),
         }
     }
 }
@@ -154,12 +154,12 @@ pub(crate) struct Network {
     pub(crate) target: NodeId,
     pub(crate) distances: Arc<Distances>,
     /// Distinguishes the target replica from earlier ones on its node, by disk and move number.
-    added: u32,
+    generation: u32,
     pub(crate) calls: Arc<Calls>,
-    pub(super) acknowledged: Arc<Acknowledged>,
+    pub(super) replication: Arc<ReplicationState>,
     /// Whether the follower's last response reported subscribers waiting for commits.
-    is_followed: Arc<AtomicBool>,
-    pub(super) probed: Arc<Probed>,
+    has_subscribers: Arc<AtomicBool>,
+    pub(super) probe: Arc<ProbeResult>,
 }
 
 impl Network {
@@ -169,9 +169,9 @@ impl Network {
         body: Body,
         timeout: Duration,
     ) -> Result<Body, CallError> {
-        let to = (self.target, self.added);
+        let to = (self.target, self.generation);
         self.calls
-            .call_one(to, class, self.range.0, body, timeout)
+            .call_replica(to, class, self.range.0, body, timeout)
             .await
     }
 
@@ -179,27 +179,28 @@ impl Network {
         &self,
         request: AppendEntriesRequest<Consensus>,
     ) -> Result<AppendEntriesResponse<Consensus>, RPCError<Consensus>> {
-        if self.acknowledged.is_muted.load(Ordering::Relaxed) {
+        if self.replication.is_muted.load(Ordering::Relaxed) {
             let error = AnyError::error("the leader is not connected to a quorum");
             return Err(RPCError::Unreachable(Unreachable::new(&error)));
         }
         let request = append_to_wire(&request);
         let committed = request.committed.map_or(0, |id| id.index);
-        self.acknowledged
-            .told_committed
+        self.replication
+            .sent_commit_index
             .fetch_max(committed, Ordering::SeqCst);
         let bytes: usize = request.entries.iter().map(|e| e.payload.len()).sum();
-        let way = Duration::from_millis((bytes / APPEND_BYTES_A_MILLISECOND) as u64);
+        let transfer_time = Duration::from_millis((bytes / APPEND_BYTES_PER_MILLISECOND) as u64);
         let body = Body::Append(request);
         match self
-            .call(Class::Consensus, body, APPEND_TIMEOUT + way)
+            .call(Class::Consensus, body, APPEND_TIMEOUT + transfer_time)
             .await
         {
             Ok(Body::AppendResponse(response)) => {
-                let is_followed = response.is_followed;
-                self.is_followed.store(is_followed, Ordering::Relaxed);
-                self.acknowledged
-                    .note_memory(self.target, response.memory_percent);
+                let has_subscribers = response.is_followed;
+                self.has_subscribers
+                    .store(has_subscribers, Ordering::Relaxed);
+                self.replication
+                    .record_memory(self.target, response.memory_percent);
                 append_response_from_wire(&response)
             }
             other => Err(unexpected(other)),
@@ -224,7 +225,7 @@ pub(crate) fn append_to_wire(request: &AppendEntriesRequest<Consensus>) -> wire:
     let entries = request.entries.iter().map(|entry| wire::Entry {
         term: log_id_term(&entry.log_id),
         index: entry.log_id.index,
-        payload: payload_of(entry),
+        payload: encode_payload(entry),
     });
     wire::AppendRequest {
         vote: Some(vote_to_wire(&request.vote)),
@@ -241,7 +242,7 @@ pub(crate) fn append_from_wire(
     let entries = request
         .entries
         .into_iter()
-        .map(|e| crate::consensus::types::entry_of(e.term, e.index, e.payload))
+        .map(|e| crate::consensus::types::decode_entry(e.term, e.index, e.payload))
         .collect::<Result<Vec<_>, _>>()?;
     Ok(AppendEntriesRequest {
         vote: vote_from_wire(&request.vote.unwrap_or_default()),
@@ -304,9 +305,9 @@ pub(crate) fn vote_request_to_wire(
 
 pub(crate) fn vote_request_from_wire(request: &wire::VoteRequest) -> VoteRequest<Consensus> {
     let vote = vote_from_wire(&request.vote.unwrap_or_default());
-    let mut made = VoteRequest::new(vote, request.last.as_ref().map(log_id_from_wire));
-    made.leadership_transfer = request.leadership_transfer;
-    made
+    let mut converted = VoteRequest::new(vote, request.last.as_ref().map(log_id_from_wire));
+    converted.leadership_transfer = request.leadership_transfer;
+    converted
 }
 
 pub(crate) fn vote_response_to_wire(response: &VoteResponse<Consensus>) -> wire::VoteResponse {
@@ -334,8 +335,8 @@ impl RaftNetworkV2<Consensus> for Network {
         self.append(request).await
     }
 
-    /// Pipelines requests in order, up to the window size, and yields responses in the same order. [`Merged`]
-    /// drops superseded requests and [`Paced`] limits the rate.
+    /// Pipelines requests in order, up to the window size, and yields responses in the same order. [`CoalescedAppends`]
+    /// drops superseded requests and [`PacedAppends`] limits the rate.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
@@ -345,28 +346,29 @@ impl RaftNetworkV2<Consensus> for Network {
         S: Stream<Item = AppendEntriesRequest<Consensus>> + OptionalSend + Unpin + 'static,
     {
         let network = self.clone();
-        let answers = Paced::new(Merged::new(input, self.is_followed.clone()))
-            .map(move |(request, ticket)| {
-                let network = network.clone();
-                async move {
-                    let previous = request.prev_log_id;
-                    let last = request.entries.last().map(|e| e.log_id).or(previous);
-                    let response = match network.has_already(&request).await {
-                        Ok(true) => Ok(AppendEntriesResponse::Success),
-                        Ok(false) => network.append(request).await,
-                        Err(error) => Err(error),
-                    };
-                    drop(ticket);
-                    let response = response?;
-                    if let (AppendEntriesResponse::Success, Some(last)) = (&response, &last) {
-                        network.acknowledged.note(network.target, *last);
+        let responses =
+            PacedAppends::new(CoalescedAppends::new(input, self.has_subscribers.clone()))
+                .map(move |(request, guard)| {
+                    let network = network.clone();
+                    async move {
+                        let previous = request.prev_log_id;
+                        let last = request.entries.last().map(|e| e.log_id).or(previous);
+                        let response = match network.follower_has_entries(&request).await {
+                            Ok(true) => Ok(AppendEntriesResponse::Success),
+                            Ok(false) => network.append(request).await,
+                            Err(error) => Err(error),
+                        };
+                        drop(guard);
+                        let response = response?;
+                        if let (AppendEntriesResponse::Success, Some(last)) = (&response, &last) {
+                            network.replication.record_match(network.target, *last);
+                        }
+                        Ok(response.into_stream_result(previous, last))
                     }
-                    Ok(response.into_stream_result(previous, last))
-                }
-            })
-            .buffered(APPENDS_IN_FLIGHT_MAX);
-        let answers: AppendStream<'s> = Box::pin(answers);
-        Box::pin(std::future::ready(Ok(answers)))
+                })
+                .buffered(APPENDS_IN_FLIGHT_MAX);
+        let responses: AppendStream<'s> = Box::pin(responses);
+        Box::pin(std::future::ready(Ok(responses)))
     }
 
     async fn vote(
@@ -374,17 +376,23 @@ impl RaftNetworkV2<Consensus> for Network {
         request: VoteRequest<Consensus>,
         option: RPCOption,
     ) -> Result<VoteResponse<Consensus>, RPCError<Consensus>> {
-        let election = &self.acknowledged.election;
+        let election = &self.replication.election;
         let term = vote_to_wire(&request.vote).term;
-        election.lock().asks(term, request.last_log_id);
+        election.lock().record_candidacy(term, request.last_log_id);
         let body = Body::Vote(vote_request_to_wire(&request, false));
         match self
-            .call(Class::Consensus, body, pace::patient(option.hard_ttl()))
+            .call(
+                Class::Consensus,
+                body,
+                pace::scale_timeout(option.hard_ttl()),
+            )
             .await
         {
             Ok(Body::VoteResponse(response)) => {
                 let response = vote_response_from_wire(&response);
-                election.lock().answered(self.target, response.last_log_id);
+                election
+                    .lock()
+                    .record_response(self.target, response.last_log_id);
                 Ok(response)
             }
             other => Err(unexpected(other)),
@@ -398,12 +406,16 @@ impl RaftNetworkV2<Consensus> for Network {
     ) -> Result<VoteResponse<Consensus>, RPCError<Consensus>> {
         let body = Body::Vote(vote_request_to_wire(&request, true));
         match self
-            .call(Class::Consensus, body, pace::patient(option.hard_ttl()))
+            .call(
+                Class::Consensus,
+                body,
+                pace::scale_timeout(option.hard_ttl()),
+            )
             .await
         {
             Ok(Body::VoteResponse(mut response)) => {
                 let term = vote_to_wire(&request.vote).term;
-                response.granted &= !self.acknowledged.rivals.gives_way(term);
+                response.granted &= !self.replication.tiebreak.is_yielding(term);
                 // openraft treats the committed form of its own vote as a higher vote, and restarts its
                 // election timeout on every such rejection.
                 if let Some(vote) = &mut response.vote {
@@ -440,7 +452,11 @@ impl RaftNetworkV2<Consensus> for Network {
             last: request.last_log_id().map(log_id_to_wire),
         });
         match self
-            .call(Class::Consensus, body, pace::patient(option.hard_ttl()))
+            .call(
+                Class::Consensus,
+                body,
+                pace::scale_timeout(option.hard_ttl()),
+            )
             .await
         {
             Ok(Body::TransferLeaderResponse(response)) if response.accepted => Ok(Ok(())),

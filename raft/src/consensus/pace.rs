@@ -18,18 +18,18 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 /// A majority counts as far at or above this RTT.
-const FAR: Duration = Duration::from_millis(15);
+const FAR_ROUND_TRIP_MIN: Duration = Duration::from_millis(15);
 /// Maximum stretch factor. Anything higher indicates a bad measurement.
 const STRETCH_MAX: f64 = 50.0;
 /// RTTs added to openraft's RPC timeouts: one for the response, one for a TCP retransmission.
-const PATIENCE_ROUND_TRIPS: u32 = 2;
+const RPC_MARGIN_ROUND_TRIPS: u32 = 2;
 /// The added timeout before any RTT is measured: the first election may be among distant nodes.
-const UNMEASURED_PATIENCE_MICROSECONDS: u64 = 500_000;
+const INITIAL_RPC_MARGIN_MICROSECONDS: u64 = 500_000;
 /// Stretch factor for an idle leader. Its followers wait for eleven heartbeats, and the last acknowledgement
 /// stays within the leader lease, without which the leader rejects writes.
 const IDLE_STRETCH: f64 = 4.0;
 /// The stretch factor is at least the node's active groups divided by this, up to [`IDLE_STRETCH`].
-const GROUPS_A_STRETCH: f64 = 25.0;
+const GROUPS_PER_STRETCH: f64 = 25.0;
 /// RTT samples kept per peer, covering the last few seconds.
 const SAMPLES_MAX: usize = 31;
 /// Node heartbeats that arrive closer together than this were queued in transit, and are not sampled.
@@ -52,23 +52,23 @@ pub(crate) struct Pace {
     /// The stretch factor, as `f64` bits.
     stretch: AtomicU64,
     /// RTT to the nearest majority, in microseconds.
-    majority: AtomicU64,
+    majority_round_trip: AtomicU64,
     /// Time added to RPC timeouts, in microseconds.
-    patience: AtomicU64,
+    rpc_margin: AtomicU64,
     /// The group is idle, so its leader sends heartbeats less often.
     is_idle: AtomicBool,
-    /// See [`Pace::set_crowd`].
-    crowd: AtomicUsize,
+    /// See [`Pace::set_active_groups`].
+    active_groups: AtomicUsize,
 }
 
 impl Default for Pace {
     fn default() -> Self {
         Pace {
             stretch: AtomicU64::new(1_f64.to_bits()),
-            majority: AtomicU64::new(0),
-            patience: AtomicU64::new(UNMEASURED_PATIENCE_MICROSECONDS),
+            majority_round_trip: AtomicU64::new(0),
+            rpc_margin: AtomicU64::new(INITIAL_RPC_MARGIN_MICROSECONDS),
             is_idle: AtomicBool::new(false),
-            crowd: AtomicUsize::new(0),
+            active_groups: AtomicUsize::new(0),
         }
     }
 }
@@ -76,7 +76,7 @@ impl Default for Pace {
 impl Pace {
     /// Updates the pace from the RTTs to the nearest majority (including this node) and to the farthest
     /// voter. `heartbeat` is the configured heartbeat interval.
-    pub(crate) fn follow(&self, majority: Duration, farthest: Duration, heartbeat: Duration) {
+    pub(crate) fn update(&self, majority: Duration, farthest: Duration, heartbeat: Duration) {
         let stretch = majority.as_secs_f64() / heartbeat.as_secs_f64().max(0.001);
         let stretch = stretch.clamp(1.0, STRETCH_MAX);
         self.stretch.store(stretch.to_bits(), Ordering::Relaxed);
@@ -84,18 +84,18 @@ impl Pace {
             let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
             to.store(micros, Ordering::Relaxed);
         };
-        store(&self.majority, majority);
-        store(&self.patience, farthest * PATIENCE_ROUND_TRIPS);
+        store(&self.majority_round_trip, majority);
+        store(&self.rpc_margin, farthest * RPC_MARGIN_ROUND_TRIPS);
     }
 
     /// The RTT to the nearest voters that form a majority with this node.
-    pub(crate) fn majority(&self) -> Duration {
-        Duration::from_micros(self.majority.load(Ordering::Relaxed))
+    pub(crate) fn majority_round_trip(&self) -> Duration {
+        Duration::from_micros(self.majority_round_trip.load(Ordering::Relaxed))
     }
 
     /// Whether the majority is so far away that requests should not wait for earlier ones to complete.
     pub(crate) fn is_far(&self) -> bool {
-        self.majority() >= FAR
+        self.majority_round_trip() >= FAR_ROUND_TRIP_MIN
     }
 
     /// Slows down an idle leader. Followers are unaffected: their election timeout is longer than
@@ -109,14 +109,14 @@ impl Pace {
     /// Slows ticks and heartbeats when the node has so many active groups that they would keep it busy. This
     /// applies while node heartbeats show that the leader's process is alive. Passing 0 restores the normal
     /// election timeout.
-    pub(crate) fn set_crowd(&self, groups: usize) {
-        self.crowd.store(groups, Ordering::Relaxed);
+    pub(crate) fn set_active_groups(&self, groups: usize) {
+        self.active_groups.store(groups, Ordering::Relaxed);
     }
 
     /// The factor applied to openraft's own timers.
-    fn stretch_in_crowd(&self) -> f64 {
-        let crowd = self.crowd.load(Ordering::Relaxed) as f64 / GROUPS_A_STRETCH;
-        self.stretch().max(crowd.min(IDLE_STRETCH))
+    fn stretch_under_load(&self) -> f64 {
+        let active_groups = self.active_groups.load(Ordering::Relaxed) as f64 / GROUPS_PER_STRETCH;
+        self.stretch().max(active_groups.min(IDLE_STRETCH))
     }
 
     fn stretch(&self) -> f64 {
@@ -130,26 +130,26 @@ impl Pace {
 
     /// Scales a configured duration.
     pub(crate) fn stretched(&self, duration: Duration) -> Duration {
-        times(duration, self.stretch())
+        scale(duration, self.stretch())
     }
 
     /// The time added to an RPC timeout for the farthest voter.
-    pub(crate) fn patience(&self) -> Duration {
-        Duration::from_micros(self.patience.load(Ordering::Relaxed))
+    pub(crate) fn rpc_margin(&self) -> Duration {
+        Duration::from_micros(self.rpc_margin.load(Ordering::Relaxed))
     }
 }
 
 /// Runs a future, and all tasks that openraft spawns from it, at the given pace.
-pub(crate) fn at_pace<F: Future>(pace: Arc<Pace>, future: F) -> impl Future<Output = F::Output> {
+pub(crate) fn with_pace<F: Future>(pace: Arc<Pace>, future: F) -> impl Future<Output = F::Output> {
     let mut future = Box::pin(future);
-    let polled = std::future::poll_fn(move |task| {
-        let stretch = PACE.with(|pace| pace.stretch_in_crowd());
-        STRETCH.sync_scope(stretch, || future.as_mut().poll(task))
+    let polled = std::future::poll_fn(move |cx| {
+        let stretch = PACE.with(|pace| pace.stretch_under_load());
+        STRETCH.sync_scope(stretch, || future.as_mut().poll(cx))
     });
     PACE.scope(pace, polled)
 }
 
-fn times(duration: Duration, stretch: f64) -> Duration {
+fn scale(duration: Duration, stretch: f64) -> Duration {
     // Leave huge durations unscaled to avoid overflow.
     if stretch > 1.0 && duration < Duration::from_secs(1 << 32) {
         duration.mul_f64(stretch)
@@ -158,28 +158,28 @@ fn times(duration: Duration, stretch: f64) -> Duration {
     }
 }
 
-fn stretch_of_task() -> f64 {
+fn current_stretch() -> f64 {
     STRETCH.try_with(|stretch| *stretch).unwrap_or(1.0)
 }
 
 /// The current task's pace, for a spawned task to inherit.
-pub(crate) fn of_task() -> Arc<Pace> {
+pub(crate) fn current() -> Arc<Pace> {
     PACE.try_with(Arc::clone).unwrap_or_default()
 }
 
 /// Scales an openraft duration for the current task.
 fn stretched(duration: Duration) -> Duration {
-    times(duration, stretch_of_task())
+    scale(duration, current_stretch())
 }
 
 /// Scales an openraft sleep for the current task.
-pub(crate) fn pause(duration: Duration) -> Duration {
+pub(crate) fn scale_sleep(duration: Duration) -> Duration {
     stretched(duration).min(duration.saturating_add(PAUSE_ADDED_MAX))
 }
 
 /// Scales and extends an openraft RPC timeout for the current task.
-pub(crate) fn patient(duration: Duration) -> Duration {
-    PACE.try_with(|pace| pace.stretched(duration) + pace.patience())
+pub(crate) fn scale_timeout(duration: Duration) -> Duration {
+    PACE.try_with(|pace| pace.stretched(duration) + pace.rpc_margin())
         .unwrap_or(duration)
 }
 
@@ -225,12 +225,12 @@ impl Sub for PacedInstant {
     type Output = Duration;
 
     fn sub(self, earlier: Self) -> Duration {
-        let passed = self.0 - earlier.0;
-        let stretch = stretch_of_task();
+        let elapsed = self.0 - earlier.0;
+        let stretch = current_stretch();
         if stretch > 1.0 {
-            passed.div_f64(stretch)
+            elapsed.div_f64(stretch)
         } else {
-            passed
+            elapsed
         }
     }
 }
@@ -246,7 +246,7 @@ pub(crate) struct RoundTrips {
 impl RoundTrips {
     /// Records the RTT of heartbeat `echo`. Messages queued during a partition arrive in a burst, or echo the
     /// same heartbeat many times, and count as one sample.
-    pub(crate) fn take(&mut self, round_trip: Duration, echo: u64) {
+    pub(crate) fn record(&mut self, round_trip: Duration, echo: u64) {
         if self
             .last
             .is_some_and(|(last, at)| last == echo || at.elapsed() < SAMPLE_GAP_MIN)
@@ -261,7 +261,7 @@ impl RoundTrips {
     }
 
     /// The median, which is insensitive to process pauses and packet loss.
-    pub(crate) fn usual(&self) -> Option<Duration> {
+    pub(crate) fn median(&self) -> Option<Duration> {
         let mut sorted: Vec<_> = self.samples.iter().copied().collect();
         sorted.sort_unstable();
         sorted.get(sorted.len() / 2).copied()
@@ -291,14 +291,14 @@ mod tests {
     }
 
     #[test]
-    fn a_heartbeat_takes_no_less_than_a_round_trip() {
+    fn heartbeat_interval_is_at_least_one_round_trip() {
         let pace = Pace::default();
         for (round_trip, heartbeat) in [(0, 60), (5, 60), (59, 60), (80, 80), (250, 250)] {
-            pace.follow(ms(round_trip), ms(round_trip), ms(60));
+            pace.update(ms(round_trip), ms(round_trip), ms(60));
             let stretched = pace.stretched(ms(60));
             assert!(stretched.abs_diff(ms(heartbeat)) < ms(1), "{round_trip}");
         }
-        pace.follow(Duration::from_secs(3_600), ms(0), ms(60));
+        pace.update(Duration::from_secs(3_600), ms(0), ms(60));
         assert_eq!(pace.stretched(ms(60)), ms(3_000));
     }
 
@@ -312,42 +312,42 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn heartbeats_in_a_crowd_are_never_rarer_than_those_of_an_idle_leader() {
+    async fn load_stretch_is_capped_at_the_idle_stretch() {
         let pace = Arc::new(Pace::default());
         for (groups, heartbeat) in [(25, 60), (50, 120), (10_000, 240), (0, 60)] {
-            pace.set_crowd(groups);
-            let found = at_pace(pace.clone(), async { stretched(ms(60)) }).await;
-            assert_eq!((found, pace.stretched(ms(60))), (ms(heartbeat), ms(60)));
+            pace.set_active_groups(groups);
+            let actual = with_pace(pace.clone(), async { stretched(ms(60)) }).await;
+            assert_eq!((actual, pace.stretched(ms(60))), (ms(heartbeat), ms(60)));
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn moments_and_answers_follow_the_pace_of_the_task() {
+    async fn instants_and_timeouts_use_the_task_pace() {
         let pace = Arc::new(Pace::default());
-        pace.follow(ms(120), ms(200), ms(60));
-        let began = PacedInstant::now();
+        pace.update(ms(120), ms(200), ms(60));
+        let started = PacedInstant::now();
         assert_eq!(
-            (began + ms(100)).0 - began.0,
+            (started + ms(100)).0 - started.0,
             ms(100),
             "unscaled outside a paced task"
         );
-        at_pace(pace.clone(), async {
-            assert_eq!((began + ms(100)).0 - began.0, ms(200));
-            assert_eq!((began + ms(100)) - began, ms(100));
-            assert_eq!(patient(ms(60)), ms(520));
+        with_pace(pace.clone(), async {
+            assert_eq!((started + ms(100)).0 - started.0, ms(200));
+            assert_eq!((started + ms(100)) - started, ms(100));
+            assert_eq!(scale_timeout(ms(60)), ms(520));
         })
         .await;
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pace_that_changes_in_the_middle_of_a_sum_does_not_move_a_tick() {
+    async fn stretch_is_constant_within_a_poll() {
         let pace = Arc::new(Pace::default());
-        let began = PacedInstant::now();
+        let started = PacedInstant::now();
         tokio::time::sleep(Duration::from_secs(86_400)).await;
-        at_pace(pace.clone(), async {
-            let uptime = PacedInstant::now() - began;
-            pace.follow(ms(120), ms(120), ms(60));
-            assert_eq!(began + uptime, PacedInstant::now());
+        with_pace(pace.clone(), async {
+            let uptime = PacedInstant::now() - started;
+            pace.update(ms(120), ms(120), ms(60));
+            assert_eq!(started + uptime, PacedInstant::now());
             tokio::task::yield_now().await;
             assert_eq!(stretched(ms(60)), ms(120));
         })
@@ -355,40 +355,50 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_slow_moment_does_not_make_a_long_pause() {
+    async fn sleep_stretch_is_capped() {
         let pace = Arc::new(Pace::default());
-        pace.follow(ms(3_000), ms(3_000), ms(60));
-        let pauses = at_pace(pace, async { (pause(ms(10)), pause(ms(1_000))) });
+        pace.update(ms(3_000), ms(3_000), ms(60));
+        let pauses = with_pace(pace, async {
+            (scale_sleep(ms(10)), scale_sleep(ms(1_000)))
+        });
         assert_eq!(pauses.await, (ms(500), ms(2_000)));
     }
 
-    async fn beats(seen: &mut RoundTrips, echoes: impl IntoIterator<Item = u64>, round_trip: u64) {
+    async fn record_heartbeats(
+        samples: &mut RoundTrips,
+        echoes: impl IntoIterator<Item = u64>,
+        round_trip: u64,
+    ) {
         for echo in echoes {
-            seen.take(ms(round_trip), echo);
+            samples.record(ms(round_trip), echo);
             tokio::time::sleep(ms(100)).await;
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_slow_answer_does_not_change_the_usual_one() {
-        let mut seen = RoundTrips::default();
-        assert_eq!(seen.usual(), None);
-        beats(&mut seen, 0..4, 5).await;
-        beats(&mut seen, [4], 3_000).await;
-        assert_eq!(seen.usual(), Some(ms(5)));
-        beats(&mut seen, 5..36, 80).await;
-        assert_eq!(seen.usual(), Some(ms(80)));
+    async fn median_ignores_one_slow_response() {
+        let mut samples = RoundTrips::default();
+        assert_eq!(samples.median(), None);
+        record_heartbeats(&mut samples, 0..4, 5).await;
+        record_heartbeats(&mut samples, [4], 3_000).await;
+        assert_eq!(samples.median(), Some(ms(5)));
+        record_heartbeats(&mut samples, 5..36, 80).await;
+        assert_eq!(samples.median(), Some(ms(80)));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn beats_that_a_partition_held_up_do_not_change_the_usual_round_trip() {
-        let mut seen = RoundTrips::default();
-        beats(&mut seen, 0..10, 5).await;
-        (10..50).for_each(|echo| seen.take(ms(3_000), echo));
-        assert_eq!(seen.usual(), Some(ms(5)), "a burst counts as one sample");
-        beats(&mut seen, [50; 40], 3_000).await;
+    async fn median_ignores_heartbeats_delayed_by_a_partition() {
+        let mut samples = RoundTrips::default();
+        record_heartbeats(&mut samples, 0..10, 5).await;
+        (10..50).for_each(|echo| samples.record(ms(3_000), echo));
         assert_eq!(
-            seen.usual(),
+            samples.median(),
+            Some(ms(5)),
+            "a burst counts as one sample"
+        );
+        record_heartbeats(&mut samples, [50; 40], 3_000).await;
+        assert_eq!(
+            samples.median(),
             Some(ms(5)),
             "repeated echoes count as one sample"
         );

@@ -24,46 +24,46 @@ const STEP_ENTRIES_MAX: usize = 8;
 
 /// The leader's vote at the time of the probe, and the entry that the follower has on disk, if any.
 #[derive(Debug, Default)]
-pub(super) struct Probed(tokio::sync::Mutex<Option<(Vote, Option<LogId>)>>);
+pub(super) struct ProbeResult(tokio::sync::Mutex<Option<(Vote, Option<LogId>)>>);
 
 /// The last log IDs seen in this replica's most recent candidacy.
 #[derive(Debug, Default)]
 pub(super) struct Election {
     term: u64,
-    own: Option<LogId>,
-    of_voters: BTreeMap<NodeId, LogId>,
+    own_last: Option<LogId>,
+    voter_last: BTreeMap<NodeId, LogId>,
 }
 
 impl Election {
     /// Records that this replica is requesting votes.
-    pub(super) fn asks(&mut self, term: u64, own: Option<LogId>) {
+    pub(super) fn record_candidacy(&mut self, term: u64, own_last: Option<LogId>) {
         if term > self.term {
             *self = Election {
                 term,
-                own,
-                of_voters: BTreeMap::new(),
+                own_last,
+                voter_last: BTreeMap::new(),
             };
         }
     }
 
     /// Records the last log ID from a voter's response.
-    pub(super) fn answered(&mut self, node: NodeId, last: Option<LogId>) {
-        self.of_voters.extend(last.map(|last| (node, last)));
+    pub(super) fn record_response(&mut self, node: NodeId, last: Option<LogId>) {
+        self.voter_last.extend(last.map(|last| (node, last)));
     }
 
     /// The last entry that a follower probably shares with this replica, which won the election in `term`.
-    fn likely(&self, term: u64, node: NodeId) -> Option<LogId> {
-        let own = self.own.filter(|_| term == self.term)?;
+    fn likely_match(&self, term: u64, node: NodeId) -> Option<LogId> {
+        let own_last = self.own_last.filter(|_| term == self.term)?;
         // Entries with the same term and index are identical in all logs.
-        let is_ours = |it: &&LogId| log_id_term(it) == log_id_term(&own);
-        let theirs = self.of_voters.get(&node).filter(is_ours);
-        Some(theirs.map_or(own, |theirs| own.min(*theirs)))
+        let is_same_term = |it: &&LogId| log_id_term(it) == log_id_term(&own_last);
+        let theirs = self.voter_last.get(&node).filter(is_same_term);
+        Some(theirs.map_or(own_last, |theirs| own_last.min(*theirs)))
     }
 }
 
 impl Network {
     /// Whether the follower is known to have all entries of a request, so that it need not be sent.
-    pub(super) async fn has_already(
+    pub(super) async fn follower_has_entries(
         &self,
         request: &AppendEntriesRequest<Consensus>,
     ) -> Result<bool, RPCError<Consensus>> {
@@ -77,27 +77,35 @@ impl Network {
         let Some(last) = last.or(request.prev_log_id).filter(is_step) else {
             return Ok(false);
         };
-        let mut probed = self.probed.0.lock().await;
-        if let Some((_, had)) = probed.filter(|(vote, _)| *vote == request.vote) {
-            return Ok(had > Some(last));
+        let mut probed = self.probe.0.lock().await;
+        if let Some((_, matched)) = probed.filter(|(vote, _)| *vote == request.vote) {
+            return Ok(matched > Some(last));
         }
         // A heartbeat is empty too, and must reach the follower.
         if request.entries.is_empty() {
             return Ok(false);
         }
-        let likely = self.acknowledged.election.lock().likely(term, self.target);
-        let Some(likely) = likely.filter(|it| it.index >= last.index + SKIPPED_MIN) else {
+        let likely_match = self
+            .replication
+            .election
+            .lock()
+            .likely_match(term, self.target);
+        let Some(likely_match) = likely_match.filter(|it| it.index >= last.index + SKIPPED_MIN)
+        else {
             return Ok(false);
         };
-        let question = AppendEntriesRequest {
+        let probe_request = AppendEntriesRequest {
             vote: request.vote,
-            prev_log_id: Some(likely),
+            prev_log_id: Some(likely_match),
             entries: Vec::new(),
             leader_commit: request.leader_commit,
         };
-        let has = matches!(self.append(question).await?, AppendEntriesResponse::Success);
-        *probed = Some((request.vote, has.then_some(likely)));
-        Ok(has)
+        let is_matched = matches!(
+            self.append(probe_request).await?,
+            AppendEntriesResponse::Success
+        );
+        *probed = Some((request.vote, is_matched.then_some(likely_match)));
+        Ok(is_matched)
     }
 }
 
@@ -107,14 +115,14 @@ mod tests {
     use crate::consensus::types::log_id;
 
     #[test]
-    fn a_follower_is_asked_for_no_entry_that_the_leader_may_lack() {
+    fn probe_never_targets_an_entry_the_leader_lacks() {
         let (mut election, node) = (Election::default(), NodeId(2));
-        election.asks(4, Some(log_id(3, 100)));
-        assert_eq!(election.likely(4, node), Some(log_id(3, 100)));
-        for (theirs, asked) in [((3, 90), 90), ((3, 110), 100), ((2, 95), 100)] {
-            election.answered(node, Some(log_id(theirs.0, theirs.1)));
-            assert_eq!(election.likely(4, node), Some(log_id(3, asked)));
+        election.record_candidacy(4, Some(log_id(3, 100)));
+        assert_eq!(election.likely_match(4, node), Some(log_id(3, 100)));
+        for (theirs, expected) in [((3, 90), 90), ((3, 110), 100), ((2, 95), 100)] {
+            election.record_response(node, Some(log_id(theirs.0, theirs.1)));
+            assert_eq!(election.likely_match(4, node), Some(log_id(3, expected)));
         }
-        assert_eq!(election.likely(5, node), None);
+        assert_eq!(election.likely_match(5, node), None);
     }
 }

@@ -24,7 +24,7 @@ pub(crate) const WINDOW_EVENTS_MAX_DEFAULT: usize = 8_192;
 /// Maximum bytes of keys and values in one range's window. A single event always fits.
 const WINDOW_BYTES_MAX: usize = 2 << 20;
 /// The byte limit per window when the node is over its total budget.
-const WINDOW_BYTES_SCARCE: usize = 64 << 10;
+const WINDOW_BYTES_OVER_BUDGET: usize = 64 << 10;
 /// The node's total byte budget, above which each window shrinks.
 const WINDOWS_BYTES_MAX: usize = 64 << 20;
 /// Estimated memory overhead per event.
@@ -35,9 +35,9 @@ const COPY_BYTES_MAX: usize = 1024;
 const LINGER: Duration = Duration::from_secs(30);
 /// Backups poll rarely, and a missed event costs them a full range scan. A window used by a backup therefore
 /// lingers this many times longer, and is this many times larger while the node has memory to spare.
-const WIDE_TIMES: u8 = 6;
+const BACKUP_WINDOW_FACTOR: u8 = 6;
 /// Maximum events examined per read, which bounds how long apply is blocked.
-const LOOKED_AT_MAX: usize = 2_048;
+const EXAMINED_MAX: usize = 2_048;
 
 /// A committed put or delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,7 +61,7 @@ impl Event {
     }
 
     /// The position just after this event.
-    pub fn place(&self) -> EventPosition {
+    pub fn position(&self) -> EventPosition {
         EventPosition {
             revision: self.revision,
             key: Some(self.key.clone()),
@@ -80,7 +80,7 @@ pub struct EventPosition {
 
 impl EventPosition {
     /// The position after all events of a revision.
-    pub const fn behind(revision: Revision) -> EventPosition {
+    pub const fn after(revision: Revision) -> EventPosition {
         EventPosition {
             revision,
             key: None,
@@ -97,7 +97,7 @@ impl EventPosition {
     }
 
     /// The highest revision whose events all come before this position.
-    pub fn whole(&self) -> Revision {
+    pub fn complete_revision(&self) -> Revision {
         match self.key {
             None => self.revision,
             Some(_) => Revision(self.revision.0.saturating_sub(1)),
@@ -107,7 +107,7 @@ impl EventPosition {
 
 /// The result of reading the window.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum WindowRead {
     /// The window starts after the reader's position. The gap must be read from history.
     Behind,
     /// The next events, and the position after them.
@@ -115,7 +115,7 @@ pub enum Found {
         /// Events by revision, then by key.
         events: Vec<Event>,
         /// The position to resume from.
-        place: EventPosition,
+        position: EventPosition,
         /// Whether more events are already available.
         more: bool,
     },
@@ -123,7 +123,7 @@ pub enum Found {
 
 /// The filter and limits of a read.
 #[derive(Clone, Copy, Debug)]
-pub struct Wanted<'a> {
+pub struct EventFilter<'a> {
     /// The interval of encoded keys to include.
     pub interval: &'a KeyInterval,
     /// Maximum number of events.
@@ -136,24 +136,24 @@ pub struct Wanted<'a> {
     pub no_deletes: bool,
 }
 
-impl Wanted<'_> {
+impl EventFilter<'_> {
     /// Whether an event passes the filter.
-    pub fn takes(&self, key: &[u8], is_delete: bool) -> bool {
-        let kind = if is_delete {
+    pub fn matches(&self, key: &[u8], is_delete: bool) -> bool {
+        let is_excluded = if is_delete {
             self.no_deletes
         } else {
             self.no_puts
         };
-        !kind && self.interval.contains(key)
+        !is_excluded && self.interval.contains(key)
     }
 }
 
 /// The window of one range. A pure data structure.
 #[derive(Debug, Default)]
 struct Window {
-    is_on: bool,
+    is_active: bool,
     /// Whether a backup reads this window.
-    is_wide: bool,
+    has_backup_reader: bool,
     subscribers: usize,
     /// When the last subscriber left.
     left_at: Option<Instant>,
@@ -164,20 +164,20 @@ struct Window {
     bytes: usize,
     /// Events after `end`, in order. They are withheld because a prepared transaction may still commit at a
     /// lower revision.
-    held: Vec<Event>,
+    withheld: Vec<Event>,
 }
 
 impl Window {
-    fn join(&mut self, closed: Revision, complete: Revision) {
+    fn add_subscriber(&mut self, closed: Revision, complete: Revision) {
         self.subscribers += 1;
         self.left_at = None;
-        if !self.is_on {
+        if !self.is_active {
             self.restart(closed, complete);
-            self.is_on = true;
+            self.is_active = true;
         }
     }
 
-    fn leave(&mut self, now: Instant) {
+    fn remove_subscriber(&mut self, now: Instant) {
         self.subscribers = self.subscribers.saturating_sub(1);
         if self.subscribers == 0 {
             self.left_at = Some(now);
@@ -187,33 +187,33 @@ impl Window {
     /// Restarts the window after everything applied so far. Events above `complete` are not yet delivered.
     fn restart(&mut self, closed: Revision, complete: Revision) {
         self.events.clear();
-        self.held.clear();
+        self.withheld.clear();
         self.bytes = 0;
         (self.start, self.end) = (closed, complete);
     }
 
     /// Frees the window if it has had no subscriber for the linger time.
-    fn tend(&mut self, now: Instant) {
-        let linger = if self.is_wide {
-            LINGER * WIDE_TIMES.into()
+    fn free_if_unused(&mut self, now: Instant) {
+        let linger = if self.has_backup_reader {
+            LINGER * BACKUP_WINDOW_FACTOR.into()
         } else {
             LINGER
         };
         let lingered = |left: Instant| now.saturating_duration_since(left) >= linger;
-        if self.is_on && self.left_at.is_some_and(lingered) {
-            self.is_on = false;
-            self.is_wide = false;
+        if self.is_active && self.left_at.is_some_and(lingered) {
+            self.is_active = false;
+            self.has_backup_reader = false;
             self.events = VecDeque::new();
-            self.held = Vec::new();
+            self.withheld = Vec::new();
             self.bytes = 0;
         }
     }
 
     fn push(&mut self, events: Vec<Event>, end: Revision, (events_max, bytes_max): (usize, usize)) {
-        if !self.is_on {
+        if !self.is_active {
             return;
         }
-        for event in self.in_order(events, end, events_max) {
+        for event in self.release_in_order(events, end, events_max) {
             self.bytes += event.bytes() + EVENT_OVERHEAD_BYTES;
             self.events.push_back(event);
         }
@@ -225,7 +225,9 @@ impl Window {
             "a range is complete only up to its oldest reservation: watches must see no later event"
         );
         debug_assert!(
-            self.held.first().is_none_or(|event| event.revision > end),
+            self.withheld
+                .first()
+                .is_none_or(|event| event.revision > end),
             "the window of recent events has every event up to its end: none may be withheld"
         );
         while self.events.len() > events_max || (self.bytes > bytes_max && self.events.len() > 1) {
@@ -238,59 +240,68 @@ impl Window {
     }
 
     /// Returns the events up to `end` in order, and withholds later ones.
-    fn in_order(&mut self, events: Vec<Event>, end: Revision, held_max: usize) -> Vec<Event> {
+    fn release_in_order(
+        &mut self,
+        events: Vec<Event>,
+        end: Revision,
+        withheld_max: usize,
+    ) -> Vec<Event> {
         let mut last = self.events.back().map_or(self.start, |one| one.revision);
-        let rises = |event: &Event| {
+        let is_ordered = |event: &Event| {
             let before = std::mem::replace(&mut last, event.revision);
             before <= event.revision && event.revision <= end
         };
-        if self.held.is_empty() && events.iter().all(rises) {
+        if self.withheld.is_empty() && events.iter().all(is_ordered) {
             return events;
         }
         // A transaction's writes below the window's start are read from history.
         let new = events.into_iter().filter(|one| one.revision > self.start);
-        self.held.extend(new);
-        self.held
+        self.withheld.extend(new);
+        self.withheld
             .sort_by(|left, right| (left.revision, &left.key).cmp(&(right.revision, &right.key)));
-        let first_held = self.held.partition_point(|event| event.revision <= end);
-        let later = self.held.split_off(first_held);
-        let told = std::mem::replace(&mut self.held, later);
-        if let Some(last) = self.held.last().filter(|_| self.held.len() > held_max) {
+        let first_withheld = self.withheld.partition_point(|event| event.revision <= end);
+        let later = self.withheld.split_off(first_withheld);
+        let events_out = std::mem::replace(&mut self.withheld, later);
+        if let Some(last) = self
+            .withheld
+            .last()
+            .filter(|_| self.withheld.len() > withheld_max)
+        {
             let closed = last.revision;
             self.restart(closed, end);
             return Vec::new();
         }
-        told
+        events_out
     }
 
-    fn read(&self, from: &EventPosition, wanted: Wanted<'_>) -> Found {
-        if !self.is_on || from.whole() < self.start {
-            return Found::Behind;
+    fn read(&self, from: &EventPosition, filter: EventFilter<'_>) -> WindowRead {
+        if !self.is_active || from.complete_revision() < self.start {
+            return WindowRead::Behind;
         }
         let first = self
             .events
             .partition_point(|event| !from.is_before(event.revision, &event.key));
         let mut found = Vec::new();
-        let (mut place, mut bytes) = (from.clone(), 0);
-        for (looked_at, event) in self.events.iter().skip(first).enumerate() {
-            let is_full = found.len() >= wanted.events_max || bytes >= wanted.bytes_max;
-            if is_full || looked_at >= LOOKED_AT_MAX {
-                return Found::Events {
+        let (mut position, mut bytes) = (from.clone(), 0);
+        for (examined, event) in self.events.iter().skip(first).enumerate() {
+            let is_full = found.len() >= filter.events_max || bytes >= filter.bytes_max;
+            if is_full || examined >= EXAMINED_MAX {
+                return WindowRead::Events {
                     events: found,
-                    place,
+                    position,
                     more: true,
                 };
             }
-            place = event.place();
-            if wanted.takes(&event.key, event.version.is_none()) {
+            position = event.position();
+            if filter.matches(&event.key, event.version.is_none()) {
                 bytes += event.bytes();
                 found.push(event.clone());
             }
         }
-        let end = EventPosition::behind(self.end);
-        Found::Events {
+        let end = EventPosition::after(self.end);
+        WindowRead::Events {
             events: found,
-            place: if from.whole() < self.end {
+            position: if from.complete_revision() < self.end {
                 end
             } else {
                 from.clone()
@@ -302,62 +313,66 @@ impl Window {
 
 /// A range's window, shared between apply and readers.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Feed {
+pub(crate) struct EventFeed {
     window: Arc<Mutex<Window>>,
     /// The budget shared by all windows of the node.
-    room: Room,
+    budget: EventBudget,
 }
 
 /// The per-window event limit, and the total bytes in all of a node's windows.
 #[derive(Clone, Debug)]
-pub(crate) struct Room {
+pub(crate) struct EventBudget {
     events_max: usize,
     bytes: Arc<AtomicUsize>,
 }
 
-impl Default for Room {
+impl Default for EventBudget {
     fn default() -> Self {
-        Room::new(WINDOW_EVENTS_MAX_DEFAULT)
+        EventBudget::new(WINDOW_EVENTS_MAX_DEFAULT)
     }
 }
 
-impl Room {
+impl EventBudget {
     /// Creates a budget with `events_max` events per range.
-    pub(crate) fn new(events_max: usize) -> Room {
-        Room {
+    pub(crate) fn new(events_max: usize) -> EventBudget {
+        EventBudget {
             events_max,
             bytes: Arc::default(),
         }
     }
 }
 
-impl Feed {
+impl EventFeed {
     /// Makes this window count against the node's budget.
-    pub(crate) fn share(&mut self, room: &Room) {
-        self.room = room.clone();
+    pub(crate) fn set_budget(&mut self, budget: &EventBudget) {
+        self.budget = budget.clone();
     }
 
     /// Whether events are needed. Called before a batch under the state machine's lock, which is still held
-    /// for [`Feed::push`], so no subscription can start between the two.
-    pub(crate) fn is_on(&self) -> bool {
-        self.window.lock().is_on
+    /// for [`EventFeed::push`], so no subscription can start between the two.
+    pub(crate) fn is_active(&self) -> bool {
+        self.window.lock().is_active
     }
 
     /// Adds the events of a batch, in order. `end`: no later event has a revision at or below it.
     pub(crate) fn push(&self, mut events: Vec<Event>, end: Revision) {
         for event in &mut events {
-            event.key = own(std::mem::take(&mut event.key));
+            event.key = copy_if_small(std::mem::take(&mut event.key));
             if let Some(version) = &mut event.version {
-                version.value = own(std::mem::take(&mut version.value));
+                version.value = copy_if_small(std::mem::take(&mut version.value));
             }
         }
-        self.counted(|window| {
-            let all = self.room.bytes.load(Memory::Relaxed);
-            let scarce = all > WINDOWS_BYTES_MAX;
-            let has_room = window.is_wide && all < WINDOWS_BYTES_MAX / 2;
-            let times = if has_room { WIDE_TIMES.into() } else { 1 };
-            let bytes_max = if scarce {
-                WINDOW_BYTES_SCARCE
+        self.update_window(|window| {
+            let all = self.budget.bytes.load(Memory::Relaxed);
+            let is_over_budget = all > WINDOWS_BYTES_MAX;
+            let can_enlarge = window.has_backup_reader && all < WINDOWS_BYTES_MAX / 2;
+            let factor = if can_enlarge {
+                BACKUP_WINDOW_FACTOR.into()
+            } else {
+                1
+            };
+            let bytes_max = if is_over_budget {
+                WINDOW_BYTES_OVER_BUDGET
             } else {
                 WINDOW_BYTES_MAX
             };
@@ -365,8 +380,8 @@ impl Feed {
                 events,
                 end,
                 (
-                    self.room.events_max.saturating_mul(times),
-                    bytes_max * times,
+                    self.budget.events_max.saturating_mul(factor),
+                    bytes_max * factor,
                 ),
             );
         });
@@ -374,40 +389,40 @@ impl Feed {
 
     /// Clears the window after the range's state was replaced, since the events that led to it are unknown.
     pub(crate) fn restart(&self, closed: Revision, complete: Revision) {
-        self.counted(|window| window.restart(closed, complete));
+        self.update_window(|window| window.restart(closed, complete));
     }
 
     /// Frees the memory of a window that has no subscriber.
-    pub(crate) fn tend(&self, now: Instant) {
-        self.counted(|window| window.tend(now));
+    pub(crate) fn free_if_unused(&self, now: Instant) {
+        self.update_window(|window| window.free_if_unused(now));
     }
 
     /// Subscribes if the window is already active, which needs no synchronization with apply.
-    pub(crate) fn subscribe_kept(&self) -> Option<Subscriber> {
+    pub(crate) fn subscribe_if_active(&self) -> Option<Subscriber> {
         let mut window = self.window.lock();
-        if !window.is_on {
+        if !window.is_active {
             return None;
         }
         // The window keeps its start, so the arguments are unused.
-        window.join(Revision::ZERO, Revision::ZERO);
+        window.add_subscriber(Revision::ZERO, Revision::ZERO);
         drop(window);
         Some(Subscriber { feed: self.clone() })
     }
 
     /// Subscribes. Both revisions come from the state machine, which the caller must have locked.
     pub(crate) fn subscribe(&self, closed: Revision, complete: Revision) -> Subscriber {
-        self.window.lock().join(closed, complete);
+        self.window.lock().add_subscriber(closed, complete);
         Subscriber { feed: self.clone() }
     }
 
-    fn counted(&self, change: impl FnOnce(&mut Window)) {
+    fn update_window(&self, change: impl FnOnce(&mut Window)) {
         let mut window = self.window.lock();
         let before = window.bytes;
         change(&mut window);
         let after = window.bytes;
         drop(window);
         // Wrapping arithmetic also handles a decrease.
-        self.room
+        self.budget
             .bytes
             .fetch_add(after.wrapping_sub(before), Memory::Relaxed);
     }
@@ -416,34 +431,34 @@ impl Feed {
 /// A subscription to a range. It keeps the window active.
 #[derive(Debug)]
 pub struct Subscriber {
-    feed: Feed,
+    feed: EventFeed,
 }
 
 impl Subscriber {
     /// Reads the next events after a position. Blocks apply for a bounded time.
-    pub fn read(&self, from: &EventPosition, wanted: Wanted<'_>) -> Found {
-        self.feed.window.lock().read(from, wanted)
+    pub fn read(&self, from: &EventPosition, filter: EventFilter<'_>) -> WindowRead {
+        self.feed.window.lock().read(from, filter)
     }
 
     /// Enlarges the window and extends its linger time, for a backup.
-    pub(crate) fn widen(&self) {
-        self.feed.window.lock().is_wide = true;
+    pub(crate) fn enlarge_for_backup(&self) {
+        self.feed.window.lock().has_backup_reader = true;
     }
 
     /// The number of subscribers on this replica, including this one.
-    pub fn company(&self) -> usize {
+    pub fn subscriber_count(&self) -> usize {
         self.feed.window.lock().subscribers
     }
 }
 
 impl Drop for Subscriber {
     fn drop(&mut self) {
-        self.feed.window.lock().leave(Instant::now());
+        self.feed.window.lock().remove_subscriber(Instant::now());
     }
 }
 
 /// Copies small values into their own allocation.
-fn own(bytes: Bytes) -> Bytes {
+fn copy_if_small(bytes: Bytes) -> Bytes {
     if bytes.len() > COPY_BYTES_MAX {
         return bytes;
     }
@@ -452,7 +467,7 @@ fn own(bytes: Bytes) -> Bytes {
 
 /// Appends one entry's events in key order, keeping only the last change of each key. `existed` reports
 /// whether a key existed before the entry. It is called only for keys that the entry both put and deleted.
-pub(crate) fn of_entry<E>(
+pub(crate) fn append_entry_events<E>(
     changes: impl IntoIterator<Item = Event>,
     mut existed: impl FnMut(&Bytes) -> Result<bool, E>,
     events: &mut Vec<Event>,
@@ -510,7 +525,7 @@ mod tests {
 
     fn window(events: Vec<Event>, end: u64) -> Window {
         let mut window = Window::default();
-        window.join(Revision(10), Revision(10));
+        window.add_subscriber(Revision(10), Revision(10));
         window.push(events, Revision(end), MAX);
         window
     }
@@ -525,9 +540,9 @@ mod tests {
     const MAX: (usize, usize) = (WINDOW_EVENTS_MAX_DEFAULT, WINDOW_BYTES_MAX);
     const ALL: KeyInterval = KeyInterval::all();
 
-    fn wanted(events_max: usize) -> Wanted<'static> {
+    fn filter(events_max: usize) -> EventFilter<'static> {
         static ALL_KEYS: std::sync::OnceLock<KeyInterval> = std::sync::OnceLock::new();
-        Wanted {
+        EventFilter {
             interval: ALL_KEYS.get_or_init(|| ALL),
             events_max,
             bytes_max: usize::MAX,
@@ -540,21 +555,21 @@ mod tests {
     fn all(
         window: &Window,
         mut from: EventPosition,
-        wanted: Wanted<'_>,
+        filter: EventFilter<'_>,
     ) -> Option<(Vec<String>, EventPosition)> {
         let mut names = Vec::new();
         loop {
-            let Found::Events {
+            let WindowRead::Events {
                 events,
-                place,
+                position,
                 more,
-            } = window.read(&from, wanted)
+            } = window.read(&from, filter)
             else {
                 return None;
             };
             let name = |e: &Event| format!("{}{}", e.revision, String::from_utf8_lossy(&e.key));
             names.extend(events.iter().map(name));
-            from = place;
+            from = position;
             if !more {
                 return Some((names, from));
             }
@@ -562,11 +577,11 @@ mod tests {
     }
 
     #[test]
-    fn every_place_goes_on_where_it_stands_whatever_the_size_of_pages() {
+    fn reads_resume_from_any_position_at_any_page_size() {
         let events = [event(11, "a"), event(11, "c"), event(13, "b")];
         let window = window(events.to_vec(), 15);
         for page in [1, 2, 9] {
-            let from = |place| all(&window, place, wanted(page)).unwrap();
+            let from = |position| all(&window, position, filter(page)).unwrap();
             assert_eq!(from(at(10, None)).0, ["11a", "11c", "13b"]);
             assert_eq!(from(at(11, Some("a"))).0, ["11c", "13b"]);
             assert_eq!(from(at(11, Some("b"))).0, ["11c", "13b"]);
@@ -575,26 +590,26 @@ mod tests {
             // Ahead of the window: no events yet, and the position is unchanged.
             assert_eq!(from(at(99, None)), (vec![], at(99, None)));
         }
-        assert_eq!(all(&window, at(9, None), wanted(9)), None);
-        assert_eq!(all(&window, at(10, Some("a")), wanted(9)), None);
+        assert_eq!(all(&window, at(9, None), filter(9)), None);
+        assert_eq!(all(&window, at(10, Some("a")), filter(9)), None);
     }
 
     #[test]
-    fn what_is_not_wanted_is_passed_over() {
+    fn filtered_events_are_skipped() {
         let window = window(vec![event(11, "a"), delete(12, "a"), event(13, "b")], 13);
         let interval = KeyInterval::with_prefix(b"b");
         let only = |wanted| all(&window, at(10, None), wanted).unwrap().0;
-        let puts = Wanted {
+        let puts = EventFilter {
             no_deletes: true,
-            ..wanted(9)
+            ..filter(9)
         };
-        let deletes = Wanted {
+        let deletes = EventFilter {
             no_puts: true,
-            ..wanted(9)
+            ..filter(9)
         };
-        let prefix = Wanted {
+        let prefix = EventFilter {
             interval: &interval,
-            ..wanted(9)
+            ..filter(9)
         };
         assert_eq!(only(puts), ["11a", "13b"]);
         assert_eq!(only(deletes), ["12a"]);
@@ -602,98 +617,101 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_leaves_at_the_old_end_and_is_known_to_be_gone() {
+    fn oldest_events_are_evicted_and_the_gap_is_reported() {
         let mut window = window(vec![event(11, "a"), event(11, "b"), event(12, "a")], 12);
         let one = event(1, "a").bytes() + EVENT_OVERHEAD_BYTES;
         window.push(vec![event(13, "a")], Revision(13), (9, 3 * one));
         // One event of revision 11 remains, but the other was evicted, so the revision cannot be served.
-        assert_eq!(all(&window, at(10, None), wanted(9)), None);
-        assert_eq!(all(&window, at(11, Some("a")), wanted(9)), None);
-        let (names, _) = all(&window, at(11, None), wanted(9)).unwrap();
+        assert_eq!(all(&window, at(10, None), filter(9)), None);
+        assert_eq!(all(&window, at(11, Some("a")), filter(9)), None);
+        let (names, _) = all(&window, at(11, None), filter(9)).unwrap();
         assert_eq!(names, ["12a", "13a"]);
         // One event always fits, however large.
         window.push(vec![event(14, "a")], Revision(14), (9, 0));
-        let (names, _) = all(&window, at(13, None), wanted(9)).unwrap();
+        let (names, _) = all(&window, at(13, None), filter(9)).unwrap();
         assert_eq!(names, ["14a"]);
         assert_eq!(window.bytes, one);
     }
 
     #[test]
-    fn a_window_lasts_as_long_as_it_is_followed_and_a_little_longer() {
+    fn window_lingers_after_the_last_subscriber() {
         let mut window = window(vec![event(11, "a")], 11);
         let start = Instant::now();
-        window.tend(start + 10 * LINGER);
-        assert!(window.is_on);
-        window.leave(start);
-        window.tend(start + LINGER / 2);
-        assert!(all(&window, at(10, None), wanted(9)).is_some());
-        window.join(Revision(11), Revision(11));
-        window.leave(start + LINGER);
-        window.tend(start + LINGER + LINGER / 2);
-        assert!(window.is_on);
-        window.tend(start + 2 * LINGER);
-        assert_eq!((window.is_on, window.bytes), (false, 0));
+        window.free_if_unused(start + 10 * LINGER);
+        assert!(window.is_active);
+        window.remove_subscriber(start);
+        window.free_if_unused(start + LINGER / 2);
+        assert!(all(&window, at(10, None), filter(9)).is_some());
+        window.add_subscriber(Revision(11), Revision(11));
+        window.remove_subscriber(start + LINGER);
+        window.free_if_unused(start + LINGER + LINGER / 2);
+        assert!(window.is_active);
+        window.free_if_unused(start + 2 * LINGER);
+        assert_eq!((window.is_active, window.bytes), (false, 0));
         window.push(vec![event(12, "a")], Revision(12), MAX);
         // A restarted window has no earlier events.
-        window.join(Revision(12), Revision(12));
-        assert_eq!(all(&window, at(11, None), wanted(9)), None);
+        window.add_subscriber(Revision(12), Revision(12));
+        assert_eq!(all(&window, at(11, None), filter(9)), None);
         assert_eq!(
-            all(&window, at(12, None), wanted(9)),
+            all(&window, at(12, None), filter(9)),
             Some((vec![], at(12, None)))
         );
     }
 
     #[test]
-    fn what_a_transaction_writes_below_later_events_is_told_before_them() {
+    fn transaction_writes_are_delivered_in_revision_order() {
         let mut window = window(vec![event(11, "a")], 11);
         let from = || at(10, None);
         // A transaction has been prepared since revision 12.
         window.push(vec![event(13, "b"), event(15, "a")], Revision(11), MAX);
-        assert_eq!(all(&window, from(), wanted(9)).unwrap().0, ["11a"]);
+        assert_eq!(all(&window, from(), filter(9)).unwrap().0, ["11a"]);
         window.push(vec![event(14, "c"), event(17, "d")], Revision(17), MAX);
-        let told = all(&window, from(), wanted(2)).unwrap();
-        assert_eq!(told.0, ["11a", "13b", "14c", "15a", "17d"]);
-        assert_eq!(told.1, at(17, None));
+        let events_out = all(&window, from(), filter(2)).unwrap();
+        assert_eq!(events_out.0, ["11a", "13b", "14c", "15a", "17d"]);
+        assert_eq!(events_out.1, at(17, None));
         // All in one batch, then a window that starts while a transaction is prepared.
         window.push(vec![event(20, "a"), event(19, "b")], Revision(20), MAX);
         assert_eq!(
-            all(&window, at(17, None), wanted(9)).unwrap().0,
+            all(&window, at(17, None), filter(9)).unwrap().0,
             ["19b", "20a"]
         );
         let mut late = Window::default();
-        late.join(Revision(30), Revision(25));
+        late.add_subscriber(Revision(30), Revision(25));
         late.push(vec![event(28, "a"), event(31, "b")], Revision(31), MAX);
         assert_eq!(
-            all(&late, at(25, None), wanted(9)),
+            all(&late, at(25, None), filter(9)),
             None,
             "must be read from history"
         );
-        assert_eq!(all(&late, at(30, None), wanted(9)).unwrap().0, ["31b"]);
+        assert_eq!(all(&late, at(30, None), filter(9)).unwrap().0, ["31b"]);
         // Withheld events that exceed the window's capacity must be read from history.
         let many = (40..50).map(|revision| event(revision, "a")).collect();
         late.push(many, Revision(35), (5, WINDOW_BYTES_MAX));
         late.push(vec![event(36, "c")], Revision(50), MAX);
-        assert_eq!(all(&late, at(35, None), wanted(9)), None);
+        assert_eq!(all(&late, at(35, None), filter(9)), None);
     }
 
     #[test]
-    fn an_entry_tells_each_key_once_and_in_order() {
-        let told = |changes: Vec<Event>, there: bool| {
+    fn entry_yields_one_event_per_key_in_order() {
+        let events_out = |changes: Vec<Event>, key_existed: bool| {
             let mut events = vec![event(1, "z")];
-            let existed = |_: &Bytes| Ok::<bool, ()>(there);
-            of_entry(changes, existed, &mut events).unwrap();
+            let existed = |_: &Bytes| Ok::<bool, ()>(key_existed);
+            append_entry_events(changes, existed, &mut events).unwrap();
             let name = |e: &Event| {
                 let sign = if e.version.is_some() { "+" } else { "-" };
                 format!("{sign}{}", String::from_utf8_lossy(&e.key))
             };
             events[1..].iter().map(name).collect::<Vec<_>>()
         };
-        assert_eq!(told(vec![event(2, "b"), event(2, "a")], true), ["+a", "+b"]);
+        assert_eq!(
+            events_out(vec![event(2, "b"), event(2, "a")], true),
+            ["+a", "+b"]
+        );
         let twice = vec![event(2, "a"), event(2, "b"), event(2, "a")];
-        assert_eq!(told(twice, true), ["+a", "+b"]);
+        assert_eq!(events_out(twice, true), ["+a", "+b"]);
         let gone = vec![event(2, "a"), delete(2, "a"), delete(2, "b")];
-        assert_eq!(told(gone.clone(), true), ["-a", "-b"]);
-        assert_eq!(told(gone, false), ["-b"]);
-        assert_eq!(told(vec![delete(2, "a")], false), ["-a"]);
+        assert_eq!(events_out(gone.clone(), true), ["-a", "-b"]);
+        assert_eq!(events_out(gone, false), ["-b"]);
+        assert_eq!(events_out(vec![delete(2, "a")], false), ["-a"]);
     }
 }

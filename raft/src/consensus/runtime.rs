@@ -60,11 +60,11 @@ impl AsyncRuntime for QuorateRuntime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        TokioRuntime::spawn(pace::at_pace(pace::of_task(), future))
+        TokioRuntime::spawn(pace::with_pace(pace::current(), future))
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
-        TokioRuntime::sleep(pace::pause(duration))
+        TokioRuntime::sleep(pace::scale_sleep(duration))
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
@@ -75,7 +75,7 @@ impl AsyncRuntime for QuorateRuntime {
         duration: Duration,
         future: F,
     ) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(pace::patient(duration), future)
+        TokioRuntime::timeout(pace::scale_timeout(duration), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(

@@ -43,12 +43,12 @@ pub enum SnapshotError {
     #[error("cannot send an incoming snapshot")]
     NotOutgoing,
     /// A chunk was requested out of order.
-    #[error("snapshot chunk {asked} requested out of order, expected chunk {given}")]
+    #[error("snapshot chunk {requested} requested out of order, expected chunk {expected}")]
     OutOfOrder {
         /// The requested chunk number.
-        asked: u64,
+        requested: u64,
         /// The next available chunk number.
-        given: u64,
+        expected: u64,
     },
 }
 
@@ -63,7 +63,10 @@ impl SnapshotData {
     }
 
     /// Exports a table's durable state for sending.
-    pub(crate) fn of(table: &RangeTable, position: Position) -> Result<SnapshotData, EngineError> {
+    pub(crate) fn from_table(
+        table: &RangeTable,
+        position: Position,
+    ) -> Result<SnapshotData, EngineError> {
         match table.export() {
             Ok(export) => Ok(SnapshotData::Outgoing(Arc::new(Outgoing::new(
                 position, export,
@@ -127,8 +130,8 @@ impl Outgoing {
         }
         if number != state.next {
             return Err(SnapshotError::OutOfOrder {
-                asked: number,
-                given: state.next,
+                requested: number,
+                expected: state.next,
             });
         }
         let chunk = state.export.next().transpose()?;

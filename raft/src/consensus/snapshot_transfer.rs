@@ -25,8 +25,8 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(2);
 const RESEND_PAUSE: Duration = Duration::from_millis(200);
 /// After each chunk the sender sleeps for this multiple of the chunk's duration, up to a limit. This leaves
 /// most disk and CPU time on both ends to clients, and slows the transfer as the nodes get busier.
-const REST: u32 = 3;
-const REST_MAX: Duration = Duration::from_millis(15);
+const THROTTLE_FACTOR: u32 = 3;
+const THROTTLE_PAUSE_MAX: Duration = Duration::from_millis(15);
 /// Abort if the receiver is silent for this long, because an export pins old engine pages.
 const RECEIVER_SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Interval at which the sender polls a receiver that is installing.
@@ -35,14 +35,14 @@ const INSTALL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const INSTALL_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// One attempt to send a snapshot.
-struct Sending<'a> {
+struct OutgoingTransfer<'a> {
     network: &'a Network,
     export: Arc<Outgoing>,
     attempt: String,
     vote: Vote,
     membership: wire::Membership,
-    heard: Instant,
-    installing: Option<Instant>,
+    last_response_at: Instant,
+    installing_since: Option<Instant>,
 }
 
 fn unreachable(error: &dyn std::fmt::Display) -> StreamingError<Consensus> {
@@ -58,60 +58,61 @@ impl Network {
         snapshot: Snapshot,
     ) -> Result<SnapshotResponse<Consensus>, StreamingError<Consensus>> {
         let export = snapshot.snapshot.export().map_err(|e| unreachable(&e))?;
-        let mut sending = Sending {
+        let mut transfer = OutgoingTransfer {
             network: self,
-            attempt: format!("{}-{}", export.id(), self.calls.unique()),
+            attempt: format!("{}-{}", export.id(), self.calls.next_id()),
             export,
             vote,
             membership: membership_to_wire(&snapshot.meta.last_membership),
-            heard: Instant::now(),
-            installing: None,
+            last_response_at: Instant::now(),
+            installing_since: None,
         };
         let mut number = 0;
         loop {
-            let began = Instant::now();
-            let Some(answer) = sending.ask(number).await? else {
+            let started = Instant::now();
+            let Some(response) = transfer.send_chunk(number).await? else {
                 tokio::time::sleep(RESEND_PAUSE).await;
                 continue;
             };
-            if answer.installed {
-                let vote = answer.vote.map_or(vote, |v| vote_from_wire(&v));
+            if response.installed {
+                let vote = response.vote.map_or(vote, |v| vote_from_wire(&v));
                 return Ok(SnapshotResponse::new(vote));
             }
-            if answer.installing {
-                sending.still_installs()?;
+            if response.installing {
+                transfer.check_install_timeout()?;
                 tokio::time::sleep(INSTALL_POLL_INTERVAL).await;
             } else {
                 // Do not throttle a single-chunk snapshot.
                 if number > 0 {
-                    tokio::time::sleep(REST_MAX.min(began.elapsed() * REST)).await;
+                    tokio::time::sleep(THROTTLE_PAUSE_MAX.min(started.elapsed() * THROTTLE_FACTOR))
+                        .await;
                 }
-                number = answer.next;
+                number = response.next;
             }
         }
     }
 }
 
-impl Sending<'_> {
+impl OutgoingTransfer<'_> {
     /// Sends a chunk. Returns `None` if there was no response and the chunk can be resent.
-    async fn ask(
+    async fn send_chunk(
         &mut self,
         number: u64,
     ) -> Result<Option<wire::SnapshotResponse>, StreamingError<Consensus>> {
         let chunk = self.chunk(number).map_err(|e| unreachable(&e))?;
         self.network
             .distances
-            .pace(self.network.target, chunk.data.len())
+            .throttle(self.network.target, chunk.data.len())
             .await;
         let body = Body::Snapshot(Box::new(chunk));
         match self.network.call(Class::Bulk, body, CHUNK_TIMEOUT).await {
-            Ok(Body::SnapshotResponse(answer)) => {
-                self.heard = Instant::now();
-                Ok(Some(answer))
+            Ok(Body::SnapshotResponse(response)) => {
+                self.last_response_at = Instant::now();
+                Ok(Some(response))
             }
             Ok(_) => Err(unreachable(&"unexpected response type")),
-            Err(CallError::TimedOut | CallError::Lost | CallError::NotSent(_)) => {
-                if self.heard.elapsed() >= RECEIVER_SILENCE_MAX {
+            Err(CallError::TimedOut | CallError::ConnectionLost | CallError::NotSent(_)) => {
+                if self.last_response_at.elapsed() >= RECEIVER_SILENCE_MAX {
                     return Err(self.timed_out(RECEIVER_SILENCE_MAX));
                 }
                 Ok(None)
@@ -119,7 +120,7 @@ impl Sending<'_> {
             Err(
                 error @ (CallError::Refused(_)
                 | CallError::TooLarge { .. }
-                | CallError::AnswerTooLarge { .. }),
+                | CallError::ResponseTooLarge { .. }),
             ) => Err(unreachable(&error)),
         }
     }
@@ -141,8 +142,8 @@ impl Sending<'_> {
         })
     }
 
-    fn still_installs(&mut self) -> Result<(), StreamingError<Consensus>> {
-        let since = *self.installing.get_or_insert_with(Instant::now);
+    fn check_install_timeout(&mut self) -> Result<(), StreamingError<Consensus>> {
+        let since = *self.installing_since.get_or_insert_with(Instant::now);
         if since.elapsed() >= INSTALL_TIME_MAX {
             return Err(self.timed_out(INSTALL_TIME_MAX));
         }

@@ -22,14 +22,14 @@ const SCAN_FIRST_PAGE_DIVISOR: usize = 512;
 
 /// A batch's changes before they are written to the table. The state machine reads its own writes; other
 /// readers see only the effects of complete entries.
-pub(super) struct Staged<'a> {
+pub(super) struct StagedStore<'a> {
     table: &'a RangeTable,
-    done: Vec<Change>,
-    own: Vec<Change>,
-    /// The position in `own` of the last change of each key.
-    own_by_key: BTreeMap<Bytes, usize>,
+    completed: Vec<Change>,
+    entry_changes: Vec<Change>,
+    /// The position in `entry_changes` of the last change of each key.
+    entry_changes_by_key: BTreeMap<Bytes, usize>,
     /// Bytes that the batch has read and written.
-    pub(super) moved_bytes: usize,
+    pub(super) io_bytes: usize,
     author: Author,
     pub(super) term: u64,
     position: Option<Position>,
@@ -38,43 +38,47 @@ pub(super) struct Staged<'a> {
     pub(super) events: Option<Vec<Event>>,
 }
 
-impl<'a> Staged<'a> {
-    pub(super) fn new(table: &'a RangeTable, is_followed: bool) -> Staged<'a> {
-        Staged {
+impl<'a> StagedStore<'a> {
+    pub(super) fn new(table: &'a RangeTable, has_subscribers: bool) -> StagedStore<'a> {
+        StagedStore {
             table,
-            done: Vec::new(),
-            own: Vec::new(),
-            own_by_key: BTreeMap::new(),
-            moved_bytes: 0,
+            completed: Vec::new(),
+            entry_changes: Vec::new(),
+            entry_changes_by_key: BTreeMap::new(),
+            io_bytes: 0,
             author: Author::NONE,
             term: 0,
             position: None,
             changed: false,
-            events: is_followed.then(Vec::new),
+            events: has_subscribers.then(Vec::new),
         }
     }
 
-    pub(super) fn entry_done(&mut self, position: Position) -> Result<(), EngineError> {
-        self.changed |= !self.own.is_empty();
-        self.tell()?;
-        self.done.append(&mut self.own);
-        self.own_by_key.clear();
+    pub(super) fn finish_entry(&mut self, position: Position) -> Result<(), EngineError> {
+        self.changed |= !self.entry_changes.is_empty();
+        self.record_events()?;
+        self.completed.append(&mut self.entry_changes);
+        self.entry_changes_by_key.clear();
         self.position = Some(position);
         Ok(())
     }
 
     /// Records the entry's changes as events for subscribers.
-    fn tell(&mut self) -> Result<(), EngineError> {
+    fn record_events(&mut self) -> Result<(), EngineError> {
         let Some(mut events) = self.events.take() else {
             return Ok(());
         };
-        let changes = self.own.iter().map(event_of).collect::<Vec<_>>();
+        let changes = self
+            .entry_changes
+            .iter()
+            .map(change_to_event)
+            .collect::<Vec<_>>();
         let existed = |key: &Bytes| {
             // Read the state before this entry: its own changes are not visible yet.
             self.publish();
             Ok::<_, EngineError>(self.table.get(key)?.is_some())
         };
-        recent_events::of_entry(changes, existed, &mut events)?;
+        recent_events::append_entry_events(changes, existed, &mut events)?;
         self.events = Some(events);
         Ok(())
     }
@@ -82,12 +86,13 @@ impl<'a> Staged<'a> {
     /// Makes the changes of all completed entries visible.
     pub(super) fn publish(&mut self) {
         if let Some(position) = self.position.take() {
-            self.table.apply(position, std::mem::take(&mut self.done));
+            self.table
+                .apply(position, std::mem::take(&mut self.completed));
         }
     }
 }
 
-fn event_of(change: &Change) -> Event {
+fn change_to_event(change: &Change) -> Event {
     match change {
         Change::Put {
             key,
@@ -112,7 +117,7 @@ fn event_of(change: &Change) -> Event {
     }
 }
 
-impl Staged<'_> {
+impl StagedStore<'_> {
     fn page(
         &self,
         start: Bytes,
@@ -132,15 +137,19 @@ impl Staged<'_> {
     }
 }
 
-impl Store for Staged<'_> {
+impl Store for StagedStore<'_> {
     fn get(&mut self, key: &[u8]) -> Result<Option<Version>, EngineError> {
-        match self.own_by_key.get(key).and_then(|at| self.own.get(*at)) {
+        match self
+            .entry_changes_by_key
+            .get(key)
+            .and_then(|at| self.entry_changes.get(*at))
+        {
             Some(Change::Put { version, .. }) => return Ok(Some(version.clone())),
             Some(Change::Delete { .. }) => return Ok(None),
             None => self.publish(),
         }
         let version = self.table.get(key)?;
-        self.moved_bytes += version.as_ref().map_or(0, Version::bytes);
+        self.io_bytes += version.as_ref().map_or(0, Version::bytes);
         Ok(version)
     }
 
@@ -167,7 +176,7 @@ impl Store for Staged<'_> {
         start: &Bytes,
         end: &Bytes,
         at: Option<Revision>,
-        see: &mut dyn FnMut(Bytes, Version) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(Bytes, Version) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
         self.publish();
         let mut next = Some(start.clone());
@@ -183,8 +192,8 @@ impl Store for Staged<'_> {
                 keys_only: false,
             })?;
             let flow = page.rows.into_iter().try_for_each(|(key, version)| {
-                self.moved_bytes += key.len() + version.bytes();
-                see(key, version)
+                self.io_bytes += key.len() + version.bytes();
+                visit(key, version)
             });
             next = page.resume.filter(|_| flow.is_continue());
             divisor = divisor.div_ceil(2);
@@ -215,9 +224,10 @@ impl Store for Staged<'_> {
     }
 
     fn put(&mut self, key: Bytes, version: Version) {
-        self.moved_bytes += key.len() + version.bytes();
-        self.own_by_key.insert(key.clone(), self.own.len());
-        self.own.push(Change::Put {
+        self.io_bytes += key.len() + version.bytes();
+        self.entry_changes_by_key
+            .insert(key.clone(), self.entry_changes.len());
+        self.entry_changes.push(Change::Put {
             key,
             version,
             author: self.author,
@@ -225,8 +235,9 @@ impl Store for Staged<'_> {
     }
 
     fn delete(&mut self, key: Bytes, revision: Revision) {
-        self.own_by_key.insert(key.clone(), self.own.len());
-        self.own.push(Change::Delete {
+        self.entry_changes_by_key
+            .insert(key.clone(), self.entry_changes.len());
+        self.entry_changes.push(Change::Delete {
             key,
             author: self.author,
             revision: revision.0,
@@ -259,8 +270,8 @@ mod tests {
     /// The engine ends a page after a fixed number of deleted keys. If a step of a prefix deletion treated
     /// that page as complete, replicas would delete different keys.
     #[test]
-    fn a_step_sees_all_its_keys_behind_any_number_of_deleted_ones() {
-        const GONE: u32 = 10_000;
+    fn key_scan_skips_any_number_of_deleted_keys() {
+        const DELETED: u32 = 10_000;
         let options = EngineOptions::default();
         let engine = Engine::open(Arc::new(SimDisk::new()), Path::new("/e"), options).unwrap();
         let table = engine.open_range(1, (Bytes::new(), Bytes::new())).unwrap();
@@ -280,10 +291,10 @@ mod tests {
             author: Author::NONE,
         };
         let at = |index| Position { term: 1, index };
-        table.apply(at(1), (0..GONE + 3).map(put).collect());
-        table.apply(at(2), (0..GONE).map(delete).collect());
-        let keys = Staged::new(&table, false).keys(&Bytes::new(), &Bytes::new(), 100);
-        let wanted: Vec<Bytes> = (GONE..GONE + 3).map(key).collect();
-        assert_eq!(keys.unwrap(), wanted);
+        table.apply(at(1), (0..DELETED + 3).map(put).collect());
+        table.apply(at(2), (0..DELETED).map(delete).collect());
+        let keys = StagedStore::new(&table, false).keys(&Bytes::new(), &Bytes::new(), 100);
+        let expected: Vec<Bytes> = (DELETED..DELETED + 3).map(key).collect();
+        assert_eq!(keys.unwrap(), expected);
     }
 }

@@ -13,22 +13,22 @@ use quorate_cluster::node_clock::NodeClock;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{Command, command};
 use quorate_storage::disk::DiskMutex;
-use quorate_storage::engine::{EngineError, Heir, Position, RangeTable};
+use quorate_storage::engine::{EngineError, Position, RangeTable, Successor};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{LeaseId, Revision};
 use tokio::sync::watch;
 
 use crate::consensus::lease_wait::LeaseWait;
-use crate::consensus::recent_events::{self, Feed};
+use crate::consensus::recent_events::{self, EventFeed};
 use crate::consensus::snapshot::SnapshotData;
-use crate::consensus::staged::Staged;
+use crate::consensus::staged::StagedStore;
 use crate::consensus::types::{
     Consensus, LogId, Membership, Reply, SnapshotMeta, StoredMembership, log_id, log_id_term,
     membership_from_wire, membership_to_wire,
 };
 use crate::machine::CorruptMeta;
 use crate::machine::leases::Lease;
-use crate::machine::{Machine, Results, heir_meta};
+use crate::machine::{Machine, Results, successor_meta};
 
 /// Maximum entries per apply batch.
 const APPLY_BATCH_ENTRIES_MAX: usize = 512;
@@ -38,7 +38,7 @@ const APPLY_BATCH_BYTES_MAX: usize = 32 << 20;
 /// Number of entries that [`Bug::ApplyTwice`] applies twice after a restart.
 const FAULTY_ENTRIES: usize = 30;
 /// How far [`Bug::ClosedTooFar`] advances the closed timestamp beyond its true value.
-const FAULTY_PROMISE_MICROSECONDS: u64 = 500_000;
+const FAULTY_CLOSED_LEAD_MICROSECONDS: u64 = 500_000;
 /// Name of the membership record in the range's metadata.
 const META_MEMBERSHIP: &[u8] = b"M";
 
@@ -46,7 +46,7 @@ type Snapshot = openraft::type_config::alias::SnapshotOf<Consensus, SnapshotData
 
 /// How far a replica has applied its log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct AppliedAt {
+pub struct AppliedState {
     /// Term of the last applied entry.
     pub term: u64,
     /// Index of the last applied entry.
@@ -85,17 +85,17 @@ pub(crate) fn members_record(members: Membership) -> (Bytes, Bytes) {
 
 /// State that the apply task shares with the group. It is readable while entries are applied.
 #[derive(Clone)]
-pub struct Shared {
+pub struct SharedState {
     pub(crate) table: RangeTable,
     pub(crate) machine: Arc<DiskMutex<Machine>>,
-    pub(crate) applied: watch::Sender<AppliedAt>,
-    pub(crate) feed: Feed,
+    pub(crate) applied: watch::Sender<AppliedState>,
+    pub(crate) feed: EventFeed,
     pub(crate) hook: Option<ChangeHook>,
 }
 
 /// The state machine that openraft drives.
 pub struct RangeMachine {
-    shared: Shared,
+    shared: SharedState,
     membership: StoredMembership,
     applied: Option<LogId>,
     /// Taken once the range has ended.
@@ -105,18 +105,18 @@ pub struct RangeMachine {
     /// For planted bugs: the node's clock.
     clock: Option<Arc<NodeClock>>,
     /// For planted bugs: entries applied since this start.
-    since_start: usize,
+    applied_since_start: usize,
 }
 
 impl RangeMachine {
     /// Restores the state machine from the range's table.
     pub fn open(table: RangeTable, hook: Option<ChangeHook>) -> Result<RangeMachine, io::Error> {
         let mut machine = RangeMachine {
-            shared: Shared {
+            shared: SharedState {
                 table,
                 machine: Arc::default(),
                 applied: watch::Sender::default(),
-                feed: Feed::default(),
+                feed: EventFeed::default(),
                 hook,
             },
             membership: StoredMembership::default(),
@@ -124,25 +124,25 @@ impl RangeMachine {
             on_end: None,
             lease_wait: None,
             clock: None,
-            since_start: 0,
+            applied_since_start: 0,
         };
         machine.reload()?;
         Ok(machine)
     }
 
     /// Makes the range's recent events count against the node-wide memory budget.
-    pub(crate) fn share_room(&mut self, room: &recent_events::Room) {
-        self.shared.feed.share(room);
+    pub(crate) fn share_event_budget(&mut self, budget: &recent_events::EventBudget) {
+        self.shared.feed.set_budget(budget);
     }
 
     /// Sets the hook to call when the range has ended.
-    pub(crate) fn tell_end(&mut self, hook: EndHook) {
+    pub(crate) fn set_end_hook(&mut self, hook: EndHook) {
         self.on_end = Some(hook);
     }
 
     /// If the range has ended, durably transfers its keys to its successors. Every replica derives the same
     /// result from the entry, and repeats the transfer if a crash interrupts it.
-    pub(crate) async fn begin_heirs(&mut self) -> Result<(), io::Error> {
+    pub(crate) async fn create_successors(&mut self) -> Result<(), io::Error> {
         let has_ended = self.shared.applied.borrow().has_ended;
         let (true, Some(applied)) = (has_ended && self.on_end.is_some(), self.applied) else {
             return Ok(());
@@ -156,63 +156,63 @@ impl RangeMachine {
             flushed.map_err(io::Error::other)?;
             // The merged range starts once the other range has also ended on this node. The hook handles
             // that.
-            table.wait_for_neighbour();
-            if let Some(tell) = self.on_end.take() {
-                tell();
+            table.prepare_merge();
+            if let Some(hook) = self.on_end.take() {
+                hook();
             }
             return Ok(());
         }
-        table.freeze_to_end(self.changed_meta());
+        table.freeze_for_split(self.changed_meta());
         let stored = table.meta_scan(b"").map_err(io::Error::other)?;
         // Successors inherit the range's membership.
         let members = members_record(self.membership.membership().clone());
-        let heirs = end.heirs.into_iter().map(|heir| {
-            let mut meta = heir_meta(&stored, &heir)?;
+        let successors = end.heirs.into_iter().map(|successor| {
+            let mut meta = successor_meta(&stored, &successor)?;
             meta.push(members.clone());
-            Ok(Heir {
-                range: heir.range,
-                interval: (heir.start, heir.end),
+            Ok(Successor {
+                range: successor.range,
+                interval: (successor.start, successor.end),
                 meta,
             })
         });
-        let heirs: Result<Vec<Heir>, CorruptMeta> = heirs.collect();
-        let ended = table.end(heirs.map_err(io::Error::other)?).await;
+        let successors: Result<Vec<Successor>, CorruptMeta> = successors.collect();
+        let ended = table.end(successors.map_err(io::Error::other)?).await;
         ended.map_err(io::Error::other)?;
-        if let Some(tell) = self.on_end.take() {
-            tell();
+        if let Some(hook) = self.on_end.take() {
+            hook();
         }
         Ok(())
     }
 
     /// Only for planted bugs: correct apply logic depends on the log, never on a clock.
-    pub(crate) fn know_clock(&mut self, clock: &Arc<NodeClock>) {
+    pub(crate) fn set_clock(&mut self, clock: &Arc<NodeClock>) {
         self.clock = Some(clock.clone());
     }
 
     /// Applies planted bugs to a command.
-    fn broken(&self, machine: &Machine, command: &mut Command) {
+    fn apply_planted_bugs(&self, machine: &Machine, command: &mut Command) {
         if let (true, Some(command::Operation::Expire(expire)), Some(clock)) = (
             is_planted(Bug::ExpireByOwnClock),
             &mut command.operation,
             &self.clock,
         ) {
-            expire.items.retain(|item| item.at <= clock.own().0);
+            expire.items.retain(|item| item.at <= clock.local_now().0);
         }
         if let (true, Some(command::Operation::LeaseRenew(renew)), Some(clock)) = (
             is_planted(Bug::RenewByOwnClock),
             &mut command.operation,
             &self.clock,
         ) {
-            let now = clock.own().0;
-            let is_over = |lease: &Lease| lease.renewed.0 + lease.ttl <= now;
+            let now = clock.local_now().0;
+            let is_expired = |lease: &Lease| lease.renewed.0 + lease.ttl <= now;
             renew
                 .ids
-                .retain(|id| !machine.leases().get(LeaseId(*id)).is_some_and(is_over));
+                .retain(|id| !machine.leases().get(LeaseId(*id)).is_some_and(is_expired));
         }
     }
 
     /// Returns the state shared with the group.
-    pub fn shared(&self) -> Shared {
+    pub fn shared(&self) -> SharedState {
         self.shared.clone()
     }
 
@@ -232,7 +232,7 @@ impl RangeMachine {
         let machine = Machine::restore(stored).map_err(io::Error::other)?;
         self.applied = table.durable().map(|p| log_id(p.term, p.index));
         table.set_history(machine.options().history > 0);
-        let (closed, complete) = (machine.closed(), machine.complete());
+        let (closed, complete) = (machine.closed(), machine.complete_revision());
         let mut shared = self.shared.machine.lock();
         *shared = machine;
         if !is_planted(Bug::FeedOverSnapshot) {
@@ -250,21 +250,21 @@ impl RangeMachine {
         self.publish_with(None);
     }
 
-    /// `changed_index`: as in [`AppliedAt`]; `None`: the last applied entry may have changed a key.
+    /// `changed_index`: as in [`AppliedState`]; `None`: the last applied entry may have changed a key.
     fn publish_with(&self, changed_index: Option<u64>) {
         let machine = self.shared.machine.lock();
         let (term, index) = self
             .applied
             .as_ref()
             .map_or((0, 0), |id| (log_id_term(id), id.index));
-        let at = AppliedAt {
+        let at = AppliedState {
             term,
             index,
             revision: machine.last_revision(),
             closed: if is_planted(Bug::ClosedTooFar) {
-                Revision(machine.complete().0 + FAULTY_PROMISE_MICROSECONDS)
+                Revision(machine.complete_revision().0 + FAULTY_CLOSED_LEAD_MICROSECONDS)
             } else {
-                machine.complete()
+                machine.complete_revision()
             },
             may_write: machine.transactions().writers().next().is_some(),
             floor: machine.floor(),
@@ -278,17 +278,17 @@ impl RangeMachine {
     }
 
     /// Applies entries after any former leader's read lease has expired.
-    async fn apply_in_time(
+    async fn apply_after_lease_wait(
         &mut self,
         batch: &mut Vec<EntryResponder<Consensus>>,
     ) -> Result<(), io::Error> {
         let lease = self.shared.machine.lock().read_lease();
-        if let Some(left) = self
+        if let Some(remaining) = self
             .lease_wait
             .as_mut()
-            .and_then(|wait| wait.before(lease, batch))
+            .and_then(|wait| wait.delay_before(lease, batch))
         {
-            tokio::time::sleep(left).await;
+            tokio::time::sleep(remaining).await;
         }
         self.apply_all(batch).await
     }
@@ -300,7 +300,7 @@ impl RangeMachine {
     ) -> Result<(), io::Error> {
         loop {
             self.apply_batch(entries)?;
-            self.make_room().await?;
+            self.flush_if_full().await?;
             if entries.is_empty() {
                 return Ok(());
             }
@@ -314,16 +314,17 @@ impl RangeMachine {
         &mut self,
         batch: &mut Vec<EntryResponder<Consensus>>,
     ) -> Result<(), io::Error> {
-        let mut answers: Vec<(ApplyResponder<Consensus>, Reply)> = Vec::with_capacity(batch.len());
-        let is_restarted = self.since_start < FAULTY_ENTRIES && self.applied.is_some();
+        let mut responses: Vec<(ApplyResponder<Consensus>, Reply)> =
+            Vec::with_capacity(batch.len());
+        let is_restarted = self.applied_since_start < FAULTY_ENTRIES && self.applied.is_some();
         let twice = is_planted(Bug::ApplyTwice) && is_restarted;
-        self.since_start = self.since_start.saturating_add(batch.len());
+        self.applied_since_start = self.applied_since_start.saturating_add(batch.len());
         let mut machine = self.shared.machine.lock();
-        let complete_before = machine.complete();
+        let complete_before = machine.complete_revision();
         let feed = &self.shared.feed;
-        let mut store = Staged::new(&self.shared.table, feed.is_on());
+        let mut store = StagedStore::new(&self.shared.table, feed.is_active());
         let mut entries = std::mem::take(batch).into_iter();
-        while store.moved_bytes < APPLY_BATCH_BYTES_MAX
+        while store.io_bytes < APPLY_BATCH_BYTES_MAX
             && let Some((entry, responder)) = entries.next()
         {
             let mut reply = Reply::default();
@@ -335,14 +336,14 @@ impl RangeMachine {
                 }
                 EntryPayload::Normal(bytes) => {
                     let mut command = bytes.decode().map_err(io::Error::other)?;
-                    self.broken(&machine, &mut command);
+                    self.apply_planted_bugs(&machine, &mut command);
                     if twice {
-                        let unnamed = Command {
+                        let without_request_id = Command {
                             client: 0,
                             ..command.clone()
                         };
                         machine
-                            .apply(unnamed, &mut store)
+                            .apply(without_request_id, &mut store)
                             .map_err(io::Error::other)?;
                     }
                     let results = responder
@@ -355,26 +356,26 @@ impl RangeMachine {
                 }
             }
             self.applied = Some(entry.log_id);
-            let done = store.entry_done(position(&entry.log_id));
+            let done = store.finish_entry(position(&entry.log_id));
             done.map_err(io::Error::other)?;
             if let Some(responder) = responder {
-                answers.push((responder, reply));
+                responses.push((responder, reply));
             }
         }
         batch.extend(entries);
         debug_assert!(
-            machine.complete() >= complete_before,
+            machine.complete_revision() >= complete_before,
             "a closed timestamp stays closed"
         );
         store.publish();
         let changed = store.changed;
         if let Some(events) = store.events {
-            feed.push(events, machine.complete());
+            feed.push(events, machine.complete_revision());
         }
         drop(machine);
         let changed_index = self.shared.applied.borrow().changed_index;
         self.publish_with((!changed).then_some(changed_index));
-        for (responder, reply) in answers {
+        for (responder, reply) in responses {
             responder.send(reply);
         }
         if let (true, Some(hook)) = (changed, &self.shared.hook) {
@@ -400,7 +401,7 @@ impl RangeMachine {
 
     /// Waits for a flush if memory is full. A slow follower, or a node replaying its log at startup, cannot
     /// apply backpressure by rejecting clients.
-    async fn make_room(&mut self) -> Result<(), io::Error> {
+    async fn flush_if_full(&mut self) -> Result<(), io::Error> {
         if let Some(applied) = self.applied.filter(|_| self.shared.table.must_wait()) {
             self.freeze();
             let flushed = self.shared.table.flushed(position(&applied)).await;
@@ -426,7 +427,7 @@ fn position(id: &LogId) -> Position {
 
 impl RaftStateMachine<Consensus> for RangeMachine {
     type SnapshotData = SnapshotData;
-    type SnapshotBuilder = Builder;
+    type SnapshotBuilder = FlushingSnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
         Ok((self.applied, self.membership.clone()))
@@ -440,24 +441,24 @@ impl RaftStateMachine<Consensus> for RangeMachine {
         while let Some(item) = entries.try_next().await? {
             batch.push(item);
             if batch.len() >= APPLY_BATCH_ENTRIES_MAX {
-                self.apply_in_time(&mut batch).await?;
+                self.apply_after_lease_wait(&mut batch).await?;
             }
         }
         if !batch.is_empty() {
-            self.apply_in_time(&mut batch).await?;
+            self.apply_after_lease_wait(&mut batch).await?;
         }
         if self.shared.table.wants_flush() {
             self.freeze();
         }
-        self.begin_heirs().await
+        self.create_successors().await
     }
 
-    async fn get_snapshot_builder(&mut self) -> Builder {
+    async fn get_snapshot_builder(&mut self) -> FlushingSnapshotBuilder {
         if !is_planted(Bug::PurgeBeforeFlush) {
             self.freeze();
         }
         let meta = self.meta_at(self.applied.as_ref().map(position));
-        Builder {
+        FlushingSnapshotBuilder {
             table: self.shared.table.clone(),
             meta,
             unflushed: is_planted(Bug::PurgeBeforeFlush),
@@ -469,15 +470,18 @@ impl RaftStateMachine<Consensus> for RangeMachine {
         meta: &SnapshotMeta,
         snapshot: SnapshotData,
     ) -> Result<(), io::Error> {
-        let imported = self.shared.table.import_apart(|table| match snapshot {
-            SnapshotData::Incoming(spool) => table.import(spool.chunks()),
-            SnapshotData::Outgoing(outgoing) => table.import(outgoing.chunks()),
-            SnapshotData::Ended => Err(EngineError::Ended { range: table.id() }),
-        });
+        let imported = self
+            .shared
+            .table
+            .import_in_background(|table| match snapshot {
+                SnapshotData::Incoming(spool) => table.import(spool.chunks()),
+                SnapshotData::Outgoing(outgoing) => table.import(outgoing.chunks()),
+                SnapshotData::Ended => Err(EngineError::Ended { range: table.id() }),
+            });
         imported.await.map_err(io::Error::other)?;
         self.reload()?;
         if is_planted(Bug::SnapshotWithoutClock) {
-            self.shared.machine.lock().forget_causal();
+            self.shared.machine.lock().clear_causal();
         }
         if is_planted(Bug::SnapshotWithoutLast) {
             self.applied = meta.last_log_id;
@@ -489,7 +493,7 @@ impl RaftStateMachine<Consensus> for RangeMachine {
                 self.applied, meta.last_log_id
             )));
         }
-        self.begin_heirs().await
+        self.create_successors().await
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
@@ -502,21 +506,22 @@ impl RaftStateMachine<Consensus> for RangeMachine {
             let flushed = table.flushed(position(&applied)).await;
             flushed.map_err(io::Error::other)?;
         }
-        let snapshot = SnapshotData::of(&table, position(&applied)).map_err(io::Error::other)?;
+        let snapshot =
+            SnapshotData::from_table(&table, position(&applied)).map_err(io::Error::other)?;
         let meta = self.meta_at(Some(position(&applied)));
         Ok(Some(Snapshot { meta, snapshot }))
     }
 }
 
 /// Builds a snapshot by waiting until the engine has flushed up to a position, which makes a log purge safe.
-pub struct Builder {
+pub struct FlushingSnapshotBuilder {
     table: RangeTable,
     meta: SnapshotMeta,
     /// For a planted bug: skip the wait.
     unflushed: bool,
 }
 
-impl RaftSnapshotBuilder<Consensus> for Builder {
+impl RaftSnapshotBuilder<Consensus> for FlushingSnapshotBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
@@ -527,7 +532,7 @@ impl RaftSnapshotBuilder<Consensus> for Builder {
             flushed.map_err(io::Error::other)?;
         }
         let covered = covered.unwrap_or_default();
-        let snapshot = SnapshotData::of(&self.table, covered).map_err(io::Error::other)?;
+        let snapshot = SnapshotData::from_table(&self.table, covered).map_err(io::Error::other)?;
         Ok(Snapshot {
             meta: self.meta.clone(),
             snapshot,

@@ -37,7 +37,7 @@ impl RaftTypeConfig for Consensus {
     type Entry = openraft::Entry<<Self::LeaderId as RaftLeaderId>::Committed, Self::Payload>;
     type AsyncRuntime = QuorateRuntime;
     type Responder<T>
-        = Waiting<T>
+        = OneshotResponder<T>
     where
         T: OptionalSend + 'static;
     type Batch<T>
@@ -48,9 +48,9 @@ impl RaftTypeConfig for Consensus {
 }
 
 /// Sends a result to the waiting task, if it is still waiting.
-pub struct Waiting<T>(pub(crate) tokio::sync::oneshot::Sender<T>);
+pub struct OneshotResponder<T>(pub(crate) tokio::sync::oneshot::Sender<T>);
 
-impl<T: OptionalSend + 'static> Responder<Consensus, T> for Waiting<T> {
+impl<T: OptionalSend + 'static> Responder<Consensus, T> for OneshotResponder<T> {
     fn on_complete(self, result: T) {
         // The waiter may have timed out.
         let _ = self.0.send(result);
@@ -58,7 +58,7 @@ impl<T: OptionalSend + 'static> Responder<Consensus, T> for Waiting<T> {
 }
 
 /// The result of a proposal.
-pub(crate) type Written = openraft::raft::ClientWriteResult<Consensus>;
+pub(crate) type ProposalResult = openraft::raft::ClientWriteResult<Consensus>;
 
 /// The first byte of a log payload identifies its type.
 const PAYLOAD_BLANK: u8 = 0;
@@ -233,7 +233,7 @@ fn plain_membership_from_wire(wire: &wire::Membership) -> Membership {
 }
 
 /// Encodes an entry's payload for the log and the wire.
-pub(crate) fn payload_of(entry: &Entry) -> Bytes {
+pub(crate) fn encode_payload(entry: &Entry) -> Bytes {
     match &entry.payload {
         EntryPayload::Blank => Bytes::from_static(&[PAYLOAD_BLANK]),
         EntryPayload::Normal(command) => command.0.clone(),
@@ -247,10 +247,10 @@ pub(crate) fn payload_of(entry: &Entry) -> Bytes {
     }
 }
 
-/// The inverse of [`payload_of`].
-pub(crate) fn entry_of(term: u64, index: u64, payload: Bytes) -> Result<Entry, io::Error> {
+/// The inverse of [`encode_payload`].
+pub(crate) fn decode_entry(term: u64, index: u64, payload: Bytes) -> Result<Entry, io::Error> {
     let id = log_id(term, index);
-    let invalid = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_string());
+    let invalid = |message: &str| io::Error::new(io::ErrorKind::InvalidData, message.to_string());
     let payload = match payload.first() {
         Some(&PAYLOAD_BLANK) => EntryPayload::Blank,
         Some(&PAYLOAD_COMMAND) => EntryPayload::Normal(CommandBytes(payload)),

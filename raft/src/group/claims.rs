@@ -18,7 +18,7 @@ use super::{Group, ReadError};
 use crate::machine::transactions::Attempt;
 
 /// Maximum time for a uniqueness check and the write that follows it, on a low-latency network.
-const CLAIM_LASTS: Duration = Duration::from_secs(2);
+const CLAIM_DURATION: Duration = Duration::from_secs(2);
 
 /// A key's claim on an index term.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,10 +33,10 @@ pub struct Claim {
 
 /// The claims on one range.
 #[derive(Default)]
-pub(crate) struct Claims(Mutex<Shown>);
+pub(crate) struct Claims(Mutex<ClaimTable>);
 
 #[derive(Default)]
-struct Shown {
+struct ClaimTable {
     next: u64,
     /// Maps a claim and its write's sequence number to the write's transaction, if any.
     claims: BTreeMap<(Claim, u64), Option<Attempt>>,
@@ -44,7 +44,7 @@ struct Shown {
     abandoned: BTreeMap<u64, (u64, Revision, Vec<Claim>)>,
 }
 
-impl Shown {
+impl ClaimTable {
     fn remove(&mut self, number: u64, claims: Vec<Claim>) {
         for claim in claims {
             self.claims.remove(&(claim, number));
@@ -53,7 +53,7 @@ impl Shown {
 }
 
 /// A guard that holds the claims of one write.
-pub struct Claimed<'a> {
+pub struct ClaimGuard<'a> {
     group: &'a Group,
     number: u64,
     claims: Vec<Claim>,
@@ -62,7 +62,7 @@ pub struct Claimed<'a> {
     is_in_flight: bool,
 }
 
-impl Claimed<'_> {
+impl ClaimGuard<'_> {
     /// The Raft term and deadline within which a check made under these claims is valid.
     pub fn check(&self) -> UniqueCheck {
         UniqueCheck {
@@ -78,22 +78,22 @@ impl Claimed<'_> {
     }
 }
 
-impl Drop for Claimed<'_> {
+impl Drop for ClaimGuard<'_> {
     fn drop(&mut self) {
         let claims = std::mem::take(&mut self.claims);
-        let mut shown = self.group.claims.0.lock();
+        let mut table = self.group.claims.0.lock();
         if self.is_in_flight {
             let abandoned = (self.term, self.until, claims);
-            shown.abandoned.insert(self.number, abandoned);
+            table.abandoned.insert(self.number, abandoned);
         } else {
-            shown.remove(self.number, claims);
+            table.remove(self.number, claims);
         }
     }
 }
 
 /// Index terms that other writes may be about to add to a range.
 #[derive(Debug)]
-pub struct Pending {
+pub struct PendingTerms {
     /// For each queried claim, whether another key claims the same index term.
     pub is_claimed: Vec<bool>,
     /// The puts of transactions that are prepared in this range.
@@ -103,17 +103,20 @@ pub struct Pending {
 impl Group {
     /// Registers the claims of a write or transaction attempt. Returns `None` if this replica is not the
     /// leader.
-    pub fn claim(&self, claims: Vec<Claim>, attempt: Option<Attempt>) -> Option<Claimed<'_>> {
-        let term = self.leads_in()?;
+    pub fn claim(&self, claims: Vec<Claim>, attempt: Option<Attempt>) -> Option<ClaimGuard<'_>> {
+        let term = self.leader_term()?;
         let closed = self.shared.machine.lock().closed();
-        let lasts = u64::try_from(self.time_for(CLAIM_LASTS).as_micros()).unwrap_or(u64::MAX);
-        let until = Revision(self.clock.tick().0.max(closed.0).saturating_add(lasts));
-        let mut shown = self.claims.0.lock();
-        shown.next += 1;
-        let number = shown.next;
-        let numbered = claims.iter().map(|it| ((it.clone(), number), attempt));
-        shown.claims.extend(numbered);
-        Some(Claimed {
+        let duration =
+            u64::try_from(self.scaled_timeout(CLAIM_DURATION).as_micros()).unwrap_or(u64::MAX);
+        let until = Revision(self.clock.tick().0.max(closed.0).saturating_add(duration));
+        let mut table = self.claims.0.lock();
+        table.next += 1;
+        let number = table.next;
+        let numbered = claims
+            .iter()
+            .map(|claim| ((claim.clone(), number), attempt));
+        table.claims.extend(numbered);
+        Some(ClaimGuard {
             group: self,
             number,
             claims,
@@ -123,20 +126,20 @@ impl Group {
         })
     }
 
-    /// Returns the claims and reservations made before this call, except those of the attempt `but`. Any
+    /// Returns the claims and reservations made before this call, except those of the attempt `except`. Any
     /// other earlier write is in the table when this returns, or never will be.
     ///
     /// # Errors
     /// As [`Group::read_barrier`]. Only the leader can serve this.
     pub async fn pending(
         &self,
-        wanted: &[Claim],
-        but: Option<Attempt>,
+        queried: &[Claim],
+        except: Option<Attempt>,
         deadline: Instant,
-    ) -> Result<Pending, ReadError> {
-        let term = self.leads_in();
-        let at = self.confirmed(deadline).await?;
-        let Some(term) = term.filter(|_| self.leads_in() == term) else {
+    ) -> Result<PendingTerms, ReadError> {
+        let term = self.leader_term();
+        let at = self.confirm_read(deadline).await?;
+        let Some(term) = term.filter(|_| self.leader_term() == term) else {
             let hint = self.leader();
             return Err(ReadError::NotLeader { hint });
         };
@@ -145,19 +148,35 @@ impl Group {
         }
         self.drop_abandoned(term, deadline).await?;
         // Check in the order in which an index term moves: claim, reservation, row.
-        let shown = self.claims.0.lock();
-        let is_claimed = |one: &Claim| {
+        let table = self.claims.0.lock();
+        let is_claimed = |queried_claim: &Claim| {
             let key = Bytes::new();
-            let from = shown.claims.range((Claim { key, ..one.clone() }, 0)..);
-            from.take_while(|((it, _), _)| it.index == one.index && it.term == one.term)
-                .any(|((it, _), by)| it.key != one.key && (by.is_none() || *by != but))
+            let from = table.claims.range(
+                (
+                    Claim {
+                        key,
+                        ..queried_claim.clone()
+                    },
+                    0,
+                )..,
+            );
+            from.take_while(|((claim, _), _)| {
+                claim.index == queried_claim.index && claim.term == queried_claim.term
+            })
+            .any(|((claim, _), attempt)| {
+                claim.key != queried_claim.key && (attempt.is_none() || *attempt != except)
+            })
         };
-        let is_claimed = wanted.iter().map(is_claimed).collect();
-        drop(shown);
+        let is_claimed = queried.iter().map(is_claimed).collect();
+        drop(table);
         let machine = self.shared.machine.lock();
-        Ok(Pending {
+        Ok(PendingTerms {
             is_claimed,
-            reserved: machine.transactions().reserved_puts(but).cloned().collect(),
+            reserved: machine
+                .transactions()
+                .reserved_puts(except)
+                .cloned()
+                .collect(),
         })
     }
 
@@ -166,21 +185,21 @@ impl Group {
     async fn drop_abandoned(&self, term: u64, deadline: Instant) -> Result<(), ReadError> {
         let now = Revision(self.clock.now().0);
         let due = {
-            let shown = self.claims.0.lock();
-            let untils = shown.abandoned.values().map(|(_, until, _)| *until);
-            untils.filter(|until| *until < now).max()
+            let table = self.claims.0.lock();
+            let deadlines = table.abandoned.values().map(|(_, until, _)| *until);
+            deadlines.filter(|until| *until < now).max()
         };
         // On an idle range, nothing else advances the closed timestamp past their deadline.
         if let Some(due) = due.filter(|due| self.shared.machine.lock().closed() < *due) {
             self.propose_ceiling(due, deadline).await?;
         }
         let closed = self.shared.machine.lock().closed();
-        let mut shown = self.claims.0.lock();
-        for (number, (of, until, claims)) in std::mem::take(&mut shown.abandoned) {
-            if of < term || until <= closed {
-                shown.remove(number, claims);
+        let mut table = self.claims.0.lock();
+        for (number, (claim_term, until, claims)) in std::mem::take(&mut table.abandoned) {
+            if claim_term < term || until <= closed {
+                table.remove(number, claims);
             } else {
-                shown.abandoned.insert(number, (of, until, claims));
+                table.abandoned.insert(number, (claim_term, until, claims));
             }
         }
         Ok(())

@@ -77,7 +77,7 @@ impl Group {
 
     /// Returns all dots that the log has absorbed, including retired incarnations, and the applied index at
     /// that moment.
-    pub fn taken_in(&self) -> (Dots, u64) {
+    pub fn absorbed_dots(&self) -> (Dots, u64) {
         let machine = self.shared.machine.lock();
         let applied = self.shared.table.applied();
         let index = applied.map_or(0, |position| position.index);

@@ -1,5 +1,5 @@
 //! The follower's side of a delegated snapshot: it sends its own snapshot on the leader's behalf. The leader's
-//! side is in `consensus::snapshot_nearby`.
+//! side is in `consensus::snapshot_delegation`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -9,16 +9,16 @@ use quorate_proto::internal as wire;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use crate::consensus::network::Factory;
-use crate::consensus::snapshot_nearby::PATIENCE;
+use crate::consensus::network::NetworkFactory;
+use crate::consensus::snapshot_delegation::DELEGATE_TIMEOUT;
 use crate::consensus::types::{Vote, log_id_term, vote_from_wire, vote_to_wire};
 use crate::group::Group;
 
 /// The latest delegated snapshot transfer from this follower to each other member.
 #[derive(Default)]
-pub(crate) struct Errands(Mutex<BTreeMap<u64, Errand>>);
+pub(crate) struct DelegatedTransfers(Mutex<BTreeMap<u64, DelegatedTransfer>>);
 
-struct Errand {
+struct DelegatedTransfer {
     attempt: u64,
     task: AbortHandle,
     /// The receiver's vote, or `None` if the transfer failed.
@@ -27,16 +27,16 @@ struct Errand {
 
 impl Group {
     /// Starts the transfer that the leader requests, unless it has already started, and reports its status.
-    pub(crate) fn send_snapshot_for(
+    pub(crate) fn handle_send_snapshot(
         self: &Arc<Self>,
-        asked: wire::SendSnapshot,
+        counts: wire::SendSnapshot,
     ) -> wire::SnapshotResponse {
-        let mut errands = self.errands.0.lock();
-        if let Some(errand) = errands
-            .get(&asked.to)
-            .filter(|it| it.attempt == asked.attempt)
+        let mut transfers = self.delegated_transfers.0.lock();
+        if let Some(transfer) = transfers
+            .get(&counts.to)
+            .filter(|it| it.attempt == counts.attempt)
         {
-            let outcome = errand.outcome.get();
+            let outcome = transfer.outcome.get();
             let vote = outcome.and_then(|vote| vote.as_ref().map(vote_to_wire));
             return wire::SnapshotResponse {
                 installing: outcome.is_none(),
@@ -46,15 +46,16 @@ impl Group {
             };
         }
         let outcome = Arc::<OnceLock<_>>::default();
-        let (group, told) = (self.clone(), outcome.clone());
-        let task = tokio::spawn(async move { told.set(group.send_own_snapshot(asked).await) });
-        let errand = Errand {
-            attempt: asked.attempt,
+        let (group, task_outcome) = (self.clone(), outcome.clone());
+        let task =
+            tokio::spawn(async move { task_outcome.set(group.send_own_snapshot(counts).await) });
+        let transfer = DelegatedTransfer {
+            attempt: counts.attempt,
             task: task.abort_handle(),
             outcome,
         };
-        if let Some(former) = errands.insert(asked.to, errand) {
-            former.task.abort();
+        if let Some(previous) = transfers.insert(counts.to, transfer) {
+            previous.task.abort();
         }
         wire::SnapshotResponse {
             installing: true,
@@ -62,23 +63,26 @@ impl Group {
         }
     }
 
-    async fn send_own_snapshot(&self, asked: wire::SendSnapshot) -> Option<Vote> {
-        let vote = asked.vote?;
-        let applied = self.applied_once(|at| at.index >= asked.index, Instant::now() + PATIENCE);
+    async fn send_own_snapshot(&self, counts: wire::SendSnapshot) -> Option<Vote> {
+        let vote = counts.vote?;
+        let applied = self.wait_applied_until(
+            |at| at.index >= counts.index,
+            Instant::now() + DELEGATE_TIMEOUT,
+        );
         applied.await.ok()?;
         let snapshot = self.raft.get_snapshot().await.ok()??;
         // A replica must never have entries from a term later than its vote's.
         let last = snapshot.meta.last_log_id?;
-        if last.index < asked.index || log_id_term(&last) > vote.term {
+        if last.index < counts.index || log_id_term(&last) > vote.term {
             return None;
         }
-        let factory = Factory {
+        let factory = NetworkFactory {
             range: self.range,
             calls: self.calls.clone(),
             distances: self.distances.clone(),
-            acknowledged: Arc::default(),
+            replication: Arc::default(),
         };
-        let network = factory.network(asked.to);
+        let network = factory.network(counts.to);
         let sent = network.send_snapshot(vote_from_wire(&vote), snapshot).await;
         Some(sent.ok()?.vote)
     }

@@ -12,39 +12,39 @@ use quorate_types::{NodeId, RangeId};
 
 use crate::group::{RangeRaft, ReadError};
 
-/// Sends a request to the leader and waits up to `patience` for a successful response.
+/// Sends a request to the leader and waits up to `timeout` for a successful response.
 ///
 /// # Errors
 ///
 /// [`ReadError::NotLeader`], with a hint for the retry, if the leader rejected the request, did not respond,
 /// or was replaced.
-pub(super) async fn ask(
+pub(super) async fn call_leader(
     (raft, calls, range): (&RangeRaft, &Calls, RangeId),
     leader: NodeId,
-    question: Body,
-    patience: Duration,
+    request: Body,
+    timeout: Duration,
 ) -> Result<wire::ReadIndexResponse, ReadError> {
     let hint = tokio::select! {
         biased;
-        answer = calls.call(leader, Class::Consensus, range.0, question, patience) => match answer {
-            Ok(Body::ReadIndexResponse(answer)) if answer.ok => return Ok(answer),
-            Ok(Body::ReadIndexResponse(answer)) => {
-                (answer.leader_hint != 0).then_some(NodeId(answer.leader_hint))
+        response = calls.call(leader, Class::Consensus, range.0, request, timeout) => match response {
+            Ok(Body::ReadIndexResponse(response)) if response.ok => return Ok(response),
+            Ok(Body::ReadIndexResponse(response)) => {
+                (response.leader_hint != 0).then_some(NodeId(response.leader_hint))
             }
             Ok(_) | Err(_) => Some(leader),
         },
-        next = successor(raft, leader) => next,
+        next = next_leader(raft, leader) => next,
     };
     Err(ReadError::NotLeader { hint })
 }
 
 /// Waits until this replica no longer follows `leader`, and returns the new leader, if known.
-async fn successor(raft: &RangeRaft, leader: NodeId) -> Option<NodeId> {
+async fn next_leader(raft: &RangeRaft, leader: NodeId) -> Option<NodeId> {
     let mut metrics = raft.server_metrics();
     loop {
-        let now = metrics.borrow_watched().current_leader.map(node_of);
-        if now != Some(leader) {
-            return now;
+        let current = metrics.borrow_watched().current_leader.map(node_of);
+        if current != Some(leader) {
+            return current;
         }
         metrics.changed().await.ok()?;
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
-use quorate_cluster::failure_detector::BEAT_INTERVAL;
+use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
 use quorate_cluster::replica_ids::node_of;
 use quorate_proto::internal as wire;
 use quorate_types::NodeId;
@@ -50,10 +50,10 @@ struct Progress {
 impl Group {
     /// How long this replica has had no leader, or has had log entries and applied none of them.
     pub fn stalled_for(&self) -> Duration {
-        if self.is_quiet() {
+        if self.is_quiesced() {
             return Duration::ZERO;
         }
-        BEAT_INTERVAL * self.leadership.progress.lock().stalled_checks
+        HEARTBEAT_INTERVAL * self.leadership.progress.lock().stalled_checks
     }
 
     /// Whether the nodes for which `counts` is true form a quorum of the voters, in both
@@ -74,10 +74,10 @@ impl Group {
     /// A follower notes that its leader is unreachable, so that reads go to another replica at once.
     pub(crate) fn check_quorum(&self, is_connected: impl Fn(NodeId) -> bool) {
         let lost = self.leader().filter(|leader| !is_connected(*leader));
-        let unreachable_leader = &self.acknowledged.unreachable_leader;
+        let unreachable_leader = &self.replication.unreachable_leader;
         unreachable_leader.store(lost.map_or(0, |leader| leader.0), Ordering::Relaxed);
         let is_muted = self.is_leader() && !self.is_quorum(is_connected) && !self.is_acknowledged();
-        if self.acknowledged.is_muted.swap(is_muted, Ordering::Relaxed) != is_muted {
+        if self.replication.is_muted.swap(is_muted, Ordering::Relaxed) != is_muted {
             tracing::debug!(range = %self.range, is_muted, "check-quorum changed");
         }
     }
@@ -97,7 +97,9 @@ impl Group {
     /// same term do not extend it.
     pub(super) fn start_transfer(&self, target: u64) {
         self.start_ticks();
-        let Some(term) = self.leads_in() else { return };
+        let Some(term) = self.leader_term() else {
+            return;
+        };
         let mut transfer = self.leadership.transfer.lock();
         let earlier = transfer.filter(|earlier| earlier.term == term);
         let started = earlier.map_or_else(Instant::now, |earlier| earlier.started);
@@ -117,9 +119,9 @@ impl Group {
     pub(crate) fn check_transfer(&self) {
         let mut transfer = self.leadership.transfer.lock();
         let Some(started) = *transfer else { return };
-        if self.leads_in() != Some(started.term) {
+        if self.leader_term() != Some(started.term) {
             *transfer = None;
-        } else if started.started.elapsed() >= self.election_timeout() + self.pace.patience() {
+        } else if started.started.elapsed() >= self.election_timeout() + self.pace.rpc_margin() {
             *transfer = None;
             self.step_down(started);
         }
@@ -176,12 +178,12 @@ impl Group {
     /// Makes a quiesced follower verify that its leader still leads, and restart its election timer
     /// if not. Called when a request has found no replica that serves it.
     pub fn probe_leader(self: &Arc<Self>) {
-        if !self.is_quiet() {
+        if !self.is_quiesced() {
             return;
         }
         let group = self.clone();
         tokio::spawn(async move {
-            if group.rounds.join().await.is_err() {
+            if group.read_rounds.join().await.is_err() {
                 group.start_ticks();
             }
         });

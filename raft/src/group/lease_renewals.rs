@@ -14,20 +14,20 @@ use crate::group::{Group, ProposeError};
 use crate::machine::ApplyOutcome;
 
 /// Time to collect keep-alives into a batch. They are not latency-sensitive.
-const GATHER: Duration = Duration::from_millis(10);
+const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// Timeout for committing a batch.
-const DECIDE_TIMEOUT: Duration = Duration::from_secs(2);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Answer = Result<Vec<u64>, ProposeError>;
+type RenewalResult = Result<Vec<u64>, ProposeError>;
 
-struct Waiting {
+struct PendingRenewal {
     ids: Vec<LeaseId>,
-    answer: oneshot::Sender<Answer>,
+    responder: oneshot::Sender<RenewalResult>,
 }
 
 #[derive(Default)]
 struct State {
-    waiting: Vec<Waiting>,
+    waiting: Vec<PendingRenewal>,
     running: bool,
 }
 
@@ -39,19 +39,23 @@ pub(crate) struct Renewals {
 
 impl Renewals {
     /// Takes the keep-alives for the next entry. If there are none, marks the batching task as stopped.
-    fn take(&self) -> Vec<Waiting> {
+    fn take_batch(&self) -> Vec<PendingRenewal> {
         let mut state = self.state.lock();
         let mut ids = 0;
-        let mut fits = |one: &Waiting| {
-            ids += one.ids.len();
+        let mut fits = |renewal: &PendingRenewal| {
+            ids += renewal.ids.len();
             ids <= KEEP_ALIVES_MAX
         };
-        let count = state.waiting.iter().take_while(|one| fits(one)).count();
+        let count = state
+            .waiting
+            .iter()
+            .take_while(|renewal| fits(renewal))
+            .count();
         // Always take at least one, or an oversized request would wait forever.
         let count = count.max(1).min(state.waiting.len());
-        let taken = state.waiting.drain(..count).collect::<Vec<_>>();
-        state.running = !taken.is_empty();
-        taken
+        let batch = state.waiting.drain(..count).collect::<Vec<_>>();
+        state.running = !batch.is_empty();
+        batch
     }
 }
 
@@ -67,41 +71,43 @@ impl Group {
         ids: Vec<LeaseId>,
         deadline: Instant,
     ) -> Result<Vec<u64>, ProposeError> {
-        let (answer, receiver) = oneshot::channel();
+        let (responder, receiver) = oneshot::channel();
         let start = {
             let mut state = self.renewals.state.lock();
-            state.waiting.push(Waiting { ids, answer });
+            state.waiting.push(PendingRenewal { ids, responder });
             !std::mem::replace(&mut state.running, true)
         };
         if start {
             tokio::spawn(self.clone().run_renewals());
         }
         match tokio::time::timeout_at(deadline, receiver).await {
-            Ok(answer) => answer.unwrap_or(Err(ProposeError::Stopped)),
+            Ok(responder) => responder.unwrap_or(Err(ProposeError::Stopped)),
             Err(_) => Err(ProposeError::Unknown),
         }
     }
 
     async fn run_renewals(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(GATHER).await;
-            let taken = self.renewals.take();
-            if taken.is_empty() {
+            tokio::time::sleep(BATCH_DELAY).await;
+            let batch = self.renewals.take_batch();
+            if batch.is_empty() {
                 return;
             }
-            let ids = taken.iter().flat_map(|one| one.ids.iter().map(|id| id.0));
-            let committed = self.decide_renewals(ids.collect()).await;
-            answer_all(taken, committed);
+            let ids = batch
+                .iter()
+                .flat_map(|renewal| renewal.ids.iter().map(|id| id.0));
+            let committed = self.commit_renewals(ids.collect()).await;
+            respond_all(batch, committed);
         }
     }
 
-    async fn decide_renewals(&self, ids: Vec<u64>) -> Answer {
+    async fn commit_renewals(&self, ids: Vec<u64>) -> RenewalResult {
         let command = Command {
             operation: Some(command::Operation::LeaseRenew(LeaseRenew { ids })),
             ..Command::default()
         };
         let proposed = self
-            .propose(command, Instant::now() + DECIDE_TIMEOUT)
+            .propose(command, Instant::now() + COMMIT_TIMEOUT)
             .await?;
         match proposed.applied.outcome {
             ApplyOutcome::Renewed(ttls) => Ok(ttls),
@@ -110,19 +116,19 @@ impl Group {
     }
 }
 
-fn answer_all(taken: Vec<Waiting>, committed: Answer) {
-    let mut at = 0;
-    for one in taken {
-        let count = one.ids.len();
-        let answer = match &committed {
+fn respond_all(batch: Vec<PendingRenewal>, committed: RenewalResult) {
+    let mut offset = 0;
+    for renewal in batch {
+        let count = renewal.ids.len();
+        let response = match &committed {
             Ok(ttls) => ttls
-                .get(at..at + count)
+                .get(offset..offset + count)
                 .map(<[u64]>::to_vec)
                 .ok_or(ProposeError::Unknown),
             Err(error) => Err(error.clone()),
         };
-        at += count;
+        offset += count;
         // The caller may have timed out.
-        let _ = one.answer.send(answer);
+        let _ = renewal.responder.send(response);
     }
 }

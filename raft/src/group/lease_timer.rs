@@ -12,7 +12,7 @@ use quorate_proto::internal::{LeaseCheckpoint, LeaseExpire, lease_checkpoint, le
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{LeaseId, Revision};
 
-use crate::machine::leases::{LeaseName, Leases};
+use crate::machine::leases::{LeaseKey, Leases};
 
 /// Maximum leases expired per entry.
 const EXPIRE_LEASES_MAX: usize = 1_000;
@@ -21,25 +21,25 @@ const EXPIRE_KEYS_MAX: usize = 10_000;
 /// Maximum leases checkpointed per entry.
 const CHECKPOINT_LEASES_MAX: usize = 2_000;
 /// Delay before an uncommitted expiry is proposed again.
-const EXPIRE_AGAIN: Duration = Duration::from_secs(1);
+const EXPIRE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum and minimum intervals between checkpoints.
 const CHECKPOINT_STEP_MAX: Duration = Duration::from_secs(300);
 const CHECKPOINT_STEP_MIN: Duration = Duration::from_secs(1);
 /// Timers of deleted leases are dropped once timers outnumber leases by more than this.
-const FORGOTTEN_MAX: usize = 1_024;
+const STALE_TIMERS_MAX: usize = 1_024;
 
 /// The timer of one lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Running {
+struct Timer {
     renewed: Revision,
-    ends: Duration,
+    expires_at: Duration,
     /// When to check the lease next.
-    at: Duration,
+    check_at: Duration,
 }
 
 /// The commands to propose now.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Due {
+pub(crate) struct DueCommands {
     pub(crate) expire: Vec<LeaseExpire>,
     pub(crate) checkpoint: Vec<LeaseCheckpoint>,
 }
@@ -48,14 +48,14 @@ pub(crate) struct Due {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LeaseTimer {
     term: Option<u64>,
-    seen: Revision,
-    running: BTreeMap<LeaseId, Running>,
+    last_renewal: Revision,
+    timers: BTreeMap<LeaseId, Timer>,
     order: BTreeSet<(Duration, LeaseId)>,
 }
 
 impl LeaseTimer {
     /// Clears the timers when this replica is not the leader.
-    pub(crate) fn rest(&mut self) {
+    pub(crate) fn reset(&mut self) {
         if self.term.is_some() {
             *self = LeaseTimer::default();
         }
@@ -68,76 +68,76 @@ impl LeaseTimer {
         renewed: Revision,
         now: Duration,
     ) -> Option<Duration> {
-        let running = self.running.get(&id).filter(|r| r.renewed == renewed)?;
-        Some(running.ends.saturating_sub(now))
+        let running = self.timers.get(&id).filter(|r| r.renewed == renewed)?;
+        Some(running.expires_at.saturating_sub(now))
     }
 
     /// Records renewals and returns the commands that are due. Called on the leader of `term`.
-    pub(crate) fn look(&mut self, now: Duration, term: u64, leases: &Leases) -> Due {
+    pub(crate) fn poll(&mut self, now: Duration, term: u64, leases: &Leases) -> DueCommands {
         let is_new = self.term != Some(term);
         if is_new {
-            self.rest();
+            self.reset();
             self.term = Some(term);
         }
-        self.take_renewals(now, is_new, leases);
-        if self.running.len() > leases.len() + FORGOTTEN_MAX {
-            self.forget_gone(leases);
+        self.record_renewals(now, is_new, leases);
+        if self.timers.len() > leases.len() + STALE_TIMERS_MAX {
+            self.drop_stale_timers(leases);
         }
         self.due(now, leases)
     }
 
-    fn take_renewals(&mut self, now: Duration, is_new: bool, leases: &Leases) {
-        let mut last = self.seen;
-        for (id, lease) in leases.renewed_after(self.seen) {
+    fn record_renewals(&mut self, now: Duration, is_new: bool, leases: &Leases) {
+        let mut last = self.last_renewal;
+        for (id, lease) in leases.renewed_after(self.last_renewal) {
             last = lease.renewed;
-            let mut left = Duration::from_micros(lease.remaining);
+            let mut remaining = Duration::from_micros(lease.remaining);
             if is_planted(Bug::ShortenLeases) && is_new {
-                left /= 2;
+                remaining /= 2;
             }
             let step = first_checkpoint(Duration::from_micros(lease.ttl));
-            let ends = now + left;
-            let running = Running {
+            let expires_at = now + remaining;
+            let running = Timer {
                 renewed: lease.renewed,
-                ends,
-                at: ends.min(now + step),
+                expires_at,
+                check_at: expires_at.min(now + step),
             };
-            if let Some(before) = self.running.insert(id, running) {
-                self.order.remove(&(before.at, id));
+            if let Some(before) = self.timers.insert(id, running) {
+                self.order.remove(&(before.check_at, id));
             }
-            self.order.insert((running.at, id));
+            self.order.insert((running.check_at, id));
         }
-        self.seen = last;
+        self.last_renewal = last;
     }
 
-    fn forget_gone(&mut self, leases: &Leases) {
-        self.running.retain(|id, _| leases.get(*id).is_some());
-        let running = &self.running;
+    fn drop_stale_timers(&mut self, leases: &Leases) {
+        self.timers.retain(|id, _| leases.get(*id).is_some());
+        let running = &self.timers;
         self.order.retain(|(_, id)| running.contains_key(id));
     }
 
-    fn due(&mut self, now: Duration, leases: &Leases) -> Due {
+    fn due(&mut self, now: Duration, leases: &Leases) -> DueCommands {
         let mut batches = Batches::default();
         while let Some((at, id)) = self.order.first().copied().filter(|(at, _)| *at <= now) {
             self.order.remove(&(at, id));
             let lease = leases.get(id);
-            let (Some(lease), Some(running)) = (lease, self.running.get_mut(&id)) else {
-                self.running.remove(&id);
+            let (Some(lease), Some(running)) = (lease, self.timers.get_mut(&id)) else {
+                self.timers.remove(&id);
                 continue;
             };
-            running.at = if running.ends <= now {
+            running.check_at = if running.expires_at <= now {
                 let granted = lease.granted;
-                let keys = leases.count_keys(LeaseName { id, granted });
+                let keys = leases.count_keys(LeaseKey { id, granted });
                 batches.expire(id, running.renewed, keys);
-                now + EXPIRE_AGAIN
+                now + EXPIRE_RETRY_DELAY
             } else {
-                batches.checkpoint(id, running.renewed, running.ends - now);
+                batches.checkpoint(id, running.renewed, running.expires_at - now);
                 let step = checkpoint_step(Duration::from_micros(lease.ttl));
-                running.ends.min(now + step)
+                running.expires_at.min(now + step)
             };
-            self.order.insert((running.at, id));
+            self.order.insert((running.check_at, id));
         }
         debug_assert!(
-            self.order.len() == self.running.len(),
+            self.order.len() == self.timers.len(),
             "a lease expires through the log: each timer has exactly one next check"
         );
         batches.due
@@ -156,7 +156,7 @@ fn checkpoint_step(ttl: Duration) -> Duration {
 /// Groups due expiries and checkpoints into entries.
 #[derive(Default)]
 struct Batches {
-    due: Due,
+    due: DueCommands,
     keys: usize,
 }
 
@@ -180,11 +180,11 @@ impl Batches {
         }
     }
 
-    fn checkpoint(&mut self, id: LeaseId, renewed: Revision, left: Duration) {
+    fn checkpoint(&mut self, id: LeaseId, renewed: Revision, remaining: Duration) {
         let item = lease_checkpoint::Item {
             id: id.0,
             renewed: renewed.0,
-            remaining: u64::try_from(left.as_micros()).unwrap_or(u64::MAX),
+            remaining: u64::try_from(remaining.as_micros()).unwrap_or(u64::MAX),
         };
         match self.due.checkpoint.last_mut() {
             Some(last) if last.items.len() < CHECKPOINT_LEASES_MAX => last.items.push(item),
@@ -202,7 +202,7 @@ mod tests {
     use quorate_proto::internal::{Command, LeaseGrant, LeaseRenew, Write, command::Operation};
 
     use super::*;
-    use crate::machine::plain_store::Plain;
+    use crate::machine::plain_store::PlainStore;
     use crate::machine::{ApplyOutcome, ApplyRefusal, Machine};
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -210,7 +210,7 @@ mod tests {
     /// One range, its leader's timer, and a clock.
     struct Range {
         machine: Machine,
-        store: Plain,
+        store: PlainStore,
         timer: LeaseTimer,
         now: Duration,
         term: u64,
@@ -220,7 +220,7 @@ mod tests {
         fn new() -> Range {
             Range {
                 machine: Machine::default(),
-                store: Plain::default(),
+                store: PlainStore::default(),
                 timer: LeaseTimer::default(),
                 now: Duration::from_secs(77),
                 term: 1,
@@ -253,15 +253,15 @@ mod tests {
             self.apply(Operation::LeaseRenew(LeaseRenew { ids: ids.to_vec() }))
         }
 
-        fn look(&mut self) -> Due {
-            self.timer.look(self.now, self.term, self.machine.leases())
+        fn poll(&mut self) -> DueCommands {
+            self.timer.poll(self.now, self.term, self.machine.leases())
         }
 
         /// Advances time, runs the timer and commits everything that it proposes.
-        fn pass(&mut self, time: Duration) {
+        fn advance(&mut self, time: Duration) {
             self.machine.validate().unwrap();
             self.now += time;
-            let due = self.look();
+            let due = self.poll();
             for expire in due.expire {
                 self.apply(Operation::LeaseExpire(expire));
             }
@@ -290,7 +290,7 @@ mod tests {
     const NOT_FOUND: ApplyOutcome = ApplyOutcome::Refused(ApplyRefusal::LeaseNotFound);
 
     #[test]
-    fn keys_go_with_their_lease_and_with_no_other() {
+    fn expiry_deletes_only_attached_keys() {
         let mut range = Range::new();
         assert_eq!(range.put("early", 5), NOT_FOUND);
         assert_eq!(range.grant(5, 10 * SECOND), GRANTED);
@@ -306,10 +306,10 @@ mod tests {
             ..Write::default()
         }));
         range.put("d", 0);
-        range.pass(Duration::ZERO);
-        range.pass(10 * SECOND - Duration::from_micros(1));
+        range.advance(Duration::ZERO);
+        range.advance(10 * SECOND - Duration::from_micros(1));
         assert_eq!(range.keys(), [b"a", b"b", b"c", b"d"]);
-        range.pass(Duration::from_micros(1));
+        range.advance(Duration::from_micros(1));
         assert_eq!(range.keys(), [b"b", b"c", b"d"]);
         assert_eq!(range.put("late", 5), NOT_FOUND);
         assert_eq!(
@@ -323,9 +323,9 @@ mod tests {
         let mut range = Range::new();
         range.grant(5, 10 * SECOND);
         range.put("a", 5);
-        range.pass(Duration::ZERO);
+        range.advance(Duration::ZERO);
         range.now += 10 * SECOND;
-        let due = range.look();
+        let due = range.poll();
         assert_eq!(due.expire.len(), 1);
         range.renew(&[5]);
         for expire in due.expire.clone() {
@@ -333,31 +333,34 @@ mod tests {
         }
         assert_eq!(range.keys(), [b"a"]);
         // The full TTL runs from when this leader sees the renewal.
-        range.pass(Duration::ZERO);
-        range.pass(9 * SECOND);
+        range.advance(Duration::ZERO);
+        range.advance(9 * SECOND);
         assert_eq!(range.keys(), [b"a"]);
-        range.pass(SECOND);
+        range.advance(SECOND);
         assert!(range.keys().is_empty());
     }
 
     #[test]
-    fn a_new_leader_shortens_nothing_and_starts_from_the_checkpoint() {
+    fn new_leader_resumes_from_the_checkpoint() {
         let mut range = Range::new();
         range.grant(5, 100 * SECOND);
         range.put("a", 5);
         for _ in 0..80 {
-            range.pass(SECOND);
+            range.advance(SECOND);
         }
-        let left = range.machine.leases().get(LeaseId(5)).unwrap().remaining;
-        assert!((20_000_000..=31_000_000).contains(&left), "{left}");
+        let remaining = range.machine.leases().get(LeaseId(5)).unwrap().remaining;
+        assert!(
+            (20_000_000..=31_000_000).contains(&remaining),
+            "{remaining}"
+        );
         range.term += 1;
-        range.pass(Duration::ZERO);
+        range.advance(Duration::ZERO);
         for _ in 0..20 {
-            range.pass(SECOND);
+            range.advance(SECOND);
             assert_eq!(range.keys(), [b"a"], "the lease expired early");
         }
         for _ in 0..12 {
-            range.pass(SECOND);
+            range.advance(SECOND);
         }
         assert!(range.keys().is_empty(), "the checkpoint was ignored");
     }
@@ -366,9 +369,9 @@ mod tests {
     fn a_checkpoint_loses_to_a_keep_alive() {
         let mut range = Range::new();
         range.grant(5, 10 * SECOND);
-        range.pass(Duration::ZERO);
+        range.advance(Duration::ZERO);
         range.now += 5 * SECOND;
-        let due = range.look();
+        let due = range.poll();
         range.renew(&[5]);
         for checkpoint in due.checkpoint {
             range.apply(Operation::LeaseCheckpoint(checkpoint));
@@ -378,14 +381,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_stored_restores_the_same_leases() {
+    fn leases_survive_restore() {
         let mut range = Range::new();
         range.grant(5, 10 * SECOND);
         range.grant(6, 10 * SECOND);
         range.put("a", 5);
         range.put("b", 6);
         let mut stored = BTreeMap::new();
-        let mut keep = |machine: &mut Machine| {
+        let mut persist_and_restore = |machine: &mut Machine| {
             for (name, value) in machine.take_meta() {
                 match value {
                     Some(value) => stored.insert(name, value),
@@ -394,7 +397,10 @@ mod tests {
             }
             Machine::restore(stored.clone()).unwrap()
         };
-        assert_eq!(keep(&mut range.machine).leases(), range.machine.leases());
+        assert_eq!(
+            persist_and_restore(&mut range.machine).leases(),
+            range.machine.leases()
+        );
         range.put("a", 6);
         range.renew(&[6]);
         range.put("c", 5);
@@ -402,7 +408,7 @@ mod tests {
         range.apply(Operation::LeaseRevoke(
             quorate_proto::internal::LeaseRevoke { id: 5 },
         ));
-        let restored = keep(&mut range.machine);
+        let restored = persist_and_restore(&mut range.machine);
         assert_eq!(restored.leases(), range.machine.leases());
         assert!(restored.leases().get(LeaseId(5)).is_none());
         let name = restored.leases().lease_of(b"a").unwrap();
@@ -410,23 +416,23 @@ mod tests {
     }
 
     #[test]
-    fn a_hundred_thousand_leases_are_looked_at_when_they_are_due_and_not_before() {
+    fn many_leases_are_checked_only_when_due() {
         let mut range = Range::new();
         for id in 1..=100_000 {
             range.grant(id, 60 * SECOND);
         }
-        range.look();
+        range.poll();
         range.now += 20 * SECOND;
         let ids: Vec<u64> = (1..=90_000).collect();
         range.renew(&ids);
-        assert_eq!(range.look(), Due::default(), "nothing is due");
+        assert_eq!(range.poll(), DueCommands::default(), "nothing is due");
         range.now += 40 * SECOND;
-        let expired: usize = range.look().expire.iter().map(|e| e.items.len()).sum();
+        let expired: usize = range.poll().expire.iter().map(|e| e.items.len()).sum();
         assert_eq!(expired, 10_000);
     }
 
     #[test]
-    fn a_lease_has_a_most_of_keys() {
+    fn keys_per_lease_are_limited() {
         let mut range = Range::new();
         range.grant(5, 60 * SECOND);
         for key in 0..quorate_types::limits::LEASE_KEYS_MAX as u64 {

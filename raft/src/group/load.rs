@@ -43,11 +43,11 @@ pub(crate) struct Load {
 
 #[derive(Debug, Default)]
 struct Rate {
-    a_second: f64,
+    per_second: f64,
     /// Time and request count at the last update.
-    looked: Option<(Instant, u64)>,
+    last_update: Option<(Instant, u64)>,
     /// When the rate rose above the limit.
-    busy: Option<Instant>,
+    busy_since: Option<Instant>,
 }
 
 /// A key that receives a large share of its range's requests.
@@ -69,9 +69,9 @@ impl Load {
     fn count_key(&self, key: impl FnOnce() -> Bytes) {
         // Hash the counter, so that clients cycling through a few keys do not always get the same one
         // sampled.
-        let turn = self.count().wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        let turn = (turn ^ (turn >> 32)).wrapping_mul(0xd6e8_feb8_6659_fd93);
-        if turn >> (u64::BITS - SAMPLED_BITS) != 0 {
+        let hash = self.count().wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        let hash = (hash ^ (hash >> 32)).wrapping_mul(0xd6e8_feb8_6659_fd93);
+        if hash >> (u64::BITS - SAMPLED_BITS) != 0 {
             return;
         }
         let Some(mut sample) = self.sample.try_lock() else {
@@ -84,20 +84,20 @@ impl Load {
     }
 
     /// Updates the rate. The range is busy above `max` requests per second.
-    pub(crate) fn look(&self, max: u64) {
+    pub(crate) fn update_rate(&self, max: u64) {
         let (now, requests) = (Instant::now(), self.requests.load(Ordering::Relaxed));
         let mut rate = self.rate.lock();
-        let (before, counted) = rate.looked.unwrap_or((now, requests));
+        let (before, counted) = rate.last_update.unwrap_or((now, requests));
         let seconds = (now - before).as_secs_f64();
-        rate.looked = Some((now, requests));
+        rate.last_update = Some((now, requests));
         if seconds > 0.0 {
             let latest = requests.saturating_sub(counted) as f64 / seconds;
-            rate.a_second += (latest - rate.a_second) * seconds / (seconds + RATE_SECONDS);
+            rate.per_second += (latest - rate.per_second) * seconds / (seconds + RATE_SECONDS);
         }
-        if rate.a_second <= max as f64 {
-            rate.busy = None;
-        } else if rate.busy.is_none() {
-            rate.busy = Some(now);
+        if rate.per_second <= max as f64 {
+            rate.busy_since = None;
+        } else if rate.busy_since.is_none() {
+            rate.busy_since = Some(now);
         }
         drop(rate);
         let mut sample = self.sample.lock();
@@ -110,19 +110,19 @@ impl Load {
 
     /// Requests per second, as of the last update.
     pub(crate) fn rate(&self) -> f64 {
-        self.rate.lock().a_second
+        self.rate.lock().per_second
     }
 
     /// How long the rate has been above the limit.
     pub(crate) fn busy_for(&self) -> Duration {
-        let busy = self.rate.lock().busy;
+        let busy = self.rate.lock().busy_since;
         busy.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Clears the sample and the busy timer.
-    pub(crate) fn begin_anew(&self) {
+    pub(crate) fn reset(&self) {
         self.sample.lock().clear();
-        self.rate.lock().busy = None;
+        self.rate.lock().busy_since = None;
     }
 
     /// The keys of a full and recent sample, oldest first.
@@ -139,23 +139,23 @@ impl Load {
         if self.rate() < HOT_REQUESTS_MIN {
             return None;
         }
-        hottest(self.sampled()?)
+        find_hot_key(self.sampled()?)
     }
 
     /// Returns a split key that divides the load about evenly. Returns `None` if the sample is insufficient,
     /// one key is hot, or access is sequential so that a split would not help.
-    pub(crate) fn middle(&self) -> Option<Bytes> {
+    pub(crate) fn split_key(&self) -> Option<Bytes> {
         let keys = self.sampled()?;
-        if hottest(keys.clone()).is_some() {
+        if find_hot_key(keys.clone()).is_some() {
             return None;
         }
-        middle(keys)
+        find_split_key(keys)
     }
 
     /// Counts the requests in a command. Writes absorbed from the eventual store were already counted where
     /// they were written.
     pub(crate) fn count_command(&self, operation: Option<&Operation>) {
-        let count = |write: &Write| self.count_key(|| own(&write.key));
+        let count = |write: &Write| self.count_key(|| copy_key(&write.key));
         match operation {
             Some(Operation::Put(write) | Operation::Delete(write)) => count(write),
             Some(Operation::Conditional(conditional)) => conditional.write.iter().for_each(count),
@@ -186,17 +186,19 @@ impl Load {
     fn count_transaction(&self, part: &Transaction) {
         if part.then.is_empty() {
             let compared = part.compare.iter();
-            compared.for_each(|compare| self.count_key(|| own(&compare.key)));
+            compared.for_each(|compare| self.count_key(|| copy_key(&compare.key)));
         }
         self.count_operations(&part.then);
     }
 
     fn count_operations(&self, operations: &[TransactionOperation]) {
         use transaction_operation::Operation;
-        for one in operations {
-            match &one.operation {
-                Some(Operation::Put(write)) => self.count_key(|| own(&write.key)),
-                Some(Operation::Delete(key) | Operation::Get(key)) => self.count_key(|| own(key)),
+        for item in operations {
+            match &item.operation {
+                Some(Operation::Put(write)) => self.count_key(|| copy_key(&write.key)),
+                Some(Operation::Delete(key) | Operation::Get(key)) => {
+                    self.count_key(|| copy_key(key))
+                }
                 None => {}
             }
         }
@@ -219,24 +221,24 @@ impl Load {
 }
 
 /// Copies a key, so that it does not pin the request's buffer.
-fn own(key: &[u8]) -> Bytes {
+fn copy_key(key: &[u8]) -> Bytes {
     Bytes::copy_from_slice(key)
 }
 
-fn hottest(mut keys: Vec<Bytes>) -> Option<HotKey> {
+fn find_hot_key(mut keys: Vec<Bytes>) -> Option<HotKey> {
     let all = keys.len();
     keys.sort_unstable();
-    let same = keys.chunk_by(|one, next| one == next);
-    let most = same.max_by_key(|same| same.len())?;
-    (most.len() * 100 >= all * HOT_PERCENT).then(|| HotKey {
-        key: most[0].clone(),
-        share: most.len() as f64 / all as f64,
+    let same = keys.chunk_by(|item, next| item == next);
+    let longest_run = same.max_by_key(|same| same.len())?;
+    (longest_run.len() * 100 >= all * HOT_PERCENT).then(|| HotKey {
+        key: longest_run[0].clone(),
+        share: longest_run.len() as f64 / all as f64,
     })
 }
 
 /// Finds the key that best halves both the older and the newer half of the sample. With time-prefixed keys,
 /// all newer keys sort after the older ones, and no split would divide future load.
-fn middle(mut keys: Vec<Bytes>) -> Option<Bytes> {
+fn find_split_key(mut keys: Vec<Bytes>) -> Option<Bytes> {
     let candidates = keys.clone();
     let half = keys.len() / 2;
     let (older, newer) = keys.split_at_mut(half);
@@ -246,12 +248,12 @@ fn middle(mut keys: Vec<Bytes>) -> Option<Bytes> {
         let left = part.partition_point(|key| key < at);
         left.min(part.len() - left)
     };
-    let cut = candidates.into_iter().map(|at| {
-        let least = smaller(older, &at).min(smaller(newer, &at));
-        (least, at)
+    let scores = candidates.into_iter().map(|at| {
+        let smaller_side = smaller(older, &at).min(smaller(newer, &at));
+        (smaller_side, at)
     });
-    let (least, at) = cut.max()?;
-    (least * 100 >= half * HALF_PERCENT_MIN).then_some(at)
+    let (smaller_side, at) = scores.max()?;
+    (smaller_side * 100 >= half * HALF_PERCENT_MIN).then_some(at)
 }
 
 impl Group {
@@ -259,7 +261,7 @@ impl Group {
     /// `None` for a multi-key request.
     pub fn count_request(&self, key: Option<&[u8]>) {
         match key {
-            Some(key) => self.load.count_key(|| own(key)),
+            Some(key) => self.load.count_key(|| copy_key(key)),
             None => {
                 self.load.count();
             }
@@ -272,26 +274,26 @@ mod tests {
     use super::*;
 
     /// Simulates one second of requests, then updates the rate.
-    async fn ask(load: &Load, requests: u64, key: impl Fn(u64) -> String) {
+    async fn simulate_second(load: &Load, requests: u64, key: impl Fn(u64) -> String) {
         for turn in 0..requests {
             load.count_key(|| key(turn).into());
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
-        load.look(2_500);
+        load.update_rate(2_500);
     }
 
-    async fn asked(requests: u64, key: impl Fn(u64) -> String) -> Load {
+    async fn simulate_load(requests: u64, key: impl Fn(u64) -> String) -> Load {
         let load = Load::default();
-        load.look(2_500);
+        load.update_rate(2_500);
         for second in 0..20 {
-            ask(&load, requests, |turn| key(second * requests + turn)).await;
+            simulate_second(&load, requests, |turn| key(second * requests + turn)).await;
         }
         load
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_rate_follows_what_is_asked() {
-        let load = asked(3_000, |turn| format!("{:03}", turn % 1_000)).await;
+    async fn rate_tracks_requests() {
+        let load = simulate_load(3_000, |turn| format!("{:03}", turn % 1_000)).await;
         assert!(
             (2_850.0..=3_000.0).contains(&load.rate()),
             "{}",
@@ -299,7 +301,7 @@ mod tests {
         );
         assert!(load.busy_for() > Duration::from_secs(5));
         for _ in 0..40 {
-            ask(&load, 0, |_| unreachable!()).await;
+            simulate_second(&load, 0, |_| unreachable!()).await;
         }
         assert!(load.rate() < 10.0, "{}", load.rate());
         assert_eq!(load.busy_for(), Duration::ZERO);
@@ -307,48 +309,48 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn load_that_is_spread_is_halved() {
+    async fn uniform_load_is_split_evenly() {
         // Includes clients that cycle through as many keys as the sampling period.
         for keys in [16, 100, 1_000] {
-            let load = asked(3_000, |turn| format!("{:03}", turn % keys)).await;
+            let load = simulate_load(3_000, |turn| format!("{:03}", turn % keys)).await;
             assert_eq!(load.hot_key(), None);
-            let middle: u64 = std::str::from_utf8(&load.middle().unwrap())
+            let find_split_key: u64 = std::str::from_utf8(&load.split_key().unwrap())
                 .unwrap()
                 .parse()
                 .unwrap();
             assert!(
-                (keys / 3..=keys * 2 / 3).contains(&middle),
-                "{middle} of {keys}"
+                (keys / 3..=keys * 2 / 3).contains(&find_split_key),
+                "{find_split_key} of {keys}"
             );
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_hot_key_is_named_and_not_cut_around() {
+    async fn hot_key_is_reported_and_prevents_a_split() {
         let key = |turn: u64| match turn % 10 {
             0..6 => "hot".to_owned(),
             _ => format!("{:03}", turn % 997),
         };
-        let load = asked(3_000, key).await;
+        let load = simulate_load(3_000, key).await;
         let hot = load.hot_key().unwrap();
         assert_eq!(hot.key, "hot");
         assert!((0.45..0.75).contains(&hot.share), "{}", hot.share);
-        assert_eq!(load.middle(), None);
-        let calm = asked(100, key).await;
+        assert_eq!(load.split_key(), None);
+        let calm = simulate_load(100, key).await;
         assert_eq!(calm.hot_key(), None, "the request rate is too low");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn load_that_moves_along_with_the_time_is_not_cut() {
-        let load = asked(3_000, |turn| format!("{turn:09}")).await;
-        assert_eq!((load.hot_key(), load.middle()), (None, None));
+    async fn sequential_load_is_not_split() {
+        let load = simulate_load(3_000, |turn| format!("{turn:09}")).await;
+        assert_eq!((load.hot_key(), load.split_key()), (None, None));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn few_requests_say_nothing() {
-        let load = asked(50, |turn| format!("{:03}", turn % 100)).await;
-        assert_eq!(load.middle(), None);
-        load.begin_anew();
+    async fn small_sample_gives_no_split_key() {
+        let load = simulate_load(50, |turn| format!("{:03}", turn % 100)).await;
+        assert_eq!(load.split_key(), None);
+        load.reset();
         assert_eq!(load.sampled(), None);
     }
 }

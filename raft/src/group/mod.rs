@@ -1,24 +1,24 @@
 //! One replica of one range, as the gateway uses it: proposals, reads and apply progress.
 
-pub(crate) mod backlog;
+pub(crate) mod backpressure;
+pub(crate) mod backup_pages;
 pub(crate) mod claims;
-mod closing;
+mod closed_timestamp;
 pub(crate) mod committed_view;
 pub(crate) mod delegated_snapshots;
+mod faulty_leases;
 mod leader_calls;
 pub(crate) mod leadership;
 pub(crate) mod lease_renewals;
 pub(crate) mod lease_timer;
 pub(crate) mod load;
+pub(crate) mod membership;
 pub(crate) mod proposals;
 pub(crate) mod read_index;
 pub(crate) mod read_lease;
 pub(crate) mod rebalance_state;
-pub(crate) mod reserved;
-pub(crate) mod saving;
-pub(crate) mod voters;
+pub(crate) mod reservations;
 pub(crate) mod write_gate;
-mod wrong_leases;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -41,26 +41,28 @@ use quorate_types::{LeaseId, NodeId, RangeId, Revision};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::consensus::network::Acknowledged;
+use crate::consensus::network::ReplicationState;
 use crate::consensus::pace::Pace;
 use crate::consensus::recent_events::Subscriber;
-use crate::consensus::state_machine::{AppliedAt, RangeMachine, Shared};
+use crate::consensus::state_machine::{AppliedState, RangeMachine, SharedState};
 use crate::consensus::types::{CommandBytes, Consensus, LogId, vote_to_wire};
-use crate::group::backlog::{Backlog, is_held};
+use crate::group::backpressure::{WriteThrottle, is_throttled};
 use crate::group::claims::Claims;
-use crate::group::delegated_snapshots::Errands;
+use crate::group::delegated_snapshots::DelegatedTransfers;
 use crate::group::leadership::Leadership;
 use crate::group::lease_renewals::Renewals;
-use crate::group::lease_timer::{Due, LeaseTimer};
+use crate::group::lease_timer::{DueCommands, LeaseTimer};
 use crate::group::load::Load;
 use crate::group::proposals::Proposals;
-use crate::group::read_index::{Barrier, Rounds};
-use crate::group::read_lease::OwnLease;
-use crate::group::rebalance_state::{Calm, Measured, MergeState, MoveState, SplitState, Writers};
-use crate::group::reserved::{Queue, Turn};
+use crate::group::read_index::{Barrier, ReadRounds};
+use crate::group::read_lease::ReadLeaseState;
+use crate::group::rebalance_state::{
+    IdleTracker, MergeState, MoveState, RequestOrigins, SizeEstimate, SplitState,
+};
+use crate::group::reservations::{QueueTicket, ReservationQueue};
 use crate::group::write_gate::{WriteGate, is_gated};
 use crate::machine::etcd::Revisions;
-use crate::machine::leases::{Lease, LeaseName};
+use crate::machine::leases::{Lease, LeaseKey};
 use crate::machine::{Applied, ApplyOutcome, ApplyRefusal};
 
 pub(crate) type RangeRaft = Raft<Consensus, RangeMachine>;
@@ -68,16 +70,16 @@ pub(crate) type RangeRaft = Raft<Consensus, RangeMachine>;
 /// Delay before retrying a proposal that the leader rejected twice although a quorum confirmed it.
 const LEASE_RETRY_PAUSE: Duration = Duration::from_millis(5);
 /// Interval for polling whether a leadership transfer has finished.
-const MOVE_POLL: Duration = Duration::from_millis(10);
+const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// For [`Bug::AcknowledgeBeforeMajority`]: long enough to get a rejection, too short to reach a majority.
-const FAULTY_PATIENCE: Duration = Duration::from_micros(50);
+const FAULTY_TIMEOUT: Duration = Duration::from_micros(50);
 
 const ENDED: ApplyOutcome = ApplyOutcome::Refused(ApplyRefusal::Ended);
 const RESERVED: ApplyOutcome = ApplyOutcome::Refused(ApplyRefusal::Reserved);
 
 /// A committed command and its result.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Proposed {
+pub struct CommittedProposal {
     /// The result of applying the command.
     pub applied: Applied,
     /// Index of its entry.
@@ -167,55 +169,55 @@ pub struct Group {
     /// Non-voting members that must keep receiving the log, such as those that still have data to hand off.
     pub(crate) kept_learners: Mutex<BTreeSet<u64>>,
     /// Progress of a replica move, while this replica is the leader.
-    pub(crate) moving: MoveState,
+    pub(crate) move_state: MoveState,
     /// Progress of a split, while this replica is the leader.
-    pub(crate) splitting: SplitState,
-    pub(crate) merging: MergeState,
-    pub(crate) calm: Calm,
+    pub(crate) split_state: SplitState,
+    pub(crate) merge_state: MergeState,
+    pub(crate) merge_idleness: IdleTracker,
     /// The range's last measured size.
-    pub(crate) measured: Measured,
+    pub(crate) size_estimate: SizeEstimate,
     /// Request rate and key sample.
     pub(crate) load: Load,
     pub(crate) raft: RangeRaft,
-    pub(crate) shared: Shared,
+    pub(crate) shared: SharedState,
     pub(crate) calls: Arc<Calls>,
     pub(crate) distances: Arc<Distances>,
     pub(crate) clock: Arc<NodeClock>,
     pub(crate) proposals: Proposals,
-    pub(crate) rounds: Rounds,
-    pub(crate) lease: OwnLease,
+    pub(crate) read_rounds: ReadRounds,
+    pub(crate) lease: ReadLeaseState,
     /// Pauses of writes for scans of several ranges.
     pub(crate) gate: WriteGate,
     /// Whether a background task is closing a revision.
     pub(crate) is_closing: AtomicBool,
     /// Where the leader's requests come from.
-    pub(crate) writers: Writers,
+    pub(crate) request_origins: RequestOrigins,
     /// Snapshots that this replica sends on the leader's behalf.
-    pub(crate) errands: Errands,
-    pub(crate) acknowledged: Arc<Acknowledged>,
+    pub(crate) delegated_transfers: DelegatedTransfers,
+    pub(crate) replication: Arc<ReplicationState>,
     pub(crate) leadership: Leadership,
     /// Held while a snapshot is installed.
     pub(crate) installing: tokio::sync::Mutex<()>,
     /// The term of the latest vote, including one that is still being synced.
-    pub(crate) voted: Arc<AtomicU64>,
+    pub(crate) voted_term: Arc<AtomicU64>,
     /// Scales the configured Raft timings to the network.
     pub(crate) pace: Arc<Pace>,
     /// Whether the group is quiesced: ticks are off because it is idle and all replicas are caught up.
-    pub(crate) quiet: AtomicBool,
+    pub(crate) quiesced: AtomicBool,
     /// The term in which the group last quiesced. Locked while ticks are switched on or off.
-    pub(crate) quiet_term: Mutex<u64>,
+    pub(crate) quiesced_term: Mutex<u64>,
     /// Lease expiry timers, while this replica is the leader.
     pub(crate) lease_timer: Mutex<LeaseTimer>,
     pub(crate) renewals: Renewals,
     /// Writes waiting for keys that transactions have reserved.
-    pub(crate) queue: Queue,
+    pub(crate) queue: ReservationQueue,
     /// Unique index terms claimed by in-flight writes.
     pub(crate) claims: Claims,
-    pub(crate) backlog: Arc<Backlog>,
+    pub(crate) backlog: Arc<WriteThrottle>,
     /// The lease timer's time origin.
-    pub(crate) opened: Instant,
+    pub(crate) opened_at: Instant,
     /// Activity counter. Node maintenance compares it with its previous value to detect idleness.
-    pub(crate) uses: AtomicU64,
+    pub(crate) activity: AtomicU64,
 }
 
 impl std::fmt::Debug for Group {
@@ -242,11 +244,11 @@ impl Group {
     }
 
     /// The term in which this replica believes it is the leader, if any.
-    pub fn leads_in(&self) -> Option<u64> {
+    pub fn leader_term(&self) -> Option<u64> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let leads = metrics.current_leader == Some(self.id);
-        leads.then_some(metrics.current_term)
+        let is_leader = metrics.current_leader == Some(self.id);
+        is_leader.then_some(metrics.current_term)
     }
 
     /// Whether this replica believes it is the leader. This may be stale; reads and writes verify it.
@@ -267,12 +269,13 @@ impl Group {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         // openraft does nothing else while it syncs a vote, so on a stalled disk its metrics go stale.
-        let is_current = self.voted.load(Ordering::Acquire) <= vote_to_wire(&metrics.vote).term;
+        let is_current =
+            self.voted_term.load(Ordering::Acquire) <= vote_to_wire(&metrics.vote).term;
         metrics.current_leader.filter(|_| is_current)
     }
 
     /// The member ID of a node's current replica in this group.
-    pub(crate) fn member_of(&self, node: NodeId) -> u64 {
+    pub(crate) fn member_id(&self, node: NodeId) -> u64 {
         let mut voters = self.raft.voter_ids().filter(|id| node_of(*id) == node);
         voters.next().unwrap_or(node.0)
     }
@@ -283,7 +286,7 @@ impl Group {
     }
 
     /// How far this replica has applied.
-    pub fn applied(&self) -> AppliedAt {
+    pub fn applied(&self) -> AppliedState {
         *self.shared.applied.borrow()
     }
 
@@ -303,25 +306,25 @@ impl Group {
     }
 
     /// Subscribes to changes of the applied position.
-    pub fn watch_applied(&self) -> watch::Receiver<AppliedAt> {
+    pub fn watch_applied(&self) -> watch::Receiver<AppliedState> {
         self.shared.applied.subscribe()
     }
 
     /// Subscribes to committed changes. From now on, recent events are kept in memory.
     pub fn subscribe(&self) -> Subscriber {
-        if let Some(subscriber) = self.shared.feed.subscribe_kept() {
+        if let Some(subscriber) = self.shared.feed.subscribe_if_active() {
             return subscriber;
         }
         // Subscribe under the lock, so that the subscriber never sees part of a batch.
         let machine = self.shared.machine.lock();
         self.shared
             .feed
-            .subscribe(machine.closed(), machine.complete())
+            .subscribe(machine.closed(), machine.complete_revision())
     }
 
     /// Whether the range has subscribers, or had some recently.
-    pub(crate) fn is_followed(&self) -> bool {
-        self.shared.feed.is_on()
+    pub(crate) fn has_subscribers(&self) -> bool {
+        self.shared.feed.is_active()
     }
 
     /// Proposes a command and waits until it is applied on this replica, which must be the leader.
@@ -331,93 +334,100 @@ impl Group {
         &self,
         command: Command,
         deadline: Instant,
-    ) -> impl Future<Output = Result<Proposed, ProposeError>> + Send + '_ {
+    ) -> impl Future<Output = Result<CommittedProposal, ProposeError>> + Send + '_ {
         self.propose_or_wait(command, true, deadline)
     }
 
     /// Like `propose`, but fails instead of waiting if a key is reserved.
-    pub fn propose_at_once(
+    pub fn propose_no_wait(
         &self,
         command: Command,
         deadline: Instant,
-    ) -> impl Future<Output = Result<Proposed, ProposeError>> + Send + '_ {
+    ) -> impl Future<Output = Result<CommittedProposal, ProposeError>> + Send + '_ {
         self.propose_or_wait(command, false, deadline)
     }
 
     fn propose_or_wait(
         &self,
         mut command: Command,
-        waits: bool,
+        waits_for_keys: bool,
         deadline: Instant,
-    ) -> impl Future<Output = Result<Proposed, ProposeError>> + Send + '_ {
+    ) -> impl Future<Output = Result<CommittedProposal, ProposeError>> + Send + '_ {
         let started = Instant::now();
         self.wake();
         self.load.count_command(command.operation.as_ref());
         command.proposed = self.clock.tick().0;
         // Encode before creating the future, so that it holds only the encoded bytes.
         let bytes = CommandBytes::encode(&command);
-        let is_held = self.range != RangeId::META && is_held(command.operation.as_ref());
-        let is_queued = self.queue.is_before(command.operation.as_ref());
+        let is_throttled = self.range != RangeId::META && is_throttled(command.operation.as_ref());
+        let is_queued = self.queue.must_queue(command.operation.as_ref());
         let is_gated = is_gated(command.operation.as_ref());
         drop(command);
-        let way = Way {
-            is_held,
+        let admission = Admission {
+            is_throttled,
             is_queued,
             is_gated,
-            waits,
+            waits_for_keys,
         };
-        self.decide(bytes, way, started, deadline)
+        self.commit_proposal(bytes, admission, started, deadline)
     }
 
     /// The common path of all proposals. Rejects entries that are too large to replicate and applies
     /// backpressure.
-    async fn decide(
+    async fn commit_proposal(
         &self,
         bytes: CommandBytes,
-        way: Way,
+        admission: Admission,
         started: Instant,
         deadline: Instant,
-    ) -> Result<Proposed, ProposeError> {
+    ) -> Result<CommittedProposal, ProposeError> {
         if bytes.len() > ENTRY_MAX_BYTES {
             let bytes = bytes.len();
             return Err(ProposeError::TooLarge { bytes });
         }
-        if way.is_held {
-            let followers = self.acknowledged.majority_memory();
-            let held = self.backlog.hold(bytes.len(), followers, deadline);
+        if admission.is_throttled {
+            let followers = self.replication.majority_memory();
+            let held = self.backlog.throttle(bytes.len(), followers, deadline);
             held.await.map_err(|full| ProposeError::Overloaded {
                 limit_bytes: full.limit_bytes,
                 retry_after: full.retry_after,
             })?;
         }
-        let _permit = if way.is_gated {
+        let _permit = if admission.is_gated {
             Some(self.admit_write(started, deadline).await)
         } else {
             None
         };
         let mut refusals = 0;
-        let mut turn: Option<Turn<'_>> = None;
-        if way.is_queued {
-            turn = Some(self.queued(&bytes, way, None, deadline).await?);
+        let mut ticket: Option<QueueTicket<'_>> = None;
+        if admission.is_queued {
+            ticket = Some(
+                self.wait_in_queue(&bytes, admission, None, deadline)
+                    .await?,
+            );
         }
         loop {
             match self.submit(bytes.clone(), deadline).await {
                 // Boxed: this is rare, and every write's future would be as large.
-                Err(Refused::LeaseExpired) => {
-                    Box::pin(self.renew(refusals, deadline)).await?;
+                Err(SubmitError::LeaseExpired) => {
+                    Box::pin(self.reconfirm_leadership(refusals, deadline)).await?;
                     refusals += 1;
                 }
-                Err(Refused::Final(error)) => return Err(error),
+                Err(SubmitError::Final(error)) => return Err(error),
                 // Commands after the range's end have no effect.
                 Ok((applied, _)) if applied.outcome == ENDED => return Err(ProposeError::Stopped),
                 Ok((applied, _)) if applied.outcome == RESERVED => {
-                    turn = Some(self.queued(&bytes, way, turn.take(), deadline).await?);
+                    ticket = Some(
+                        self.wait_in_queue(&bytes, admission, ticket.take(), deadline)
+                            .await?,
+                    );
                 }
                 Ok((applied, entry)) => {
-                    return Ok(Proposed {
+                    return Ok(CommittedProposal {
                         applied,
                         index: entry.map_or(0, |entry| entry.index),
-                        followers: entry.map_or(Vec::new(), |id| self.acknowledged.of(&id)),
+                        followers: entry
+                            .map_or(Vec::new(), |id| self.replication.followers_with(&id)),
                         consensus: started.elapsed(),
                     });
                 }
@@ -426,66 +436,70 @@ impl Group {
     }
 
     /// Waits until the command's keys are neither reserved nor awaited by an earlier command.
-    async fn queued<'a>(
+    async fn wait_in_queue<'a>(
         &'a self,
         bytes: &CommandBytes,
-        way: Way,
-        turn: Option<Turn<'a>>,
+        admission: Admission,
+        ticket: Option<QueueTicket<'a>>,
         deadline: Instant,
-    ) -> Result<Turn<'a>, ProposeError> {
-        if !way.waits {
+    ) -> Result<QueueTicket<'a>, ProposeError> {
+        if !admission.waits_for_keys {
             return Err(ProposeError::Reserved);
         }
         let command = bytes.decode().map_err(|_| ProposeError::Reserved)?;
         // Boxed: this is rare, and every write's future would be as large.
-        Box::pin(self.await_turn(command.operation.as_ref(), turn, deadline)).await
+        Box::pin(self.await_turn(command.operation.as_ref(), ticket, deadline)).await
     }
 
     async fn submit(
         &self,
         bytes: CommandBytes,
         deadline: Instant,
-    ) -> Result<(Applied, Option<LogId>), Refused> {
+    ) -> Result<(Applied, Option<LogId>), SubmitError> {
         // On high-latency links, many proposals are in flight even under light load.
         let sent = self.proposals.send(bytes, !self.pace.is_far()).await;
         let (receiver, _awaited) = sent.ok_or(ProposeError::Stopped)?;
         if is_planted(Bug::AcknowledgeBeforeLog) && self.is_leader() {
             return Ok((Applied::nothing(Revision::ZERO), None));
         }
-        let patience = self.patience(deadline);
-        let result = match tokio::time::timeout_at(patience, receiver).await {
+        let wait_deadline = self.wait_deadline(deadline);
+        let result = match tokio::time::timeout_at(wait_deadline, receiver).await {
             Ok(Ok(result)) => result,
             Err(_) if is_planted(Bug::AcknowledgeBeforeMajority) => {
                 return Ok((Applied::nothing(Revision::ZERO), None));
             }
-            Ok(Err(_)) | Err(_) => return Err(Refused::Final(ProposeError::Unknown)),
+            Ok(Err(_)) | Err(_) => return Err(SubmitError::Final(ProposeError::Unknown)),
         };
         match result {
             Ok(response) => {
                 let applied = response.data.applied.ok_or(ProposeError::Unknown)?;
                 Ok((*applied, Some(response.log_id)))
             }
-            Err(ClientWriteError::ForwardToLeader(forward)) => Err(refusal(&forward)),
+            Err(ClientWriteError::ForwardToLeader(forward)) => Err(to_submit_error(&forward)),
             Err(
                 ClientWriteError::LogEntryDiscarded(_)
                 | ClientWriteError::ChangeMembershipError(_)
                 | ClientWriteError::PreconditionFailed(_),
-            ) => Err(Refused::Final(ProposeError::Unknown)),
+            ) => Err(SubmitError::Final(ProposeError::Unknown)),
         }
     }
 
     /// When to stop waiting for a result: at the deadline, unless a planted bug shortens it.
-    fn patience(&self, deadline: Instant) -> Instant {
+    fn wait_deadline(&self, deadline: Instant) -> Instant {
         if is_planted(Bug::AcknowledgeBeforeMajority) {
-            return deadline.min(Instant::now() + FAULTY_PATIENCE);
+            return deadline.min(Instant::now() + FAULTY_TIMEOUT);
         }
         deadline
     }
 
     /// A leader that was quiesced or partitioned rejects writes until a majority has responded again. One
     /// confirmation round is normally enough, so this sleeps only after a repeated rejection.
-    async fn renew(&self, refusals: u32, deadline: Instant) -> Result<(), ProposeError> {
-        match tokio::time::timeout_at(deadline, self.rounds.join()).await {
+    async fn reconfirm_leadership(
+        &self,
+        refusals: u32,
+        deadline: Instant,
+    ) -> Result<(), ProposeError> {
+        match tokio::time::timeout_at(deadline, self.read_rounds.join()).await {
             Ok(Ok(_)) if refusals == 0 => {}
             Ok(Ok(_)) => tokio::time::sleep(LEASE_RETRY_PAUSE).await,
             Ok(Err(ReadError::NotLeader { hint })) => {
@@ -503,27 +517,27 @@ impl Group {
     /// acknowledged before the call. Concurrent calls share a confirmation round, but only one that starts
     /// after they arrived (ReadIndex; Ongaro's dissertation, 6.4).
     pub async fn read_barrier(&self, deadline: Instant) -> Result<ReadPoint, ReadError> {
-        let at = self.confirmed(deadline).await?;
-        self.settled(None, at, deadline).await
+        let at = self.confirm_read(deadline).await?;
+        self.await_transactions(None, at, deadline).await
     }
 
     /// The read barrier for a single key.
     ///
     /// # Errors
     /// As [`Group::read_barrier`].
-    pub async fn read_barrier_of(
+    pub async fn read_barrier_for_key(
         &self,
         key: &[u8],
         deadline: Instant,
     ) -> Result<ReadPoint, ReadError> {
-        let at = self.confirmed(deadline).await?;
-        self.settled(Some(key), at, deadline).await
+        let at = self.confirm_read(deadline).await?;
+        self.await_transactions(Some(key), at, deadline).await
     }
 
     /// Waits until this replica has applied every entry committed before the call.
-    async fn confirmed(&self, deadline: Instant) -> Result<AppliedAt, ReadError> {
+    async fn confirm_read(&self, deadline: Instant) -> Result<AppliedState, ReadError> {
         self.wake();
-        let barrier = match tokio::time::timeout_at(deadline, self.rounds.join()).await {
+        let barrier = match tokio::time::timeout_at(deadline, self.read_rounds.join()).await {
             Ok(result) => result?,
             Err(_) => return Err(ReadError::TimedOut),
         };
@@ -537,23 +551,23 @@ impl Group {
         &self,
         barrier: Barrier,
         deadline: Instant,
-    ) -> Result<AppliedAt, ReadError> {
+    ) -> Result<AppliedState, ReadError> {
         let at = self.applied();
-        if barrier.is_passed(&at) {
+        if barrier.is_reached(&at) {
             return Ok(at);
         }
-        self.applied_once(|at| barrier.is_passed(at), deadline)
+        self.wait_applied_until(|at| barrier.is_reached(at), deadline)
             .await
     }
 
-    /// Waits until the applied position satisfies `is_so`.
-    pub(crate) async fn applied_once(
+    /// Waits until the applied position satisfies `predicate`.
+    pub(crate) async fn wait_applied_until(
         &self,
-        is_so: impl FnMut(&AppliedAt) -> bool,
+        predicate: impl FnMut(&AppliedState) -> bool,
         deadline: Instant,
-    ) -> Result<AppliedAt, ReadError> {
+    ) -> Result<AppliedState, ReadError> {
         let mut watch = self.watch_applied();
-        match tokio::time::timeout_at(deadline, watch.wait_for(is_so)).await {
+        match tokio::time::timeout_at(deadline, watch.wait_for(predicate)).await {
             Ok(Ok(at)) => Ok(*at),
             Ok(Err(_)) => Err(ReadError::Stopped),
             Err(_) => Err(ReadError::TimedOut),
@@ -563,30 +577,30 @@ impl Group {
     /// Returns a lease owned by this range, as applied on this replica, and its remaining time.
     pub fn lease(&self, id: LeaseId) -> Option<(Lease, Duration)> {
         let lease = *self.shared.machine.lock().leases().get(id)?;
-        let now = self.opened.elapsed();
-        let measured = self.lease_timer.lock().remaining(id, lease.renewed, now);
+        let now = self.opened_at.elapsed();
+        let size_estimate = self.lease_timer.lock().remaining(id, lease.renewed, now);
         // The timer starts shortly after the entry is applied.
-        let left = measured.unwrap_or(Duration::from_micros(lease.remaining));
-        Some((lease, left))
+        let remaining = size_estimate.unwrap_or(Duration::from_micros(lease.remaining));
+        Some((lease, remaining))
     }
 
     /// The keys of this range that are attached to a lease, as applied on this replica.
-    pub fn lease_keys(&self, name: LeaseName) -> Vec<Bytes> {
+    pub fn lease_keys(&self, name: LeaseKey) -> Vec<Bytes> {
         let machine = self.shared.machine.lock();
         machine.leases().keys_of(name).cloned().collect()
     }
 
     /// Up to `limit` leases that this range owns or has keys attached to, in ID order starting at `from`.
-    pub fn leases_from(&self, from: LeaseId, limit: usize) -> Vec<LeaseName> {
+    pub fn leases_from(&self, from: LeaseId, limit: usize) -> Vec<LeaseKey> {
         self.shared.machine.lock().leases().all_from(from, limit)
     }
 
     /// Calls `look` with the revision counter of an etcd keyspace. The counter covers every write that is
     /// visible in the table.
-    pub fn etcd<T>(&self, look: impl FnOnce(&Revisions) -> T) -> T {
+    pub fn etcd<T>(&self, read: impl FnOnce(&Revisions) -> T) -> T {
         match self.shared.machine.lock().etcd() {
-            Some(revisions) => look(revisions),
-            None => look(&Revisions::default()),
+            Some(revisions) => read(revisions),
+            None => read(&Revisions::default()),
         }
     }
 
@@ -596,32 +610,32 @@ impl Group {
     }
 
     /// Up to `limit` leases after `after` that other ranges own and that keys of this range are attached to.
-    pub fn foreign_leases(&self, after: Option<LeaseName>, limit: usize) -> Vec<LeaseName> {
+    pub fn foreign_leases(&self, after: Option<LeaseKey>, limit: usize) -> Vec<LeaseKey> {
         self.shared.machine.lock().leases().foreign(after, limit)
     }
 
     /// The lease commands to propose now.
-    pub(crate) fn leases_due(&self) -> Due {
+    pub(crate) fn leases_due(&self) -> DueCommands {
         // Fast path: most ranges own no leases.
         if self.shared.machine.lock().leases().is_empty() || !self.is_leader() {
-            self.lease_timer.lock().rest();
-            return Due::default();
+            self.lease_timer.lock().reset();
+            return DueCommands::default();
         }
         let term = self.raft.metrics().borrow_watched().current_term;
         let machine = self.shared.machine.lock();
-        let now = self.opened.elapsed();
-        self.lease_timer.lock().look(now, term, machine.leases())
+        let now = self.opened_at.elapsed();
+        self.lease_timer.lock().poll(now, term, machine.leases())
     }
 
-    /// Extends `near`, a timeout for a low-latency network, by the time needed to reach the leader and for
+    /// Extends `base_timeout`, a timeout for a low-latency network, by the time needed to reach the leader and for
     /// the leader to reach a majority.
-    pub fn time_for(&self, near: Duration) -> Duration {
-        near + 2 * self.pace.patience()
+    pub fn scaled_timeout(&self, base_timeout: Duration) -> Duration {
+        base_timeout + 2 * self.pace.rpc_margin()
     }
 
     /// Whether the replica is quiesced: its ticks are off because the range is idle.
-    pub fn is_quiet(&self) -> bool {
-        self.quiet.load(Ordering::Relaxed)
+    pub fn is_quiesced(&self) -> bool {
+        self.quiesced.load(Ordering::Relaxed)
     }
 
     /// Transfers leadership to another voter, and waits until this replica is no longer the leader.
@@ -629,27 +643,35 @@ impl Group {
     /// # Errors
     ///
     /// [`ProposeError::Unknown`] if it is still the leader at the deadline.
-    pub async fn move_leader(&self, to: NodeId, deadline: Instant) -> Result<(), ProposeError> {
+    pub async fn transfer_leadership(
+        &self,
+        to: NodeId,
+        deadline: Instant,
+    ) -> Result<(), ProposeError> {
         self.wake();
-        self.hand_to(self.member_of(to), deadline).await
+        self.transfer_to_member(self.member_id(to), deadline).await
     }
 
-    /// As [`Group::move_leader`], but takes a member ID.
-    pub(crate) async fn hand_to(&self, member: u64, deadline: Instant) -> Result<(), ProposeError> {
+    /// As [`Group::transfer_leadership`], but takes a member ID.
+    pub(crate) async fn transfer_to_member(
+        &self,
+        member: u64,
+        deadline: Instant,
+    ) -> Result<(), ProposeError> {
         // openraft would stop serving for the rest of the term, and never campaign.
         if member == self.id {
             return Ok(());
         }
-        self.give_up_lease(deadline).await;
-        self.rounds.end_with_term();
+        self.release_lease(deadline).await;
+        self.read_rounds.disable_for_term();
         self.start_transfer(member);
-        let asked = self.raft.trigger().transfer_leader(member).await;
-        asked.map_err(|_| ProposeError::Stopped)?;
+        let triggered = self.raft.trigger().transfer_leader(member).await;
+        triggered.map_err(|_| ProposeError::Stopped)?;
         while self.is_leader() {
             if Instant::now() >= deadline {
                 return Err(ProposeError::Unknown);
             }
-            tokio::time::sleep(MOVE_POLL).await;
+            tokio::time::sleep(TRANSFER_POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -657,66 +679,66 @@ impl Group {
     /// Marks the group as active and restarts its ticks, except on a follower: the follower's request wakes
     /// the leader, which then wakes the follower.
     pub(crate) fn wake(&self) {
-        self.uses.fetch_add(1, Ordering::Relaxed);
+        self.activity.fetch_add(1, Ordering::Relaxed);
         self.pace.set_idle(false);
-        if self.is_quiet() && self.leader_id().is_none_or(|leader| leader == self.id) {
+        if self.is_quiesced() && self.leader_id().is_none_or(|leader| leader == self.id) {
             self.start_ticks();
         }
     }
 
     /// Unquiesces the group after a message from a leader or candidate.
     pub(crate) fn wake_by_leader(&self) {
-        if self.is_quiet() {
+        if self.is_quiesced() {
             self.start_ticks();
         }
     }
 
     pub(crate) fn start_ticks(&self) {
-        self.uses.fetch_add(1, Ordering::Relaxed);
+        self.activity.fetch_add(1, Ordering::Relaxed);
         self.pace.set_idle(false);
-        let _switching = self.quiet_term.lock();
-        self.quiet.store(false, Ordering::Release);
+        let _switching = self.quiesced_term.lock();
+        self.quiesced.store(false, Ordering::Release);
         self.raft.runtime_config().tick(true);
     }
 
     pub(crate) fn stop_ticks(&self, term: u64) {
-        let mut switching = self.quiet_term.lock();
+        let mut switching = self.quiesced_term.lock();
         *switching = term;
-        self.quiet.store(true, Ordering::Release);
+        self.quiesced.store(true, Ordering::Release);
         self.raft.runtime_config().tick(false);
     }
 }
 
 /// The conditions that a command waits for before it is proposed.
 #[derive(Clone, Copy)]
-struct Way {
+struct Admission {
     /// Wait while memory is full.
-    is_held: bool,
+    is_throttled: bool,
     /// Earlier commands are waiting for one of its keys.
     is_queued: bool,
     /// Wait while a scan pauses writes.
     is_gated: bool,
     /// Wait for reserved keys instead of failing.
-    waits: bool,
+    waits_for_keys: bool,
 }
 
 /// Why one submission failed.
-enum Refused {
+enum SubmitError {
     LeaseExpired,
     Final(ProposeError),
 }
 
-impl From<ProposeError> for Refused {
+impl From<ProposeError> for SubmitError {
     fn from(error: ProposeError) -> Self {
-        Refused::Final(error)
+        SubmitError::Final(error)
     }
 }
 
-fn refusal(forward: &ForwardToLeader<Consensus>) -> Refused {
+fn to_submit_error(forward: &ForwardToLeader<Consensus>) -> SubmitError {
     if matches!(forward.reason, ForwardReason::LeaseExpired) {
-        return Refused::LeaseExpired;
+        return SubmitError::LeaseExpired;
     }
-    Refused::Final(ProposeError::NotLeader {
+    SubmitError::Final(ProposeError::NotLeader {
         hint: forward.leader_id.map(node_of),
     })
 }

@@ -11,17 +11,17 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
-use crate::consensus::types::{CommandBytes, Waiting, Written};
+use crate::consensus::types::{CommandBytes, OneshotResponder, ProposalResult};
 use crate::group::RangeRaft;
 
 /// Proposals are not batched while fewer than this are in flight.
-const BUSY: usize = 32;
+const BATCHING_THRESHOLD: usize = 32;
 /// A batch of this size is sent immediately. A larger one would save little and leave CPUs idle.
 const BATCH_FULL: usize = 128;
 /// Maximum time that a batch waits for earlier proposals.
-const HOLD: Duration = Duration::from_millis(5);
+const BATCH_DELAY_MAX: Duration = Duration::from_millis(5);
 
-type Proposal = (CommandBytes, Waiting<Written>);
+type Proposal = (CommandBytes, OneshotResponder<ProposalResult>);
 
 /// The proposals of one group.
 pub(crate) struct Proposals {
@@ -37,26 +37,26 @@ struct Inner {
 #[derive(Default)]
 struct State {
     /// Proposals with a waiting caller, including those in `batch`.
-    awaited: usize,
+    in_flight: usize,
     batch: Vec<Proposal>,
     /// Whether a task is running that will send `batch`.
-    is_gathering: bool,
+    is_batching: bool,
 }
 
 impl State {
     fn is_due(&self) -> bool {
-        self.batch.len() >= self.awaited.min(BATCH_FULL)
+        self.batch.len() >= self.in_flight.min(BATCH_FULL)
     }
 }
 
 /// Counts a proposal as in flight until dropped.
-pub(crate) struct Awaited<'a>(&'a Inner);
+pub(crate) struct InFlightGuard<'a>(&'a Inner);
 
-impl Drop for Awaited<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
-        state.awaited -= 1;
-        if state.is_gathering && state.is_due() {
+        state.in_flight -= 1;
+        if state.is_batching && state.is_due() {
             self.0.due.notify_one();
         }
     }
@@ -77,35 +77,35 @@ impl Proposals {
         &self,
         command: CommandBytes,
         may_wait: bool,
-    ) -> Option<(oneshot::Receiver<Written>, Awaited<'_>)> {
-        let (sender, answer) = oneshot::channel();
-        let (at_once, awaited) = self.admit((command, Waiting(sender)), may_wait);
-        if let Some((command, waiting)) = at_once {
-            let sent = self.inner.raft.client_write_ff(command, Some(waiting));
+    ) -> Option<(oneshot::Receiver<ProposalResult>, InFlightGuard<'_>)> {
+        let (sender, receiver) = oneshot::channel();
+        let (immediate, guard) = self.admit((command, OneshotResponder(sender)), may_wait);
+        if let Some((command, responder)) = immediate {
+            let sent = self.inner.raft.client_write_ff(command, Some(responder));
             sent.await.ok()?;
         }
-        Some((answer, awaited))
+        Some((receiver, guard))
     }
 
     /// Counts a proposal and adds it to the batch, or returns it if it should be sent immediately.
-    fn admit(&self, proposal: Proposal, may_wait: bool) -> (Option<Proposal>, Awaited<'_>) {
+    fn admit(&self, proposal: Proposal, may_wait: bool) -> (Option<Proposal>, InFlightGuard<'_>) {
         let mut state = self.inner.state.lock();
-        let waits = state.is_gathering || may_wait && state.awaited >= BUSY;
-        state.awaited += 1;
-        let awaited = Awaited(&self.inner);
-        if !waits {
-            return (Some(proposal), awaited);
+        let should_batch = state.is_batching || may_wait && state.in_flight >= BATCHING_THRESHOLD;
+        state.in_flight += 1;
+        let guard = InFlightGuard(&self.inner);
+        if !should_batch {
+            return (Some(proposal), guard);
         }
         state.batch.push(proposal);
         let is_due = state.is_due();
-        let is_first = !std::mem::replace(&mut state.is_gathering, true);
+        let is_first = !std::mem::replace(&mut state.is_batching, true);
         drop(state);
         if is_first {
             tokio::spawn(self.inner.clone().run());
         } else if is_due {
             self.inner.due.notify_one();
         }
-        (None, awaited)
+        (None, guard)
     }
 }
 
@@ -119,15 +119,15 @@ impl Inner {
                 }
             };
             // Earlier proposals may never complete.
-            let _ = tokio::time::timeout(HOLD, due).await;
+            let _ = tokio::time::timeout(BATCH_DELAY_MAX, due).await;
             let batch = std::mem::take(&mut self.state.lock().batch);
-            for (command, waiting) in batch {
+            for (command, responder) in batch {
                 // See `send`.
-                let _ = self.raft.client_write_ff(command, Some(waiting)).await;
+                let _ = self.raft.client_write_ff(command, Some(responder)).await;
             }
             let mut state = self.state.lock();
-            state.is_gathering = !state.batch.is_empty();
-            if !state.is_gathering {
+            state.is_batching = !state.batch.is_empty();
+            if !state.is_batching {
                 return;
             }
         }

@@ -15,7 +15,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 use parking_lot::Mutex;
 use quorate_cluster::node_clock::NodeClock;
-use quorate_cluster::replica_ids::{added_of, node_of};
+use quorate_cluster::replica_ids::{generation_of, node_of};
 use quorate_cluster::transport::{Calls, Class};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::append_response::Kind;
@@ -24,11 +24,11 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId};
 use tokio::sync::oneshot;
 
-use crate::consensus::network::Acknowledged;
+use crate::consensus::network::ReplicationState;
 use crate::consensus::pace::Pace;
-use crate::consensus::state_machine::AppliedAt;
+use crate::consensus::state_machine::AppliedState;
 use crate::consensus::types::{Vote, log_id_term, vote_to_wire};
-use crate::group::wrong_leases::WrongLeases;
+use crate::group::faulty_leases::FaultyLeases;
 use crate::group::{RangeRaft, ReadError, leader_calls};
 
 /// Timeout of a round on a low-latency network.
@@ -48,36 +48,36 @@ pub(crate) struct Barrier {
     /// The term of the confirmed leader, or 0 if unknown.
     pub(crate) term: u64,
     /// The read index: the leader's commit index, or the index of the first entry of its term.
-    pub(crate) index: u64,
+    pub(crate) read_index: u64,
 }
 
 impl Barrier {
     /// Whether a read may be served at `at`. An applied entry from a later term also suffices, because it
     /// follows everything committed before it. The read index itself may never be reached: the confirmed
     /// leader's first entry can be lost if no majority stored it.
-    pub(crate) fn is_passed(&self, at: &AppliedAt) -> bool {
-        at.index >= self.index || self.term != 0 && at.term > self.term
+    pub(crate) fn is_reached(&self, at: &AppliedState) -> bool {
+        at.index >= self.read_index || self.term != 0 && at.term > self.term
     }
 }
 
 /// A leader's vote and its voters.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Led {
+struct LeaderState {
     vote: Vote,
     /// Two sets during joint consensus, when a majority of each is required.
     voters: Vec<BTreeSet<u64>>,
 }
 
-impl Led {
-    fn is_majority(&self, of: &BTreeSet<u64>) -> bool {
+impl LeaderState {
+    fn is_majority(&self, members: &BTreeSet<u64>) -> bool {
         let mut sets = self.voters.iter();
-        sets.all(|voters| voters.intersection(of).count() * 2 > voters.len())
+        sets.all(|voters| voters.intersection(members).count() * 2 > voters.len())
     }
 }
 
 /// The rounds of one group.
 #[derive(Debug)]
-pub struct Rounds {
+pub struct ReadRounds {
     inner: Arc<Inner>,
 }
 
@@ -89,11 +89,11 @@ struct Inner {
     /// This replica's Raft member ID.
     id: u64,
     pace: Arc<Pace>,
-    acknowledged: Arc<Acknowledged>,
+    replication: Arc<ReplicationState>,
     state: Mutex<State>,
     /// The term in which this leader started a leadership transfer, or 0.
-    handed_over: AtomicU64,
-    wrong_leases: WrongLeases,
+    transfer_term: AtomicU64,
+    faulty_leases: FaultyLeases,
 }
 
 #[derive(Debug, Default)]
@@ -102,27 +102,27 @@ struct State {
     running: bool,
 }
 
-impl Rounds {
+impl ReadRounds {
     pub(crate) fn new(
         raft: RangeRaft,
         calls: Arc<Calls>,
         range: RangeId,
         id: u64,
         pace: Arc<Pace>,
-        acknowledged: Arc<Acknowledged>,
+        replication: Arc<ReplicationState>,
         clock: Arc<NodeClock>,
-    ) -> Rounds {
-        Rounds {
+    ) -> ReadRounds {
+        ReadRounds {
             inner: Arc::new(Inner {
                 raft,
                 calls,
                 range,
                 id,
                 pace,
-                acknowledged,
+                replication,
                 state: Mutex::default(),
-                handed_over: AtomicU64::new(0),
-                wrong_leases: WrongLeases::new(clock),
+                transfer_term: AtomicU64::new(0),
+                faulty_leases: FaultyLeases::new(clock),
             }),
         }
     }
@@ -131,9 +131,9 @@ impl Rounds {
     ///
     /// The leader also rejects writes for the rest of its term. If the transfer target is down, the term ends
     /// when the followers' election timers expire, and a confirmation round would reset them.
-    pub(crate) fn end_with_term(&self) {
+    pub(crate) fn disable_for_term(&self) {
         let term = self.inner.raft.metrics().borrow_watched().current_term;
-        self.inner.handed_over.store(term, Ordering::Relaxed);
+        self.inner.transfer_term.store(term, Ordering::Relaxed);
     }
 
     /// Waits for the next round, and returns the position that the read must see applied.
@@ -151,7 +151,7 @@ impl Rounds {
     }
 }
 
-impl Rounds {
+impl ReadRounds {
     /// Like `join`, for a follower's ReadIndex request. Fails instead of forwarding if this node is not the
     /// leader.
     pub(crate) async fn join_as_leader(&self) -> Result<Barrier, ReadError> {
@@ -185,7 +185,7 @@ impl Inner {
             if self.pace.is_far() {
                 let rounds = self.clone();
                 tokio::spawn(async move { rounds.serve(waiting).await });
-                tokio::time::sleep(self.pace.majority() / FAR_ROUNDS).await;
+                tokio::time::sleep(self.pace.majority_round_trip() / FAR_ROUNDS).await;
             } else {
                 self.serve(waiting).await;
             }
@@ -207,8 +207,8 @@ impl Inner {
     async fn confirm(&self) -> Result<Barrier, ReadError> {
         let leader = self.raft.server_metrics().borrow_watched().current_leader;
         match leader {
-            Some(leader) if leader != self.id => self.ask(node_of(leader)).await,
-            Some(_) | None => self.confirm_here().await,
+            Some(leader) if leader != self.id => self.confirm_via_leader(node_of(leader)).await,
+            Some(_) | None => self.confirm_as_leader().await,
         }
     }
 
@@ -217,13 +217,15 @@ impl Inner {
     /// openraft's own round is not sufficient. It counts the response to an AppendEntries sent before the
     /// read if a later request ends at the same entry, so two delayed responses could confirm a leader that
     /// was deposed long ago.
-    async fn confirm_here(&self) -> Result<Barrier, ReadError> {
+    async fn confirm_as_leader(&self) -> Result<Barrier, ReadError> {
         let round = async {
-            let round = tokio::time::timeout(self.patience(), self.round());
+            let round = tokio::time::timeout(self.timeout(), self.round());
             round.await.unwrap_or(Err(ReadError::NoMajority))
         };
-        if WrongLeases::are_planted() {
-            self.wrong_leases.around(&self.raft, self.id, round).await
+        if FaultyLeases::are_planted() {
+            self.faulty_leases
+                .wrap_round(&self.raft, self.id, round)
+                .await
         } else {
             round.await
         }
@@ -232,42 +234,44 @@ impl Inner {
     /// Retries until a majority has responded, as long as this node is the leader.
     async fn round(&self) -> Result<Barrier, ReadError> {
         loop {
-            let led = self.led();
-            let (barrier, is_confirmed) = futures::join!(self.index(), async {
-                match &led {
-                    Some(led) => is_planted(Bug::LeaseReads) || self.is_confirmed(led).await,
+            let leader_state = self.leader_state();
+            let (barrier, is_confirmed) = futures::join!(self.read_index(), async {
+                match &leader_state {
+                    Some(leader_state) => {
+                        is_planted(Bug::LeaseReads) || self.is_confirmed(leader_state).await
+                    }
                     None => false,
                 }
             });
             let barrier = barrier?;
             // The membership, and with it the quorum, may have changed during the round.
-            if is_confirmed && self.led() == led {
+            if is_confirmed && self.leader_state() == leader_state {
                 return Ok(barrier);
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 
-    fn patience(&self) -> Duration {
-        ROUND_TIMEOUT + 2 * self.pace.patience()
+    fn timeout(&self) -> Duration {
+        ROUND_TIMEOUT + 2 * self.pace.rpc_margin()
     }
 
     /// The current vote and voters, if this node is the leader and is not transferring leadership.
-    fn led(&self) -> Option<Led> {
+    fn leader_state(&self) -> Option<LeaderState> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         // The metrics show the vote on disk, which a new leader marks as committed only afterwards.
-        let leads = metrics.current_leader == Some(self.id) && metrics.vote.committed;
-        let has_left = self.handed_over.load(Ordering::Relaxed) == metrics.current_term;
-        (leads && !has_left).then(|| Led {
+        let is_leader = metrics.current_leader == Some(self.id) && metrics.vote.committed;
+        let is_transferring = self.transfer_term.load(Ordering::Relaxed) == metrics.current_term;
+        (is_leader && !is_transferring).then(|| LeaderState {
             vote: metrics.vote,
             voters: membership.get_joint_config().clone(),
         })
     }
 
     /// The read index: the commit index, or the index of the leader's first entry.
-    async fn index(&self) -> Result<Barrier, ReadError> {
+    async fn read_index(&self) -> Result<Barrier, ReadError> {
         let mut read = self.raft.get_read_log_id(ReadPolicy::LeaseRead).await;
         if let Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) = read {
             read = self.raft.get_read_log_id(ReadPolicy::ReadIndex).await;
@@ -275,7 +279,7 @@ impl Inner {
         match read {
             Ok((read, _applied)) => Ok(Barrier {
                 term: log_id_term(read.log_id()),
-                index: read.index(),
+                read_index: read.index(),
             }),
             Err(RaftError::APIError(error)) => Err(match error {
                 LinearizableReadError::ForwardToLeader(forward) => ReadError::NotLeader {
@@ -289,32 +293,34 @@ impl Inner {
 
     /// Sends each voter an empty AppendEntries. A voter that accepts it has seen no higher term, so a
     /// majority proves that no newer leader existed when this was called (Ongaro's dissertation, 6.4).
-    async fn is_confirmed(&self, led: &Led) -> bool {
+    async fn is_confirmed(&self, leader_state: &LeaderState) -> bool {
         // These appends would keep followers from electing another leader.
-        if self.acknowledged.is_muted.load(Ordering::Relaxed) {
+        if self.replication.is_muted.load(Ordering::Relaxed) {
             return false;
         }
         let append = wire::AppendRequest {
-            vote: Some(vote_to_wire(&led.vote)),
+            vote: Some(vote_to_wire(&leader_state.vote)),
             ..wire::AppendRequest::default()
         };
-        let patience = RESEND_AFTER + 2 * self.pace.patience();
-        let voters: BTreeSet<u64> = led.voters.iter().flatten().copied().collect();
-        let mut answers: FuturesUnordered<_> = voters
+        let timeout = RESEND_AFTER + 2 * self.pace.rpc_margin();
+        let voters: BTreeSet<u64> = leader_state.voters.iter().flatten().copied().collect();
+        let mut responses: FuturesUnordered<_> = voters
             .into_iter()
             .filter(|id| *id != self.id)
             .map(|voter| {
-                let to = (node_of(voter), added_of(voter));
+                let to = (node_of(voter), generation_of(voter));
                 let (class, body) = (Class::Consensus, Body::Append(append.clone()));
-                let answer = self.calls.call_one(to, class, self.range.0, body, patience);
-                async move { (voter, answer.await) }
+                let response = self
+                    .calls
+                    .call_replica(to, class, self.range.0, body, timeout);
+                async move { (voter, response.await) }
             })
             .collect();
         let mut confirmed = BTreeSet::from([self.id]);
-        while !led.is_majority(&confirmed) {
-            match answers.next().await {
-                Some((voter, Ok(Body::AppendResponse(answer))))
-                    if answer.kind() == Kind::Success =>
+        while !leader_state.is_majority(&confirmed) {
+            match responses.next().await {
+                Some((voter, Ok(Body::AppendResponse(response))))
+                    if response.kind() == Kind::Success =>
                 {
                     confirmed.insert(voter);
                 }
@@ -326,14 +332,17 @@ impl Inner {
     }
 
     /// A follower's round: asks the leader to run a round and return the read index.
-    async fn ask(&self, leader: NodeId) -> Result<Barrier, ReadError> {
-        if self.acknowledged.unreachable_leader.load(Ordering::Relaxed) == leader.0 {
+    async fn confirm_via_leader(&self, leader: NodeId) -> Result<Barrier, ReadError> {
+        if self.replication.unreachable_leader.load(Ordering::Relaxed) == leader.0 {
             return Err(ReadError::NotLeader { hint: None });
         }
         let group = (&self.raft, &*self.calls, self.range);
-        let question = Body::ReadIndex(wire::ReadIndexRequest {});
-        let answer = leader_calls::ask(group, leader, question, self.patience()).await?;
-        let wire::LogId { term, index } = answer.log_id.unwrap_or_default();
-        Ok(Barrier { term, index })
+        let request = Body::ReadIndex(wire::ReadIndexRequest {});
+        let response = leader_calls::call_leader(group, leader, request, self.timeout()).await?;
+        let wire::LogId {
+            term,
+            index: read_index,
+        } = response.log_id.unwrap_or_default();
+        Ok(Barrier { term, read_index })
     }
 }

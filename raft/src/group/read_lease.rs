@@ -23,15 +23,15 @@ const RENEW_AFTER: Duration = Duration::from_millis(300);
 const UNUSED_MAX: Duration = Duration::from_secs(10);
 
 /// A replica's in-memory state of its own read lease. It does not survive a restart.
-pub(crate) struct OwnLease {
-    lasts: Duration,
+pub(crate) struct ReadLeaseState {
+    duration: Duration,
     state: Mutex<State>,
 }
 
-impl OwnLease {
-    pub(crate) fn new(lasts: Duration) -> OwnLease {
-        OwnLease {
-            lasts,
+impl ReadLeaseState {
+    pub(crate) fn new(duration: Duration) -> ReadLeaseState {
+        ReadLeaseState {
+            duration,
             state: Mutex::default(),
         }
     }
@@ -39,22 +39,22 @@ impl OwnLease {
 
 #[derive(Default)]
 struct State {
-    held: Option<Held>,
+    held: Option<HeldLease>,
     /// The time and skew bound of the last read that needed a lease. `None` if no renewal task runs.
-    wanted: Option<(Instant, Duration)>,
+    last_read: Option<(Instant, Duration)>,
     /// The term in which the lease was released. It is not acquired again in that term.
-    given_up_in: u64,
+    released_term: u64,
 }
 
 #[derive(Clone, Copy)]
-struct Held {
+struct HeldLease {
     term: u64,
     bound: Duration,
     /// Expiry on both clocks: the wall clock can be set back, and the monotonic clock stops during suspend.
     until: (Instant, Timestamp),
 }
 
-fn command_of(lease: ReadLease) -> Command {
+fn lease_command(lease: ReadLease) -> Command {
     Command {
         operation: Some(command::Operation::ReadLease(lease)),
         ..Command::default()
@@ -62,7 +62,7 @@ fn command_of(lease: ReadLease) -> Command {
 }
 
 impl Group {
-    /// Like [`Group::read_barrier_of`], for a key or the whole range, but uses this leader's read lease. It
+    /// Like [`Group::read_barrier_for_key`], for a key or the whole range, but uses this leader's read lease. It
     /// is correct if clock skew is at most `bound`. Returns `None` if this replica holds no lease, or if a
     /// replica's clock is known to exceed the bound.
     pub async fn read_by_lease(
@@ -75,25 +75,31 @@ impl Group {
             return None;
         }
         let now = Instant::now();
-        let (held, is_renewed) = {
+        let (held, is_renewing) = {
             let mut state = self.lease.state.lock();
-            (state.held, state.wanted.replace((now, bound)).is_some())
+            (state.held, state.last_read.replace((now, bound)).is_some())
         };
-        if !is_renewed {
-            tokio::spawn(self.clone().keep_lease());
+        if !is_renewing {
+            tokio::spawn(self.clone().run_lease_renewal());
         }
         held.filter(|held| {
-            held.bound == bound && now < held.until.0 && self.clock.own() < held.until.1
+            held.bound == bound && now < held.until.0 && self.clock.local_now() < held.until.1
         })?;
         self.wake();
         // A follower may apply a committed entry before the leader does.
-        let index = self.acknowledged.told_committed();
+        let index = self.replication.sent_commit_index();
         Some(
             match self
-                .await_applied(Barrier { term: 0, index }, deadline)
+                .await_applied(
+                    Barrier {
+                        term: 0,
+                        read_index: index,
+                    },
+                    deadline,
+                )
                 .await
             {
-                Ok(at) => self.settled(key, at, deadline).await,
+                Ok(at) => self.await_transactions(key, at, deadline).await,
                 Err(error) => Err(error),
             },
         )
@@ -107,57 +113,64 @@ impl Group {
     }
 
     /// Renews the lease while this replica is the leader and reads keep arriving.
-    async fn keep_lease(self: Arc<Self>) {
+    async fn run_lease_renewal(self: Arc<Self>) {
         loop {
-            let (began, leads) = (
+            let (started, leader_term) = (
                 Instant::now(),
-                self.leads_in().filter(|_| !self.has_ended()),
+                self.leader_term().filter(|_| !self.has_ended()),
             );
             let (term, bound) = {
                 let mut state = self.lease.state.lock();
-                let wanted = state.wanted.filter(|(at, _)| at.elapsed() < UNUSED_MAX);
-                let Some((term, (_, bound))) =
-                    leads.filter(|it| *it != state.given_up_in).zip(wanted)
+                let last_read = state.last_read.filter(|(at, _)| at.elapsed() < UNUSED_MAX);
+                let Some((term, (_, bound))) = leader_term
+                    .filter(|it| *it != state.released_term)
+                    .zip(last_read)
                 else {
-                    state.wanted = None;
+                    state.last_read = None;
                     return;
                 };
                 (term, bound)
             };
-            let lasts = self.lease.lasts;
-            let until = (began + lasts, self.clock.own().saturating_add(lasts));
-            let said = ReadLease {
+            let duration = self.lease.duration;
+            let until = (
+                started + duration,
+                self.clock.local_now().saturating_add(duration),
+            );
+            let proposed = ReadLease {
                 term,
                 ends: until.1.saturating_add(bound).0,
-                lasts: (lasts + bound).as_micros() as u64,
+                lasts: (duration + bound).as_micros() as u64,
             };
-            let is_committed = self.propose(command_of(said), until.0).await.is_ok();
+            let is_committed = self.propose(lease_command(proposed), until.0).await.is_ok();
             let in_force = self.shared.machine.lock().read_lease();
-            if is_committed && in_force.is_some_and(|it| it.term == term && it.ends >= said.ends) {
+            if is_committed
+                && in_force.is_some_and(|it| it.term == term && it.ends >= proposed.ends)
+            {
                 let mut state = self.lease.state.lock();
-                state.held = (state.given_up_in != term).then_some(Held { term, bound, until });
+                state.held =
+                    (state.released_term != term).then_some(HeldLease { term, bound, until });
             }
-            tokio::time::sleep_until(began + RENEW_AFTER).await;
+            tokio::time::sleep_until(started + RENEW_AFTER).await;
         }
     }
 
     /// Stops lease reads for this term and logs the release, so that the next leader need not wait.
-    pub(super) async fn give_up_lease(&self, deadline: Instant) {
-        let Some(term) = self.leads_in() else {
+    pub(super) async fn release_lease(&self, deadline: Instant) {
+        let Some(term) = self.leader_term() else {
             return;
         };
         let held = {
             let mut state = self.lease.state.lock();
-            state.given_up_in = term;
+            state.released_term = term;
             state.held.take()
         };
         if held.is_some_and(|held| held.term == term && Instant::now() < held.until.0) {
-            let given_up = ReadLease {
+            let release = ReadLease {
                 term,
                 ..ReadLease::default()
             };
             // If this fails, the next leader waits for the lease to expire.
-            let _ = self.propose(command_of(given_up), deadline).await;
+            let _ = self.propose(lease_command(release), deadline).await;
         }
     }
 }

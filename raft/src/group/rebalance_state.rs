@@ -17,17 +17,17 @@ pub(crate) struct MoveState {
     /// Whether a background step is in progress.
     pub(crate) is_busy: AtomicBool,
     /// The move's number, and when its target node was last reachable.
-    heard: Mutex<Option<(u32, Instant)>>,
+    last_reachable: Mutex<Option<(u32, Instant)>>,
 }
 
 impl MoveState {
     /// How long the target node has been unreachable.
     pub(crate) fn silence(&self, number: u32, is_heard: bool) -> Duration {
-        let mut heard = self.heard.lock();
-        match *heard {
-            Some((known, at)) if known == number && !is_heard => at.elapsed(),
+        let mut last_reachable = self.last_reachable.lock();
+        match *last_reachable {
+            Some((period, at)) if period == number && !is_heard => at.elapsed(),
             _ => {
-                *heard = Some((number, Instant::now()));
+                *last_reachable = Some((number, Instant::now()));
                 Duration::ZERO
             }
         }
@@ -36,7 +36,7 @@ impl MoveState {
 
 /// Delay between all reachable nodes learning of a split and the range's end. By then earlier requests have
 /// finished, and later ones can find the successors.
-const NOTICE: Duration = Duration::from_millis(300);
+const NOTICE_DELAY: Duration = Duration::from_millis(300);
 /// Maximum time to wait for all nodes to learn of a split.
 const NOTICE_MAX: Duration = Duration::from_secs(3);
 
@@ -51,7 +51,7 @@ pub(crate) struct SplitState {
 struct Notice {
     epoch: u64,
     since: Instant,
-    all_since: Option<Instant>,
+    all_known_since: Option<Instant>,
 }
 
 impl SplitState {
@@ -63,64 +63,68 @@ impl SplitState {
         let notice = noticed.get_or_insert(Notice {
             epoch,
             since: now,
-            all_since: None,
+            all_known_since: None,
         });
-        if notice.all_since.is_none() && all_know(notice.epoch) {
-            notice.all_since = Some(now);
+        if notice.all_known_since.is_none() && all_know(notice.epoch) {
+            notice.all_known_since = Some(now);
         }
         notice
-            .all_since
-            .is_some_and(|since| since.elapsed() >= NOTICE)
+            .all_known_since
+            .is_some_and(|since| since.elapsed() >= NOTICE_DELAY)
             || notice.since.elapsed() >= NOTICE_MAX
     }
 }
 
 /// A leader's state for its range's merge.
 #[derive(Default)]
-pub(crate) struct MergeState(Mutex<Option<Begun>>);
+pub(crate) struct MergeState(Mutex<Option<MergeProgress>>);
 
 #[derive(Clone, Copy)]
-pub(crate) struct Begun {
+pub(crate) struct MergeProgress {
     pub(crate) number: u64,
     /// When this leader learned of the merge.
     pub(crate) since: Instant,
     /// When both ranges were found on the same nodes.
-    pub(crate) together: Option<Instant>,
+    pub(crate) colocated_at: Option<Instant>,
     /// When the ranges became ready for the hold.
-    pub(crate) ready: Option<Instant>,
+    pub(crate) ready_at: Option<Instant>,
     /// An upper bound on the index of the `Hold` entry.
     pub(crate) held_at: Option<u64>,
 }
 
 impl MergeState {
     /// Updates and returns the state of a merge.
-    pub(crate) fn note(&self, number: u64, change: impl FnOnce(&mut Begun)) -> Begun {
+    pub(crate) fn update(
+        &self,
+        number: u64,
+        change: impl FnOnce(&mut MergeProgress),
+    ) -> MergeProgress {
         let mut state = self.0.lock();
-        let known = state.filter(|known| known.number == number);
-        let mut known = known.unwrap_or(Begun {
+        let period = state.filter(|period| period.number == number);
+        let mut period = period.unwrap_or(MergeProgress {
             number,
             since: Instant::now(),
-            together: None,
-            ready: None,
+            colocated_at: None,
+            ready_at: None,
             held_at: None,
         });
-        change(&mut known);
-        *state = Some(known);
-        known
+        change(&mut period);
+        *state = Some(period);
+        period
     }
 }
 
 /// Maximum log entries per second for a range to count as calm.
-const ENTRIES_A_SECOND_MAX: f64 = 50.0;
+const ENTRIES_PER_SECOND_MAX: f64 = 50.0;
 
 /// How long a range has been calm, and its size as measured since then.
 #[derive(Debug, Default)]
-pub(crate) struct Calm(Mutex<Option<Since>>);
+pub(crate) struct IdleTracker(Mutex<Option<IdlePeriod>>);
 
 #[derive(Clone, Copy, Debug)]
-struct Since {
-    calm: Instant,
-    looked: Instant,
+struct IdlePeriod {
+    idle_since: Instant,
+    last_check: Instant,
     applied: u64,
     /// The range's size, measured once it has been calm for long enough.
     bytes: Option<u64>,
@@ -128,41 +132,41 @@ struct Since {
 
 /// The state of a merge candidate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Found {
+pub(crate) enum CandidateState {
     Busy,
     Unmeasured,
-    Takes(u64),
+    Measured(u64),
 }
 
-impl Calm {
-    pub(crate) fn look(&self, applied: u64, after: Duration) -> Found {
+impl IdleTracker {
+    pub(crate) fn check(&self, applied: u64, after: Duration) -> CandidateState {
         let mut since = self.0.lock();
         let now = Instant::now();
-        let anew = Since {
-            calm: now,
-            looked: now,
+        let fresh = IdlePeriod {
+            idle_since: now,
+            last_check: now,
             applied,
             bytes: None,
         };
-        let known = since.get_or_insert(anew);
-        let entries = applied.saturating_sub(known.applied) as f64;
-        if entries > (now - known.looked).as_secs_f64().max(1.0) * ENTRIES_A_SECOND_MAX {
-            *known = anew;
+        let period = since.get_or_insert(fresh);
+        let entries = applied.saturating_sub(period.applied) as f64;
+        if entries > (now - period.last_check).as_secs_f64().max(1.0) * ENTRIES_PER_SECOND_MAX {
+            *period = fresh;
         }
-        (known.looked, known.applied) = (now, applied);
-        match known.bytes {
-            _ if known.calm.elapsed() < after => Found::Busy,
-            None => Found::Unmeasured,
-            Some(bytes) => Found::Takes(bytes),
+        (period.last_check, period.applied) = (now, applied);
+        match period.bytes {
+            _ if period.idle_since.elapsed() < after => CandidateState::Busy,
+            None => CandidateState::Unmeasured,
+            Some(bytes) => CandidateState::Measured(bytes),
         }
     }
 
     /// Restarts the calm period.
-    pub(crate) fn begin_anew(&self) {
+    pub(crate) fn reset(&self) {
         *self.0.lock() = None;
     }
 
-    pub(crate) fn measured(&self, bytes: u64) {
+    pub(crate) fn record_size(&self, bytes: u64) {
         if let Some(since) = &mut *self.0.lock() {
             since.bytes = Some(bytes);
         }
@@ -171,21 +175,21 @@ impl Calm {
 
 /// A range's last measured size and its flushed byte count at that time, if it has been measured.
 #[derive(Debug, Default)]
-pub(crate) struct Measured(pub(crate) Mutex<Option<Size>>);
+pub(crate) struct SizeEstimate(pub(crate) Mutex<Option<Size>>);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Size {
     pub(crate) bytes: u64,
     pub(crate) flushed: u64,
     /// Whether a split was attempted after this measurement.
-    pub(crate) is_tried: bool,
+    pub(crate) is_split_attempted: bool,
 }
 
 /// Growth after which a requested size is measured again: a divisor of the size, and a minimum in bytes.
-const GROWN_SHARE: u64 = 10;
-const GROWN_MIN_BYTES: u64 = 64 << 10;
+const GROWTH_DIVISOR: u64 = 10;
+const GROWTH_MIN_BYTES: u64 = 64 << 10;
 
-impl Measured {
+impl SizeEstimate {
     /// An upper bound on the range's current size in bytes, or `None` if it was never measured.
     pub(crate) fn bytes(&self, flushed: u64) -> Option<u64> {
         let size = (*self.0.lock())?;
@@ -201,7 +205,7 @@ impl Measured {
     pub(crate) fn has_changed(&self, flushed: u64) -> bool {
         self.0.lock().is_none_or(|size| {
             let grown = flushed.saturating_sub(size.flushed);
-            grown > (size.bytes / GROWN_SHARE).max(GROWN_MIN_BYTES)
+            grown > (size.bytes / GROWTH_DIVISOR).max(GROWTH_MIN_BYTES)
         })
     }
 
@@ -213,32 +217,32 @@ impl Measured {
         let grown = flushed.saturating_sub(size.flushed);
         let bytes = size.bytes + grown;
         // Measurements made for other purposes do not trigger a split.
-        let waits = size.bytes >= max && !size.is_tried;
-        (waits || bytes >= max && grown >= max / 2).then_some(bytes)
+        let needs_split = size.bytes >= max && !size.is_split_attempted;
+        (needs_split || bytes >= max && grown >= max / 2).then_some(bytes)
     }
 }
 
 /// A leader moves to a region that sends this many times its own region's requests, with a minimum count, for
 /// several consecutive checks. This prevents flapping between regions with similar load.
-const WRITES_TIMES_MIN: u32 = 2;
+const WRITE_RATIO_MIN: u32 = 2;
 const WRITES_MIN: u32 = 3;
-const LOOKS_MIN: u32 = 3;
+const CHECKS_MIN: u32 = 3;
 
 /// Tracks where leader-only requests come from.
 #[derive(Default)]
-pub(crate) struct Writers(pub(crate) Mutex<Asked>);
+pub(crate) struct RequestOrigins(pub(crate) Mutex<OriginCounts>);
 
 #[derive(Default)]
-pub(crate) struct Asked {
+pub(crate) struct OriginCounts {
     /// Requests since the last check, by the client's gateway node.
     by_node: BTreeMap<NodeId, u32>,
     /// The other region with the most requests, and for how many consecutive checks.
-    ahead: Option<(String, u32)>,
+    busiest_region: Option<(String, u32)>,
 }
 
-impl Asked {
+impl OriginCounts {
     /// Returns the region that the leader should move to, if it is not `own`, and resets the counts.
-    pub(crate) fn look<'a>(
+    pub(crate) fn check<'a>(
         &mut self,
         own: &str,
         region_of: impl Fn(NodeId) -> &'a str,
@@ -247,25 +251,25 @@ impl Asked {
         for (node, count) in std::mem::take(&mut self.by_node) {
             *by_region.entry(region_of(node)).or_default() += count;
         }
-        let here = by_region.remove(own).unwrap_or(0);
-        let most = by_region.into_iter().max_by_key(|(_, count)| *count);
-        let before = self.ahead.take();
+        let local = by_region.remove(own).unwrap_or(0);
+        let busiest = by_region.into_iter().max_by_key(|(_, count)| *count);
+        let before = self.busiest_region.take();
         let (region, _) =
-            most.filter(|(_, count)| *count >= WRITES_MIN.max(here * WRITES_TIMES_MIN))?;
-        let looks = 1 + before
-            .filter(|(was, _)| was == region)
-            .map_or(0, |(_, looks)| looks);
-        self.ahead = Some((region.to_owned(), looks));
-        (looks >= LOOKS_MIN).then(|| region.to_owned())
+            busiest.filter(|(_, count)| *count >= WRITES_MIN.max(local * WRITE_RATIO_MIN))?;
+        let checks = 1 + before
+            .filter(|(previous, _)| previous == region)
+            .map_or(0, |(_, checks)| checks);
+        self.busiest_region = Some((region.to_owned(), checks));
+        (checks >= CHECKS_MIN).then(|| region.to_owned())
     }
 }
 
 impl Group {
     /// Records a leader-only request from a client of `node`.
-    pub fn count_writer(&self, node: NodeId) {
+    pub fn record_request_origin(&self, node: NodeId) {
         if self.distances.has_regions() {
-            let mut asked = self.writers.0.lock();
-            let count = asked.by_node.entry(node).or_default();
+            let mut counts = self.request_origins.0.lock();
+            let count = counts.by_node.entry(node).or_default();
             *count = count.saturating_add(1);
         }
     }
@@ -276,65 +280,73 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_range_is_calm_while_hardly_anything_is_written() {
-        let calm = Calm::default();
+    async fn range_is_idle_at_a_low_write_rate() {
+        let tracker = IdleTracker::default();
         let after = Duration::from_secs(60);
         let mut applied = 0;
-        let mut looks = async |times: u32, entries: u64| {
-            let mut found = Found::Busy;
+        let mut checks = async |times: u32, entries: u64| {
+            let mut found = CandidateState::Busy;
             for _ in 0..times {
                 tokio::time::sleep(Duration::from_secs(5)).await;
                 applied += entries;
-                found = calm.look(applied, after);
+                found = tracker.check(applied, after);
             }
             found
         };
-        assert_eq!(looks(12, 100).await, Found::Busy);
-        assert_eq!(looks(1, 100).await, Found::Unmeasured);
-        calm.measured(7);
-        assert_eq!(looks(1, 100).await, Found::Takes(7));
-        assert_eq!(looks(1, 1_000).await, Found::Busy, "writes have resumed");
-        assert_eq!(looks(12, 0).await, Found::Unmeasured);
+        assert_eq!(checks(12, 100).await, CandidateState::Busy);
+        assert_eq!(checks(1, 100).await, CandidateState::Unmeasured);
+        tracker.record_size(7);
+        assert_eq!(checks(1, 100).await, CandidateState::Measured(7));
+        assert_eq!(
+            checks(1, 1_000).await,
+            CandidateState::Busy,
+            "writes have resumed"
+        );
+        assert_eq!(checks(12, 0).await, CandidateState::Unmeasured);
     }
 
     #[test]
     fn a_range_is_measured_when_it_may_have_grown_too_large() {
-        let measured = Measured::default();
-        assert_eq!(measured.suspected(0, 800), Some(u64::MAX), "nobody knows");
+        let record_size = SizeEstimate::default();
+        assert_eq!(
+            record_size.suspected(0, 800),
+            Some(u64::MAX),
+            "nobody knows"
+        );
         let set = |bytes, flushed| {
-            *measured.0.lock() = Some(Size {
+            *record_size.0.lock() = Some(Size {
                 bytes,
                 flushed,
-                is_tried: false,
+                is_split_attempted: false,
             })
         };
         set(100, 5_000);
-        assert_eq!(measured.suspected(5_600, 800), None);
-        assert_eq!(measured.suspected(5_700, 800), Some(800));
+        assert_eq!(record_size.suspected(5_600, 800), None);
+        assert_eq!(record_size.suspected(5_700, 800), Some(800));
         // Many small changes to a range that is just under the limit.
         set(799, 5_000);
-        assert_eq!(measured.suspected(5_399, 800), None);
-        assert_eq!(measured.suspected(5_400, 800), Some(1_199));
+        assert_eq!(record_size.suspected(5_399, 800), None);
+        assert_eq!(record_size.suspected(5_400, 800), Some(1_199));
         // A measurement for a size request found it too large.
         set(900, 5_000);
-        assert_eq!(measured.suspected(5_000, 800), Some(900));
+        assert_eq!(record_size.suspected(5_000, 800), Some(900));
     }
 
     #[test]
-    fn leaders_follow_a_region_that_writes_much_more_for_a_while() {
-        let mut asked = Asked::default();
-        let mut look = |here, there| {
-            asked.by_node = BTreeMap::from([(NodeId(1), here), (NodeId(2), there)]);
-            asked.look("eu", |node| if node == NodeId(1) { "eu" } else { "us" })
+    fn leader_moves_to_a_consistently_busier_region() {
+        let mut counts = OriginCounts::default();
+        let mut check = |local, remote| {
+            counts.by_node = BTreeMap::from([(NodeId(1), local), (NodeId(2), remote)]);
+            counts.check("eu", |node| if node == NodeId(1) { "eu" } else { "us" })
         };
-        assert!((0..10).all(|_| look(100, 150).is_none()));
-        assert!((0..10).all(|_| look(0, 1).is_none()));
+        assert!((0..10).all(|_| check(100, 150).is_none()));
+        assert!((0..10).all(|_| check(0, 1).is_none()));
         let bursts = [(0, 500), (0, 500), (500, 0), (0, 500), (0, 500)];
         assert!(
             bursts
                 .into_iter()
-                .all(|(here, there)| look(here, there).is_none())
+                .all(|(local, remote)| check(local, remote).is_none())
         );
-        assert_eq!(look(100, 200).as_deref(), Some("us"));
+        assert_eq!(check(100, 200).as_deref(), Some("us"));
     }
 }

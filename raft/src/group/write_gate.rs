@@ -15,7 +15,7 @@ use quorate_types::Revision;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::consensus::state_machine::AppliedAt;
+use crate::consensus::state_machine::AppliedState;
 use crate::group::{Group, ReadError};
 
 /// The longest time that one pause lasts, and that one write waits for pauses.
@@ -27,7 +27,7 @@ pub struct WritePause {
     /// Identifies it for [`Group::resume_writes`].
     pub id: u64,
     /// When the scan began. Writes that began earlier are not paused.
-    pub began: Instant,
+    pub started: Instant,
     /// When the pause ends at the latest. Capped at [`WRITE_PAUSE_MAX`] from now.
     pub until: Instant,
 }
@@ -63,12 +63,15 @@ impl Drop for WritePermit<'_> {
 
 impl WriteGate {
     /// Admits a write, or returns when the next pause that holds it ends.
-    fn try_admit(&self, began: Instant) -> Result<WritePermit<'_>, Instant> {
+    fn try_admit(&self, started: Instant) -> Result<WritePermit<'_>, Instant> {
         let mut state = self.state.lock();
         if !state.pauses.is_empty() {
             let now = Instant::now();
             state.pauses.retain(|_, pause| pause.until > now);
-            let older = state.pauses.values().filter(|pause| pause.began <= began);
+            let older = state
+                .pauses
+                .values()
+                .filter(|pause| pause.started <= started);
             if let Some(until) = older.map(|pause| pause.until).min() {
                 return Err(until);
             }
@@ -77,10 +80,10 @@ impl WriteGate {
         Ok(WritePermit(self))
     }
 
-    async fn admit_before(&self, began: Instant, limit: Instant) -> Option<WritePermit<'_>> {
+    async fn admit_before(&self, started: Instant, limit: Instant) -> Option<WritePermit<'_>> {
         loop {
             let resumed = self.resumed.notified();
-            match self.try_admit(began) {
+            match self.try_admit(started) {
                 Ok(permit) => return Some(permit),
                 Err(_) if Instant::now() >= limit => return None,
                 Err(until) => {
@@ -137,14 +140,14 @@ pub(super) fn is_gated(operation: Option<&Operation>) -> bool {
 impl Group {
     /// Admits a write once no scan that began before it pauses the range. It waits for at most
     /// [`WRITE_PAUSE_MAX`] and half of the time to its deadline, and is then admitted in any case.
-    pub async fn admit_write(&self, began: Instant, deadline: Instant) -> WritePermit<'_> {
-        if let Ok(permit) = self.gate.try_admit(began) {
+    pub async fn admit_write(&self, started: Instant, deadline: Instant) -> WritePermit<'_> {
+        if let Ok(permit) = self.gate.try_admit(started) {
             return permit;
         }
         let now = Instant::now();
         let limit = now + WRITE_PAUSE_MAX.min(deadline.saturating_duration_since(now) / 2);
         // Boxed: this is rare, and would enlarge the future of every write.
-        let admitted = Box::pin(self.gate.admit_before(began, limit)).await;
+        let admitted = Box::pin(self.gate.admit_before(started, limit)).await;
         admitted.unwrap_or_else(|| {
             self.gate.state.lock().in_flight += 1;
             WritePermit(&self.gate)
@@ -154,10 +157,10 @@ impl Group {
     /// As [`Group::admit_write`], but returns `None` if the range is still paused at `limit`.
     pub async fn admit_write_before(
         &self,
-        began: Instant,
+        started: Instant,
         limit: Instant,
     ) -> Option<WritePermit<'_>> {
-        self.gate.admit_before(began, limit).await
+        self.gate.admit_before(started, limit).await
     }
 
     /// Pauses writes, and returns the applied position once all writes in flight and all transactions
@@ -169,13 +172,13 @@ impl Group {
         &self,
         pause: WritePause,
         deadline: Instant,
-    ) -> Result<AppliedAt, ReadError> {
+    ) -> Result<AppliedState, ReadError> {
         self.gate.pause(pause);
         let drained = tokio::time::timeout_at(deadline, self.gate.drain());
         let (confirmed, drained) = tokio::join!(self.read_barrier(deadline), drained);
         confirmed?;
         drained.map_err(|_| ReadError::TimedOut)?;
-        self.applied_once(|at| !at.may_write, deadline).await
+        self.wait_applied_until(|at| !at.may_write, deadline).await
     }
 
     /// Ends a pause, if this replica has it.
@@ -206,7 +209,7 @@ impl Group {
         let close = async {
             if self.is_leader() && self.closed() < revision {
                 self.propose_ceiling(revision, deadline).await?;
-                self.applied_once(|at| at.closed >= revision, deadline)
+                self.wait_applied_until(|at| at.closed >= revision, deadline)
                     .await?;
             }
             self.close_at(revision, deadline).await
@@ -227,7 +230,7 @@ mod tests {
         let (gate, start) = (WriteGate::default(), Instant::now());
         gate.pause(WritePause {
             id: 1,
-            began: start + MS,
+            started: start + MS,
             until: start + 10 * WRITE_PAUSE_MAX,
         });
         assert!(gate.try_admit(start).is_ok());

@@ -64,7 +64,7 @@ impl ByteBudget {
 #[derive(Debug)]
 pub struct GetReader {
     budget: ByteBudget,
-    known: BTreeMap<Bytes, Option<Version>>,
+    cache: BTreeMap<Bytes, Option<Version>>,
 }
 
 impl GetReader {
@@ -72,7 +72,7 @@ impl GetReader {
     pub fn new(results: Results) -> GetReader {
         GetReader {
             budget: ByteBudget::for_results(results, RESPONSE_MAX_BYTES),
-            known: BTreeMap::new(),
+            cache: BTreeMap::new(),
         }
     }
 
@@ -94,10 +94,10 @@ impl GetReader {
         if self.budget.is_exceeded() {
             return Ok(omitted);
         }
-        if !self.known.contains_key(key) {
+        if !self.cache.contains_key(key) {
             self.set(key, read()?);
         }
-        let version = self.known.get(key).cloned().flatten();
+        let version = self.cache.get(key).cloned().flatten();
         let bytes = version.as_ref().map_or(0, |it| key.len() + it.value.len());
         if !self.budget.charge(bytes) {
             return Ok(omitted);
@@ -119,19 +119,19 @@ impl GetReader {
         key: &Bytes,
         read: impl FnOnce() -> Result<Option<Version>, E>,
     ) -> Result<bool, E> {
-        let before = self.known.insert(key.clone(), None);
+        let before = self.cache.insert(key.clone(), None);
         Ok(before.map_or_else(read, Ok)?.is_some())
     }
 
     /// Sets what later gets of `key` return. Results show no siblings, so these are dropped.
     pub fn set(&mut self, key: &Bytes, version: Option<Version>) {
         let version = version.map(|it| Version { causal: None, ..it });
-        self.known.insert(key.clone(), version);
+        self.cache.insert(key.clone(), version);
     }
 
     /// Makes the next get of `key` read it again.
-    pub fn forget(&mut self, key: &[u8]) {
-        self.known.remove(key);
+    pub fn invalidate(&mut self, key: &[u8]) {
+        self.cache.remove(key);
     }
 }
 

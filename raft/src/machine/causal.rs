@@ -1,12 +1,13 @@
 //! Applies eventual store writes that go through a range's log: absorbed writes, and the strong attempts of
-//! ladders. `quorate_types::causal::Committed` has the CRDT merge logic; this module connects it to the
+//! ladders. `quorate_types::causal::CommittedState` has the CRDT merge logic; this module connects it to the
 //! range's table.
 
 use bytes::Bytes;
 use quorate_proto::internal::{Absorb, Tentative, expire};
 use quorate_storage::engine::{EngineError, Version};
 use quorate_types::causal::{
-    Actor, Clock, Committed, Delta, Dot, Dots, KeyState, Stored, Value, effective_expiries,
+    Actor, Clock, CommittedState, Delta, Dot, Dots, KeyState, StoredValue, Value,
+    effective_expiries,
 };
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Author, Revision};
@@ -20,14 +21,18 @@ pub(super) const BEYOND_PREFIX: u8 = b'b';
 
 /// Collects the causal metadata while the state machine is restored.
 #[derive(Default)]
-pub(super) struct Restored {
+pub(super) struct CausalRestorer {
     clock: Clock,
     beyond: Vec<(Bytes, Dots)>,
 }
 
-impl Restored {
+impl CausalRestorer {
     /// Restores a metadata record if it is a causal one.
-    pub(super) fn take(&mut self, name: &Bytes, value: &Bytes) -> Result<(), CorruptMeta> {
+    pub(super) fn restore_record(
+        &mut self,
+        name: &Bytes,
+        value: &Bytes,
+    ) -> Result<(), CorruptMeta> {
         let corrupt = |_| CorruptMeta { name: name.clone() };
         if name.as_ref() == META_CLOCK {
             self.clock = Clock::decode(value).map_err(corrupt)?;
@@ -38,13 +43,13 @@ impl Restored {
         Ok(())
     }
 
-    pub(super) fn finish(self) -> Committed {
-        Committed::restore(self.clock, self.beyond)
+    pub(super) fn finish(self) -> CommittedState {
+        CommittedState::restore(self.clock, self.beyond)
     }
 }
 
 /// Returns the metadata records that changed since the last call.
-pub(super) fn take_meta(causal: &mut Committed) -> Vec<(Bytes, Option<Bytes>)> {
+pub(super) fn take_meta(causal: &mut CommittedState) -> Vec<(Bytes, Option<Bytes>)> {
     let (clock, keys) = causal.take_changes();
     let clock = clock.map(|clock| (Bytes::from_static(META_CLOCK), Some(clock.encode())));
     let keys = keys.into_iter().map(|(key, dots)| {
@@ -63,7 +68,7 @@ pub fn live_values(key: &[u8], version: Option<Version>) -> Result<Vec<(Dot, Val
     let Some(version) = version else {
         return Ok(Vec::new());
     };
-    let stored = Stored {
+    let stored = StoredValue {
         value: version.value,
         expiry: version.expiry,
         causal: version.causal,
@@ -79,23 +84,23 @@ fn strong_write(live: &[(Dot, Value)]) -> Option<usize> {
 }
 
 /// The author of the latest newly added live value. If values were only removed, the author is unknown.
-fn author_of_news(before: &[Dot], live: &[(Dot, Value)]) -> Author {
-    let news = live
+fn author_of_new_values(before: &[Dot], live: &[(Dot, Value)]) -> Author {
+    let added = live
         .iter()
         .filter(|(dot, _)| before.binary_search(dot).is_err());
-    let latest = news.max_by_key(|(dot, value)| (value.timestamp, *dot));
+    let latest = added.max_by_key(|(dot, value)| (value.timestamp, *dot));
     latest.map_or(Author::NONE, |(_, value)| value.author)
 }
 
 impl Machine {
     /// The causal metadata that accompanies the values in the table.
-    pub fn causal(&self) -> &Committed {
+    pub fn causal(&self) -> &CommittedState {
         &self.causal
     }
 
     /// For a planted bug: discards the causal metadata.
-    pub(crate) fn forget_causal(&mut self) {
-        self.causal = Committed::default();
+    pub(crate) fn clear_causal(&mut self) {
+        self.causal = CommittedState::default();
     }
 
     /// A key's committed state, given its current version in the table.
@@ -109,13 +114,13 @@ impl Machine {
     }
 
     /// Records that a strong write also replaced the dots in its client's causal context.
-    pub(super) fn replaced(&mut self, revision: Revision, key: &Bytes, seen: &Bytes) {
+    pub(super) fn record_replaced(&mut self, revision: Revision, key: &Bytes, seen: &Bytes) {
         if seen.is_empty() {
             return;
         }
         // The gateway has already validated the context. An invalid one is ignored on all replicas alike.
         if let Ok(seen) = Dots::from_bytes(seen) {
-            self.causal.replaced(revision, key, &seen);
+            self.causal.record_replaced(revision, key, &seen);
         }
     }
 
@@ -125,20 +130,20 @@ impl Machine {
         absorb: Absorb,
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
-        let mut whole = true;
+        let mut all_decoded = true;
         for item in absorb.items {
             let Ok(view) = KeyState::decode(&item.state) else {
-                whole = false;
+                all_decoded = false;
                 continue;
             };
             let live = live_values(&item.key, store.get(&item.key)?)?;
             let before: Vec<Dot> = live.iter().map(|(dot, _)| *dot).collect();
             if let Some(live) = self.causal.join(revision, &item.key, live, &view) {
-                store.set_author(author_of_news(&before, &live));
-                self.show(revision, item.key, &live, store)?;
+                store.set_author(author_of_new_values(&before, &live));
+                self.write_live_values(revision, item.key, &live, store)?;
             }
         }
-        if let (true, Ok(base)) = (whole, Dots::from_bytes(&absorb.base)) {
+        if let (true, Ok(base)) = (all_decoded, Dots::from_bytes(&absorb.base)) {
             self.causal.merge(revision, &base);
         }
         Ok(ApplyOutcome::Written {
@@ -164,7 +169,7 @@ impl Machine {
         }
         if let Some((live, author)) = self.causal.accept_all(revision, &key, live, &deltas) {
             store.set_author(author);
-            self.show(revision, key, &live, store)?;
+            self.write_live_values(revision, key, &live, store)?;
         }
         Ok(ApplyOutcome::Written {
             deleted: 0,
@@ -173,7 +178,7 @@ impl Machine {
     }
 
     /// Writes a key's live values to the table.
-    pub(super) fn show(
+    pub(super) fn write_live_values(
         &mut self,
         revision: Revision,
         key: Bytes,
@@ -184,7 +189,7 @@ impl Machine {
         if strong_write(live).is_none() {
             self.leases.detach(&key);
         }
-        let Some(stored) = Stored::pack(live, revision) else {
+        let Some(stored) = StoredValue::pack(live, revision) else {
             // `remove` notifies subscribers only if the key existed.
             self.remove(revision, key, store)?;
             return Ok(());
@@ -204,7 +209,7 @@ impl Machine {
 
     /// Removes the strong write that attached a key to a lease, and keeps its eventual siblings. Returns
     /// whether the key was deleted, which is `false` if it did not exist.
-    pub(super) fn remove_held(
+    pub(super) fn remove_leased_value(
         &mut self,
         revision: Revision,
         key: Bytes,
@@ -215,13 +220,13 @@ impl Machine {
             // A plain version has no siblings, so the lease covers all of it.
             Some(_) | None => return self.remove(revision, key, store),
         };
-        if let (Some(held), false) = (strong_write(&live), is_planted(Bug::EndSiblings)) {
-            live.remove(held);
+        if let (Some(leased), false) = (strong_write(&live), is_planted(Bug::EndSiblings)) {
+            live.remove(leased);
         } else {
             live.clear();
         }
         let is_gone = live.is_empty();
-        self.show(revision, key, &live, store)?;
+        self.write_live_values(revision, key, &live, store)?;
         Ok(is_gone)
     }
 
@@ -253,7 +258,7 @@ impl Machine {
         if live.len() == before {
             return Ok(None);
         }
-        self.show(revision, key, &live, store)?;
+        self.write_live_values(revision, key, &live, store)?;
         Ok(Some(live.is_empty()))
     }
 }

@@ -17,7 +17,7 @@ use quorate_types::limits::{LEASE_KEYS_MAX, LEASES_MAX};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{LeaseId, Revision};
 
-use super::past_leases::PastLeases;
+use super::lease_history::LeaseHistory;
 use super::{ApplyOutcome, ApplyRefusal, CorruptMeta, Machine, Store};
 
 /// Metadata key prefix of stored leases.
@@ -27,7 +27,7 @@ const ATTACHED_PREFIX: u8 = b'a';
 
 /// Identifies a lease, distinguishing it from earlier and later leases with the same ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LeaseName {
+pub struct LeaseKey {
     /// The lease ID.
     pub id: LeaseId,
     /// The revision that granted it.
@@ -50,34 +50,34 @@ pub struct Lease {
 /// The leases that a range owns, and its keys that are attached to these or to foreign leases.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Leases {
-    kept: BTreeMap<LeaseId, Lease>,
+    owned: BTreeMap<LeaseId, Lease>,
     by_renewal: BTreeSet<(Revision, LeaseId)>,
-    keys: BTreeMap<LeaseName, BTreeSet<Bytes>>,
-    attached: HashMap<Bytes, LeaseName>,
-    changed: BTreeSet<LeaseId>,
-    changed_keys: BTreeSet<(LeaseName, Bytes)>,
-    pub(super) past: PastLeases,
+    keys: BTreeMap<LeaseKey, BTreeSet<Bytes>>,
+    attached: HashMap<Bytes, LeaseKey>,
+    dirty: BTreeSet<LeaseId>,
+    dirty_keys: BTreeSet<(LeaseKey, Bytes)>,
+    pub(super) past: LeaseHistory,
 }
 
 impl Leases {
     /// Whether this range owns no leases.
     pub fn is_empty(&self) -> bool {
-        self.kept.is_empty()
+        self.owned.is_empty()
     }
 
     /// The number of leases that this range owns.
     pub fn len(&self) -> usize {
-        self.kept.len()
+        self.owned.len()
     }
 
     /// The IDs of the leases that this range owns.
     pub fn ids(&self) -> impl Iterator<Item = LeaseId> {
-        self.kept.keys().copied()
+        self.owned.keys().copied()
     }
 
     /// Looks up a lease that this range owns.
     pub fn get(&self, id: LeaseId) -> Option<&Lease> {
-        self.kept.get(&id)
+        self.owned.get(&id)
     }
 
     /// Leases that were granted or renewed after a revision, in revision order.
@@ -85,86 +85,83 @@ impl Leases {
         let from = (Revision(after.0.saturating_add(1)), LeaseId(0));
         self.by_renewal
             .range(from..)
-            .filter_map(|(_, id)| Some((*id, self.kept.get(id)?)))
+            .filter_map(|(_, id)| Some((*id, self.owned.get(id)?)))
     }
 
     /// The keys of this range that are attached to a lease, in key order.
-    pub fn keys_of(&self, name: LeaseName) -> impl Iterator<Item = &Bytes> {
+    pub fn keys_of(&self, name: LeaseKey) -> impl Iterator<Item = &Bytes> {
         self.keys.get(&name).into_iter().flatten()
     }
 
     /// How many keys of this range are attached to a lease.
-    pub fn count_keys(&self, name: LeaseName) -> usize {
+    pub fn count_keys(&self, name: LeaseKey) -> usize {
         self.keys.get(&name).map_or(0, BTreeSet::len)
     }
 
     /// The lease that a key is attached to.
-    pub fn lease_of(&self, key: &[u8]) -> Option<LeaseName> {
+    pub fn lease_of(&self, key: &[u8]) -> Option<LeaseKey> {
         self.attached.get(key).copied()
     }
 
     /// Up to `limit` leases after `after` that other ranges own and that keys of this range are attached to.
-    pub fn foreign(&self, after: Option<LeaseName>, limit: usize) -> Vec<LeaseName> {
+    pub fn foreign(&self, after: Option<LeaseKey>, limit: usize) -> Vec<LeaseKey> {
         use std::ops::Bound::{Excluded, Unbounded};
         let from = after.map_or(Unbounded, Excluded);
         let names = self.keys.range((from, Unbounded)).map(|(name, _)| *name);
-        names
-            .filter(|name| !self.keeps(*name))
-            .take(limit)
-            .collect()
+        names.filter(|name| !self.owns(*name)).take(limit).collect()
     }
 
     /// Up to `limit` leases that this range owns or has keys attached to, in ID order starting at `from`.
-    pub fn all_from(&self, from: LeaseId, limit: usize) -> Vec<LeaseName> {
-        let first = LeaseName {
+    pub fn all_from(&self, from: LeaseId, limit: usize) -> Vec<LeaseKey> {
+        let first = LeaseKey {
             id: from,
             granted: Revision::ZERO,
         };
-        let kept = self.kept.range(from..).map(|(id, lease)| LeaseName {
+        let owned = self.owned.range(from..).map(|(id, lease)| LeaseKey {
             id: *id,
             granted: lease.granted,
         });
         let with_keys = self.keys.range(first..).map(|(name, _)| *name);
-        let names: BTreeSet<LeaseName> = kept.take(limit).chain(with_keys.take(limit)).collect();
+        let names: BTreeSet<LeaseKey> = owned.take(limit).chain(with_keys.take(limit)).collect();
         names.into_iter().take(limit).collect()
     }
 
-    fn keeps(&self, name: LeaseName) -> bool {
-        self.kept
+    fn owns(&self, name: LeaseKey) -> bool {
+        self.owned
             .get(&name.id)
             .is_some_and(|lease| lease.granted == name.granted)
     }
 
     /// Resolves a write's lease. Returns `Ok(None)` if it has none.
-    fn named(&self, write: &Write) -> Result<Option<LeaseName>, ApplyRefusal> {
+    fn resolve(&self, write: &Write) -> Result<Option<LeaseKey>, ApplyRefusal> {
         let id = LeaseId(write.lease);
         let name = match (write.lease, write.lease_granted) {
             (0, _) => return Ok(None),
             (_, 0) => {
-                let lease = self.kept.get(&id).ok_or(ApplyRefusal::LeaseNotFound)?;
+                let lease = self.owned.get(&id).ok_or(ApplyRefusal::LeaseNotFound)?;
                 let granted = lease.granted;
-                LeaseName { id, granted }
+                LeaseKey { id, granted }
             }
-            (_, granted) => LeaseName {
+            (_, granted) => LeaseKey {
                 id,
                 granted: Revision(granted),
             },
         };
-        let is_more = self.attached.get(&write.key) != Some(&name);
-        if is_more && self.count_keys(name) >= LEASE_KEYS_MAX {
+        let is_new_key = self.attached.get(&write.key) != Some(&name);
+        if is_new_key && self.count_keys(name) >= LEASE_KEYS_MAX {
             return Err(ApplyRefusal::LeaseFull);
         }
         Ok(Some(name))
     }
 
     /// Why a write cannot be attached to its lease, if it cannot.
-    pub(super) fn refuses(&self, write: &Write) -> Option<ApplyRefusal> {
-        self.named(write).err()
+    pub(super) fn check_write(&self, write: &Write) -> Option<ApplyRefusal> {
+        self.resolve(write).err()
     }
 
     /// Attaches a written key to the write's lease, and detaches it from any other.
-    pub(super) fn written(&mut self, write: &Write) {
-        let name = self.named(write).unwrap_or_default();
+    pub(super) fn record_write(&mut self, write: &Write) {
+        let name = self.resolve(write).unwrap_or_default();
         if name.is_some() && self.attached.get(&write.key) == name.as_ref() {
             return;
         }
@@ -174,9 +171,9 @@ impl Leases {
         }
     }
 
-    pub(super) fn attach(&mut self, key: Bytes, name: LeaseName) {
-        self.past.key_had(&key, None);
-        self.changed_keys.insert((name, key.clone()));
+    pub(super) fn attach(&mut self, key: Bytes, name: LeaseKey) {
+        self.past.record_previous_lease(&key, None);
+        self.dirty_keys.insert((name, key.clone()));
         self.keys.entry(name).or_default().insert(key.clone());
         self.attached.insert(key, name);
     }
@@ -186,44 +183,44 @@ impl Leases {
         let Some(name) = self.attached.remove(key) else {
             return;
         };
-        self.past.key_had(key, Some(name.id));
+        self.past.record_previous_lease(key, Some(name.id));
         if let Some(keys) = self.keys.get_mut(&name) {
             keys.remove(key);
             if keys.is_empty() {
                 self.keys.remove(&name);
             }
         }
-        self.changed_keys.insert((name, key.clone()));
+        self.dirty_keys.insert((name, key.clone()));
     }
 
     pub(super) fn set(&mut self, id: LeaseId, lease: Lease) {
-        if let Some(before) = self.kept.insert(id, lease) {
+        if let Some(before) = self.owned.insert(id, lease) {
             self.by_renewal.remove(&(before.renewed, id));
         }
         self.by_renewal.insert((lease.renewed, id));
         debug_assert!(
-            self.by_renewal.len() == self.kept.len(),
+            self.by_renewal.len() == self.owned.len(),
             "a lease expires through the log: each lease has exactly one latest renewal"
         );
-        self.changed.insert(id);
+        self.dirty.insert(id);
     }
 
     /// Removes a lease and returns its identity.
-    fn end(&mut self, id: LeaseId) -> Option<LeaseName> {
-        let lease = self.kept.remove(&id)?;
+    fn end(&mut self, id: LeaseId) -> Option<LeaseKey> {
+        let lease = self.owned.remove(&id)?;
         self.past.ended(id, &lease);
         self.by_renewal.remove(&(lease.renewed, id));
-        self.changed.insert(id);
+        self.dirty.insert(id);
         let granted = lease.granted;
-        Some(LeaseName { id, granted })
+        Some(LeaseKey { id, granted })
     }
 
     /// Returns the metadata records that changed since the last call.
     pub(super) fn take_meta(&mut self) -> Vec<(Bytes, Option<Bytes>)> {
         let mut records = Vec::new();
-        for id in std::mem::take(&mut self.changed) {
+        for id in std::mem::take(&mut self.dirty) {
             let name = [&[LEASE_PREFIX], &id.0.to_be_bytes()[..]].concat();
-            let record = self.kept.get(&id).map(|lease| LeaseRecord {
+            let record = self.owned.get(&id).map(|lease| LeaseRecord {
                 granted: lease.granted.0,
                 ttl: lease.ttl,
                 renewed: lease.renewed.0,
@@ -231,7 +228,7 @@ impl Leases {
             });
             records.push((name.into(), record.map(|r| r.encode_to_vec().into())));
         }
-        for (name, key) in std::mem::take(&mut self.changed_keys) {
+        for (name, key) in std::mem::take(&mut self.dirty_keys) {
             let present = self.attached.get(&key) == Some(&name);
             records.push((attached_key(name, &key), present.then(Bytes::new)));
         }
@@ -256,7 +253,7 @@ impl Leases {
             Some((&ATTACHED_PREFIX, rest)) => {
                 let (id, rest) = rest.split_first_chunk::<8>().ok_or_else(corrupt)?;
                 let (granted, key) = rest.split_first_chunk::<8>().ok_or_else(corrupt)?;
-                let lease = LeaseName {
+                let lease = LeaseKey {
                     id: LeaseId(u64::from_be_bytes(*id)),
                     granted: Revision(u64::from_be_bytes(*granted)),
                 };
@@ -268,14 +265,14 @@ impl Leases {
     }
 
     /// Marks all restored records as clean, so that they are not written again.
-    pub(super) fn restored(&mut self) {
-        self.changed.clear();
-        self.changed_keys.clear();
+    pub(super) fn mark_clean(&mut self) {
+        self.dirty.clear();
+        self.dirty_keys.clear();
     }
 
     /// Checks the invariants.
     pub fn validate(&self) -> Result<(), String> {
-        if self.by_renewal.len() != self.kept.len() {
+        if self.by_renewal.len() != self.owned.len() {
             return Err(format!(
                 "the renewal index has the wrong size: {} leases",
                 self.by_renewal.len()
@@ -288,7 +285,7 @@ impl Leases {
                 self.attached.len()
             ));
         }
-        for (id, lease) in &self.kept {
+        for (id, lease) in &self.owned {
             if lease.remaining > lease.ttl {
                 return Err(format!("remaining time of lease {id} exceeds its TTL"));
             }
@@ -298,18 +295,18 @@ impl Leases {
 }
 
 /// The lease ID in a metadata key, if it is a lease record.
-pub(super) fn kept_lease(name: &[u8]) -> Option<LeaseId> {
+pub(super) fn parse_lease_record(name: &[u8]) -> Option<LeaseId> {
     let id = name.strip_prefix(&[LEASE_PREFIX])?.try_into().ok()?;
     Some(LeaseId(u64::from_be_bytes(id)))
 }
 
 /// The attached key in a metadata key, if it is an attachment record.
-pub(super) fn attached_to(name: &[u8]) -> Option<&[u8]> {
+pub(super) fn parse_attachment_record(name: &[u8]) -> Option<&[u8]> {
     name.strip_prefix(&[ATTACHED_PREFIX])?
         .get(2 * size_of::<u64>()..)
 }
 
-fn attached_key(name: LeaseName, key: &[u8]) -> Bytes {
+fn attached_key(name: LeaseKey, key: &[u8]) -> Bytes {
     let (id, granted) = (name.id.0.to_be_bytes(), name.granted.0.to_be_bytes());
     [&[ATTACHED_PREFIX], &id[..], &granted[..], key]
         .concat()
@@ -324,14 +321,14 @@ impl Machine {
 
     pub(super) fn grant(&mut self, revision: Revision, grant: LeaseGrant) -> ApplyOutcome {
         let id = LeaseId(grant.id);
-        if self.leases.kept.contains_key(&id) {
+        if self.leases.owned.contains_key(&id) {
             return ApplyOutcome::Compared {
                 succeeded: false,
                 current: None,
             };
         }
         if self.leases.len() >= LEASES_MAX {
-            return ApplyOutcome::Refused(ApplyRefusal::LeasesMany);
+            return ApplyOutcome::Refused(ApplyRefusal::TooManyLeases);
         }
         let lease = Lease {
             granted: revision,
@@ -349,7 +346,7 @@ impl Machine {
     pub(super) fn renew(&mut self, revision: Revision, renew: LeaseRenew) -> ApplyOutcome {
         let mut ttls = Vec::with_capacity(renew.ids.len());
         for id in renew.ids.into_iter().map(LeaseId) {
-            let lease = self.leases.kept.get(&id).copied();
+            let lease = self.leases.owned.get(&id).copied();
             ttls.push(lease.map_or(0, |lease| lease.ttl));
             if let Some(lease) = lease {
                 let renewed = Lease {
@@ -375,7 +372,7 @@ impl Machine {
                 current: None,
             });
         };
-        let deleted = self.cut(revision, name, store)?;
+        let deleted = self.delete_attached_keys(revision, name, store)?;
         Ok(ApplyOutcome::Written { deleted, unseen: 0 })
     }
 
@@ -389,10 +386,10 @@ impl Machine {
         let mut deleted = 0;
         for item in expire.items {
             let id = LeaseId(item.id);
-            let measured = |lease: &&Lease| {
+            let is_unrenewed = |lease: &&Lease| {
                 lease.renewed == Revision(item.renewed) || is_planted(Bug::ExpireRenewed)
             };
-            if self.leases.get(id).filter(measured).is_none() {
+            if self.leases.get(id).filter(is_unrenewed).is_none() {
                 continue;
             }
             if let Some(name) = self.leases.end(id) {
@@ -403,7 +400,7 @@ impl Machine {
                         .contains(&(Revision(item.renewed), id)),
                     "a lease expires through the log: an expired lease must not be timed again"
                 );
-                deleted += self.cut(revision, name, store)?;
+                deleted += self.delete_attached_keys(revision, name, store)?;
             }
         }
         Ok(ApplyOutcome::Written { deleted, unseen: 0 })
@@ -422,7 +419,7 @@ impl Machine {
     }
 
     /// Deletes the keys attached to foreign leases that have ended.
-    pub(super) fn cut_leases(
+    pub(super) fn end_foreign_leases(
         &mut self,
         revision: Revision,
         cut: LeaseCut,
@@ -430,30 +427,30 @@ impl Machine {
     ) -> Result<ApplyOutcome, EngineError> {
         let mut deleted = 0;
         for item in cut.items {
-            let name = LeaseName {
+            let name = LeaseKey {
                 id: LeaseId(item.id),
                 granted: Revision(item.granted),
             };
-            deleted += self.cut(revision, name, store)?;
+            deleted += self.delete_attached_keys(revision, name, store)?;
         }
         Ok(ApplyOutcome::Written { deleted, unseen: 0 })
     }
 
     /// Deletes the keys attached to a lease. Keys that were since overwritten without it are no longer
     /// attached. If a key has eventual siblings, only the leased value is removed.
-    fn cut(
+    fn delete_attached_keys(
         &mut self,
         revision: Revision,
-        name: LeaseName,
+        name: LeaseKey,
         store: &mut dyn Store,
     ) -> Result<u64, EngineError> {
         let keys: Vec<Bytes> = self.leases.keys_of(name).cloned().collect();
         let mut deleted = 0;
         for key in keys {
-            deleted += u64::from(self.remove_held(revision, key, store)?);
+            deleted += u64::from(self.remove_leased_value(revision, key, store)?);
         }
         if deleted > 0 {
-            self.etcd_changed(revision);
+            self.advance_etcd_revision(revision);
         }
         Ok(deleted)
     }
@@ -462,7 +459,7 @@ impl Machine {
     pub(super) fn keys_of_leases(&self, ids: impl IntoIterator<Item = u64>) -> Vec<Bytes> {
         let named = ids.into_iter().map(LeaseId).filter_map(|id| {
             let granted = self.leases.get(id)?.granted;
-            Some(LeaseName { id, granted })
+            Some(LeaseKey { id, granted })
         });
         named
             .flat_map(|name| self.leases.keys_of(name).cloned())
@@ -470,8 +467,8 @@ impl Machine {
     }
 
     /// Like `keys_of_leases`, for foreign leases.
-    pub(super) fn keys_of_names(&self, cut: &LeaseCut) -> Vec<Bytes> {
-        let names = cut.items.iter().map(|item| LeaseName {
+    pub(super) fn keys_of_foreign_leases(&self, cut: &LeaseCut) -> Vec<Bytes> {
+        let names = cut.items.iter().map(|item| LeaseKey {
             id: LeaseId(item.id),
             granted: Revision(item.granted),
         });

@@ -6,23 +6,23 @@
 
 mod budget;
 mod causal;
+pub mod dedup;
 pub mod etcd;
 pub mod expiry;
-mod heirs;
-mod joined;
+mod lease_history;
 pub mod leases;
-mod load;
+mod merge;
 mod operations;
 pub mod outcome;
-mod past_leases;
 #[cfg(test)]
 pub(crate) mod plain_store;
 mod quota;
 pub(crate) mod read_lease;
+mod restore;
 mod store;
+mod successors;
 pub mod transactions;
 mod unique;
-pub mod window;
 
 use bytes::Bytes;
 use prost::Message;
@@ -30,20 +30,20 @@ use quorate_proto::internal::{
     ClientWindow, CloseRequest, Command, End, RangeMeta, RangeOptions, ReadLease, command,
 };
 use quorate_storage::engine::EngineError;
-use quorate_types::causal::Committed;
+use quorate_types::causal::CommittedState;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Author, ClientId, KeyInterval, Revision};
 
 pub use self::budget::{ByteBudget, GetReader, Results};
 pub use self::causal::live_values;
+use self::dedup::{DedupLookup, DedupRecord, DedupVerdict, DedupWindows, WINDOW_RESULTS_DEFAULT};
 use self::expiry::ExpiryIndex;
-pub use self::heirs::heir_meta;
-pub use self::joined::joined_meta;
 use self::leases::Leases;
+pub use self::merge::merged_meta;
 pub use self::outcome::{Applied, ApplyOutcome, ApplyRefusal, PrefixFull, TxnResult};
 pub use self::store::Store;
-use self::transactions::{Transactions, least_revision};
-use self::window::{Lookup, Remembered, Verdict, WINDOW_RESULTS_DEFAULT, Windows};
+pub use self::successors::successor_meta;
+use self::transactions::{Transactions, min_revision};
 
 /// Metadata key of the state machine's own record.
 const META_RECORD: &[u8] = b"m";
@@ -60,16 +60,16 @@ pub struct Machine {
     floor: Revision,
     last_change: Revision,
     options: RangeOptions,
-    windows: Windows,
+    windows: DedupWindows,
     expiry: ExpiryIndex,
     leases: Leases,
     etcd: Option<Box<etcd::Revisions>>,
     usage: quota::Usage,
-    causal: Committed,
+    causal: CommittedState,
     transactions: Transactions,
-    hold: heirs::LogHold,
+    hold: successors::LogHold,
     /// The number of the last applied restore step.
-    loaded: u64,
+    restore_step: u64,
     /// The guard under which puts must have been checked against unique indexes, or 0 if no check is
     /// required.
     guard: u64,
@@ -92,15 +92,15 @@ impl Default for Machine {
             floor: Revision::ZERO,
             last_change: Revision::ZERO,
             options,
-            windows: Windows::default(),
+            windows: DedupWindows::default(),
             expiry: ExpiryIndex::default(),
             leases: Leases::default(),
             etcd: None,
             usage: quota::Usage::default(),
-            causal: Committed::default(),
+            causal: CommittedState::default(),
             transactions: Transactions::default(),
-            hold: heirs::LogHold::default(),
-            loaded: 0,
+            hold: successors::LogHold::default(),
+            restore_step: 0,
             guard: 0,
             read_lease: None,
             ended: None,
@@ -125,7 +125,7 @@ impl Machine {
         let mut expiries = Vec::new();
         let mut window_floor = Revision::ZERO;
         let mut parts = Vec::new();
-        let mut causal = causal::Restored::default();
+        let mut causal = causal::CausalRestorer::default();
         for (name, value) in stored {
             let corrupt = || CorruptMeta { name: name.clone() };
             if name.as_ref() == META_RECORD {
@@ -139,12 +139,12 @@ impl Machine {
                     quota::Usage::restore(meta.stored_bytes, meta.prefixes, &machine.options);
                 window_floor = Revision(meta.window_floor);
                 parts = meta.parts;
-                machine.hold = heirs::LogHold::restore(meta.hold, meta.is_held);
+                machine.hold = successors::LogHold::restore(meta.hold, meta.is_held);
                 machine.ended = meta.ended;
-                machine.loaded = meta.loaded;
+                machine.restore_step = meta.loaded;
                 machine.guard = meta.guard;
                 machine.read_lease = meta.read_lease;
-                machine.transactions.set_drains(meta.drains);
+                machine.transactions.set_draining(meta.drains);
             } else if name.first() == Some(&WINDOW_PREFIX) {
                 windows.push(ClientWindow::decode(value).map_err(|_| corrupt())?);
             } else if let Some(entry) = ExpiryIndex::parse_meta_key(&name) {
@@ -155,12 +155,12 @@ impl Machine {
             {
                 continue;
             } else {
-                causal.take(&name, &value)?;
+                causal.restore_record(&name, &value)?;
             }
         }
-        machine.windows = Windows::restore(window_floor, parts, windows);
+        machine.windows = DedupWindows::restore(window_floor, parts, windows);
         machine.expiry = ExpiryIndex::restore(expiries);
-        machine.leases.restored();
+        machine.leases.mark_clean();
         machine.causal = causal.finish();
         Ok(machine)
     }
@@ -179,11 +179,11 @@ impl Machine {
             last_change: self.last_change.0,
             prefixes: self.usage.prefixes().to_vec(),
             ended: self.ended.clone(),
-            drains: self.transactions.drains(),
+            drains: self.transactions.is_draining(),
             hold: self.hold.number(),
             is_held: self.hold.is_held(),
             parts: self.windows.parts(),
-            loaded: self.loaded,
+            loaded: self.restore_step,
             guard: self.guard,
             // Successors restart their terms, and applying the end has already waited out the lease.
             read_lease: self.read_lease.filter(|_| self.ended.is_none()),
@@ -278,9 +278,9 @@ impl Machine {
         } = command;
         store.set_author(Author(author));
         self.read_lease.take_if(|lease| lease.term != store.term());
-        let least = least_revision(operation.as_ref());
+        let min_revision = min_revision(operation.as_ref());
         let closed = self.closed();
-        let revision = self.next_revision(Revision(proposed).max(least));
+        let revision = self.next_revision(Revision(proposed).max(min_revision));
         debug_assert!(
             revision > closed,
             "revisions increase: an entry must be above the closed timestamp"
@@ -289,39 +289,39 @@ impl Machine {
         if let Some(command::Operation::CloseRequest(request)) = &operation {
             return Ok(self.close_request(revision, request, first_tried, digest));
         }
-        let named = client != 0 && !is_planted(Bug::ForgetNames);
-        let write = Lookup {
+        let has_request_id = client != 0 && !is_planted(Bug::ForgetRequestIds);
+        let write = DedupLookup {
             client: ClientId(client),
             sequence,
-            first_tried,
+            first_attempt: first_tried,
             digest,
         };
-        if named {
-            let keys = || operation.as_ref().and_then(operations::keys_of_part);
+        if has_request_id {
+            let keys = || operation.as_ref().and_then(operations::partial_write_span);
             match self.windows.verdict(write, keys) {
-                Verdict::New => {}
-                Verdict::Reused => return Ok(self.reject_reused(revision, write)),
-                Verdict::Committed(result) => return Ok(Applied::replayed(result)),
-                Verdict::BelowWindow => {
+                DedupVerdict::New => {}
+                DedupVerdict::Reused => return Ok(self.reject_reused(revision, write)),
+                DedupVerdict::Committed(result) => return Ok(Applied::replayed(result)),
+                DedupVerdict::BelowWindow => {
                     return Ok(Applied::refused(revision, ApplyRefusal::BelowWindow));
                 }
             }
         }
         let applied = match operation {
-            Some(operation) => match self.refuses_puts(&operation, checked.as_deref(), store)? {
+            Some(operation) => match self.check_unique(&operation, checked.as_deref(), store)? {
                 Some(refusal) => Applied::refused(revision, refusal),
-                None => self.operate(revision, operation, results, store)?,
+                None => self.apply_operation(revision, operation, results, store)?,
             },
             None => Applied::nothing(revision),
         };
-        if named && applied.is_decision() {
-            let remembered = applied.remembered(digest);
+        if has_request_id && applied.is_final() {
+            let record = applied.to_dedup_record(digest);
             let client = ClientId(client);
             let window = self.options.window;
             self.windows
-                .remember(client, sequence, first_tried, remembered, window);
+                .record(client, sequence, first_tried, record, window);
             debug_assert!(
-                self.windows.verdict(write, || None) != Verdict::New,
+                self.windows.verdict(write, || None) != DedupVerdict::New,
                 "a late duplicate of a write has no effect: an applied write must not look new"
             );
         }
@@ -331,8 +331,8 @@ impl Machine {
     /// revision = max(proposed, last + 1, ceiling + 1). Revisions thus increase strictly along the log and
     /// stay above the closed timestamp, whatever the proposer's clock.
     fn next_revision(&mut self, proposed: Revision) -> Revision {
-        let least = self.closed().0 + 1;
-        self.last_revision = Revision(proposed.0.max(least));
+        let min_revision = self.closed().0 + 1;
+        self.last_revision = Revision(proposed.0.max(min_revision));
         self.last_revision
     }
 
@@ -349,18 +349,18 @@ impl Machine {
     ) -> Applied {
         let (client, sequence) = (ClientId(request.client), request.sequence);
         let keys = || request.keys.clone().map(KeyInterval::from);
-        let write = Lookup {
+        let write = DedupLookup {
             client,
             sequence,
-            first_tried,
+            first_attempt: first_tried,
             digest,
         };
         match self.windows.verdict(write, keys) {
-            Verdict::Reused => self.reject_reused(revision, write),
-            Verdict::Committed(result) => Applied::replayed(result),
-            Verdict::BelowWindow => Applied::refused(revision, ApplyRefusal::BelowWindow),
-            Verdict::New => {
-                let closed = Remembered {
+            DedupVerdict::Reused => self.reject_reused(revision, write),
+            DedupVerdict::Committed(result) => Applied::replayed(result),
+            DedupVerdict::BelowWindow => Applied::refused(revision, ApplyRefusal::BelowWindow),
+            DedupVerdict::New => {
+                let closed = DedupRecord {
                     revision,
                     succeeded: false,
                     closed: true,
@@ -369,9 +369,9 @@ impl Machine {
                 };
                 let window = self.options.window;
                 self.windows
-                    .remember(client, sequence, first_tried, closed, window);
+                    .record(client, sequence, first_tried, closed, window);
                 debug_assert!(
-                    self.windows.verdict(write, || None) != Verdict::New,
+                    self.windows.verdict(write, || None) != DedupVerdict::New,
                     "'not applied' stays true: a closed request ID must not look new"
                 );
                 Applied::replayed(closed)
@@ -379,7 +379,7 @@ impl Machine {
         }
     }
 
-    fn reject_reused(&mut self, revision: Revision, write: Lookup) -> Applied {
+    fn reject_reused(&mut self, revision: Revision, write: DedupLookup) -> Applied {
         self.windows.reject(write);
         Applied::refused(revision, ApplyRefusal::RequestIdReused)
     }

@@ -7,18 +7,18 @@ use quorate_proto::internal::{
 };
 use quorate_proto::v1::{Compare, Expect, expect::State};
 use quorate_storage::engine::{EngineError, Version};
-use quorate_types::causal::{Dot, Dots, Stored, Value, log_dot};
+use quorate_types::causal::{Dot, Dots, StoredValue, Value, log_dot};
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Author, KeyInterval, Revision, Timestamp};
 
+use super::dedup::bounding_interval;
 use super::transactions::claims;
-use super::window::hull;
 use super::{
     Applied, ApplyOutcome, ApplyRefusal, GetReader, Machine, Results, Store, TxnResult, live_values,
 };
 
 /// The key span of a write that may be one of several per-range parts, or `None` if it is applied as a whole.
-pub(super) fn keys_of_part(operation: &Operation) -> Option<KeyInterval> {
+pub(super) fn partial_write_span(operation: &Operation) -> Option<KeyInterval> {
     match operation {
         Operation::DeleteInterval(interval) => Some(KeyInterval::new(
             interval.start.clone(),
@@ -27,13 +27,15 @@ pub(super) fn keys_of_part(operation: &Operation) -> Option<KeyInterval> {
         Operation::Put(_)
         | Operation::Delete(_)
         | Operation::Conditional(_)
-        | Operation::Batch(_) => hull(claims(operation).into_iter().map(|(key, _)| key)),
+        | Operation::Batch(_) => {
+            bounding_interval(claims(operation).into_iter().map(|(key, _)| key))
+        }
         _ => None,
     }
 }
 
 impl Machine {
-    pub(super) fn operate(
+    pub(super) fn apply_operation(
         &mut self,
         revision: Revision,
         operation: Operation,
@@ -47,7 +49,7 @@ impl Machine {
         if self.is_reserved(&operation) {
             // Stop accepting reservations, or the range might never be free to end.
             if matches!(operation, Operation::End(_)) {
-                self.transactions.set_drains(true);
+                self.transactions.set_draining(true);
             }
             return Ok(Applied::refused(revision, ApplyRefusal::Reserved));
         }
@@ -57,13 +59,13 @@ impl Machine {
             Operation::Prepare(prepare) => return self.prepare(revision, prepare, results, store),
             operation => operation,
         };
-        let touched = self.touch(&operation, store)?;
+        let touched = self.read_touched(&operation, store)?;
         if let Some(touched) = &touched
             && let Some(refusal) = self.exceeds_quota(&operation, touched, store)?
         {
             return Ok(Applied::refused(revision, refusal));
         }
-        let upkeep = matches!(
+        let is_maintenance = matches!(
             operation,
             Operation::CollectBelow(_)
                 | Operation::Ceiling(_)
@@ -77,21 +79,21 @@ impl Machine {
                 | Operation::Guard(_)
                 | Operation::ReadLease(_)
         );
-        if !upkeep {
+        if !is_maintenance {
             self.last_change = revision;
         }
         let outcome = match operation {
             Operation::Put(write) => {
-                if let Some(refusal) = self.leases.refuses(&write) {
+                if let Some(refusal) = self.leases.check_write(&write) {
                     return Ok(Applied::refused(revision, refusal));
                 }
                 let unseen = unseen(revision, &write, store)?;
-                self.replaced(revision, &write.key, &write.seen);
+                self.record_replaced(revision, &write.key, &write.seen);
                 self.put(revision, revision, write, store);
                 ApplyOutcome::Written { deleted: 0, unseen }
             }
             Operation::Delete(write) => {
-                self.replaced(revision, &write.key, &write.seen);
+                self.record_replaced(revision, &write.key, &write.seen);
                 let deleted = u64::from(self.remove(revision, write.key, store)?);
                 ApplyOutcome::Written { deleted, unseen: 0 }
             }
@@ -103,14 +105,15 @@ impl Machine {
             }
             Operation::Batch(mut batch) => {
                 let mut operations = batch.operations.iter();
-                if let Some(refusal) = operations.find_map(|one| self.refuses_lease(one)) {
+                if let Some(refusal) = operations.find_map(|one| self.check_lease(one)) {
                     return Ok(Applied::refused(revision, refusal));
                 }
                 let count = batch.operations.len();
                 if is_planted(Bug::HalfBatches) && revision.0.is_multiple_of(8) {
                     batch.operations.truncate(count / 2);
                 }
-                let mut results = self.run(revision, batch.operations, results, store)?;
+                let mut results =
+                    self.run_operations(revision, batch.operations, results, store)?;
                 results.resize_with(count, TxnResult::default);
                 ApplyOutcome::Transacted {
                     succeeded: true,
@@ -120,7 +123,7 @@ impl Machine {
             Operation::Load(load) => self.load(revision, *load, store)?,
             // During a restore, a row of the key may still arrive with a revision older than this entry's.
             Operation::Expire(_) | Operation::LeaseExpire(_) | Operation::LeaseCut(_)
-                if self.is_loading() =>
+                if self.is_restoring() =>
             {
                 ApplyOutcome::Nothing
             }
@@ -128,14 +131,14 @@ impl Machine {
             // In an etcd keyspace, only compaction removes history.
             Operation::CollectBelow(_) if self.etcd.is_some() => ApplyOutcome::Nothing,
             Operation::CollectBelow(floor) => {
-                let floor = self.below_reserved(Revision(floor.min(revision.0)));
+                let floor = self.cap_below_reservations(Revision(floor.min(revision.0)));
                 debug_assert!(
-                    floor <= self.complete(),
+                    floor <= self.complete_revision(),
                     "a range is complete only up to its oldest reservation: collection must stop there"
                 );
                 self.floor = self.floor.max(floor);
                 store.collect_below(self.floor);
-                self.leases.past.forget(self.floor);
+                self.leases.past.prune(self.floor);
                 ApplyOutcome::Nothing
             }
             Operation::Ceiling(ceiling) => {
@@ -165,8 +168,9 @@ impl Machine {
                 self.guard = self.guard.max(guard);
                 ApplyOutcome::Nothing
             }
-            Operation::ReadLease(said) => {
-                self.read_lease = super::read_lease::after(self.read_lease, said, store.term());
+            Operation::ReadLease(declared) => {
+                self.read_lease =
+                    super::read_lease::next_lease(self.read_lease, declared, store.term());
                 ApplyOutcome::Nothing
             }
             Operation::Absorb(absorb) => self.absorb(revision, absorb, store)?,
@@ -176,7 +180,7 @@ impl Machine {
             Operation::LeaseRevoke(revoke) => self.revoke(revision, &revoke, store)?,
             Operation::LeaseExpire(expire) => self.expire_leases(revision, expire, store)?,
             Operation::LeaseCheckpoint(checkpoint) => self.checkpoint(&checkpoint),
-            Operation::LeaseCut(cut) => self.cut_leases(revision, cut, store)?,
+            Operation::LeaseCut(cut) => self.end_foreign_leases(revision, cut, store)?,
             Operation::Etcd(command) => self.etcd_command(revision, command, results, store)?,
             Operation::Finish(finish) => self.finish(revision, &finish, store)?,
             Operation::Forget(forget) => self.forget(&forget),
@@ -186,7 +190,7 @@ impl Machine {
             }
         };
         if let Some(touched) = touched {
-            self.count(&touched, store)?;
+            self.update_usage(&touched, store)?;
         }
         Ok(Applied::new(revision, outcome))
     }
@@ -198,26 +202,26 @@ impl Machine {
     ) -> Result<(), EngineError> {
         store.keep_history(options.history > 0);
         self.options = options;
-        self.count_from_now(store)
+        self.sync_usage_tracking(store)
     }
 
     /// Puts a value at `revision`. `entry` is the revision of the applying entry, which becomes the value's
     /// dot.
     fn put(&mut self, revision: Revision, entry: Revision, write: Write, store: &mut dyn Store) {
-        self.leases.written(&write);
+        self.leases.record_write(&write);
         let expiry = (write.ttl > 0).then(|| revision.0.saturating_add(write.ttl));
         if let Some(at) = expiry {
             self.expiry.insert(at, write.key.clone());
         }
         // A plain version's dot is its revision, so the dot is stored only if it differs.
-        let named = (entry != revision).then(|| {
+        let explicit_dot = (entry != revision).then(|| {
             let value = Value {
                 payload: write.value.clone(),
                 timestamp: Timestamp(revision.0),
                 expiry: expiry.map(Timestamp),
                 author: Author::NONE,
             };
-            Stored::pack(&[(log_dot(entry), value)], revision)
+            StoredValue::pack(&[(log_dot(entry), value)], revision)
         });
         store.put(
             write.key,
@@ -225,7 +229,7 @@ impl Machine {
                 revision: revision.0,
                 expiry,
                 value: write.value,
-                causal: named.flatten().and_then(|stored| stored.causal),
+                causal: explicit_dot.flatten().and_then(|stored| stored.causal),
             },
         );
     }
@@ -244,10 +248,10 @@ impl Machine {
                 current,
             });
         }
-        if let Some(refusal) = self.leases.refuses(&write) {
+        if let Some(refusal) = self.leases.check_write(&write) {
             return Ok(ApplyOutcome::Refused(refusal));
         }
-        self.replaced(revision, &write.key, &write.seen);
+        self.record_replaced(revision, &write.key, &write.seen);
         if conditional.delete {
             if current.is_some() {
                 self.leases.detach(&write.key);
@@ -275,16 +279,16 @@ impl Machine {
         } else {
             transaction.otherwise
         };
-        if let Some(refusal) = operations.iter().find_map(|one| self.refuses_lease(one)) {
+        if let Some(refusal) = operations.iter().find_map(|one| self.check_lease(one)) {
             return Ok(ApplyOutcome::Refused(refusal));
         }
-        let results = self.run(revision, operations, results, store)?;
+        let results = self.run_operations(revision, operations, results, store)?;
         Ok(ApplyOutcome::Transacted { succeeded, results })
     }
 
-    pub(super) fn refuses_lease(&self, operation: &TransactionOperation) -> Option<ApplyRefusal> {
+    pub(super) fn check_lease(&self, operation: &TransactionOperation) -> Option<ApplyRefusal> {
         match &operation.operation {
-            Some(transaction_operation::Operation::Put(write)) => self.leases.refuses(write),
+            Some(transaction_operation::Operation::Put(write)) => self.leases.check_write(write),
             Some(
                 transaction_operation::Operation::Delete(_)
                 | transaction_operation::Operation::Get(_),
@@ -323,19 +327,19 @@ impl Machine {
         Ok(ApplyOutcome::Written { deleted, unseen: 0 })
     }
 
-    pub(super) fn run(
+    pub(super) fn run_operations(
         &mut self,
         revision: Revision,
         operations: Vec<TransactionOperation>,
         results: Results,
         store: &mut dyn Store,
     ) -> Result<Vec<TxnResult>, EngineError> {
-        self.run_as(revision, revision, operations, results, store)
+        self.run_operations_at(revision, revision, operations, results, store)
     }
 
     /// Runs operations at `revision`, which another range may have decided. `entry` is the revision of the
     /// entry that applies them.
-    pub(super) fn run_as(
+    pub(super) fn run_operations_at(
         &mut self,
         revision: Revision,
         entry: Revision,
@@ -348,7 +352,7 @@ impl Machine {
         for operation in operations {
             let result = match operation.operation {
                 Some(transaction_operation::Operation::Put(write)) => {
-                    reader.forget(&write.key);
+                    reader.invalidate(&write.key);
                     self.put(revision, entry, write, store);
                     TxnResult {
                         revision,
@@ -356,7 +360,7 @@ impl Machine {
                     }
                 }
                 Some(transaction_operation::Operation::Delete(key)) => {
-                    reader.forget(&key);
+                    reader.invalidate(&key);
                     TxnResult {
                         found: self.remove(revision, key, store)?,
                         revision,
@@ -382,8 +386,8 @@ impl Machine {
     ) -> Result<ApplyOutcome, EngineError> {
         let mut deleted = 0;
         for item in expire.items {
-            let waits = self.is_key_reserved(&item.key) && !is_planted(Bug::ExpireReserved);
-            if item.at > revision.0 || waits {
+            let is_reserved = self.is_key_reserved(&item.key) && !is_planted(Bug::ExpireReserved);
+            if item.at > revision.0 || is_reserved {
                 continue;
             }
             self.expiry.remove(item.at, &item.key);
@@ -395,9 +399,9 @@ impl Machine {
                 continue;
             }
             if current.causal.is_some() {
-                let gone =
+                let is_deleted =
                     self.expire_values(revision, item, expire.whole_counters, current, store)?;
-                deleted += u64::from(gone == Some(true));
+                deleted += u64::from(is_deleted == Some(true));
             } else if current.revision == item.revision && current.expiry == Some(item.at) {
                 self.leases.detach(&item.key);
                 store.delete(item.key, revision);
@@ -428,10 +432,10 @@ fn unseen(revision: Revision, write: &Write, store: &mut dyn Store) -> Result<u6
 pub(super) fn all_hold(compares: &[Compare], store: &mut dyn Store) -> Result<bool, EngineError> {
     let mut by_key: Vec<&Compare> = compares.iter().collect();
     by_key.sort_by_key(|compare| &compare.key);
-    for of_key in by_key.chunk_by(|left, right| left.key == right.key) {
-        let current = store.get(&of_key[0].key)?;
+    for same_key in by_key.chunk_by(|left, right| left.key == right.key) {
+        let current = store.get(&same_key[0].key)?;
         let is_met = |compare: &&Compare| holds(compare.expect.as_ref(), current.as_ref());
-        if !of_key.iter().all(is_met) {
+        if !same_key.iter().all(is_met) {
             return Ok(false);
         }
     }
@@ -443,14 +447,16 @@ pub(super) fn holds(expect: Option<&Expect>, current: Option<&Version>) -> bool 
     match expect.and_then(|e| e.state.as_ref()) {
         None => true,
         Some(State::Revision(revision)) => current.is_some_and(|v| v.revision == *revision),
-        Some(State::Value(value)) => current.is_some_and(|v| v.value == *value && is_alone(v)),
+        Some(State::Value(value)) => {
+            current.is_some_and(|v| v.value == *value && has_single_value(v))
+        }
         Some(State::Absent(_)) => current.is_none(),
         Some(State::Present(_)) => current.is_some(),
     }
 }
 
 /// Whether a version has a single value, without siblings.
-fn is_alone(version: &Version) -> bool {
+fn has_single_value(version: &Version) -> bool {
     version.causal.is_none()
         || live_values(&[], Some(version.clone())).is_ok_and(|live| live.len() == 1)
 }

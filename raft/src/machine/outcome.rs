@@ -4,8 +4,8 @@ use bytes::Bytes;
 use quorate_storage::engine::Version;
 use quorate_types::Revision;
 
+use super::dedup::DedupRecord;
 use super::etcd::EtcdOutcome;
-use super::window::Remembered;
 
 /// The result of one applied entry.
 #[derive(Clone, Debug, PartialEq)]
@@ -43,7 +43,7 @@ pub enum ApplyOutcome {
         results: Vec<TxnResult>,
     },
     /// A result from the deduplication window. The caller knows which kind of write it was.
-    Remembered {
+    Deduplicated {
         /// A condition held, or a key existed.
         succeeded: bool,
         /// The request ID was closed: the write was not applied and never will be.
@@ -77,13 +77,13 @@ pub enum ApplyRefusal {
     /// Its lease already has the maximum number of keys. The request ID is closed.
     LeaseFull,
     /// The range already owns the maximum number of leases. The request ID is closed.
-    LeasesMany,
+    TooManyLeases,
     /// The range was split or merged, and its keys belong to its successors.
     Ended,
     /// A cross-range transaction has reserved one of its keys. The write should be retried.
     Reserved,
     /// Its cross-range transaction attempt has expired or finished.
-    Late,
+    AttemptExpired,
     /// Its check against the keyspace's unique indexes is missing or has expired. The write should be
     /// retried.
     Unchecked,
@@ -139,8 +139,8 @@ impl Applied {
         Applied::new(revision, ApplyOutcome::Refused(refusal))
     }
 
-    pub(super) fn replayed(result: Remembered) -> Applied {
-        let outcome = ApplyOutcome::Remembered {
+    pub(super) fn replayed(result: DedupRecord) -> Applied {
+        let outcome = ApplyOutcome::Deduplicated {
             succeeded: result.succeeded,
             closed: result.closed,
             deleted: u64::from(result.count),
@@ -153,24 +153,24 @@ impl Applied {
     }
 
     /// Whether the deduplication window must record this result.
-    pub(super) fn is_decision(&self) -> bool {
+    pub(super) fn is_final(&self) -> bool {
         !matches!(
             self.outcome,
             ApplyOutcome::Refused(
                 ApplyRefusal::BelowWindow
                     | ApplyRefusal::Reserved
-                    | ApplyRefusal::Late
+                    | ApplyRefusal::AttemptExpired
                     | ApplyRefusal::Unchecked
             )
         )
     }
 
-    pub(super) fn remembered(&self, digest: u32) -> Remembered {
+    pub(super) fn to_dedup_record(&self, digest: u32) -> DedupRecord {
         let (succeeded, count) = match &self.outcome {
             ApplyOutcome::Written { deleted, unseen } => (true, *deleted.max(unseen)),
             ApplyOutcome::Compared { succeeded, .. } => (*succeeded, 0),
             ApplyOutcome::Transacted { succeeded, .. } => (*succeeded, 0),
-            ApplyOutcome::Remembered {
+            ApplyOutcome::Deduplicated {
                 succeeded, deleted, ..
             } => (*succeeded, *deleted),
             ApplyOutcome::Renewed(_)
@@ -179,7 +179,7 @@ impl Applied {
             | ApplyOutcome::Nothing => (false, 0),
         };
         let count = u32::try_from(count).unwrap_or(u32::MAX);
-        Remembered {
+        DedupRecord {
             revision: self.revision,
             succeeded,
             closed: matches!(self.outcome, ApplyOutcome::Refused(_)),

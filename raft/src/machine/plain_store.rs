@@ -11,18 +11,18 @@ use quorate_types::{Author, Revision};
 use super::Store;
 
 /// Runs a test with a planted bug and asserts that it fails.
-pub(crate) fn must_be_noticed(bug: Bug, test: fn()) {
+pub(crate) fn assert_detected(bug: Bug, test: fn()) {
     plant_in_thread(bug.into());
-    let ran = std::panic::catch_unwind(test);
+    let result = std::panic::catch_unwind(test);
     plant_in_thread(Bugs::default());
-    assert!(ran.is_err(), "planted bug not detected: {bug:?}");
+    assert!(result.is_err(), "planted bug not detected: {bug:?}");
 }
 
 /// Keys in a map.
 #[derive(Default)]
-pub(crate) struct Plain(pub(crate) BTreeMap<Bytes, Version>);
+pub(crate) struct PlainStore(pub(crate) BTreeMap<Bytes, Version>);
 
-impl Store for Plain {
+impl Store for PlainStore {
     fn get(&mut self, key: &[u8]) -> Result<Option<Version>, EngineError> {
         Ok(self.0.get(key).cloned())
     }
@@ -39,10 +39,10 @@ impl Store for Plain {
         start: &Bytes,
         end: &Bytes,
         _: Option<Revision>,
-        see: &mut dyn FnMut(Bytes, Version) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(Bytes, Version) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
         for (key, version) in self.0.range(start.clone()..end.clone()) {
-            if see(key.clone(), version.clone()).is_break() {
+            if visit(key.clone(), version.clone()).is_break() {
                 break;
             }
         }

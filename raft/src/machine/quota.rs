@@ -47,25 +47,25 @@ impl Usage {
 type Sizes = BTreeMap<Bytes, Option<u64>>;
 
 /// The sizes of the keys that an operation touches, before it is applied.
-pub(super) struct Touched {
+pub(super) struct TouchedKeys {
     before: Sizes,
 }
 
 /// The format of a range's rows.
 #[derive(Clone, Copy, Debug)]
-enum Rows {
+enum RowFormat {
     /// Values as their clients wrote them.
     Plain,
     /// Encoded etcd records, of which only the value counts.
     Etcd,
 }
 
-impl Rows {
+impl RowFormat {
     /// Bytes of a key and its value.
     fn size(self, key: &Bytes, version: &Version) -> u64 {
         let value = match self {
-            Rows::Plain => version.value.len(),
-            Rows::Etcd => etcd::value_bytes(version),
+            RowFormat::Plain => version.value.len(),
+            RowFormat::Etcd => etcd::value_bytes(version),
         };
         (key.len() + value) as u64
     }
@@ -95,7 +95,7 @@ fn total(sizes: &Sizes) -> u64 {
 
 impl Machine {
     /// Starts or stops counting when quotas change. Existing counts are kept.
-    pub(super) fn count_from_now(&mut self, store: &mut dyn Store) -> Result<(), EngineError> {
+    pub(super) fn sync_usage_tracking(&mut self, store: &mut dyn Store) -> Result<(), EngineError> {
         self.usage.bytes = match (self.options.quota, self.usage.bytes) {
             (0, _) => None,
             (_, Some(bytes)) => Some(bytes),
@@ -106,14 +106,14 @@ impl Machine {
             let at = known.iter().position(|one| one.prefix == limits.prefix);
             self.usage.prefixes.push(match at {
                 Some(at) => known.swap_remove(at),
-                None => count_prefix(limits, self.rows(), store)?,
+                None => count_prefix(limits, self.row_format(), store)?,
             });
         }
         Ok(())
     }
 
     /// The usage of each prefix that has a quota.
-    pub fn prefix_uses(&self) -> Vec<PrefixUse> {
+    pub fn prefix_usage(&self) -> Vec<PrefixUse> {
         let pairs = self.options.prefixes.iter().zip(&self.usage.prefixes);
         pairs
             .map(|(limits, count)| PrefixUse {
@@ -127,11 +127,11 @@ impl Machine {
     }
 
     /// Reads the sizes of the keys that an operation touches. Returns `Ok(None)` if there is no quota.
-    pub(super) fn touch(
+    pub(super) fn read_touched(
         &self,
         operation: &Operation,
         store: &mut dyn Store,
-    ) -> Result<Option<Touched>, EngineError> {
+    ) -> Result<Option<TouchedKeys>, EngineError> {
         if self.usage.bytes.is_none() && self.usage.prefixes.is_empty() {
             return Ok(None);
         }
@@ -157,7 +157,7 @@ impl Machine {
             Operation::LeaseExpire(expire) => {
                 self.keys_of_leases(expire.items.iter().map(|item| item.id))
             }
-            Operation::LeaseCut(cut) => self.keys_of_names(cut),
+            Operation::LeaseCut(cut) => self.keys_of_foreign_leases(cut),
             Operation::Finish(finish) => self.keys_of_attempt(finish.attempt.as_ref()),
             Operation::CollectBelow(_)
             | Operation::Ceiling(_)
@@ -175,24 +175,24 @@ impl Machine {
             | Operation::Forget(_)
             // Counted after the last restore step.
             | Operation::Load(_)
-            // Checked and counted in `take_prefixes`, once its effects are known.
+            // Checked and counted in `charge_prefixes`, once its effects are known.
             | Operation::Etcd(_) => Vec::new(),
         };
-        let before = self.rows().sizes(keys, store)?;
-        Ok(Some(Touched { before }))
+        let before = self.row_format().sizes(keys, store)?;
+        Ok(Some(TouchedKeys { before }))
     }
 
     /// The format of this range's rows.
-    fn rows(&self) -> Rows {
+    fn row_format(&self) -> RowFormat {
         match self.etcd {
-            Some(_) => Rows::Etcd,
-            None => Rows::Plain,
+            Some(_) => RowFormat::Etcd,
+            None => RowFormat::Plain,
         }
     }
 
     /// Counts an etcd change, given as stored keys and new value sizes, unless it would exceed a prefix
     /// quota.
-    pub(super) fn take_prefixes(
+    pub(super) fn charge_prefixes(
         &mut self,
         changes: impl Iterator<Item = (Bytes, Option<u64>)>,
         store: &mut dyn Store,
@@ -205,11 +205,11 @@ impl Machine {
             (key, size)
         });
         let after: Sizes = after.collect();
-        let before = self.rows().sizes(after.keys().cloned(), store)?;
+        let before = self.row_format().sizes(after.keys().cloned(), store)?;
         if let Some(full) = self.full_prefix(&before, &after) {
             return Ok(Err(Box::new(full)));
         }
-        self.move_prefixes(&before, &after);
+        self.update_prefixes(&before, &after);
         Ok(Ok(()))
     }
 
@@ -217,16 +217,16 @@ impl Machine {
     fn full_prefix(&self, before: &Sizes, after: &Sizes) -> Option<PrefixFull> {
         let pairs = self.options.prefixes.iter().zip(&self.usage.prefixes);
         let mut full = pairs.filter_map(|(limits, count)| {
-            let then = moved(limits, count, before, after);
-            full_by(limits, count, &then)
+            let then = usage_after(limits, count, before, after);
+            check_prefix_limits(limits, count, &then)
         });
         full.next()
     }
 
-    fn move_prefixes(&mut self, before: &Sizes, after: &Sizes) {
+    fn update_prefixes(&mut self, before: &Sizes, after: &Sizes) {
         let pairs = self.options.prefixes.iter().zip(&mut self.usage.prefixes);
         for (limits, count) in pairs {
-            *count = moved(limits, count, before, after);
+            *count = usage_after(limits, count, before, after);
         }
     }
 
@@ -234,16 +234,16 @@ impl Machine {
     pub(super) fn exceeds_quota(
         &self,
         operation: &Operation,
-        touched: &Touched,
+        touched: &TouchedKeys,
         store: &mut dyn Store,
     ) -> Result<Option<ApplyRefusal>, EngineError> {
         if !puts_anything(operation) {
             return Ok(None);
         }
-        let after = foreseen(operation, &touched.before, store)?;
-        if let Some(now) = self.taken_bytes() {
+        let after = predict_sizes(operation, &touched.before, store)?;
+        if let Some(now) = self.used_bytes() {
             let then = now.saturating_sub(total(&touched.before)) + total(&after);
-            if is_past(now, then, self.options.quota) {
+            if grows_past(now, then, self.options.quota) {
                 return Ok(Some(ApplyRefusal::QuotaExceeded));
             }
         }
@@ -252,44 +252,44 @@ impl Machine {
     }
 
     /// Stored bytes plus bytes reserved by prepared transactions, or `None` if the range has no quota.
-    fn taken_bytes(&self) -> Option<u64> {
-        Some(self.usage.bytes? + self.transactions.room_bytes())
+    fn used_bytes(&self) -> Option<u64> {
+        Some(self.usage.bytes? + self.transactions.reserved_bytes())
     }
 
     /// The bytes by which the larger of two branches would grow the range, or `None` if that exceeds the
     /// quota.
-    pub(super) fn room_for(
+    pub(super) fn space_needed(
         &self,
-        lists: [&[TransactionOperation]; 2],
+        branches: [&[TransactionOperation]; 2],
         store: &mut dyn Store,
     ) -> Result<Option<u64>, EngineError> {
-        let Some(now) = self.taken_bytes() else {
+        let Some(now) = self.used_bytes() else {
             return Ok(Some(0));
         };
-        let mut room = 0;
-        for list in lists {
+        let mut growth = 0;
+        for branch in branches {
             let mut sizes = self
-                .rows()
-                .sizes(list.iter().filter_map(written_key), store)?;
+                .row_format()
+                .sizes(branch.iter().filter_map(written_key), store)?;
             let before = total(&sizes);
-            run(&mut sizes, list);
-            room = room.max(total(&sizes).saturating_sub(before));
+            simulate(&mut sizes, branch);
+            growth = growth.max(total(&sizes).saturating_sub(before));
         }
-        Ok((!is_past(now, now + room, self.options.quota)).then_some(room))
+        Ok((!grows_past(now, now + growth, self.options.quota)).then_some(growth))
     }
 
     /// Updates usage after an operation was applied.
-    pub(super) fn count(
+    pub(super) fn update_usage(
         &mut self,
-        touched: &Touched,
+        touched: &TouchedKeys,
         store: &mut dyn Store,
     ) -> Result<(), EngineError> {
         let keys = touched.before.keys().cloned();
-        let after = self.rows().sizes(keys, store)?;
+        let after = self.row_format().sizes(keys, store)?;
         if let Some(bytes) = &mut self.usage.bytes {
             *bytes = bytes.saturating_sub(total(&touched.before)) + total(&after);
         }
-        self.move_prefixes(&touched.before, &after);
+        self.update_prefixes(&touched.before, &after);
         Ok(())
     }
 }
@@ -302,7 +302,7 @@ fn user_prefix(limits: &PrefixLimits) -> Bytes {
 /// Scans a prefix to count its usage.
 fn count_prefix(
     limits: &PrefixLimits,
-    rows: Rows,
+    rows: RowFormat,
     store: &mut dyn Store,
 ) -> Result<PrefixCount, EngineError> {
     let mut count = PrefixCount {
@@ -320,8 +320,13 @@ fn count_prefix(
 }
 
 /// A prefix's usage after the touched keys change from `before` to `then`.
-fn moved(limits: &PrefixLimits, count: &PrefixCount, before: &Sizes, then: &Sizes) -> PrefixCount {
-    let mut moved = count.clone();
+fn usage_after(
+    limits: &PrefixLimits,
+    count: &PrefixCount,
+    before: &Sizes,
+    then: &Sizes,
+) -> PrefixCount {
+    let mut usage_after = count.clone();
     let of_prefix = |sizes: &Sizes| {
         let of_prefix = sizes.range(limits.prefix.clone()..);
         let of_prefix = of_prefix.take_while(|(key, _)| key.starts_with(&limits.prefix));
@@ -332,21 +337,31 @@ fn moved(limits: &PrefixLimits, count: &PrefixCount, before: &Sizes, then: &Size
         }
         total
     };
-    let (gone, came) = (of_prefix(before), of_prefix(then));
-    moved.keys = moved.keys.saturating_sub(gone.0).saturating_add(came.0);
-    moved.bytes = moved.bytes.saturating_sub(gone.1).saturating_add(came.1);
-    moved
+    let (removed, added) = (of_prefix(before), of_prefix(then));
+    usage_after.keys = usage_after
+        .keys
+        .saturating_sub(removed.0)
+        .saturating_add(added.0);
+    usage_after.bytes = usage_after
+        .bytes
+        .saturating_sub(removed.1)
+        .saturating_add(added.1);
+    usage_after
 }
 
 /// Whether a count grows past `max` (0 for no limit). It may shrink while above a limit that was lowered.
-fn is_past(now: u64, then: u64, max: u64) -> bool {
+fn grows_past(now: u64, then: u64, max: u64) -> bool {
     max > 0 && then > max && then > now
 }
 
 /// Whether a count grows past its limits.
-fn full_by(limits: &PrefixLimits, now: &PrefixCount, then: &PrefixCount) -> Option<PrefixFull> {
-    let is_full = is_past(now.keys, then.keys, limits.max_keys)
-        || is_past(now.bytes, then.bytes, limits.max_bytes);
+fn check_prefix_limits(
+    limits: &PrefixLimits,
+    now: &PrefixCount,
+    then: &PrefixCount,
+) -> Option<PrefixFull> {
+    let is_full = grows_past(now.keys, then.keys, limits.max_keys)
+        || grows_past(now.bytes, then.bytes, limits.max_bytes);
     is_full.then(|| PrefixFull {
         prefix: user_prefix(limits),
         keys: (now.keys, then.keys),
@@ -361,7 +376,7 @@ fn size(key: &Bytes, value: &Bytes) -> Option<u64> {
 }
 
 /// Updates `sizes` to the state after a list of operations.
-fn run(sizes: &mut Sizes, operations: &[TransactionOperation]) {
+fn simulate(sizes: &mut Sizes, operations: &[TransactionOperation]) {
     for operation in operations {
         match operation.operation.as_ref() {
             Some(transaction_operation::Operation::Put(write)) => {
@@ -376,7 +391,7 @@ fn run(sizes: &mut Sizes, operations: &[TransactionOperation]) {
 }
 
 /// Predicts the sizes of the touched keys after an operation.
-fn foreseen(
+fn predict_sizes(
     operation: &Operation,
     before: &Sizes,
     store: &mut dyn Store,
@@ -395,12 +410,12 @@ fn foreseen(
         }
         Operation::Transaction(transaction) => {
             if all_hold(&transaction.compare, store)? {
-                run(&mut after, &transaction.then)
+                simulate(&mut after, &transaction.then)
             } else {
-                run(&mut after, &transaction.otherwise)
+                simulate(&mut after, &transaction.otherwise)
             }
         }
-        Operation::Batch(batch) => run(&mut after, &batch.operations),
+        Operation::Batch(batch) => simulate(&mut after, &batch.operations),
         // These put nothing.
         _ => {}
     }
@@ -432,7 +447,7 @@ mod tests {
     use quorate_proto::v1::{Compare, Expect, expect::State};
 
     use super::*;
-    use crate::machine::plain_store::Plain;
+    use crate::machine::plain_store::PlainStore;
     use crate::machine::{ApplyOutcome, ApplyRefusal};
 
     fn put(sequence: u64, key: &'static str, bytes: usize) -> Command {
@@ -465,8 +480,8 @@ mod tests {
     }
 
     #[test]
-    fn a_quota_counts_what_lives_and_refuses_what_does_not_fit() {
-        let (mut machine, mut store) = (Machine::default(), Plain::default());
+    fn quota_counts_live_data_and_rejects_excess() {
+        let (mut machine, mut store) = (Machine::default(), PlainStore::default());
         let mut apply = |command| machine.apply(command, &mut store).unwrap().outcome;
         let written = ApplyOutcome::Written {
             deleted: 0,
@@ -483,7 +498,7 @@ mod tests {
             "the replaced value is freed"
         );
         assert_eq!(apply(put(5, "c", 1)), refused, "302 of 300");
-        let closed = ApplyOutcome::Remembered {
+        let closed = ApplyOutcome::Deduplicated {
             succeeded: false,
             closed: true,
             deleted: 0,
@@ -498,10 +513,12 @@ mod tests {
     }
 
     #[test]
-    fn a_list_that_does_not_run_makes_no_room_in_a_keyspace() {
-        let (mut machine, mut store) = (Machine::default(), Plain::default());
+    fn untaken_branch_frees_no_quota() {
+        let (mut machine, mut store) = (Machine::default(), PlainStore::default());
         let mut apply = |operation| {
-            let applied = machine.apply(unnamed(operation), &mut store).unwrap();
+            let applied = machine
+                .apply(without_request_id(operation), &mut store)
+                .unwrap();
             applied.outcome
         };
         apply(options(200).operation.unwrap());
@@ -544,10 +561,10 @@ mod tests {
             prefixes: vec![limits],
             ..RangeOptions::default()
         };
-        unnamed(Operation::Options(options))
+        without_request_id(Operation::Options(options))
     }
 
-    fn unnamed(operation: Operation) -> Command {
+    fn without_request_id(operation: Operation) -> Command {
         Command {
             operation: Some(operation),
             ..Command::default()
@@ -583,10 +600,12 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_takes_its_keys_and_bytes_and_not_one_more() {
-        let (mut machine, mut store) = (Machine::default(), Plain::default());
+    fn prefix_quota_is_exact() {
+        let (mut machine, mut store) = (Machine::default(), PlainStore::default());
         let mut apply = |operation| {
-            let applied = machine.apply(unnamed(operation), &mut store).unwrap();
+            let applied = machine
+                .apply(without_request_id(operation), &mut store)
+                .unwrap();
             applied.outcome
         };
         apply(Operation::Put(one("xp1", 10)));
@@ -607,14 +626,16 @@ mod tests {
         apply(Operation::Delete(one("xp2", 0)));
         assert!(!is_full(&apply(Operation::Put(one("xp1", 48)))), "50");
         assert!(is_full(&apply(Operation::Put(one("xp1", 49)))), "51");
-        assert_eq!(machine.prefix_uses()[0].bytes, 50);
+        assert_eq!(machine.prefix_usage()[0].bytes, 50);
     }
 
     #[test]
-    fn a_condition_is_judged_by_what_it_comes_to() {
-        let (mut machine, mut store) = (Machine::default(), Plain::default());
+    fn conditional_write_is_charged_by_its_effect() {
+        let (mut machine, mut store) = (Machine::default(), PlainStore::default());
         let mut apply = |operation| {
-            let applied = machine.apply(unnamed(operation), &mut store).unwrap();
+            let applied = machine
+                .apply(without_request_id(operation), &mut store)
+                .unwrap();
             applied.outcome
         };
         apply(limited("xp", 1, 0).operation.unwrap());
@@ -666,19 +687,19 @@ mod tests {
             ..Transaction::default()
         });
         assert!(!is_full(&apply(moves)), "one deleted, one added");
-        assert_eq!(machine.prefix_uses()[0].keys, 1);
+        assert_eq!(machine.prefix_usage()[0].keys, 1);
     }
 
     #[test]
-    fn counts_are_those_of_a_walk_whatever_was_done_and_stored() {
-        let (mut machine, mut store) = (Machine::default(), Plain::default());
+    fn counts_match_a_full_scan() {
+        let (mut machine, mut store) = (Machine::default(), PlainStore::default());
         machine.apply(limited("xp", 6, 90), &mut store).unwrap();
-        let mut drawn: u64 = 1;
+        let mut rng_state: u64 = 1;
         let mut draw = |below: u64| {
-            drawn = drawn
+            rng_state = rng_state
                 .wrapping_mul(6_364_136_223_846_793_005)
                 .wrapping_add(1);
-            (drawn >> 33) % below
+            (rng_state >> 33) % below
         };
         let mut refused = 0;
         for _ in 0..3_000 {
@@ -707,17 +728,19 @@ mod tests {
                     limit: 1,
                 }),
             };
-            let outcome = machine.apply(unnamed(operation), &mut store).unwrap();
+            let outcome = machine
+                .apply(without_request_id(operation), &mut store)
+                .unwrap();
             refused += u64::from(is_full(&outcome.outcome));
             let limits = &machine.options.prefixes[0];
-            let walked = count_prefix(limits, Rows::Plain, &mut store).unwrap();
-            assert_eq!(machine.usage.prefixes[0], walked);
-            assert!(walked.keys <= 6 && walked.bytes <= 90, "{walked:?}");
+            let scanned = count_prefix(limits, RowFormat::Plain, &mut store).unwrap();
+            assert_eq!(machine.usage.prefixes[0], scanned);
+            assert!(scanned.keys <= 6 && scanned.bytes <= 90, "{scanned:?}");
             if draw(50) == 0 {
                 let meta = machine.take_meta().into_iter();
                 let kept = meta.filter_map(|(name, value)| Some((name, value?)));
                 let restored = Machine::restore(kept).unwrap();
-                assert_eq!(restored.prefix_uses(), machine.prefix_uses());
+                assert_eq!(restored.prefix_usage(), machine.prefix_usage());
             }
         }
         assert!(refused > 100, "{refused} were refused");

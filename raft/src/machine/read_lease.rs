@@ -10,16 +10,20 @@
 
 use quorate_proto::internal::ReadLease;
 
-/// The lease in force after an entry of `term` declares `said`. A clock that goes back never shortens a
+/// The lease in force after an entry of `term` declares `declared`. A clock that goes back never shortens a
 /// lease.
-pub(crate) fn after(before: Option<ReadLease>, said: ReadLease, term: u64) -> Option<ReadLease> {
-    if said.term != term {
+pub(crate) fn next_lease(
+    before: Option<ReadLease>,
+    declared: ReadLease,
+    term: u64,
+) -> Option<ReadLease> {
+    if declared.term != term {
         return before;
     }
-    (said.ends > 0).then(|| later(before, said))
+    (declared.ends > 0).then(|| combine(before, declared))
 }
 
-fn later(one: Option<ReadLease>, other: ReadLease) -> ReadLease {
+fn combine(one: Option<ReadLease>, other: ReadLease) -> ReadLease {
     let one = one.unwrap_or_default();
     ReadLease {
         term: other.term,
@@ -28,25 +32,25 @@ fn later(one: Option<ReadLease>, other: ReadLease) -> ReadLease {
     }
 }
 
-/// The lease that must expire before a replica that has seen term `voted` applies `commands`. Each command is
+/// The lease that must expire before a replica that has seen term `voted_term` applies `commands`. Each command is
 /// given as its term and the lease that it declares, if any. `lease` is in force before them.
-pub(crate) fn to_wait_out(
+pub(crate) fn lease_to_await(
     mut lease: Option<ReadLease>,
-    voted: u64,
+    voted_term: u64,
     commands: impl Iterator<Item = (u64, Option<ReadLease>)>,
 ) -> Option<ReadLease> {
     let mut awaited = None;
-    for (term, said) in commands {
-        if said.is_some_and(|said| said.term == term && said.ends == 0) {
+    for (term, declared) in commands {
+        if declared.is_some_and(|declared| declared.term == term && declared.ends == 0) {
             // The holder released the lease, and had already waited out all earlier ones.
             (awaited, lease) = (None, None);
             continue;
         }
-        if let Some(held) = lease.filter(|held| held.term < voted) {
-            awaited = Some(later(awaited, held));
+        if let Some(held) = lease.filter(|held| held.term < voted_term) {
+            awaited = Some(combine(awaited, held));
         }
         lease.take_if(|held| held.term != term);
-        lease = said.map_or(lease, |said| after(lease, said, term));
+        lease = declared.map_or(lease, |declared| next_lease(lease, declared, term));
     }
     awaited
 }
@@ -63,12 +67,12 @@ mod tests {
         })
     }
 
-    fn awaited(voted: u64, commands: &[(u64, Option<ReadLease>)]) -> Option<u64> {
-        to_wait_out(lease(1, 100), voted, commands.iter().copied()).map(|lease| lease.ends)
+    fn awaited(voted_term: u64, commands: &[(u64, Option<ReadLease>)]) -> Option<u64> {
+        lease_to_await(lease(1, 100), voted_term, commands.iter().copied()).map(|lease| lease.ends)
     }
 
     #[test]
-    fn who_knows_of_a_later_term_waits_also_with_the_holders_own_entries() {
+    fn later_term_also_delays_the_holders_entries() {
         assert_eq!(awaited(1, &[(1, None)]), None);
         assert_eq!(awaited(2, &[]), None);
         assert_eq!(awaited(2, &[(1, None)]), Some(100));
@@ -81,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lease_is_given_up_by_its_holder_alone() {
+    fn only_the_holder_can_release_a_lease() {
         assert_eq!(awaited(2, &[(1, None), (1, lease(1, 0)), (2, None)]), None);
         assert_eq!(awaited(3, &[(3, lease(1, 0))]), Some(100));
     }

@@ -14,13 +14,13 @@ pub trait Store {
     fn keys(&mut self, start: &Bytes, end: &Bytes, limit: usize)
     -> Result<Vec<Bytes>, EngineError>;
     /// Visits the live keys of `[start, end)` in order, with their versions: in the current state, or at a
-    /// revision that has not been garbage collected. Stops when `see` breaks.
+    /// revision that has not been garbage collected. Stops when `visit` breaks.
     fn scan(
         &mut self,
         start: &Bytes,
         end: &Bytes,
         at: Option<Revision>,
-        see: &mut dyn FnMut(Bytes, Version) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(Bytes, Version) -> ControlFlow<()>,
     ) -> Result<(), EngineError>;
     /// Bytes of all live keys and values.
     fn stored_bytes(&mut self) -> Result<u64, EngineError>;

@@ -29,7 +29,7 @@ const RESERVED_PREFIX: u8 = b'p';
 /// Metadata key prefix of decisions.
 const DECIDED_PREFIX: u8 = b'd';
 /// Metadata key prefix of attempts that were committed or aborted in this range.
-const SETTLED_PREFIX: u8 = b's';
+const FINISHED_PREFIX: u8 = b's';
 
 /// Identifies one attempt at a cross-range transaction. It is unique across all gateways.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -63,7 +63,7 @@ impl From<Attempt> for wire::Attempt {
 }
 
 impl Attempt {
-    fn of(attempt: Option<&wire::Attempt>) -> Attempt {
+    fn from_wire(attempt: Option<&wire::Attempt>) -> Attempt {
         Attempt::from(attempt.unwrap_or(&wire::Attempt::default()))
     }
 
@@ -98,9 +98,9 @@ pub enum Verdict {
         succeeded: bool,
     },
     /// The attempt may still be decided.
-    Open,
+    Pending,
     /// The attempt will never be decided, or all of its parts have finished.
-    Over,
+    Closed,
 }
 
 /// A range's reservations as a participant, and its decisions as a home.
@@ -114,9 +114,9 @@ pub struct Transactions {
     writing: BTreeSet<(Revision, Attempt)>,
     decided: BTreeMap<Attempt, Decision>,
     /// Attempts that have finished in this range. A late `Prepare` must not reserve their keys again.
-    settled: BTreeSet<Attempt>,
-    drains: bool,
-    changed: BTreeSet<(u8, Attempt)>,
+    finished: BTreeSet<Attempt>,
+    is_draining: bool,
+    dirty: BTreeSet<(u8, Attempt)>,
 }
 
 impl Transactions {
@@ -129,7 +129,7 @@ impl Transactions {
     /// reservation.
     pub fn reserved(&self) -> impl Iterator<Item = (Attempt, &Bytes, Revision)> {
         let all = self.reserved.iter();
-        all.map(|(attempt, one)| (*attempt, &one.home, Revision(one.revision)))
+        all.map(|(attempt, item)| (*attempt, &item.home, Revision(item.revision)))
     }
 
     /// Whether an attempt has reserved keys here.
@@ -143,26 +143,27 @@ impl Transactions {
         holders
             .iter()
             .find(|(_, writes)| *writes)
-            .map(|(by, _)| *by)
+            .map(|(holder, _)| *holder)
     }
 
-    /// The puts of all prepared attempts except `but`.
-    pub fn reserved_puts(&self, but: Option<Attempt>) -> impl Iterator<Item = &wire::Write> {
+    /// The puts of all prepared attempts except `except`.
+    pub fn reserved_puts(&self, except: Option<Attempt>) -> impl Iterator<Item = &wire::Write> {
         let others = self
             .reserved
             .iter()
-            .filter(move |(by, _)| Some(**by) != but);
-        let lists = others.flat_map(|(_, one)| one.then.iter().chain(&one.otherwise));
-        lists.filter_map(|one| match &one.operation {
+            .filter(move |(holder, _)| Some(**holder) != except);
+        let branches = others.flat_map(|(_, item)| item.then.iter().chain(&item.otherwise));
+        branches.filter_map(|item| match &item.operation {
             Some(transaction_operation::Operation::Put(write)) => Some(write),
             _ => None,
         })
     }
 
     /// Bytes of the range's quota that are reserved for prepared writes.
-    pub(super) fn room_bytes(&self) -> u64 {
-        let kept = self.reserved.values().map(|one| one.room_bytes);
-        kept.filter(|_| !is_planted(Bug::ReserveNoRoom)).sum()
+    pub(super) fn reserved_bytes(&self) -> u64 {
+        let kept = self.reserved.values().map(|item| item.room_bytes);
+        kept.filter(|_| !is_planted(Bug::QuotaIgnoresReserved))
+            .sum()
     }
 
     /// Attempts that may write here.
@@ -172,16 +173,16 @@ impl Transactions {
 
     /// The decisions that this range still keeps as a home, ordered by attempt deadline.
     pub fn decided(&self) -> impl Iterator<Item = (Attempt, &Decision)> {
-        self.decided.iter().map(|(attempt, one)| (*attempt, one))
+        self.decided.iter().map(|(attempt, item)| (*attempt, item))
     }
 
     /// Whether the range is about to end and accepts no new reservations.
-    pub(super) fn drains(&self) -> bool {
-        self.drains
+    pub(super) fn is_draining(&self) -> bool {
+        self.is_draining
     }
 
-    pub(super) fn set_drains(&mut self, drains: bool) {
-        self.drains = drains;
+    pub(super) fn set_draining(&mut self, is_draining: bool) {
+        self.is_draining = is_draining;
     }
 
     /// The revision of the oldest write reservation, which may still commit below later revisions.
@@ -189,9 +190,9 @@ impl Transactions {
         self.writing.first().map(|(revision, _)| *revision)
     }
 
-    fn is_taken(&self, key: &[u8], writes: bool, by: Option<Attempt>) -> bool {
+    fn conflicts(&self, key: &[u8], writes: bool, holder: Option<Attempt>) -> bool {
         let others = self.keys.get(key).into_iter().flatten();
-        let mut others = others.filter(|(attempt, _)| Some(*attempt) != by);
+        let mut others = others.filter(|(attempt, _)| Some(*attempt) != holder);
         others.any(|(_, other_writes)| writes || *other_writes)
     }
 
@@ -200,8 +201,8 @@ impl Transactions {
         for key in &reservation.compared {
             keys.entry(key).or_default();
         }
-        let lists = reservation.then.iter().chain(&reservation.otherwise);
-        for (key, writes) in lists.filter_map(claim) {
+        let branches = reservation.then.iter().chain(&reservation.otherwise);
+        for (key, writes) in branches.filter_map(claim) {
             *keys.entry(key).or_default() |= writes;
         }
         if keys.values().any(|writes| *writes) {
@@ -215,54 +216,59 @@ impl Transactions {
                 .push((attempt, writes));
         }
         self.reserved.insert(attempt, reservation);
-        self.changed.insert((RESERVED_PREFIX, attempt));
+        self.dirty.insert((RESERVED_PREFIX, attempt));
     }
 
     fn release(&mut self, attempt: Attempt) -> Option<Reservation> {
         let reservation = self.reserved.remove(&attempt)?;
         self.writing
             .remove(&(Revision(reservation.revision), attempt));
-        let lists = reservation.then.iter().chain(&reservation.otherwise);
-        let claimed = lists.filter_map(claim).map(|(key, _)| key);
+        let branches = reservation.then.iter().chain(&reservation.otherwise);
+        let claimed = branches.filter_map(claim).map(|(key, _)| key);
         for key in reservation.compared.iter().chain(claimed) {
             if let Some(holders) = self.keys.get_mut(key) {
-                holders.retain(|(by, _)| *by != attempt);
+                holders.retain(|(holder, _)| *holder != attempt);
                 if holders.is_empty() {
                     self.keys.remove(key);
                 }
             }
         }
         debug_assert!(
-            self.writers().all(|by| by != attempt),
+            self.writers().all(|holder| holder != attempt),
             "a finished transaction must not hold back the closed timestamp"
         );
         debug_assert!(
             !self.reserved.is_empty() || self.keys.is_empty(),
             "a key is reserved only while its transaction is prepared"
         );
-        self.changed.insert((RESERVED_PREFIX, attempt));
+        self.dirty.insert((RESERVED_PREFIX, attempt));
         Some(reservation)
     }
 
     /// Records a finished attempt until its deadline, and drops the records whose deadline has passed.
-    fn settle(&mut self, attempt: Attempt, now: Revision) {
-        while let Some(first) = self.settled.first().copied().filter(|one| one.until < now) {
-            self.settled.remove(&first);
-            self.changed.insert((SETTLED_PREFIX, first));
+    fn mark_finished(&mut self, attempt: Attempt, now: Revision) {
+        while let Some(first) = self
+            .finished
+            .first()
+            .copied()
+            .filter(|item| item.until < now)
+        {
+            self.finished.remove(&first);
+            self.dirty.insert((FINISHED_PREFIX, first));
         }
-        if attempt.until >= now && self.settled.insert(attempt) {
-            self.changed.insert((SETTLED_PREFIX, attempt));
+        if attempt.until >= now && self.finished.insert(attempt) {
+            self.dirty.insert((FINISHED_PREFIX, attempt));
         }
     }
 
     /// Returns the metadata records that changed since the last call.
     pub(super) fn take_meta(&mut self) -> Vec<(Bytes, Option<Bytes>)> {
-        let changed = std::mem::take(&mut self.changed).into_iter();
-        let records = changed.map(|(kind, attempt)| {
+        let dirty = std::mem::take(&mut self.dirty).into_iter();
+        let records = dirty.map(|(kind, attempt)| {
             let value = match kind {
                 RESERVED_PREFIX => self.reserved.get(&attempt).map(Message::encode_to_vec),
                 DECIDED_PREFIX => self.decided.get(&attempt).map(Message::encode_to_vec),
-                _ => self.settled.contains(&attempt).then(Vec::new),
+                _ => self.finished.contains(&attempt).then(Vec::new),
             };
             (attempt.meta_key(kind), value.map(Bytes::from))
         });
@@ -273,7 +279,7 @@ impl Transactions {
     pub(super) fn restore(&mut self, name: &Bytes, value: &Bytes) -> Result<bool, CorruptMeta> {
         let corrupt = || CorruptMeta { name: name.clone() };
         let kind = match name.first() {
-            Some(kind @ (&RESERVED_PREFIX | &DECIDED_PREFIX | &SETTLED_PREFIX)) => *kind,
+            Some(kind @ (&RESERVED_PREFIX | &DECIDED_PREFIX | &FINISHED_PREFIX)) => *kind,
             _ => return Ok(false),
         };
         let attempt = Attempt::parse_meta_key(name).ok_or_else(corrupt)?;
@@ -287,10 +293,10 @@ impl Transactions {
                 self.decided.insert(attempt, stored);
             }
             _ => {
-                self.settled.insert(attempt);
+                self.finished.insert(attempt);
             }
         }
-        self.changed.clear();
+        self.dirty.clear();
         Ok(true)
     }
 
@@ -303,8 +309,13 @@ impl Transactions {
                     "key {key:?} has a write reservation and other reservations"
                 ));
             }
-            if let Some((by, _)) = holders.iter().find(|(by, _)| !self.has_reserved(*by)) {
-                return Err(format!("key {key:?} is reserved by unknown attempt {by:?}"));
+            if let Some((holder, _)) = holders
+                .iter()
+                .find(|(holder, _)| !self.has_reserved(*holder))
+            {
+                return Err(format!(
+                    "key {key:?} is reserved by unknown attempt {holder:?}"
+                ));
             }
         }
         Ok(())
@@ -323,7 +334,7 @@ fn claim(operation: &TransactionOperation) -> Option<(&Bytes, bool)> {
 /// The keys that an operation lists, each with whether it is written. Empty for operations that look up their
 /// keys in the range.
 pub fn claims(operation: &Operation) -> Vec<(&Bytes, bool)> {
-    fn of_part(part: Option<&Transaction>) -> Vec<(&Bytes, bool)> {
+    fn part_claims(part: Option<&Transaction>) -> Vec<(&Bytes, bool)> {
         let Some(Transaction {
             compare,
             then,
@@ -343,9 +354,9 @@ pub fn claims(operation: &Operation) -> Vec<(&Bytes, bool)> {
             write.map(|write| (&write.key, true)).collect()
         }
         Operation::Batch(batch) => batch.operations.iter().filter_map(claim).collect(),
-        Operation::Transaction(part) => of_part(Some(part)),
-        Operation::Prepare(prepare) => of_part(prepare.part.as_ref()),
-        Operation::Decide(decide) => of_part(decide.part.as_ref()),
+        Operation::Transaction(part) => part_claims(Some(part)),
+        Operation::Prepare(prepare) => part_claims(prepare.part.as_ref()),
+        Operation::Decide(decide) => part_claims(decide.part.as_ref()),
         Operation::Absorb(absorb) => absorb.items.iter().map(|item| (&item.key, true)).collect(),
         Operation::Tentative(tentative) => vec![(&tentative.key, true)],
         _ => Vec::new(),
@@ -361,24 +372,24 @@ fn attempt_of(operation: &Operation) -> Option<Attempt> {
 }
 
 /// If the record is a decision, returns its home key, which determines the successor that inherits it.
-pub(super) fn decided_at(name: &[u8], value: &Bytes) -> Option<Result<Bytes, CorruptMeta>> {
+pub(super) fn decision_home(name: &[u8], value: &Bytes) -> Option<Result<Bytes, CorruptMeta>> {
     if name.first() != Some(&DECIDED_PREFIX) {
         return None;
     }
-    let home = Decision::decode(value.clone()).map(|one| one.home);
+    let home = Decision::decode(value.clone()).map(|item| item.home);
     Some(home.map_err(|_| CorruptMeta {
         name: Bytes::copy_from_slice(name),
     }))
 }
 
 /// Whether a record marks a finished attempt. All successors inherit these, to reject late steps.
-pub(super) fn is_settled_record(name: &[u8]) -> bool {
-    name.first() == Some(&SETTLED_PREFIX)
+pub(super) fn is_finished_record(name: &[u8]) -> bool {
+    name.first() == Some(&FINISHED_PREFIX)
 }
 
 /// The minimum revision of an operation's entry. A transaction commits above everything that it read, and a
 /// participant continues above the commit revision.
-pub(super) fn least_revision(operation: Option<&Operation>) -> Revision {
+pub(super) fn min_revision(operation: Option<&Operation>) -> Revision {
     match operation {
         Some(Operation::Decide(decide)) if !is_planted(Bug::DecideBelow) => {
             Revision(decide.above.saturating_add(1))
@@ -399,7 +410,7 @@ impl Machine {
 
     /// The revision up to which the applied state is complete: neither a later entry nor a prepared
     /// transaction will write at or below it.
-    pub fn complete(&self) -> Revision {
+    pub fn complete_revision(&self) -> Revision {
         let closed = self.closed();
         match self.transactions.oldest_write() {
             Some(first) if !is_planted(Bug::IgnoreReserved) => closed.min(Revision(first.0 - 1)),
@@ -410,26 +421,29 @@ impl Machine {
     /// The status of an attempt whose home is this range.
     pub fn verdict(&self, attempt: Attempt) -> Verdict {
         match self.transactions.decided.get(&attempt) {
-            Some(one) => Verdict::Decided {
-                revision: Revision(one.revision),
-                succeeded: one.succeeded,
+            Some(item) => Verdict::Decided {
+                revision: Revision(item.revision),
+                succeeded: item.succeeded,
             },
-            None if self.transactions.settled.contains(&attempt) => Verdict::Over,
-            None if self.closed() >= attempt.until => Verdict::Over,
-            None => Verdict::Open,
+            None if self.transactions.finished.contains(&attempt) => Verdict::Closed,
+            None if self.closed() >= attempt.until => Verdict::Closed,
+            None => Verdict::Pending,
         }
     }
 
     /// Whether an operation conflicts with a reservation and must be retried.
     pub fn is_reserved(&self, operation: &Operation) -> bool {
-        let taken = &self.transactions;
-        if taken.is_free() {
+        let transactions = &self.transactions;
+        if transactions.is_free() {
             return false;
         }
-        let any = |keys: Vec<Bytes>| keys.iter().any(|key| taken.is_taken(key, true, None));
+        let any = |keys: Vec<Bytes>| {
+            keys.iter()
+                .any(|key| transactions.conflicts(key, true, None))
+        };
         match operation {
             Operation::DeleteInterval(interval) => {
-                let mut from = taken.keys.range(interval.start.clone()..);
+                let mut from = transactions.keys.range(interval.start.clone()..);
                 let first = from.next().map(|(key, _)| key);
                 first.is_some_and(|key| interval.end.is_empty() || *key < interval.end)
             }
@@ -437,28 +451,29 @@ impl Machine {
             Operation::LeaseExpire(expire) => {
                 any(self.keys_of_leases(expire.items.iter().map(|item| item.id)))
             }
-            Operation::LeaseCut(cut) => any(self.keys_of_names(cut)),
+            Operation::LeaseCut(cut) => any(self.keys_of_foreign_leases(cut)),
             // The range can end only when no reservations remain.
             Operation::End(_) => !is_planted(Bug::EndWhileReserved),
             Operation::Absorb(_) if is_planted(Bug::AbsorbReserved) => false,
             operation => {
-                let by = attempt_of(operation);
+                let holder = attempt_of(operation);
                 // A repeated `Prepare` already holds its keys, and gets the same result.
-                let has_all = matches!(operation, Operation::Prepare(_))
-                    && by.is_some_and(|by| taken.has_reserved(by));
+                let is_repeated_prepare = matches!(operation, Operation::Prepare(_))
+                    && holder.is_some_and(|holder| transactions.has_reserved(holder));
                 let mut claims = claims(operation).into_iter();
-                !has_all && claims.any(|(key, writes)| taken.is_taken(key, writes, by))
+                !is_repeated_prepare
+                    && claims.any(|(key, writes)| transactions.conflicts(key, writes, holder))
             }
         }
     }
 
     /// Whether a reservation blocks writes to a key.
     pub fn is_key_reserved(&self, key: &[u8]) -> bool {
-        self.transactions.is_taken(key, true, None)
+        self.transactions.conflicts(key, true, None)
     }
 
     /// Caps a garbage collection floor below the oldest write reservation.
-    pub(super) fn below_reserved(&self, floor: Revision) -> Revision {
+    pub(super) fn cap_below_reservations(&self, floor: Revision) -> Revision {
         let first = self.transactions.oldest_write();
         first.map_or(floor, |first| floor.min(Revision(first.0 - 1)))
     }
@@ -472,42 +487,42 @@ impl Machine {
         results: Results,
         store: &mut dyn Store,
     ) -> Result<Applied, EngineError> {
-        let attempt = Attempt::of(prepare.attempt.as_ref());
+        let attempt = Attempt::from_wire(prepare.attempt.as_ref());
         let part = prepare.part.unwrap_or_default();
         let known = self.transactions.reserved.get(&attempt);
-        let since = known.map(|one| Revision(one.revision));
+        let since = known.map(|item| Revision(item.revision));
         if since.is_none() {
-            let is_settled = self.transactions.settled.contains(&attempt);
-            if revision > attempt.until || is_settled && !is_planted(Bug::PrepareAgain) {
-                return Ok(Applied::refused(revision, ApplyRefusal::Late));
+            let is_finished = self.transactions.finished.contains(&attempt);
+            if revision > attempt.until || is_finished && !is_planted(Bug::PrepareAgain) {
+                return Ok(Applied::refused(revision, ApplyRefusal::AttemptExpired));
             }
-            if self.transactions.drains {
+            if self.transactions.is_draining {
                 return Ok(Applied::refused(revision, ApplyRefusal::Reserved));
             }
-            let mut lists = part.then.iter().chain(&part.otherwise);
-            if let Some(refusal) = lists.find_map(|one| self.refuses_lease(one)) {
+            let mut branches = part.then.iter().chain(&part.otherwise);
+            if let Some(refusal) = branches.find_map(|item| self.check_lease(item)) {
                 return Ok(Applied::refused(revision, refusal));
             }
         }
         let succeeded = all_hold(&part.compare, store)?;
         // After a failed compare the `then` branch does not run, whatever the other ranges find.
-        let of_then = if succeeded {
+        let then_results = if succeeded {
             results
         } else {
             Results::Unwanted
         };
-        let otherwise = found_by(&part.otherwise, results, store)?;
-        let mut results = found_by(&part.then, of_then, store)?;
+        let otherwise = dry_run(&part.otherwise, results, store)?;
+        let mut results = dry_run(&part.then, then_results, store)?;
         results.extend(otherwise);
         if since.is_none() {
-            let mut room_bytes = 0;
+            let mut reserved_bytes = 0;
             if prepare.needs_room {
                 // If a compare fails here, the `then` branch cannot run and needs no quota.
                 let then = if succeeded { &part.then[..] } else { &[] };
-                let Some(found) = self.room_for([then, &part.otherwise], store)? else {
+                let Some(found) = self.space_needed([then, &part.otherwise], store)? else {
                     return Ok(Applied::refused(revision, ApplyRefusal::QuotaExceeded));
                 };
-                room_bytes = found;
+                reserved_bytes = found;
             }
             let keys = part.compare.into_iter().map(|compare| compare.key);
             let mut reservation = Reservation {
@@ -519,26 +534,26 @@ impl Machine {
                 compared: keys.collect(),
                 is_mixed: prepare.is_mixed,
                 author: prepare.author,
-                room_bytes,
+                room_bytes: reserved_bytes,
             };
             if is_planted(Bug::ReserveOnlyWrites) {
                 reservation.compared.clear();
             }
-            self.name_leases(&mut reservation);
+            self.pin_leases(&mut reservation);
             debug_assert!(
                 reservation
                     .then
                     .iter()
                     .chain(&reservation.otherwise)
                     .filter_map(claim)
-                    .all(|(key, writes)| !self.transactions.is_taken(key, writes, Some(attempt))),
+                    .all(|(key, writes)| !self.transactions.conflicts(key, writes, Some(attempt))),
                 "only read reservations are shared between transactions"
             );
             self.transactions.reserve(attempt, reservation);
             debug_assert!(
                 self.transactions
                     .oldest_write()
-                    .is_none_or(|first| self.complete() < first)
+                    .is_none_or(|first| self.complete_revision() < first)
                     || is_planted(Bug::IgnoreReserved),
                 "a range is complete only up to its oldest reservation"
             );
@@ -549,13 +564,13 @@ impl Machine {
 
     /// Pins the lease of each prepared put to its grant revision. If that lease ends before the commit, the
     /// key attached to it afterwards is still deleted.
-    fn name_leases(&self, reservation: &mut Reservation) {
-        let lists = reservation
+    fn pin_leases(&self, reservation: &mut Reservation) {
+        let branches = reservation
             .then
             .iter_mut()
             .chain(&mut reservation.otherwise);
-        for one in lists {
-            if let Some(transaction_operation::Operation::Put(write)) = &mut one.operation
+        for item in branches {
+            if let Some(transaction_operation::Operation::Put(write)) = &mut item.operation
                 && write.lease != 0
                 && write.lease_granted == 0
                 && let Some(lease) = self.leases.get(quorate_types::LeaseId(write.lease))
@@ -574,17 +589,18 @@ impl Machine {
         results: Results,
         store: &mut dyn Store,
     ) -> Result<Applied, EngineError> {
-        let attempt = Attempt::of(decide.attempt.as_ref());
+        let attempt = Attempt::from_wire(decide.attempt.as_ref());
         let is_late = revision > attempt.until && !is_planted(Bug::DecideLate);
-        if is_late || self.transactions.settled.contains(&attempt) {
-            return Ok(Applied::refused(revision, ApplyRefusal::Late));
+        if is_late || self.transactions.finished.contains(&attempt) {
+            return Ok(Applied::refused(revision, ApplyRefusal::AttemptExpired));
         }
         let mut part = decide.part.unwrap_or_default();
         if !decide.holds {
             part.compare.clear();
             part.then = std::mem::take(&mut part.otherwise);
         }
-        let mut applied = self.operate(revision, Operation::Transaction(part), results, store)?;
+        let mut applied =
+            self.apply_operation(revision, Operation::Transaction(part), results, store)?;
         if let ApplyOutcome::Transacted { succeeded, .. } = &mut applied.outcome {
             *succeeded &= decide.holds;
             let decision = Decision {
@@ -595,7 +611,7 @@ impl Machine {
                 elsewhere: decide.elsewhere,
             };
             self.transactions.decided.insert(attempt, decision);
-            self.transactions.changed.insert((DECIDED_PREFIX, attempt));
+            self.transactions.dirty.insert((DECIDED_PREFIX, attempt));
         }
         Ok(applied)
     }
@@ -607,13 +623,13 @@ impl Machine {
         finish: &Finish,
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
-        let attempt = Attempt::of(finish.attempt.as_ref());
-        self.transactions.settle(attempt, revision);
+        let attempt = Attempt::from_wire(finish.attempt.as_ref());
+        self.transactions.mark_finished(attempt, revision);
         let Some(reservation) = self.transactions.release(attempt) else {
             return Ok(ApplyOutcome::Nothing);
         };
         if finish.revision > 0 {
-            let list = if finish.succeeded {
+            let branch = if finish.succeeded {
                 reservation.then
             } else {
                 reservation.otherwise
@@ -623,22 +639,22 @@ impl Machine {
                 decided <= revision || is_planted(Bug::FinishBelow),
                 "revisions increase: a participant must not continue below a transaction's commit"
             );
-            let is_named = reservation.is_mixed && !is_planted(Bug::NameByDecision);
-            let entry = if is_named { revision } else { decided };
+            let uses_entry_dot = reservation.is_mixed && !is_planted(Bug::DotFromDecision);
+            let entry = if uses_entry_dot { revision } else { decided };
             store.set_author(Author(reservation.author));
             self.leases.past.now = decided;
-            self.run_as(decided, entry, list, Results::Unwanted, store)?;
+            self.run_operations_at(decided, entry, branch, Results::Unwanted, store)?;
         }
         Ok(ApplyOutcome::Nothing)
     }
 
     /// The keys that an attempt may write here.
     pub(super) fn keys_of_attempt(&self, attempt: Option<&wire::Attempt>) -> Vec<Bytes> {
-        let reserved = self.transactions.reserved.get(&Attempt::of(attempt));
-        let lists = reserved
+        let reserved = self.transactions.reserved.get(&Attempt::from_wire(attempt));
+        let branches = reserved
             .into_iter()
-            .flat_map(|one| one.then.iter().chain(&one.otherwise));
-        let claims = lists.filter_map(claim).filter(|(_, writes)| *writes);
+            .flat_map(|item| item.then.iter().chain(&item.otherwise));
+        let claims = branches.filter_map(claim).filter(|(_, writes)| *writes);
         claims.map(|(key, _)| key.clone()).collect()
     }
 
@@ -648,7 +664,7 @@ impl Machine {
             if (self.last_revision > attempt.until || is_planted(Bug::ForgetEarly))
                 && self.transactions.decided.remove(&attempt).is_some()
             {
-                self.transactions.changed.insert((DECIDED_PREFIX, attempt));
+                self.transactions.dirty.insert((DECIDED_PREFIX, attempt));
             }
         }
         ApplyOutcome::Nothing
@@ -657,7 +673,7 @@ impl Machine {
 
 /// Evaluates a branch without writing, with each operation seeing the earlier ones. Puts have no revision
 /// yet.
-fn found_by(
+fn dry_run(
     operations: &[TransactionOperation],
     wanted: Results,
     store: &mut dyn Store,

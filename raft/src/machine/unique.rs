@@ -31,7 +31,7 @@ fn may_put(operation: &Operation) -> bool {
 }
 
 /// Whether an operation would take its `then` branch.
-fn takes_first(operation: &Operation, store: &mut dyn Store) -> Result<bool, EngineError> {
+fn takes_then_branch(operation: &Operation, store: &mut dyn Store) -> Result<bool, EngineError> {
     let mut all_hold = |part: &Transaction| all_hold(&part.compare, store);
     match operation {
         Operation::Transaction(part) => all_hold(part),
@@ -53,7 +53,7 @@ impl Machine {
     }
 
     /// Why the puts of the entry being applied must be rejected, if they must.
-    pub(super) fn refuses_puts(
+    pub(super) fn check_unique(
         &self,
         operation: &Operation,
         checked: Option<&UniqueCheck>,
@@ -63,22 +63,22 @@ impl Machine {
             return Ok(None);
         }
         // The check is valid only while its leader's claims are visible to other writers.
-        let is_in_time = |checked: &UniqueCheck| {
+        let is_valid = |checked: &UniqueCheck| {
             checked.term == 0
                 || (checked.term == store.term() && self.last_revision.0 <= checked.until)
         };
-        let Some(checked) = checked.filter(|it| it.guard == self.guard && is_in_time(it)) else {
+        let Some(checked) = checked.filter(|it| it.guard == self.guard && is_valid(it)) else {
             return Ok(Some(ApplyRefusal::Unchecked));
         };
         if checked.then.is_empty() && checked.otherwise.is_empty() {
             return Ok(None);
         }
-        let found = if takes_first(operation, store)? {
+        let conflict = if takes_then_branch(operation, store)? {
             &checked.then
         } else {
             &checked.otherwise
         };
-        Ok((!found.is_empty()).then(|| ApplyRefusal::Duplicate(found.clone())))
+        Ok((!conflict.is_empty()).then(|| ApplyRefusal::Duplicate(conflict.clone())))
     }
 }
 
@@ -90,11 +90,11 @@ mod tests {
 
     use super::*;
     use crate::machine::ApplyOutcome;
-    use crate::machine::plain_store::Plain;
+    use crate::machine::plain_store::PlainStore;
 
     #[test]
-    fn a_put_needs_a_check_that_still_holds() {
-        let (mut machine, mut store) = (Machine::default(), Plain::default());
+    fn put_requires_a_valid_unique_check() {
+        let (mut machine, mut store) = (Machine::default(), PlainStore::default());
         let mut apply = |operation, sequence, checked: Option<UniqueCheck>| {
             let command = Command {
                 client: 1,
@@ -130,7 +130,7 @@ mod tests {
         let again = apply(put(), 3, Some(check(5, 1, 99, "taken since")));
         assert!(matches!(
             again,
-            ApplyOutcome::Remembered { closed: false, .. }
+            ApplyOutcome::Deduplicated { closed: false, .. }
         ));
         let duplicate = ApplyOutcome::Refused(ApplyRefusal::Duplicate("taken".to_owned()));
         assert_eq!(apply(put(), 4, Some(check(5, 1, 99, "taken"))), duplicate);

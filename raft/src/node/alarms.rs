@@ -8,11 +8,11 @@ use quorate_types::RangeId;
 
 /// The subject of an alarm. Each subject has at most one message at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Subject {
+pub(crate) enum AlarmSubject {
     /// This node's clock is far from its peers' clocks.
     Clock,
     /// The replicas of a range that this node leads have diverged.
-    Differs(RangeId),
+    Diverged(RangeId),
     /// The local replica has stopped because its log conflicts with the leader's.
     Stopped(RangeId),
     /// WAL syncs do not return.
@@ -23,7 +23,7 @@ pub(crate) enum Subject {
     TaskFailing,
 }
 
-impl Subject {
+impl AlarmSubject {
     const KINDS: [&'static str; 6] = [
         "clock",
         "replicas-differ",
@@ -35,34 +35,34 @@ impl Subject {
 
     fn kind(self) -> &'static str {
         match self {
-            Subject::Clock => Self::KINDS[0],
-            Subject::Differs(_) => Self::KINDS[1],
-            Subject::Stopped(_) => Self::KINDS[2],
-            Subject::DiskStalled => Self::KINDS[3],
-            Subject::RangeStalled => Self::KINDS[4],
-            Subject::TaskFailing => Self::KINDS[5],
+            AlarmSubject::Clock => Self::KINDS[0],
+            AlarmSubject::Diverged(_) => Self::KINDS[1],
+            AlarmSubject::Stopped(_) => Self::KINDS[2],
+            AlarmSubject::DiskStalled => Self::KINDS[3],
+            AlarmSubject::RangeStalled => Self::KINDS[4],
+            AlarmSubject::TaskFailing => Self::KINDS[5],
         }
     }
 }
 
 /// The alarms of one node.
 #[derive(Debug, Default)]
-pub(crate) struct Alarms(Mutex<BTreeMap<Subject, String>>);
+pub(crate) struct Alarms(Mutex<BTreeMap<AlarmSubject, String>>);
 
 impl Alarms {
     /// Raises an alarm, or updates its message.
-    pub(crate) fn raise(&self, subject: Subject, text: String) {
+    pub(crate) fn raise(&self, subject: AlarmSubject, text: String) {
         let mut alarms = self.0.lock();
         if alarms.get(&subject) != Some(&text) {
             tracing::error!(alarm = subject.kind(), "{text}");
             alarms.insert(subject, text);
-            gauge(&alarms);
+            update_gauges(&alarms);
         }
     }
 
     /// Raises the alarm if there is a `text`, and clears it otherwise. A raised alarm keeps its first
     /// text, so that changing details do not flood the log.
-    pub(crate) fn set(&self, subject: Subject, text: Option<String>) {
+    pub(crate) fn set(&self, subject: AlarmSubject, text: Option<String>) {
         match text {
             Some(text) if !self.is_raised(subject) => self.raise(subject, text),
             Some(_) => {}
@@ -71,28 +71,28 @@ impl Alarms {
     }
 
     /// Clears the alarm, if it is raised.
-    pub(crate) fn clear(&self, subject: Subject) {
+    pub(crate) fn clear(&self, subject: AlarmSubject) {
         self.retain(|other| other != subject);
     }
 
-    /// Clears the alarms for which `stays` returns false.
-    pub(crate) fn retain(&self, stays: impl Fn(Subject) -> bool) {
+    /// Clears the alarms for which `keep` returns false.
+    pub(crate) fn retain(&self, keep: impl Fn(AlarmSubject) -> bool) {
         let mut alarms = self.0.lock();
         let before = alarms.len();
         alarms.retain(|subject, text| {
-            let stays = stays(*subject);
-            if !stays {
+            let keep = keep(*subject);
+            if !keep {
                 tracing::info!(alarm = subject.kind(), "alarm cleared: {text}");
             }
-            stays
+            keep
         });
         if alarms.len() != before {
-            gauge(&alarms);
+            update_gauges(&alarms);
         }
     }
 
     /// Whether an alarm is raised for the subject.
-    pub(crate) fn is_raised(&self, subject: Subject) -> bool {
+    pub(crate) fn is_raised(&self, subject: AlarmSubject) -> bool {
         self.0.lock().contains_key(&subject)
     }
 
@@ -111,8 +111,8 @@ impl Alarms {
     }
 }
 
-fn gauge(alarms: &BTreeMap<Subject, String>) {
-    for kind in Subject::KINDS {
+fn update_gauges(alarms: &BTreeMap<AlarmSubject, String>) {
+    for kind in AlarmSubject::KINDS {
         let count = alarms.keys().filter(|subject| subject.kind() == kind);
         metrics::gauge!("quorate_alarms", "kind" => kind).set(count.count() as f64);
     }

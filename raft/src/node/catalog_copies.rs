@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use crate::node::RaftNode;
 
 /// Interval for polling the catalog epochs that peers report.
-const LOOK_INTERVAL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 impl RaftNode {
     /// Time since a majority of the meta range last reported no catalog newer than this node's. If that has
@@ -20,14 +20,18 @@ impl RaftNode {
         let (inner, catalog) = (&self.inner, self.catalog());
         let uptime = inner.started_at.elapsed();
         let peers = inner.inbound.peers.lock();
-        let age_by = |voter: &NodeId| {
+        let age_for = |voter: &NodeId| {
             if *voter == inner.node {
                 return Duration::ZERO;
             }
-            let agreed = peers.get(voter).and_then(|peer| peer.agreed);
+            let agreed = peers.get(voter).and_then(|peer| peer.catalog_current_at);
             agreed.map_or(uptime, |agreed| agreed.elapsed())
         };
-        let mut ages: Vec<Duration> = catalog.replicas(RangeId::META).iter().map(age_by).collect();
+        let mut ages: Vec<Duration> = catalog
+            .replicas(RangeId::META)
+            .iter()
+            .map(age_for)
+            .collect();
         ages.sort_unstable();
         ages.get(ages.len() / 2).copied().unwrap_or(uptime)
     }
@@ -40,9 +44,9 @@ impl RaftNode {
     /// Returns a catalog with all changes acknowledged before this call, or `None` if the meta range does not
     /// respond.
     pub async fn confirmed_catalog(&self, deadline: Instant) -> Option<Arc<CatalogView>> {
-        let newest = self.inner.newest_catalog(None, 0, deadline).await?;
+        let newest = self.inner.fetch_latest_catalog(None, 0, deadline).await?;
         if newest.epoch > self.catalog().epoch() {
-            self.inner.take_catalog(newest);
+            self.inner.adopt_catalog(newest);
         }
         Some(self.catalog())
     }
@@ -51,17 +55,17 @@ impl RaftNode {
     pub async fn await_catalog_everywhere(&self, epoch: u64, deadline: Instant) {
         let inner = &self.inner;
         let is_behind = |node: NodeId| {
-            let told = inner
+            let peer_epoch = inner
                 .inbound
                 .peers
                 .lock()
                 .get(&node)
                 .map(|peer| peer.catalog_epoch);
-            told.is_some_and(|told| told < epoch) && inner.reaches(node)
+            peer_epoch.is_some_and(|peer_epoch| peer_epoch < epoch) && inner.is_connected_to(node)
         };
-        while Instant::now() + LOOK_INTERVAL < deadline && inner.peers().into_iter().any(is_behind)
+        while Instant::now() + POLL_INTERVAL < deadline && inner.peers().into_iter().any(is_behind)
         {
-            tokio::time::sleep(LOOK_INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

@@ -27,15 +27,15 @@ struct PeerReport {
 
 impl PeerReports {
     /// Records a heartbeat from `peer`.
-    pub(crate) fn record(&self, peer: NodeId, beat: &wire::NodeBeat) {
+    pub(crate) fn record(&self, peer: NodeId, heartbeat: &wire::NodeBeat) {
         // Older versions report nothing, which must not be read as "hears everyone".
-        if beat.version < CONNECTIVITY_VERSION.0 {
+        if heartbeat.version < CONNECTIVITY_VERSION.0 {
             self.0.write().remove(&peer);
             return;
         }
         let report = PeerReport {
-            unheard: beat.unheard.clone(),
-            is_disk_slow: beat.is_disk_slow,
+            unheard: heartbeat.unheard.clone(),
+            is_disk_slow: heartbeat.is_disk_slow,
         };
         self.0.write().insert(peer, report);
     }
@@ -54,26 +54,26 @@ impl PeerReports {
 
 impl Inner {
     /// Whether `node` is this node or is connected to it.
-    pub(crate) fn reaches(&self, node: NodeId) -> bool {
+    pub(crate) fn is_connected_to(&self, node: NodeId) -> bool {
         node == self.node
-            || self.inbound.heard_lately(node)
+            || self.inbound.is_alive(node)
                 && self.inbound.reports.hears(node, self.node) != Some(false)
     }
 
     /// Whether `node` is connected and its disk keeps up.
     pub(crate) fn is_healthy(&self, node: NodeId) -> bool {
-        self.reaches(node) && !self.is_disk_slow(node)
+        self.is_connected_to(node) && !self.is_disk_slow(node)
     }
 
     /// Whether `leader`, a peer, is connected to this node and reports a quorum of `group`.
     pub(crate) fn keeps_quorum(&self, group: &Group, leader: NodeId) -> bool {
         let hears = |voter| self.inbound.reports.hears(leader, voter) != Some(false);
-        self.reaches(leader) && group.is_quorum(hears)
+        self.is_connected_to(leader) && group.is_quorum(hears)
     }
 
     /// The failure detector's view of `peer`, which counts as reachable only if it is connected.
     pub(crate) fn liveness(&self, peer: NodeId) -> PeerLiveness {
-        let (heard, reachable) = (self.inbound.look_at(peer), self.reaches(peer));
+        let (heard, reachable) = (self.inbound.peer_liveness(peer), self.is_connected_to(peer));
         PeerLiveness {
             reachable: heard.reachable && reachable,
             steady: heard.steady && reachable,
@@ -84,7 +84,7 @@ impl Inner {
     /// The peers that this node receives no heartbeats from.
     pub(crate) fn unheard_peers(&self) -> Vec<u64> {
         let peers = self.peers().into_iter();
-        let unheard = peers.filter(|peer| !self.inbound.heard_lately(*peer));
+        let unheard = peers.filter(|peer| !self.inbound.is_alive(*peer));
         unheard.map(|peer| peer.0).collect()
     }
 }
@@ -94,12 +94,14 @@ impl RaftNode {
     /// `None` if `peer` is not connected to this node, or is too old to report it.
     pub fn connected_to(&self, peer: NodeId, nodes: &[NodeId]) -> Option<Vec<NodeId>> {
         let inbound = &self.inner.inbound;
-        if !self.inner.reaches(peer) || inbound.reports.hears(peer, self.inner.node).is_none() {
+        if !self.inner.is_connected_to(peer)
+            || inbound.reports.hears(peer, self.inner.node).is_none()
+        {
             return None;
         }
         let is_connected = |node: &NodeId| {
             let is_deaf_to_peer =
-                inbound.heard_lately(*node) && inbound.reports.hears(*node, peer) == Some(false);
+                inbound.is_alive(*node) && inbound.reports.hears(*node, peer) == Some(false);
             inbound.reports.hears(peer, *node) == Some(true) && !is_deaf_to_peer
         };
         Some(nodes.iter().copied().filter(is_connected).collect())

@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quorate_cluster::failure_detector::BEAT_INTERVAL;
+use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
 use quorate_storage::log::LogProgress;
 use quorate_types::NodeId;
 use tokio::time::Instant;
 
-use crate::node::alarms::Subject;
+use crate::node::alarms::AlarmSubject;
 use crate::node::{Inner, RaftNode};
 
 /// A disk is slow once the WAL has completed no write for this long while writes were waiting.
@@ -33,7 +33,7 @@ pub(crate) struct DiskHealth {
     is_stalled: AtomicBool,
 }
 
-/// Classifies a disk from samples of the WAL's progress, one per [`BEAT_INTERVAL`]. It counts samples
+/// Classifies a disk from samples of the WAL's progress, one per [`HEARTBEAT_INTERVAL`]. It counts samples
 /// instead of reading a clock, so a pause of the whole process is not taken for a stall.
 #[derive(Debug, Default)]
 struct Detector {
@@ -45,7 +45,7 @@ struct Detector {
 impl Detector {
     fn sample(&mut self, progress: LogProgress) {
         if progress.is_waiting && progress == self.previous {
-            self.waited += BEAT_INTERVAL;
+            self.waited += HEARTBEAT_INTERVAL;
         } else {
             self.waited = Duration::ZERO;
         }
@@ -53,7 +53,7 @@ impl Detector {
         self.recovery_left = if self.waited >= SLOW_AFTER {
             RECOVERED_AFTER
         } else {
-            self.recovery_left.saturating_sub(BEAT_INTERVAL)
+            self.recovery_left.saturating_sub(HEARTBEAT_INTERVAL)
         };
     }
 
@@ -71,7 +71,7 @@ impl Inner {
     pub(crate) async fn watch_disk(self: Arc<Self>) {
         let mut detector = Detector::default();
         loop {
-            tokio::time::sleep(BEAT_INTERVAL).await;
+            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
             detector.sample(self.log.progress());
             let (is_slow, is_stalled) = (detector.is_slow(), detector.is_stalled());
             let health = &self.disk_health;
@@ -83,9 +83,9 @@ impl Inner {
                     self.node,
                     STALLED_AFTER.as_secs()
                 );
-                self.alarms.raise(Subject::DiskStalled, text);
+                self.alarms.raise(AlarmSubject::DiskStalled, text);
             } else if !is_slow {
-                self.alarms.clear(Subject::DiskStalled);
+                self.alarms.clear(AlarmSubject::DiskStalled);
             }
         }
     }
@@ -94,18 +94,20 @@ impl Inner {
     /// leader still commits through its followers, but cannot flush and would run out of memory.
     pub(crate) async fn shed_leadership(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(BEAT_INTERVAL).await;
+            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
             if !self.is_disk_stalled() {
                 continue;
             }
             let mut led = self.all_groups();
             led.retain(|group| {
-                !group.is_quiet()
+                !group.is_quiesced()
                     && group.is_leader()
                     && group.is_quorum(|node| self.is_healthy(node))
             });
             let deadline = Instant::now() + TRANSFER_TIMEOUT;
-            let transfers = led.iter().map(|it| self.hand_over_group(it, deadline));
+            let transfers = led
+                .iter()
+                .map(|it| self.transfer_group_leadership(it, deadline));
             futures::future::join_all(transfers).await;
         }
     }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_cluster::catalog::CatalogView;
-use quorate_cluster::replica_ids::{name_first, replica_id, set_disk};
+use quorate_cluster::replica_ids::{init_cluster_id, replica_id, set_disk};
 use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion, DISKS_VERSION};
 use quorate_proto::internal as wire;
 use quorate_proto::internal::Disk;
@@ -23,30 +23,30 @@ use quorate_types::{NodeId, RangeId};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-use crate::node::{Inner, RaftNode, StartError, sealed_file};
+use crate::node::{Inner, RaftNode, StartError, checksummed_file};
 
 /// The log group that stores the disk ID, encoded as a vote: `term` is the ID, `node` is the number of
 /// earlier disks of this node ID, and `committed` is set once the node belongs to a cluster.
 const DISK_GROUP: u64 = 1 << 63 | 1;
-const MET_FILE: &str = "disks.met";
-const KEEP_INTERVAL: Duration = Duration::from_millis(500);
+const PEER_DISKS_FILE: &str = "disks.met";
+const PERSIST_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between checks for an available majority.
-const BEGIN_PAUSE: Duration = Duration::from_secs(1);
+const RESET_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum age of the persisted peer WAL positions while no disk changes.
 const PROGRESS_AGE_MAX: Duration = Duration::from_secs(5);
 /// A peer that looks like an old copy is rejected immediately, but logged only after this long. A killed
 /// process's heartbeats may arrive after its successor's, and look like an old copy until the next heartbeat.
-const TELL_AFTER: Duration = Duration::from_secs(1);
+const LOG_AFTER: Duration = Duration::from_secs(1);
 
 /// Why a node's data directory must not participate in the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DiskFault {
     /// The directory is not the one that the cluster knows for this node.
     #[error("its data directory is new, or differs from the one registered for its ID")]
-    Other,
+    Unrecognized,
     /// The node has since replaced this disk with another.
     #[error("its data directory is obsolete: the node has since registered another disk")]
-    GivenUp,
+    Superseded,
     /// The directory is an old copy that lacks acknowledged writes.
     #[error(
         "its data directory is an old copy: its log ends at batch {found}, but it had reached {reached}"
@@ -62,27 +62,27 @@ pub enum DiskFault {
     OtherCluster,
 }
 
-/// Compares a disk as its process found it (`told`) with the earlier record of it (`met`).
-pub(crate) fn fault_of(told: &Disk, met: &Disk) -> Option<DiskFault> {
+/// Compares a disk as its process found it (`reported`) with the earlier record of it (`met`).
+pub(crate) fn check_disk(reported: &Disk, recorded: &Disk) -> Option<DiskFault> {
     // Older releases report no disk ID and are not checked.
-    if told.id == 0 || met.id == 0 || told.added > met.added {
+    if reported.id == 0 || recorded.id == 0 || reported.added > recorded.added {
         return None;
     }
-    if told.added < met.added {
-        return Some(DiskFault::GivenUp);
+    if reported.added < recorded.added {
+        return Some(DiskFault::Superseded);
     }
-    if told.id != met.id {
-        return Some(DiskFault::Other);
+    if reported.id != recorded.id {
+        return Some(DiskFault::Unrecognized);
     }
-    let (found, reached) = (told.reached, met.reached);
+    let (found, reached) = (reported.reached, recorded.reached);
     // Within one incarnation, the startup position stays fixed while the recorded position advances.
-    let is_behind = told.started != met.started && found < reached;
+    let is_behind = reported.started != recorded.started && found < reached;
     is_behind.then_some(DiskFault::OldCopy { found, reached })
 }
 
 /// Whether a node participates in its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum MemberStatus {
     /// It belongs to its cluster.
     Member,
     /// The node is new, and is waiting to join or bootstrap a cluster.
@@ -91,22 +91,22 @@ pub enum Standing {
     Barred(DiskFault),
 }
 
-impl Standing {
+impl MemberStatus {
     /// Explains why a node does not participate, and how to fix it.
-    pub(crate) fn trouble(&self, node: NodeId, cluster: ClusterVersion) -> Option<String> {
+    pub(crate) fn problem(&self, node: NodeId, cluster: ClusterVersion) -> Option<String> {
         let fault = match self {
-            Standing::Member => return None,
-            Standing::New(what) => return Some(format!("node {node} is new: {what}")),
-            Standing::Barred(fault) => fault,
+            MemberStatus::Member => return None,
+            MemberStatus::New(reason) => return Some(format!("node {node} is new: {reason}")),
+            MemberStatus::Barred(fault) => fault,
         };
-        let mends = match fault {
-            DiskFault::Other if cluster >= DISKS_VERSION => {
+        let remedy = match fault {
+            DiskFault::Unrecognized if cluster >= DISKS_VERSION => {
                 "it will rejoin and catch up once a majority of the other nodes is reachable".to_string()
             }
-            DiskFault::Other => format!(
+            DiskFault::Unrecognized => format!(
                 "start a node with a new --id and --join, then run `quorate node replace {node}`"
             ),
-            DiskFault::GivenUp | DiskFault::OldCopy { .. } => {
+            DiskFault::Superseded | DiskFault::OldCopy { .. } => {
                 "it will restart with an empty data directory once a majority of the other nodes is reachable".to_string()
             }
             DiskFault::OtherCluster => {
@@ -114,7 +114,7 @@ impl Standing {
             }
         };
         Some(format!(
-            "node {node} neither votes nor serves: {fault}; {mends}"
+            "node {node} neither votes nor serves: {fault}; {remedy}"
         ))
     }
 }
@@ -127,12 +127,12 @@ pub(crate) struct Disks {
     has_belonged: AtomicBool,
     /// Whether any peer is barred. This avoids locking in the common case that none is.
     any_barred: AtomicBool,
-    pub(crate) standing: watch::Sender<Standing>,
-    met: Mutex<Met>,
+    pub(crate) member_status: watch::Sender<MemberStatus>,
+    peer_disk: Mutex<PeerDisks>,
 }
 
 #[derive(Default)]
-struct Met {
+struct PeerDisks {
     disks: BTreeMap<NodeId, Disk>,
     /// Peers whose disks are barred.
     barred: BTreeMap<NodeId, Barred>,
@@ -146,7 +146,7 @@ struct Met {
 struct Barred {
     fault: DiskFault,
     /// When the peer was barred, or `None` once that has been logged.
-    untold_since: Option<Instant>,
+    unlogged_since: Option<Instant>,
 }
 
 impl Disks {
@@ -156,8 +156,8 @@ impl Disks {
             is_member: AtomicBool::new(false),
             has_belonged: AtomicBool::new(false),
             any_barred: AtomicBool::new(false),
-            standing: watch::Sender::new(Standing::New("starting up".to_string())),
-            met: Mutex::default(),
+            member_status: watch::Sender::new(MemberStatus::New("starting up".to_string())),
+            peer_disk: Mutex::default(),
         }
     }
 
@@ -172,86 +172,94 @@ impl Disks {
     }
 
     /// The last known record of a peer's disk.
-    pub(crate) fn met(&self, peer: NodeId) -> Option<Disk> {
-        self.met.lock().disks.get(&peer).copied()
+    pub(crate) fn peer_disk(&self, peer: NodeId) -> Option<Disk> {
+        self.peer_disk.lock().disks.get(&peer).copied()
     }
 
     /// Why a peer's disk is barred, if it is.
-    pub(crate) fn fault_of_peer(&self, peer: NodeId) -> Option<DiskFault> {
+    pub(crate) fn peer_fault(&self, peer: NodeId) -> Option<DiskFault> {
         if !self.any_barred.load(Ordering::Relaxed) {
             return None;
         }
-        self.met.lock().barred.get(&peer).map(|it| it.fault)
+        self.peer_disk.lock().barred.get(&peer).map(|it| it.fault)
     }
 
     /// Bars a peer from participating.
     fn bar_peer(&self, peer: NodeId, fault: DiskFault) {
-        let anew = || Barred {
+        let fresh = || Barred {
             fault,
-            untold_since: Some(Instant::now()),
+            unlogged_since: Some(Instant::now()),
         };
-        let mut met = self.met.lock();
-        let barred = met.barred.entry(peer).or_insert_with(anew);
+        let mut peer_disks = self.peer_disk.lock();
+        let barred = peer_disks.barred.entry(peer).or_insert_with(fresh);
         if barred.fault != fault {
-            *barred = anew();
+            *barred = fresh();
         }
         self.any_barred.store(true, Ordering::Relaxed);
         let may_be_late = matches!(fault, DiskFault::OldCopy { .. });
-        let is_due = |since: &mut Instant| !may_be_late || since.elapsed() >= TELL_AFTER;
-        if barred.untold_since.take_if(is_due).is_some() {
-            drop(met);
+        let is_due = |since: &mut Instant| !may_be_late || since.elapsed() >= LOG_AFTER;
+        if barred.unlogged_since.take_if(is_due).is_some() {
+            drop(peer_disks);
             tracing::error!(%peer, "peer is barred from the cluster: {fault}");
         }
     }
 
     /// The number of peers that belong to another cluster.
     fn foreign_peers(&self) -> usize {
-        let met = self.met.lock();
+        let peer_disks = self.peer_disk.lock();
         let foreign = |it: &&Barred| it.fault == DiskFault::OtherCluster;
-        met.barred.values().filter(foreign).count()
+        peer_disks.barred.values().filter(foreign).count()
     }
 
     /// Records a member's disk as its current one.
-    pub(crate) fn meet(&self, peer: NodeId, disk: Disk) {
-        let mut met = self.met.lock();
-        let before = met.disks.insert(peer, disk);
+    pub(crate) fn record_peer(&self, peer: NodeId, disk: Disk) {
+        let mut peer_disks = self.peer_disk.lock();
+        let before = peer_disks.disks.insert(peer, disk);
         let same = |old: Disk| (old.id, old.started) == (disk.id, disk.started);
-        met.has_changed |= !before.is_some_and(same);
-        met.has_progress |= before != Some(disk);
+        peer_disks.has_changed |= !before.is_some_and(same);
+        peer_disks.has_progress |= before != Some(disk);
     }
 
     /// Validates the disk that a peer reports, records it if it is valid, and returns whether it is.
-    fn hear(&self, peer: NodeId, told: Disk, reached: u64, member: bool) -> bool {
-        let known = self.met(peer);
-        if let Some(fault) = known.and_then(|known| fault_of(&told, &known)) {
+    fn check_peer(&self, peer: NodeId, reported: Disk, reached: u64, member: bool) -> bool {
+        let known = self.peer_disk(peer);
+        if let Some(fault) = known.and_then(|known| check_disk(&reported, &known)) {
             self.bar_peer(peer, fault);
             return false;
         }
         {
-            let mut met = self.met.lock();
-            met.barred.remove(&peer);
-            let any = !met.barred.is_empty();
+            let mut peer_disks = self.peer_disk.lock();
+            peer_disks.barred.remove(&peer);
+            let any = !peer_disks.barred.is_empty();
             self.any_barred.store(any, Ordering::Relaxed);
         }
-        if member && told.id != 0 {
-            let before = known.filter(|known| known.started == told.started);
+        if member && reported.id != 0 {
+            let before = known.filter(|known| known.started == reported.started);
             let reached = reached.max(before.map_or(0, |known| known.reached));
-            self.meet(peer, Disk { reached, ..told });
+            self.record_peer(
+                peer,
+                Disk {
+                    reached,
+                    ..reported
+                },
+            );
         }
         true
     }
 
     /// Returns the peer disk records if they are due to be persisted.
-    fn due(&self) -> Option<wire::MetDisks> {
-        let mut met = self.met.lock();
-        let is_old = met.saved.is_none_or(|at| at.elapsed() >= PROGRESS_AGE_MAX);
-        let is_due = met.has_changed || met.has_progress && is_old;
+    fn take_if_due(&self) -> Option<wire::MetDisks> {
+        let mut peer_disks = self.peer_disk.lock();
+        let is_old = peer_disks
+            .saved
+            .is_none_or(|at| at.elapsed() >= PROGRESS_AGE_MAX);
+        let is_due = peer_disks.has_changed || peer_disks.has_progress && is_old;
         if !is_due {
             return None;
         }
-        (met.has_changed, met.has_progress) = (false, false);
-        met.saved = Some(Instant::now());
-        let disks = met.disks.iter().map(|(node, disk)| (node.0, *disk));
+        (peer_disks.has_changed, peer_disks.has_progress) = (false, false);
+        peer_disks.saved = Some(Instant::now());
+        let disks = peer_disks.disks.iter().map(|(node, disk)| (node.0, *disk));
         Some(wire::MetDisks {
             disks: disks.collect(),
         })
@@ -265,14 +273,14 @@ pub(crate) fn is_other_cluster(one: u64, other: u64) -> bool {
 
 impl Inner {
     /// Loads or creates the disk ID, and loads the records of peer disks.
-    pub(crate) async fn know_disks(&self) -> Result<(), StartError> {
-        let found = self.log.stats().found;
+    pub(crate) async fn load_disks(&self) -> Result<(), StartError> {
+        let found = self.log.stats().recovered_sequence;
         let known = self.log.group(DISK_GROUP).vote().filter(|v| v.term != 0);
         let is_new = known.is_none();
         // A directory with data but no ID predates disk IDs.
         let has_data = !self.log.groups().is_empty();
         let vote = known.unwrap_or_else(|| Vote {
-            term: self.seams.randomness.next().max(1),
+            term: self.env.randomness.next().max(1),
             node: 0,
             committed: has_data,
         });
@@ -280,20 +288,20 @@ impl Inner {
             id: vote.term,
             added: u32::try_from(vote.node).unwrap_or(u32::MAX),
             reached: found,
-            started: self.started,
+            started: self.incarnation,
         };
         if is_new {
             self.save_disk(vote.committed).await?;
         }
         if vote.committed {
-            self.stand(Standing::Member);
+            self.set_member_status(MemberStatus::Member);
         }
-        let path = self.options.dir.join(MET_FILE);
-        let read = sealed_file::read::<wire::MetDisks>(&*self.seams.disk, &path);
+        let path = self.options.dir.join(PEER_DISKS_FILE);
+        let read = checksummed_file::read::<wire::MetDisks>(&*self.env.disk, &path);
         // If the file is corrupt, the next heartbeats restore most of its contents.
-        if let Some(known) = read.map_err(StartError::MetDisks)? {
+        if let Some(known) = read.map_err(StartError::PeerDisks)? {
             let disks = known.disks.into_iter();
-            self.disks.met.lock().disks = disks.map(|(id, d)| (NodeId(id), d)).collect();
+            self.disks.peer_disk.lock().disks = disks.map(|(id, d)| (NodeId(id), d)).collect();
         }
         Ok(())
     }
@@ -324,14 +332,14 @@ impl Inner {
         self.disks.is_member.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn stand(&self, standing: Standing) {
-        let is_member = standing == Standing::Member;
+    pub(crate) fn set_member_status(&self, member_status: MemberStatus) {
+        let is_member = member_status == MemberStatus::Member;
         let has_belonged = &self.disks.has_belonged;
         has_belonged.fetch_or(is_member, Ordering::Relaxed);
         self.disks.is_member.store(is_member, Ordering::Relaxed);
-        self.disks.standing.send_if_modified(|known| {
-            let changes = *known != standing;
-            *known = standing;
+        self.disks.member_status.send_if_modified(|known| {
+            let changes = *known != member_status;
+            *known = member_status;
             changes
         });
     }
@@ -339,52 +347,52 @@ impl Inner {
     /// The member ID of this node's replica of a range, according to `view`: the persisted catalog that the
     /// caller acts on, which may not be the latest.
     pub(crate) fn replica_id(&self, view: &CatalogView, range: RangeId) -> u64 {
-        let brought = view.brought(range, self.node);
-        replica_id(self.node, self.disks.own().added, brought)
+        let move_number = view.move_number(range, self.node);
+        replica_id(self.node, self.disks.own().added, move_number)
     }
 
     /// Builds this node's heartbeat for a peer.
-    pub(crate) fn beat_for(&self, peer: NodeId) -> wire::NodeBeat {
+    pub(crate) fn heartbeat_for(&self, peer: NodeId) -> wire::NodeBeat {
         let catalog = self.catalog.borrow().clone();
         wire::NodeBeat {
-            started: self.started,
+            started: self.incarnation,
             catalog_epoch: catalog.epoch(),
             version: CLUSTER_VERSION.0,
             disk: Some(self.disks.own()),
-            reached: self.log.stats().reached,
+            reached: self.log.stats().synced_sequence,
             member: self.is_member(),
-            met: self.disks.met(peer),
+            met: self.disks.peer_disk(peer),
             cluster: catalog.cluster_id(),
-            leads: self.leads.load(Ordering::Relaxed),
+            leads: self.leader_count.load(Ordering::Relaxed),
             unheard: self.unheard_peers(),
             is_disk_slow: self.is_disk_slow(self.node),
-            ..self.stamp(peer)
+            ..self.heartbeat_timing(peer)
         }
     }
 
     /// Records the disks of the initial members in the first catalog.
-    pub(crate) fn name_founders(&self, first: &mut wire::Catalog) {
+    pub(crate) fn record_initial_disks(&self, first: &mut wire::Catalog) {
         let nodes: Vec<u64> = first.nodes.iter().map(|node| node.id).collect();
         for node in nodes.into_iter().map(NodeId) {
             let disk = if node == self.node {
                 Some(self.disks.own())
             } else {
-                self.disks.met(node)
+                self.disks.peer_disk(node)
             };
             if let Some(disk) = disk.filter(|disk| disk.id != 0) {
                 set_disk(first, node, &disk);
             }
         }
-        name_first(first, self.seams.randomness.next());
+        init_cluster_id(first, self.env.randomness.next());
     }
 
     /// Processes the disk information in a peer's heartbeat, about both the peer and this node.
-    pub(crate) fn take_disks(&self, from: NodeId, beat: &wire::NodeBeat) {
+    pub(crate) fn check_heartbeat_disks(&self, from: NodeId, heartbeat: &wire::NodeBeat) {
         if is_planted(Bug::TrustAnyDisk) {
             return;
         }
         let cluster = self.catalog.borrow().cluster_id();
-        if is_other_cluster(cluster, beat.cluster) {
+        if is_other_cluster(cluster, heartbeat.cluster) {
             self.disks.bar_peer(from, DiskFault::OtherCluster);
             let all = (self.peers().len() + 1).max(self.options.bootstrap.len());
             if self.disks.foreign_peers() * 2 > all {
@@ -392,14 +400,19 @@ impl Inner {
             }
             return;
         }
-        let is_sound = match beat.disk {
-            Some(told) => self.disks.hear(from, told, beat.reached, beat.member),
+        let is_valid = match heartbeat.disk {
+            Some(reported) => {
+                self.disks
+                    .check_peer(from, reported, heartbeat.reached, heartbeat.member)
+            }
             None => true,
         };
         let own = self.disks.own();
-        let fault = beat.met.and_then(|met| fault_of(&own, &met));
+        let fault = heartbeat
+            .met
+            .and_then(|peer_disks| check_disk(&own, &peer_disks));
         // Ignore reports from a peer whose own disk is invalid.
-        if let Some(fault) = fault.filter(|_| is_sound) {
+        if let Some(fault) = fault.filter(|_| is_valid) {
             self.bar(fault);
         }
     }
@@ -408,17 +421,17 @@ impl Inner {
     pub(crate) fn bar(&self, fault: DiskFault) {
         let fault = match (fault, self.disks.has_belonged.load(Ordering::Relaxed)) {
             // The directory holds data that this cluster does not know.
-            (DiskFault::Other, true) => DiskFault::OtherCluster,
+            (DiskFault::Unrecognized, true) => DiskFault::OtherCluster,
             // The directory is merely new, so it cannot have been replaced.
-            (DiskFault::GivenUp, false) => DiskFault::Other,
+            (DiskFault::Superseded, false) => DiskFault::Unrecognized,
             (fault, _) => fault,
         };
-        let standing = Standing::Barred(fault);
-        if *self.disks.standing.borrow() == standing {
+        let member_status = MemberStatus::Barred(fault);
+        if *self.disks.member_status.borrow() == member_status {
             return;
         }
         tracing::error!("this node neither votes nor serves: {fault}");
-        self.stand(standing);
+        self.set_member_status(member_status);
         for (range, group) in std::mem::take(&mut *self.groups.write()) {
             tokio::spawn(async move {
                 if let Err(error) = group.raft.shutdown().await {
@@ -429,21 +442,21 @@ impl Inner {
     }
 
     /// Periodically persists the records of peer disks.
-    pub(crate) async fn keep_met_disks(self: std::sync::Arc<Self>) {
+    pub(crate) async fn persist_peer_disks_loop(self: std::sync::Arc<Self>) {
         loop {
-            tokio::time::sleep(KEEP_INTERVAL).await;
-            self.save_met_disks();
+            tokio::time::sleep(PERSIST_INTERVAL).await;
+            self.save_peer_disks();
         }
     }
 
-    pub(crate) fn save_met_disks(&self) {
-        if let Some(met) = self.disks.due() {
-            self.write_met(&self.options.dir.join(MET_FILE), &met);
+    pub(crate) fn save_peer_disks(&self) {
+        if let Some(peer_disks) = self.disks.take_if_due() {
+            self.write_peer_disks(&self.options.dir.join(PEER_DISKS_FILE), &peer_disks);
         }
     }
 
-    fn write_met(&self, path: &Path, met: &wire::MetDisks) {
-        let written = sealed_file::write(&*self.seams.disk, path, met);
+    fn write_peer_disks(&self, path: &Path, peer_disks: &wire::MetDisks) {
+        let written = checksummed_file::write(&*self.env.disk, path, peer_disks);
         if let Err(error) = written {
             tracing::warn!(%error, "failed to persist peer disk IDs");
         }
@@ -452,22 +465,23 @@ impl Inner {
 
 impl RaftNode {
     /// Whether this node participates in its cluster, and if not, why.
-    pub fn standing(&self) -> Standing {
-        self.inner.disks.standing.borrow().clone()
+    pub fn member_status(&self) -> MemberStatus {
+        self.inner.disks.member_status.borrow().clone()
     }
 
     /// Returns once this node's data directory has turned out to be an old copy and a majority of the others
     /// is available to refill it. The node should then stop and restart with an empty directory.
-    pub async fn is_to_begin_anew(&self) {
-        let mut standing = self.inner.disks.standing.subscribe();
+    pub async fn wait_until_reset_needed(&self) {
+        let mut member_status = self.inner.disks.member_status.subscribe();
         loop {
-            let is_barred = |standing: &Standing| matches!(standing, Standing::Barred(_));
+            let is_barred =
+                |member_status: &MemberStatus| matches!(member_status, MemberStatus::Barred(_));
             // The sender lives as long as the node.
-            let _ = standing.wait_for(is_barred).await;
-            if self.inner.can_begin_anew().await {
+            let _ = member_status.wait_for(is_barred).await;
+            if self.inner.can_reset().await {
                 return;
             }
-            tokio::time::sleep(BEGIN_PAUSE).await;
+            tokio::time::sleep(RESET_POLL_INTERVAL).await;
         }
     }
 
@@ -482,7 +496,7 @@ impl RaftNode {
 mod tests {
     use super::*;
 
-    const MET: Disk = Disk {
+    const RECORDED: Disk = Disk {
         id: 7,
         added: 1,
         reached: 100,
@@ -490,85 +504,98 @@ mod tests {
     };
 
     #[test]
-    fn a_folder_that_has_what_it_told_is_sound() {
+    fn directory_with_all_reported_writes_is_valid() {
         let again = |reached| Disk {
             reached,
             started: 6,
-            ..MET
+            ..RECORDED
         };
-        assert_eq!(fault_of(&again(100), &MET), None);
-        assert_eq!(fault_of(&again(101), &MET), None);
+        assert_eq!(check_disk(&again(100), &RECORDED), None);
+        assert_eq!(check_disk(&again(101), &RECORDED), None);
         // In the same incarnation, the startup position may be below the recorded one.
-        let same_life = Disk { reached: 3, ..MET };
-        assert_eq!(fault_of(&same_life, &MET), None);
+        let same_incarnation = Disk {
+            reached: 3,
+            ..RECORDED
+        };
+        assert_eq!(check_disk(&same_incarnation, &RECORDED), None);
     }
 
     #[test]
-    fn an_old_copy_is_found_out() {
+    fn old_copy_is_detected() {
         let old = Disk {
             reached: 99,
             started: 6,
-            ..MET
+            ..RECORDED
         };
         let (found, reached) = (99, 100);
         assert_eq!(
-            fault_of(&old, &MET),
+            check_disk(&old, &RECORDED),
             Some(DiskFault::OldCopy { found, reached })
         );
     }
 
     #[test]
-    fn another_folder_is_found_out_and_the_next_disk_is_not() {
-        let told = |id, added| Disk {
+    fn unknown_directory_is_rejected_but_next_disk_is_accepted() {
+        let reported = |id, added| Disk {
             id,
             added,
             reached: 0,
             started: 6,
         };
-        assert_eq!(fault_of(&told(8, 1), &MET), Some(DiskFault::Other));
-        assert_eq!(fault_of(&told(8, 0), &MET), Some(DiskFault::GivenUp));
-        assert_eq!(fault_of(&told(8, 2), &MET), None);
-        assert_eq!(fault_of(&Disk::default(), &MET), None);
+        assert_eq!(
+            check_disk(&reported(8, 1), &RECORDED),
+            Some(DiskFault::Unrecognized)
+        );
+        assert_eq!(
+            check_disk(&reported(8, 0), &RECORDED),
+            Some(DiskFault::Superseded)
+        );
+        assert_eq!(check_disk(&reported(8, 2), &RECORDED), None);
+        assert_eq!(check_disk(&Disk::default(), &RECORDED), None);
     }
 
     #[test]
-    fn who_was_found_out_is_not_met_again() {
+    fn barred_peer_does_not_update_its_record() {
         let disks = Disks::new();
         let peer = NodeId(3);
-        assert!(disks.hear(peer, MET, 120, true));
+        assert!(disks.check_peer(peer, RECORDED, 120, true));
         let old = Disk {
             reached: 110,
             started: 6,
-            ..MET
+            ..RECORDED
         };
-        assert!(!disks.hear(peer, old, 500, true));
-        assert_eq!(disks.met(peer).unwrap().reached, 120);
-        assert!(disks.fault_of_peer(peer).is_some());
-        let sound = Disk {
+        assert!(!disks.check_peer(peer, old, 500, true));
+        assert_eq!(disks.peer_disk(peer).unwrap().reached, 120);
+        assert!(disks.peer_fault(peer).is_some());
+        let valid = Disk {
             reached: 120,
             ..old
         };
-        assert!(disks.hear(peer, sound, 121, true));
-        assert_eq!(disks.fault_of_peer(peer), None);
+        assert!(disks.check_peer(peer, valid, 121, true));
+        assert_eq!(disks.peer_fault(peer), None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn late_beats_of_a_killed_process_are_refused_and_accuse_nobody() {
+    async fn late_heartbeats_of_a_killed_process_are_rejected_silently() {
         let (disks, peer) = (Disks::new(), NodeId(3));
-        let is_told = || disks.met.lock().barred[&peer].untold_since.is_none();
+        let is_logged = || {
+            disks.peer_disk.lock().barred[&peer]
+                .unlogged_since
+                .is_none()
+        };
         let killed = Disk {
             reached: 10,
             started: 4,
-            ..MET
+            ..RECORDED
         };
         for _ in 0..3 {
-            assert!(disks.hear(peer, MET, 120, true));
-            assert!(!disks.hear(peer, killed, 100, true));
-            assert!(disks.fault_of_peer(peer).is_some() && !is_told());
-            tokio::time::sleep(TELL_AFTER).await;
+            assert!(disks.check_peer(peer, RECORDED, 120, true));
+            assert!(!disks.check_peer(peer, killed, 100, true));
+            assert!(disks.peer_fault(peer).is_some() && !is_logged());
+            tokio::time::sleep(LOG_AFTER).await;
         }
         // If the heartbeats continue, they are not merely late: a running machine was rolled back.
-        assert!(!disks.hear(peer, killed, 101, true));
-        assert!(is_told());
+        assert!(!disks.check_peer(peer, killed, 101, true));
+        assert!(is_logged());
     }
 }

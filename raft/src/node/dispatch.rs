@@ -9,8 +9,8 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use openraft::raft::TransferLeaderRequest;
 use parking_lot::Mutex;
-use quorate_cluster::failure_detector::{Liveness, PeerLiveness};
-use quorate_cluster::replica_ids::added_of;
+use quorate_cluster::failure_detector::{FailureDetector, PeerLiveness};
+use quorate_cluster::replica_ids::generation_of;
 use quorate_cluster::transport::{Class, PeerHandler, PeerRequest};
 use quorate_cluster::version::ClusterVersion;
 use quorate_proto::internal as wire;
@@ -20,24 +20,24 @@ use quorate_types::{NodeId, RangeId, Revision, Timestamp};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::consensus::contradiction::Contradiction;
+use crate::consensus::log_conflict::LogConflict;
 use crate::consensus::network::{
     append_from_wire, append_response_to_wire, vote_request_from_wire, vote_response_to_wire,
 };
 use crate::consensus::pace::RoundTrips;
-use crate::consensus::state_machine::AppliedAt;
+use crate::consensus::state_machine::AppliedState;
 use crate::consensus::types::{log_id_from_wire, vote_from_wire};
 use crate::group::read_index::Barrier;
 use crate::group::{Group, ReadError};
 use crate::node::Inner;
 use crate::node::connectivity::PeerReports;
 use crate::node::disks::DiskFault;
-use crate::node::snapshot_receiver::Incoming;
+use crate::node::snapshot_receiver::IncomingTransfer;
 
 /// Timeout for serving a follower's request on the leader.
-const ASKED_TIMEOUT: Duration = Duration::from_secs(2);
+const FOLLOWER_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// For this long after a peer restarts, other nodes may still consider it the leader of its former ranges.
-const RESTARTED_LATELY: Duration = Duration::from_secs(5);
+const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Executes requests that other gateways forward.
 #[async_trait::async_trait]
@@ -61,10 +61,10 @@ pub trait ForwardHandler: Send + Sync {
 }
 
 /// Sends the response to an eventual store request. Does not block.
-pub type EventualAnswer = Box<dyn FnOnce(wire::EventualResponse) + Send>;
+pub type EventualResponder = Box<dyn FnOnce(wire::EventualResponse) + Send>;
 
 /// An eventual store request queued for its handler.
-type EventualAsked = (RangeId, u64, wire::EventualRequest);
+type QueuedEventualRequest = (RangeId, u64, wire::EventualRequest);
 
 /// Serves eventual store requests from other nodes.
 pub trait EventualHandler: Send + Sync {
@@ -75,7 +75,7 @@ pub trait EventualHandler: Send + Sync {
         from: NodeId,
         range: RangeId,
         request: wire::EventualRequest,
-        answer: EventualAnswer,
+        respond: EventualResponder,
     );
 
     /// Reports this node's eventual store data for a range. Scans the whole range.
@@ -101,7 +101,7 @@ pub trait EventualHandler: Send + Sync {
 }
 
 /// An AppendEntries request queued for its group.
-struct Append {
+struct QueuedAppend {
     group: Arc<Group>,
     id: u64,
     request: wire::AppendRequest,
@@ -111,42 +111,42 @@ struct Append {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PeerState {
     /// The peer's incarnation. A change means that it restarted.
-    pub(crate) started: u64,
+    pub(crate) incarnation: u64,
     /// When that incarnation was first seen.
     known_since: Instant,
     /// The highest cluster version that the peer's binary supports.
     pub(crate) version: ClusterVersion,
     pub(crate) catalog_epoch: u64,
     /// When the peer last reported a catalog no newer than this node's.
-    pub(crate) agreed: Option<Instant>,
+    pub(crate) catalog_current_at: Option<Instant>,
     /// The peer's disk. The ID is 0 if the peer does not report one.
     pub(crate) disk: wire::Disk,
     /// Whether the peer belongs to a cluster.
     pub(crate) member: bool,
     /// The number of ranges that the peer leads.
-    pub(crate) leads: u32,
+    pub(crate) leader_count: u32,
     /// The peer's record of this node's disk.
-    pub(crate) met: Option<wire::Disk>,
+    pub(crate) recorded_disk: Option<wire::Disk>,
     /// The send timestamp of the peer's last heartbeat.
-    sent: u64,
+    sent_at: u64,
     /// When that heartbeat arrived.
-    came: Instant,
+    received_at: Instant,
 }
 
 /// State of the receiving side.
 pub(crate) struct Inbound {
     /// The failure detector's time origin.
     origin: Instant,
-    liveness: Mutex<Liveness>,
+    liveness: Mutex<FailureDetector>,
     pub(crate) reports: PeerReports,
-    lanes: Mutex<BTreeMap<NodeId, mpsc::UnboundedSender<Append>>>,
+    append_queues: Mutex<BTreeMap<NodeId, mpsc::UnboundedSender<QueuedAppend>>>,
     /// Separate queues for eventual store requests, which may read the disk and must not block Raft.
-    eventual_lanes: Mutex<BTreeMap<NodeId, mpsc::UnboundedSender<EventualAsked>>>,
+    eventual_queues: Mutex<BTreeMap<NodeId, mpsc::UnboundedSender<QueuedEventualRequest>>>,
     pub(crate) peers: Mutex<BTreeMap<NodeId, PeerState>>,
     round_trips: Mutex<BTreeMap<NodeId, RoundTrips>>,
     /// Round-trip time to the farthest peer, in microseconds.
     pub(crate) farthest: AtomicU64,
-    pub(crate) snapshots: Mutex<BTreeMap<(RangeId, NodeId), Incoming>>,
+    pub(crate) snapshots: Mutex<BTreeMap<(RangeId, NodeId), IncomingTransfer>>,
 }
 
 impl Inbound {
@@ -154,10 +154,10 @@ impl Inbound {
     pub(crate) fn new(phi_max: f64) -> Inbound {
         Inbound {
             origin: Instant::now(),
-            liveness: Mutex::new(Liveness::new(phi_max)),
+            liveness: Mutex::new(FailureDetector::new(phi_max)),
             reports: PeerReports::default(),
-            lanes: Mutex::default(),
-            eventual_lanes: Mutex::default(),
+            append_queues: Mutex::default(),
+            eventual_queues: Mutex::default(),
             peers: Mutex::default(),
             round_trips: Mutex::default(),
             farthest: AtomicU64::new(0),
@@ -166,21 +166,21 @@ impl Inbound {
     }
 
     /// Records a heartbeat. Returns whether the peer was unreachable before.
-    fn take_beat_of(&self, node: NodeId) -> bool {
+    fn record_heartbeat(&self, node: NodeId) -> bool {
         let now = self.origin.elapsed();
-        self.liveness.lock().beat(node, now)
+        self.liveness.lock().record_heartbeat(node, now)
     }
 
     /// Whether the failure detector considers a peer alive.
-    pub(crate) fn heard_lately(&self, node: NodeId) -> bool {
+    pub(crate) fn is_alive(&self, node: NodeId) -> bool {
         let now = self.origin.elapsed();
         self.liveness.lock().is_reachable(node, now)
     }
 
     /// Whether a peer is alive and has not restarted recently, so that it still leads its ranges.
-    pub(crate) fn runs_on(&self, node: NodeId) -> bool {
+    pub(crate) fn is_alive_without_restart(&self, node: NodeId) -> bool {
         let since = self.peers.lock().get(&node).map(|peer| peer.known_since);
-        since.is_some_and(|since| since.elapsed() >= RESTARTED_LATELY) && self.heard_lately(node)
+        since.is_some_and(|since| since.elapsed() >= RESTART_GRACE_PERIOD) && self.is_alive(node)
     }
 
     /// Whether a peer is alive and not flapping.
@@ -190,20 +190,20 @@ impl Inbound {
     }
 
     /// Whether a peer is alive and has not just reconnected.
-    pub(crate) fn has_stayed(&self, node: NodeId) -> bool {
+    pub(crate) fn is_stably_connected(&self, node: NodeId) -> bool {
         let now = self.origin.elapsed();
-        self.liveness.lock().has_stayed(node, now)
+        self.liveness.lock().is_stable(node, now)
     }
 
     /// The median round-trip time to a peer, or `None` if it has not been measured.
     pub(crate) fn round_trip(&self, node: NodeId) -> Option<Duration> {
-        self.round_trips.lock().get(&node)?.usual()
+        self.round_trips.lock().get(&node)?.median()
     }
 
     /// The failure detector's view of a peer.
-    pub(crate) fn look_at(&self, node: NodeId) -> PeerLiveness {
+    pub(crate) fn peer_liveness(&self, node: NodeId) -> PeerLiveness {
         let now = self.origin.elapsed();
-        self.liveness.lock().look(node, now)
+        self.liveness.lock().peer_state(node, now)
     }
 }
 
@@ -214,13 +214,13 @@ impl PeerHandler for Inner {
             // The first node to open a successor range campaigns at once, maybe before it is open here.
             let is_early = matches!(envelope.body, Some(Body::Vote(_) | Body::Append(_)))
                 && self.group(range).is_none()
-                && self.expects_heir(range);
+                && self.expects_successor(range);
             if !is_early {
-                self.take_envelope(from, envelope);
+                self.handle_envelope(from, envelope);
             } else if let Some(inner) = self.this() {
                 tokio::spawn(async move {
-                    inner.await_heir(range).await;
-                    inner.take_envelope(from, envelope);
+                    inner.await_successor(range).await;
+                    inner.handle_envelope(from, envelope);
                 });
             }
         }
@@ -228,19 +228,19 @@ impl PeerHandler for Inner {
 
     fn greet(&self, peer: NodeId) -> Option<wire::Envelope> {
         Some(wire::Envelope {
-            body: Some(Body::Beat(self.beat_for(peer))),
+            body: Some(Body::Beat(self.heartbeat_for(peer))),
             ..wire::Envelope::default()
         })
     }
 
     fn lost(&self, peer: NodeId, class: Class) {
-        self.calls.lost(peer, class);
+        self.calls.fail_pending(peer, class);
     }
 }
 
 /// Whether the message is sent by or to a replica.
-fn is_of_replicas(body: &Body) -> bool {
-    is_for_one(body)
+fn is_replica_message(body: &Body) -> bool {
+    is_for_specific_replica(body)
         || matches!(
             body,
             Body::AppendResponse(_)
@@ -259,7 +259,7 @@ fn is_of_replicas(body: &Body) -> bool {
 
 /// Whether the message is addressed to one specific replica, rather than to any replica of the range on the
 /// node.
-fn is_for_one(body: &Body) -> bool {
+fn is_for_specific_replica(body: &Body) -> bool {
     matches!(
         body,
         Body::Append(_)
@@ -271,11 +271,11 @@ fn is_for_one(body: &Body) -> bool {
 }
 
 impl Inner {
-    fn take_envelope(&self, from: NodeId, envelope: wire::Envelope) {
+    fn handle_envelope(&self, from: NodeId, envelope: wire::Envelope) {
         let Some(body) = envelope.body else { return };
         let range = RangeId(envelope.group);
-        let barred = if is_of_replicas(&body) {
-            self.disks.fault_of_peer(from)
+        let barred = if is_replica_message(&body) {
+            self.disks.peer_fault(from)
         } else {
             None
         };
@@ -289,12 +289,15 @@ impl Inner {
                 self.refuse(from, range, envelope.id, &fault.to_string());
             }
             (None, true) => self.calls.complete(from, envelope.id, body),
-            (None, false) if is_for_one(&body) && !self.is_meant(range, envelope.added) => {
+            (None, false)
+                if is_for_specific_replica(&body)
+                    && !self.is_addressed_replica(range, envelope.added) =>
+            {
                 let problem = "the addressed replica no longer exists";
                 self.refuse(from, range, envelope.id, problem);
             }
             // The replica could not respond before its next sync, and these would pile up in memory.
-            (None, false) if is_for_one(&body) && self.is_disk_stalled() => {
+            (None, false) if is_for_specific_replica(&body) && self.is_disk_stalled() => {
                 self.refuse(from, range, envelope.id, "the disk is stalled");
             }
             (None, false) => self.dispatch(from, range, envelope.id, body),
@@ -302,19 +305,19 @@ impl Inner {
     }
 
     /// Whether the local replica is the one that the sender addressed, and not a later one on the same node.
-    fn is_meant(&self, range: RangeId, added: u32) -> bool {
+    fn is_addressed_replica(&self, range: RangeId, generation: u32) -> bool {
         let group = self.groups.read().get(&range).map(|group| group.id);
-        group.is_none_or(|id| added_of(id) == added)
+        group.is_none_or(|id| generation_of(id) == generation)
     }
 
     fn dispatch(&self, from: NodeId, range: RangeId, id: u64, body: Body) {
         match body {
-            Body::Append(request) => self.take_append(from, range, id, request),
-            Body::Beat(beat) => self.take_beat(from, &beat),
-            Body::Quiesce(quiesce) => self.take_quiesce(from, range, &quiesce),
-            Body::Catalog(catalog) => self.take_catalog(catalog),
-            Body::CatalogRequest(request) => self.give_catalog(from, &request),
-            Body::Snapshot(chunk) => self.take_snapshot(from, range, id, *chunk),
+            Body::Append(request) => self.handle_append(from, range, id, request),
+            Body::Beat(heartbeat) => self.handle_heartbeat(from, &heartbeat),
+            Body::Quiesce(quiesce) => self.handle_quiesce(from, range, &quiesce),
+            Body::Catalog(catalog) => self.adopt_catalog(catalog),
+            Body::CatalogRequest(request) => self.send_catalog(from, &request),
+            Body::Snapshot(chunk) => self.handle_snapshot_chunk(from, range, id, *chunk),
             Body::Vote(_)
             | Body::TransferLeader(_)
             | Body::ReadIndex(_)
@@ -322,7 +325,7 @@ impl Inner {
             | Body::SendSnapshot(_)
             | Body::ReplaceVoter(_) => self.serve_group(from, range, id, body),
             Body::CatalogUpdate(update) => {
-                self.meet(from, &update);
+                self.learn_peer_address(from, &update);
                 self.serve_node(from, range, id, Body::CatalogUpdate(update));
             }
             Body::Forward(_)
@@ -358,18 +361,18 @@ impl Inner {
             answer_bytes: 0,
         });
         self.calls
-            .answer(from, Class::Consensus, range.0, id, failure);
+            .respond(from, Class::Consensus, range.0, id, failure);
     }
 
     /// Each peer's AppendEntries requests go through one queue, in order, because openraft pipelines them.
-    fn take_append(&self, from: NodeId, range: RangeId, id: u64, request: wire::AppendRequest) {
+    fn handle_append(&self, from: NodeId, range: RangeId, id: u64, request: wire::AppendRequest) {
         let Some(group) = self.group(range) else {
             return self.refuse(from, range, id, "this node has no replica of the range");
         };
         let log = self.log.group(range.0);
-        if let Some(contradiction) = Contradiction::find(&log, from, &request) {
-            self.stop_replica(range, contradiction);
-            return self.refuse(from, range, id, &contradiction.to_string());
+        if let Some(conflict) = LogConflict::find(&log, from, &request) {
+            self.stop_replica(range, conflict);
+            return self.refuse(from, range, id, &conflict.to_string());
         }
         // openraft can pair an old vote with a later leader's commit index, and would then treat this
         // replica's own last entries as committed.
@@ -387,29 +390,31 @@ impl Inner {
             return self.refuse(from, range, id, "the leader's vote is not committed");
         }
         group.wake_by_leader();
-        let append = Append { group, id, request };
-        let mut lanes = self.inbound.lanes.lock();
-        let lane = lanes.entry(from).or_insert_with(|| self.start_lane(from));
+        let append = QueuedAppend { group, id, request };
+        let mut append_queues = self.inbound.append_queues.lock();
+        let queue = append_queues
+            .entry(from)
+            .or_insert_with(|| self.spawn_append_queue(from));
         // The lane ends with the node.
-        let _ = lane.send(append);
+        let _ = queue.send(append);
     }
 
     /// The queue can be unbounded because each sending leader limits its requests in flight.
-    fn start_lane(&self, from: NodeId) -> mpsc::UnboundedSender<Append> {
-        let (sender, mut receiver) = mpsc::unbounded_channel::<Append>();
+    fn spawn_append_queue(&self, from: NodeId) -> mpsc::UnboundedSender<QueuedAppend> {
+        let (sender, mut receiver) = mpsc::unbounded_channel::<QueuedAppend>();
         let calls = self.calls.clone();
         let task = tokio::spawn(async move {
-            let mut under_way = FuturesUnordered::new();
+            let mut in_flight = FuturesUnordered::new();
             loop {
                 tokio::select! {
                     biased;
-                    Some((range, id, body)) = under_way.next() => {
-                        calls.answer(from, Class::Consensus, range, id, body);
+                    Some((range, id, body)) = in_flight.next() => {
+                        calls.respond(from, Class::Consensus, range, id, body);
                     }
                     append = receiver.recv() => match append {
                         // Futures are first polled in push order, and submit their request to openraft on
                         // that first poll, so order is preserved.
-                        Some(append) => under_way.push(serve_append(append)),
+                        Some(append) => in_flight.push(serve_append(append)),
                         None => return,
                     },
                 }
@@ -425,14 +430,14 @@ impl Inner {
         };
         if matches!(body, Body::Vote(_)) {
             // Ensures that a new leader knows the clocks of a majority. If this is lost, so is the vote.
-            let beat = Body::Beat(self.beat_for(from));
-            let _ = self.calls.tell(from, Class::Consensus, 0, beat);
+            let heartbeat = Body::Beat(self.heartbeat_for(from));
+            let _ = self.calls.notify(from, Class::Consensus, 0, heartbeat);
             self.wake_for_candidate(&group, from);
         }
         let calls = self.calls.clone();
         tokio::spawn(async move {
-            let answer = serve(&group, body).await;
-            calls.answer(from, Class::Consensus, range.0, id, answer);
+            let response = serve(&group, body).await;
+            calls.respond(from, Class::Consensus, range.0, id, response);
         });
     }
 
@@ -440,15 +445,15 @@ impl Inner {
         let Some(inner) = self.this() else { return };
         let is_large = matches!(&body, Body::Status(_) | Body::Backup(_) | Body::Events(_));
         tokio::spawn(async move {
-            let answer = inner.serve_request(from, range, body).await;
-            let class = match &answer {
+            let response = inner.serve_request(from, range, body).await;
+            let class = match &response {
                 _ if is_large => Class::Bulk,
-                Body::EtcdAnswer(answer) => Class::by_size(&**answer),
-                Body::TransactionAnswer(answer) => Class::by_size(&**answer),
-                Body::ForwardResponse(answer) => Class::by_size(&**answer),
+                Body::EtcdAnswer(response) => Class::by_size(&**response),
+                Body::TransactionAnswer(response) => Class::by_size(&**response),
+                Body::ForwardResponse(response) => Class::by_size(&**response),
                 _ => Class::Consensus,
             };
-            inner.calls.answer(from, class, range.0, id, answer);
+            inner.calls.respond(from, class, range.0, id, response);
         });
     }
 
@@ -462,30 +467,30 @@ impl Inner {
         let Some(handler) = self.eventual.get() else {
             return self.refuse(from, range, id, "the eventual store has not started yet");
         };
-        let mut lanes = self.inbound.eventual_lanes.lock();
-        let lane = lanes
+        let mut append_queues = self.inbound.eventual_queues.lock();
+        let queue = append_queues
             .entry(from)
-            .or_insert_with(|| self.start_eventual_lane(from, handler.clone()));
+            .or_insert_with(|| self.spawn_eventual_queue(from, handler.clone()));
         // The lane ends with the node.
-        let _ = lane.send((range, id, request));
+        let _ = queue.send((range, id, request));
     }
 
     /// The queue can be unbounded because each sender limits its requests in flight.
-    fn start_eventual_lane(
+    fn spawn_eventual_queue(
         &self,
         from: NodeId,
         handler: Arc<dyn EventualHandler>,
-    ) -> mpsc::UnboundedSender<EventualAsked> {
-        let (sender, mut receiver) = mpsc::unbounded_channel::<EventualAsked>();
+    ) -> mpsc::UnboundedSender<QueuedEventualRequest> {
+        let (sender, mut receiver) = mpsc::unbounded_channel::<QueuedEventualRequest>();
         let calls = self.calls.clone();
         let task = tokio::spawn(async move {
             while let Some((range, id, request)) = receiver.recv().await {
                 let (calls, class) = (calls.clone(), request.class());
-                let answer = move |response| {
+                let respond = move |response| {
                     let body = Body::EventualResponse(Box::new(response));
-                    calls.answer(from, class, range.0, id, body);
+                    calls.respond(from, class, range.0, id, body);
                 };
-                handler.handle(from, range, request, Box::new(answer));
+                handler.handle(from, range, request, Box::new(respond));
                 // The queue may be long, so let other tasks on this thread run.
                 tokio::task::consume_budget().await;
             }
@@ -528,23 +533,23 @@ impl Inner {
         }
     }
 
-    /// Extends `near`, a timeout for a low-latency network, by the time needed to reach another node and for
+    /// Extends `base_timeout`, a timeout for a low-latency network, by the time needed to reach another node and for
     /// that node to reach others.
-    pub(crate) fn time_for(&self, near: Duration) -> Duration {
+    pub(crate) fn scaled_timeout(&self, base_timeout: Duration) -> Duration {
         let farthest = self.inbound.farthest.load(Ordering::Relaxed);
-        near + 4 * Duration::from_micros(farthest)
+        base_timeout + 4 * Duration::from_micros(farthest)
     }
 
     /// The timing fields of a heartbeat to a peer.
-    pub(crate) fn stamp(&self, to: NodeId) -> wire::NodeBeat {
+    pub(crate) fn heartbeat_timing(&self, to: NodeId) -> wire::NodeBeat {
         let (echo, held) = match self.inbound.peers.lock().get(&to) {
-            Some(peer) if peer.sent > 0 => (peer.sent, peer.came.elapsed()),
+            Some(peer) if peer.sent_at > 0 => (peer.sent_at, peer.received_at.elapsed()),
             Some(_) | None => (0, Duration::ZERO),
         };
         wire::NodeBeat {
             // Read after `held`, so that it lies within the round trip that the peer measures.
-            clock: self.clock.own().0,
-            sent: self.beat_time(),
+            clock: self.clock.local_now().0,
+            sent: self.heartbeat_time(),
             echo,
             held: u64::try_from(held.as_micros()).unwrap_or(u64::MAX),
             ..wire::NodeBeat::default()
@@ -553,92 +558,93 @@ impl Inner {
 
     /// Microseconds since this process started, plus a random per-process offset, so that an echo of an
     /// earlier process's heartbeat can be recognized.
-    fn beat_time(&self) -> u64 {
-        let passed = u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX);
-        self.started.wrapping_add(passed)
+    fn heartbeat_time(&self) -> u64 {
+        let elapsed = u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+        self.incarnation.wrapping_add(elapsed)
     }
 
     /// Records the round trip that a heartbeat completes. Returns the earliest time it can have been sent.
-    fn measure(&self, from: NodeId, beat: &wire::NodeBeat) -> Option<Instant> {
+    fn record_round_trip(&self, from: NodeId, heartbeat: &wire::NodeBeat) -> Option<Instant> {
         let arrived = Instant::now();
-        let sent_ago = self.beat_time().wrapping_sub(beat.echo);
-        let lives = u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX);
-        if beat.echo == 0 || sent_ago > lives || beat.held > sent_ago {
+        let sent_ago = self.heartbeat_time().wrapping_sub(heartbeat.echo);
+        let uptime = u64::try_from(self.started_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+        if heartbeat.echo == 0 || sent_ago > uptime || heartbeat.held > sent_ago {
             return None;
         }
-        let round_trip = Duration::from_micros(sent_ago - beat.held);
+        let round_trip = Duration::from_micros(sent_ago - heartbeat.held);
         let mut round_trips = self.inbound.round_trips.lock();
         round_trips
             .entry(from)
             .or_default()
-            .take(round_trip, beat.echo);
+            .record(round_trip, heartbeat.echo);
         arrived.checked_sub(round_trip)
     }
 
-    fn take_beat(&self, from: NodeId, beat: &wire::NodeBeat) {
-        let not_before = self.measure(from, beat);
-        self.clock.hear(from, Timestamp(beat.clock), not_before);
-        let was_heard = self.inbound.heard_lately(from);
-        self.inbound.reports.record(from, beat);
-        if self.inbound.take_beat_of(from) {
+    fn handle_heartbeat(&self, from: NodeId, heartbeat: &wire::NodeBeat) {
+        let not_before = self.record_round_trip(from, heartbeat);
+        self.clock
+            .record_heartbeat(from, Timestamp(heartbeat.clock), not_before);
+        let was_heard = self.inbound.is_alive(from);
+        self.inbound.reports.record(from, heartbeat);
+        if self.inbound.record_heartbeat(from) {
             tracing::info!(peer = %from, "peer heartbeats resumed");
             metrics::counter!("quorate_peer_returns_total", "peer" => from.to_string())
                 .increment(1);
         }
-        let agreed = if beat.catalog_epoch <= self.catalog.borrow().epoch() {
+        let catalog_current_at = if heartbeat.catalog_epoch <= self.catalog.borrow().epoch() {
             Some(Instant::now())
         } else {
             self.inbound
                 .peers
                 .lock()
                 .get(&from)
-                .and_then(|peer| peer.agreed)
+                .and_then(|peer| peer.catalog_current_at)
         };
         let known = self.inbound.peers.lock().get(&from).copied();
-        let known = known.filter(|known| known.started == beat.started);
+        let known = known.filter(|known| known.incarnation == heartbeat.started);
         let state = PeerState {
-            agreed,
+            catalog_current_at,
             known_since: known.map_or_else(Instant::now, |known| known.known_since),
-            started: beat.started,
-            version: ClusterVersion(beat.version),
-            catalog_epoch: beat.catalog_epoch,
-            disk: beat.disk.unwrap_or_default(),
-            member: beat.member,
-            leads: beat.leads,
-            met: beat.met,
-            sent: beat.sent,
-            came: Instant::now(),
+            incarnation: heartbeat.started,
+            version: ClusterVersion(heartbeat.version),
+            catalog_epoch: heartbeat.catalog_epoch,
+            disk: heartbeat.disk.unwrap_or_default(),
+            member: heartbeat.member,
+            leader_count: heartbeat.leads,
+            recorded_disk: heartbeat.met,
+            sent_at: heartbeat.sent,
+            received_at: Instant::now(),
         };
-        self.take_disks(from, beat);
+        self.check_heartbeat_disks(from, heartbeat);
         let before = self.inbound.peers.lock().insert(from, state);
-        if before.is_some_and(|b| b.started != beat.started) {
+        if before.is_some_and(|b| b.incarnation != heartbeat.started) {
             self.wake_groups_with(from);
         }
         if !was_heard && self.peers().contains(&from) {
             // The peer treats this node as unreachable until it learns that it is heard.
-            let beat = Body::Beat(self.beat_for(from));
-            let _ = self.calls.tell(from, Class::Consensus, 0, beat);
+            let heartbeat = Body::Beat(self.heartbeat_for(from));
+            let _ = self.calls.notify(from, Class::Consensus, 0, heartbeat);
         }
-        self.tell_if_removed(from, beat.catalog_epoch);
-        let is_foreign = self.disks.fault_of_peer(from) == Some(DiskFault::OtherCluster);
-        if !is_foreign && beat.catalog_epoch > self.catalog.borrow().epoch() {
+        self.notify_if_removed(from, heartbeat.catalog_epoch);
+        let is_foreign = self.disks.peer_fault(from) == Some(DiskFault::OtherCluster);
+        if !is_foreign && heartbeat.catalog_epoch > self.catalog.borrow().epoch() {
             let request = wire::CatalogRequest {
                 epoch: self.catalog.borrow().epoch(),
             };
             // If this request is lost, the next heartbeat triggers another.
             let _ = self
                 .calls
-                .tell(from, Class::Bulk, 0, Body::CatalogRequest(request));
+                .notify(from, Class::Bulk, 0, Body::CatalogRequest(request));
         }
     }
 
-    pub(crate) fn give_catalog(&self, to: NodeId, request: &wire::CatalogRequest) {
+    pub(crate) fn send_catalog(&self, to: NodeId, request: &wire::CatalogRequest) {
         let catalog = self.catalog.borrow().clone();
         if catalog.epoch() > request.epoch {
             // If this is lost, the peer asks again.
             let _ = self
                 .calls
-                .tell(to, Class::Bulk, 0, Body::Catalog(catalog.wire().clone()));
+                .notify(to, Class::Bulk, 0, Body::Catalog(catalog.wire().clone()));
         }
     }
 }
@@ -650,12 +656,12 @@ fn failure(problem: &str) -> Body {
     })
 }
 
-async fn serve_append(append: Append) -> (u64, u64, Body) {
+async fn serve_append(append: QueuedAppend) -> (u64, u64, Body) {
     let range = append.group.range.0;
     let body = match append_from_wire(append.request) {
         Ok(request) => match append.group.raft.append_entries(request).await {
             Ok(response) => Body::AppendResponse(wire::AppendResponse {
-                is_followed: append.group.is_followed(),
+                is_followed: append.group.has_subscribers(),
                 memory_percent: append.group.backlog.memory_percent(),
                 ..append_response_to_wire(&response)
             }),
@@ -672,18 +678,21 @@ async fn serve(group: &Arc<Group>, body: Body) -> Body {
         Body::TransferLeader(request) => serve_transfer(group, &request).await,
         Body::ReadIndex(_) => {
             group.wake();
-            read_index_answer(group, group.rounds.join_as_leader().await)
+            read_index_response(group, group.read_rounds.join_as_leader().await)
         }
         Body::CloseAt(request) => {
-            let deadline = Instant::now() + ASKED_TIMEOUT;
+            let deadline = Instant::now() + FOLLOWER_REQUEST_TIMEOUT;
             let raised = group
                 .raise_ceiling(Revision(request.revision), deadline)
                 .await;
             let at = raised.map(|()| group.applied());
-            let barrier = at.map(|AppliedAt { term, index, .. }| Barrier { term, index });
-            read_index_answer(group, barrier)
+            let barrier = at.map(|AppliedState { term, index, .. }| Barrier {
+                term,
+                read_index: index,
+            });
+            read_index_response(group, barrier)
         }
-        Body::SendSnapshot(asked) => Body::SnapshotResponse(group.send_snapshot_for(asked)),
+        Body::SendSnapshot(request) => Body::SnapshotResponse(group.handle_send_snapshot(request)),
         Body::ReplaceVoter(request) => {
             Body::ReplaceVoterResponse(group.serve_replace(&request).await)
         }
@@ -698,8 +707,8 @@ async fn serve_vote(group: &Group, request: &wire::VoteRequest) -> Body {
         group.raft.pre_vote(vote).await.inspect(|own| {
             // The more up-to-date log has priority, then the lower member ID.
             if own.vote_granted && (last > own.last_log_id || rival.node < group.id) {
-                let rivals = &group.acknowledged.rivals;
-                rivals.give_way(rival.term, group.pace.patience());
+                let tiebreak = &group.replication.tiebreak;
+                tiebreak.yield_to_rival(rival.term, group.pace.rpc_margin());
             }
         })
     } else {
@@ -725,10 +734,13 @@ async fn serve_transfer(group: &Group, request: &wire::TransferLeader) -> Body {
     Body::TransferLeaderResponse(wire::TransferLeaderResponse { accepted, problem })
 }
 
-fn read_index_answer(group: &Group, result: Result<Barrier, ReadError>) -> Body {
+fn read_index_response(group: &Group, result: Result<Barrier, ReadError>) -> Body {
     let hint = || group.leader().map_or(0, |l| l.0);
-    let answer = match result {
-        Ok(Barrier { term, index }) => wire::ReadIndexResponse {
+    let response = match result {
+        Ok(Barrier {
+            term,
+            read_index: index,
+        }) => wire::ReadIndexResponse {
             ok: true,
             log_id: Some(wire::LogId { term, index }),
             revision: group.applied_revision().0,
@@ -739,5 +751,5 @@ fn read_index_answer(group: &Group, result: Result<Barrier, ReadError>) -> Body 
             ..Default::default()
         },
     };
-    Body::ReadIndexResponse(answer)
+    Body::ReadIndexResponse(response)
 }

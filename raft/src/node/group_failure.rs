@@ -12,8 +12,8 @@ use openraft::errors::Fatal;
 use quorate_types::RangeId;
 use tokio::sync::watch;
 
-use crate::consensus::contradiction::Contradiction;
-use crate::node::alarms::Subject;
+use crate::consensus::log_conflict::LogConflict;
+use crate::node::alarms::AlarmSubject;
 use crate::node::{Inner, RaftNode};
 
 /// A replica has failed, and serves nothing until its node restarts.
@@ -30,12 +30,12 @@ pub struct GroupFailed {
 
 impl Inner {
     /// Takes a replica out of service until the node restarts. Its log and data are kept.
-    pub(crate) fn stop_replica(&self, range: RangeId, contradiction: Contradiction) {
+    pub(crate) fn stop_replica(&self, range: RangeId, contradiction: LogConflict) {
         let Some(group) = self.groups.write().remove(&range) else {
             return;
         };
         let text = format!("the replica of range {range} has stopped: {contradiction}");
-        self.alarms.raise(Subject::Stopped(range), text);
+        self.alarms.raise(AlarmSubject::Stopped(range), text);
         tokio::spawn(async move {
             if let Err(error) = group.raft.shutdown().await {
                 tracing::warn!(%range, %error, "failed to shut down stopped replica");
@@ -43,7 +43,7 @@ impl Inner {
         });
     }
 
-    pub(crate) fn notice_failed_groups(&self) {
+    pub(crate) fn detect_failed_groups(&self) {
         if self.failed.borrow().is_some() {
             return;
         }

@@ -10,7 +10,7 @@ use quorate_types::{RangeId, Task};
 use tokio::time::Instant;
 
 use crate::group::Group;
-use crate::node::alarms::Subject;
+use crate::node::alarms::AlarmSubject;
 use crate::node::{Inner, RaftNode};
 
 /// A range that has made no progress for this long raises an alarm.
@@ -74,7 +74,7 @@ impl Inner {
     /// Runs the liveness checks on the `active` groups, and updates the alarms of this module.
     pub(crate) fn check_health(&self, active: &[Arc<Group>]) {
         for group in active {
-            group.check_quorum(|node| self.reaches(node));
+            group.check_quorum(|node| self.is_connected_to(node));
             group.check_transfer();
             group.check_progress();
         }
@@ -91,9 +91,9 @@ impl Inner {
                 and_others(stalled.count())
             )
         });
-        self.alarms.set(Subject::RangeStalled, stalled);
+        self.alarms.set(AlarmSubject::RangeStalled, stalled);
         self.alarms
-            .set(Subject::TaskFailing, self.task_failures.alarm());
+            .set(AlarmSubject::TaskFailing, self.task_failures.alarm());
     }
 
     /// See [`RaftNode::record_task`].

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::catalog::CatalogView;
-use quorate_cluster::clock_offsets::Verdict;
-use quorate_cluster::failure_detector::BEAT_INTERVAL;
+use quorate_cluster::clock_offsets::ClockEstimate;
+use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
 use quorate_cluster::replica_ids::node_of;
 use quorate_cluster::transport::Class;
 use quorate_proto::internal as wire;
@@ -23,38 +23,38 @@ use tokio::time::Instant;
 use crate::consensus::pace;
 use crate::group::Group;
 use crate::node::Inner;
-use crate::node::alarms::Subject;
+use crate::node::alarms::AlarmSubject;
 use crate::node::write_pauses::WritePauses;
 
 /// Heartbeats between updates of the peer gauges.
-const BEATS_A_GAUGE: u64 = 10;
+const HEARTBEATS_PER_GAUGE_UPDATE: u64 = 10;
 /// Heartbeats for which the clock must be far off before an alarm is raised.
-const BEATS_A_CLOCK_ALARM: u64 = 30;
+const HEARTBEATS_BEFORE_CLOCK_ALARM: u64 = 30;
 /// Missed heartbeats after which a peer is logged as unreachable.
-const BEATS_A_WARNING: u64 = 20;
+const HEARTBEATS_BEFORE_WARNING: u64 = 20;
 /// Interval between checks of the lease timers.
 const LEASE_INTERVAL: Duration = Duration::from_millis(200);
-const UPKEEP_INTERVAL: Duration = Duration::from_millis(500);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum keys expired per entry.
 const EXPIRE_KEYS_MAX: usize = 1_000;
 /// Minimum advance of the floor that triggers garbage collection, in microseconds.
 const COLLECT_STEP_MICROSECONDS: u64 = 10_000_000;
 /// Groups with a longer round-trip time to their nearest majority do not normally quiesce.
-const QUIET_ROUND_TRIP_MAX: Duration = Duration::from_millis(10);
+const QUIESCE_ROUND_TRIP_MAX: Duration = Duration::from_millis(10);
 /// On a node with more groups than this, far groups quiesce too. Their heartbeats would keep the node so busy
 /// that nearby peers look far, and no group would ever quiesce.
 const TICKING_GROUPS_MAX: usize = 128;
 /// Scans of all groups slow down by one interval for every this many groups.
-const GROUPS_A_LOOK: usize = 1_000;
+const GROUPS_PER_STRIDE: usize = 1_000;
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Factor by which more log is retained for followers that are alive but lagging.
-const LATE_KEPT_TIMES: u64 = 4;
+const LAGGING_RETENTION_FACTOR: u64 = 4;
 
 /// The state that maintenance keeps per group between rounds.
 #[derive(Debug)]
-struct Seen {
-    uses: u64,
+struct GroupActivity {
+    use_count: u64,
     applied: u64,
     since: Instant,
     snapshot: u64,
@@ -66,81 +66,86 @@ struct Seen {
 impl Inner {
     pub(crate) fn start_tasks(self: &Arc<Self>, known: Arc<CatalogView>) {
         let mut tasks = self.tasks.lock();
-        tasks.push(tokio::spawn(self.clone().beat()).abort_handle());
+        tasks.push(tokio::spawn(self.clone().heartbeat_loop()).abort_handle());
         tasks.push(tokio::spawn(self.clone().watch_disk()).abort_handle());
         tasks.push(tokio::spawn(self.clone().shed_leadership()).abort_handle());
-        tasks.push(tokio::spawn(self.clone().upkeep()).abort_handle());
-        tasks.push(tokio::spawn(self.clone().tend_leases()).abort_handle());
-        tasks.push(tokio::spawn(self.clone().keep_met_disks()).abort_handle());
+        tasks.push(tokio::spawn(self.clone().maintenance()).abort_handle());
+        tasks.push(tokio::spawn(self.clone().lease_loop()).abort_handle());
+        tasks.push(tokio::spawn(self.clone().persist_peer_disks_loop()).abort_handle());
         tasks.push(tokio::spawn(self.clone().compare_replicas()).abort_handle());
         tasks.push(tokio::spawn(self.clone().supervise(known)).abort_handle());
     }
 
     /// Sends node heartbeats, and wakes quiesced groups whose leader has become unreachable.
-    async fn beat(self: Arc<Self>) {
-        let mut silent_beats: BTreeMap<NodeId, u64> = BTreeMap::new();
-        let mut beats: u64 = 0;
-        let mut far_beats = 0;
+    async fn heartbeat_loop(self: Arc<Self>) {
+        let mut missed_heartbeats: BTreeMap<NodeId, u64> = BTreeMap::new();
+        let mut heartbeats: u64 = 0;
+        let mut skewed_heartbeats = 0;
         loop {
             let peers = self.peers();
-            far_beats = self.judge_clock(&peers, far_beats);
+            skewed_heartbeats = self.check_clock(&peers, skewed_heartbeats);
             for peer in peers {
-                let beat = self.beat_for(peer);
+                let heartbeat = self.heartbeat_for(peer);
                 // Send errors are ignored: the failure detector notices unreachable peers.
-                let _ = self.calls.tell(peer, Class::Consensus, 0, Body::Beat(beat));
-                self.note_silence(peer, silent_beats.entry(peer).or_default());
+                let _ = self
+                    .calls
+                    .notify(peer, Class::Consensus, 0, Body::Beat(heartbeat));
+                self.track_missed_heartbeats(peer, missed_heartbeats.entry(peer).or_default());
             }
             // A quiesced group runs no timers. Its pace is updated at the first heartbeat after it wakes.
-            let awake = self.groups_where(|_, group| !group.is_quiet());
-            self.set_paces(&awake);
+            let awake = self.groups_where(|_, group| !group.is_quiesced());
+            self.update_paces(&awake);
             self.check_health(&awake);
-            self.follow_distances();
-            if beats.is_multiple_of(BEATS_A_GAUGE) {
-                self.gauge_peers();
+            self.update_distances();
+            if heartbeats.is_multiple_of(HEARTBEATS_PER_GAUGE_UPDATE) {
+                self.update_peer_gauges();
             }
-            beats += 1;
-            tokio::time::sleep(BEAT_INTERVAL).await;
+            heartbeats += 1;
+            tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         }
     }
 
     /// Counts a peer's missed heartbeats, wakes its followers at the first, and logs a longer outage.
-    fn note_silence(&self, peer: NodeId, beats: &mut u64) {
-        if self.reaches(peer) {
-            if std::mem::take(beats) >= BEATS_A_WARNING {
+    fn track_missed_heartbeats(&self, peer: NodeId, heartbeats: &mut u64) {
+        if self.is_connected_to(peer) {
+            if std::mem::take(heartbeats) >= HEARTBEATS_BEFORE_WARNING {
                 tracing::info!("node {peer} is reachable again");
             }
             return;
         }
-        *beats += 1;
-        if *beats == 1 {
+        *heartbeats += 1;
+        if *heartbeats == 1 {
             self.wake_groups_led_by(peer);
-        } else if *beats == BEATS_A_WARNING {
+        } else if *heartbeats == HEARTBEATS_BEFORE_WARNING {
             tracing::warn!("node {peer} is unreachable; run `quorate status` to see the impact");
         }
     }
 
     /// Updates peer distances from the measured round-trip times.
-    fn follow_distances(&self) {
+    fn update_distances(&self) {
         let view = self.catalog.borrow().clone();
         let round_trip = |peer| self.inbound.round_trip(peer);
-        self.distances.follow(&view, self.node, round_trip);
+        self.distances.update(&view, self.node, round_trip);
     }
 
     /// Updates each group's pace from the round-trip times to its voters and the number of active groups.
-    fn set_paces(&self, awake: &[Arc<Group>]) {
+    fn update_paces(&self, awake: &[Arc<Group>]) {
         let heartbeat = Duration::from_millis(self.options.heartbeat_ms);
         let peers = self.peers().into_iter();
         let farthest = peers.filter_map(|peer| self.inbound.round_trip(peer)).max();
         let micros = u64::try_from(farthest.unwrap_or_default().as_micros()).unwrap_or(u64::MAX);
         self.inbound.farthest.store(micros, Ordering::Relaxed);
-        let crowd = awake.len();
+        let active_groups = awake.len();
         for group in awake {
-            let lives = |leader| {
+            let is_alive = |leader| {
                 leader == self.node
-                    || self.inbound.runs_on(leader) && self.keeps_quorum(group, leader)
+                    || self.inbound.is_alive_without_restart(leader)
+                        && self.keeps_quorum(group, leader)
             };
-            let is_led = group.leader().is_some_and(lives);
-            group.pace.set_crowd(if is_led { crowd } else { 0 });
+            let has_leader = group.leader().is_some_and(is_alive);
+            group
+                .pace
+                .set_active_groups(if has_leader { active_groups } else { 0 });
             let voters = group.raft.voter_ids().map(node_of);
             let others: Vec<_> = voters.filter(|id| *id != self.node).collect();
             let known = others.iter().filter_map(|id| self.inbound.round_trip(*id));
@@ -152,48 +157,50 @@ impl Inner {
             let farthest = others.iter().map(measured).max().unwrap_or_default();
             // Treat an unreachable voter as the farthest.
             let awaited = others.iter().map(|id| {
-                if self.inbound.heard_lately(*id) {
+                if self.inbound.is_alive(*id) {
                     measured(id)
                 } else {
                     farthest
                 }
             });
             let majority = pace::nearest_majority(awaited.collect());
-            group.pace.follow(majority, farthest, heartbeat);
+            group.pace.update(majority, farthest, heartbeat);
         }
     }
 
     /// Raises an alarm if this node's clock stays far from its peers' clocks. `far` is the number of
     /// heartbeats for which it has been off. Returns the updated count.
-    fn judge_clock(&self, peers: &[NodeId], far: u64) -> u64 {
-        let verdict = self.clock.tend(peers);
+    fn check_clock(&self, peers: &[NodeId], skewed_heartbeats: u64) -> u64 {
+        let verdict = self.clock.refresh(peers);
         metrics::gauge!("quorate_clock_offset_seconds").set(-verdict.correction as f64 / 1e6);
         if !verdict.is_alarming() {
-            self.alarms.clear(Subject::Clock);
+            self.alarms.clear(AlarmSubject::Clock);
             return 0;
         }
-        if far >= BEATS_A_CLOCK_ALARM && !self.alarms.is_raised(Subject::Clock) {
+        if skewed_heartbeats >= HEARTBEATS_BEFORE_CLOCK_ALARM
+            && !self.alarms.is_raised(AlarmSubject::Clock)
+        {
             let text = clock_alarm(self.node, verdict);
-            self.alarms.raise(Subject::Clock, text);
+            self.alarms.raise(AlarmSubject::Clock, text);
         }
-        far + 1
+        skewed_heartbeats + 1
     }
 
-    fn gauge_peers(&self) {
+    fn update_peer_gauges(&self) {
         for peer in self.peers() {
-            let seen = self.liveness(peer);
+            let liveness = self.liveness(peer);
             let set = |name: &'static str, value: f64| {
                 metrics::gauge!(name, "peer" => peer.to_string()).set(value);
             };
-            set("quorate_peer_phi", seen.phi);
+            set("quorate_peer_phi", liveness.phi);
             if let Some(round_trip) = self.inbound.round_trip(peer) {
                 set("quorate_peer_round_trip_seconds", round_trip.as_secs_f64());
             }
             set(
                 "quorate_peer_reachable",
-                f64::from(u8::from(seen.reachable)),
+                f64::from(u8::from(liveness.reachable)),
             );
-            set("quorate_peer_steady", f64::from(u8::from(seen.steady)));
+            set("quorate_peer_steady", f64::from(u8::from(liveness.steady)));
         }
     }
 
@@ -217,7 +224,7 @@ impl Inner {
 
     /// The factor by which scans of all groups are slowed on a node with many groups.
     pub(crate) fn stride(&self) -> u32 {
-        u32::try_from(1 + self.groups.read().len() / GROUPS_A_LOOK).unwrap_or(u32::MAX)
+        u32::try_from(1 + self.groups.read().len() / GROUPS_PER_STRIDE).unwrap_or(u32::MAX)
     }
 
     /// `is_wanted` must not take locks, because the groups lock is held.
@@ -229,33 +236,35 @@ impl Inner {
         wanted.map(|(_, group)| group.clone()).collect()
     }
 
-    async fn upkeep(self: Arc<Self>) {
-        let mut seen: BTreeMap<RangeId, Seen> = BTreeMap::new();
+    async fn maintenance(self: Arc<Self>) {
+        let mut activity: BTreeMap<RangeId, GroupActivity> = BTreeMap::new();
         for round in 0_u64.. {
-            tokio::time::sleep(UPKEEP_INTERVAL).await;
+            tokio::time::sleep(MAINTENANCE_INTERVAL).await;
             let stride = u64::from(self.stride());
             let due = self.groups_where(|range, group| {
                 (range.0 + round).is_multiple_of(stride)
-                    || !group.is_quiet()
-                    || seen.get(&range).is_some_and(|seen| seen.quiesce.is_some())
+                    || !group.is_quiesced()
+                    || activity
+                        .get(&range)
+                        .is_some_and(|activity| activity.quiesce.is_some())
             });
             for group in due {
-                self.tend(&group, &mut seen).await;
+                self.maintain_group(&group, &mut activity).await;
             }
-            seen.retain(|range, _| self.groups.read().contains_key(range));
+            activity.retain(|range, _| self.groups.read().contains_key(range));
         }
     }
 
-    /// Proposes lease expiries and checkpoints, and detects failed groups. This is separate from `upkeep`,
+    /// Proposes lease expiries and checkpoints, and detects failed groups. This is separate from `maintenance`,
     /// which may block on the disk.
-    async fn tend_leases(self: Arc<Self>) {
+    async fn lease_loop(self: Arc<Self>) {
         for round in 0_u64.. {
             tokio::time::sleep(LEASE_INTERVAL).await;
-            let of_all = round.is_multiple_of(self.stride().into());
-            if of_all {
-                self.notice_failed_groups();
+            let check_all = round.is_multiple_of(self.stride().into());
+            if check_all {
+                self.detect_failed_groups();
             }
-            let groups = self.groups_where(|_, group| of_all || !group.is_quiet());
+            let groups = self.groups_where(|_, group| check_all || !group.is_quiesced());
             for group in groups.iter().filter(|group| !group.has_ended()) {
                 let due = group.leases_due();
                 for expire in due.expire {
@@ -269,25 +278,29 @@ impl Inner {
         }
     }
 
-    async fn tend(self: &Arc<Self>, group: &Arc<Group>, seen: &mut BTreeMap<RangeId, Seen>) {
-        self.wake_if_unled(group);
+    async fn maintain_group(
+        self: &Arc<Self>,
+        group: &Arc<Group>,
+        activity: &mut BTreeMap<RangeId, GroupActivity>,
+    ) {
+        self.wake_if_leaderless(group);
         // An ended range only serves its log to replicas that have not reached the end.
         if group.has_ended() {
             return;
         }
-        let uses = group.uses.load(Ordering::Relaxed);
+        let use_count = group.activity.load(Ordering::Relaxed);
         let applied = group.applied().index;
-        let fresh = || Seen {
-            uses,
+        let fresh = || GroupActivity {
+            use_count,
             applied,
             since: Instant::now(),
             snapshot: 0,
             quiesce: None,
             pauses: WritePauses::default(),
         };
-        let known = seen.entry(group.range).or_insert_with(fresh);
-        if known.uses != uses || known.applied != applied {
-            *known = Seen {
+        let known = activity.entry(group.range).or_insert_with(fresh);
+        if known.use_count != use_count || known.applied != applied {
+            *known = GroupActivity {
                 snapshot: known.snapshot,
                 pauses: std::mem::take(&mut known.pauses),
                 ..fresh()
@@ -301,21 +314,21 @@ impl Inner {
         {
             group.flush().await;
         }
-        if !self.keeps_log(group) {
+        if !self.is_log_held(group) {
             self.purge(group, known).await;
         }
-        group.shared.feed.tend(Instant::now());
+        group.shared.feed.free_if_unused(Instant::now());
         // Track pauses on followers too: any of them may be the leader when the floor advances.
         let at = group.applied();
         let history = group.shared.machine.lock().options().history;
-        known.pauses.note(at.last_change, history);
+        known.pauses.record(at.last_change, history);
         if group.is_leader() {
-            if let Some(now) = self.clock.surely(!self.peers().is_empty()) {
+            if let Some(now) = self.clock.conservative_now(!self.peers().is_empty()) {
                 self.expire(group, now);
-                self.collect(group, now, &known.pauses);
+                self.advance_gc_floor(group, now, &known.pauses);
             }
-            if known.since.elapsed() >= self.options.quiet_after {
-                self.rest(group, known);
+            if known.since.elapsed() >= self.options.quiesce_after {
+                self.quiesce_or_slow_down(group, known);
             }
         } else {
             group.pace.set_idle(false);
@@ -323,7 +336,7 @@ impl Inner {
     }
 
     /// Log compaction: purges entries whose effects the engine has flushed.
-    async fn purge(&self, group: &Group, seen: &mut Seen) {
+    async fn purge(&self, group: &Group, activity: &mut GroupActivity) {
         let durable = if is_planted(Bug::PurgeBeforeFlush) {
             group.applied().index
         } else {
@@ -331,34 +344,37 @@ impl Inner {
         };
         let log = self.log.group(group.range.0);
         let is_large = log.bytes_between(0, durable) >= self.options.purge_bytes;
-        if durable < seen.snapshot.saturating_add(self.options.purge_entries) && !is_large {
+        if durable < activity.snapshot.saturating_add(self.options.purge_entries) && !is_large {
             return;
         }
         let trigger = group.raft.trigger();
-        if durable > seen.snapshot && trigger.snapshot().await.is_err() {
+        if durable > activity.snapshot && trigger.snapshot().await.is_err() {
             return;
         }
-        seen.snapshot = durable;
+        activity.snapshot = durable;
         // Purge up to the last snapshot, minus the entries retained for lagging followers.
-        let kept = self.options.kept_entries;
-        let first = log.first_within(durable, self.options.kept_bytes);
+        let kept = self.options.retained_entries;
+        let first = log.first_within(durable, self.options.retained_bytes);
         let upto = durable.saturating_sub(kept).max(first.saturating_sub(1));
-        let upto = upto.min(self.lacking(group, &log, durable));
+        let upto = upto.min(self.lowest_match_index(group, &log, durable));
         if let Err(error) = trigger.purge_log(upto).await {
             tracing::debug!(range = %group.range, %error, "failed to purge log");
         }
     }
 
     /// The lowest match index among live followers, ignoring those that are far behind.
-    fn lacking(&self, group: &Group, log: &GroupLog, durable: u64) -> u64 {
-        let far = log.first_within(durable, self.options.kept_bytes * LATE_KEPT_TIMES);
+    fn lowest_match_index(&self, group: &Group, log: &GroupLog, durable: u64) -> u64 {
+        let oldest_retained = log.first_within(
+            durable,
+            self.options.retained_bytes * LAGGING_RETENTION_FACTOR,
+        );
         let metrics = group.raft.metrics();
         let metrics = metrics.borrow_watched();
         let followers = metrics.replication.iter().flatten();
-        let answering = followers.filter(|(id, _)| self.inbound.heard_lately(node_of(**id)));
-        let matched = answering.map(|(_, upto)| upto.as_ref().map_or(0, |id| id.index));
+        let live = followers.filter(|(id, _)| self.inbound.is_alive(node_of(**id)));
+        let matched = live.map(|(_, upto)| upto.as_ref().map_or(0, |id| id.index));
         matched
-            .filter(|upto| *upto >= far)
+            .filter(|upto| *upto >= oldest_retained)
             .min()
             .unwrap_or(u64::MAX)
     }
@@ -397,7 +413,7 @@ impl Inner {
     }
 
     /// Advances the MVCC garbage collection floor.
-    fn collect(&self, group: &Arc<Group>, now: Timestamp, pauses: &WritePauses) {
+    fn advance_gc_floor(&self, group: &Arc<Group>, now: Timestamp, pauses: &WritePauses) {
         let at = group.applied();
         let machine = group.shared.machine.lock();
         // In etcd keyspaces, clients control compaction.
@@ -412,13 +428,13 @@ impl Inner {
         let view = self.catalog.borrow().clone();
         if floor > at.floor
             && let Some((keyspace, _)) = view.range(group.range)
-            && let Some(kept) = view.kept_from(keyspace, now)
+            && let Some(kept) = view.retained_from(keyspace, now)
         {
             floor = floor.min(kept);
         }
-        let far = floor.0 >= at.floor.0.saturating_add(COLLECT_STEP_MICROSECONDS);
-        let last = floor == at.last_change && floor > at.floor;
-        if history > 0 && (far || last) {
+        let is_large_step = floor.0 >= at.floor.0.saturating_add(COLLECT_STEP_MICROSECONDS);
+        let is_final_step = floor == at.last_change && floor > at.floor;
+        if history > 0 && (is_large_step || is_final_step) {
             self.propose_in_background(group, command::Operation::CollectBelow(floor.0));
         }
     }
@@ -442,27 +458,27 @@ impl Inner {
 
     /// Reduces the cost of an idle group. The first write after quiescing needs an extra round trip to a
     /// majority, so if the majority is far, the leader keeps ticking at a slower pace instead.
-    fn rest(&self, group: &Group, seen: &mut Seen) {
-        let is_far = group.pace.majority() > QUIET_ROUND_TRIP_MAX;
-        if group.is_quiet() {
+    fn quiesce_or_slow_down(&self, group: &Group, activity: &mut GroupActivity) {
+        let is_far = group.pace.majority_round_trip() > QUIESCE_ROUND_TRIP_MAX;
+        if group.is_quiesced() {
             // A heartbeat that was in flight may have woken the followers again.
-            if let Some(quiesce) = seen.quiesce.take() {
-                self.tell_quiesce(group, quiesce);
+            if let Some(quiesce) = activity.quiesce.take() {
+                self.send_quiesce(group, quiesce);
             }
         } else if is_far && self.groups.read().len() <= TICKING_GROUPS_MAX {
             group.pace.set_idle(true);
-        } else if let Some(quiesce) = self.may_quiesce(group) {
+        } else if let Some(quiesce) = self.quiesce_message(group) {
             group.stop_ticks(quiesce.term);
-            self.tell_quiesce(group, quiesce);
-            seen.quiesce = Some(quiesce);
+            self.send_quiesce(group, quiesce);
+            activity.quiesce = Some(quiesce);
         }
     }
 }
 
 /// The alarm message for a clock that is far from its peers' clocks.
-fn clock_alarm(node: NodeId, verdict: Verdict) -> String {
+fn clock_alarm(node: NodeId, verdict: ClockEstimate) -> String {
     let seconds = |micros: i64| micros.unsigned_abs() as f64 / 1e6;
-    let undecided = seconds(verdict.undecided);
+    let undecided = seconds(verdict.disagreement);
     match verdict.correction {
         0 => format!(
             "node clocks are {undecided:.1} s apart and no majority agrees on the time; \

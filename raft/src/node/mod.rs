@@ -2,9 +2,11 @@
 //! `dispatch`, and catalog reconciliation in `reconcile`.
 
 pub(crate) mod alarms;
+pub(crate) mod bootstrap;
 mod catalog_copies;
-mod compare;
+pub(crate) mod checksummed_file;
 mod connectivity;
+mod consistency_check;
 mod disk_stall;
 pub(crate) mod disks;
 pub(crate) mod dispatch;
@@ -15,8 +17,6 @@ mod quiescence;
 mod rebalance;
 pub(crate) mod reconcile;
 pub(crate) mod replace_node;
-pub(crate) mod sealed_file;
-pub(crate) mod settle;
 pub(crate) mod shutdown;
 mod snapshot_receiver;
 pub(crate) mod status;
@@ -52,30 +52,32 @@ use tokio::time::Instant;
 
 use crate::consensus::lease_wait::LeaseWait;
 use crate::consensus::log_store::LogStore;
-use crate::consensus::network::Factory;
+use crate::consensus::network::NetworkFactory;
 use crate::consensus::pace::{self, Pace};
 use crate::consensus::state_machine::{ChangeHook, RangeMachine};
-use crate::group::backlog::{Backlog, MemoryFull};
+use crate::group::backpressure::{MemoryFull, WriteThrottle};
 use crate::group::claims::Claims;
-use crate::group::delegated_snapshots::Errands;
+use crate::group::delegated_snapshots::DelegatedTransfers;
 use crate::group::leadership::Leadership;
 use crate::group::lease_renewals::Renewals;
 use crate::group::lease_timer::LeaseTimer;
 use crate::group::load::Load;
 use crate::group::proposals::Proposals;
-use crate::group::read_index::Rounds;
-use crate::group::read_lease::OwnLease;
-use crate::group::rebalance_state::{Calm, Measured, MergeState, MoveState, SplitState, Writers};
-use crate::group::reserved::Queue;
+use crate::group::read_index::ReadRounds;
+use crate::group::read_lease::ReadLeaseState;
+use crate::group::rebalance_state::{
+    IdleTracker, MergeState, MoveState, RequestOrigins, SizeEstimate, SplitState,
+};
+use crate::group::reservations::ReservationQueue;
 use crate::group::write_gate::WriteGate;
 use crate::group::{Group, RangeRaft};
-use crate::node::alarms::{Alarms, Subject};
+use crate::node::alarms::{AlarmSubject, Alarms};
 use crate::node::disk_stall::DiskHealth;
 use crate::node::disks::Disks;
 use crate::node::dispatch::{EventualHandler, ForwardHandler, Inbound};
 use crate::node::health::TaskFailures;
-use crate::node::rebalance::auto_split::NextMeasure;
-use crate::node::rebalance::range_sizes::SizesAsked;
+use crate::node::rebalance::auto_split::NextMeasurement;
+use crate::node::rebalance::range_sizes::SizeRequests;
 use crate::node::status::{DiskSpace, DiskSpaceProbe, NodeLoad, NodeLoadProbe};
 
 /// Maximum entries per AppendEntries request.
@@ -110,7 +112,7 @@ pub struct RaftNodeOptions {
     /// Duration of a read lease. A new leader waits at most this long, plus the clock skew bound.
     pub read_lease: Duration,
     /// Idle time after which a group quiesces.
-    pub quiet_after: Duration,
+    pub quiesce_after: Duration,
     /// The phi above which a peer counts as unreachable. See `PHI_MAX_BOUNDS` for valid values.
     pub phi_max: f64,
     /// Entries after which a range is flushed, however small it is; usually size and age decide.
@@ -119,14 +121,14 @@ pub struct RaftNodeOptions {
     /// limit is reached first.
     pub purge_entries: u64,
     /// Entries retained by compaction, so that a lagging or restarting follower does not need a snapshot.
-    pub kept_entries: u64,
+    pub retained_entries: u64,
     /// Log size in bytes at which a range is flushed and its log compacted, regardless of the entry count.
     /// This bounds the replay at startup.
     pub purge_bytes: u64,
-    /// Bytes retained by compaction, if that is less than `kept_entries`.
-    pub kept_bytes: u64,
+    /// Bytes retained by compaction, if that is less than `retained_entries`.
+    pub retained_bytes: u64,
     /// Maximum events per range kept in memory for subscribers.
-    pub followed_events_max: usize,
+    pub recent_events_max: usize,
     /// Size of keys and values on disk at which a range is split, if its keyspace enables automatic splits.
     pub range_max_bytes: u64,
     /// Requests per second at the leader above which such a range is split at the key that halves its load.
@@ -150,14 +152,14 @@ impl RaftNodeOptions {
             election_min_ms: 250,
             election_max_ms: 450,
             read_lease: Duration::from_secs(1),
-            quiet_after: Duration::from_secs(3),
+            quiesce_after: Duration::from_secs(3),
             phi_max: PHI_MAX_DEFAULT,
             flush_entries: u64::MAX,
             purge_entries: 400_000,
-            kept_entries: 200_000,
+            retained_entries: 200_000,
             purge_bytes: 128 << 20,
-            kept_bytes: 64 << 20,
-            followed_events_max: crate::consensus::recent_events::WINDOW_EVENTS_MAX_DEFAULT,
+            retained_bytes: 64 << 20,
+            recent_events_max: crate::consensus::recent_events::WINDOW_EVENTS_MAX_DEFAULT,
             range_max_bytes: RANGE_MAX_BYTES_DEFAULT,
             range_max_requests: RANGE_MAX_REQUESTS_DEFAULT,
             merge_after: Duration::from_secs(3600),
@@ -168,7 +170,7 @@ impl RaftNodeOptions {
 
 /// A node's interfaces to the outside world, which simulations replace.
 #[derive(Clone, Debug)]
-pub struct Seams {
+pub struct Environment {
     /// Wall clock.
     pub clock: Arc<dyn Clock>,
     /// The RNG for IDs and jitter.
@@ -190,7 +192,7 @@ pub enum StartError {
     #[error(
         "the data directory has cluster version {found}, but this binary supports only up to {CLUSTER_VERSION}; run a newer binary"
     )]
-    Newer { found: ClusterVersion },
+    NewerVersion { found: ClusterVersion },
     /// The engine cannot open the range.
     #[error("failed to open range {range} in the engine")]
     Engine {
@@ -210,7 +212,7 @@ pub enum StartError {
     Consensus { range: RangeId, problem: String },
     /// The records of peer disks cannot be read.
     #[error("failed to read peer disk IDs: {0}")]
-    MetDisks(#[source] std::io::Error),
+    PeerDisks(#[source] std::io::Error),
     /// This node's disk ID could not be persisted.
     #[error("failed to persist the disk ID: {0}")]
     OwnDisk(String),
@@ -229,10 +231,10 @@ pub(crate) struct Inner {
     pub(crate) weak: Weak<Inner>,
     pub(crate) options: RaftNodeOptions,
     pub(crate) node: NodeId,
-    pub(crate) seams: Seams,
+    pub(crate) env: Environment,
     pub(crate) log: NodeLog,
     pub(crate) engine: Engine,
-    pub(crate) backlog: Arc<Backlog>,
+    pub(crate) throttle: Arc<WriteThrottle>,
     pub(crate) clock: Arc<NodeClock>,
     pub(crate) calls: Arc<Calls>,
     pub(crate) distances: Arc<Distances>,
@@ -245,16 +247,16 @@ pub(crate) struct Inner {
     pub(crate) catalog: watch::Sender<Arc<CatalogView>>,
     /// Ranges that have ended, which the catalog may not reflect yet.
     pub(crate) ended: Mutex<BTreeSet<RangeId>>,
-    pub(crate) next_measure: NextMeasure,
-    pub(crate) sizes_asked: SizesAsked,
+    pub(crate) next_measurement: NextMeasurement,
+    pub(crate) size_requests: SizeRequests,
     /// The epoch of the catalog copy on disk.
     pub(crate) saved_epoch: Mutex<u64>,
     /// The number of ranges that this node leads, as of the last check.
-    pub(crate) leads: AtomicU32,
+    pub(crate) leader_count: AtomicU32,
     pub(crate) inbound: Inbound,
     pub(crate) disks: Disks,
     /// The memory budget for the recent events of all ranges.
-    pub(crate) feeds: crate::consensus::recent_events::Room,
+    pub(crate) event_budget: crate::consensus::recent_events::EventBudget,
     pub(crate) forward: OnceLock<Arc<dyn ForwardHandler>>,
     pub(crate) eventual: OnceLock<Arc<dyn EventualHandler>>,
     /// The address of this node's etcd API.
@@ -263,7 +265,7 @@ pub(crate) struct Inner {
     pub(crate) disk_space: OnceLock<DiskSpaceProbe>,
     /// Reports node load. Provided by the owner of the process.
     pub(crate) load: OnceLock<NodeLoadProbe>,
-    pub(crate) started: u64,
+    pub(crate) incarnation: u64,
     pub(crate) started_at: Instant,
     pub(crate) tasks: Mutex<Vec<AbortHandle>>,
     /// The first group that failed.
@@ -290,7 +292,7 @@ fn config(options: &RaftNodeOptions) -> Result<Arc<Config>, StartError> {
         election_timeout_max: options.election_max_ms,
         // Maintenance triggers each group's snapshots, based on log position and size.
         snapshot_policy: SnapshotPolicy::Never,
-        max_in_snapshot_log_to_keep: options.kept_entries,
+        max_in_snapshot_log_to_keep: options.retained_entries,
         replication_lag_threshold: LAG_ENTRIES_MAX,
         max_payload_entries: APPEND_ENTRIES_MAX,
         // Pre-vote keeps a node that cannot win an election from disrupting the leader.
@@ -314,34 +316,34 @@ impl RaftNode {
     /// crate.
     pub fn start(
         options: RaftNodeOptions,
-        seams: Seams,
+        env: Environment,
         log: NodeLog,
         engine: Engine,
     ) -> BoxFuture<'static, Result<RaftNode, StartError>> {
-        Box::pin(Self::open(options, seams, log, engine))
+        Box::pin(Self::open(options, env, log, engine))
     }
 
     async fn open(
         options: RaftNodeOptions,
-        seams: Seams,
+        env: Environment,
         log: NodeLog,
         engine: Engine,
     ) -> Result<RaftNode, StartError> {
         let node = NodeId(options.node.id);
         let config = config(&options)?;
-        let first_call = if is_planted(Bug::CallsNumberedAgain) {
+        let first_call = if is_planted(Bug::ReuseCallNumbers) {
             1
         } else {
-            seams.randomness.next()
+            env.randomness.next()
         };
         let inner = Arc::new_cyclic(|weak: &Weak<Inner>| {
             let handler: Weak<dyn PeerHandler> = weak.clone();
-            seams.transport.start(handler);
+            env.transport.start(handler);
             Inner {
                 weak: weak.clone(),
                 node,
-                clock: Arc::new(NodeClock::new(seams.clock.clone())),
-                calls: Arc::new(Calls::new(seams.transport.clone(), first_call)),
+                clock: Arc::new(NodeClock::new(env.clock.clone())),
+                calls: Arc::new(Calls::new(env.transport.clone(), first_call)),
                 distances: Arc::new(Distances::new(options.region_bytes_per_second)),
                 config,
                 groups: RwLock::default(),
@@ -349,19 +351,21 @@ impl RaftNode {
                 hashing: Arc::default(),
                 catalog: watch::Sender::default(),
                 ended: Mutex::default(),
-                next_measure: NextMeasure::default(),
-                sizes_asked: SizesAsked::default(),
+                next_measurement: NextMeasurement::default(),
+                size_requests: SizeRequests::default(),
                 saved_epoch: Mutex::default(),
-                leads: AtomicU32::new(0),
+                leader_count: AtomicU32::new(0),
                 inbound: Inbound::new(options.phi_max),
                 disks: Disks::new(),
-                feeds: crate::consensus::recent_events::Room::new(options.followed_events_max),
+                event_budget: crate::consensus::recent_events::EventBudget::new(
+                    options.recent_events_max,
+                ),
                 forward: OnceLock::new(),
                 eventual: OnceLock::new(),
                 etcd_endpoint: OnceLock::new(),
                 disk_space: OnceLock::new(),
                 load: OnceLock::new(),
-                started: seams.randomness.next(),
+                incarnation: env.randomness.next(),
                 started_at: Instant::now(),
                 tasks: Mutex::default(),
                 failed: watch::Sender::default(),
@@ -369,25 +373,25 @@ impl RaftNode {
                 disk_health: DiskHealth::default(),
                 task_failures: TaskFailures::default(),
                 options,
-                seams,
+                env,
                 log,
-                backlog: Arc::new(Backlog::new(engine.clone())),
+                throttle: Arc::new(WriteThrottle::new(engine.clone())),
                 engine,
             }
         });
-        let started = RaftNode { inner };
-        started.inner.load_catalog_copy()?;
-        started.inner.know_disks().await?;
-        let known = started.inner.know_peers();
-        if started.inner.is_member() {
-            started.inner.open_known_meta().await?;
-            started.inner.drop_leftovers().await?;
-            started.inner.reconcile().await?;
-        } else if started.inner.founds_alone() {
-            started.inner.found_with_peers().await?;
+        let raft_node = RaftNode { inner };
+        raft_node.inner.load_catalog_copy()?;
+        raft_node.inner.load_disks().await?;
+        let known = raft_node.inner.register_peers();
+        if raft_node.inner.is_member() {
+            raft_node.inner.open_meta_if_member().await?;
+            raft_node.inner.drop_leftovers().await?;
+            raft_node.inner.reconcile().await?;
+        } else if raft_node.inner.bootstraps_alone() {
+            raft_node.inner.bootstrap_with_peers().await?;
         }
-        started.inner.start_tasks(known);
-        Ok(started)
+        raft_node.inner.start_tasks(known);
+        Ok(raft_node)
     }
 
     /// This node's ID.
@@ -430,8 +434,8 @@ impl RaftNode {
     ///
     /// # Errors
     /// Memory is full. The write may be retried later.
-    pub async fn hold_writer(&self, bytes: usize, deadline: Instant) -> Result<(), MemoryFull> {
-        self.inner.backlog.hold(bytes, 0, deadline).await
+    pub async fn throttle_write(&self, bytes: usize, deadline: Instant) -> Result<(), MemoryFull> {
+        self.inner.throttle.throttle(bytes, 0, deadline).await
     }
 
     /// A hybrid logical clock timestamp, greater than all earlier ones from this node.
@@ -446,7 +450,7 @@ impl RaftNode {
 
     /// 64 random bits from the node's RNG.
     pub fn random(&self) -> u64 {
-        self.inner.seams.randomness.next()
+        self.inner.env.randomness.next()
     }
 
     /// The node's log.
@@ -476,14 +480,14 @@ impl RaftNode {
     /// # Errors
     ///
     /// [`CallError`], which indicates whether the peer may have executed the request.
-    pub async fn ask<Q: PeerRequest>(
+    pub async fn request<Q: PeerRequest>(
         &self,
         to: NodeId,
         range: RangeId,
-        question: Q,
+        request: Q,
         timeout: Duration,
     ) -> Result<Q::Answer, CallError> {
-        self.inner.calls.ask(to, range, question, timeout).await
+        self.inner.calls.request(to, range, request, timeout).await
     }
 
     /// Sets the advertised `HOST:PORT` of this node's etcd API. Only the first call has an effect.
@@ -510,10 +514,10 @@ impl RaftNode {
         let _ = self.inner.eventual.set(handler);
     }
 
-    /// Extends `near`, a timeout for a low-latency network, by the time needed to reach another node and for
+    /// Extends `base_timeout`, a timeout for a low-latency network, by the time needed to reach another node and for
     /// that node to reach others.
-    pub fn time_for(&self, near: Duration) -> Duration {
-        self.inner.time_for(near)
+    pub fn scaled_timeout(&self, base_timeout: Duration) -> Duration {
+        self.inner.scaled_timeout(base_timeout)
     }
 
     /// Network distances to the other nodes.
@@ -523,7 +527,7 @@ impl RaftNode {
 
     /// Whether heartbeats arrive in both directions between this node and `node`.
     pub fn peer_reachable(&self, node: NodeId) -> bool {
-        self.inner.reaches(node)
+        self.inner.is_connected_to(node)
     }
 
     /// Whether `node` is reachable, is not flapping, and has a disk that keeps up.
@@ -534,13 +538,13 @@ impl RaftNode {
 
     /// Identifies this process among all processes that the node has run.
     pub fn incarnation(&self) -> u64 {
-        self.inner.started
+        self.inner.incarnation
     }
 
     /// The [`incarnation`](Self::incarnation) in a peer's last heartbeat; `None`: none has arrived.
     pub fn peer_incarnation(&self, node: NodeId) -> Option<u64> {
         let peers = self.inner.inbound.peers.lock();
-        peers.get(&node).map(|peer| peer.started)
+        peers.get(&node).map(|peer| peer.incarnation)
     }
 
     /// The failure detector's view of a peer.
@@ -579,15 +583,15 @@ impl Inner {
     }
 
     /// Opens the meta range if this node has a replica of it or is one of its initial voters.
-    pub(crate) async fn open_known_meta(self: &Arc<Self>) -> Result<(), StartError> {
-        let founders = self.meta_voters();
-        let founds = self.catalog.borrow().epoch() == 0 && self.disks.own().added == 0;
+    pub(crate) async fn open_meta_if_member(self: &Arc<Self>) -> Result<(), StartError> {
+        let initial_members = self.meta_voters();
+        let is_bootstrapping = self.catalog.borrow().epoch() == 0 && self.disks.own().added == 0;
         let known = self.log.group(RangeId::META.0).last().is_some()
             || self.stored_ranges()?.contains(&RangeId::META);
-        if known || founds && founders.contains(&self.node) {
-            let founders: Vec<u64> = founders.iter().map(|node| node.0).collect();
+        if known || is_bootstrapping && initial_members.contains(&self.node) {
+            let initial_members: Vec<u64> = initial_members.iter().map(|node| node.0).collect();
             let view = self.catalog.borrow().clone();
-            self.open_meta(&view, &founders).await?;
+            self.open_meta(&view, &initial_members).await?;
         }
         Ok(())
     }
@@ -608,10 +612,10 @@ impl Inner {
     pub(crate) async fn open_meta(
         self: &Arc<Self>,
         view: &CatalogView,
-        founders: &[u64],
+        initial_members: &[u64],
     ) -> Result<(), StartError> {
         let interval = quorate_types::keyspace_interval(quorate_types::KeyspaceId(0));
-        self.open_group(view, RangeId::META, &interval, founders)
+        self.open_group(view, RangeId::META, &interval, initial_members)
             .await
     }
 
@@ -621,9 +625,10 @@ impl Inner {
         view: &CatalogView,
         range: RangeId,
         interval: &KeyInterval,
-        founders: &[u64],
+        initial_members: &[u64],
     ) -> Result<(), StartError> {
-        if self.groups.read().contains_key(&range) || self.alarms.is_raised(Subject::Stopped(range))
+        if self.groups.read().contains_key(&range)
+            || self.alarms.is_raised(AlarmSubject::Stopped(range))
         {
             return Ok(());
         }
@@ -634,42 +639,42 @@ impl Inner {
             .map_err(|source| StartError::Engine { range, source })?;
         let store = LogStore::new(self.log.group(range.0));
         let restore = |source| StartError::Restore { range, source };
-        store.check_continues(table.durable()).map_err(restore)?;
+        store.check_no_gap(table.durable()).map_err(restore)?;
         let hook = (range == RangeId::META).then(|| self.catalog_hook());
         let mut machine = RangeMachine::open(table, hook).map_err(restore)?;
-        machine.share_room(&self.feeds);
-        machine.know_clock(&self.clock);
-        machine.lease_wait = Some(LeaseWait::new(self.clock.clone(), store.voted.clone()));
-        machine.tell_end(self.end_hook(range));
+        machine.share_event_budget(&self.event_budget);
+        machine.set_clock(&self.clock);
+        machine.lease_wait = Some(LeaseWait::new(self.clock.clone(), store.voted_term.clone()));
+        machine.set_end_hook(self.end_hook(range));
         // The node may have crashed after the range's last entry, before creating its successors.
-        machine.begin_heirs().await.map_err(restore)?;
+        machine.create_successors().await.map_err(restore)?;
         let shared = machine.shared();
-        let acknowledged = Arc::default();
-        let voted = store.voted.clone();
-        let factory = Factory {
+        let replication = Arc::default();
+        let voted_term = store.voted_term.clone();
+        let factory = NetworkFactory {
             range,
             calls: self.calls.clone(),
             distances: self.distances.clone(),
-            acknowledged: Arc::clone(&acknowledged),
+            replication: Arc::clone(&replication),
         };
         let pace = Arc::<Pace>::default();
         let id = self.replica_id(view, range);
         let raft = RangeRaft::new(id, self.config.clone(), factory, store, machine);
         let raft =
-            pace::at_pace(pace.clone(), raft)
+            pace::with_pace(pace.clone(), raft)
                 .await
                 .map_err(|error| StartError::Consensus {
                     range,
                     problem: error.to_string(),
                 })?;
         let calls = self.calls.clone();
-        let rounds = Rounds::new(
+        let rounds = ReadRounds::new(
             raft.clone(),
             calls,
             range,
             id,
             pace.clone(),
-            Arc::clone(&acknowledged),
+            Arc::clone(&replication),
             self.clock.clone(),
         );
         let group = Arc::new(Group {
@@ -678,11 +683,11 @@ impl Inner {
             id,
             new_voters: Mutex::default(),
             kept_learners: Mutex::default(),
-            moving: MoveState::default(),
-            splitting: SplitState::default(),
-            merging: MergeState::default(),
-            calm: Calm::default(),
-            measured: Measured::default(),
+            move_state: MoveState::default(),
+            split_state: SplitState::default(),
+            merge_state: MergeState::default(),
+            merge_idleness: IdleTracker::default(),
+            size_estimate: SizeEstimate::default(),
             load: Load::default(),
             proposals: Proposals::new(raft.clone()),
             raft,
@@ -690,45 +695,45 @@ impl Inner {
             calls: self.calls.clone(),
             clock: self.clock.clone(),
             distances: self.distances.clone(),
-            rounds,
-            lease: OwnLease::new(self.options.read_lease),
+            read_rounds: rounds,
+            lease: ReadLeaseState::new(self.options.read_lease),
             gate: WriteGate::default(),
             is_closing: AtomicBool::new(false),
-            writers: Writers::default(),
-            errands: Errands::default(),
-            acknowledged,
+            request_origins: RequestOrigins::default(),
+            delegated_transfers: DelegatedTransfers::default(),
+            replication,
             leadership: Leadership::default(),
             installing: tokio::sync::Mutex::default(),
-            voted,
+            voted_term,
             pace,
-            quiet: AtomicBool::new(false),
-            quiet_term: Mutex::new(0),
+            quiesced: AtomicBool::new(false),
+            quiesced_term: Mutex::new(0),
             lease_timer: Mutex::new(LeaseTimer::default()),
             renewals: Renewals::default(),
-            queue: Queue::default(),
+            queue: ReservationQueue::default(),
             claims: Claims::default(),
-            backlog: self.backlog.clone(),
-            opened: Instant::now(),
-            uses: AtomicU64::new(0),
+            backlog: self.throttle.clone(),
+            opened_at: Instant::now(),
+            activity: AtomicU64::new(0),
         });
         self.groups.write().insert(range, group.clone());
-        self.form(group, founders.to_vec());
+        self.initialize_group(group, initial_members.to_vec());
         Ok(())
     }
 
     /// Initializes a new group. Any initial member may do this, since all pass the same membership. The first
     /// does it immediately so that it becomes leader; the others wait, in case the first is down.
-    fn form(self: &Arc<Self>, group: Arc<Group>, founders: Vec<u64>) {
-        let Some(rank) = founders.iter().position(|r| *r == group.id) else {
+    fn initialize_group(self: &Arc<Self>, group: Arc<Group>, initial_members: Vec<u64>) {
+        let Some(rank) = initial_members.iter().position(|r| *r == group.id) else {
             return;
         };
-        let patience = Duration::from_millis(self.options.election_max_ms * 3 * rank as u64);
+        let delay = Duration::from_millis(self.options.election_max_ms * 3 * rank as u64);
         tokio::spawn(async move {
-            tokio::time::sleep(patience).await;
+            tokio::time::sleep(delay).await;
             if !matches!(group.raft.is_initialized().await, Ok(false)) {
                 return;
             }
-            let members: BTreeSet<u64> = founders.iter().copied().collect();
+            let members: BTreeSet<u64> = initial_members.iter().copied().collect();
             if let Err(error) = group.raft.initialize(members).await {
                 tracing::debug!(range = %group.range, %error, "failed to initialize Raft group");
             }
@@ -741,7 +746,7 @@ impl Inner {
         Arc::new(move |table| {
             let Some(inner) = weak.upgrade() else { return };
             match table.get(CATALOG_KEY) {
-                Ok(Some(version)) => inner.offer_catalog(version.value),
+                Ok(Some(version)) => inner.adopt_encoded_catalog(version.value),
                 Ok(None) => {}
                 Err(error) => tracing::error!(%error, "failed to read the catalog"),
             }

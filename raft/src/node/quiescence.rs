@@ -35,7 +35,7 @@ impl Inner {
     /// Wakes the followers of `peer`, which has become unreachable.
     pub(crate) fn wake_groups_led_by(&self, peer: NodeId) {
         for group in self.all_groups() {
-            if group.is_quiet() && group.leader() == Some(peer) {
+            if group.is_quiesced() && group.leader() == Some(peer) {
                 group.start_ticks();
             }
         }
@@ -43,14 +43,16 @@ impl Inner {
 
     /// A replica stays quiesced only under the leader that told it to. An election that was in
     /// progress at the time may have deposed that leader.
-    pub(crate) fn wake_if_unled(&self, group: &Group) {
-        if !group.is_quiet() {
+    pub(crate) fn wake_if_leaderless(&self, group: &Group) {
+        if !group.is_quiesced() {
             return;
         }
         let term = group.raft.metrics().borrow_watched().current_term;
-        let is_led = term == *group.quiet_term.lock()
-            && group.leader().is_some_and(|leader| self.reaches(leader));
-        if !is_led {
+        let has_leader = term == *group.quiesced_term.lock()
+            && group
+                .leader()
+                .is_some_and(|leader| self.is_connected_to(leader));
+        if !has_leader {
             group.start_ticks();
         }
     }
@@ -74,7 +76,7 @@ impl Inner {
     /// leader or the candidate time to send an append. A candidate that cannot receive wakes no replica:
     /// it would never stop asking.
     pub(crate) fn wake_for_candidate(&self, group: &Arc<Group>, candidate: NodeId) {
-        if !group.is_quiet() || !self.reaches(candidate) {
+        if !group.is_quiesced() || !self.is_connected_to(candidate) {
             return;
         }
         if group.is_leader() {
@@ -92,7 +94,7 @@ impl Inner {
 
     /// Quiesces a follower at its leader's request, if it has applied the leader's whole log and
     /// knows that the log is committed. After a restart only an append tells it so.
-    pub(crate) fn take_quiesce(&self, from: NodeId, range: RangeId, quiesce: &wire::Quiesce) {
+    pub(crate) fn handle_quiesce(&self, from: NodeId, range: RangeId, quiesce: &wire::Quiesce) {
         let Some(group) = self.group(range) else {
             return;
         };
@@ -112,7 +114,7 @@ impl Inner {
     }
 
     /// The message with which a leader quiesces its group; `None` if the group must stay active.
-    pub(crate) fn may_quiesce(&self, group: &Group) -> Option<wire::Quiesce> {
+    pub(crate) fn quiesce_message(&self, group: &Group) -> Option<wire::Quiesce> {
         if group.is_transferring() {
             return None;
         }
@@ -123,10 +125,10 @@ impl Inner {
         // The match index alone may date from before the follower restarted.
         let is_caught_up = |id: &u64| {
             let heartbeat = heartbeats.get(id).copied().flatten();
-            let age_max = group.time_for(HEARTBEAT_AGE_MAX);
+            let age_max = group.scaled_timeout(HEARTBEAT_AGE_MAX);
             matched.get(id).copied().flatten().map(|id| id.index) == Some(last)
                 && heartbeat.is_some_and(|at| at.into_inner().0.elapsed() < age_max)
-                && self.reaches(node_of(*id))
+                && self.is_connected_to(node_of(*id))
         };
         let voters = metrics.membership_config.voter_ids();
         let mut followers = voters.filter(|id| *id != group.id);
@@ -142,12 +144,12 @@ impl Inner {
 
     /// Asks the followers of `group` to quiesce. A follower that misses the message times out, and its
     /// vote request wakes the leader.
-    pub(crate) fn tell_quiesce(&self, group: &Group, quiesce: wire::Quiesce) {
+    pub(crate) fn send_quiesce(&self, group: &Group, quiesce: wire::Quiesce) {
         for peer in group.raft.voter_ids().filter(|id| *id != group.id) {
             let body = Body::Quiesce(quiesce);
             let _ = self
                 .calls
-                .tell(node_of(peer), Class::Consensus, group.range.0, body);
+                .notify(node_of(peer), Class::Consensus, group.range.0, body);
         }
     }
 }

@@ -11,12 +11,12 @@ use quorate_cluster::catalog::{self, CATALOG_KEY, CatalogError, CatalogView, Key
 use quorate_cluster::moves::MOVES_VERSION;
 use quorate_cluster::transport::NODE;
 use quorate_cluster::version::{
-    CLUSTER_VERSION, ClusterVersion, name_founding_version, too_old_to_join, version_of,
+    CLUSTER_VERSION, ClusterVersion, set_bootstrap_version, too_old_to_join, version_of,
 };
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{Command, Conditional, PrefixLimits, RangeOptions, Write, command};
 use quorate_proto::v1::{Expect, expect::State};
-use quorate_storage::disk::apart;
+use quorate_storage::disk::run_in_background;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId, boxed_future, chain, encode_key};
 use tokio::sync::oneshot;
@@ -24,17 +24,17 @@ use tokio::time::Instant;
 
 use crate::group::{Group, ProposeError};
 use crate::machine::ApplyOutcome;
-use crate::machine::window::WINDOW_RESULTS_DEFAULT;
+use crate::machine::dedup::WINDOW_RESULTS_DEFAULT;
 use crate::node::disks::is_other_cluster;
 use crate::node::rebalance::range_costs::Surveys;
-use crate::node::{Inner, RaftNode, StartError, sealed_file};
+use crate::node::{Inner, RaftNode, StartError, checksummed_file};
 
 pub(crate) const COPY_FILE: &str = "catalog.copy";
 /// Timeout for one catalog update attempt on a low-latency network.
 pub(crate) const UPDATE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_500);
 const UPDATE_RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Maximum attempts to fetch the latest catalog before rejecting a change based on an older copy.
-const NEWEST_TURNS_MAX: usize = 6;
+const FETCH_ATTEMPTS_MAX: usize = 6;
 const SUPERVISE_INTERVAL: Duration = Duration::from_millis(200);
 const OPTIONS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Name of the setting for how many results the deduplication window keeps per client.
@@ -64,7 +64,7 @@ impl RaftNode {
 }
 
 /// When each periodic scan of all ranges last ran. These scans are slow if there are many ranges.
-struct Looked {
+struct LastChecks {
     voters: Instant,
     leaders: Instant,
     moves: Instant,
@@ -73,10 +73,10 @@ struct Looked {
     surveys: Surveys,
 }
 
-impl Default for Looked {
-    fn default() -> Looked {
+impl Default for LastChecks {
+    fn default() -> LastChecks {
         let now = Instant::now();
-        Looked {
+        LastChecks {
             voters: now,
             leaders: now,
             moves: now,
@@ -88,12 +88,12 @@ impl Default for Looked {
 }
 
 /// The result of asking one node to update the catalog.
-enum Attempt {
+enum UpdateOutcome {
     Done,
     /// The update conflicted with another. Contains the current catalog.
-    Behind(Box<wire::Catalog>),
+    Conflict(Box<wire::Catalog>),
     /// Retry, at the given node if the leader is known.
-    Elsewhere(Option<NodeId>),
+    Redirect(Option<NodeId>),
 }
 
 impl Inner {
@@ -114,12 +114,12 @@ impl Inner {
     ) -> Result<Arc<CatalogView>, UpdateError> {
         let mut base = self.catalog.borrow().wire().clone();
         let mut hint = None;
-        let mut turn = 0;
+        let mut attempt = 0;
         while Instant::now() < deadline {
             let next = match change(&base) {
                 Ok(next) => next,
                 // The local copy may be stale, so fetch the latest catalog before rejecting.
-                Err(error) => match self.newest_catalog(hint, turn, deadline).await {
+                Err(error) => match self.fetch_latest_catalog(hint, attempt, deadline).await {
                     Some(newest) if newest.epoch > base.epoch => {
                         base = newest;
                         continue;
@@ -127,13 +127,13 @@ impl Inner {
                     _ => return Err(error.into()),
                 },
             };
-            let to = hint.take().or_else(|| self.meta_candidate(turn));
-            turn += 1;
+            let to = hint.take().or_else(|| self.meta_candidate(attempt));
+            attempt += 1;
             match self.try_update(to, base.epoch, &next).await {
-                Attempt::Done => return self.await_epoch(next.epoch, deadline).await,
-                Attempt::Behind(current) => base = *current,
-                Attempt::Elsewhere(where_to) => {
-                    hint = where_to;
+                UpdateOutcome::Done => return self.await_epoch(next.epoch, deadline).await,
+                UpdateOutcome::Conflict(current) => base = *current,
+                UpdateOutcome::Redirect(next_node) => {
+                    hint = next_node;
                     tokio::time::sleep(UPDATE_RETRY_PAUSE).await;
                 }
             }
@@ -144,23 +144,23 @@ impl Inner {
     /// Fetches the latest catalog by sending an update that always conflicts. Follows leader hints, because a
     /// joining node knows only addresses and may first reach a node that is not the leader.
     #[boxed_future]
-    pub(crate) async fn newest_catalog(
+    pub(crate) async fn fetch_latest_catalog(
         &self,
         mut hint: Option<NodeId>,
-        turn: usize,
+        attempt: usize,
         deadline: Instant,
     ) -> Option<wire::Catalog> {
         let introduction = wire::Catalog {
             nodes: vec![self.options.node.clone()],
             ..wire::Catalog::default()
         };
-        for turn in (turn..).take(NEWEST_TURNS_MAX) {
-            let to = hint.take().or_else(|| self.meta_candidate(turn));
+        for attempt in (attempt..).take(FETCH_ATTEMPTS_MAX) {
+            let to = hint.take().or_else(|| self.meta_candidate(attempt));
             // This epoch never exists, so the update always conflicts.
             match self.try_update(to, u64::MAX, &introduction).await {
-                Attempt::Behind(current) => return Some(*current),
-                Attempt::Done => return None,
-                Attempt::Elsewhere(where_to) => hint = where_to,
+                UpdateOutcome::Conflict(current) => return Some(*current),
+                UpdateOutcome::Done => return None,
+                UpdateOutcome::Redirect(next_node) => hint = next_node,
             }
             if Instant::now() >= deadline {
                 return None;
@@ -173,7 +173,7 @@ impl Inner {
     }
 
     /// The meta leader if it is known, otherwise another node to try.
-    fn meta_candidate(&self, turn: usize) -> Option<NodeId> {
+    fn meta_candidate(&self, attempt: usize) -> Option<NodeId> {
         if let Some(leader) = self.group(RangeId::META).and_then(|g| g.leader()) {
             return Some(leader);
         }
@@ -182,8 +182,8 @@ impl Inner {
         known.extend(self.catalog.borrow().nodes().iter().map(|n| n.id));
         known.retain(|id| *id != self.node || self.group(RangeId::META).is_some());
         // Try reachable nodes first: a partitioned one would use up the timeout of every new update.
-        known.sort_by_key(|id| !self.reaches(*id));
-        (!known.is_empty()).then(|| known[turn % known.len()])
+        known.sort_by_key(|id| !self.is_connected_to(*id));
+        (!known.is_empty()).then(|| known[attempt % known.len()])
     }
 
     async fn try_update(
@@ -191,32 +191,32 @@ impl Inner {
         to: Option<NodeId>,
         expected_epoch: u64,
         next: &wire::Catalog,
-    ) -> Attempt {
+    ) -> UpdateOutcome {
         let Some(to) = to else {
-            return Attempt::Elsewhere(None);
+            return UpdateOutcome::Redirect(None);
         };
         let update = wire::CatalogUpdate {
             expected_epoch,
             next: Some(next.clone()),
             version: CLUSTER_VERSION.0,
         };
-        let answer = if to == self.node {
+        let response = if to == self.node {
             self.serve_update(update).await
         } else {
-            let patience = self.time_for(UPDATE_ATTEMPT_TIMEOUT);
-            match self.calls.ask(to, NODE, update, patience).await {
-                Ok(answer) => answer,
-                Err(_) => return Attempt::Elsewhere(None),
+            let timeout = self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
+            match self.calls.request(to, NODE, update, timeout).await {
+                Ok(response) => response,
+                Err(_) => return UpdateOutcome::Redirect(None),
             }
         };
-        match answer {
-            wire::CatalogUpdated { done: true, .. } => Attempt::Done,
+        match response {
+            wire::CatalogUpdated { done: true, .. } => UpdateOutcome::Done,
             wire::CatalogUpdated {
                 current: Some(current),
                 ..
-            } => Attempt::Behind(Box::new(current)),
+            } => UpdateOutcome::Conflict(Box::new(current)),
             wire::CatalogUpdated { leader_hint, .. } => {
-                Attempt::Elsewhere((leader_hint != 0).then_some(NodeId(leader_hint)))
+                UpdateOutcome::Redirect((leader_hint != 0).then_some(NodeId(leader_hint)))
             }
         }
     }
@@ -236,54 +236,55 @@ impl Inner {
 
     /// Learns a new or moved node's address from the catalog update that it sends, because responses use
     /// outgoing connections. Removed nodes are ignored.
-    pub(crate) fn meet(&self, from: NodeId, update: &wire::CatalogUpdate) {
+    pub(crate) fn learn_peer_address(&self, from: NodeId, update: &wire::CatalogUpdate) {
         let catalog = self.catalog.borrow();
         let removed = catalog.node(from).is_some_and(|node| node.removed);
         let nodes = update.next.iter().flat_map(|next| &next.nodes);
-        let said = nodes.filter(|node| NodeId(node.id) == from).last();
-        let dialled = |node: &&wire::CatalogNode| !node.removed && can_be_dialled(&node.endpoint);
-        if let Some(node) = said.filter(dialled).filter(|_| !removed) {
-            self.seams.transport.set_peer(from, &node.endpoint);
+        let announced = nodes.filter(|node| NodeId(node.id) == from).last();
+        let is_dialable =
+            |node: &&wire::CatalogNode| !node.removed && can_be_dialled(&node.endpoint);
+        if let Some(node) = announced.filter(is_dialable).filter(|_| !removed) {
+            self.env.transport.set_peer(from, &node.endpoint);
         }
         // A node that joins through a single address needs the catalog to find the meta leader. If this
         // message is lost, its next attempt triggers another.
         let epoch = update.next.as_ref().map_or(0, |next| next.epoch);
         drop(catalog);
         if !removed && epoch == 0 {
-            self.give_catalog(from, &wire::CatalogRequest { epoch });
+            self.send_catalog(from, &wire::CatalogRequest { epoch });
         }
     }
 
     /// Sends the catalog to a node that was removed while it was down, so that it closes its replicas.
-    pub(crate) fn tell_if_removed(&self, from: NodeId, epoch: u64) {
+    pub(crate) fn notify_if_removed(&self, from: NodeId, epoch: u64) {
         let view = self.catalog.borrow().clone();
         if let Some(node) = view
             .node(from)
             .filter(|n| n.removed && epoch < view.epoch())
         {
-            self.seams.transport.set_peer(from, &node.endpoint);
-            self.give_catalog(from, &wire::CatalogRequest { epoch });
+            self.env.transport.set_peer(from, &node.endpoint);
+            self.send_catalog(from, &wire::CatalogRequest { epoch });
         }
     }
 
     /// Executes a catalog update on the meta leader.
     pub(crate) async fn serve_update(&self, update: wire::CatalogUpdate) -> wire::CatalogUpdated {
-        let elsewhere = |hint: Option<NodeId>| wire::CatalogUpdated {
+        let redirect = |hint: Option<NodeId>| wire::CatalogUpdated {
             leader_hint: hint.map_or(0, |n| n.0),
             ..Default::default()
         };
         let Some(meta) = self.group(RangeId::META) else {
-            return elsewhere(None);
+            return redirect(None);
         };
         if !meta.is_leader() {
-            return elsewhere(meta.leader());
+            return redirect(meta.leader());
         }
-        let deadline = Instant::now() + self.time_for(UPDATE_ATTEMPT_TIMEOUT);
+        let deadline = Instant::now() + self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
         if meta.read_barrier(deadline).await.is_err() {
-            return elsewhere(meta.leader());
+            return redirect(meta.leader());
         }
         let Ok((current, expect)) = stored_catalog(&meta) else {
-            return elsewhere(None);
+            return redirect(None);
         };
         let is_blind = is_planted(Bug::BlindCatalog) && update.expected_epoch < current.epoch;
         let Some(next) = update
@@ -310,9 +311,9 @@ impl Inner {
                     done: true,
                     ..Default::default()
                 },
-                _ => elsewhere(Some(self.node)),
+                _ => redirect(Some(self.node)),
             },
-            Err(ProposeError::NotLeader { hint }) => elsewhere(hint),
+            Err(ProposeError::NotLeader { hint }) => redirect(hint),
             Err(
                 ProposeError::Unknown
                 | ProposeError::NoMajority
@@ -320,25 +321,26 @@ impl Inner {
                 | ProposeError::TooLarge { .. }
                 | ProposeError::Reserved
                 | ProposeError::Overloaded { .. },
-            ) => elsewhere(None),
+            ) => redirect(None),
         }
     }
 
     /// Adopts a catalog if it is newer than the current one.
-    pub(crate) fn offer_catalog(&self, bytes: Bytes) {
+    pub(crate) fn adopt_encoded_catalog(&self, bytes: Bytes) {
         match wire::Catalog::decode(bytes) {
-            Ok(catalog) => self.take_catalog(catalog),
+            Ok(catalog) => self.adopt_catalog(catalog),
             Err(error) => tracing::error!(%error, "ignoring invalid catalog"),
         }
     }
 
-    pub(crate) fn take_catalog(&self, catalog: wire::Catalog) {
+    pub(crate) fn adopt_catalog(&self, catalog: wire::Catalog) {
         let is_newer = catalog.epoch > self.catalog.borrow().epoch();
         let view = {
             let mut ended = self.ended.lock();
-            let is_there = |range: &RangeId| catalog.ranges.iter().any(|known| known.id == range.0);
+            let is_listed =
+                |range: &RangeId| catalog.ranges.iter().any(|known| known.id == range.0);
             // An older catalog may not have the range yet.
-            ended.retain(|range| !is_newer || is_there(range));
+            ended.retain(|range| !is_newer || is_listed(range));
             CatalogView::with_ended(catalog, &ended)
         };
         match view {
@@ -365,15 +367,15 @@ impl Inner {
     /// the meta range.
     pub(crate) fn load_catalog_copy(&self) -> Result<(), StartError> {
         let path = self.options.dir.join(COPY_FILE);
-        let read = sealed_file::read::<wire::Catalog>(&*self.seams.disk, &path);
+        let read = checksummed_file::read::<wire::Catalog>(&*self.env.disk, &path);
         if let Some(copy) = read.map_err(StartError::CatalogCopy)? {
             let found = version_of(&copy);
             if found > CLUSTER_VERSION {
-                return Err(StartError::Newer { found });
+                return Err(StartError::NewerVersion { found });
             }
             // This is only a copy. The meta range is authoritative.
             *self.saved_epoch.lock() = copy.epoch;
-            self.take_catalog(copy);
+            self.adopt_catalog(copy);
         }
         Ok(())
     }
@@ -387,21 +389,21 @@ impl Inner {
             let mut saved = inner.saved_epoch.lock();
             if *saved < view.epoch() {
                 let path = inner.options.dir.join(COPY_FILE);
-                sealed_file::write(&*inner.seams.disk, &path, view.wire())?;
+                checksummed_file::write(&*inner.env.disk, &path, view.wire())?;
                 *saved = view.epoch();
             }
             Ok(())
         };
-        let written = apart(&*self.seams.disk, "catalog-copy", write).await?;
+        let written = run_in_background(&*self.env.disk, "catalog-copy", write).await?;
         written.unwrap_or_else(|| Err(io::Error::other("the writer thread panicked")))
     }
 
     /// Registers peer addresses at startup. Addresses from the command line override the catalog copy, which
     /// may be stale. Returns the copy, so that [`Inner::supervise`] can detect later changes.
-    pub(crate) fn know_peers(&self) -> Arc<CatalogView> {
+    pub(crate) fn register_peers(&self) -> Arc<CatalogView> {
         let copy = self.catalog.borrow().clone();
-        self.follow_peers(&CatalogView::default(), &copy);
-        let transport = &self.seams.transport;
+        self.update_peers(&CatalogView::default(), &copy);
+        let transport = &self.env.transport;
         for node in &self.options.bootstrap {
             transport.set_peer(NodeId(node.id), &node.endpoint);
         }
@@ -412,7 +414,7 @@ impl Inner {
     }
 
     /// Updates the peer addresses that a new catalog has changed.
-    pub(crate) fn follow_peers(&self, before: &CatalogView, now: &CatalogView) {
+    pub(crate) fn update_peers(&self, before: &CatalogView, now: &CatalogView) {
         let moved = now.nodes().iter().filter(|node| {
             let same = |old: &catalog::NodeView| old.endpoint == node.endpoint;
             !node.removed
@@ -420,7 +422,7 @@ impl Inner {
                 && !before.node(node.id).is_some_and(same)
         });
         for node in moved {
-            self.seams.transport.set_peer(node.id, &node.endpoint);
+            self.env.transport.set_peer(node.id, &node.endpoint);
         }
     }
 
@@ -437,53 +439,55 @@ impl Inner {
         // Persist first: after a crash, a node must not act on an older catalog than it did before.
         let saved = self.save_catalog_copy(&view).await;
         saved.map_err(StartError::CatalogCopy)?;
-        let held = self.held_in(&view);
+        let assigned = self.assigned_ranges(&view);
         if view.epoch() > 0 {
-            let indexes = view.indexes().map(|(_, index)| index.kept.clone());
-            self.engine.keep_indexes(indexes.collect());
-            self.close_others(&view, &held).await;
+            let indexes = view.indexes().map(|(_, index)| index.engine_index.clone());
+            self.engine.set_indexes(indexes.collect());
+            self.close_unassigned(&view, &assigned).await;
         }
-        if view.part_of(RangeId::META, self.node).is_some() && held.contains(&RangeId::META) {
+        if view.replica_role(RangeId::META, self.node).is_some()
+            && assigned.contains(&RangeId::META)
+        {
             self.open_meta(&view, &[]).await?;
         }
         // A successor range is opened only once it exists locally or its parents have left the catalog.
         let ranges = view.keyspaces().iter().flat_map(KeyspaceView::all_ranges);
         let ranges = ranges.filter(|range| range.lineage.parents.is_empty());
-        for range in ranges.filter(|range| held.contains(&range.id)) {
-            self.open_group(&view, range.id, &range.interval, &range.founders)
+        for range in ranges.filter(|range| assigned.contains(&range.id)) {
+            self.open_group(&view, range.id, &range.interval, &range.initial_replica_ids)
                 .await?;
         }
-        self.open_heirs(&view).await
+        self.open_successors(&view).await
     }
 
     /// The ranges that have a replica on this node according to `view`, including incoming and outgoing ones.
-    pub(crate) fn held_in(&self, view: &CatalogView) -> BTreeSet<RangeId> {
+    pub(crate) fn assigned_ranges(&self, view: &CatalogView) -> BTreeSet<RangeId> {
         // A removed node holds no ranges, whatever is on its disk.
         if view.node(self.node).is_some_and(|node| node.removed) {
             return BTreeSet::new();
         }
         let ranges = view.keyspaces().iter().flat_map(KeyspaceView::all_ranges);
         let all = ranges.map(|range| range.id).chain([RangeId::META]);
-        let mut held: BTreeSet<RangeId> = all
-            .filter(|range| view.part_of(*range, self.node).is_some())
+        let mut assigned: BTreeSet<RangeId> = all
+            .filter(|range| view.replica_role(*range, self.node).is_some())
             .collect();
         // In cluster versions without moves, a node never gives up its meta range replica.
         if view.cluster_version() < MOVES_VERSION {
-            held.insert(RangeId::META);
+            assigned.insert(RangeId::META);
         }
-        held
+        assigned
     }
 
     /// Closes replicas that the catalog no longer assigns to this node, or assigns under a later member ID
     /// because the range moved away and back.
-    async fn close_others(&self, view: &CatalogView, wanted: &BTreeSet<RangeId>) {
+    async fn close_unassigned(&self, view: &CatalogView, wanted: &BTreeSet<RangeId>) {
         let is_wanted = |group: &Arc<Group>| {
             wanted.contains(&group.range) && group.id == self.replica_id(view, group.range)
         };
         let mut gone = self.all_groups();
         gone.retain(|group| !is_wanted(group));
         for group in gone {
-            self.await_handed_down(&group, wanted).await;
+            self.await_successors_created(&group, wanted).await;
             if let Err(error) = group.raft.shutdown().await {
                 tracing::warn!(range = %group.range, %error, "failed to shut down closed replica");
             }
@@ -506,7 +510,7 @@ impl Inner {
             tracing::warn!(%range, "failed to delete the log of a closed replica");
             return;
         }
-        if let Err(error) = self.engine.drop_range_apart(range.0).await {
+        if let Err(error) = self.engine.drop_range_in_background(range.0).await {
             tracing::warn!(%range, %error, "failed to delete the data of a closed replica");
         }
     }
@@ -521,10 +525,10 @@ impl Inner {
         let is_range = |range: &RangeId| range.0 > 0 && range.0 < view.wire().next_range;
         let logs = self.log.groups().into_iter().map(RangeId);
         let stored: BTreeSet<RangeId> = logs.chain(self.stored_ranges()?).collect();
-        let held = self.held_in(&view);
-        let left = stored.difference(&held).filter(|range| is_range(range));
+        let assigned = self.assigned_ranges(&view);
+        let leftovers = stored.difference(&assigned).filter(|range| is_range(range));
         // Skip the meta range, which is already open and will be closed normally.
-        for range in left.filter(|range| self.group(**range).is_none()) {
+        for range in leftovers.filter(|range| self.group(**range).is_none()) {
             tracing::info!(%range, "deleting leftover replica data");
             self.drop_data(*range).await;
         }
@@ -535,18 +539,18 @@ impl Inner {
     /// catalog.
     pub(crate) async fn supervise(self: Arc<Self>, mut before: Arc<CatalogView>) {
         let mut watch = self.catalog.subscribe();
-        self.settle().await;
+        self.bootstrap_or_join().await;
         let mut is_compared = false;
-        let mut looked = Looked::default();
+        let mut last_checks = LastChecks::default();
         loop {
             let view = watch.borrow_and_update().clone();
             if view.epoch() > 0 {
-                self.check_own_place(&view);
+                self.check_own_disk(&view);
                 if !std::mem::replace(&mut is_compared, true) {
-                    self.compare_peers(&view);
+                    self.warn_on_peer_mismatch(&view);
                 }
             }
-            self.follow_peers(&before, &view);
+            self.update_peers(&before, &view);
             before = view.clone();
             let is_behind = match self.reconcile().await {
                 Ok(()) => false,
@@ -556,18 +560,18 @@ impl Inner {
                 }
             };
             loop {
-                self.make_first_catalog().await;
+                self.create_initial_catalog().await;
                 self.register().await;
                 self.raise_version().await;
-                self.renew_voters(&view, &mut looked.voters);
-                self.carry_on_splits(&view);
+                self.reconcile_voters(&view, &mut last_checks.voters);
+                self.advance_splits(&view);
                 self.split_large_ranges(&view);
-                self.split_busy_ranges(&view, &mut looked.load);
-                self.measure_asked_ranges();
-                self.merge_small_ranges(&view, &mut looked.merges);
-                self.spread_leaders(&view, &mut looked.leaders);
-                self.leave_ranges(&view).await;
-                self.begin_moves(&view, &mut looked.moves, &mut looked.surveys)
+                self.split_busy_ranges(&view, &mut last_checks.load);
+                self.measure_requested_sizes();
+                self.merge_small_ranges(&view, &mut last_checks.merges);
+                self.balance_leaders(&view, &mut last_checks.leaders);
+                self.finish_handoffs(&view).await;
+                self.start_moves(&view, &mut last_checks.moves, &mut last_checks.surveys)
                     .await;
                 self.apply_options(&view).await;
                 match tokio::time::timeout(SUPERVISE_INTERVAL * self.stride(), watch.changed())
@@ -582,20 +586,20 @@ impl Inner {
         }
     }
 
-    async fn make_first_catalog(&self) {
+    async fn create_initial_catalog(&self) {
         let missing = self.catalog.borrow().epoch() == 0;
-        let leads = self.group(RangeId::META).is_some_and(|g| g.is_leader());
-        if !missing || !leads || self.options.bootstrap.is_empty() {
+        let is_leader = self.group(RangeId::META).is_some_and(|g| g.is_leader());
+        if !missing || !is_leader || self.options.bootstrap.is_empty() {
             return;
         }
-        let deadline = Instant::now() + self.time_for(UPDATE_ATTEMPT_TIMEOUT);
+        let deadline = Instant::now() + self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
         let first = |base: &wire::Catalog| match base.epoch {
             0 => {
                 let nodes = self.options.bootstrap.clone();
                 let cluster = &self.options.cluster;
                 let mut first = catalog::first_catalog(cluster, nodes, &self.meta_voters())?;
-                self.name_founders(&mut first);
-                name_founding_version(&mut first);
+                self.record_initial_disks(&mut first);
+                set_bootstrap_version(&mut first);
                 Ok(first)
             }
             _ => Ok(base.clone()),
@@ -614,13 +618,13 @@ impl Inner {
             .get(SETTING_WINDOW)
             .and_then(|w| w.parse().ok());
         for keyspace in view.keyspaces() {
-            let is_kept = view.kept_from(keyspace, self.clock.now()).is_some();
+            let is_kept = view.retained_from(keyspace, self.clock.now()).is_some();
             let history = keyspace.options.history.as_micros().max(is_kept.into());
             let wanted = RangeOptions {
                 history: u64::try_from(history).unwrap_or(u64::MAX),
-                quota: quota_of_a_range(keyspace),
+                quota: range_quota(keyspace),
                 window: window.unwrap_or(WINDOW_RESULTS_DEFAULT),
-                prefixes: prefixes_of_a_range(keyspace),
+                prefixes: range_prefix_limits(keyspace),
             };
             for range in &keyspace.ranges {
                 let Some(group) = self.group(range.id).filter(|g| g.is_leader()) else {
@@ -651,7 +655,7 @@ fn can_be_dialled(endpoint: &str) -> bool {
 }
 
 /// A keyspace's quota is divided evenly among its ranges, which enforce it independently.
-fn quota_of_a_range(keyspace: &KeyspaceView) -> u64 {
+fn range_quota(keyspace: &KeyspaceView) -> u64 {
     let ranges = keyspace.ranges.len().max(1) as u64;
     keyspace
         .options
@@ -660,7 +664,7 @@ fn quota_of_a_range(keyspace: &KeyspaceView) -> u64 {
 }
 
 /// A keyspace with prefix quotas has a single range, which tracks all of them.
-fn prefixes_of_a_range(keyspace: &KeyspaceView) -> Vec<PrefixLimits> {
+fn range_prefix_limits(keyspace: &KeyspaceView) -> Vec<PrefixLimits> {
     let partitioning = &keyspace.options.partitioning;
     let quotas = keyspace.options.quotas.iter();
     quotas

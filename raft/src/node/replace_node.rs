@@ -16,24 +16,24 @@ use tokio::time::Instant;
 
 use crate::group::Group;
 use crate::node::reconcile::UpdateError;
-use crate::node::status::of_no_replica;
+use crate::node::status::node_only_request;
 use crate::node::{Inner, RaftNode};
 
 const CATALOG_TIMEOUT: Duration = Duration::from_secs(10);
 /// The replacement fails if a range makes no progress for this long.
-const STANDSTILL_MAX: Duration = Duration::from_secs(600);
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// A node that still sends heartbeats after this long counts as alive, even if it responds to no request.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// The leader reports progress after this long.
-const ANSWER_AFTER: Duration = Duration::from_millis(400);
-const ANSWER_POLL: Duration = Duration::from_millis(10);
+const REPORT_AFTER: Duration = Duration::from_millis(400);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Progress of a replacement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplaceStep {
     /// The replacement node.
-    pub with: NodeId,
+    pub replacement: NodeId,
     /// The total number of ranges to process.
     pub total: usize,
     /// The number of ranges completed.
@@ -66,21 +66,24 @@ pub enum ReplaceError {
 }
 
 /// Reports progress for one range.
-struct Told<'a> {
+struct ProgressReporter<'a> {
     progress: &'a mpsc::Sender<ReplaceStep>,
     range: RangeId,
-    with: NodeId,
+    replacement: NodeId,
     total: usize,
     done: usize,
 }
 
-impl Told<'_> {
-    async fn tell(&self, what: &str) {
+impl ProgressReporter<'_> {
+    async fn report(&self, detail: &str) {
         let step = ReplaceStep {
-            with: self.with,
+            replacement: self.replacement,
             total: self.total,
             done: self.done,
-            step: format!("range {}: copying to node {}{what}", self.range, self.with),
+            step: format!(
+                "range {}: copying to node {}{detail}",
+                self.range, self.replacement
+            ),
         };
         // The receiver may be gone.
         let _ = self.progress.send(step).await;
@@ -93,44 +96,51 @@ impl RaftNode {
     pub async fn replace_node(
         &self,
         old: NodeId,
-        with: Option<NodeId>,
+        replacement: Option<NodeId>,
         progress: mpsc::Sender<ReplaceStep>,
     ) -> Result<NodeId, ReplaceError> {
         let view = self.catalog();
         view.node(old).ok_or(ReplaceError::Unknown(old))?;
-        if self.inner.takes_part(old) && self.inner.answers(old).await {
+        if self.inner.is_valid_member(old) && self.inner.is_running(old).await {
             return Err(ReplaceError::Alive(old));
         }
-        let with = match with {
-            Some(with) => view
-                .node(with)
+        let replacement = match replacement {
+            Some(replacement) => view
+                .node(replacement)
                 .map(|n| n.id)
-                .ok_or(ReplaceError::Unknown(with))?,
-            None => spare(&view, old).ok_or(ReplaceError::NoSpare)?,
+                .ok_or(ReplaceError::Unknown(replacement))?,
+            None => find_spare(&view, old).ok_or(ReplaceError::NoSpare)?,
         };
         let mut ranges = Vec::new();
-        if view.meta_voters().iter().any(|n| *n == old || *n == with) {
+        if view
+            .meta_voters()
+            .iter()
+            .any(|n| *n == old || *n == replacement)
+        {
             ranges.push(RangeId::META);
         }
-        let held = |r: &&RangeView| r.replicas.iter().any(|n| *n == old || *n == with);
+        let is_affected =
+            |r: &&RangeView| r.replicas.iter().any(|n| *n == old || *n == replacement);
         ranges.extend(
             view.keyspaces()
                 .iter()
-                .flat_map(|k| k.ranges.iter().filter(held))
+                .flat_map(|k| k.ranges.iter().filter(is_affected))
                 .map(|r| r.id),
         );
         for (done, range) in ranges.iter().enumerate() {
-            let told = Told {
+            let reporter = ProgressReporter {
                 progress: &progress,
                 range: *range,
-                with,
+                replacement,
                 total: ranges.len(),
                 done,
             };
-            told.tell("").await;
-            self.inner.replace_in(*range, old, with, &told).await?;
+            reporter.report("").await;
+            self.inner
+                .replace_in_range(*range, old, replacement, &reporter)
+                .await?;
         }
-        self.inner.await_filled(with).await;
+        self.inner.await_eventual_data(replacement).await;
         let deadline = Instant::now() + CATALOG_TIMEOUT;
         self.update_catalog(deadline, |base| Ok(catalog::with_node_removed(base, old)))
             .await?;
@@ -138,18 +148,18 @@ impl RaftNode {
         let (total, done) = (ranges.len(), ranges.len());
         let _ = progress
             .send(ReplaceStep {
-                with,
+                replacement,
                 total,
                 done,
                 step,
             })
             .await;
-        Ok(with)
+        Ok(replacement)
     }
 }
 
 /// The first registered node that holds no range and is neither removed nor draining.
-fn spare(view: &CatalogView, old: NodeId) -> Option<NodeId> {
+fn find_spare(view: &CatalogView, old: NodeId) -> Option<NodeId> {
     let holds = |id: NodeId| {
         let mut ranges = view.keyspaces().iter().flat_map(|k| k.ranges.iter());
         ranges.any(|r| r.replicas.contains(&id))
@@ -165,54 +175,59 @@ fn spare(view: &CatalogView, old: NodeId) -> Option<NodeId> {
 impl Inner {
     /// Whether a node is running. The failure detector still considers a node alive just after it stops, so
     /// this polls until the node responds or is detected as down.
-    async fn answers(&self, node: NodeId) -> bool {
-        let deadline = Instant::now() + SILENCE_MAX;
-        while node == self.node || self.inbound.heard_lately(node) {
-            if self.ask_report(node, of_no_replica()).await.is_some() || Instant::now() >= deadline
+    async fn is_running(&self, node: NodeId) -> bool {
+        let deadline = Instant::now() + LIVENESS_TIMEOUT;
+        while node == self.node || self.inbound.is_alive(node) {
+            if self
+                .request_report(node, node_only_request())
+                .await
+                .is_some()
+                || Instant::now() >= deadline
             {
                 return true;
             }
-            tokio::time::sleep(ANSWER_POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         false
     }
 
-    async fn replace_in(
+    async fn replace_in_range(
         &self,
         range: RangeId,
         old: NodeId,
-        with: NodeId,
-        told: &Told<'_>,
+        replacement: NodeId,
+        reporter: &ProgressReporter<'_>,
     ) -> Result<(), ReplaceError> {
         let deadline = Instant::now() + CATALOG_TIMEOUT;
-        let change = |base: &wire::Catalog| catalog::with_replica_replaced(base, range, old, with);
+        let change =
+            |base: &wire::Catalog| catalog::with_replica_replaced(base, range, old, replacement);
         self.update_catalog(deadline, change).await?;
-        let mut deadline = Instant::now() + STANDSTILL_MAX;
+        let mut deadline = Instant::now() + STALL_TIMEOUT;
         let mut problem = "no replica responds".to_string();
-        let mut turn = 0;
+        let mut attempt = 0;
         let mut hint = None;
         while Instant::now() < deadline {
             let members = self.members(range, old);
             let Some(to) = hint
                 .take()
-                .or_else(|| members.get(turn % members.len().max(1)).copied())
+                .or_else(|| members.get(attempt % members.len().max(1)).copied())
             else {
                 break;
             };
-            turn += 1;
+            attempt += 1;
             let request = wire::ReplaceVoter {
                 old: old.0,
-                with: self.catalog.borrow().replica_id(range, with),
+                with: self.catalog.borrow().replica_id(range, replacement),
             };
-            match self.ask_replace(range, to, request).await {
-                Ok(answer) if answer.done => return Ok(()),
-                Ok(answer) => {
-                    hint = (answer.leader_hint != 0).then_some(NodeId(answer.leader_hint));
-                    if answer.problem != problem {
-                        deadline = Instant::now() + STANDSTILL_MAX;
-                        told.tell(&format!(": {}", answer.problem)).await;
+            match self.request_replace(range, to, request).await {
+                Ok(response) if response.done => return Ok(()),
+                Ok(response) => {
+                    hint = (response.leader_hint != 0).then_some(NodeId(response.leader_hint));
+                    if response.problem != problem {
+                        deadline = Instant::now() + STALL_TIMEOUT;
+                        reporter.report(&format!(": {}", response.problem)).await;
                     }
-                    problem = answer.problem;
+                    problem = response.problem;
                 }
                 Err(error) => problem = error,
             }
@@ -222,19 +237,19 @@ impl Inner {
     }
 
     /// Whether a peer's data directory is valid and belongs to the cluster.
-    fn takes_part(&self, peer: NodeId) -> bool {
+    fn is_valid_member(&self, peer: NodeId) -> bool {
         let peers = self.inbound.peers.lock();
         let state = peers.get(&peer);
         // The first release does not report its disk.
-        let is_out = state.is_some_and(|state| state.disk.id != 0 && !state.member);
-        !is_out && self.disks.fault_of_peer(peer).is_none()
+        let is_non_member = state.is_some_and(|state| state.disk.id != 0 && !state.member);
+        !is_non_member && self.disks.peer_fault(peer).is_none()
     }
 
     /// Waits until a node has also received its eventual store data, or stops responding.
-    async fn await_filled(&self, node: NodeId) {
-        let deadline = Instant::now() + STANDSTILL_MAX;
+    async fn await_eventual_data(&self, node: NodeId) {
+        let deadline = Instant::now() + STALL_TIMEOUT;
         while Instant::now() < deadline {
-            match self.ask_report(node, of_no_replica()).await {
+            match self.request_report(node, node_only_request()).await {
                 Some(report) if report.filling > 0 => {}
                 Some(_) | None => return,
             }
@@ -252,7 +267,7 @@ impl Inner {
         members
     }
 
-    async fn ask_replace(
+    async fn request_replace(
         &self,
         range: RangeId,
         to: NodeId,
@@ -262,8 +277,8 @@ impl Inner {
             let group = self.group(range).ok_or("this node has no replica yet")?;
             return Ok(group.serve_replace(&request).await);
         }
-        let asking = self.calls.ask(to, range, request, STANDSTILL_MAX);
-        asking.await.map_err(|error| error.to_string())
+        let call = self.calls.request(to, range, request, STALL_TIMEOUT);
+        call.await.map_err(|error| error.to_string())
     }
 }
 
@@ -274,33 +289,35 @@ impl Group {
         self: &Arc<Self>,
         request: &wire::ReplaceVoter,
     ) -> wire::ReplaceVoterResponse {
-        let answer = |done, problem: &str, leader: Option<NodeId>| wire::ReplaceVoterResponse {
+        let response = |done, problem: &str, leader: Option<NodeId>| wire::ReplaceVoterResponse {
             done,
             problem: problem.to_string(),
             leader_hint: leader.map_or(0, |leader| leader.0),
         };
         if !self.is_leader() {
-            return answer(false, "no leader", self.leader());
+            return response(false, "no leader", self.leader());
         }
         self.wake();
         let old = node_of(request.old);
-        let (mut wanted, _) = self.next_voters();
-        wanted.retain(|id| node_of(*id) != old && node_of(*id) != node_of(request.with));
-        wanted.insert(request.with);
-        let until = Instant::now() + ANSWER_AFTER;
-        while !self.has_voters(&wanted) {
-            self.begin_change(wanted.clone());
+        let (mut desired, _) = self.next_voters();
+        desired.retain(|id| node_of(*id) != old && node_of(*id) != node_of(request.with));
+        desired.insert(request.with);
+        let until = Instant::now() + REPORT_AFTER;
+        while !self.has_voters(&desired) {
+            self.start_membership_change(desired.clone());
             if Instant::now() >= until {
-                let (has, all) = self.filled_of(Some(request.with));
-                let problem = match has {
+                let (matched, last_index) = self.replication_progress(Some(request.with));
+                let problem = match matched {
                     0 => "waiting for initial data".to_string(),
-                    _ if has < all => format!("replicated {has} of {all} entries"),
+                    _ if matched < last_index => {
+                        format!("replicated {matched} of {last_index} entries")
+                    }
                     _ => "caught up, waiting for a majority to promote it to voter".to_string(),
                 };
-                return answer(false, &problem, Some(self.node));
+                return response(false, &problem, Some(self.node));
             }
-            tokio::time::sleep(ANSWER_POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        answer(true, "", None)
+        response(true, "", None)
     }
 }

@@ -9,34 +9,34 @@ use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::replica_ids::node_of;
 use tokio::time::Instant;
 
-use crate::group::voters::NEARLY_ENTRIES;
+use crate::group::membership::CAUGHT_UP_LAG_ENTRIES_MAX;
 use crate::group::{Group, ProposeError};
 use crate::node::{Inner, RaftNode};
 
 /// Total time allowed for all leadership transfers.
-const HAND_OVER_MAX: Duration = Duration::from_secs(3);
-const HAND_OVER_POLL: Duration = Duration::from_millis(2);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+const TRANSFER_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 impl RaftNode {
     /// Transfers leadership of all groups to live, caught-up replicas where possible. The node keeps serving.
     /// Returns the number of groups that it led, and how many of them it no longer leads.
-    pub fn hand_over(&self) -> BoxFuture<'_, (usize, usize)> {
-        Box::pin(self.hand_over_all())
+    pub fn transfer_leaderships(&self) -> BoxFuture<'_, (usize, usize)> {
+        Box::pin(self.transfer_all())
     }
 
-    async fn hand_over_all(&self) -> (usize, usize) {
-        let deadline = Instant::now() + HAND_OVER_MAX;
+    async fn transfer_all(&self) -> (usize, usize) {
+        let deadline = Instant::now() + TRANSFER_TIMEOUT;
         let groups = self.inner.all_groups();
-        let hand_overs = groups.iter().filter(|g| g.is_leader()).map(|group| {
+        let transfers = groups.iter().filter(|g| g.is_leader()).map(|group| {
             let inner = self.inner.clone();
             async move {
-                inner.hand_over_group(group, deadline).await;
+                inner.transfer_group_leadership(group, deadline).await;
                 !group.is_leader()
             }
         });
-        let handed_over = futures::future::join_all(hand_overs).await;
-        let gone = handed_over.iter().filter(|gone| **gone).count();
-        (handed_over.len(), gone)
+        let results = futures::future::join_all(transfers).await;
+        let transferred = results.iter().filter(|transferred| **transferred).count();
+        (results.len(), transferred)
     }
 
     /// Stops the node immediately, like a crash: no leadership transfers, flushes or responses. This is for
@@ -54,7 +54,7 @@ impl RaftNode {
         }
     }
 
-    /// Stops everything. First call [`RaftNode::hand_over`] and stop accepting requests.
+    /// Stops everything. First call [`RaftNode::transfer_leaderships`] and stop accepting requests.
     pub fn stop(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.stop_all())
     }
@@ -63,7 +63,7 @@ impl RaftNode {
         for task in self.inner.tasks.lock().drain(..) {
             task.abort();
         }
-        self.inner.save_met_disks();
+        self.inner.save_peer_disks();
         let groups = self.inner.all_groups();
         let stops = groups.iter().map(|group| async move {
             let freeze = |m: &mut crate::consensus::state_machine::RangeMachine| m.freeze();
@@ -88,20 +88,22 @@ impl RaftNode {
 }
 
 impl Inner {
-    pub(crate) async fn hand_over_group(&self, group: &Arc<Group>, deadline: Instant) {
+    pub(crate) async fn transfer_group_leadership(&self, group: &Arc<Group>, deadline: Instant) {
         if group.raft.voter_ids().all(|id| id == group.id) {
             return;
         }
         group.wake();
         while group.is_leader() && Instant::now() < deadline {
-            let Some(target) = self.successor(group) else {
-                tokio::time::sleep(HAND_OVER_POLL).await;
+            let Some(target) = self.pick_transfer_target(group) else {
+                tokio::time::sleep(TRANSFER_POLL_INTERVAL).await;
                 continue;
             };
-            let usual = Duration::from_millis(self.options.election_max_ms);
-            let patience = Instant::now() + group.pace.stretched(usual);
-            let handed = group.hand_to(target, patience.min(deadline)).await;
-            if handed == Err(ProposeError::Stopped) {
+            let election_timeout = Duration::from_millis(self.options.election_max_ms);
+            let attempt_deadline = Instant::now() + group.pace.stretched(election_timeout);
+            let result = group
+                .transfer_to_member(target, attempt_deadline.min(deadline))
+                .await;
+            if result == Err(ProposeError::Stopped) {
                 return;
             }
         }
@@ -109,7 +111,7 @@ impl Inner {
 
     /// Picks the reachable voter with the highest match index. Voters with a healthy disk are preferred, then
     /// those in this region that are nearly caught up.
-    fn successor(&self, group: &Arc<Group>) -> Option<u64> {
+    fn pick_transfer_target(&self, group: &Arc<Group>) -> Option<u64> {
         let metrics = group.raft.metrics();
         let metrics = metrics.borrow_watched();
         let replication = metrics.replication.as_ref()?;
@@ -118,14 +120,14 @@ impl Inner {
         replication
             .iter()
             .filter(|(id, _)| **id != group.id && voters.contains(id))
-            .filter(|(id, _)| self.reaches(node_of(**id)))
+            .filter(|(id, _)| self.is_connected_to(node_of(**id)))
             .filter_map(|(id, matched)| matched.as_ref().map(|m| (m.index, *id)))
             .max_by_key(|(index, id)| {
-                let is_near = self.distances.to(node_of(*id)).is_zero();
+                let is_near = self.distances.round_trip_to(node_of(*id)).is_zero();
                 let has_fast_disk = !self.is_disk_slow(node_of(*id));
                 (
                     has_fast_disk,
-                    is_near && index + NEARLY_ENTRIES >= last,
+                    is_near && index + CAUGHT_UP_LAG_ENTRIES_MAX >= last,
                     *index,
                     *id,
                 )

@@ -9,7 +9,7 @@ use quorate_proto::internal::envelope::Body;
 use quorate_storage::log::GroupLog;
 use quorate_types::{NodeId, RangeId};
 
-use crate::consensus::log_store::synced;
+use crate::consensus::log_store::wait_synced;
 use crate::consensus::snapshot::{SnapshotData, SnapshotError, Spool};
 use crate::consensus::types::{
     log_id_from_wire, membership_from_wire, vote_from_wire, vote_to_wire,
@@ -19,7 +19,7 @@ use crate::node::Inner;
 
 /// The receiver's state for the latest attempt of one sender and range.
 #[derive(Debug)]
-pub(crate) struct Incoming {
+pub(crate) struct IncomingTransfer {
     attempt: String,
     stage: Stage,
 }
@@ -32,14 +32,14 @@ enum Stage {
 }
 
 /// The result of receiving a chunk.
-enum Taken {
-    Answer(wire::SnapshotResponse),
-    Whole(Arc<Spool>),
+enum ChunkOutcome {
+    Respond(wire::SnapshotResponse),
+    Complete(Arc<Spool>),
 }
 
 impl Inner {
     /// Stores a chunk. The last chunk starts the installation.
-    pub(crate) fn take_snapshot(
+    pub(crate) fn handle_snapshot_chunk(
         &self,
         from: NodeId,
         range: RangeId,
@@ -49,56 +49,56 @@ impl Inner {
         let Some(group) = self.group(range) else {
             return self.refuse(from, range, id, "this node has no replica of the range");
         };
-        match self.take_chunk(from, range, &chunk) {
-            Ok(Taken::Answer(answer)) => self.answer_snapshot(from, range, id, answer),
-            Ok(Taken::Whole(spool)) => self.start_install(from, group, id, chunk, spool),
+        match self.store_chunk(from, range, &chunk) {
+            Ok(ChunkOutcome::Respond(answer)) => self.respond_to_snapshot(from, range, id, answer),
+            Ok(ChunkOutcome::Complete(spool)) => self.start_install(from, group, id, chunk, spool),
             Err(error) => self.refuse(from, range, id, &error.to_string()),
         }
     }
 
-    fn take_chunk(
+    fn store_chunk(
         &self,
         from: NodeId,
         range: RangeId,
         chunk: &wire::SnapshotChunk,
-    ) -> Result<Taken, SnapshotError> {
-        let wants = |next| {
-            Ok(Taken::Answer(wire::SnapshotResponse {
+    ) -> Result<ChunkOutcome, SnapshotError> {
+        let request_chunk = |next| {
+            Ok(ChunkOutcome::Respond(wire::SnapshotResponse {
                 next,
                 ..Default::default()
             }))
         };
         let mut incoming = self.inbound.snapshots.lock();
-        let known = incoming.get(&(range, from));
-        let known = known.filter(|known| known.attempt == chunk.snapshot_id);
-        let spool = match known.map(|known| &known.stage) {
+        let period = incoming.get(&(range, from));
+        let period = period.filter(|period| period.attempt == chunk.snapshot_id);
+        let spool = match period.map(|period| &period.stage) {
             Some(Stage::Collecting(spool)) => spool.clone(),
-            Some(Stage::Installing) => return Ok(Taken::Answer(installing())),
-            Some(Stage::Installed(answer)) => return Ok(Taken::Answer(*answer)),
+            Some(Stage::Installing) => return Ok(ChunkOutcome::Respond(installing())),
+            Some(Stage::Installed(answer)) => return Ok(ChunkOutcome::Respond(*answer)),
             // A late chunk of a finished attempt, or of one whose start was lost in a restart.
-            None if chunk.number > 0 => return wants(0),
+            None if chunk.number > 0 => return request_chunk(0),
             None => {
                 // Drop the previous attempt's file first: it has the same path.
                 incoming.remove(&(range, from));
                 let name = format!("snapshot-{range}-{from}.part");
                 let path = self.options.dir.join(name);
-                let spool = Arc::new(Spool::create(self.seams.disk.clone(), path)?);
+                let spool = Arc::new(Spool::create(self.env.disk.clone(), path)?);
                 let attempt = chunk.snapshot_id.clone();
                 let stage = Stage::Collecting(spool.clone());
-                incoming.insert((range, from), Incoming { attempt, stage });
+                incoming.insert((range, from), IncomingTransfer { attempt, stage });
                 spool
             }
         };
         if !chunk.end {
-            return wants(spool.add(chunk.number, &chunk.data)?);
+            return request_chunk(spool.add(chunk.number, &chunk.data)?);
         }
         if spool.chunk_count() != chunk.number {
-            return wants(spool.chunk_count());
+            return request_chunk(spool.chunk_count());
         }
-        if let Some(known) = incoming.get_mut(&(range, from)) {
-            known.stage = Stage::Installing;
+        if let Some(period) = incoming.get_mut(&(range, from)) {
+            period.stage = Stage::Installing;
         }
-        Ok(Taken::Whole(spool))
+        Ok(ChunkOutcome::Complete(spool))
     }
 
     /// Installs the snapshot and then responds. Meanwhile, repeated requests get an `installing` response.
@@ -117,20 +117,20 @@ impl Inner {
             let answer = install(&group, &log, &chunk, spool).await;
             {
                 let mut incoming = inner.inbound.snapshots.lock();
-                let known = incoming.get_mut(&(range, from));
-                match known.filter(|known| known.attempt == chunk.snapshot_id) {
-                    Some(known) if answer.installed => {
-                        known.stage = Stage::Installed(answer);
+                let period = incoming.get_mut(&(range, from));
+                match period.filter(|period| period.attempt == chunk.snapshot_id) {
+                    Some(period) if answer.installed => {
+                        period.stage = Stage::Installed(answer);
                     }
                     Some(_) => drop(incoming.remove(&(range, from))),
                     None => {}
                 }
             }
-            inner.answer_snapshot(from, range, id, answer);
+            inner.respond_to_snapshot(from, range, id, answer);
         });
     }
 
-    fn answer_snapshot(
+    fn respond_to_snapshot(
         &self,
         from: NodeId,
         range: RangeId,
@@ -138,7 +138,7 @@ impl Inner {
         answer: wire::SnapshotResponse,
     ) {
         let body = Body::SnapshotResponse(answer);
-        self.calls.answer(from, Class::Bulk, range.0, id, body);
+        self.calls.respond(from, Class::Bulk, range.0, id, body);
     }
 }
 
@@ -171,7 +171,7 @@ async fn install(
     let installed = group.raft.install_full_snapshot(vote, snapshot).await;
     // openraft immediately acknowledges a snapshot that the log already covers, even if the log is not
     // synced. The sender then relies on those entries, and could never repair a replica that lost them.
-    if let Err(error) = synced(log).await {
+    if let Err(error) = wait_synced(log).await {
         tracing::error!(range = %group.range, %error, "failed to sync the log; not acknowledging snapshot");
         return wire::SnapshotResponse::default();
     }

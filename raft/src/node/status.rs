@@ -36,7 +36,7 @@ pub(crate) struct DiskSpaceProbe(pub(crate) Box<dyn Fn() -> DiskSpace + Send + S
 pub struct NodeLoad {
     /// Utilization of the available CPUs, from 0 to 1, over the last five minutes or since startup if that is
     /// shorter. `None` if unknown.
-    pub processor_share: Option<f64>,
+    pub cpu_share: Option<f64>,
     /// Size of the data directory on disk, or 0 if unknown.
     pub data_bytes: u64,
     /// Growth of the data directory per day, negative if it shrinks. `None` if there are too few samples.
@@ -48,7 +48,7 @@ pub(crate) struct NodeLoadProbe(pub(crate) Box<dyn Fn() -> NodeLoad + Send + Syn
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Status timeout for a node that is unreachable.
-const STATUS_TIMEOUT_AWAY: Duration = Duration::from_millis(500);
+const STATUS_TIMEOUT_UNREACHABLE: Duration = Duration::from_millis(500);
 /// Status timeout with hashes, which require full range scans.
 const STATUS_HASH_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -71,32 +71,32 @@ impl RaftNode {
         let mut nodes = self.inner.peers();
         nodes.push(self.inner.node);
         nodes.sort_unstable();
-        let asked = nodes.into_iter().map(|node| {
+        let requests = nodes.into_iter().map(|node| {
             let request = request.clone();
-            async move { (node, self.inner.ask_report(node, request).await) }
+            async move { (node, self.inner.request_report(node, request).await) }
         });
-        futures::future::join_all(asked).await
+        futures::future::join_all(requests).await
     }
 
     /// Waits for all local replicas to apply what their leaders had committed at the time of the call.
     /// Returns a range that is still behind at `deadline`, has not heard from a leader, or lacks eventual
     /// store data. Returns `None` if all have caught up.
-    pub async fn range_behind(&self, deadline: Instant) -> Option<RangeId> {
-        let plane = self.inner.eventual.get();
+    pub async fn find_lagging_range(&self, deadline: Instant) -> Option<RangeId> {
+        let store = self.inner.eventual.get();
         let mut awaited = Vec::new();
-        for range in self.inner.held_in(&self.catalog()) {
+        for range in self.inner.assigned_ranges(&self.catalog()) {
             let Some(group) = self.inner.group(range) else {
                 return Some(range);
             };
             let committed = group.raft.metrics().borrow_watched().cluster_committed;
-            match committed.filter(|_| plane.is_none_or(|plane| plane.is_filled(range))) {
+            match committed.filter(|_| store.is_none_or(|store| store.is_filled(range))) {
                 Some(committed) => awaited.push((group, committed.index)),
                 None => return Some(range),
             }
         }
         for (group, index) in awaited {
             if group
-                .applied_once(|at| at.index >= index, deadline)
+                .wait_applied_until(|at| at.index >= index, deadline)
                 .await
                 .is_err()
             {
@@ -107,13 +107,16 @@ impl RaftNode {
     }
 
     /// One node's status without its replicas, or `None` if it does not respond.
-    pub async fn report_of(&self, node: NodeId) -> Option<NodeStatus> {
-        self.inner.ask_report(node, of_no_replica()).await?.node
+    pub async fn node_status(&self, node: NodeId) -> Option<NodeStatus> {
+        self.inner
+            .request_report(node, node_only_request())
+            .await?
+            .node
     }
 
     /// The part of a peer's clock offset that message delay cannot explain, milliseconds.
     pub fn peer_clock_offset_ms(&self, node: NodeId) -> Option<i64> {
-        Some(self.peer_clock_offset(node)?.certain() / 1_000)
+        Some(self.peer_clock_offset(node)?.min_magnitude() / 1_000)
     }
 
     /// Bounds on a peer's clock minus this node's, or `None` if no heartbeat has arrived from it.
@@ -128,7 +131,7 @@ impl RaftNode {
 }
 
 /// A status request for the node only, without replicas.
-pub(crate) fn of_no_replica() -> wire::StatusRequest {
+pub(crate) fn node_only_request() -> wire::StatusRequest {
     wire::StatusRequest {
         // No keyspace has this name.
         keyspace: "\0".to_string(),
@@ -138,7 +141,7 @@ pub(crate) fn of_no_replica() -> wire::StatusRequest {
 
 impl Inner {
     #[boxed_future]
-    pub(crate) async fn ask_report(
+    pub(crate) async fn request_report(
         &self,
         node: NodeId,
         request: wire::StatusRequest,
@@ -148,14 +151,14 @@ impl Inner {
         }
         let timeout = if request.hash {
             STATUS_HASH_TIMEOUT
-        } else if self.reaches(node) {
+        } else if self.is_connected_to(node) {
             STATUS_TIMEOUT
         } else {
             // Do not let an unreachable node delay the other reports.
-            STATUS_TIMEOUT_AWAY
+            STATUS_TIMEOUT_UNREACHABLE
         };
-        let asking = self.calls.ask(node, NODE, request, timeout);
-        asking.await.ok()
+        let call = self.calls.request(node, NODE, request, timeout);
+        call.await.ok()
     }
 
     pub(crate) async fn report(&self, request: &wire::StatusRequest) -> wire::StatusResponse {
@@ -166,7 +169,7 @@ impl Inner {
             };
         }
         if request.sizes {
-            self.sizes_asked.ask();
+            self.size_requests.record_request();
         }
         let view = self.catalog.borrow().clone();
         let mut replicas = Vec::new();
@@ -190,17 +193,17 @@ impl Inner {
         }
         let engine = self.engine.stats();
         let log = self.log.stats();
-        let trouble = self.trouble().unwrap_or_else(|| self.alarms.text());
-        let plane = self.eventual.get();
+        let problem = self.problem().unwrap_or_else(|| self.alarms.text());
+        let store = self.eventual.get();
         let groups = self.all_groups();
-        let is_filling = |group: &&Arc<Group>| plane.is_some_and(|p| !p.is_filled(group.range));
+        let is_filling = |group: &&Arc<Group>| store.is_some_and(|p| !p.is_filled(group.range));
         let filling = groups.iter().filter(is_filling).count();
         let filling = u32::try_from(filling).unwrap_or(u32::MAX);
         let disk = self.disk_space.get().map(|probe| probe.0());
         let disk = disk.unwrap_or_default();
         let load = self.load.get().map(|probe| probe.0()).unwrap_or_default();
-        let (hints, hint_bytes) = plane.map_or((0, 0), |plane| plane.hints());
-        let repair_lag = plane.map_or(Duration::ZERO, |plane| plane.repair_lag());
+        let (hints, hint_bytes) = store.map_or((0, 0), |store| store.hints());
+        let repair_lag = store.map_or(Duration::ZERO, |store| store.repair_lag());
         let node = NodeStatus {
             id: self.node.0,
             endpoint: self.options.node.endpoint.clone(),
@@ -218,7 +221,7 @@ impl Inner {
             engine_bytes: engine.written_bytes,
             memory_bytes: engine.memory_bytes as u64,
             apply_lag,
-            trouble,
+            trouble: problem,
             clock_offset_ms: 0,
             hints,
             hint_bytes,
@@ -230,7 +233,7 @@ impl Inner {
             disk_free_bytes: disk.free_bytes,
             disk_total_bytes: disk.total_bytes,
             knows_version: CLUSTER_VERSION.0,
-            processor_share: load.processor_share,
+            processor_share: load.cpu_share,
             data_bytes: load.data_bytes,
             growth_bytes_a_day: load.growth_bytes_a_day,
         };
@@ -248,9 +251,9 @@ impl Inner {
     fn index_reports(&self, view: &CatalogView) -> Vec<wire::IndexReport> {
         let unfinished = view.indexes().filter(|(_, index)| index.is_unfinished());
         let reports = unfinished.map(|(_, index)| {
-            let progress = self.engine.index_progress(index.kept.id);
+            let progress = self.engine.index_progress(index.engine_index.id);
             wire::IndexReport {
-                id: index.kept.id,
+                id: index.engine_index.id,
                 rows: progress.rows,
                 is_built: progress.is_built,
             }
@@ -259,32 +262,32 @@ impl Inner {
     }
 
     fn peer_views(&self) -> Vec<PeerView> {
-        let seen = |peer: NodeId| {
-            let seen = self.liveness(peer);
+        let view = |peer: NodeId| {
+            let view = self.liveness(peer);
             PeerView {
                 node: peer.0,
-                phi: seen.phi,
-                reachable: seen.reachable,
-                steady: seen.steady,
-                returns: u32::try_from(seen.returns).unwrap_or(u32::MAX),
+                phi: view.phi,
+                reachable: view.reachable,
+                steady: view.steady,
+                returns: u32::try_from(view.recoveries).unwrap_or(u32::MAX),
             }
         };
-        self.peers().into_iter().map(seen).collect()
+        self.peers().into_iter().map(view).collect()
     }
 
     async fn add_eventual(&self, group: &Arc<Group>, report: &mut wire::ReplicaReport) {
-        let Some(plane) = self.eventual.get().cloned() else {
+        let Some(store) = self.eventual.get().cloned() else {
             return;
         };
         let range = group.range;
-        let told = tokio::task::spawn_blocking(move || plane.report(range)).await;
-        if let (Ok(Some(status)), Some(replica)) = (told, &mut report.replica) {
+        let result = tokio::task::spawn_blocking(move || store.report(range)).await;
+        if let (Ok(Some(status)), Some(replica)) = (result, &mut report.replica) {
             replica.eventual = Some(status);
         }
     }
 
     /// Why this node does not serve.
-    pub(crate) fn trouble(&self) -> Option<String> {
+    pub(crate) fn problem(&self) -> Option<String> {
         if let Some(error) = self.log.failed() {
             return Some(format!("the log has failed: {error}"));
         }
@@ -299,15 +302,15 @@ impl Inner {
                 self.node
             ));
         }
-        let standing = self.disks.standing.borrow().clone();
-        standing.trouble(self.node, view.cluster_version())
+        let standing = self.disks.member_status.borrow().clone();
+        standing.problem(self.node, view.cluster_version())
     }
 }
 
 impl RaftNode {
     /// Why this node does not serve, or `None` if it does.
-    pub fn trouble(&self) -> Option<String> {
-        self.inner.trouble()
+    pub fn problem(&self) -> Option<String> {
+        self.inner.problem()
     }
 }
 
@@ -317,10 +320,10 @@ fn replica_report(group: &Arc<Group>) -> wire::ReplicaReport {
     // During a membership change, a new member counts as a learner: until the final configuration is
     // committed, the range still needs the outgoing voters.
     let configs = metrics.committed_membership_config.get_joint_config();
-    let votes = configs.iter().all(|voters| voters.contains(&group.id));
+    let is_voter = configs.iter().all(|voters| voters.contains(&group.id));
     let role = match metrics.state {
         ServerState::Leader => "leader",
-        ServerState::Follower if !votes => "learner",
+        ServerState::Follower if !is_voter => "learner",
         ServerState::Follower => "follower",
         ServerState::Learner => "learner",
         ServerState::Candidate => "candidate",
@@ -336,9 +339,9 @@ fn replica_report(group: &Arc<Group>) -> wire::ReplicaReport {
         hash: String::new(),
         hash_applied: 0,
         durable: group.shared.table.durable().map_or(0, |p| p.index),
-        quiet: group.is_quiet(),
+        quiet: group.is_quiesced(),
         eventual: None,
-        size_bytes: group.measured.bytes(group.table().flushed_bytes()),
+        size_bytes: group.size_estimate.bytes(group.table().flushed_bytes()),
         requests_per_second: group.load.rate().round() as u64,
     };
     wire::ReplicaReport {
@@ -347,8 +350,8 @@ fn replica_report(group: &Arc<Group>) -> wire::ReplicaReport {
         replica: Some(replica),
         revision: at.revision.0,
         closed: at.closed.0,
-        measured_bytes: group.measured.last_bytes(),
-        quotas: group.shared.machine.lock().prefix_uses(),
+        measured_bytes: group.size_estimate.last_bytes(),
+        quotas: group.shared.machine.lock().prefix_usage(),
     }
 }
 

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use quorate_cluster::catalog::{CatalogError, CatalogView};
-use quorate_cluster::replica_ids::name_cluster;
+use quorate_cluster::replica_ids::set_cluster_id_if_missing;
 use quorate_cluster::version::{
-    CLUSTER_VERSION, ClusterVersion, rises_by_itself_to, with_version_raised,
+    CLUSTER_VERSION, ClusterVersion, bootstrap_version, with_version_raised,
 };
 use quorate_proto::internal as wire;
 use quorate_types::NodeId;
@@ -26,23 +26,32 @@ impl RaftNode {
         let inner = &self.inner;
         let view = inner.catalog.borrow().clone();
         let present = view.wire().nodes.iter().filter(|node| !node.removed);
-        let known: Vec<_> = present
-            .map(|node| (node.id, inner.version_known_by(NodeId(node.id))))
+        let supported: Vec<_> = present
+            .map(|node| (node.id, inner.supported_version(NodeId(node.id))))
             .collect();
-        let away: Vec<_> = known.iter().filter(|(_, known)| known.is_none()).collect();
-        if !away.is_empty() {
-            let away: Vec<String> = away.iter().map(|(node, _)| node.to_string()).collect();
-            let why = format!(
+        let unreachable: Vec<_> = supported
+            .iter()
+            .filter(|(_, supported)| supported.is_none())
+            .collect();
+        if !unreachable.is_empty() {
+            let unreachable: Vec<String> = unreachable
+                .iter()
+                .map(|(node, _)| node.to_string())
+                .collect();
+            let reason = format!(
                 "node {} is unreachable; start it, or remove it from the cluster first",
-                away.join(", ")
+                unreachable.join(", ")
             );
-            return Err(CatalogError::Refused(why).into());
+            return Err(CatalogError::Refused(reason).into());
         }
-        let common = known.into_iter().filter_map(|(_, known)| known).min();
+        let common = supported
+            .into_iter()
+            .filter_map(|(_, supported)| supported)
+            .min();
         if common.is_none_or(|common| common <= view.cluster_version()) {
             return Ok(view.cluster_version());
         }
-        let view = inner.rise(deadline, CLUSTER_VERSION).await?;
+        let view = inner.raise_version_to(deadline, CLUSTER_VERSION).await?;
         Ok(view.cluster_version())
     }
 }
@@ -51,35 +60,36 @@ impl Inner {
     /// On the meta leader, raises the version of a new cluster.
     pub(crate) async fn raise_version(&self) {
         let view = self.catalog.borrow().clone();
-        let limit = rises_by_itself_to(view.wire());
+        let limit = bootstrap_version(view.wire());
         if view.epoch() == 0 || view.cluster_version() >= limit {
             return;
         }
-        let known = |node: NodeId| self.version_known_by(node);
+        let supported = |node: NodeId| self.supported_version(node);
         let meta = self.group(quorate_types::RangeId::META);
-        if !meta.is_some_and(|m| m.is_leader()) || with_version_raised(view.wire(), known).is_none()
+        if !meta.is_some_and(|m| m.is_leader())
+            || with_version_raised(view.wire(), supported).is_none()
         {
             return;
         }
-        let deadline = Instant::now() + self.time_for(UPDATE_ATTEMPT_TIMEOUT);
-        if let Err(error) = self.rise(deadline, limit).await {
+        let deadline = Instant::now() + self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
+        if let Err(error) = self.raise_version_to(deadline, limit).await {
             tracing::debug!(%error, "failed to raise the cluster version");
         }
     }
 
     /// Raises the version to the highest that all nodes support, at most to `limit`.
-    async fn rise(
+    async fn raise_version_to(
         &self,
         deadline: Instant,
         limit: ClusterVersion,
     ) -> Result<Arc<CatalogView>, UpdateError> {
-        let known = |node: NodeId| Some(self.version_known_by(node)?.min(limit));
+        let supported = |node: NodeId| Some(self.supported_version(node)?.min(limit));
         let nothing =
             || CatalogError::Refused("not all nodes support a higher version".to_string());
-        let id = self.seams.randomness.next();
+        let id = self.env.randomness.next();
         let change = |base: &wire::Catalog| {
-            let mut next = with_version_raised(base, known).ok_or_else(nothing)?;
-            name_cluster(&mut next, id);
+            let mut next = with_version_raised(base, supported).ok_or_else(nothing)?;
+            set_cluster_id_if_missing(&mut next, id);
             Ok(next)
         };
         let view = self.update_catalog(deadline, change).await?;
@@ -88,13 +98,13 @@ impl Inner {
     }
 
     /// The version in a node's last heartbeat, or `None` if the node is unreachable.
-    fn version_known_by(&self, node: NodeId) -> Option<ClusterVersion> {
+    fn supported_version(&self, node: NodeId) -> Option<ClusterVersion> {
         if node == self.node {
             return Some(CLUSTER_VERSION);
         }
         let peers = self.inbound.peers.lock();
         let version = peers.get(&node).map(|peer| peer.version);
         drop(peers);
-        version.filter(|_| self.inbound.heard_lately(node))
+        version.filter(|_| self.inbound.is_alive(node))
     }
 }

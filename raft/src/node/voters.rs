@@ -6,25 +6,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_cluster::catalog::CatalogView;
-use quorate_cluster::replica_ids::{node_of, on_disk};
+use quorate_cluster::replica_ids::{node_of, with_disk_count};
 use tokio::time::Instant;
 
 use crate::group::Group;
 use crate::node::Inner;
 
 /// Interval between checks of all ranges.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Inner {
     /// Starts the membership changes needed in ranges that this node leads. Moving ranges are checked on
     /// every call, the others periodically.
-    pub(crate) fn renew_voters(self: &Arc<Self>, view: &CatalogView, looked: &mut Instant) {
+    pub(crate) fn reconcile_voters(self: &Arc<Self>, view: &CatalogView, last_check: &mut Instant) {
         let moving = view.moving().iter().filter_map(|range| self.group(*range));
         let mut groups: Vec<Arc<Group>> = moving.collect();
         // Wake the groups: an idle range may have no leader.
         groups.iter().for_each(|group| group.wake_by_leader());
-        if looked.elapsed() >= LOOK_INTERVAL {
-            *looked = Instant::now();
+        if last_check.elapsed() >= CHECK_INTERVAL {
+            *last_check = Instant::now();
             groups = self.all_groups();
         }
         for group in groups.iter().filter(|g| g.is_leader()) {
@@ -32,21 +32,21 @@ impl Inner {
             // The catalog copy may be older than the log, so disk numbers are only ever raised.
             let newest = |id: &u64| {
                 let disk = view.disk_of(node_of(*id));
-                on_disk(*id, disk.map_or(0, |disk| disk.added))
+                with_disk_count(*id, disk.map_or(0, |disk| disk.added))
             };
             let wanted: BTreeSet<u64> = voters.iter().map(newest).collect();
             group.keep_learners(|id| {
                 let (range, node) = (group.range, node_of(id));
-                view.part_of(range, node).is_some() && view.replica_id(range, node) == id
+                view.replica_role(range, node).is_some() && view.replica_id(range, node) == id
             });
             if let Some(current) = view.moves(group.range).current {
-                self.carry_on_move(group, view, current, &wanted);
+                self.advance_move(group, view, current, &wanted);
                 continue;
             }
             let mut new = wanted.difference(&voters).map(|id| node_of(*id));
-            let is_due = is_halfway || wanted != voters || group.has_strays();
-            if is_due && new.all(|node| self.inbound.heard_lately(node)) {
-                group.begin_change(wanted);
+            let is_due = is_halfway || wanted != voters || group.has_unneeded_learners();
+            if is_due && new.all(|node| self.inbound.is_alive(node)) {
+                group.start_membership_change(wanted);
             }
         }
     }

@@ -25,7 +25,7 @@ pub(crate) struct WritePauses {
 
 impl WritePauses {
     /// Records the range's last change. Called in every maintenance round. `history` is in microseconds.
-    pub(crate) fn note(&mut self, last_change: Revision, history: u64) {
+    pub(crate) fn record(&mut self, last_change: Revision, history: u64) {
         let before = std::mem::replace(&mut self.last_change, last_change);
         let shortest = PAUSE_MIN_MICROSECONDS.max(history / PAUSES_MAX);
         if !before.is_none() && last_change.0.saturating_sub(before.0) >= shortest {
@@ -51,10 +51,10 @@ mod tests {
     }
 
     #[test]
-    fn the_floor_waits_at_a_pause_until_its_end_is_old() {
+    fn floor_stays_at_a_pause_until_it_leaves_the_history() {
         let mut pauses = WritePauses::default();
         for at in [0, 100, 101, 900, 900, 905] {
-            pauses.note(second(at), second(300).0);
+            pauses.record(second(at), second(300).0);
         }
         for (oldest, floor) in [(50, 50), (600, 101), (899, 101), (900, 900), (903, 903)] {
             assert_eq!(pauses.floor(second(oldest)), second(floor), "{oldest}");
@@ -62,10 +62,10 @@ mod tests {
     }
 
     #[test]
-    fn few_pauses_are_remembered() {
+    fn pause_count_is_bounded() {
         let mut pauses = WritePauses::default();
         for at in 1..1000 {
-            pauses.note(second(at * 10), second(320).0);
+            pauses.record(second(at * 10), second(320).0);
             assert!(pauses.pauses.len() as u64 <= PAUSES_MAX);
         }
     }

@@ -19,16 +19,16 @@ use quorate_storage::engine::{EngineError, ScanRequest, Version};
 use quorate_types::{KeyspaceOptions, Partitioning, Revision, stable_hash};
 use tokio::time::Instant;
 
-use crate::simulation::clients::within;
-use crate::simulation::world::{PATIENCE, Shared};
+use crate::simulation::clients::deadline_in;
+use crate::simulation::world::{RECOVERY_TIMEOUT, SharedWorld};
 
 const BANK: &str = "bank";
 pub const RANGES: u16 = 16;
 const ACCOUNTS: usize = 1_000;
 const BALANCE: u64 = 1_000;
-const WITHIN: Duration = Duration::from_millis(400);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(400);
 /// Maximum time for which a scan retries one range on different replicas.
-const PART_PATIENCE: Duration = Duration::from_secs(20);
+const PART_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum age of the revision that a historical scan reads at.
 const PAST_MAX_MICROSECONDS: u64 = 2_000_000;
 const WRITER_PAUSE_MAX_MICROSECONDS: u64 = 20_000;
@@ -38,21 +38,21 @@ type Row = (Bytes, u64, u64);
 
 /// The accounts by range, and the results of earlier reads.
 pub struct Bank {
-    world: Shared,
+    world: SharedWorld,
     accounts: Vec<Vec<String>>,
     stop: AtomicBool,
     /// The revision from which all accounts exist.
     opened: Revision,
     scans: AtomicU64,
-    read: Mutex<Read>,
+    history: Mutex<ReadHistory>,
 }
 
 /// Digests of earlier reads, by range and revision.
 #[derive(Default)]
-struct Read {
+struct ReadHistory {
     digests: HashMap<(usize, u64), u64>,
     /// The keys of `digests`, for random selection.
-    places: Vec<(usize, u64)>,
+    keys: Vec<(usize, u64)>,
 }
 
 fn number(value: &[u8]) -> u64 {
@@ -63,23 +63,23 @@ fn balance(amount: u64) -> Bytes {
     Bytes::copy_from_slice(&amount.to_be_bytes())
 }
 
-async fn create_keyspace(world: &Shared, replication: u8) {
+async fn create_keyspace(world: &SharedWorld, replication: u8) {
     let options = KeyspaceOptions {
         partitioning: Partitioning::Hash(RANGES),
         replication,
         ..KeyspaceOptions::default()
     };
-    let deadline = within(PATIENCE);
+    let deadline = deadline_in(RECOVERY_TIMEOUT);
     let raft = world.raft(0).unwrap();
     raft.update_catalog(deadline, |base| with_keyspace(base, BANK, &options))
         .await
         .unwrap();
-    let known = || {
+    let is_known = || {
         let views = world.all().filter_map(|n| world.raft(n));
         let mut views = views.map(|raft| raft.catalog());
         views.all(|view| view.keyspace(BANK).is_some())
     };
-    while !known() {
+    while !is_known() {
         assert!(
             Instant::now() < deadline,
             "timed out waiting for the keyspace"
@@ -89,7 +89,7 @@ async fn create_keyspace(world: &Shared, replication: u8) {
 }
 
 /// Account names by range.
-fn accounts(world: &Shared) -> Vec<Vec<String>> {
+fn accounts(world: &SharedWorld) -> Vec<Vec<String>> {
     let catalog = world.raft(0).unwrap().catalog();
     let keyspace = catalog.keyspace(BANK).unwrap();
     let mut accounts: BTreeMap<u64, Vec<String>> = BTreeMap::new();
@@ -104,7 +104,7 @@ fn accounts(world: &Shared) -> Vec<Vec<String>> {
 
 impl Bank {
     /// Opens all accounts with the same balance.
-    pub async fn open(world: &Shared, replication: u8) -> Arc<Bank> {
+    pub async fn open(world: &SharedWorld, replication: u8) -> Arc<Bank> {
         create_keyspace(world, replication).await;
         let mut bank = Bank {
             world: world.clone(),
@@ -112,12 +112,12 @@ impl Bank {
             stop: AtomicBool::new(false),
             opened: Revision::ZERO,
             scans: AtomicU64::new(0),
-            read: Mutex::default(),
+            history: Mutex::default(),
         };
         for names in &bank.accounts {
-            let deadline = within(PATIENCE);
+            let deadline = deadline_in(RECOVERY_TIMEOUT);
             loop {
-                if let Some(revision) = bank.pay_in(names).await {
+                if let Some(revision) = bank.open_accounts(names).await {
                     bank.opened = bank.opened.max(revision);
                     break;
                 }
@@ -129,29 +129,29 @@ impl Bank {
     }
 
     /// Opens the accounts of one range. Returns the revision of the write.
-    async fn pay_in(&self, names: &[String]) -> Option<Revision> {
+    async fn open_accounts(&self, names: &[String]) -> Option<Revision> {
         for node in self.world.all() {
-            let Some((group, _)) = self.place(node, &names[0]) else {
+            let Some((group, _)) = self.locate(node, &names[0]) else {
                 continue;
             };
-            let keys = names.iter().map(|name| self.place(node, name).unwrap().1);
+            let keys = names.iter().map(|name| self.locate(node, name).unwrap().1);
             let then = keys.map(|key| write(&key, BALANCE)).collect();
             let command = transaction(Vec::new(), then);
-            if let Ok(done) = group.propose(command, within(WITHIN)).await {
+            if let Ok(done) = group.propose(command, deadline_in(REQUEST_TIMEOUT)).await {
                 return Some(done.applied.revision);
             }
         }
         None
     }
 
-    fn place(&self, node: usize, name: &str) -> Option<(Arc<Group>, Bytes)> {
+    fn locate(&self, node: usize, name: &str) -> Option<(Arc<Group>, Bytes)> {
         self.world.group_of(node, BANK, name.as_bytes())
     }
 
     /// The leader of a range, according to any of its replicas.
     pub fn leader(&self, range: usize) -> Option<usize> {
         let name = &self.accounts[range][0];
-        let groups = self.world.all().filter_map(|node| self.place(node, name));
+        let groups = self.world.all().filter_map(|node| self.locate(node, name));
         let mut leaders = groups.filter_map(|(group, _)| group.leader());
         leaders.next().map(|id| id.0 as usize - 1)
     }
@@ -166,27 +166,28 @@ impl Bank {
         self.scans.load(Ordering::Relaxed)
     }
 
-    fn goes_on(&self) -> bool {
+    fn is_running(&self) -> bool {
         !self.stop.load(Ordering::Relaxed)
     }
 
     async fn pause(&self, microseconds_max: u64) {
-        let time = Duration::from_micros(self.world.roll(microseconds_max));
+        let time = Duration::from_micros(self.world.random_below(microseconds_max));
         tokio::time::sleep(time).await;
     }
 
     /// Repeatedly transfers money between two accounts of the same range.
-    pub async fn move_money(self: Arc<Self>) {
-        while self.goes_on() {
-            let range = self.world.roll(self.accounts.len() as u64) as usize;
+    pub async fn run_transfers(self: Arc<Self>) {
+        while self.is_running() {
+            let range = self.world.random_below(self.accounts.len() as u64) as usize;
             let names = &self.accounts[range];
-            let from = self.world.roll(names.len() as u64) as usize;
-            let to = (from + 1 + self.world.roll(names.len() as u64 - 1) as usize) % names.len();
+            let from = self.world.random_below(names.len() as u64) as usize;
+            let to =
+                (from + 1 + self.world.random_below(names.len() as u64 - 1) as usize) % names.len();
             let mut node = self.leader(range).unwrap_or(0);
             for _ in 0..3 {
                 match self.transfer(node, &names[from], &names[to]).await {
                     Ok(()) => {
-                        self.world.count_answer();
+                        self.world.count_completed();
                         break;
                     }
                     Err(ProposeError::NotLeader { hint: Some(leader) }) => {
@@ -201,25 +202,28 @@ impl Bank {
 
     async fn transfer(&self, node: usize, from: &str, to: &str) -> Result<(), ProposeError> {
         let stopped = || ProposeError::Stopped;
-        let (group, from) = self.place(node, from).ok_or_else(stopped)?;
-        let (_, to) = self.place(node, to).ok_or_else(stopped)?;
+        let (group, from) = self.locate(node, from).ok_or_else(stopped)?;
+        let (_, to) = self.locate(node, to).ok_or_else(stopped)?;
         let read = |key| group.table().get(key).ok().flatten().ok_or_else(stopped);
         let (payer, payee) = (read(&from)?, read(&to)?);
-        let amount = self.world.roll(number(&payer.value) + 1);
+        let amount = self.world.random_below(number(&payer.value) + 1);
         let compare = vec![unchanged(&from, &payer), unchanged(&to, &payee)];
         let then = vec![
             write(&from, number(&payer.value) - amount),
             write(&to, number(&payee.value) + amount),
         ];
         let command = transaction(compare, then);
-        group.propose(command, within(WITHIN)).await.map(drop)
+        group
+            .propose(command, deadline_in(REQUEST_TIMEOUT))
+            .await
+            .map(drop)
     }
 
     /// Repeatedly scans all ranges at one revision, and rereads one range of an earlier scan.
-    pub async fn scan_in_time(self: Arc<Self>) {
-        while self.goes_on() {
-            self.scan(self.some_time()).await;
-            if let Some((range, at)) = self.some_read() {
+    pub async fn run_snapshot_scans(self: Arc<Self>) {
+        while self.is_running() {
+            self.scan(self.random_revision()).await;
+            if let Some((range, at)) = self.random_earlier_read() {
                 self.read_range(range, at).await;
             }
             self.pause(SCAN_PAUSE_MAX_MICROSECONDS).await;
@@ -227,20 +231,20 @@ impl Bank {
     }
 
     /// A past revision, or the current time on a random node, whose clock may be ahead of all others.
-    fn some_time(&self) -> Revision {
+    fn random_revision(&self) -> Revision {
         let now = self.world.clock(self.world.any_node()).now().0;
-        let at = match self.world.roll(3) {
-            0 => now - self.world.roll(PAST_MAX_MICROSECONDS),
+        let at = match self.world.random_below(3) {
+            0 => now - self.world.random_below(PAST_MAX_MICROSECONDS),
             _ => now,
         };
         self.opened.max(Revision(at))
     }
 
-    fn some_read(&self) -> Option<(usize, Revision)> {
-        let read = self.read.lock();
-        let which = self.world.roll((read.places.len() as u64).max(1)) as usize;
-        let place = read.places.get(which)?;
-        Some((place.0, Revision(place.1)))
+    fn random_earlier_read(&self) -> Option<(usize, Revision)> {
+        let read = self.history.lock();
+        let index = self.world.random_below((read.keys.len() as u64).max(1)) as usize;
+        let key = read.keys.get(index)?;
+        Some((key.0, Revision(key.1)))
     }
 
     async fn scan(&self, at: Revision) {
@@ -256,20 +260,24 @@ impl Bank {
                 .report_violation(format!("at {at} the total is {total}"));
         }
         self.scans.fetch_add(1, Ordering::Relaxed);
-        self.world.count_answer();
+        self.world.count_completed();
     }
 
     /// One range's total at a revision, from the first replica that can serve it.
     async fn read_range(&self, range: usize, at: Revision) -> Option<u64> {
-        let deadline = within(PART_PATIENCE);
-        while self.goes_on() && Instant::now() < deadline {
+        let deadline = deadline_in(PART_TIMEOUT);
+        while self.is_running() && Instant::now() < deadline {
             let node = self.world.any_node();
-            let Some((group, _)) = self.place(node, &self.accounts[range][0]) else {
+            let Some((group, _)) = self.locate(node, &self.accounts[range][0]) else {
                 // The node is down or has no replica of the range.
                 tokio::time::sleep(Duration::from_micros(100)).await;
                 continue;
             };
-            if group.close_at(at, within(WITHIN)).await.is_err() {
+            if group
+                .close_at(at, deadline_in(REQUEST_TIMEOUT))
+                .await
+                .is_err()
+            {
                 self.pause(SCAN_PAUSE_MAX_MICROSECONDS).await;
                 continue;
             }
@@ -296,9 +304,9 @@ impl Bank {
             ));
         }
         let digest = digest(rows);
-        let mut read = self.read.lock();
+        let mut read = self.history.lock();
         match read.digests.insert((range, at.0), digest) {
-            None => read.places.push((range, at.0)),
+            None => read.keys.push((range, at.0)),
             Some(before) if before == digest => {}
             Some(_) => self.world.report_violation(format!(
                 "node {node}, range {range} changed at closed revision {at}: now {rows:?}"

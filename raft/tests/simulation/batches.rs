@@ -5,33 +5,36 @@ use std::time::Duration;
 use futures::future::join_all;
 use tokio::time::Instant;
 
-use crate::simulation::clients::{put, within};
-use crate::simulation::world::{PATIENCE, Settings, Shared, run_all};
+use crate::simulation::clients::{deadline_in, put};
+use crate::simulation::world::{RECOVERY_TIMEOUT, Settings, SharedWorld, run_all};
 
 const PUTS: u64 = 20;
 
 /// Runs writers that sleep randomly before each put. Returns the leader's syncs per 100 puts, and the mean
 /// put latency.
-async fn write(world: &Shared, writers: u64) -> (u64, Duration) {
+async fn write(world: &SharedWorld, writers: u64) -> (u64, Duration) {
     let leader = world.await_leader().await;
     let (group, key) = world.group_of(leader, "default", b"key").unwrap();
     let syncs = || world.raft(leader).unwrap().log().stats().syncs;
     let before = syncs();
     let writer = async |_| {
-        let mut took = Duration::ZERO;
+        let mut latency = Duration::ZERO;
         for _ in 0..PUTS {
-            tokio::time::sleep(Duration::from_millis(world.roll(8))).await;
-            let began = Instant::now();
-            let proposed = group.propose(put(key.clone(), "value".into()), within(PATIENCE));
+            tokio::time::sleep(Duration::from_millis(world.random_below(8))).await;
+            let started = Instant::now();
+            let proposed = group.propose(
+                put(key.clone(), "value".into()),
+                deadline_in(RECOVERY_TIMEOUT),
+            );
             proposed.await.unwrap();
-            took += began.elapsed();
-            world.count_answer();
+            latency += started.elapsed();
+            world.count_completed();
         }
-        took
+        latency
     };
-    let took: Duration = join_all((0..writers).map(writer)).await.into_iter().sum();
+    let latency: Duration = join_all((0..writers).map(writer)).await.into_iter().sum();
     let puts = writers * PUTS;
-    ((syncs() - before) * 100 / puts, took / puts as u32)
+    ((syncs() - before) * 100 / puts, latency / puts as u32)
 }
 
 #[test]
@@ -45,12 +48,14 @@ fn many_writers_share_the_leaders_syncs() {
     };
     let name = "many_writers_share_the_leaders_syncs";
     run_all(name, 2, &settings, |world| async move {
-        let (_, alone) = write(&world, 1).await;
-        let (syncs, took) = write(&world, 64).await;
-        println!("{syncs} syncs per 100 puts, latency {took:?}, with a single writer {alone:?}");
+        let (_, single_writer_latency) = write(&world, 1).await;
+        let (syncs, latency) = write(&world, 64).await;
+        println!(
+            "{syncs} syncs per 100 puts, latency {latency:?}, with a single writer {single_writer_latency:?}"
+        );
         // Without batching there are 16 syncs.
-        if syncs > 6 || took > 2 * alone {
-            world.report_violation(format!("{syncs} syncs per 100 puts, latency {took:?}"));
+        if syncs > 6 || latency > 2 * single_writer_latency {
+            world.report_violation(format!("{syncs} syncs per 100 puts, latency {latency:?}"));
         }
     });
 }

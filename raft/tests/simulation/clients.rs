@@ -14,15 +14,15 @@ use quorate_storage::engine::{EngineError, ScanRequest};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::simulation::world::{PATIENCE, Shared, World};
+use crate::simulation::world::{RECOVERY_TIMEOUT, SharedWorld, World};
 
-const WITHIN: Duration = Duration::from_millis(400);
-/// Request timeouts lie between this and [`WITHIN`], so that some clients quickly retry on another node.
-const WITHIN_MIN: Duration = Duration::from_millis(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(400);
+/// Request timeouts lie between this and [`REQUEST_TIMEOUT`], so that some clients quickly retry on another node.
+const REQUEST_TIMEOUT_MIN: Duration = Duration::from_millis(20);
 /// Values get less than this much random padding, so that the engine and the log fill up.
 const VALUE_BYTES_MAX: u64 = 1_500;
 
-pub fn within(time: Duration) -> Instant {
+pub fn deadline_in(time: Duration) -> Instant {
     Instant::now() + time
 }
 
@@ -54,13 +54,13 @@ type Rows = Vec<(Bytes, u64)>;
 
 #[derive(Debug, Default)]
 struct Register {
-    tried: AtomicU64,
+    attempted: AtomicU64,
     acknowledged: AtomicU64,
 }
 
 /// The running writers and readers of a simulation.
 pub struct Clients {
-    world: Shared,
+    world: SharedWorld,
     registers: Arc<Vec<Register>>,
     stop: Arc<AtomicBool>,
     tasks: Vec<JoinHandle<()>>,
@@ -68,7 +68,7 @@ pub struct Clients {
 
 impl Clients {
     /// Starts one writer per register, and `readers` readers.
-    pub fn start(world: &Shared, registers: usize, readers: usize) -> Clients {
+    pub fn start(world: &SharedWorld, registers: usize, readers: usize) -> Clients {
         let mut clients = Clients {
             world: world.clone(),
             registers: Arc::new((0..registers).map(|_| Register::default()).collect()),
@@ -110,7 +110,7 @@ impl Clients {
 
     /// Checks that every running node serves linearizable reads again, with all acknowledged writes and no
     /// value that was never written, and that the nodes agree.
-    pub async fn settle(&self) {
+    pub async fn verify(&self) {
         let world = &self.world;
         let mut seen: Option<(usize, u64, Rows)> = None;
         for node in world.all().filter(|n| world.raft(*n).is_some()) {
@@ -119,10 +119,10 @@ impl Clients {
             };
             self.check_rows(node, &rows);
             match &seen {
-                Some((other, at, there)) if *at == index && *there != rows => {
+                Some((other, at, other_rows)) if *at == index && *other_rows != rows => {
                     let (node, other) = (node + 1, other + 1);
                     world.report_violation(format!(
-                        "nodes {other} and {node} differ at entry {index}: {there:?} and {rows:?}"
+                        "nodes {other} and {node} differ at entry {index}: {other_rows:?} and {rows:?}"
                     ));
                 }
                 Some(_) => {}
@@ -137,20 +137,23 @@ impl Clients {
     /// Waits until a node serves, and returns its applied index and its rows.
     async fn rows(&self, node: usize) -> Option<(u64, Rows)> {
         let world = &self.world;
-        let patience = if world.is_condemned(node) {
+        let timeout = if world.is_corrupt(node) {
             Duration::from_secs(3)
         } else {
-            PATIENCE
+            RECOVERY_TIMEOUT
         };
-        let deadline = within(patience);
+        let deadline = deadline_in(timeout);
         loop {
             if let Some(group) = world.group(node)
-                && group.read_barrier(within(WITHIN)).await.is_ok()
+                && group
+                    .read_barrier(deadline_in(REQUEST_TIMEOUT))
+                    .await
+                    .is_ok()
             {
                 let before = group.applied().index;
                 match all_rows(&group) {
                     Ok(rows) => return Some((before, rows)),
-                    Err(_) if world.is_condemned(node) => return None,
+                    Err(_) if world.is_corrupt(node) => return None,
                     Err(error) => {
                         world.report_violation(format!("node {}: {error}", node + 1));
                         return None;
@@ -158,7 +161,7 @@ impl Clients {
                 }
             }
             if Instant::now() > deadline {
-                if !world.is_condemned(node) {
+                if !world.is_corrupt(node) {
                     world.report_violation(format!("node {} does not serve at the end", node + 1));
                 }
                 return None;
@@ -168,14 +171,14 @@ impl Clients {
     }
 
     fn check_rows(&self, node: usize, rows: &[(Bytes, u64)]) {
-        for (which, register) in self.registers.iter().enumerate() {
-            let key = name(which);
+        for (index, register) in self.registers.iter().enumerate() {
+            let key = name(index);
             let found = rows.iter().find(|(k, _)| k.ends_with(key.as_bytes()));
-            let span = Span::now(register);
-            span.check(
+            let bound = ReadBound::now(register);
+            bound.check(
                 &self.world,
                 node,
-                which,
+                index,
                 found.map_or(0, |(_, v)| *v),
                 register,
             );
@@ -200,86 +203,86 @@ fn all_rows(group: &Group) -> Result<Rows, EngineError> {
 }
 
 /// The lower bound on the result of a read that starts now.
-struct Span {
-    least: u64,
+struct ReadBound {
+    min: u64,
 }
 
-impl Span {
-    fn now(register: &Register) -> Span {
-        Span {
-            least: register.acknowledged.load(Ordering::Relaxed),
+impl ReadBound {
+    fn now(register: &Register) -> ReadBound {
+        ReadBound {
+            min: register.acknowledged.load(Ordering::Relaxed),
         }
     }
 
-    fn check(&self, world: &World, node: usize, which: usize, seen: u64, register: &Register) {
-        let most = register.tried.load(Ordering::Relaxed);
+    fn check(&self, world: &World, node: usize, index: usize, seen: u64, register: &Register) {
+        let max = register.attempted.load(Ordering::Relaxed);
         let node = node + 1;
-        if seen < self.least {
-            let least = self.least;
+        if seen < self.min {
+            let min = self.min;
             world.report_violation(format!(
-                "node {node} lost or hid a write of register {which}: {seen}, not {least}"
+                "node {node} lost or hid a write of register {index}: {seen}, not {min}"
             ));
-        } else if seen > most {
+        } else if seen > max {
             world.report_violation(format!(
-                "node {node} has {seen} in register {which}, but the last attempted value is {most}"
+                "node {node} has {seen} in register {index}, but the last attempted value is {max}"
             ));
         }
     }
 }
 
 struct Client {
-    world: Shared,
+    world: SharedWorld,
     registers: Arc<Vec<Register>>,
     stop: Arc<AtomicBool>,
 }
 
 impl Client {
-    fn goes_on(&self) -> bool {
+    fn is_running(&self) -> bool {
         !self.stop.load(Ordering::Relaxed)
     }
 
     fn deadline(&self) -> Instant {
-        let patience = WITHIN.mul_f64(self.world.roll(100) as f64 / 100.0);
-        match self.world.roll(2) {
-            0 => within(WITHIN_MIN),
-            _ => within(WITHIN_MIN.max(patience)),
+        let timeout = REQUEST_TIMEOUT.mul_f64(self.world.random_below(100) as f64 / 100.0);
+        match self.world.random_below(2) {
+            0 => deadline_in(REQUEST_TIMEOUT_MIN),
+            _ => deadline_in(REQUEST_TIMEOUT_MIN.max(timeout)),
         }
     }
 
     async fn pause(&self, milliseconds_max: u64) {
-        let time = Duration::from_micros(self.world.roll(milliseconds_max * 1_000));
+        let time = Duration::from_micros(self.world.random_below(milliseconds_max * 1_000));
         tokio::time::sleep(time).await;
     }
 
-    async fn write(self, which: usize) {
-        let register = &self.registers[which];
+    async fn write(self, index: usize) {
+        let register = &self.registers[index];
         let mut node = self.world.any_node();
-        while self.goes_on() {
+        while self.is_running() {
             let value = register.acknowledged.load(Ordering::Relaxed);
-            let value = value.max(register.tried.load(Ordering::Relaxed)) + 1;
-            register.tried.store(value, Ordering::Relaxed);
-            self.put_until_told(which, value, &mut node).await;
+            let value = value.max(register.attempted.load(Ordering::Relaxed)) + 1;
+            register.attempted.store(value, Ordering::Relaxed);
+            self.put_with_retries(index, value, &mut node).await;
             self.pause(8).await;
         }
     }
 
     /// Retries on different nodes until the write succeeds or its outcome is unknown.
-    async fn put_until_told(&self, which: usize, value: u64, node: &mut usize) {
-        while self.goes_on() {
-            let key = name(which);
+    async fn put_with_retries(&self, index: usize, value: u64, node: &mut usize) {
+        while self.is_running() {
+            let key = name(index);
             let group = self.world.group_of(*node, "default", key.as_bytes());
-            let answer = match group {
+            let result = match group {
                 Some((group, key)) => {
                     let command = put(key, self.padded(value));
                     group.propose(command, self.deadline()).await
                 }
                 None => Err(ProposeError::Stopped),
             };
-            match answer {
+            match result {
                 Ok(_) => {
-                    let register = &self.registers[which];
+                    let register = &self.registers[index];
                     register.acknowledged.store(value, Ordering::Relaxed);
-                    self.world.count_answer();
+                    self.world.count_completed();
                     return;
                 }
                 Err(ProposeError::Unknown) => {
@@ -304,24 +307,27 @@ impl Client {
 
     fn padded(&self, value: u64) -> Bytes {
         let mut bytes = value.to_be_bytes().to_vec();
-        bytes.resize(8 + self.world.roll(VALUE_BYTES_MAX) as usize, value as u8);
+        bytes.resize(
+            8 + self.world.random_below(VALUE_BYTES_MAX) as usize,
+            value as u8,
+        );
         bytes.into()
     }
 
     async fn read(self) {
-        while self.goes_on() {
-            let which = self.world.roll(self.registers.len() as u64) as usize;
+        while self.is_running() {
+            let index = self.world.random_below(self.registers.len() as u64) as usize;
             let node = self.world.any_node();
-            let key = name(which);
+            let key = name(index);
             if let Some((group, key)) = self.world.group_of(node, "default", key.as_bytes()) {
-                let register = &self.registers[which];
-                let span = Span::now(register);
+                let register = &self.registers[index];
+                let bound = ReadBound::now(register);
                 if group.read_barrier(self.deadline()).await.is_ok() {
                     // A corruption error is acceptable, but a wrong value is not.
                     if let Ok(found) = group.table().get(&key) {
                         let seen = found.map_or(0, |v| number(&v.value));
-                        span.check(&self.world, node, which, seen, register);
-                        self.world.count_answer();
+                        bound.check(&self.world, node, index, seen, register);
+                        self.world.count_completed();
                     }
                 }
             }

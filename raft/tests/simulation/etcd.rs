@@ -22,12 +22,12 @@ use quorate_raft::machine::etcd::{EtcdOutcome, Revisions, key_value};
 use quorate_types::planted::Bug;
 use tokio::time::Instant;
 
-use crate::simulation::clients::within;
-use crate::simulation::world::{PATIENCE, Settings, Shared, must_be_found, run_all};
+use crate::simulation::clients::deadline_in;
+use crate::simulation::world::{RECOVERY_TIMEOUT, Settings, SharedWorld, assert_detected, run_all};
 
 const WRITERS: u64 = 6;
 const KEYS: u64 = 8;
-const WITHIN: Duration = Duration::from_millis(500);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// Minimum number of revisions that a compaction retains.
 const KEPT_REVISIONS: u64 = 40;
 
@@ -44,12 +44,12 @@ impl Ledger {
         acknowledged.last_key_value().map_or(0, |(last, _)| *last)
     }
 
-    fn acknowledge(&self, world: &Shared, revision: i64, key: Bytes, value: Option<Bytes>) {
+    fn acknowledge(&self, world: &SharedWorld, revision: i64, key: Bytes, value: Option<Bytes>) {
         let mut acknowledged = self.acknowledged.lock();
         if acknowledged.insert(revision, (key, value)).is_some() {
             world.report_violation(format!("revision {revision} was acknowledged twice"));
         }
-        world.count_answer();
+        world.count_completed();
     }
 }
 
@@ -57,12 +57,12 @@ fn key(number: u64) -> Bytes {
     Bytes::from(format!("key-{number}"))
 }
 
-fn prefix(world: &Shared, node: usize) -> Option<Bytes> {
+fn prefix(world: &SharedWorld, node: usize) -> Option<Bytes> {
     world.group_of(node, "default", b"").map(|(_, key)| key)
 }
 
 /// Proposes a request on the leader. Returns `None` if the outcome is unknown.
-async fn ask(world: &Shared, request: Request) -> Option<EtcdOutcome> {
+async fn propose(world: &SharedWorld, request: Request) -> Option<EtcdOutcome> {
     let node = world.leader()?;
     let command = Command {
         operation: Some(Operation::Etcd(EtcdCommand {
@@ -72,7 +72,10 @@ async fn ask(world: &Shared, request: Request) -> Option<EtcdOutcome> {
         })),
         ..Command::default()
     };
-    let proposed = world.group(node)?.propose(command, within(WITHIN)).await;
+    let proposed = world
+        .group(node)?
+        .propose(command, deadline_in(REQUEST_TIMEOUT))
+        .await;
     match proposed.ok()?.applied.outcome {
         ApplyOutcome::Etcd(outcome) => Some(*outcome),
         other => {
@@ -90,31 +93,31 @@ fn put(key: Bytes, value: Bytes) -> PutRequest {
     }
 }
 
-async fn change(world: &Shared, ledger: &Ledger, value: Bytes) {
-    let key = key(world.roll(KEYS));
-    match world.roll(8) {
+async fn change(world: &SharedWorld, ledger: &Ledger, value: Bytes) {
+    let key = key(world.random_below(KEYS));
+    match world.random_below(8) {
         0 => {
             let delete = DeleteRangeRequest {
                 key: key.clone(),
                 ..DeleteRangeRequest::default()
             };
-            let Some(outcome) = ask(world, Request::DeleteRange(delete)).await else {
+            let Some(outcome) = propose(world, Request::DeleteRange(delete)).await else {
                 return;
             };
-            if let Ok(Some(Response::ResponseDeleteRange(answer))) = outcome.answer
-                && answer.deleted > 0
+            if let Ok(Some(Response::ResponseDeleteRange(response))) = outcome.response
+                && response.deleted > 0
             {
                 ledger.acknowledge(world, outcome.revision, key, None);
             }
         }
         1 => {
-            let kept = world.roll(KEPT_REVISIONS) + KEPT_REVISIONS;
+            let kept = world.random_below(KEPT_REVISIONS) + KEPT_REVISIONS;
             let compact = CompactionRequest {
                 revision: ledger.last() - i64::try_from(kept).unwrap(),
                 physical: false,
             };
             // A repeated or too early compaction is rejected.
-            ask(world, Request::Compact(compact)).await;
+            propose(world, Request::Compact(compact)).await;
         }
         2 | 3 => {
             let guard = Compare {
@@ -123,26 +126,26 @@ async fn change(world: &Shared, ledger: &Ledger, value: Bytes) {
                 target_union: Some(TargetUnion::Version(0)),
                 ..Compare::default()
             };
-            let made = request_op::Request::RequestPut(put(key.clone(), value.clone()));
+            let put_request = request_op::Request::RequestPut(put(key.clone(), value.clone()));
             let txn = TxnRequest {
                 compare: vec![guard],
                 success: vec![RequestOp {
-                    request: Some(made),
+                    request: Some(put_request),
                 }],
                 failure: Vec::new(),
             };
-            let Some(outcome) = ask(world, Request::Txn(txn)).await else {
+            let Some(outcome) = propose(world, Request::Txn(txn)).await else {
                 return;
             };
-            if let Ok(Some(Response::ResponseTxn(answer))) = outcome.answer
-                && answer.succeeded
+            if let Ok(Some(Response::ResponseTxn(response))) = outcome.response
+                && response.succeeded
             {
                 ledger.acknowledge(world, outcome.revision, key, Some(value));
             }
         }
         _ => {
             let request = Request::Put(put(key.clone(), value.clone()));
-            if let Some(outcome) = ask(world, request).await {
+            if let Some(outcome) = propose(world, request).await {
                 ledger.acknowledge(world, outcome.revision, key, Some(value));
             }
         }
@@ -150,67 +153,71 @@ async fn change(world: &Shared, ledger: &Ledger, value: Bytes) {
 }
 
 /// Checks that a linearizable read on a random node sees every revision acknowledged before it.
-async fn look(world: &Shared, ledger: &Ledger) {
-    let least = ledger.last();
+async fn check_read(world: &SharedWorld, ledger: &Ledger) {
+    let acknowledged = ledger.last();
     let Some(group) = world.group(world.any_node()) else {
         return;
     };
-    if group.read_barrier(within(WITHIN)).await.is_ok() {
+    if group
+        .read_barrier(deadline_in(REQUEST_TIMEOUT))
+        .await
+        .is_ok()
+    {
         let seen = group.etcd(Revisions::current);
-        if seen < least {
+        if seen < acknowledged {
             world.report_violation(format!(
-                "read revision {seen} after {least} was acknowledged"
+                "read revision {seen} after {acknowledged} was acknowledged"
             ));
         }
-        world.count_answer();
+        world.count_completed();
     }
 }
 
-async fn write(world: Shared, ledger: Arc<Ledger>, writer: u64) {
+async fn write(world: SharedWorld, ledger: Arc<Ledger>, writer: u64) {
     let mut number = 0;
     while !ledger.stop.load(Ordering::Relaxed) {
         number += 1;
         change(&world, &ledger, Bytes::from(format!("{writer}-{number}"))).await;
-        look(&world, &ledger).await;
-        tokio::time::sleep(Duration::from_millis(1 + world.roll(20))).await;
+        check_read(&world, &ledger).await;
+        tokio::time::sleep(Duration::from_millis(1 + world.random_below(20))).await;
     }
 }
 
-async fn disturb(world: &Shared) {
-    tokio::time::sleep(Duration::from_millis(300 + world.roll(1_000))).await;
-    match world.roll(4) {
+async fn inject_fault(world: &SharedWorld) {
+    tokio::time::sleep(Duration::from_millis(300 + world.random_below(1_000))).await;
+    match world.random_below(4) {
         0 => world.all().for_each(|node| world.cut_power(node)),
         1 => world.isolate(world.leader().unwrap_or_default()),
         2 => world.cut_power(world.any_node()),
         _ => world.kill(world.leader().unwrap_or_default()),
     }
-    tokio::time::sleep(Duration::from_millis(world.roll(2_000))).await;
-    world.make_whole().await;
+    tokio::time::sleep(Duration::from_millis(world.random_below(2_000))).await;
+    world.heal_all().await;
 }
 
 /// Checks a replica's final state against the acknowledged changes.
-fn compare(world: &Shared, node: usize, group: &Group, ledger: &Ledger) {
+fn check_replica(world: &SharedWorld, node: usize, group: &Group, ledger: &Ledger) {
     let Some(prefix) = prefix(world, node) else {
         return world.report_violation(format!("node {node} lacks the keyspace"));
     };
     for (revision, (key, value)) in ledger.acknowledged.lock().iter() {
-        let (compacted, moment) =
-            group.etcd(|revisions| (revisions.compacted(), revisions.moment_of(*revision)));
+        let (compacted, log_revision) =
+            group.etcd(|revisions| (revisions.compacted(), revisions.to_log_revision(*revision)));
         if *revision < compacted {
             continue;
         }
-        let Ok(moment) = moment else {
+        let Ok(log_revision) = log_revision else {
             return world
                 .report_violation(format!("revision {revision} is unknown to node {node}"));
         };
         let stored: Bytes = [&prefix[..], &key[..]].concat().into();
-        let version = group.table().get_at(&stored, moment.0);
+        let version = group.table().get_at(&stored, log_revision.0);
         let shown = version
             .unwrap()
             .map(|version| key_value(key.clone(), version).unwrap());
-        let as_put = shown.as_ref().map(|row| (row.mod_revision, &row.value));
-        let wanted = value.as_ref().map(|value| (*revision, value));
-        if as_put != wanted {
+        let actual = shown.as_ref().map(|row| (row.mod_revision, &row.value));
+        let expected = value.as_ref().map(|value| (*revision, value));
+        if actual != expected {
             world.report_violation(format!(
                 "at revision {revision} node {node} shows {shown:?}, not {value:?}"
             ));
@@ -218,26 +225,26 @@ fn compare(world: &Shared, node: usize, group: &Group, ledger: &Ledger) {
     }
 }
 
-async fn etcd(world: Shared) {
+async fn etcd(world: SharedWorld) {
     let ledger = Arc::new(Ledger::default());
     let writers =
         (0..WRITERS).map(|writer| tokio::spawn(write(world.clone(), ledger.clone(), writer)));
     let writers: Vec<_> = writers.collect();
     for _ in 0..6 {
-        disturb(&world).await;
+        inject_fault(&world).await;
     }
     ledger.stop.store(true, Ordering::Relaxed);
     for writer in writers {
         writer.await.unwrap();
     }
-    world.make_whole().await;
-    let deadline = Instant::now() + PATIENCE;
+    world.heal_all().await;
+    let deadline = Instant::now() + RECOVERY_TIMEOUT;
     // A new leader may not yet have applied the entries that its predecessor acknowledged.
     let last = loop {
         let leader = world.await_leader().await;
         let group = world.group(leader);
         if let Some(group) = group
-            && let Ok(point) = group.read_barrier(within(WITHIN)).await
+            && let Ok(point) = group.read_barrier(deadline_in(REQUEST_TIMEOUT)).await
         {
             break point.index;
         }
@@ -257,24 +264,24 @@ async fn etcd(world: Shared) {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let mut counted = Vec::new();
+    let mut counters = Vec::new();
     for node in world.all() {
         let group = world.group(node).unwrap();
-        counted.push(group.etcd(|revisions| (revisions.current(), revisions.compacted())));
-        compare(&world, node, &group, &ledger);
+        counters.push(group.etcd(|revisions| (revisions.current(), revisions.compacted())));
+        check_replica(&world, node, &group, &ledger);
     }
-    if counted.iter().any(|count| *count != counted[0]) {
-        world.report_violation(format!("revision counters differ: {counted:?}"));
+    if counters.iter().any(|count| *count != counters[0]) {
+        world.report_violation(format!("revision counters differ: {counters:?}"));
     }
-    if counted[0].0 < ledger.last() || ledger.last() < 50 {
-        world.report_violation(format!("{} acknowledged of {counted:?}", ledger.last()));
+    if counters[0].0 < ledger.last() || ledger.last() < 50 {
+        world.report_violation(format!("{} acknowledged of {counters:?}", ledger.last()));
     }
 }
 
 #[test]
-fn acknowledged_revisions_of_an_etcd_keyspace_stay_what_they_were() {
+fn acknowledged_etcd_revisions_never_change() {
     run_all(
-        "acknowledged_revisions_of_an_etcd_keyspace_stay_what_they_were",
+        "acknowledged_etcd_revisions_never_change",
         8,
         &Settings::default(),
         etcd,
@@ -282,10 +289,10 @@ fn acknowledged_revisions_of_an_etcd_keyspace_stay_what_they_were() {
 }
 
 #[test]
-fn a_counter_that_is_not_stored_is_noticed() {
+fn unpersisted_revision_counter_is_detected() {
     let settings = Settings {
         planted: Bug::ForgetRevisions.into(),
         ..Settings::default()
     };
-    must_be_found(10, &settings, |violation| !violation.is_empty(), etcd);
+    assert_detected(10, &settings, |violation| !violation.is_empty(), etcd);
 }

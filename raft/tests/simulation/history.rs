@@ -6,16 +6,16 @@ use quorate_storage::engine::EngineError;
 use quorate_types::KeyspaceOptions;
 use tokio::time::Instant;
 
-use crate::simulation::clients::{put, within};
-use crate::simulation::world::{PATIENCE, Settings, Shared, run_all};
+use crate::simulation::clients::{deadline_in, put};
+use crate::simulation::world::{RECOVERY_TIMEOUT, Settings, SharedWorld, run_all};
 
 const KEYS: u64 = 20;
 const ROUNDS: u64 = 10;
 const VALUE_BYTES: usize = 500;
-const WITHIN: Duration = Duration::from_millis(400);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Overwrites a set of keys repeatedly. Returns the last revision of the first round.
-async fn overwrite(world: &Shared) -> u64 {
+async fn overwrite(world: &SharedWorld) -> u64 {
     let mut first = 0;
     for round in 0..ROUNDS {
         for key in 0..KEYS {
@@ -28,14 +28,14 @@ async fn overwrite(world: &Shared) -> u64 {
     first
 }
 
-async fn put_one(world: &Shared, key: &str, round: u64) -> u64 {
-    let deadline = within(PATIENCE);
+async fn put_one(world: &SharedWorld, key: &str, round: u64) -> u64 {
+    let deadline = deadline_in(RECOVERY_TIMEOUT);
     loop {
         let node = world.await_leader().await;
         let (group, key) = world.group_of(node, "default", key.as_bytes()).unwrap();
         let command = put(key, vec![round as u8; VALUE_BYTES].into());
-        if let Ok(done) = group.propose(command, within(WITHIN)).await {
-            world.count_answer();
+        if let Ok(done) = group.propose(command, deadline_in(REQUEST_TIMEOUT)).await {
+            world.count_completed();
             return done.applied.revision.0;
         }
         assert!(Instant::now() < deadline, "timed out retrying a put");
@@ -43,7 +43,7 @@ async fn put_one(world: &Shared, key: &str, round: u64) -> u64 {
 }
 
 /// Total blocks and bytes of old versions in the files of all nodes.
-fn stored(world: &Shared) -> (u64, u64) {
+fn stored(world: &SharedWorld) -> (u64, u64) {
     let rafts = world.all().map(|node| world.raft(node).unwrap());
     let sizes = rafts.map(|raft| raft.engine().stored_history().unwrap());
     sizes.fold((0, 0), |(blocks, bytes), size| {
@@ -51,14 +51,18 @@ fn stored(world: &Shared) -> (u64, u64) {
     })
 }
 
-/// Waits until the stored history satisfies `holds`.
-async fn await_stored(world: &Shared, what: &str, holds: impl Fn((u64, u64)) -> bool) {
-    let deadline = within(PATIENCE);
-    while !holds(stored(world)) {
+/// Waits until the stored history satisfies `predicate`.
+async fn await_stored(
+    world: &SharedWorld,
+    description: &str,
+    predicate: impl Fn((u64, u64)) -> bool,
+) {
+    let deadline = deadline_in(RECOVERY_TIMEOUT);
+    while !predicate(stored(world)) {
         if Instant::now() > deadline {
             let (blocks, bytes) = stored(world);
             world.report_violation(format!(
-                "not {what}: {blocks} blocks of old versions in {bytes} bytes"
+                "not {description}: {blocks} blocks of old versions in {bytes} bytes"
             ));
             return;
         }
@@ -67,7 +71,7 @@ async fn await_stored(world: &Shared, what: &str, holds: impl Fn((u64, u64)) -> 
 }
 
 /// Checks the result of a read at revision `at` on each node.
-fn read_at(world: &Shared, at: u64, is_right: impl Fn(Result<u8, EngineError>) -> bool) {
+fn read_at(world: &SharedWorld, at: u64, is_right: impl Fn(Result<u8, EngineError>) -> bool) {
     for node in world.all() {
         let (group, key) = world.group_of(node, "default", b"key-0").unwrap();
         let found = group.table().get_at(&key, at).map(|v| v.unwrap().value[0]);
@@ -77,8 +81,8 @@ fn read_at(world: &Shared, at: u64, is_right: impl Fn(Result<u8, EngineError>) -
     }
 }
 
-async fn old_versions_leave(world: Shared) {
-    let begun = Instant::now();
+async fn collect_old_versions(world: SharedWorld) {
+    let started = Instant::now();
     let first = overwrite(&world).await;
     let superseded = world.all().count() as u64 * KEYS * (ROUNDS - 1);
     await_stored(&world, "flushed", |(_, bytes)| {
@@ -86,7 +90,7 @@ async fn old_versions_leave(world: Shared) {
     })
     .await;
     let history = KeyspaceOptions::default().history;
-    tokio::time::sleep_until(begun + history.mul_f64(0.9)).await;
+    tokio::time::sleep_until(started + history.mul_f64(0.9)).await;
     read_at(&world, first, |found| matches!(found, Ok(0)));
     // Writes have stopped. The range is quiesced, but must still collect garbage.
     tokio::time::sleep(history.mul_f64(0.2)).await;
@@ -97,12 +101,12 @@ async fn old_versions_leave(world: Shared) {
 }
 
 #[test]
-fn bytes_of_old_versions_go_when_the_history_has_passed() {
+fn old_versions_are_removed_after_retention() {
     let settings = Settings::default();
     run_all(
-        "bytes_of_old_versions_go_when_the_history_has_passed",
+        "old_versions_are_removed_after_retention",
         1,
         &settings,
-        old_versions_leave,
+        collect_old_versions,
     );
 }

@@ -3,22 +3,22 @@
 use std::time::Duration;
 
 use crate::simulation::clients::Clients;
-use crate::simulation::world::{Settings, Shared, run, run_all};
+use crate::simulation::world::{Settings, SharedWorld, run, run_all};
 
 /// Creates and heals partitions while clients write and read.
-async fn partitions(world: Shared) {
+async fn partitions(world: SharedWorld) {
     let mut clients = Clients::start(&world, 3, 3);
     for _ in 0..6 {
-        let pause = Duration::from_millis(world.roll(400));
+        let pause = Duration::from_millis(world.random_below(400));
         tokio::time::sleep(pause).await;
-        match world.roll(3) {
+        match world.random_below(3) {
             0 => world.network.heal(),
             _ => world.isolate(world.any_node()),
         }
     }
     world.network.heal();
     clients.stop().await;
-    clients.settle().await;
+    clients.verify().await;
 }
 
 #[test]
@@ -39,11 +39,11 @@ fn a_seed_replays_the_same_run() {
     let once = |seed| {
         let mut delivered = 0;
         let counted = &mut delivered;
-        let shown = run(seed, Settings::default(), async |world| {
+        let result = run(seed, Settings::default(), async |world| {
             partitions(world.clone()).await;
             *counted = world.network.delivered();
         });
-        (delivered, shown.answered)
+        (delivered, result.completed)
     };
     for seed in 100..103 {
         assert_eq!(once(seed), once(seed), "seed {seed} is not deterministic");

@@ -6,46 +6,48 @@ use std::time::Duration;
 use quorate_types::planted::Bug;
 
 use crate::simulation::clients::Clients;
-use crate::simulation::world::{Settings, Shared, Syncs, must_be_found, run_all};
+use crate::simulation::world::{Settings, SharedWorld, SyncMode, assert_detected, run_all};
 
 /// A scheduled power cut happens within this many mutating disk operations.
 const OPERATIONS_MAX: u64 = 40;
 /// Maximum time between the scheduled power cuts of different disks.
-const APART: Duration = Duration::from_millis(30);
+const CUT_SPREAD_MAX: Duration = Duration::from_millis(30);
 
 /// Cuts power to all nodes in the middle of disk operations.
-async fn cut_all(world: &Shared) {
+async fn cut_all_power(world: &SharedWorld) {
     if world.syncs_are_ignored() {
-        world.all().for_each(|n| world.disk(n).hold_back_from_now());
+        world
+            .all()
+            .for_each(|n| world.disk(n).drop_writes_from_now());
     }
     for node in world.all() {
         world
             .disk(node)
-            .fail_power_after(world.roll(OPERATIONS_MAX));
+            .fail_power_after(world.random_below(OPERATIONS_MAX));
     }
-    tokio::time::sleep(APART.mul_f64(world.roll(100) as f64 / 100.0)).await;
+    tokio::time::sleep(CUT_SPREAD_MAX.mul_f64(world.random_below(100) as f64 / 100.0)).await;
     world.all().for_each(|node| world.cut_power(node));
 }
 
-async fn cuts(world: Shared) {
+async fn power_cuts(world: SharedWorld) {
     let mut clients = Clients::start(&world, 4, 2);
     for _ in 0..4 {
-        tokio::time::sleep(Duration::from_millis(50 + world.roll(400))).await;
-        if world.roll(3) == 0 {
+        tokio::time::sleep(Duration::from_millis(50 + world.random_below(400))).await;
+        if world.random_below(3) == 0 {
             let node = world.any_node();
             world
                 .disk(node)
-                .fail_power_after(world.roll(OPERATIONS_MAX));
-            tokio::time::sleep(APART).await;
+                .fail_power_after(world.random_below(OPERATIONS_MAX));
+            tokio::time::sleep(CUT_SPREAD_MAX).await;
             world.cut_power(node);
-            tokio::time::sleep(Duration::from_millis(world.roll(200))).await;
+            tokio::time::sleep(Duration::from_millis(world.random_below(200))).await;
         } else {
-            cut_all(&world).await;
+            cut_all_power(&world).await;
         }
-        world.make_whole().await;
+        world.heal_all().await;
     }
     clients.stop().await;
-    clients.settle().await;
+    clients.verify().await;
 }
 
 #[test]
@@ -55,7 +57,7 @@ fn acknowledged_writes_survive_power_cuts() {
         "acknowledged_writes_survive_power_cuts",
         25,
         &settings,
-        cuts,
+        power_cuts,
     );
 }
 
@@ -63,7 +65,7 @@ fn is_lost_write(violation: &str) -> bool {
     violation.contains("lost or hid a write")
 }
 
-fn with_syncs(syncs: Syncs) -> Settings {
+fn with_syncs(syncs: SyncMode) -> Settings {
     Settings {
         syncs,
         ..Settings::default()
@@ -74,24 +76,24 @@ fn with_syncs(syncs: Syncs) -> Settings {
 /// survives, the log detects the gap and reports corruption. The usual symptom is therefore a node that fails
 /// to start, which masks any lost writes.
 #[test]
-fn disks_that_never_sync_are_noticed() {
+fn disks_that_never_sync_are_detected() {
     let is_found = |violation: &str| is_lost_write(violation) || violation.contains("damaged");
-    must_be_found(20, &with_syncs(Syncs::Never), is_found, cuts);
+    assert_detected(20, &with_syncs(SyncMode::Never), is_found, power_cuts);
 }
 
 /// A cache that ignores syncs but writes back in order loses the whole tail of the log, without a trace. The
 /// lost writes must then be detected by the check that all other tests here rely on.
 #[test]
-fn writes_that_were_never_synced_are_missed() {
-    must_be_found(20, &with_syncs(Syncs::Late), is_lost_write, cuts);
+fn lost_unsynced_writes_are_detected() {
+    assert_detected(20, &with_syncs(SyncMode::Late), is_lost_write, power_cuts);
 }
 
 #[test]
-fn acknowledging_before_a_majority_is_noticed() {
+fn acknowledging_before_a_majority_is_detected() {
     let planted = Bug::AcknowledgeBeforeMajority.into();
     let settings = Settings {
         planted,
         ..Settings::default()
     };
-    must_be_found(20, &settings, is_lost_write, cuts);
+    assert_detected(20, &settings, is_lost_write, power_cuts);
 }

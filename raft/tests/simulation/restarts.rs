@@ -6,8 +6,8 @@ use quorate_cluster::catalog::with_keyspace;
 use quorate_types::{KeyspaceOptions, Partitioning};
 use tokio::time::{Instant, sleep};
 
-use crate::simulation::clients::{put, within};
-use crate::simulation::world::{PATIENCE, Settings, Shared, id_of, run_all};
+use crate::simulation::clients::{deadline_in, put};
+use crate::simulation::world::{RECOVERY_TIMEOUT, Settings, SharedWorld, node_id, run_all};
 
 const RESTARTS: usize = 3;
 /// Writes after each restart.
@@ -15,13 +15,13 @@ const PUTS: usize = 20;
 /// Well above an election, and well above the time after which a range quiesces.
 const CATCH_UP_MAX: Duration = Duration::from_secs(10);
 
-async fn rolling_restarts(world: Shared) {
+async fn rolling_restarts(world: SharedWorld) {
     world.await_leader().await;
     let options = KeyspaceOptions {
         partitioning: Partitioning::Hash(8),
         ..KeyspaceOptions::default()
     };
-    let (raft, deadline) = (world.raft(0).unwrap(), within(PATIENCE));
+    let (raft, deadline) = (world.raft(0).unwrap(), deadline_in(RECOVERY_TIMEOUT));
     let created = raft.update_catalog(deadline, |base| with_keyspace(base, "idle", &options));
     created.await.unwrap();
     drop(raft);
@@ -29,28 +29,31 @@ async fn rolling_restarts(world: Shared) {
     for restart in 0..RESTARTS {
         let node = restart % 3;
         let peer = world.raft((node + 1) % 3).unwrap();
-        world.raft(node).unwrap().hand_over().await;
+        world.raft(node).unwrap().transfer_leaderships().await;
         sleep(Duration::from_secs(1)).await;
         world.kill(node);
         // No append reaches the restarted node until its leaders have quiesced, if they do.
         for other in world.all().filter(|other| *other != node) {
-            world.network.cut(id_of(other), id_of(node));
+            world.network.block(node_id(other), node_id(node));
         }
         world.restart(node).await.unwrap();
         sleep(Duration::from_secs(1)).await;
-        let deadline = within(Duration::from_secs(3));
+        let deadline = deadline_in(Duration::from_secs(3));
         let is_quiesced = || {
             peer.groups()
                 .iter()
-                .any(|it| it.is_leader() && it.is_quiet())
+                .any(|it| it.is_leader() && it.is_quiesced())
         };
         while !is_quiesced() && Instant::now() < deadline {
             sleep(Duration::from_millis(20)).await;
         }
         sleep(Duration::from_millis(20)).await;
         world.network.heal();
-        let (raft, deadline) = (world.raft(node).unwrap(), within(CATCH_UP_MAX));
-        while let Some(range) = raft.range_behind(within(Duration::from_secs(1))).await {
+        let (raft, deadline) = (world.raft(node).unwrap(), deadline_in(CATCH_UP_MAX));
+        while let Some(range) = raft
+            .find_lagging_range(deadline_in(Duration::from_secs(1)))
+            .await
+        {
             let seed = world.seed;
             assert!(Instant::now() < deadline, "seed {seed}: range {range}");
             sleep(Duration::from_millis(50)).await;
@@ -59,11 +62,11 @@ async fn rolling_restarts(world: Shared) {
             let leader = world.await_leader().await;
             let (group, key) = world.group_of(leader, "default", b"key").unwrap();
             if group
-                .propose(put(key, "value".into()), within(PATIENCE))
+                .propose(put(key, "value".into()), deadline_in(RECOVERY_TIMEOUT))
                 .await
                 .is_ok()
             {
-                world.count_answer();
+                world.count_completed();
             }
         }
     }

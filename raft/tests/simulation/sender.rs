@@ -11,60 +11,60 @@ use parking_lot::Mutex;
 use quorate_proto::internal::{CloseRequest, Command, Conditional, Write, command};
 use quorate_proto::v1::{Expect, expect::State};
 use quorate_raft::machine::{Applied, ApplyOutcome};
-use quorate_raft::{ProposeError, Proposed};
+use quorate_raft::{CommittedProposal, ProposeError};
 
-use crate::simulation::clients::{put, within};
-use crate::simulation::world::Shared;
+use crate::simulation::clients::{deadline_in, put};
+use crate::simulation::world::SharedWorld;
 
 /// Puts that one client has in flight at once.
 const PIPELINE: u64 = 12;
-const WITHIN: Duration = Duration::from_millis(250);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(250);
 /// Per this many attempts, one is disconnected before sending, one mid-request, and one is delayed.
-const ATTEMPTS_BETWEEN_CUTS: u64 = 20;
+const ATTEMPTS_PER_DISCONNECT: u64 = 20;
 /// Maximum time for a client to notice a disconnect.
-const CUT_MAX: Duration = Duration::from_millis(10);
+const DISCONNECT_DETECTION_MAX: Duration = Duration::from_millis(10);
 /// Maximum delay of a delayed request. By then its client has retried on another node.
-const HELD_UP_MAX: Duration = Duration::from_millis(500);
+const DELAY_MAX: Duration = Duration::from_millis(500);
 
 /// Operation counters, and the stop flag.
 #[derive(Default)]
 pub struct Progress {
     pub puts: AtomicU64,
     pub increments: AtomicU64,
-    pub cuts: AtomicU64,
+    pub disconnects: AtomicU64,
     pub stop: AtomicBool,
 }
 
 impl Progress {
-    fn goes_on(&self) -> bool {
+    fn is_running(&self) -> bool {
         !self.stop.load(Ordering::Relaxed)
     }
 }
 
-fn one_more(count: &AtomicU64) {
+fn bump(count: &AtomicU64) {
     count.fetch_add(1, Ordering::Relaxed);
 }
 
 /// The known outcome of a put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum PutOutcome {
     Applied(u64),
     /// Its request ID was closed before it was applied.
-    Never,
+    NotApplied,
     TooOld,
 }
 
 /// One client, and the reported outcomes of its puts.
 pub struct Sender {
-    world: Shared,
+    world: SharedWorld,
     client: u64,
     progress: Arc<Progress>,
     /// The node that responded last.
-    served: AtomicUsize,
-    pub fates: Mutex<BTreeMap<u64, Fate>>,
+    last_node: AtomicUsize,
+    pub outcomes: Mutex<BTreeMap<u64, PutOutcome>>,
 }
 
-fn named(client: u64, sequence: u64, first_tried: u64, command: Command) -> Command {
+fn with_request_id(client: u64, sequence: u64, first_tried: u64, command: Command) -> Command {
     Command {
         client,
         sequence,
@@ -74,13 +74,13 @@ fn named(client: u64, sequence: u64, first_tried: u64, command: Command) -> Comm
 }
 
 impl Sender {
-    pub fn new(world: &Shared, client: u64, progress: &Arc<Progress>) -> Arc<Sender> {
+    pub fn new(world: &SharedWorld, client: u64, progress: &Arc<Progress>) -> Arc<Sender> {
         Arc::new(Sender {
             world: world.clone(),
             client,
             progress: progress.clone(),
-            served: AtomicUsize::new(0),
-            fates: Mutex::default(),
+            last_node: AtomicUsize::new(0),
+            outcomes: Mutex::default(),
         })
     }
 
@@ -96,15 +96,15 @@ impl Sender {
         attempts: u64,
         make: impl Fn(Bytes) -> Command,
     ) -> Option<Applied> {
-        let mut node = match self.world.roll(4) {
+        let mut node = match self.world.random_below(4) {
             0 => self.world.any_node(),
-            _ => self.served.load(Ordering::Relaxed),
+            _ => self.last_node.load(Ordering::Relaxed),
         };
         for _ in 0..attempts {
-            let twice = self.world.roll(4) == 0;
-            let (first, second) = tokio::join!(self.once(node, key, &make), async {
+            let twice = self.world.random_below(4) == 0;
+            let (first, second) = tokio::join!(self.try_once(node, key, &make), async {
                 if twice {
-                    self.once(self.world.any_node(), key, &make).await.ok()
+                    self.try_once(self.world.any_node(), key, &make).await.ok()
                 } else {
                     None
                 }
@@ -113,7 +113,7 @@ impl Sender {
                 self.compare(key, &one.applied, &other.applied);
             }
             if first.is_ok() {
-                self.served.store(node, Ordering::Relaxed);
+                self.last_node.store(node, Ordering::Relaxed);
             }
             match (first, second) {
                 (Ok(done), _) | (Err(_), Some(done)) => return Some(done.applied),
@@ -122,7 +122,7 @@ impl Sender {
                 }
                 (Err(_), None) => node = self.world.any_node(),
             }
-            let pause = Duration::from_micros(self.world.roll(20_000));
+            let pause = Duration::from_micros(self.world.random_below(20_000));
             tokio::time::sleep(pause).await;
         }
         None
@@ -130,37 +130,43 @@ impl Sender {
 
     /// Makes one attempt. The connection may break before or during the request, or the request may be
     /// delayed until the client has stopped waiting.
-    async fn once(
+    async fn try_once(
         &self,
         node: usize,
         key: &str,
         make: &impl Fn(Bytes) -> Command,
-    ) -> Result<Proposed, ProposeError> {
+    ) -> Result<CommittedProposal, ProposeError> {
         let Some((group, key)) = self.world.group_of(node, "default", key.as_bytes()) else {
             return Err(ProposeError::Stopped);
         };
         let command = make(key);
-        let (held_up, noticed) = match self.world.roll(ATTEMPTS_BETWEEN_CUTS) {
-            0 => return self.lost(),
-            1 => (Duration::ZERO, self.some(CUT_MAX)),
-            2 => (self.some(HELD_UP_MAX), self.some(CUT_MAX)),
-            _ => return group.propose(command, within(WITHIN)).await,
+        let (delay, noticed) = match self.world.random_below(ATTEMPTS_PER_DISCONNECT) {
+            0 => return self.disconnect(),
+            1 => (
+                Duration::ZERO,
+                self.random_duration(DISCONNECT_DETECTION_MAX),
+            ),
+            2 => (
+                self.random_duration(DELAY_MAX),
+                self.random_duration(DISCONNECT_DETECTION_MAX),
+            ),
+            _ => return group.propose(command, deadline_in(REQUEST_TIMEOUT)).await,
         };
         tokio::spawn(async move {
-            tokio::time::sleep(held_up).await;
-            group.propose(command, within(WITHIN)).await
+            tokio::time::sleep(delay).await;
+            group.propose(command, deadline_in(REQUEST_TIMEOUT)).await
         });
         tokio::time::sleep(noticed).await;
-        self.lost()
+        self.disconnect()
     }
 
-    fn lost(&self) -> Result<Proposed, ProposeError> {
-        one_more(&self.progress.cuts);
+    fn disconnect(&self) -> Result<CommittedProposal, ProposeError> {
+        bump(&self.progress.disconnects);
         Err(ProposeError::Unknown)
     }
 
-    fn some(&self, longest: Duration) -> Duration {
-        longest.mul_f64(self.world.roll(1_000) as f64 / 1_000.0)
+    fn random_duration(&self, max: Duration) -> Duration {
+        max.mul_f64(self.world.random_below(1_000) as f64 / 1_000.0)
     }
 
     /// Checks that two responses for the same request ID report the same commit.
@@ -172,17 +178,17 @@ impl Sender {
         }
     }
 
-    fn note(&self, sequence: u64, fate: Fate) {
-        let mut fates = self.fates.lock();
-        let before = fates.get(&sequence).copied();
-        match (before, fate) {
-            (None | Some(Fate::TooOld), _) => drop(fates.insert(sequence, fate)),
-            (Some(_), Fate::TooOld) => {}
-            (Some(before), _) if before == fate => {}
+    fn record(&self, sequence: u64, outcome: PutOutcome) {
+        let mut outcomes = self.outcomes.lock();
+        let before = outcomes.get(&sequence).copied();
+        match (before, outcome) {
+            (None | Some(PutOutcome::TooOld), _) => drop(outcomes.insert(sequence, outcome)),
+            (Some(_), PutOutcome::TooOld) => {}
+            (Some(before), _) if before == outcome => {}
             (Some(before), _) => {
                 let key = self.key(sequence);
                 self.world
-                    .report_violation(format!("{key} was {before:?}, and is now {fate:?}"));
+                    .report_violation(format!("{key} was {before:?}, and is now {outcome:?}"));
             }
         }
     }
@@ -191,18 +197,19 @@ impl Sender {
     async fn put(self: Arc<Self>, sequence: u64, attempts: u64) {
         let first_tried = self.world.clock_now();
         let value = Bytes::from(vec![sequence as u8; 600]);
-        let make = |key| named(self.client, sequence, first_tried, put(key, value.clone()));
+        let make =
+            |key| with_request_id(self.client, sequence, first_tried, put(key, value.clone()));
         let key = self.key(sequence);
         match self.send(&key, attempts, make).await {
-            Some(applied) => self.note(sequence, fate_of_put(&applied)),
-            None => self.ask(sequence).await,
+            Some(applied) => self.record(sequence, put_outcome(&applied)),
+            None => self.query_outcome(sequence).await,
         }
-        self.world.count_answer();
+        self.world.count_completed();
     }
 
-    async fn ask(&self, sequence: u64) {
-        let answer = self.close(&self.key(sequence), sequence).await;
-        self.note(sequence, fate_of_put(&answer));
+    async fn query_outcome(&self, sequence: u64) {
+        let response = self.close(&self.key(sequence), sequence).await;
+        self.record(sequence, put_outcome(&response));
     }
 
     /// Queries the outcome of a write, which closes its request ID.
@@ -216,13 +223,13 @@ impl Sender {
             operation: Some(command::Operation::CloseRequest(request.clone())),
             ..Command::default()
         };
-        let answer = self.send(key, u64::MAX, make).await;
-        answer.expect("attempts are unlimited")
+        let response = self.send(key, u64::MAX, make).await;
+        response.expect("attempts are unlimited")
     }
 
     /// Most writes are retried until they get a response. The rest are tried once and then queried.
     fn attempts(&self) -> u64 {
-        match self.world.roll(6) {
+        match self.world.random_below(6) {
             0 => 1,
             _ => u64::MAX,
         }
@@ -230,27 +237,27 @@ impl Sender {
 
     /// Sends a pipeline of new puts, mixed with late duplicates of old ones.
     pub async fn run(self: Arc<Self>) {
-        let mut under_way = tokio::task::JoinSet::new();
+        let mut in_flight = tokio::task::JoinSet::new();
         let mut next = 1;
-        while self.progress.goes_on() {
-            let late = next > 2 && self.world.roll(10) == 0;
+        while self.progress.is_running() {
+            let late = next > 2 && self.world.random_below(10) == 0;
             let sequence = if late {
-                1 + self.world.roll(next - 1)
+                1 + self.world.random_below(next - 1)
             } else {
                 next
             };
             if !late {
                 next += 1;
-                one_more(&self.progress.puts);
+                bump(&self.progress.puts);
             }
             let attempts = self.attempts();
-            under_way.spawn(self.clone().put(sequence, attempts));
-            while under_way.len() as u64 >= PIPELINE {
-                under_way.join_next().await.unwrap().unwrap();
+            in_flight.spawn(self.clone().put(sequence, attempts));
+            while in_flight.len() as u64 >= PIPELINE {
+                in_flight.join_next().await.unwrap().unwrap();
             }
-            tokio::time::sleep(Duration::from_micros(self.world.roll(4_000))).await;
+            tokio::time::sleep(Duration::from_micros(self.world.random_below(4_000))).await;
         }
-        while let Some(done) = under_way.join_next().await {
+        while let Some(done) = in_flight.join_next().await {
             done.unwrap();
         }
     }
@@ -260,12 +267,12 @@ impl Sender {
     pub async fn count(self: Arc<Self>) -> (u64, u64) {
         let (mut done, mut unknown, mut sequence) = (0, 0, 0);
         let mut expected = 0;
-        while self.progress.goes_on() {
+        while self.progress.is_running() {
             sequence += 1;
             match self.increment(sequence, expected).await {
                 Some(true) => {
                     done += 1;
-                    one_more(&self.progress.increments);
+                    bump(&self.progress.increments);
                     expected += 1;
                 }
                 Some(false) => expected = self.counter().await,
@@ -274,7 +281,7 @@ impl Sender {
                     expected = self.counter().await;
                 }
             }
-            self.world.count_answer();
+            self.world.count_completed();
         }
         (done, unknown)
     }
@@ -283,20 +290,21 @@ impl Sender {
     /// if that can no longer be determined.
     async fn increment(&self, sequence: u64, expected: u64) -> Option<bool> {
         let first_tried = self.world.clock_now();
-        let make = |key| named(self.client, sequence, first_tried, increment(key, expected));
-        let answer = match self.send("counter", self.attempts(), make).await {
+        let make =
+            |key| with_request_id(self.client, sequence, first_tried, increment(key, expected));
+        let response = match self.send("counter", self.attempts(), make).await {
             Some(applied) => applied,
             None => self.close("counter", sequence).await,
         };
-        match answer.outcome {
+        match response.outcome {
             ApplyOutcome::Compared { succeeded, .. }
-            | ApplyOutcome::Remembered {
+            | ApplyOutcome::Deduplicated {
                 succeeded,
                 closed: false,
                 ..
             } => Some(succeeded),
             ApplyOutcome::Refused(_) => None,
-            ApplyOutcome::Remembered { closed: true, .. } => Some(false),
+            ApplyOutcome::Deduplicated { closed: true, .. } => Some(false),
             other => panic!("unexpected outcome of an increment: {other:?}"),
         }
     }
@@ -306,7 +314,10 @@ impl Sender {
         loop {
             let node = self.world.any_node();
             if let Some((group, key)) = self.world.group_of(node, "default", b"counter")
-                && group.read_barrier(within(WITHIN)).await.is_ok()
+                && group
+                    .read_barrier(deadline_in(REQUEST_TIMEOUT))
+                    .await
+                    .is_ok()
             {
                 let found = group.table().get(&key).unwrap();
                 return found.map_or(0, |v| number(&v.value));
@@ -320,11 +331,11 @@ fn number(value: &[u8]) -> u64 {
     u64::from_be_bytes(value.try_into().unwrap())
 }
 
-fn fate_of_put(applied: &Applied) -> Fate {
+fn put_outcome(applied: &Applied) -> PutOutcome {
     match &applied.outcome {
-        ApplyOutcome::Remembered { closed: true, .. } => Fate::Never,
-        ApplyOutcome::Refused(_) => Fate::TooOld,
-        _ => Fate::Applied(applied.revision.0),
+        ApplyOutcome::Deduplicated { closed: true, .. } => PutOutcome::NotApplied,
+        ApplyOutcome::Refused(_) => PutOutcome::TooOld,
+        _ => PutOutcome::Applied(applied.revision.0),
     }
 }
 

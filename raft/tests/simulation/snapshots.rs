@@ -6,32 +6,36 @@ use quorate_cluster::transport::Class;
 use quorate_storage::disk::Disk;
 use tokio::time::Instant;
 
-use crate::simulation::clients::{put, within};
-use crate::simulation::world::{PATIENCE, Settings, Shared, folder, id_of, run_all};
+use crate::simulation::clients::{deadline_in, put};
+use crate::simulation::world::{RECOVERY_TIMEOUT, Settings, SharedWorld, dir, node_id, run_all};
 
-const WITHIN: Duration = Duration::from_millis(400);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(400);
 const VALUE_BYTES: usize = 2_000;
 /// Enough keys for a snapshot of several chunks.
 const KEYS: u64 = 900;
-const BREAKS: u64 = 4;
+const INTERRUPTIONS: u64 = 4;
 /// A transfer is interrupted within this time after its first chunk.
 const TRANSFER_MICROSECONDS: u64 = 20_000;
 /// Longer than a sender waits for a silent receiver.
-const BREAK: Duration = Duration::from_secs(35);
+const INTERRUPTION: Duration = Duration::from_secs(35);
 /// Messages per direction in a complete transfer.
 const MESSAGES: u64 = 10;
 /// Maximum duration of a transfer that loses one message.
-const PROMPTLY: Duration = Duration::from_secs(5);
+const RESEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Retries a put on the leader until it succeeds or times out.
-async fn put_at(world: &Shared, leader: usize, key: u64, longest: Duration) -> bool {
-    let deadline = within(longest);
+async fn put_at(world: &SharedWorld, leader: usize, key: u64, timeout: Duration) -> bool {
+    let deadline = deadline_in(timeout);
     let name = format!("key-{key}");
     while Instant::now() < deadline {
         let (group, key) = world.group_of(leader, "default", name.as_bytes()).unwrap();
         let command = put(key, vec![0; VALUE_BYTES].into());
-        if group.propose(command, within(WITHIN)).await.is_ok() {
-            world.count_answer();
+        if group
+            .propose(command, deadline_in(REQUEST_TIMEOUT))
+            .await
+            .is_ok()
+        {
+            world.count_completed();
             return true;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -40,13 +44,16 @@ async fn put_at(world: &Shared, leader: usize, key: u64, longest: Duration) -> b
 }
 
 /// Waits until part or all of a snapshot has arrived.
-async fn await_transfer(world: &Shared, node: usize) {
+async fn await_transfer(world: &SharedWorld, node: usize) {
     let before = world.group(node).unwrap().applied();
-    let deadline = within(PATIENCE);
+    let deadline = deadline_in(RECOVERY_TIMEOUT);
     loop {
-        let names = world.disk(node).list(&folder(node)).unwrap();
-        let begun = names.iter().any(|name| name.ends_with(".part"));
-        if begun || world.group(node).unwrap().applied() != before || Instant::now() > deadline {
+        let names = world.disk(node).list(&dir(node)).unwrap();
+        let has_started = names.iter().any(|name| name.ends_with(".part"));
+        if has_started
+            || world.group(node).unwrap().applied() != before
+            || Instant::now() > deadline
+        {
             return;
         }
         tokio::time::sleep(Duration::from_micros(500)).await;
@@ -55,47 +62,50 @@ async fn await_transfer(world: &Shared, node: usize) {
 
 /// Leaves the leader with only one follower, which needs a snapshot. Nothing can commit, so every attempt
 /// sends a snapshot at the same position. Returns the leader, that follower, and the node to keep isolated.
-async fn make_needy(world: &Shared) -> (usize, usize, usize) {
+async fn make_follower_need_snapshot(world: &SharedWorld) -> (usize, usize, usize) {
     let leader = world.await_leader().await;
-    let (away, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    let last = world.group(away).unwrap().applied().index;
-    world.isolate(away);
+    let (lagging, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let last = world.group(lagging).unwrap().applied().index;
+    world.isolate(lagging);
     for key in 0..KEYS {
-        assert!(put_at(world, leader, key, PATIENCE).await, "put failed");
+        assert!(
+            put_at(world, leader, key, RECOVERY_TIMEOUT).await,
+            "put failed"
+        );
     }
-    let deadline = within(PATIENCE);
-    while !world.has_forgotten(away, last) {
+    let deadline = deadline_in(RECOVERY_TIMEOUT);
+    while !world.has_purged_past(lagging, last) {
         assert!(Instant::now() < deadline, "the log is not purged");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     world.isolate(other);
-    (leader, away, other)
+    (leader, lagging, other)
 }
 
-async fn broken_transfers(world: Shared) {
-    let (leader, away, other) = make_needy(&world).await;
-    for _ in 0..BREAKS {
+async fn broken_transfers(world: SharedWorld) {
+    let (leader, lagging, other) = make_follower_need_snapshot(&world).await;
+    for _ in 0..INTERRUPTIONS {
         world.network.heal();
         world.isolate(other);
-        await_transfer(&world, away).await;
-        let time = Duration::from_micros(world.roll(TRANSFER_MICROSECONDS));
+        await_transfer(&world, lagging).await;
+        let time = Duration::from_micros(world.random_below(TRANSFER_MICROSECONDS));
         tokio::time::sleep(time).await;
-        world.isolate(away);
-        tokio::time::sleep(BREAK).await;
+        world.isolate(lagging);
+        tokio::time::sleep(INTERRUPTION).await;
     }
     world.network.heal();
     world.isolate(other);
-    if !put_at(&world, leader, 0, PATIENCE).await {
-        let at = world.group(away).map(|group| group.applied().index);
-        world.report_violation(format!("node {} is stuck at {at:?}", away + 1));
+    if !put_at(&world, leader, 0, RECOVERY_TIMEOUT).await {
+        let at = world.group(lagging).map(|group| group.applied().index);
+        world.report_violation(format!("node {} is stuck at {at:?}", lagging + 1));
     }
 }
 
 #[test]
-fn a_transfer_that_broke_is_made_good() {
+fn interrupted_transfer_is_retried() {
     let settings = Settings::default();
     run_all(
-        "a_transfer_that_broke_is_made_good",
+        "interrupted_transfer_is_retried",
         4,
         &settings,
         broken_transfers,
@@ -103,21 +113,27 @@ fn a_transfer_that_broke_is_made_good() {
 }
 
 /// Loses one message of a transfer: any chunk or response, including the last.
-async fn a_lost_message(world: Shared) {
-    let (leader, away, other) = make_needy(&world).await;
+async fn a_lost_message(world: SharedWorld) {
+    let (leader, lagging, other) = make_follower_need_snapshot(&world).await;
     let (from, to) = match world.seed % 2 {
-        0 => (id_of(leader), id_of(away)),
-        _ => (id_of(away), id_of(leader)),
+        0 => (node_id(leader), node_id(lagging)),
+        _ => (node_id(lagging), node_id(leader)),
     };
-    let passing = world.seed / 2 % MESSAGES;
-    world.network.lose_after(passing, from, to, Class::Bulk);
+    let messages_before_loss = world.seed / 2 % MESSAGES;
+    world
+        .network
+        .lose_after(messages_before_loss, from, to, Class::Bulk);
     world.network.heal();
     world.isolate(other);
-    if !put_at(&world, leader, 0, PROMPTLY).await {
-        world.report_violation(format!("message {passing} from {from} was not resent"));
+    if !put_at(&world, leader, 0, RESEND_TIMEOUT).await {
+        world.report_violation(format!(
+            "message {messages_before_loss} from {from} was not resent"
+        ));
     }
-    if world.network.loss_is_due() {
-        world.report_violation(format!("there was no message {passing} from {from}"));
+    if world.network.has_pending_loss() {
+        world.report_violation(format!(
+            "there was no message {messages_before_loss} from {from}"
+        ));
     }
 }
 
@@ -135,17 +151,20 @@ fn a_lost_chunk_is_sent_again_at_once() {
 /// Log size at which a range with few, large entries is purged.
 const PURGE_BYTES: u64 = 100_000;
 
-async fn large_values(world: Shared) {
+async fn large_values(world: SharedWorld) {
     let leader = world.await_leader().await;
     for key in 0..200 {
-        assert!(put_at(&world, leader, key, PATIENCE).await, "put failed");
+        assert!(
+            put_at(&world, leader, key, RECOVERY_TIMEOUT).await,
+            "put failed"
+        );
     }
     let range = world.group(leader).unwrap().range_id().0;
     let kept = |node| {
         let log = world.raft(node).map(|raft| raft.log().group(range));
         log.map_or(0, |log| log.bytes_between(0, u64::MAX))
     };
-    let deadline = within(PATIENCE);
+    let deadline = deadline_in(RECOVERY_TIMEOUT);
     while world.all().any(|node| kept(node) >= PURGE_BYTES) {
         let kept: Vec<u64> = world.all().map(kept).collect();
         assert!(Instant::now() < deadline, "the logs keep {kept:?} bytes");

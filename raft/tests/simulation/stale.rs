@@ -6,15 +6,15 @@ use std::time::Duration;
 use quorate_types::planted::{Bug, Bugs};
 
 use crate::simulation::clients::Clients;
-use crate::simulation::world::{Settings, Shared, must_be_found, run_all};
+use crate::simulation::world::{Settings, SharedWorld, assert_detected, run_all};
 
-async fn pause(world: &Shared, from: u64, to: u64) {
-    let time = from + world.roll(to - from);
+async fn pause(world: &SharedWorld, from: u64, to: u64) {
+    let time = from + world.random_below(to - from);
     tokio::time::sleep(Duration::from_millis(time)).await;
 }
 
 /// Isolates the leader and restarts all other nodes, so that they forget its lease and can vote immediately.
-async fn old_leader_and_new_followers(world: &Shared) {
+async fn old_leader_and_new_followers(world: &SharedWorld) {
     let leader = world.await_leader().await;
     world.isolate(leader);
     let others: Vec<usize> = world.all().filter(|n| *n != leader).collect();
@@ -25,21 +25,21 @@ async fn old_leader_and_new_followers(world: &Shared) {
     pause(world, 300, 1_500).await;
 }
 
-async fn a_follower_starts_anew(world: &Shared) {
+async fn restart_follower(world: &SharedWorld) {
     let leader = world.await_leader().await;
-    let node = (leader + 1 + world.roll(2) as usize) % 3;
+    let node = (leader + 1 + world.random_below(2) as usize) % 3;
     world.kill(node);
     world.restart(node).await.unwrap();
     pause(world, 50, 400).await;
 }
 
-async fn disturbances(world: Shared) {
+async fn inject_faults(world: SharedWorld) {
     let mut clients = Clients::start(&world, 3, 12);
     for _ in 0..5 {
         pause(&world, 100, 400).await;
-        match world.roll(3) {
+        match world.random_below(3) {
             0 => old_leader_and_new_followers(&world).await,
-            1 => a_follower_starts_anew(&world).await,
+            1 => restart_follower(&world).await,
             _ => {
                 let leader = world.await_leader().await;
                 world.isolate(leader);
@@ -49,7 +49,7 @@ async fn disturbances(world: Shared) {
         world.network.heal();
     }
     clients.stop().await;
-    clients.settle().await;
+    clients.verify().await;
 }
 
 fn is_stale(violation: &str) -> bool {
@@ -70,7 +70,7 @@ fn linearizable_reads_are_never_stale() {
         "linearizable_reads_are_never_stale",
         6,
         &settings,
-        disturbances,
+        inject_faults,
     );
 }
 
@@ -85,47 +85,47 @@ fn linearizable_reads_of_far_nodes_are_never_stale() {
         "linearizable_reads_of_far_nodes_are_never_stale",
         6,
         &settings,
-        disturbances,
+        inject_faults,
     );
 }
 
 #[test]
-fn reads_from_the_lease_are_noticed() {
+fn leader_lease_reads_are_detected() {
     let planted = Bug::LeaseReads.into();
-    must_be_found(40, &with_planted(planted), is_stale, disturbances);
+    assert_detected(40, &with_planted(planted), is_stale, inject_faults);
 }
 
 #[test]
-fn joining_a_running_round_is_noticed() {
+fn joining_a_running_round_is_detected() {
     let planted = Bug::JoinRunningRound.into();
-    must_be_found(40, &with_planted(planted), is_stale, disturbances);
+    assert_detected(40, &with_planted(planted), is_stale, inject_faults);
 }
 
 /// Each node's last applied term and presumed leader.
-fn who_leads(world: &Shared) -> Vec<(u64, Option<quorate_types::NodeId>)> {
+fn leader_views(world: &SharedWorld) -> Vec<(u64, Option<quorate_types::NodeId>)> {
     let groups = world.all().map(|n| world.group(n).unwrap());
     groups.map(|g| (g.applied().term, g.leader())).collect()
 }
 
 #[test]
-fn a_follower_that_returns_disturbs_nobody() {
+fn returning_follower_causes_no_election() {
     let settings = Settings::default();
     run_all(
-        "a_follower_that_returns_disturbs_nobody",
+        "returning_follower_causes_no_election",
         3,
         &settings,
         async |world| {
             let mut clients = Clients::start(&world, 3, 3);
             pause(&world, 500, 600).await;
             let leader = world.await_leader().await;
-            let before = who_leads(&world)[leader];
-            world.isolate((leader + 1 + world.roll(2) as usize) % 3);
+            let before = leader_views(&world)[leader];
+            world.isolate((leader + 1 + world.random_below(2) as usize) % 3);
             pause(&world, 800, 2_500).await;
             world.network.heal();
             pause(&world, 1_000, 1_100).await;
             clients.stop().await;
-            clients.settle().await;
-            let after = who_leads(&world);
+            clients.verify().await;
+            let after = leader_views(&world);
             if after.iter().any(|one| *one != before) {
                 world.report_violation(format!("{before:?} led before, {after:?} lead now"));
             }

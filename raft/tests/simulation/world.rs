@@ -12,9 +12,9 @@ use parking_lot::Mutex;
 use quorate_cluster::environment::{Clock, SeededRandomness, SimulatedClock};
 use quorate_cluster::transport::SimulatedNetwork;
 use quorate_proto::internal::CatalogNode;
-use quorate_raft::{Group, RaftNode, RaftNodeOptions, Seams, seed_thread};
+use quorate_raft::{Environment, Group, RaftNode, RaftNodeOptions, seed_thread};
 use quorate_seeds::{any_seed_finds, run_seeds_in_parallel, seeds};
-use quorate_storage::disk::sim::Dice;
+use quorate_storage::disk::sim::SeededRng;
 use quorate_storage::disk::{Disk, SimDisk};
 use quorate_storage::engine::{Engine, EngineOptions};
 use quorate_storage::log::{LogIdentity, LogOptions, NodeLog};
@@ -24,13 +24,13 @@ use tokio::time::Instant;
 
 const EPOCH: Timestamp = Timestamp(1_700_000_000_000_000);
 /// Maximum simulated time for the cluster to recover once all faults are healed.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The behaviour of disk syncs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Syncs {
+pub enum SyncMode {
     /// Syncs work correctly.
-    Done,
+    Honest,
     /// Syncs are ignored, so a power cut can lose any data ever written.
     Never,
     /// Syncs are ignored just before all nodes lose power, so only the latest writes are lost.
@@ -42,7 +42,7 @@ pub enum Syncs {
 pub struct Settings {
     pub nodes: u64,
     pub planted: Bugs,
-    pub syncs: Syncs,
+    pub syncs: SyncMode,
     /// Small by default, so that the engine flushes constantly and the log has many segments.
     pub memory_bytes: usize,
     pub segment_bytes: u64,
@@ -60,7 +60,7 @@ impl Default for Settings {
         Settings {
             nodes: 3,
             planted: Bugs::default(),
-            syncs: Syncs::Done,
+            syncs: SyncMode::Honest,
             memory_bytes: 16 << 10,
             segment_bytes: 64 << 10,
             sync_latency: Duration::from_micros(300),
@@ -77,9 +77,9 @@ struct Member {
     disk: SimDisk,
     clock: SimulatedClock,
     raft: Option<RaftNode>,
-    starts: u64,
+    incarnation: u64,
     /// Corrupted by the test. The node need not serve, but any data that it returns must be correct.
-    condemned: bool,
+    is_corrupt: bool,
 }
 
 /// A simulated cluster, and the violations found in it.
@@ -88,35 +88,35 @@ pub struct World {
     pub network: SimulatedNetwork,
     settings: Settings,
     members: Vec<Mutex<Member>>,
-    dice: Mutex<Dice>,
+    rng: Mutex<SeededRng>,
     violations: Mutex<Vec<String>>,
     /// The number of completed reads and writes.
-    pub answered: AtomicU64,
+    pub completed: AtomicU64,
 }
 
-pub type Shared = Arc<World>;
+pub type SharedWorld = Arc<World>;
 
 impl World {
     /// Starts all nodes and waits until the default keyspace is known everywhere.
-    pub async fn start(seed: u64, settings: Settings) -> Shared {
+    pub async fn start(seed: u64, settings: Settings) -> SharedWorld {
         seed_thread(Some(seed));
         // Skip the disk checks, so that readers detect the writes that faulty disks lose.
         plant_in_thread(match settings.syncs {
-            Syncs::Done => settings.planted,
+            SyncMode::Honest => settings.planted,
             _ => settings.planted.and(Bug::TrustAnyDisk),
         });
         let disk = || {
             let disk = SimDisk::new();
             disk.set_sync_latency(settings.sync_latency);
-            disk.lie_about_sync(settings.syncs == Syncs::Never);
+            disk.lie_about_sync(settings.syncs == SyncMode::Never);
             disk
         };
         let member = || Member {
             disk: disk(),
             clock: SimulatedClock::new(EPOCH),
             raft: None,
-            starts: 0,
-            condemned: false,
+            incarnation: 0,
+            is_corrupt: false,
         };
         let members = (0..settings.nodes).map(|_| Mutex::new(member())).collect();
         let world = Arc::new(World {
@@ -124,15 +124,15 @@ impl World {
             network: SimulatedNetwork::new(seed),
             settings,
             members,
-            dice: Mutex::new(Dice::new(seed ^ 0x5eed)),
+            rng: Mutex::new(SeededRng::new(seed ^ 0x5eed)),
             violations: Mutex::default(),
-            answered: AtomicU64::new(0),
+            completed: AtomicU64::new(0),
         });
-        world.network.set_distance(world.settings.distance);
+        world.network.set_base_latency(world.settings.distance);
         for node in world.all() {
             world.restart(node).await.unwrap();
         }
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         while !world.all().all(|node| world.serves_default(node)) {
             assert!(Instant::now() < deadline, "seed {seed}: no catalog");
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -142,7 +142,7 @@ impl World {
 
     /// Whether a power cut loses writes that were synced just before it.
     pub fn syncs_are_ignored(&self) -> bool {
-        self.settings.syncs == Syncs::Late
+        self.settings.syncs == SyncMode::Late
     }
 
     /// The nodes, counted from 0.
@@ -150,12 +150,12 @@ impl World {
         0..self.members.len()
     }
 
-    pub fn roll(&self, bound: u64) -> u64 {
-        self.dice.lock().below(bound)
+    pub fn random_below(&self, bound: u64) -> u64 {
+        self.rng.lock().below(bound)
     }
 
     pub fn any_node(&self) -> usize {
-        self.roll(self.members.len() as u64) as usize
+        self.random_below(self.members.len() as u64) as usize
     }
 
     /// A node's process, or `None` if it is down.
@@ -186,7 +186,7 @@ impl World {
             return false;
         };
         let (range, _) = keyspace.route(b"");
-        !range.replicas.contains(&id_of(node)) || raft.group(range.id).is_some()
+        !range.replicas.contains(&node_id(node)) || raft.group(range.id).is_some()
     }
 
     /// A node's replica of the default keyspace's only range.
@@ -217,7 +217,7 @@ impl World {
     }
 
     pub async fn await_leader(&self) -> usize {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
             if let Some(leader) = self.leader().filter(|l| self.raft(*l).is_some()) {
                 return leader;
@@ -227,9 +227,9 @@ impl World {
         }
     }
 
-    /// Whether all other nodes have purged the entry after `last`, so that node `away` needs a snapshot.
-    pub fn has_forgotten(&self, away: usize, last: u64) -> bool {
-        self.all().filter(|n| *n != away).all(|node| {
+    /// Whether all other nodes have purged the entry after `last`, so that node `lagging` needs a snapshot.
+    pub fn has_purged_past(&self, lagging: usize, last: u64) -> bool {
+        self.all().filter(|n| *n != lagging).all(|node| {
             let Some((raft, group)) = self.raft(node).zip(self.group(node)) else {
                 return false;
             };
@@ -240,25 +240,25 @@ impl World {
 
     /// Partitions one node from all others.
     pub fn isolate(&self, node: usize) {
-        let others: Vec<NodeId> = self.all().filter(|n| *n != node).map(id_of).collect();
-        self.network.partition(&[id_of(node)], &others);
+        let others: Vec<NodeId> = self.all().filter(|n| *n != node).map(node_id).collect();
+        self.network.partition(&[node_id(node)], &others);
     }
 
     /// Kills a node's process. Its writes survive, whether synced or not.
     pub fn kill(&self, node: usize) {
-        self.end(node, SimDisk::process_kill);
+        self.stop_node(node, SimDisk::process_kill);
     }
 
     /// Cuts a node's power. Unsynced writes are lost, torn or reordered.
     pub fn cut_power(&self, node: usize) {
-        let seed = self.roll(u64::MAX);
-        self.end(node, |disk| disk.power_cut(seed));
+        let seed = self.random_below(u64::MAX);
+        self.stop_node(node, |disk| disk.power_cut(seed));
     }
 
-    fn end(&self, node: usize, what_is_left: impl FnOnce(&SimDisk) -> SimDisk) {
-        self.network.crash(id_of(node));
+    fn stop_node(&self, node: usize, surviving_disk: impl FnOnce(&SimDisk) -> SimDisk) {
+        self.network.crash(node_id(node));
         let mut member = self.members[node].lock();
-        member.disk = what_is_left(&member.disk);
+        member.disk = surviving_disk(&member.disk);
         if let Some(raft) = member.raft.take() {
             raft.abandon();
         }
@@ -275,14 +275,14 @@ impl World {
     }
 
     async fn open(&self, node: usize) -> Result<RaftNode, String> {
-        let (disk, clock, starts) = {
+        let (disk, clock, incarnation) = {
             let mut member = self.members[node].lock();
-            member.starts += 1;
+            member.incarnation += 1;
             let disk: Arc<dyn Disk> = Arc::new(member.disk.clone());
-            (disk, Arc::new(member.clock.clone()), member.starts)
+            (disk, Arc::new(member.clock.clone()), member.incarnation)
         };
-        let id = id_of(node).0;
-        let dir = folder(node);
+        let id = node_id(node).0;
+        let dir = dir(node);
         disk.create_dir_all(&dir).map_err(|e| chain(&e))?;
         let identity = LogIdentity {
             cluster: [7; 16],
@@ -293,11 +293,11 @@ impl World {
             .map_err(|e| chain(&e))?;
         let engine = Engine::open(disk.clone(), &dir.join("engine"), self.engine_options())
             .map_err(|e| chain(&e))?;
-        let seed = self.seed.wrapping_mul(31).wrapping_add(id) ^ starts << 48;
-        let seams = Seams {
+        let seed = self.seed.wrapping_mul(31).wrapping_add(id) ^ incarnation << 48;
+        let seams = Environment {
             clock,
             randomness: Arc::new(SeededRandomness::new(seed)),
-            transport: self.network.link(id_of(node)),
+            transport: self.network.link(node_id(node)),
             disk,
         };
         RaftNode::start(self.options(node, &dir), seams, log, engine)
@@ -319,7 +319,7 @@ impl World {
         let nodes: Vec<CatalogNode> = self
             .all()
             .map(|n| CatalogNode {
-                id: id_of(n).0,
+                id: node_id(n).0,
                 weight: 1,
                 ..CatalogNode::default()
             })
@@ -328,20 +328,20 @@ impl World {
         RaftNodeOptions {
             bootstrap: nodes,
             purge_entries: self.settings.purge_entries,
-            kept_entries: self.settings.kept_entries,
+            retained_entries: self.settings.kept_entries,
             purge_bytes: self.settings.purge_bytes,
-            kept_bytes: self.settings.kept_bytes,
+            retained_bytes: self.settings.kept_bytes,
             ..RaftNodeOptions::new(me, "simulated", dir.to_owned())
         }
     }
 
     /// Marks a node as corrupt, so that it is no longer required to serve.
-    pub fn mark_damaged(&self, node: usize) {
-        self.members[node].lock().condemned = true;
+    pub fn mark_corrupt(&self, node: usize) {
+        self.members[node].lock().is_corrupt = true;
     }
 
-    pub fn is_condemned(&self, node: usize) -> bool {
-        self.members[node].lock().condemned
+    pub fn is_corrupt(&self, node: usize) -> bool {
+        self.members[node].lock().is_corrupt
     }
 
     /// Kills nodes whose log or engine has failed, as the server does.
@@ -357,20 +357,20 @@ impl World {
     }
 
     /// Records a violation.
-    pub fn report_violation(&self, what: String) {
-        self.violations.lock().push(what);
+    pub fn report_violation(&self, message: String) {
+        self.violations.lock().push(message);
     }
 
     pub fn violations(&self) -> Vec<String> {
         self.violations.lock().clone()
     }
 
-    pub fn count_answer(&self) {
-        self.answered.fetch_add(1, Ordering::Relaxed);
+    pub fn count_completed(&self) {
+        self.completed.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Heals the network and restarts all nodes that are down.
-    pub async fn make_whole(&self) {
+    pub async fn heal_all(&self) {
         self.network.heal();
         for node in self.all() {
             if let Err(problem) = self.restart(node).await {
@@ -380,26 +380,26 @@ impl World {
     }
 
     /// Reports a violation if the nodes' continuous consistency check has found diverged replicas.
-    async fn accuse_if_replicas_differ(&self) {
+    async fn check_replicas_equal(&self) {
         for raft in self.all().filter_map(|node| self.raft(node)) {
-            let said = raft.local_report(false, "").await.node.unwrap().trouble;
-            if said.contains("differ") {
-                self.report_violation(said);
+            let alarm = raft.local_report(false, "").await.node.unwrap().trouble;
+            if alarm.contains("differ") {
+                self.report_violation(alarm);
             }
         }
     }
 
     /// Kills all nodes, so that the runtime has no tasks left.
-    pub fn end_all(&self) {
+    pub fn kill_all(&self) {
         self.all().for_each(|node| self.kill(node));
     }
 }
 
-pub fn id_of(node: usize) -> NodeId {
+pub fn node_id(node: usize) -> NodeId {
     NodeId(node as u64 + 1)
 }
 
-pub fn folder(node: usize) -> PathBuf {
+pub fn dir(node: usize) -> PathBuf {
     PathBuf::from(format!("/node{}", node + 1))
 }
 
@@ -415,13 +415,13 @@ fn chain(error: &dyn std::error::Error) -> String {
 }
 
 /// What one seed showed.
-pub struct Shown {
-    pub answered: u64,
+pub struct RunResult {
+    pub completed: u64,
     pub violations: Vec<String>,
 }
 
 /// Runs one seed in simulated time.
-pub fn run<Test>(seed: u64, settings: Settings, test: impl FnOnce(Shared) -> Test) -> Shown
+pub fn run<Test>(seed: u64, settings: Settings, test: impl FnOnce(SharedWorld) -> Test) -> RunResult
 where
     Test: Future<Output = ()>,
 {
@@ -434,10 +434,10 @@ where
     runtime.block_on(async {
         let world = World::start(seed, settings).await;
         test(world.clone()).await;
-        world.accuse_if_replicas_differ().await;
-        world.end_all();
-        Shown {
-            answered: world.answered.load(Ordering::Relaxed),
+        world.check_replicas_equal().await;
+        world.kill_all();
+        RunResult {
+            completed: world.completed.load(Ordering::Relaxed),
             violations: world.violations(),
         }
     })
@@ -449,42 +449,42 @@ pub fn run_all<Test>(
     name: &str,
     seeds_default: u64,
     settings: &Settings,
-    test: impl Fn(Shared) -> Test + Sync,
+    test: impl Fn(SharedWorld) -> Test + Sync,
 ) where
     Test: Future<Output = ()>,
 {
     let selected = seeds(seeds_default);
     let seeds = selected.end - selected.start;
     let arguments = format!("-p quorate-raft --test integration {name}");
-    let answered = run_seeds_in_parallel(selected, &arguments, |seed| {
-        let shown = run(seed, settings.clone(), &test);
+    let completed = run_seeds_in_parallel(selected, &arguments, |seed| {
+        let result = run(seed, settings.clone(), &test);
         assert!(
-            shown.violations.is_empty(),
+            result.violations.is_empty(),
             "seed {seed}: {:#?}",
-            shown.violations
+            result.violations
         );
-        shown.answered
+        result.completed
     });
-    println!("{seeds} seeds, {answered} operations");
+    println!("{seeds} seeds, {completed} operations");
     assert!(
-        answered >= seeds * 20,
-        "too few operations for {name} to be meaningful: {answered}"
+        completed >= seeds * 20,
+        "too few operations for {name} to be meaningful: {completed}"
     );
 }
 
 /// Runs seeds with a planted fault until one produces a violation that matches `is_found`. If `QUORATE_SHARE`
 /// is set, runs that many seeds instead and prints how many detect the fault.
-pub fn must_be_found<Test>(
+pub fn assert_detected<Test>(
     seeds: u64,
     settings: &Settings,
     is_found: impl Fn(&str) -> bool,
-    test: impl Fn(Shared) -> Test,
+    test: impl Fn(SharedWorld) -> Test,
 ) where
     Test: Future<Output = ()>,
 {
-    let is_noticed = any_seed_finds(0..seeds, |seed| {
-        let shown = run(seed, settings.clone(), &test);
-        shown.violations.into_iter().find(|v| is_found(v))
+    let is_detected = any_seed_finds(0..seeds, |seed| {
+        let result = run(seed, settings.clone(), &test);
+        result.violations.into_iter().find(|v| is_found(v))
     });
-    assert!(is_noticed, "none of {seeds} seeds detects {settings:?}");
+    assert!(is_detected, "none of {seeds} seeds detects {settings:?}");
 }

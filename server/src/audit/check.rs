@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use super::{files_of, hash_of, parts};
+use super::{chain_hash, list_files, split_hash};
 
 /// The result of verifying a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub struct Problem {
     /// The line number within the file, starting at 1.
     pub line: usize,
     /// A description of the problem.
-    pub what: String,
+    pub description: String,
 }
 
 /// Verifies all files in a directory. A file's last line may be incomplete after a crash, which is allowed.
@@ -41,15 +41,15 @@ pub struct Problem {
 pub fn check(dir: &Path) -> io::Result<Report> {
     let mut report = Report::default();
     let mut last: Option<(u64, String)> = None;
-    for file in files_of(dir)? {
+    for file in list_files(dir)? {
         report.files += 1;
         let text = fs::read(&file)?;
         let text = String::from_utf8_lossy(&text);
-        for (at, line) in text.split_inclusive('\n').enumerate() {
+        for (index, line) in text.split_inclusive('\n').enumerate() {
             let Some(line) = line.strip_suffix('\n') else {
                 break;
             };
-            match follow(last.as_ref(), line, at == 0) {
+            match verify_line(last.as_ref(), line, index == 0) {
                 Ok((number, hash, lost)) => {
                     if last.is_none() {
                         report.first = number;
@@ -58,9 +58,13 @@ pub fn check(dir: &Path) -> io::Result<Report> {
                     report.lost += lost;
                     last = Some((number, hash));
                 }
-                Err(what) => {
-                    let line = at + 1;
-                    report.problem = Some(Problem { file, line, what });
+                Err(description) => {
+                    let line = index + 1;
+                    report.problem = Some(Problem {
+                        file,
+                        line,
+                        description,
+                    });
                     return Ok(report);
                 }
             }
@@ -70,17 +74,17 @@ pub fn check(dir: &Path) -> io::Result<Report> {
 }
 
 /// Verifies that a line follows the previous one, and returns its number, hash and count of lost lines.
-fn follow(
+fn verify_line(
     last: Option<&(u64, String)>,
     line: &str,
     begins_file: bool,
 ) -> Result<(u64, String, u64), String> {
     let value: Value = serde_json::from_str(line).map_err(|_| "not a JSON object".to_owned())?;
-    let (text, hash) = parts(line).ok_or("missing hash")?;
+    let (text, hash) = split_hash(line).ok_or("missing hash")?;
     let number = value.get("line").and_then(Value::as_u64);
     let number = number.ok_or("missing line number")?;
     let previous = value.get("previous").and_then(Value::as_str);
-    let before = match (last, previous.filter(|_| begins_file)) {
+    let previous_hash = match (last, previous.filter(|_| begins_file)) {
         (Some((last, _)), _) if number != last + 1 => {
             return Err(format!("line {number} follows line {last}"));
         }
@@ -91,7 +95,7 @@ fn follow(
         (None, Some(previous)) => previous,
         (None, None) => return Err("the start of the file is missing".to_owned()),
     };
-    if hash_of(before, text) != hash {
+    if chain_hash(previous_hash, text) != hash {
         return Err("hash mismatch: the line was changed or moved".to_owned());
     }
     let is_lost = value.get("call").and_then(Value::as_str) == Some("lost");
@@ -115,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_whole_over_starts_and_files() {
+    fn log_verifies_across_restarts_and_rotation() {
         let dir = tempfile::tempdir().unwrap();
         let limits = Limits {
             file_bytes: 1_000,
@@ -136,11 +140,11 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_gone_or_changed_shows() {
+    fn removed_or_changed_line_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         write(dir.path(), 0..5, Limits::default());
         write(dir.path(), 5..10, Limits::default());
-        let files = files_of(dir.path()).unwrap();
+        let files = list_files(dir.path()).unwrap();
         let whole = fs::read_to_string(&files[0]).unwrap();
         let lines: Vec<&str> = whole.split_inclusive('\n').collect();
         let damaged = |text: String| {
@@ -151,8 +155,11 @@ mod tests {
                 problem.line,
             )
         };
-        let without = |gone: usize| {
-            let kept = lines.iter().enumerate().filter(|(at, _)| *at != gone);
+        let without = |removed: usize| {
+            let kept = lines
+                .iter()
+                .enumerate()
+                .filter(|(index, _)| *index != removed);
             kept.map(|(_, line)| *line).collect::<String>()
         };
         assert_eq!(damaged(without(0)), (Some(0), 1));

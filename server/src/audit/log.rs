@@ -12,12 +12,12 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use super::{END, HASH, files_of, hash_of, parts};
+use super::{HASH_PREFIX, HASH_SUFFIX, chain_hash, list_files, split_hash};
 
 /// The target of this module's log events. Operators' log filters name it, so it must not change.
 const LOG_TARGET: &str = "quorate::audit::log";
 /// Maximum number of queued lines. Further lines are dropped.
-const WAITING_MAX: usize = 16_384;
+const QUEUE_LINES_MAX: usize = 16_384;
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Rotation and retention limits.
@@ -65,10 +65,10 @@ impl AuditLog {
             lost: Arc::clone(&lost),
         };
         writer.begin_file()?;
-        let (lines, waiting) = mpsc::sync_channel(WAITING_MAX);
+        let (lines, queue) = mpsc::sync_channel(QUEUE_LINES_MAX);
         let writer = std::thread::Builder::new()
             .name("audit".to_owned())
-            .spawn(move || writer.run(&waiting))?;
+            .spawn(move || writer.run(&queue))?;
         Ok(AuditLog {
             lines: Some(lines),
             lost,
@@ -80,7 +80,7 @@ impl AuditLog {
     pub fn write(&self, object: String) {
         let sent = self.lines.as_ref().map(|lines| lines.try_send(object));
         if !matches!(sent, Some(Ok(()))) {
-            lose(&self.lost, 1);
+            count_lost(&self.lost, 1);
         }
     }
 }
@@ -101,19 +101,19 @@ impl Drop for AuditLog {
     }
 }
 
-fn lose(lost: &AtomicU64, lines: u64) {
+fn count_lost(lost: &AtomicU64, lines: u64) {
     lost.fetch_add(lines, Ordering::Relaxed);
     metrics::counter!("quorate_audit_lost_total").increment(lines);
 }
 
 /// The number and hash of the last complete line, or 0 and an empty hash if there is none.
 fn last_line(dir: &Path) -> io::Result<(u64, String)> {
-    for file in files_of(dir)?.into_iter().rev() {
+    for file in list_files(dir)?.into_iter().rev() {
         let text = fs::read(&file)?;
         let text = String::from_utf8_lossy(&text);
         let whole = text.lines().rev().find_map(|line| {
             let value: serde_json::Value = serde_json::from_str(line).ok()?;
-            let (_, hash) = parts(line)?;
+            let (_, hash) = split_hash(line)?;
             Some((value.get("line")?.as_u64()?, hash.to_owned()))
         });
         if let Some(found) = whole {
@@ -135,23 +135,23 @@ struct Writer {
 }
 
 impl Writer {
-    fn run(mut self, waiting: &Receiver<String>) {
+    fn run(mut self, queue: &Receiver<String>) {
         let mut synced = Instant::now();
         let mut is_dirty = false;
         loop {
-            let rest = SYNC_INTERVAL.saturating_sub(synced.elapsed());
-            let line = waiting.recv_timeout(rest);
-            let is_over = matches!(line, Err(RecvTimeoutError::Disconnected));
+            let timeout = SYNC_INTERVAL.saturating_sub(synced.elapsed());
+            let line = queue.recv_timeout(timeout);
+            let is_closed = matches!(line, Err(RecvTimeoutError::Disconnected));
             if let Ok(line) = line {
                 is_dirty = true;
                 if let Err(error) = self.add(&line) {
                     tracing::error!(target: LOG_TARGET, %error, "failed to write the audit log");
-                    lose(&self.lost, 1);
+                    count_lost(&self.lost, 1);
                     // The next line starts a new file, if there is disk space by then.
                     self.file = None;
                 }
             }
-            if is_over || synced.elapsed() >= SYNC_INTERVAL {
+            if is_closed || synced.elapsed() >= SYNC_INTERVAL {
                 if std::mem::take(&mut is_dirty)
                     && let Err(error) = self.sync()
                 {
@@ -159,7 +159,7 @@ impl Writer {
                 }
                 synced = Instant::now();
             }
-            if is_over {
+            if is_closed {
                 return;
             }
         }
@@ -176,10 +176,10 @@ impl Writer {
             .open(path)?;
         self.file = Some(BufWriter::new(file));
         self.bytes = 0;
-        let begins = format!("{{\"call\":\"begin\",\"previous\":\"{}\"}}", self.hash);
-        self.append(&begins)?;
+        let header = format!("{{\"call\":\"begin\",\"previous\":\"{}\"}}", self.hash);
+        self.append(&header)?;
         self.sync()?;
-        let files = files_of(&self.dir)?;
+        let files = list_files(&self.dir)?;
         for old in &files[..files.len().saturating_sub(self.limits.files)] {
             fs::remove_file(old)?;
         }
@@ -210,8 +210,8 @@ impl Writer {
         let fields = object.strip_suffix('}').unwrap_or(object);
         let number = self.number + 1;
         let line = format!("{fields},\"line\":{number}");
-        let hash = hash_of(&self.hash, &line);
-        let line = format!("{line}{HASH}{hash}{END}\n");
+        let hash = chain_hash(&self.hash, &line);
+        let line = format!("{line}{HASH_PREFIX}{hash}{HASH_SUFFIX}\n");
         file.write_all(line.as_bytes())?;
         self.bytes += line.len() as u64;
         (self.number, self.hash) = (number, hash);

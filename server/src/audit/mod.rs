@@ -11,12 +11,12 @@ use quorate_types::hex;
 use sha2::{Digest, Sha256};
 
 /// The text before a line's hash, which is its last field.
-const HASH: &str = ",\"hash\":\"";
+const HASH_PREFIX: &str = ",\"hash\":\"";
 /// The text after the hash.
-const END: &str = "\"}";
+const HASH_SUFFIX: &str = "\"}";
 
 /// Hashes a line, chained to the previous line's hash.
-fn hash_of(previous: &str, line: &str) -> String {
+fn chain_hash(previous: &str, line: &str) -> String {
     let mut hash = Sha256::new();
     hash.update(previous.as_bytes());
     hash.update(line.as_bytes());
@@ -24,15 +24,15 @@ fn hash_of(previous: &str, line: &str) -> String {
 }
 
 /// Splits a line into the text before its hash, and the hash.
-fn parts(line: &str) -> Option<(&str, &str)> {
-    line.strip_suffix(END)?.rsplit_once(HASH)
+fn split_hash(line: &str) -> Option<(&str, &str)> {
+    line.strip_suffix(HASH_SUFFIX)?.rsplit_once(HASH_PREFIX)
 }
 
 /// Lists the files of a log, oldest first.
 ///
 /// # Errors
 /// Fails if the directory cannot be listed.
-fn files_of(dir: &std::path::Path) -> std::io::Result<Vec<std::path::PathBuf>> {
+fn list_files(dir: &std::path::Path) -> std::io::Result<Vec<std::path::PathBuf>> {
     let mut files = Vec::new();
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();

@@ -8,14 +8,14 @@ mod restore;
 mod save;
 
 use quorate_cluster::catalog::{CatalogView, KeyspaceView};
-use quorate_cluster::kept_history::with_history_kept;
+use quorate_cluster::history_retention::with_history_retained;
 use quorate_gateway::Gateway;
-use quorate_gateway::access::Asker;
+use quorate_gateway::access::Principal;
 use quorate_gateway::request::errors::GatewayError;
 use quorate_proto::v1::{self, backup_server::Backup};
 use tonic::{Request, Response, Status};
 
-pub(crate) use self::replica::backup_here;
+pub(crate) use self::replica::backup_locally;
 use crate::admin::deadline_of;
 use crate::backup::restore::{begin_restore, end_restore, load_rows, restore_users};
 use crate::backup::save::{read_rows, settle_range, survey};
@@ -24,11 +24,11 @@ use crate::backup::save::{read_rows, settle_range, survey};
 pub(crate) struct BackupService(pub(crate) Gateway);
 
 /// Finds a keyspace by name and incarnation, so that a different keyspace with the same name does not match.
-fn meant<'a>(
+fn find_keyspace<'a>(
     catalog: &'a CatalogView,
-    named: Option<&v1::KeyspaceRef>,
+    reference: Option<&v1::KeyspaceRef>,
 ) -> Result<&'a KeyspaceView, GatewayError> {
-    let v1::KeyspaceRef { name, incarnation } = named.cloned().unwrap_or_default();
+    let v1::KeyspaceRef { name, incarnation } = reference.cloned().unwrap_or_default();
     let found = catalog
         .keyspace(&name)
         .filter(|found| found.incarnation == incarnation);
@@ -42,8 +42,8 @@ impl Backup for BackupService {
         request: Request<v1::SurveyRequest>,
     ) -> Result<Response<v1::SurveyResponse>, Status> {
         let deadline = deadline_of(&request)?;
-        let asker = Asker::of_call(request.extensions());
-        Ok(Response::new(survey(&self.0, &asker, deadline).await?))
+        let principal = Principal::from_extensions(request.extensions());
+        Ok(Response::new(survey(&self.0, &principal, deadline).await?))
     }
 
     async fn keep_history(
@@ -52,7 +52,7 @@ impl Backup for BackupService {
     ) -> Result<Response<v1::KeepHistoryResponse>, Status> {
         let deadline = deadline_of(&request)?;
         let (request, node) = (request.into_inner(), self.0.node());
-        let keep = |base: &_| with_history_kept(base, &request, node.now());
+        let keep = |base: &_| with_history_retained(base, &request, node.now());
         let kept = self.0.boxed().change_topology(deadline, "holder", &keep);
         kept.await?;
         Ok(Response::new(v1::KeepHistoryResponse {}))

@@ -5,19 +5,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
-use quorate_eventual::VisiblePlace;
+use quorate_eventual::VisiblePosition;
 use quorate_gateway::Gateway;
 use quorate_gateway::request::errors::GatewayError;
-use quorate_gateway::request::errors::range::stored;
-use quorate_gateway::request::request_ids::unnamed;
+use quorate_gateway::request::errors::range::from_engine_error;
+use quorate_gateway::request::request_ids::command_without_id;
 use quorate_gateway::routing::attempt::{Policy, Prefer};
-use quorate_gateway::routing::leader::Unserved;
+use quorate_gateway::routing::leader::AttemptError;
 use quorate_proto::internal::{
     BackupAnswer, BackupCall, backup_answer::Answer, backup_call::Call, command::Operation,
 };
 use quorate_proto::saved::saved_values;
 use quorate_proto::v1;
-use quorate_raft::{Group, PageWanted};
+use quorate_raft::{Group, PageQuery};
 use quorate_storage::engine::EngineError;
 use quorate_types::causal::{Dots, KeyState};
 use quorate_types::{
@@ -26,12 +26,12 @@ use quorate_types::{
 use tokio::time::Instant;
 
 /// Maximum time for a replica to catch up before another one is tried.
-const CATCH_UP_MAX: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The interval between checks of whether the log has absorbed the eventual writes.
-const SETTLE_PAUSE: Duration = Duration::from_millis(20);
+const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Converts a key of an `eventual` keyspace to a backup row.
-pub(super) fn row_of(keyspace: &KeyspaceView, key: &Bytes, state: &KeyState) -> v1::SavedRow {
+pub(super) fn to_saved_row(keyspace: &KeyspaceView, key: &Bytes, state: &KeyState) -> v1::SavedRow {
     v1::SavedRow {
         key: key.slice(keyspace.options.partitioning.prefix_bytes()..),
         values: saved_values(state.live()),
@@ -41,36 +41,36 @@ pub(super) fn row_of(keyspace: &KeyspaceView, key: &Bytes, state: &KeyState) -> 
 
 /// Runs a step on one node. Returns `None` if the node did not perform it, or did not respond.
 #[boxed_future]
-pub(super) async fn backup_at(
+pub(super) async fn backup_on_node(
     gateway: &Gateway,
     node: NodeId,
     range: RangeId,
     call: &Call,
-    spares_leader: bool,
+    skip_leader: bool,
     deadline: Instant,
 ) -> Result<Option<Answer>, GatewayError> {
-    let left = deadline.saturating_duration_since(Instant::now());
+    let remaining = deadline.saturating_duration_since(Instant::now());
     let call = BackupCall {
-        timeout_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
-        spares_leader,
+        timeout_ms: u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX),
+        spares_leader: skip_leader,
         call: Some(call.clone()),
     };
-    let answer = if node == gateway.node_id() {
-        backup_here(gateway, range, call).await
+    let response = if node == gateway.node_id() {
+        backup_locally(gateway, range, call).await
     } else {
         gateway
-            .ask_peer(node, range, call, left)
+            .call_peer(node, range, call, remaining)
             .await
             .unwrap_or_default()
     };
-    match answer.answer {
+    match response.answer {
         Some(Answer::Error(error)) => Err(GatewayError::Remote(Box::new(error))),
-        answer => Ok(answer),
+        response => Ok(response),
     }
 }
 
 /// Runs a step on any replica that can perform it, trying the leader first.
-pub(super) async fn backup_at_any(
+pub(super) async fn backup_on_any_replica(
     gateway: &Gateway,
     range: &RangeView,
     call: &Call,
@@ -78,8 +78,10 @@ pub(super) async fn backup_at_any(
 ) -> Result<Answer, GatewayError> {
     let mut search = gateway.search(range, Policy::until(Prefer::Leader, deadline));
     while let Some(node) = search.next().await {
-        if let Some(answer) = backup_at(gateway, node, range.id, call, false, deadline).await? {
-            return Ok(answer);
+        if let Some(response) =
+            backup_on_node(gateway, node, range.id, call, false, deadline).await?
+        {
+            return Ok(response);
         }
         if !gateway.node().catalog().serves(range.id) {
             return Err(GatewayError::RangeMoved { range: range.id });
@@ -87,31 +89,33 @@ pub(super) async fn backup_at_any(
     }
     Err(GatewayError::NoLeader {
         range: range.id,
-        missing: gateway.missing(range),
+        missing: gateway.unreachable_replicas(range),
         hint: None,
     })
 }
 
 /// Runs a step on this node's replica.
-pub(crate) async fn backup_here(
+pub(crate) async fn backup_locally(
     gateway: &Gateway,
     range: RangeId,
     call: BackupCall,
 ) -> BackupAnswer {
-    let answer = match backup_step(gateway, range, call).await {
-        Ok(answer) => Some(answer),
-        Err(Unserved::Refused(error)) => Some(Answer::Error(error.into())),
-        Err(Unserved::Elsewhere { .. } | Unserved::NotNow(_) | Unserved::Unknown) => None,
+    let response = match backup_step(gateway, range, call).await {
+        Ok(response) => Some(response),
+        Err(AttemptError::Rejected(error)) => Some(Answer::Error(error.into())),
+        Err(AttemptError::Redirect { .. } | AttemptError::Retryable(_) | AttemptError::Unknown) => {
+            None
+        }
     };
-    BackupAnswer { answer }
+    BackupAnswer { answer: response }
 }
 
 async fn backup_step(
     gateway: &Gateway,
     range: RangeId,
     call: BackupCall,
-) -> Result<Answer, Unserved> {
-    let elsewhere = || Unserved::Elsewhere { hint: None };
+) -> Result<Answer, AttemptError> {
+    let elsewhere = || AttemptError::Redirect { hint: None };
     let deadline = Instant::now() + Duration::from_millis(call.timeout_ms.into());
     let catalog = gateway.node().catalog();
     let (keyspace, range) = catalog.range(range).ok_or_else(elsewhere)?;
@@ -126,27 +130,30 @@ async fn backup_step(
                 .ok_or_else(elsewhere)
         }
         (Some(Call::Read(read)), Some(group)) => {
-            let patience = Instant::now() + group.time_for(CATCH_UP_MAX);
+            let catch_up_deadline = Instant::now() + group.scaled_timeout(CATCH_UP_TIMEOUT);
             group
-                .close_at(Revision(read.through), deadline.min(patience))
+                .close_at(Revision(read.through), deadline.min(catch_up_deadline))
                 .await?;
             page(&group, keyspace, range, &read).await.map(Answer::Page)
         }
         (Some(Call::Load(load)), Some(group)) if group.is_leader() => {
             group
-                .propose(unnamed(Operation::Load(Box::new(load))), deadline)
+                .propose(
+                    command_without_id(Operation::Load(Box::new(load))),
+                    deadline,
+                )
                 .await?;
             Ok(Answer::Loaded(true))
         }
         (Some(Call::Settle(_)), Some(group)) => {
-            let taken_in = match keyspace.options.mode {
+            let received = match keyspace.options.mode {
                 Mode::Mixed => gateway
                     .eventual()
-                    .taken_in(range.id)
+                    .received_dots(range.id)
                     .map_err(|_| elsewhere())?,
                 Mode::Strong | Mode::Eventual => Dots::new(),
             };
-            settle(&group, &taken_in, deadline)
+            settle(&group, &received, deadline)
                 .await
                 .map(Answer::Settled)
         }
@@ -160,15 +167,15 @@ fn visible_rows(
     gateway: &Gateway,
     keyspace: &KeyspaceView,
     range: &RangeView,
-    seen: Option<v1::ReplicaCursor>,
+    cursor: Option<v1::ReplicaCursor>,
 ) -> Option<v1::SavedPage> {
     let mut subscriber = gateway.eventual().subscribe(range.id).ok()?;
-    let now = subscriber.now();
-    let page = |place: VisiblePlace, rows: Option<Vec<v1::SavedRow>>| v1::SavedPage {
+    let now = subscriber.current_position();
+    let page = |position: VisiblePosition, rows: Option<Vec<v1::SavedRow>>| v1::SavedPage {
         seen: Some(v1::ReplicaCursor {
-            node: place.actor.disk,
-            start: place.actor.start,
-            number: place.number,
+            node: position.actor.disk,
+            start: position.actor.start,
+            number: position.number,
         }),
         begins_copy: rows.is_none(),
         rows: rows.unwrap_or_default(),
@@ -178,17 +185,17 @@ fn visible_rows(
         node: disk,
         start,
         number,
-    } = seen.unwrap_or_default();
-    let mut place = VisiblePlace {
+    } = cursor.unwrap_or_default();
+    let mut position = VisiblePosition {
         actor: Actor { disk, start },
         number,
     };
-    if place.actor != now.actor || place.number > now.number {
+    if position.actor != now.actor || position.number > now.number {
         return Some(page(now, None));
     }
     let mut rows = Vec::new();
-    while place.number < now.number {
-        let found = subscriber.read(place, &range.interval, (usize::MAX, usize::MAX));
+    while position.number < now.number {
+        let found = subscriber.read(position, &range.interval, (usize::MAX, usize::MAX));
         if found.missed > 0 {
             return Some(page(now, None));
         }
@@ -196,11 +203,11 @@ fn visible_rows(
             found
                 .writes
                 .iter()
-                .map(|write| row_of(keyspace, &write.key, &write.state)),
+                .map(|write| to_saved_row(keyspace, &write.key, &write.state)),
         );
-        place = found.place;
+        position = found.position;
     }
-    Some(page(place, Some(rows)))
+    Some(page(position, Some(rows)))
 }
 
 async fn page(
@@ -208,24 +215,24 @@ async fn page(
     keyspace: &KeyspaceView,
     range: &RangeView,
     request: &v1::ReadRowsRequest,
-) -> Result<v1::SavedPage, Unserved> {
+) -> Result<v1::SavedPage, AttemptError> {
     let from = request.from.clone().unwrap_or_default();
-    let asked = user_interval(keyspace.id, None, &from.position, &request.end);
-    let keys = &asked.intersect(&range.interval);
-    let wanted = PageWanted {
+    let requested = user_interval(keyspace.id, None, &from.position, &request.end);
+    let keys = &requested.intersect(&range.interval);
+    let wanted = PageQuery {
         request,
         keys,
         partitioning: keyspace.options.partitioning,
     };
-    let mut page = match group.saved_page(wanted).await {
+    let mut page = match group.read_backup_page(wanted).await {
         Ok(page) if !group.has_ended() => page,
         Ok(_)
         | Err(EngineError::Ended { .. } | EngineError::Dropped { .. } | EngineError::Closed) => {
-            return Err(Unserved::Elsewhere { hint: None });
+            return Err(AttemptError::Redirect { hint: None });
         }
-        Err(error) => return Err(Unserved::Refused(stored(error))),
+        Err(error) => return Err(AttemptError::Rejected(from_engine_error(error))),
     };
-    if page.next.is_none() && keys.end != asked.end {
+    if page.next.is_none() && keys.end != requested.end {
         page.next = Some(v1::RowCursor {
             position: position_of(&keys.end),
             revision: 0,
@@ -237,19 +244,19 @@ async fn page(
 
 async fn settle(
     group: &Group,
-    taken_in: &Dots,
+    received: &Dots,
     deadline: Instant,
-) -> Result<v1::SettleResponse, Unserved> {
-    let until = deadline.min(Instant::now() + group.time_for(CATCH_UP_MAX));
+) -> Result<v1::SettleResponse, AttemptError> {
+    let until = deadline.min(Instant::now() + group.scaled_timeout(CATCH_UP_TIMEOUT));
     group.read_barrier(until).await?;
     loop {
-        let is_unsure = !group.uncommitted(None, taken_in).is_empty();
+        let is_unsure = !group.uncommitted(None, received).is_empty();
         if !is_unsure || Instant::now() >= until {
             return Ok(v1::SettleResponse {
                 revision: group.last_committed().0,
                 is_unsure,
             });
         }
-        tokio::time::sleep(SETTLE_PAUSE).await;
+        tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
     }
 }

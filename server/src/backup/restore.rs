@@ -7,7 +7,7 @@ use futures::future::try_join_all;
 use prost::Message;
 use quorate_cluster::access::change::with_users_restored;
 use quorate_cluster::catalog::{CatalogView, KeyspaceView};
-use quorate_cluster::restores::{Restore, with_restore, with_restore_begun};
+use quorate_cluster::restores::{Restore, with_restore, with_restore_started};
 use quorate_cluster::splits::set_splitting;
 use quorate_gateway::Gateway;
 use quorate_gateway::admin::keyspaces::splitting;
@@ -20,8 +20,8 @@ use quorate_types::{
 };
 use tokio::time::Instant;
 
-use super::meant;
-use crate::backup::replica::backup_at_any;
+use super::find_keyspace;
+use crate::backup::replica::backup_on_any_replica;
 use crate::backup::save;
 
 /// Creates the keyspace to restore into. Fails with `KEYSPACE_EXISTS` if one with this name has keys.
@@ -37,30 +37,34 @@ pub(super) async fn begin_restore(
         .confirmed_catalog(deadline)
         .await
         .ok_or(GatewayError::CatalogUnknown)?;
-    let there = catalog.keyspace(&saved.name);
-    if let Some(there) = there.filter(|there| !there.is_being_filled())
-        && !gives_way(gateway, there, request.dry_run, deadline).await?
+    let existing = catalog.keyspace(&saved.name);
+    if let Some(existing) = existing.filter(|existing| !existing.is_being_restored())
+        && !is_replaceable(gateway, existing, request.dry_run, deadline).await?
     {
         return Err(GatewayError::KeyspaceExists { name: saved.name });
     }
     if request.dry_run {
         return Ok(v1::BeginRestoreResponse::default());
     }
-    let replaced = there.map(|there| there.id.0);
-    let made = gateway
+    let replaced = existing.map(|existing| existing.id.0);
+    let updated = gateway
         .boxed()
-        .change(deadline, &saved.name, &|base| {
-            with_restore_begun(base, &saved, &request.authors, replaced)
+        .change_catalog(deadline, &saved.name, &|base| {
+            with_restore_started(base, &saved, &request.authors, replaced)
         })
         .await?;
     gateway
         .node()
-        .await_catalog_everywhere(made.epoch(), deadline)
+        .await_catalog_everywhere(updated.epoch(), deadline)
         .await;
-    let known = made.wire().access.iter().flat_map(|access| &access.authors);
-    let numbers: BTreeMap<&String, u32> = known.zip(1..).collect();
+    let authors = updated
+        .wire()
+        .access
+        .iter()
+        .flat_map(|access| &access.authors);
+    let numbers: BTreeMap<&String, u32> = authors.zip(1..).collect();
     Ok(v1::BeginRestoreResponse {
-        incarnation: any_keyspace(&made, &saved.name)?.incarnation,
+        incarnation: any_keyspace(&updated, &saved.name)?.incarnation,
         authors: request
             .authors
             .iter()
@@ -72,33 +76,33 @@ pub(super) async fn begin_restore(
 /// Whether an existing keyspace is empty and can be replaced. Unless `dry_run` is set, an empty
 /// keyspace is closed and checked again, because a write between the first check and the replacement
 /// would be lost.
-async fn gives_way(
+async fn is_replaceable(
     gateway: &Gateway,
-    there: &KeyspaceView,
-    only_look: bool,
+    existing: &KeyspaceView,
+    dry_run: bool,
     deadline: Instant,
 ) -> Result<bool, GatewayError> {
-    let mut is_closed = there.is_closed();
-    let mut has_keys = save::has_keys(gateway, there, deadline).await?;
-    if !has_keys && !only_look {
+    let mut is_closed = existing.is_closed();
+    let mut has_keys = save::has_keys(gateway, existing, deadline).await?;
+    if !has_keys && !dry_run {
         let closed = gateway
             .boxed()
-            .change(deadline, &there.name, &|base| {
-                with_restore(base, there, Some(&Restore::default()))
+            .change_catalog(deadline, &existing.name, &|base| {
+                with_restore(base, existing, Some(&Restore::default()))
             })
             .await?;
         gateway
             .node()
             .await_catalog_everywhere(closed.epoch(), deadline)
             .await;
-        (is_closed, has_keys) = (true, save::has_keys(gateway, there, deadline).await?);
+        (is_closed, has_keys) = (true, save::has_keys(gateway, existing, deadline).await?);
     }
     if has_keys && is_closed {
-        let before = there.restore.as_ref().filter(|_| !there.is_closed());
+        let before = existing.restore.as_ref().filter(|_| !existing.is_closed());
         gateway
             .boxed()
-            .change(deadline, &there.name, &|base| {
-                with_restore(base, there, before)
+            .change_catalog(deadline, &existing.name, &|base| {
+                with_restore(base, existing, before)
             })
             .await?;
     }
@@ -112,38 +116,38 @@ pub(super) async fn load_rows(
     deadline: Instant,
 ) -> Result<v1::LoadRowsResponse, GatewayError> {
     let catalog = gateway.node().catalog();
-    let keyspace = meant(&catalog, request.keyspace.as_ref())?;
-    if !keyspace.is_being_filled() {
+    let keyspace = find_keyspace(&catalog, request.keyspace.as_ref())?;
+    if !keyspace.is_being_restored() {
         return Err(GatewayError::field("keyspace", "is not being restored"));
     }
     let page = request.page.unwrap_or_default();
     let newest = page.rows.iter().map(|row| row.revision).max();
-    gateway.not_in_future(Revision(newest.unwrap_or(0)))?;
-    let mut shares = shares(keyspace, page);
+    gateway.check_not_in_future(Revision(newest.unwrap_or(0)))?;
+    let mut loads = split_by_range(keyspace, page);
     let mode = keyspace.options.mode;
     let mut loading = Vec::new();
     for range in &keyspace.ranges {
-        let Some(share) = shares.remove(&range.id) else {
+        let Some(part) = loads.remove(&range.id) else {
             continue;
         };
         let load = Load {
             number: request.number,
             is_mixed: mode == Mode::Mixed,
-            ..share
+            ..part
         };
         loading.push(async move {
             if mode == Mode::Eventual {
-                let room = gateway
+                let reservation = gateway
                     .node()
-                    .hold_writer(load.encoded_len(), deadline)
+                    .throttle_write(load.encoded_len(), deadline)
                     .await;
-                room.map_err(|_| GatewayError::TimedOut)?;
+                reservation.map_err(|_| GatewayError::TimedOut)?;
                 return Ok(gateway
                     .eventual()
                     .load(range.id, load.rows, deadline)
                     .await?);
             }
-            backup_at_any(gateway, range, &Call::Load(load), deadline)
+            backup_on_any_replica(gateway, range, &Call::Load(load), deadline)
                 .await
                 .map(drop)
         });
@@ -164,16 +168,16 @@ pub(super) async fn end_restore(
         .confirmed_catalog(deadline)
         .await
         .ok_or(GatewayError::CatalogUnknown)?;
-    let keyspace = meant(&catalog, request.keyspace.as_ref())?;
+    let keyspace = find_keyspace(&catalog, request.keyspace.as_ref())?;
     let Some(mut restore) = keyspace
         .restore
         .clone()
-        .filter(|_| keyspace.is_being_filled())
+        .filter(|_| keyspace.is_being_restored())
     else {
         return Ok(v1::EndRestoreResponse {});
     };
     let splitting = splitting(&request.split)?.unwrap_or_default();
-    gateway.not_in_future(Revision(request.through))?;
+    gateway.check_not_in_future(Revision(request.through))?;
     restore.ended = Revision(gateway.node().now().0.max(request.through + 1));
     let is_etcd = keyspace.options.api == Api::Etcd;
     let seal = Seal {
@@ -196,7 +200,7 @@ pub(super) async fn end_restore(
             keyspace
                 .ranges
                 .iter()
-                .map(|range| backup_at_any(gateway, range, call, deadline)),
+                .map(|range| backup_on_any_replica(gateway, range, call, deadline)),
         )
         .await?;
     }
@@ -205,7 +209,9 @@ pub(super) async fn end_restore(
         set_splitting(&mut next, &keyspace.name, splitting)?;
         Ok(next)
     };
-    let opened = gateway.boxed().change(deadline, &keyspace.name, &open);
+    let opened = gateway
+        .boxed()
+        .change_catalog(deadline, &keyspace.name, &open);
     gateway
         .node()
         .await_catalog_everywhere(opened.await?.epoch(), deadline)
@@ -252,11 +258,11 @@ pub(super) async fn restore_users(
 }
 
 /// Splits a page by range, and encodes its keys.
-fn shares(keyspace: &KeyspaceView, page: v1::SavedPage) -> BTreeMap<RangeId, Load> {
-    let mut shares: BTreeMap<RangeId, Load> = BTreeMap::new();
+fn split_by_range(keyspace: &KeyspaceView, page: v1::SavedPage) -> BTreeMap<RangeId, Load> {
+    let mut loads: BTreeMap<RangeId, Load> = BTreeMap::new();
     for row in page.rows {
         let (range, key) = keyspace.route(&row.key);
-        shares
+        loads
             .entry(range.id)
             .or_default()
             .rows
@@ -264,10 +270,10 @@ fn shares(keyspace: &KeyspaceView, page: v1::SavedPage) -> BTreeMap<RangeId, Loa
     }
     for lease in page.leases {
         let (range, _) = keyspace.route(&LeaseId(lease.id).home_key());
-        shares.entry(range.id).or_default().leases.push(lease);
+        loads.entry(range.id).or_default().leases.push(lease);
     }
     let Some(sweep) = page.sweep else {
-        return shares;
+        return loads;
     };
     let swept = user_interval(keyspace.id, None, &sweep.start, &sweep.end);
     for range in keyspace
@@ -281,12 +287,12 @@ fn shares(keyspace: &KeyspaceView, page: v1::SavedPage) -> BTreeMap<RangeId, Loa
             .iter()
             .map(|position| key_at(keyspace.id, position));
         let kept = kept.filter(|key| keys.contains(key)).collect();
-        shares.entry(range.id).or_default().sweep = Some(v1::Sweep {
+        loads.entry(range.id).or_default().sweep = Some(v1::Sweep {
             start: keys.start,
             end: keys.end,
             kept,
             revision: sweep.revision,
         });
     }
-    shares
+    loads
 }

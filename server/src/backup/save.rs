@@ -2,11 +2,11 @@
 
 use futures::future::join_all;
 use quorate_cluster::access::Permission;
-use quorate_cluster::access::view::Need;
+use quorate_cluster::access::view::Requirement;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
-use quorate_eventual::{ScanRequest, Wanted};
+use quorate_eventual::{ScanRequest, SessionRequirement};
 use quorate_gateway::Gateway;
-use quorate_gateway::access::Asker;
+use quorate_gateway::access::Principal;
 use quorate_gateway::request::errors::GatewayError;
 use quorate_proto::internal::{backup_answer::Answer, backup_call::Call};
 use quorate_proto::v1;
@@ -14,9 +14,9 @@ use quorate_types::limits::SCAN_ROWS_MAX;
 use quorate_types::{Copies, Mode, Revision, key_at, position_of};
 use tokio::time::Instant;
 
-use super::meant;
-use super::replica::row_of;
-use crate::backup::replica::{backup_at, backup_at_any};
+use super::find_keyspace;
+use super::replica::to_saved_row;
+use crate::backup::replica::{backup_on_any_replica, backup_on_node};
 
 /// The page size limit for `eventual` keyspaces. The row that exceeds it is the last of its page.
 const PAGE_BYTES_MAX: usize = 1 << 20;
@@ -24,10 +24,10 @@ const PAGE_BYTES_MAX: usize = 1 << 20;
 /// Returns the catalog. Users are included only if the caller has admin permission on everything.
 pub(super) async fn survey(
     gateway: &Gateway,
-    asker: &Asker,
+    principal: &Principal,
     deadline: Instant,
 ) -> Result<v1::SurveyResponse, GatewayError> {
-    gateway.clock_is_near()?;
+    gateway.check_clock()?;
     // Read the time first, so that the catalog includes every keyspace that has a key at that time.
     let now = gateway.node().now().0;
     let catalog = gateway
@@ -37,7 +37,7 @@ pub(super) async fn survey(
         .ok_or(GatewayError::CatalogUnknown)?;
     let mut saved = catalog.saved();
     if gateway
-        .permit_one(asker, &Need::Everything(Permission::Admin))
+        .authorize_one(principal, &Requirement::Everything(Permission::Admin))
         .is_err()
     {
         saved.users = None;
@@ -61,36 +61,36 @@ pub(super) async fn settle_range(
     deadline: Instant,
 ) -> Result<v1::SettleResponse, GatewayError> {
     let catalog = gateway.node().catalog();
-    let keyspace = meant(&catalog, request.keyspace.as_ref())?;
+    let keyspace = find_keyspace(&catalog, request.keyspace.as_ref())?;
     let range = keyspace.route_encoded(&key_at(keyspace.id, &request.position));
     let call = &Call::Settle(true);
-    let mut answers = match keyspace.options.mode {
+    let mut responses = match keyspace.options.mode {
         Mode::Eventual => Vec::new(),
         Mode::Strong | Mode::Mixed => {
             vec![
-                backup_at_any(gateway, range, call, deadline)
+                backup_on_any_replica(gateway, range, call, deadline)
                     .await
                     .map(Some),
             ]
         }
     };
     if keyspace.options.mode == Mode::Mixed {
-        let asked = range
+        let aggregate = range
             .replicas
             .iter()
-            .map(|node| backup_at(gateway, *node, range.id, call, false, deadline));
-        answers.extend(join_all(asked).await);
+            .map(|node| backup_on_node(gateway, *node, range.id, call, false, deadline));
+        responses.extend(join_all(aggregate).await);
     }
-    let mut all = v1::SettleResponse::default();
-    for answer in answers {
-        if let Some(Answer::Settled(one)) = answer? {
-            all.revision = all.revision.max(one.revision);
-            all.is_unsure |= one.is_unsure;
+    let mut combined = v1::SettleResponse::default();
+    for response in responses {
+        if let Some(Answer::Settled(one)) = response? {
+            combined.revision = combined.revision.max(one.revision);
+            combined.is_unsure |= one.is_unsure;
         } else {
-            all.is_unsure = true;
+            combined.is_unsure = true;
         }
     }
-    Ok(all)
+    Ok(combined)
 }
 
 /// Reads the next page from the range that contains the request's start position.
@@ -100,12 +100,12 @@ pub(super) async fn read_rows(
     deadline: Instant,
 ) -> Result<v1::SavedPage, GatewayError> {
     let catalog = gateway.node().catalog();
-    let keyspace = meant(&catalog, request.keyspace.as_ref())?;
-    gateway.not_in_future(Revision(request.through))?;
+    let keyspace = find_keyspace(&catalog, request.keyspace.as_ref())?;
+    gateway.check_not_in_future(Revision(request.through))?;
     let from = request.from.clone().unwrap_or_default();
     let range = keyspace.route_encoded(&key_at(keyspace.id, &from.position));
     if keyspace.options.mode == Mode::Eventual && from.range != 0 {
-        return joined_rows(gateway, keyspace, range, &from.position, deadline).await;
+        return merged_rows(gateway, keyspace, range, &from.position, deadline).await;
     }
     let Answer::Page(mut page) = read_at_follower(gateway, range, request, deadline).await? else {
         return Err(GatewayError::internal("unexpected response type"));
@@ -131,16 +131,18 @@ async fn read_at_follower(
     nodes.sort_by_key(|node| request.seen.is_some_and(|seen| seen.node == node.0));
     let call = &Call::Read(request);
     for node in nodes.into_iter().rev() {
-        if let Some(answer) = backup_at(gateway, node, range.id, call, true, deadline).await? {
-            return Ok(answer);
+        if let Some(response) =
+            backup_on_node(gateway, node, range.id, call, true, deadline).await?
+        {
+            return Ok(response);
         }
     }
-    backup_at_any(gateway, range, call, deadline).await
+    backup_on_any_replica(gateway, range, call, deadline).await
 }
 
 /// Reads a page of an `eventual` range, merged from all replicas, or from a quorum if some are
 /// unreachable.
-async fn joined_rows(
+async fn merged_rows(
     gateway: &Gateway,
     keyspace: &KeyspaceView,
     range: &RangeView,
@@ -154,19 +156,19 @@ async fn joined_rows(
         reverse: false,
         rows_max: SCAN_ROWS_MAX,
         bytes_max: PAGE_BYTES_MAX,
-        copies: if gateway.missing(range).is_empty() {
+        copies: if gateway.unreachable_replicas(range).is_empty() {
             Copies::All
         } else {
             Copies::Quorum
         },
-        wanted: Wanted::default(),
+        wanted: SessionRequirement::default(),
         deadline,
     };
     let found = gateway.eventual().scan(request).await?;
     let rows = found
         .rows
         .iter()
-        .map(|(key, state)| row_of(keyspace, key, state));
+        .map(|(key, state)| to_saved_row(keyspace, key, state));
     Ok(v1::SavedPage {
         rows: rows.filter(|row| !row.values.is_empty()).collect(),
         next: found.resume.map(|key| v1::RowCursor {
@@ -184,18 +186,18 @@ pub(super) async fn has_keys(
     keyspace: &KeyspaceView,
     deadline: Instant,
 ) -> Result<bool, GatewayError> {
-    let named = Some(v1::KeyspaceRef {
+    let converge = Some(v1::KeyspaceRef {
         name: keyspace.name.clone(),
         incarnation: keyspace.incarnation,
     });
     for range in &keyspace.ranges {
         let position = position_of(&range.interval.start);
         let settle = v1::SettleRequest {
-            keyspace: named.clone(),
+            keyspace: converge.clone(),
             position: position.clone(),
         };
         let mut read = v1::ReadRowsRequest {
-            keyspace: named.clone(),
+            keyspace: converge.clone(),
             from: Some(v1::RowCursor {
                 position,
                 ..v1::RowCursor::default()

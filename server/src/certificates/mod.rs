@@ -2,5 +2,5 @@
 //!
 //! `quorate-tls` reads the certificates and uses them for connections.
 
-pub mod make;
+pub mod issue;
 pub mod watch;

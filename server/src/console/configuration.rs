@@ -13,8 +13,10 @@ use sha2::{Digest, Sha256};
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
-use super::question::{Question, answer, answer_or_why, failed, overtaken};
-use super::shown::bytes_shown;
+use super::json::bytes_to_json;
+use super::request::{
+    ConsoleRequest, client_error_status, conflict_error, json_or_inline_error, json_response,
+};
 
 const PREFIXES_MAX: usize = 200;
 const STEPS_MAX: usize = 100;
@@ -22,94 +24,100 @@ const STEPS_MAX: usize = 100;
 const CHANGES_MAX: usize = 100;
 /// For longer values only the size is shown, because the time to diff them is quadratic in the number of
 /// lines.
-const COMPARED_LINES_MAX: usize = 1_000;
-const COMPARED_MAX_BYTES: usize = 64 << 10;
+const DIFF_LINES_MAX: usize = 1_000;
+const DIFF_MAX_BYTES: usize = 64 << 10;
 
 /// Allows one plan at a time, because a plan holds all values of its prefix in memory.
 static PLANS: Semaphore = Semaphore::const_new(1);
 
 /// Lists the prefixes of a keyspace that have configuration steps.
-pub(super) async fn prefixes(question: Question) -> Response {
+pub(super) async fn prefixes(request: ConsoleRequest) -> Response {
     let listed = async {
-        let found = question
+        let found = request
             .client()?
             .config_prefixes(PREFIXES_MAX)
             .await
-            .map_err(refused)?;
+            .map_err(config_error_status)?;
         let names: Vec<&str> = found.iter().map(|prefix| prefix.as_str()).collect();
         Ok(json!({"prefixes": names}))
     };
-    answer_or_why(listed.await)
+    json_or_inline_error(listed.await)
 }
 
 /// Lists the steps of a prefix, with the changes made by step `step`. With `back`, shows instead the changes
 /// that a rollback to that step would make.
-pub(super) async fn steps(question: Question) -> Response {
-    answer_or_why(Box::pin(look(&question)).await)
+pub(super) async fn steps(request: ConsoleRequest) -> Response {
+    json_or_inline_error(Box::pin(load_steps(&request)).await)
 }
 
 /// Rolls back to step `step`, if the changes match the fingerprint `seen` that the page was given.
-pub(super) async fn roll_back(question: Question) -> Response {
-    answer(Box::pin(go_back(&question)).await)
+pub(super) async fn roll_back(request: ConsoleRequest) -> Response {
+    json_response(Box::pin(apply_rollback(&request)).await)
 }
 
-fn config_of(question: &Question) -> Result<Config, Status> {
-    question
+fn open_config(request: &ConsoleRequest) -> Result<Config, Status> {
+    request
         .client()?
-        .config(&question.query.text("prefix"))
-        .map_err(refused)
+        .config(&request.query.text("prefix"))
+        .map_err(config_error_status)
 }
 
-async fn look(question: &Question) -> Result<Value, Status> {
-    let config = config_of(question)?;
-    let steps = config.steps(STEPS_MAX).await.map_err(refused)?;
-    let chosen = question
+async fn load_steps(request: &ConsoleRequest) -> Result<Value, Status> {
+    let config = open_config(request)?;
+    let steps = config.steps(STEPS_MAX).await.map_err(config_error_status)?;
+    let chosen = request
         .number("step")?
         .or(steps.first().map(|last| last.number));
-    let mut shown =
-        json!({"steps": steps.iter().map(step_shown).collect::<Vec<_>>(), "step": chosen});
+    let mut output =
+        json!({"steps": steps.iter().map(step_to_json).collect::<Vec<_>>(), "step": chosen});
     let Some(number) = chosen else {
-        return Ok(shown);
+        return Ok(output);
     };
-    let _alone = PLANS.acquire().await;
-    let changes = if question.query.bytes("back").is_empty() {
+    let _permit = PLANS.acquire().await;
+    let changes = if request.query.bytes("back").is_empty() {
         config
             .changes_of(number, CHANGES_MAX)
             .await
-            .map_err(refused)?
+            .map_err(config_error_status)?
     } else {
-        let plan = config.plan_back(chosen, false).await.map_err(refused)?;
-        shown["back"] = json!({"seen": fingerprint(&plan), "keys": plan.changes.len()});
+        let plan = config
+            .plan_back(chosen, false)
+            .await
+            .map_err(config_error_status)?;
+        output["back"] = json!({"seen": fingerprint(&plan), "keys": plan.changes.len()});
         plan.changes
     };
-    let compared = tokio::task::spawn_blocking(move || changes_shown(&changes)).await;
-    shown["changes"] = compared.map_err(|error| Status::internal(error.to_string()))?;
-    Ok(shown)
+    let compared = tokio::task::spawn_blocking(move || changes_to_json(&changes)).await;
+    output["changes"] = compared.map_err(|error| Status::internal(error.to_string()))?;
+    Ok(output)
 }
 
-async fn go_back(question: &Question) -> Result<Value, Status> {
+async fn apply_rollback(request: &ConsoleRequest) -> Result<Value, Status> {
     // Retention is set by the client that applies steps, so a rollback from the console drops none.
     let (config, to) = (
-        config_of(question)?.keep_history(u64::MAX),
-        question.number("step")?,
+        open_config(request)?.keep_history(u64::MAX),
+        request.number("step")?,
     );
-    let _alone = PLANS.acquire().await;
-    let plan = config.plan_back(to, false).await.map_err(refused)?;
-    if fingerprint(&plan) != question.query.text("seen") {
-        return Err(overtaken("The configuration"));
+    let _permit = PLANS.acquire().await;
+    let plan = config
+        .plan_back(to, false)
+        .await
+        .map_err(config_error_status)?;
+    if fingerprint(&plan) != request.query.text("seen") {
+        return Err(conflict_error("The configuration"));
     }
-    let user = question
+    let user = request
         .gateway
-        .of_user(&question.asker, |user| user.name().to_owned());
+        .with_user(&request.principal, |user| user.name().to_owned());
     let (author, message) = (
         user.as_deref().unwrap_or("console"),
-        question.query.text("message"),
+        request.query.text("message"),
     );
-    let made = config
+    let applied = config
         .roll_back(&plan, to, author, &message)
         .await
-        .map_err(refused)?;
-    Ok(json!({"done": format!("Rolled back; recorded as step {}.", made.step.number)}))
+        .map_err(config_error_status)?;
+    Ok(json!({"done": format!("Rolled back; recorded as step {}.", applied.step.number)}))
 }
 
 /// Returns a hash that is equal for plans that make the same changes.
@@ -123,7 +131,7 @@ fn fingerprint(plan: &Plan) -> String {
     hex::encode(&hash.finalize())
 }
 
-fn step_shown(step: &StepInfo) -> Value {
+fn step_to_json(step: &StepInfo) -> Value {
     json!({
         "number": step.number,
         "kind": step.kind,
@@ -135,34 +143,32 @@ fn step_shown(step: &StepInfo) -> Value {
     })
 }
 
-fn changes_shown(changes: &BTreeMap<Bytes, Change>) -> Value {
-    let shown = |(key, change): (&Bytes, &Change)| {
-        let texts = comparable(change.before()).zip(comparable(change.after()));
+fn changes_to_json(changes: &BTreeMap<Bytes, Change>) -> Value {
+    let to_json = |(key, change): (&Bytes, &Change)| {
+        let texts = diffable_text(change.before()).zip(diffable_text(change.after()));
         let lines = texts.map(|(before, after)| {
             line_changes(before, after)
                 .iter()
-                .map(line_shown)
+                .map(line_to_json)
                 .collect::<Value>()
         });
         json!({
-            "key": bytes_shown(key, usize::MAX),
+            "key": bytes_to_json(key, usize::MAX),
             "before_bytes": change.before().map(Bytes::len),
             "after_bytes": change.after().map(Bytes::len),
             "lines": lines,
         })
     };
-    changes.iter().take(CHANGES_MAX).map(shown).collect()
+    changes.iter().take(CHANGES_MAX).map(to_json).collect()
 }
 
 /// Returns a value as text, if it is UTF-8 and short enough to diff. A missing value is the empty string.
-fn comparable(value: Option<&Bytes>) -> Option<&str> {
+fn diffable_text(value: Option<&Bytes>) -> Option<&str> {
     let text = std::str::from_utf8(value.map_or(&[], |value| value)).ok();
-    text.filter(|text| {
-        text.len() <= COMPARED_MAX_BYTES && text.lines().count() <= COMPARED_LINES_MAX
-    })
+    text.filter(|text| text.len() <= DIFF_MAX_BYTES && text.lines().count() <= DIFF_LINES_MAX)
 }
 
-fn line_shown(line: &LineChange<'_>) -> Value {
+fn line_to_json(line: &LineChange<'_>) -> Value {
     match line {
         LineChange::Same(text) => json!(["same", text]),
         LineChange::Gone(text) => json!(["gone", text]),
@@ -171,9 +177,9 @@ fn line_shown(line: &LineChange<'_>) -> Value {
     }
 }
 
-fn refused(error: ConfigError) -> Status {
+fn config_error_status(error: ConfigError) -> Status {
     let code = match error {
-        ConfigError::Client(error) => return failed(error),
+        ConfigError::Client(error) => return client_error_status(error),
         ConfigError::Key { ref source, .. } => source.code(),
         ConfigError::Moved { .. } => Code::Aborted,
         ConfigError::NoStep { .. } => Code::NotFound,

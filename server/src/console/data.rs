@@ -5,13 +5,13 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use quorate_gateway::Gateway;
-use quorate_gateway::access::Asker;
+use quorate_gateway::access::Principal;
 use quorate_gateway::access::rules::Rule;
 use quorate_gateway::admin::as_json::{advice_as_json, status_as_json};
 use quorate_proto::v1;
 use serde_json::{Value, json};
 
-use super::question::refusal;
+use super::request::error_response;
 use super::{configuration, flags, keys, ranges};
 
 /// The paths of the endpoints, and their access rules.
@@ -43,30 +43,30 @@ pub(super) fn router(gateway: Gateway) -> Router {
         .route("/console/data/flags", get(flags::flags))
         .route("/console/data/do/resolve", post(keys::resolve))
         .route("/console/data/do/roll-back", post(configuration::roll_back))
-        .route("/console/data/do/switch", post(flags::switch))
+        .route("/console/data/do/switch", post(flags::toggle))
         .with_state(gateway)
 }
 
 /// Returns the nodes, their problems, and the levels that can be served.
 async fn cluster(State(gateway): State<Gateway>, request: Request) -> Json<Value> {
-    let asker = Asker::of_call(request.extensions());
-    let seen = gateway.boxed().overview(&asker).await;
+    let principal = Principal::from_extensions(request.extensions());
+    let overview = gateway.boxed().overview(&principal).await;
     Json(json!({
-        "status": status_as_json(&seen.status),
-        "served": seen.served.as_json(),
-        "advice": advice_as_json(&seen.advice),
+        "status": status_as_json(&overview.status),
+        "served": overview.availability.as_json(),
+        "advice": advice_as_json(&overview.advice),
     }))
 }
 
 /// Lists the keyspaces that are visible to the caller.
 async fn keyspaces(State(gateway): State<Gateway>, request: Request) -> Response {
-    let asker = Asker::of_call(request.extensions());
+    let principal = Principal::from_extensions(request.extensions());
     let all = v1::ListKeyspacesRequest::default();
-    let listed = match gateway.boxed().known_keyspaces(&asker, &all).await {
+    let listed = match gateway.boxed().visible_keyspaces(&principal, &all).await {
         Ok(listed) => listed,
-        Err(refused) => return refusal(&refused.into()),
+        Err(refused) => return error_response(&refused.into()),
     };
-    let shown = listed.keyspaces.iter().map(|keyspace| {
+    let entries = listed.keyspaces.iter().map(|keyspace| {
         let options = keyspace.options.clone().unwrap_or_default();
         json!({
             "name": keyspace.name,
@@ -77,5 +77,5 @@ async fn keyspaces(State(gateway): State<Gateway>, request: Request) -> Response
             "ranges": keyspace.ranges.len(),
         })
     });
-    Json(json!({"keyspaces": shown.collect::<Vec<_>>()})).into_response()
+    Json(json!({"keyspaces": entries.collect::<Vec<_>>()})).into_response()
 }

@@ -8,7 +8,7 @@ use axum::response::{IntoResponse, Response};
 const HTML: &str = "text/html; charset=utf-8";
 const CSS: &str = "text/css; charset=utf-8";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
-const PICTURE: &str = "image/svg+xml";
+const SVG: &str = "image/svg+xml";
 
 /// Embeds files from the `page` directory, each under its URL path.
 macro_rules! files {
@@ -22,7 +22,7 @@ macro_rules! files {
 files! {
     "/": HTML, "index.html";
     "/console/style.css": CSS, "style.css";
-    "/console/icon.svg": PICTURE, "icon.svg";
+    "/console/icon.svg": SVG, "icon.svg";
     "/console/main.js": SCRIPT, "main.js";
     "/console/page.js": SCRIPT, "page.js";
     "/console/cluster.js": SCRIPT, "cluster.js";
@@ -37,18 +37,16 @@ files! {
 }
 
 /// Serves the file at a path, or `304 Not Modified` if the browser's ETag matches.
-pub(super) async fn show(uri: Uri, headers: HeaderMap) -> Response {
+pub(super) async fn serve_file(uri: Uri, headers: HeaderMap) -> Response {
     let file = FILES.iter().find(|(path, ..)| *path == uri.path());
     let Some((_, kind, text)) = file else {
         return StatusCode::NOT_FOUND.into_response();
     };
     let tag = format!("\"{:08x}\"", crc32fast::hash(text.as_bytes()));
-    let has_it = headers
-        .get(IF_NONE_MATCH)
-        .is_some_and(|known| *known == *tag);
-    let about = [(ETAG, tag), (CACHE_CONTROL, "no-cache".to_owned())];
-    if has_it {
-        return (StatusCode::NOT_MODIFIED, about).into_response();
+    let is_cached = headers.get(IF_NONE_MATCH).is_some_and(|etag| *etag == *tag);
+    let cache_headers = [(ETAG, tag), (CACHE_CONTROL, "no-cache".to_owned())];
+    if is_cached {
+        return (StatusCode::NOT_MODIFIED, cache_headers).into_response();
     }
-    (about, [(CONTENT_TYPE, *kind)], *text).into_response()
+    (cache_headers, [(CONTENT_TYPE, *kind)], *text).into_response()
 }

@@ -12,59 +12,65 @@ use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 use tonic::Status;
 
-use super::keys::{next_of, scan};
-use super::question::{Question, answer, answer_or_why, failed, overtaken};
-use super::shown::{bytes_shown, receipt_shown};
+use super::json::{bytes_to_json, receipt_to_json};
+use super::keys::{next_page_token, scan};
+use super::request::{
+    ConsoleRequest, client_error_status, conflict_error, json_or_inline_error, json_response,
+};
 
 /// Maximum size of a flag that the page shows. Parsing takes about a hundred times as much memory.
-const FLAG_SHOWN_MAX_BYTES: usize = 256 << 10;
+const FLAG_DISPLAY_MAX_BYTES: usize = 256 << 10;
 
 /// Lists one page of the flags under a prefix.
-pub(super) async fn flags(question: Question) -> Response {
-    answer_or_why(scan(&question).await.map(|page| {
+pub(super) async fn flags(request: ConsoleRequest) -> Response {
+    json_or_inline_error(scan(&request).await.map(|page| {
         json!({
-            "flags": page.entries.iter().map(shown).collect::<Vec<_>>(),
-            "next": next_of(&page),
-            "receipt": page.receipt.as_ref().map(receipt_shown),
+            "flags": page.entries.iter().map(flag_to_json).collect::<Vec<_>>(),
+            "next": next_page_token(&page),
+            "receipt": page.receipt.as_ref().map(receipt_to_json),
         })
     }))
 }
 
-fn shown(entry: &v1::KeyValue) -> Value {
-    let mut shown = json!({"key": bytes_shown(&entry.key, usize::MAX), "revision": entry.revision});
-    if entry.value.len() > FLAG_SHOWN_MAX_BYTES {
-        shown["problem"] =
-            format!("too large to display: the limit is {FLAG_SHOWN_MAX_BYTES} bytes").into();
-        return shown;
+fn flag_to_json(entry: &v1::KeyValue) -> Value {
+    let mut output =
+        json!({"key": bytes_to_json(&entry.key, usize::MAX), "revision": entry.revision});
+    if entry.value.len() > FLAG_DISPLAY_MAX_BYTES {
+        output["problem"] =
+            format!("too large to display: the limit is {FLAG_DISPLAY_MAX_BYTES} bytes").into();
+        return output;
     }
     match Flag::parse(&entry.value) {
-        Ok(flag) => shown["flag"] = json!(flag),
-        Err(error) => shown["problem"] = error.to_string().into(),
+        Ok(flag) => output["flag"] = json!(flag),
+        Err(error) => output["problem"] = error.to_string().into(),
     }
-    shown
+    output
 }
 
-/// Toggles a flag, if it is still at revision `seen`.
-pub(super) async fn switch(question: Question) -> Response {
-    answer(Box::pin(turn(&question)).await)
+/// Toggles a flag, if it is still at revision `expected_revision`.
+pub(super) async fn toggle(request: ConsoleRequest) -> Response {
+    json_response(Box::pin(toggle_flag(&request)).await)
 }
 
-async fn turn(question: &Question) -> Result<Value, Status> {
-    let (client, key, seen) = (
-        question.client()?,
-        question.query.bytes("key"),
-        question.number("seen")?,
+async fn toggle_flag(request: &ConsoleRequest) -> Result<Value, Status> {
+    let (client, key, expected_revision) = (
+        request.client()?,
+        request.query.bytes("key"),
+        request.number("seen")?,
     );
     let read = ReadOptions {
         ladder: Some(Level::Linearizable.into()),
         ..ReadOptions::default()
     };
-    let got = client.get_with(key.clone(), read).await.map_err(failed)?;
+    let got = client
+        .get_with(key.clone(), read)
+        .await
+        .map_err(client_error_status)?;
     let entry = got
         .entry
-        .filter(|entry| Some(entry.revision.0) == seen && got.siblings.is_empty());
-    let entry = entry.ok_or_else(|| overtaken("The flag"))?;
-    let (is_on, value) = switched(&entry.value)
+        .filter(|entry| Some(entry.revision.0) == expected_revision && got.siblings.is_empty());
+    let entry = entry.ok_or_else(|| conflict_error("The flag"))?;
+    let (is_on, value) = toggle_definition(&entry.value)
         .ok_or_else(|| Status::invalid_argument("the key's value is not a valid flag"))?;
     let set = client.compare_and_set(
         key,
@@ -72,15 +78,18 @@ async fn turn(question: &Question) -> Result<Value, Status> {
         value,
         WriteOptions::default(),
     );
-    if matches!(set.await.map_err(failed)?, CasOutcome::Refused { .. }) {
-        return Err(overtaken("The flag"));
+    if matches!(
+        set.await.map_err(client_error_status)?,
+        CasOutcome::Refused { .. }
+    ) {
+        return Err(conflict_error("The flag"));
     }
     Ok(json!({"done": if is_on { "The flag is enabled." } else { "The flag is disabled." }}))
 }
 
 /// Toggles `enabled` in a flag definition, keeping all other values as written. Returns the new state and the
 /// new definition.
-fn switched(definition: &[u8]) -> Option<(bool, String)> {
+fn toggle_definition(definition: &[u8]) -> Option<(bool, String)> {
     let is_on = !Flag::parse(definition).ok()?.enabled;
     let mut fields: BTreeMap<String, Box<RawValue>> =
         serde_json::from_str(&text_of(definition).ok()?).ok()?;
@@ -93,17 +102,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_switch_rounds_no_number() {
+    fn toggling_preserves_number_precision() {
         let flag = r#"{"default":"a","type":"number","variants":{"a":1.10000000000000000001}}"#;
         let off = flag.replace(r#""type""#, r#""enabled":false,"type""#);
         assert_eq!(
-            switched(format!("\u{feff}{flag}").as_bytes()),
+            toggle_definition(format!("\u{feff}{flag}").as_bytes()),
             Some((false, off.clone()))
         );
         assert_eq!(
-            switched(off.as_bytes()),
+            toggle_definition(off.as_bytes()),
             Some((true, off.replace("false", "true")))
         );
-        assert_eq!(switched(b"{}"), None);
+        assert_eq!(toggle_definition(b"{}"), None);
     }
 }

@@ -3,9 +3,9 @@
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
-use quorate_gateway::access::Asker;
+use quorate_gateway::access::Principal;
 use quorate_gateway::admin::as_json::explain_as_json;
-use quorate_gateway::request::response::Answer;
+use quorate_gateway::request::response::OperationResponse;
 use quorate_gateway::{Context, Gateway, GatewayError};
 use quorate_proto::v1;
 use quorate_proto::v1::pipeline_request::Request as Asked;
@@ -13,15 +13,16 @@ use quorate_types::Mode;
 use serde_json::{Value, json};
 use tonic::Status;
 
-use super::question::{Question, answer, overtaken, refusal};
-use super::shown::{
-    PREVIEW_BYTES, VALUE_SHOWN_BYTES, bytes_shown, entry_shown, receipt_shown, typed_shown,
+use super::json::{
+    PREVIEW_BYTES, VALUE_DISPLAY_MAX_BYTES, bytes_to_json, entry_to_json, receipt_to_json,
+    typed_to_json,
 };
+use super::request::{ConsoleRequest, conflict_error, error_response, json_response};
 
 const KEYS_MAX: u32 = 100;
 const VERSIONS_MAX: u32 = 50;
 
-impl Question {
+impl ConsoleRequest {
     async fn read(&self) -> Result<v1::GetResponse, Status> {
         let request = Asked::Get(v1::GetRequest {
             keyspace: self.keyspace.clone(),
@@ -29,20 +30,20 @@ impl Question {
             consistency: Some(self.consistency(false)?),
             at_revision: 0,
         });
-        served(&self.gateway, &self.asker, request, self.context).await
+        served(&self.gateway, &self.principal, request, self.context).await
     }
 
     /// Replaces the siblings `seen` with the sibling `pick`. Both parameters identify values by their dots.
     async fn resolve(&self) -> Result<Value, Status> {
-        let got = self.read().await?;
-        let values = || got.entry.iter().chain(&got.siblings);
+        let response = self.read().await?;
+        let values = || response.entry.iter().chain(&response.siblings);
         let (seen, pick) = (self.query.text("seen"), self.query.text("pick"));
         let has_seen_all = values().all(|one| seen.split(',').any(|dot| dot == one.dot));
         let picked = values()
             .find(|one| one.dot == pick)
-            .filter(|_| has_seen_all && !got.siblings.is_empty());
-        let picked = picked.ok_or_else(|| overtaken("The key"))?;
-        let receipt = got.receipt.clone().unwrap_or_default();
+            .filter(|_| has_seen_all && !response.siblings.is_empty());
+        let picked = picked.ok_or_else(|| conflict_error("The key"))?;
+        let receipt = response.receipt.clone().unwrap_or_default();
         let left_micros = picked
             .expires_at
             .saturating_sub(self.gateway.node().now().0);
@@ -70,19 +71,20 @@ impl Question {
             context: Some(receipt.context),
             ..v1::PutRequest::default()
         });
-        let _: v1::PutResponse = served(&self.gateway, &self.asker, request, self.context).await?;
+        let _: v1::PutResponse =
+            served(&self.gateway, &self.principal, request, self.context).await?;
         Ok(json!({"done": "The other values were discarded."}))
     }
 
     async fn get(&self) -> Result<Value, Status> {
-        let got = self.read().await?;
-        let shown = |entry: &v1::KeyValue| entry_shown(entry, VALUE_SHOWN_BYTES);
+        let response = self.read().await?;
+        let to_json = |entry: &v1::KeyValue| entry_to_json(entry, VALUE_DISPLAY_MAX_BYTES);
         Ok(json!({
-            "found": got.found,
-            "values": got.entry.iter().chain(&got.siblings).map(shown).collect::<Vec<_>>(),
-            "typed": got.typed.as_ref().map(typed_shown),
-            "partial": got.partial,
-            "receipt": got.receipt.as_ref().map(receipt_shown),
+            "found": response.found,
+            "values": response.entry.iter().chain(&response.siblings).map(to_json).collect::<Vec<_>>(),
+            "typed": response.typed.as_ref().map(typed_to_json),
+            "partial": response.partial,
+            "receipt": response.receipt.as_ref().map(receipt_to_json),
         }))
     }
 
@@ -94,17 +96,17 @@ impl Question {
             consistency: Some(self.consistency(true)?),
         });
         let history: v1::HistoryResponse =
-            served(&self.gateway, &self.asker, request, self.context).await?;
-        let shown = |version: &v1::history_response::Entry| {
+            served(&self.gateway, &self.principal, request, self.context).await?;
+        let to_json = |version: &v1::history_response::Entry| {
             let entry = version.version.clone().unwrap_or_default();
             json!({
                 "deleted": version.deleted,
                 "author": version.author,
                 "revision": entry.revision,
-                "value": bytes_shown(&entry.value, PREVIEW_BYTES),
+                "value": bytes_to_json(&entry.value, PREVIEW_BYTES),
             })
         };
-        Ok(json!({"versions": history.entries.iter().map(shown).collect::<Vec<_>>()}))
+        Ok(json!({"versions": history.entries.iter().map(to_json).collect::<Vec<_>>()}))
     }
 
     fn explain(&self) -> Result<Value, Status> {
@@ -112,95 +114,98 @@ impl Question {
             keyspace: self.keyspace.clone(),
             key: Some(self.query.bytes("key")),
         };
-        self.gateway.permit(&self.asker, &request)?;
+        self.gateway.authorize(&self.principal, &request)?;
         Ok(explain_as_json(&self.gateway.explain(&request)?))
     }
 }
 
 /// Returns one key's value or siblings, its history and its levels. Only the levels are required: a failure
 /// to read the value or the history is reported inside the response.
-pub(super) async fn key(question: Question) -> Response {
-    let (got, history) = tokio::join!(question.get(), async {
-        match question.mode() {
+pub(super) async fn key(console_request: ConsoleRequest) -> Response {
+    let (response, history) = tokio::join!(console_request.get(), async {
+        match console_request.mode() {
             // An `eventual` keyspace keeps no history.
             Mode::Eventual => Ok(Value::Null),
-            Mode::Mixed | Mode::Strong => question.history().await,
+            Mode::Mixed | Mode::Strong => console_request.history().await,
         }
     });
-    let levels = match question.explain() {
+    let levels = match console_request.explain() {
         Ok(levels) => levels,
-        Err(refused) => return refusal(&refused),
+        Err(refused) => return error_response(&refused),
     };
-    let or_why = |part: Result<Value, Status>| {
+    let or_error = |part: Result<Value, Status>| {
         part.unwrap_or_else(|refused| json!({"error": refused.message()}))
     };
-    let shown = json!({
-        "keyspace": question.keyspace,
-        "key": bytes_shown(&question.query.bytes("key"), usize::MAX),
-        "got": or_why(got),
-        "history": or_why(history),
+    let body = json!({
+        "keyspace": console_request.keyspace,
+        "key": bytes_to_json(&console_request.query.bytes("key"), usize::MAX),
+        "got": or_error(response),
+        "history": or_error(history),
         "levels": levels,
     });
-    Json(shown).into_response()
+    Json(body).into_response()
 }
 
 /// Lists one page of the keys under a prefix, each with a preview of its value.
-pub(super) async fn keys(question: Question) -> Response {
-    answer(list(&question).await)
+pub(super) async fn keys(console_request: ConsoleRequest) -> Response {
+    json_response(list(&console_request).await)
 }
 
 /// Resolves a conflict by keeping one of a key's siblings.
-pub(super) async fn resolve(question: Question) -> Response {
-    answer(question.resolve().await)
+pub(super) async fn resolve(console_request: ConsoleRequest) -> Response {
+    json_response(console_request.resolve().await)
 }
 
 /// Scans one page of the keys under the requested prefix.
-pub(super) async fn scan(question: &Question) -> Result<v1::ScanResponse, Status> {
+pub(super) async fn scan(console_request: &ConsoleRequest) -> Result<v1::ScanResponse, Status> {
     let request = Asked::Scan(v1::ScanRequest {
-        keyspace: question.keyspace.clone(),
-        prefix: question.query.bytes("prefix"),
+        keyspace: console_request.keyspace.clone(),
+        prefix: console_request.query.bytes("prefix"),
         limit: KEYS_MAX,
-        page_token: question.query.bytes("page"),
-        consistency: Some(question.consistency(false)?),
+        page_token: console_request.query.bytes("page"),
+        consistency: Some(console_request.consistency(false)?),
         ..v1::ScanRequest::default()
     });
     served(
-        &question.gateway,
-        &question.asker,
+        &console_request.gateway,
+        &console_request.principal,
         request,
-        question.context,
+        console_request.context,
     )
     .await
 }
 
 /// Returns the token for the next page, percent-encoded for use in a URL.
-pub(super) fn next_of(page: &v1::ScanResponse) -> String {
+pub(super) fn next_page_token(page: &v1::ScanResponse) -> String {
     page.next_page_token
         .iter()
         .map(|byte| format!("%{byte:02x}"))
         .collect()
 }
 
-async fn list(question: &Question) -> Result<Value, Status> {
-    let page = scan(question).await?;
+async fn list(console_request: &ConsoleRequest) -> Result<Value, Status> {
+    let page = scan(console_request).await?;
     let rows = page.entries.iter();
-    let rows = rows.map(|entry| entry_shown(entry, PREVIEW_BYTES));
+    let rows = rows.map(|entry| entry_to_json(entry, PREVIEW_BYTES));
     Ok(json!({
-        "keyspace": question.keyspace,
+        "keyspace": console_request.keyspace,
         "entries": rows.collect::<Vec<_>>(),
-        "next": next_of(&page),
-        "receipt": page.receipt.as_ref().map(receipt_shown),
+        "next": next_page_token(&page),
+        "receipt": page.receipt.as_ref().map(receipt_to_json),
     }))
 }
 
 /// Serves a request whose response has the type `A`.
-async fn served<A: Answer>(
+async fn served<A: OperationResponse>(
     gateway: &Gateway,
-    asker: &Asker,
+    principal: &Principal,
     request: Asked,
     context: Context,
 ) -> Result<A, Status> {
-    let response = gateway.boxed().serve_for(asker, request, context).await?;
+    let response = gateway
+        .boxed()
+        .authorize_and_serve(principal, request, context)
+        .await?;
     let answer = A::unpack(response);
     Ok(answer.ok_or_else(|| GatewayError::internal("unexpected response type"))?)
 }

@@ -9,12 +9,12 @@ mod configuration;
 mod data;
 mod files;
 mod flags;
+mod json;
 mod keys;
 pub(crate) mod origin;
 mod query;
-mod question;
 mod ranges;
-mod shown;
+mod request;
 
 use axum::Router;
 use axum::http::HeaderValue;
@@ -32,7 +32,7 @@ pub(crate) use self::files::PATHS as FILE_PATHS;
 
 /// The content security policy: the page may load only its own files and call only its own node, and may not
 /// be framed.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+const CSP: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName =
     HeaderName::from_static("cross-origin-resource-policy");
@@ -40,26 +40,26 @@ const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName =
 /// Returns the console's routes.
 pub(crate) fn router(gateway: Gateway) -> Router {
     let files = FILE_PATHS.iter().fold(Router::new(), |router, path| {
-        router.route(path, get(files::show))
+        router.route(path, get(files::serve_file))
     });
     let data = data::router(gateway);
-    files.merge(data).layer(map_response(guarded))
+    files.merge(data).layer(map_response(add_security_headers))
 }
 
 /// Adds security headers that restrict the browser to what the page needs.
-async fn guarded(mut answer: Response) -> Response {
-    let headers = answer.headers_mut();
-    let always = [
-        (CONTENT_SECURITY_POLICY, POLICY),
+async fn add_security_headers(mut response: Response) -> Response {
+    let headers = response.headers_mut();
+    let security_headers = [
+        (CONTENT_SECURITY_POLICY, CSP),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
         (X_FRAME_OPTIONS, "DENY"),
         (REFERRER_POLICY, "no-referrer"),
         (CROSS_ORIGIN_RESOURCE_POLICY, "same-origin"),
     ];
-    for (name, value) in always {
+    for (name, value) in security_headers {
         headers.insert(name, HeaderValue::from_static(value));
     }
-    let unless_said = headers.entry(CACHE_CONTROL);
-    unless_said.or_insert(HeaderValue::from_static("no-store"));
-    answer
+    let cache_control = headers.entry(CACHE_CONTROL);
+    cache_control.or_insert(HeaderValue::from_static("no-store"));
+    response
 }

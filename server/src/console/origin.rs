@@ -12,25 +12,27 @@ use axum::http::header::HOST;
 use quorate_cluster::catalog::CatalogView;
 
 /// The header in which a browser reports how the requesting page relates to this origin.
-const SITE: &str = "sec-fetch-site";
+const FETCH_SITE_HEADER: &str = "sec-fetch-site";
 
 /// Returns the reason to refuse a request, or `None` to accept it. `skip_host_check` skips the host check:
 /// the caller has been authorized, or the node's TLS certificate covers the host name.
-pub(crate) fn refused(
+pub(crate) fn rejection_reason(
     headers: &HeaderMap,
     catalog: &CatalogView,
-    is_guarded: bool,
+    skip_host_check: bool,
 ) -> Option<String> {
-    let site = headers.get(SITE).and_then(|site| site.to_str().ok());
+    let site = headers
+        .get(FETCH_SITE_HEADER)
+        .and_then(|site| site.to_str().ok());
     if site.is_some_and(|site| !["same-origin", "none"].contains(&site)) {
         return Some("console data is served only to the console page\n".to_owned());
     }
-    if is_guarded {
+    if skip_host_check {
         return None;
     }
     let host = headers.get(HOST).and_then(|host| host.to_str().ok());
     let host = host_of(host.unwrap_or_default());
-    if is_address(host) || is_known(host, catalog) {
+    if is_address(host) || is_node_host(host, catalog) {
         return None;
     }
     Some(format!(
@@ -52,7 +54,7 @@ fn is_address(host: &str) -> bool {
     host.eq_ignore_ascii_case("localhost") || bare.parse::<IpAddr>().is_ok()
 }
 
-fn is_known(host: &str, catalog: &CatalogView) -> bool {
+fn is_node_host(host: &str, catalog: &CatalogView) -> bool {
     let names = catalog
         .nodes()
         .iter()
@@ -66,16 +68,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_that_is_not_the_nodes_is_refused_unless_a_right_was_shown() {
+    fn unknown_host_is_rejected_unless_authorized() {
         let catalog = CatalogView::default();
-        let check = |host: &str, site: Option<&str>, is_guarded, expected| {
+        let check = |host: &str, site: Option<&str>, skip_host_check, expected| {
             let mut headers = HeaderMap::new();
             headers.insert(HOST, host.parse().unwrap());
             if let Some(site) = site {
-                headers.insert(SITE, site.parse().unwrap());
+                headers.insert(FETCH_SITE_HEADER, site.parse().unwrap());
             }
-            let refused = refused(&headers, &catalog, is_guarded);
-            assert_eq!(refused.is_some(), expected, "{host}, {site:?}: {refused:?}");
+            let rejection_reason = rejection_reason(&headers, &catalog, skip_host_check);
+            assert_eq!(
+                rejection_reason.is_some(),
+                expected,
+                "{host}, {site:?}: {rejection_reason:?}"
+            );
         };
         check("127.0.0.1:7451", None, false, false);
         check("[::1]:7451", Some("same-origin"), false, false);

@@ -8,18 +8,18 @@ use percent_encoding::percent_decode_str;
 pub(super) struct Query(Vec<(Bytes, Bytes)>);
 
 impl Query {
-    pub(super) fn of(text: Option<&str>) -> Query {
+    pub(super) fn parse(text: Option<&str>) -> Query {
         let parts = text.unwrap_or_default().split('&');
         let pairs = parts.filter(|part| !part.is_empty()).map(|part| {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
-            (plain(name), plain(value))
+            (percent_decode(name), percent_decode(value))
         });
         Query(pairs.collect())
     }
 
     /// Returns the first value of a parameter, or empty bytes if it is absent.
     pub(super) fn bytes(&self, name: &str) -> Bytes {
-        let found = self.0.iter().find(|(known, _)| known == name.as_bytes());
+        let found = self.0.iter().find(|(key, _)| key == name.as_bytes());
         found.map_or_else(Bytes::new, |(_, value)| value.clone())
     }
 
@@ -30,7 +30,7 @@ impl Query {
 }
 
 /// Decodes each `%XX` to its byte. Invalid escapes are kept unchanged.
-fn plain(text: &str) -> Bytes {
+fn percent_decode(text: &str) -> Bytes {
     percent_decode_str(text).collect()
 }
 
@@ -39,8 +39,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_bytes_can_be_said_and_what_is_no_escape_stays() {
-        let query = Query::of(Some("key=a%2Fb%00%ff+c&keyspace=d&odd=100%&%6Bey=later"));
+    fn decodes_any_bytes_and_keeps_invalid_escapes() {
+        let query = Query::parse(Some("key=a%2Fb%00%ff+c&keyspace=d&odd=100%&%6Bey=later"));
         assert_eq!(query.bytes("key"), &b"a/b\0\xff+c"[..]);
         assert_eq!(query.text("keyspace"), "d");
         assert_eq!(query.text("odd"), "100%");

@@ -8,48 +8,53 @@ use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use quorate_cluster::access::Permission;
 use quorate_cluster::access::keys::Keys;
-use quorate_cluster::access::view::Need;
+use quorate_cluster::access::view::Requirement;
 use quorate_cluster::catalog::{CatalogView, RangeView};
 use quorate_gateway::Gateway;
-use quorate_gateway::access::Asker;
+use quorate_gateway::access::Principal;
 use quorate_proto::v1;
 use quorate_types::RangeId;
 use serde_json::{Value, json};
 
-use super::question::refusal;
-use super::shown::bytes_shown;
+use super::json::bytes_to_json;
+use super::request::error_response;
 
 /// Maximum number of bytes shown of a range's start key.
-const KEY_SHOWN_BYTES: usize = 64;
+const KEY_DISPLAY_MAX_BYTES: usize = 64;
 
 /// Lists the ranges of the keyspaces that the caller may read in full, since range boundaries reveal keys.
 pub(super) async fn ranges(State(gateway): State<Gateway>, request: Request) -> Response {
-    let asker = Asker::of_call(request.extensions());
-    let asked = v1::RangesRequest {
+    let principal = Principal::from_extensions(request.extensions());
+    let ranges_request = v1::RangesRequest {
         sizes: true,
         ..v1::RangesRequest::default()
     };
-    let told = match gateway.boxed().ranges(&asked).await {
-        Ok(told) => told,
-        Err(refused) => return refusal(&refused.into()),
+    let response = match gateway.boxed().ranges(&ranges_request).await {
+        Ok(response) => response,
+        Err(refused) => return error_response(&refused.into()),
     };
     let catalog = gateway.node().catalog();
-    let mut known: HashMap<String, bool> = HashMap::new();
-    let mut may_see = |keyspace: &str| {
-        if let Some(may) = known.get(keyspace) {
-            return *may;
+    let mut access_cache: HashMap<String, bool> = HashMap::new();
+    let mut is_visible = |keyspace: &str| {
+        if let Some(is_allowed) = access_cache.get(keyspace) {
+            return *is_allowed;
         }
-        let need = Need::Keys(keyspace.into(), Keys::ALL, Permission::Read);
-        let may = gateway.permit_one(&asker, &need).is_ok();
-        known.insert(keyspace.to_owned(), may);
-        may
+        let need = Requirement::Keys(keyspace.into(), Keys::ALL, Permission::Read);
+        let is_allowed = gateway.authorize_one(&principal, &need).is_ok();
+        access_cache.insert(keyspace.to_owned(), is_allowed);
+        is_allowed
     };
-    let seen = told.ranges.iter().filter(|range| may_see(&range.keyspace));
-    let shown: Vec<Value> = seen.map(|range| shown(&gateway, &catalog, range)).collect();
-    Json(json!({"answered_by": gateway.node_id().0, "ranges": shown})).into_response()
+    let visible = response
+        .ranges
+        .iter()
+        .filter(|range| is_visible(&range.keyspace));
+    let entries: Vec<Value> = visible
+        .map(|range| range_to_json(&gateway, &catalog, range))
+        .collect();
+    Json(json!({"answered_by": gateway.node_id().0, "ranges": entries})).into_response()
 }
 
-fn shown(gateway: &Gateway, catalog: &CatalogView, range: &v1::RangeStatus) -> Value {
+fn range_to_json(gateway: &Gateway, catalog: &CatalogView, range: &v1::RangeStatus) -> Value {
     let id = RangeId(range.id);
     let replicas = range.replicas.iter().map(|replica| {
         json!({
@@ -62,20 +67,20 @@ fn shown(gateway: &Gateway, catalog: &CatalogView, range: &v1::RangeStatus) -> V
     json!({
         "id": range.id,
         "keyspace": range.keyspace,
-        "start": bytes_shown(&range.start, KEY_SHOWN_BYTES),
+        "start": bytes_to_json(&range.start, KEY_DISPLAY_MAX_BYTES),
         "bucket": range.bucket,
         "leader": range.leader,
         "replicas": replicas.collect::<Vec<_>>(),
         "size": leader.and_then(|leader| leader.size_bytes),
         "requests": range.replicas.iter().map(|one| one.requests_per_second).sum::<u64>(),
-        "hot": range.hot_key.as_ref().map(|hot| json!({"key": bytes_shown(&hot.key, usize::MAX), "share": hot.share})),
-        "problem": gateway.refuses_linearizable(id),
-        "change": catalog.range(id).and_then(|(_, range)| change(range)),
+        "hot": range.hot_key.as_ref().map(|hot| json!({"key": bytes_to_json(&hot.key, usize::MAX), "share": hot.share})),
+        "problem": gateway.linearizable_problem(id),
+        "change": catalog.range(id).and_then(|(_, range)| describe_change(range)),
     })
 }
 
 /// Describes the move, merge or split that a range is undergoing, if any.
-fn change(range: &RangeView) -> Option<String> {
+fn describe_change(range: &RangeView) -> Option<String> {
     if let Some(current) = &range.moves.current {
         return Some(format!(
             "is moving from node {} to node {}",
@@ -89,9 +94,9 @@ fn change(range: &RangeView) -> Option<String> {
     if let Some(merge) = &lineage.merge {
         return Some(format!("is merging with range {}", merge.with));
     }
-    match &lineage.heirs[..] {
+    match &lineage.successors[..] {
         [] => None,
-        [heir] => Some(format!("is merging into range {heir}")),
+        [successor] => Some(format!("is merging into range {successor}")),
         [first, ..] => Some(format!(
             "is splitting into two ranges, starting with range {first}"
         )),

@@ -4,24 +4,24 @@ use std::time::Duration;
 
 use prost::Message;
 use quorate_cluster::catalog::{CatalogView, with_keyspace};
-use quorate_cluster::links::{may_link, with_link, without_link};
+use quorate_cluster::links::{check_can_link, with_link, without_link};
 use quorate_gateway::Gateway;
-use quorate_gateway::admin::keyspaces::{defaults, refusal};
+use quorate_gateway::admin::keyspaces::{catalog_error, default_options};
 use quorate_gateway::request::errors::GatewayError;
-use quorate_gateway::request::key::known;
+use quorate_gateway::request::key::check_catalog_loaded;
 use quorate_proto::options::from_wire;
 use quorate_proto::v1::link::Kind;
 use quorate_proto::v1::{self, link_step_request::Step};
 use quorate_types::{Api, KeyspaceOptions, Mode, chain};
 use tokio::time::Instant;
 
-use super::memory::Memory;
-use super::side::{Side, credentials_folder};
+use super::side::{Side, credentials_dir};
+use super::state::LinkState;
 
 /// The part of a request's timeout that is reserved for this cluster, in case the other one does not respond.
-const OWN_TIME: Duration = Duration::from_millis(500);
+const LOCAL_TIME_RESERVE: Duration = Duration::from_millis(500);
 /// The pause before retrying an update of a link's state that conflicted with its worker.
-const END_PAUSE: Duration = Duration::from_millis(10);
+const END_RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// Creates a link, and also its keyspace if this cluster does not have it yet.
 ///
@@ -34,8 +34,8 @@ pub(crate) async fn create_link(
     deadline: Instant,
 ) -> Result<v1::CreateLinkResponse, GatewayError> {
     let (catalog, name) = (gateway.node().catalog(), request.keyspace.as_str());
-    known(&catalog)?;
-    may_link(catalog.wire(), &request.name, name).map_err(refusal)?;
+    check_catalog_loaded(&catalog)?;
+    check_can_link(catalog.wire(), &request.name, name).map_err(catalog_error)?;
     let mut link = v1::Link {
         name: request.name,
         keyspace: name.to_owned(),
@@ -43,37 +43,38 @@ pub(crate) async fn create_link(
         id: gateway.node().random().max(1),
         ..v1::Link::default()
     };
-    let described = ask_other_cluster(gateway, &link, Step::Describe(true), deadline).await?;
-    let theirs = v1::KeyspaceOptions::decode(described.options).ok();
-    let theirs = theirs.and_then(|it| from_wire(&it, KeyspaceOptions::default()).ok());
-    let theirs = theirs.ok_or_else(|| {
+    let described = call_remote_cluster(gateway, &link, Step::Describe(true), deadline).await?;
+    let remote_options = v1::KeyspaceOptions::decode(described.options).ok();
+    let remote_options =
+        remote_options.and_then(|options| from_wire(&options, KeyspaceOptions::default()).ok());
+    let remote_options = remote_options.ok_or_else(|| {
         GatewayError::field(
             "endpoints",
             "the other cluster's keyspace has options that this cluster does not support",
         )
     })?;
     link.incarnation = described.incarnation;
-    link.set_kind(if theirs.mode == Mode::Strong {
+    link.set_kind(if remote_options.mode == Mode::Strong {
         Kind::Copy
     } else {
         Kind::BothWays
     });
-    if let Some(problem) = misfit(&catalog, &link, &theirs, request.overwrite) {
+    if let Some(problem) = incompatibility(&catalog, &link, &remote_options, request.overwrite) {
         return Err(GatewayError::field("keyspace", problem));
     }
-    let options = options_here(&catalog, theirs);
+    let options = local_options(&catalog, remote_options);
     // A copy and its link are created in one catalog change, so that the copy cannot accept a write in
     // between.
-    let mut is_to_make = catalog.keyspace(name).is_none();
+    let mut needs_create = catalog.keyspace(name).is_none();
     if link.kind() == Kind::BothWays {
-        if std::mem::take(&mut is_to_make) {
+        if std::mem::take(&mut needs_create) {
             gateway
                 .boxed()
-                .change(deadline, name, &|base| with_keyspace(base, name, &options))
+                .change_catalog(deadline, name, &|base| with_keyspace(base, name, &options))
                 .await?;
         }
-        let incarnation = Side::here(gateway, &link).incarnation;
-        ask_other_cluster(
+        let incarnation = Side::local(gateway, &link).incarnation;
+        call_remote_cluster(
             gateway,
             &link,
             Step::Join(v1::Link {
@@ -86,8 +87,8 @@ pub(crate) async fn create_link(
     }
     gateway
         .boxed()
-        .change(deadline, name, &|base| {
-            if !is_to_make {
+        .change_catalog(deadline, name, &|base| {
+            if !needs_create {
                 return with_link(base, &link);
             }
             let mut next = with_link(&with_keyspace(base, name, &options)?, &link)?;
@@ -98,16 +99,16 @@ pub(crate) async fn create_link(
     Ok(v1::CreateLinkResponse { link: Some(link) })
 }
 
-async fn ask_other_cluster(
+async fn call_remote_cluster(
     gateway: &Gateway,
     link: &v1::Link,
     step: Step,
     deadline: Instant,
 ) -> Result<v1::LinkStepResponse, GatewayError> {
-    let asked = async { Side::there(gateway, link)?.step(step).await };
-    let answered = tokio::time::timeout_at(deadline - OWN_TIME, asked).await;
-    let problem = match answered {
-        Ok(Ok(answer)) => return Ok(answer),
+    let aggregate = async { Side::remote(gateway, link)?.step(step).await };
+    let result = tokio::time::timeout_at(deadline - LOCAL_TIME_RESERVE, aggregate).await;
+    let problem = match result {
+        Ok(Ok(response)) => return Ok(response),
         Ok(Err(error)) => chain(&error),
         Err(_) => format!(
             "node {} got no response from the other cluster at {}",
@@ -115,8 +116,8 @@ async fn ask_other_cluster(
             link.endpoints.join(",")
         ),
     };
-    let folder = credentials_folder(gateway, link);
-    let problem = if folder.exists() {
+    let dir = credentials_dir(gateway, link);
+    let problem = if dir.exists() {
         problem
     } else {
         format!(
@@ -138,16 +139,16 @@ pub(crate) async fn list_links(
     deadline: Instant,
 ) -> Result<v1::ListLinksResponse, GatewayError> {
     let catalog = gateway.node().catalog();
-    known(&catalog)?;
+    check_catalog_loaded(&catalog)?;
     let mut links = Vec::new();
     for link in Vec::from_iter(catalog.links()) {
-        let memory = match link.kind() {
+        let state = match link.kind() {
             Kind::Joined => None,
             Kind::BothWays | Kind::Copy | Kind::Unspecified => {
-                Some(Memory::open(gateway, link, deadline).await?)
+                Some(LinkState::open(gateway, link, deadline).await?)
             }
         };
-        links.push(status(link, memory));
+        links.push(status(link, state));
     }
     Ok(v1::ListLinksResponse { links })
 }
@@ -170,7 +171,7 @@ pub(crate) async fn drop_link(
         ));
     };
     let keyspace = &link.keyspace;
-    let memory = match (link.kind() == Kind::Copy, request.promote) {
+    let state = match (link.kind() == Kind::Copy, request.promote) {
         (true, true) => Some(end_copy(gateway, link, request.force, deadline).await?),
         (false, false) => None,
         (true, false) => {
@@ -188,17 +189,19 @@ pub(crate) async fn drop_link(
     };
     gateway
         .boxed()
-        .change(deadline, keyspace, &|base| Ok(without_link(base, link)))
+        .change_catalog(deadline, keyspace, &|base| Ok(without_link(base, link)))
         .await?;
-    let left = match link.kind() {
-        Kind::BothWays => ask_other_cluster(gateway, link, Step::Leave(true), deadline)
+    let leave_error = match link.kind() {
+        Kind::BothWays => call_remote_cluster(gateway, link, Step::Leave(true), deadline)
             .await
             .err(),
         Kind::Copy | Kind::Joined | Kind::Unspecified => None,
     };
     Ok(v1::DropLinkResponse {
-        status: Some(status(link, memory)),
-        left_there: left.map(|error| error.to_string()).unwrap_or_default(),
+        status: Some(status(link, state)),
+        left_there: leave_error
+            .map(|error| error.to_string())
+            .unwrap_or_default(),
     })
 }
 
@@ -208,10 +211,10 @@ async fn end_copy(
     link: &v1::Link,
     force: bool,
     deadline: Instant,
-) -> Result<Memory, GatewayError> {
+) -> Result<LinkState, GatewayError> {
     loop {
-        let mut memory = Memory::open(gateway, link, deadline).await?;
-        let progress = &mut memory.progress;
+        let mut state = LinkState::open(gateway, link, deadline).await?;
+        let progress = &mut state.progress;
         if !force
             && !progress.is_ended
             && (progress.complete == 0 || progress.complete < progress.whole_from)
@@ -224,83 +227,83 @@ async fn end_copy(
             return Err(GatewayError::field("name", problem));
         }
         progress.is_ended = true;
-        if memory.save().await.is_ok() {
-            memory.await_last_transaction().await;
-            return Ok(memory);
+        if state.save().await.is_ok() {
+            state.await_last_transaction().await;
+            return Ok(state);
         }
-        tokio::time::sleep(END_PAUSE).await;
+        tokio::time::sleep(END_RETRY_PAUSE).await;
     }
 }
 
-fn status(link: &v1::Link, memory: Option<Memory>) -> v1::LinkStatus {
+fn status(link: &v1::Link, state: Option<LinkState>) -> v1::LinkStatus {
     v1::LinkStatus {
         link: Some(link.clone()),
-        lag_ms: memory
+        lag_ms: state
             .as_ref()
-            .and_then(Memory::lag)
+            .and_then(LinkState::lag)
             .map(|lag| lag.as_millis() as u64),
-        progress: memory.map(|memory| memory.progress),
+        progress: state.map(|state| state.progress),
     }
 }
 
 /// Returns the options of a keyspace created for a link. A copy must accept every write that its source
 /// accepted.
-fn options_here(catalog: &CatalogView, theirs: KeyspaceOptions) -> KeyspaceOptions {
-    let usual = defaults(catalog, None);
-    if theirs.mode != Mode::Strong {
+fn local_options(catalog: &CatalogView, remote_options: KeyspaceOptions) -> KeyspaceOptions {
+    let base = default_options(catalog, None);
+    if remote_options.mode != Mode::Strong {
         return KeyspaceOptions {
-            replication: usual.replication,
-            ..theirs
+            replication: base.replication,
+            ..remote_options
         };
     }
     KeyspaceOptions {
-        mode: theirs.mode,
-        conflict: theirs.conflict,
-        partitioning: theirs.partitioning,
-        history: theirs.history,
-        key_max_bytes: theirs.key_max_bytes,
-        value_max_bytes: theirs.value_max_bytes,
-        ..usual
+        mode: remote_options.mode,
+        conflict: remote_options.conflict,
+        partitioning: remote_options.partitioning,
+        history: remote_options.history,
+        key_max_bytes: remote_options.key_max_bytes,
+        value_max_bytes: remote_options.value_max_bytes,
+        ..base
     }
 }
 
 /// Returns the reason why the two clusters' keyspaces cannot be linked, if there is one.
-fn misfit(
+fn incompatibility(
     catalog: &CatalogView,
     link: &v1::Link,
-    theirs: &KeyspaceOptions,
+    remote_options: &KeyspaceOptions,
     overwrite: bool,
 ) -> Option<String> {
     let (name, is_copy) = (&link.keyspace, link.kind() == Kind::Copy);
-    if is_copy && theirs.history.is_zero() {
+    if is_copy && remote_options.history.is_zero() {
         return Some(format!(
             "the source keyspace must keep history; run `quorate keyspace alter {name} --history 5m` in the \
              other cluster"
         ));
     }
     let keyspace = catalog.keyspace(name)?;
-    let own = &keyspace.options;
-    let shape = |it: &KeyspaceOptions| {
+    let local = &keyspace.options;
+    let shape = |options: &KeyspaceOptions| {
         format!(
             "mode {}, conflict {}, partitioning {}",
-            it.mode, it.conflict, it.partitioning
+            options.mode, options.conflict, options.partitioning
         )
     };
     if keyspace.incarnation == link.incarnation {
         Some("the endpoints belong to this cluster".to_owned())
-    } else if own.api != Api::Quorate || shape(own) != shape(theirs) {
+    } else if local.api != Api::Quorate || shape(local) != shape(remote_options) {
         Some(format!(
             "`{name}` has {} in this cluster, but {} in the other; drop it in one cluster and create the \
              link from there",
-            shape(own),
-            shape(theirs)
+            shape(local),
+            shape(remote_options)
         ))
     } else if is_copy && !overwrite {
         Some(format!(
             "`{name}` already exists; --overwrite turns it into a copy and deletes the keys that the other \
              cluster lacks"
         ))
-    } else if is_copy && (own.ttl_default.is_some() || own.history.is_zero()) {
+    } else if is_copy && (local.ttl_default.is_some() || local.history.is_zero()) {
         Some(format!(
             "a copy must keep history and have no default TTL; run `quorate keyspace alter {name} --ttl 0 \
              --history 5m`"

@@ -15,39 +15,39 @@ use quorate_types::limits::CLOCK_OFFSET_MAX;
 use quorate_types::{Reason, Revision, Timestamp};
 use tokio::time::Instant;
 
-use super::memory::{APPLY_TIMEOUT, Memory};
-use super::side::{Changed, Sides, hear};
+use super::side::{KeyChange, Sides, next_update};
+use super::state::{APPLY_TIMEOUT, LinkState};
 use super::{LinkError, compare};
-use crate::links::for_link;
+use crate::links::execute_for_link;
 
 /// Maximum keys and bytes per transaction. A larger source transaction is applied in parts.
 const TXN_KEYS_MAX: usize = 1_000;
 const TXN_BYTES_MAX: usize = 4 << 20;
 /// Maximum size of the changes buffered while other source ranges catch up. Above it, they are applied
 /// without waiting.
-const WAITING_BYTES_MAX: usize = 64 << 20;
+const PENDING_BYTES_MAX: usize = 64 << 20;
 /// The memory overhead of a change, in addition to its key and value.
 const CHANGE_BYTES: usize = 128;
 /// Maximum number of watch messages received before any of them is applied.
 const ROUND_MESSAGES: usize = 64;
-const IDLE: Duration = Duration::from_millis(250);
+const IDLE_WAIT: Duration = Duration::from_millis(250);
 
 /// The new value of each key, or `None` for a delete.
 type Values = BTreeMap<Bytes, Option<v1::LinkValue>>;
 
 fn bytes_of(key: &Bytes, value: Option<&v1::LinkValue>) -> usize {
-    CHANGE_BYTES + key.len() + value.map_or(0, |it| it.payload.len())
+    CHANGE_BYTES + key.len() + value.map_or(0, |item| item.payload.len())
 }
 
 /// Changes that were received but not yet applied, by revision.
 #[derive(Default)]
-struct Waiting {
-    revisions: BTreeMap<u64, Vec<Changed>>,
+struct PendingChanges {
+    revisions: BTreeMap<u64, Vec<KeyChange>>,
     bytes: usize,
 }
 
-impl Waiting {
-    fn add(&mut self, changed: Changed) {
+impl PendingChanges {
+    fn add(&mut self, changed: KeyChange) {
         self.bytes += bytes_of(&changed.key, changed.value.as_ref());
         self.revisions
             .entry(changed.revision)
@@ -63,12 +63,12 @@ impl Waiting {
         while let Some(next) = self
             .revisions
             .first_entry()
-            .filter(|it| *it.key() <= complete)
+            .filter(|item| *item.key() <= complete)
         {
             let more: usize = next
                 .get()
                 .iter()
-                .map(|it| bytes_of(&it.key, it.value.as_ref()))
+                .map(|item| bytes_of(&item.key, item.value.as_ref()))
                 .sum();
             let fits =
                 values.len() + next.get().len() <= TXN_KEYS_MAX && bytes + more <= TXN_BYTES_MAX;
@@ -76,7 +76,7 @@ impl Waiting {
                 break;
             }
             (bytes, last) = (bytes + more, Some(*next.key()));
-            values.extend(next.remove().into_iter().map(|it| (it.key, it.value)));
+            values.extend(next.remove().into_iter().map(|item| (item.key, item.value)));
         }
         self.bytes -= bytes;
         Some((last?, values))
@@ -84,67 +84,70 @@ impl Waiting {
 }
 
 /// Keeps the copy up to date until an error occurs.
-pub(super) async fn carry(sides: &Sides, memory: &mut Memory) -> Result<Infallible, LinkError> {
-    let Err(error) = follow(sides, memory).await;
-    if matches!(&error, LinkError::There(error) if error.reason() == Some(Reason::RevisionCollected))
+pub(super) async fn replicate(
+    sides: &Sides,
+    state: &mut LinkState,
+) -> Result<Infallible, LinkError> {
+    let Err(error) = follow(sides, state).await;
+    if matches!(&error, LinkError::Remote(error) if error.reason() == Some(Reason::RevisionCollected))
     {
-        memory.progress.complete = 0;
+        state.progress.complete = 0;
     }
     Err(error)
 }
 
-async fn follow(sides: &Sides, memory: &mut Memory) -> Result<Infallible, LinkError> {
-    let from = Some(memory.progress.complete).filter(|complete| *complete > 0);
+async fn follow(sides: &Sides, state: &mut LinkState) -> Result<Infallible, LinkError> {
+    let from = Some(state.progress.complete).filter(|complete| *complete > 0);
     let mut changes = sides[1]
         .changes(from.map(|complete| Revision(complete + 1)), false)
         .await?;
     // A watch identifies its keyspace only by name, so check the incarnation too.
     sides[1].step(Step::Describe(true)).await?;
     let mut position = from.is_none().then(Bytes::new);
-    let (mut waiting, mut complete) = (Waiting::default(), 0);
+    let (mut pending, mut complete) = (PendingChanges::default(), 0);
     loop {
         let mut wait = if position.is_none() {
-            IDLE
+            IDLE_WAIT
         } else {
             Duration::ZERO
         };
         for _ in 0..ROUND_MESSAGES {
-            let Some(heard) = hear(&mut changes, std::mem::take(&mut wait)).await? else {
+            let Some(update) = next_update(&mut changes, std::mem::take(&mut wait)).await? else {
                 break;
             };
-            heard
+            update
                 .changed
                 .into_iter()
-                .for_each(|changed| waiting.add(changed));
-            complete = complete.max(heard.complete.unwrap_or(0));
+                .for_each(|changed| pending.add(changed));
+            complete = complete.max(update.complete.unwrap_or(0));
         }
-        memory.progress.is_comparing = position.is_some();
-        memory.progress.problem.clear();
-        if (position.is_some() || waiting.bytes > WAITING_BYTES_MAX)
-            && let Some((last, values)) = waiting.take(u64::MAX, u64::MAX)
+        state.progress.is_comparing = position.is_some();
+        state.progress.problem.clear();
+        if (position.is_some() || pending.bytes > PENDING_BYTES_MAX)
+            && let Some((last, values)) = pending.take(u64::MAX, u64::MAX)
         {
-            memory.progress.whole_from = memory.progress.whole_from.max(last);
-            apply(sides, memory, values).await?;
+            state.progress.whole_from = state.progress.whole_from.max(last);
+            apply(sides, state, values).await?;
         }
         if let Some(start) = &position {
-            position = mend_page(sides, memory, start).await?;
-        } else if complete >= memory.progress.applying {
-            while let Some((last, values)) = waiting.take(complete, memory.progress.applying) {
-                memory.progress.applying = memory.progress.applying.max(last);
-                apply(sides, memory, values).await?;
-                memory.progress.complete = last;
+            position = repair_page(sides, state, start).await?;
+        } else if complete >= state.progress.applying {
+            while let Some((last, values)) = pending.take(complete, state.progress.applying) {
+                state.progress.applying = state.progress.applying.max(last);
+                apply(sides, state, values).await?;
+                state.progress.complete = last;
             }
-            memory.progress.complete = memory.progress.complete.max(complete);
+            state.progress.complete = state.progress.complete.max(complete);
         }
-        memory.save_now_and_then().await?;
+        state.save_if_due().await?;
     }
 }
 
 /// Repairs one page of the copy to match the source's current state. Returns the start of the next page, if
 /// any.
-async fn mend_page(
+async fn repair_page(
     sides: &Sides,
-    memory: &mut Memory,
+    state: &mut LinkState,
     start: &Bytes,
 ) -> Result<Option<Bytes>, LinkError> {
     let page = compare::page(sides, start).await?;
@@ -158,38 +161,38 @@ async fn mend_page(
         let keys = read.keys.into_iter().map(|key| key.value);
         let values: Values = rest.iter().cloned().zip(keys).collect();
         (rest, now) = (&rest[values.len().max(1)..], read.now);
-        apply(sides, memory, values).await?;
+        apply(sides, state, values).await?;
     }
     let read_until = Timestamp(now).saturating_add(CLOCK_OFFSET_MAX).0;
-    memory.progress.whole_from = memory.progress.whole_from.max(read_until);
+    state.progress.whole_from = state.progress.whole_from.max(read_until);
     Ok(Some(page.end).filter(|end| !end.is_empty()))
 }
 
 /// Writes values to the copy, in one transaction if they fit. Before each transaction it saves the deadline
 /// in the link's state, so that a node that takes over or ends the link can wait for the transaction.
-async fn apply([here, _]: &Sides, memory: &mut Memory, values: Values) -> Result<(), LinkError> {
+async fn apply([local, _]: &Sides, state: &mut LinkState, values: Values) -> Result<(), LinkError> {
     let mut values = values.into_iter().peekable();
     while values.peek().is_some() {
-        let (deadline, now) = (Instant::now() + APPLY_TIMEOUT, here.gateway.node().now());
-        let (mut then, mut bytes) = (Vec::new(), 0);
-        while then.len() < TXN_KEYS_MAX
+        let (deadline, now) = (Instant::now() + APPLY_TIMEOUT, local.gateway.node().now());
+        let (mut operations, mut bytes) = (Vec::new(), 0);
+        while operations.len() < TXN_KEYS_MAX
             && bytes < TXN_BYTES_MAX
             && let Some((key, value)) = values.next()
         {
             bytes += bytes_of(&key, value.as_ref());
-            then.push(operation_of(key, value, now));
+            operations.push(operation_of(key, value, now));
         }
-        let count = then.len() as u64;
-        memory.progress.applying_until = now.saturating_add(APPLY_TIMEOUT).0;
-        memory.save().await?;
+        let count = operations.len() as u64;
+        state.progress.applying_until = now.saturating_add(APPLY_TIMEOUT).0;
+        state.save().await?;
         let txn = v1::TxnRequest {
-            keyspace: here.keyspace.clone(),
-            then,
+            keyspace: local.keyspace.clone(),
+            then: operations,
             ..v1::TxnRequest::default()
         };
-        for_link::<v1::TxnResponse>(&here.gateway, Request::Txn(txn), deadline).await?;
-        memory.progress.applying_until = 0;
-        memory.progress.keys_received += count;
+        execute_for_link::<v1::TxnResponse>(&local.gateway, Request::Txn(txn), deadline).await?;
+        state.progress.applying_until = 0;
+        state.progress.keys_received += count;
     }
     Ok(())
 }
@@ -216,25 +219,25 @@ fn operation_of(key: Bytes, value: Option<v1::LinkValue>, now: Timestamp) -> v1:
 mod tests {
     use super::*;
 
-    fn waiting() -> Waiting {
-        let mut waiting = Waiting::default();
+    fn pending() -> PendingChanges {
+        let mut pending = PendingChanges::default();
         // Three transactions of 600 keys each, interleaved as if reported by several ranges.
         for number in 0..1_800_u64 {
             let key = Bytes::from(number.to_string());
-            waiting.add(Changed {
+            pending.add(KeyChange {
                 key,
                 revision: 10 + number % 3,
                 value: None,
             });
         }
-        waiting
+        pending
     }
 
     #[test]
-    fn revisions_are_applied_whole_and_only_once_they_are_complete() {
-        let mut waiting = waiting();
+    fn revisions_are_applied_atomically_once_complete() {
+        let mut pending = pending();
         let mut take = |complete| {
-            waiting
+            pending
                 .take(complete, 0)
                 .map(|(last, values)| (last, values.len()))
         };
@@ -248,11 +251,11 @@ mod tests {
                 Some((12, 600))
             ]
         );
-        assert_eq!(waiting.bytes, 0);
+        assert_eq!(pending.bytes, 0);
     }
 
     #[test]
-    fn what_may_be_there_already_is_not_applied_step_by_step() {
-        assert_eq!(waiting().take(12, 11).map(|(last, _)| last), Some(11));
+    fn possibly_applied_revisions_are_taken_together() {
+        assert_eq!(pending().take(12, 11).map(|(last, _)| last), Some(11));
     }
 }

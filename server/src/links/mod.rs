@@ -7,12 +7,12 @@
 //! them, `state` holds the durable state, and `admin` has the operator commands.
 
 mod admin;
-mod both_ways;
+mod bidirectional;
 mod compare;
 mod copy;
-mod memory;
 mod pairs;
 mod side;
+mod state;
 mod steps;
 
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ use std::time::Duration;
 use quorate_client::ClientError;
 use quorate_gateway::request::context::Context;
 use quorate_gateway::request::errors::GatewayError;
-use quorate_gateway::request::response::Answer;
+use quorate_gateway::request::response::OperationResponse;
 use quorate_gateway::{Gateway, WeakGateway};
 use quorate_proto::v1::link::Kind;
 use quorate_proto::v1::{self, pipeline_request::Request};
@@ -31,14 +31,14 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 pub(crate) use self::admin::{create_link, drop_link, list_links};
-use self::memory::Memory;
 use self::side::Side;
+use self::state::LinkState;
 pub(crate) use self::steps::link_step;
 
 /// The target of this module's log events. Operators' log filters name it, so it must not change.
 const LOG_TARGET: &str = "quorate_gateway::links";
 /// The interval between checks of which links this node should run.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause before a failed link restarts.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The timeout of one step in either cluster.
@@ -48,21 +48,21 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, thiserror::Error)]
 enum LinkError {
     #[error(transparent)]
-    Here(#[from] GatewayError),
+    Local(#[from] GatewayError),
     #[error("request to the other cluster failed")]
-    There(#[from] ClientError),
+    Remote(#[from] ClientError),
     #[error("{0}")]
     Other(String),
 }
 
 /// Runs the links whenever this node leads the meta range, until the gateway stops.
-pub(crate) async fn watch(gateway: WeakGateway) {
+pub(crate) async fn run(gateway: WeakGateway) {
     let Some(mut catalogs) = gateway.upgrade().map(|it| it.node().watch_catalog()) else {
         return;
     };
-    let (mut tasks, mut working) = (JoinSet::new(), BTreeMap::<u64, AbortHandle>::new());
+    let (mut tasks, mut workers) = (JoinSet::new(), BTreeMap::<u64, AbortHandle>::new());
     loop {
-        if working.is_empty()
+        if workers.is_empty()
             && catalogs
                 .wait_for(|it| it.links().next().is_some())
                 .await
@@ -74,16 +74,16 @@ pub(crate) async fn watch(gateway: WeakGateway) {
             return;
         };
         let catalog = gateway.node().catalog();
-        let leads = gateway
+        let is_leader = gateway
             .node()
             .group(RangeId::META)
             .is_some_and(|it| it.is_leader());
         let wanted = || {
             catalog
                 .links()
-                .filter(|link| leads && link.kind() != Kind::Joined)
+                .filter(|link| is_leader && link.kind() != Kind::Joined)
         };
-        working.retain(|id, task| {
+        workers.retain(|id, task| {
             let stays = wanted().any(|link| link.id == *id) && !task.is_finished();
             if !stays {
                 task.abort();
@@ -91,33 +91,33 @@ pub(crate) async fn watch(gateway: WeakGateway) {
             stays
         });
         for link in wanted() {
-            let begin = || tasks.spawn(work(gateway.clone(), link.clone()));
-            working.entry(link.id).or_insert_with(begin);
+            let begin = || tasks.spawn(run_link(gateway.clone(), link.clone()));
+            workers.entry(link.id).or_insert_with(begin);
         }
         while tasks.try_join_next().is_some() {}
         drop(gateway);
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Runs one link until the task is aborted. After a failure, it records the error and retries.
-async fn work(gateway: Gateway, link: v1::Link) {
-    let _lag = memory::LagShown(link.name.clone());
+async fn run_link(gateway: Gateway, link: v1::Link) {
+    let _lag = state::LagMetricGuard(link.name.clone());
     loop {
-        match Memory::take_over(&gateway, &link).await {
-            Ok(mut memory) => {
-                let Err(error) = carry(&gateway, &link, &mut memory).await;
+        match LinkState::take_over(&gateway, &link).await {
+            Ok(mut state) => {
+                let Err(error) = replicate(&gateway, &link, &mut state).await;
                 let problem = chain(&error);
-                if memory.progress.problem.is_empty() {
+                if state.progress.problem.is_empty() {
                     tracing::warn!(
                         target: LOG_TARGET, link = link.name,
                         problem,
                         "link failed; retrying"
                     );
                 }
-                memory.progress.problem = problem;
+                state.progress.problem = problem;
                 // If saving fails because another node took over, that node reports the link's status.
-                let _ = memory.save().await;
+                let _ = state.save().await;
             }
             Err(error) => {
                 tracing::debug!(target: LOG_TARGET, link = link.name, %error, "failed to take over link")
@@ -127,20 +127,22 @@ async fn work(gateway: Gateway, link: v1::Link) {
     }
 }
 
-async fn carry(
+async fn replicate(
     gateway: &Gateway,
     link: &v1::Link,
-    memory: &mut Memory,
+    state: &mut LinkState,
 ) -> Result<Infallible, LinkError> {
-    let sides = [Side::here(gateway, link), Side::there(gateway, link)?];
+    let sides = [Side::local(gateway, link), Side::remote(gateway, link)?];
     match link.kind() {
-        Kind::Copy => copy::carry(&sides, memory).await,
-        Kind::BothWays | Kind::Joined | Kind::Unspecified => both_ways::carry(&sides, memory).await,
+        Kind::Copy => copy::replicate(&sides, state).await,
+        Kind::BothWays | Kind::Joined | Kind::Unspecified => {
+            bidirectional::replicate(&sides, state).await
+        }
     }
 }
 
 /// Executes a request that a link itself issues.
-async fn for_link<T: Answer>(
+async fn execute_for_link<T: OperationResponse>(
     gateway: &Gateway,
     request: Request,
     deadline: Instant,

@@ -58,68 +58,69 @@ impl Key<'_> {
         if !self.is_typed {
             return Identity::Value(value.timestamp, value.payload.clone());
         }
-        let brought = Origin::of(&value.payload)
+        let foreign_origin = Origin::split_payload(&value.payload)
             .0
-            .filter(|it| it.keyspace == self.incarnations[1 - side]);
-        Identity::Part(brought.unwrap_or(Origin {
+            .filter(|item| item.keyspace == self.incarnations[1 - side]);
+        Identity::Part(foreign_origin.unwrap_or(Origin {
             keyspace: self.incarnations[side],
             dot,
         }))
     }
 
     /// Computes the changes for both sides, given the stored pairs.
-    pub(super) fn plan(&self, remembered: &[Pair]) -> Plan {
+    pub(super) fn plan(&self, stored_pairs: &[Pair]) -> Plan {
         let mut plan = Plan::default();
-        let mut fresh = self
+        let mut unpaired = self
             .states
             .map(|state| BTreeMap::from_iter(state.live().map(|(dot, value)| (*dot, value))));
-        let is_gone = |fresh: &BTreeMap<Dot, &Value>, side: usize, dot| {
-            self.states[side].context().contains(dot) && !fresh.contains_key(&dot)
+        let is_replaced = |unpaired: &BTreeMap<Dot, &Value>, side: usize, dot| {
+            self.states[side].context().contains(dot) && !unpaired.contains_key(&dot)
         };
-        let live = fresh.clone();
+        let live = unpaired.clone();
         // For each identity, whether its pair is already stored.
         let mut paired: BTreeMap<Identity, bool> = BTreeMap::new();
-        for pair in remembered {
-            let gone = [0, 1].map(|side| is_gone(&live[side], side, pair[side]));
+        for pair in stored_pairs {
+            let replaced = [0, 1].map(|side| is_replaced(&live[side], side, pair[side]));
             for side in [0, 1] {
-                let value = fresh[side].remove(&pair[side]);
-                if gone[1 - side] && !gone[side] {
+                let value = unpaired[side].remove(&pair[side]);
+                if replaced[1 - side] && !replaced[side] {
                     plan.changes[side].replaces.insert(pair[side]);
                 } else if let Some(value) = value {
                     paired.insert(self.identity(side, pair[side], value), true);
                 }
             }
-            plan.pairs.extend((gone == [false; 2]).then_some(*pair));
+            plan.pairs.extend((replaced == [false; 2]).then_some(*pair));
         }
         let identities = |side: usize| {
             Vec::from_iter(
-                fresh[side]
+                unpaired[side]
                     .iter()
                     .map(|(dot, value)| (self.identity(side, *dot, value), *dot)),
             )
         };
         let theirs: BTreeMap<Identity, Dot> = identities(1).into_iter().collect();
-        for (identity, here) in identities(0) {
-            if let (Some(there), false) = (theirs.get(&identity), paired.contains_key(&identity)) {
-                plan.pairs.push([here, *there]);
+        for (identity, local) in identities(0) {
+            if let (Some(remote), false) = (theirs.get(&identity), paired.contains_key(&identity)) {
+                plan.pairs.push([local, *remote]);
                 paired.insert(identity, false);
-                fresh[0].remove(&here);
-                fresh[1].remove(there);
+                unpaired[0].remove(&local);
+                unpaired[1].remove(remote);
             }
         }
         for (side, other) in [(0, 1), (1, 0)] {
-            for (dot, value) in &fresh[side] {
+            for (dot, value) in &unpaired[side] {
                 let identity = self.identity(side, *dot, value);
                 let origin = match &identity {
                     Identity::Part(origin) => Some(*origin),
                     Identity::Value(..) => None,
                 };
-                let brought = origin.filter(|origin| origin.keyspace == self.incarnations[other]);
-                match (paired.get(&identity), brought) {
+                let foreign_origin =
+                    origin.filter(|origin| origin.keyspace == self.incarnations[other]);
+                match (paired.get(&identity), foreign_origin) {
                     // A duplicate. Remove it only once the pair is stored: until then, another worker may
                     // treat it as the original.
                     (Some(true), _) => drop(plan.changes[side].replaces.insert(*dot)),
-                    (None, Some(origin)) if is_gone(&live[other], other, origin.dot) => {
+                    (None, Some(origin)) if is_replaced(&live[other], other, origin.dot) => {
                         plan.changes[side].replaces.insert(*dot);
                     }
                     // Never copy a value back to the cluster that it came from.
@@ -127,7 +128,7 @@ impl Key<'_> {
                     (None, None) if plan.changes[other].adds.len() < ADDS_MAX => {
                         let mut value = (*value).clone();
                         if let Some(origin) = origin {
-                            value.payload = origin.mark(&Origin::of(&value.payload).1);
+                            value.payload = origin.prefix(&Origin::split_payload(&value.payload).1);
                         }
                         plan.changes[other].adds.push((*dot, value));
                         paired.insert(identity, false);
@@ -146,7 +147,7 @@ impl Key<'_> {
             .map(|state| BTreeMap::from_iter(state.live().map(|(dot, value)| (*dot, value))));
         let values = pairs
             .iter()
-            .filter_map(|[here, there]| live[0].get(here).or(live[1].get(there)).copied());
+            .filter_map(|[local, remote]| live[0].get(local).or(live[1].get(remote)).copied());
         hash_of_values(position, self.is_typed, values).unwrap_or(0)
     }
 }
@@ -165,7 +166,7 @@ pub(super) fn hash_of_values<'a>(
 ) -> Option<u64> {
     let hash = |value: &Value| {
         let payload = if is_typed {
-            Origin::of(&value.payload).1
+            Origin::split_payload(&value.payload).1
         } else {
             value.payload.clone()
         };
@@ -196,14 +197,14 @@ pub(super) fn dot_from_wire(dot: v1::LinkDot) -> Dot {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use quorate_storage::disk::sim::Dice;
+    use quorate_storage::disk::sim::SeededRng;
     use quorate_types::ConflictPolicy;
-    use quorate_types::causal::{Delta, Limits, Part, Seen, Update, WriteSource, plan};
+    use quorate_types::causal::{Delta, Limits, Part, Update, WriteContext, WriteSource, plan};
 
     use super::*;
 
     /// One key in two clusters that assign the same dots to their writes.
-    struct Linked {
+    struct LinkedKeyModel {
         policy: ConflictPolicy,
         states: [KeyState; 2],
         counters: [u64; 2],
@@ -213,9 +214,9 @@ mod tests {
 
     const ACTOR: Actor = Actor { disk: 1, start: 1 };
 
-    impl Linked {
-        fn new(policy: ConflictPolicy) -> Linked {
-            Linked {
+    impl LinkedKeyModel {
+        fn new(policy: ConflictPolicy) -> LinkedKeyModel {
+            LinkedKeyModel {
                 policy,
                 states: Default::default(),
                 counters: [0; 2],
@@ -227,7 +228,7 @@ mod tests {
         fn store(
             &mut self,
             side: usize,
-            seen: Seen<'_>,
+            seen: WriteContext<'_>,
             update: &Update,
             timestamp: Timestamp,
         ) -> Dot {
@@ -253,17 +254,22 @@ mod tests {
 
         fn write(&mut self, side: usize, update: Update) {
             self.now += 1;
-            self.store(side, Seen::Coordinator, &update, Timestamp(self.now));
+            self.store(
+                side,
+                WriteContext::Coordinator,
+                &update,
+                Timestamp(self.now),
+            );
         }
 
         /// Runs one round of the link. Each add is repeated `times` times, and pairs are stored only if
         /// `stores_pairs`.
-        fn carry(&mut self, times: usize, remembers: bool) {
-            let [here, there] = &self.states;
+        fn run_round(&mut self, times: usize, stores_pairs: bool) {
+            let [local, remote] = &self.states;
             let key = Key {
                 is_typed: self.policy.is_typed(),
                 incarnations: [7, 8],
-                states: [here, there],
+                states: [local, remote],
             };
             let Plan {
                 mut pairs, changes, ..
@@ -271,40 +277,48 @@ mod tests {
             for (side, change) in changes.into_iter().enumerate() {
                 self.store(
                     side,
-                    Seen::Client(&change.replaces),
+                    WriteContext::Client(&change.replaces),
                     &Update::Delete,
                     Timestamp(0),
                 );
                 for (theirs, value) in change.adds {
                     let (update, nothing) = (Update::Linked(value.payload), Dots::new());
                     let dots = (0..times).map(|_| {
-                        self.store(side, Seen::Client(&nothing), &update, value.timestamp)
+                        self.store(
+                            side,
+                            WriteContext::Client(&nothing),
+                            &update,
+                            value.timestamp,
+                        )
                     });
                     let mut pair = [theirs; 2];
                     pair[side] = *Vec::from_iter(dots).last().unwrap();
                     pairs.push(pair);
                 }
             }
-            if remembers {
+            if stores_pairs {
                 self.pairs = pairs;
             }
         }
 
         fn values(&self, side: usize) -> Vec<Bytes> {
-            let mut values =
-                Vec::from_iter(self.states[side].live().map(|(_, it)| it.payload.clone()));
+            let mut values = Vec::from_iter(
+                self.states[side]
+                    .live()
+                    .map(|(_, item)| item.payload.clone()),
+            );
             values.sort();
             values
         }
     }
 
     #[test]
-    fn what_was_seen_is_replaced_and_what_was_not_stays() {
-        let mut key = Linked::new(ConflictPolicy::Siblings);
-        let mut both = |here: Option<Update>, there: Option<Update>| {
-            here.into_iter().for_each(|update| key.write(0, update));
-            there.into_iter().for_each(|update| key.write(1, update));
-            key.carry(1, true);
+    fn seen_values_are_replaced_and_concurrent_ones_kept() {
+        let mut key = LinkedKeyModel::new(ConflictPolicy::Siblings);
+        let mut both = |local: Option<Update>, remote: Option<Update>| {
+            local.into_iter().for_each(|update| key.write(0, update));
+            remote.into_iter().for_each(|update| key.write(1, update));
+            key.run_round(1, true);
             assert_eq!(key.values(0), key.values(1));
             key.values(0)
         };
@@ -323,29 +337,32 @@ mod tests {
     }
 
     #[test]
-    fn a_side_that_does_not_know_a_value_has_not_replaced_it() {
-        let mut key = Linked::new(ConflictPolicy::Siblings);
+    fn missing_value_is_not_treated_as_replaced() {
+        let mut key = LinkedKeyModel::new(ConflictPolicy::Siblings);
         key.write(0, Update::Put("a".into()));
-        key.carry(1, true);
+        key.run_round(1, true);
         key.states[0] = KeyState::default();
-        key.carry(1, true);
+        key.run_round(1, true);
         assert_eq!(key.values(1), ["a"]);
     }
 
     #[test]
-    fn counters_add_up_whatever_the_link_repeats_or_forgets() {
+    fn counters_converge_despite_repeats_and_lost_pairs() {
         for seed in 0..300 {
-            let (mut dice, mut key, mut total) =
-                (Dice::new(seed), Linked::new(ConflictPolicy::Counter), 0);
+            let (mut rng, mut key, mut total) = (
+                SeededRng::new(seed),
+                LinkedKeyModel::new(ConflictPolicy::Counter),
+                0,
+            );
             for _ in 0..40 {
-                if dice.percent(60) {
-                    key.write(dice.below(2) as usize, Update::Increment(1));
+                if rng.percent(60) {
+                    key.write(rng.below(2) as usize, Update::Increment(1));
                     total += 1;
                 } else {
-                    key.carry(1 + dice.below(2) as usize, dice.percent(60));
+                    key.run_round(1 + rng.below(2) as usize, rng.percent(60));
                 }
             }
-            (0..3).for_each(|_| key.carry(1, true));
+            (0..3).for_each(|_| key.run_round(1, true));
             let amount = |payload: Bytes| match Part::decode(&payload) {
                 Ok(Part::Amount(amount)) => amount,
                 other => panic!("{other:?}"),

@@ -21,7 +21,7 @@ use crate::links::steps::link_step;
 /// The interval between a watch's progress notifications.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum time that a watch tries to reach another node before the link restarts.
-const WATCH_PATIENCE: Duration = Duration::from_secs(3);
+const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// One of a link's two clusters.
 pub(super) struct Side {
@@ -37,7 +37,7 @@ pub(super) struct Side {
 pub(super) type Sides = [Side; 2];
 
 /// A key that has changed.
-pub(super) struct Changed {
+pub(super) struct KeyChange {
     pub(super) key: Bytes,
     /// The revision of the change. It and the new `value` are used only for strong keyspaces.
     pub(super) revision: u64,
@@ -46,8 +46,8 @@ pub(super) struct Changed {
 
 /// The contents of one watch message.
 #[derive(Default)]
-pub(super) struct Heard {
-    pub(super) changed: Vec<Changed>,
+pub(super) struct WatchUpdate {
+    pub(super) changed: Vec<KeyChange>,
     /// The other cluster has reported all changes up to this revision. `None` for a message from this
     /// cluster.
     pub(super) complete: Option<u64>,
@@ -55,15 +55,15 @@ pub(super) struct Heard {
     pub(super) has_gap: bool,
 }
 
-pub(super) type Changes = BoxStream<'static, Result<Heard, LinkError>>;
+pub(super) type Changes = BoxStream<'static, Result<WatchUpdate, LinkError>>;
 
 /// Returns the directory that holds this node's credentials for the other cluster.
-pub(super) fn credentials_folder(gateway: &Gateway, link: &v1::Link) -> PathBuf {
+pub(super) fn credentials_dir(gateway: &Gateway, link: &v1::Link) -> PathBuf {
     gateway.node().dir().join("links").join(&link.name)
 }
 
 impl Side {
-    pub(super) fn here(gateway: &Gateway, link: &v1::Link) -> Side {
+    pub(super) fn local(gateway: &Gateway, link: &v1::Link) -> Side {
         let catalog = gateway.node().catalog();
         Side {
             gateway: gateway.clone(),
@@ -71,13 +71,13 @@ impl Side {
             keyspace: link.keyspace.clone(),
             incarnation: catalog
                 .keyspace(&link.keyspace)
-                .map_or(0, |it| it.incarnation),
+                .map_or(0, |value| value.incarnation),
             link: link.id,
         }
     }
 
     /// Creates the side for the other cluster. It connects on first use, starting with a random endpoint.
-    pub(super) fn there(gateway: &Gateway, link: &v1::Link) -> Result<Side, LinkError> {
+    pub(super) fn remote(gateway: &Gateway, link: &v1::Link) -> Result<Side, LinkError> {
         let mut endpoints = link.endpoints.clone();
         let first = gateway.node().random() as usize % endpoints.len().max(1);
         endpoints.rotate_left(first);
@@ -87,27 +87,28 @@ impl Side {
             timeout: STEP_TIMEOUT,
             ..ClientOptions::default()
         };
-        let folder = credentials_folder(gateway, link);
-        let client = if folder.join("ca.crt").exists() {
-            Client::connect_with_tls(options, TlsOptions::new(&folder))?
+        let dir = credentials_dir(gateway, link);
+        let client = if dir.join("ca.crt").exists() {
+            Client::connect_with_tls(options, TlsOptions::new(&dir))?
         } else {
             Client::connect(options)?
         };
-        let path = folder.join("token");
-        let unread =
+        let path = dir.join("token");
+        let read_error =
             |why: &dyn std::fmt::Display| LinkError::Other(format!("{}: {why}", path.display()));
         let client = match std::fs::read(&path) {
             Ok(token) => {
-                let token = quorate_documents::into_text(token).map_err(|error| unread(&error))?;
+                let token =
+                    quorate_documents::into_text(token).map_err(|error| read_error(&error))?;
                 client.with_access_token(token.trim())?
             }
             Err(error) if error.kind() == ErrorKind::NotFound => client,
-            Err(error) => return Err(unread(&error)),
+            Err(error) => return Err(read_error(&error)),
         };
         Ok(Side {
             client: Some(client),
             incarnation: link.incarnation,
-            ..Side::here(gateway, link)
+            ..Side::local(gateway, link)
         })
     }
 
@@ -134,24 +135,24 @@ impl Side {
         tentative: bool,
     ) -> Result<Changes, LinkError> {
         let Some(client) = &self.client else {
-            return self.own_changes();
+            return self.local_changes();
         };
         let options = WatchOptions {
             from,
             tentative,
             progress_interval: Some(PROGRESS_INTERVAL),
-            patience: Some(WATCH_PATIENCE),
+            patience: Some(WATCH_TIMEOUT),
             ..WatchOptions::default()
         };
         let watch = client.watch(options).await?;
         let messages = stream::unfold(watch, |mut watch| async move {
             let batch = watch.next_batch().await;
-            Some((batch.map(heard).map_err(LinkError::from), watch))
+            Some((batch.map(to_update).map_err(LinkError::from), watch))
         });
         Ok(messages.boxed())
     }
 
-    fn own_changes(&self) -> Result<Changes, LinkError> {
+    fn local_changes(&self) -> Result<Changes, LinkError> {
         let request = v1::WatchRequest {
             keyspace: self.keyspace.clone(),
             tentative: true,
@@ -160,28 +161,31 @@ impl Side {
         let messages = self
             .gateway
             .watch(request, self.gateway.watches().open(None)?)?;
-        let heard = |message: v1::WatchResponse| {
+        let to_update = |message: v1::WatchResponse| {
             let entries = message.events.into_iter().filter_map(|event| event.entry);
-            let changed = entries.map(|entry| Changed {
+            let changed = entries.map(|entry| KeyChange {
                 key: entry.key,
                 revision: 0,
                 value: None,
             });
-            Heard {
+            WatchUpdate {
                 changed: changed.collect(),
                 complete: None,
                 has_gap: message.tentative_skipped > 0,
             }
         };
         let ended = |why: &str| LinkError::Other(format!("the local watch ended {why}"));
-        let messages = messages
-            .map(move |message| message.map(heard).map_err(|status| ended(status.message())));
+        let messages = messages.map(move |message| {
+            message
+                .map(to_update)
+                .map_err(|status| ended(status.message()))
+        });
         Ok(messages.chain(stream::iter([Err(ended(""))])).boxed())
     }
 }
 
-fn heard(batch: WatchBatch) -> Heard {
-    let changed = batch.events.into_iter().map(|event| Changed {
+fn to_update(batch: WatchBatch) -> WatchUpdate {
+    let changed = batch.events.into_iter().map(|event| KeyChange {
         key: event.entry.key,
         revision: event.entry.revision.0,
         value: (event.kind == WatchKind::Put).then(|| v1::LinkValue {
@@ -190,7 +194,7 @@ fn heard(batch: WatchBatch) -> Heard {
             expiry: event.entry.expires_at.map_or(0, |at| at.0),
         }),
     });
-    Heard {
+    WatchUpdate {
         changed: changed.collect(),
         complete: Some(batch.complete.0),
         has_gap: batch.skipped > 0,
@@ -198,10 +202,10 @@ fn heard(batch: WatchBatch) -> Heard {
 }
 
 /// Returns the next message, or `None` if none arrives in time.
-pub(super) async fn hear(
+pub(super) async fn next_update(
     changes: &mut Changes,
-    within: Duration,
-) -> Result<Option<Heard>, LinkError> {
-    let next = tokio::time::timeout(within, changes.next()).await;
+    timeout: Duration,
+) -> Result<Option<WatchUpdate>, LinkError> {
+    let next = tokio::time::timeout(timeout, changes.next()).await;
     next.ok().flatten().transpose()
 }

@@ -10,7 +10,8 @@ use prost::Message;
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_cluster::links::{with_link, without_link};
 use quorate_eventual::{
-    EventualError, ReadRequest, ScanRequest, SeenBefore, Wanted, WriteRequest, WriteRung,
+    EventualError, ReadRequest, ScanRequest, SessionDots, SessionRequirement, WriteRequest,
+    WriteRung,
 };
 use quorate_gateway::Gateway;
 use quorate_gateway::request::context::Context;
@@ -30,15 +31,15 @@ use tokio::time::Instant;
 
 use super::pairs::ADDS_MAX;
 use super::pairs::{dot_to_wire, hash_of, hash_of_values};
-use crate::links::for_link;
+use crate::links::execute_for_link;
 
 /// Maximum keys per page, and the size in bytes at which a page or a read response ends.
 const PAGE_KEYS: usize = 1_024;
 const PAGE_BYTES: usize = 4 << 20;
 /// Maximum number of pages that one step checksums.
-const SUM_PAGES_MAX: usize = 4;
+const CHECKSUM_PAGES_MAX: usize = 4;
 /// Maximum number of keys read or written concurrently.
-const AT_ONCE: usize = 32;
+const CONCURRENCY: usize = 32;
 /// The bytes by which a part of a typed key may exceed the value size limit, for its field names and origin.
 const PART_BYTES_MAX: usize = 64 << 10;
 
@@ -66,14 +67,14 @@ pub(crate) async fn link_step(
         .link
         .as_ref()
         .filter(|link| link.id == request.link && link.kind() != Kind::Copy);
-    let mut answer = v1::LinkStepResponse::default();
+    let mut response = v1::LinkStepResponse::default();
     match request
         .step
         .ok_or_else(|| GatewayError::field("step", "no step specified"))?
     {
         Step::Describe(_) => {
-            answer.options = to_wire(&keyspace.options).encode_to_vec().into();
-            answer.incarnation = keyspace.incarnation;
+            response.options = to_wire(&keyspace.options).encode_to_vec().into();
+            response.incarnation = keyspace.incarnation;
         }
         Step::Join(link) => {
             let joined = v1::Link {
@@ -84,33 +85,33 @@ pub(crate) async fn link_step(
             };
             gateway
                 .boxed()
-                .change(deadline, &keyspace.name, &|base| with_link(base, &joined))
+                .change_catalog(deadline, &keyspace.name, &|base| with_link(base, &joined))
                 .await?;
         }
         Step::Leave(_) => {
             if let Some(link) = link {
                 gateway
                     .boxed()
-                    .change(deadline, &keyspace.name, &|base| {
+                    .change_catalog(deadline, &keyspace.name, &|base| {
                         Ok(without_link(base, link))
                     })
                     .await?;
             }
         }
         Step::List(list) => {
-            (answer.rows, answer.resume) =
+            (response.rows, response.resume) =
                 hashes(gateway, keyspace, list.start, &list.end, deadline).await?;
         }
-        Step::Sum(sum) => answer.sums = sums(gateway, keyspace, sum, deadline).await?,
+        Step::Sum(sum) => response.sums = checksums(gateway, keyspace, sum, deadline).await?,
         Step::Read(read) => {
             let reads =
-                stream::iter(read.positions).map(|at| held_at(gateway, keyspace, at, deadline));
-            let (mut reads, mut bytes) = (reads.buffered(AT_ONCE), 0);
+                stream::iter(read.positions).map(|at| read_key(gateway, keyspace, at, deadline));
+            let (mut reads, mut bytes) = (reads.buffered(CONCURRENCY), 0);
             while bytes < PAGE_BYTES
                 && let Some(key) = reads.try_next().await?
             {
                 bytes += key.encoded_len();
-                answer.keys.push(key);
+                response.keys.push(key);
             }
         }
         Step::Write(_) if link.is_none() || keyspace.options.mode == Mode::Strong => {
@@ -120,12 +121,12 @@ pub(crate) async fn link_step(
         }
         Step::Write(write) => {
             let writes = stream::iter(write.changes)
-                .map(|change| take_change(gateway, keyspace, change, deadline));
-            answer.written = writes.buffered(AT_ONCE).try_collect().await?;
+                .map(|change| apply_change(gateway, keyspace, change, deadline));
+            response.written = writes.buffered(CONCURRENCY).try_collect().await?;
         }
     }
-    answer.now = gateway.node().now().0;
-    Ok(answer)
+    response.now = gateway.node().now().0;
+    Ok(response)
 }
 
 /// Returns one page of key hashes from `start` up to, but excluding, `end`.
@@ -157,7 +158,7 @@ async fn hashes(
         rows_max: PAGE_KEYS,
         bytes_max: PAGE_BYTES,
         copies: Copies::Quorum,
-        wanted: Wanted::default(),
+        wanted: SessionRequirement::default(),
         deadline,
     });
     let (page, now) = (page.await?, gateway.node().now());
@@ -192,7 +193,7 @@ async fn strong_hashes(
     };
     loop {
         let page: v1::ScanResponse =
-            for_link(gateway, Request::Scan(scan.clone()), deadline).await?;
+            execute_for_link(gateway, Request::Scan(scan.clone()), deadline).await?;
         let resume = match page.entries.last() {
             _ if page.next_page_token.is_empty() => Bytes::new(),
             Some(last) => [&last.key[..], &[0]].concat().into(),
@@ -212,36 +213,36 @@ async fn strong_hashes(
     }
 }
 
-/// Returns the checksums of the leading spans that [`SUM_PAGES_MAX`] pages cover completely.
-async fn sums(
+/// Returns the checksums of the leading spans that [`CHECKSUM_PAGES_MAX`] pages cover completely.
+async fn checksums(
     gateway: &Gateway,
     keyspace: &KeyspaceView,
-    asked: Sum,
+    aggregate: Sum,
     deadline: Instant,
 ) -> Result<Vec<u64>, GatewayError> {
-    let (mut start, ends) = (asked.start, asked.ends);
+    let (mut start, ends) = (aggregate.start, aggregate.ends);
     let Some(last) = ends.last() else {
         return Ok(Vec::new());
     };
     let span_of = |position: &Bytes| ends.partition_point(|end| !end.is_empty() && end <= position);
-    let mut sums = vec![0_u64; ends.len()];
-    for _ in 0..SUM_PAGES_MAX {
+    let mut checksums = vec![0_u64; ends.len()];
+    for _ in 0..CHECKSUM_PAGES_MAX {
         let (rows, resume) = hashes(gateway, keyspace, start, last, deadline).await?;
         for row in rows {
-            if let Some(sum) = sums.get_mut(span_of(&row.position)) {
+            if let Some(sum) = checksums.get_mut(span_of(&row.position)) {
                 *sum = sum.wrapping_add(row.hash);
             }
         }
         if resume.is_empty() {
-            return Ok(sums);
+            return Ok(checksums);
         }
         start = resume;
     }
-    sums.truncate(span_of(&start));
-    Ok(sums)
+    checksums.truncate(span_of(&start));
+    Ok(checksums)
 }
 
-async fn held_at(
+async fn read_key(
     gateway: &Gateway,
     keyspace: &KeyspaceView,
     position: Bytes,
@@ -253,12 +254,16 @@ async fn held_at(
             key: position,
             ..v1::GetRequest::default()
         };
-        let got: v1::GetResponse = for_link(gateway, Request::Get(get), deadline).await?;
-        let value = got.entry.filter(|_| got.found).map(|entry| v1::LinkValue {
-            payload: entry.value,
-            timestamp: entry.revision,
-            expiry: entry.expires_at,
-        });
+        let response: v1::GetResponse =
+            execute_for_link(gateway, Request::Get(get), deadline).await?;
+        let value = response
+            .entry
+            .filter(|_| response.found)
+            .map(|entry| v1::LinkValue {
+                payload: entry.value,
+                timestamp: entry.revision,
+                expiry: entry.expires_at,
+            });
         return Ok(Key {
             value,
             ..Key::default()
@@ -269,7 +274,7 @@ async fn held_at(
         range: keyspace.route_encoded(&key).id,
         key,
         copies: Copies::Quorum,
-        wanted: Wanted::default(),
+        wanted: SessionRequirement::default(),
         deadline,
     });
     let state = visible(keyspace, &read.await?.state, gateway.node().now()).encode();
@@ -278,7 +283,7 @@ async fn held_at(
 
 /// Applies a change to one key. The first added value replaces the removed ones in a single write, so
 /// that a counter's folded amount is never counted together with the amount that it supersedes.
-async fn take_change(
+async fn apply_change(
     gateway: &Gateway,
     keyspace: &KeyspaceView,
     change: v1::LinkChange,
@@ -289,30 +294,31 @@ async fn take_change(
         refused: why.to_string(),
     };
     let key = key_at(keyspace.id, &change.position);
-    let replaces = match fits(keyspace, &key, &change) {
+    let replaces = match validate_change(keyspace, &key, &change) {
         Ok(replaces) => replaces,
         Err(error) => return Ok(refused(&error)),
     };
-    let held = gateway
+    let reservation = gateway
         .node()
-        .hold_writer(change.encoded_len(), deadline)
+        .throttle_write(change.encoded_len(), deadline)
         .await;
-    held.map_err(|full| GatewayError::memory_full(full.limit_bytes))?;
+    reservation.map_err(|full| GatewayError::memory_full(full.limit_bytes))?;
     let context = Context::new(Instant::now(), deadline);
     let write = |value: Option<&v1::LinkValue>, seen: Dots| {
         let request = WriteRequest {
             range: keyspace.route_encoded(&key).id,
             key: key.clone(),
-            update: value.map_or(Update::Delete, |it| Update::Linked(it.payload.clone())),
+            update: value.map_or(Update::Delete, |item| Update::Linked(item.payload.clone())),
             seen: Some(seen),
-            session: SeenBefore::default(),
+            session: SessionDots::default(),
             sent_at: None,
             expiry: value
-                .filter(|it| it.expiry > 0)
-                .map(|it| Timestamp(it.expiry)),
-            timestamp: value.map_or_else(|| gateway.node().clock(), |it| Timestamp(it.timestamp)),
+                .filter(|item| item.expiry > 0)
+                .map(|item| Timestamp(item.expiry)),
+            timestamp: value
+                .map_or_else(|| gateway.node().clock(), |item| Timestamp(item.timestamp)),
             author: Author::NONE,
-            name: None,
+            request_id: None,
             digest: 0,
             strong: Vec::new(),
             rungs: vec![WriteRung {
@@ -333,7 +339,7 @@ async fn take_change(
             dots: done
                 .iter()
                 .take(change.adds.len())
-                .map(|it| dot_to_wire(it.dot))
+                .map(|item| dot_to_wire(item.dot))
                 .collect(),
             refused: String::new(),
         }),
@@ -345,11 +351,11 @@ async fn take_change(
 /// Returns a key's state without its expired values, which then count as replaced.
 fn visible(keyspace: &KeyspaceView, state: &KeyState, now: Timestamp) -> KeyState {
     let live = state.visible(keyspace.options.conflict, now).into_iter();
-    KeyState::of(live.cloned(), state.context().clone())
+    KeyState::new(live.cloned(), state.context().clone())
 }
 
 /// Validates a change against the keyspace's limits, and returns the dots that it replaces.
-fn fits(
+fn validate_change(
     keyspace: &KeyspaceView,
     key: &Bytes,
     change: &v1::LinkChange,

@@ -17,7 +17,7 @@ use crate::value::Kind;
 /// The first OID that Postgres assigns to user-defined objects.
 const OID_FIRST: i64 = 16_384;
 /// Catalog tables for features that Quorate does not have.
-const ABSENT: [&str; 10] = [
+const UNSUPPORTED_TABLES: [&str; 10] = [
     "pg_constraint",
     "pg_index",
     "pg_inherits",
@@ -65,10 +65,10 @@ pub(crate) fn is_table(keyspace: &v1::Keyspace) -> bool {
         .is_none_or(|options| options.api != "etcd")
 }
 
-/// Whether a query refers to an `ABSENT` table (indexes, constraints and so on). Clients write such queries
+/// Whether a query refers to an `UNSUPPORTED_TABLES` table (indexes, constraints and so on). Clients write such queries
 /// with arrays and other syntax that SQLite cannot parse, and the result is known to be empty.
-pub(crate) fn asks_for_absent(statement: &Statement) -> bool {
-    statement.names(|name| ABSENT.contains(&name))
+pub(crate) fn uses_unsupported_table(statement: &Statement) -> bool {
+    statement.mentions(|name| UNSUPPORTED_TABLES.contains(&name))
 }
 
 /// Creates the parts of the catalog that the statements refer to.
@@ -77,7 +77,7 @@ pub(crate) fn register(
     reader: &Reader,
     statements: &[&Statement],
 ) -> Result<(), SqlError> {
-    let names = |is_it: fn(&str) -> bool| statements.iter().any(|it| it.names(is_it));
+    let names = |predicate: fn(&str) -> bool| statements.iter().any(|it| it.mentions(predicate));
     for (name, text) in ALWAYS_TEXT {
         database.create_scalar_function(name, -1, PURE, move |_| Ok(text))?;
     }
@@ -86,22 +86,22 @@ pub(crate) fn register(
         rusqlite::version()
     );
     database.create_scalar_function("version", 0, PURE, move |_| Ok(version.clone()))?;
-    let has_standard = names(|name| name == "information_schema");
-    if !has_standard && !names(|name| name.starts_with("pg_")) {
+    let uses_information_schema = names(|name| name == "information_schema");
+    if !uses_information_schema && !names(|name| name.starts_with("pg_")) {
         return Ok(());
     }
     database.execute_batch(include_str!("tables.sql"))?;
     // Listing columns requires sampling the values of every keyspace.
     let has_columns = names(|name| matches!(name, "pg_attribute" | "columns"));
-    let oids = fill(database, reader, has_columns)?;
-    if has_standard {
+    let oids = populate(database, reader, has_columns)?;
+    if uses_information_schema {
         database.execute_batch(include_str!("information_schema.sql"))?;
     }
     Ok(register_functions(database, oids)?)
 }
 
 /// Populates the catalog tables. Returns the OID of each keyspace's table, by name.
-fn fill(
+fn populate(
     database: &Connection,
     reader: &Reader,
     has_columns: bool,

@@ -8,12 +8,12 @@ use pgwire::messages::data::DataRow;
 use crate::error::SqlError;
 use crate::value::{Cell, Column, Kind, parse_boolean, parse_bytea};
 
-/// Whether the column or parameter at index `at` is binary. The client may have sent too few format codes.
-pub(super) fn is_binary(format: &Format, at: usize) -> bool {
+/// Whether the column or parameter at index `index` is binary. The client may have sent too few format codes.
+pub(super) fn is_binary(format: &Format, index: usize) -> bool {
     match format {
         Format::UnifiedText => false,
         Format::UnifiedBinary => true,
-        Format::Individual(codes) => codes.get(at) == Some(&1),
+        Format::Individual(codes) => codes.get(index) == Some(&1),
     }
 }
 
@@ -28,26 +28,26 @@ pub(super) fn encode(
     format: &Format,
 ) -> Result<DataRow, SqlError> {
     let mut data = BytesMut::new();
-    for (at, (cell, column)) in row.iter().zip(columns).enumerate() {
-        if !column.kind.holds(cell) {
-            let what = format!(
+    for (index, (cell, column)) in row.iter().zip(columns).enumerate() {
+        if !column.kind.can_represent(cell) {
+            let feature = format!(
                 "a type other than {} in column `{}`",
                 column.kind.name(),
                 column.name
             );
             let hint = "the values have mixed types: cast the column, as in ::text or ::float8";
-            return Err(SqlError::unsupported(what, hint));
+            return Err(SqlError::unsupported(feature, hint));
         }
         let mut put = |bytes: &[u8]| {
             data.put_i32(i32::try_from(bytes.len()).map_err(|_| SqlError::Memory)?);
             data.put_slice(bytes);
             Ok::<(), SqlError>(())
         };
-        match (column.kind, cell, is_binary(format, at)) {
+        match (column.kind, cell, is_binary(format, index)) {
             (_, Cell::Null, _) => data.put_i32(-1),
-            (Kind::Boolean, Cell::Integer(truth), true) => put(&[u8::from(*truth == 1)])?,
-            (Kind::Boolean, Cell::Integer(truth), false) => {
-                put(if *truth == 1 { b"t" } else { b"f" })?
+            (Kind::Boolean, Cell::Integer(boolean), true) => put(&[u8::from(*boolean == 1)])?,
+            (Kind::Boolean, Cell::Integer(boolean), false) => {
+                put(if *boolean == 1 { b"t" } else { b"f" })?
             }
             (Kind::Integer, Cell::Integer(number), true) => put(&number.to_be_bytes())?,
             (Kind::Real, Cell::Integer(number), true) => put(&(*number as f64).to_be_bytes())?,
@@ -71,10 +71,10 @@ pub(super) fn encode(
 
 /// Decodes one parameter. Returns `None` if it is invalid for its type, or if the type's binary format is
 /// unsupported.
-pub(super) fn decode(bytes: &[u8], of: &Type, is_binary: bool) -> Option<Cell> {
+pub(super) fn decode(bytes: &[u8], pg_type: &Type, is_binary: bool) -> Option<Cell> {
     let text = || str::from_utf8(bytes).ok();
     let integer = |number: i64| Some(Cell::Integer(number));
-    match (of.name(), is_binary) {
+    match (pg_type.name(), is_binary) {
         ("bool", true) => integer(i64::from(u8::from_be_bytes(bytes.try_into().ok()?) != 0)),
         ("int2", true) => integer(i16::from_be_bytes(bytes.try_into().ok()?).into()),
         ("int4", true) => integer(i32::from_be_bytes(bytes.try_into().ok()?).into()),
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sent_is_read_back_in_both_formats() {
+    fn cells_round_trip_in_both_formats() {
         for (kind, cell) in [
             (Kind::Boolean, Cell::Integer(1)),
             (Kind::Integer, Cell::Integer(i64::MIN)),
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cell_is_never_bent_to_its_column() {
+    fn mismatched_cells_are_rejected() {
         assert!(encoded(Kind::Integer, &Cell::Real(1.5), &Format::UnifiedBinary).is_err());
         assert_eq!(decode(&[0, 1], &Type::INT8, true), None);
     }

@@ -29,7 +29,7 @@ use pgwire::messages::simplequery::Query;
 use super::Connection;
 use super::cells::{decode, encode, is_binary};
 use crate::error::SqlError;
-use crate::query::Wanted;
+use crate::query::QueryOutput;
 use crate::rows::Rows;
 use crate::session::Outcome;
 use crate::text::Statement;
@@ -45,23 +45,23 @@ const TEXT_MAX_BYTES: usize = 4 << 20;
 pub(super) struct Prepared {
     statement: Statement,
     /// The columns last described to the client.
-    told: Mutex<Option<Vec<Column>>>,
+    described: Mutex<Option<Vec<Column>>>,
 }
 
 /// The results of a connection's portals, by the portal's name.
 #[derive(Default)]
-pub(super) struct Portals(HashMap<String, Begun>);
+pub(super) struct Portals(HashMap<String, StartedPortal>);
 
 /// The result of a portal whose query has started.
-struct Begun {
+struct StartedPortal {
     /// Dangles once the portal is closed or replaced by another with the same name.
     portal: Weak<tokio::sync::Mutex<pgwire::api::portal::PortalExecutionState>>,
     /// `None` once the result has been read to the end.
-    result: Option<Sending>,
+    result: Option<PendingResult>,
 }
 
 /// A result that is being sent to the client.
-struct Sending {
+struct PendingResult {
     rows: Rows,
     columns: Vec<Column>,
     batch: VecDeque<Row>,
@@ -69,15 +69,20 @@ struct Sending {
 
 impl Portals {
     /// Cancels the queries of closed portals.
-    fn tidy(&mut self) {
-        self.0.retain(|_, begun| begun.portal.strong_count() > 0);
+    fn remove_closed(&mut self) {
+        self.0
+            .retain(|_, started| started.portal.strong_count() > 0);
     }
 
-    fn begin(&mut self, portal: &Portal<Arc<Prepared>>, result: Sending) -> Result<(), SqlError> {
+    fn begin(
+        &mut self,
+        portal: &Portal<Arc<Prepared>>,
+        result: PendingResult,
+    ) -> Result<(), SqlError> {
         if self
             .0
             .values()
-            .filter(|begun| begun.result.is_some())
+            .filter(|started| started.result.is_some())
             .count()
             >= RESULTS_MAX
         {
@@ -85,16 +90,16 @@ impl Portals {
                 "too many open results; the limit is {RESULTS_MAX}"
             )));
         }
-        let begun = Begun {
+        let started = StartedPortal {
             portal: Arc::downgrade(&portal.state),
             result: Some(result),
         };
-        self.0.insert(portal.name.clone(), begun);
+        self.0.insert(portal.name.clone(), started);
         Ok(())
     }
 }
 
-impl Sending {
+impl PendingResult {
     fn new(rows: Rows) -> Self {
         Self {
             columns: rows.columns().to_vec(),
@@ -109,7 +114,7 @@ impl Connection {
     async fn send<C>(
         &self,
         client: &mut C,
-        result: &mut Sending,
+        result: &mut PendingResult,
         format: &Format,
         rows_max: usize,
     ) -> PgWireResult<bool>
@@ -137,13 +142,13 @@ impl Connection {
         Ok(false)
     }
 
-    async fn done<C>(&self, client: &mut C, word: &str) -> PgWireResult<()>
+    async fn complete_command<C>(&self, client: &mut C, tag: &str) -> PgWireResult<()>
     where
         C: ClientInfo + ClientPortalStore + Sink<Message> + Unpin,
         C::PortalStore: PortalStore,
         PgWireError: From<C::Error>,
     {
-        match word {
+        match tag {
             "BEGIN" | "SAVEPOINT" => client.set_transaction_status(TransactionStatus::Transaction),
             "COMMIT" | "ROLLBACK" => {
                 // Drivers expect the end of a transaction to close partially read portals.
@@ -153,14 +158,14 @@ impl Connection {
             _ => {}
         }
         Ok(client
-            .feed(Message::CommandComplete(Tag::new(word).into()))
+            .feed(Message::CommandComplete(Tag::new(tag).into()))
             .await?)
     }
 }
 
 fn cancel_handle(client: &impl ClientInfo) -> Option<Arc<ConnectionHandle>> {
-    let kept = client.session_extensions().get::<Arc<ConnectionHandle>>();
-    kept.as_deref().cloned()
+    let handle = client.session_extensions().get::<Arc<ConnectionHandle>>();
+    handle.as_deref().cloned()
 }
 
 /// Runs `work`, or fails if the client sends a cancel request on another connection.
@@ -188,8 +193,8 @@ fn statements(text: &str) -> Result<Vec<Statement>, SqlError> {
 }
 
 fn fields(columns: &[Column], format: &Format) -> Vec<FieldInfo> {
-    let field = |(at, column): (usize, &Column)| {
-        let format = FieldFormat::from(i16::from(is_binary(format, at)));
+    let field = |(index, column): (usize, &Column)| {
+        let format = FieldFormat::from(i16::from(is_binary(format, index)));
         FieldInfo::new(
             column.name.clone(),
             None,
@@ -203,21 +208,23 @@ fn fields(columns: &[Column], format: &Format) -> Vec<FieldInfo> {
 
 /// The parameter types that the client declared, or else those inferred from the statement's text.
 fn parameter_types(stored: &StoredStatement<Arc<Prepared>>) -> Vec<Type> {
-    let (declared, written) = (
+    let (declared, inferred) = (
         &stored.parameter_types,
         stored.statement.statement.parameters(),
     );
-    let of = |at: usize| {
+    let pg_type = |index: usize| {
         let declared = declared
-            .get(at)
+            .get(index)
             .cloned()
             .flatten()
             .filter(|it| *it != Type::UNKNOWN);
         declared
-            .or(written.get(at).map(|kind| kind.postgres()))
+            .or(inferred.get(index).map(|kind| kind.postgres()))
             .unwrap_or(Type::TEXT)
     };
-    (0..declared.len().max(written.len())).map(of).collect()
+    (0..declared.len().max(inferred.len()))
+        .map(pg_type)
+        .collect()
 }
 
 fn parameters(portal: &Portal<Arc<Prepared>>) -> Result<Vec<Cell>, SqlError> {
@@ -225,12 +232,13 @@ fn parameters(portal: &Portal<Arc<Prepared>>) -> Result<Vec<Cell>, SqlError> {
         .parameters
         .iter()
         .zip(parameter_types(&portal.statement));
-    let cells = given.enumerate().map(|(at, (bytes, of))| {
+    let cells = given.enumerate().map(|(index, (bytes, pg_type))| {
         let Some(bytes) = bytes else {
             return Ok(Cell::Null);
         };
-        let wrong = || SqlError::Invalid(format!("cannot read parameter ${} as {of}", at + 1));
-        decode(bytes, &of, is_binary(&portal.parameter_format, at)).ok_or_else(wrong)
+        let invalid =
+            || SqlError::Invalid(format!("cannot read parameter ${} as {pg_type}", index + 1));
+        decode(bytes, &pg_type, is_binary(&portal.parameter_format, index)).ok_or_else(invalid)
     });
     cells.collect()
 }
@@ -244,7 +252,7 @@ impl SimpleQueryHandler for Connection {
         C::Error: Debug,
         PgWireError: From<C::Error>,
     {
-        self.portals.lock().await.tidy();
+        self.portals.lock().await.remove_closed();
         let handle = cancel_handle(client);
         cancellable(
             handle,
@@ -272,12 +280,12 @@ impl SimpleQueryHandler for Connection {
         for statement in &statements {
             let outcome = self.session.lock().await.execute(statement, &[]).await?;
             match outcome {
-                Outcome::Done(word) => self.done(client, word).await?,
+                Outcome::Done(tag) => self.complete_command(client, tag).await?,
                 Outcome::Rows(rows) => {
                     let fields = fields(rows.columns(), &Format::UnifiedText);
                     let fields = RowDescription::new(fields.iter().map(Into::into).collect());
                     client.feed(Message::RowDescription(fields)).await?;
-                    let result = &mut Sending::new(rows);
+                    let result = &mut PendingResult::new(rows);
                     self.send(client, result, &Format::UnifiedText, usize::MAX)
                         .await?;
                 }
@@ -307,10 +315,13 @@ impl QueryParser for Preparer {
         if all.len() > 1 {
             return Err(SqlError::Invalid("cannot prepare multiple statements".to_owned()).into());
         }
-        let told = Mutex::default();
-        Ok(all
-            .pop()
-            .map(|statement| Arc::new(Prepared { statement, told })))
+        let described = Mutex::default();
+        Ok(all.pop().map(|statement| {
+            Arc::new(Prepared {
+                statement,
+                described,
+            })
+        }))
     }
 
     /// Never called: describing a statement requires the session.
@@ -349,11 +360,11 @@ impl ExtendedQueryHandler for Connection {
         let (command, unknown) = (statement.command()?, vec![Cell::Null; types.len()]);
         let session = self.session.lock().await;
         let rows = session
-            .rows(statement, &command, &unknown, Wanted::Columns)
+            .rows(statement, &command, &unknown, QueryOutput::Columns)
             .await?;
         let columns = rows.map(|rows| rows.columns().to_vec()).unwrap_or_default();
         let fields = fields(&columns, &Format::UnifiedText);
-        *stored.statement.told.lock() = Some(columns);
+        *stored.statement.described.lock() = Some(columns);
         Ok(DescribeStatementResponse::new(types, fields))
     }
 
@@ -368,21 +379,21 @@ impl ExtendedQueryHandler for Connection {
     {
         let prepared = &portal.statement.statement;
         let mut portals = self.portals.lock().await;
-        portals.tidy();
+        portals.remove_closed();
         if !portals.0.contains_key(&portal.name) {
             let (statement, parameters) = (&prepared.statement, parameters(portal)?);
             let (command, session) = (statement.command()?, self.session.lock().await);
             let rows = async {
                 Ok(session
-                    .rows(statement, &command, &parameters, Wanted::Rows)
+                    .rows(statement, &command, &parameters, QueryOutput::Rows)
                     .await?)
             };
             if let Some(rows) = cancellable(cancel_handle(client), rows).await? {
-                *prepared.told.lock() = Some(rows.columns().to_vec());
-                portals.begin(portal, Sending::new(rows))?;
+                *prepared.described.lock() = Some(rows.columns().to_vec());
+                portals.begin(portal, PendingResult::new(rows))?;
             }
         }
-        let columns = prepared.told.lock().clone().unwrap_or_default();
+        let columns = prepared.described.lock().clone().unwrap_or_default();
         Ok(DescribePortalResponse::new(fields(
             &columns,
             &portal.result_column_format,
@@ -434,7 +445,7 @@ impl ExtendedQueryHandler for Connection {
         PgWireError: From<C::Error>,
     {
         let mut portals = self.portals.lock().await;
-        portals.tidy();
+        portals.remove_closed();
         if !portals.0.contains_key(&portal.name) {
             let (prepared, parameters) = (&portal.statement.statement, parameters(portal)?);
             let outcome = self
@@ -444,18 +455,20 @@ impl ExtendedQueryHandler for Connection {
                 .execute(&prepared.statement, &parameters)
                 .await?;
             match outcome {
-                Outcome::Done(word) => self.done(client, word).await?,
-                Outcome::Rows(rows) => portals.begin(portal, as_told(rows, prepared)?)?,
+                Outcome::Done(tag) => self.complete_command(client, tag).await?,
+                Outcome::Rows(rows) => {
+                    portals.begin(portal, with_described_types(rows, prepared)?)?
+                }
             }
         }
-        if let Some(begun) = portals.0.get_mut(&portal.name) {
-            let over = Sending::new(Rows::known(&[], Vec::new()));
-            let mut result = begun.result.take().unwrap_or(over);
+        if let Some(started) = portals.0.get_mut(&portal.name) {
+            let exhausted = PendingResult::new(Rows::from_rows(&[], Vec::new()));
+            let mut result = started.result.take().unwrap_or(exhausted);
             if !self
                 .send(client, &mut result, &portal.result_column_format, rows_max)
                 .await?
             {
-                begun.result = Some(result);
+                started.result = Some(result);
             }
         }
         Ok(Response::EmptyQuery)
@@ -463,18 +476,20 @@ impl ExtendedQueryHandler for Connection {
 }
 
 /// Gives a result the column types that were last described to the client.
-fn as_told(rows: Rows, prepared: &Prepared) -> Result<Sending, SqlError> {
-    let mut result = Sending::new(rows);
-    if let Some(told) = prepared.told.lock().clone() {
+fn with_described_types(rows: Rows, prepared: &Prepared) -> Result<PendingResult, SqlError> {
+    let mut result = PendingResult::new(rows);
+    if let Some(described) = prepared.described.lock().clone() {
         // A column name that contains a parameter differs between runs. A field's name does not.
-        let is_same = |(was, is): (&Column, &Column)| {
-            was.name == is.name || !prepared.statement.parameters().is_empty()
+        let is_same = |(old, new): (&Column, &Column)| {
+            old.name == new.name || !prepared.statement.parameters().is_empty()
         };
-        if told.len() != result.columns.len() || !told.iter().zip(&result.columns).all(is_same) {
-            let what = "running a prepared statement whose table's columns have changed";
-            return Err(SqlError::unsupported(what, "prepare it again"));
+        if described.len() != result.columns.len()
+            || !described.iter().zip(&result.columns).all(is_same)
+        {
+            let feature = "running a prepared statement whose table's columns have changed";
+            return Err(SqlError::unsupported(feature, "prepare it again"));
         }
-        result.columns = told;
+        result.columns = described;
     }
     Ok(result)
 }

@@ -60,9 +60,9 @@ impl Connection {
                 auth::save_startup_parameters_to_metadata(client, &startup);
                 if password.is_some() {
                     client.set_state(PgWireConnectionState::AuthenticationInProgress);
-                    let ask = Authentication::CleartextPassword;
+                    let challenge = Authentication::CleartextPassword;
                     return Ok(client
-                        .send(PgWireBackendMessage::Authentication(ask))
+                        .send(PgWireBackendMessage::Authentication(challenge))
                         .await?);
                 }
             }

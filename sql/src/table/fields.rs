@@ -26,11 +26,11 @@ pub(crate) struct Field {
 #[derive(Debug, Default)]
 pub(crate) struct Fields {
     pub(crate) list: Vec<Field>,
-    places: HashMap<String, usize>,
+    indexes: HashMap<String, usize>,
 }
 
 /// The byte range of each field within one value.
-pub(crate) type Found = Vec<Option<Range<usize>>>;
+pub(crate) type FieldRanges = Vec<Option<Range<usize>>>;
 
 impl Field {
     /// The field's type, or `None` if it has incompatible types or was only seen as `null`.
@@ -54,8 +54,8 @@ impl Field {
             }
             (_, Some(Kind::Boolean)) => Cell::Integer(i64::from(text == "true")),
             (column, Some(Kind::Integer | Kind::Real)) => match text.parse() {
-                Ok(whole) if column != Some(Kind::Real) || !is_exact_as_real(whole) => {
-                    Cell::Integer(whole)
+                Ok(integer) if column != Some(Kind::Real) || !is_exact_as_real(integer) => {
+                    Cell::Integer(integer)
                 }
                 _ => text.parse().map_or(Cell::Null, Cell::Real),
             },
@@ -64,8 +64,8 @@ impl Field {
 }
 
 impl Fields {
-    /// Adds the `properties` of a JSON Schema. `taken` lists the names of the table's other columns.
-    pub(crate) fn declare(&mut self, schema: &str, taken: &[&str]) {
+    /// Adds the `properties` of a JSON Schema. `reserved` lists the names of the table's other columns.
+    pub(crate) fn declare(&mut self, schema: &str, reserved: &[&str]) {
         members(schema.as_bytes(), |keyword, properties| {
             if keyword != "properties" {
                 return;
@@ -73,36 +73,36 @@ impl Fields {
             members(properties.as_bytes(), |name, property| {
                 let property: serde_json::Value =
                     serde_json::from_str(property).unwrap_or_default();
-                let named = &property["type"];
-                let types = named
+                let type_name = &property["type"];
+                let types = type_name
                     .as_array()
-                    .map_or(std::slice::from_ref(named), Vec::as_slice);
-                for named in types {
-                    self.add(&name, named.as_str().and_then(declared_kind), taken);
+                    .map_or(std::slice::from_ref(type_name), Vec::as_slice);
+                for type_name in types {
+                    self.add(&name, type_name.as_str().and_then(declared_kind), reserved);
                 }
             });
         });
     }
 
     /// Adds the fields of one sampled value.
-    pub(crate) fn learn(&mut self, value: &[u8], taken: &[&str]) {
+    pub(crate) fn add_sample(&mut self, value: &[u8], reserved: &[&str]) {
         let mut seen = Vec::new();
         if members(value, |name, json| {
             seen.push((name.into_owned(), kind_of(json)))
         }) {
             for (name, kind) in seen {
-                self.add(&name, kind, taken);
+                self.add(&name, kind, reserved);
             }
         }
     }
 
-    fn add(&mut self, name: &str, kind: Option<Kind>, taken: &[&str]) {
-        if !self.places.contains_key(name) {
+    fn add(&mut self, name: &str, kind: Option<Kind>, reserved: &[&str]) {
+        if !self.indexes.contains_key(name) {
             if self.list.len() == FIELDS_MAX || name.is_empty() || name.contains('\0') {
                 return;
             }
             let columns = self.list.iter().map(|field| field.column.as_str());
-            let columns = columns.chain(taken.iter().copied());
+            let columns = columns.chain(reserved.iter().copied());
             let mut column = name.to_owned();
             while columns
                 .clone()
@@ -110,7 +110,7 @@ impl Fields {
             {
                 column.push('_');
             }
-            self.places.insert(name.to_owned(), self.list.len());
+            self.indexes.insert(name.to_owned(), self.list.len());
             let kinds = Vec::new();
             let name = name.to_owned();
             self.list.push(Field {
@@ -119,23 +119,23 @@ impl Fields {
                 kinds,
             });
         }
-        let kinds = &mut self.list[self.places[name]].kinds;
+        let kinds = &mut self.list[self.indexes[name]].kinds;
         kinds.extend(kind.filter(|kind| !kinds.contains(kind)));
     }
 
     /// Locates all fields in a value. A value that is not a JSON object has none. If a name is duplicated,
     /// the first occurrence wins, as with SQLite's `->>`.
-    pub(crate) fn find(&self, value: &[u8], found: &mut Found) {
-        found.clear();
-        found.resize(self.list.len(), None);
+    pub(crate) fn find(&self, value: &[u8], ranges: &mut FieldRanges) {
+        ranges.clear();
+        ranges.resize(self.list.len(), None);
         let is_object = members(value, |name, json| {
-            if let Some(place) = self.places.get(&*name) {
+            if let Some(index) = self.indexes.get(&*name) {
                 let start = json.as_ptr().addr() - value.as_ptr().addr();
-                found[*place].get_or_insert(start..start + json.len());
+                ranges[*index].get_or_insert(start..start + json.len());
             }
         });
         if !is_object {
-            found.fill(None);
+            ranges.fill(None);
         }
     }
 }
@@ -181,16 +181,16 @@ mod tests {
     }
 
     fn row(fields: &Fields, value: &str) -> Vec<Cell> {
-        let mut found = Found::new();
-        fields.find(value.as_bytes(), &mut found);
+        let mut ranges = FieldRanges::new();
+        fields.find(value.as_bytes(), &mut ranges);
         let cell = |(field, at): (&Field, Option<Range<usize>>)| {
             at.map_or(Cell::Null, |at| field.cell(&value.as_bytes()[at]))
         };
-        fields.list.iter().zip(found).map(cell).collect()
+        fields.list.iter().zip(ranges).map(cell).collect()
     }
 
     #[test]
-    fn columns_come_from_schemas_and_values_and_have_names_of_their_own() {
+    fn columns_are_inferred_and_have_unique_names() {
         let mut fields = Fields::default();
         let schema = r#"{"properties": {"port": {"type": ["integer", "null"]}, "free": {}}}"#;
         fields.declare(schema, &["key"]);
@@ -200,7 +200,7 @@ mod tests {
             r#"{"broken": 1"#,
             "plain",
         ] {
-            fields.learn(value.as_bytes(), &["key"]);
+            fields.add_sample(value.as_bytes(), &["key"]);
         }
         let expected =
             "port INTEGER, free any, Key_ TEXT, n REAL, N_ BOOLEAN, tags JSON TEXT, mixed any";
@@ -208,9 +208,9 @@ mod tests {
     }
 
     #[test]
-    fn a_field_is_read_as_what_it_is_whatever_its_column_says() {
+    fn field_keeps_its_type_regardless_of_the_column() {
         let mut fields = Fields::default();
-        fields.learn(br#"{"a": 1, "b": 0.5}"#, &[]);
+        fields.add_sample(br#"{"a": 1, "b": 0.5}"#, &[]);
         let marked = "\u{feff}\r\n{\"b\": 2, \"\\u0061\": \"x\\n\", \"b\": 3}";
         assert_eq!(row(&fields, marked), ["x\n".into(), Cell::Real(2.0)]);
         let large = r#"{"a": 1.5, "b": 9007199254740993}"#;

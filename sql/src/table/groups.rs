@@ -21,19 +21,19 @@ use crate::text::{GROUPS_TABLE, Grouping, KEYS_COLUMN, Operand, quote_name};
 use crate::value::{Kind, is_exact_as_real};
 
 /// The columns of each summary.
-const OF_SUMMARY: [&str; 4] = ["count", "sum", "min", "max"];
+const SUMMARY_COLUMNS: [&str; 4] = ["count", "sum", "min", "max"];
 
 /// An aggregate request to the replicas, and the mapping of their responses to columns.
 pub(crate) struct Groups {
     keyspace: String,
     grouping: Grouping,
-    group_by: Vec<Computed>,
-    summarize: Vec<Computed>,
+    group_by: Vec<ReplicaExpression>,
+    summarize: Vec<ReplicaExpression>,
     reader: Arc<Reader>,
 }
 
 /// An operand as the replicas compute it.
-struct Computed {
+struct ReplicaExpression {
     expression: Expression,
     /// The type of the operand's column.
     kind: Option<Kind>,
@@ -50,14 +50,14 @@ impl Groups {
     ) -> Option<Groups> {
         let computed = |operand: &Operand| {
             let (expression, kind) = match operand {
-                Operand::Field(column) => schema.computed(column)?,
-                Operand::OfKey(expression) => (expression.clone(), None),
+                Operand::Field(column) => schema.replica_expression(column)?,
+                Operand::KeyPart(expression) => (expression.clone(), None),
             };
             let is_lossy = expression
                 .to_string()
                 .to_lowercase()
                 .starts_with("split_part");
-            Some(Computed {
+            Some(ReplicaExpression {
                 expression,
                 kind,
                 is_lossy,
@@ -93,12 +93,12 @@ impl Groups {
             &MODULE,
             Some(AssertUnwindSafe(Arc::clone(self))),
         )?;
-        self.grouping.finish.sql(parameters)
+        self.grouping.final_query.sql(parameters)
     }
 
     fn declaration(&self) -> String {
         let mut columns = vec![quote_name(KEYS_COLUMN)];
-        for (place, (operand, computed)) in self
+        for (index, (operand, computed)) in self
             .grouping
             .group_by
             .iter()
@@ -108,17 +108,18 @@ impl Groups {
             let kind = computed.kind.map_or("", Kind::declaration);
             columns.push(match operand {
                 Operand::Field(column) => format!("{} {kind}", quote_name(column)),
-                Operand::OfKey(_) => format!("\"#by{place}\""),
+                Operand::KeyPart(_) => format!("\"#by{index}\""),
             });
         }
-        for place in 0..self.summarize.len() {
-            columns.extend(OF_SUMMARY.map(|name| format!("\"#{name}{place}\"")));
+        for index in 0..self.summarize.len() {
+            columns.extend(SUMMARY_COLUMNS.map(|name| format!("\"#{name}{index}\"")));
         }
         format!("CREATE TABLE x({})", columns.join(", "))
     }
 
     fn options(&self) -> AggregateOptions {
-        let texts = |all: &[Computed]| all.iter().map(|it| it.expression.to_string()).collect();
+        let texts =
+            |all: &[ReplicaExpression]| all.iter().map(|it| it.expression.to_string()).collect();
         let mut options = AggregateOptions::default();
         options.group_by = texts(&self.group_by);
         options.summarize = texts(&self.summarize);
@@ -136,16 +137,16 @@ impl Groups {
         let summaries = group.summaries.iter().zip(&self.summarize).zip(used);
         let mut summed = summaries.filter(|(_, is_summed)| *is_summed);
         summed.all(|((summary, computed), _)| {
-            let fits = |whole| computed.kind != Some(Kind::Real) || is_exact_as_real(whole);
+            let fits = |integer| computed.kind != Some(Kind::Real) || is_exact_as_real(integer);
             summary.numbers == summary.count
                 && match summary.sum() {
-                    Some(Term::Integer(whole)) => i64::try_from(whole).is_ok_and(fits),
+                    Some(Term::Integer(integer)) => i64::try_from(integer).is_ok_and(fits),
                     sum => sum.is_some() || summary.count == 0,
                 }
         })
     }
 
-    fn cell<T>(&self, group: &Group, column: usize, take: impl FnOnce(ValueRef<'_>) -> T) -> T {
+    fn cell<T>(&self, group: &Group, column: usize, consume: impl FnOnce(ValueRef<'_>) -> T) -> T {
         let count = |count: u64| Some(Term::Integer(count.into()));
         let (term, computed) = match column.checked_sub(1) {
             None => (count(group.keys), None),
@@ -154,9 +155,9 @@ impl Groups {
             }
             Some(at) => {
                 let at = at - self.group_by.len();
-                let place = at / OF_SUMMARY.len();
-                let (summary, computed) = (&group.summaries[place], Some(&self.summarize[place]));
-                match OF_SUMMARY[at % OF_SUMMARY.len()] {
+                let index = at / SUMMARY_COLUMNS.len();
+                let (summary, computed) = (&group.summaries[index], Some(&self.summarize[index]));
+                match SUMMARY_COLUMNS[at % SUMMARY_COLUMNS.len()] {
                     "count" => (count(summary.count), None),
                     "sum" => (summary.sum(), computed),
                     "min" => (summary.min.clone(), computed),
@@ -166,9 +167,9 @@ impl Groups {
         };
         match (&term, computed) {
             (Some(Term::Text(text)), Some(computed)) if computed.is_lossy => {
-                take(ValueRef::Text(String::from_utf8_lossy(text).as_bytes()))
+                consume(ValueRef::Text(String::from_utf8_lossy(text).as_bytes()))
             }
-            _ => with_term(term.as_ref(), computed.and_then(|it| it.kind), take),
+            _ => with_term(term.as_ref(), computed.and_then(|it| it.kind), consume),
         }
     }
 }
@@ -185,7 +186,7 @@ impl Display for Groups {
         for (word, operands) in lists.iter().filter(|(_, operands)| !operands.is_empty()) {
             let names = operands.iter().map(|operand| match operand {
                 Operand::Field(column) => column.clone(),
-                Operand::OfKey(expression) => expression.to_string(),
+                Operand::KeyPart(expression) => expression.to_string(),
             });
             write!(out, ", {word} {}", names.collect::<Vec<_>>().join(" and "))?;
         }
@@ -239,7 +240,7 @@ unsafe impl VTab for Table {
             groups: &self.groups,
             next: None,
             page: Vec::new(),
-            passed: 0,
+            row_id: 0,
         })
     }
 }
@@ -252,7 +253,7 @@ struct Cursor<'a> {
     next: Option<AggregateOptions>,
     /// The remaining groups of the page. The last element is the current row.
     page: Vec<Group>,
-    passed: i64,
+    row_id: i64,
 }
 
 impl Cursor<'_> {
@@ -286,13 +287,13 @@ unsafe impl VTabCursor for Cursor<'_> {
             options.scan = scan;
             options
         });
-        (self.page, self.passed) = (Vec::new(), 0);
+        (self.page, self.row_id) = (Vec::new(), 0);
         self.fill()
     }
 
     fn next(&mut self) -> rusqlite::Result<()> {
         self.page.pop();
-        self.passed += 1;
+        self.row_id += 1;
         self.fill()
     }
 
@@ -309,6 +310,6 @@ unsafe impl VTabCursor for Cursor<'_> {
     }
 
     fn rowid(&self) -> rusqlite::Result<i64> {
-        Ok(self.passed)
+        Ok(self.row_id)
     }
 }

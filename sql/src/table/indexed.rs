@@ -15,7 +15,7 @@ use crate::value::{Cell, Kind, is_exact_as_real};
 
 /// The index scan of a plan.
 #[derive(Clone, Debug)]
-pub(crate) struct ByIndex {
+pub(crate) struct IndexScan {
     pub(super) name: String,
     /// The type of the indexed column.
     pub(super) kind: Option<Kind>,
@@ -27,10 +27,10 @@ pub(crate) struct ByIndex {
 pub(super) enum Operand {
     Constant(Cell),
     /// A value supplied at run time, at this index among the plan's arguments.
-    Later(usize),
+    Argument(usize),
 }
 
-impl ByIndex {
+impl IndexScan {
     pub(super) fn has_equal(&self) -> bool {
         let mut comparisons = self.conditions.iter().map(|(comparison, _)| comparison);
         comparisons.any(|comparison| *comparison == Comparison::Equal)
@@ -42,10 +42,10 @@ impl ByIndex {
         for (comparison, operand) in &self.conditions {
             let value = match operand {
                 Operand::Constant(cell) => cell.as_sql(),
-                Operand::Later(at) => values[*at],
+                Operand::Argument(at) => values[*at],
             };
-            if let Some(span) = span_of(self.kind, *comparison, value) {
-                narrowest = Some(narrowest.map_or(span.clone(), |known| both(known, span)));
+            if let Some(span) = term_span(self.kind, *comparison, value) {
+                narrowest = Some(narrowest.map_or(span.clone(), |known| intersect(known, span)));
             }
         }
         let span = narrowest?;
@@ -63,7 +63,7 @@ impl ByIndex {
 }
 
 /// The terms of the value's own type that can satisfy a condition, or `None` if they cannot be determined.
-pub(super) fn span_of(
+pub(super) fn term_span(
     kind: Option<Kind>,
     comparison: Comparison,
     value: ValueRef<'_>,
@@ -75,8 +75,8 @@ pub(super) fn span_of(
     let term = match value {
         ValueRef::Text(text) if matches!(kind, None | Some(Kind::Text)) => Term::text(text),
         // Larger JSON numbers are rounded in a column, but not in an index.
-        ValueRef::Integer(whole) if is_numeric && is_exact_as_real(whole) => {
-            Term::Integer(whole.into())
+        ValueRef::Integer(integer) if is_numeric && is_exact_as_real(integer) => {
+            Term::Integer(integer.into())
         }
         ValueRef::Real(real) if is_numeric && is_exact_as_real(real as i64) => Term::Real(real),
         _ => return None,
@@ -98,7 +98,7 @@ pub(super) fn span_of(
 }
 
 /// The intersection of two spans. If their terms differ in type, returns the first span.
-fn both(one: TermSpan, other: TermSpan) -> TermSpan {
+fn intersect(one: TermSpan, other: TermSpan) -> TermSpan {
     let is_text =
         |it: &TermSpan| matches!(it.from.as_ref().or(it.to.as_ref()), Some(Term::Text(_)));
     if is_text(&one) != is_text(&other) {
@@ -116,7 +116,7 @@ fn may_be_number(text: &[u8]) -> bool {
 }
 
 /// The description shown by `EXPLAIN`.
-impl Display for ByIndex {
+impl Display for IndexScan {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "index {}", self.name)?;
         let mut operands = self.conditions.iter().map(|(_, operand)| operand);

@@ -3,8 +3,8 @@
 mod fields;
 mod groups;
 mod indexed;
-mod kept;
 mod plan;
+mod row_cache;
 mod schema;
 mod span;
 
@@ -21,12 +21,12 @@ use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 use rusqlite::vtab::{self, Filters, IndexInfo, Module, VTab, VTabConnection, VTabCursor};
 
-use self::fields::Found;
+use self::fields::FieldRanges;
 pub(crate) use self::groups::Groups;
-use self::kept::Kept;
 pub(crate) use self::plan::Plan;
+use self::row_cache::RowCache;
 use self::schema::KEY;
-pub(crate) use self::schema::{Schema, Schemas};
+pub(crate) use self::schema::{Schema, SchemaCache};
 pub(crate) use self::span::{Comparison, Span};
 use crate::error::SqlError;
 use crate::reader::{Pages, Reader};
@@ -34,7 +34,7 @@ use crate::reader::{Pages, Reader};
 /// Distinguishes keyspace plans from those of other virtual tables in SQLite's `EXPLAIN` output.
 pub(crate) const PLAN_NAME: &str = "keyspace";
 /// After this many reads of single keys or spans, the table tries to cache all of a plan's rows.
-const REQUESTS_BEFORE_KEEPING: u32 = 500;
+const REQUESTS_BEFORE_CACHING: u32 = 500;
 
 /// Registers each keyspace as a table. Its columns are inferred when a query first refers to it.
 pub(crate) fn register(database: &Connection, reader: &Arc<Reader>) -> rusqlite::Result<()> {
@@ -53,7 +53,7 @@ struct Table {
     schema: Arc<Schema>,
     reader: Arc<Reader>,
     /// Keyed by plan number. Not stored in the cursor, because a subquery opens a new one on each run.
-    repeats: Mutex<HashMap<c_int, Repeats>>,
+    cache_state: Mutex<HashMap<c_int, CacheState>>,
 }
 
 #[expect(
@@ -63,9 +63,9 @@ struct Table {
 unsafe impl Send for Table {}
 
 /// How often a plan has been read, or the outcome of trying to cache its rows.
-enum Repeats {
+enum CacheState {
     Counted(u32),
-    Kept(Arc<Kept>),
+    Cached(Arc<RowCache>),
     TooLarge,
 }
 
@@ -95,7 +95,7 @@ unsafe impl VTab for Table {
             keyspace: keyspace.to_owned(),
             schema,
             reader: Arc::clone(reader),
-            repeats: Mutex::default(),
+            cache_state: Mutex::default(),
         };
         Ok((Cow::Owned(declaration), table))
     }
@@ -106,7 +106,7 @@ unsafe impl VTab for Table {
             .serves_queries(&self.keyspace)
             .then_some(&*self.schema);
         let plan = Plan::choose(&self.keyspace, schema, info)?;
-        info.set_idx_num(self.reader.offer(plan));
+        info.set_idx_num(self.reader.register_plan(plan));
         info.set_idx_str(PLAN_NAME)?;
         Ok(true)
     }
@@ -115,9 +115,9 @@ unsafe impl VTab for Table {
         Ok(Cursor {
             base: vtab::sqlite3_vtab_cursor::default(),
             table: self,
-            source: Source::Nothing,
+            source: Source::Empty,
             at: 0,
-            found: RefCell::default(),
+            field_ranges: RefCell::default(),
         })
     }
 }
@@ -133,7 +133,7 @@ impl Table {
             span.narrow(*comparison, *value);
         }
         if span.is_empty() {
-            return Ok(Source::Nothing);
+            return Ok(Source::Empty);
         }
         let by_key = plan
             .comparisons
@@ -146,11 +146,11 @@ impl Table {
         let by_index = plan.by_index.as_ref();
         let terms = by_index.and_then(|it| Some((it.name.clone(), it.spans(values)?)));
         // Prefer the index: without a lookup column, each call would scan all cached rows.
-        let kept = match (&terms, lookup) {
+        let cached = match (&terms, lookup) {
             (Some(_), None) => None,
-            _ => self.kept(number, &plan, column, span == plan.span && terms.is_none())?,
+            _ => self.cached(number, &plan, column, span == plan.span && terms.is_none())?,
         };
-        let Some(kept) = kept else {
+        let Some(cached) = cached else {
             let mut pages = self
                 .reader
                 .pages(&self.keyspace, span, plan.reverse, plan.keys_only);
@@ -160,41 +160,44 @@ impl Table {
             let page = pages.next(&self.reader)?;
             return Ok(Source::Cluster(Box::new(pages), page));
         };
-        let mut places = match lookup {
-            Some((_, at)) => kept.equal(values[at]),
-            None => kept.within(&span),
+        let mut positions = match lookup {
+            Some((_, at)) => cached.equal(values[at]),
+            None => cached.within(&span),
         };
         if plan.reverse {
-            places.reverse();
+            positions.reverse();
         }
-        Ok(Source::Memory(kept, places))
+        Ok(Source::Memory(cached, positions))
     }
 
     /// Returns the plan's cached rows, once they have been requested often enough and if they fit.
-    fn kept(
+    fn cached(
         &self,
         number: c_int,
         plan: &Plan,
         column: Option<usize>,
         reads_all: bool,
-    ) -> Result<Option<Arc<Kept>>, SqlError> {
-        let mut all = self.repeats.lock();
-        let repeats = all.entry(number).or_insert(Repeats::Counted(0));
-        if let Repeats::Counted(count) = repeats {
-            if *count < REQUESTS_BEFORE_KEEPING {
+    ) -> Result<Option<Arc<RowCache>>, SqlError> {
+        let mut all = self.cache_state.lock();
+        let cache_state = all.entry(number).or_insert(CacheState::Counted(0));
+        if let CacheState::Counted(count) = cache_state {
+            if *count < REQUESTS_BEFORE_CACHING {
                 *count += if reads_all {
-                    REQUESTS_BEFORE_KEEPING
+                    REQUESTS_BEFORE_CACHING
                 } else {
                     1
                 };
                 return Ok(None);
             }
-            let keep = |rows| Repeats::Kept(Arc::new(Kept::new(rows, &self.schema, column)));
-            *repeats = self.read_all(plan)?.map_or(Repeats::TooLarge, keep);
+            let build_cache =
+                |rows| CacheState::Cached(Arc::new(RowCache::new(rows, &self.schema, column)));
+            *cache_state = self
+                .read_all(plan)?
+                .map_or(CacheState::TooLarge, build_cache);
         }
-        Ok(match repeats {
-            Repeats::Kept(kept) => Some(Arc::clone(kept)),
-            Repeats::Counted(_) | Repeats::TooLarge => None,
+        Ok(match cache_state {
+            CacheState::Cached(cached) => Some(Arc::clone(cached)),
+            CacheState::Counted(_) | CacheState::TooLarge => None,
         })
     }
 
@@ -207,11 +210,11 @@ impl Table {
         loop {
             let page = pages.next(&self.reader)?;
             if page.is_empty() {
-                self.reader.keep(bytes);
+                self.reader.reserve_cache(bytes);
                 return Ok(Some(rows));
             }
-            bytes += page.iter().map(Kept::size).sum::<usize>();
-            if bytes > self.reader.room() {
+            bytes += page.iter().map(RowCache::size).sum::<usize>();
+            if bytes > self.reader.cache_capacity() {
                 return Ok(None);
             }
             rows.extend(page);
@@ -221,11 +224,11 @@ impl Table {
 
 /// Where a cursor's rows come from.
 enum Source {
-    Nothing,
+    Empty,
     /// The remaining pages and the current page.
     Cluster(Box<Pages>, Vec<Entry>),
     /// Cached rows and the positions of the selected ones.
-    Memory(Arc<Kept>, Vec<usize>),
+    Memory(Arc<RowCache>, Vec<usize>),
 }
 
 #[repr(C)]
@@ -235,15 +238,17 @@ struct Cursor<'a> {
     source: Source,
     at: usize,
     /// The current row's field locations, computed on first use.
-    found: RefCell<Found>,
+    field_ranges: RefCell<FieldRanges>,
 }
 
 impl Cursor<'_> {
     fn row(&self) -> Option<&Entry> {
         match &self.source {
-            Source::Nothing => None,
+            Source::Empty => None,
             Source::Cluster(_, page) => page.get(self.at),
-            Source::Memory(kept, places) => places.get(self.at).map(|place| &kept.rows[*place]),
+            Source::Memory(cached, positions) => positions
+                .get(self.at)
+                .map(|position| &cached.rows[*position]),
         }
     }
 }
@@ -263,13 +268,13 @@ unsafe impl VTabCursor for Cursor<'_> {
         let source = self.table.source(plan, &values);
         self.source = source.map_err(|error| self.table.reader.fail(error))?;
         self.at = 0;
-        self.found.get_mut().clear();
+        self.field_ranges.get_mut().clear();
         Ok(())
     }
 
     fn next(&mut self) -> rusqlite::Result<()> {
         self.at += 1;
-        self.found.get_mut().clear();
+        self.field_ranges.get_mut().clear();
         if let Source::Cluster(pages, page) = &mut self.source
             && self.at == page.len()
         {
@@ -288,10 +293,10 @@ unsafe impl VTabCursor for Cursor<'_> {
         let (Some(row), Ok(column)) = (self.row(), usize::try_from(column)) else {
             return Ok(());
         };
-        let found = &mut self.found.borrow_mut();
+        let field_ranges = &mut self.field_ranges.borrow_mut();
         self.table
             .schema
-            .cell(row, column, found, |cell| result.set_result(cell))
+            .cell(row, column, field_ranges, |cell| result.set_result(cell))
     }
 
     fn rowid(&self) -> rusqlite::Result<i64> {

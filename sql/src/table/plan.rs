@@ -5,7 +5,7 @@ use std::fmt::{self, Display};
 
 use rusqlite::vtab::{IndexConstraintOp as Op, IndexInfo};
 
-use super::indexed::{ByIndex, Operand, span_of};
+use super::indexed::{IndexScan, Operand, term_span};
 use super::schema::{KEY, REVISION, Schema};
 use super::span::{Comparison, Span};
 use crate::value::Cell;
@@ -18,7 +18,7 @@ const INDEX_COST: f64 = 300.0;
 /// Higher than a request: the rows may not fit in memory, whereas a key lookup is always direct.
 const LOOKUP_COST: f64 = 1000.0;
 /// The factor by which one condition is assumed to reduce the number of rows.
-const NARROWING: f64 = 10.0;
+const SELECTIVITY_FACTOR: f64 = 10.0;
 
 /// One way to read one table.
 #[derive(Clone, Debug)]
@@ -31,7 +31,7 @@ pub(crate) struct Plan {
     /// A column that must equal a run-time value. That argument follows those of `comparisons`.
     pub(super) lookup: Option<usize>,
     /// The index to scan, if the conditions determine its terms.
-    pub(super) by_index: Option<ByIndex>,
+    pub(super) by_index: Option<IndexScan>,
     pub(super) reverse: bool,
     pub(super) keys_only: bool,
     is_ordered: bool,
@@ -58,7 +58,7 @@ impl Plan {
             is_ordered: order.is_some(),
         };
         let (mut arguments, mut lookup, mut rows) = (Vec::new(), None, ROWS_ASSUMED);
-        let mut of_others = Vec::new();
+        let mut other_conditions = Vec::new();
         for (at, offered) in info.constraints().enumerate() {
             let column = usize::try_from(offered.column());
             let (Ok(column), Some(comparison)) = (column, comparison(&offered.operator())) else {
@@ -71,10 +71,15 @@ impl Plan {
             rows = if is_equal && column == KEY {
                 1.0
             } else {
-                rows / NARROWING
+                rows / SELECTIVITY_FACTOR
             };
             if column != KEY {
-                of_others.push((at, column, comparison, info.rhs_value(at)?.map(Cell::from)));
+                other_conditions.push((
+                    at,
+                    column,
+                    comparison,
+                    info.rhs_value(at)?.map(Cell::from),
+                ));
             }
             match info.rhs_value(at)? {
                 Some(value) if column == KEY => plan.span.narrow(comparison, value),
@@ -89,11 +94,11 @@ impl Plan {
         if let Some((at, column)) = lookup.filter(|_| plan.comparisons.is_empty()) {
             plan.lookup = Some(column);
             arguments.push(at);
-            rows = rows.min(NARROWING);
+            rows = rows.min(SELECTIVITY_FACTOR);
         }
         let is_by_key = plan.comparisons.contains(&Comparison::Equal) || plan.span.is_one_key();
         if let Some(schema) = schema.filter(|_| !is_by_key) {
-            plan.by_index = by_index(schema, &plan.span, &of_others, &mut arguments);
+            plan.by_index = by_index(schema, &plan.span, &other_conditions, &mut arguments);
         }
         if plan.by_index.is_some() {
             (plan.is_ordered, plan.reverse) = (false, false);
@@ -112,7 +117,7 @@ impl Plan {
         if self.comparisons.contains(&Comparison::Equal) || self.span.is_one_key() {
             return REQUEST_COST;
         }
-        if self.by_index.as_ref().is_some_and(ByIndex::has_equal) {
+        if self.by_index.as_ref().is_some_and(IndexScan::has_equal) {
             return INDEX_COST;
         }
         if self.lookup.is_some() {
@@ -120,9 +125,9 @@ impl Plan {
         }
         let bounds =
             usize::from(!self.span.start.is_empty()) + usize::from(self.span.end.is_some());
-        let of_index = self.by_index.as_ref().map_or(0, |it| it.conditions.len());
-        let narrowed = (0..bounds + of_index + self.comparisons.len())
-            .fold(ROWS_ASSUMED, |rows, _| rows / NARROWING);
+        let index_conditions = self.by_index.as_ref().map_or(0, |it| it.conditions.len());
+        let narrowed = (0..bounds + index_conditions + self.comparisons.len())
+            .fold(ROWS_ASSUMED, |rows, _| rows / SELECTIVITY_FACTOR);
         LOOKUP_COST + narrowed
     }
 
@@ -148,12 +153,12 @@ fn by_index(
     span: &Span,
     offered: &[(usize, usize, Comparison, Option<Cell>)],
     arguments: &mut Vec<usize>,
-) -> Option<ByIndex> {
+) -> Option<IndexScan> {
     let usable = offered
         .iter()
         .filter_map(|offer @ (_, column, comparison, constant)| {
             let (name, kind) = schema.index_of(*column, span)?;
-            let narrows = |it: &Cell| span_of(kind, *comparison, it.as_sql()).is_some();
+            let narrows = |it: &Cell| term_span(kind, *comparison, it.as_sql()).is_some();
             constant
                 .as_ref()
                 .is_none_or(narrows)
@@ -163,20 +168,20 @@ fn by_index(
         .clone()
         .max_by_key(|(offer, ..)| offer.2 == Comparison::Equal);
     let ((_, column, ..), name, kind) = best?;
-    let of_column = usable.filter(|(offer, ..)| offer.1 == *column);
-    let conditions = of_column.map(|((at, _, comparison, constant), ..)| {
+    let column_conditions = usable.filter(|(offer, ..)| offer.1 == *column);
+    let conditions = column_conditions.map(|((at, _, comparison, constant), ..)| {
         let operand = constant.clone().map_or_else(
             || {
                 if !arguments.contains(at) {
                     arguments.push(*at);
                 }
-                Operand::Later(arguments.iter().take_while(|it| *it != at).count())
+                Operand::Argument(arguments.iter().take_while(|it| *it != at).count())
             },
             Operand::Constant,
         );
         (*comparison, operand)
     });
-    Some(ByIndex {
+    Some(IndexScan {
         conditions: conditions.collect(),
         name: name.to_owned(),
         kind,

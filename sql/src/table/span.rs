@@ -33,33 +33,34 @@ impl Span {
     }
 
     pub(crate) fn is_one_key(&self) -> bool {
-        self.end == Some(after(&self.start))
+        self.end == Some(next_key(&self.start))
     }
 
     /// Whether all keys in the span start with `prefix`.
     pub(crate) fn has_prefix(&self, prefix: &[u8]) -> bool {
-        let behind = prefix_end(prefix);
+        let prefix_limit = prefix_end(prefix);
         &self.start[..] >= prefix
-            && (behind.is_empty() || self.end.as_ref().is_some_and(|end| *end <= behind))
+            && (prefix_limit.is_empty()
+                || self.end.as_ref().is_some_and(|end| *end <= prefix_limit))
     }
 
     /// Excludes keys that cannot satisfy the comparison. A number excludes none, because `05` also equals 5.
     pub(crate) fn narrow(&mut self, comparison: Comparison, value: ValueRef<'_>) {
         let text = match value {
             ValueRef::Text(text) => text,
-            ValueRef::Null => return self.below(Bytes::new()),
+            ValueRef::Null => return self.lower_end(Bytes::new()),
             ValueRef::Integer(_) | ValueRef::Real(_) | ValueRef::Blob(_) => return,
         };
         let at = || Bytes::copy_from_slice(text);
         match comparison {
             Comparison::Equal => {
-                self.from(at());
-                self.below(after(text));
+                self.raise_start(at());
+                self.lower_end(next_key(text));
             }
-            Comparison::Above => self.from(after(text)),
-            Comparison::AtLeast => self.from(at()),
-            Comparison::Below => self.below(at()),
-            Comparison::AtMost => self.below(after(text)),
+            Comparison::Above => self.raise_start(next_key(text)),
+            Comparison::AtLeast => self.raise_start(at()),
+            Comparison::Below => self.lower_end(at()),
+            Comparison::AtMost => self.lower_end(next_key(text)),
             Comparison::Like => self.with_prefix(text, b"%_\0"),
             Comparison::Glob => self.with_prefix(text, b"*?[\0"),
         }
@@ -68,32 +69,32 @@ impl Span {
     fn with_prefix(&mut self, pattern: &[u8], wildcards: &[u8]) {
         let mut parts = pattern.split(|byte| wildcards.contains(byte));
         let prefix = parts.next().unwrap_or_default();
-        self.from(Bytes::copy_from_slice(prefix));
+        self.raise_start(Bytes::copy_from_slice(prefix));
         let end = prefix_end(prefix);
         if !end.is_empty() {
-            self.below(end);
+            self.lower_end(end);
         }
     }
 
-    fn from(&mut self, start: Bytes) {
+    fn raise_start(&mut self, start: Bytes) {
         self.start = start.max(self.start.clone());
     }
 
-    fn below(&mut self, end: Bytes) {
+    fn lower_end(&mut self, end: Bytes) {
         self.end = self.end.take().into_iter().chain([end]).min();
     }
 
     /// Shrinks the span to the keys that remain after a scan has reached `key`.
-    pub(crate) fn pass(&mut self, key: &Bytes, reverse: bool) {
+    pub(crate) fn advance_past(&mut self, key: &Bytes, reverse: bool) {
         if reverse {
-            self.below(key.clone());
+            self.lower_end(key.clone());
         } else {
-            self.from(after(key));
+            self.raise_start(next_key(key));
         }
     }
 
     /// The smallest span that contains both spans.
-    pub(crate) fn hull(self, other: Span) -> Span {
+    pub(crate) fn cover(self, other: Span) -> Span {
         Span {
             start: self.start.min(other.start),
             end: self.end.zip(other.end).map(|(one, other)| one.max(other)),
@@ -102,7 +103,7 @@ impl Span {
 
     /// An equivalent span whose bounds are at most `key_max_bytes` long, the maximum key length. The cluster
     /// rejects longer bounds.
-    pub(crate) fn shortened(&self, key_max_bytes: usize) -> Span {
+    pub(crate) fn truncate_bounds(&self, key_max_bytes: usize) -> Span {
         // The first key at or above an overlong bound is the first key after all keys with its truncated
         // prefix.
         let short = |bound: &Bytes| match bound.get(..key_max_bytes) {
@@ -125,22 +126,22 @@ impl Span {
 }
 
 /// The smallest key greater than `key`.
-fn after(key: &[u8]) -> Bytes {
+fn next_key(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
 
 impl Display for Span {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let shown = |key: &[u8]| format!("'{}'", String::from_utf8_lossy(key).escape_debug());
-        let start = shown(&self.start);
+        let quote = |key: &[u8]| format!("'{}'", String::from_utf8_lossy(key).escape_debug());
+        let start = quote(&self.start);
         match &self.end {
             _ if self.is_empty() => write!(out, "no key"),
             None if self.start.is_empty() => write!(out, "all keys"),
             None => write!(out, "keys from {start}"),
             Some(_) if self.is_one_key() => write!(out, "key {start}"),
             Some(end) if *end == prefix_end(&self.start) => write!(out, "prefix {start}"),
-            Some(end) if self.start.is_empty() => write!(out, "keys below {}", shown(end)),
-            Some(end) => write!(out, "keys from {start} below {}", shown(end)),
+            Some(end) if self.start.is_empty() => write!(out, "keys below {}", quote(end)),
+            Some(end) => write!(out, "keys from {start} below {}", quote(end)),
         }
     }
 }
@@ -179,12 +180,15 @@ mod tests {
     #[test]
     fn a_bound_longer_than_any_key_is_shortened_to_the_same_keys() {
         assert_eq!(
-            span(&[(Equal, "ab")]).shortened(2).to_string(),
+            span(&[(Equal, "ab")]).truncate_bounds(2).to_string(),
             "prefix 'ab'"
         );
-        assert_eq!(span(&[(Equal, "abc")]).shortened(2).to_string(), "no key");
+        assert_eq!(
+            span(&[(Equal, "abc")]).truncate_bounds(2).to_string(),
+            "no key"
+        );
         let mut last = Span::default();
-        last.pass(&Bytes::from_static(&[255, 255]), false);
-        assert!(last.shortened(2).is_empty());
+        last.advance_past(&Bytes::from_static(&[255, 255]), false);
+        assert!(last.truncate_bounds(2).is_empty());
     }
 }

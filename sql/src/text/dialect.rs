@@ -2,7 +2,7 @@
 //! `= ANY (ARRAY[…])` and schema-qualified names. It also allows the keyspace `default` to be named without
 //! quotes. Everything else passes through unchanged.
 
-use super::tokens::{Class, Token, join};
+use super::tokens::{Token, TokenKind, join};
 use crate::error::SqlError;
 use crate::value::{Cell, Kind};
 
@@ -39,7 +39,7 @@ pub(crate) fn rewrite(tokens: &[Token], parameters: &[Cell]) -> Result<String, S
     while let Some((token, rest)) = rewriter.rest.split_first() {
         rewriter.rest = rest;
         match token.class {
-            Class::Parameter => {
+            TokenKind::Parameter => {
                 let literal = parameter(token, parameters)?;
                 parameters_bytes += literal.len();
                 if parameters_bytes > PARAMETERS_MAX_BYTES {
@@ -47,15 +47,17 @@ pub(crate) fn rewrite(tokens: &[Token], parameters: &[Cell]) -> Result<String, S
                         "the parameters exceed {PARAMETERS_MAX_BYTES} bytes, counting each use"
                     )));
                 }
-                rewriter.put(Class::Literal, literal);
+                rewriter.put(TokenKind::Literal, literal);
             }
-            Class::Literal if token.text.starts_with(['e', 'E']) => {
-                rewriter.put(Class::Literal, Cell::Text(unescaped(token)?).literal());
+            TokenKind::Literal if token.text.starts_with(['e', 'E']) => {
+                rewriter.put(TokenKind::Literal, Cell::Text(unescaped(token)?).literal());
             }
-            Class::Word => rewriter.word(token),
-            Class::Symbol => rewriter.symbol(token)?,
-            Class::Name if token.name() == "public" && rewriter.take(&["."]) => {}
-            Class::Space | Class::Name | Class::Literal => rewriter.out.push(token.clone()),
+            TokenKind::Word => rewriter.word(token),
+            TokenKind::Symbol => rewriter.symbol(token)?,
+            TokenKind::Name if token.name() == "public" && rewriter.take(&["."]) => {}
+            TokenKind::Space | TokenKind::Name | TokenKind::Literal => {
+                rewriter.out.push(token.clone())
+            }
         }
     }
     Ok(join(&rewriter.out))
@@ -84,7 +86,7 @@ struct Rewriter<'a> {
 }
 
 impl<'a> Rewriter<'a> {
-    fn put(&mut self, class: Class, text: impl Into<String>) {
+    fn put(&mut self, class: TokenKind, text: impl Into<String>) {
         self.out.push(Token::new(class, text));
     }
 
@@ -120,15 +122,15 @@ impl<'a> Rewriter<'a> {
             ("public" | "pg_catalog", _) if self.take(&["."]) => {}
             ("collate", _) if self.take(&["pg_catalog", ".", "default"]) => {}
             ("operator", _) if self.take(&["(", "pg_catalog", ".", "~", ")"]) => {
-                self.put(Class::Symbol, "REGEXP");
+                self.put(TokenKind::Symbol, "REGEXP");
             }
-            ("default", _) => self.put(Class::Name, "\"default\""),
+            ("default", _) => self.put(TokenKind::Name, "\"default\""),
             // SQLite evaluates `MATCH` by calling the function `match`.
-            ("ilike", _) => self.put(Class::Word, "MATCH"),
+            ("ilike", _) => self.put(TokenKind::Word, "MATCH"),
             ("current_user" | "session_user" | "current_schema", _) if !self.peek_is("(") => {
-                self.put(Class::Literal, format!("{word}()"));
+                self.put(TokenKind::Literal, format!("{word}()"));
             }
-            (_, Some((_, name))) if self.peek_is("(") => self.put(Class::Word, *name),
+            (_, Some((_, name))) if self.peek_is("(") => self.put(TokenKind::Word, *name),
             _ => self.out.push(token.clone()),
         }
     }
@@ -137,10 +139,10 @@ impl<'a> Rewriter<'a> {
         match token.text.as_str() {
             "::" => return self.cast(),
             // Without a left operand, `~` is SQLite's bitwise complement.
-            "~" if self.operand_start().is_some() => self.put(Class::Symbol, " REGEXP "),
-            "!~" => self.put(Class::Symbol, " NOT REGEXP "),
-            "~*" => self.put(Class::Symbol, " REGEXP '(?i)' || "),
-            "!~*" => self.put(Class::Symbol, " NOT REGEXP '(?i)' || "),
+            "~" if self.operand_start().is_some() => self.put(TokenKind::Symbol, " REGEXP "),
+            "!~" => self.put(TokenKind::Symbol, " NOT REGEXP "),
+            "~*" => self.put(TokenKind::Symbol, " REGEXP '(?i)' || "),
+            "!~*" => self.put(TokenKind::Symbol, " NOT REGEXP '(?i)' || "),
             "=" if self.take(&["any", "(", "array", "["]) => self.list(" IN "),
             "<>" | "!=" if self.take(&["all", "(", "array", "["]) => self.list(" NOT IN "),
             "]" if self.arrays.pop() == Some(true) => {}
@@ -155,8 +157,8 @@ impl<'a> Rewriter<'a> {
     }
 
     fn list(&mut self, operator: &str) {
-        self.put(Class::Symbol, operator);
-        self.put(Class::Symbol, "(");
+        self.put(TokenKind::Symbol, operator);
+        self.put(TokenKind::Symbol, "(");
         self.arrays.push(true);
     }
 
@@ -181,12 +183,12 @@ impl<'a> Rewriter<'a> {
             }
         };
         let begin = [
-            Token::new(Class::Word, format!(" {function}")),
-            Token::new(Class::Symbol, "("),
+            Token::new(TokenKind::Word, format!(" {function}")),
+            Token::new(TokenKind::Symbol, "("),
         ];
         self.out.splice(start..start, begin);
-        self.put(Class::Space, end);
-        self.put(Class::Symbol, ")");
+        self.put(TokenKind::Space, end);
+        self.put(TokenKind::Symbol, ")");
         Ok(())
     }
 
@@ -213,7 +215,7 @@ impl<'a> Rewriter<'a> {
             let function = back.next_if(|(_, token)| last.is(")") && is_name(token));
             return Some(function.map_or(start, |(at, _)| at));
         }
-        if last.class != Class::Literal && !is_name(last) {
+        if last.class != TokenKind::Literal && !is_name(last) {
             return None;
         }
         while back.next_if(|(_, token)| token.is(".")).is_some() {
@@ -243,8 +245,8 @@ fn unescaped(token: &Token) -> Result<String, SqlError> {
             Some('r') => '\r',
             Some('t') => '\t',
             Some(other) if other.is_ascii_alphanumeric() => {
-                let what = format!("the escape \\{other}");
-                return Err(SqlError::unsupported(what, "write the character itself"));
+                let feature = format!("the escape \\{other}");
+                return Err(SqlError::unsupported(feature, "write the character itself"));
             }
             Some(other) => other,
         });
@@ -269,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cast_takes_the_operand_before_it() {
+    fn cast_applies_to_the_preceding_operand() {
         check("1 + t.a::int", "1 + CAST(t.a AS INTEGER)");
         check("f(a, (b))::pg_catalog.text", "CAST(f(a, (b)) AS TEXT)");
         check("select (a)::double precision", "select CAST((a) AS REAL)");
@@ -314,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn strings_names_and_comments_stay() {
+    fn strings_names_and_comments_are_unchanged() {
         let text = "'a::b $1' \"default\" /* ~ */ x'00' [b] -- ilike";
         check(text, text);
     }

@@ -9,7 +9,7 @@
 use quorate_types::query::Expression;
 use rusqlite::types::ValueRef;
 
-use super::tokens::{Class, Token};
+use super::tokens::{Token, TokenKind};
 use super::{Statement, quote_name};
 use crate::table::{Comparison, Span};
 use crate::value::Cell;
@@ -19,7 +19,7 @@ pub(crate) const GROUPS_TABLE: &str = "groups of keys";
 /// The column that holds each group's number of keys.
 pub(crate) const KEYS_COLUMN: &str = "#keys";
 /// Keywords that rule out a simple single-table query.
-const REFUSED: [&str; 12] = [
+const UNSUPPORTED_KEYWORDS: [&str; 12] = [
     "with",
     "join",
     "over",
@@ -35,7 +35,7 @@ const REFUSED: [&str; 12] = [
 ];
 /// Words allowed before a parenthesis: keywords, and functions that return the same result for a group as for
 /// each of its rows. `min` and `max` are unaffected by duplicates.
-const BEFORE_BRACKETS: &str = "select where and or not in by having when then else between like is distinct \
+const SAFE_BEFORE_PARENTHESIS: &str = "select where and or not in by having when then else between like is distinct \
      min max abs round cast coalesce ifnull nullif iif typeof length lower upper trim substr split_part \
      date time datetime strftime unixepoch printf format";
 const CLAUSES: [&str; 5] = ["where", "group", "having", "order", "limit"];
@@ -46,7 +46,7 @@ pub(crate) enum Operand {
     /// A field, by the name of its column.
     Field(String),
     /// A part of the key.
-    OfKey(Expression),
+    KeyPart(Expression),
 }
 
 /// A query computed in two steps: partial aggregation on the replicas, then final aggregation in SQLite.
@@ -60,37 +60,37 @@ pub(crate) struct Grouping {
     /// `#min0` and `#max0`, and so on.
     pub(crate) summarize: Vec<(Operand, bool)>,
     /// The query over the table of groups.
-    pub(crate) finish: Statement,
+    pub(crate) final_query: Statement,
 }
 
 /// The meaning of a name in the query's table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Named {
-    Nothing,
+pub(crate) enum NameKind {
+    NotAColumn,
     /// A field that the replicas can compute exactly as it appears in its column.
     Field,
     /// Any other column.
     Other,
 }
 
-/// Plans aggregate pushdown for a query, if possible. `named` classifies the columns of the single keyspace
+/// Plans aggregate pushdown for a query, if possible. `classify` classifies the columns of the single keyspace
 /// that it reads.
 pub(crate) fn grouping(
     statement: &Statement,
-    (keyspace, named): (&str, &dyn Fn(&str) -> Named),
+    (keyspace, classify): (&str, &dyn Fn(&str) -> NameKind),
     parameters: &[Cell],
 ) -> Option<Grouping> {
     let mut words: Vec<Token> = statement.words().cloned().collect();
     let selects = words.iter().filter(|word| word.is("select")).count();
-    if selects != 1 || words.iter().any(|word| word.is_any(&REFUSED)) {
+    if selects != 1 || words.iter().any(|word| word.is_any(&UNSUPPORTED_KEYWORDS)) {
         return None;
     }
-    let from = outer(&words, 0, &["from"]);
-    let end = outer(&words, from, &CLAUSES);
+    let from = find_top_level(&words, 0, &["from"]);
+    let end = find_top_level(&words, from, &CLAUSES);
     let alias = alias_of(words.get(from + 1..end)?, keyspace)?;
     words.splice(
         from + 1..end,
-        [Token::new(Class::Name, quote_name(GROUPS_TABLE))],
+        [Token::new(TokenKind::Name, quote_name(GROUPS_TABLE))],
     );
     let mut words = unqualified(words, &alias);
     let span = take_key_conditions(&mut words, parameters);
@@ -98,28 +98,28 @@ pub(crate) fn grouping(
         span,
         group_by: Vec::new(),
         summarize: Vec::new(),
-        finish: Statement { tokens: Vec::new() },
+        final_query: Statement { tokens: Vec::new() },
     };
     let mut is_grouped = words.iter().any(|word| word.is("group"));
     let mut at = 0;
     while let Some(word) = words.get(at) {
         let before = at.checked_sub(1).map(|at| &words[at]);
-        let (text, length) = if let Some(call) = found.aggregate(&words[at..], named) {
+        let (text, length) = if let Some(call) = found.aggregate(&words[at..], classify) {
             is_grouped = true;
             call
         } else if before.is_some_and(|it| it.is_any(&["as", "::"])) {
             (word.text.clone(), 1)
-        } else if let Some((operand, length)) = operand(&words[at..], named) {
+        } else if let Some((operand, length)) = operand(&words[at..], classify) {
             (found.grouped_by(operand), length)
-        } else if is_harmless(&words[at..], before, named) {
+        } else if is_safe_over_groups(&words[at..], before, classify) {
             (word.text.clone(), 1)
         } else {
             return None;
         };
         found
-            .finish
+            .final_query
             .tokens
-            .extend(Statement::own(&format!("{text} ")).tokens);
+            .extend(Statement::generated(&format!("{text} ")).tokens);
         at += length;
     }
     is_grouped.then_some(found)
@@ -131,14 +131,14 @@ impl Grouping {
         if !self.group_by.contains(&operand) {
             self.group_by.push(operand.clone());
         }
-        let place = self
+        let index = self
             .group_by
             .iter()
             .take_while(|it| **it != operand)
             .count();
         match operand {
             Operand::Field(column) => quote_name(&column),
-            Operand::OfKey(_) => format!("\"#by{place}\""),
+            Operand::KeyPart(_) => format!("\"#by{index}\""),
         }
     }
 
@@ -147,7 +147,7 @@ impl Grouping {
     fn aggregate(
         &mut self,
         words: &[Token],
-        named: &dyn Fn(&str) -> Named,
+        classify: &dyn Fn(&str) -> NameKind,
     ) -> Option<(String, usize)> {
         let [function, open, rest @ ..] = words else {
             return None;
@@ -161,7 +161,7 @@ impl Grouping {
         if function == "count" && rest.first()?.is_any(&["*", "key"]) && closes(1) {
             return Some((format!("coalesce(sum(\"{KEYS_COLUMN}\"), 0)"), 4));
         }
-        let (operand, length) = operand(rest, named).filter(|(_, length)| closes(*length))?;
+        let (operand, length) = operand(rest, classify).filter(|(_, length)| closes(*length))?;
         let at = self
             .summarize
             .iter()
@@ -182,20 +182,20 @@ impl Grouping {
 }
 
 /// Parses the operand at the start of `words`. Also returns the number of tokens consumed.
-fn operand(words: &[Token], named: &dyn Fn(&str) -> Named) -> Option<(Operand, usize)> {
+fn operand(words: &[Token], classify: &dyn Fn(&str) -> NameKind) -> Option<(Operand, usize)> {
     match words {
         [function, open, key, _, one, _, other, close, ..]
             if function.is_any(&["substr", "split_part"])
                 && (open.is("(") && key.is("key") && close.is(")"))
-                && (one.class == Class::Literal
+                && (one.class == TokenKind::Literal
                     && one.text != "''"
-                    && other.class == Class::Literal) =>
+                    && other.class == TokenKind::Literal) =>
         {
             let expression = super::tokens::join(&words[..8]).parse().ok()?;
-            Some((Operand::OfKey(expression), 8))
+            Some((Operand::KeyPart(expression), 8))
         }
         [_, open, ..] if open.is("(") => None,
-        [name, ..] if name.is_name() && named(&name.name()) == Named::Field => {
+        [name, ..] if name.is_name() && classify(&name.name()) == NameKind::Field => {
             Some((Operand::Field(name.name()), 1))
         }
         _ => None,
@@ -203,13 +203,17 @@ fn operand(words: &[Token], named: &dyn Fn(&str) -> Named) -> Option<(Operand, u
 }
 
 /// Whether the first token of `words` means the same over groups as over rows.
-fn is_harmless(words: &[Token], before: Option<&Token>, named: &dyn Fn(&str) -> Named) -> bool {
+fn is_safe_over_groups(
+    words: &[Token],
+    before: Option<&Token>,
+    classify: &dyn Fn(&str) -> NameKind,
+) -> bool {
     match words {
         [count, open, distinct, ..] if count.is("count") && open.is("(") => distinct.is("distinct"),
-        [name, open, ..] if name.is_name() && open.is("(") => BEFORE_BRACKETS
+        [name, open, ..] if name.is_name() && open.is("(") => SAFE_BEFORE_PARENTHESIS
             .split_whitespace()
             .any(|known| name.is(known)),
-        [name, ..] if name.is_name() => named(&name.name()) == Named::Nothing,
+        [name, ..] if name.is_name() => classify(&name.name()) == NameKind::NotAColumn,
         [star, ..] if star.is("*") => {
             !before.is_some_and(|it| it.is_any(&["select", "distinct", "all", ","]))
         }
@@ -217,12 +221,12 @@ fn is_harmless(words: &[Token], before: Option<&Token>, named: &dyn Fn(&str) -> 
     }
 }
 
-/// The index of the first `wanted` word outside brackets, starting at `from`, or the end if there is none.
-fn outer(words: &[Token], from: usize, wanted: &[&str]) -> usize {
+/// The index of the first `keywords` word outside brackets, starting at `from`, or the end if there is none.
+fn find_top_level(words: &[Token], from: usize, keywords: &[&str]) -> usize {
     let mut depth = 0;
     let rest = words.iter().skip(from).take_while(|word| {
         depth += word.nesting();
-        depth > 0 || !word.is_any(wanted)
+        depth > 0 || !word.is_any(keywords)
     });
     from + rest.count()
 }
@@ -262,21 +266,21 @@ fn unqualified(words: Vec<Token>, alias: &str) -> Vec<Token> {
 /// Removes from `WHERE` the conditions on `key` that a span expresses exactly, and returns that span.
 fn take_key_conditions(words: &mut Vec<Token>, parameters: &[Cell]) -> Span {
     let mut span = Span::default();
-    let mut at = outer(words, 0, &["where"]) + 1;
-    let end = |words: &[Token], at: usize| outer(words, at, &CLAUSES);
-    if outer(words, at, &["or", "case"]) < end(words, at) {
+    let mut at = find_top_level(words, 0, &["where"]) + 1;
+    let end = |words: &[Token], at: usize| find_top_level(words, at, &CLAUSES);
+    if find_top_level(words, at, &["or", "case"]) < end(words, at) {
         return span;
     }
     while at < end(words, at) {
-        let mut next = outer(words, at, &["and"]).min(end(words, at));
-        if outer(words, at, &["between"]) < next {
-            next = outer(words, next + 1, &["and"]).min(end(words, at));
+        let mut next = find_top_level(words, at, &["and"]).min(end(words, at));
+        if find_top_level(words, at, &["between"]) < next {
+            next = find_top_level(words, next + 1, &["and"]).min(end(words, at));
         }
         if let Some(conditions) = key_condition(&words[at..next], parameters) {
             for (comparison, text) in conditions {
                 span.narrow(comparison, ValueRef::Text(text.as_bytes()));
             }
-            words.splice(at..next, [Token::new(Class::Literal, "1")]);
+            words.splice(at..next, [Token::new(TokenKind::Literal, "1")]);
             next = at + 1;
         }
         if !words.get(next).is_some_and(|word| word.is("and")) {
@@ -289,8 +293,8 @@ fn take_key_conditions(words: &mut Vec<Token>, parameters: &[Cell]) -> Span {
 
 fn key_condition(words: &[Token], parameters: &[Cell]) -> Option<Vec<(Comparison, String)>> {
     let text = |word: &Token| match word.class {
-        Class::Literal if word.text.starts_with('\'') => Some(word.unquoted()),
-        Class::Parameter => {
+        TokenKind::Literal if word.text.starts_with('\'') => Some(word.unquoted()),
+        TokenKind::Parameter => {
             match parameters.get(word.text[1..].parse::<usize>().ok()?.checked_sub(1)?)? {
                 Cell::Text(text) => Some(text.clone()),
                 _ => None,
@@ -333,13 +337,17 @@ mod tests {
     use super::*;
 
     fn finish(text: &str) -> Option<String> {
-        let named = |name: &str| match name {
-            "city" | "age" => Named::Field,
-            "key" | "value" | "tags" => Named::Other,
-            _ => Named::Nothing,
+        let classify = |name: &str| match name {
+            "city" | "age" => NameKind::Field,
+            "key" | "value" | "tags" => NameKind::Other,
+            _ => NameKind::NotAColumn,
         };
-        let found = grouping(&Statement::own(text), ("users", &named), &["b".into()])?;
-        let sql = found.finish.sql(&[]).unwrap();
+        let found = grouping(
+            &Statement::generated(text),
+            ("users", &classify),
+            &["b".into()],
+        )?;
+        let sql = found.final_query.sql(&[]).unwrap();
         Some(format!("{}: {}", found.span, sql.replace(" (", "(").trim()))
     }
 
@@ -358,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_differ_over_groups_is_left_alone() {
+    fn unsafe_queries_are_not_pushed_down() {
         for rest in [
             "city FROM users",
             "max(age, 1) FROM users",

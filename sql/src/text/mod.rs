@@ -6,9 +6,9 @@ mod outline;
 mod tokens;
 
 pub(crate) use dialect::kind_of_type;
-pub(crate) use grouping::{GROUPS_TABLE, Grouping, KEYS_COLUMN, Named, Operand, grouping};
-pub(crate) use outline::Item;
-use tokens::{Class, Token, tokens};
+pub(crate) use grouping::{GROUPS_TABLE, Grouping, KEYS_COLUMN, NameKind, Operand, grouping};
+pub(crate) use outline::SelectItem;
+use tokens::{Token, TokenKind, tokens};
 
 use crate::error::SqlError;
 use crate::value::{Cell, Kind};
@@ -42,7 +42,7 @@ pub(crate) enum Command {
         may_be_missing: bool,
     },
     /// A no-op in a read-only session. Contains the Postgres command tag.
-    Nothing(&'static str),
+    NoOp(&'static str),
 }
 
 /// Whether the text ends with a statement's `;`, or contains only whitespace and comments.
@@ -81,7 +81,7 @@ impl Statement {
     }
 
     /// Tokenizes an internally generated statement.
-    pub(crate) fn own(text: &str) -> Statement {
+    pub(crate) fn generated(text: &str) -> Statement {
         let tokens = tokens(text).expect("generated statements have balanced quotes");
         Statement { tokens }
     }
@@ -98,8 +98,8 @@ impl Statement {
         };
         Ok(match names[..] {
             ["select" | "with" | "values", ..] => Command::Query,
-            ["explain", "query", "plan", _, ..] => Command::Explain(self.from(3)),
-            ["explain", _, ..] => Command::Explain(self.from(1)),
+            ["explain", "query", "plan", _, ..] => Command::Explain(self.skip_words(3)),
+            ["explain", _, ..] => Command::Explain(self.skip_words(1)),
             ["begin" | "start", ..] => isolation(&names, "BEGIN")?,
             ["set", "transaction", ..] | ["set", "session", "characteristics", ..] => {
                 isolation(&names, "SET")?
@@ -117,21 +117,21 @@ impl Statement {
                 name: name.to_owned(),
                 may_be_missing: names.len() > 3,
             },
-            ["commit" | "end", ..] => Command::Nothing("COMMIT"),
-            ["rollback", "to", ..] | ["savepoint", ..] => Command::Nothing("SAVEPOINT"),
-            ["rollback" | "abort", ..] => Command::Nothing("ROLLBACK"),
-            ["release", ..] => Command::Nothing("RELEASE"),
-            ["deallocate", ..] => Command::Nothing("DEALLOCATE"),
+            ["commit" | "end", ..] => Command::NoOp("COMMIT"),
+            ["rollback", "to", ..] | ["savepoint", ..] => Command::NoOp("SAVEPOINT"),
+            ["rollback" | "abort", ..] => Command::NoOp("ROLLBACK"),
+            ["release", ..] => Command::NoOp("RELEASE"),
+            ["deallocate", ..] => Command::NoOp("DEALLOCATE"),
             [
                 "insert" | "update" | "delete" | "replace" | "drop" | "alter" | "truncate",
                 ..,
             ] => {
-                return Err(writes(&names[0].to_uppercase()));
+                return Err(read_only_error(&names[0].to_uppercase()));
             }
             _ => {
-                let what = format!("a statement that begins with `{}`", words[0].text);
+                let feature = format!("a statement that begins with `{}`", words[0].text);
                 let hint = "use SELECT, WITH, EXPLAIN, SHOW, DESCRIBE, SET or CREATE VIEW";
-                return Err(SqlError::unsupported(what, hint));
+                return Err(SqlError::unsupported(feature, hint));
             }
         })
     }
@@ -140,8 +140,11 @@ impl Statement {
         let is_option = |name: &&&str| matches!(**name, "or" | "replace" | "temp" | "temporary");
         let at = 1 + names[1..].iter().take_while(is_option).count();
         match names[at..] {
-            ["view", name, _, ..] => Ok(Command::CreateView(name.to_owned(), self.from(at + 1))),
-            _ => Err(writes("CREATE of anything but a view")),
+            ["view", name, _, ..] => Ok(Command::CreateView(
+                name.to_owned(),
+                self.skip_words(at + 1),
+            )),
+            _ => Err(read_only_error("CREATE of anything but a view")),
         }
     }
 
@@ -150,7 +153,7 @@ impl Statement {
     }
 
     /// The statement without its first `words` words. Comments are kept, since they may be hints.
-    fn from(&self, words: usize) -> Statement {
+    fn skip_words(&self, words: usize) -> Statement {
         let mut tokens = self.tokens.clone();
         let mut seen = 0;
         tokens.retain(|token| {
@@ -168,17 +171,17 @@ impl Statement {
         hints
             .map(|hint| {
                 let parts = hint.strip_suffix(')').and_then(|hint| hint.split_once('('));
-                let wrong = format!("hint `{hint}`: expected level(stale) or at(-10s)");
-                let (name, value) = parts.ok_or(SqlError::Invalid(wrong))?;
+                let message = format!("hint `{hint}`: expected level(stale) or at(-10s)");
+                let (name, value) = parts.ok_or(SqlError::Invalid(message))?;
                 Ok((name.trim(), value.trim().trim_matches('\'')))
             })
             .collect()
     }
 
-    /// Whether any lowercased name in the statement satisfies `is_it`.
-    pub(crate) fn names(&self, is_it: impl Fn(&str) -> bool) -> bool {
+    /// Whether any lowercased name in the statement satisfies `predicate`.
+    pub(crate) fn mentions(&self, predicate: impl Fn(&str) -> bool) -> bool {
         let mut names = self.tokens.iter().filter(|token| token.is_name());
-        names.any(|token| is_it(&token.name()))
+        names.any(|token| predicate(&token.name()))
     }
 
     /// Whether the statement's first word, lowercased, is `name`.
@@ -191,7 +194,7 @@ impl Statement {
         dialect::rewrite(&self.tokens, parameters)
     }
 
-    pub(crate) fn items(&self) -> Vec<Item> {
+    pub(crate) fn items(&self) -> Vec<SelectItem> {
         outline::items(&self.tokens)
     }
 
@@ -201,20 +204,20 @@ impl Statement {
 }
 
 /// The error for a statement that would write.
-pub(crate) fn writes(what: &str) -> SqlError {
-    SqlError::unsupported(what, WRITES_HINT)
+pub(crate) fn read_only_error(feature: &str) -> SqlError {
+    SqlError::unsupported(feature, WRITES_HINT)
 }
 
 /// Rejects a transaction that asks for stronger isolation, rather than silently weakening it.
-fn isolation(names: &[&str], word: &'static str) -> Result<Command, SqlError> {
+fn isolation(names: &[&str], tag: &'static str) -> Result<Command, SqlError> {
     if names.contains(&"serializable") || names.contains(&"repeatable") {
-        return Err(one_snapshot());
+        return Err(isolation_error());
     }
-    Ok(Command::Nothing(word))
+    Ok(Command::NoOp(tag))
 }
 
 /// The error for an isolation level above `READ COMMITTED`.
-pub(crate) fn one_snapshot() -> SqlError {
+pub(crate) fn isolation_error() -> SqlError {
     let hint = "each statement has its own snapshot; use SET at = REVISION to share one";
     SqlError::unsupported("one snapshot for a whole transaction", hint)
 }
@@ -231,7 +234,7 @@ fn setting(words: &[&Token]) -> Result<Command, SqlError> {
     }
     let name = name.iter().map(|token| token.name()).collect();
     Ok(match value {
-        [word] if word.class == Class::Word && word.is("default") => Command::Set(name, None),
+        [word] if word.class == TokenKind::Word && word.is("default") => Command::Set(name, None),
         _ => Command::Set(name, Some(value.iter().map(|it| it.unquoted()).collect())),
     })
 }
@@ -243,7 +246,7 @@ mod tests {
     use super::*;
 
     fn check(text: &str, expected: &str) {
-        let shown = match Statement::own(text).command() {
+        let shown = match Statement::generated(text).command() {
             Ok(Command::Explain(query)) => format!("Explain({})", query.sql(&[]).unwrap().trim()),
             Ok(Command::CreateView(name, rest)) => {
                 format!("CreateView({name}, {})", rest.sql(&[]).unwrap().trim())
@@ -255,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn statements_are_told_apart() {
+    fn statements_are_classified() {
         check("/* c */ With a as (select 1) select 2", "Query");
         check("EXPLAIN SELECT 1", "Explain(SELECT 1)");
         check(
@@ -276,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_get_less_than_it_asks_for_is_refused() {
+    fn unsupported_statements_are_rejected() {
         let refused = "one snapshot for a whole transaction is not supported";
         check("BEGIN ISOLATION LEVEL REPEATABLE READ", refused);
         check("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE", refused);
@@ -299,16 +302,21 @@ mod tests {
 
     #[test]
     fn hints_are_read_or_refused() {
-        let statement = Statement::own("select /*+ level('a@1s > b') at( -1s ) */ 1 /* at(2) */");
+        let statement =
+            Statement::generated("select /*+ level('a@1s > b') at( -1s ) */ 1 /* at(2) */");
         assert_eq!(
             statement.hints().unwrap(),
             [("level", "a@1s > b"), ("at", "-1s")]
         );
-        assert!(Statement::own("select /*+ stale */ 1").hints().is_err());
+        assert!(
+            Statement::generated("select /*+ stale */ 1")
+                .hints()
+                .is_err()
+        );
     }
 
     #[test]
-    fn no_text_makes_it_panic() {
+    fn random_text_does_not_panic() {
         let pieces = [
             "select", "set", "create", "view", "explain", "show", " ", "(", ")", "[", "]", "::",
             "'", "e'", "\\", "\"", "$1", ".", "1e", "-", "~", "=", "é", "/*+", "*/", ";", "as",
@@ -325,7 +333,7 @@ mod tests {
                     statement.hints(),
                     statement.sql(&[Cell::Null]),
                 );
-                grouping(&statement, ("select", &|_| Named::Field), &[]);
+                grouping(&statement, ("select", &|_| NameKind::Field), &[]);
                 assert!(!statement.items().is_empty());
                 assert!(statement.parameters().len() <= 65_535);
             }

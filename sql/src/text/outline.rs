@@ -2,7 +2,7 @@
 //! runs, and SQLite knows only the types of table columns.
 
 use super::dialect::kind_of_type;
-use super::tokens::{Class, Token};
+use super::tokens::{Token, TokenKind};
 use crate::value::Kind;
 
 /// Maximum number of parameters per statement, as in the Postgres protocol.
@@ -21,17 +21,17 @@ const CLAUSES: [&str; 8] = [
 
 /// One item of the first `SELECT`'s list.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Item {
+pub(crate) struct SelectItem {
     /// The item's last word: its alias, or its column's name.
     pub(crate) name: String,
     /// For a cast without an alias, the column's name: Postgres names `age::text` as `age`.
-    pub(crate) cast_of: Option<String>,
+    pub(crate) cast_column: Option<String>,
     /// The item's type, if the expression determines it.
     pub(crate) kind: Option<Kind>,
 }
 
 /// The items of the outermost `SELECT`. A `*` is one item.
-pub(crate) fn items(tokens: &[Token]) -> Vec<Item> {
+pub(crate) fn items(tokens: &[Token]) -> Vec<SelectItem> {
     let mut depth = 0;
     let with_depth = tokens
         .iter()
@@ -51,7 +51,7 @@ pub(crate) fn items(tokens: &[Token]) -> Vec<Item> {
     items.map(item).collect()
 }
 
-fn item(tokens: &[(isize, &Token)]) -> Item {
+fn item(tokens: &[(isize, &Token)]) -> SelectItem {
     let outer = tokens.iter().filter(|(depth, _)| *depth == 0);
     let outer: Vec<&Token> = outer.map(|(_, token)| *token).collect();
     let name = outer.last().filter(|token| token.is_name());
@@ -60,7 +60,7 @@ fn item(tokens: &[(isize, &Token)]) -> Item {
         // In `a || b::int`, the cast does not apply to the whole expression.
         [operand @ .., cast, name] if cast.is("::") => {
             let is_operator = |token: &&Token| {
-                token.class == Class::Symbol && !token.is_any(&["(", ")", ".", "::"])
+                token.class == TokenKind::Symbol && !token.is_any(&["(", ")", ".", "::"])
             };
             kind_of_type(&name.name()).filter(|_| !operand.iter().any(is_operator))
         }
@@ -79,14 +79,14 @@ fn item(tokens: &[(isize, &Token)]) -> Item {
         },
         _ => None,
     };
-    let cast_of = match outer[..] {
+    let cast_column = match outer[..] {
         [.., column, cast, _] if kind.is_some() && column.is_name() && cast.is("::") => {
             Some(column)
         }
         _ => None,
     };
-    Item {
-        cast_of: cast_of.map(Token::unquoted),
+    SelectItem {
+        cast_column: cast_column.map(Token::unquoted),
         name: name.map_or_else(|| "?column?".to_owned(), |token| token.unquoted()),
         kind,
     }
@@ -98,7 +98,7 @@ pub(crate) fn parameters(tokens: &[Token]) -> Vec<Kind> {
     let tokens: Vec<&Token> = tokens.iter().filter(|token| !token.is_space()).collect();
     let mut kinds = Vec::new();
     for (at, token) in tokens.iter().enumerate() {
-        let number = (token.class == Class::Parameter).then(|| token.text[1..].parse().ok());
+        let number = (token.class == TokenKind::Parameter).then(|| token.text[1..].parse().ok());
         let Some(number @ 1..=PARAMETERS_MAX) = number.flatten() else {
             continue;
         };
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn types_of_items_are_those_that_are_certain() {
+    fn item_types_are_inferred_only_when_certain() {
         let text = "WITH a AS (SELECT 1, 2) SELECT count(*) AS n, count(*) || 'x', t.b, \
                     f(a, b)::int AS \"C\", a || b::int, CAST(f(a) AS real) FROM t";
         let items = items(&tokens(text).unwrap());

@@ -9,7 +9,7 @@ const SYMBOLS: [&str; 13] = [
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Class {
+pub(crate) enum TokenKind {
     /// Whitespace or a comment.
     Space,
     /// A keyword or a name.
@@ -25,20 +25,21 @@ pub(crate) enum Class {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Token {
-    pub(crate) class: Class,
+    pub(crate) class: TokenKind,
     /// The source text, including quotes.
     pub(crate) text: String,
 }
 
 impl Token {
-    pub(crate) fn new(class: Class, text: impl Into<String>) -> Self {
+    pub(crate) fn new(class: TokenKind, text: impl Into<String>) -> Self {
         let text = text.into();
         Self { class, text }
     }
 
     /// Whether the token is this keyword (ignoring case) or this symbol.
     pub(crate) fn is(&self, text: &str) -> bool {
-        matches!(self.class, Class::Word | Class::Symbol) && self.text.eq_ignore_ascii_case(text)
+        matches!(self.class, TokenKind::Word | TokenKind::Symbol)
+            && self.text.eq_ignore_ascii_case(text)
     }
 
     pub(crate) fn is_any(&self, texts: &[&str]) -> bool {
@@ -46,12 +47,12 @@ impl Token {
     }
 
     pub(crate) fn is_space(&self) -> bool {
-        self.class == Class::Space
+        self.class == TokenKind::Space
     }
 
     /// Whether the token can be an identifier.
     pub(crate) fn is_name(&self) -> bool {
-        matches!(self.class, Class::Word | Class::Name)
+        matches!(self.class, TokenKind::Word | TokenKind::Name)
     }
 
     /// The token's text without its quotes.
@@ -84,8 +85,8 @@ pub(crate) fn tokens(mut text: &str) -> Result<Vec<Token>, SqlError> {
     let mut tokens = Vec::new();
     while let Some(first) = text.chars().next() {
         let Some((class, length)) = next(first, text) else {
-            let begin: String = text.chars().take(20).collect();
-            return Err(SqlError::Invalid(format!("{begin}… is not closed")));
+            let excerpt: String = text.chars().take(20).collect();
+            return Err(SqlError::Invalid(format!("{excerpt}… is not closed")));
         };
         tokens.push(Token::new(class, &text[..length]));
         text = &text[length..];
@@ -97,31 +98,31 @@ pub(crate) fn join(tokens: &[Token]) -> String {
     tokens.iter().map(|token| token.text.as_str()).collect()
 }
 
-fn next(first: char, text: &str) -> Option<(Class, usize)> {
+fn next(first: char, text: &str) -> Option<(TokenKind, usize)> {
     let rest = &text[first.len_utf8()..];
     let run = |belongs: fn(char) -> bool| text.len() - rest.trim_start_matches(belongs).len();
     Some(match first {
-        _ if first.is_ascii_whitespace() => (Class::Space, run(|c| c.is_ascii_whitespace())),
-        '-' if rest.starts_with('-') => (Class::Space, run(|c| c != '\n')),
-        '/' if rest.starts_with('*') => (Class::Space, text[2..].find("*/")? + 4),
-        '\'' => (Class::Literal, quoted(text, false)?),
-        '"' | '`' => (Class::Name, quoted(text, false)?),
-        'x' | 'X' if rest.starts_with('\'') => (Class::Literal, 1 + quoted(rest, false)?),
-        'e' | 'E' if rest.starts_with('\'') => (Class::Literal, 1 + quoted(rest, true)?),
+        _ if first.is_ascii_whitespace() => (TokenKind::Space, run(|c| c.is_ascii_whitespace())),
+        '-' if rest.starts_with('-') => (TokenKind::Space, run(|c| c != '\n')),
+        '/' if rest.starts_with('*') => (TokenKind::Space, text[2..].find("*/")? + 4),
+        '\'' => (TokenKind::Literal, quoted(text, false)?),
+        '"' | '`' => (TokenKind::Name, quoted(text, false)?),
+        'x' | 'X' if rest.starts_with('\'') => (TokenKind::Literal, 1 + quoted(rest, false)?),
+        'e' | 'E' if rest.starts_with('\'') => (TokenKind::Literal, 1 + quoted(rest, true)?),
         '$' if rest.starts_with(|c: char| c.is_ascii_digit()) => {
-            (Class::Parameter, run(|c| c.is_ascii_digit()))
+            (TokenKind::Parameter, run(|c| c.is_ascii_digit()))
         }
-        '0'..='9' => (Class::Literal, number(text)),
-        '.' if rest.starts_with(|c: char| c.is_ascii_digit()) => (Class::Literal, number(text)),
-        _ if is_of_word(first) => (Class::Word, run(is_of_word)),
+        '0'..='9' => (TokenKind::Literal, number(text)),
+        '.' if rest.starts_with(|c: char| c.is_ascii_digit()) => (TokenKind::Literal, number(text)),
+        _ if is_word_char(first) => (TokenKind::Word, run(is_word_char)),
         _ => {
             let long = SYMBOLS.iter().find(|symbol| text.starts_with(**symbol));
-            (Class::Symbol, long.map_or(1, |symbol| symbol.len()))
+            (TokenKind::Symbol, long.map_or(1, |symbol| symbol.len()))
         }
     })
 }
 
-fn is_of_word(c: char) -> bool {
+fn is_word_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || c == '_' || c == '$' || !c.is_ascii()
 }
 

@@ -41,7 +41,7 @@ pub(in crate::cli) fn run(command: AuditCommand, mut output: Output) -> Result<(
         let (file, line) = (problem.file.display(), problem.line);
         return Err(CliError::refused(
             Exit::DataLoss,
-            format!("{file}, line {line}: {}", problem.what),
+            format!("{file}, line {line}: {}", problem.description),
             "all earlier lines are intact",
         ));
     }

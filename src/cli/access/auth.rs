@@ -40,28 +40,28 @@ pub(in crate::cli) async fn run(
 ) -> Result<(), CliError> {
     match command {
         AuthCommand::Enable => {
-            let done = "enabled: permissions are checked";
+            let message = "enabled: permissions are checked";
             let object = json!({"enabled": true});
-            change(&mut session, Change::Enable(true), done, object).await?;
+            change(&mut session, Change::Enable(true), message, object).await?;
         }
         AuthCommand::Disable { confirm } => {
             let question = "Give full access to every client that can connect?";
-            if !confirm.agreed(&session.output, question)? {
+            if !confirm.confirm(&session.output, question)? {
                 return Ok(());
             }
-            let done = "disabled: all clients have full access";
+            let message = "disabled: all clients have full access";
             let object = json!({"enabled": false});
-            change(&mut session, Change::Enable(false), done, object).await?;
+            change(&mut session, Change::Enable(false), message, object).await?;
         }
         AuthCommand::Status => {
-            let shown = access(&mut session).await?;
-            let (enabled, user) = (shown.enabled, shown.user);
+            let response = access(&mut session).await?;
+            let (enabled, user) = (response.enabled, response.user);
             let output = &mut session.output;
             if output.is_json() {
                 let user = Some(user).filter(|user| !user.is_empty());
                 output.json(&json!({"enabled": enabled, "user": user}))?;
             } else {
-                let checked = if enabled {
+                let status = if enabled {
                     "enabled: permissions are checked"
                 } else {
                     "disabled: all clients have full access"
@@ -70,7 +70,7 @@ pub(in crate::cli) async fn run(
                     "not authenticated" => "nobody that is known",
                     user => user,
                 };
-                output.line(format_args!("{checked}\nyou are {user}"))?;
+                output.line(format_args!("{status}\nyou are {user}"))?;
             }
         }
     }

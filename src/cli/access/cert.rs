@@ -1,6 +1,6 @@
 //! `quorate cert`: creates the cluster's CA and the certificate files for its nodes and clients.
 //!
-//! It does not contact any node. Certificate contents are defined in `quorate_server::certificates::make`.
+//! It does not contact any node. Certificate contents are defined in `quorate_server::certificates::issue`.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -10,8 +10,9 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use quorate_client::atomic_file;
 use quorate_cluster::environment::{Clock, SystemClock};
-use quorate_server::certificates::make::{
-    Authority, Made, MakeError, Validity, authority, parse_host, parse_user, signing_key,
+use quorate_server::certificates::issue::{
+    Authority, IssueError, IssuedCertificate, Validity, authority, parse_host, parse_user,
+    signing_key,
 };
 use quorate_tls::{Certificate, Problem, files};
 use quorate_types::{Timestamp, format_duration, parse_duration};
@@ -23,7 +24,7 @@ use crate::cli::output::Output;
 use crate::cli::output::table::table;
 
 /// Certificates that expire within this time trigger a warning.
-const ENDS_SOON: Duration = Duration::from_secs(30 * 24 * 3600);
+const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 const DAY_SECONDS: i64 = 24 * 3600;
 /// File modes: keys are private, certificates are world-readable.
 const KEY_MODE: u32 = 0o600;
@@ -143,10 +144,10 @@ fn create_ca(args: &CreateCaArgs, dir: &Path, output: &mut Output) -> Result<(),
         )?;
     }
     let validity = valid_for(args.valid_for);
-    let mut made = authority(validity).map_err(not_made)?;
+    let mut issued = authority(validity).map_err(issue_error)?;
     // The newest CA comes first, where `drop-old-ca` and users expect it.
-    made.certificate.push_str(&trusted);
-    write(dir, (&certificate, &key), &made, output)
+    issued.certificate.push_str(&trusted);
+    write(dir, (&certificate, &key), &issued, output)
 }
 
 fn create_node(args: &CreateNodeArgs, dir: &Path, output: &mut Output) -> Result<(), CliError> {
@@ -155,8 +156,8 @@ fn create_node(args: &CreateNodeArgs, dir: &Path, output: &mut Output) -> Result
     let (authority, validity) = signer(dir, args.new.valid_for, output)?;
     let hosts: Result<Vec<_>, _> = args.hosts.iter().map(|host| parse_host(host)).collect();
     let hosts = hosts.map_err(|problem| CliError::usage(problem, ""))?;
-    let made = authority.node(&hosts, validity).map_err(not_made)?;
-    write(dir, (&certificate, &key), &made, output)
+    let issued = authority.node(&hosts, validity).map_err(issue_error)?;
+    write(dir, (&certificate, &key), &issued, output)
 }
 
 fn create_client(args: &CreateClientArgs, dir: &Path, output: &mut Output) -> Result<(), CliError> {
@@ -164,8 +165,10 @@ fn create_client(args: &CreateClientArgs, dir: &Path, output: &mut Output) -> Re
     let key = dir.join(files::client_key(&args.name));
     refuse_existing([&certificate, &key], args.new.overwrite, OVERWRITE_HINT)?;
     let (authority, validity) = signer(dir, args.new.valid_for, output)?;
-    let made = authority.client(&args.name, validity).map_err(not_made)?;
-    write(dir, (&certificate, &key), &made, output)
+    let issued = authority
+        .client(&args.name, validity)
+        .map_err(issue_error)?;
+    write(dir, (&certificate, &key), &issued, output)
 }
 
 fn drop_old_ca(dir: &Path, output: &mut Output) -> Result<(), CliError> {
@@ -181,7 +184,7 @@ fn drop_old_ca(dir: &Path, output: &mut Output) -> Result<(), CliError> {
     let text: String = kept.iter().map(|(der, _)| pem(der)).collect();
     write_file(&path, text.as_bytes(), CERTIFICATE_MODE)?;
     if output.is_json() {
-        let dropped: Vec<_> = dropped.iter().map(|(_, it)| &it.name).collect();
+        let dropped: Vec<_> = dropped.iter().map(|(_, cert)| &cert.name).collect();
         return output.json(&json!({"file": path, "dropped": dropped}));
     }
     let (path, count) = (path.display(), dropped.len());
@@ -229,35 +232,42 @@ fn no_such_authority(dir: &Path) -> CliError {
 }
 
 /// Returns the directory's CA and the validity period for certificates it signs.
-fn signer(dir: &Path, lasts: Duration, output: &Output) -> Result<(Authority, Validity), CliError> {
+fn signer(
+    dir: &Path,
+    duration: Duration,
+    output: &Output,
+) -> Result<(Authority, Validity), CliError> {
     let (key, public) = authority_key(dir)?;
     let all = files::read_certificates(&dir.join(files::CA_CERTIFICATE))?;
-    let of_key = all.iter().find(|(_, it)| it.public_key == public);
-    let (der, certificate) = of_key.ok_or_else(|| no_such_authority(dir))?;
-    let mut validity = valid_for(lasts);
+    let matching = all.iter().find(|(_, cert)| cert.public_key == public);
+    let (der, certificate) = matching.ok_or_else(|| no_such_authority(dir))?;
+    let mut validity = valid_for(duration);
     let end = Timestamp::from_millis(u64::try_from(certificate.not_after).unwrap_or(0) * 1000);
-    let left = end.saturating_duration_since(validity.now);
-    if left.is_zero() {
+    let remaining = end.saturating_duration_since(validity.now);
+    if remaining.is_zero() {
         return Err(CliError::refused(
             Exit::Failed,
-            format!("the CA expired at {}", certificate.ends()),
+            format!("the CA expired at {}", certificate.expiry_text()),
             "`quorate cert create-ca --add` creates a new one",
         ));
     }
-    if left < validity.lasts {
-        let end = certificate.ends();
-        output.remark(&format!("valid only until {end}, when its CA expires"));
-        validity.lasts = left;
+    if remaining < validity.lifetime {
+        let end = certificate.expiry_text();
+        output.notice(&format!("valid only until {end}, when its CA expires"));
+        validity.lifetime = remaining;
     }
-    Ok((Authority::new(der, key).map_err(not_made)?, validity))
+    Ok((Authority::new(der, key).map_err(issue_error)?, validity))
 }
 
 fn valid_for(lasts: Duration) -> Validity {
     let now = SystemClock.now();
-    Validity { now, lasts }
+    Validity {
+        now,
+        lifetime: lasts,
+    }
 }
 
-fn not_made(error: MakeError) -> CliError {
+fn issue_error(error: IssueError) -> CliError {
     CliError::refused(Exit::Failed, quorate_types::chain(&error), "")
 }
 
@@ -265,12 +275,12 @@ fn not_made(error: MakeError) -> CliError {
 fn write(
     dir: &Path,
     (certificate, key): (&Path, &Path),
-    made: &Made,
+    issued: &IssuedCertificate,
     output: &mut Output,
 ) -> Result<(), CliError> {
     fs::create_dir_all(dir).map_err(|error| CliError::file("create", dir, error))?;
-    write_file(key, made.key.as_bytes(), KEY_MODE)?;
-    write_file(certificate, made.certificate.as_bytes(), CERTIFICATE_MODE)?;
+    write_file(key, issued.key.as_bytes(), KEY_MODE)?;
+    write_file(certificate, issued.certificate.as_bytes(), CERTIFICATE_MODE)?;
     if output.is_json() {
         return output.json(&json!({"certificate": certificate, "key": key}));
     }
@@ -303,16 +313,20 @@ fn list(dir: &Path, output: &mut Output) -> Result<(), CliError> {
         }
         match files::read_certificates(&path) {
             Ok(found) if name == files::CA_CERTIFICATE => {
-                rows.extend(found.into_iter().map(|(_, it)| Row::of(&name, it, now)));
+                rows.extend(
+                    found
+                        .into_iter()
+                        .map(|(_, cert)| Row::new(&name, cert, now)),
+                );
             }
             // Any further certificates in the file are intermediate CAs.
             Ok(found) => rows.extend(
                 found
                     .into_iter()
                     .take(1)
-                    .map(|(_, it)| Row::of(&name, it, now)),
+                    .map(|(_, cert)| Row::new(&name, cert, now)),
             ),
-            Err(error) => output.remark(&format!("warning: {error}")),
+            Err(error) => output.notice(&format!("warning: {error}")),
         }
     }
     let keys = users.iter().map(|user| files::client_key(user));
@@ -321,30 +335,30 @@ fn list(dir: &Path, output: &mut Output) -> Result<(), CliError> {
         .into_iter()
         .chain(keys);
     for error in keys.filter_map(|key| files::read_private_key(&dir.join(key)).err()) {
-        if matches!(error.problem, Problem::Exposed { .. }) {
-            output.remark(&format!("warning: {error}: {}", error.hint()));
+        if matches!(error.problem, Problem::InsecurePermissions { .. }) {
+            output.notice(&format!("warning: {error}: {}", error.hint()));
         }
     }
     for row in &rows {
         if let Some(warning) = row.warning() {
-            output.remark(&format!("warning: {warning}"));
+            output.notice(&format!("warning: {warning}"));
         }
     }
     if output.is_json() {
         let rows: Vec<Value> = rows.iter().map(Row::as_json).collect();
         return output.json(&json!({"certificates": rows}));
     }
-    let heads = ["file", "for", "signed by", "valid until", "days left"];
+    let headers = ["file", "for", "signed by", "valid until", "days left"];
     let rows = rows.iter().map(|row| {
         [
             row.file.clone(),
-            row.whose().join(", "),
+            row.subjects().join(", "),
             row.certificate.issuer.clone(),
-            row.certificate.ends(),
+            row.certificate.expiry_text(),
             row.days_left().to_string(),
         ]
     });
-    output.line(table(&heads, rows))
+    output.line(table(&headers, rows))
 }
 
 /// One certificate in the `list` output.
@@ -355,7 +369,7 @@ struct Row {
 }
 
 impl Row {
-    fn of(file: &str, certificate: Certificate, now_seconds: i64) -> Row {
+    fn new(file: &str, certificate: Certificate, now_seconds: i64) -> Row {
         Row {
             file: file.to_owned(),
             seconds_left: certificate.not_after.saturating_sub(now_seconds),
@@ -369,7 +383,7 @@ impl Row {
     }
 
     /// The hosts of a node, or the name of a user or CA.
-    fn whose(&self) -> Vec<String> {
+    fn subjects(&self) -> Vec<String> {
         if self.certificate.hosts.is_empty() {
             vec![self.certificate.name.clone()]
         } else {
@@ -386,9 +400,9 @@ impl Row {
     }
 
     fn warning(&self) -> Option<String> {
-        let (file, end) = (&self.file, self.certificate.ends());
-        let soon = i64::try_from(ENDS_SOON.as_secs()).unwrap_or(i64::MAX);
-        let how = match self.seconds_left {
+        let (file, end) = (&self.file, self.certificate.expiry_text());
+        let soon = i64::try_from(EXPIRY_WARNING_PERIOD.as_secs()).unwrap_or(i64::MAX);
+        let status = match self.seconds_left {
             left if left < 0 => "expired at",
             left if left < soon => "expires soon, at",
             _ => return None,
@@ -398,16 +412,16 @@ impl Row {
             "node" => "create-node HOST… --overwrite",
             _ => "create-client USER --overwrite",
         };
-        Some(format!("{file} {how} {end}: `quorate cert {renew}`"))
+        Some(format!("{file} {status} {end}: `quorate cert {renew}`"))
     }
 
     fn as_json(&self) -> Value {
         json!({
             "file": self.file,
             "kind": self.kind(),
-            "for": self.whose(),
+            "for": self.subjects(),
             "issuer": self.certificate.issuer,
-            "not_after": self.certificate.ends(),
+            "not_after": self.certificate.expiry_text(),
             "days_left": self.days_left(),
         })
     }
@@ -429,11 +443,11 @@ fn check_host(text: &str) -> Result<String, String> {
 
 fn parse_validity(text: &str) -> Result<Duration, String> {
     const MIN: Duration = Duration::from_secs(1);
-    let lasts = parse_duration(text).map_err(|error| error.to_string())?;
-    if lasts < MIN {
+    let duration = parse_duration(text).map_err(|error| error.to_string())?;
+    if duration < MIN {
         return Err(format!("must be at least {}", format_duration(MIN)));
     }
-    Ok(lasts)
+    Ok(duration)
 }
 
 #[cfg(test)]
@@ -459,16 +473,16 @@ mod tests {
     }
 
     #[test]
-    fn a_new_ca_stands_beside_the_old_one_until_that_is_dropped() {
-        let folder = tempfile::tempdir().unwrap();
-        let dir = folder.path().join("certs");
+    fn old_ca_stays_trusted_until_dropped() {
+        let dir = tempfile::tempdir().unwrap();
+        let dir = dir.path().join("certs");
         run(&dir, "create-ca").unwrap();
         run(&dir, "create-node localhost 127.0.0.1 ::1").unwrap();
         run(&dir, "create-client alice --valid-for 3d").unwrap();
         assert_eq!(mode(dir.join("node.key")), 0o600);
         assert_eq!(mode(dir.join("client.alice.key")), 0o600);
         let open = |holder| quorate_tls::Credentials::open(&dir, holder);
-        open(quorate_tls::Holder::Node).unwrap();
+        open(quorate_tls::CertificateOwner::Node).unwrap();
         let again = run(&dir, "create-ca").unwrap_err();
         assert_eq!(again.exit(), Exit::Condition);
         let again = run(&dir, "create-node other").unwrap_err();
@@ -477,25 +491,27 @@ mod tests {
         run(&dir, "create-ca --add").unwrap();
         let ca = dir.join("ca.crt");
         assert_eq!(files::read_certificates(&ca).unwrap().len(), 2);
-        open(quorate_tls::Holder::Node).unwrap();
+        open(quorate_tls::CertificateOwner::Node).unwrap();
         run(&dir, "drop-old-ca").unwrap();
         assert_eq!(files::read_certificates(&ca).unwrap().len(), 1);
-        let refused = open(quorate_tls::Holder::Node).unwrap_err().to_string();
+        let refused = open(quorate_tls::CertificateOwner::Node)
+            .unwrap_err()
+            .to_string();
         assert!(refused.contains("not signed by any CA"), "{refused}");
         run(&dir, "create-node localhost --overwrite").unwrap();
-        open(quorate_tls::Holder::Node).unwrap();
+        open(quorate_tls::CertificateOwner::Node).unwrap();
         run(&dir, "list").unwrap();
     }
 
     #[test]
     fn a_certificate_does_not_outlive_its_ca() {
-        let folder = tempfile::tempdir().unwrap();
-        run(folder.path(), "create-ca --valid-for 2d").unwrap();
-        run(folder.path(), "create-client bob").unwrap();
-        let found = files::read_certificates(&folder.path().join("client.bob.crt")).unwrap();
-        let ca = files::read_certificates(&folder.path().join("ca.crt")).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        run(dir.path(), "create-ca --valid-for 2d").unwrap();
+        run(dir.path(), "create-client bob").unwrap();
+        let found = files::read_certificates(&dir.path().join("client.bob.crt")).unwrap();
+        let ca = files::read_certificates(&dir.path().join("ca.crt")).unwrap();
         assert!(found[0].1.not_after <= ca[0].1.not_after);
-        let row = Row::of("client.bob.crt", found[0].1.clone(), ca[0].1.not_before);
+        let row = Row::new("client.bob.crt", found[0].1.clone(), ca[0].1.not_before);
         assert!(row.warning().unwrap().contains("expires soon"));
     }
 }

@@ -14,7 +14,7 @@ use crate::cli::saved_context::{SavedContext, SavedContexts, SavedSession};
 use crate::connection::{AccessToken, Connection};
 
 /// A discovered node is saved only if it responds within this time.
-const LOOK_MAX: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
@@ -42,18 +42,18 @@ pub(in crate::cli) struct LoginArgs {
 pub(in crate::cli) async fn run(args: LoginArgs, global: GlobalArgs) -> Result<(), CliError> {
     let Session { client, mut output } = global.session()?;
     let mut connection = global.connection()?;
-    let mut context = global.to_save()?;
+    let mut context = global.to_saved_context()?;
     let user = match args.name {
         Some(name) => {
             let password = args.password.read(&name, false)?;
-            let made = client.admin().login(&name, &password).await?;
-            let ends = Timestamp::from_millis(made.ends_at_ms).to_rfc3339();
+            let login = client.admin().login(&name, &password).await?;
+            let ends = Timestamp::from_millis(login.ends_at_ms).to_rfc3339();
             if args.print {
-                let object = json!({"name": name, "secret": made.secret, "ends": ends});
-                output.either(made.secret, &object)?;
+                let object = json!({"name": name, "secret": login.secret, "ends": ends});
+                output.text_or_json(login.secret, &object)?;
                 return output.flush();
             }
-            let secret = made.secret;
+            let secret = login.secret;
             connection.access_token = Some(AccessToken(secret.clone()));
             context.session = Some(SavedSession { secret, ends });
             context.user = Some(name.clone());
@@ -62,7 +62,7 @@ pub(in crate::cli) async fn run(args: LoginArgs, global: GlobalArgs) -> Result<(
         // Verify the credentials now, rather than at the first later command.
         None => client.admin().access().await?.user,
     };
-    let others = other_nodes(&connection).await;
+    let others = discover_nodes(&connection).await;
     context.endpoints.extend(others);
     let name = match global.context_name() {
         Some(name) => name.to_owned(),
@@ -81,39 +81,43 @@ pub(in crate::cli) async fn run(args: LoginArgs, global: GlobalArgs) -> Result<(
             "ends": ends,
         }))?;
     } else {
-        let who = match &*user {
+        let as_user = match &*user {
             "" => String::new(),
             user => format!(" as {user}"),
         };
         let until = ends.map_or(String::new(), |ends| format!(", until {ends}"));
         let nodes = context.endpoints.join(",");
-        output.line(format_args!("using {nodes}{who}{until} (context {name})"))?;
+        output.line(format_args!(
+            "using {nodes}{as_user}{until} (context {name})"
+        ))?;
     }
     output.flush()
 }
 
 /// Discovers other reachable nodes, so that commands still work when the given endpoints are down.
-async fn other_nodes(connection: &Connection) -> Vec<String> {
-    let named = &connection.options.endpoints;
-    let scheme = named.first().and_then(|first| first.split_once("://"));
+async fn discover_nodes(connection: &Connection) -> Vec<String> {
+    let endpoints_given = &connection.options.endpoints;
+    let scheme = endpoints_given
+        .first()
+        .and_then(|first| first.split_once("://"));
     let scheme = scheme.map_or(String::new(), |(scheme, _)| format!("{scheme}://"));
     let status_at = async |endpoints: Vec<String>| {
-        let mut there = connection.clone();
-        there.options.endpoints = endpoints;
-        there.options.timeout = there.options.timeout.min(LOOK_MAX);
-        there.client()?.admin().status().await
+        let mut probe = connection.clone();
+        probe.options.endpoints = endpoints;
+        probe.options.timeout = probe.options.timeout.min(PROBE_TIMEOUT);
+        probe.client()?.admin().status().await
     };
-    let Ok(status) = status_at(named.clone()).await else {
+    let Ok(status) = status_at(endpoints_given.clone()).await else {
         return Vec::new();
     };
     let nodes = status.nodes.into_iter();
     let others = nodes.map(|node| format!("{scheme}{}", node.endpoint));
-    let others = others.filter(|endpoint| !named.contains(endpoint));
-    let asked = others.map(async |endpoint| {
-        let answer = status_at(vec![endpoint.clone()]).await;
-        answer.is_ok().then_some(endpoint)
+    let others = others.filter(|endpoint| !endpoints_given.contains(endpoint));
+    let probes = others.map(async |endpoint| {
+        let response = status_at(vec![endpoint.clone()]).await;
+        response.is_ok().then_some(endpoint)
     });
-    join_all(asked).await.into_iter().flatten().collect()
+    join_all(probes).await.into_iter().flatten().collect()
 }
 
 /// The host of the first endpoint, without scheme and port.
@@ -131,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_context_is_called_as_its_first_node() {
+    fn context_is_named_after_first_endpoint() {
         for (endpoint, name) in [
             ("https://node-1.example:7450", "node-1.example"),
             ("127.0.0.1:7450", "127.0.0.1"),

@@ -22,24 +22,24 @@ use super::global::Session;
 
 /// Fetches users and roles as known to the responding node.
 async fn access(session: &mut Session) -> Result<v1::ShowAccessResponse, CliError> {
-    let shown = session.client.admin().access().await?;
-    session.output.admin_receipt(shown.receipt);
-    Ok(shown)
+    let response = session.client.admin().access().await?;
+    session.output.admin_receipt(response.receipt);
+    Ok(response)
 }
 
 /// Applies a change and prints the result as text or JSON.
 async fn change(
     session: &mut Session,
     change: Change,
-    done: &str,
+    message: &str,
     object: Value,
 ) -> Result<(), CliError> {
     session.client.admin().change_access(change).await?;
-    session.output.either(done, &object)
+    session.output.text_or_json(message, &object)
 }
 
 /// The error for an item that does not exist or is not visible to the caller.
-fn missing(kind: &str, name: &str) -> CliError {
+fn not_found_error(kind: &str, name: &str) -> CliError {
     CliError::refused(
         Exit::NotFound,
         format!("no {kind} {name}"),
@@ -48,14 +48,14 @@ fn missing(kind: &str, name: &str) -> CliError {
 }
 
 /// Formats a grant's prefix, or describes the single key or key range granted through the etcd API.
-fn prefix_shown(grant: &v1::Grant) -> String {
-    match Keys::of_grant(grant) {
+fn format_prefix(grant: &v1::Grant) -> String {
+    match Keys::from_grant(grant) {
         Keys::Prefix(prefix) => String::from_utf8_lossy(&prefix).into_owned(),
         keys @ (Keys::One(_) | Keys::Interval(..)) => format!("({keys})"),
     }
 }
 
-fn permissions_shown(grant: &v1::Grant) -> Vec<&'static str> {
+fn permission_names(grant: &v1::Grant) -> Vec<&'static str> {
     let permissions = grant.permissions().map(|permission| match permission {
         v1::Permission::Read => "read",
         v1::Permission::Write => "write",
@@ -66,7 +66,7 @@ fn permissions_shown(grant: &v1::Grant) -> Vec<&'static str> {
 }
 
 fn grant_json(grant: &v1::Grant) -> Value {
-    let mut object = json!({"keyspace": grant.keyspace, "permissions": permissions_shown(grant)});
+    let mut object = json!({"keyspace": grant.keyspace, "permissions": permission_names(grant)});
     let first = json!(String::from_utf8_lossy(&grant.prefix));
     match &grant.end {
         None => object["prefix"] = first,

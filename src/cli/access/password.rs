@@ -37,8 +37,8 @@ impl PasswordArgs {
             ));
         }
         let kind = if is_new { "New password" } else { "Password" };
-        let password = ask(&format!("{kind} for {user}: ")).map_err(CliError::Output)?;
-        if is_new && ask("Confirm password: ").map_err(CliError::Output)? != password {
+        let password = prompt(&format!("{kind} for {user}: ")).map_err(CliError::Output)?;
+        if is_new && prompt("Confirm password: ").map_err(CliError::Output)? != password {
             return Err(CliError::usage(
                 "the passwords do not match",
                 "nothing was changed",
@@ -55,27 +55,27 @@ pub(in crate::cli) fn from_file(path: &Path) -> Result<String, CliError> {
 }
 
 /// Restores terminal echo on drop.
-struct Hidden(Termios);
+struct EchoGuard(Termios);
 
-impl Drop for Hidden {
+impl Drop for EchoGuard {
     fn drop(&mut self) {
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
     }
 }
 
-fn ask(question: &str) -> io::Result<String> {
-    let before = tcgetattr(io::stdin())?;
-    let mut quiet = before.clone();
-    quiet.local_modes.remove(LocalModes::ECHO);
-    let _hidden = Hidden(before);
-    tcsetattr(io::stdin(), OptionalActions::Flush, &quiet)?;
+fn prompt(question: &str) -> io::Result<String> {
+    let original = tcgetattr(io::stdin())?;
+    let mut no_echo = original.clone();
+    no_echo.local_modes.remove(LocalModes::ECHO);
+    let _echo_guard = EchoGuard(original);
+    tcsetattr(io::stdin(), OptionalActions::Flush, &no_echo)?;
     let mut terminal = io::stderr().lock();
     write!(terminal, "{question}")?;
     terminal.flush()?;
-    let mut answer = String::new();
-    io::stdin().lock().read_line(&mut answer)?;
+    let mut input = String::new();
+    io::stdin().lock().read_line(&mut input)?;
     writeln!(terminal)?;
-    Ok(answer.trim_end_matches(['\r', '\n']).to_owned())
+    Ok(input.trim_end_matches(['\r', '\n']).to_owned())
 }
 
 #[cfg(test)]
@@ -86,10 +86,10 @@ mod tests {
 
     #[test]
     fn a_file_has_the_password_in_its_first_line() {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let read = |bytes: &[u8]| {
-            std::fs::write(folder.path().join("password"), bytes).unwrap();
-            from_file(&folder.path().join("password"))
+            std::fs::write(dir.path().join("password"), bytes).unwrap();
+            from_file(&dir.path().join("password"))
         };
         for (text, expected) in [
             ("a b \n", "a b "),

@@ -5,7 +5,7 @@ use quorate_proto::v1;
 use quorate_proto::v1::change_access_request::{Change, RoleGrant};
 use serde_json::{Value, json};
 
-use super::{access, change, grant_json, missing, permissions_shown, prefix_shown};
+use super::{access, change, format_prefix, grant_json, not_found_error, permission_names};
 use crate::cli::confirm::ConfirmArgs;
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
@@ -130,40 +130,40 @@ pub(in crate::cli) async fn run(
     match command {
         RoleCommand::Add { name } => {
             let object = json!({"name": name, "added": true});
-            let done = format!("added {name}");
-            change(&mut session, Change::AddRole(name), &done, object).await?;
+            let message = format!("added {name}");
+            change(&mut session, Change::AddRole(name), &message, object).await?;
         }
         RoleCommand::List => list(&mut session).await?,
         RoleCommand::Describe { name } => describe(&name, &mut session).await?,
         RoleCommand::Remove { name, confirm } => {
             let question = format!("Remove role {name} and revoke it from all users?");
-            if !confirm.agreed(&session.output, &question)? {
+            if !confirm.confirm(&session.output, &question)? {
                 return Ok(());
             }
             let object = json!({"name": name, "removed": true});
-            let done = format!("removed {name}");
-            change(&mut session, Change::RemoveRole(name), &done, object).await?;
+            let message = format!("removed {name}");
+            change(&mut session, Change::RemoveRole(name), &message, object).await?;
         }
         RoleCommand::Grant(args) => {
-            let made = args.grant(&keyspace);
-            let (done, object) = told(&made, "has", "granted");
-            change(&mut session, Change::Grant(made), &done, object).await?;
+            let role_grant = args.grant(&keyspace);
+            let (message, object) = describe_change(&role_grant, "has", "granted");
+            change(&mut session, Change::Grant(role_grant), &message, object).await?;
         }
         RoleCommand::Revoke(args) => {
-            let taken = args.grant(&keyspace);
-            let (done, object) = told(&taken, "no longer has", "revoked");
-            change(&mut session, Change::Revoke(taken), &done, object).await?;
+            let role_grant = args.grant(&keyspace);
+            let (message, object) = describe_change(&role_grant, "no longer has", "revoked");
+            change(&mut session, Change::Revoke(role_grant), &message, object).await?;
         }
     }
     session.output.flush()
 }
 
-fn told(made: &RoleGrant, has: &str, what: &str) -> (String, Value) {
-    let grant = made.grant.clone().unwrap_or_default();
+fn describe_change(role_grant: &RoleGrant, verb: &str, json_key: &str) -> (String, Value) {
+    let grant = role_grant.grant.clone().unwrap_or_default();
     let mut object = grant_json(&grant);
-    object["role"] = json!(made.role);
-    object[what] = json!(true);
-    let keys = match &*prefix_shown(&grant) {
+    object["role"] = json!(role_grant.role);
+    object[json_key] = json!(true);
+    let keys = match &*format_prefix(&grant) {
         "" => "all keys".to_owned(),
         prefix => format!("prefix {prefix}"),
     };
@@ -171,9 +171,12 @@ fn told(made: &RoleGrant, has: &str, what: &str) -> (String, Value) {
         "*" => "all keyspaces".to_owned(),
         name => format!("keyspace {name}"),
     };
-    let permissions = permissions_shown(&grant).join(", ");
-    let done = format!("{} {has} {permissions} for {keys} in {keyspace}", made.role);
-    (done, object)
+    let permissions = permission_names(&grant).join(", ");
+    let message = format!(
+        "{} {verb} {permissions} for {keys} in {keyspace}",
+        role_grant.role
+    );
+    (message, object)
 }
 
 fn as_json(role: &v1::AccessRole) -> Value {
@@ -182,15 +185,15 @@ fn as_json(role: &v1::AccessRole) -> Value {
 }
 
 async fn list(session: &mut Session) -> Result<(), CliError> {
-    let shown = access(session).await?;
+    let response = access(session).await?;
     let output = &mut session.output;
     if output.is_json() {
-        let roles: Vec<_> = shown.roles.iter().map(as_json).collect();
+        let roles: Vec<_> = response.roles.iter().map(as_json).collect();
         return output.json(&json!({"roles": roles}));
     }
-    let rows = shown.roles.iter().map(|role| {
-        let has = |user: &&v1::AccessUser| user.roles.contains(&role.name);
-        let users = shown.users.iter().filter(has).count();
+    let rows = response.roles.iter().map(|role| {
+        let has_role = |user: &&v1::AccessUser| user.roles.contains(&role.name);
+        let users = response.users.iter().filter(has_role).count();
         [
             role.name.clone(),
             role.grants.len().to_string(),
@@ -201,9 +204,9 @@ async fn list(session: &mut Session) -> Result<(), CliError> {
 }
 
 async fn describe(name: &str, session: &mut Session) -> Result<(), CliError> {
-    let shown = access(session).await?;
-    let role = shown.roles.iter().find(|role| role.name == name);
-    let role = role.ok_or_else(|| missing("role", name))?;
+    let response = access(session).await?;
+    let role = response.roles.iter().find(|role| role.name == name);
+    let role = role.ok_or_else(|| not_found_error("role", name))?;
     let output = &mut session.output;
     if output.is_json() {
         return output.json(&as_json(role));
@@ -211,8 +214,8 @@ async fn describe(name: &str, session: &mut Session) -> Result<(), CliError> {
     let rows = role.grants.iter().map(|grant| {
         [
             grant.keyspace.clone(),
-            prefix_shown(grant),
-            permissions_shown(grant).join(","),
+            format_prefix(grant),
+            permission_names(grant).join(","),
         ]
     });
     output.line(table(&["keyspace", "prefix", "permissions"], rows))

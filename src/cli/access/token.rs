@@ -64,12 +64,12 @@ pub(in crate::cli) async fn run(
         TokenCommand::List => list(&mut session).await?,
         TokenCommand::Revoke { id, confirm } => {
             let question = format!("Revoke token {id}? Applications that use it will be rejected.");
-            if !confirm.agreed(&session.output, &question)? {
+            if !confirm.confirm(&session.output, &question)? {
                 return Ok(());
             }
             let object = json!({"id": id, "revoked": true});
-            let done = format!("revoked {id}");
-            change(&mut session, Change::RevokeToken(id), &done, object).await?;
+            let message = format!("revoked {id}");
+            change(&mut session, Change::RevokeToken(id), &message, object).await?;
         }
     }
     session.output.flush()
@@ -85,25 +85,25 @@ async fn create(args: &CreateArgs, session: &mut Session) -> Result<(), CliError
     }
     let admin = session.client.admin();
     let user = args.name.as_deref().unwrap_or_default();
-    let made = admin.create_token(user, Some(args.valid_for), &args.label);
-    let made = made.await?;
-    let token = made.token.unwrap_or_default();
+    let created = admin.create_token(user, Some(args.valid_for), &args.label);
+    let created = created.await?;
+    let token = created.token.unwrap_or_default();
     let ends = Timestamp::from_millis(token.ends_at_ms).to_rfc3339();
     if session.output.is_json() {
         return session.output.json(&json!({
             "id": token.id,
-            "user": made.user,
+            "user": created.user,
             "label": token.label,
             "ends": ends,
-            "secret": made.secret,
+            "secret": created.secret,
         }));
     }
     let remark = format!(
         "token {} for user {}, valid until {ends}",
-        token.id, made.user
+        token.id, created.user
     );
-    session.output.remark(&remark);
-    session.output.line(made.secret)
+    session.output.notice(&remark);
+    session.output.line(created.secret)
 }
 
 async fn list(session: &mut Session) -> Result<(), CliError> {

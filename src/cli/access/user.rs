@@ -6,7 +6,7 @@ use quorate_proto::v1::{AccessUser, UserLimits};
 use serde_json::{Value, json};
 
 use super::password::PasswordArgs;
-use super::{access, change, grant_json, missing, permissions_shown, prefix_shown};
+use super::{access, change, format_prefix, grant_json, not_found_error, permission_names};
 use crate::cli::confirm::ConfirmArgs;
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
@@ -123,48 +123,48 @@ pub(in crate::cli) async fn run(
     match command {
         UserCommand::Add { name, roles } => {
             let object = json!({"name": name, "roles": roles, "added": true});
-            let done = format!("added {name}");
+            let message = format!("added {name}");
             let add = Change::AddUser(AddUser { name, roles });
-            change(&mut session, add, &done, object).await?;
+            change(&mut session, add, &message, object).await?;
         }
         UserCommand::Limit { name, limits } => limit(name, &limits, &mut session).await?,
         UserCommand::List => list(&mut session).await?,
         UserCommand::Describe { name } => describe(&name, &mut session).await?,
         UserCommand::Remove { name, confirm } => {
             let question = format!("Remove user {name} and all of its tokens?");
-            if !confirm.agreed(&session.output, &question)? {
+            if !confirm.confirm(&session.output, &question)? {
                 return Ok(());
             }
             let object = json!({"name": name, "removed": true});
-            let done = format!("removed {name}");
-            change(&mut session, Change::RemoveUser(name), &done, object).await?;
+            let message = format!("removed {name}");
+            change(&mut session, Change::RemoveUser(name), &message, object).await?;
         }
         UserCommand::Passwd { name, password } => {
             let password = password.read(&name, true)?;
-            let has_one = !password.is_empty();
-            let object = json!({"name": name, "password": has_one});
-            let done = if has_one {
+            let has_password = !password.is_empty();
+            let object = json!({"name": name, "password": has_password});
+            let message = if has_password {
                 format!("{name} has a new password")
             } else {
                 format!("{name} no longer has a password")
             };
             let user = name;
             let set = Change::SetPassword(SetPassword { user, password });
-            change(&mut session, set, &done, object).await?;
+            change(&mut session, set, &message, object).await?;
         }
         UserCommand::GrantRole { name, role } => {
             let object = json!({"name": name, "role": role, "granted": true});
-            let done = format!("{name} has the role {role}");
+            let message = format!("{name} has the role {role}");
             let user = name;
             let grant = Change::GrantRole(UserRole { user, role });
-            change(&mut session, grant, &done, object).await?;
+            change(&mut session, grant, &message, object).await?;
         }
         UserCommand::RevokeRole { name, role } => {
             let object = json!({"name": name, "role": role, "revoked": true});
-            let done = format!("{name} no longer has the role {role}");
+            let message = format!("{name} no longer has the role {role}");
             let user = name;
             let revoke = Change::RevokeRole(UserRole { user, role });
-            change(&mut session, revoke, &done, object).await?;
+            change(&mut session, revoke, &message, object).await?;
         }
     }
     session.output.flush()
@@ -178,11 +178,11 @@ async fn limit(user: String, args: &LimitArgs, session: &mut Session) -> Result<
         bytes_in_flight: args.bytes_in_flight,
     });
     let object = json!({"name": user, "limits": limits_json(limits)});
-    let done = format!("{user}, on each node: {}", limits_text(limits));
+    let message = format!("{user}, on each node: {}", limits_text(limits));
     change(
         session,
         Change::SetLimits(SetLimits { user, limits }),
-        &done,
+        &message,
         object,
     )
     .await
@@ -247,10 +247,10 @@ async fn list(session: &mut Session) -> Result<(), CliError> {
 }
 
 async fn describe(name: &str, session: &mut Session) -> Result<(), CliError> {
-    let shown = access(session).await?;
-    let user = shown.users.iter().find(|user| user.name == name);
-    let user = user.ok_or_else(|| missing("user", name))?;
-    let mut roles = shown.roles.iter();
+    let response = access(session).await?;
+    let user = response.users.iter().find(|user| user.name == name);
+    let user = user.ok_or_else(|| not_found_error("user", name))?;
+    let mut roles = response.roles.iter();
     let mut grants = Vec::new();
     for role in roles
         .by_ref()
@@ -273,8 +273,8 @@ async fn describe(name: &str, session: &mut Session) -> Result<(), CliError> {
         [
             role.clone(),
             grant.keyspace.clone(),
-            prefix_shown(grant),
-            permissions_shown(grant).join(","),
+            format_prefix(grant),
+            permission_names(grant).join(","),
         ]
     });
     output.line(table(&["role", "keyspace", "prefix", "permissions"], rows))

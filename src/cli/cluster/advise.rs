@@ -30,17 +30,17 @@ pub(in crate::cli) async fn run(session: Session) -> Result<(), CliError> {
 
 fn print(output: &mut Output, advice: &v1::AdviseResponse) -> Result<(), CliError> {
     output.line(advice.reasons.join(" "))?;
-    tell(output, &advice.remedies)?;
+    print_remedies(output, &advice.remedies)?;
     output.line(format_args!("\n{}", advice.headline))?;
     for notice in &advice.notices {
         output.line(format_args!("\n{}", notice.text))?;
-        tell(output, &notice.remedies)?;
+        print_remedies(output, &notice.remedies)?;
     }
     Ok(())
 }
 
 /// Prints each remedy, with its command on a separate line for easy copying.
-fn tell(output: &mut Output, remedies: &[v1::Remedy]) -> Result<(), CliError> {
+fn print_remedies(output: &mut Output, remedies: &[v1::Remedy]) -> Result<(), CliError> {
     for remedy in remedies {
         output.line(format_args!("  {}", remedy.what))?;
         if !remedy.command.is_empty() {

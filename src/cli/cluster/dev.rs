@@ -60,11 +60,11 @@ pub(in crate::cli) async fn run(args: DevArgs) -> Result<(), CliError> {
         secure: args.secure,
         ready_file: args.ready_file,
     };
-    let told_to_stop = || {
+    let stop_signal = || {
         let signals = Arc::clone(&signals);
         async move { signals.lock().await.next().await }
     };
-    dev::run(options, Arc::new(Terminal), told_to_stop).await?;
+    dev::run(options, Arc::new(Terminal), stop_signal).await?;
     Ok(())
 }
 

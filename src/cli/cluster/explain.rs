@@ -33,11 +33,11 @@ pub(in crate::cli) async fn run(args: ExplainArgs, session: Session) -> Result<(
     let Session { client, mut output } = session;
     let key = args.key.as_ref().map(|key| input::argument(key));
     let admin = client.admin();
-    let answer = admin.explain(client.keyspace_name(), key).await?;
+    let response = admin.explain(client.keyspace_name(), key).await?;
     if output.is_json() {
-        output.json(&explain_as_json(&answer))?
+        output.json(&explain_as_json(&response))?
     } else {
-        print(&mut output, &answer)?
+        print(&mut output, &response)?
     }
     output.flush()
 }
@@ -77,23 +77,23 @@ fn age(level: &v1::LevelOutlook) -> String {
 
 /// Describes the keyspace's region and zone settings; `None` if there are none.
 fn geography(geography: &v1::Geography, has_regions: bool) -> Option<String> {
-    let mut said = Vec::new();
+    let mut parts = Vec::new();
     if !geography.survive().is_empty() {
-        said.push(format!("survives the loss of a {}", geography.survive()));
+        parts.push(format!("survives the loss of a {}", geography.survive()));
     }
     match geography.leaders() {
-        "" if has_regions => said.push("leaders are placed near the writers".to_owned()),
+        "" if has_regions => parts.push("leaders are placed near the writers".to_owned()),
         "" => {}
-        region => said.push(format!("leaders are in {region}")),
+        region => parts.push(format!("leaders are in {region}")),
     }
     if let Some(bound) = geography.lease_reads_ms.filter(|bound| *bound > 0) {
-        said.push(format!("lease reads assume a clock bound of {bound} ms"));
+        parts.push(format!("lease reads assume a clock bound of {bound} ms"));
     }
-    (!said.is_empty()).then(|| said.join("; "))
+    (!parts.is_empty()).then(|| parts.join("; "))
 }
 
 /// Describes the hot key of the range.
-fn busy_with(hot: &v1::HotKey) -> String {
+fn describe_hot_key(hot: &v1::HotKey) -> String {
     let (share, requests) = (percent(hot.share), hot.range_requests_per_second);
     if hot.key.is_empty() {
         format!(
@@ -104,34 +104,34 @@ fn busy_with(hot: &v1::HotKey) -> String {
     }
 }
 
-fn print(output: &mut Output, answer: &v1::ExplainResponse) -> Result<(), CliError> {
-    let (node, range, mode) = (answer.answered_by, answer.range, &answer.mode);
+fn print(output: &mut Output, response: &v1::ExplainResponse) -> Result<(), CliError> {
+    let (node, range, mode) = (response.answered_by, response.range, &response.mode);
     output.line(format!(
         "range {range}, mode {mode}, as node {node} sees it now"
     ))?;
-    let has_regions = answer
+    let has_regions = response
         .holders
         .iter()
         .any(|holder| !holder.region.is_empty());
-    if let Some(text) = answer
+    if let Some(text) = response
         .geography
         .as_ref()
-        .and_then(|it| geography(it, has_regions))
+        .and_then(|settings| geography(settings, has_regions))
     {
         output.line(text)?;
     }
-    if let Some(hot) = &answer.hot_key {
-        output.line(busy_with(hot))?;
+    if let Some(hot) = &response.hot_key {
+        output.line(describe_hot_key(hot))?;
     }
     output.line("")?;
-    let holders = answer.holders.iter().map(|holder| {
+    let holders = response.holders.iter().map(|holder| {
         let role = match (holder.primary, holder.leader) {
             (_, true) => "leader",
             (true, false) => "replica",
             (false, false) => "stand-in",
         };
-        let is_here = holder.node == node;
-        let state = match (is_here, holder.reachable) {
+        let is_local = holder.node == node;
+        let state = match (is_local, holder.reachable) {
             (true, _) => "here",
             (false, true) => "in reach",
             (false, false) => "out of reach",
@@ -149,11 +149,11 @@ fn print(output: &mut Output, answer: &v1::ExplainResponse) -> Result<(), CliErr
             latency(holder.copy_p50_us, holder.copy_p99_us),
         ]
     });
-    let heads = ["node", "role", "state", "read p50 / p99", "copy p50 / p99"];
-    output.line(table(&heads, holders))?;
+    let headers = ["node", "role", "state", "read p50 / p99", "copy p50 / p99"];
+    output.line(table(&headers, holders))?;
     output.line("")?;
-    let levels = answer.levels.iter().map(|level| {
-        let (now, why) = if level.servable {
+    let levels = response.levels.iter().map(|level| {
+        let (available, why) = if level.servable {
             ("yes", format!("refused if {}", level.refused_if))
         } else {
             ("NO", level.problem.clone())
@@ -161,13 +161,13 @@ fn print(output: &mut Output, answer: &v1::ExplainResponse) -> Result<(), CliErr
         [
             level.operation.clone(),
             level_text(level),
-            now.to_owned(),
+            available.to_owned(),
             nodes(&level.through),
             latency(level.p50_us, level.p99_us),
             age(level),
             why,
         ]
     });
-    let heads = ["", "level", "now", "through", "p50 / p99", "age", "why"];
-    output.line(table(&heads, levels))
+    let headers = ["", "level", "now", "through", "p50 / p99", "age", "why"];
+    output.line(table(&headers, levels))
 }

@@ -151,15 +151,16 @@ impl CreateArgs {
 
 impl LimitArgs {
     fn geography(&self) -> Option<v1::Geography> {
-        let unless = |said: &Option<String>, nothing: &str| {
-            said.clone()
-                .map(|it| if it == nothing { String::new() } else { it })
+        let empty_if = |given: &Option<String>, unset: &str| {
+            given
+                .clone()
+                .map(|text| if text == unset { String::new() } else { text })
         };
         let millis =
             |bound: Duration| u32::try_from(bound.as_micros().div_ceil(1_000)).unwrap_or(u32::MAX);
         let geography = v1::Geography {
-            survive: unless(&self.survive, "none"),
-            leaders: unless(&self.leaders, "auto"),
+            survive: empty_if(&self.survive, "none"),
+            leaders: empty_if(&self.leaders, "auto"),
             lease_reads_ms: self.lease_reads.map(millis),
         };
         (geography != v1::Geography::default()).then_some(geography)
@@ -189,8 +190,11 @@ pub(in crate::cli) async fn run(
             let mut options = args.options();
             if args.replication.is_none() {
                 let nodes = admin.status().await?.nodes;
-                let survive: Option<Survive> =
-                    args.limits.survive.as_ref().and_then(|it| it.parse().ok());
+                let survive: Option<Survive> = args
+                    .limits
+                    .survive
+                    .as_ref()
+                    .and_then(|text| text.parse().ok());
                 options.replication = match survive {
                     Some(survive) => {
                         survive.replication(nodes.iter().map(|node| node.region.as_str()))
@@ -200,14 +204,14 @@ pub(in crate::cli) async fn run(
                         .clamp(1, options.replication),
                 };
             }
-            let upkeep = Upkeep {
+            let maintenance = Upkeep {
                 geography: args.limits.geography(),
                 splitting: args.limits.split.unwrap_or_default(),
                 together: args.limits.together.unwrap_or_default(),
                 evict_above_bytes: args.limits.evict_above_bytes.unwrap_or(0),
             };
-            let made = admin.create_keyspace_with(&args.name, &options, upkeep);
-            print_one(&mut output, &made.await?, "created")?;
+            let created = admin.create_keyspace_with(&args.name, &options, maintenance);
+            print_one(&mut output, &created.await?, "created")?;
         }
         KeyspaceCommand::Alter(args) => alter(args, &client, &mut output).await?,
         KeyspaceCommand::List => list(&client, &mut output).await?,
@@ -223,12 +227,12 @@ pub(in crate::cli) async fn run(
         }
         KeyspaceCommand::Drop { name, confirm } => {
             let question = format!("Permanently drop keyspace {name} and all its keys?");
-            if !confirm.agreed(&output, &question)? {
+            if !confirm.confirm(&output, &question)? {
                 return Ok(());
             }
             client.admin().drop_keyspace(&name).await?;
             let object = json!({"name": name, "dropped": true});
-            output.either(format_args!("dropped {name}"), &object)?;
+            output.text_or_json(format_args!("dropped {name}"), &object)?;
         }
     }
     output.flush()
@@ -281,7 +285,7 @@ async fn list(client: &Client, output: &mut Output) -> Result<(), CliError> {
             keyspace.ranges.len().to_string(),
         ]
     });
-    let heads = [
+    let headers = [
         "name",
         "id",
         "mode",
@@ -291,7 +295,7 @@ async fn list(client: &Client, output: &mut Output) -> Result<(), CliError> {
         "history",
         "ranges",
     ];
-    output.line(table(&heads, rows))
+    output.line(table(&headers, rows))
 }
 
 fn history(millis: Option<u64>) -> String {
@@ -339,13 +343,13 @@ fn api_of(options: &v1::KeyspaceOptions) -> &str {
 }
 
 /// Prints a keyspace's options, or only the action performed on it if there was one.
-fn print_one(output: &mut Output, keyspace: &v1::Keyspace, what: &str) -> Result<(), CliError> {
+fn print_one(output: &mut Output, keyspace: &v1::Keyspace, action: &str) -> Result<(), CliError> {
     let value = as_json(keyspace);
     if output.is_json() {
         return output.json(&value);
     }
-    if !what.is_empty() {
-        return output.line(format_args!("{what} {}", keyspace.name));
+    if !action.is_empty() {
+        return output.line(format_args!("{action} {}", keyspace.name));
     }
     let options = keyspace.options.clone().unwrap_or_default();
     let or_none = |millis: Option<u64>| match millis.unwrap_or(0) {
@@ -359,7 +363,7 @@ fn print_one(output: &mut Output, keyspace: &v1::Keyspace, what: &str) -> Result
     };
     let geography = keyspace.geography.clone().unwrap_or_default();
     let or =
-        |said: &str, otherwise: &str| if said.is_empty() { otherwise } else { said }.to_owned();
+        |given: &str, otherwise: &str| if given.is_empty() { otherwise } else { given }.to_owned();
     let rows = [
         ("name", keyspace.name.clone()),
         ("id", keyspace.id.to_string()),

@@ -78,17 +78,20 @@ pub(in crate::cli) async fn run(command: LinkCommand, session: Session) -> Resul
             let request = v1::CreateLinkRequest {
                 name,
                 keyspace: client.keyspace_name().to_owned(),
-                endpoints: there.split(',').map(|it| it.trim().to_owned()).collect(),
+                endpoints: there
+                    .split(',')
+                    .map(|item| item.trim().to_owned())
+                    .collect(),
                 overwrite,
             };
             let link = admin.create_link(request).await?;
-            let what = if link.kind() == Kind::Copy {
+            let description = if link.kind() == Kind::Copy {
                 "is a read-only copy"
             } else {
                 "replicates both ways"
             };
             let text = format!(
-                "created {}: {} {what}; `quorate link list` shows its progress",
+                "created {}: {} {description}; `quorate link list` shows its progress",
                 link.name, link.keyspace
             );
             let status = v1::LinkStatus {
@@ -96,14 +99,14 @@ pub(in crate::cli) async fn run(command: LinkCommand, session: Session) -> Resul
                 progress: Some(Default::default()),
                 lag_ms: None,
             };
-            output.either(format_args!("{text}"), &as_json(&status))?;
+            output.text_or_json(format_args!("{text}"), &as_json(&status))?;
         }
         LinkCommand::List => {
             let links = admin.list_links().await?;
             if output.is_json() {
                 output.json(&json!({"links": Vec::from_iter(links.iter().map(as_json))}))?;
             } else {
-                let heads = [
+                let headers = [
                     "name",
                     "keyspace",
                     "kind",
@@ -113,7 +116,7 @@ pub(in crate::cli) async fn run(command: LinkCommand, session: Session) -> Resul
                     "sent",
                     "state",
                 ];
-                output.line(table(&heads, links.iter().map(row)))?;
+                output.line(table(&headers, links.iter().map(row)))?;
             }
         }
         LinkCommand::Promote {
@@ -121,7 +124,7 @@ pub(in crate::cli) async fn run(command: LinkCommand, session: Session) -> Resul
             force,
             confirm,
         } => {
-            if confirm.agreed(
+            if confirm.confirm(
                 &output,
                 &format!("Remove link {name} and make its copy writable?"),
             )? {
@@ -138,11 +141,11 @@ pub(in crate::cli) async fn run(command: LinkCommand, session: Session) -> Resul
                     "promoted: {keyspace} accepts writes; its lag was {}",
                     lag(&status)
                 );
-                output.either(format_args!("{text}"), &as_json(&status))?;
+                output.text_or_json(format_args!("{text}"), &as_json(&status))?;
             }
         }
         LinkCommand::Drop { name, confirm } => {
-            if confirm.agreed(&output, &format!("Remove link {name}?"))? {
+            if confirm.confirm(&output, &format!("Remove link {name}?"))? {
                 let request = v1::DropLinkRequest {
                     name: name.clone(),
                     ..Default::default()
@@ -154,7 +157,7 @@ pub(in crate::cli) async fn run(command: LinkCommand, session: Session) -> Resul
                         "dropped {name} here; run `quorate link drop {name}` in the other cluster too ({why})"
                     ),
                 };
-                output.either(
+                output.text_or_json(
                     format_args!("{text}"),
                     &json!({"name": name, "dropped": true, "left_there": left}),
                 )?;
@@ -203,7 +206,7 @@ fn row(status: &v1::LinkStatus) -> [String; 8] {
     let progress = status.progress.as_ref();
     let count =
         |count: Option<u64>| count.map_or_else(|| "-".to_owned(), |count| count.to_string());
-    let state = match progress.map_or("", |it| &it.problem) {
+    let state = match progress.map_or("", |item| &item.problem) {
         "" => state(status).to_owned(),
         problem => format!("{}: {problem}", state(status)),
     };
@@ -213,8 +216,8 @@ fn row(status: &v1::LinkStatus) -> [String; 8] {
         kind(&link).to_owned(),
         link.endpoints.join(","),
         lag(status),
-        count(progress.map(|it| it.keys_received)),
-        count(progress.map(|it| it.keys_sent)),
+        count(progress.map(|item| item.keys_received)),
+        count(progress.map(|item| item.keys_sent)),
         state,
     ]
 }
@@ -230,9 +233,9 @@ fn as_json(status: &v1::LinkStatus) -> Value {
         "kind": kind(&link),
         "endpoints": link.endpoints,
         "state": state(status),
-        "problem": progress.map_or("", |it| &it.problem),
+        "problem": progress.map_or("", |item| &item.problem),
         "lag_ms": status.lag_ms,
-        "keys_received": progress.map(|it| it.keys_received),
-        "keys_sent": progress.map(|it| it.keys_sent),
+        "keys_received": progress.map(|item| item.keys_received),
+        "keys_sent": progress.map(|item| item.keys_sent),
     })
 }

@@ -46,8 +46,8 @@ pub(in crate::cli) async fn run(
 ) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let status = client.admin().status().await?;
-    let wanted = args.node.unwrap_or(status.answered_by);
-    let node = find(&status.nodes, wanted)?;
+    let node_id = args.node.unwrap_or(status.answered_by);
+    let node = find(&status.nodes, node_id)?;
     let scheme = if credentials.is_some() {
         "https"
     } else {
@@ -59,12 +59,15 @@ pub(in crate::cli) async fn run(
         .map_err(|error| {
             CliError::refused(
                 Exit::Unavailable,
-                format!("node {wanted} at {scheme}://{}/metrics: {error}", node.http),
+                format!(
+                    "node {node_id} at {scheme}://{}/metrics: {error}",
+                    node.http
+                ),
                 "`quorate status` shows which nodes are reachable",
             )
         })?;
     if output.is_json() {
-        output.json(&json!({"node": wanted, "metrics": samples(&text)}))?
+        output.json(&json!({"node": node_id, "metrics": samples(&text)}))?
     } else {
         output.bytes(text.as_bytes())?
     }
@@ -107,7 +110,7 @@ pub(in crate::cli) async fn fetch(
     };
     let uri = format!("https://{address}");
     let uri = uri.parse().map_err(io::Error::other)?;
-    let connector = Connector::to_pages(credentials, CONNECT_TIMEOUT);
+    let connector = Connector::to_http(credentials, CONNECT_TIMEOUT);
     let stream = connector.connect(uri).await.map_err(io::Error::other)?;
     exchange(stream, request).await.map_err(|error| {
         // With TLS 1.3, a rejected client certificate shows up as an I/O error after the handshake.
@@ -175,7 +178,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_an_answer_of_200_is_one() {
+    async fn only_status_200_is_accepted() {
         let ok = body("HTTP/1.0 200 OK\r\nA: b\r\n\r\nx 1\n").await;
         assert_eq!(ok.unwrap(), "x 1\n");
         let error = body("HTTP/1.1 404 Not Found\r\n\r\n").await.unwrap_err();

@@ -14,7 +14,7 @@ use crate::cli::global::Session;
 use crate::cli::output::progress::Progress;
 
 /// Interval between progress polls.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum NodeCommand {
@@ -86,7 +86,7 @@ pub(in crate::cli) async fn run(command: NodeCommand, session: Session) -> Resul
 }
 
 /// A rejected drain or removal is due to the cluster's state, so it is not a usage error.
-fn refused(error: ClientError) -> CliError {
+fn map_rejection(error: ClientError) -> CliError {
     if error.reason() == Some(Reason::FieldInvalid) {
         return CliError::refused(Exit::Condition, error.to_string(), "");
     }
@@ -99,7 +99,7 @@ async fn remove(args: RemoveArgs, session: Session) -> Result<(), CliError> {
         .admin()
         .remove_node(args.id, args.force)
         .await
-        .map_err(refused)?;
+        .map_err(map_rejection)?;
     if output.is_json() {
         output.json(&json!({"node": args.id, "removed": true}))?;
     } else {
@@ -113,61 +113,61 @@ async fn remove(args: RemoveArgs, session: Session) -> Result<(), CliError> {
 
 async fn drain(args: DrainArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
-    let (id, begun) = (args.id, Instant::now());
+    let (id, started) = (args.id, Instant::now());
     let first = client
         .admin()
         .drain_node(id, args.cancel)
         .await
-        .map_err(refused)?;
-    let mut now = first.clone();
+        .map_err(map_rejection)?;
+    let mut status = first.clone();
     let mut progress = Progress::new(&output, u64::from(first.ranges_left));
-    while !now.done && !args.cancel && !args.no_wait {
-        let left = u64::from(now.ranges_left);
+    while !status.done && !args.cancel && !args.no_wait {
+        let left = u64::from(status.ranges_left);
         let done = u64::from(first.ranges_left).saturating_sub(left);
-        progress.tell(&output, done, &drain_step(&now, done, begun.elapsed()));
-        tokio::time::sleep(LOOK_INTERVAL).await;
-        now = client.admin().drain_node(id, false).await?;
+        progress.report(&output, done, &drain_step(&status, done, started.elapsed()));
+        tokio::time::sleep(POLL_INTERVAL).await;
+        status = client.admin().drain_node(id, false).await?;
     }
-    progress.end();
+    progress.finish();
     if output.is_json() {
         output.json(&json!({
             "node": id,
-            "draining": now.draining,
-            "done": now.done,
-            "ranges_left": now.ranges_left,
-            "hints": now.hints,
-            "blocked": now.blocked,
+            "draining": status.draining,
+            "done": status.done,
+            "ranges_left": status.ranges_left,
+            "hints": status.hints,
+            "blocked": status.blocked,
         }))?;
     } else if args.cancel {
         output.line(format_args!(
             "node {id} keeps its {} range(s), and can receive new ones",
-            now.ranges_left
+            status.ranges_left
         ))?;
-    } else if now.done {
+    } else if status.done {
         output.line(format_args!(
             "node {id} is drained: stop it, or remove it with `quorate node remove {id}`"
         ))?;
     } else {
         output.line(format_args!(
             "node {id} is being drained: {} range(s) left",
-            now.ranges_left
+            status.ranges_left
         ))?;
     }
     output.flush()
 }
 
 /// Describes a drain's progress, with the estimated time remaining at the current rate.
-fn drain_step(now: &v1::DrainNodeResponse, done: u64, elapsed: Duration) -> String {
-    let mut step = format!("{} left, {} moving", now.ranges_left, now.moving);
-    if done > 0 && now.ranges_left > 0 {
-        let each = elapsed.as_secs_f64() / done as f64;
-        let seconds = each * f64::from(now.ranges_left);
+fn drain_step(status: &v1::DrainNodeResponse, done: u64, elapsed: Duration) -> String {
+    let mut step = format!("{} left, {} moving", status.ranges_left, status.moving);
+    if done > 0 && status.ranges_left > 0 {
+        let seconds_per_range = elapsed.as_secs_f64() / done as f64;
+        let seconds = seconds_per_range * f64::from(status.ranges_left);
         step += &format!(", about {seconds:.0} s");
     }
-    if now.ranges_left == 0 && now.hints > 0 {
-        step = format!("{} write(s) waiting for unreachable nodes", now.hints);
+    if status.ranges_left == 0 && status.hints > 0 {
+        step = format!("{} write(s) waiting for unreachable nodes", status.hints);
     }
-    if let Some(blocked) = now.blocked.first() {
+    if let Some(blocked) = status.blocked.first() {
         step += &format!("; blocked: {blocked}");
     }
     step
@@ -180,11 +180,11 @@ async fn replace(args: ReplaceArgs, session: Session) -> Result<(), CliError> {
     let last = client
         .admin()
         .replace_node(args.id, with, |step| {
-            progress.of(u64::from(step.ranges_total));
-            progress.tell(&output, u64::from(step.ranges_done), &step.step);
+            progress.set_total(u64::from(step.ranges_total));
+            progress.report(&output, u64::from(step.ranges_done), &step.step);
         })
         .await;
-    progress.end();
+    progress.finish();
     let last = last?.unwrap_or_default();
     if output.is_json() {
         output.json(&json!({

@@ -14,7 +14,7 @@ use crate::cli::output::Output;
 use crate::cli::output::progress::Progress;
 
 /// Interval between progress polls.
-const LOOK_INTERVAL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum RangeCommand {
@@ -88,50 +88,58 @@ pub(in crate::cli) async fn run(command: RangeCommand, session: Session) -> Resu
 }
 
 /// Polls until a change is done, showing its progress. The last closure extracts both from a response.
-async fn followed<A>(
+async fn poll_until_done<A>(
     output: &Output,
     no_wait: bool,
-    ask: impl AsyncFn() -> Result<A, ClientError>,
-    told: impl Fn(&A) -> (bool, &str),
+    poll: impl AsyncFn() -> Result<A, ClientError>,
+    progress_of: impl Fn(&A) -> (bool, &str),
 ) -> Result<A, CliError> {
-    let mut now = ask().await?;
+    let mut status = poll().await?;
     let mut progress = Progress::new(output, 1);
-    while let (false, step) = told(&now)
+    while let (false, step) = progress_of(&status)
         && !no_wait
     {
-        progress.tell(output, 0, step);
-        tokio::time::sleep(LOOK_INTERVAL).await;
-        now = ask().await?;
+        progress.report(output, 0, step);
+        tokio::time::sleep(POLL_INTERVAL).await;
+        status = poll().await?;
     }
-    progress.end();
-    Ok(now)
+    progress.finish();
+    Ok(status)
 }
 
 async fn merge(args: MergeArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let key = input::argument(&args.key);
     let (admin, keyspace) = (client.admin(), client.keyspace_name());
-    let ask = async || admin.merge_range(keyspace, key.clone()).await;
-    let now = followed(&output, args.no_wait, ask, |now| (now.done, &now.step)).await?;
-    let range = (now.range > 0).then_some(now.range);
-    let shown = json!({"keyspace": keyspace, "range": range, "done": now.done, "step": now.step});
-    tell(&mut output, &shown, &now.step)
+    let poll = async || admin.merge_range(keyspace, key.clone()).await;
+    let status = poll_until_done(&output, args.no_wait, poll, |status| {
+        (status.done, &status.step)
+    })
+    .await?;
+    let range = (status.range > 0).then_some(status.range);
+    let object =
+        json!({"keyspace": keyspace, "range": range, "done": status.done, "step": status.step});
+    print_result(&mut output, &object, &status.step)
 }
 
 async fn split(args: SplitArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let key = input::argument(&args.key);
     let (admin, keyspace) = (client.admin(), client.keyspace_name());
-    let ask = async || admin.split_range(keyspace, key.clone()).await;
-    let now = followed(&output, args.no_wait, ask, |now| (now.done, &now.step)).await?;
-    let ranges = &now.ranges;
-    let shown = json!({"keyspace": keyspace, "ranges": ranges, "done": now.done, "step": now.step});
-    tell(&mut output, &shown, &now.step)
+    let poll = async || admin.split_range(keyspace, key.clone()).await;
+    let status = poll_until_done(&output, args.no_wait, poll, |status| {
+        (status.done, &status.step)
+    })
+    .await?;
+    let ranges = &status.ranges;
+    let object =
+        json!({"keyspace": keyspace, "ranges": ranges, "done": status.done, "step": status.step});
+    print_result(&mut output, &object, &status.step)
 }
 
-fn tell(output: &mut Output, shown: &Value, step: &str) -> Result<(), CliError> {
+fn print_result(output: &mut Output, object: &Value, step: &str) -> Result<(), CliError> {
     if output.is_json() {
-        output.json(shown)?;
+        output.json(object)?;
     } else {
         output.line(step)?;
     }
@@ -142,31 +150,31 @@ async fn move_replica(args: MoveArgs, session: Session) -> Result<(), CliError> 
     let Session { client, mut output } = session;
     let MoveArgs { range, from, .. } = args;
     let admin = client.admin();
-    let mut now = admin.move_range(range, from, args.to.unwrap_or(0)).await?;
+    let mut status = admin.move_range(range, from, args.to.unwrap_or(0)).await?;
     let mut progress = Progress::new(&output, 1);
-    while !now.done && !args.no_wait {
-        progress.tell(&output, 0, &now.step);
-        tokio::time::sleep(LOOK_INTERVAL).await;
-        now = admin.move_range(range, from, now.to).await?;
+    while !status.done && !args.no_wait {
+        progress.report(&output, 0, &status.step);
+        tokio::time::sleep(POLL_INTERVAL).await;
+        status = admin.move_range(range, from, status.to).await?;
     }
-    progress.end();
+    progress.finish();
     if output.is_json() {
         output.json(&json!({
             "range": range,
             "from": from,
-            "to": now.to,
-            "done": now.done,
-            "step": now.step,
+            "to": status.to,
+            "done": status.done,
+            "step": status.step,
         }))?;
-    } else if now.done {
+    } else if status.done {
         output.line(format_args!(
             "range {range} has moved from node {from} to node {}",
-            now.to
+            status.to
         ))?;
     } else {
         output.line(format_args!(
             "range {range} is moving from node {from} to node {}",
-            now.to
+            status.to
         ))?;
     }
     output.flush()

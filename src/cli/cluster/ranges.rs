@@ -7,7 +7,7 @@ use serde_json::{Map, Value, json};
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
 use crate::cli::output::table::table;
-use crate::transfer::shown;
+use crate::transfer::display_key;
 use crate::value_json::put_bytes;
 
 #[derive(Args, Debug)]
@@ -32,27 +32,29 @@ pub(in crate::cli) struct RangesArgs {
 pub(in crate::cli) async fn run(args: RangesArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let hash = args.hash || (output.is_json() && !args.no_hash);
-    let of = args.of.as_deref().unwrap_or_default();
-    let ranges = client.admin().ranges(of, hash).await?;
+    let keyspace = args.of.as_deref().unwrap_or_default();
+    let ranges = client.admin().ranges(keyspace, hash).await?;
     if output.is_json() {
         let list: Vec<Value> = ranges.iter().map(as_json).collect();
         output.json(&json!({"ranges": list}))?;
         return output.flush();
     }
-    let mut heads = vec![
+    let mut headers = vec![
         "range", "keyspace", "part", "replica", "role", "term", "applied", "behind", "durable",
     ];
     if hash {
-        heads.push("hash");
+        headers.push("hash");
     }
-    heads.push("req/s");
+    headers.push("req/s");
     let rows = ranges.iter().flat_map(|range| {
-        let siblings = ranges.iter().filter(|it| it.keyspace == range.keyspace);
+        let siblings = ranges
+            .iter()
+            .filter(|other| other.keyspace == range.keyspace);
         let part = part(range, siblings.count() == 1);
         let replicas = range.replicas.iter();
         replicas.map(move |replica| row(range, &part, replica, hash))
     });
-    output.line(table(&heads, rows))?;
+    output.line(table(&headers, rows))?;
     for hot in ranges.iter().filter_map(|range| range.hot_key.as_ref()) {
         output.line(hot_key_text(hot))?;
     }
@@ -63,7 +65,7 @@ pub(in crate::cli) async fn run(args: RangesArgs, session: Session) -> Result<()
 pub(in crate::cli) fn hot_key_text(hot: &v1::HotKey) -> String {
     format!(
         "hot key {:?} of keyspace {}: {} of the {} requests per second of range {}",
-        shown(&hot.key),
+        display_key(&hot.key),
         hot.keyspace,
         percent(hot.share),
         hot.range_requests_per_second,
@@ -84,7 +86,11 @@ fn part(range: &v1::RangeStatus, only: bool) -> String {
     if range.start.is_empty() && range.end.is_empty() {
         return format!("bucket {}", range.bucket);
     }
-    format!("{:?}..{:?}", shown(&range.start), shown(&range.end))
+    format!(
+        "{:?}..{:?}",
+        display_key(&range.start),
+        display_key(&range.end)
+    )
 }
 
 fn row(

@@ -32,8 +32,8 @@ pub(in crate::cli) async fn run(args: RingArgs, session: Session) -> Result<(), 
     let admin = client.admin();
     let shares = admin.ring().await?;
     if args.ranges {
-        let of = args.of.as_deref().unwrap_or_default();
-        let ranges = admin.ranges(of, false).await?;
+        let keyspace = args.of.as_deref().unwrap_or_default();
+        let ranges = admin.ranges(keyspace, false).await?;
         print_ranges(&mut output, &shares, &ranges)?;
     } else {
         print_shares(&mut output, &shares)?;
@@ -63,8 +63,8 @@ fn print_shares(output: &mut Output, shares: &[v1::RingShare]) -> Result<(), Cli
             share.replicas.to_string(),
         ]
     });
-    let heads = ["node", "zone", "weight", "share", "replicas"];
-    output.line(table(&heads, rows))
+    let headers = ["node", "zone", "weight", "share", "replicas"];
+    output.line(table(&headers, rows))
 }
 
 fn print_ranges(
@@ -88,8 +88,8 @@ fn print_ranges(
         [
             range.id.to_string(),
             range.keyspace.clone(),
-            joined(&primaries(range)),
-            joined(&stand_ins(&ring, range)),
+            format_nodes(&primaries(range)),
+            format_nodes(&stand_ins(&ring, range)),
         ]
     });
     output.line(table(
@@ -120,7 +120,7 @@ fn stand_ins(ring: &Ring, range: &v1::RangeStatus) -> Vec<NodeId> {
     walk.filter(|node| !primaries.contains(node)).collect()
 }
 
-fn joined(nodes: &[NodeId]) -> String {
+fn format_nodes(nodes: &[NodeId]) -> String {
     let nodes: Vec<String> = nodes.iter().map(ToString::to_string).collect();
     if nodes.is_empty() {
         "-".to_owned()
@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_does_not_hold_a_range_stands_in() {
+    fn non_primaries_are_stand_ins() {
         let shares: Vec<v1::RingShare> = (1..=5)
             .map(|node| v1::RingShare {
                 node,
@@ -152,7 +152,7 @@ mod tests {
             replicas: replicas.into(),
             ..v1::RangeStatus::default()
         };
-        assert_eq!(joined(&primaries(&range)), "2, 4, 5");
+        assert_eq!(format_nodes(&primaries(&range)), "2, 4, 5");
         let mut others = stand_ins(&ring_of(&shares), &range);
         others.sort();
         assert_eq!(others, [NodeId(1), NodeId(3)]);

@@ -30,14 +30,14 @@ pub(in crate::cli) async fn run(session: Session) -> Result<(), CliError> {
         "cluster {}, catalog epoch {}, answered by node {}\n",
         status.cluster, status.catalog_epoch, status.answered_by
     ))?;
-    let heads = [
+    let headers = [
         "node", "endpoint", "http", "zone", "state", "ranges", "leads", "lag", "log", "engine",
         "memory", "hints", "repair", "clock", "phi", "up",
     ];
-    let seen = views_of(&status);
+    let peer_views = peer_views_by_node(&status);
     output.line(table(
-        &heads,
-        status.nodes.iter().map(|node| row(node, &seen)),
+        &headers,
+        status.nodes.iter().map(|node| row(node, &peer_views)),
     ))?;
     for hot in &status.hot_keys {
         output.line(hot_key_text(hot))?;
@@ -49,9 +49,9 @@ pub(in crate::cli) async fn run(session: Session) -> Result<(), CliError> {
 }
 
 /// The responding node's view of its peers.
-fn views_of(status: &v1::StatusResponse) -> HashMap<u64, v1::PeerView> {
-    let answered = (status.nodes.iter()).find(|node| node.id == status.answered_by);
-    let views = answered.map_or(&[][..], |node| &node.peers);
+fn peer_views_by_node(status: &v1::StatusResponse) -> HashMap<u64, v1::PeerView> {
+    let responder = (status.nodes.iter()).find(|node| node.id == status.answered_by);
+    let views = responder.map_or(&[][..], |node| &node.peers);
     views.iter().map(|view| (view.node, *view)).collect()
 }
 
@@ -73,8 +73,8 @@ fn state(node: &v1::NodeStatus) -> String {
     }
 }
 
-fn row(node: &v1::NodeStatus, seen: &HashMap<u64, v1::PeerView>) -> [String; 16] {
-    let known = |text: String| if node.reachable { text } else { "-".to_owned() };
+fn row(node: &v1::NodeStatus, peer_views: &HashMap<u64, v1::PeerView>) -> [String; 16] {
+    let if_reachable = |text: String| if node.reachable { text } else { "-".to_owned() };
     [
         node.id.to_string(),
         node.endpoint.clone(),
@@ -84,16 +84,16 @@ fn row(node: &v1::NodeStatus, seen: &HashMap<u64, v1::PeerView>) -> [String; 16]
             region => format!("{region}/{}", node.zone),
         },
         state(node),
-        known(node.ranges.to_string()),
-        known(node.leaders.to_string()),
-        known(node.apply_lag.to_string()),
-        known(bytes(node.log_bytes)),
-        known(bytes(node.engine_bytes)),
-        known(bytes(node.memory_bytes)),
-        known(node.hints.to_string()),
-        known(format!("{:.1} s", node.repair_lag_ms as f64 / 1e3)),
-        known(format!("{:+} ms", node.clock_offset_ms)),
-        phi(seen.get(&node.id)),
-        known(format!("{} s", node.uptime_seconds)),
+        if_reachable(node.ranges.to_string()),
+        if_reachable(node.leaders.to_string()),
+        if_reachable(node.apply_lag.to_string()),
+        if_reachable(bytes(node.log_bytes)),
+        if_reachable(bytes(node.engine_bytes)),
+        if_reachable(bytes(node.memory_bytes)),
+        if_reachable(node.hints.to_string()),
+        if_reachable(format!("{:.1} s", node.repair_lag_ms as f64 / 1e3)),
+        if_reachable(format!("{:+} ms", node.clock_offset_ms)),
+        phi(peer_views.get(&node.id)),
+        if_reachable(format!("{} s", node.uptime_seconds)),
     ]
 }

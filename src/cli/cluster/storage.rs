@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use quorate_storage::disk::{FolderLock, RealDisk};
+use quorate_storage::disk::{DirLock, RealDisk};
 use quorate_storage::log::{self, GroupReport, LogError, LogId, LogReport};
 use quorate_types::chain;
 use serde_json::{Value, json};
@@ -37,7 +37,7 @@ pub(in crate::cli) fn run(command: StorageCommand, mut output: Output) -> Result
     fs::metadata(&log_dir).map_err(|error| CliError::file("inspect", &log_dir, error))?;
     let disk = RealDisk::shared();
     let _lock = lock(&args.dir)?;
-    let report = log::inspect(&disk, &log_dir).map_err(|error| refused(&error))?;
+    let report = log::inspect(&disk, &log_dir).map_err(|error| corrupt_log_error(&error))?;
     let engine = engine_files(&args.dir.join("engine"))?;
     if output.is_json() {
         output.json(&as_json(&report, &engine))?
@@ -45,16 +45,16 @@ pub(in crate::cli) fn run(command: StorageCommand, mut output: Output) -> Result
         print(&mut output, &report, &engine)?
     }
     output.flush()?;
-    match &report.damage {
-        Some(damage) => Err(refused(damage)),
+    match &report.corruption {
+        Some(corruption) => Err(corrupt_log_error(corruption)),
         None => Ok(()),
     }
 }
 
 /// Locks the directory so that no node runs in it. Concurrent writes would look like corruption.
-fn lock(dir: &Path) -> Result<Box<dyn FolderLock>, CliError> {
+fn lock(dir: &Path) -> Result<Box<dyn DirLock>, CliError> {
     RealDisk::shared()
-        .lock_folder(dir)
+        .lock_dir(dir)
         .map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => CliError::refused(
                 Exit::Failed,
@@ -65,7 +65,7 @@ fn lock(dir: &Path) -> Result<Box<dyn FolderLock>, CliError> {
         })
 }
 
-fn refused(error: &LogError) -> CliError {
+fn corrupt_log_error(error: &LogError) -> CliError {
     CliError::refused(
         Exit::DataLoss,
         format!("the log cannot be opened: {}", chain(error)),
@@ -92,7 +92,7 @@ fn engine_files(dir: &Path) -> Result<Vec<(String, u64)>, CliError> {
     Ok(files)
 }
 
-fn shown(id: Option<LogId>) -> String {
+fn format_log_id(id: Option<LogId>) -> String {
     id.map_or_else(|| "-".to_owned(), |id| format!("{}.{}", id.term, id.index))
 }
 
@@ -118,7 +118,7 @@ fn print(
         ]
     });
     output.line(table(&["segment", "size", "batches", "records"], segments))?;
-    let heads = [
+    let headers = [
         "group",
         "vote",
         "committed",
@@ -128,7 +128,7 @@ fn print(
         "payload",
     ];
     let groups = report.groups.iter().map(|(id, group)| row(*id, group));
-    output.line(format_args!("\n{}\n", table(&heads, groups)))?;
+    output.line(format_args!("\n{}\n", table(&headers, groups)))?;
     let files = engine
         .iter()
         .map(|(name, size)| [name.clone(), bytes(*size)]);
@@ -143,12 +143,12 @@ fn row(id: u64, group: &GroupReport) -> [String; 7] {
     [
         id.to_string(),
         vote,
-        shown(group.committed),
-        shown(group.purged),
+        format_log_id(group.committed),
+        format_log_id(group.purged),
         group
             .first
             .map_or_else(|| "-".to_owned(), |index| index.to_string()),
-        shown(group.last),
+        format_log_id(group.last),
         bytes(group.payload_bytes),
     ]
 }
@@ -163,17 +163,17 @@ fn as_json(report: &LogReport, engine: &[(String, u64)]) -> Value {
             "records": segment.records,
         })
     });
-    let groups = report.groups.iter().map(|(group, held)| {
+    let groups = report.groups.iter().map(|(group, state)| {
         json!({
             "group": group,
-            "vote": held.vote.map(|vote| json!({
+            "vote": state.vote.map(|vote| json!({
                 "term": vote.term, "node": vote.node, "committed": vote.committed,
             })),
-            "committed": id(held.committed),
-            "purged": id(held.purged),
-            "first": held.first,
-            "last": id(held.last),
-            "payload_bytes": held.payload_bytes,
+            "committed": id(state.committed),
+            "purged": id(state.purged),
+            "first": state.first,
+            "last": id(state.last),
+            "payload_bytes": state.payload_bytes,
         })
     });
     let files = engine
@@ -187,7 +187,7 @@ fn as_json(report: &LogReport, engine: &[(String, u64)]) -> Value {
             "end": {"segment": report.end.0, "offset": report.end.1},
             "segments": segments.collect::<Vec<_>>(),
             "groups": groups.collect::<Vec<_>>(),
-            "damage": report.damage.as_ref().map(|damage| chain(damage)),
+            "damage": report.corruption.as_ref().map(|corruption| chain(corruption)),
         },
         "engine": {"files": files.collect::<Vec<_>>()},
     })

@@ -36,37 +36,37 @@ enum Stage {
     /// The cluster version is the highest that its nodes support.
     Finished,
     /// Some nodes run an older version than others, or are unreachable.
-    UnderWay,
+    InProgress,
     /// All nodes support a higher version than the cluster uses.
     CanFinish,
 }
 
 impl Stage {
-    fn of(status: &v1::StatusResponse) -> Stage {
+    fn from_status(status: &v1::StatusResponse) -> Stage {
         let known = |node: &v1::NodeStatus| node.reachable.then_some(node.knows_version);
         let known: Option<Vec<u32>> = status.nodes.iter().map(known).collect();
         let bounds = known.and_then(|known| Some((*known.iter().min()?, *known.iter().max()?)));
         match bounds {
-            Some((_, most)) if most <= status.cluster_version => Stage::Finished,
-            Some((least, most)) if least == most => Stage::CanFinish,
-            Some(_) | None => Stage::UnderWay,
+            Some((_, max)) if max <= status.cluster_version => Stage::Finished,
+            Some((min, max)) if min == max => Stage::CanFinish,
+            Some(_) | None => Stage::InProgress,
         }
     }
 
     const fn name(self) -> &'static str {
         match self {
             Stage::Finished => "finished",
-            Stage::UnderWay => "under-way",
+            Stage::InProgress => "under-way",
             Stage::CanFinish => "can-finish",
         }
     }
 
-    const fn words(self) -> &'static str {
+    const fn description(self) -> &'static str {
         match self {
             Stage::Finished => {
                 "Nothing to do: the cluster uses the latest version its nodes support."
             }
-            Stage::UnderWay => {
+            Stage::InProgress => {
                 "In progress: nodes run different versions, or one is unreachable. Each can still be rolled \
                  back to the older version."
             }
@@ -80,14 +80,14 @@ impl Stage {
 
 /// Returns a reminder to finish the upgrade, if all nodes have been upgraded.
 pub(in crate::cli) fn hint(status: &v1::StatusResponse) -> Option<&'static str> {
-    let stage = Stage::of(status);
-    (stage == Stage::CanFinish).then_some(stage.words())
+    let stage = Stage::from_status(status);
+    (stage == Stage::CanFinish).then_some(stage.description())
 }
 
 async fn status(session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let status = client.admin().status().await?;
-    let stage = Stage::of(&status);
+    let stage = Stage::from_status(&status);
     if output.is_json() {
         let nodes = status.nodes.iter().map(|node| {
             json!({
@@ -105,14 +105,14 @@ async fn status(session: Session) -> Result<(), CliError> {
         return output.flush();
     }
     let row = |node: &v1::NodeStatus| {
-        let told = |text: String| if node.reachable { text } else { "-".to_owned() };
+        let if_reachable = |text: String| if node.reachable { text } else { "-".to_owned() };
         [
             node.id.to_string(),
-            told(node.version.clone()),
-            told(node.knows_version.to_string()),
+            if_reachable(node.version.clone()),
+            if_reachable(node.knows_version.to_string()),
         ]
     };
-    output.line(format_args!("{}\n", stage.words()))?;
+    output.line(format_args!("{}\n", stage.description()))?;
     output.line(format_args!("cluster version {}\n", status.cluster_version))?;
     let rows = status.nodes.iter().map(row);
     output.line(table(&["node", "program", "knows version"], rows))?;
@@ -122,7 +122,7 @@ async fn status(session: Session) -> Result<(), CliError> {
 async fn finish(session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let version = client.admin().finish_upgrade().await?;
-    output.either(
+    output.text_or_json(
         format_args!("the cluster is at version {version}, the latest that its nodes support"),
         &json!({"cluster_version": version}),
     )?;
@@ -144,14 +144,14 @@ mod tests {
             nodes: known.iter().map(node).collect(),
             ..v1::StatusResponse::default()
         };
-        assert_eq!(Stage::of(&status), expected, "{known:?}");
+        assert_eq!(Stage::from_status(&status), expected, "{known:?}");
     }
 
     #[test]
-    fn an_upgrade_can_finish_once_all_nodes_know_more() {
+    fn upgrade_can_finish_once_all_nodes_are_upgraded() {
         check(5, &[Some(5), Some(5)], Stage::Finished);
-        check(0, &[Some(5), Some(0)], Stage::UnderWay);
-        check(0, &[Some(5), None], Stage::UnderWay);
+        check(0, &[Some(5), Some(0)], Stage::InProgress);
+        check(0, &[Some(5), None], Stage::InProgress);
         check(0, &[Some(5), Some(5)], Stage::CanFinish);
     }
 }

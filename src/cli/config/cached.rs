@@ -15,7 +15,7 @@ use crate::cli::input;
 use crate::cli::output::Output;
 
 /// Default ladder with a disk cache: the timeout for servers, then the maximum age of the cached copy.
-const LADDER_WITH_COPY: &str = "linearizable@2s > cached:24h";
+const LADDER_WITH_CACHE: &str = "linearizable@2s > cached:24h";
 const LADDER: &str = "linearizable";
 
 #[derive(Args, Debug)]
@@ -35,7 +35,7 @@ impl CachedArgs {
             return Ok(ladder.clone());
         }
         let text = if self.cache.is_some() {
-            LADDER_WITH_COPY
+            LADDER_WITH_CACHE
         } else {
             LADDER
         };
@@ -65,16 +65,16 @@ pub(in crate::cli) async fn read(
     let state = cached.read(ladder).await.map_err(cached_error)?;
     if let (Some(age), false) = (state.receipt.cached_age, output.receipt) {
         let seconds = age.as_secs_f64();
-        output.remark(&format!(
+        output.notice(&format!(
             "no server responded: using the last-known-good copy, {seconds:.1} s old"
         ));
     }
     if output.receipt {
         // Standard output is reserved for the child process or the rendered result.
         if output.is_json() {
-            output.remark(&crate::cli::output::json::receipt(&state.receipt).to_string())
+            output.notice(&crate::cli::output::json::receipt(&state.receipt).to_string())
         } else {
-            output.remark_receipt(&state.receipt)
+            output.print_receipt(&state.receipt)
         }
     }
     Ok(state)

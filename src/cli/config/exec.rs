@@ -15,9 +15,9 @@ use rustix::process::Signal;
 use super::cached::{self, CachedArgs};
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
-use crate::cli::job::{Care, Job, KILL_AFTER, Left};
+use crate::cli::job::{Job, JobOptions, KILL_AFTER, Leftovers};
 use crate::cli::output::Output;
-use crate::cli::signal::{PassedSignals, asks_to_end, exit_code};
+use crate::cli::signal::{ForwardedSignals, exit_code, is_termination};
 use crate::cli::{exit::Exit, input};
 use crate::config::variables;
 
@@ -64,8 +64,8 @@ type Variables = BTreeMap<String, OsString>;
 pub(in crate::cli) async fn run(args: ExecArgs, session: Session) -> Result<(), CliError> {
     let Session { client, output } = session;
     let ladder = args.cached.ladder()?;
-    let mut copy = args.cached.open(&client, &args.prefix).await?;
-    let state = cached::read(&copy, &ladder, &output).await?;
+    let mut cache = args.cached.open(&client, &args.prefix).await?;
+    let state = cached::read(&cache, &ladder, &output).await?;
     let variables = args.variables(&state)?;
     if !args.restart {
         let (program, arguments) = args
@@ -73,13 +73,13 @@ pub(in crate::cli) async fn run(args: ExecArgs, session: Session) -> Result<(), 
             .split_first()
             .ok_or_else(|| CliError::usage("no COMMAND", "`quorate exec --prefix P -- COMMAND`"))?;
         let mut command = Command::new(program);
-        args.furnish(&mut command, &variables);
+        args.set_environment(&mut command, &variables);
         // `exec` returns only on failure.
         let error = command.args(arguments).exec();
         return Err(CliError::file("run", program.as_ref(), error));
     }
-    copy.follow();
-    supervise(&args, &copy, &ladder, variables, &output).await
+    cache.follow();
+    supervise(&args, &cache, &ladder, variables, &output).await
 }
 
 impl ExecArgs {
@@ -96,7 +96,7 @@ impl ExecArgs {
     }
 
     /// Sets up COMMAND's environment.
-    fn furnish(&self, command: &mut Command, variables: &Variables) {
+    fn set_environment(&self, command: &mut Command, variables: &Variables) {
         if self.pristine {
             command.env_clear();
         }
@@ -104,13 +104,13 @@ impl ExecArgs {
     }
 
     fn start(&self, variables: &Variables) -> Result<Job, CliError> {
-        let care = Care {
-            left: Left::Ends,
+        let options = JobOptions {
+            leftovers: Leftovers::Terminate,
             grace: self.kill_after,
-            silence: None,
+            heartbeat_timeout: None,
         };
-        Job::start(&self.command, care, |command| {
-            self.furnish(command.as_std_mut(), variables);
+        Job::start(&self.command, options, |command| {
+            self.set_environment(command.as_std_mut(), variables);
         })
     }
 }
@@ -118,39 +118,39 @@ impl ExecArgs {
 /// Runs the command until it exits on its own or this process receives a termination signal.
 async fn supervise(
     args: &ExecArgs,
-    copy: &Cached,
+    cache: &Cached,
     ladder: &CachedLadder,
     mut variables: Variables,
     output: &Output,
 ) -> Result<(), CliError> {
-    let mut signals = PassedSignals::for_command()?;
-    let mut changes = copy.changes();
+    let mut signals = ForwardedSignals::for_command()?;
+    let mut changes = cache.changes();
     let mut job = args.start(&variables)?;
     // Why the job is stopping: to restart with new variables, or permanently because of a signal.
     let mut next = None;
-    let mut told = None;
+    let mut stop_signal = None;
     loop {
         tokio::select! {
-            ended = job.ended() => match next.take() {
+            ended = job.wait() => match next.take() {
                 Some(changed) => {
                     variables = changed;
                     job = args.start(&variables)?;
                 }
-                None => return verdict(ended?, told),
+                None => return exit_result(ended?, stop_signal),
             },
             signal = signals.next() => {
-                job.pass_on(signal);
-                if asks_to_end(signal) {
-                    job.kill_in_time();
-                    (next, told) = (None, Some(signal));
+                job.forward_signal(signal);
+                if is_termination(signal) {
+                    job.kill_after_grace();
+                    (next, stop_signal) = (None, Some(signal));
                 }
             }
             // The sender lives as long as the cache, which is borrowed here.
-            Ok(()) = changes.changed(), if next.is_none() && told.is_none() => {
-                next = differing(args, copy, ladder, &variables, output).await;
+            Ok(()) = changes.changed(), if next.is_none() && stop_signal.is_none() => {
+                next = changed_variables(args, cache, ladder, &variables, output).await;
                 if next.is_some() {
-                    job.pass_on(Signal::TERM);
-                    job.kill_in_time();
+                    job.forward_signal(Signal::TERM);
+                    job.kill_after_grace();
                 }
             }
         }
@@ -158,30 +158,30 @@ async fn supervise(
 }
 
 /// Maps the command's exit to a result. Exiting on the forwarded signal counts as success.
-fn verdict(ended: Exit, told: Option<Signal>) -> Result<(), CliError> {
+fn exit_result(ended: Exit, stop_signal: Option<Signal>) -> Result<(), CliError> {
     match ended {
         Exit::Command(0) => Ok(()),
-        ended if told.map(exit_code) == Some(ended) => Ok(()),
+        ended if stop_signal.map(exit_code) == Some(ended) => Ok(()),
         ended => Err(CliError::Reported(ended)),
     }
 }
 
 /// Returns the current variables if they are valid and have changed.
-async fn differing(
+async fn changed_variables(
     args: &ExecArgs,
-    copy: &Cached,
+    cache: &Cached,
     ladder: &CachedLadder,
     variables: &Variables,
     output: &Output,
 ) -> Option<Variables> {
-    let next = match cached::read(copy, ladder, output).await {
+    let next = match cached::read(cache, ladder, output).await {
         Ok(state) => args.variables(&state),
         Err(error) => Err(error),
     };
     match next {
         Ok(next) => (next != *variables).then_some(next),
         Err(error) => {
-            output.remark(&format!("not restarting COMMAND: {error}"));
+            output.notice(&format!("not restarting COMMAND: {error}"));
             None
         }
     }

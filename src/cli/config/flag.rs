@@ -22,7 +22,7 @@ use crate::cli::global::Session;
 use crate::cli::input;
 use crate::cli::output::Output;
 use crate::cli::output::table::table;
-use crate::transfer::shown;
+use crate::transfer::display_key;
 
 /// Maximum size of a definition, in bytes.
 const DEFINITION_MAX_BYTES: u64 = 1 << 20;
@@ -167,17 +167,17 @@ fn as_node(text: &str) -> Node {
 }
 
 /// A map with a single entry.
-fn only(name: &str, node: Node) -> Node {
+fn single_entry_map(name: &str, node: Node) -> Node {
     Node::Map([(name.to_owned(), node)].into_iter().collect())
 }
 
 /// Parses a stored definition; `None` if it is not valid JSON.
-fn stored(text: &[u8]) -> Option<Node> {
+fn parse_stored(text: &[u8]) -> Option<Node> {
     parse(&text_of(text).ok()?, Form::Json).ok()
 }
 
 /// Formats a value on one line, restoring rounded numbers to their full precision from `source`.
-fn with_digits(value: &Value, source: Option<&Node>) -> String {
+fn format_full_precision(value: &Value, source: Option<&Node>) -> String {
     let text = value.to_string();
     match (parse(&text, Form::Json), source) {
         (Ok(mut node), Some(source)) => {
@@ -197,7 +197,7 @@ pub(in crate::cli) async fn run(command: FlagCommand, session: Session) -> Resul
     }
 }
 
-fn no_flag(name: &str) -> CliError {
+fn flag_not_found(name: &str) -> CliError {
     CliError::refused(
         Exit::NotFound,
         format!("no flag {name:?}"),
@@ -205,7 +205,7 @@ fn no_flag(name: &str) -> CliError {
     )
 }
 
-fn broken(name: &str, error: &FlagError) -> CliError {
+fn invalid_flag_error(name: &str, error: &FlagError) -> CliError {
     CliError::refused(
         Exit::Usage,
         format!("{name}: {error}"),
@@ -222,12 +222,12 @@ async fn set(args: SetArgs, session: Session) -> Result<(), CliError> {
         ));
     }
     let key = args.at.key(&args.name);
-    let there = client.get(key.clone()).await?.entry;
-    let (flag, source) = wanted(&args, there.as_ref())?;
+    let existing = client.get(key.clone()).await?.entry;
+    let (flag, source) = wanted(&args, existing.as_ref())?;
     flag.validate()
-        .map_err(|error| broken(&args.name, &error))?;
-    let text = with_digits(&json!(flag), source.as_ref());
-    let expect = there.map_or(Expect::Absent, |entry| Expect::Revision(entry.revision));
+        .map_err(|error| invalid_flag_error(&args.name, &error))?;
+    let text = format_full_precision(&json!(flag), source.as_ref());
+    let expect = existing.map_or(Expect::Absent, |entry| Expect::Revision(entry.revision));
     let set = client.compare_and_set(key, expect, text, WriteOptions::default());
     let written = match set.await? {
         CasOutcome::Done(written) => written,
@@ -246,32 +246,37 @@ async fn set(args: SetArgs, session: Session) -> Result<(), CliError> {
         output.object(object, &written.receipt)?;
     } else {
         output.line(written.revision)?;
-        output.remark_receipt(&written.receipt);
+        output.print_receipt(&written.receipt);
     }
     output.flush()
 }
 
 /// Builds the new flag, along with the document that holds its numbers at full precision.
-fn wanted(args: &SetArgs, there: Option<&Entry>) -> Result<(Flag, Option<Node>), CliError> {
+fn wanted(args: &SetArgs, existing: Option<&Entry>) -> Result<(Flag, Option<Node>), CliError> {
     if let Some(file) = &args.file {
         let text = input::read_file_or_stdin(file, DEFINITION_MAX_BYTES)?;
         let flag = Flag::parse(&text);
-        let flag = flag.map_err(|error| broken(&file.display().to_string(), &error))?;
-        return Ok((flag, stored(&text)));
+        let flag = flag.map_err(|error| invalid_flag_error(&file.display().to_string(), &error))?;
+        return Ok((flag, parse_stored(&text)));
     }
     let source = match &args.value {
-        Some(value) => Some(only("variants", only("value", as_node(value)))),
-        None => there.and_then(|entry| stored(&entry.value)),
+        Some(value) => Some(single_entry_map(
+            "variants",
+            single_entry_map("value", as_node(value)),
+        )),
+        None => existing.and_then(|entry| parse_stored(&entry.value)),
     };
-    let there = there.map(|entry| Flag::parse(&entry.value));
-    let there = there
+    let existing = existing.map(|entry| Flag::parse(&entry.value));
+    let existing = existing
         .transpose()
-        .map_err(|error| broken(&args.name, &error))?;
-    let mut flag = match (&args.value, args.percent, there) {
-        (Some(value), _, there) => of_value(as_value(value), there),
-        (None, Some(percent), there) => of_percent(percent, there)?,
-        (None, None, Some(there)) if args.enable || args.disable => there,
-        (None, None, None) if args.enable || args.disable => return Err(no_flag(&args.name)),
+        .map_err(|error| invalid_flag_error(&args.name, &error))?;
+    let mut flag = match (&args.value, args.percent, existing) {
+        (Some(value), _, existing) => constant_flag(as_value(value), existing),
+        (None, Some(percent), existing) => percentage_flag(percent, existing)?,
+        (None, None, Some(existing)) if args.enable || args.disable => existing,
+        (None, None, None) if args.enable || args.disable => {
+            return Err(flag_not_found(&args.name));
+        }
         (None, None, _) => {
             let hint = "give a VALUE, --file, --percent, --enable or --disable";
             return Err(CliError::usage("nothing to set", hint));
@@ -286,25 +291,25 @@ fn wanted(args: &SetArgs, there: Option<&Entry>) -> Result<(Flag, Option<Node>),
 }
 
 /// Builds a constant flag, keeping the existing description, salt and enabled state.
-fn of_value(value: Value, there: Option<Flag>) -> Flag {
+fn constant_flag(value: Value, existing: Option<Flag>) -> Flag {
     let mut flag = Flag::constant(value);
-    if let Some(there) = there {
-        (flag.enabled, flag.salt) = (there.enabled, there.salt);
-        flag.description = there.description;
+    if let Some(existing) = existing {
+        (flag.enabled, flag.salt) = (existing.enabled, existing.salt);
+        flag.description = existing.description;
     }
     flag
 }
 
-fn of_percent(percent: f64, there: Option<Flag>) -> Result<Flag, CliError> {
-    let mut flag = there.unwrap_or_else(|| Flag::constant(false.into()));
-    let named = |wanted: bool| {
+fn percentage_flag(percent: f64, existing: Option<Flag>) -> Result<Flag, CliError> {
+    let mut flag = existing.unwrap_or_else(|| Flag::constant(false.into()));
+    let variant_name = |wanted: bool| {
         let found = flag
             .variants
             .iter()
             .find(|(_, value)| **value == Value::Bool(wanted));
         found.map(|(name, _)| name.clone())
     };
-    let (Some(on), Some(off)) = (named(true), named(false)) else {
+    let (Some(on), Some(off)) = (variant_name(true), variant_name(false)) else {
         let hint = "for other variants, define a split and pass it with `-f FILE`";
         return Err(CliError::usage("--percent requires a boolean flag", hint));
     };
@@ -328,7 +333,7 @@ async fn evaluate(args: &GetArgs, client: &Client) -> Result<(Evaluation, Option
         evaluation.value = args.default.as_deref().map(as_value);
         return Ok((evaluation, args.default.as_deref().map(as_node)));
     }
-    let definition = entry.and_then(|entry| stored(&entry.value));
+    let definition = entry.and_then(|entry| parse_stored(&entry.value));
     let variants = definition.as_ref().and_then(Node::as_map);
     let variants = variants.and_then(|map| map.get("variants")?.as_map());
     let variant = evaluation.variant.as_deref();
@@ -355,10 +360,10 @@ fn as_json(name: &str, evaluation: &Evaluation) -> Map<String, Value> {
 async fn get(args: GetArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let (evaluation, written) = evaluate(&args, &client).await?;
-    let source = written.map(|written| only("value", written));
+    let source = written.map(|written| single_entry_map("value", written));
     if output.is_json() {
         let object = as_json(&args.name, &evaluation).into();
-        output.line(with_digits(&object, source.as_ref()))?;
+        output.line(format_full_precision(&object, source.as_ref()))?;
     } else if let Some(value) = &evaluation.value {
         match value {
             Value::String(text) => output.line(text)?,
@@ -366,24 +371,28 @@ async fn get(args: GetArgs, session: Session) -> Result<(), CliError> {
         }
     }
     output.flush()?;
-    ending(&args, &evaluation, &output)
+    check_evaluation(&args, &evaluation, &output)
 }
 
 /// Formats a value on one line as it was written. `source` is a map that contains it.
 fn value_line(value: &Value, source: Option<&Node>) -> String {
     let source = source.and_then(Node::as_map);
-    with_digits(value, source.and_then(|map| map.get("value")))
+    format_full_precision(value, source.and_then(|map| map.get("value")))
 }
 
 /// Determines the command's result. An evaluation error is fatal unless the caller gave a default.
-fn ending(args: &GetArgs, evaluation: &Evaluation, output: &Output) -> Result<(), CliError> {
+fn check_evaluation(
+    args: &GetArgs,
+    evaluation: &Evaluation,
+    output: &Output,
+) -> Result<(), CliError> {
     use quorate_client::flags::FlagErrorCode;
     match &evaluation.error {
         Some((code, problem)) if args.default.is_some() => {
-            output.remark(&format!("using the default: {code}: {problem}"));
+            output.notice(&format!("using the default: {code}: {problem}"));
             Ok(())
         }
-        Some((FlagErrorCode::FlagNotFound, _)) => Err(no_flag(&args.name)),
+        Some((FlagErrorCode::FlagNotFound, _)) => Err(flag_not_found(&args.name)),
         Some((code, problem)) => {
             let message = format!("{code}: {problem}");
             Err(CliError::refused(
@@ -393,7 +402,7 @@ fn ending(args: &GetArgs, evaluation: &Evaluation, output: &Output) -> Result<()
             ))
         }
         None if evaluation.value.is_none() => {
-            output.remark("the flag is disabled: applications use their own default");
+            output.notice("the flag is disabled: applications use their own default");
             Ok(())
         }
         None => Ok(()),
@@ -403,11 +412,11 @@ fn ending(args: &GetArgs, evaluation: &Evaluation, output: &Output) -> Result<()
 async fn explain(args: GetArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let (evaluation, written) = evaluate(&args, &client).await?;
-    let source = written.map(|written| only("value", written));
+    let source = written.map(|written| single_entry_map("value", written));
     if output.is_json() {
         let mut object = as_json(&args.name, &evaluation);
         object.insert("trace".to_owned(), json!(evaluation.trace));
-        output.line(with_digits(&object.into(), source.as_ref()))?;
+        output.line(format_full_precision(&object.into(), source.as_ref()))?;
     } else {
         for line in &evaluation.trace {
             output.line(line)?;
@@ -425,7 +434,7 @@ async fn explain(args: GetArgs, session: Session) -> Result<(), CliError> {
         ))?;
     }
     output.flush()?;
-    ending(&args, &evaluation, &output)
+    check_evaluation(&args, &evaluation, &output)
 }
 
 async fn list(args: ListArgs, session: Session) -> Result<(), CliError> {
@@ -434,7 +443,7 @@ async fn list(args: ListArgs, session: Session) -> Result<(), CliError> {
     let mut entries = Box::pin(client.scan_all(scan));
     let mut rows = Vec::new();
     while let Some(entry) = entries.try_next().await? {
-        let name = shown(&entry.key[args.at.prefix.len()..]);
+        let name = display_key(&entry.key[args.at.prefix.len()..]);
         let flag = Flag::parse(&entry.value);
         if output.is_json() {
             let mut object = Map::new();
@@ -444,15 +453,16 @@ async fn list(args: ListArgs, session: Session) -> Result<(), CliError> {
                 Err(error) => object.insert("problem".to_owned(), error.to_string().into()),
             };
             object.insert("revision".to_owned(), entry.revision.0.into());
-            let source = stored(&entry.value).map(|it| only("definition", it));
-            output.line(with_digits(&object.into(), source.as_ref()))?;
+            let source =
+                parse_stored(&entry.value).map(|node| single_entry_map("definition", node));
+            output.line(format_full_precision(&object.into(), source.as_ref()))?;
         } else {
             rows.push(row(name, flag));
         }
     }
     if !output.is_json() {
-        let heads = ["flag", "type", "on", "default", "rules", "what for"];
-        output.line(table(&heads, rows))?;
+        let headers = ["flag", "type", "on", "default", "rules", "what for"];
+        output.line(table(&headers, rows))?;
     }
     output.flush()
 }

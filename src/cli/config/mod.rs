@@ -74,7 +74,7 @@ impl BundleArgs {
     async fn plan(&self, config: &Config) -> Result<Plan, CliError> {
         let Bundle { keys, document } = self.read()?;
         let plan = config.plan(keys, self.prune).await?;
-        Ok(plan.with_document(document.map_or_else(Bytes::new, read::kept_document)))
+        Ok(plan.with_document(document.map_or_else(Bytes::new, read::encode_document)))
     }
 }
 

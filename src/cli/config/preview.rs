@@ -7,7 +7,7 @@ use super::super::error::CliError;
 use super::super::output::Output;
 use crate::cli::output::colour::Paint;
 use crate::config::{LineChange, line_changes};
-use crate::transfer::shown;
+use crate::transfer::display_key;
 use crate::value_json::put_bytes;
 
 /// Maximum diff lines shown per key. The remaining lines are only counted.
@@ -25,10 +25,10 @@ pub(super) fn print(output: &mut Output, plan: &Plan) -> Result<(), CliError> {
         }
         return Ok(());
     }
-    let paint = Paint::of(output);
+    let paint = Paint::for_output(output);
     let with_lines = plan.changes.len() <= KEYS_WITH_LINES_MAX;
     for (key, change) in &plan.changes {
-        let name = shown(key);
+        let name = display_key(key);
         match change {
             Change::Add { .. } => output.line(paint.added(format_args!("+ {name}")))?,
             Change::Replace { .. } => output.line(paint.changed(format_args!("~ {name}")))?,
@@ -67,15 +67,15 @@ fn print_lines(output: &mut Output, paint: Paint, change: &Change) -> Result<(),
     let changes = line_changes(&before, &after);
     if changes
         .iter()
-        .all(|one| matches!(one, LineChange::Same(_) | LineChange::Skipped(_)))
+        .all(|change| matches!(change, LineChange::Same(_) | LineChange::Skipped(_)))
     {
         return output.line(paint.faint("    only line endings differ"));
     }
     for change in changes.iter().take(LINES_SHOWN_MAX) {
         output.line(match change {
-            LineChange::Same(line) => paint.faint(format_args!("      {}", short(line))),
-            LineChange::Gone(line) => paint.removed(format_args!("    - {}", short(line))),
-            LineChange::New(line) => paint.added(format_args!("    + {}", short(line))),
+            LineChange::Same(line) => paint.faint(format_args!("      {}", sanitize_line(line))),
+            LineChange::Gone(line) => paint.removed(format_args!("    - {}", sanitize_line(line))),
+            LineChange::New(line) => paint.added(format_args!("    + {}", sanitize_line(line))),
             LineChange::Skipped(count) => paint.faint(format_args!("      … {count} line(s)")),
         })?;
     }
@@ -86,7 +86,7 @@ fn print_lines(output: &mut Output, paint: Paint, change: &Change) -> Result<(),
 }
 
 /// Truncates a line and replaces its control characters.
-fn short(line: &str) -> String {
+fn sanitize_line(line: &str) -> String {
     let visible = |c: char| {
         if c.is_control() && c != '\t' {
             '\u{fffd}'
@@ -108,12 +108,12 @@ fn short(line: &str) -> String {
 fn as_json(key: &[u8], change: &Change) -> Value {
     let mut object = Map::new();
     put_bytes(&mut object, "key", key);
-    let word = match change {
+    let kind = match change {
         Change::Add { .. } => "add",
         Change::Replace { .. } => "replace",
         Change::Remove { .. } => "remove",
     };
-    object.insert("change".to_owned(), word.into());
+    object.insert("change".to_owned(), kind.into());
     if let Some(before) = change.before() {
         put_bytes(&mut object, "before", before);
     }

@@ -18,8 +18,8 @@ use super::schema::prefix_of;
 use crate::cli::output::table::table;
 
 /// Maximum time to wait for a range's leader to enforce a quota, which normally takes moments.
-const IN_FORCE_MAX: Duration = Duration::from_secs(5);
-const IN_FORCE_POLL: Duration = Duration::from_millis(20);
+const ENFORCEMENT_TIMEOUT: Duration = Duration::from_secs(5);
+const ENFORCEMENT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Subcommands of `quorate config quota`.
 #[derive(Debug, Subcommand)]
@@ -55,7 +55,7 @@ pub(in crate::cli) struct SetArgs {
         long,
         value_name = "BYTES",
         required_unless_present = "max_keys",
-        value_parser = crate::cli::size::parse_from::<1>
+        value_parser = crate::cli::size::parse_at_least::<1>
     )]
     max_bytes: Option<u64>,
 }
@@ -88,7 +88,7 @@ pub(super) async fn run(command: QuotaCommand, session: Session) -> Result<(), C
 }
 
 /// Fetches quota usage as counted by the leaders of the keyspace's ranges.
-async fn uses(client: &Client) -> Result<Vec<PrefixUse>, CliError> {
+async fn usages(client: &Client) -> Result<Vec<PrefixUse>, CliError> {
     let ranges = client.admin().ranges(client.keyspace_name(), false).await?;
     Ok(ranges.into_iter().flat_map(|range| range.quotas).collect())
 }
@@ -104,18 +104,18 @@ async fn change(client: &Client, prefix: &str, quota: PrefixQuota) -> Result<(),
 }
 
 /// Waits until a quota is enforced or removed. Returns its usage if it is enforced.
-async fn in_force(
+async fn wait_until_enforced(
     client: &Client,
     prefix: &str,
     quota: Option<PrefixQuota>,
 ) -> Result<Option<PrefixUse>, CliError> {
-    let deadline = Instant::now() + IN_FORCE_MAX;
+    let deadline = Instant::now() + ENFORCEMENT_TIMEOUT;
     loop {
-        let uses = uses(client).await?;
-        let found = uses.into_iter().find(|one| one.prefix == prefix);
-        let limits = found.as_ref().map(|one| PrefixQuota {
-            max_keys: one.max_keys,
-            max_bytes: one.max_bytes,
+        let usages = usages(client).await?;
+        let found = usages.into_iter().find(|usage| usage.prefix == prefix);
+        let limits = found.as_ref().map(|usage| PrefixQuota {
+            max_keys: usage.max_keys,
+            max_bytes: usage.max_bytes,
         });
         if limits == quota {
             return Ok(found);
@@ -123,7 +123,7 @@ async fn in_force(
         if Instant::now() > deadline {
             return Ok(None);
         }
-        sleep(IN_FORCE_POLL).await;
+        sleep(ENFORCEMENT_POLL_INTERVAL).await;
     }
 }
 
@@ -134,10 +134,10 @@ async fn set(args: SetArgs, client: &Client, output: &mut Output) -> Result<(), 
         max_bytes: args.max_bytes.unwrap_or(0),
     };
     change(client, &prefix, quota).await?;
-    match in_force(client, &prefix, Some(quota)).await? {
-        Some(one) => print(output, &[one]),
+    match wait_until_enforced(client, &prefix, Some(quota)).await? {
+        Some(usage) => print(output, &[usage]),
         None => {
-            output.remark(
+            output.notice(
                 "the quota is saved but not enforced yet: its range has no leader tracking it",
             );
             Ok(())
@@ -146,40 +146,42 @@ async fn set(args: SetArgs, client: &Client, output: &mut Output) -> Result<(), 
 }
 
 async fn show(args: ShowArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
-    let wanted = args.prefix.as_ref().map(prefix_of).transpose()?;
-    let mut uses = uses(client).await?;
-    uses.retain(|one| wanted.as_ref().is_none_or(|wanted| one.prefix == *wanted));
-    match (&wanted, uses.is_empty()) {
-        (Some(wanted), true) => Err(no_quota(wanted)),
-        _ => print(output, &uses),
+    let filter = args.prefix.as_ref().map(prefix_of).transpose()?;
+    let mut usages = usages(client).await?;
+    usages.retain(|usage| filter.as_ref().is_none_or(|filter| usage.prefix == *filter));
+    match (&filter, usages.is_empty()) {
+        (Some(filter), true) => Err(no_quota(filter)),
+        _ => print(output, &usages),
     }
 }
 
-fn print(output: &mut Output, uses: &[PrefixUse]) -> Result<(), CliError> {
+fn print(output: &mut Output, usages: &[PrefixUse]) -> Result<(), CliError> {
     if output.is_json() {
-        return uses.iter().try_for_each(|one| output.json(&as_json(one)));
+        return usages
+            .iter()
+            .try_for_each(|usage| output.json(&as_json(usage)));
     }
-    let of = |now: u64, limit: u64| match limit {
-        0 => now.to_string(),
-        limit => format!("{now} of {limit}"),
+    let format_usage = |used: u64, limit: u64| match limit {
+        0 => used.to_string(),
+        limit => format!("{used} of {limit}"),
     };
-    let rows = uses.iter().map(|one| {
+    let rows = usages.iter().map(|usage| {
         [
-            String::from_utf8_lossy(&one.prefix).into_owned(),
-            of(one.keys, one.max_keys),
-            of(one.bytes, one.max_bytes),
+            String::from_utf8_lossy(&usage.prefix).into_owned(),
+            format_usage(usage.keys, usage.max_keys),
+            format_usage(usage.bytes, usage.max_bytes),
         ]
     });
     output.line(table(&["prefix", "keys", "bytes"], rows))
 }
 
-fn as_json(one: &PrefixUse) -> Value {
+fn as_json(usage: &PrefixUse) -> Value {
     json!({
-        "prefix": String::from_utf8_lossy(&one.prefix),
-        "keys": one.keys,
-        "bytes": one.bytes,
-        "max_keys": one.max_keys,
-        "max_bytes": one.max_bytes,
+        "prefix": String::from_utf8_lossy(&usage.prefix),
+        "keys": usage.keys,
+        "bytes": usage.bytes,
+        "max_keys": usage.max_keys,
+        "max_bytes": usage.max_bytes,
     })
 }
 
@@ -193,11 +195,15 @@ fn no_quota(prefix: &str) -> CliError {
 
 async fn remove(args: DropArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let prefix = prefix_of(&args.prefix)?;
-    if !uses(client).await?.iter().any(|one| one.prefix == prefix) {
+    if !usages(client)
+        .await?
+        .iter()
+        .any(|usage| usage.prefix == prefix)
+    {
         return Err(no_quota(&prefix));
     }
     change(client, &prefix, PrefixQuota::default()).await?;
-    in_force(client, &prefix, None).await?;
-    let done = format!("removed the quota for {prefix:?}");
-    output.either(done, &json!({"prefix": prefix}))
+    wait_until_enforced(client, &prefix, None).await?;
+    let message = format!("removed the quota for {prefix:?}");
+    output.text_or_json(message, &json!({"prefix": prefix}))
 }

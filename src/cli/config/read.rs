@@ -20,7 +20,7 @@ use super::super::output::{Output, write_file};
 use super::config;
 use crate::cli::output::table::table;
 use crate::config::{flatten, nest};
-use crate::transfer::{Target, shown};
+use crate::transfer::{Target, display_key};
 use crate::value_json::put_bytes;
 
 #[derive(Args, Debug)]
@@ -98,8 +98,8 @@ pub(super) async fn history(args: HistoryArgs, session: Session) -> Result<(), C
             output.json(&step_json(step))?;
         }
     } else {
-        let heads = ["step", "time", "author", "+", "~", "-", "what for"];
-        output.line(table(&heads, steps.iter().map(row)))?;
+        let headers = ["step", "time", "author", "+", "~", "-", "what for"];
+        output.line(table(&headers, steps.iter().map(row)))?;
     }
     output.flush()
 }
@@ -109,7 +109,7 @@ fn time(step: &StepInfo) -> String {
 }
 
 fn row(step: &StepInfo) -> [String; 7] {
-    let back = match (step.kind, step.restored) {
+    let rollback_note = match (step.kind, step.restored) {
         (StepKind::Apply, _) => String::new(),
         (StepKind::Rollback, Some(number)) => format!("[back to {number}] "),
         (StepKind::Rollback, None) => format!("[undoes {}] ", step.number - 1),
@@ -118,11 +118,11 @@ fn row(step: &StepInfo) -> [String; 7] {
     [
         step.number.to_string(),
         time(step),
-        shown(step.author.as_bytes()),
+        display_key(step.author.as_bytes()),
         step.added.to_string(),
         step.changed.to_string(),
         step.removed.to_string(),
-        format!("{back}{}", shown(first_line.as_bytes())),
+        format!("{rollback_note}{}", display_key(first_line.as_bytes())),
     ]
 }
 
@@ -151,7 +151,7 @@ async fn values(
     Ok(values.collect())
 }
 
-fn nothing(config: &Config) -> CliError {
+fn no_keys_error(config: &Config) -> CliError {
     CliError::refused(
         Exit::NotFound,
         format!("no keys under {:?}", config.prefix().as_str()),
@@ -164,7 +164,7 @@ pub(super) async fn show(args: ShowArgs, session: Session) -> Result<(), CliErro
     let config = config(&client, &args.prefix)?;
     let values = values(&config, args.step).await?;
     if values.is_empty() {
-        return Err(nothing(&config));
+        return Err(no_keys_error(&config));
     }
     if !args.layers.is_empty() {
         let values = values.into_iter().map(|(key, (value, _))| (key, value));
@@ -193,24 +193,24 @@ fn show_layers(
 ) -> Result<(), CliError> {
     let layers = split_layers(values, &args.layers);
     if let Some((layer, _)) = layers.iter().find(|(_, values)| values.is_empty()) {
-        output.remark(&format!("the layer {layer:?} has no keys"));
+        output.notice(&format!("the layer {layer:?} has no keys"));
     }
-    for (key, one) in &explain_layers(layers) {
+    for (key, explained) in &explain_layers(layers) {
         if output.is_json() {
-            let mut object = layered(&one.wins);
+            let mut object = layered_value_json(&explained.wins);
             put_bytes(&mut object, "key", key);
             if args.explain {
-                let hidden: Vec<_> = one.hidden.iter().map(layered).collect();
+                let hidden: Vec<_> = explained.hidden.iter().map(layered_value_json).collect();
                 object.insert("hidden".to_owned(), json!(hidden));
             }
             output.json(&object.into())?;
             continue;
         }
-        print_value(&mut output, key, &one.wins.value)?;
+        print_value(&mut output, key, &explained.wins.value)?;
         if args.explain {
-            output.line(format_args!("    from {}", one.wins.layer))?;
-            for hidden in &one.hidden {
-                let value = shown(&hidden.value);
+            output.line(format_args!("    from {}", explained.wins.layer))?;
+            for hidden in &explained.hidden {
+                let value = display_key(&hidden.value);
                 output.line(format_args!("    hides {} = {value}", hidden.layer))?;
             }
         }
@@ -218,7 +218,7 @@ fn show_layers(
     output.flush()
 }
 
-fn layered(value: &LayeredValue) -> Map<String, serde_json::Value> {
+fn layered_value_json(value: &LayeredValue) -> Map<String, serde_json::Value> {
     let mut object = Map::new();
     put_bytes(&mut object, "value", &value.value);
     object.insert("layer".to_owned(), json!(value.layer));
@@ -226,7 +226,7 @@ fn layered(value: &LayeredValue) -> Map<String, serde_json::Value> {
 }
 
 fn print_value(output: &mut Output, key: &[u8], value: &[u8]) -> Result<(), CliError> {
-    let key = shown(key);
+    let key = display_key(key);
     match std::str::from_utf8(value) {
         Ok(text) if text.trim_end_matches('\n').contains('\n') => {
             output.line(format_args!("{key}:"))?;
@@ -243,31 +243,31 @@ pub(super) async fn export(args: ExportArgs, session: Session) -> Result<(), Cli
     let config = config(&client, &args.prefix)?;
     let values = values(&config, args.step).await?;
     if values.is_empty() {
-        return Err(nothing(&config));
+        return Err(no_keys_error(&config));
     }
     match Form::of_name(args.path.as_os_str().as_encoded_bytes()) {
         Some(form) => {
             let source = source(&config, args.step).await?;
             export_document(&args.path, form, &values, source)?;
         }
-        None => export_folder(&args.path, &values)?,
+        None => export_dir(&args.path, &values)?,
     }
     let (keys, path) = (values.len(), args.path.display().to_string());
-    let done = format!("{keys} key(s) to {path}");
-    output.either(done, &json!({"keys": keys, "path": path}))?;
+    let message = format!("{keys} key(s) to {path}");
+    output.text_or_json(message, &json!({"keys": keys, "path": path}))?;
     output.flush()
 }
 
-fn export_folder(
-    path: &Path,
-    values: &BTreeMap<Bytes, (Bytes, Option<u64>)>,
-) -> Result<(), CliError> {
+fn export_dir(path: &Path, values: &BTreeMap<Bytes, (Bytes, Option<u64>)>) -> Result<(), CliError> {
     let mut target = Target::create(path, b"")?;
     for (key, (value, _)) in values {
-        if let Err(unfit) = target.put(key, value)? {
+        if let Err(reason) = target.put(key, value)? {
             return Err(CliError::refused(
                 Exit::Failed,
-                format!("cannot export key {:?} as a file: {unfit}", shown(key)),
+                format!(
+                    "cannot export key {:?} as a file: {reason}",
+                    display_key(key)
+                ),
                 "`quorate export PREFIX --to FILE.jsonl` supports all keys",
             ));
         }
@@ -276,7 +276,7 @@ fn export_folder(
 }
 
 /// Encodes a source document for storage with its step: a line with the format name, then the text.
-pub(super) fn kept_document((form, text): (Form, String)) -> Bytes {
+pub(super) fn encode_document((form, text): (Form, String)) -> Bytes {
     Bytes::from(format!("{}\n{text}", form.name()))
 }
 
@@ -287,14 +287,14 @@ async fn source(
 ) -> Result<Option<(Form, String, Node)>, CliError> {
     let steps = config.steps(usize::from(step.is_none())).await?;
     let mut steps = steps.iter();
-    let Some(step) = steps.find(|one| step.is_none_or(|number| one.number == number)) else {
+    let Some(step) = steps.find(|info| step.is_none_or(|number| info.number == number)) else {
         return Ok(None);
     };
-    let Some(kept) = config.document(step).await? else {
+    let Some(stored) = config.document(step).await? else {
         return Ok(None);
     };
-    let kept = String::from_utf8_lossy(&kept);
-    Ok(kept.split_once('\n').and_then(|(name, text)| {
+    let stored = String::from_utf8_lossy(&stored);
+    Ok(stored.split_once('\n').and_then(|(name, text)| {
         let mut forms = [Form::Yaml, Form::Toml, Form::Json].into_iter();
         let form = forms.find(|form| form.name() == name)?;
         let document = parse(text, form).ok()?;
@@ -308,13 +308,13 @@ fn export_document(
     values: &BTreeMap<Bytes, (Bytes, Option<u64>)>,
     source: Option<(Form, String, Node)>,
 ) -> Result<(), CliError> {
-    if let Some((same, text, document)) = &source
-        && *same == form
+    if let Some((source_form, text, document)) = &source
+        && *source_form == form
         && let Ok(keys) = flatten(document)
         && keys.len() == values.len()
         && keys.iter().all(|(key, value)| {
-            let there = values.get(key.as_bytes());
-            there.is_some_and(|(there, _)| there == value)
+            let current = values.get(key.as_bytes());
+            current.is_some_and(|(current, _)| current == value)
         })
     {
         return write_file(path, text.as_bytes());

@@ -13,18 +13,18 @@ use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::global::Session;
 use crate::cli::input;
-use crate::cli::job::{Care, Job, Left};
+use crate::cli::job::{Job, JobOptions, Leftovers};
 use crate::cli::output::{Output, write_file};
-use crate::cli::signal::{PassedSignals, asks_to_end};
+use crate::cli::signal::{ForwardedSignals, is_termination};
 use crate::config::render;
 
 /// Maximum size of a template, in bytes.
 const TEMPLATE_MAX_BYTES: u64 = 4 << 20;
 /// The --on-change command exits with this process, but servers that it starts keep running.
-const CARE: Care = Care {
-    left: Left::Stays,
+const JOB_OPTIONS: JobOptions = JobOptions {
+    leftovers: Leftovers::Keep,
     grace: Duration::from_secs(10),
-    silence: None,
+    heartbeat_timeout: None,
 };
 
 #[derive(Args, Debug)]
@@ -57,42 +57,42 @@ pub(in crate::cli) struct RenderArgs {
 pub(in crate::cli) async fn run(args: RenderArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let ladder = args.cached.ladder()?;
-    let mut copy = args.cached.open(&client, &args.prefix).await?;
+    let mut cache = args.cached.open(&client, &args.prefix).await?;
     let Some(command) = &args.on_change else {
-        let replaced = fill(&args, &copy, &ladder, &output).await?;
-        return tell(&mut output, &args.out, replaced);
+        let replaced = render_to_file(&args, &cache, &ladder, &output).await?;
+        return print_result(&mut output, &args.out, replaced);
     };
-    let mut signals = PassedSignals::for_command()?;
-    copy.follow();
-    let mut changes = copy.changes();
+    let mut signals = ForwardedSignals::for_command()?;
+    cache.follow();
+    let mut changes = cache.changes();
     // The first render must succeed, since there is no earlier result to keep.
-    let mut filled = fill(&args, &copy, &ladder, &output).await;
-    tell(&mut output, &args.out, *filled.as_ref().unwrap_or(&false))?;
-    if filled.is_err() {
-        return filled.map(drop);
+    let mut rendered = render_to_file(&args, &cache, &ladder, &output).await;
+    print_result(&mut output, &args.out, *rendered.as_ref().unwrap_or(&false))?;
+    if rendered.is_err() {
+        return rendered.map(drop);
     }
     loop {
-        match filled {
+        match rendered {
             Ok(true) => {
                 if run_command(command, &mut signals, &output).await? {
                     return Ok(());
                 }
             }
             Ok(false) => {}
-            Err(error) => output.remark(&format!("{} is unchanged: {error}", args.out.display())),
+            Err(error) => output.notice(&format!("{} is unchanged: {error}", args.out.display())),
         }
         tokio::select! {
             _ = changes.changed() => {}
-            signal = signals.next() => if asks_to_end(signal) { return Ok(()) },
+            signal = signals.next() => if is_termination(signal) { return Ok(()) },
         }
-        filled = fill(&args, &copy, &ladder, &output).await;
+        rendered = render_to_file(&args, &cache, &ladder, &output).await;
     }
 }
 
 /// Renders the template. Returns whether the file was replaced.
-async fn fill(
+async fn render_to_file(
     args: &RenderArgs,
-    copy: &Cached,
+    cache: &Cached,
     ladder: &CachedLadder,
     output: &Output,
 ) -> Result<bool, CliError> {
@@ -100,7 +100,7 @@ async fn fill(
     let name = args.template.display().to_string();
     let template =
         into_text(template).map_err(|error| CliError::usage(format!("{name}: {error}"), ""))?;
-    let state = cached::read(copy, ladder, output).await?;
+    let state = cached::read(cache, ladder, output).await?;
     let values = state.entries.into_iter();
     let values = values.map(|(key, entry)| (key, entry.value)).collect();
     let text = render(&name, &template, values).map_err(|error| {
@@ -115,7 +115,7 @@ async fn fill(
     Ok(true)
 }
 
-fn tell(output: &mut Output, out: &Path, replaced: bool) -> Result<(), CliError> {
+fn print_result(output: &mut Output, out: &Path, replaced: bool) -> Result<(), CliError> {
     let path = out.display();
     match (output.is_json(), replaced) {
         (true, _) => {
@@ -132,26 +132,26 @@ fn tell(output: &mut Output, out: &Path, replaced: bool) -> Result<(), CliError>
 /// Returns whether this process received a termination signal, which is also forwarded.
 async fn run_command(
     command: &OsString,
-    signals: &mut PassedSignals,
+    signals: &mut ForwardedSignals,
     output: &Output,
 ) -> Result<bool, CliError> {
     let shell = ["sh".into(), "-c".into(), command.clone()];
-    let mut job = Job::start(&shell, CARE, |_| ())?;
-    let mut told_to_end = false;
+    let mut job = Job::start(&shell, JOB_OPTIONS, |_| ())?;
+    let mut stop_requested = false;
     let ended = loop {
         tokio::select! {
-            ended = job.ended() => break ended?,
+            ended = job.wait() => break ended?,
             signal = signals.next() => {
-                job.pass_on(signal);
-                if asks_to_end(signal) {
-                    told_to_end = true;
-                    job.kill_in_time();
+                job.forward_signal(signal);
+                if is_termination(signal) {
+                    stop_requested = true;
+                    job.kill_after_grace();
                 }
             }
         }
     };
-    if ended != Exit::Command(0) && !told_to_end {
-        output.remark(&format!("the command failed: exit code {}", ended.code()));
+    if ended != Exit::Command(0) && !stop_requested {
+        output.notice(&format!("the command failed: exit code {}", ended.code()));
     }
-    Ok(told_to_end)
+    Ok(stop_requested)
 }

@@ -86,7 +86,7 @@ async fn schemas(client: &Client) -> Result<Vec<(String, String)>, CliError> {
         CliError::refused(Exit::NotFound, format!("no keyspace `{name}`"), hint)
     })?;
     let schemas = keyspace.options.unwrap_or_default().schemas.into_iter();
-    Ok(schemas.map(|it| (it.prefix, it.schema)).collect())
+    Ok(schemas.map(|entry| (entry.prefix, entry.schema)).collect())
 }
 
 async fn change(client: &Client, prefix: String, schema: String) -> Result<(), CliError> {
@@ -104,10 +104,11 @@ async fn set(args: SetArgs, session: Session) -> Result<(), CliError> {
     let prefix = prefix_of(&args.prefix)?;
     let text = input::read_file_or_stdin(&args.file, SCHEMA_MAX_BYTES as u64)?;
     let name = args.file.display();
-    let no_json = |error: String| CliError::usage(format!("{name} is not valid JSON: {error}"), "");
+    let invalid_json =
+        |error: String| CliError::usage(format!("{name} is not valid JSON: {error}"), "");
     // Parse locally to report syntax errors with line and column. The cluster validates the schema itself.
-    let text = text_of(&text).map_err(|error| no_json(error.to_string()))?;
-    let schema = parse(&text, Form::Json).map_err(|error| no_json(error.to_string()))?;
+    let text = text_of(&text).map_err(|error| invalid_json(error.to_string()))?;
+    let schema = parse(&text, Form::Json).map_err(|error| invalid_json(error.to_string()))?;
     let schema = line(&schema);
     change(&client, prefix.clone(), schema.clone()).await?;
     if output.is_json() {
@@ -122,11 +123,11 @@ async fn set(args: SetArgs, session: Session) -> Result<(), CliError> {
 
 async fn show(args: ShowArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
-    let wanted = args.prefix.as_ref().map(prefix_of).transpose()?;
+    let filter = args.prefix.as_ref().map(prefix_of).transpose()?;
     let mut schemas = schemas(&client).await?;
-    schemas.retain(|(prefix, _)| wanted.as_ref().is_none_or(|wanted| wanted == prefix));
-    if let (Some(wanted), true) = (&wanted, schemas.is_empty()) {
-        return Err(no_schema(wanted));
+    schemas.retain(|(prefix, _)| filter.as_ref().is_none_or(|filter| filter == prefix));
+    if let (Some(filter), true) = (&filter, schemas.is_empty()) {
+        return Err(no_schema(filter));
     }
     for (prefix, schema) in schemas {
         let document = parse(&schema, Form::Json).unwrap_or_else(|_| Node::text(schema));
@@ -156,8 +157,8 @@ fn no_schema(prefix: &str) -> CliError {
 async fn remove(args: DropArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let prefix = prefix_of(&args.prefix)?;
-    let there = schemas(&client).await?;
-    if !there.iter().any(|(known, _)| *known == prefix) {
+    let existing = schemas(&client).await?;
+    if !existing.iter().any(|(known, _)| *known == prefix) {
         return Err(no_schema(&prefix));
     }
     change(&client, prefix.clone(), String::new()).await?;

@@ -49,7 +49,7 @@ pub(in crate::cli) struct ApplyArgs {
     #[command(flatten)]
     bundle: BundleArgs,
     #[command(flatten)]
-    signed: SignedArgs,
+    signed: StepArgs,
 }
 
 #[derive(Args, Debug)]
@@ -70,12 +70,12 @@ pub(in crate::cli) struct RollbackArgs {
     #[arg(long, requires = "step")]
     prune: bool,
     #[command(flatten)]
-    signed: SignedArgs,
+    signed: StepArgs,
 }
 
 /// Options shared by the commands that create a step.
 #[derive(Args, Debug)]
-struct SignedArgs {
+struct StepArgs {
     /// Author to record for the step
     #[arg(long, env = "USER", default_value = "unknown", hide_env_values = true)]
     author: String,
@@ -114,32 +114,32 @@ pub(super) async fn apply(args: ApplyArgs, session: Session) -> Result<(), CliEr
     let Session { client, mut output } = session;
     let config = config(&client, &args.bundle.prefix)?.keep_history(args.signed.keep_history);
     let plan = args.bundle.plan(&config).await?;
-    if !agreed(&mut output, &plan, &args.signed)? {
+    if !confirm_plan(&mut output, &plan, &args.signed)? {
         return Ok(());
     }
-    let SignedArgs {
+    let StepArgs {
         author, message, ..
     } = &args.signed;
-    let made = config.apply(&plan, author, message).await?;
-    print_step(&mut output, &plan, &made)
+    let applied = config.apply(&plan, author, message).await?;
+    print_step(&mut output, &plan, &applied)
 }
 
 pub(super) async fn roll_back(args: RollbackArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let config = config(&client, &args.prefix)?.keep_history(args.signed.keep_history);
     let plan = config.plan_back(args.step, args.prune).await?;
-    if !agreed(&mut output, &plan, &args.signed)? {
+    if !confirm_plan(&mut output, &plan, &args.signed)? {
         return Ok(());
     }
-    let SignedArgs {
+    let StepArgs {
         author, message, ..
     } = &args.signed;
-    let made = config.roll_back(&plan, args.step, author, message).await?;
-    print_step(&mut output, &plan, &made)
+    let applied = config.roll_back(&plan, args.step, author, message).await?;
+    print_step(&mut output, &plan, &applied)
 }
 
 /// Shows the plan and returns whether to apply it.
-fn agreed(output: &mut Output, plan: &Plan, signed: &SignedArgs) -> Result<bool, CliError> {
+fn confirm_plan(output: &mut Output, plan: &Plan, signed: &StepArgs) -> Result<bool, CliError> {
     // JSON output is a single object with the result. `config diff` provides the differences.
     if !output.is_json() || signed.dry_run {
         preview::print(output, plan)?;
@@ -157,7 +157,7 @@ fn agreed(output: &mut Output, plan: &Plan, signed: &SignedArgs) -> Result<bool,
         output.flush()?;
         return Ok(false);
     }
-    signed.confirm.agreed(output, "Apply these changes?")
+    signed.confirm.confirm(output, "Apply these changes?")
 }
 
 fn counts(plan: &Plan) -> Map<String, Value> {
@@ -172,16 +172,19 @@ fn counts(plan: &Plan) -> Map<String, Value> {
     }
 }
 
-fn print_step(output: &mut Output, plan: &Plan, made: &Stepped) -> Result<(), CliError> {
+fn print_step(output: &mut Output, plan: &Plan, applied: &Stepped) -> Result<(), CliError> {
     if output.is_json() {
         let mut object = counts(plan);
-        object.insert("step".to_owned(), made.step.number.into());
-        object.insert("revision".to_owned(), made.revision.0.into());
-        output.object(object, &made.receipt)?;
+        object.insert("step".to_owned(), applied.step.number.into());
+        object.insert("revision".to_owned(), applied.revision.0.into());
+        output.object(object, &applied.receipt)?;
     } else {
-        let StepInfo { number, .. } = made.step;
-        output.line(format_args!("step {number} at revision {}", made.revision))?;
-        output.remark_receipt(&made.receipt);
+        let StepInfo { number, .. } = applied.step;
+        output.line(format_args!(
+            "step {number} at revision {}",
+            applied.revision
+        ))?;
+        output.print_receipt(&applied.receipt);
     }
     output.flush()
 }

@@ -17,7 +17,7 @@ use crate::cli::global::Session;
 use crate::cli::input;
 use crate::cli::output::Output;
 use crate::cli::output::json;
-use crate::transfer::shown;
+use crate::transfer::display_key;
 use crate::value_json::put_bytes;
 
 #[derive(Args, Debug)]
@@ -89,18 +89,18 @@ pub(in crate::cli) async fn run(args: CasArgs, session: Session) -> Result<(), C
         .await?;
     match outcome {
         CasOutcome::Done(written) => {
-            args.level.remember(&written.receipt)?;
-            print_done(&mut output, &key, &written)
+            args.level.save_token(&written.receipt)?;
+            print_success(&mut output, &key, &written)
         }
         CasOutcome::Refused { current, receipt } => {
-            args.level.remember(&receipt)?;
-            print_refused(&mut output, &key, current.as_ref(), &receipt)?;
-            Err(refused(&key, current.as_ref()))
+            args.level.save_token(&receipt)?;
+            print_mismatch(&mut output, &key, current.as_ref(), &receipt)?;
+            Err(mismatch_error(&key, current.as_ref()))
         }
     }
 }
 
-fn print_done(output: &mut Output, key: &[u8], written: &Written) -> Result<(), CliError> {
+fn print_success(output: &mut Output, key: &[u8], written: &Written) -> Result<(), CliError> {
     if !output.is_json() {
         return put::print(output, key, written);
     }
@@ -112,34 +112,34 @@ fn print_done(output: &mut Output, key: &[u8], written: &Written) -> Result<(), 
     output.flush()
 }
 
-fn print_refused(
+fn print_mismatch(
     output: &mut Output,
     key: &[u8],
     current: Option<&Entry>,
     receipt: &Receipt,
 ) -> Result<(), CliError> {
     if !output.is_json() {
-        output.remark_receipt(receipt);
+        output.print_receipt(receipt);
         return Ok(());
     }
     let mut object = Map::new();
     put_bytes(&mut object, "key", key);
     object.insert("succeeded".to_owned(), json!(false));
-    let there = current.map_or(Value::Null, |entry| json::entry(entry, false).into());
-    object.insert("current".to_owned(), there);
+    let current_json = current.map_or(Value::Null, |entry| json::entry(entry, false).into());
+    object.insert("current".to_owned(), current_json);
     output.object(object, receipt)?;
     output.flush()
 }
 
-fn refused(key: &[u8], current: Option<&Entry>) -> CliError {
-    let key = shown(key);
-    let there = match current {
+fn mismatch_error(key: &[u8], current: Option<&Entry>) -> CliError {
+    let key = display_key(key);
+    let detail = match current {
         Some(entry) => format!("it has revision {}", entry.revision.0),
         None => "it does not exist".to_owned(),
     };
     CliError::refused(
         Exit::Condition,
-        format!("key {key:?} is not as expected: {there}"),
+        format!("key {key:?} is not as expected: {detail}"),
         "read the key again and retry based on its current state",
     )
 }

@@ -18,7 +18,7 @@ use crate::cli::input;
 /// Maximum size of a session token file, in bytes.
 pub(in crate::cli) const TOKEN_MAX_BYTES: u64 = 1 << 20;
 /// The token of a new session, with no reads or writes yet.
-pub(in crate::cli) const SESSION_BEGIN: &[u8] = &[0];
+pub(in crate::cli) const EMPTY_SESSION_TOKEN: &[u8] = &[0];
 
 /// Default for commands that need an eventual level. A quorum read overlaps every quorum write.
 const EVENTUAL_LEVEL: Level = Level::Eventual {
@@ -46,7 +46,7 @@ pub(in crate::cli) struct LevelArgs {
 impl LevelArgs {
     pub(in crate::cli) fn read(&self) -> Result<ReadOptions, CliError> {
         for rung in self.rungs() {
-            rung.read().map_err(refused)?;
+            rung.read().map_err(level_error)?;
         }
         Ok(ReadOptions {
             ladder: self.level.clone(),
@@ -58,7 +58,7 @@ impl LevelArgs {
 
     pub(in crate::cli) fn write(&self) -> Result<WriteOptions, CliError> {
         for rung in self.rungs() {
-            rung.write().map_err(refused)?;
+            rung.write().map_err(level_error)?;
         }
         Ok(WriteOptions {
             ladder: self.level.clone(),
@@ -111,17 +111,17 @@ impl LevelArgs {
         match input::read_file(path, TOKEN_MAX_BYTES) {
             Ok(token) => Ok(Bytes::from(token)),
             Err(CliError::File { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
-                Ok(Bytes::from_static(SESSION_BEGIN))
+                Ok(Bytes::from_static(EMPTY_SESSION_TOKEN))
             }
             Err(error) => Err(error),
         }
     }
 
     /// Saves the updated session token, if a token file was given.
-    pub(in crate::cli) fn remember(&self, receipt: &Receipt) -> Result<(), CliError> {
+    pub(in crate::cli) fn save_token(&self, receipt: &Receipt) -> Result<(), CliError> {
         match &self.token {
             Some(path) if !receipt.session_token.is_empty() => {
-                keep_seen(path, &receipt.session_token)
+                save_state_file(path, &receipt.session_token)
             }
             _ => Ok(()),
         }
@@ -133,15 +133,15 @@ impl LevelArgs {
 /// # Errors
 ///
 /// [`Exit::Failed`] for any file error, because the request has already succeeded.
-pub(in crate::cli) fn keep_seen(path: &Path, seen: &[u8]) -> Result<(), CliError> {
-    atomic_file::replace(path, seen, None).map_err(|error| {
+pub(in crate::cli) fn save_state_file(path: &Path, state: &[u8]) -> Result<(), CliError> {
+    atomic_file::replace(path, state, None).map_err(|error| {
         let message = format!("cannot write {}: {error}", path.display());
         let hint = "the request itself succeeded, but its token or context was not saved";
         CliError::refused(Exit::Failed, message, hint)
     })
 }
 
-fn refused(error: quorate_types::LevelError) -> CliError {
+fn level_error(error: quorate_types::LevelError) -> CliError {
     CliError::usage(error.to_string(), "")
 }
 
@@ -162,9 +162,9 @@ mod tests {
     }
 
     #[test]
-    fn a_done_request_is_not_said_to_be_not_found() {
-        let folder = tempfile::tempdir().unwrap();
-        let error = keep_seen(&folder.path().join("none/session"), b"seen").unwrap_err();
+    fn token_save_failure_does_not_exit_with_not_found() {
+        let dir = tempfile::tempdir().unwrap();
+        let error = save_state_file(&dir.path().join("none/session"), b"seen").unwrap_err();
         assert_eq!(error.exit(), Exit::Failed);
         assert!(error.hint().unwrap().contains("itself succeeded"));
     }
@@ -186,12 +186,12 @@ mod tests {
     }
 
     #[test]
-    fn a_session_without_a_token_begins_with_one_that_has_seen_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("token");
+    fn missing_token_file_starts_an_empty_session() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("token");
         let mut session = args("session");
         session.token = Some(path.clone());
-        assert_eq!(session.read().unwrap().token, SESSION_BEGIN);
+        assert_eq!(session.read().unwrap().token, EMPTY_SESSION_TOKEN);
         fs::write(&path, b"seen").unwrap();
         assert_eq!(session.read().unwrap().token, "seen");
     }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use clap::Args;
 use quorate_client::{ReadOptions, Receipt, WriteOptions};
 
-use super::consistency::{LevelArgs, keep_seen};
+use super::consistency::{LevelArgs, save_state_file};
 use crate::cli::error::CliError;
 use crate::cli::input;
 use crate::cli::output::Output;
@@ -67,17 +67,17 @@ impl KeyArgs {
     }
 
     /// Saves the updated session token and causal context.
-    pub(in crate::cli) fn remember(
+    pub(in crate::cli) fn save_state(
         &self,
         receipt: &Receipt,
         output: &Output,
     ) -> Result<(), CliError> {
-        self.level.remember(receipt)?;
+        self.level.save_token(receipt)?;
         match &self.context {
-            Some(path) if !receipt.context.is_empty() => keep_seen(path, &receipt.context),
+            Some(path) if !receipt.context.is_empty() => save_state_file(path, &receipt.context),
             Some(path) => {
                 // An empty file would mean "nothing was seen" and make the next put a sibling.
-                output.remark(&format!(
+                output.notice(&format!(
                     "no context for {}: only eventual levels return one",
                     path.display()
                 ));
@@ -95,9 +95,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_file_is_no_context_and_an_empty_one_is_an_empty_one() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("context");
+    fn missing_and_empty_context_files_differ() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("context");
         let mut args = KeyArgs::default();
         assert_eq!(args.write().unwrap().context, None);
         args.context = Some(path.clone());

@@ -8,7 +8,7 @@ use clap::Args;
 use quorate_client::{Client, Receipt};
 use serde_json::json;
 
-use super::consistency::{TOKEN_MAX_BYTES, keep_seen};
+use super::consistency::{TOKEN_MAX_BYTES, save_state_file};
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
 use crate::cli::input;
@@ -50,7 +50,7 @@ pub(in crate::cli) async fn run(args: AwaitArgs, session: Session) -> Result<(),
     let receipt = match (&args.token, &args.context, &args.key) {
         (Some(path), _, _) => {
             let receipt = client.await_converged(read(path)?, None).await?;
-            keep_seen(path, &receipt.session_token)?;
+            save_state_file(path, &receipt.session_token)?;
             receipt
         }
         (None, Some(path), Some(key)) => {
@@ -74,7 +74,7 @@ pub(in crate::cli) async fn wait(client: &Client, token: &Bytes) -> Result<Recei
 
 fn print(output: &mut Output, receipt: &Receipt) -> Result<(), CliError> {
     let nodes: Vec<u64> = receipt.replicas.iter().map(|node| node.0).collect();
-    output.either(
+    output.text_or_json(
         format_args!("on nodes {nodes:?}"),
         &json!({ "replicas": nodes }),
     )?;

@@ -41,7 +41,7 @@ pub(in crate::cli) struct DeleteArgs {
     #[command(flatten)]
     fence: FenceArgs,
     #[command(flatten)]
-    plane: KeyArgs,
+    consistency: KeyArgs,
 }
 
 pub(in crate::cli) async fn run(args: DeleteArgs, session: Session) -> Result<(), CliError> {
@@ -52,7 +52,7 @@ pub(in crate::cli) async fn run(args: DeleteArgs, session: Session) -> Result<()
             "delete them one by one, or use `quorate txn`",
         ));
     }
-    if args.plane.has_context() && (args.keys.len() > 1 || args.prefix.is_some()) {
+    if args.consistency.has_context() && (args.keys.len() > 1 || args.prefix.is_some()) {
         return Err(CliError::usage(
             "--context requires one key: a context belongs to a single key",
             "delete them one by one",
@@ -76,16 +76,20 @@ async fn delete_fenced(
     client: &Client,
     output: &mut Output,
 ) -> Result<(), CliError> {
-    let ([key], None, false) = (&args.keys[..], args.revision, args.plane.has_context()) else {
+    let ([key], None, false) = (
+        &args.keys[..],
+        args.revision,
+        args.consistency.has_context(),
+    ) else {
         return Err(CliError::usage(
             "--lock requires one key and conflicts with --revision, --prefix and --context",
             "use `quorate txn` to compare several keys",
         ));
     };
     let key = input::argument(key);
-    let fenced = client.delete_fenced(fence, key.clone(), args.plane.write()?);
-    let done = lock::done(fence, fenced.await?)?;
-    args.plane.remember(&done.receipt, output)?;
+    let fenced = client.delete_fenced(fence, key.clone(), args.consistency.write()?);
+    let done = lock::check_fenced(fence, fenced.await?)?;
+    args.consistency.save_state(&done.receipt, output)?;
     super::put::print(output, &key, &done)
 }
 
@@ -99,22 +103,22 @@ async fn delete_keys(
         let key = input::argument(key);
         let options = WriteOptions {
             if_revision: args.revision.map(Revision),
-            ..args.plane.write()?
+            ..args.consistency.write()?
         };
         let deleted = client.delete_with(key.clone(), options).await?;
-        args.plane.remember(&deleted.receipt, output)?;
+        args.consistency.save_state(&deleted.receipt, output)?;
         total += deleted.deleted;
         if output.is_json() {
             let mut object = Map::new();
             put_bytes(&mut object, "key", &key);
             object.insert("deleted".to_owned(), json!(deleted.deleted));
-            json::put_name(&mut object, deleted.revision, &deleted.dot);
+            json::put_write_id(&mut object, deleted.revision, &deleted.dot);
             output.object(object, &deleted.receipt)?;
         } else {
             if !deleted.dot.is_empty() {
                 output.line(&deleted.dot)?;
             }
-            output.remark_receipt(&deleted.receipt);
+            output.print_receipt(&deleted.receipt);
         }
     }
     if output.is_json() {
@@ -131,13 +135,13 @@ async fn delete_prefix(
 ) -> Result<(), CliError> {
     let prefix = input::argument(&prefix);
     let question = "Delete every key of the keyspace?";
-    if prefix.is_empty() && !args.confirm.agreed(output, question)? {
+    if prefix.is_empty() && !args.confirm.confirm(output, question)? {
         return Ok(());
     }
-    let mut steps = client.delete_prefix(prefix.clone(), args.plane.write()?);
+    let mut steps = client.delete_prefix(prefix.clone(), args.consistency.write()?);
     let progress = super::transfer::Spinner::show("deleted");
     while let Some(step) = steps.step().await? {
-        args.plane.remember(&step.receipt, output)?;
+        args.consistency.save_state(&step.receipt, output)?;
         progress.set(steps.deleted());
     }
     drop(progress);

@@ -20,7 +20,7 @@ use crate::cli::error::CliError;
 use crate::cli::input;
 
 const BEGIN: &str = "<<<<<<<";
-const BETWEEN: &str = "=======";
+const SEPARATOR: &str = "=======";
 const END: &str = ">>>>>>>";
 /// Used if neither `$VISUAL` nor `$EDITOR` is set.
 const EDITOR_DEFAULT: &str = "vi";
@@ -40,13 +40,13 @@ impl Drop for Draft {
 /// # Errors
 ///
 /// The editor fails, or markers are left in the file.
-pub(in crate::cli) fn merged(siblings: &[&Entry]) -> Result<Bytes, CliError> {
+pub(in crate::cli) fn merge_in_editor(siblings: &[&Entry]) -> Result<Bytes, CliError> {
     let path = std::env::temp_dir().join(format!("quorate-resolve-{}.txt", std::process::id()));
-    let draft = write(path, &conflict(siblings))?;
+    let draft = write(path, &format_conflict(siblings))?;
     edit(&draft.0)?;
     // Leave space for the markers in addition to the values.
     let edited = input::read_file(&draft.0, 2 * VALUE_MAX_BYTES_CAP as u64)?;
-    outcome(siblings, &edited)
+    parse_edited(siblings, &edited)
 }
 
 /// Creates the file with mode 0600, so that other local users cannot read the values.
@@ -62,9 +62,9 @@ fn write(path: PathBuf, text: &[u8]) -> Result<Draft, CliError> {
 }
 
 fn edit(path: &Path) -> Result<(), CliError> {
-    let named = |name| std::env::var_os(name).filter(|it| !it.is_empty());
-    let editor = named("VISUAL")
-        .or_else(|| named("EDITOR"))
+    let env_var = |name| std::env::var_os(name).filter(|item| !item.is_empty());
+    let editor = env_var("VISUAL")
+        .or_else(|| env_var("EDITOR"))
         .unwrap_or_else(|| OsString::from(EDITOR_DEFAULT));
     // Run through a shell, because the variable may contain arguments.
     let mut script = editor.clone();
@@ -85,10 +85,10 @@ fn edit(path: &Path) -> Result<(), CliError> {
     }
 }
 
-fn conflict(siblings: &[&Entry]) -> Vec<u8> {
+fn format_conflict(siblings: &[&Entry]) -> Vec<u8> {
     let mut text = Vec::new();
     for (index, sibling) in siblings.iter().enumerate() {
-        let marker = if index == 0 { BEGIN } else { BETWEEN };
+        let marker = if index == 0 { BEGIN } else { SEPARATOR };
         let number = index + 1;
         text.extend(
             format!(
@@ -108,11 +108,11 @@ fn conflict(siblings: &[&Entry]) -> Vec<u8> {
 }
 
 /// Converts the edited file to a value. Strips the editor's final newline unless a sibling had one.
-fn outcome(siblings: &[&Entry], edited: &[u8]) -> Result<Bytes, CliError> {
+fn parse_edited(siblings: &[&Entry], edited: &[u8]) -> Result<Bytes, CliError> {
     // If all values are text, decode whichever encoding the editor saved. Otherwise keep the raw bytes.
     let are_texts = siblings
         .iter()
-        .all(|one| std::str::from_utf8(&one.value).is_ok());
+        .all(|sibling| std::str::from_utf8(&sibling.value).is_ok());
     let text = if are_texts {
         text_of(edited).map_err(|error| unresolved(error.to_string()))?
     } else {
@@ -122,22 +122,24 @@ fn outcome(siblings: &[&Entry], edited: &[u8]) -> Result<Bytes, CliError> {
     let is_marker = |line: &[u8]| {
         [BEGIN, END]
             .into_iter()
-            .any(|it| line.starts_with(it.as_bytes()))
-            || line.starts_with(format!("{BETWEEN} ").as_bytes())
+            .any(|item| line.starts_with(item.as_bytes()))
+            || line.starts_with(format!("{SEPARATOR} ").as_bytes())
     };
     let in_a_value = |line: &[u8]| {
         let mut lines = siblings
             .iter()
-            .flat_map(|one| one.value.split(|it| *it == b'\n'));
-        lines.any(|it| it == line)
+            .flat_map(|sibling| sibling.value.split(|item| *item == b'\n'));
+        lines.any(|item| item == line)
     };
     let mut lines = edited.split(|byte| *byte == b'\n');
     if lines.any(|line| is_marker(line) && !in_a_value(line)) {
         return Err(unresolved("conflict markers are left in the file"));
     }
-    let ended = siblings.iter().any(|one| one.value.ends_with(b"\n"));
+    let had_newline = siblings
+        .iter()
+        .any(|sibling| sibling.value.ends_with(b"\n"));
     let value = match edited.strip_suffix(b"\n") {
-        Some(shorter) if !ended => shorter,
+        Some(shorter) if !had_newline => shorter,
         Some(_) | None => edited,
     };
     Ok(Bytes::copy_from_slice(value))
@@ -162,9 +164,9 @@ mod tests {
     }
 
     #[test]
-    fn values_stand_between_markers() {
+    fn values_are_separated_by_markers() {
         let (a, b) = (entry("one", "1.1.1"), entry("two\n", "2.1.1"));
-        let text = conflict(&[&a, &b]);
+        let text = format_conflict(&[&a, &b]);
         assert_eq!(
             String::from_utf8(text).unwrap(),
             "<<<<<<< 1 of 2, dot 1.1.1\none\n======= 2 of 2, dot 2.1.1\ntwo\n>>>>>>>\n"
@@ -174,30 +176,35 @@ mod tests {
     #[test]
     fn a_newline_at_the_end_is_kept_if_a_value_had_one() {
         let (a, b) = (entry("one", "1.1.1"), entry("two", "2.1.1"));
-        assert_eq!(outcome(&[&a, &b], b"both\n").unwrap(), "both");
+        assert_eq!(parse_edited(&[&a, &b], b"both\n").unwrap(), "both");
         let b = entry("two\n", "2.1.1");
-        assert_eq!(outcome(&[&a, &b], b"both\n").unwrap(), "both\n");
+        assert_eq!(parse_edited(&[&a, &b], b"both\n").unwrap(), "both\n");
     }
 
     #[test]
-    fn an_editors_encoding_is_no_part_of_the_value() {
+    fn editor_encoding_is_stripped() {
         let (a, b) = (entry("one", "1.1.1"), entry("two", "2.1.1"));
-        assert_eq!(outcome(&[&a, &b], b"\xef\xbb\xbfboth\n").unwrap(), "both");
-        assert!(outcome(&[&a, &b], b"\xef\xbb\xbf>>>>>>>\n").is_err());
-        let error = outcome(&[&a, &b], b"caf\xe9\n").unwrap_err().to_string();
+        assert_eq!(
+            parse_edited(&[&a, &b], b"\xef\xbb\xbfboth\n").unwrap(),
+            "both"
+        );
+        assert!(parse_edited(&[&a, &b], b"\xef\xbb\xbf>>>>>>>\n").is_err());
+        let error = parse_edited(&[&a, &b], b"caf\xe9\n")
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("0xE9"), "{error}");
     }
 
     #[test]
-    fn markers_that_are_left_are_refused_but_those_of_a_value_are_not() {
+    fn leftover_markers_are_rejected_unless_part_of_a_value() {
         let (a, b) = (entry("one\n>>>>>>> quoted", "1.1.1"), entry("two", "2.1.1"));
         let siblings = [&a, &b];
-        let error = outcome(&siblings, &conflict(&siblings)).unwrap_err();
+        let error = parse_edited(&siblings, &format_conflict(&siblings)).unwrap_err();
         assert!(error.to_string().contains("markers"), "{error}");
-        assert!(outcome(&siblings, b"======= 2 of 2, dot 2.1.1\ntwo\n").is_err());
-        assert!(outcome(&siblings, b">>>>>>> quoted\n").is_ok());
+        assert!(parse_edited(&siblings, b"======= 2 of 2, dot 2.1.1\ntwo\n").is_err());
+        assert!(parse_edited(&siblings, b">>>>>>> quoted\n").is_ok());
         assert!(
-            outcome(&siblings, b"=======\n").is_ok(),
+            parse_edited(&siblings, b"=======\n").is_ok(),
             "a heading's underline"
         );
     }

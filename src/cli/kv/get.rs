@@ -13,7 +13,7 @@ use crate::cli::global::Session;
 use crate::cli::input;
 use crate::cli::output::Output;
 use crate::cli::output::{json, typed};
-use crate::transfer::shown;
+use crate::transfer::display_key;
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
@@ -35,7 +35,7 @@ pub(in crate::cli) struct GetArgs {
     #[arg(long, value_name = "REVISION")]
     at: Option<u64>,
     #[command(flatten)]
-    plane: KeyArgs,
+    consistency: KeyArgs,
 }
 
 pub(in crate::cli) async fn run(args: GetArgs, session: Session) -> Result<(), CliError> {
@@ -43,12 +43,12 @@ pub(in crate::cli) async fn run(args: GetArgs, session: Session) -> Result<(), C
     let key = input::argument(&args.key);
     let options = ReadOptions {
         at: args.at.map(Revision),
-        ..args.plane.read()?
+        ..args.consistency.read()?
     };
     let got = client.get_with(key.clone(), options).await?;
-    args.plane.remember(&got.receipt, &output)?;
+    args.consistency.save_state(&got.receipt, &output)?;
     let Some(entry) = &got.entry else {
-        output.remark_receipt(&got.receipt);
+        output.print_receipt(&got.receipt);
         return Err(not_found(&key, client.keyspace_name(), args.at));
     };
     print(&mut output, entry, &got, args.raw)?;
@@ -67,29 +67,29 @@ pub(in crate::cli) fn print(
         return output.object(object, &got.receipt);
     }
     if got.partial {
-        output.remark("partial: no primary was queried, so the result may be incomplete");
+        output.notice("partial: no primary was queried, so the result may be incomplete");
     }
     if let Some(typed) = &got.typed {
         let text = typed::text(typed);
         let end = text.len() - usize::from(raw && !text.is_empty());
         output.bytes(&text[..end])?;
-        output.remark_receipt(&got.receipt);
+        output.print_receipt(&got.receipt);
         return Ok(());
     }
     let newline: &[u8] = if raw { b"" } else { b"\n" };
-    let all = got.siblings.len() + 1;
+    let count = got.siblings.len() + 1;
     for (number, sibling) in std::iter::once(entry).chain(&got.siblings).enumerate() {
-        if all > 1 {
+        if count > 1 {
             let name = match sibling.dot.as_str() {
                 "" => format!("revision {}", sibling.revision),
                 dot => format!("dot {dot}"),
             };
-            output.line(format_args!("--- value {} of {all}, {name}", number + 1))?;
+            output.line(format_args!("--- value {} of {count}, {name}", number + 1))?;
         }
         output.bytes(&sibling.value)?;
         output.bytes(newline)?;
     }
-    output.remark_receipt(&got.receipt);
+    output.print_receipt(&got.receipt);
     Ok(())
 }
 
@@ -98,7 +98,7 @@ pub(in crate::cli) fn not_found(key: &[u8], keyspace: &str, at: Option<u64>) -> 
     let when = at.map_or_else(String::new, |revision| format!(" at revision {revision}"));
     CliError::refused(
         Exit::NotFound,
-        format!("no key {:?} in keyspace {keyspace}{when}", shown(key)),
+        format!("no key {:?} in keyspace {keyspace}{when}", display_key(key)),
         "",
     )
 }

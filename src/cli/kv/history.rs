@@ -38,7 +38,7 @@ pub(in crate::cli) async fn run(args: HistoryArgs, session: Session) -> Result<(
     } = client
         .history_with_authors(key.clone(), args.limit, args.level.read()?)
         .await?;
-    args.level.remember(&history.receipt)?;
+    args.level.save_token(&history.receipt)?;
     if history.entries.is_empty() {
         return Err(get::not_found(&key, client.keyspace_name(), None));
     }
@@ -69,11 +69,11 @@ pub(in crate::cli) async fn run(args: HistoryArgs, session: Session) -> Result<(
     if !output.is_json() {
         if history.floor.0 > 0 {
             let floor = history.floor.0;
-            output.remark(&format!(
+            output.notice(&format!(
                 "versions superseded up to revision {floor} are collected"
             ));
         }
-        output.remark_receipt(&history.receipt);
+        output.print_receipt(&history.receipt);
     }
     output.flush()
 }

@@ -60,7 +60,7 @@ pub(in crate::cli) async fn run(command: IndexCommand, session: Session) -> Resu
         IndexCommand::Drop { name } => {
             admin.drop_index(keyspace, &name).await?;
             let object = json!({"name": name, "dropped": true});
-            output.either(format_args!("dropped {name}"), &object)?;
+            output.text_or_json(format_args!("dropped {name}"), &object)?;
         }
     }
     output.flush()
@@ -72,22 +72,22 @@ async fn create(args: CreateArgs, client: &Client, output: &mut Output) -> Resul
     (options.prefix, options.unique) = (args.prefix, args.unique);
     let mut index = admin.create_index(keyspace, name, options).await?;
     if !args.no_wait {
-        let mut progress = Progress::of_units(output, 1, "nodes");
-        let finished = admin.await_index(keyspace, &index, |now| {
+        let mut progress = Progress::with_units(output, 1, "nodes");
+        let finished = admin.await_index(keyspace, &index, |status| {
             // Most indexes are complete before there is any progress to report.
-            if now.rows_read > 0 && now.nodes_done < now.nodes {
-                progress.of(now.nodes.into());
-                progress.tell(
+            if status.rows_read > 0 && status.nodes_done < status.nodes {
+                progress.set_total(status.nodes.into());
+                progress.report(
                     output,
-                    now.nodes_done.into(),
-                    &format!("{} rows read", now.rows_read),
+                    status.nodes_done.into(),
+                    &format!("{} rows read", status.rows_read),
                 );
-            } else if now.state() == State::Checking {
+            } else if status.state() == State::Checking {
                 progress.step("looking for duplicates");
             }
         });
         let finished = finished.await?;
-        progress.end();
+        progress.finish();
         let dropped = || format!("index {name} was dropped during the build");
         index = finished.ok_or_else(|| CliError::refused(Exit::NotFound, dropped(), ""))?;
     }
@@ -97,7 +97,7 @@ async fn create(args: CreateArgs, client: &Client, output: &mut Output) -> Resul
         let hint = "change or delete one of them, and create the index again";
         return Err(CliError::refused(Exit::Condition, message, hint));
     }
-    output.either(
+    output.text_or_json(
         format_args!("index {name} is {}", state(&index)),
         &as_json(&index),
     )

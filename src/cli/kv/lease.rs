@@ -13,7 +13,7 @@ use crate::cli::exit::Exit;
 use crate::cli::global::Session;
 use crate::cli::output::Output;
 use crate::cli::signal::StopSignals;
-use crate::transfer::shown;
+use crate::transfer::display_key;
 use crate::value_json::put_bytes;
 
 #[derive(Debug, Subcommand)]
@@ -101,7 +101,7 @@ pub(in crate::cli) async fn run(command: LeaseCommand, session: Session) -> Resu
         LeaseCommand::Grant(args) => grant(&args, &client, &mut output).await?,
         LeaseCommand::KeepAlive(args) if args.once => {
             let ttl = renew(&client, args.id).await?;
-            print_kept(&mut output, args.id, ttl)?;
+            print_renewed(&mut output, args.id, ttl)?;
         }
         LeaseCommand::KeepAlive(args) => keep_alive(&args, &client, &mut output).await?,
         LeaseCommand::Revoke(args) => revoke(&args, &client, &mut output).await?,
@@ -115,22 +115,26 @@ async fn grant(args: &GrantArgs, client: &Client, output: &mut Output) -> Result
     let ttl = args.ttl.or(seconds).unwrap_or_default();
     let granted = client.grant_lease(ttl, args.id).await?;
     if output.is_json() {
-        let mut object = named(granted.id);
+        let mut object = object_with_id(granted.id);
         object.insert("ttl_ms".to_owned(), millis(granted.ttl));
         object.insert("revision".to_owned(), json!(granted.revision.0));
         return output.object(object, &granted.receipt);
     }
     output.line(granted.id)?;
-    output.remark_receipt(&granted.receipt);
+    output.print_receipt(&granted.receipt);
     Ok(())
 }
 
 async fn renew(client: &Client, id: LeaseId) -> Result<Duration, CliError> {
-    let kept = client.renew_leases(&[id], None).await?;
-    kept.first().copied().flatten().ok_or_else(|| over(id))
+    let renewed = client.renew_leases(&[id], None).await?;
+    renewed
+        .first()
+        .copied()
+        .flatten()
+        .ok_or_else(|| lease_not_found(id))
 }
 
-fn over(id: LeaseId) -> CliError {
+fn lease_not_found(id: LeaseId) -> CliError {
     CliError::refused(
         Exit::NotFound,
         format!("no lease {id}: it was never granted, was revoked, or has expired"),
@@ -138,9 +142,9 @@ fn over(id: LeaseId) -> CliError {
     )
 }
 
-fn print_kept(output: &mut Output, id: LeaseId, ttl: Duration) -> Result<(), CliError> {
+fn print_renewed(output: &mut Output, id: LeaseId, ttl: Duration) -> Result<(), CliError> {
     if output.is_json() {
-        let mut object = named(id);
+        let mut object = object_with_id(id);
         object.insert("ttl_ms".to_owned(), millis(ttl));
         return output.json(&Value::Object(object));
     }
@@ -153,29 +157,29 @@ async fn keep_alive(
     output: &mut Output,
 ) -> Result<(), CliError> {
     let mut stop = StopSignals::listen()?;
-    let asked = Instant::now();
+    let requested_at = Instant::now();
     let ttl = renew(client, args.id).await?;
-    print_kept(output, args.id, ttl)?;
+    print_renewed(output, args.id, ttl)?;
     output.flush()?;
-    let shown = client.lease(args.id, false).await?;
+    let info = client.lease(args.id, false).await?;
     let granted = Granted {
         id: args.id,
         ttl,
         revision: Revision::ZERO,
-        lives_until: asked + ttl,
-        receipt: shown.receipt,
+        lives_until: requested_at + ttl,
+        receipt: info.receipt,
     };
     let mut keeper = client.keep_lease(&granted);
     tokio::select! {
-        why = keeper.lost() => Err(lost(args.id, why)),
+        cause = keeper.lost() => Err(lease_lost_error(args.id, cause)),
         () = stop.next() => Ok(()),
     }
 }
 
 /// Converts the loss of a lease into a command error.
-pub(in crate::cli) fn lost(id: LeaseId, why: LeaseLost) -> CliError {
-    match why {
-        LeaseLost::Over => over(id),
+pub(in crate::cli) fn lease_lost_error(id: LeaseId, cause: LeaseLost) -> CliError {
+    match cause {
+        LeaseLost::Over => lease_not_found(id),
         LeaseLost::Silence(error) => CliError::from(error),
     }
 }
@@ -183,19 +187,19 @@ pub(in crate::cli) fn lost(id: LeaseId, why: LeaseLost) -> CliError {
 async fn revoke(args: &RevokeArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let revoked = client.revoke_lease(args.id).await?;
     if output.is_json() {
-        let mut object = named(args.id);
+        let mut object = object_with_id(args.id);
         object.insert("deleted".to_owned(), json!(revoked.deleted));
         return output.object(object, &revoked.receipt);
     }
     output.line(revoked.deleted)?;
-    output.remark_receipt(&revoked.receipt);
+    output.print_receipt(&revoked.receipt);
     Ok(())
 }
 
 async fn show(args: &ShowArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let lease = client.lease(args.id, args.keys).await?;
     if output.is_json() {
-        let mut object = named(lease.id);
+        let mut object = object_with_id(lease.id);
         object.insert("ttl_ms".to_owned(), millis(lease.ttl));
         object.insert("remaining_ms".to_owned(), millis(lease.remaining));
         object.insert("granted".to_owned(), json!(lease.granted.0));
@@ -210,19 +214,19 @@ async fn show(args: &ShowArgs, client: &Client, output: &mut Output) -> Result<(
         }
         return output.object(object, &lease.receipt);
     }
-    let (left, ttl) = (lease.remaining, format_duration(lease.ttl));
-    let left = format_duration(Duration::from_millis(
-        u64::try_from(left.as_millis()).unwrap_or(u64::MAX),
+    let (remaining, ttl) = (lease.remaining, format_duration(lease.ttl));
+    let remaining = format_duration(Duration::from_millis(
+        u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX),
     ));
-    output.line(format!("{left} of {ttl}"))?;
+    output.line(format!("{remaining} of {ttl}"))?;
     for key in &lease.keys {
-        output.line(shown(key))?;
+        output.line(display_key(key))?;
     }
-    output.remark_receipt(&lease.receipt);
+    output.print_receipt(&lease.receipt);
     Ok(())
 }
 
-fn named(id: LeaseId) -> Map<String, Value> {
+fn object_with_id(id: LeaseId) -> Map<String, Value> {
     let mut object = Map::new();
     object.insert("id".to_owned(), json!(id.to_string()));
     object

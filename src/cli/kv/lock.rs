@@ -17,18 +17,18 @@ use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::global::Session;
 use crate::cli::input;
-use crate::cli::job::{Care, Job, KILL_AFTER, Left};
+use crate::cli::job::{Job, JobOptions, KILL_AFTER, Leftovers};
 use crate::cli::output::Output;
-use crate::cli::signal::{PassedSignals, exit_code};
-use crate::transfer::shown;
+use crate::cli::signal::{ForwardedSignals, exit_code};
+use crate::transfer::display_key;
 use crate::value_json::put_bytes;
 
 /// Default lease TTL: how long a crashed holder blocks others.
 const TTL_DEFAULT: &str = "10s";
 /// Number of heartbeats sent to the guard per lease TTL.
-const CARE_PARTS: u32 = 4;
+const HEARTBEATS_PER_TTL: u32 = 4;
 /// How long a process that stalled waits to learn whether its lease was lost.
-const LOST_WAIT: Duration = Duration::from_secs(1);
+const LEASE_LOSS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Default wait for a lock; effectively unlimited.
 const WAIT_DEFAULT: Duration = Duration::from_secs(365 * 86_400);
 
@@ -106,11 +106,11 @@ impl FenceArgs {
 }
 
 fn parse_fence(text: &str) -> Result<Fence, String> {
-    const WANTED: &str = "expected NAME=TOKEN, as set by `quorate lock` in $QUORATE_LOCK";
-    let (name, token) = text.rsplit_once('=').ok_or(WANTED)?;
-    let token: u64 = token.parse().map_err(|_| WANTED)?;
+    const EXPECTED: &str = "expected NAME=TOKEN, as set by `quorate lock` in $QUORATE_LOCK";
+    let (name, token) = text.rsplit_once('=').ok_or(EXPECTED)?;
+    let token: u64 = token.parse().map_err(|_| EXPECTED)?;
     if name.is_empty() || token == 0 {
-        return Err(WANTED.to_owned());
+        return Err(EXPECTED.to_owned());
     }
     Ok(Fence {
         name: Bytes::copy_from_slice(name.as_bytes()),
@@ -119,7 +119,7 @@ fn parse_fence(text: &str) -> Result<Fence, String> {
 }
 
 /// Returns the result of a fenced write, or an error if its token was stale.
-pub(in crate::cli) fn done(fence: &Fence, fenced: Fenced) -> Result<Written, CliError> {
+pub(in crate::cli) fn check_fenced(fence: &Fence, fenced: Fenced) -> Result<Written, CliError> {
     let token = match fenced {
         Fenced::Done { revision, receipt } => {
             return Ok(Written {
@@ -138,31 +138,31 @@ pub(in crate::cli) fn done(fence: &Fence, fenced: Fenced) -> Result<Written, Cli
         Exit::Condition,
         format!(
             "lock {:?} no longer has token {}: {now}",
-            shown(&fence.name),
+            display_key(&fence.name),
             fence.token
         ),
         "stop: another holder may be active",
     ))
 }
 
-fn named(fence: &Fence) -> OsString {
+fn format_fence(fence: &Fence) -> OsString {
     let text = [&fence.name[..], b"=", fence.token.to_string().as_bytes()].concat();
     std::os::unix::ffi::OsStringExt::from_vec(text)
 }
 
 /// Acquires the lock, or fails if the wait times out.
-async fn take(
+async fn acquire(
     client: &Client,
     (name, value): (Bytes, Bytes),
     ttl: Duration,
     wait: Option<Duration>,
 ) -> Result<HeldLock, CliError> {
     let wait = wait.unwrap_or(WAIT_DEFAULT);
-    let taken = client.lock(name.clone(), value, ttl, wait).await?;
-    taken.ok_or_else(|| {
+    let acquired = client.lock(name.clone(), value, ttl, wait).await?;
+    acquired.ok_or_else(|| {
         CliError::refused(
             Exit::Condition,
-            format!("lock {:?} is held by another client", shown(&name)),
+            format!("lock {:?} is held by another client", display_key(&name)),
             "`quorate get NAME` shows the holder; `--wait 1m` waits longer",
         )
     })
@@ -170,35 +170,35 @@ async fn take(
 
 pub(in crate::cli) async fn lock(args: LockArgs, session: Session) -> Result<(), CliError> {
     let Session { client, output } = session;
-    let mut signals = PassedSignals::for_command()?;
+    let mut signals = ForwardedSignals::for_command()?;
     let name = input::argument(&args.name);
     let value = Bytes::from(format!("process {}", std::process::id()));
-    let taking = take(&client, (name, value), args.ttl, args.wait);
-    let mut held = tokio::select! {
-        held = taking => held?,
+    let acquiring = acquire(&client, (name, value), args.ttl, args.wait);
+    let mut guard = tokio::select! {
+        guard = acquiring => guard?,
         // If the lock was just acquired, it is released when its lease expires.
         signal = signals.next() => return Err(CliError::Reported(exit_code(signal))),
     };
-    let fence = named(&held.fence);
-    let care = Care {
-        left: Left::Ends,
+    let fence = format_fence(&guard.fence);
+    let options = JobOptions {
+        leftovers: Leftovers::Terminate,
         grace: args.kill_after,
         // A stalled process does not renew the lease.
-        silence: Some(held.lease.ttl),
+        heartbeat_timeout: Some(guard.lease.ttl),
     };
-    let job = Job::start(&args.command, care, |command| {
+    let job = Job::start(&args.command, options, |command| {
         command.env("QUORATE_LOCK", fence);
     });
     let ended = match job {
-        Ok(job) => supervise(job, &mut held, &mut signals).await,
-        Err(error) => Ended::ByItself(Err(error)),
+        Ok(job) => supervise(job, &mut guard, &mut signals).await,
+        Err(error) => JobOutcome::Exited(Err(error)),
     };
     let ended = match ended {
-        Ended::ByItself(ended) => ended,
-        Ended::LockLost(why) => return Err(lost(&output, &held, why)),
+        JobOutcome::Exited(ended) => ended,
+        JobOutcome::LockLost(cause) => return Err(lock_lost_error(&output, &guard, cause)),
     };
-    if let Err(error) = held.unlock().await {
-        output.remark(&format!(
+    if let Err(error) = guard.unlock().await {
+        output.notice(&format!(
             "the lock will be released when its lease expires: {error}"
         ));
     }
@@ -209,57 +209,61 @@ pub(in crate::cli) async fn lock(args: LockArgs, session: Session) -> Result<(),
 }
 
 /// How a command that ran under a lock ended.
-enum Ended {
-    ByItself(Result<Exit, CliError>),
+enum JobOutcome {
+    Exited(Result<Exit, CliError>),
     LockLost(LeaseLost),
 }
 
-async fn supervise(mut job: Job, held: &mut HeldLock, signals: &mut PassedSignals) -> Ended {
-    let mut care = tokio::time::interval(held.lease.ttl / CARE_PARTS);
-    care.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let mut cared_at = Instant::now();
-    let mut stood_still = false;
+async fn supervise(
+    mut job: Job,
+    guard: &mut HeldLock,
+    signals: &mut ForwardedSignals,
+) -> JobOutcome {
+    let mut heartbeat = tokio::time::interval(guard.lease.ttl / HEARTBEATS_PER_TTL);
+    heartbeat.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let mut last_heartbeat = Instant::now();
+    let mut stalled = false;
     loop {
         tokio::select! {
-            ended = job.ended() => {
+            ended = job.wait() => {
                 // If this process stalled, the guard killed the job. Check whether the lease was lost.
-                stood_still |= cared_at.elapsed() >= held.lease.ttl;
-                if stood_still
-                    && let Ok(why) = tokio::time::timeout(LOST_WAIT, held.lost()).await
+                stalled |= last_heartbeat.elapsed() >= guard.lease.ttl;
+                if stalled
+                    && let Ok(cause) = tokio::time::timeout(LEASE_LOSS_TIMEOUT, guard.lost()).await
                 {
-                    return Ended::LockLost(why);
+                    return JobOutcome::LockLost(cause);
                 }
-                return Ended::ByItself(ended);
+                return JobOutcome::Exited(ended);
             }
-            _ = care.tick() => {
-                job.is_cared_for();
-                stood_still |= cared_at.elapsed() >= held.lease.ttl;
-                cared_at = Instant::now();
+            _ = heartbeat.tick() => {
+                job.send_heartbeat();
+                stalled |= last_heartbeat.elapsed() >= guard.lease.ttl;
+                last_heartbeat = Instant::now();
             }
-            why = held.lost() => {
+            cause = guard.lost() => {
                 // The job may be running concurrently with the next holder, so there is no grace period.
                 job.kill().await;
-                return Ended::LockLost(why);
+                return JobOutcome::LockLost(cause);
             }
             signal = signals.next() => {
-                job.pass_on(signal);
+                job.forward_signal(signal);
                 // Other signals need not mean exit: in `psql`, Ctrl-C cancels a query.
                 if signal == Signal::TERM {
-                    job.kill_in_time();
+                    job.kill_after_grace();
                 }
             }
         }
     }
 }
 
-fn lost(output: &Output, held: &HeldLock, why: LeaseLost) -> CliError {
-    let name = shown(&held.fence.name);
-    let reason = if held.has_moved_on() {
+fn lock_lost_error(output: &Output, guard: &HeldLock, cause: LeaseLost) -> CliError {
+    let name = display_key(&guard.fence.name);
+    let reason = if guard.has_moved_on() {
         "its key was deleted or overwritten by another client".to_owned()
     } else {
-        lease::lost(held.lease.id, why).to_string()
+        lease::lease_lost_error(guard.lease.id, cause).to_string()
     };
-    output.remark(&reason);
+    output.notice(&reason);
     CliError::refused(
         Exit::Condition,
         format!("lock {name:?} is lost: another client may hold it"),
@@ -269,19 +273,19 @@ fn lost(output: &Output, held: &HeldLock, why: LeaseLost) -> CliError {
 
 pub(in crate::cli) async fn elect(args: ElectArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
-    let mut signals = PassedSignals::for_command()?;
+    let mut signals = ForwardedSignals::for_command()?;
     let (name, value) = (input::argument(&args.name), input::argument(&args.value));
-    let taking = take(&client, (name, value), args.ttl, args.wait);
-    let mut held = tokio::select! {
-        held = taking => held?,
+    let acquiring = acquire(&client, (name, value), args.ttl, args.wait);
+    let mut guard = tokio::select! {
+        guard = acquiring => guard?,
         signal = signals.next() => return Err(CliError::Reported(exit_code(signal))),
     };
-    print_elected(&mut output, &held.fence)?;
+    print_elected(&mut output, &guard.fence)?;
     tokio::select! {
-        why = held.lost() => return Err(lost(&output, &held, why)),
+        cause = guard.lost() => return Err(lock_lost_error(&output, &guard, cause)),
         _ = signals.next() => {}
     }
-    held.unlock().await?;
+    guard.unlock().await?;
     Ok(())
 }
 
@@ -292,7 +296,7 @@ fn print_elected(output: &mut Output, fence: &Fence) -> Result<(), CliError> {
         object.insert("token".to_owned(), json!(fence.token.0));
         output.json(&object.into())?;
     } else {
-        output.line(named(fence).display())?;
+        output.line(format_fence(fence).display())?;
     }
     output.flush()
 }

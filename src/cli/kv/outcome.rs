@@ -45,7 +45,7 @@ pub(in crate::cli) async fn run(args: OutcomeArgs, session: Session) -> Result<(
         output.object(object, &outcome.receipt)?;
     } else {
         output.line(text)?;
-        output.remark_receipt(&outcome.receipt);
+        output.print_receipt(&outcome.receipt);
     }
     output.flush()?;
     match outcome.state {

@@ -11,7 +11,7 @@ use quorate_types::limits::VALUE_MAX_BYTES_CAP;
 use quorate_types::{LeaseId, parse_duration};
 use serde_json::Map;
 
-use super::consistency::SESSION_BEGIN;
+use super::consistency::EMPTY_SESSION_TOKEN;
 use super::context::KeyArgs;
 use super::converge::{self, AwaitLevel};
 use super::lock::{self, FenceArgs};
@@ -51,7 +51,7 @@ pub(in crate::cli) struct PutArgs {
     #[arg(long = "await", value_name = "STATE")]
     await_level: Option<AwaitLevel>,
     #[command(flatten)]
-    plane: KeyArgs,
+    consistency: KeyArgs,
 }
 
 /// The source of a value. Not a required group, because the usage line would show it before the key.
@@ -84,23 +84,23 @@ pub(in crate::cli) async fn run(args: PutArgs, session: Session) -> Result<(), C
     let mut options = WriteOptions {
         ttl: args.ttl,
         lease: args.lease,
-        ..args.plane.write()?
+        ..args.consistency.write()?
     };
     if args.await_level.is_some() && options.token.is_empty() {
         // Awaiting needs a session token, so start a session that contains only this write.
-        options.token = Bytes::from_static(SESSION_BEGIN);
+        options.token = Bytes::from_static(EMPTY_SESSION_TOKEN);
     }
     if let Some(fence) = args.fence.fence() {
-        fence_fits(&args)?;
+        check_fence_options(&args)?;
         let fenced = client.put_fenced(fence, key.clone(), args.value.read()?, options);
-        let written = lock::done(fence, fenced.await?)?;
-        args.plane.remember(&written.receipt, &output)?;
+        let written = lock::check_fenced(fence, fenced.await?)?;
+        args.consistency.save_state(&written.receipt, &output)?;
         return print(&mut output, &key, &written);
     }
     let written = client
         .put_with(key.clone(), args.value.read()?, options)
         .await?;
-    args.plane.remember(&written.receipt, &output)?;
+    args.consistency.save_state(&written.receipt, &output)?;
     if let Some(AwaitLevel::Committed) = args.await_level {
         converge::wait(&client, &written.receipt.session_token).await?;
     }
@@ -108,8 +108,8 @@ pub(in crate::cli) async fn run(args: PutArgs, session: Session) -> Result<(), C
 }
 
 /// Rejects eventual-store options on a fenced write, which only the log can commit.
-fn fence_fits(args: &PutArgs) -> Result<(), CliError> {
-    if args.await_level.is_some() || args.plane.has_context() {
+fn check_fence_options(args: &PutArgs) -> Result<(), CliError> {
+    if args.await_level.is_some() || args.consistency.has_context() {
         return Err(CliError::usage(
             "--lock cannot be used with --await or --context: locks exist only in the log",
             "omit them, and use a keyspace of mode strong",
@@ -127,14 +127,14 @@ pub(in crate::cli) fn print(
     if output.is_json() {
         let mut object = Map::new();
         put_bytes(&mut object, "key", key);
-        json::put_name(&mut object, written.revision, &written.dot);
+        json::put_write_id(&mut object, written.revision, &written.dot);
         output.object(object, &written.receipt)?;
     } else {
         match written.dot.as_str() {
             "" => output.line(written.revision)?,
             dot => output.line(dot)?,
         }
-        output.remark_receipt(&written.receipt);
+        output.print_receipt(&written.receipt);
     }
     output.flush()
 }

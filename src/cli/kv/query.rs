@@ -50,7 +50,7 @@ pub(in crate::cli) struct QueryArgs {
 }
 
 /// Interprets an argument as a number, if possible, and as a string.
-fn readings(argument: &OsString) -> (Option<Term>, Term) {
+fn parse_term(argument: &OsString) -> (Option<Term>, Term) {
     let bytes = input::argument(argument);
     let number = match str::from_utf8(&bytes) {
         Ok("true") => Some(Term::Integer(1)),
@@ -63,7 +63,7 @@ fn readings(argument: &OsString) -> (Option<Term>, Term) {
 
 /// The span of strings between two arguments, plus the span of numbers if both are numeric.
 fn spans(from: Option<&OsString>, to: Option<&OsString>) -> Vec<TermSpan> {
-    let ends = [from, to].map(|end| end.map(readings));
+    let ends = [from, to].map(|end| end.map(parse_term));
     let [from, to] = ends.clone().map(|end| end.map(|(_, text)| text));
     let mut spans = vec![TermSpan { from, to }];
     if ends.iter().flatten().all(|(number, _)| number.is_some()) {
@@ -79,7 +79,7 @@ pub(in crate::cli) async fn run(args: QueryArgs, session: Session) -> Result<(),
         [] => spans(args.from.as_ref(), args.to.as_ref()),
         all => all
             .iter()
-            .flat_map(|it| spans(Some(it), Some(it)))
+            .flat_map(|term| spans(Some(term), Some(term)))
             .collect(),
     };
     let mut options = QueryOptions::new(&args.index, terms);
@@ -96,12 +96,12 @@ pub(in crate::cli) async fn run(args: QueryArgs, session: Session) -> Result<(),
         },
         ..ScanOptions::default()
     };
-    let mut left = args.limit.unwrap_or(u64::MAX);
-    while left > 0 {
-        options.scan.limit = scan::page_rows(left);
+    let mut remaining = args.limit.unwrap_or(u64::MAX);
+    while remaining > 0 {
+        options.scan.limit = scan::page_rows(remaining);
         let page = client.query(options.clone()).await?;
-        args.level.remember(&page.receipt)?;
-        left = left.saturating_sub(page.rows.len() as u64);
+        args.level.save_token(&page.receipt)?;
+        remaining = remaining.saturating_sub(page.rows.len() as u64);
         let entries = page.rows.iter().map(|(_, entry)| entry);
         scan::print(&mut output, entries, &page.receipt, args.keys_only)?;
         output.flush()?;

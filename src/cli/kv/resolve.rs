@@ -24,7 +24,7 @@ use crate::cli::exit::Exit;
 use crate::cli::global::Session;
 use crate::cli::input;
 use crate::cli::output::Output;
-use crate::transfer::shown;
+use crate::transfer::display_key;
 use crate::value_json::put_bytes;
 
 #[derive(Args, Debug)]
@@ -87,16 +87,16 @@ enum Choice {
 
 impl ChoiceArgs {
     /// Returns the chosen resolution; `None` to only print the siblings.
-    fn of(&self, siblings: &[&Entry]) -> Result<Option<Choice>, CliError> {
+    fn to_choice(&self, siblings: &[&Entry]) -> Result<Option<Choice>, CliError> {
         Ok(Some(if let Some(wanted) = &self.pick {
-            Choice::Value(picked(siblings, wanted)?)
+            Choice::Value(pick_sibling(siblings, wanted)?)
         } else if let Some(value) = &self.value {
             Choice::Value(input::argument(value))
         } else if let Some(file) = &self.file {
             let value = input::read_file_or_stdin(file, VALUE_MAX_BYTES_CAP as u64)?;
             Choice::Value(value.into())
         } else if self.edit {
-            Choice::Value(edit::merged(siblings)?)
+            Choice::Value(edit::merge_in_editor(siblings)?)
         } else if self.delete {
             Choice::Delete
         } else {
@@ -105,7 +105,7 @@ impl ChoiceArgs {
     }
 }
 
-fn picked(siblings: &[&Entry], wanted: &str) -> Result<Bytes, CliError> {
+fn pick_sibling(siblings: &[&Entry], wanted: &str) -> Result<Bytes, CliError> {
     let by_number = wanted.parse::<usize>().ok().and_then(|number| {
         let index = number.checked_sub(1)?;
         siblings.get(index).copied()
@@ -128,7 +128,7 @@ pub(in crate::cli) async fn run(args: ResolveArgs, session: Session) -> Result<(
     let key = input::argument(&args.key);
     let (read, write) = args.level.resolve()?;
     let got = client.get_with(key.clone(), read).await?;
-    args.level.remember(&got.receipt)?;
+    args.level.save_token(&got.receipt)?;
     let Some(first) = &got.entry else {
         return Err(not_found(&key, client.keyspace_name(), None));
     };
@@ -139,14 +139,14 @@ pub(in crate::cli) async fn run(args: ResolveArgs, session: Session) -> Result<(
     let choice = if args.choice.merge {
         Some(merged(&client, &args, &siblings, &mut output).await?)
     } else {
-        args.choice.of(&siblings)?
+        args.choice.to_choice(&siblings)?
     };
     let Some(choice) = choice else {
         print(&mut output, first, &got, false)?;
         output.flush()?;
         if !output.is_json() {
             output
-                .remark("hint: resolve them with --pick N, --value V, --merge, --edit or --delete");
+                .notice("hint: resolve them with --pick N, --value V, --merge, --edit or --delete");
         }
         return Ok(());
     };
@@ -154,7 +154,7 @@ pub(in crate::cli) async fn run(args: ResolveArgs, session: Session) -> Result<(
         context: Some(got.receipt.context.clone()),
         ..write
     };
-    settle(&client, &mut output, key, choice, &args.level, write).await
+    write_resolution(&client, &mut output, key, choice, &args.level, write).await
 }
 
 /// Merges all siblings into one value, or prints the conflicts and fails.
@@ -164,7 +164,7 @@ async fn merged(
     siblings: &[&Entry],
     output: &mut Output,
 ) -> Result<Choice, CliError> {
-    let form = form_of(&args.key);
+    let form = format_for_key(&args.key);
     let base = match args.base {
         Some(revision) => {
             let read = ReadOptions {
@@ -173,27 +173,33 @@ async fn merged(
             };
             let got = client.get_with(input::argument(&args.key), read).await?;
             got.entry
-                .map(|entry| parsed("the base", form, &entry.value))
+                .map(|entry| parse_document("the base", form, &entry.value))
                 .transpose()?
         }
         None => None,
     };
     let mut values = Vec::new();
     for (at, sibling) in siblings.iter().enumerate() {
-        values.push(parsed(&format!("value {}", at + 1), form, &sibling.value)?);
+        values.push(parse_document(
+            &format!("value {}", at + 1),
+            form,
+            &sibling.value,
+        )?);
     }
     let mut values = values.into_iter();
-    let mut whole = values.next();
+    let mut combined = values.next();
     let mut conflicts = Vec::new();
     for value in values {
-        let merged = merge_values(base.as_ref(), whole.as_ref(), Some(&value));
-        whole = merged.value;
+        let merged = merge_values(base.as_ref(), combined.as_ref(), Some(&value));
+        combined = merged.value;
         conflicts.extend(merged.conflicts);
     }
     if conflicts.is_empty() {
         let texts = siblings.iter().filter_map(|one| text_of(&one.value).ok());
         let texts: Vec<_> = texts.collect();
-        return Ok(Choice::Value(written(form, whole.as_ref(), &texts)?.into()));
+        return Ok(Choice::Value(
+            written(form, combined.as_ref(), &texts)?.into(),
+        ));
     }
     for one in &conflicts {
         let path = if one.path.is_empty() { "/" } else { &one.path };
@@ -219,15 +225,15 @@ async fn merged(
 }
 
 /// The format of a key's values, by its file extension. Defaults to JSON.
-fn form_of(key: &OsString) -> Form {
+fn format_for_key(key: &OsString) -> Form {
     Form::of_name(key.as_encoded_bytes()).unwrap_or(Form::Json)
 }
 
-fn parsed(what: &str, form: Form, value: &Bytes) -> Result<Node, CliError> {
-    let no_text = |error| unresolved(format!("{what} is not text and cannot be merged: {error}"));
-    let text = text_of(value).map_err(no_text)?;
-    let no_document = |error| unresolved(format!("{what} cannot be merged: {error}"));
-    parse(&text, form).map_err(no_document)
+fn parse_document(label: &str, form: Form, value: &Bytes) -> Result<Node, CliError> {
+    let not_text = |error| unresolved(format!("{label} is not text and cannot be merged: {error}"));
+    let text = text_of(value).map_err(not_text)?;
+    let not_document = |error| unresolved(format!("{label} cannot be merged: {error}"));
+    parse(&text, form).map_err(not_document)
 }
 
 /// Serializes the merged value in the style of its siblings. JSON is written on one line.
@@ -246,7 +252,7 @@ fn written(
     }
 }
 
-async fn settle(
+async fn write_resolution(
     client: &Client,
     output: &mut Output,
     key: Bytes,
@@ -264,7 +270,7 @@ async fn settle(
             (deleted.dot, deleted.receipt)
         }
     };
-    level.remember(&receipt)?;
+    level.save_token(&receipt)?;
     if output.is_json() {
         let mut object = Map::new();
         put_bytes(&mut object, "key", &key);
@@ -275,12 +281,12 @@ async fn settle(
     }
     output.line(&dot)?;
     if receipt.siblings > 0 {
-        output.remark(&format!(
+        output.notice(&format!(
             "{} more value(s) were written concurrently: resolve again",
             receipt.siblings
         ));
     }
-    output.remark_receipt(&receipt);
+    output.print_receipt(&receipt);
     output.flush()
 }
 
@@ -299,7 +305,7 @@ fn nothing_to_do(output: &mut Output, key: &[u8], got: &Got) -> Result<(), CliEr
     };
     output.line(format_args!(
         "nothing to resolve for {:?}: {why}",
-        shown(key)
+        display_key(key)
     ))?;
     output.flush()
 }
@@ -331,10 +337,10 @@ mod tests {
         };
         let (a, b) = (entry("a", "1.1.7"), entry("b", "2.1.1"));
         let siblings = [&a, &b];
-        assert_eq!(picked(&siblings, "2").unwrap(), "b");
-        assert_eq!(picked(&siblings, "1.1.7").unwrap(), "a");
+        assert_eq!(pick_sibling(&siblings, "2").unwrap(), "b");
+        assert_eq!(pick_sibling(&siblings, "1.1.7").unwrap(), "a");
         for wanted in ["0", "3", "9.9.9", ""] {
-            let error = picked(&siblings, wanted).unwrap_err();
+            let error = pick_sibling(&siblings, wanted).unwrap_err();
             assert_eq!(error.exit(), Exit::Usage, "{wanted}");
         }
     }

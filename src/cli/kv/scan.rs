@@ -49,14 +49,14 @@ pub(in crate::cli) struct ScanArgs {
 pub(in crate::cli) async fn run(args: ScanArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let bytes = |text: &Option<OsString>| text.as_deref().map(input::argument).unwrap_or_default();
-    let mut left = args.limit.unwrap_or(u64::MAX);
+    let mut remaining = args.limit.unwrap_or(u64::MAX);
     let options = ScanOptions {
         prefix: bytes(&args.prefix),
         start: bytes(&args.start),
         end: bytes(&args.end),
         reverse: args.reverse,
         keys_only: args.keys_only,
-        limit: page_rows(left),
+        limit: page_rows(remaining),
         read: ReadOptions {
             at: args.at.map(Revision),
             ..args.level.read()?
@@ -64,12 +64,13 @@ pub(in crate::cli) async fn run(args: ScanArgs, session: Session) -> Result<(), 
         ..ScanOptions::default()
     };
     let mut pages = pin!(client.scan_pages(options));
-    while left > 0
+    while remaining > 0
         && let Some(mut page) = pages.try_next().await?
     {
-        args.level.remember(&page.receipt)?;
-        page.entries.truncate(left.try_into().unwrap_or(usize::MAX));
-        left -= page.entries.len() as u64;
+        args.level.save_token(&page.receipt)?;
+        page.entries
+            .truncate(remaining.try_into().unwrap_or(usize::MAX));
+        remaining -= page.entries.len() as u64;
         print(&mut output, &page.entries, &page.receipt, args.keys_only)?;
         if output.is_terminal() {
             output.flush()?;
@@ -101,13 +102,13 @@ pub(in crate::cli) fn print<'a>(
             output.bytes(&entry.value)?;
         }
         if entry.siblings > 0 {
-            let beside = format!("\t(+{} concurrent, see `get`)", entry.siblings);
-            output.bytes(beside.as_bytes())?;
+            let siblings_note = format!("\t(+{} concurrent, see `get`)", entry.siblings);
+            output.bytes(siblings_note.as_bytes())?;
         }
         output.bytes(b"\n")?;
     }
     if !output.is_json() {
-        output.remark_receipt(receipt);
+        output.print_receipt(receipt);
     }
     Ok(())
 }

@@ -22,14 +22,14 @@ use crate::cli::input;
 use crate::cli::output::table;
 use crate::cli::signal::StopSignals;
 use crate::transfer::{
-    self, ImportOptions, ImportSummary, Levels, Observer, Pipelined, SkipKind, Target,
+    self, ImportOptions, ImportSummary, Levels, Observer, PipelinedStore, SkipKind, Target,
     TransferError,
 };
 
 /// Interval between redraws of a progress bar.
-pub(in crate::cli) const DRAW_PAUSE: Duration = Duration::from_millis(100);
+pub(in crate::cli) const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of skipped items to list by name, per kind. The rest are only counted.
-const SKIPPED_NAMED_MAX: u64 = 5;
+const SKIPPED_LISTED_MAX: u64 = 5;
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
@@ -85,20 +85,20 @@ pub(in crate::cli) struct ExportArgs {
 }
 
 /// Creates the store that an import writes to.
-async fn store(client: &Client, level: &LevelArgs) -> Result<Pipelined, CliError> {
+async fn store(client: &Client, level: &LevelArgs) -> Result<PipelinedStore, CliError> {
     // If the keyspace does not exist, the first write reports it.
-    let keyspace = options_of(client).await?.unwrap_or_default();
+    let keyspace = keyspace_options(client).await?.unwrap_or_default();
     let levels = Levels {
         merged: level.resolve()?,
         read: level.read_back(),
         write: level.write()?,
         keeps_concurrent: level.is_eventual_or_none(),
     };
-    Ok(Pipelined::new(client, &keyspace, levels))
+    Ok(PipelinedStore::new(client, &keyspace, levels))
 }
 
 /// The keyspace's options; `None` if it does not exist.
-async fn options_of(client: &Client) -> Result<Option<KeyspaceOptions>, CliError> {
+async fn keyspace_options(client: &Client) -> Result<Option<KeyspaceOptions>, CliError> {
     let keyspace = client.admin().keyspace(client.keyspace_name()).await;
     let wire = match keyspace {
         Ok(keyspace) => keyspace.and_then(|keyspace| keyspace.options),
@@ -194,10 +194,14 @@ fn summary_json(summary: &ImportSummary) -> Value {
 }
 
 /// Counters, sets and maps can only be exported as JSON Lines.
-fn check_form(client: &Client, keyspace: &KeyspaceOptions, to: &Path) -> Result<(), CliError> {
+fn check_export_format(
+    client: &Client,
+    keyspace: &KeyspaceOptions,
+    to: &Path,
+) -> Result<(), CliError> {
     match keyspace.conflict {
         ConflictPolicy::Counter | ConflictPolicy::Set | ConflictPolicy::Map
-            if keyspace.mode != Mode::Strong && !transfer::is_lines(to) =>
+            if keyspace.mode != Mode::Strong && !transfer::is_jsonl(to) =>
         {
             Err(CliError::usage(
                 format!(
@@ -227,8 +231,8 @@ pub(in crate::cli) async fn export(args: ExportArgs, session: Session) -> Result
         ..ScanOptions::prefix(prefix.clone())
     };
     // If the keyspace does not exist, the scan reports it.
-    let keyspace = options_of(&client).await?.unwrap_or_default();
-    check_form(&client, &keyspace, &args.to)?;
+    let keyspace = keyspace_options(&client).await?.unwrap_or_default();
+    check_export_format(&client, &keyspace, &args.to)?;
     let mut signals = StopSignals::listen()?;
     let target = Target::create(&args.to, &prefix)?;
     let mut progress = Progress::show(None);
@@ -247,7 +251,7 @@ pub(in crate::cli) async fn export(args: ExportArgs, session: Session) -> Result
     progress.finish();
     let (summary, ()) = exported?;
     if summary.left_out > 0 {
-        output.remark(&format!(
+        output.notice(&format!(
             "{} key(s) were exported incompletely; use `--to NAME.jsonl` to keep everything",
             summary.left_out
         ));
@@ -273,13 +277,13 @@ pub(in crate::cli) async fn export(args: ExportArgs, session: Session) -> Result
 pub(in crate::cli) struct Spinner(ProgressBar);
 
 impl Spinner {
-    pub(in crate::cli) fn show(what: &'static str) -> Self {
+    pub(in crate::cli) fn show(label: &'static str) -> Self {
         let style = ProgressStyle::with_template("{spinner} {human_pos} {msg} ({elapsed})")
             .expect("the template is valid");
         let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr())
             .with_style(style)
-            .with_message(what);
-        bar.enable_steady_tick(DRAW_PAUSE);
+            .with_message(label);
+        bar.enable_steady_tick(REDRAW_INTERVAL);
         Self(bar)
     }
 
@@ -315,7 +319,7 @@ impl Progress {
         let style = ProgressStyle::with_template(template).expect("the template is valid");
         let bar =
             ProgressBar::with_draw_target(total, ProgressDrawTarget::stderr()).with_style(style);
-        bar.enable_steady_tick(DRAW_PAUSE);
+        bar.enable_steady_tick(REDRAW_INTERVAL);
         Self {
             bar,
             bytes: 0,
@@ -324,7 +328,7 @@ impl Progress {
         }
     }
 
-    fn say(&self, text: &str) {
+    fn print_line(&self, text: &str) {
         self.bar.suspend(|| {
             // A failure to write to standard error cannot be reported.
             let _ = writeln!(std::io::stderr().lock(), "{text}");
@@ -335,7 +339,7 @@ impl Progress {
         let elapsed = Duration::from_millis(self.bar.elapsed().as_millis() as u64);
         self.bar.finish_and_clear();
         if !self.bar.is_hidden() {
-            self.say(&format!("took {}", format_duration(elapsed)));
+            self.print_line(&format!("took {}", format_duration(elapsed)));
         }
     }
 }
@@ -346,9 +350,11 @@ impl Observer for Progress {
         *count += 1;
         let count = *count;
         match count {
-            1..=SKIPPED_NAMED_MAX => self.say(&format!("skipped: {name} ({})", kind.singular())),
-            _ if count == SKIPPED_NAMED_MAX + 1 => {
-                self.say(&format!("skipped: … further {}", kind.plural()));
+            1..=SKIPPED_LISTED_MAX => {
+                self.print_line(&format!("skipped: {name} ({})", kind.singular()))
+            }
+            _ if count == SKIPPED_LISTED_MAX + 1 => {
+                self.print_line(&format!("skipped: … further {}", kind.plural()));
             }
             _ => {}
         }
@@ -356,16 +362,16 @@ impl Observer for Progress {
 
     fn left_out(&mut self, name: &str, what: &str) {
         self.left_out += 1;
-        if self.left_out <= SKIPPED_NAMED_MAX {
-            self.say(&format!("left out: {name}: {what}"));
+        if self.left_out <= SKIPPED_LISTED_MAX {
+            self.print_line(&format!("left out: {name}: {what}"));
         }
     }
 
     fn failed(&mut self, name: &str, problem: &str) {
-        self.say(&format!("error: {name}: {problem}"));
+        self.print_line(&format!("error: {name}: {problem}"));
     }
 
-    fn advanced(&mut self, keys: u64, bytes: u64) {
+    fn on_progress(&mut self, keys: u64, bytes: u64) {
         self.bytes += bytes;
         self.bar.inc(keys);
         self.bar.set_message(table::bytes(self.bytes));
@@ -381,7 +387,7 @@ mod tests {
         let summary = ImportSummary {
             written: 3,
             unchanged: 2,
-            skipped: BTreeMap::from([(SkipKind::SymbolicLink, 4), (SkipKind::EmptyFolder, 1)]),
+            skipped: BTreeMap::from([(SkipKind::SymbolicLink, 4), (SkipKind::EmptyDir, 1)]),
             failed: 1,
             bytes_written: 2048,
             interrupted: false,

@@ -20,7 +20,7 @@ use crate::cli::global::Session;
 use crate::cli::input;
 use crate::cli::output::Output;
 use crate::cli::output::json;
-use crate::transfer::{field, shown};
+use crate::transfer::{display_key, field};
 
 /// Maximum file size in bytes: the largest request, encoded in base64.
 const TXN_FILE_MAX_BYTES: u64 = 48 << 20;
@@ -95,19 +95,19 @@ struct KeyLine {
 /// Parses a transaction. Errors include the location of the problem.
 fn parse(text: &[u8]) -> Result<Txn, String> {
     let file: TxnFile = read_json(text).map_err(|error| error.to_string())?;
-    let all = |lines: Vec<OperationLine>, name: &str| {
-        let parsed = lines.into_iter().enumerate().map(|(place, line)| {
-            operation(line).map_err(|problem| format!("{name}[{place}]: {problem}"))
+    let parse_operations = |lines: Vec<OperationLine>, name: &str| {
+        let parsed = lines.into_iter().enumerate().map(|(index, line)| {
+            operation(line).map_err(|problem| format!("{name}[{index}]: {problem}"))
         });
         parsed.collect::<Result<Vec<_>, String>>()
     };
-    let compare = file.compare.into_iter().enumerate().map(|(place, line)| {
-        compare(line).map_err(|problem| format!("compare[{place}]: {problem}"))
+    let compare = file.compare.into_iter().enumerate().map(|(index, line)| {
+        compare(line).map_err(|problem| format!("compare[{index}]: {problem}"))
     });
     Ok(Txn {
         compare: compare.collect::<Result<_, String>>()?,
-        then: all(file.then, "then")?,
-        otherwise: all(file.otherwise, "else")?,
+        then: parse_operations(file.then, "then")?,
+        otherwise: parse_operations(file.otherwise, "else")?,
     })
 }
 
@@ -120,13 +120,13 @@ fn bytes(
 }
 
 fn compare(line: CompareLine) -> Result<Compare, String> {
-    const WANTED: &str = "one of \"revision\", \"value\", \"absent\": true, \"present\": true";
+    const EXPECTED: &str = "one of \"revision\", \"value\", \"absent\": true, \"present\": true";
     let key = bytes("key", line.key, line.key_base64)?;
     let by_value = line.value.is_some() || line.value_base64.is_some();
     let (absent, present) = (line.absent.is_some(), line.present.is_some());
     let states = [line.revision.is_some(), by_value, absent, present];
     if states.into_iter().filter(|given| *given).count() != 1 {
-        return Err(format!("expected {WANTED}"));
+        return Err(format!("expected {EXPECTED}"));
     }
     let expect = match (line.revision, line.absent, line.present) {
         (Some(revision), ..) => Expect::Revision(Revision(revision)),
@@ -174,7 +174,7 @@ pub(in crate::cli) async fn run(args: TxnArgs, session: Session) -> Result<(), C
         )
     })?;
     let outcome = client.txn(txn, args.level.write()?).await?;
-    args.level.remember(&outcome.receipt)?;
+    args.level.save_token(&outcome.receipt)?;
     print(&mut output, &outcome)?;
     output.flush()?;
     if outcome.succeeded {
@@ -199,7 +199,7 @@ fn print(output: &mut Output, outcome: &TxnOutcome) -> Result<(), CliError> {
     for result in &outcome.results {
         match &result.entry {
             Some(entry) => {
-                output.bytes(shown(&entry.key).as_bytes())?;
+                output.bytes(display_key(&entry.key).as_bytes())?;
                 output.bytes(b"\t")?;
                 output.bytes(&entry.value)?;
                 output.bytes(b"\n")?;
@@ -208,7 +208,7 @@ fn print(output: &mut Output, outcome: &TxnOutcome) -> Result<(), CliError> {
             None => output.line("(not there)")?,
         }
     }
-    output.remark_receipt(&outcome.receipt);
+    output.print_receipt(&outcome.receipt);
     Ok(())
 }
 
@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_form_of_the_interface_parses() {
+    fn documented_format_parses() {
         let txn = parse(
             br#"{"compare":[{"key":"a","revision":7},{"key":"b","absent":true},
                             {"key_base64":"/w==","value":"x"},{"key":"c","absent":false}],
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_files_say_where() {
+    fn parse_errors_include_the_location() {
         for (text, expected) in [
             (
                 r#"{"compare":[{"key":"a"}]}"#,

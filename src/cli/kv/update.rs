@@ -33,7 +33,7 @@ pub(in crate::cli) struct IncrArgs {
     #[arg(value_name = "N", default_value = "1", allow_negative_numbers = true)]
     amount: i64,
     #[command(flatten)]
-    plane: KeyArgs,
+    consistency: KeyArgs,
 }
 
 #[derive(Args, Debug)]
@@ -49,7 +49,7 @@ pub(in crate::cli) struct SetAddArgs {
     #[arg(value_name = "ELEMENT", required = true)]
     elements: Vec<OsString>,
     #[command(flatten)]
-    plane: KeyArgs,
+    consistency: KeyArgs,
 }
 
 #[derive(Args, Debug)]
@@ -64,7 +64,7 @@ pub(in crate::cli) struct SetRemoveArgs {
     #[arg(value_name = "ELEMENT", required = true)]
     elements: Vec<OsString>,
     #[command(flatten)]
-    plane: KeyArgs,
+    consistency: KeyArgs,
 }
 
 #[derive(Args, Debug)]
@@ -82,7 +82,7 @@ pub(in crate::cli) struct MapPutArgs {
     #[command(flatten)]
     value: ValueArgs,
     #[command(flatten)]
-    plane: KeyArgs,
+    consistency: KeyArgs,
 }
 
 #[derive(Args, Debug)]
@@ -97,39 +97,46 @@ pub(in crate::cli) struct MapRemoveArgs {
     #[arg(value_name = "FIELD", required = true)]
     fields: Vec<OsString>,
     #[command(flatten)]
-    plane: KeyArgs,
+    consistency: KeyArgs,
 }
 
 /// What to print after an update in text format.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Shown {
+enum PrintMode {
     /// The key's new value.
     Value,
     /// The write's dot.
     Dot,
 }
 
-fn all(arguments: &[OsString]) -> Vec<Bytes> {
+fn to_bytes(arguments: &[OsString]) -> Vec<Bytes> {
     let bytes = arguments.iter().map(|argument| input::argument(argument));
     bytes.collect()
 }
 
 pub(in crate::cli) async fn incr(args: IncrArgs, session: Session) -> Result<(), CliError> {
     let change = Change::Increment(args.amount);
-    run(args.key, change, args.plane, session, Shown::Value).await
+    run(
+        args.key,
+        change,
+        args.consistency,
+        session,
+        PrintMode::Value,
+    )
+    .await
 }
 
 pub(in crate::cli) async fn set_add(args: SetAddArgs, session: Session) -> Result<(), CliError> {
-    let change = Change::Add(all(&args.elements));
-    run(args.key, change, args.plane, session, Shown::Dot).await
+    let change = Change::Add(to_bytes(&args.elements));
+    run(args.key, change, args.consistency, session, PrintMode::Dot).await
 }
 
 pub(in crate::cli) async fn set_remove(
     args: SetRemoveArgs,
     session: Session,
 ) -> Result<(), CliError> {
-    let change = Change::Remove(all(&args.elements));
-    run(args.key, change, args.plane, session, Shown::Dot).await
+    let change = Change::Remove(to_bytes(&args.elements));
+    run(args.key, change, args.consistency, session, PrintMode::Dot).await
 }
 
 pub(in crate::cli) async fn map_put(args: MapPutArgs, session: Session) -> Result<(), CliError> {
@@ -138,29 +145,36 @@ pub(in crate::cli) async fn map_put(args: MapPutArgs, session: Session) -> Resul
         Change::Put(args.value.read()?),
     );
     let change = Change::Fields(vec![field]);
-    run(args.key, change, args.plane, session, Shown::Dot).await
+    run(args.key, change, args.consistency, session, PrintMode::Dot).await
 }
 
 pub(in crate::cli) async fn map_remove(
     args: MapRemoveArgs,
     session: Session,
 ) -> Result<(), CliError> {
-    let fields = all(&args.fields);
-    let change = Change::Fields(fields.into_iter().map(|it| (it, Change::Delete)).collect());
-    run(args.key, change, args.plane, session, Shown::Dot).await
+    let fields = to_bytes(&args.fields);
+    let change = Change::Fields(
+        fields
+            .into_iter()
+            .map(|field| (field, Change::Delete))
+            .collect(),
+    );
+    run(args.key, change, args.consistency, session, PrintMode::Dot).await
 }
 
 async fn run(
     key: OsString,
     change: Change,
-    plane: KeyArgs,
+    consistency: KeyArgs,
     session: Session,
-    shown: Shown,
+    print_mode: PrintMode,
 ) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let key = input::argument(&key);
-    let updated = client.update(key.clone(), change, plane.write()?).await?;
-    plane.remember(&updated.receipt, &output)?;
+    let updated = client
+        .update(key.clone(), change, consistency.write()?)
+        .await?;
+    consistency.save_state(&updated.receipt, &output)?;
     if output.is_json() {
         let mut object = Map::new();
         put_bytes(&mut object, "key", &key);
@@ -172,13 +186,13 @@ async fn run(
         return output.flush();
     }
     match &updated.typed {
-        Some(value @ TypedValue::Counter(_)) if shown == Shown::Value => {
+        Some(value @ TypedValue::Counter(_)) if print_mode == PrintMode::Value => {
             output.bytes(&typed::text(value))?;
         }
         Some(TypedValue::Counter(_) | TypedValue::Set(_) | TypedValue::Map(_)) | None => {
             output.line(&updated.dot)?;
         }
     }
-    output.remark_receipt(&updated.receipt);
+    output.print_receipt(&updated.receipt);
     output.flush()
 }

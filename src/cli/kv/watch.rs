@@ -100,7 +100,7 @@ pub(in crate::cli) async fn run(args: WatchArgs, session: Session) -> Result<(),
         () = signals.next() => return Ok(()),
     };
     if output.is_terminal() {
-        output.remark("watching; press Ctrl-C to stop");
+        output.notice("watching; press Ctrl-C to stop");
     }
     tokio::select! {
         ended = follow(&args, &mut watch, &mut output) => ended?,
@@ -110,16 +110,16 @@ pub(in crate::cli) async fn run(args: WatchArgs, session: Session) -> Result<(),
 }
 
 async fn follow(args: &WatchArgs, watch: &mut Watch, output: &mut Output) -> Result<(), CliError> {
-    let mut left = args.limit.unwrap_or(u64::MAX);
-    while left > 0 {
+    let mut remaining = args.limit.unwrap_or(u64::MAX);
+    while remaining > 0 {
         let batch = watch.next_batch().await?;
         for event in &batch.events {
-            if left > 0 {
+            if remaining > 0 {
                 print(output, event)?;
-                left -= 1;
+                remaining -= 1;
             }
         }
-        print_beside(output, &batch)?;
+        print_tentative_summary(output, &batch)?;
         if args.progress.is_some() && batch.events.is_empty() {
             print_progress(output, &batch)?;
         }
@@ -138,7 +138,7 @@ fn print_progress(output: &mut Output, batch: &WatchBatch) -> Result<(), CliErro
 }
 
 /// Prints which tentative events were committed, and how many were skipped.
-fn print_beside(output: &mut Output, batch: &WatchBatch) -> Result<(), CliError> {
+fn print_tentative_summary(output: &mut Output, batch: &WatchBatch) -> Result<(), CliError> {
     let (settled, skipped) = (&batch.settled, batch.skipped);
     if output.is_json() {
         if !settled.is_empty() {
@@ -162,7 +162,7 @@ fn print(output: &mut Output, event: &WatchEvent) -> Result<(), CliError> {
     if output.is_json() {
         return output.json(&json::event(event).into());
     }
-    let what = match event.kind {
+    let kind = match event.kind {
         WatchKind::Put => "put",
         WatchKind::Delete => "delete",
     };
@@ -172,7 +172,7 @@ fn print(output: &mut Output, event: &WatchEvent) -> Result<(), CliError> {
     } else {
         event.entry.revision.to_string()
     };
-    output.bytes(format!("{when}\t{what}\t").as_bytes())?;
+    output.bytes(format!("{when}\t{kind}\t").as_bytes())?;
     output.bytes(&event.entry.key)?;
     if event.kind == WatchKind::Put {
         output.bytes(b"\t")?;

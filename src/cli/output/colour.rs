@@ -9,10 +9,10 @@ use crate::cli::output::Output;
 pub(in crate::cli) struct Paint(bool);
 
 impl Paint {
-    pub(in crate::cli) fn of(output: &Output) -> Self {
-        let unwanted = std::env::var_os("NO_COLOR").is_some_and(|it| !it.is_empty());
-        let dumb = std::env::var_os("TERM").is_some_and(|it| it == "dumb");
-        Self(output.is_terminal() && !output.is_json() && !unwanted && !dumb)
+    pub(in crate::cli) fn for_output(output: &Output) -> Self {
+        let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+        let dumb = std::env::var_os("TERM").is_some_and(|value| value == "dumb");
+        Self(output.is_terminal() && !output.is_json() && !no_color && !dumb)
     }
 
     fn paint(self, code: u8, text: impl Display) -> String {

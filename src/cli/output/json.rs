@@ -33,8 +33,8 @@ pub fn entry(entry: &Entry, keys_only: bool) -> Map<String, Value> {
 }
 
 /// A key as `get` writes it: the fields of `entry` plus those of the eventual store.
-pub fn got(found: &Entry, got: &Got) -> Map<String, Value> {
-    let mut object = match &got.typed {
+pub fn got(found: &Entry, response: &Got) -> Map<String, Value> {
+    let mut object = match &response.typed {
         Some(value) => {
             let mut object = Map::new();
             put_bytes(&mut object, "key", &found.key);
@@ -43,16 +43,19 @@ pub fn got(found: &Entry, got: &Got) -> Map<String, Value> {
         }
         None => entry(found, false),
     };
-    object.insert("context".to_owned(), context_value(&got.receipt.context));
-    object.insert("siblings".to_owned(), entries(&got.siblings));
-    if got.partial {
+    object.insert(
+        "context".to_owned(),
+        context_value(&response.receipt.context),
+    );
+    object.insert("siblings".to_owned(), entries(&response.siblings));
+    if response.partial {
         object.insert("partial".to_owned(), json!(true));
     }
     object
 }
 
 /// Inserts a write's ID: its dot at eventual levels, otherwise its revision.
-pub fn put_name(object: &mut Map<String, Value>, revision: Revision, dot: &str) {
+pub fn put_write_id(object: &mut Map<String, Value>, revision: Revision, dot: &str) {
     match dot {
         "" => object.insert("revision".to_owned(), json!(revision.0)),
         dot => object.insert("dot".to_owned(), json!(dot)),
@@ -307,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_not_text_stand_in_base64() {
+    fn non_utf8_bytes_are_base64_encoded() {
         let object = entry(&sample(b"\xff", b"\x00\x80"), false);
         assert_eq!(
             Value::Object(object),
@@ -316,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_only_leaves_the_value_away() {
+    fn keys_only_omits_the_value() {
         let object = entry(&sample(b"a", b""), true);
         assert!(!object.contains_key("value"));
     }

@@ -7,26 +7,26 @@ use indicatif::{ProgressBar, ProgressStyle};
 use crate::cli::output::Output;
 
 /// Interval at which an unchanged step is printed again when there is no bar.
-const TELL_INTERVAL: Duration = Duration::from_secs(5);
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Progress over a number of ranges.
 pub(in crate::cli) struct Progress {
     bar: ProgressBar,
-    all: u64,
+    total: u64,
     units: &'static str,
-    told: Option<(u64, Instant)>,
+    last_report: Option<(u64, Instant)>,
 }
 
 impl Progress {
     /// Creates a progress indicator for the given total number of ranges.
-    pub(in crate::cli) fn new(output: &Output, all: u64) -> Self {
-        Self::of_units(output, all, "ranges")
+    pub(in crate::cli) fn new(output: &Output, total: u64) -> Self {
+        Self::with_units(output, total, "ranges")
     }
 
     /// Like [`Progress::new`], for units other than ranges.
-    pub(in crate::cli) fn of_units(output: &Output, all: u64, units: &'static str) -> Self {
+    pub(in crate::cli) fn with_units(output: &Output, total: u64, units: &'static str) -> Self {
         let bar = if output.is_terminal() && !output.is_json() {
-            ProgressBar::new(all)
+            ProgressBar::new(total)
         } else {
             ProgressBar::hidden()
         };
@@ -37,40 +37,40 @@ impl Progress {
         }
         Self {
             bar,
-            all,
+            total,
             units,
-            told: None,
+            last_report: None,
         }
     }
 
     /// Sets the total.
-    pub(in crate::cli) fn of(&mut self, all: u64) {
-        self.all = all;
-        self.bar.set_length(all);
+    pub(in crate::cli) fn set_total(&mut self, total: u64) {
+        self.total = total;
+        self.bar.set_length(total);
     }
 
     /// Reports the completed count and the current step.
-    pub(in crate::cli) fn tell(&mut self, output: &Output, done: u64, step: &str) {
+    pub(in crate::cli) fn report(&mut self, output: &Output, done: u64, step: &str) {
         self.bar.set_position(done);
         self.bar.set_message(step.to_owned());
         // In a log, print one line per range, plus a periodic line while a range is in progress.
         let is_new = self
-            .told
-            .is_none_or(|(ranges, at)| ranges != done || at.elapsed() >= TELL_INTERVAL);
+            .last_report
+            .is_none_or(|(ranges, at)| ranges != done || at.elapsed() >= REPORT_INTERVAL);
         if self.bar.is_hidden() && !output.is_json() && is_new {
-            self.told = Some((done, Instant::now()));
-            output.remark(&format!("{done}/{} {}: {step}", self.all, self.units));
+            self.last_report = Some((done, Instant::now()));
+            output.notice(&format!("{done}/{} {}: {step}", self.total, self.units));
         }
     }
 
     /// Marks all units as done and shows a final step, on the bar only.
     pub(in crate::cli) fn step(&self, step: &'static str) {
-        self.bar.set_position(self.all);
+        self.bar.set_position(self.total);
         self.bar.set_message(step);
     }
 
     /// Clears the bar.
-    pub(in crate::cli) fn end(&self) {
+    pub(in crate::cli) fn finish(&self) {
         self.bar.finish_and_clear();
     }
 }

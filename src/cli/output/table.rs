@@ -5,14 +5,14 @@ use std::fmt::Display;
 use comfy_table::{Table, presets};
 
 /// Formats a table from its headers and rows.
-pub(in crate::cli) fn table<R, C>(heads: &[&str], rows: impl IntoIterator<Item = R>) -> String
+pub(in crate::cli) fn table<R, C>(headers: &[&str], rows: impl IntoIterator<Item = R>) -> String
 where
     R: IntoIterator<Item = C>,
     C: Display,
 {
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
-    table.set_header(heads.iter().map(|head| head.to_uppercase()));
+    table.set_header(headers.iter().map(|header| header.to_uppercase()));
     for row in rows {
         table.add_row(row.into_iter().map(|cell| cell.to_string()));
     }

@@ -57,15 +57,15 @@ mod tests {
     use super::*;
     use crate::value_json::put_typed;
 
-    fn check(typed: &TypedValue, wanted_text: &[u8], wanted_json: Value) {
-        assert_eq!(text(typed), wanted_text);
+    fn check(typed: &TypedValue, expected_text: &[u8], expected_json: Value) {
+        assert_eq!(text(typed), expected_text);
         let mut object = Map::new();
         put_typed(&mut object, typed);
-        assert_eq!(Value::Object(object), wanted_json);
+        assert_eq!(Value::Object(object), expected_json);
     }
 
     #[test]
-    fn counters_and_sets_read_well() {
+    fn formats_counters_and_sets() {
         check(&TypedValue::Counter(-3), b"-3\n", json!({"counter": -3}));
         check(&TypedValue::Set(vec![]), b"", json!({"set": []}));
         check(

@@ -45,7 +45,7 @@ pub(in crate::cli) struct BenchArgs {
     #[arg(long, value_name = "N", default_value = "100", value_parser = clap::value_parser!(u32).range(1..=SCAN_ROWS_MAX as i64))]
     scan_rows: u32,
     /// Duration of the measurement
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_length)]
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_nonzero_duration)]
     duration: Duration,
     /// Warm-up time before the measurement starts
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = parse_duration)]
@@ -61,7 +61,7 @@ pub(in crate::cli) struct BenchArgs {
     rate: Option<f64>,
     /// Whether to preload all keys; auto preloads for workloads that read
     #[arg(long, value_name = "WHEN", default_value = "auto")]
-    load: Load,
+    load: Preload,
     /// Random seed; the same seed generates the same keys and values
     #[arg(long, value_name = "N", default_value = "1")]
     seed: u64,
@@ -69,13 +69,13 @@ pub(in crate::cli) struct BenchArgs {
 
 /// Whether keys are preloaded before the benchmark starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Load {
+enum Preload {
     Auto,
     Always,
     Never,
 }
 
-fn parse_length(text: &str) -> Result<Duration, String> {
+fn parse_nonzero_duration(text: &str) -> Result<Duration, String> {
     let length = parse_duration(text).map_err(|error| error.to_string())?;
     if length.is_zero() {
         return Err("duration must be greater than zero, for example 10s".to_owned());
@@ -132,9 +132,9 @@ pub(in crate::cli) async fn run(
     let options = args.options();
     let target = args.target(connection)?;
     let load = match args.load {
-        Load::Auto => args.workload.reads(),
-        Load::Always => true,
-        Load::Never => false,
+        Preload::Auto => args.workload.reads(),
+        Preload::Always => true,
+        Preload::Never => false,
     };
     if load {
         let progress = Spinner::show("keys loaded");
@@ -142,7 +142,7 @@ pub(in crate::cli) async fn run(
     }
     let report = bench::run(&target, &options).await?;
     for (message, times) in &report.messages {
-        output.remark(&format!("{times} failed: {message}"));
+        output.notice(&format!("{times} failed: {message}"));
     }
     if output.is_json() {
         output.json(&as_json(&args, &report))?

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
-use quorate_simulate::{Options, Outcome, Plan, Running, Spent};
+use quorate_simulate::{Options, Outcome, Plan, RunHandle, RunStats};
 use serde_json::json;
 
 use crate::cli::error::CliError;
@@ -18,19 +18,19 @@ use crate::cli::exit::Exit;
 use crate::cli::output::Output;
 
 mod arguments;
-mod smaller;
+mod shrink;
 
 pub(in crate::cli) use arguments::SimulateArgs;
-use arguments::Traced;
+use arguments::TraceFilter;
 
 /// A seed that runs longer than this in real time is considered hung.
-const HANGS_AFTER: Duration = Duration::from_secs(180);
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+const HANG_TIMEOUT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of trailing trace lines to show.
 const LINES_SHOWN_MAX: usize = 60;
 
 /// The result of a seed that finished or hung.
-struct Played {
+struct SeedResult {
     seed: u64,
     outcome: Outcome,
 }
@@ -41,68 +41,71 @@ struct Shared {
     end: u64,
     options: Options,
     twice: bool,
-    run: fn(&Plan, &Running) -> Outcome,
-    hangs_after: Duration,
+    run: fn(&Plan, &RunHandle) -> Outcome,
+    hang_timeout: Duration,
     /// The start time and current trace of each running seed.
-    running: Mutex<BTreeMap<u64, (Instant, Running)>>,
+    running: Mutex<BTreeMap<u64, (Instant, RunHandle)>>,
 }
 
-fn play_all(shared: &Shared, played: &mpsc::Sender<Played>) {
+fn run_worker(shared: &Shared, results: &mpsc::Sender<SeedResult>) {
     loop {
         let seed = shared.next.fetch_add(1, Ordering::Relaxed);
         if seed >= shared.end {
             return;
         }
-        let running = Running::new(false);
+        let running = RunHandle::new(false);
         let since = (Instant::now(), running.clone());
         shared.running.lock().insert(seed, since);
-        let plan = Plan::of(seed, &shared.options);
+        let plan = Plan::from_seed(seed, &shared.options);
         let mut outcome = (shared.run)(&plan, &running);
         if shared.twice {
-            let again = (shared.run)(&plan, &Running::new(false));
+            let again = (shared.run)(&plan, &RunHandle::new(false));
             if again.hash != outcome.hash {
-                let what = "a second run of the same seed diverged";
-                outcome.problems.push(what.to_owned());
+                let problem = "a second run of the same seed diverged";
+                outcome.problems.push(problem.to_owned());
             }
         }
         // A seed that was reported as hung is no longer awaited.
-        let given_up = shared.running.lock().remove(&seed).is_none();
-        if given_up || played.send(Played { seed, outcome }).is_err() {
+        let abandoned = shared.running.lock().remove(&seed).is_none();
+        if abandoned || results.send(SeedResult { seed, outcome }).is_err() {
             return;
         }
     }
 }
 
 /// Returns a seed that has timed out, with its trace so far. Its thread is abandoned.
-fn hanging(shared: &Shared) -> Option<Played> {
+fn take_hung_seed(shared: &Shared) -> Option<SeedResult> {
     let mut running = shared.running.lock();
     let late = running
         .iter()
-        .find(|(_, (since, _))| since.elapsed() > shared.hangs_after);
+        .find(|(_, (since, _))| since.elapsed() > shared.hang_timeout);
     let seed = *late?.0;
     let (_, run) = running.remove(&seed)?;
-    let mut problems = vec![format!("hung: not finished after {:?}", shared.hangs_after)];
+    let mut problems = vec![format!(
+        "hung: not finished after {:?}",
+        shared.hang_timeout
+    )];
     problems.extend(run.lines().into_iter().rev().take(LINES_SHOWN_MAX));
     let outcome = Outcome {
         problems,
-        found: Vec::new(),
+        violations: Vec::new(),
         hash: run.trace.hash(),
-        spent: Spent::default(),
+        stats: RunStats::default(),
     };
-    Some(Played { seed, outcome })
+    Some(SeedResult { seed, outcome })
 }
 
 #[derive(Default)]
-struct Sum {
+struct Totals {
     seeds: u64,
-    spent: Spent,
+    spent: RunStats,
     hash: u64,
-    failed: Vec<Played>,
+    failed: Vec<SeedResult>,
 }
 
-impl Sum {
-    fn add(&mut self, played: Played) {
-        let spent = played.outcome.spent;
+impl Totals {
+    fn add(&mut self, result: SeedResult) {
+        let spent = result.outcome.stats;
         self.seeds += 1;
         self.spent.simulated += spent.simulated;
         self.spent.faults += spent.faults;
@@ -112,10 +115,10 @@ impl Sum {
         self.spent.messages += spent.messages;
         self.spent.calls += spent.calls;
         // Independent of the order in which seeds finish.
-        let own = played.outcome.hash.wrapping_mul(played.seed | 1);
-        self.hash = self.hash.wrapping_add(own);
-        if !played.outcome.problems.is_empty() {
-            self.failed.push(played);
+        let seed_hash = result.outcome.hash.wrapping_mul(result.seed | 1);
+        self.hash = self.hash.wrapping_add(seed_hash);
+        if !result.outcome.problems.is_empty() {
+            self.failed.push(result);
         }
     }
 }
@@ -145,30 +148,30 @@ fn simulate(args: &SimulateArgs, mut output: Output) -> Result<(), CliError> {
     if let Some(which) = args.trace {
         return trace(args, which, output);
     }
-    let begun = Instant::now();
-    let sum = play(args, &output);
-    let took = begun.elapsed();
-    let speed = sum.spent.simulated.as_secs_f64() / took.as_secs_f64().max(1e-3);
-    for played in &sum.failed {
-        smaller::tell(args, played, &output);
+    let started = Instant::now();
+    let totals = run_seeds(args, &output);
+    let elapsed = started.elapsed();
+    let speed = totals.spent.simulated.as_secs_f64() / elapsed.as_secs_f64().max(1e-3);
+    for result in &totals.failed {
+        shrink::report_failure(args, result, &output);
     }
-    let failed: Vec<u64> = sum.failed.iter().map(|played| played.seed).collect();
+    let failed: Vec<u64> = totals.failed.iter().map(|result| result.seed).collect();
     if output.is_json() {
         output.json(&json!({
-            "seeds": sum.seeds,
+            "seeds": totals.seeds,
             "failed": failed,
-            "hash": format!("{:016x}", sum.hash),
-            "simulated_seconds": sum.spent.simulated.as_secs_f64(),
-            "seconds": took.as_secs_f64(),
-            "faults": sum.spent.faults,
-            "moves": sum.spent.moves,
-            "splits": sum.spent.splits,
-            "merges": sum.spent.merges,
-            "messages": sum.spent.messages,
-            "calls": sum.spent.calls,
+            "hash": format!("{:016x}", totals.hash),
+            "simulated_seconds": totals.spent.simulated.as_secs_f64(),
+            "seconds": elapsed.as_secs_f64(),
+            "faults": totals.spent.faults,
+            "moves": totals.spent.moves,
+            "splits": totals.spent.splits,
+            "merges": totals.spent.merges,
+            "messages": totals.spent.messages,
+            "calls": totals.spent.calls,
         }))?;
     } else {
-        let Spent {
+        let RunStats {
             simulated,
             faults,
             moves,
@@ -176,16 +179,16 @@ fn simulate(args: &SimulateArgs, mut output: Output) -> Result<(), CliError> {
             merges,
             messages,
             calls,
-        } = sum.spent;
+        } = totals.spent;
         output.line(format!(
             "{} seeds in {:.1} s: {} failed; {:.0} s simulated, {speed:.1} per second; \
              {faults} faults, {moves} moves, {splits} splits, {merges} merges, {messages} messages, \
              {calls} calls; hash {:016x}",
-            sum.seeds,
-            took.as_secs_f64(),
+            totals.seeds,
+            elapsed.as_secs_f64(),
             failed.len(),
             simulated.as_secs_f64(),
-            sum.hash
+            totals.hash
         ))?;
     }
     output.flush()?;
@@ -196,70 +199,70 @@ fn simulate(args: &SimulateArgs, mut output: Output) -> Result<(), CliError> {
     }
 }
 
-fn play(args: &SimulateArgs, output: &Output) -> Sum {
+fn run_seeds(args: &SimulateArgs, output: &Output) -> Totals {
     let seeds = args.seeds.end - args.seeds.start;
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    let jobs = args.jobs.unwrap_or(processors).max(1);
+    let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+    let jobs = args.jobs.unwrap_or(cpus).max(1);
     let shared = Arc::new(Shared {
         next: AtomicU64::new(args.seeds.start),
         end: args.seeds.end,
         options: args.options(),
         twice: args.twice,
         run: quorate_simulate::run,
-        hangs_after: HANGS_AFTER,
+        hang_timeout: HANG_TIMEOUT,
         running: Mutex::default(),
     });
     let bar = bar(seeds, output);
-    let sum = add_up(&shared, jobs, seeds, |problem, sum| {
+    let totals = collect_results(&shared, jobs, seeds, |problem, totals| {
         if let Some(problem) = problem {
-            bar.suspend(|| output.remark(&problem));
+            bar.suspend(|| output.notice(&problem));
         }
         bar.inc(1);
         bar.set_message(format!(
             "{} failed, {:.0} s simulated, {} faults",
-            sum.failed.len(),
-            sum.spent.simulated.as_secs_f64(),
-            sum.spent.faults
+            totals.failed.len(),
+            totals.spent.simulated.as_secs_f64(),
+            totals.spent.faults
         ));
     });
     bar.finish_and_clear();
-    sum
+    totals
 }
 
 /// Runs all seeds on `jobs` threads. The callback receives each seed's first problem and the totals.
-fn add_up(
+fn collect_results(
     shared: &Arc<Shared>,
     jobs: usize,
     seeds: u64,
-    told: impl Fn(Option<String>, &Sum),
-) -> Sum {
-    let (sender, played) = mpsc::channel();
+    on_result: impl Fn(Option<String>, &Totals),
+) -> Totals {
+    let (sender, results) = mpsc::channel();
     let start_thread = || {
         let (shared, sender) = (shared.clone(), sender.clone());
-        std::thread::spawn(move || play_all(&shared, &sender));
+        std::thread::spawn(move || run_worker(&shared, &sender));
     };
     (0..jobs).for_each(|_| start_thread());
-    let mut sum = Sum::default();
-    while sum.seeds < seeds {
-        let one = match played.recv_timeout(LOOK_INTERVAL) {
+    let mut totals = Totals::default();
+    while totals.seeds < seeds {
+        let one = match results.recv_timeout(POLL_INTERVAL) {
             Ok(one) => Some(one),
             Err(RecvTimeoutError::Timeout) => {
-                let given_up = hanging(shared);
+                let abandoned = take_hung_seed(shared);
                 // The hung thread will not run any more seeds, so replace it.
-                given_up.iter().for_each(|_| start_thread());
-                given_up
+                abandoned.iter().for_each(|_| start_thread());
+                abandoned
             }
             Err(RecvTimeoutError::Disconnected) => break,
         };
         if let Some(one) = one {
             let problem = one.outcome.problems.first();
             let problem = problem.map(|problem| format!("seed {}: {problem}", one.seed));
-            sum.add(one);
-            told(problem, &sum);
+            totals.add(one);
+            on_result(problem, &totals);
         }
     }
-    sum.failed.sort_by_key(|played| played.seed);
-    sum
+    totals.failed.sort_by_key(|results| results.seed);
+    totals
 }
 
 fn bar(seeds: u64, output: &Output) -> ProgressBar {
@@ -271,15 +274,15 @@ fn bar(seeds: u64, output: &Output) -> ProgressBar {
     bar.with_style(style.expect("the template is valid"))
 }
 
-fn trace(args: &SimulateArgs, which: Traced, mut output: Output) -> Result<(), CliError> {
-    let running = Running::new(true);
-    let plan = Plan::of(args.seeds.start, &args.options());
+fn trace(args: &SimulateArgs, which: TraceFilter, mut output: Output) -> Result<(), CliError> {
+    let running = RunHandle::new(true);
+    let plan = Plan::from_seed(args.seeds.start, &args.options());
     let outcome = quorate_simulate::run(&plan, &running);
-    let right = outcome.problems.is_empty();
+    let passed = outcome.problems.is_empty();
     let problems = outcome.problems.iter();
     let lines = match which {
-        Traced::Telling => running.telling(&outcome.found),
-        Traced::All => {
+        TraceFilter::Telling => running.summary(&outcome.violations),
+        TraceFilter::All => {
             let problems = problems.map(|problem| format!("WRONG: {problem}"));
             running.lines().into_iter().chain(problems).collect()
         }
@@ -288,7 +291,7 @@ fn trace(args: &SimulateArgs, which: Traced, mut output: Output) -> Result<(), C
         output.line(line)?;
     }
     output.flush()?;
-    if right {
+    if passed {
         Ok(())
     } else {
         Err(CliError::Reported(Exit::Failed))
@@ -299,17 +302,17 @@ fn trace(args: &SimulateArgs, which: Traced, mut output: Output) -> Result<(), C
 mod tests {
     use super::*;
 
-    fn right(hash: u64) -> Outcome {
+    fn passing_outcome(hash: u64) -> Outcome {
         Outcome {
             problems: Vec::new(),
-            found: Vec::new(),
+            violations: Vec::new(),
             hash,
-            spent: Spent::default(),
+            stats: RunStats::default(),
         }
     }
 
     #[test]
-    fn a_seed_that_hangs_is_told_of_and_the_others_are_played() {
+    fn hung_seed_is_reported_and_others_still_run() {
         let shared = Arc::new(Shared {
             next: AtomicU64::new(0),
             end: 5,
@@ -321,15 +324,15 @@ mod tests {
                         std::thread::park();
                     }
                 }
-                right(plan.seed)
+                passing_outcome(plan.seed)
             },
-            hangs_after: Duration::from_millis(300),
+            hang_timeout: Duration::from_millis(300),
             running: Mutex::default(),
         });
-        let sum = add_up(&shared, 1, 5, |_, _| ());
-        assert_eq!(sum.seeds, 5);
-        let failed: Vec<u64> = sum.failed.iter().map(|played| played.seed).collect();
+        let totals = collect_results(&shared, 1, 5, |_, _| ());
+        assert_eq!(totals.seeds, 5);
+        let failed: Vec<u64> = totals.failed.iter().map(|result| result.seed).collect();
         assert_eq!(failed, [1]);
-        assert!(sum.failed[0].outcome.problems[0].starts_with("hung: "));
+        assert!(totals.failed[0].outcome.problems[0].starts_with("hung: "));
     }
 }

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::waiting;
+use super::run_blocking;
 
 /// A holder that takes longer than this is probably blocked on I/O.
-const BRIEF: Duration = Duration::from_millis(2);
+const FAST_LOCK_TIMEOUT: Duration = Duration::from_millis(2);
 
 /// A mutex that may be held across disk I/O. A thread that waits for it more than briefly hands its
 /// other async tasks to another thread, as the holder does.
@@ -22,8 +22,8 @@ impl<T> DiskMutex<T> {
 
     /// Blocks until the lock is acquired.
     pub fn lock(&self) -> MutexGuard<'_, T> {
-        let soon = self.0.try_lock_for(BRIEF);
-        soon.unwrap_or_else(|| waiting(|| self.0.lock()))
+        let guard = self.0.try_lock_for(FAST_LOCK_TIMEOUT);
+        guard.unwrap_or_else(|| run_blocking(|| self.0.lock()))
     }
 }
 
@@ -34,19 +34,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn other_tasks_go_on_while_one_waits_for_the_lock() {
+    fn waiting_for_the_lock_does_not_block_other_tasks() {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(1).build().unwrap();
         let mutex = Arc::new(DiskMutex::new(()));
         let held = mutex.lock();
-        let (tell, told) = std::sync::mpsc::channel();
-        let wanted = mutex.clone();
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let contended = mutex.clone();
         runtime.spawn(async move {
-            tokio::spawn(async move { tell.send(()) });
-            drop(wanted.lock());
+            tokio::spawn(async move { sender.send(()) });
+            drop(contended.lock());
         });
-        let went_on = told.recv_timeout(Duration::from_secs(30));
+        let received = receiver.recv_timeout(Duration::from_secs(30));
         drop(held);
-        assert_eq!(went_on, Ok(()));
+        assert_eq!(received, Ok(()));
     }
 }

@@ -6,7 +6,7 @@
 //! workers ([`Worker`]), because it determines how they wait: on a thread for a real disk, in a
 //! task for a simulated one. This module defines no file formats.
 
-mod errand;
+mod blocking;
 pub mod fault;
 mod lock;
 mod real;
@@ -19,13 +19,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use errand::apart;
-pub(crate) use errand::waiting;
+pub(crate) use blocking::run_blocking;
+pub use blocking::run_in_background;
 pub use fault::FaultDisk;
 pub use lock::DiskMutex;
 pub use real::RealDisk;
 pub use sim::SimDisk;
-pub use worker::{Doorbell, Next, Worker, WorkerHandle};
+pub use worker::{NextStep, Notifier, Worker, WorkerHandle};
 
 /// How [`Disk::open`] handles an existing or missing file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ pub enum OpenMode {
 
 /// An exclusive lock on a directory. It is released when dropped, or when the process exits for any
 /// reason.
-pub trait FolderLock: Send + Sync + Debug {}
+pub trait DirLock: Send + Sync + Debug {}
 
 /// A disk: its directories and files, and the workers that perform I/O on it.
 ///
@@ -72,7 +72,7 @@ pub trait Disk: Send + Sync + Debug {
 
     /// Locks a directory exclusively, with an advisory lock on the file `LOCK` in it. Fails with
     /// [`io::ErrorKind::WouldBlock`] if it is already locked.
-    fn lock_folder(&self, dir: &Path) -> io::Result<Box<dyn FolderLock>>;
+    fn lock_dir(&self, dir: &Path) -> io::Result<Box<dyn DirLock>>;
 
     /// Starts a background worker that is woken by `bell`.
     ///
@@ -81,7 +81,7 @@ pub trait Disk: Send + Sync + Debug {
     fn spawn(
         &self,
         name: &str,
-        bell: Doorbell,
+        bell: Notifier,
         worker: Box<dyn Worker>,
     ) -> io::Result<WorkerHandle>;
 
@@ -95,7 +95,7 @@ pub trait Disk: Send + Sync + Debug {
     /// Atomically replaces a small file: after a power failure it holds either its old contents or
     /// all of `data`. The change is durable when this returns.
     fn write_atomically(&self, path: &Path, data: &[u8]) -> io::Result<()> {
-        let (dir, temporary) = temporary_beside(path)?;
+        let (dir, temporary) = temporary_path(path)?;
         let file = self.open(&temporary, OpenMode::OpenOrCreate)?;
         file.set_len(0)?;
         file.write_at(data, 0)?;
@@ -145,7 +145,7 @@ pub trait DiskFile: Send + Sync + Debug {
 }
 
 /// Returns the directory and the temporary path that [`Disk::write_atomically`] uses.
-fn temporary_beside(path: &Path) -> io::Result<(&Path, std::path::PathBuf)> {
+fn temporary_path(path: &Path) -> io::Result<(&Path, std::path::PathBuf)> {
     let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(io::Error::from(io::ErrorKind::InvalidInput));
     };

@@ -1,7 +1,7 @@
 //! The operating system's disk.
 //!
 //! This is deliberately a thin wrapper: each method is one or two system calls. A node's other
-//! tasks keep running while a call blocks; see [`waiting`].
+//! tasks keep running while a call blocks; see [`run_blocking`].
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
@@ -10,9 +10,9 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use super::errand::{has_other_tasks, waiting};
+use super::blocking::{is_multi_threaded, run_blocking};
 use super::worker::spawn_thread;
-use super::{Disk, DiskFile, Doorbell, FolderLock, OpenMode, Worker, WorkerHandle};
+use super::{DirLock, Disk, DiskFile, Notifier, OpenMode, Worker, WorkerHandle};
 
 /// The file that is locked to lock its directory.
 const LOCK_FILE: &str = "LOCK";
@@ -21,7 +21,7 @@ const FILL_WRITE_BYTES: usize = 4096;
 /// Gives about a tenth of a busy thread's CPU share. The work must still finish, because flushes
 /// may be waiting for it.
 #[cfg(target_os = "linux")]
-const GIVING_WAY_NICENESS: i32 = 10;
+const BACKGROUND_NICENESS: i32 = 10;
 
 /// Files and threads of the operating system.
 #[derive(Clone, Copy, Debug, Default)]
@@ -61,7 +61,7 @@ impl Disk for RealDisk {
             OpenMode::ReadOnly => &mut options,
         };
         Ok(Arc::new(RealFile {
-            file: waiting(|| options.open(path))?,
+            file: run_blocking(|| options.open(path))?,
         }))
     }
 
@@ -79,22 +79,22 @@ impl Disk for RealDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        waiting(|| std::fs::rename(from, to))
+        run_blocking(|| std::fs::rename(from, to))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        waiting(|| std::fs::remove_file(path))
+        run_blocking(|| std::fs::remove_file(path))
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        waiting(|| File::open(dir)?.sync_all())
+        run_blocking(|| File::open(dir)?.sync_all())
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
         path.try_exists()
     }
 
-    fn lock_folder(&self, dir: &Path) -> io::Result<Box<dyn FolderLock>> {
+    fn lock_dir(&self, dir: &Path) -> io::Result<Box<dyn DirLock>> {
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -111,7 +111,7 @@ impl Disk for RealDisk {
     fn spawn(
         &self,
         name: &str,
-        bell: Doorbell,
+        bell: Notifier,
         worker: Box<dyn Worker>,
     ) -> io::Result<WorkerHandle> {
         spawn_thread(name, bell, worker)
@@ -121,7 +121,7 @@ impl Disk for RealDisk {
     #[cfg(target_os = "linux")]
     fn give_way(&self) {
         // If this is not permitted, the work runs at normal priority.
-        let _ = rustix::process::nice(GIVING_WAY_NICENESS);
+        let _ = rustix::process::nice(BACKGROUND_NICENESS);
     }
 
     fn elapsed(&self) -> Duration {
@@ -136,7 +136,7 @@ struct RealLock {
     _file: File,
 }
 
-impl FolderLock for RealLock {}
+impl DirLock for RealLock {}
 
 #[derive(Debug)]
 struct RealFile {
@@ -145,32 +145,32 @@ struct RealFile {
 
 /// The outcome of a non-blocking read from the page cache.
 #[cfg_attr(not(target_os = "linux"), expect(dead_code))]
-enum Cached {
+enum CachedRead {
     /// All bytes were read.
-    Whole,
+    Hit,
     /// Some bytes are not cached.
-    Lacking,
+    Miss,
     /// The OS or file system does not support non-blocking reads.
-    Unknown,
+    Unsupported,
 }
 
 impl RealFile {
     #[cfg(target_os = "linux")]
-    fn read_cached(&self, buffer: &mut [u8], offset: u64) -> Cached {
+    fn read_cached(&self, buffer: &mut [u8], offset: u64) -> CachedRead {
         use rustix::io::{Errno, ReadWriteFlags, preadv2};
 
         let wanted = buffer.len();
         let into = &mut [io::IoSliceMut::new(buffer)];
         match preadv2(&self.file, into, offset, ReadWriteFlags::NOWAIT) {
-            Ok(read) if read == wanted => Cached::Whole,
-            Ok(_) | Err(Errno::AGAIN) => Cached::Lacking,
-            Err(_) => Cached::Unknown,
+            Ok(read) if read == wanted => CachedRead::Hit,
+            Ok(_) | Err(Errno::AGAIN) => CachedRead::Miss,
+            Err(_) => CachedRead::Unsupported,
         }
     }
 
     #[cfg(not(target_os = "linux"))]
-    fn read_cached(&self, _buffer: &mut [u8], _offset: u64) -> Cached {
-        Cached::Unknown
+    fn read_cached(&self, _buffer: &mut [u8], _offset: u64) -> CachedRead {
+        CachedRead::Unsupported
     }
 }
 
@@ -180,19 +180,19 @@ impl DiskFile for RealFile {
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        if !has_other_tasks() {
+        if !is_multi_threaded() {
             return self.file.read_exact_at(buffer, offset);
         }
         // Most reads hit the page cache and take less time than handing tasks to another thread.
         match self.read_cached(buffer, offset) {
-            Cached::Whole => Ok(()),
-            Cached::Lacking => waiting(|| self.file.read_exact_at(buffer, offset)),
-            Cached::Unknown => self.file.read_exact_at(buffer, offset),
+            CachedRead::Hit => Ok(()),
+            CachedRead::Miss => run_blocking(|| self.file.read_exact_at(buffer, offset)),
+            CachedRead::Unsupported => self.file.read_exact_at(buffer, offset),
         }
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        waiting(|| self.file.write_all_at(data, offset))
+        run_blocking(|| self.file.write_all_at(data, offset))
     }
 
     /// Writes one page at a time. One large write creates a large folio in the page cache, and each
@@ -208,11 +208,11 @@ impl DiskFile for RealFile {
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        waiting(|| self.file.set_len(len))
+        run_blocking(|| self.file.set_len(len))
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        waiting(|| self.file.sync_data())
+        run_blocking(|| self.file.sync_data())
     }
 }
 
@@ -225,18 +225,18 @@ mod tests {
     /// A named pipe stands in for a slow disk: opening it blocks until another task opens the other
     /// end.
     #[test]
-    fn other_tasks_go_on_while_one_waits_for_the_disk() {
+    fn disk_io_does_not_block_other_tasks() {
         let dir = tempfile::tempdir().unwrap();
         let pipe = dir.path().join("pipe");
-        let made = Command::new("mkfifo").arg(&pipe).status();
-        assert!(made.unwrap().success());
+        let status = Command::new("mkfifo").arg(&pipe).status();
+        assert!(status.unwrap().success());
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(1).build().unwrap();
-        let (tell, opened) = std::sync::mpsc::channel();
+        let (sender, opened) = std::sync::mpsc::channel();
         runtime.spawn(async move {
             let other_end = pipe.clone();
             tokio::spawn(async move { OpenOptions::new().write(true).open(other_end) });
-            tell.send(RealDisk.open(&pipe, OpenMode::ReadOnly).is_ok())
+            sender.send(RealDisk.open(&pipe, OpenMode::ReadOnly).is_ok())
         });
         let opened = opened.recv_timeout(Duration::from_secs(30));
         runtime.shutdown_background();
@@ -245,21 +245,23 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[tokio::test]
-    async fn a_worker_gives_way_alone() {
+    async fn lowering_priority_affects_only_the_worker() {
         let niceness = || rustix::process::nice(0).unwrap();
         let before = niceness();
         let work = move || {
             RealDisk.give_way();
             niceness()
         };
-        let lowered = crate::disk::apart(&RealDisk, "test", work).await.unwrap();
-        assert_eq!(lowered, Some((before + GIVING_WAY_NICENESS).min(19)));
+        let lowered = crate::disk::run_in_background(&RealDisk, "test", work)
+            .await
+            .unwrap();
+        assert_eq!(lowered, Some((before + BACKGROUND_NICENESS).min(19)));
         assert_eq!(niceness(), before);
     }
 
     #[cfg(target_os = "linux")]
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_read_is_whole_whatever_part_of_it_is_in_memory() {
+    async fn partly_cached_read_returns_all_bytes() {
         use rustix::fs::{Advice, fadvise};
 
         const BYTES: usize = 8 << 20;

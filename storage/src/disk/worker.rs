@@ -13,13 +13,13 @@ use tokio::sync::{Notify, watch};
 
 /// When to run a worker's next step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Next {
+pub enum NextStep {
     /// Immediately.
     Again,
     /// When the bell rings.
     Wait,
     /// When the bell rings, or after this timeout.
-    WaitAtMost(Duration),
+    WaitTimeout(Duration),
     /// Never: the worker has finished.
     Stop,
 }
@@ -27,33 +27,33 @@ pub enum Next {
 /// A background job that runs in steps. It is dropped when it stops.
 pub trait Worker: Send {
     /// Performs one unit of work. May block only on disk I/O.
-    fn step(&mut self) -> Next;
+    fn step(&mut self) -> NextStep;
 }
 
 /// Wakes a waiting worker. Wakeups are never lost: a ring during a step causes another step. Clones
 /// share the same bell.
 #[derive(Clone, Debug, Default)]
-pub struct Doorbell {
-    inner: Arc<Bell>,
+pub struct Notifier {
+    inner: Arc<NotifierState>,
 }
 
 #[derive(Debug, Default)]
-struct Bell {
-    rung: AtomicBool,
+struct NotifierState {
+    notified: AtomicBool,
     lock: Mutex<()>,
     for_thread: Condvar,
     for_task: Notify,
 }
 
-impl Doorbell {
+impl Notifier {
     /// Creates a bell with no pending wakeup.
     pub fn new() -> Self {
         Self::default()
     }
 
     /// Requests another step. Cheap if a wakeup is already pending.
-    pub fn ring(&self) {
-        if self.inner.rung.swap(true, Ordering::AcqRel) {
+    pub fn notify(&self) {
+        if self.inner.notified.swap(true, Ordering::AcqRel) {
             return;
         }
         // Take the lock, so that the notification cannot fall between a thread's check of the flag
@@ -64,14 +64,14 @@ impl Doorbell {
     }
 
     /// Clears the pending wakeup, which the following step handles.
-    fn answer(&self) {
-        self.inner.rung.swap(false, Ordering::AcqRel);
+    fn clear(&self) {
+        self.inner.notified.swap(false, Ordering::AcqRel);
     }
 
-    fn wait_thread(&self, at_most: Option<Duration>) {
+    fn wait_thread(&self, max_wait: Option<Duration>) {
         let mut guard = self.inner.lock.lock();
-        while !self.inner.rung.load(Ordering::Acquire) {
-            match at_most {
+        while !self.inner.notified.load(Ordering::Acquire) {
+            match max_wait {
                 None => self.inner.for_thread.wait(&mut guard),
                 Some(time) => {
                     self.inner.for_thread.wait_for(&mut guard, time);
@@ -81,16 +81,16 @@ impl Doorbell {
         }
     }
 
-    async fn wait_task(&self, at_most: Option<Duration>) {
-        let rung = async {
-            while !self.inner.rung.load(Ordering::Acquire) {
+    async fn wait_task(&self, max_wait: Option<Duration>) {
+        let notified = async {
+            while !self.inner.notified.load(Ordering::Acquire) {
                 self.inner.for_task.notified().await;
             }
         };
-        match at_most {
-            None => rung.await,
+        match max_wait {
+            None => notified.await,
             // A ring and a timeout both lead to another step.
-            Some(time) => drop(tokio::time::timeout(time, rung).await),
+            Some(time) => drop(tokio::time::timeout(time, notified).await),
         }
     }
 }
@@ -118,7 +118,7 @@ impl WorkerHandle {
 /// Runs a worker on a thread of its own.
 pub(super) fn spawn_thread(
     name: &str,
-    bell: Doorbell,
+    notifier: Notifier,
     mut worker: Box<dyn Worker>,
 ) -> io::Result<WorkerHandle> {
     let (sender, ended) = watch::channel(false);
@@ -126,12 +126,12 @@ pub(super) fn spawn_thread(
         .name(name.to_owned())
         .spawn(move || {
             loop {
-                bell.answer();
+                notifier.clear();
                 match worker.step() {
-                    Next::Again => {}
-                    Next::Wait => bell.wait_thread(None),
-                    Next::WaitAtMost(time) => bell.wait_thread(Some(time)),
-                    Next::Stop => break,
+                    NextStep::Again => {}
+                    NextStep::Wait => notifier.wait_thread(None),
+                    NextStep::WaitTimeout(time) => notifier.wait_thread(Some(time)),
+                    NextStep::Stop => break,
                 }
             }
             drop(worker);
@@ -144,14 +144,14 @@ pub(super) fn spawn_thread(
 /// latency that `latency` returns.
 pub(super) fn spawn_task(
     runtime: &tokio::runtime::Handle,
-    bell: Doorbell,
+    notifier: Notifier,
     mut worker: Box<dyn Worker>,
     latency: fn() -> Duration,
 ) -> WorkerHandle {
     let (sender, ended) = watch::channel(false);
     runtime.spawn(async move {
         loop {
-            bell.answer();
+            notifier.clear();
             // Discard latency that other tasks incurred on this thread.
             let _ = latency();
             let next = worker.step();
@@ -160,10 +160,10 @@ pub(super) fn spawn_task(
                 tokio::time::sleep(spent).await;
             }
             match next {
-                Next::Again => tokio::task::yield_now().await,
-                Next::Wait => bell.wait_task(None).await,
-                Next::WaitAtMost(time) => bell.wait_task(Some(time)).await,
-                Next::Stop => break,
+                NextStep::Again => tokio::task::yield_now().await,
+                NextStep::Wait => notifier.wait_task(None).await,
+                NextStep::WaitTimeout(time) => notifier.wait_task(Some(time)).await,
+                NextStep::Stop => break,
             }
         }
         drop(worker);

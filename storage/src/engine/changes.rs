@@ -15,7 +15,7 @@ use redb::{Range, ReadOnlyTable};
 
 use super::Version;
 use super::error::EngineError;
-use super::history::{self, HistoryKey, Past, Run, RunReader};
+use super::history::{self, HistoryKey, Lineage, Run, RunReader};
 use super::memtable::{MemTable, Slot, Slots};
 use super::record::{self, Record};
 use super::scan::successor;
@@ -25,7 +25,7 @@ use super::view::FileView;
 
 /// A snapshot of a range, for listing the writes after a revision.
 pub struct Changes {
-    past: Past,
+    lineage: Lineage,
     interval: (Bytes, Bytes),
     above: u64,
     /// Whether to include the versions that were current at `above`.
@@ -39,48 +39,48 @@ pub struct Changes {
 impl fmt::Debug for Changes {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.debug_struct("Changes")
-            .field("past", &self.past)
+            .field("past", &self.lineage)
             .field("above", &self.above)
             .finish_non_exhaustive()
     }
 }
 
 /// A put or a delete of a key.
-pub struct Written<'a> {
+pub struct KeyWrite<'a> {
     /// The encoded key.
     pub key: &'a Bytes,
     /// The revision of the log entry that made the write.
     pub revision: u64,
-    what: What<'a>,
+    kind: WriteKind<'a>,
 }
 
-enum What<'a> {
+enum WriteKind<'a> {
     Deleted(Author),
     Slot(&'a Slot),
     Record(Record<'a>),
 }
 
-impl Written<'_> {
+impl KeyWrite<'_> {
     /// Whether the key was deleted.
     pub fn is_delete(&self) -> bool {
-        matches!(self.what, What::Deleted(_))
+        matches!(self.kind, WriteKind::Deleted(_))
     }
 
     /// The user who made the write.
     pub fn author(&self) -> Author {
-        match &self.what {
-            What::Deleted(author) => *author,
-            What::Slot(slot) => slot.author,
-            What::Record(record) => record.author,
+        match &self.kind {
+            WriteKind::Deleted(author) => *author,
+            WriteKind::Slot(slot) => slot.author,
+            WriteKind::Record(record) => record.author,
         }
     }
 
     /// The version written, or `None` for a delete. Copies the value if it is in the file.
     pub fn version(&self) -> Option<Version> {
-        match &self.what {
-            What::Deleted(_) => None,
-            What::Slot(slot) => slot.version(),
-            What::Record(record) => Some(record.version()),
+        match &self.kind {
+            WriteKind::Deleted(_) => None,
+            WriteKind::Slot(slot) => slot.version(),
+            WriteKind::Record(record) => Some(record.version()),
         }
     }
 }
@@ -108,7 +108,7 @@ impl RangeTable {
 
     fn written(&self, after: Option<u64>) -> Result<Changes, EngineError> {
         let mut state = self.range.state.write();
-        self.check_served(&state)?;
+        self.check_readable(&state)?;
         let floor = state.effective_floor();
         let above = after.unwrap_or(floor);
         if above < floor {
@@ -118,9 +118,9 @@ impl RangeTable {
             });
         }
         // Make the active memtable immutable, because copying it would block the writer.
-        state.set_active_aside();
+        state.rotate_memtable();
         Ok(Changes {
-            past: state.past(self.range.id),
+            lineage: state.lineage(self.range.id),
             interval: self.range.interval.clone(),
             above,
             with_base: after.is_none(),
@@ -137,7 +137,7 @@ impl Changes {
         self.above
     }
 
-    /// Calls `see` for each write of the keys in `[start, end)`; an empty `end` is unbounded. Stops
+    /// Calls `visit` for each write of the keys in `[start, end)`; an empty `end` is unbounded. Stops
     /// after examining `keys_max` keys and returns the key to resume from, or `None` at the end.
     ///
     /// # Errors
@@ -146,10 +146,10 @@ impl Changes {
         &self,
         (start, end): (&Bytes, &Bytes),
         keys_max: usize,
-        see: &mut dyn FnMut(&Written<'_>),
+        visit: &mut dyn FnMut(&KeyWrite<'_>),
     ) -> Result<Option<Bytes>, EngineError> {
         self.engine
-            .watched(self.walk_within(start, end, keys_max, see))
+            .fail_on_fatal(self.walk_within(start, end, keys_max, visit))
     }
 
     fn walk_within(
@@ -157,7 +157,7 @@ impl Changes {
         start: &Bytes,
         end: &Bytes,
         keys_max: usize,
-        see: &mut dyn FnMut(&Written<'_>),
+        visit: &mut dyn FnMut(&KeyWrite<'_>),
     ) -> Result<Option<Bytes>, EngineError> {
         let start = start.max(&self.interval.0);
         let ends = [&self.interval.1, end];
@@ -165,25 +165,25 @@ impl Changes {
         if end.is_some_and(|end| end <= start) {
             return Ok(None);
         }
-        let runs = self.view.runs_above(&self.past, self.above)?;
+        let runs = self.view.runs_above(&self.lineage, self.above)?;
         let mut heads = self.sources(start, end.map(AsRef::as_ref), &runs)?;
-        let mut looked_at = 0;
-        while let Some(key) = heads.iter().filter_map(Head::key).min().cloned() {
-            if looked_at >= keys_max {
+        let mut examined = 0;
+        while let Some(key) = heads.iter().filter_map(SourceCursor::key).min().cloned() {
+            if examined >= keys_max {
                 return Ok(Some(key));
             }
-            looked_at += 1;
+            examined += 1;
             // The runs' heads come last. Searching a run costs a block read, so skip runs without
             // the key.
-            let of_runs = heads[heads.len() - runs.len()..].iter().zip(&runs);
-            let with_key = of_runs.filter(|(head, _)| head.key() == Some(&key));
+            let run_heads = heads[heads.len() - runs.len()..].iter().zip(&runs);
+            let with_key = run_heads.filter(|(head, _)| head.key() == Some(&key));
             let with_key: Vec<Run> = with_key.map(|(_, run)| *run).collect();
             let mut was_written = self.with_base;
             for head in &mut heads {
                 was_written |= head.step_past(&key, self.above)?;
             }
             if was_written {
-                self.tell(&key, &with_key, see)?;
+                self.visit_key(&key, &with_key, visit)?;
             }
         }
         Ok(None)
@@ -195,7 +195,7 @@ impl Changes {
         start: &Bytes,
         end: Option<&[u8]>,
         runs: &[Run],
-    ) -> Result<Vec<Head<'a>>, EngineError> {
+    ) -> Result<Vec<SourceCursor<'a>>, EngineError> {
         let mut sources = Vec::with_capacity(self.layers.len() + runs.len() + 1);
         for layer in &self.layers {
             if self.with_base || layer.last_revision() > self.above {
@@ -217,39 +217,39 @@ impl Changes {
         }
         let head = |mut source: Source<'a>| {
             let next = source.next(self.above)?;
-            Ok(Head { source, next })
+            Ok(SourceCursor { source, next })
         };
         sources.into_iter().map(head).collect()
     }
 
     /// Reports the writes of one key.
-    fn tell(
+    fn visit_key(
         &self,
         key: &Bytes,
         runs: &[Run],
-        see: &mut dyn FnMut(&Written<'_>),
+        visit: &mut dyn FnMut(&KeyWrite<'_>),
     ) -> Result<(), EngineError> {
-        let mut telling = Telling {
+        let mut filter = WriteFilter {
             key,
             above: self.above,
             with_base: self.with_base,
             newer: None,
-            see,
+            visit,
         };
         for slots in self.layers.iter().filter_map(|layer| layer.get(key)) {
             for slot in slots.as_slice().iter().rev() {
-                let what = match slot.version() {
-                    Some(_) => What::Slot(slot),
-                    None => What::Deleted(slot.author),
+                let kind = match slot.version() {
+                    Some(_) => WriteKind::Slot(slot),
+                    None => WriteKind::Deleted(slot.author),
                 };
-                if !telling.take(slot.revision, what) {
+                if !filter.push(slot.revision, kind) {
                     return Ok(());
                 }
             }
         }
         if let Some(stored) = self.view.current.get(key.as_ref())? {
             let record = record::decode(key, stored.value())?;
-            if !telling.take(record.revision, What::Record(record)) {
+            if !filter.push(record.revision, WriteKind::Record(record)) {
                 return Ok(());
             }
         }
@@ -261,9 +261,9 @@ impl Changes {
                 && found == key
             {
                 let (record, ending) = history::decode(run.name, key, &stored)?;
-                let goes_on = !ending.by_delete
-                    || telling.take(ending.revision, What::Deleted(ending.deleter));
-                if !goes_on || !telling.take(record.revision, What::Record(record)) {
+                let proceed = !ending.by_delete
+                    || filter.push(ending.revision, WriteKind::Deleted(ending.deleter));
+                if !proceed || !filter.push(record.revision, WriteKind::Record(record)) {
                     return Ok(());
                 }
                 // Revisions are stored complemented, so the next older one sorts higher.
@@ -275,57 +275,57 @@ impl Changes {
 }
 
 /// Filters and reports the writes of one key, newest first.
-struct Telling<'a, 's> {
+struct WriteFilter<'a, 's> {
     key: &'a Bytes,
     above: u64,
     with_base: bool,
     /// The revision of the previously seen (next newer) write, and its author if it was a delete.
     newer: Option<(u64, Option<Author>)>,
-    see: &'s mut dyn FnMut(&Written<'_>),
+    visit: &'s mut dyn FnMut(&KeyWrite<'_>),
 }
 
-impl Telling<'_, '_> {
+impl WriteFilter<'_, '_> {
     /// Processes the next older write, and returns whether to continue with older ones.
-    fn take(&mut self, revision: u64, what: What<'_>) -> bool {
+    fn push(&mut self, revision: u64, kind: WriteKind<'_>) -> bool {
         // If one entry wrote a key several times, only the last write was ever visible.
         if self.newer.is_some_and(|(newer, _)| newer == revision) {
             return true;
         }
-        let deleter = match what {
-            What::Deleted(author) => Some(author),
-            What::Slot(_) | What::Record(_) => None,
+        let deleter = match kind {
+            WriteKind::Deleted(author) => Some(author),
+            WriteKind::Slot(_) | WriteKind::Record(_) => None,
         };
         if deleter.is_none() {
             match self.newer {
                 Some((ended, _)) if ended <= self.above => return false,
                 // The delete took effect, because this value preceded it.
-                Some((ended, Some(author))) => self.show(ended, What::Deleted(author)),
+                Some((ended, Some(author))) => self.emit(ended, WriteKind::Deleted(author)),
                 Some((_, None)) | None => {}
             }
             if revision > self.above || self.with_base {
-                self.show(revision, what);
+                self.emit(revision, kind);
             }
         }
         self.newer = Some((revision, deleter));
         revision > self.above
     }
 
-    fn show(&mut self, revision: u64, what: What<'_>) {
-        (self.see)(&Written {
+    fn emit(&mut self, revision: u64, kind: WriteKind<'_>) {
+        (self.visit)(&KeyWrite {
             key: self.key,
             revision,
-            what,
+            kind,
         });
     }
 }
 
 /// A source and its current key.
-struct Head<'a> {
+struct SourceCursor<'a> {
     source: Source<'a>,
     next: Option<(Bytes, bool)>,
 }
 
-impl Head<'_> {
+impl SourceCursor<'_> {
     fn key(&self) -> Option<&Bytes> {
         self.next.as_ref().map(|(key, _)| key)
     }
@@ -366,7 +366,7 @@ impl Source<'_> {
                 let Some((key, stored)) = rows.next().transpose()? else {
                     return Ok(None);
                 };
-                let was_written = record::claimed_revision(stored.value()) > above;
+                let was_written = record::unverified_revision(stored.value()) > above;
                 Ok(Some((Bytes::copy_from_slice(key.value()), was_written)))
             }
             Self::Run { reader, start, end } => {
@@ -426,29 +426,30 @@ mod tests {
     }
 
     /// Lists the writes after `above` by revision and key, reading `keys_max` keys at a time.
-    fn told(table: &RangeTable, above: u64, keys_max: usize) -> Vec<String> {
+    fn list_writes(table: &RangeTable, above: u64, keys_max: usize) -> Vec<String> {
         let changes = table.changes(above).unwrap();
-        let mut told = BTreeMap::new();
+        let mut writes = BTreeMap::new();
         let mut next = Some(Bytes::new());
         while let Some(start) = next {
-            let mut see = |written: &Written<'_>| {
-                let what = match written.version() {
+            let mut visit = |written: &KeyWrite<'_>| {
+                let text = match written.version() {
                     Some(version) => String::from_utf8(version.value.to_vec()).unwrap(),
                     None => format!("-{}", String::from_utf8_lossy(written.key)),
                 };
-                let place = (written.revision, written.key.clone());
-                assert!(told.insert(place, what).is_none(), "duplicate write");
+                let position = (written.revision, written.key.clone());
+                assert!(writes.insert(position, text).is_none(), "duplicate write");
             };
             let bounds = (&start, &Bytes::new());
-            next = changes.walk(bounds, keys_max, &mut see).unwrap();
+            next = changes.walk(bounds, keys_max, &mut visit).unwrap();
         }
-        told.into_iter()
-            .map(|((revision, _), what)| format!("{revision}:{what}"))
+        writes
+            .into_iter()
+            .map(|((revision, _), text)| format!("{revision}:{text}"))
             .collect()
     }
 
     #[tokio::test]
-    async fn writes_are_told_wherever_they_lie() {
+    async fn lists_writes_from_memory_and_disk() {
         let (_engine, table) = open();
         let entries = [
             vec![put("a", 1), put("b", 1)],
@@ -461,7 +462,7 @@ mod tests {
             // Deletes of missing keys have no effect.
             vec![delete("a", 7), delete("z", 7)],
         ];
-        let wanted = ["1:a@1", "1:b@1", "2:a@2", "3:-b", "5:a@5", "6:-a", "6:b@6"];
+        let expected = ["1:a@1", "1:b@1", "2:a@2", "3:-b", "5:a@5", "6:-a", "6:b@6"];
         for flushed in 0..=entries.len() {
             let (_engine, table) = match flushed {
                 0 => (_engine.clone(), table.clone()),
@@ -476,27 +477,31 @@ mod tests {
             }
             for above in 0..8 {
                 let later = |text: &&str| text[..1].parse::<u64>().unwrap() > above;
-                let later: Vec<_> = wanted.iter().copied().filter(later).collect();
+                let later: Vec<_> = expected.iter().copied().filter(later).collect();
                 for keys_max in [1, 2, 100] {
-                    assert_eq!(told(&table, above, keys_max), later, "{flushed} {above}");
+                    assert_eq!(
+                        list_writes(&table, above, keys_max),
+                        later,
+                        "{flushed} {above}"
+                    );
                 }
             }
         }
     }
 
     #[tokio::test]
-    async fn what_is_collected_is_refused_and_the_rest_is_whole() {
+    async fn rejects_collected_revisions_and_lists_later_ones() {
         let (_engine, table) = open();
         for index in 1..=6 {
             table.apply(Position { term: 1, index }, vec![put("a", index)]);
         }
         table.set_floor(3);
         table.flush_all(Vec::new()).await.unwrap();
-        let refused = table.changes(2).unwrap_err();
+        let error = table.changes(2).unwrap_err();
         assert!(matches!(
-            refused,
+            error,
             EngineError::BelowFloor { asked: 2, floor: 3 }
         ));
-        assert_eq!(told(&table, 3, 9), ["4:a@4", "5:a@5", "6:a@6"]);
+        assert_eq!(list_writes(&table, 3, 9), ["4:a@4", "5:a@5", "6:a@6"]);
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::pages::PageDamage;
+use super::pages::PageCorruption;
 
 /// An engine error. Cheap to clone, because one failure is delivered to every waiter.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -29,7 +29,7 @@ pub enum EngineError {
     /// A block of a file does not match its checksum. Fatal: the file can no longer be trusted, and
     /// the replicas in it must be replaced.
     #[error("file {file} is corrupt at block {block}")]
-    Damaged {
+    CorruptBlock {
         /// Name of the file.
         file: Arc<str>,
         /// Number of the 4096-byte block, counted from the file's start.
@@ -64,7 +64,7 @@ pub enum EngineError {
     },
     /// The files in the directory do not belong together, or one is missing.
     #[error("the engine directory is inconsistent: {what}")]
-    Folder {
+    Dir {
         /// A description of the mismatch.
         what: String,
     },
@@ -100,7 +100,7 @@ pub enum EngineError {
     Unflushed { range: u64 },
     /// The index does not cover the range's rows: it is still being built, or is being dropped.
     #[error("index {index} is not built on this node")]
-    Unindexed { index: u64 },
+    IndexNotBuilt { index: u64 },
     /// The engine was closed.
     #[error("the engine is closed")]
     Closed,
@@ -111,13 +111,15 @@ pub enum EngineError {
 
 impl EngineError {
     /// Whether the error is fatal, so that the engine can no longer write.
-    pub fn is_final(&self) -> bool {
+    pub fn is_fatal(&self) -> bool {
         match self {
-            Self::Io { .. } | Self::Database(_) | Self::Damaged { .. } | Self::Panicked => true,
+            Self::Io { .. } | Self::Database(_) | Self::CorruptBlock { .. } | Self::Panicked => {
+                true
+            }
             Self::Corrupt { .. }
             | Self::BelowFloor { .. }
             | Self::Version { .. }
-            | Self::Folder { .. }
+            | Self::Dir { .. }
             | Self::InUse
             | Self::IntervalDiffers { .. }
             | Self::Overlap { .. }
@@ -125,14 +127,14 @@ impl EngineError {
             | Self::Dropped { .. }
             | Self::Ended { .. }
             | Self::Unflushed { .. }
-            | Self::Unindexed { .. }
+            | Self::IndexNotBuilt { .. }
             | Self::Closed => false,
         }
     }
 
     pub(super) fn io(action: &'static str) -> impl FnOnce(io::Error) -> Self {
-        move |source| match PageDamage::within(&source) {
-            Some(damage) => damage.into(),
+        move |source| match PageCorruption::from_io_error(&source) {
+            Some(corruption) => corruption.into(),
             None => Self::Io {
                 action,
                 source: Arc::new(source),
@@ -149,11 +151,11 @@ impl EngineError {
     }
 }
 
-impl From<PageDamage> for EngineError {
-    fn from(damage: PageDamage) -> Self {
-        Self::Damaged {
-            file: damage.file,
-            block: damage.block,
+impl From<PageCorruption> for EngineError {
+    fn from(corruption: PageCorruption) -> Self {
+        Self::CorruptBlock {
+            file: corruption.file,
+            block: corruption.block,
         }
     }
 }
@@ -161,15 +163,15 @@ impl From<PageDamage> for EngineError {
 impl From<redb::Error> for EngineError {
     fn from(error: redb::Error) -> Self {
         if let redb::Error::Io(source) = &error
-            && let Some(damage) = PageDamage::within(source)
+            && let Some(corruption) = PageCorruption::from_io_error(source)
         {
-            return damage.into();
+            return corruption.into();
         }
         Self::Database(Arc::new(error))
     }
 }
 
-macro_rules! through_redb {
+macro_rules! impl_from_redb {
     ($($error:ty),+) => {
         $(impl From<$error> for EngineError {
             fn from(error: $error) -> Self {
@@ -179,7 +181,7 @@ macro_rules! through_redb {
     };
 }
 
-through_redb!(
+impl_from_redb!(
     redb::StorageError,
     redb::TableError,
     redb::TransactionError,

@@ -11,10 +11,10 @@ use bytes::Bytes;
 use redb::Range;
 
 use super::error::EngineError;
-use super::history::{HistoryKey, checked_part, runs_above};
+use super::history::{HistoryKey, runs_above, verified_slice};
 use super::record::{self, RangeMeta};
 use super::view::{FileView, MetaKind, Rows};
-use crate::disk::waiting;
+use crate::disk::run_blocking;
 
 /// Format version of chunks and items.
 pub(super) const EXPORT_VERSION: u8 = 1;
@@ -22,14 +22,14 @@ pub(super) const CHUNK_MAGIC: [u8; 2] = *b"QX";
 /// Flag of the last chunk.
 pub(super) const CHUNK_IS_LAST: u8 = 1;
 /// Size of a chunk header: magic, version, flags, chunk number (8), body length (4).
-pub(super) const CHUNK_HEAD_BYTES: usize = 16;
+pub(super) const CHUNK_HEADER_BYTES: usize = 16;
 /// Maximum size of a chunk, including header and checksum.
 pub(super) const CHUNK_BYTES_MAX: usize = 256 << 10;
-const BODY_BYTES_MAX: usize = CHUNK_BYTES_MAX - CHUNK_HEAD_BYTES - 4;
+const BODY_BYTES_MAX: usize = CHUNK_BYTES_MAX - CHUNK_HEADER_BYTES - 4;
 /// Size of an item header: kind, key length (4), value length (4).
-pub(super) const ITEM_HEAD_BYTES: usize = 9;
+pub(super) const ITEM_HEADER_BYTES: usize = 9;
 /// The key used to checksum the header item, which has no key of its own.
-pub(super) const HEADER_NAME: &[u8] = b"export";
+pub(super) const HEADER_KEY: &[u8] = b"export";
 
 /// The kind of an item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,10 +57,10 @@ pub(super) struct ItemCounts {
 
 impl ItemCounts {
     /// Encodes the trailer's value: the counts, then the checksum of all preceding items.
-    pub(super) fn encode(&self, sum: u32) -> Vec<u8> {
+    pub(super) fn encode(&self, checksum: u32) -> Vec<u8> {
         let counts = [self.meta, self.current, self.history];
         let mut out: Vec<u8> = counts.into_iter().flat_map(u64::to_le_bytes).collect();
-        out.extend(sum.to_le_bytes());
+        out.extend(checksum.to_le_bytes());
         out
     }
 }
@@ -83,7 +83,7 @@ pub struct Export {
     meta: RangeMeta,
     stage: Stage,
     counts: ItemCounts,
-    sum: crc32fast::Hasher,
+    checksum: crc32fast::Hasher,
     pending: Vec<u8>,
     next_chunk: u64,
     ended: bool,
@@ -112,14 +112,14 @@ impl Export {
                 floor: 0,
                 keeps_history: true,
                 has_ended: false,
-                elders: Vec::new(),
+                ancestors: Vec::new(),
             });
-        let rows = view.rows_of(&meta.interval)?;
+        let rows = view.rows_in(&meta.interval)?;
         let mut export = Self {
             range,
             stage: Stage::Current(rows),
             counts: ItemCounts::default(),
-            sum: crc32fast::Hasher::new(),
+            checksum: crc32fast::Hasher::new(),
             pending: Vec::new(),
             next_chunk: 0,
             ended: false,
@@ -128,13 +128,13 @@ impl Export {
         };
         // The receiver stores all history under the range's own ID, so it has no ancestors.
         let header = RangeMeta {
-            elders: Vec::new(),
+            ancestors: Vec::new(),
             ..export.meta.clone()
         };
-        let header = header.encode(HEADER_NAME);
-        export.item(ItemKind::Header, &[], &header);
+        let header = header.encode(HEADER_KEY);
+        export.push_item(ItemKind::Header, &[], &header);
         for (key, value) in export.view.clone().caller_meta_scan(range, &[])? {
-            export.item(ItemKind::Meta, &key, &value);
+            export.push_item(ItemKind::Meta, &key, &value);
             export.counts.meta += 1;
         }
         Ok(export)
@@ -145,7 +145,7 @@ impl Export {
         self.meta.position
     }
 
-    fn item(&mut self, kind: ItemKind, key: &[u8], value: &[u8]) {
+    fn push_item(&mut self, kind: ItemKind, key: &[u8], value: &[u8]) {
         let before = self.pending.len();
         self.pending.push(kind as u8);
         for part in [key, value] {
@@ -154,7 +154,7 @@ impl Export {
         }
         self.pending.extend_from_slice(key);
         self.pending.extend_from_slice(value);
-        self.sum.update(&self.pending[before..]);
+        self.checksum.update(&self.pending[before..]);
     }
 
     /// Appends the next item. Returns false if there are no more.
@@ -165,30 +165,30 @@ impl Export {
                     let (key, stored) = row?;
                     // Verify the record, so that corruption does not propagate.
                     record::decode(key.value(), stored.value())?;
-                    self.item(ItemKind::Current, key.value(), stored.value());
+                    self.push_item(ItemKind::Current, key.value(), stored.value());
                     self.counts.current += 1;
                 }
-                None => self.stage = self.history_of(0)?,
+                None => self.stage = self.history_stage(0)?,
             },
             Stage::History(owner, rows) => match rows.next() {
                 Some(row) => {
                     let (name, stored) = row?;
                     let (_, run, _, _) = name.value();
                     // An ancestor's blocks may also hold keys outside this range.
-                    let part = checked_part(run, stored.value(), &self.meta.interval)?;
+                    let part = verified_slice(run, stored.value(), &self.meta.interval)?;
                     let Some((block, ..)) = part else {
                         return Ok(true);
                     };
-                    self.item(ItemKind::History, &run.to_le_bytes(), &block);
+                    self.push_item(ItemKind::History, &run.to_le_bytes(), &block);
                     self.counts.history += 1;
                 }
-                None if *owner < self.meta.elders.len() => {
+                None if *owner < self.meta.ancestors.len() => {
                     let next = *owner + 1;
-                    self.stage = self.history_of(next)?;
+                    self.stage = self.history_stage(next)?;
                 }
                 None => {
-                    let trailer = self.counts.encode(self.sum.clone().finalize());
-                    self.item(ItemKind::Trailer, &[], &trailer);
+                    let trailer = self.counts.encode(self.checksum.clone().finalize());
+                    self.push_item(ItemKind::Trailer, &[], &trailer);
                     self.stage = Stage::End;
                 }
             },
@@ -199,9 +199,9 @@ impl Export {
 
     /// Starts the stage for the history of ancestor number `owner`, or of the range itself after
     /// the last ancestor.
-    fn history_of(&self, owner: usize) -> Result<Stage, EngineError> {
-        let elder = self.meta.elders.get(owner);
-        let range = elder.map_or(self.range, |elder| elder.range);
+    fn history_stage(&self, owner: usize) -> Result<Stage, EngineError> {
+        let ancestor = self.meta.ancestors.get(owner);
+        let range = ancestor.map_or(self.range, |ancestor| ancestor.range);
         let blocks = runs_above(range, self.meta.floor);
         Ok(Stage::History(owner, self.view.history.range(blocks)?))
     }
@@ -211,18 +211,18 @@ impl Export {
         Ok(())
     }
 
-    fn cut_chunk(&mut self) -> Bytes {
+    fn take_chunk(&mut self) -> Bytes {
         let len = self.pending.len().min(BODY_BYTES_MAX);
         let is_last = matches!(self.stage, Stage::End) && len == self.pending.len();
-        let mut chunk = Vec::with_capacity(CHUNK_HEAD_BYTES + len + 4);
+        let mut chunk = Vec::with_capacity(CHUNK_HEADER_BYTES + len + 4);
         chunk.extend(CHUNK_MAGIC);
         chunk.push(EXPORT_VERSION);
         chunk.push(if is_last { CHUNK_IS_LAST } else { 0 });
         chunk.extend(self.next_chunk.to_le_bytes());
         chunk.extend((len as u32).to_le_bytes());
         chunk.extend(self.pending.drain(..len));
-        let sum = crc32fast::hash(&chunk);
-        chunk.extend(sum.to_le_bytes());
+        let checksum = crc32fast::hash(&chunk);
+        chunk.extend(checksum.to_le_bytes());
         self.next_chunk += 1;
         self.ended = is_last;
         chunk.into()
@@ -237,8 +237,8 @@ impl Iterator for Export {
             return None;
         }
         // Enter blocking mode once per chunk instead of once per page.
-        match waiting(|| self.fill()) {
-            Ok(()) => Some(Ok(self.cut_chunk())),
+        match run_blocking(|| self.fill()) {
+            Ok(()) => Some(Ok(self.take_chunk())),
             Err(error) => {
                 self.ended = true;
                 Some(Err(error))

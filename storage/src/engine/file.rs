@@ -18,8 +18,8 @@ use super::history::HISTORY;
 use super::pages::{self, PageCounts, Pages};
 use super::range::{FlushJob, Range};
 use super::record;
-use super::view::{CURRENT, FileView, META, MetaKind, meta_name};
-use crate::disk::{Disk, DiskMutex, Doorbell, FolderLock, OpenMode};
+use super::view::{CURRENT, FileView, META, MetaKind, meta_key};
+use crate::disk::{DirLock, Disk, DiskMutex, Notifier, OpenMode};
 
 /// The reserved range ID under which a file's own records are stored.
 pub(super) const FILE_RECORD_RANGE: u64 = u64::MAX;
@@ -28,25 +28,25 @@ pub(super) const FILE_RECORD_RANGE: u64 = u64::MAX;
 pub(super) struct EngineFile {
     pub(super) name: Arc<str>,
     pub(super) counts: Arc<PageCounts>,
-    pub(super) bell: Doorbell,
+    pub(super) notifier: Notifier,
     /// The writer lock, held from the start of a write transaction until its view is installed.
     /// `None` once the file is closed.
-    open: DiskMutex<Option<Open>>,
-    residents: Mutex<Residents>,
+    open: DiskMutex<Option<OpenDatabase>>,
+    open_ranges: Mutex<OpenRanges>,
     /// Ranges with frozen data to flush.
     frozen: Mutex<BTreeSet<u64>>,
 }
 
 /// The resources of an open file.
-struct Open {
+struct OpenDatabase {
     database: Database,
     /// Keeps the directory locked while any of its files can be written, since a flusher may
     /// briefly outlive the engine's last handle. Declared after `database`, so that it is dropped
     /// later.
-    _folder: Arc<dyn FolderLock>,
+    _dir: Arc<dyn DirLock>,
 }
 
-struct Residents {
+struct OpenRanges {
     view: Arc<FileView>,
     ranges: BTreeMap<u64, Arc<Range>>,
     /// Whether the file has dropped ranges whose data is not removed yet.
@@ -64,19 +64,19 @@ impl EngineFile {
         name: Arc<str>,
         counts: Arc<PageCounts>,
         database: Database,
-        folder: Arc<dyn FolderLock>,
+        dir: Arc<dyn DirLock>,
     ) -> Result<Self, EngineError> {
         let view = Arc::new(FileView::new(&database.begin_read()?)?);
         let dropping = !view.ranges(MetaKind::Dropping)?.is_empty();
         Ok(Self {
             name,
             counts,
-            bell: Doorbell::new(),
-            open: DiskMutex::new(Some(Open {
+            notifier: Notifier::new(),
+            open: DiskMutex::new(Some(OpenDatabase {
                 database,
-                _folder: folder,
+                _dir: dir,
             })),
-            residents: Mutex::new(Residents {
+            open_ranges: Mutex::new(OpenRanges {
                 view,
                 ranges: BTreeMap::new(),
                 dropping,
@@ -88,60 +88,60 @@ impl EngineFile {
     /// Notifies the flusher that `range` has frozen data.
     pub(super) fn wake(&self, range: u64) {
         self.frozen.lock().insert(range);
-        self.bell.ring();
+        self.notifier.notify();
     }
 
     /// The newest committed state.
     pub(super) fn view(&self) -> Arc<FileView> {
-        self.residents.lock().view.clone()
+        self.open_ranges.lock().view.clone()
     }
 
     pub(super) fn ranges(&self) -> Vec<Arc<Range>> {
-        self.residents.lock().ranges.values().cloned().collect()
+        self.open_ranges.lock().ranges.values().cloned().collect()
     }
 
     /// Whether a range is open here, and has not been dropped.
-    pub(super) fn holds(&self, range: u64) -> bool {
-        self.residents.lock().ranges.contains_key(&range)
+    pub(super) fn has_range(&self, range: u64) -> bool {
+        self.open_ranges.lock().ranges.contains_key(&range)
     }
 
     /// Returns the open range `id`. If it is not open, calls `make` with the open ranges and the
     /// newest view to build it.
-    pub(super) fn range_or(
+    pub(super) fn get_or_open_range(
         &self,
         id: u64,
         make: impl FnOnce(&BTreeMap<u64, Arc<Range>>, Arc<FileView>) -> Result<Range, EngineError>,
     ) -> Result<Arc<Range>, EngineError> {
-        let mut residents = self.residents.lock();
-        if let Some(range) = residents.ranges.get(&id) {
+        let mut open_ranges = self.open_ranges.lock();
+        if let Some(range) = open_ranges.ranges.get(&id) {
             return Ok(range.clone());
         }
-        let range = Arc::new(make(&residents.ranges, residents.view.clone())?);
-        residents.ranges.insert(id, range.clone());
+        let range = Arc::new(make(&open_ranges.ranges, open_ranges.view.clone())?);
+        open_ranges.ranges.insert(id, range.clone());
         Ok(range)
     }
 
     pub(super) fn remove_range(&self, id: u64) -> Option<Arc<Range>> {
-        let mut residents = self.residents.lock();
-        residents.dropping = true;
-        residents.ranges.remove(&id)
+        let mut open_ranges = self.open_ranges.lock();
+        open_ranges.dropping = true;
+        open_ranges.ranges.remove(&id)
     }
 
     pub(super) fn has_dropping(&self) -> bool {
-        self.residents.lock().dropping
+        self.open_ranges.lock().dropping
     }
 
-    pub(super) fn set_none_dropping(&self) {
-        self.residents.lock().dropping = false;
+    pub(super) fn clear_dropping(&self) {
+        self.open_ranges.lock().dropping = false;
     }
 
     /// Returns the ranges that have frozen data since the last call.
     pub(super) fn take_frozen(&self) -> Vec<Arc<Range>> {
         let frozen = std::mem::take(&mut *self.frozen.lock());
-        let residents = self.residents.lock();
+        let open_ranges = self.open_ranges.lock();
         frozen
             .iter()
-            .filter_map(|id| residents.ranges.get(id).cloned())
+            .filter_map(|id| open_ranges.ranges.get(id).cloned())
             .collect()
     }
 
@@ -172,7 +172,7 @@ impl EngineFile {
 /// Exclusive write access to a file.
 pub(super) struct Writer<'a> {
     file: &'a EngineFile,
-    open: MutexGuard<'a, Option<Open>>,
+    open: MutexGuard<'a, Option<OpenDatabase>>,
     /// Set while non-durable steps are committed that must not become durable without the final
     /// one.
     is_partial: Cell<bool>,
@@ -183,9 +183,12 @@ impl Drop for Writer<'_> {
     /// the final step never happened because of an error or panic, leak the database, so that the
     /// file is neither closed nor written again and keeps its last durable state.
     fn drop(&mut self) {
-        self.file.counts.syncs_early.store(false, Ordering::Relaxed);
+        self.file
+            .counts
+            .incremental_sync
+            .store(false, Ordering::Relaxed);
         if self.is_partial.get()
-            && let Some(Open { database, .. }) = self.open.take()
+            && let Some(OpenDatabase { database, .. }) = self.open.take()
         {
             let _never_closed = ManuallyDrop::new(database);
         }
@@ -209,13 +212,16 @@ impl Writer<'_> {
     /// Makes this writer sync its data in small pieces, so that log syncs, which clients wait for,
     /// queue behind one piece instead of all of it. Not used for flushes: their pages are
     /// scattered, and put throughput would drop by a sixth.
-    pub(super) fn sync_in_pieces(&self) {
-        self.file.counts.syncs_early.store(true, Ordering::Relaxed);
+    pub(super) fn enable_incremental_sync(&self) {
+        self.file
+            .counts
+            .incremental_sync
+            .store(true, Ordering::Relaxed);
     }
 
     /// Commits one step without durability and begins the next. The next durable commit persists
     /// all steps atomically.
-    pub(super) fn go_on(
+    pub(super) fn commit_step(
         &self,
         mut transaction: WriteTransaction,
     ) -> Result<WriteTransaction, EngineError> {
@@ -233,12 +239,12 @@ impl Writer<'_> {
         transaction: WriteTransaction,
         jobs: &[FlushJob],
     ) -> Result<usize, EngineError> {
-        let view = self.commit_apart(transaction)?;
-        Ok(self.show(&view, jobs, None))
+        let view = self.commit_unpublished(transaction)?;
+        Ok(self.publish(&view, jobs, None))
     }
 
     /// Commits without publishing the new view.
-    pub(super) fn commit_apart(
+    pub(super) fn commit_unpublished(
         &self,
         transaction: WriteTransaction,
     ) -> Result<Arc<FileView>, EngineError> {
@@ -248,22 +254,22 @@ impl Writer<'_> {
     }
 
     /// Publishes a view to all ranges in the file other than `except`.
-    pub(super) fn show(
+    pub(super) fn publish(
         &self,
         view: &Arc<FileView>,
         jobs: &[FlushJob],
         except: Option<u64>,
     ) -> usize {
-        let mut residents = self.file.residents.lock();
-        let old_view = std::mem::replace(&mut residents.view, view.clone());
+        let mut open_ranges = self.file.open_ranges.lock();
+        let old_view = std::mem::replace(&mut open_ranges.view, view.clone());
         let mut freed = 0;
-        for (id, range) in &residents.ranges {
+        for (id, range) in &open_ranges.ranges {
             if Some(*id) != except {
                 let job = jobs.iter().find(|job| job.range.id == *id);
                 freed += range.install(view.clone(), job);
             }
         }
-        drop(residents);
+        drop(open_ranges);
         drop(old_view);
         freed
     }
@@ -287,7 +293,7 @@ pub(super) fn open_all(
     disk: &dyn Disk,
     dir: &Path,
     options: &EngineOptions,
-    folder: &Arc<dyn FolderLock>,
+    folder: &Arc<dyn DirLock>,
 ) -> Result<Vec<Arc<EngineFile>>, EngineError> {
     let first = dir.join(file_name(0));
     let is_new = !disk
@@ -317,7 +323,7 @@ pub(super) fn open_all(
 struct Opener<'a> {
     disk: &'a dyn Disk,
     dir: &'a Path,
-    folder: &'a Arc<dyn FolderLock>,
+    folder: &'a Arc<dyn DirLock>,
     files: u32,
     cache_bytes: usize,
 }
@@ -332,7 +338,7 @@ impl Opener<'_> {
         if !exists {
             if !may_create {
                 let what = format!("{} is missing", file_name(number));
-                return Err(EngineError::Folder { what });
+                return Err(EngineError::Dir { what });
             }
             self.create(number, &path)?;
         }
@@ -344,11 +350,11 @@ impl Opener<'_> {
             })
         {
             let what = format!("{} belongs to another engine directory", file_name(number));
-            return Err(EngineError::Folder { what });
+            return Err(EngineError::Dir { what });
         }
         if exists && may_create && !file.view().ranges(MetaKind::Range)?.is_empty() {
             let what = format!("{} is missing", file_name(0));
-            return Err(EngineError::Folder { what });
+            return Err(EngineError::Dir { what });
         }
         Ok(Arc::new(file))
     }
@@ -375,7 +381,7 @@ impl Opener<'_> {
         };
         transaction
             .open_table(META)?
-            .insert(file_record_name().as_slice(), record.encode().as_slice())?;
+            .insert(file_record_key().as_slice(), record.encode().as_slice())?;
         transaction.commit()?;
         database.close()?;
         disk.rename(&unfinished, path)
@@ -389,7 +395,7 @@ impl Opener<'_> {
         match file.close() {
             Ok(()) => Ok(record.files.max(1)),
             // Nothing has been written yet, so the file was already corrupt.
-            Err(EngineError::Panicked) => Err(damaged(&file.name)),
+            Err(EngineError::Panicked) => Err(corrupt_file_error(&file.name)),
             Err(error) => Err(error),
         }
     }
@@ -403,7 +409,7 @@ impl Opener<'_> {
             .to_string_lossy()
             .into();
         let opened = catch_unwind(AssertUnwindSafe(|| self.try_open_file(path, &name)));
-        opened.unwrap_or_else(|_| Err(damaged(&name)))
+        opened.unwrap_or_else(|_| Err(corrupt_file_error(&name)))
     }
 
     fn try_open_file(
@@ -427,7 +433,7 @@ impl Opener<'_> {
                     known,
                 });
             }
-            None => return Err(damaged(name)),
+            None => return Err(corrupt_file_error(name)),
         }
         let counts = Arc::new(PageCounts::default());
         let pages = Pages::new(file, name.clone(), counts.clone());
@@ -435,18 +441,18 @@ impl Opener<'_> {
             .set_cache_size(self.cache_bytes)
             .create_with_backend(pages)?;
         let file = EngineFile::new(name.clone(), counts, database, self.folder.clone())?;
-        let stored = file.view().meta.get(file_record_name().as_slice())?;
+        let stored = file.view().meta.get(file_record_key().as_slice())?;
         let record = stored
             .as_ref()
             .map(|stored| FileRecord::decode(stored.value()));
-        let record = record.ok_or_else(|| damaged(name))??;
+        let record = record.ok_or_else(|| corrupt_file_error(name))??;
         Ok((file, record))
     }
 }
 
 /// The error for a corrupt file in which no specific block can be identified.
-fn damaged(name: &Arc<str>) -> EngineError {
-    EngineError::Damaged {
+fn corrupt_file_error(name: &Arc<str>) -> EngineError {
+    EngineError::CorruptBlock {
         file: name.clone(),
         block: 0,
     }
@@ -462,12 +468,12 @@ struct FileRecord {
 impl FileRecord {
     fn encode(self) -> Vec<u8> {
         let numbers = [self.files.to_le_bytes(), self.number.to_le_bytes()];
-        record::seal_bytes(&file_record_name(), numbers.as_flattened())
+        record::encode_checksummed(&file_record_key(), numbers.as_flattened())
     }
 
     fn decode(stored: &[u8]) -> Result<Self, EngineError> {
-        let name = file_record_name();
-        let bytes = record::open_bytes(&name, stored)?;
+        let name = file_record_key();
+        let bytes = record::decode_checksummed(&name, stored)?;
         let (files, rest) = bytes
             .split_first_chunk()
             .ok_or_else(|| EngineError::corrupt(&name, "too short"))?;
@@ -481,8 +487,8 @@ impl FileRecord {
     }
 }
 
-fn file_record_name() -> Vec<u8> {
-    meta_name(FILE_RECORD_RANGE, MetaKind::File, &[])
+fn file_record_key() -> Vec<u8> {
+    meta_key(FILE_RECORD_RANGE, MetaKind::File, &[])
 }
 
 #[cfg(test)]
@@ -495,11 +501,11 @@ mod tests {
     /// redb makes non-durable steps durable when it closes a file, which would leave half a flush
     /// on disk under the previous position.
     #[test]
-    fn steps_without_the_last_one_never_reach_the_disk() {
-        let name = meta_name(7, MetaKind::Caller, b"step");
+    fn partial_flush_never_becomes_durable() {
+        let name = meta_key(7, MetaKind::Caller, b"step");
         let (disk, dir) = (SimDisk::new(), Path::new("/engine"));
         disk.create_dir_all(dir).unwrap();
-        let lock: Arc<dyn FolderLock> = Arc::from(disk.lock_folder(dir).unwrap());
+        let lock: Arc<dyn DirLock> = Arc::from(disk.lock_dir(dir).unwrap());
         let options = EngineOptions {
             files: 1,
             ..EngineOptions::default()
@@ -510,7 +516,7 @@ mod tests {
             let mut meta = transaction.open_table(META).unwrap();
             meta.insert(name.as_slice(), b"1".as_slice()).unwrap();
             drop(meta);
-            writer.go_on(transaction).unwrap()
+            writer.commit_step(transaction).unwrap()
         };
         let file = open();
         let writer = file.writer().unwrap();

@@ -13,39 +13,39 @@ use redb::{Table, WriteTransaction};
 
 use super::error::EngineError;
 use super::file::{EngineFile, Writer};
-use super::gc::{self, Collected};
+use super::gc::{self, GcProgress};
 use super::history::{HISTORY, HistoryKey, RunWriter};
 use super::index::{self, Entries};
 use super::memtable::{MemTable, Slots};
 use super::range::FlushJob;
 use super::record::{self, Ending, Record};
-use super::store::{Common, Stop};
-use super::view::{CURRENT, META, MetaKind, meta_name};
-use crate::disk::{Next, Worker};
+use super::store::{SharedState, StopMode};
+use super::view::{CURRENT, META, MetaKind, meta_key};
+use crate::disk::{NextStep, Worker};
 
 /// Flushes one file.
 pub(super) struct Flusher {
     pub(super) file: Arc<EngineFile>,
-    pub(super) common: Arc<Common>,
+    pub(super) common: Arc<SharedState>,
 }
 
 impl Worker for Flusher {
-    fn step(&mut self) -> Next {
+    fn step(&mut self) -> NextStep {
         let stop = self.common.stop();
-        if stop == Stop::Now {
-            return Next::Stop;
+        if stop == StopMode::Now {
+            return NextStep::Stop;
         }
-        let idle = if stop == Stop::WhenFlushed {
-            Next::Stop
+        let idle = if stop == StopMode::WhenFlushed {
+            NextStep::Stop
         } else {
-            Next::Wait
+            NextStep::Wait
         };
         if self.common.failed().is_some() {
             return idle;
         }
-        let round = || round(&self.file, &self.common, stop == Stop::Not);
+        let round = || round(&self.file, &self.common, stop == StopMode::Running);
         match catch_unwind(AssertUnwindSafe(round)) {
-            Ok(Ok(true)) => Next::Again,
+            Ok(Ok(true)) => NextStep::Again,
             Ok(Ok(false)) => idle,
             Ok(Err(error)) => {
                 self.common.fail(error);
@@ -61,16 +61,20 @@ impl Worker for Flusher {
 
 /// Flushes frozen data, or performs one step of maintenance. Returns whether there may be more
 /// work.
-fn round(file: &EngineFile, common: &Common, tidy: bool) -> Result<bool, EngineError> {
+fn round(
+    file: &EngineFile,
+    common: &SharedState,
+    run_maintenance: bool,
+) -> Result<bool, EngineError> {
     // Run both each round, so that continuous flushes do not starve index builds.
-    if flush(file, common)? | (tidy && index::step(file, common)?) {
+    if flush(file, common)? | (run_maintenance && index::step(file, common)?) {
         return Ok(true);
     }
-    Ok(tidy && gc::step(file, common)?)
+    Ok(run_maintenance && gc::step(file, common)?)
 }
 
 /// Flushes all frozen data of the file's ranges. Returns whether there was any.
-fn flush(file: &EngineFile, common: &Common) -> Result<bool, EngineError> {
+fn flush(file: &EngineFile, common: &SharedState) -> Result<bool, EngineError> {
     let writer = file.writer()?;
     let frozen = file.take_frozen();
     let jobs: Vec<_> = frozen
@@ -88,8 +92,8 @@ fn flush(file: &EngineFile, common: &Common) -> Result<bool, EngineError> {
 /// A flush that has been written to a transaction, and awaits its commit.
 pub(super) struct Flush<'a> {
     jobs: &'a [FlushJob],
-    collected: Vec<Collected>,
-    common: &'a Common,
+    collected: Vec<GcProgress>,
+    common: &'a SharedState,
 }
 
 impl<'a> Flush<'a> {
@@ -97,7 +101,7 @@ impl<'a> Flush<'a> {
     pub(super) fn write(
         writer: &Writer<'_>,
         jobs: &'a [FlushJob],
-        common: &'a Common,
+        common: &'a SharedState,
     ) -> Result<(WriteTransaction, Flush<'a>), EngineError> {
         let mut transaction = writer.begin()?;
         for job in jobs {
@@ -129,11 +133,11 @@ impl<'a> Flush<'a> {
     /// Notifies waiters. Call this after the commit is published; `freed` is the bytes of memory
     /// that it released.
     pub(super) fn finish(self, freed: usize) {
-        self.collected.iter().for_each(Collected::settle);
+        self.collected.iter().for_each(GcProgress::apply);
         let tables = self.jobs.iter().flat_map(|job| &job.tables);
         let rows = tables.map(|table| table.len()).sum();
         self.common.flushed(freed, rows);
-        self.jobs.iter().for_each(FlushJob::announce);
+        self.jobs.iter().for_each(FlushJob::notify_durable);
     }
 }
 
@@ -143,16 +147,20 @@ fn flush_table(
     mut transaction: WriteTransaction,
     job: &FlushJob,
     table: &MemTable,
-    common: &Common,
+    common: &SharedState,
 ) -> Result<WriteTransaction, EngineError> {
     let step = common.options.flush_step_rows.max(1);
     // The new run must sort after the runs of all ancestor ranges.
-    let elders = job.meta.elders.iter().map(|elder| elder.last_run + 1);
-    let through = elders.max().unwrap_or(0).max(table.last_revision());
+    let ancestors = job
+        .meta
+        .ancestors
+        .iter()
+        .map(|ancestor| ancestor.last_run + 1);
+    let through = ancestors.max().unwrap_or(0).max(table.last_revision());
     let mut rows = table.iter().peekable();
     while rows.peek().is_some() {
         let mut tables = Tables::open(&transaction)?;
-        let mut into = Rows {
+        let mut row_writer = RowWriter {
             current: &mut tables.current,
             run: RunWriter::new(&mut tables.history, job.range.id, through),
             index: &mut tables.index,
@@ -161,12 +169,12 @@ fn flush_table(
             buffer: Vec::new(),
         };
         for (key, slots) in rows.by_ref().take(step) {
-            into.flush_key(key, slots)?;
+            row_writer.flush_key(key, slots)?;
         }
-        into.run.finish()?;
+        row_writer.run.finish()?;
         drop(tables);
         if rows.peek().is_some() {
-            transaction = writer.go_on(transaction)?;
+            transaction = writer.commit_step(transaction)?;
         }
     }
     Ok(transaction)
@@ -196,16 +204,16 @@ impl<'a> Tables<'a> {
     fn flush_meta(&mut self, job: &FlushJob) -> Result<(), EngineError> {
         let range = job.range.id;
         for (key, value) in &job.staged {
-            let name = meta_name(range, MetaKind::Caller, key);
+            let name = meta_key(range, MetaKind::Caller, key);
             match value {
                 Some(value) => {
-                    let sealed = record::seal_bytes(&name, value);
+                    let sealed = record::encode_checksummed(&name, value);
                     self.meta.insert(name.as_slice(), sealed.as_slice())?;
                 }
                 None => drop(self.meta.remove(name.as_slice())?),
             }
         }
-        let name = meta_name(range, MetaKind::Range, &[]);
+        let name = meta_key(range, MetaKind::Range, &[]);
         self.meta
             .insert(name.as_slice(), job.meta.encode(&name).as_slice())?;
         Ok(())
@@ -213,7 +221,7 @@ impl<'a> Tables<'a> {
 }
 
 /// The destination tables for one memtable's keys.
-struct Rows<'f, 't> {
+struct RowWriter<'f, 't> {
     current: &'f mut Table<'t, &'static [u8], &'static [u8]>,
     run: RunWriter<'f, 't>,
     index: &'f mut Entries<'t>,
@@ -222,20 +230,20 @@ struct Rows<'f, 't> {
     buffer: Vec<u8>,
 }
 
-impl Rows<'_, '_> {
+impl RowWriter<'_, '_> {
     /// Stores the newest version as current, and moves older versions to history if they were
     /// superseded above the floor.
     fn flush_key(&mut self, key: &[u8], slots: &Slots) -> Result<(), EngineError> {
         let old = match &slots.newest().version() {
             Some(version) => {
-                record_of(version, slots.newest().author).encode(key, &mut self.buffer);
+                to_record(version, slots.newest().author).encode(key, &mut self.buffer);
                 self.current.insert(key, self.buffer.as_slice())?
             }
             None => self.current.remove(key)?,
         };
         let stored = (key, old.as_ref().map(redb::AccessGuard::value));
         self.index
-            .flushed(stored, slots, (self.range, self.floor))?;
+            .update_on_flush(stored, slots, (self.range, self.floor))?;
         let slots = slots.as_slice();
         let ending = |at: usize| {
             let by_delete = slots[at].version().is_none();
@@ -256,7 +264,7 @@ impl Rows<'_, '_> {
             }
             if let Some(version) = slot.version() {
                 self.run
-                    .add(key, record_of(&version, slot.author), ending(at))?;
+                    .add(key, to_record(&version, slot.author), ending(at))?;
             }
         }
         if let Some(old) = old
@@ -269,7 +277,7 @@ impl Rows<'_, '_> {
     }
 }
 
-fn record_of(version: &super::Version, author: Author) -> Record<'_> {
+fn to_record(version: &super::Version, author: Author) -> Record<'_> {
     Record {
         author,
         revision: version.revision,

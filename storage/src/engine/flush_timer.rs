@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering;
 
 use super::file::EngineFile;
 use super::range::Range;
-use super::store::{Common, Stop};
-use crate::disk::{Next, Worker};
+use super::store::{SharedState, StopMode};
+use crate::disk::{NextStep, Worker};
 
 /// Data written during one tick is due three ticks later, which is after 1 to 1.5 flush intervals.
 const TICKS_UNTIL_DUE: u64 = 3;
@@ -17,41 +17,41 @@ const TICKS_UNTIL_DUE: u64 = 3;
 /// Asks ranges to freeze.
 pub(super) struct Ticker {
     pub(super) files: Vec<Arc<EngineFile>>,
-    pub(super) common: Arc<Common>,
+    pub(super) common: Arc<SharedState>,
 }
 
 impl Worker for Ticker {
-    fn step(&mut self) -> Next {
-        if self.common.stop() != Stop::Not {
-            return Next::Stop;
+    fn step(&mut self) -> NextStep {
+        if self.common.stop() != StopMode::Running {
+            return NextStep::Stop;
         }
         let now = self.common.tick.fetch_add(1, Ordering::Relaxed) + 1;
-        self.common.show_memory();
+        self.common.update_memory_gauge();
         let ranges: Vec<_> = self.files.iter().flat_map(|file| file.ranges()).collect();
-        if self.common.is_scarce() {
-            relieve(&ranges);
+        if self.common.has_memory_pressure() {
+            flush_largest(&ranges);
         }
         for range in &ranges {
-            let touched = range.touched.load(Ordering::Relaxed);
+            let touched = range.dirty_since_tick.load(Ordering::Relaxed);
             if touched != 0 && now.saturating_sub(touched) >= TICKS_UNTIL_DUE {
                 range.set_due();
             }
         }
-        if waits(&ranges) {
-            return Next::WaitAtMost(self.common.options.flush_interval / 2);
+        if has_pending_data(&ranges) {
+            return NextStep::WaitTimeout(self.common.options.flush_interval / 2);
         }
         // From here on, the next write rings the bell again. The second check catches a write that
         // came just before.
         self.common.ticking.store(false, Ordering::SeqCst);
-        if waits(&ranges) && !self.common.ticking.swap(true, Ordering::SeqCst) {
-            return Next::WaitAtMost(self.common.options.flush_interval / 2);
+        if has_pending_data(&ranges) && !self.common.ticking.swap(true, Ordering::SeqCst) {
+            return NextStep::WaitTimeout(self.common.options.flush_interval / 2);
         }
-        Next::Wait
+        NextStep::Wait
     }
 }
 
 /// Requests a freeze from the ranges with at least the average amount of unfrozen data.
-fn relieve(ranges: &[Arc<Range>]) {
+fn flush_largest(ranges: &[Arc<Range>]) {
     let bytes = |range: &Arc<Range>| range.unfrozen_bytes.load(Ordering::Relaxed);
     let mean = ranges.iter().map(bytes).sum::<usize>() / ranges.len().max(1);
     for range in ranges {
@@ -62,7 +62,7 @@ fn relieve(ranges: &[Arc<Range>]) {
 }
 
 /// Whether any range has data that will become due.
-fn waits(ranges: &[Arc<Range>]) -> bool {
+fn has_pending_data(ranges: &[Arc<Range>]) -> bool {
     let mut ranges = ranges.iter();
-    ranges.any(|range| range.touched.load(Ordering::SeqCst) != 0 && !range.is_due())
+    ranges.any(|range| range.dirty_since_tick.load(Ordering::SeqCst) != 0 && !range.is_due())
 }

@@ -18,22 +18,22 @@ use super::flush::Tables;
 use super::history::{next_run, runs_through};
 use super::range::Range;
 use super::record::RangeMeta;
-use super::store::Common;
-use super::view::{FileView, MetaKind, meta_name};
+use super::store::SharedState;
+use super::view::{FileView, MetaKind, meta_key};
 
 /// Batch size for removing rows or blocks that must each be read to update indexes.
-const PIECE_RECORDS: usize = 4096;
+const REMOVE_BATCH_RECORDS: usize = 4096;
 
 /// The progress of a range's history collection. Valid once the transaction commits.
-pub(super) struct Collected {
+pub(super) struct GcProgress {
     range: Arc<Range>,
     through: u64,
     blocks: usize,
 }
 
-impl Collected {
+impl GcProgress {
     /// Records the progress. Call this after the commit.
-    pub(super) fn settle(&self) {
+    pub(super) fn apply(&self) {
         self.range
             .collected
             .fetch_max(self.through, Ordering::Relaxed);
@@ -47,14 +47,14 @@ pub(super) fn history_step(
     range: &Arc<Range>,
     floor: u64,
     limit: usize,
-) -> Result<Collected, EngineError> {
+) -> Result<GcProgress, EngineError> {
     let collected = range.collected.load(Ordering::Relaxed);
     let blocks = if collected < floor {
         remove_history(tables, range.id, floor, limit)?
     } else {
         0
     };
-    Ok(Collected {
+    Ok(GcProgress {
         range: range.clone(),
         through: if blocks < limit { floor } else { collected },
         blocks,
@@ -68,7 +68,7 @@ fn remove_history(
     through: u64,
     limit: usize,
 ) -> Result<usize, EngineError> {
-    let mut doomed: Vec<(u64, Bytes, u64)> = Vec::new();
+    let mut to_remove: Vec<(u64, Bytes, u64)> = Vec::new();
     for found in tables
         .history
         .range(runs_through(range, through))?
@@ -76,20 +76,20 @@ fn remove_history(
     {
         let (name, _) = found?;
         let (_, run, key, complement) = name.value();
-        doomed.push((run, Bytes::copy_from_slice(key), complement));
+        to_remove.push((run, Bytes::copy_from_slice(key), complement));
     }
-    for (run, key, complement) in &doomed {
+    for (run, key, complement) in &to_remove {
         let name = (range, *run, key.as_ref(), *complement);
         if let Some(block) = tables.history.remove(name)? {
             tables.index.remove_block((range, *run), block.value())?;
         }
     }
-    Ok(doomed.len())
+    Ok(to_remove.len())
 }
 
 /// Performs one collection step: part of a dropped range, or old history. Returns whether there may
 /// be more.
-pub(super) fn step(file: &EngineFile, common: &Common) -> Result<bool, EngineError> {
+pub(super) fn step(file: &EngineFile, common: &SharedState) -> Result<bool, EngineError> {
     if file.has_dropping() && drop_step(file, &common.options, |_, _| true)? {
         return Ok(true);
     }
@@ -111,7 +111,7 @@ pub(super) fn step(file: &EngineFile, common: &Common) -> Result<bool, EngineErr
 
 fn collect_range(
     file: &EngineFile,
-    common: &Common,
+    common: &SharedState,
     range: &Arc<Range>,
 ) -> Result<(), EngineError> {
     let writer = file.writer()?;
@@ -128,7 +128,7 @@ fn collect_range(
     } else {
         writer.commit(transaction, &[])?;
     }
-    collected.settle();
+    collected.apply();
     Ok(())
 }
 
@@ -143,7 +143,7 @@ pub(super) fn mark_dropped(file: &EngineFile, id: u64) -> Result<Option<Arc<Rang
         {
             let mut tables = Tables::open(&transaction)?;
             remove_meta(&mut tables, id)?;
-            let name = meta_name(id, MetaKind::Dropping, &[]);
+            let name = meta_key(id, MetaKind::Dropping, &[]);
             tables
                 .meta
                 .insert(name.as_slice(), meta.encode(&name).as_slice())?;
@@ -155,61 +155,63 @@ pub(super) fn mark_dropped(file: &EngineFile, id: u64) -> Result<Option<Arc<Rang
 
 /// Removes all metadata of a range.
 pub(super) fn remove_meta(tables: &mut Tables<'_>, id: u64) -> Result<(), EngineError> {
-    let start = meta_name(id, MetaKind::Range, &[]);
-    let end = meta_name(id, MetaKind::Dropping, &[]);
+    let start = meta_key(id, MetaKind::Range, &[]);
+    let end = meta_key(id, MetaKind::Dropping, &[]);
     tables
         .meta
         .retain_in(start.as_slice()..end.as_slice(), |_, _| false)?;
     Ok(())
 }
 
-/// Removes part of a dropped range that `wanted` selects by ID and interval. Returns whether there
+/// Removes part of a dropped range that `filter` selects by ID and interval. Returns whether there
 /// was one.
 pub(super) fn drop_step(
     file: &EngineFile,
     options: &EngineOptions,
-    wanted: impl Fn(u64, &(Bytes, Bytes)) -> bool,
+    filter: impl Fn(u64, &(Bytes, Bytes)) -> bool,
 ) -> Result<bool, EngineError> {
     let writer = file.writer()?;
     let view = file.view();
     if view.ranges(MetaKind::Dropping)?.is_empty() {
-        file.set_none_dropping();
+        file.clear_dropping();
     }
-    let Some((id, meta)) = next_dropped(&view, wanted)? else {
+    let Some((id, meta)) = next_dropped(&view, filter)? else {
         return Ok(false);
     };
-    drop_piece(&writer, id, &meta, options)?;
+    drop_batch(&writer, id, &meta, options)?;
     Ok(true)
 }
 
 /// The dropped range that [`drop_step`] would work on next. Does not take the writer lock.
 pub(super) fn next_dropped(
     view: &FileView,
-    wanted: impl Fn(u64, &(Bytes, Bytes)) -> bool,
+    filter: impl Fn(u64, &(Bytes, Bytes)) -> bool,
 ) -> Result<Option<(u64, RangeMeta)>, EngineError> {
     let mut dropping = view.ranges(MetaKind::Dropping)?;
-    dropping.retain(|(id, meta)| wanted(*id, &meta.interval));
-    let read = if dropping.iter().any(|(_, meta)| meta.has_ended) {
-        read_elders(view)?
+    dropping.retain(|(id, meta)| filter(*id, &meta.interval));
+    let referenced = if dropping.iter().any(|(_, meta)| meta.has_ended) {
+        referenced_ancestors(view)?
     } else {
         BTreeSet::new()
     };
-    Ok(dropping.into_iter().find(|(id, _)| !read.contains(id)))
+    Ok(dropping
+        .into_iter()
+        .find(|(id, _)| !referenced.contains(id)))
 }
 
 /// The ended ranges whose history their successors still need.
-fn read_elders(view: &FileView) -> Result<BTreeSet<u64>, EngineError> {
+fn referenced_ancestors(view: &FileView) -> Result<BTreeSet<u64>, EngineError> {
     let ranges = view.ranges(MetaKind::Range)?.into_iter();
-    let served = ranges.filter(|(_, meta)| !meta.has_ended);
-    let elders = served.flat_map(|(_, meta)| {
+    let active = ranges.filter(|(_, meta)| !meta.has_ended);
+    let ancestors = active.flat_map(|(_, meta)| {
         let floor = meta.floor;
-        let elders = meta.elders.into_iter();
-        elders.filter(move |elder| elder.last_run > floor)
+        let ancestors = meta.ancestors.into_iter();
+        ancestors.filter(move |ancestor| ancestor.last_run > floor)
     });
-    Ok(elders.map(|elder| elder.range).collect())
+    Ok(ancestors.map(|ancestor| ancestor.range).collect())
 }
 
-fn drop_piece(
+fn drop_batch(
     writer: &Writer<'_>,
     id: u64,
     meta: &RangeMeta,
@@ -227,7 +229,7 @@ fn drop_piece(
             done = remove_history(&mut tables, id, u64::MAX, limit)? < limit;
         }
         if done {
-            let name = meta_name(id, MetaKind::Dropping, &[]);
+            let name = meta_key(id, MetaKind::Dropping, &[]);
             tables.meta.remove(name.as_slice())?;
         }
     }
@@ -240,20 +242,20 @@ fn remove_current(
     (start, end): &(Bytes, Bytes),
     limit: usize,
 ) -> Result<usize, EngineError> {
-    let mut doomed = Vec::new();
+    let mut to_remove = Vec::new();
     for found in tables.current.range(start.as_ref()..)?.take(limit) {
         let (key, _) = found?;
         if !end.is_empty() && key.value() >= end.as_ref() {
             break;
         }
-        doomed.push(Bytes::copy_from_slice(key.value()));
+        to_remove.push(Bytes::copy_from_slice(key.value()));
     }
-    for key in &doomed {
+    for key in &to_remove {
         if let Some(stored) = tables.current.remove(key.as_ref())? {
             tables.index.remove_row(key, stored.value())?;
         }
     }
-    Ok(doomed.len())
+    Ok(to_remove.len())
 }
 
 /// Removes all data of a range, within the caller's transaction.
@@ -263,13 +265,13 @@ pub(super) fn remove_all(
     interval: &(Bytes, Bytes),
 ) -> Result<(), EngineError> {
     if !tables.index.is_unused() {
-        while remove_current(tables, interval, PIECE_RECORDS)? > 0 {}
-        while remove_history(tables, id, u64::MAX, PIECE_RECORDS)? > 0 {}
+        while remove_current(tables, interval, REMOVE_BATCH_RECORDS)? > 0 {}
+        while remove_history(tables, id, u64::MAX, REMOVE_BATCH_RECORDS)? > 0 {}
         return Ok(());
     }
     let (start, end) = interval;
-    let behind = (!end.is_empty()).then_some(end.as_ref());
-    match behind {
+    let upper_bound = (!end.is_empty()).then_some(end.as_ref());
+    match upper_bound {
         Some(end) => tables
             .current
             .retain_in(start.as_ref()..end, |_, _| false)?,

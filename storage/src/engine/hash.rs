@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn every_part_counts() {
+    fn every_field_changes_the_hash() {
         let base = hash(&[("a", 1, None, "value")]);
         let others = [
             hash(&[]),

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use redb::{ReadableTable, Table, TableDefinition};
 
 use super::error::EngineError;
-use super::record::{self, Elder, Ending, RECORD_VERSION, Record};
+use super::record::{self, Ancestor, Ending, RECORD_VERSION, Record};
 
 /// The key of a block: range, run, and the key and complemented revision of its last record.
 /// Seeking to a key therefore finds the block with the first record at or after it.
@@ -32,31 +32,31 @@ const BLOCK_BYTES_MAX: usize = (32 << 10) - 512;
 const FRAME_BYTES: usize = 8;
 
 /// A bound in the history table.
-type NameBound = Bound<(u64, u64, &'static [u8], u64)>;
+type KeyBound = Bound<(u64, u64, &'static [u8], u64)>;
 
 /// Bounds of the blocks of `range` in all runs above `run`.
-pub(super) fn runs_above(range: u64, run: u64) -> (NameBound, NameBound) {
-    (behind_run(range, run), behind_range(range))
+pub(super) fn runs_above(range: u64, run: u64) -> (KeyBound, KeyBound) {
+    (after_run(range, run), after_range(range))
 }
 
 /// Bounds of the blocks of `range` in all runs up to `run`.
-pub(super) fn runs_through(range: u64, run: u64) -> (NameBound, NameBound) {
+pub(super) fn runs_through(range: u64, run: u64) -> (KeyBound, KeyBound) {
     let first = Bound::Included((range, 0, [].as_slice(), 0));
-    let end = match behind_run(range, run) {
+    let end = match after_run(range, run) {
         Bound::Included(name) => Bound::Excluded(name),
         other => other,
     };
     (first, end)
 }
 
-fn behind_run(range: u64, run: u64) -> NameBound {
+fn after_run(range: u64, run: u64) -> KeyBound {
     match run.checked_add(1) {
         Some(next) => Bound::Included((range, next, [].as_slice(), 0)),
-        None => behind_range(range),
+        None => after_range(range),
     }
 }
 
-fn behind_range(range: u64) -> NameBound {
+fn after_range(range: u64) -> KeyBound {
     match range.checked_add(1) {
         Some(next) => Bound::Excluded((next, 0, [].as_slice(), 0)),
         None => Bound::Unbounded,
@@ -66,9 +66,9 @@ fn behind_range(range: u64) -> NameBound {
 /// The range IDs under which one range's history is stored: those of its ancestors, then its own.
 /// The runs of merged ranges are interleaved.
 #[derive(Clone, Debug)]
-pub(super) struct Past {
+pub(super) struct Lineage {
     range: u64,
-    elders: Arc<[Elder]>,
+    ancestors: Arc<[Ancestor]>,
 }
 
 /// Identifies a run by its owning range and its name.
@@ -76,13 +76,13 @@ pub(super) struct Past {
 pub(super) struct Run {
     pub(super) range: u64,
     pub(super) name: u64,
-    /// The owner's index among the ranges in [`Past`].
+    /// The owner's index among the ranges in [`Lineage`].
     owner: usize,
 }
 
 impl Run {
     /// A sentinel that sorts after all runs with this name, and before all higher names.
-    pub(super) fn last_of(name: u64) -> Run {
+    pub(super) fn upper_bound(name: u64) -> Run {
         Run {
             range: 0,
             name,
@@ -91,22 +91,22 @@ impl Run {
     }
 }
 
-impl Past {
-    pub(super) fn new(range: u64, elders: Arc<[Elder]>) -> Self {
-        Self { range, elders }
+impl Lineage {
+    pub(super) fn new(range: u64, ancestors: Arc<[Ancestor]>) -> Self {
+        Self { range, ancestors }
     }
 
     /// The next run after `run`, ordered by name and then by owner.
-    pub(super) fn run_behind(
+    pub(super) fn run_after(
         &self,
         history: &impl ReadableTable<HistoryKey, &'static [u8]>,
         run: Run,
     ) -> Result<Option<Run>, EngineError> {
-        let elders = self
-            .elders
+        let ancestors = self
+            .ancestors
             .iter()
-            .map(|elder| (elder.range, elder.last_run));
-        let owners = elders.chain([(self.range, u64::MAX)]);
+            .map(|ancestor| (ancestor.range, ancestor.last_run));
+        let owners = ancestors.chain([(self.range, u64::MAX)]);
         let mut first: Option<Run> = None;
         for (owner, (range, last_run)) in owners.enumerate() {
             let passed = if owner <= run.owner {
@@ -188,8 +188,8 @@ impl<'h, 't> RunWriter<'h, 't> {
         if self.block.is_empty() {
             self.block.push(RECORD_VERSION);
         }
-        for part in [key, &self.record] {
-            let len = u32::try_from(part.len()).expect("keys and values are far below 4 GiB");
+        for slice in [key, &self.record] {
+            let len = u32::try_from(slice.len()).expect("keys and values are far below 4 GiB");
             self.block.extend(len.to_le_bytes());
         }
         self.block.extend_from_slice(key);
@@ -203,7 +203,7 @@ impl<'h, 't> RunWriter<'h, 't> {
     fn end_block(&mut self) -> Result<(), EngineError> {
         let run = match self.run {
             Some(run) => run,
-            None => self.name_run()?,
+            None => self.assign_run_id()?,
         };
         let (key, complement) = &self.last;
         let name = (self.range, run, key.as_slice(), *complement);
@@ -212,11 +212,11 @@ impl<'h, 't> RunWriter<'h, 't> {
         Ok(())
     }
 
-    fn name_run(&mut self) -> Result<u64, EngineError> {
+    fn assign_run_id(&mut self) -> Result<u64, EngineError> {
         let runs = runs_through(self.range, u64::MAX);
         let last = self.history.range(runs)?.next_back().transpose()?;
-        let behind = last.map_or(0, |(name, _)| name.value().1.saturating_add(1));
-        let run = behind.max(self.through);
+        let next_id = last.map_or(0, |(name, _)| name.value().1.saturating_add(1));
+        let run = next_id.max(self.through);
         self.run = Some(run);
         Ok(run)
     }
@@ -241,7 +241,7 @@ pub(super) struct Block {
 impl Block {
     /// Parses a block's frames. Records are verified when they are decoded.
     pub(super) fn open(stored: &[u8]) -> Result<Self, EngineError> {
-        let broken = || EngineError::corrupt(&[], "malformed history block");
+        let corrupt = || EngineError::corrupt(&[], "malformed history block");
         match stored.first() {
             Some(&RECORD_VERSION) => {}
             Some(&found) => {
@@ -251,17 +251,17 @@ impl Block {
                     known: RECORD_VERSION.into(),
                 });
             }
-            None => return Err(broken()),
+            None => return Err(corrupt()),
         }
         let mut frames = Vec::new();
         let mut at = 1;
         while at < stored.len() {
-            let (key, record) = frame_lens(stored, at).ok_or_else(broken)?;
-            frames.push(u32::try_from(at).map_err(|_| broken())?);
+            let (key, record) = frame_lens(stored, at).ok_or_else(corrupt)?;
+            frames.push(u32::try_from(at).map_err(|_| corrupt())?);
             at = at + FRAME_BYTES + key + record;
         }
         if frames.is_empty() || at != stored.len() {
-            return Err(broken());
+            return Err(corrupt());
         }
         Ok(Self {
             bytes: Bytes::copy_from_slice(stored),
@@ -271,11 +271,11 @@ impl Block {
 
     /// The key and encoded record at index `at`.
     fn entry(&self, at: usize) -> (Bytes, Bytes) {
-        let (key, record) = self.places(at);
+        let (key, record) = self.entry_ranges(at);
         (self.bytes.slice(key), self.bytes.slice(record))
     }
 
-    fn places(&self, at: usize) -> (std::ops::Range<usize>, std::ops::Range<usize>) {
+    fn entry_ranges(&self, at: usize) -> (std::ops::Range<usize>, std::ops::Range<usize>) {
         let frame = self.frames[at] as usize;
         let (key, record) =
             frame_lens(&self.bytes, frame).expect("frames are validated when the block is opened");
@@ -286,8 +286,8 @@ impl Block {
 
     /// The sort key of record `at`: its key and its unverified revision, complemented.
     fn name(&self, at: usize) -> (&[u8], u64) {
-        let (key, stored) = self.places(at);
-        let revision = record::claimed_revision(&self.bytes[stored]);
+        let (key, stored) = self.entry_ranges(at);
+        let revision = record::unverified_revision(&self.bytes[stored]);
         (&self.bytes[key], !revision)
     }
 
@@ -313,19 +313,19 @@ impl Block {
     /// Extracts the records with keys in `[start, end)` as a new block; an empty `end` is
     /// unbounded. Returns it with the key and complemented revision to store it under, or `None` if
     /// no record matches.
-    pub(super) fn part(&self, start: &[u8], end: &[u8]) -> Option<(Vec<u8>, Bytes, u64)> {
+    pub(super) fn slice(&self, start: &[u8], end: &[u8]) -> Option<(Vec<u8>, Bytes, u64)> {
         let first = self.first_from((start, 0));
-        let behind = if end.is_empty() {
+        let end_index = if end.is_empty() {
             self.frames.len()
         } else {
             self.first_from((end, 0))
         };
-        if first >= behind {
+        if first >= end_index {
             return None;
         }
-        let ends = self.frames.get(behind).map(|frame| *frame as usize);
+        let ends = self.frames.get(end_index).map(|frame| *frame as usize);
         let frames = self.frames[first] as usize..ends.unwrap_or(self.bytes.len());
-        let (key, complement) = self.name(behind - 1);
+        let (key, complement) = self.name(end_index - 1);
         let key = Bytes::copy_from_slice(key);
         let block = [&[RECORD_VERSION], &self.bytes[frames]].concat();
         Some((block, key, complement))
@@ -337,20 +337,20 @@ impl Block {
     }
 }
 
-/// Like [`Block::part`] for a stored block, but also verifies each record, so that corruption does
+/// Like [`Block::slice`] for a stored block, but also verifies each record, so that corruption does
 /// not propagate.
-pub(super) fn checked_part(
+pub(super) fn verified_slice(
     run: u64,
     stored: &[u8],
     (start, end): &(Bytes, Bytes),
 ) -> Result<Option<(Vec<u8>, Bytes, u64)>, EngineError> {
-    let part = Block::open(stored)?.part(start, end);
-    if let Some((block, ..)) = &part {
+    let slice = Block::open(stored)?.slice(start, end);
+    if let Some((block, ..)) = &slice {
         for (key, stored) in Block::open(block)?.entries() {
             decode(run, &key, &stored)?;
         }
     }
-    Ok(part)
+    Ok(slice)
 }
 
 /// Lengths of key and record in the frame at `at`, if they are within the block.
@@ -405,18 +405,18 @@ impl<'h, History: ReadableTable<HistoryKey, &'static [u8]>> RunReader<'h, Histor
                 self.block = self.block_from(name)?;
             }
             if let Some(block) = &self.block {
-                let behind = block.first_from(name);
-                if behind > 0 {
-                    return Ok(Some(block.entry(behind - 1)));
+                let upper = block.first_from(name);
+                if upper > 0 {
+                    return Ok(Some(block.entry(upper - 1)));
                 }
             }
         }
         let first = Bound::Included((self.range, self.run, [].as_slice(), 0));
-        let behind = match end {
+        let upper = match end {
             Some(end) => Bound::Excluded((self.range, self.run, end, 0)),
             None => runs_through(self.range, self.run).1,
         };
-        let found = self.history.range((first, behind))?.next_back();
+        let found = self.history.range((first, upper))?.next_back();
         self.block = found
             .transpose()?
             .map(|(_, stored)| Block::open(stored.value()))
@@ -427,8 +427,8 @@ impl<'h, History: ReadableTable<HistoryKey, &'static [u8]>> RunReader<'h, Histor
 
     fn block_from(&self, (key, complement): (&[u8], u64)) -> Result<Option<Block>, EngineError> {
         let first = Bound::Included((self.range, self.run, key, complement));
-        let behind = runs_through(self.range, self.run).1;
-        let found = self.history.range((first, behind))?.next().transpose()?;
+        let upper = runs_through(self.range, self.run).1;
+        let found = self.history.range((first, upper))?.next().transpose()?;
         let Some((_, stored)) = found else {
             return Ok(None);
         };
@@ -449,7 +449,7 @@ pub(super) fn decode<'a>(
     key: &[u8],
     stored: &'a [u8],
 ) -> Result<(Record<'a>, Ending), EngineError> {
-    let (record, ending) = record::decode_ended(key, stored)?;
+    let (record, ending) = record::decode_history(key, stored)?;
     if ending.revision > run {
         return Err(EngineError::corrupt(
             key,
@@ -494,7 +494,7 @@ mod tests {
         (0..count).rev().map(|at| 10 + at * 10)
     }
 
-    fn names() -> Vec<(Vec<u8>, u64)> {
+    fn sort_keys() -> Vec<(Vec<u8>, u64)> {
         let numbers = (0..KEYS).map(|number| number * 2);
         numbers
             .flat_map(|number| revisions(number).map(move |revision| (key(number), !revision)))
@@ -512,7 +512,7 @@ mod tests {
             for (range, run) in [(RANGE - 1, RUN), (RANGE, RUN - 9), (RANGE + 1, 99)] {
                 write(&mut table, range, run, &[(key(9), !3)]);
             }
-            write(&mut table, RANGE, RUN, &names());
+            write(&mut table, RANGE, RUN, &sort_keys());
             write(&mut table, RANGE, RUN, &[(key(9), !3)]);
         }
         transaction.commit().unwrap();
@@ -523,10 +523,10 @@ mod tests {
         table: &mut Table<'_, HistoryKey, &'static [u8]>,
         range: u64,
         through: u64,
-        names: &[(Vec<u8>, u64)],
+        sort_keys: &[(Vec<u8>, u64)],
     ) {
         let mut run = RunWriter::new(table, range, through);
-        for (key, complement) in names {
+        for (key, complement) in sort_keys {
             let record = Record {
                 revision: !complement,
                 expiry: None,
@@ -556,7 +556,7 @@ mod tests {
             owner: 0,
         };
         let mut reader = RunReader::new(&table, run);
-        let names = names();
+        let sort_keys = sort_keys();
         let found = |entry: Option<(Bytes, Bytes)>| {
             entry.map(|(key, stored)| {
                 let (record, _) = decode(RUN, &key, &stored).unwrap();
@@ -566,26 +566,26 @@ mod tests {
         for number in 0..=KEYS * 2 + 1 {
             let key = key(number);
             for complement in [0, !3001, !3000, !1205, !1200, !20, !15, !10, !5, u64::MAX] {
-                let wanted = names
+                let expected = sort_keys
                     .iter()
                     .find(|name| **name >= (key.clone(), complement));
                 let got = found(reader.first_from(&key, complement).unwrap());
-                assert_eq!(got.as_ref(), wanted, "{number} {complement}");
+                assert_eq!(got.as_ref(), expected, "{number} {complement}");
             }
-            let wanted = names.iter().rfind(|name| name.0 < key);
+            let expected = sort_keys.iter().rfind(|name| name.0 < key);
             assert_eq!(
                 found(reader.last_before(Some(&key)).unwrap()).as_ref(),
-                wanted
+                expected
             );
         }
         assert_eq!(
             found(reader.last_before(None).unwrap()).as_ref(),
-            names.last()
+            sort_keys.last()
         );
     }
 
     #[test]
-    fn runs_have_names_of_their_own() {
+    fn runs_get_unique_ids() {
         let database = filled();
         let table = database.begin_read().unwrap().open_table(HISTORY).unwrap();
         let runs = |above| next_run(&table, RANGE, above).unwrap();
@@ -598,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_that_is_not_whole_is_refused() {
+    fn truncated_block_is_rejected() {
         let database = filled();
         let table = database.begin_read().unwrap().open_table(HISTORY).unwrap();
         let (_, stored) = table

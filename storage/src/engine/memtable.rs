@@ -10,7 +10,7 @@ use bytes::Bytes;
 use quorate_types::query::{Index, IndexPlace};
 use quorate_types::{Author, KeyInterval};
 
-use super::index::Kept;
+use super::index::StoredIndex;
 use super::{Change, Version};
 
 /// A generous estimate of the overhead per key: tree node, handles and allocations.
@@ -98,9 +98,9 @@ impl Slots {
         let added = slot.bytes() as isize;
         match self {
             Self::One(old) if slot.revision <= floor => {
-                let gone = old.bytes() as isize;
+                let freed = old.bytes() as isize;
                 *old = slot;
-                added - gone
+                added - freed
             }
             Self::One(old) => {
                 *self = Self::Many(vec![old.clone(), slot]);
@@ -111,8 +111,8 @@ impl Slots {
                 // A version ends where the next begins.
                 let ended = slots[1..].iter().take_while(|next| next.revision <= floor);
                 let ended = ended.count();
-                let gone: usize = slots.drain(..ended).map(|slot| slot.bytes()).sum();
-                added - gone as isize
+                let freed: usize = slots.drain(..ended).map(|slot| slot.bytes()).sum();
+                added - freed as isize
             }
         }
     }
@@ -149,12 +149,23 @@ impl MemTable {
     }
 
     /// Sets up an empty table to maintain entries for the indexes that may cover its keys.
-    pub(super) fn keep_entries(&mut self, indexes: &[Kept], (start, end): &(Bytes, Bytes)) {
-        let own = KeyInterval::new(start.clone(), end.clone());
-        let is_near = |index: &&Index| index.row_intervals().iter().any(|it| it.overlaps(&own));
-        let indexes = indexes.iter().filter(|kept| kept.is_kept_up());
-        let indexes = indexes.map(|kept| &kept.index).filter(is_near);
-        self.indexed = indexes.map(|it| (it.clone(), BTreeSet::new())).collect();
+    pub(super) fn init_index_entries(
+        &mut self,
+        indexes: &[StoredIndex],
+        (start, end): &(Bytes, Bytes),
+    ) {
+        let interval = KeyInterval::new(start.clone(), end.clone());
+        let may_cover = |index: &&Index| {
+            index
+                .row_intervals()
+                .iter()
+                .any(|item| item.overlaps(&interval))
+        };
+        let indexes = indexes.iter().filter(|kept| kept.is_maintained());
+        let indexes = indexes.map(|kept| &kept.index).filter(may_cover);
+        self.indexed = indexes
+            .map(|item| (item.clone(), BTreeSet::new()))
+            .collect();
     }
 
     /// The table's entries for an index, or `None` if it does not maintain that index.
@@ -164,10 +175,14 @@ impl MemTable {
     }
 
     /// Computes the entries for an index from all versions in the table.
-    pub(super) fn make_entries(&self, index: &Index) -> BTreeSet<IndexPlace> {
+    pub(super) fn build_index_entries(&self, index: &Index) -> BTreeSet<IndexPlace> {
         let mut entries = BTreeSet::new();
         for (key, slots) in &self.rows {
-            for term in slots.as_slice().iter().flat_map(|it| it.terms(index, key)) {
+            for term in slots
+                .as_slice()
+                .iter()
+                .flat_map(|item| item.terms(index, key))
+            {
                 let key = key.clone();
                 entries.insert(IndexPlace { term, key });
             }
@@ -187,8 +202,8 @@ impl MemTable {
                     author,
                     revision: version.revision,
                     expiry: version.expiry,
-                    causal: version.causal.map(|causal| Box::new(own(causal))),
-                    value: Some(own(version.value)),
+                    causal: version.causal.map(|causal| Box::new(detach(causal))),
+                    value: Some(detach(version.value)),
                 };
                 (key, slot)
             }
@@ -223,7 +238,7 @@ impl MemTable {
             self.bytes = self.bytes.saturating_add_signed(grown);
             return;
         }
-        let key = own(key);
+        let key = detach(key);
         self.bytes += ROW_OVERHEAD_BYTES + key.len() + slot.bytes();
         self.rows.insert(key, Slots::One(slot));
     }
@@ -252,7 +267,7 @@ impl MemTable {
 }
 
 /// Copies small values into their own allocation, and returns large ones unchanged.
-fn own(bytes: Bytes) -> Bytes {
+fn detach(bytes: Bytes) -> Bytes {
     if bytes.len() > COPY_BYTES_MAX {
         return bytes;
     }
@@ -289,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_below_the_floor_leave_and_give_their_bytes_back() {
+    fn versions_below_the_floor_are_freed() {
         let mut table = MemTable::default();
         put(&mut table, 1, 0);
         let one = table.bytes();

@@ -9,7 +9,7 @@
 //! - `view` is a read snapshot of a file, and `history` stores superseded versions in it.
 //! - `scan` merges all of these, and `changes` lists the writes after a revision.
 //! - `flush` writes memtables to a file, and `gc` removes obsolete data.
-//! - `heirs` and `join` split and merge ranges, and `middle` finds a range's size and midpoint.
+//! - `split` and `merge` split and merge ranges, and `split_point` finds a range's size and midpoint.
 //! - `index` implements secondary indexes.
 //! - `export` and `import` transfer a range to another node.
 //! - `pages` is the checksummed block layer under redb.
@@ -22,17 +22,17 @@ mod flush;
 mod flush_timer;
 mod gc;
 mod hash;
-mod heirs;
 mod history;
 mod import;
 mod index;
-mod join;
 mod memtable;
-mod middle;
+mod merge;
 mod pages;
 mod range;
 mod record;
 mod scan;
+mod split;
+mod split_point;
 mod store;
 mod table;
 mod view;
@@ -42,15 +42,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_types::Author;
 
-pub use changes::{Changes, Written};
+pub use changes::{Changes, KeyWrite};
 pub use error::EngineError;
 pub use export::Export;
 pub use hash::StateHash;
-pub use heirs::Heir;
 pub use index::{IndexPage, IndexProgress, IndexRequest};
-pub use middle::Halves;
-pub use record::{Elder, RangeMeta};
+pub use record::{Ancestor, RangeMeta};
 pub use scan::{ScanPage, ScanRequest};
+pub use split::Successor;
+pub use split_point::SplitPoint;
 pub use store::{Engine, EngineStats, StoredHistory};
 pub use table::RangeTable;
 

@@ -26,10 +26,10 @@ pub(super) const STORED_BLOCK_BYTES: usize = BLOCK_BYTES + 4;
 /// Size of the stored part of block 0, including magic and checksum.
 const SECTOR_BYTES: usize = 512;
 /// Offset of redb's header in that sector.
-const HEADER_AT: usize = 16;
+const HEADER_OFFSET: usize = 16;
 /// Maximum size of redb's header.
-const HEADER_BYTES_MAX: usize = SECTOR_BYTES - HEADER_AT - 4;
-/// See [`PageCounts::syncs_early`].
+const HEADER_BYTES_MAX: usize = SECTOR_BYTES - HEADER_OFFSET - 4;
+/// See [`PageCounts::incremental_sync`].
 const UNSYNCED_BYTES_MAX: usize = 2 << 20;
 const MAGIC: [u8; 8] = *b"QUORENG\n";
 /// Version of the block layout described above.
@@ -38,14 +38,14 @@ pub(super) const LAYOUT_VERSION: u32 = 1;
 /// A block that does not match its checksum.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("block {block} of {file} does not match its checksum")]
-pub(super) struct PageDamage {
+pub(super) struct PageCorruption {
     pub(super) file: Arc<str>,
     pub(super) block: u64,
 }
 
-impl PageDamage {
+impl PageCorruption {
     /// Extracts the checksum failure from an I/O error that redb passed through.
-    pub(super) fn within(error: &io::Error) -> Option<Self> {
+    pub(super) fn from_io_error(error: &io::Error) -> Option<Self> {
         error.get_ref()?.downcast_ref::<Self>().cloned()
     }
 }
@@ -58,7 +58,7 @@ pub(super) struct PageCounts {
     unsynced_bytes: AtomicUsize,
     /// Whether to sync after every [`UNSYNCED_BYTES_MAX`] bytes without waiting for redb to ask.
     /// This is safe because redb tolerates any write becoming durable at any time.
-    pub(super) syncs_early: AtomicBool,
+    pub(super) incremental_sync: AtomicBool,
 }
 
 /// The redb storage backend for one file.
@@ -79,9 +79,9 @@ impl Pages {
         Self { file, name, counts }
     }
 
-    fn damage(&self, block: u64) -> io::Error {
+    fn corruption_error(&self, block: u64) -> io::Error {
         let file = self.name.clone();
-        io::Error::new(io::ErrorKind::InvalidData, PageDamage { file, block })
+        io::Error::new(io::ErrorKind::InvalidData, PageCorruption { file, block })
     }
 
     fn read_header(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
@@ -91,7 +91,7 @@ impl Pages {
         let intact = check_sector(&sector);
         // A new file is all zeros until redb writes its header.
         if !intact && sector.iter().any(|byte| *byte != 0) {
-            return Err(self.damage(0));
+            return Err(self.corruption_error(0));
         }
         out.copy_from_slice(&sector[range]);
         Ok(())
@@ -100,15 +100,15 @@ impl Pages {
     fn write_header(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         let range = header_range(offset, data.len())?;
         // redb always writes its header whole.
-        if range.start != HEADER_AT {
+        if range.start != HEADER_OFFSET {
             return Err(io::Error::from(io::ErrorKind::InvalidInput));
         }
         let mut sector = [0; SECTOR_BYTES];
         sector[..8].copy_from_slice(&MAGIC);
         sector[8..12].copy_from_slice(&LAYOUT_VERSION.to_le_bytes());
         sector[range].copy_from_slice(data);
-        let sum = crc32fast::hash(&sector[..SECTOR_BYTES - 4]);
-        sector[SECTOR_BYTES - 4..].copy_from_slice(&sum.to_le_bytes());
+        let checksum = crc32fast::hash(&sector[..SECTOR_BYTES - 4]);
+        sector[SECTOR_BYTES - 4..].copy_from_slice(&checksum.to_le_bytes());
         self.write_counted(&sector, 0)
     }
 
@@ -118,11 +118,11 @@ impl Pages {
         let blocks = stored.chunks_exact(STORED_BLOCK_BYTES);
         for (number, (stored, out)) in (first..).zip(blocks.zip(out.chunks_exact_mut(BLOCK_BYTES)))
         {
-            let (data, sum) = stored.split_at(BLOCK_BYTES);
+            let (data, checksum) = stored.split_at(BLOCK_BYTES);
             // An all-zero block is also corrupt, because redb never reads a block that it has not
             // written.
-            if sum != block_sum(number, data) {
-                return Err(self.damage(number));
+            if checksum != block_checksum(number, data) {
+                return Err(self.corruption_error(number));
             }
             out.copy_from_slice(data);
         }
@@ -133,7 +133,7 @@ impl Pages {
         let mut stored = Vec::with_capacity(data.len() / BLOCK_BYTES * STORED_BLOCK_BYTES);
         for (number, block) in (first..).zip(data.chunks_exact(BLOCK_BYTES)) {
             stored.extend_from_slice(block);
-            stored.extend_from_slice(&block_sum(number, block));
+            stored.extend_from_slice(&block_checksum(number, block));
         }
         self.write_counted(&stored, stored_offset(first))?;
         let counts = &self.counts;
@@ -141,7 +141,7 @@ impl Pages {
             .unsynced_bytes
             .fetch_add(data.len(), Ordering::Relaxed)
             + data.len();
-        if unsynced >= UNSYNCED_BYTES_MAX && counts.syncs_early.load(Ordering::Relaxed) {
+        if unsynced >= UNSYNCED_BYTES_MAX && counts.incremental_sync.load(Ordering::Relaxed) {
             self.sync_data()?;
         }
         Ok(())
@@ -158,21 +158,21 @@ impl Pages {
 impl StorageBackend for Pages {
     fn len(&self) -> io::Result<u64> {
         let stored = self.file.len()?;
-        let Some(behind) = stored.checked_sub(BLOCK_BYTES as u64) else {
+        let Some(after_header) = stored.checked_sub(BLOCK_BYTES as u64) else {
             return Ok(0);
         };
-        Ok((1 + behind / STORED_BLOCK_BYTES as u64) * BLOCK_BYTES as u64)
+        Ok((1 + after_header / STORED_BLOCK_BYTES as u64) * BLOCK_BYTES as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         if offset < BLOCK_BYTES as u64 {
             return self.read_header(offset, out);
         }
-        self.read_blocks(whole_blocks(offset, out.len())?, out)
+        self.read_blocks(aligned_block(offset, out.len())?, out)
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let blocks = whole_blocks(0, usize::try_from(len).map_err(io::Error::other)?)
+        let blocks = aligned_block(0, usize::try_from(len).map_err(io::Error::other)?)
             .map(|_| len / BLOCK_BYTES as u64)?;
         self.file.set_len(match blocks {
             0 => 0,
@@ -190,16 +190,16 @@ impl StorageBackend for Pages {
         if offset < BLOCK_BYTES as u64 {
             return self.write_header(offset, data);
         }
-        self.write_blocks(whole_blocks(offset, data.len())?, data)
+        self.write_blocks(aligned_block(offset, data.len())?, data)
     }
 }
 
 /// Whether the first sector has a valid magic, version and checksum.
 pub(super) fn check_sector(sector: &[u8; SECTOR_BYTES]) -> bool {
-    let (body, sum) = sector.split_at(SECTOR_BYTES - 4);
+    let (body, checksum) = sector.split_at(SECTOR_BYTES - 4);
     sector[..8] == MAGIC
         && sector[8..12] == LAYOUT_VERSION.to_le_bytes()
-        && sum == crc32fast::hash(body).to_le_bytes()
+        && checksum == crc32fast::hash(body).to_le_bytes()
 }
 
 /// The layout version of a file, or `None` if it is not an engine file.
@@ -217,11 +217,11 @@ fn header_range(offset: u64, len: usize) -> io::Result<std::ops::Range<usize>> {
     if end > HEADER_BYTES_MAX {
         return Err(io::Error::from(io::ErrorKind::InvalidInput));
     }
-    Ok(HEADER_AT + start..HEADER_AT + end)
+    Ok(HEADER_OFFSET + start..HEADER_OFFSET + end)
 }
 
 /// The number of the block at `offset`. Fails unless `offset` and `len` are block-aligned.
-fn whole_blocks(offset: u64, len: usize) -> io::Result<u64> {
+fn aligned_block(offset: u64, len: usize) -> io::Result<u64> {
     if !offset.is_multiple_of(BLOCK_BYTES as u64) || !len.is_multiple_of(BLOCK_BYTES) {
         return Err(io::Error::from(io::ErrorKind::InvalidInput));
     }
@@ -235,10 +235,10 @@ fn stored_offset(number: u64) -> u64 {
 
 /// Seeds the CRC with the block number, so that a misplaced block fails verification. The low 32
 /// bits are enough: they wrap only after 16 TiB.
-fn block_sum(number: u64, data: &[u8]) -> [u8; 4] {
-    let mut sum = crc32fast::Hasher::new_with_initial(number as u32);
-    sum.update(data);
-    sum.finalize().to_le_bytes()
+fn block_checksum(number: u64, data: &[u8]) -> [u8; 4] {
+    let mut checksum = crc32fast::Hasher::new_with_initial(number as u32);
+    checksum.update(data);
+    checksum.finalize().to_le_bytes()
 }
 
 #[cfg(test)]
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_come_back_and_unwritten_ones_are_damage() {
+    fn blocks_round_trip_and_unwritten_ones_are_corrupt() {
         let pages = pages(&SimDisk::new());
         assert_eq!(pages.len().unwrap(), 0);
         pages.set_len(5 * 4096).unwrap();
@@ -270,7 +270,10 @@ mod tests {
         assert!(out.iter().all(|byte| *byte == 7));
         for unwritten in [1, 4] {
             let error = pages.read(unwritten * 4096, &mut [0; 4096]).unwrap_err();
-            assert_eq!(PageDamage::within(&error).unwrap().block, unwritten);
+            assert_eq!(
+                PageCorruption::from_io_error(&error).unwrap().block,
+                unwritten
+            );
         }
         pages.write(0, &[9; 320]).unwrap();
         let mut head = [0; 9];
@@ -279,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn much_is_synced_in_pieces_where_that_is_asked_for() {
+    fn incremental_sync_splits_large_writes() {
         let pages = pages(&SimDisk::new());
         let syncs_after = |blocks: usize| {
             for block in 1..=blocks {
@@ -290,14 +293,14 @@ mod tests {
         };
         let piece = UNSYNCED_BYTES_MAX / BLOCK_BYTES;
         assert_eq!(syncs_after(2 * piece), 0);
-        pages.counts.syncs_early.store(true, Ordering::Relaxed);
+        pages.counts.incremental_sync.store(true, Ordering::Relaxed);
         assert_eq!(syncs_after(1), 1);
         assert_eq!(syncs_after(piece - 1), 0);
         assert_eq!(syncs_after(2 * piece), 2);
     }
 
     #[test]
-    fn any_flipped_bit_is_found() {
+    fn any_flipped_bit_is_detected() {
         let disk = SimDisk::new();
         let pages = pages(&disk);
         pages.set_len(3 * 4096).unwrap();
@@ -320,6 +323,6 @@ mod tests {
         stored.read_at(&mut block, 4096).unwrap();
         stored.write_at(&block, 8196).unwrap();
         let error = pages.read(8192, &mut [0; 4096]).unwrap_err();
-        assert_eq!(PageDamage::within(&error).unwrap().block, 2);
+        assert_eq!(PageCorruption::from_io_error(&error).unwrap().block, 2);
     }
 }

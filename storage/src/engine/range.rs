@@ -13,9 +13,9 @@ use parking_lot::RwLock;
 use tokio::sync::watch;
 
 use super::Position;
-use super::history::Past;
+use super::history::Lineage;
 use super::memtable::MemTable;
-use super::record::{Elder, RangeMeta};
+use super::record::{Ancestor, RangeMeta};
 use super::view::FileView;
 
 /// Metadata staged by a freeze. `None` removes the key.
@@ -31,7 +31,7 @@ pub(super) struct Range {
     /// Whether the writer should freeze the range.
     pub(super) due: watch::Sender<bool>,
     /// The tick of the oldest unfrozen write, or 0 if there is none.
-    pub(super) touched: AtomicU64,
+    pub(super) dirty_since_tick: AtomicU64,
     /// Bytes in memory that are not frozen yet.
     pub(super) unfrozen_bytes: AtomicUsize,
     /// History runs up to and including this one have been removed.
@@ -46,7 +46,7 @@ pub(super) struct State {
     /// Immutable tables, oldest first.
     pub(super) layers: Vec<Layer>,
     pub(super) next_layer: u64,
-    pub(super) seals: VecDeque<Seal>,
+    pub(super) freezes: VecDeque<Freeze>,
     pub(super) view: Arc<FileView>,
     pub(super) applied: Option<Position>,
     pub(super) last_revision: u64,
@@ -58,9 +58,9 @@ pub(super) struct State {
     pub(super) has_ended: bool,
     /// Set while the range waits to merge with a neighbour that may not have ended yet. It serves
     /// no reads or writes.
-    pub(super) waits: bool,
-    /// See [`RangeMeta::elders`].
-    elders: Arc<[Elder]>,
+    pub(super) awaiting_merge: bool,
+    /// See [`RangeMeta::ancestors`].
+    ancestors: Arc<[Ancestor]>,
 }
 
 #[derive(Clone, Debug)]
@@ -71,7 +71,7 @@ pub(super) struct Layer {
 
 /// One freeze: all layers numbered below `before` may be flushed, together with this metadata.
 #[derive(Clone, Debug)]
-pub(super) struct Seal {
+pub(super) struct Freeze {
     pub(super) before: u64,
     pub(super) meta: RangeMeta,
     pub(super) staged: StagedMeta,
@@ -86,12 +86,12 @@ pub(super) struct FlushJob {
     pub(super) meta: RangeMeta,
     pub(super) staged: StagedMeta,
     before: u64,
-    seals: usize,
+    freezes: usize,
 }
 
 impl FlushJob {
     /// Notifies waiters that the flush is done.
-    pub(super) fn announce(&self) {
+    pub(super) fn notify_durable(&self) {
         self.range.durable.send_replace(self.meta.position);
     }
 }
@@ -110,13 +110,13 @@ impl State {
     /// marked too.
     pub(super) fn end(&mut self) {
         self.has_ended = true;
-        for seal in &mut self.seals {
-            seal.meta.has_ended = true;
+        for freeze in &mut self.freezes {
+            freeze.meta.has_ended = true;
         }
     }
 
     /// Makes the active table immutable.
-    pub(super) fn set_active_aside(&mut self) {
+    pub(super) fn rotate_memtable(&mut self) {
         if self.active.is_empty() {
             return;
         }
@@ -149,35 +149,37 @@ impl State {
             floor: self.effective_floor(),
             keeps_history: self.keeps_history,
             has_ended: self.has_ended,
-            elders: self.elders_above(self.effective_floor()),
+            ancestors: self.ancestors_above(self.effective_floor()),
         }
     }
 
     /// The ancestor ranges that still have history above `floor`.
-    fn elders_above(&self, floor: u64) -> Vec<Elder> {
-        let elders = self.elders.iter().copied();
-        elders.filter(|elder| elder.last_run > floor).collect()
+    fn ancestors_above(&self, floor: u64) -> Vec<Ancestor> {
+        let ancestors = self.ancestors.iter().copied();
+        ancestors
+            .filter(|ancestor| ancestor.last_run > floor)
+            .collect()
     }
 
     /// The range IDs under which this range's history is stored.
-    pub(super) fn past(&self, range: u64) -> Past {
-        Past::new(range, self.elders.clone())
+    pub(super) fn lineage(&self, range: u64) -> Lineage {
+        Lineage::new(range, self.ancestors.clone())
     }
 
     /// Discards the in-memory state and adopts the state in the file. Returns the bytes of memory
     /// freed.
-    fn restart_from(&mut self, meta: Option<&RangeMeta>, view: Arc<FileView>) -> usize {
+    fn reset(&mut self, meta: Option<&RangeMeta>, view: Arc<FileView>) -> usize {
         let freed = self.memory_bytes();
         self.active = MemTable::default();
         self.layers.clear();
-        self.seals.clear();
+        self.freezes.clear();
         self.view = view;
         self.applied = meta.and_then(|meta| meta.position);
         self.last_revision = meta.map_or(0, |meta| meta.last_revision);
         self.floor = meta.map_or(0, |meta| meta.floor);
         self.keeps_history = meta.is_none_or(|meta| meta.keeps_history);
         self.has_ended = meta.is_some_and(|meta| meta.has_ended);
-        self.elders = meta.map_or([].into(), |meta| meta.elders.clone().into());
+        self.ancestors = meta.map_or([].into(), |meta| meta.ancestors.clone().into());
         freed
     }
 }
@@ -193,7 +195,7 @@ impl Range {
             active: MemTable::default(),
             layers: Vec::new(),
             next_layer: 0,
-            seals: VecDeque::new(),
+            freezes: VecDeque::new(),
             view: view.clone(),
             applied: None,
             last_revision: 0,
@@ -201,17 +203,17 @@ impl Range {
             keeps_history: true,
             dropped: false,
             has_ended: false,
-            waits: false,
-            elders: [].into(),
+            awaiting_merge: false,
+            ancestors: [].into(),
         };
-        state.restart_from(meta, view);
+        state.reset(meta, view);
         Self {
             id,
             interval,
             durable: watch::Sender::new(state.applied),
             state: RwLock::new(state),
             due: watch::Sender::new(false),
-            touched: AtomicU64::new(0),
+            dirty_since_tick: AtomicU64::new(0),
             unfrozen_bytes: AtomicUsize::new(0),
             collected: AtomicU64::new(0),
             flushed_bytes: AtomicU64::new(0),
@@ -242,10 +244,10 @@ impl Range {
     /// Returns a job for all frozen data, or `None` if nothing is frozen.
     pub(super) fn flush_job(self: &Arc<Self>) -> Option<FlushJob> {
         let state = self.state.read();
-        let newest = state.seals.back()?;
+        let newest = state.freezes.back()?;
         let mut staged = StagedMeta::new();
-        for seal in &state.seals {
-            staged.extend(seal.staged.clone());
+        for freeze in &state.freezes {
+            staged.extend(freeze.staged.clone());
         }
         let tables = state
             .layers
@@ -257,7 +259,7 @@ impl Range {
             meta: newest.meta.clone(),
             staged,
             before: newest.before,
-            seals: state.seals.len(),
+            freezes: state.freezes.len(),
         })
     }
 
@@ -269,7 +271,7 @@ impl Range {
         let before = state.memory_bytes();
         if let Some(job) = job {
             state.layers.retain(|layer| layer.number >= job.before);
-            state.seals.drain(..job.seals);
+            state.freezes.drain(..job.freezes);
         }
         let freed = before - state.memory_bytes();
         drop(state);
@@ -286,17 +288,17 @@ impl Range {
         let freed = {
             let mut state = self.state.write();
             state.dropped = meta.is_none();
-            state.restart_from(meta, view)
+            state.reset(meta, view)
         };
-        self.untouch();
+        self.clear_dirty();
         self.collected.store(0, Ordering::Relaxed);
         self.durable
             .send_replace(meta.and_then(|meta| meta.position));
         freed
     }
 
-    pub(super) fn untouch(&self) {
-        self.touched.store(0, Ordering::Relaxed);
+    pub(super) fn clear_dirty(&self) {
+        self.dirty_since_tick.store(0, Ordering::Relaxed);
         self.unfrozen_bytes.store(0, Ordering::Relaxed);
         self.due
             .send_if_modified(|due| std::mem::replace(due, false));

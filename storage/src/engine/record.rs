@@ -57,7 +57,7 @@ impl Record<'_> {
     }
 
     /// The version with an empty value, for keys-only reads.
-    pub(super) fn bare_version(&self) -> Version {
+    pub(super) fn version_without_value(&self) -> Version {
         Version {
             value: Bytes::new(),
             ..Record {
@@ -119,8 +119,8 @@ impl Record<'_> {
 
 /// Reads a record that was stored under `key`.
 pub(super) fn decode<'a>(key: &[u8], stored: &'a [u8]) -> Result<Record<'a>, EngineError> {
-    let body = checked(key, stored)?;
-    let mut fields = Fields { key, rest: body };
+    let body = verify_checksum(key, stored)?;
+    let mut fields = FieldReader { key, rest: body };
     let [version, flags] = fields.array()?;
     if version != RECORD_VERSION || flags & !KNOWN_FLAGS != 0 {
         return Err(EngineError::Version {
@@ -136,13 +136,13 @@ pub(super) fn decode<'a>(key: &[u8], stored: &'a [u8]) -> Result<Record<'a>, Eng
     let ended_at = (flags & HAS_ENDING != 0)
         .then(|| fields.number())
         .transpose()?;
-    let mut author_of = |flag: u8| match flags & flag {
+    let mut read_author = |flag: u8| match flags & flag {
         0 => Ok(Author::NONE),
         _ => fields.array().map(u32::from_le_bytes).map(Author),
     };
-    let (author, deleter) = (author_of(HAS_AUTHOR)?, author_of(HAS_DELETER)?);
+    let (author, deleter) = (read_author(HAS_AUTHOR)?, read_author(HAS_DELETER)?);
     let causal = (flags & HAS_CAUSAL != 0)
-        .then(|| fields.run())
+        .then(|| fields.prefixed_bytes())
         .transpose()?;
     Ok(Record {
         revision,
@@ -160,13 +160,13 @@ pub(super) fn decode<'a>(key: &[u8], stored: &'a [u8]) -> Result<Record<'a>, Eng
 
 /// Reads a record's revision without verifying the checksum; 0 if the record is too short. Use it
 /// only to locate a record that is then decoded.
-pub(super) fn claimed_revision(stored: &[u8]) -> u64 {
+pub(super) fn unverified_revision(stored: &[u8]) -> u64 {
     let revision = stored.get(2..10).and_then(|bytes| bytes.try_into().ok());
     revision.map_or(0, u64::from_le_bytes)
 }
 
 /// Decodes a history record, which must have an ending.
-pub(super) fn decode_ended<'a>(
+pub(super) fn decode_history<'a>(
     key: &[u8],
     stored: &'a [u8],
 ) -> Result<(Record<'a>, Ending), EngineError> {
@@ -194,12 +194,12 @@ pub struct RangeMeta {
     /// metadata.
     pub has_ended: bool,
     /// The ancestor ranges, most recent last. Older history is stored under their IDs.
-    pub elders: Vec<Elder>,
+    pub ancestors: Vec<Ancestor>,
 }
 
 /// An ancestor range: an ended range whose history a successor still needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Elder {
+pub struct Ancestor {
     /// The ancestor's range ID.
     pub range: u64,
     /// The ancestor's last history run. The ancestor is no longer needed once the floor reaches it.
@@ -209,7 +209,7 @@ pub struct Elder {
 const HAS_POSITION: u8 = 1;
 const KEEPS_HISTORY: u8 = 2;
 const HAS_ENDED: u8 = 4;
-const HAS_ELDERS: u8 = 8;
+const HAS_ANCESTORS: u8 = 8;
 
 impl RangeMeta {
     /// Encodes the record for storage under `key` in the metadata table.
@@ -223,10 +223,10 @@ impl RangeMeta {
         };
         out[1] |= if self.keeps_history { KEEPS_HISTORY } else { 0 };
         out[1] |= if self.has_ended { HAS_ENDED } else { 0 };
-        out[1] |= if self.elders.is_empty() {
+        out[1] |= if self.ancestors.is_empty() {
             0
         } else {
-            HAS_ELDERS
+            HAS_ANCESTORS
         };
         for number in [
             position.term,
@@ -241,9 +241,9 @@ impl RangeMeta {
             out.extend(len.to_le_bytes());
             out.extend_from_slice(bound);
         }
-        for elder in &self.elders {
-            out.extend(elder.range.to_le_bytes());
-            out.extend(elder.last_run.to_le_bytes());
+        for ancestor in &self.ancestors {
+            out.extend(ancestor.range.to_le_bytes());
+            out.extend(ancestor.last_run.to_le_bytes());
         }
         let sum = checksum(key, &out);
         out.extend(sum);
@@ -251,21 +251,21 @@ impl RangeMeta {
     }
 
     pub(super) fn decode(key: &[u8], stored: &[u8]) -> Result<Self, EngineError> {
-        let mut fields = Fields {
+        let mut fields = FieldReader {
             key,
-            rest: checked(key, stored)?,
+            rest: verify_checksum(key, stored)?,
         };
         let [version, flags] = fields.array()?;
         expect_version("a range record", version)?;
         let (term, index) = (fields.number()?, fields.number()?);
         let (last_revision, floor) = (fields.number()?, fields.number()?);
         let interval = (
-            Bytes::copy_from_slice(fields.run()?),
-            Bytes::copy_from_slice(fields.run()?),
+            Bytes::copy_from_slice(fields.prefixed_bytes()?),
+            Bytes::copy_from_slice(fields.prefixed_bytes()?),
         );
-        let mut elders = Vec::new();
-        while flags & HAS_ELDERS != 0 && !fields.rest.is_empty() {
-            elders.push(Elder {
+        let mut ancestors = Vec::new();
+        while flags & HAS_ANCESTORS != 0 && !fields.rest.is_empty() {
+            ancestors.push(Ancestor {
                 range: fields.number()?,
                 last_run: fields.number()?,
             });
@@ -277,13 +277,13 @@ impl RangeMeta {
             interval,
             keeps_history: flags & KEEPS_HISTORY != 0,
             has_ended: flags & HAS_ENDED != 0,
-            elders,
+            ancestors,
         })
     }
 }
 
 /// Adds a version byte and a checksum to a metadata value.
-pub(super) fn seal_bytes(key: &[u8], bytes: &[u8]) -> Vec<u8> {
+pub(super) fn encode_checksummed(key: &[u8], bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes.len() + 5);
     out.push(RECORD_VERSION);
     out.extend_from_slice(bytes);
@@ -292,11 +292,14 @@ pub(super) fn seal_bytes(key: &[u8], bytes: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Verifies and unwraps a value encoded by [`seal_bytes`].
-pub(super) fn open_bytes<'a>(key: &[u8], stored: &'a [u8]) -> Result<&'a [u8], EngineError> {
-    let mut fields = Fields {
+/// Verifies and unwraps a value encoded by [`encode_checksummed`].
+pub(super) fn decode_checksummed<'a>(
+    key: &[u8],
+    stored: &'a [u8],
+) -> Result<&'a [u8], EngineError> {
+    let mut fields = FieldReader {
         key,
-        rest: checked(key, stored)?,
+        rest: verify_checksum(key, stored)?,
     };
     let [version] = fields.array()?;
     expect_version("a metadata record", version)?;
@@ -315,7 +318,7 @@ fn expect_version(what: &'static str, found: u8) -> Result<(), EngineError> {
 }
 
 /// Verifies the trailing checksum and returns the bytes before it.
-fn checked<'a>(key: &[u8], stored: &'a [u8]) -> Result<&'a [u8], EngineError> {
+fn verify_checksum<'a>(key: &[u8], stored: &'a [u8]) -> Result<&'a [u8], EngineError> {
     let split = stored.len().checked_sub(4);
     let (body, sum) = split
         .map(|at| stored.split_at(at))
@@ -335,12 +338,12 @@ fn checksum(key: &[u8], body: &[u8]) -> [u8; 4] {
 }
 
 /// A cursor that reads fields from the front of a record.
-struct Fields<'k, 'a> {
+struct FieldReader<'k, 'a> {
     key: &'k [u8],
     rest: &'a [u8],
 }
 
-impl<'a> Fields<'_, 'a> {
+impl<'a> FieldReader<'_, 'a> {
     fn take(&mut self, len: usize) -> Result<&'a [u8], EngineError> {
         let (taken, rest) = self
             .rest
@@ -360,7 +363,7 @@ impl<'a> Fields<'_, 'a> {
     }
 
     /// Reads a length-prefixed byte string.
-    fn run(&mut self) -> Result<&'a [u8], EngineError> {
+    fn prefixed_bytes(&mut self) -> Result<&'a [u8], EngineError> {
         let len = u32::from_le_bytes(self.array()?);
         self.take(len as usize)
     }
@@ -373,7 +376,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_come_back() {
+    fn records_round_trip() {
         let ending = Ending {
             revision: 99,
             by_delete: true,
@@ -399,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn another_key_or_bit_is_refused() {
+    fn wrong_key_or_flipped_bit_is_rejected() {
         let record = Record {
             revision: 7,
             expiry: Some(8),
@@ -425,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_comes_back() {
+    fn metadata_round_trips() {
         let meta = RangeMeta {
             position: Some(Position { term: 3, index: 9 }),
             interval: (Bytes::from_static(b"a"), Bytes::new()),
@@ -433,8 +436,8 @@ mod tests {
             floor: 5,
             keeps_history: true,
             has_ended: true,
-            elders: [3, 5]
-                .map(|range| Elder {
+            ancestors: [3, 5]
+                .map(|range| Ancestor {
                     range,
                     last_run: range * 10,
                 })
@@ -443,7 +446,7 @@ mod tests {
         let stored = meta.encode(b"name");
         assert_eq!(RangeMeta::decode(b"name", &stored).unwrap(), meta);
         assert!(RangeMeta::decode(b"other", &stored).is_err());
-        let sealed = seal_bytes(b"name", b"bytes");
-        assert_eq!(open_bytes(b"name", &sealed).unwrap(), b"bytes");
+        let sealed = encode_checksummed(b"name", b"bytes");
+        assert_eq!(decode_checksummed(b"name", &sealed).unwrap(), b"bytes");
     }
 }

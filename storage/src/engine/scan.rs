@@ -11,7 +11,7 @@ use redb::{Range, ReadOnlyTable};
 
 use super::Version;
 use super::error::EngineError;
-use super::history::{self, HistoryKey, Past, Run, RunReader};
+use super::history::{self, HistoryKey, Lineage, Run, RunReader};
 use super::memtable::{MemTable, Slots};
 use super::record;
 use super::view::FileView;
@@ -69,20 +69,20 @@ pub struct ScanPage {
 
 /// The state of a key in one source.
 #[derive(Clone, Debug)]
-enum Seen {
+enum KeyLookup {
     Value(Version),
     Deleted,
     /// No version is visible at the scan's revision, so the next source decides.
-    Nothing,
+    NotVisible,
 }
 
-type Row = (Bytes, Seen);
+type Row = (Bytes, KeyLookup);
 type CurrentRows = Range<'static, &'static [u8], &'static [u8]>;
 
 /// A scan's bounds and options, clipped to its range.
 #[derive(Clone, Debug)]
-pub(super) struct Course {
-    past: Past,
+pub(super) struct ScanSpec {
+    lineage: Lineage,
     start: Bytes,
     end: Option<Bytes>,
     reverse: bool,
@@ -90,17 +90,17 @@ pub(super) struct Course {
     keys_only: bool,
 }
 
-impl Course {
+impl ScanSpec {
     /// Everything in `interval`.
-    pub(super) fn whole(past: Past, interval: &(Bytes, Bytes)) -> Self {
-        Self::new(past, interval, &ScanRequest::default())
+    pub(super) fn full_range(lineage: Lineage, interval: &(Bytes, Bytes)) -> Self {
+        Self::new(lineage, interval, &ScanRequest::default())
     }
 
-    pub(super) fn new(past: Past, interval: &(Bytes, Bytes), request: &ScanRequest) -> Self {
+    pub(super) fn new(lineage: Lineage, interval: &(Bytes, Bytes), request: &ScanRequest) -> Self {
         let ends = [&interval.1, &request.end];
         let end = ends.into_iter().filter(|end| !end.is_empty()).min();
         Self {
-            past,
+            lineage,
             start: (&interval.0).max(&request.start).clone(),
             end: end.cloned(),
             reverse: request.reverse,
@@ -113,11 +113,11 @@ impl Course {
         self.end.as_ref().is_some_and(|end| *end <= self.start)
     }
 
-    fn see(&self, slots: &Slots) -> Seen {
+    fn lookup_slots(&self, slots: &Slots) -> KeyLookup {
         let Some(slot) = slots.visible(self.at) else {
-            return Seen::Nothing;
+            return KeyLookup::NotVisible;
         };
-        slot.version().map_or(Seen::Deleted, Seen::Value)
+        slot.version().map_or(KeyLookup::Deleted, KeyLookup::Value)
     }
 
     /// Whether `key` precedes `other` in scan order.
@@ -130,14 +130,14 @@ impl Course {
     }
 
     /// The resume key for a scan that has processed `key`.
-    fn behind(&self, key: &[u8]) -> Bytes {
+    fn resume_key(&self, key: &[u8]) -> Bytes {
         if self.reverse {
             return Bytes::copy_from_slice(key);
         }
         successor(key)
     }
 
-    fn rows_of<'a>(
+    fn memtable_rows<'a>(
         &self,
         table: &'a MemTable,
     ) -> Box<dyn Iterator<Item = (&'a Bytes, &'a Slots)> + 'a> {
@@ -165,7 +165,7 @@ pub(super) struct Snapshot {
 impl Snapshot {
     /// Called under the range's lock, so it does bounded work and no I/O.
     pub(super) fn take(
-        course: &Course,
+        spec: &ScanSpec,
         rows_max: usize,
         active: &MemTable,
         layers: Vec<Arc<MemTable>>,
@@ -175,11 +175,11 @@ impl Snapshot {
             .saturating_mul(2)
             .saturating_add(COPIED_KEYS_EXTRA_MAX);
         let mut copied = Vec::new();
-        let mut rows = course.rows_of(active);
+        let mut rows = spec.memtable_rows(active);
         while copied.len() < limit
             && let Some((key, slots)) = rows.next()
         {
-            copied.push((key.clone(), course.see(slots)));
+            copied.push((key.clone(), spec.lookup_slots(slots)));
         }
         let last = copied.last().map(|(key, _)| key.clone());
         let copied_through = last.filter(|_| rows.next().is_some());
@@ -194,20 +194,20 @@ impl Snapshot {
     /// The rows of one page.
     pub(super) fn page(
         self,
-        course: &Course,
+        spec: &ScanSpec,
         rows_max: usize,
         bytes_max: usize,
     ) -> Result<ScanPage, EngineError> {
         let copied_through = self.copied_through.clone();
         let mut page = ScanPage::default();
-        let mut merge = Merge::new(course, &self.view, &self.layers, self.copied)?;
+        let mut merge = Merge::new(spec, &self.view, &self.layers, self.copied)?;
         let examined_max = rows_max.saturating_add(EXAMINED_KEYS_EXTRA_MAX);
         let (mut bytes, mut examined, mut last) = (0, 0, None);
         while let Some(key) = merge.peek().cloned() {
-            let out_of_reach = copied_through
+            let beyond_copied = copied_through
                 .as_ref()
-                .is_some_and(|end| course.is_before(end, &key));
-            if out_of_reach {
+                .is_some_and(|end| spec.is_before(end, &key));
+            if beyond_copied {
                 break;
             }
             if page.rows.len() >= rows_max.max(1) || bytes >= bytes_max || examined >= examined_max
@@ -216,27 +216,27 @@ impl Snapshot {
                 return Ok(page);
             }
             examined += 1;
-            last = Some(course.behind(&key));
+            last = Some(spec.resume_key(&key));
             if let Some(version) = merge.take(&key)? {
                 bytes += key.len() + version.bytes();
                 page.rows.push((key, version));
             }
         }
-        page.resume = copied_through.map(|key| course.behind(&key));
+        page.resume = copied_through.map(|key| spec.resume_key(&key));
         Ok(page)
     }
 
     /// Visits every live row, without a page limit.
     pub(super) fn for_each(
         self,
-        course: &Course,
+        spec: &ScanSpec,
         mut row: impl FnMut(&Bytes, &Version),
     ) -> Result<(), EngineError> {
         debug_assert!(
             self.copied_through.is_none(),
             "the active memtable must be immutable first"
         );
-        let mut merge = Merge::new(course, &self.view, &self.layers, self.copied)?;
+        let mut merge = Merge::new(spec, &self.view, &self.layers, self.copied)?;
         while let Some(key) = merge.peek().cloned() {
             if let Some(version) = merge.take(&key)? {
                 row(&key, &version);
@@ -248,44 +248,44 @@ impl Snapshot {
 
 /// A k-way merge of sorted sources, in which newer sources take precedence.
 struct Merge<'a> {
-    course: &'a Course,
+    spec: &'a ScanSpec,
     heads: Vec<(Source<'a>, Option<Row>)>,
 }
 
 impl<'a> Merge<'a> {
     fn new(
-        course: &'a Course,
+        spec: &'a ScanSpec,
         view: &'a FileView,
         layers: &'a [Arc<MemTable>],
         copied: Vec<Row>,
     ) -> Result<Self, EngineError> {
         let mut sources = Vec::new();
-        if !course.is_empty() {
+        if !spec.is_empty() {
             sources.push(Source::Copied(copied.into_iter()));
             sources.extend(
                 layers
                     .iter()
-                    .map(|layer| Source::Layer(course.rows_of(layer))),
+                    .map(|layer| Source::Layer(spec.memtable_rows(layer))),
             );
-            let end = course.end.as_deref();
+            let end = spec.end.as_deref();
             let current = view.current.range::<&[u8]>((
-                Bound::Included(course.start.as_ref()),
+                Bound::Included(spec.start.as_ref()),
                 end.map_or(Bound::Unbounded, Bound::Excluded),
             ))?;
             sources.push(Source::Current(Box::new(current)));
-            for run in course
+            for run in spec
                 .at
-                .map_or(Ok(Vec::new()), |at| view.runs_above(&course.past, at))?
+                .map_or(Ok(Vec::new()), |at| view.runs_above(&spec.lineage, at))?
             {
-                sources.push(Source::Run(RunRows::new(view, run, course)));
+                sources.push(Source::Run(RunRows::new(view, run, spec)));
             }
         }
         let heads = sources.into_iter().map(|mut source| {
-            let row = source.next(course)?;
+            let row = source.next(spec)?;
             Ok((source, row))
         });
         let heads = heads.collect::<Result<_, EngineError>>()?;
-        Ok(Self { course, heads })
+        Ok(Self { spec, heads })
     }
 
     /// The key that comes next.
@@ -294,7 +294,7 @@ impl<'a> Merge<'a> {
             .heads
             .iter()
             .filter_map(|(_, row)| Some(&row.as_ref()?.0));
-        if self.course.reverse {
+        if self.spec.reverse {
             keys.max()
         } else {
             keys.min()
@@ -303,22 +303,22 @@ impl<'a> Merge<'a> {
 
     /// Returns the version of `key`, which must come from [`Merge::peek`], and advances past it.
     fn take(&mut self, key: &Bytes) -> Result<Option<Version>, EngineError> {
-        let mut result = Seen::Nothing;
+        let mut result = KeyLookup::NotVisible;
         for (source, row) in &mut self.heads {
-            if let Some((_, seen)) = row.take_if(|(at, _)| at == key) {
-                *row = source.next(self.course)?;
-                if matches!(result, Seen::Nothing) {
-                    result = seen;
+            if let Some((_, lookup)) = row.take_if(|(at, _)| at == key) {
+                *row = source.next(self.spec)?;
+                if matches!(result, KeyLookup::NotVisible) {
+                    result = lookup;
                 }
             }
         }
         match result {
-            Seen::Value(version) if self.course.keys_only => Ok(Some(Version {
+            KeyLookup::Value(version) if self.spec.keys_only => Ok(Some(Version {
                 value: Bytes::new(),
                 ..version
             })),
-            Seen::Value(version) => Ok(Some(version)),
-            Seen::Deleted | Seen::Nothing => Ok(None),
+            KeyLookup::Value(version) => Ok(Some(version)),
+            KeyLookup::Deleted | KeyLookup::NotVisible => Ok(None),
         }
     }
 }
@@ -332,20 +332,20 @@ enum Source<'a> {
 }
 
 impl Source<'_> {
-    fn next(&mut self, course: &Course) -> Result<Option<Row>, EngineError> {
+    fn next(&mut self, spec: &ScanSpec) -> Result<Option<Row>, EngineError> {
         match self {
             Self::Copied(rows) => Ok(rows.next()),
             Self::Layer(rows) => Ok(rows
                 .next()
-                .map(|(key, slots)| (key.clone(), course.see(slots)))),
-            Self::Current(rows) => next_current(rows, course),
+                .map(|(key, slots)| (key.clone(), spec.lookup_slots(slots)))),
+            Self::Current(rows) => next_current(rows, spec),
             Self::Run(rows) => rows.next(),
         }
     }
 }
 
-fn next_current(rows: &mut CurrentRows, course: &Course) -> Result<Option<Row>, EngineError> {
-    let next = if course.reverse {
+fn next_current(rows: &mut CurrentRows, spec: &ScanSpec) -> Result<Option<Row>, EngineError> {
+    let next = if spec.reverse {
         rows.next_back()
     } else {
         rows.next()
@@ -356,12 +356,12 @@ fn next_current(rows: &mut CurrentRows, course: &Course) -> Result<Option<Row>, 
     let (key, stored) = next?;
     let key = Bytes::copy_from_slice(key.value());
     let record = record::decode(&key, stored.value())?;
-    let seen = match course.at {
-        Some(at) if record.revision > at => Seen::Nothing,
-        _ if course.keys_only => Seen::Value(record.bare_version()),
-        _ => Seen::Value(record.version()),
+    let lookup = match spec.at {
+        Some(at) if record.revision > at => KeyLookup::NotVisible,
+        _ if spec.keys_only => KeyLookup::Value(record.version_without_value()),
+        _ => KeyLookup::Value(record.version()),
     };
-    Ok(Some((key, seen)))
+    Ok(Some((key, lookup)))
 }
 
 /// Yields the keys of one history run, each with the version that was live at the scan's revision.
@@ -376,14 +376,14 @@ struct RunRows<'a> {
 }
 
 impl<'a> RunRows<'a> {
-    fn new(view: &'a FileView, run: Run, course: &Course) -> Self {
+    fn new(view: &'a FileView, run: Run, spec: &ScanSpec) -> Self {
         Self {
             reader: RunReader::new(&view.history, run),
             run,
-            start: course.start.clone(),
-            end: course.end.clone(),
-            reverse: course.reverse,
-            at: course.at.expect("only scans at a revision read history"),
+            start: spec.start.clone(),
+            end: spec.end.clone(),
+            reverse: spec.reverse,
+            at: spec.at.expect("only scans at a revision read history"),
         }
     }
 
@@ -396,15 +396,15 @@ impl<'a> RunRows<'a> {
         } else {
             self.start = successor(&key);
         }
-        let mut seen = Seen::Nothing;
+        let mut lookup = KeyLookup::NotVisible;
         if let Some((found, stored)) = self.reader.first_from(&key, !self.at)?
             && found == key
             && let Some(record) = history::alive_at(self.run.name, &key, &stored, self.at)?
         {
-            seen = Seen::Value(record.version());
+            lookup = KeyLookup::Value(record.version());
         }
         // Copy the key, so that it does not pin its block in memory.
-        Ok(Some((Bytes::copy_from_slice(&key), seen)))
+        Ok(Some((Bytes::copy_from_slice(&key), lookup)))
     }
 
     fn next_key(&mut self) -> Result<Option<Bytes>, EngineError> {

@@ -21,12 +21,12 @@ use super::record::RangeMeta;
 use super::table::RangeTable;
 use super::view::MetaKind;
 use super::{EngineOptions, gc};
-use crate::disk::{Disk, Doorbell, WorkerHandle, apart};
+use crate::disk::{Disk, Notifier, WorkerHandle, run_in_background};
 
 /// The shutdown mode of the workers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stop {
-    Not = 0,
+pub(super) enum StopMode {
+    Running = 0,
     /// Stop once all frozen data is flushed.
     WhenFlushed = 1,
     Now = 2,
@@ -34,14 +34,14 @@ pub(super) enum Stop {
 
 /// State shared by all parts of an engine.
 #[derive(Debug)]
-pub(super) struct Common {
+pub(super) struct SharedState {
     pub(super) options: EngineOptions,
     /// Number of the current tick, see [`Ticker`].
     pub(super) tick: AtomicU64,
     /// Whether the ticker is ticking (or about to).
     pub(super) ticking: AtomicBool,
     /// Whether the ticker has been woken since memory became scarce.
-    pub(super) relieving: AtomicBool,
+    pub(super) pressure_signalled: AtomicBool,
     /// The desired indexes; `None` until the caller has set them.
     pub(super) indexes: Mutex<Option<Vec<Index>>>,
     memory_bytes: AtomicUsize,
@@ -53,19 +53,19 @@ pub(super) struct Common {
     failed: watch::Sender<Option<Arc<EngineError>>>,
 }
 
-impl Common {
+impl SharedState {
     fn new(options: EngineOptions) -> Self {
         Self {
             options,
             tick: AtomicU64::new(1),
             ticking: AtomicBool::new(false),
-            relieving: AtomicBool::new(false),
+            pressure_signalled: AtomicBool::new(false),
             indexes: Mutex::default(),
             memory_bytes: AtomicUsize::new(0),
             flushes: AtomicU64::new(0),
             flushed_rows: AtomicU64::new(0),
             flushed_bytes: AtomicU64::new(0),
-            stop: AtomicU8::new(Stop::Not as u8),
+            stop: AtomicU8::new(StopMode::Running as u8),
             closed: AtomicBool::new(false),
             failed: watch::Sender::new(None),
         }
@@ -77,7 +77,7 @@ impl Common {
 
     /// Whether half of the memory budget is used, so that flushes should start. The other half
     /// absorbs writes until they finish.
-    pub(super) fn is_scarce(&self) -> bool {
+    pub(super) fn has_memory_pressure(&self) -> bool {
         self.memory_bytes() >= self.options.memory_bytes_max / 2
     }
 
@@ -94,14 +94,14 @@ impl Common {
     /// Records that memory was freed.
     pub(super) fn free(&self, bytes: usize) {
         self.grow(bytes, 0);
-        if !self.is_scarce() {
-            self.relieving.store(false, Ordering::Relaxed);
+        if !self.has_memory_pressure() {
+            self.pressure_signalled.store(false, Ordering::Relaxed);
         }
-        self.show_memory();
+        self.update_memory_gauge();
     }
 
     /// Updates the memory gauge. Writes are too frequent to update it each time.
-    pub(super) fn show_memory(&self) {
+    pub(super) fn update_memory_gauge(&self) {
         metrics::gauge!("quorate_engine_memory_bytes").set(self.memory_bytes() as f64);
     }
 
@@ -115,11 +115,11 @@ impl Common {
         metrics::counter!("quorate_engine_flushed_rows_total").increment(rows as u64);
     }
 
-    pub(super) fn stop(&self) -> Stop {
+    pub(super) fn stop(&self) -> StopMode {
         match self.stop.load(Ordering::Acquire) {
-            0 => Stop::Not,
-            1 => Stop::WhenFlushed,
-            _ => Stop::Now,
+            0 => StopMode::Running,
+            1 => StopMode::WhenFlushed,
+            _ => StopMode::Now,
         }
     }
 
@@ -155,43 +155,43 @@ impl Common {
 
 /// The state behind [`Engine`] and [`RangeTable`] handles.
 pub(super) struct Inner {
-    pub(super) common: Arc<Common>,
+    pub(super) common: Arc<SharedState>,
     pub(super) files: Vec<Arc<EngineFile>>,
     /// Ranges that are not in the file their ID maps to, because they inherited another range's
     /// keys and therefore its file.
     inherited: RwLock<HashMap<u64, Arc<EngineFile>>>,
-    ticker: Doorbell,
+    ticker: Notifier,
     workers: Mutex<Vec<WorkerHandle>>,
     pub(super) disk: Arc<dyn Disk>,
 }
 
 impl Inner {
-    /// See [`apart`].
-    pub(super) async fn apart<T: Send + 'static>(
+    /// See [`run_in_background`].
+    pub(super) async fn run_in_background<T: Send + 'static>(
         &self,
         name: &str,
         work: impl FnOnce() -> Result<T, EngineError> + Send + 'static,
     ) -> Result<T, EngineError> {
-        let done = apart(&*self.disk, name, work).await;
-        let done = done.map_err(EngineError::io("start a worker"))?;
-        done.unwrap_or(Err(EngineError::Panicked))
+        let result = run_in_background(&*self.disk, name, work).await;
+        let result = result.map_err(EngineError::io("start a worker"))?;
+        result.unwrap_or(Err(EngineError::Panicked))
     }
 
     /// The file that holds a range.
-    pub(super) fn file_of(&self, range: u64) -> Arc<EngineFile> {
+    pub(super) fn file_for(&self, range: u64) -> Arc<EngineFile> {
         let inherited = self.inherited.read().get(&range).cloned();
-        inherited.unwrap_or_else(|| self.first_file_of(range).clone())
+        inherited.unwrap_or_else(|| self.default_file_for(range).clone())
     }
 
     /// The default file of a range, used unless it inherits keys.
-    fn first_file_of(&self, range: u64) -> &Arc<EngineFile> {
+    fn default_file_for(&self, range: u64) -> &Arc<EngineFile> {
         let number = range % self.files.len() as u64;
         &self.files[number as usize]
     }
 
     /// Records that `range` is stored in `file`.
-    pub(super) fn stands_in(&self, range: u64, file: &Arc<EngineFile>) {
-        if !Arc::ptr_eq(self.first_file_of(range), file) {
+    pub(super) fn set_file(&self, range: u64, file: &Arc<EngineFile>) {
+        if !Arc::ptr_eq(self.default_file_for(range), file) {
             self.inherited.write().insert(range, file.clone());
         }
     }
@@ -202,9 +202,12 @@ impl Inner {
     }
 
     /// Returns `result` unchanged, and marks the engine as failed if it is a fatal error.
-    pub(super) fn watched<T>(&self, result: Result<T, EngineError>) -> Result<T, EngineError> {
+    pub(super) fn fail_on_fatal<T>(
+        &self,
+        result: Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
         if let Err(error) = &result
-            && error.is_final()
+            && error.is_fatal()
         {
             self.common.fail(error.clone());
         }
@@ -219,11 +222,11 @@ impl Inner {
         let unfrozen = range.unfrozen_bytes.load(Ordering::Relaxed);
         let unfrozen = (unfrozen + after).saturating_sub(before);
         range.unfrozen_bytes.store(unfrozen, Ordering::Relaxed);
-        if range.touched.load(Ordering::Relaxed) == 0 {
+        if range.dirty_since_tick.load(Ordering::Relaxed) == 0 {
             let tick = common.tick.load(Ordering::Relaxed);
-            range.touched.store(tick, Ordering::SeqCst);
+            range.dirty_since_tick.store(tick, Ordering::SeqCst);
             if !common.ticking.swap(true, Ordering::SeqCst) {
-                self.ticker.ring();
+                self.ticker.notify();
             }
         }
         // Flush a range at a quarter of the budget, so that no single flush covers all of memory.
@@ -232,21 +235,22 @@ impl Inner {
         }
         // Wake the ticker once each time memory becomes scarce. Its regular ticks take over while
         // memory stays scarce.
-        if common.is_scarce() && !common.relieving.swap(true, Ordering::Relaxed) {
-            self.ticker.ring();
+        if common.has_memory_pressure() && !common.pressure_signalled.swap(true, Ordering::Relaxed)
+        {
+            self.ticker.notify();
         }
     }
 
-    fn stop(&self, how: Stop) {
-        self.common.stop.fetch_max(how as u8, Ordering::AcqRel);
-        self.ticker.ring();
-        self.files.iter().for_each(|file| file.bell.ring());
+    fn stop(&self, mode: StopMode) {
+        self.common.stop.fetch_max(mode as u8, Ordering::AcqRel);
+        self.ticker.notify();
+        self.files.iter().for_each(|file| file.notifier.notify());
     }
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.stop(Stop::Now);
+        self.stop(StopMode::Now);
     }
 }
 
@@ -309,22 +313,22 @@ impl Engine {
     ) -> Result<Self, EngineError> {
         disk.create_dir_all(dir)
             .map_err(EngineError::io("create its directory"))?;
-        let lock = disk.lock_folder(dir).map_err(|error| match error.kind() {
+        let lock = disk.lock_dir(dir).map_err(|error| match error.kind() {
             std::io::ErrorKind::WouldBlock => EngineError::InUse,
             _ => EngineError::io("lock its directory")(error),
         })?;
         let files = file::open_all(disk.as_ref(), dir, &options, &Arc::from(lock))?;
         let inner = Inner {
-            common: Arc::new(Common::new(options)),
+            common: Arc::new(SharedState::new(options)),
             files,
             inherited: RwLock::default(),
-            ticker: Doorbell::new(),
+            ticker: Notifier::new(),
             workers: Mutex::new(Vec::new()),
             disk: disk.clone(),
         };
         for file in &inner.files {
             for (range, _) in file.view().ranges(MetaKind::Range)? {
-                inner.stands_in(range, file);
+                inner.set_file(range, file);
             }
         }
         let engine = Self {
@@ -351,7 +355,7 @@ impl Engine {
                 common: common.clone(),
             };
             let name = format!("engine-{number}");
-            handles.push(disk.spawn(&name, file.bell.clone(), Box::new(flusher))?);
+            handles.push(disk.spawn(&name, file.notifier.clone(), Box::new(flusher))?);
         }
         let worker = Ticker {
             files: files.clone(),
@@ -368,7 +372,10 @@ impl Engine {
     pub fn ranges(&self) -> Result<Vec<(u64, RangeMeta)>, EngineError> {
         let mut ranges = Vec::new();
         for file in &self.inner.files {
-            ranges.extend(self.inner.watched(file.view().ranges(MetaKind::Range))?);
+            ranges.extend(
+                self.inner
+                    .fail_on_fatal(file.view().ranges(MetaKind::Range))?,
+            );
         }
         ranges.sort_by_key(|(id, _)| *id);
         Ok(ranges)
@@ -379,10 +386,10 @@ impl Engine {
     /// # Errors
     /// The data is corrupt, or the disk fails.
     pub fn has_range(&self, range: u64) -> Result<bool, EngineError> {
-        let view = self.inner.file_of(range).view();
+        let view = self.inner.file_for(range).view();
         let found = self
             .inner
-            .watched(view.range_meta(range, MetaKind::Range))?;
+            .fail_on_fatal(view.range_meta(range, MetaKind::Range))?;
         Ok(found.is_some())
     }
 
@@ -401,34 +408,34 @@ impl Engine {
         interval: (Bytes, Bytes),
     ) -> Result<RangeTable, EngineError> {
         self.inner.common.check()?;
-        let file = &self.inner.file_of(range);
+        let file = &self.inner.file_for(range);
         let options = &self.inner.common.options;
-        let in_the_way = |id: u64, other: &(Bytes, Bytes)| id == range || overlap(&interval, other);
+        let conflicts = |id: u64, other: &(Bytes, Bytes)| id == range || overlap(&interval, other);
         // Check without the writer lock first, so that opening a range with no conflict does not
         // wait for a flush.
         let clear = || {
-            Ok(gc::next_dropped(&file.view(), in_the_way)?.is_some()
-                && gc::drop_step(file, options, in_the_way)?)
+            Ok(gc::next_dropped(&file.view(), conflicts)?.is_some()
+                && gc::drop_step(file, options, conflicts)?)
         };
-        while file.has_dropping() && self.inner.watched(clear())? {}
-        let opened = file.range_or(range, |ranges, view| {
+        while file.has_dropping() && self.inner.fail_on_fatal(clear())? {}
+        let opened = file.get_or_open_range(range, |ranges, view| {
             let meta = view.range_meta(range, MetaKind::Range)?;
             if meta.as_ref().is_some_and(|meta| meta.interval != interval) {
                 return Err(EngineError::IntervalDiffers { range });
             }
-            let is_in_the_way = |other, keys: &_| other != range && overlap(&interval, keys);
+            let overlaps_other = |other, keys: &_| other != range && overlap(&interval, keys);
             let has_keys = meta.as_ref().is_none_or(|meta| !meta.has_ended);
             let mut open = ranges
                 .values()
                 .filter(|other| has_keys && !other.has_ended());
-            let open = open.find(|other| is_in_the_way(other.id, &other.interval));
+            let open = open.find(|other| overlaps_other(other.id, &other.interval));
             let mut found = open.map(|other| other.id);
             // Ranges on disk were checked for overlap when they were created.
             if meta.is_none() {
                 // Iterate instead of collecting a list. A Raft group reserves a megabyte that it
                 // hardly touches, and that memory becomes resident if a list has just occupied it.
-                view.each_range(MetaKind::Range, |other, stored| {
-                    if !stored.has_ended && is_in_the_way(other, &stored.interval) {
+                view.for_each_range(MetaKind::Range, |other, stored| {
+                    if !stored.has_ended && overlaps_other(other, &stored.interval) {
                         found.get_or_insert(other);
                     }
                 })?;
@@ -438,7 +445,7 @@ impl Engine {
             }
             Ok(Range::new(range, interval.clone(), meta.as_ref(), view))
         });
-        let opened = self.inner.watched(opened)?;
+        let opened = self.inner.fail_on_fatal(opened)?;
         if opened.interval != interval {
             return Err(EngineError::IntervalDiffers { range });
         }
@@ -456,11 +463,11 @@ impl Engine {
     /// The data is corrupt, or the disk fails.
     pub fn drop_range(&self, range: u64) -> Result<(), EngineError> {
         self.inner.common.check()?;
-        let file = self.inner.file_of(range);
-        if let Some(range) = self.inner.watched(gc::mark_dropped(&file, range))? {
+        let file = self.inner.file_for(range);
+        if let Some(range) = self.inner.fail_on_fatal(gc::mark_dropped(&file, range))? {
             self.inner.common.free(range.replace(None, file.view()));
         }
-        file.bell.ring();
+        file.notifier.notify();
         Ok(())
     }
 
@@ -469,10 +476,10 @@ impl Engine {
     ///
     /// # Errors
     /// As [`Engine::drop_range`].
-    pub async fn drop_range_apart(&self, range: u64) -> Result<(), EngineError> {
+    pub async fn drop_range_in_background(&self, range: u64) -> Result<(), EngineError> {
         let engine = self.clone();
         let dropped = move || engine.drop_range(range);
-        self.inner.apart("engine-drop", dropped).await
+        self.inner.run_in_background("engine-drop", dropped).await
     }
 
     /// Flushes all frozen data, stops the workers, closes the files and unlocks the directory. Data
@@ -482,7 +489,7 @@ impl Engine {
     /// # Errors
     /// The engine had already failed, or the disk fails.
     pub async fn close(&self) -> Result<(), EngineError> {
-        self.inner.stop(Stop::WhenFlushed);
+        self.inner.stop(StopMode::WhenFlushed);
         let workers = self.inner.workers.lock().clone();
         for worker in workers {
             worker.ended().await;
@@ -555,6 +562,6 @@ impl Engine {
 
 /// Whether two intervals share a key.
 pub(super) fn overlap(one: &(Bytes, Bytes), other: &(Bytes, Bytes)) -> bool {
-    let ends_behind = |end: &Bytes, start: &Bytes| end.is_empty() || end > start;
-    ends_behind(&one.1, &other.0) && ends_behind(&other.1, &one.0)
+    let ends_after = |end: &Bytes, start: &Bytes| end.is_empty() || end > start;
+    ends_after(&one.1, &other.0) && ends_after(&other.1, &one.0)
 }

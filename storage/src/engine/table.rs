@@ -13,8 +13,8 @@ use parking_lot::RwLockReadGuard;
 use super::error::EngineError;
 use super::export::Export;
 use super::hash::StateHash;
-use super::range::{Range, Seal, State};
-use super::scan::{Course, ScanPage, ScanRequest, Snapshot};
+use super::range::{Freeze, Range, State};
+use super::scan::{ScanPage, ScanRequest, ScanSpec, Snapshot};
 use super::store::Inner;
 use super::{Change, HistoryEntry, Position, Version, import};
 
@@ -67,27 +67,32 @@ impl RangeTable {
     pub fn meta(&self, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
         let state = self.range.state.read();
         let staged = state
-            .seals
+            .freezes
             .iter()
             .rev()
-            .find_map(|seal| seal.staged.get(key));
+            .find_map(|freeze| freeze.staged.get(key));
         if let Some(staged) = staged {
             return Ok(staged.clone());
         }
         let view = state.view.clone();
         drop(state);
-        self.engine.watched(view.caller_meta(self.range.id, key))
+        self.engine
+            .fail_on_fatal(view.caller_meta(self.range.id, key))
     }
 
     /// Returns all caller metadata whose keys start with `prefix`, sorted by key.
     pub fn meta_scan(&self, prefix: &[u8]) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
         let state = self.range.state.read();
         let view = state.view.clone();
-        let staged: Vec<_> = state.seals.iter().map(|seal| seal.staged.clone()).collect();
+        let staged: Vec<_> = state
+            .freezes
+            .iter()
+            .map(|freeze| freeze.staged.clone())
+            .collect();
         drop(state);
         let stored = self
             .engine
-            .watched(view.caller_meta_scan(self.range.id, prefix))?;
+            .fail_on_fatal(view.caller_meta_scan(self.range.id, prefix))?;
         let mut all: BTreeMap<Bytes, Bytes> = stored.into_iter().collect();
         for (key, value) in staged.into_iter().flatten() {
             if !key.starts_with(prefix) {
@@ -126,10 +131,12 @@ impl RangeTable {
         let before = state.active.bytes();
         if state.active.is_empty() {
             let view = state.view.clone();
-            state.active.keep_entries(&view.indexes, &range.interval);
+            state
+                .active
+                .init_index_entries(&view.indexes, &range.interval);
         }
-        let is_over = state.has_ended || state.waits;
-        let changes = if is_over { Vec::new() } else { changes };
+        let ignores_writes = state.has_ended || state.awaiting_merge;
+        let changes = if ignores_writes { Vec::new() } else { changes };
         for change in changes {
             let (Change::Put {
                 version: Version { revision, .. },
@@ -180,25 +187,25 @@ impl RangeTable {
     /// position. In `meta`, a value sets the key and `None` removes it. Does not wait for the
     /// flush.
     pub fn freeze(&self, meta: Vec<(Bytes, Option<Bytes>)>) {
-        self.freeze_to_end(meta);
-        self.engine.file_of(self.range.id).wake(self.range.id);
+        self.freeze_for_split(meta);
+        self.engine.file_for(self.range.id).wake(self.range.id);
     }
 
     /// As [`RangeTable::freeze`], but leaves the flush to the [`RangeTable::end`] that follows.
-    pub fn freeze_to_end(&self, meta: Vec<(Bytes, Option<Bytes>)>) {
+    pub fn freeze_for_split(&self, meta: Vec<(Bytes, Option<Bytes>)>) {
         let range = &self.range;
         let mut state = range.state.write();
         if state.dropped {
             return;
         }
-        state.set_active_aside();
-        let seal = Seal {
+        state.rotate_memtable();
+        let freeze = Freeze {
             before: state.next_layer,
             meta: state.range_meta(&range.interval),
             staged: meta.into_iter().collect(),
         };
-        state.seals.push_back(seal);
-        range.untouch();
+        state.freezes.push_back(freeze);
+        range.clear_dirty();
     }
 
     /// Waits until [`RangeTable::durable`] has reached `position`.
@@ -269,18 +276,18 @@ impl RangeTable {
     /// has ended, because the file's data then no longer belongs to it.
     fn state(&self) -> Result<RwLockReadGuard<'_, State>, EngineError> {
         let state = self.range.state.read();
-        self.check_served(&state)?;
+        self.check_readable(&state)?;
         Ok(state)
     }
 
-    pub(super) fn check_served(&self, state: &State) -> Result<(), EngineError> {
+    pub(super) fn check_readable(&self, state: &State) -> Result<(), EngineError> {
         if self.engine.common.is_closed() {
             return Err(EngineError::Closed);
         }
         let range = self.range.id;
         if state.dropped {
             Err(EngineError::Dropped { range })
-        } else if state.has_ended || state.waits {
+        } else if state.has_ended || state.awaiting_merge {
             Err(EngineError::Ended { range })
         } else {
             Ok(())
@@ -309,15 +316,15 @@ impl RangeTable {
     ///
     /// # Errors
     /// As [`RangeTable::get`].
-    pub fn get_together(&self, keys: &[&[u8]]) -> Result<Vec<Option<Version>>, EngineError> {
-        self.get_each(keys)?.collect()
+    pub fn multi_get(&self, keys: &[&[u8]]) -> Result<Vec<Option<Version>>, EngineError> {
+        self.multi_get_iter(keys)?.collect()
     }
 
-    /// As [`RangeTable::get_together`], but reads each key from the file only when the iterator reaches it.
+    /// As [`RangeTable::multi_get`], but reads each key from the file only when the iterator reaches it.
     ///
     /// # Errors
     /// As [`RangeTable::get`].
-    pub fn get_each(
+    pub fn multi_get_iter(
         &self,
         keys: &[&[u8]],
     ) -> Result<impl Iterator<Item = Result<Option<Version>, EngineError>>, EngineError> {
@@ -327,8 +334,9 @@ impl RangeTable {
         let view = state.view.clone();
         drop(state);
         let versions = keys.iter().zip(in_memory);
-        Ok(versions
-            .map(move |(key, known)| known.map_or_else(|| self.engine.watched(view.get(key)), Ok)))
+        Ok(versions.map(move |(key, cached)| {
+            cached.map_or_else(|| self.engine.fail_on_fatal(view.get(key)), Ok)
+        }))
     }
 
     /// Looks up `key` in the memtables. The outer `None` means that the file must be consulted.
@@ -344,15 +352,15 @@ impl RangeTable {
     fn look_up(&self, key: &[u8], at: Option<u64>) -> Result<Option<Version>, EngineError> {
         let state = self.state()?;
         check_floor(&state, at)?;
-        if let Some(known) = self.in_memory(&state, key, at) {
-            return Ok(known);
+        if let Some(cached) = self.in_memory(&state, key, at) {
+            return Ok(cached);
         }
         let view = state.view.clone();
-        let past = at.map(|at| (state.past(self.range.id), at));
+        let lineage = at.map(|at| (state.lineage(self.range.id), at));
         drop(state);
-        self.engine.watched(match past {
+        self.engine.fail_on_fatal(match lineage {
             None => view.get(key),
-            Some((past, at)) => view.get_at(&past, key, at),
+            Some((lineage, at)) => view.get_at(&lineage, key, at),
         })
     }
 
@@ -362,14 +370,14 @@ impl RangeTable {
     /// As [`RangeTable::get_at`].
     pub fn scan(&self, request: &ScanRequest) -> Result<ScanPage, EngineError> {
         let state = self.state()?;
-        let course = Course::new(state.past(self.range.id), &self.range.interval, request);
+        let spec = ScanSpec::new(state.lineage(self.range.id), &self.range.interval, request);
         check_floor(&state, request.at)?;
         let layers = state.tables_newest_first();
         let view = state.view.clone();
-        let snapshot = Snapshot::take(&course, request.rows_max, &state.active, layers, view);
+        let snapshot = Snapshot::take(&spec, request.rows_max, &state.active, layers, view);
         drop(state);
         self.engine
-            .watched(snapshot.page(&course, request.rows_max, request.bytes_max))
+            .fail_on_fatal(snapshot.page(&spec, request.rows_max, request.bytes_max))
     }
 
     /// The last `limit` writes of `key` that can still be read, newest first.
@@ -408,12 +416,12 @@ impl RangeTable {
                 author: slot.author,
             }));
         }
-        let (view, past) = (state.view.clone(), state.past(self.range.id));
+        let (view, lineage) = (state.view.clone(), state.lineage(self.range.id));
         drop(state);
         // Read extra entries, because deletes of missing keys are filtered out below.
         let wanted = limit.saturating_add(entries.len());
-        self.engine.watched(view.history_of(
-            (&past, key),
+        self.engine.fail_on_fatal(view.key_history(
+            (&lineage, key),
             floor,
             wanted,
             bytes_max,
@@ -432,17 +440,17 @@ impl RangeTable {
     /// As [`RangeTable::get`].
     pub fn hash(&self) -> Result<(Position, [u8; 16]), EngineError> {
         let mut state = self.range.state.write();
-        self.check_served(&state)?;
-        let course = Course::whole(state.past(self.range.id), &self.range.interval);
-        state.set_active_aside();
+        self.check_readable(&state)?;
+        let spec = ScanSpec::full_range(state.lineage(self.range.id), &self.range.interval);
+        state.rotate_memtable();
         let layers = state.tables_newest_first();
         let view = state.view.clone();
-        let snapshot = Snapshot::take(&course, 0, &state.active, layers, view);
+        let snapshot = Snapshot::take(&spec, 0, &state.active, layers, view);
         let position = state.applied.unwrap_or_default();
         drop(state);
         let (mut hash, mut rows) = (StateHash::new(), 0);
         self.engine
-            .watched(snapshot.for_each(&course, |key, version| {
+            .fail_on_fatal(snapshot.for_each(&spec, |key, version| {
                 hash.row(key, version);
                 rows += 1;
             }))?;
@@ -460,7 +468,7 @@ impl RangeTable {
     /// As [`RangeTable::get`].
     pub fn export(&self) -> Result<Export, EngineError> {
         let view = self.state()?.view.clone();
-        self.engine.watched(Export::new(
+        self.engine.fail_on_fatal(Export::new(
             self.range.id,
             self.range.interval.clone(),
             view,
@@ -482,9 +490,9 @@ impl RangeTable {
     ) -> Result<Option<Position>, EngineError> {
         self.engine.common.check()?;
         drop(self.state()?);
-        let file = self.engine.file_of(self.range.id);
+        let file = self.engine.file_for(self.range.id);
         let meta = import::run(&file, &self.engine.common, &self.range, chunks);
-        Ok(self.engine.watched(meta)?.position)
+        Ok(self.engine.fail_on_fatal(meta)?.position)
     }
 
     /// Runs an import on a low-priority background worker, because importing a large range is slow
@@ -493,23 +501,28 @@ impl RangeTable {
     ///
     /// # Errors
     /// As [`RangeTable::import`].
-    pub async fn import_apart(
+    pub async fn import_in_background(
         &self,
         import: impl FnOnce(&Self) -> Result<Option<Position>, EngineError> + Send + 'static,
     ) -> Result<Option<Position>, EngineError> {
         let table = self.clone();
-        let giving_way = move || {
+        let low_priority = move || {
             table.engine.disk.give_way();
             import(&table)
         };
-        self.engine.apart("engine-import", giving_way).await
+        self.engine
+            .run_in_background("engine-import", low_priority)
+            .await
     }
 }
 
 pub(super) fn check_floor(state: &State, at: Option<u64>) -> Result<(), EngineError> {
     let floor = state.effective_floor();
     match at {
-        Some(asked) if asked < floor => Err(EngineError::BelowFloor { asked, floor }),
+        Some(requested) if requested < floor => Err(EngineError::BelowFloor {
+            asked: requested,
+            floor,
+        }),
         _ => Ok(()),
     }
 }

@@ -14,8 +14,8 @@ use redb::{
 };
 
 use super::error::EngineError;
-use super::history::{self, HISTORY, HistoryKey, Past, Run, RunReader};
-use super::index::{self, ENTRIES, EntryName, Indexes};
+use super::history::{self, HISTORY, HistoryKey, Lineage, Run, RunReader};
+use super::index::{self, ENTRIES, EntryKey, Indexes};
 use super::record::{self, RangeMeta};
 use super::{HistoryEntry, Version};
 
@@ -27,7 +27,7 @@ pub(super) type Rows = Range<'static, &'static [u8], &'static [u8]>;
 pub(super) const META: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("meta");
 
 /// Builds a key in the metadata table: range ID, kind, suffix.
-pub(super) fn meta_name(range: u64, kind: MetaKind, rest: &[u8]) -> Vec<u8> {
+pub(super) fn meta_key(range: u64, kind: MetaKind, rest: &[u8]) -> Vec<u8> {
     let mut name = Vec::with_capacity(9 + rest.len());
     name.extend(range.to_be_bytes());
     name.push(kind as u8);
@@ -58,7 +58,7 @@ pub(super) struct FileView {
     pub(super) meta: ReadOnlyTable<&'static [u8], &'static [u8]>,
     pub(super) indexes: Indexes,
     /// `None` if the file has never had an index.
-    pub(super) entries: Option<ReadOnlyTable<EntryName, u64>>,
+    pub(super) entries: Option<ReadOnlyTable<EntryKey, u64>>,
     /// Whether the file has any history. If not, history lookups are skipped.
     has_history: bool,
 }
@@ -89,7 +89,7 @@ impl FileView {
     }
 
     /// The rows of all keys of an interval, in order.
-    pub(super) fn rows_of(&self, (start, end): &(Bytes, Bytes)) -> Result<Rows, EngineError> {
+    pub(super) fn rows_in(&self, (start, end): &(Bytes, Bytes)) -> Result<Rows, EngineError> {
         let end = if end.is_empty() {
             Bound::Unbounded
         } else {
@@ -110,7 +110,7 @@ impl FileView {
     /// The version of `key` that was the newest one at revision `at`.
     pub(super) fn get_at(
         &self,
-        past: &Past,
+        lineage: &Lineage,
         key: &[u8],
         at: u64,
     ) -> Result<Option<Version>, EngineError> {
@@ -120,7 +120,7 @@ impl FileView {
                 return Ok(Some(record.version()));
             }
         }
-        self.get_superseded(past, key, at)
+        self.get_superseded(lineage, key, at)
     }
 
     /// Searches only the history. A version that was live at `at` was superseded later, so it is in
@@ -128,12 +128,12 @@ impl FileView {
     /// `at`.
     fn get_superseded(
         &self,
-        past: &Past,
+        lineage: &Lineage,
         key: &[u8],
         at: u64,
     ) -> Result<Option<Version>, EngineError> {
-        let mut last = Run::last_of(at);
-        while let Some(run) = self.run_behind(past, last)? {
+        let mut last = Run::upper_bound(at);
+        while let Some(run) = self.run_after(lineage, last)? {
             let found = RunReader::new(&self.history, run).first_from(key, !at)?;
             if let Some((found, stored)) = found
                 && found == key
@@ -147,18 +147,18 @@ impl FileView {
     }
 
     /// The range's next history run after `run`.
-    fn run_behind(&self, past: &Past, run: Run) -> Result<Option<Run>, EngineError> {
+    fn run_after(&self, lineage: &Lineage, run: Run) -> Result<Option<Run>, EngineError> {
         if !self.has_history {
             return Ok(None);
         }
-        past.run_behind(&self.history, run)
+        lineage.run_after(&self.history, run)
     }
 
     /// The range's runs of history above `at`, in ascending order.
-    pub(super) fn runs_above(&self, past: &Past, at: u64) -> Result<Vec<Run>, EngineError> {
+    pub(super) fn runs_above(&self, lineage: &Lineage, at: u64) -> Result<Vec<Run>, EngineError> {
         let mut runs = Vec::new();
-        let mut last = Run::last_of(at);
-        while let Some(run) = self.run_behind(past, last)? {
+        let mut last = Run::upper_bound(at);
+        while let Some(run) = self.run_after(lineage, last)? {
             runs.push(run);
             last = run;
         }
@@ -167,9 +167,9 @@ impl FileView {
 
     /// Appends the stored history of `key`, newest first: its current version, then the versions
     /// superseded above `floor` and the deletes between them.
-    pub(super) fn history_of(
+    pub(super) fn key_history(
         &self,
-        (past, key): (&Past, &[u8]),
+        (lineage, key): (&Lineage, &[u8]),
         floor: u64,
         limit: usize,
         bytes_max: usize,
@@ -183,7 +183,7 @@ impl FileView {
                 author: record.author,
             });
         }
-        let mut runs = self.runs_above(past, floor)?;
+        let mut runs = self.runs_above(lineage, floor)?;
         let mut bytes = 0;
         while let Some(run) = runs.pop()
             && out.len() < limit
@@ -224,11 +224,11 @@ impl FileView {
 
     /// Reads one caller metadata value.
     pub(super) fn caller_meta(&self, range: u64, key: &[u8]) -> Result<Option<Bytes>, EngineError> {
-        let name = meta_name(range, MetaKind::Caller, key);
+        let name = meta_key(range, MetaKind::Caller, key);
         let Some(stored) = self.meta.get(name.as_slice())? else {
             return Ok(None);
         };
-        let bytes = record::open_bytes(&name, stored.value())?;
+        let bytes = record::decode_checksummed(&name, stored.value())?;
         Ok(Some(Bytes::copy_from_slice(bytes)))
     }
 
@@ -238,14 +238,14 @@ impl FileView {
         range: u64,
         prefix: &[u8],
     ) -> Result<Vec<(Bytes, Bytes)>, EngineError> {
-        let start = meta_name(range, MetaKind::Caller, prefix);
+        let start = meta_key(range, MetaKind::Caller, prefix);
         let mut found = Vec::new();
         for entry in self.meta.range(start.as_slice()..)? {
             let (name, stored) = entry?;
             if !name.value().starts_with(&start) {
                 break;
             }
-            let bytes = record::open_bytes(name.value(), stored.value())?;
+            let bytes = record::decode_checksummed(name.value(), stored.value())?;
             let key = Bytes::copy_from_slice(&name.value()[start.len() - prefix.len()..]);
             found.push((key, Bytes::copy_from_slice(bytes)));
         }
@@ -258,7 +258,7 @@ impl FileView {
         range: u64,
         kind: MetaKind,
     ) -> Result<Option<RangeMeta>, EngineError> {
-        let name = meta_name(range, kind, &[]);
+        let name = meta_key(range, kind, &[]);
         let stored = self.meta.get(name.as_slice())?;
         let stored = stored.as_ref().map(redb::AccessGuard::value);
         stored
@@ -269,19 +269,19 @@ impl FileView {
     /// Ranges that have a record of this kind, in ascending order.
     pub(super) fn ranges(&self, kind: MetaKind) -> Result<Vec<(u64, RangeMeta)>, EngineError> {
         let mut ranges = Vec::new();
-        self.each_range(kind, |id, meta| ranges.push((id, meta)))?;
+        self.for_each_range(kind, |id, meta| ranges.push((id, meta)))?;
         Ok(ranges)
     }
 
     /// Like `ranges`, but visits the ranges one at a time without collecting them.
-    pub(super) fn each_range(
+    pub(super) fn for_each_range(
         &self,
         kind: MetaKind,
-        mut see: impl FnMut(u64, RangeMeta),
+        mut visit: impl FnMut(u64, RangeMeta),
     ) -> Result<(), EngineError> {
         let mut next = Some(0_u64);
         while let Some(from) = next {
-            let start = meta_name(from, MetaKind::Range, &[]);
+            let start = meta_key(from, MetaKind::Range, &[]);
             let Some(found) = self.meta.range(start.as_slice()..)?.next() else {
                 break;
             };
@@ -290,7 +290,7 @@ impl FileView {
             let id =
                 id.ok_or_else(|| EngineError::corrupt(name.value(), "metadata key too short"))?;
             if let Some(meta) = self.range_meta(id, kind)? {
-                see(id, meta);
+                visit(id, meta);
             }
             next = id.checked_add(1);
         }

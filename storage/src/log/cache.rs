@@ -11,7 +11,7 @@ use super::group::Group;
 const ENTRY_BYTES: u64 = 64;
 
 /// The entries of one append request.
-struct Cached {
+struct CachedAppend {
     group: Arc<Group>,
     first: u64,
     count: u64,
@@ -20,7 +20,7 @@ struct Cached {
 
 /// A FIFO eviction queue for payloads.
 pub(super) struct Cache {
-    oldest_first: VecDeque<Cached>,
+    oldest_first: VecDeque<CachedAppend>,
     bytes: u64,
     bytes_max: u64,
 }
@@ -43,7 +43,7 @@ impl Cache {
         let count = entries.len() as u64;
         let bytes = payloads + count * ENTRY_BYTES;
         self.bytes += bytes;
-        self.oldest_first.push_back(Cached {
+        self.oldest_first.push_back(CachedAppend {
             group: Arc::clone(group),
             first,
             count,

@@ -15,21 +15,21 @@ use quorate_types::planted::{Bug, is_planted};
 use super::LogError;
 use super::LogId;
 use super::cache::Cache;
-use super::compaction::{Moves, Moving};
+use super::compaction::{Moves, MovingEntry};
 use super::format::{
     BATCH_HEADER_BYTES, BatchHeader, BatchKind, Link, SECTOR_BYTES, SEGMENT_HEADER_BYTES,
-    whole_batch_bytes,
+    padded_batch_bytes,
 };
 use super::live_records::LiveRecords;
 use super::node::{Counts, Shared};
-use super::queue::{Action, Item, Taken};
+use super::queue::{Action, Item, QueueStatus};
 use super::record::Record;
-use super::scan::End;
-use super::segment_allocator::Room;
-use crate::disk::{Disk, FolderLock, Next, Worker};
+use super::scan::LogEnd;
+use super::segment_allocator::SegmentAllocator;
+use crate::disk::{DirLock, Disk, NextStep, Worker};
 
 /// How long the planted bug `AcknowledgeBeforeWrite` delays a write.
-const WRITTEN_LATE: Duration = Duration::from_millis(100);
+const PLANTED_WRITE_DELAY: Duration = Duration::from_millis(100);
 
 /// The phase that the next step performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,20 +40,20 @@ enum Phase {
 }
 
 /// An element of the batch being written.
-pub(super) enum Written {
+pub(super) enum BatchElement {
     /// A queued request.
     Item(Item),
     /// A group's vote, committed position or purge, moved out of an old segment.
     MovedSingle { group: u64, record: Record },
     /// An entry moved out of an old segment.
-    MovedEntry(Moving),
+    MovedEntry(MovingEntry),
 }
 
 /// The commit worker.
 pub(super) struct Committer {
     shared: Arc<Shared>,
     disk: Arc<dyn Disk>,
-    room: Room,
+    allocator: SegmentAllocator,
     live: LiveRecords,
     moves: Moves,
     cache: Cache,
@@ -69,7 +69,7 @@ pub(super) struct Committer {
     buffer: Vec<u8>,
     /// The batch's elements with their offsets: relative to the batch until it is written, then
     /// relative to the segment.
-    written: Vec<(u32, Written)>,
+    written: Vec<(u32, BatchElement)>,
     /// Whether the last batch has no seal on disk yet.
     unsealed: bool,
     /// Whether the lazy delay has elapsed since the last work.
@@ -78,22 +78,22 @@ pub(super) struct Committer {
     /// For the planted bug: when the prematurely acknowledged requests started waiting.
     early_since: Option<Duration>,
     /// Keeps the directory locked until the worker is dropped.
-    _lock: Box<dyn FolderLock>,
+    _lock: Box<dyn DirLock>,
 }
 
 impl Committer {
     pub(super) fn new(
         shared: Arc<Shared>,
         disk: Arc<dyn Disk>,
-        lock: Box<dyn FolderLock>,
-        room: Room,
+        lock: Box<dyn DirLock>,
+        allocator: SegmentAllocator,
         live: LiveRecords,
     ) -> Self {
         Self {
             cache: Cache::new(shared.options.cache_bytes_max),
             shared,
             disk,
-            room,
+            allocator,
             live,
             moves: Moves::default(),
             phase: Phase::Gather,
@@ -113,9 +113,9 @@ impl Committer {
 
     /// Resumes the log after `end`: makes all recovered data durable, and overwrites the start of
     /// any torn tail.
-    pub(super) fn begin(&mut self, end: &End) -> Result<(), LogError> {
+    pub(super) fn resume(&mut self, end: &LogEnd) -> Result<(), LogError> {
         (self.link, self.offset) = (end.link, end.offset);
-        let found = &self.shared.counts.found;
+        let found = &self.shared.counts.recovered_sequence;
         found.store(self.link.sequence, Ordering::Relaxed);
         // The last batch may have been only in the page cache.
         self.sync()?;
@@ -128,38 +128,38 @@ impl Committer {
         self.sync()
     }
 
-    fn try_step(&mut self) -> Result<Next, LogError> {
+    fn try_step(&mut self) -> Result<NextStep, LogError> {
         match self.phase {
             Phase::Gather => self.gather(),
             Phase::Sync => {
                 self.sync()?;
                 self.phase = Phase::Acknowledge;
-                Ok(Next::Again)
+                Ok(NextStep::Again)
             }
             Phase::Acknowledge => {
                 self.acknowledge();
                 self.phase = Phase::Gather;
-                self.make_room()?;
-                Ok(Next::Again)
+                self.maintain_segments()?;
+                Ok(NextStep::Again)
             }
         }
     }
 
     /// Writes the next batch if one is due.
-    fn gather(&mut self) -> Result<Next, LogError> {
-        let found = self.shared.queue.take(&mut self.taken);
-        if let Some(left) = self.acknowledge_early(found.closing) {
-            return Ok(Next::WaitAtMost(left));
+    fn gather(&mut self) -> Result<NextStep, LogError> {
+        let status = self.shared.queue.take(&mut self.taken);
+        if let Some(left) = self.acknowledge_early(status.closing) {
+            return Ok(NextStep::WaitTimeout(left));
         }
-        self.has_waited &= !found.lazy_is_new;
-        let lazy_is_due = found.has_lazy && (self.has_waited || found.closing);
+        self.has_waited &= !status.lazy_is_new;
+        let lazy_is_due = status.has_lazy && (self.has_waited || status.closing);
         if !self.taken.is_empty() || !self.moves.is_empty() || lazy_is_due {
             self.has_waited = false;
             self.shared.queue.take_lazy(&mut self.taken);
-            self.assemble()?;
-            return Ok(Next::Again);
+            self.build_batch()?;
+            return Ok(NextStep::Again);
         }
-        self.idle(&found)
+        self.idle(&status)
     }
 
     /// Planted bug: acknowledges all waiting requests before they are written. Returns how much
@@ -172,7 +172,7 @@ impl Committer {
             done(Ok(()));
         }
         let now = self.disk.elapsed();
-        let left = (*self.early_since.get_or_insert(now) + WRITTEN_LATE).saturating_sub(now);
+        let left = (*self.early_since.get_or_insert(now) + PLANTED_WRITE_DELAY).saturating_sub(now);
         if closing || left.is_zero() {
             self.early_since = None;
             return None;
@@ -181,31 +181,31 @@ impl Committer {
     }
 
     /// Does background work while no request is waiting.
-    fn idle(&mut self, found: &Taken) -> Result<Next, LogError> {
+    fn idle(&mut self, status: &QueueStatus) -> Result<NextStep, LogError> {
         // Delay the seal: another batch usually follows soon and proves the sync just as well.
-        if self.unsealed && (found.closing || self.has_waited) {
+        if self.unsealed && (status.closing || self.has_waited) {
             self.write_seal()?;
             self.sync()?;
             self.unsealed = false;
         }
-        if found.closing {
+        if status.closing {
             self.stopped = true;
-            return Ok(Next::Stop);
+            return Ok(NextStep::Stop);
         }
-        if self.room.wants_preparing(self.offset) {
-            self.room.prepare_step();
-            return Ok(Next::Again);
+        if self.allocator.should_preallocate(self.offset) {
+            self.allocator.prepare_step();
+            return Ok(NextStep::Again);
         }
-        if !found.has_lazy && !self.unsealed {
-            return Ok(Next::Wait);
+        if !status.has_lazy && !self.unsealed {
+            return Ok(NextStep::Wait);
         }
         // The bell rings only for new work, so a step that finds none means the delay has elapsed.
         self.has_waited = true;
-        Ok(Next::WaitAtMost(self.shared.options.lazy_delay))
+        Ok(NextStep::WaitTimeout(self.shared.options.lazy_delay))
     }
 
     /// Builds a batch from the pending moves and as many requests as fit, and writes it.
-    fn assemble(&mut self) -> Result<(), LogError> {
+    fn build_batch(&mut self) -> Result<(), LogError> {
         self.start_batch();
         let mut records = self.moves.encode(
             &self.live,
@@ -219,9 +219,9 @@ impl Committer {
                 break;
             }
             let item = self.taken.pop_front().expect("the queue is not empty");
-            let place = self.buffer.len() as u32;
+            let record_offset = self.buffer.len() as u32;
             records += encode(&item, &mut self.buffer);
-            self.written.push((place, Written::Item(item)));
+            self.written.push((record_offset, BatchElement::Item(item)));
         }
         self.phase = Phase::Acknowledge;
         // A batch of only barriers needs no write or sync: everything before it is synced.
@@ -242,10 +242,10 @@ impl Committer {
     /// offsets to segment offsets.
     fn write_batch(&mut self, records: u32) -> Result<(), LogError> {
         let body_bytes = self.buffer.len() - BATCH_HEADER_BYTES;
-        let bytes = whole_batch_bytes(body_bytes as u64);
+        let bytes = padded_batch_bytes(body_bytes as u64);
         // Leave space for a seal after the batch.
-        if self.offset + bytes + SECTOR_BYTES > self.room.active().bytes {
-            self.room.advance(bytes + SECTOR_BYTES)?;
+        if self.offset + bytes + SECTOR_BYTES > self.allocator.active().bytes {
+            self.allocator.advance(bytes + SECTOR_BYTES)?;
             self.offset = SEGMENT_HEADER_BYTES;
         }
         let mut header = self.header(BatchKind::Batch);
@@ -255,8 +255,8 @@ impl Committer {
         header.encode(&mut self.buffer);
         self.buffer.resize(bytes as usize, 0);
         self.write_buffer()?;
-        for (place, _) in &mut self.written {
-            *place += self.offset as u32;
+        for (record_offset, _) in &mut self.written {
+            *record_offset += self.offset as u32;
         }
         self.link = header.link(self.offset);
         self.first_needed = header.first_segment;
@@ -277,12 +277,17 @@ impl Committer {
     }
 
     fn header(&self, kind: BatchKind) -> BatchHeader {
-        let first_needed = self.room.first_needed(&self.live);
-        BatchHeader::after(&self.link, kind, self.room.active().number, first_needed)
+        let first_needed = self.allocator.first_needed(&self.live);
+        BatchHeader::after(
+            &self.link,
+            kind,
+            self.allocator.active().number,
+            first_needed,
+        )
     }
 
     fn write_buffer(&mut self) -> Result<(), LogError> {
-        let active = self.room.active();
+        let active = self.allocator.active();
         assert!(
             self.offset + self.buffer.len() as u64 <= active.bytes,
             "a batch must fit"
@@ -297,13 +302,13 @@ impl Committer {
 
     fn sync(&mut self) -> Result<(), LogError> {
         let before = self.disk.elapsed();
-        let synced = self.room.active().file.sync_data();
+        let synced = self.allocator.active().file.sync_data();
         synced.map_err(LogError::disk("sync the log"))?;
-        let spent = self.disk.elapsed().saturating_sub(before);
-        let reached = &self.shared.counts.reached;
+        let latency = self.disk.elapsed().saturating_sub(before);
+        let reached = &self.shared.counts.synced_sequence;
         reached.store(self.link.sequence, Ordering::Relaxed);
         Counts::add(&self.shared.counts.syncs, 1);
-        metrics::histogram!("quorate_log_fsync_seconds").record(spent.as_secs_f64());
+        metrics::histogram!("quorate_log_fsync_seconds").record(latency.as_secs_f64());
         Ok(())
     }
 
@@ -313,19 +318,19 @@ impl Committer {
         let segment = self.link.segment;
         let mut waiters = Vec::new();
         let mut bytes = 0;
-        for (place, written) in std::mem::take(&mut self.written) {
+        for (record_offset, written) in std::mem::take(&mut self.written) {
             match written {
-                Written::MovedSingle { group, record } => {
+                BatchElement::MovedSingle { group, record } => {
                     self.live.put_single(group, record, segment);
                     Counts::add(&self.shared.counts.moved_records, 1);
                 }
-                Written::MovedEntry(moving) => {
-                    moving.arrive(segment, place, &mut self.live);
+                BatchElement::MovedEntry(moving) => {
+                    moving.complete(segment, record_offset, &mut self.live);
                     Counts::add(&self.shared.counts.moved_records, 1);
                 }
-                Written::Item(item) => {
+                BatchElement::Item(item) => {
                     bytes += item.bytes();
-                    self.settle(segment, place, &item);
+                    self.mark_synced(segment, record_offset, &item);
                     waiters.extend(item.done);
                 }
             }
@@ -338,7 +343,7 @@ impl Committer {
     }
 
     /// Updates slots and live-record counts for a synced request.
-    fn settle(&mut self, segment: u64, place: u32, item: &Item) {
+    fn mark_synced(&mut self, segment: u64, record_offset: u32, item: &Item) {
         let group = item.group.id;
         match &item.action {
             Action::Append {
@@ -346,7 +351,7 @@ impl Committer {
                 first_ticket,
             } => {
                 let mut state = item.group.lock();
-                let mut offset = place;
+                let mut offset = record_offset;
                 for (entry, ticket) in entries.iter().zip(*first_ticket..) {
                     let bytes = Item::entry_bytes(entry);
                     match state
@@ -379,17 +384,17 @@ impl Committer {
     }
 
     /// Performs segment maintenance between two batches.
-    fn make_room(&mut self) -> Result<(), LogError> {
-        self.room.take_back(self.first_needed)?;
+    fn maintain_segments(&mut self) -> Result<(), LogError> {
+        self.allocator.reclaim(self.first_needed)?;
         if self.moves.is_empty()
-            && let Some(oldest) = self.room.wants_moving(&self.live)
+            && let Some(oldest) = self.allocator.segment_to_compact(&self.live)
         {
             self.moves.plan(oldest, &self.live, &self.shared);
         }
-        if self.room.wants_preparing(self.offset) {
-            self.room.prepare_step();
+        if self.allocator.should_preallocate(self.offset) {
+            self.allocator.prepare_step();
         }
-        metrics::gauge!("quorate_log_segments").set(self.room.count() as f64);
+        metrics::gauge!("quorate_log_segments").set(self.allocator.count() as f64);
         metrics::gauge!("quorate_log_queue_bytes").set(self.shared.queue.bytes() as f64);
         Ok(())
     }
@@ -404,8 +409,8 @@ impl Committer {
         let written = std::mem::take(&mut self.written)
             .into_iter()
             .filter_map(|(_, written)| match written {
-                Written::Item(item) => Some(item),
-                Written::MovedSingle { .. } | Written::MovedEntry(_) => None,
+                BatchElement::Item(item) => Some(item),
+                BatchElement::MovedSingle { .. } | BatchElement::MovedEntry(_) => None,
             });
         let taken = std::mem::take(&mut self.taken);
         for done in written
@@ -419,13 +424,13 @@ impl Committer {
 }
 
 impl Worker for Committer {
-    fn step(&mut self) -> Next {
+    fn step(&mut self) -> NextStep {
         if self.stopped {
-            return Next::Stop;
+            return NextStep::Stop;
         }
         self.try_step().unwrap_or_else(|error| {
             self.fail(error);
-            Next::Stop
+            NextStep::Stop
         })
     }
 }

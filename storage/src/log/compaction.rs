@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use super::LogError;
 use super::LogId;
-use super::commit::Written;
+use super::commit::BatchElement;
 use super::format::RECORD_HEADER_BYTES;
 use super::group::{Group, Slot};
 use super::live_records::LiveRecords;
@@ -17,7 +17,7 @@ use super::node::{Shared, read_segment};
 use super::record::{Record, decode};
 
 /// An entry being moved out of an old segment.
-pub(super) struct Moving {
+pub(super) struct MovingEntry {
     pub(super) group: Arc<Group>,
     pub(super) index: u64,
     ticket: u64,
@@ -30,23 +30,23 @@ pub(super) struct Moving {
 pub(super) struct Moves {
     /// The segment being emptied; `None` once nothing is left to move.
     segment: Option<u64>,
-    entries: VecDeque<Moving>,
+    entries: VecDeque<MovingEntry>,
 }
 
-impl Moving {
+impl MovingEntry {
     /// Returns the slot if it still holds the entry that was planned for the move.
-    fn is_alive<'a>(&self, slot: Option<&'a Slot>) -> Option<&'a Slot> {
+    fn live_slot<'a>(&self, slot: Option<&'a Slot>) -> Option<&'a Slot> {
         slot.filter(|slot| slot.ticket == self.ticket && slot.segment == self.from)
     }
 
     /// Records that the entry has been synced at its new location.
-    pub(super) fn arrive(&self, segment: u64, offset: u32, live: &mut LiveRecords) {
+    pub(super) fn complete(&self, segment: u64, offset: u32, live: &mut LiveRecords) {
         let mut state = self.group.lock();
         let bytes = state
             .slot(self.index)
             .map(Slot::record_bytes)
             .unwrap_or_default();
-        if self.is_alive(state.slot(self.index)).is_none() {
+        if self.live_slot(state.slot(self.index)).is_none() {
             // The entry was cancelled in the meantime, by a record that is not synced yet.
             live.add_cancelled_entry(self.group.id, segment, 0);
             return;
@@ -73,7 +73,7 @@ impl Moves {
             for (index, slot) in (state.first..).zip(&state.slots) {
                 if slot.segment == segment {
                     let (group, ticket) = (Arc::clone(group), slot.ticket);
-                    self.entries.push_back(Moving {
+                    self.entries.push_back(MovingEntry {
                         group,
                         index,
                         ticket,
@@ -92,7 +92,7 @@ impl Moves {
         live: &LiveRecords,
         shared: &Shared,
         buffer: &mut Vec<u8>,
-        written: &mut Vec<(u32, Written)>,
+        written: &mut Vec<(u32, BatchElement)>,
     ) -> Result<u32, LogError> {
         let Some(segment) = self.segment else {
             return Ok(0);
@@ -102,18 +102,21 @@ impl Moves {
             if buffer.len() + RECORD_HEADER_BYTES > end {
                 return Ok(written.len() as u32);
             }
-            written.push((buffer.len() as u32, Written::MovedSingle { group, record }));
+            written.push((
+                buffer.len() as u32,
+                BatchElement::MovedSingle { group, record },
+            ));
             record.encode(group, &[], buffer);
         }
         while let Some(moving) = self.entries.front() {
             if buffer.len() > end {
                 return Ok(written.len() as u32);
             }
-            let place = buffer.len() as u32;
+            let offset_in_batch = buffer.len() as u32;
             let alive = encode_entry(moving, shared, buffer)?;
             let moving = self.entries.pop_front().expect("the queue is not empty");
             if alive {
-                written.push((place, Written::MovedEntry(moving)));
+                written.push((offset_in_batch, BatchElement::MovedEntry(moving)));
             }
         }
         self.segment = None;
@@ -122,9 +125,13 @@ impl Moves {
 }
 
 /// Encodes the entry into `buffer` if it is still live. Returns whether it was.
-fn encode_entry(moving: &Moving, shared: &Shared, buffer: &mut Vec<u8>) -> Result<bool, LogError> {
+fn encode_entry(
+    moving: &MovingEntry,
+    shared: &Shared,
+    buffer: &mut Vec<u8>,
+) -> Result<bool, LogError> {
     let state = moving.group.lock();
-    let Some(slot) = moving.is_alive(state.slot(moving.index)).cloned() else {
+    let Some(slot) = moving.live_slot(state.slot(moving.index)).cloned() else {
         return Ok(false);
     };
     drop(state);
@@ -140,15 +147,15 @@ fn encode_entry(moving: &Moving, shared: &Shared, buffer: &mut Vec<u8>) -> Resul
     // Only this worker reclaims segments, so the location stays valid.
     let offset = u64::from(slot.offset);
     let bytes = read_segment(&shared.segments, slot.segment, offset, slot.record_bytes())?;
-    let damaged = |detail| LogError::Damaged {
+    let corrupt = |detail| LogError::Corrupt {
         segment: slot.segment,
         offset,
         detail,
     };
-    let found = decode(&bytes).map_err(damaged)?;
+    let found = decode(&bytes).map_err(corrupt)?;
     if found.group != group || ![Record::Entry(id), Record::MovedEntry(id)].contains(&found.record)
     {
-        return Err(damaged("unexpected record at an entry's offset"));
+        return Err(corrupt("unexpected record at an entry's offset"));
     }
     Record::MovedEntry(id).encode(group, found.payload, buffer);
     Ok(true)

@@ -17,7 +17,7 @@ pub enum LogError {
     },
     /// Durable data is corrupt. Nothing was modified.
     #[error("the log is corrupt in segment {segment} at byte {offset}: {detail}")]
-    Damaged {
+    Corrupt {
         /// The segment's number.
         segment: u64,
         /// The file offset at which the corruption was detected.

@@ -50,19 +50,19 @@ pub(super) struct SegmentHeader {
 
 /// Decodes and validates the header of the file named for `segment`.
 pub(super) fn decode_segment_header(bytes: &[u8], segment: u64) -> Result<SegmentHeader, LogError> {
-    let damaged = |detail| LogError::Damaged {
+    let corrupt = |detail| LogError::Corrupt {
         segment,
         offset: 0,
         detail,
     };
     if bytes.len() < SEGMENT_HEADER_USED {
-        return Err(damaged("the file is shorter than its header"));
+        return Err(corrupt("the file is shorter than its header"));
     }
     if bytes[0..8] != SEGMENT_MAGIC {
-        return Err(damaged("the file is not a log segment"));
+        return Err(corrupt("the file is not a log segment"));
     }
     if crc32fast::hash(&bytes[..60]) != u32_at(bytes, 60) {
-        return Err(damaged("segment header checksum mismatch"));
+        return Err(corrupt("segment header checksum mismatch"));
     }
     let found = u32_at(bytes, 8);
     if found != FORMAT_VERSION {
@@ -82,21 +82,24 @@ pub(super) fn decode_segment_header(bytes: &[u8], segment: u64) -> Result<Segmen
         segment_bytes: u64_at(bytes, 48),
     };
     if header.segment != segment {
-        return Err(damaged("the segment number does not match the file name"));
+        return Err(corrupt("the segment number does not match the file name"));
     }
     Ok(header)
 }
 
 /// Fails if the header belongs to another node or cluster.
-pub(super) fn check_identity(header: &SegmentHeader, own: &LogIdentity) -> Result<(), LogError> {
-    if header.identity == *own {
+pub(super) fn check_identity(
+    header: &SegmentHeader,
+    expected: &LogIdentity,
+) -> Result<(), LogError> {
+    if header.identity == *expected {
         return Ok(());
     }
     Err(LogError::Identity {
         found_node: header.identity.node,
         found_cluster: hex::encode(&header.identity.cluster),
-        node: own.node,
-        cluster: hex::encode(&own.cluster),
+        node: expected.node,
+        cluster: hex::encode(&expected.cluster),
     })
 }
 
@@ -170,7 +173,7 @@ impl BatchHeader {
 
     /// The link for the next batch, if this one starts at `offset`.
     pub(super) fn link(&self, offset: u64) -> Link {
-        let end = offset + self.whole_bytes();
+        let end = offset + self.total_bytes();
         Link {
             sequence: self.sequence,
             segment: self.segment,
@@ -180,8 +183,8 @@ impl BatchHeader {
     }
 
     /// Size on disk, including header, records and padding.
-    pub(super) fn whole_bytes(&self) -> u64 {
-        whole_batch_bytes(u64::from(self.body_bytes))
+    pub(super) fn total_bytes(&self) -> u64 {
+        padded_batch_bytes(u64::from(self.body_bytes))
     }
 
     /// Encodes the header at the start of `out`, and stores its checksum in `self`.
@@ -238,7 +241,7 @@ impl BatchHeader {
 /// Whether bytes that failed to decode are a corrupted header. A header lies within one sector, so
 /// it cannot be torn: two of its three markers (magic, segment, sequence) without a valid checksum
 /// indicate corruption. Seals are exempt, because losing one loses no data.
-pub(super) fn is_broken_header(bytes: &[u8], segment: u64, sequence: Option<u64>) -> bool {
+pub(super) fn is_corrupt_header(bytes: &[u8], segment: u64, sequence: Option<u64>) -> bool {
     if bytes.len() < BATCH_HEADER_BYTES {
         return false;
     }
@@ -252,7 +255,7 @@ pub(super) fn is_broken_header(bytes: &[u8], segment: u64, sequence: Option<u64>
 }
 
 /// Size on disk of a batch with `body_bytes` bytes of records.
-pub(super) fn whole_batch_bytes(body_bytes: u64) -> u64 {
+pub(super) fn padded_batch_bytes(body_bytes: u64) -> u64 {
     (BATCH_HEADER_BYTES as u64 + body_bytes).next_multiple_of(SECTOR_BYTES)
 }
 

@@ -39,7 +39,7 @@ impl Slot {
         RECORD_HEADER_BYTES as u64 + u64::from(self.payload_bytes)
     }
 
-    fn is_at(&self, other: &Self) -> bool {
+    fn has_same_location(&self, other: &Self) -> bool {
         (self.ticket, self.segment, self.offset) == (other.ticket, other.segment, other.offset)
     }
 }
@@ -112,7 +112,7 @@ impl GroupState {
 
     /// Returns [`Slot::end`] for `index`. An index before the first slot maps to the start of that
     /// slot, and an index after the last slot to its end.
-    fn end_of(&self, index: u64) -> u64 {
+    fn cumulative_bytes(&self, index: u64) -> u64 {
         let first = self.slots.front().filter(|_| index < self.first);
         match (first, self.slot(index).or(self.slots.back())) {
             (Some(first), _) => first.end - first.record_bytes(),
@@ -168,12 +168,12 @@ impl GroupState {
 
     fn purge(&mut self, id: LogId) -> Released {
         self.purged = Some(id);
-        let gone = id.index.saturating_add(1).saturating_sub(self.first);
-        let gone = usize::try_from(gone)
+        let removed = id.index.saturating_add(1).saturating_sub(self.first);
+        let removed = usize::try_from(removed)
             .unwrap_or(usize::MAX)
             .min(self.slots.len());
-        self.first += gone as u64;
-        release(self.slots.drain(..gone))
+        self.first += removed as u64;
+        release(self.slots.drain(..removed))
     }
 
     fn clear(&mut self) -> Released {
@@ -256,14 +256,16 @@ impl GroupLog {
     /// Total record size in bytes of the entries in `(after, upto]`.
     pub fn bytes_between(&self, after: u64, upto: u64) -> u64 {
         let state = self.group.lock();
-        state.end_of(upto).saturating_sub(state.end_of(after))
+        state
+            .cumulative_bytes(upto)
+            .saturating_sub(state.cumulative_bytes(after))
     }
 
     /// The lowest index such that the records from it through `upto` total at most `bytes_max`
     /// bytes.
     pub fn first_within(&self, upto: u64, bytes_max: u64) -> u64 {
         let state = self.group.lock();
-        let end = state.end_of(upto);
+        let end = state.cumulative_bytes(upto);
         let is_before = |slot: &Slot| slot.end - slot.record_bytes() + bytes_max < end;
         state.first + state.slots.partition_point(is_before) as u64
     }
@@ -272,8 +274,8 @@ impl GroupLog {
     /// index. The entries are readable as soon as this returns.
     pub fn append(&self, entries: Vec<LogEntry>, done: Done) {
         let bytes_max = self.node.options().entry_bytes_max();
-        let large = entries.iter().map(|entry| entry.payload.len() as u64).max();
-        if let Some(bytes) = large.filter(|bytes| *bytes > bytes_max) {
+        let largest = entries.iter().map(|entry| entry.payload.len() as u64).max();
+        if let Some(bytes) = largest.filter(|bytes| *bytes > bytes_max) {
             return done(Err(Arc::new(LogError::EntryTooLarge { bytes, bytes_max })));
         }
         if let Some(failure) = self.node.failed() {
@@ -286,7 +288,7 @@ impl GroupLog {
         }
         let mut done = Some(done);
         let mut parts = split(entries, self.node.options().batch_bytes_max).peekable();
-        let mut refused = None;
+        let mut rejected = None;
         while let Some(entries) = parts.next() {
             let tickets = entries.iter().map(|entry| state.push(entry)).min();
             let action = match tickets {
@@ -301,19 +303,19 @@ impl GroupLog {
             } else {
                 None
             };
-            refused = self.push(action, done);
+            rejected = self.push(action, done);
         }
         drop(state);
-        refuse(refused);
+        fail_rejected(rejected);
     }
 
     /// Replaces the vote.
     pub fn save_vote(&self, vote: Vote, done: Done) {
         let mut state = self.group.lock();
         state.vote = Some(vote);
-        let refused = self.push(Action::Vote(vote), Some(done));
+        let rejected = self.push(Action::Vote(vote), Some(done));
         drop(state);
-        refuse(refused);
+        fail_rejected(rejected);
     }
 
     /// Sets the committed position without waiting for the disk. It is written with the next batch
@@ -330,7 +332,7 @@ impl GroupLog {
     pub fn truncate_after(&self, index: Option<u64>, done: Done) {
         let mut state = self.group.lock();
         let released = state.truncate_after(index);
-        let refused = self.push(
+        let rejected = self.push(
             Action::Truncate {
                 keep: index,
                 released,
@@ -338,7 +340,7 @@ impl GroupLog {
             Some(done),
         );
         drop(state);
-        refuse(refused);
+        fail_rejected(rejected);
     }
 
     /// Removes the entries up to and including `id`, even if this log never held them. Does nothing
@@ -352,18 +354,18 @@ impl GroupLog {
                 released: state.purge(id),
             },
         };
-        let refused = self.push(action, Some(done));
+        let rejected = self.push(action, Some(done));
         drop(state);
-        refuse(refused);
+        fail_rejected(rejected);
     }
 
     /// Removes all state of the group.
     pub(super) fn remove(&self, done: Done) {
         let mut state = self.group.lock();
         let released = state.clear();
-        let refused = self.push(Action::Remove { released }, Some(done));
+        let rejected = self.push(Action::Remove { released }, Some(done));
         drop(state);
-        refuse(refused);
+        fail_rejected(rejected);
     }
 
     /// Queues a request. Call this under the group's lock, so that the queue order matches the
@@ -420,7 +422,9 @@ impl GroupLog {
     fn have_moved(&self, first: u64, slots: &[Slot]) -> bool {
         let state = self.group.lock();
         let same = |(index, slot): (u64, &Slot)| {
-            state.slot(index).is_some_and(|current| current.is_at(slot))
+            state
+                .slot(index)
+                .is_some_and(|current| current.has_same_location(slot))
         };
         !(first..).zip(slots).all(same)
     }
@@ -459,12 +463,12 @@ impl GroupLog {
         let len = end.unwrap_or_default() - u64::from(start);
         let bytes = Bytes::from(self.node.read_segment(segment, u64::from(start), len)?);
         for (index, slot) in (first..).zip(slots) {
-            let damaged = |detail| LogError::Damaged {
+            let corrupt = |detail| LogError::Corrupt {
                 segment,
                 offset: u64::from(slot.offset),
                 detail,
             };
-            let found = decode(&bytes[(slot.offset - start) as usize..]).map_err(damaged)?;
+            let found = decode(&bytes[(slot.offset - start) as usize..]).map_err(corrupt)?;
             let id = LogId {
                 term: slot.term,
                 index,
@@ -472,7 +476,7 @@ impl GroupLog {
             let is_entry =
                 found.record == Record::Entry(id) || found.record == Record::MovedEntry(id);
             if found.group != self.group.id || !is_entry {
-                return Err(damaged("unexpected record at an entry's offset"));
+                return Err(corrupt("unexpected record at an entry's offset"));
             }
             entries.push(LogEntry {
                 term: slot.term,
@@ -525,13 +529,13 @@ fn split(entries: Vec<LogEntry>, bytes_max: u64) -> impl Iterator<Item = Vec<Log
     })
 }
 
-fn refuse(refused: Option<(Item, Arc<LogError>)>) {
+fn fail_rejected(rejected: Option<(Item, Arc<LogError>)>) {
     if let Some((
         Item {
             done: Some(done), ..
         },
         failure,
-    )) = refused
+    )) = rejected
     {
         done(Err(failure));
     }

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::format::FORMAT_VERSION;
-use super::record::Decoded;
+use super::record::DecodedRecord;
 use super::recover::Replay;
-use super::scan::{End, Position, Visitor, walk};
-use super::segment::{Folder, Segment};
+use super::scan::{LogEnd, Position, Visitor, walk};
+use super::segment::{LogDir, Segment};
 use super::{LogError, LogId, LogIdentity, Vote};
 use crate::disk::{Disk, OpenMode};
 
@@ -29,7 +29,7 @@ pub struct LogReport {
     /// Segment and offset at which the next batch would be written.
     pub end: (u64, u64),
     /// The error that prevents the log from being opened, if any.
-    pub damage: Option<LogError>,
+    pub corruption: Option<LogError>,
 }
 
 /// Statistics of one segment.
@@ -76,7 +76,7 @@ impl Visitor for Inspection {
         counts.1 += u64::from(records);
     }
 
-    fn record(&mut self, at: Position, found: Decoded<'_>) -> Result<(), LogError> {
+    fn record(&mut self, at: Position, found: DecodedRecord<'_>) -> Result<(), LogError> {
         self.replay.record(at, found)
     }
 }
@@ -84,17 +84,17 @@ impl Visitor for Inspection {
 /// Reads as much of the log in `dir` as possible. The log should not be open: concurrent writes can
 /// be misreported as corruption. Fails only if the directory cannot be listed.
 pub fn inspect(disk: &Arc<dyn Disk>, dir: &Path) -> Result<LogReport, LogError> {
-    let folder = Folder {
+    let dir = LogDir {
         disk: Arc::clone(disk),
         path: dir.to_owned(),
     };
-    let listing = folder
+    let listing = dir
         .list()
         .map_err(LogError::disk("list the log directory"))?;
-    let (segments, identity, mut damage) = open_all(&folder, &listing.segments);
-    let (mut inspection, mut end) = (Inspection::default(), End::default());
+    let (segments, identity, mut corruption) = open_all(&dir, &listing.segments);
+    let (mut inspection, mut end) = (Inspection::default(), LogEnd::default());
     if let Err(error) = walk(&segments, &mut inspection, &mut end) {
-        damage.get_or_insert(error);
+        corruption.get_or_insert(error);
     }
     let counts = inspection.segments;
     let segments = segments.iter().map(|segment| {
@@ -117,7 +117,7 @@ pub fn inspect(disk: &Arc<dyn Disk>, dir: &Path) -> Result<LogReport, LogError> 
             .map(|(id, state)| (id, report(&state)))
             .collect(),
         Err(error) => {
-            damage.get_or_insert(error);
+            corruption.get_or_insert(error);
             BTreeMap::new()
         }
     };
@@ -128,27 +128,27 @@ pub fn inspect(disk: &Arc<dyn Disk>, dir: &Path) -> Result<LogReport, LogError> 
         groups,
         last_batch: end.link.sequence,
         end: (end.segment, end.offset),
-        damage,
+        corruption,
     })
 }
 
 /// Opens segments up to the first that is missing or has a bad header.
 fn open_all(
-    folder: &Folder,
+    dir: &LogDir,
     numbers: &[u64],
 ) -> (Vec<Segment>, Option<LogIdentity>, Option<LogError>) {
     let (mut segments, mut identity) = (Vec::<Segment>::new(), None);
     for number in numbers {
         if let Some(last) = segments.last().filter(|last| last.number + 1 != *number) {
             let (segment, detail) = (last.number + 1, "the file is missing");
-            let damage = LogError::Damaged {
+            let corruption = LogError::Corrupt {
                 segment,
                 offset: 0,
                 detail,
             };
-            return (segments, identity, Some(damage));
+            return (segments, identity, Some(corruption));
         }
-        match folder.open(*number, OpenMode::ReadOnly, identity.as_ref()) {
+        match dir.open(*number, OpenMode::ReadOnly, identity.as_ref()) {
             Ok((segment, owner)) => {
                 identity.get_or_insert(owner);
                 segments.push(segment);

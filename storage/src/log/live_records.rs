@@ -160,14 +160,14 @@ impl LiveRecords {
         self.segments.values().map(|usage| usage.bytes).sum()
     }
 
-    fn subtract(&mut self, segment: u64, gone: Usage) {
+    fn subtract(&mut self, segment: u64, removed: Usage) {
         let usage = self.segments.entry(segment).or_default();
         assert!(
-            usage.records >= gone.records,
+            usage.records >= removed.records,
             "released more records than were live"
         );
-        usage.records -= gone.records;
-        usage.bytes -= gone.bytes;
+        usage.records -= removed.records;
+        usage.bytes -= removed.bytes;
         if usage.records == 0 {
             self.segments.remove(&segment);
         }

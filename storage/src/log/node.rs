@@ -13,11 +13,11 @@ use super::group::{Group, GroupLog, GroupState};
 use super::live_records::LiveRecords;
 use super::queue::{LogProgress, Queue};
 use super::recover::Replay;
-use super::scan::{End, Position, walk};
-use super::segment::{Folder, Segment, Segments};
-use super::segment_allocator::Room;
+use super::scan::{LogEnd, Position, walk};
+use super::segment::{LogDir, Segment, Segments};
+use super::segment_allocator::SegmentAllocator;
 use super::{Done, LogError, LogIdentity, LogOptions};
-use crate::disk::{Disk, Doorbell, FolderLock, OpenMode, WorkerHandle};
+use crate::disk::{DirLock, Disk, Notifier, OpenMode, WorkerHandle};
 
 /// A handle to a node's open WAL. Clones share the same log, which closes when the last handle, including
 /// group handles, is dropped.
@@ -64,8 +64,8 @@ pub(super) struct Counts {
     pub(super) batches: AtomicU64,
     pub(super) records: AtomicU64,
     pub(super) moved_records: AtomicU64,
-    pub(super) found: AtomicU64,
-    pub(super) reached: AtomicU64,
+    pub(super) recovered_sequence: AtomicU64,
+    pub(super) synced_sequence: AtomicU64,
 }
 
 impl Counts {
@@ -93,10 +93,10 @@ pub struct LogStats {
     pub queued_bytes: u64,
     /// Sequence number of the last batch found when the log was opened, or 0 if there was none. Batches are
     /// numbered over the log's whole lifetime.
-    pub found: u64,
+    pub recovered_sequence: u64,
     /// Sequence number of the last synced batch. Reopening the log finds at least this batch, unless the
     /// directory is an older copy or the disk lost synced data.
-    pub reached: u64,
+    pub synced_sequence: u64,
 }
 
 impl NodeLog {
@@ -110,32 +110,32 @@ impl NodeLog {
         identity: LogIdentity,
         options: LogOptions,
     ) -> Result<Self, LogError> {
-        let options = options.bounded();
+        let options = options.clamped();
         disk.create_dir_all(dir)
             .map_err(LogError::disk("create the log directory"))?;
         let lock = lock(disk.as_ref(), dir)?;
-        let folder = Folder {
+        let dir = LogDir {
             disk: Arc::clone(&disk),
             path: dir.to_owned(),
         };
-        let found = Recovered::read(&folder, &identity, &options)?;
+        let recovered = Recovered::read(&dir, &identity, &options)?;
         let segments = Segments::default();
-        *segments.write() = found.segments;
-        let room = Room::new(
-            folder,
+        *segments.write() = recovered.segments;
+        let allocator = SegmentAllocator::new(
+            dir,
             identity,
             options.clone(),
             Arc::clone(&segments),
-            found.active,
-            found.spares,
+            recovered.active,
+            recovered.spares,
         );
-        let groups = found
+        let groups = recovered
             .groups
             .into_iter()
             .map(|(id, state)| (id, Arc::new(Group::new(id, state))));
-        let bell = Doorbell::new();
+        let notifier = Notifier::new();
         let shared = Arc::new(Shared {
-            queue: Queue::new(bell.clone(), options.queue_bytes_max),
+            queue: Queue::new(notifier.clone(), options.queue_bytes_max),
             groups: RwLock::new(groups.collect()),
             segments,
             failure: watch::Sender::new(None),
@@ -146,12 +146,12 @@ impl NodeLog {
             Arc::clone(&shared),
             Arc::clone(&disk),
             lock,
-            room,
-            found.live,
+            allocator,
+            recovered.live,
         );
-        committer.begin(&found.end)?;
+        committer.resume(&recovered.end)?;
         let worker = disk
-            .spawn("log-commit", bell, Box::new(committer))
+            .spawn("log-commit", notifier, Box::new(committer))
             .map_err(LogError::disk("start the commit worker"))?;
         Ok(Self {
             inner: Arc::new(Inner { shared, worker }),
@@ -160,8 +160,8 @@ impl NodeLog {
 
     /// The log of one group, which is empty if nothing was ever written to it.
     pub fn group(&self, group: u64) -> GroupLog {
-        let known = self.inner.shared.groups.read().get(&group).cloned();
-        let group = known.unwrap_or_else(|| {
+        let existing = self.inner.shared.groups.read().get(&group).cloned();
+        let group = existing.unwrap_or_else(|| {
             let mut groups = self.inner.shared.groups.write();
             let new = || Arc::new(Group::new(group, GroupState::default()));
             Arc::clone(groups.entry(group).or_insert_with(new))
@@ -194,7 +194,7 @@ impl NodeLog {
 
     /// Whether the queue is within [`LogOptions::queue_bytes_max`].
     pub fn is_ready(&self) -> bool {
-        self.inner.shared.queue.has_room()
+        self.inner.shared.queue.has_capacity()
     }
 
     /// Samples the commit worker's progress. Never waits for the disk.
@@ -214,8 +214,8 @@ impl NodeLog {
             moved_records: get(&shared.counts.moved_records),
             segments: shared.segments.read().len() as u64,
             queued_bytes: shared.queue.bytes(),
-            found: get(&shared.counts.found),
-            reached: get(&shared.counts.reached),
+            recovered_sequence: get(&shared.counts.recovered_sequence),
+            synced_sequence: get(&shared.counts.synced_sequence),
         }
     }
 
@@ -263,7 +263,7 @@ pub(super) fn read_segment(
 ) -> Result<Vec<u8>, LogError> {
     let segment = segments.read().get(&number).cloned();
     let detail = "the segment no longer exists";
-    let segment = segment.ok_or(LogError::Damaged {
+    let segment = segment.ok_or(LogError::Corrupt {
         segment: number,
         offset,
         detail,
@@ -276,8 +276,8 @@ pub(super) fn read_segment(
     Ok(bytes)
 }
 
-fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn FolderLock>, LogError> {
-    disk.lock_folder(dir).map_err(|error| match error.kind() {
+fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn DirLock>, LogError> {
+    disk.lock_dir(dir).map_err(|error| match error.kind() {
         std::io::ErrorKind::WouldBlock => LogError::InUse,
         _ => LogError::Disk {
             action: "lock the log directory",
@@ -293,23 +293,21 @@ struct Recovered {
     spares: Vec<u64>,
     groups: BTreeMap<u64, GroupState>,
     live: LiveRecords,
-    end: End,
+    end: LogEnd,
 }
 
 impl Recovered {
-    fn read(
-        folder: &Folder,
-        identity: &LogIdentity,
-        options: &LogOptions,
-    ) -> Result<Self, LogError> {
-        let listing = folder
+    fn read(dir: &LogDir, identity: &LogIdentity, options: &LogOptions) -> Result<Self, LogError> {
+        let listing = dir
             .list()
             .map_err(LogError::disk("list the log directory"))?;
-        let mut segments = open_segments(folder, &listing.segments, identity)?;
+        let mut segments = open_segments(dir, &listing.segments, identity)?;
         if segments.is_empty() {
-            segments.push(Room::begin(folder, identity, options)?);
+            segments.push(SegmentAllocator::create_first_segment(
+                dir, identity, options,
+            )?);
         }
-        let (mut replay, mut end) = (Replay::default(), End::default());
+        let (mut replay, mut end) = (Replay::default(), LogEnd::default());
         walk(&segments, &mut replay, &mut end)?;
         let offset = u32::try_from(end.offset).expect("segments are at most 1 GiB");
         let (groups, live) = replay.finish(Position {
@@ -321,7 +319,7 @@ impl Recovered {
             .map(|segment| (segment.number, segment))
             .collect();
         let active = segments[&end.segment].clone();
-        let spares = keep_spares(folder, listing.spares, options)?;
+        let spares = trim_spares(dir, listing.spares, options)?;
         Ok(Self {
             segments,
             active,
@@ -334,7 +332,7 @@ impl Recovered {
 }
 
 fn open_segments(
-    folder: &Folder,
+    dir: &LogDir,
     numbers: &[u64],
     identity: &LogIdentity,
 ) -> Result<Vec<Segment>, LogError> {
@@ -342,25 +340,25 @@ fn open_segments(
     for number in numbers {
         if let Some(last) = segments.last().filter(|last| last.number + 1 != *number) {
             let (segment, detail) = (last.number + 1, "the file is missing");
-            return Err(LogError::Damaged {
+            return Err(LogError::Corrupt {
                 segment,
                 offset: 0,
                 detail,
             });
         }
-        segments.push(folder.open(*number, OpenMode::Existing, Some(identity))?.0);
+        segments.push(dir.open(*number, OpenMode::Existing, Some(identity))?.0);
     }
     Ok(segments)
 }
 
 /// Deletes spare segments beyond `spare_segments_max` and returns the remaining ones.
-fn keep_spares(
-    folder: &Folder,
+fn trim_spares(
+    dir: &LogDir,
     mut spares: Vec<u64>,
     options: &LogOptions,
 ) -> Result<Vec<u64>, LogError> {
     for spare in spares.drain(options.spare_segments_max.min(spares.len())..) {
-        folder.remove_spare(spare)?;
+        dir.remove_spare(spare)?;
     }
     Ok(spares)
 }

@@ -80,17 +80,17 @@ impl LogOptions {
 
     /// The maximum payload size of an entry in bytes. An entry must fit in one segment.
     pub fn entry_bytes_max(&self) -> u64 {
-        let around = SEGMENT_HEADER_BYTES
+        let overhead = SEGMENT_HEADER_BYTES
             + (BATCH_HEADER_BYTES + RECORD_HEADER_BYTES) as u64
             // The padding of its batch, and the seal.
             + 2 * SECTOR_BYTES;
         self.large_segment_bytes
-            .saturating_sub(around)
+            .saturating_sub(overhead)
             .min(u64::from(u32::MAX / 4))
     }
 
     /// Clamps the options to their valid ranges.
-    pub(super) fn bounded(mut self) -> Self {
+    pub(super) fn clamped(mut self) -> Self {
         /// Offsets are 32 bits wide, and a segment must hold several batches.
         const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = 16 << 10..=1 << 30;
         let round = |bytes: u64| {

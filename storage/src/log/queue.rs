@@ -10,7 +10,7 @@ use super::format::RECORD_HEADER_BYTES;
 use super::group::Group;
 use super::live_records::Released;
 use super::{Done, LogEntry, LogError, LogId, Vote};
-use crate::disk::Doorbell;
+use crate::disk::Notifier;
 
 /// The write that a request needs. Its effect is already visible to readers.
 pub(super) enum Action {
@@ -77,8 +77,8 @@ pub struct LogProgress {
 /// The commit worker's input queue.
 pub(super) struct Queue {
     inner: Mutex<Inner>,
-    bell: Doorbell,
-    room: Notify,
+    notifier: Notifier,
+    capacity_available: Notify,
     bytes_max: u64,
 }
 
@@ -98,7 +98,7 @@ struct Inner {
 }
 
 /// The queue's state at the time of a [`Queue::take`].
-pub(super) struct Taken {
+pub(super) struct QueueStatus {
     /// Whether any deferred writes are pending.
     pub(super) has_lazy: bool,
     /// Whether those writes became pending since the previous call.
@@ -108,11 +108,11 @@ pub(super) struct Taken {
 }
 
 impl Queue {
-    pub(super) fn new(bell: Doorbell, bytes_max: u64) -> Self {
+    pub(super) fn new(notifier: Notifier, bytes_max: u64) -> Self {
         Self {
             inner: Mutex::default(),
-            bell,
-            room: Notify::new(),
+            notifier,
+            capacity_available: Notify::new(),
             bytes_max,
         }
     }
@@ -133,7 +133,7 @@ impl Queue {
         inner.bytes += item.bytes();
         inner.items.push_back(item);
         drop(inner);
-        self.bell.ring();
+        self.notifier.notify();
         Ok(())
     }
 
@@ -150,15 +150,15 @@ impl Queue {
         drop(inner);
         if is_first {
             // Wake the worker so that it starts timing the delay.
-            self.bell.ring();
+            self.notifier.notify();
         }
     }
 
     /// Moves all requests except the deferred writes to the end of `into`.
-    pub(super) fn take(&self, into: &mut VecDeque<Item>) -> Taken {
+    pub(super) fn take(&self, into: &mut VecDeque<Item>) -> QueueStatus {
         let mut inner = self.inner.lock();
         into.append(&mut inner.items);
-        Taken {
+        QueueStatus {
             has_lazy: !inner.lazy.is_empty(),
             lazy_is_new: std::mem::take(&mut inner.lazy_is_new),
             closing: inner.closing,
@@ -198,29 +198,29 @@ impl Queue {
         let mut inner = self.inner.lock();
         inner.bytes = inner.bytes.saturating_sub(bytes);
         inner.completed += 1;
-        let has_room = inner.bytes <= self.bytes_max;
+        let has_capacity = inner.bytes <= self.bytes_max;
         drop(inner);
-        if has_room {
-            self.room.notify_waiters();
+        if has_capacity {
+            self.capacity_available.notify_waiters();
         }
     }
 
     /// Waits until the queue is within its size limit or the log has failed.
     pub(super) async fn ready(&self) {
         loop {
-            let room = self.room.notified();
-            tokio::pin!(room);
+            let capacity_available = self.capacity_available.notified();
+            tokio::pin!(capacity_available);
             // Register before checking, so that a notification before the await is not missed.
-            room.as_mut().enable();
-            if self.has_room() {
+            capacity_available.as_mut().enable();
+            if self.has_capacity() {
                 return;
             }
-            room.await;
+            capacity_available.await;
         }
     }
 
     /// Whether [`Queue::ready`] would return at once.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         let inner = self.inner.lock();
         inner.bytes <= self.bytes_max || inner.failure.is_some()
     }
@@ -228,7 +228,7 @@ impl Queue {
     /// Rejects further requests. The worker exits after serving those already queued.
     pub(super) fn close(&self) {
         self.inner.lock().closing = true;
-        self.bell.ring();
+        self.notifier.notify();
     }
 
     /// Rejects further requests and returns those still queued.
@@ -239,7 +239,7 @@ impl Queue {
         inner.lazy.clear();
         let items = std::mem::take(&mut inner.items);
         drop(inner);
-        self.room.notify_waiters();
+        self.capacity_available.notify_waiters();
         items
     }
 }

@@ -111,36 +111,36 @@ impl Record {
 
 /// A decoded record.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Decoded<'a> {
+pub(super) struct DecodedRecord<'a> {
     pub(super) group: u64,
     pub(super) record: Record,
     pub(super) payload: &'a [u8],
 }
 
-impl Decoded<'_> {
+impl DecodedRecord<'_> {
     /// Size of the record in the log.
-    pub(super) fn whole_bytes(&self) -> usize {
+    pub(super) fn total_bytes(&self) -> usize {
         RECORD_HEADER_BYTES + self.payload.len()
     }
 }
 
 /// Reads the record at the beginning of `bytes`.
-pub(super) fn decode(bytes: &[u8]) -> Result<Decoded<'_>, &'static str> {
+pub(super) fn decode(bytes: &[u8]) -> Result<DecodedRecord<'_>, &'static str> {
     if bytes.len() < RECORD_HEADER_BYTES {
         return Err("truncated record header");
     }
     let end = RECORD_HEADER_BYTES + u32_at(bytes, 4) as usize;
-    let Some(whole) = bytes.get(..end) else {
+    let Some(encoded) = bytes.get(..end) else {
         return Err("truncated record payload");
     };
-    if crc32fast::hash(&whole[4..]) != u32_at(whole, 0) {
+    if crc32fast::hash(&encoded[4..]) != u32_at(encoded, 0) {
         return Err("record checksum mismatch");
     }
-    let record = Record::from_parts(whole[8], u64_at(whole, 20), u64_at(whole, 28))
+    let record = Record::from_parts(encoded[8], u64_at(encoded, 20), u64_at(encoded, 28))
         .ok_or("unknown record kind")?;
-    Ok(Decoded {
-        group: u64_at(whole, 12),
+    Ok(DecodedRecord {
+        group: u64_at(encoded, 12),
         record,
-        payload: &whole[RECORD_HEADER_BYTES..],
+        payload: &encoded[RECORD_HEADER_BYTES..],
     })
 }

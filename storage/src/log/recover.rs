@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use super::LogError;
 use super::group::{GroupState, Slot};
 use super::live_records::LiveRecords;
-use super::record::{Decoded, Record};
+use super::record::{DecodedRecord, Record};
 use super::scan::{Position, Visitor};
 use super::{LogId, Vote};
 
@@ -31,7 +31,7 @@ pub(super) struct ReplayedGroup {
 impl Visitor for Replay {
     fn batch(&mut self, _segment: u64, _records: u32) {}
 
-    fn record(&mut self, at: Position, found: Decoded<'_>) -> Result<(), LogError> {
+    fn record(&mut self, at: Position, found: DecodedRecord<'_>) -> Result<(), LogError> {
         if let Record::Opened { .. } = found.record {
             return Ok(());
         }
@@ -65,12 +65,12 @@ impl ReplayedGroup {
     fn purge(&mut self, id: LogId, segment: u64) {
         // Purge positions in the log never decrease.
         self.purged = Some((id, segment));
-        let gone = id.index.saturating_add(1).saturating_sub(self.first);
-        let gone = usize::try_from(gone)
+        let removed = id.index.saturating_add(1).saturating_sub(self.first);
+        let removed = usize::try_from(removed)
             .unwrap_or(usize::MAX)
             .min(self.slots.len());
-        self.slots.drain(..gone);
-        self.first += gone as u64;
+        self.slots.drain(..removed);
+        self.first += removed as u64;
     }
 
     fn put(&mut self, id: LogId, at: Position, payload_bytes: usize) -> Result<(), LogError> {
@@ -84,7 +84,7 @@ impl ReplayedGroup {
             .max(self.first.saturating_sub(id.index));
         if gap > GAP_ENTRIES_MAX {
             let detail = "an entry's index is too far from the rest of its group";
-            return Err(LogError::Damaged {
+            return Err(LogError::Corrupt {
                 segment: at.segment,
                 offset: u64::from(at.offset),
                 detail,
@@ -94,11 +94,11 @@ impl ReplayedGroup {
             self.slots.push_front(None);
             self.first -= 1;
         }
-        let place = (id.index - self.first) as usize;
-        if self.slots.len() <= place {
-            self.slots.resize(place + 1, None);
+        let slot_index = (id.index - self.first) as usize;
+        if self.slots.len() <= slot_index {
+            self.slots.resize(slot_index + 1, None);
         }
-        self.slots[place] = Some(Slot {
+        self.slots[slot_index] = Some(Slot {
             term: id.term,
             ticket: 0,
             segment: at.segment,
@@ -158,7 +158,7 @@ impl Replay {
         let mut groups = BTreeMap::new();
         for (id, group) in self.groups {
             group.count(id, &mut live);
-            let state = group.finish().ok_or(LogError::Damaged {
+            let state = group.finish().ok_or(LogError::Corrupt {
                 segment: end.segment,
                 offset: u64::from(end.offset),
                 detail: "a group has missing entries",

@@ -9,16 +9,16 @@
 use super::LogError;
 use super::format::{
     BATCH_HEADER_BYTES, BatchHeader, BatchKind, Link, SECTOR_BYTES, SEGMENT_HEADER_BYTES,
-    is_broken_header,
+    is_corrupt_header,
 };
-use super::record::{Decoded, decode};
+use super::record::{DecodedRecord, decode};
 use super::segment::Segment;
 
 /// Bytes read from a segment at once, unless a batch is larger.
 const WINDOW_BYTES: u64 = 1 << 20;
 
 /// The result of examining an offset at which a batch may start.
-enum Found {
+enum ScanResult {
     /// A complete batch with valid checksums.
     Batch(BatchHeader),
     /// A valid seal.
@@ -26,7 +26,7 @@ enum Found {
     /// No evidence at this offset of an acknowledged batch.
     Nothing,
     /// Invalid data that a torn write cannot explain.
-    Broken(&'static str),
+    Corrupt(&'static str),
 }
 
 /// A buffered reader for one segment.
@@ -63,36 +63,36 @@ impl<'a> Reader<'a> {
     }
 
     /// Examines an offset at which the batch with sequence number `expected` may start.
-    fn examine(&mut self, offset: u64, expected: Option<u64>) -> Result<Found, LogError> {
+    fn examine(&mut self, offset: u64, expected: Option<u64>) -> Result<ScanResult, LogError> {
         let number = self.segment.number;
-        let room = self.segment.bytes.saturating_sub(offset);
+        let remaining = self.segment.bytes.saturating_sub(offset);
         let bytes = self.bytes(offset, BATCH_HEADER_BYTES as u64)?;
         let Some(header) = BatchHeader::decode(bytes) else {
-            return Ok(if is_broken_header(bytes, number, expected) {
-                Found::Broken("invalid batch header")
+            return Ok(if is_corrupt_header(bytes, number, expected) {
+                ScanResult::Corrupt("invalid batch header")
             } else {
-                Found::Nothing
+                ScanResult::Nothing
             });
         };
         if header.segment != number {
-            return Ok(Found::Nothing);
+            return Ok(ScanResult::Nothing);
         }
         if header.kind == BatchKind::Seal {
-            return Ok(Found::Seal(header));
+            return Ok(ScanResult::Seal(header));
         }
-        if header.whole_bytes() > room {
-            return Ok(Found::Broken("a batch is longer than its segment"));
+        if header.total_bytes() > remaining {
+            return Ok(ScanResult::Corrupt("a batch is longer than its segment"));
         }
         let body = self.body(offset, &header)?;
         if crc32fast::hash(body) == header.body_checksum {
-            return Ok(Found::Batch(header));
+            return Ok(ScanResult::Batch(header));
         }
         // A single-sector batch is written atomically, so it cannot be torn.
         Ok(
-            if header.whole_bytes() <= SECTOR_BYTES && expected == Some(header.sequence) {
-                Found::Broken("batch checksum mismatch")
+            if header.total_bytes() <= SECTOR_BYTES && expected == Some(header.sequence) {
+                ScanResult::Corrupt("batch checksum mismatch")
             } else {
-                Found::Nothing
+                ScanResult::Nothing
             },
         )
     }
@@ -106,7 +106,7 @@ impl<'a> Reader<'a> {
 
     /// Whether a header at or after `offset` has a higher number than `sequence`, which proves that
     /// batch `sequence` was synced.
-    fn is_proven(&mut self, offset: u64, sequence: u64) -> Result<bool, LogError> {
+    fn has_later_batch(&mut self, offset: u64, sequence: u64) -> Result<bool, LogError> {
         let mut at = offset;
         while at + SECTOR_BYTES <= self.segment.bytes {
             let header = BatchHeader::decode(self.bytes(at, BATCH_HEADER_BYTES as u64)?);
@@ -129,7 +129,7 @@ pub(super) struct Position {
 
 /// The end of the log, as far as it has been scanned.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct End {
+pub(super) struct LogEnd {
     /// The link to the last batch; the default value if there is none.
     pub(super) link: Link,
     /// The segment and offset of the next batch.
@@ -143,14 +143,14 @@ pub(super) struct End {
 /// Receives each batch and record, in order.
 pub(super) trait Visitor {
     fn batch(&mut self, segment: u64, records: u32);
-    fn record(&mut self, at: Position, found: Decoded<'_>) -> Result<(), LogError>;
+    fn record(&mut self, at: Position, found: DecodedRecord<'_>) -> Result<(), LogError>;
 }
 
 /// Scans `segments`, oldest first. `end` is up to date even if the scan fails.
 pub(super) fn walk(
     segments: &[Segment],
     visitor: &mut dyn Visitor,
-    end: &mut End,
+    end: &mut LogEnd,
 ) -> Result<(), LogError> {
     if let Some(first) = segments.first() {
         (end.segment, end.offset) = (first.number, SEGMENT_HEADER_BYTES);
@@ -161,7 +161,7 @@ pub(super) fn walk(
     match segments.first() {
         Some(first) if end.batches > 0 && first.number > end.first_segment => {
             let detail = "the file is missing";
-            Err(LogError::Damaged {
+            Err(LogError::Corrupt {
                 segment: end.first_segment,
                 offset: 0,
                 detail,
@@ -174,39 +174,41 @@ pub(super) fn walk(
 fn walk_segment(
     segment: &Segment,
     visitor: &mut dyn Visitor,
-    end: &mut End,
+    end: &mut LogEnd,
 ) -> Result<(), LogError> {
     let mut reader = Reader::new(segment);
     let mut offset = SEGMENT_HEADER_BYTES;
     loop {
         let expected = (end.batches > 0).then_some(end.link.sequence + 1);
-        let damaged = |segment, offset, detail| {
-            Err(LogError::Damaged {
+        let corrupt = |segment, offset, detail| {
+            Err(LogError::Corrupt {
                 segment,
                 offset,
                 detail,
             })
         };
-        let skipped = "a synced batch is missing";
+        let missing_batch = "a synced batch is missing";
         match reader.examine(offset, expected)? {
-            Found::Batch(header) if expected.is_none() || header.follows(&end.link) => {
+            ScanResult::Batch(header) if expected.is_none() || header.follows(&end.link) => {
                 visit(&mut reader, offset, &header, visitor)?;
-                offset += header.whole_bytes();
-                end.link = header.link(offset - header.whole_bytes());
+                offset += header.total_bytes();
+                end.link = header.link(offset - header.total_bytes());
                 (end.segment, end.offset) = (segment.number, offset);
                 end.first_segment = header.first_segment;
                 end.batches += 1;
             }
-            Found::Seal(header) if expected.is_some() && header.follows(&end.link) => return Ok(()),
-            Found::Batch(header) | Found::Seal(header)
+            ScanResult::Seal(header) if expected.is_some() && header.follows(&end.link) => {
+                return Ok(());
+            }
+            ScanResult::Batch(header) | ScanResult::Seal(header)
                 if expected.is_none_or(|expected| header.sequence >= expected) =>
             {
-                return damaged(end.segment, end.offset, skipped);
+                return corrupt(end.segment, end.offset, missing_batch);
             }
-            Found::Broken(detail) => return damaged(segment.number, offset, detail),
-            Found::Batch(_) | Found::Seal(_) | Found::Nothing => {
-                if reader.is_proven(offset, expected.unwrap_or_default())? {
-                    return damaged(end.segment, end.offset, skipped);
+            ScanResult::Corrupt(detail) => return corrupt(segment.number, offset, detail),
+            ScanResult::Batch(_) | ScanResult::Seal(_) | ScanResult::Nothing => {
+                if reader.has_later_batch(offset, expected.unwrap_or_default())? {
+                    return corrupt(end.segment, end.offset, missing_batch);
                 }
                 return Ok(());
             }
@@ -225,18 +227,18 @@ fn visit(
     let body = reader.body(offset, header)?;
     let mut at = 0;
     for _ in 0..header.records {
-        let place = offset + (BATCH_HEADER_BYTES + at) as u64;
-        let found = decode(&body[at..]).map_err(|detail| LogError::Damaged {
+        let record_offset = offset + (BATCH_HEADER_BYTES + at) as u64;
+        let found = decode(&body[at..]).map_err(|detail| LogError::Corrupt {
             segment,
-            offset: place,
+            offset: record_offset,
             detail,
         })?;
-        at += found.whole_bytes();
-        let place = u32::try_from(place).expect("segments are at most 1 GiB");
+        at += found.total_bytes();
+        let record_offset = u32::try_from(record_offset).expect("segments are at most 1 GiB");
         visitor.record(
             Position {
                 segment,
-                offset: place,
+                offset: record_offset,
             },
             found,
         )?;

@@ -30,7 +30,7 @@ pub(super) type Segments = Arc<RwLock<BTreeMap<u64, Segment>>>;
 
 /// The log's directory.
 #[derive(Clone, Debug)]
-pub(super) struct Folder {
+pub(super) struct LogDir {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) path: PathBuf,
 }
@@ -52,7 +52,7 @@ const SUFFIX: &str = ".log";
 /// number as spares, so file names never collide.
 pub(super) const NEW_SPARE: u64 = 0;
 
-impl Folder {
+impl LogDir {
     pub(super) fn segment_path(&self, number: u64) -> PathBuf {
         self.path
             .join(format!("{SEGMENT_PREFIX}{number:016x}{SUFFIX}"))
@@ -67,8 +67,8 @@ impl Folder {
     pub(super) fn list(&self) -> io::Result<Listing> {
         let mut listing = Listing::default();
         for name in self.disk.list(&self.path)? {
-            listing.segments.extend(number_in(&name, SEGMENT_PREFIX));
-            listing.spares.extend(number_in(&name, SPARE_PREFIX));
+            listing.segments.extend(parse_number(&name, SEGMENT_PREFIX));
+            listing.spares.extend(parse_number(&name, SPARE_PREFIX));
         }
         listing.segments.sort_unstable();
         listing.spares.sort_unstable();
@@ -96,7 +96,7 @@ impl Folder {
         }
         if header.segment_bytes > len {
             let detail = "the file is shorter than the size in its header";
-            return Err(LogError::Damaged {
+            return Err(LogError::Corrupt {
                 segment: number,
                 offset: len,
                 detail,
@@ -133,7 +133,7 @@ impl Folder {
     }
 }
 
-fn number_in(name: &str, prefix: &str) -> Option<u64> {
+fn parse_number(name: &str, prefix: &str) -> Option<u64> {
     let digits = name.strip_prefix(prefix)?.strip_suffix(SUFFIX)?;
     (digits.len() == 16)
         .then(|| u64::from_str_radix(digits, 16).ok())
@@ -142,20 +142,20 @@ fn number_in(name: &str, prefix: &str) -> Option<u64> {
 
 /// A file that is being preallocated as a segment.
 #[derive(Debug)]
-pub(super) struct Filling {
+pub(super) struct Preallocation {
     file: Arc<dyn DiskFile>,
     spare: u64,
     filled: u64,
     zeros: Vec<u8>,
 }
 
-impl Filling {
+impl Preallocation {
     /// Opens the spare with this number, creating it if necessary.
-    pub(super) fn start(folder: &Folder, spare: u64, step_bytes: u64) -> Result<Self, LogError> {
+    pub(super) fn start(dir: &LogDir, spare: u64, step_bytes: u64) -> Result<Self, LogError> {
         let begin = || {
-            let file = folder
+            let file = dir
                 .disk
-                .open(&folder.spare_path(spare), OpenMode::OpenOrCreate)?;
+                .open(&dir.spare_path(spare), OpenMode::OpenOrCreate)?;
             let filled = file.len()? / SECTOR_BYTES * SECTOR_BYTES;
             Ok(Self {
                 file,
@@ -190,7 +190,7 @@ impl Filling {
     /// Writes the header and renames the file to segment `number`.
     pub(super) fn finish(
         self,
-        folder: &Folder,
+        dir: &LogDir,
         identity: &LogIdentity,
         number: u64,
     ) -> Result<Segment, LogError> {
@@ -201,10 +201,10 @@ impl Filling {
             .write_at(&sector, 0)
             .and_then(|()| self.file.sync_data())
             .and_then(|()| {
-                let spare = folder.spare_path(self.spare);
-                folder.disk.rename(&spare, &folder.segment_path(number))
+                let spare = dir.spare_path(self.spare);
+                dir.disk.rename(&spare, &dir.segment_path(number))
             })
-            .and_then(|()| folder.disk.sync_dir(&folder.path))
+            .and_then(|()| dir.disk.sync_dir(&dir.path))
             .map_err(LogError::disk("initialize a segment"))?;
         Ok(Segment {
             number,

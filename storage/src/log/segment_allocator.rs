@@ -2,55 +2,55 @@
 
 use super::format::SEGMENT_HEADER_BYTES;
 use super::live_records::LiveRecords;
-use super::segment::{Filling, Folder, NEW_SPARE, Segment, Segments};
+use super::segment::{LogDir, NEW_SPARE, Preallocation, Segment, Segments};
 use super::{LogError, LogIdentity, LogOptions};
 
 /// The commit worker's segment allocator.
-pub(super) struct Room {
-    folder: Folder,
+pub(super) struct SegmentAllocator {
+    dir: LogDir,
     identity: LogIdentity,
     options: LogOptions,
     segments: Segments,
     active: Segment,
-    filling: Option<Filling>,
+    preallocation: Option<Preallocation>,
     /// Numbers of the spare files available for reuse.
     spares: Vec<u64>,
     /// Set when background preallocation fails. It is not retried until the segment is needed.
-    ahead_failed: bool,
+    preallocation_failed: bool,
 }
 
-impl Room {
+impl SegmentAllocator {
     /// Creates an allocator over the open `segments`. The next batch goes to `active`.
     pub(super) fn new(
-        folder: Folder,
+        dir: LogDir,
         identity: LogIdentity,
         options: LogOptions,
         segments: Segments,
         active: Segment,
         spares: Vec<u64>,
     ) -> Self {
-        let (filling, ahead_failed) = (None, false);
+        let (preallocation, preallocation_failed) = (None, false);
         Self {
-            folder,
+            dir,
             identity,
             options,
             segments,
             active,
-            filling,
+            preallocation,
             spares,
-            ahead_failed,
+            preallocation_failed,
         }
     }
 
     /// Prepares the first segment of a new log.
-    pub(super) fn begin(
-        folder: &Folder,
+    pub(super) fn create_first_segment(
+        dir: &LogDir,
         identity: &LogIdentity,
         options: &LogOptions,
     ) -> Result<Segment, LogError> {
-        let mut filling = Filling::start(folder, NEW_SPARE, options.first_segment_bytes)?;
-        filling.step(options.first_segment_bytes)?;
-        filling.finish(folder, identity, 1)
+        let mut preallocation = Preallocation::start(dir, NEW_SPARE, options.first_segment_bytes)?;
+        preallocation.step(options.first_segment_bytes)?;
+        preallocation.finish(dir, identity, 1)
     }
 
     /// The segment that receives new batches.
@@ -91,41 +91,41 @@ impl Room {
     /// Prepares the next segment immediately. A commit is waiting, so the file is not filled
     /// further if it is already large enough.
     fn prepare_next(&mut self, bytes: u64) -> Result<Segment, LogError> {
-        let mut filling = match self.filling.take() {
-            Some(filling) => filling,
-            None => self.start_filling()?,
+        let mut preallocation = match self.preallocation.take() {
+            Some(preallocation) => preallocation,
+            None => self.start_preallocation()?,
         };
-        let least = self.options.first_segment_bytes;
+        let min_bytes = self.options.first_segment_bytes;
         let needed = SEGMENT_HEADER_BYTES + bytes;
         let target = needed
-            .max(least)
+            .max(min_bytes)
             .min(self.options.segment_bytes.max(needed));
-        while filling.bytes() < target {
-            filling.step(target)?;
+        while preallocation.bytes() < target {
+            preallocation.step(target)?;
         }
-        self.finish(filling)
+        self.finish(preallocation)
     }
 
-    fn start_filling(&mut self) -> Result<Filling, LogError> {
+    fn start_preallocation(&mut self) -> Result<Preallocation, LogError> {
         let spare = self.spares.pop().unwrap_or(NEW_SPARE);
-        Filling::start(&self.folder, spare, self.options.fill_step_bytes)
+        Preallocation::start(&self.dir, spare, self.options.fill_step_bytes)
     }
 
-    fn finish(&mut self, filling: Filling) -> Result<Segment, LogError> {
-        let segment = filling.finish(&self.folder, &self.identity, self.active.number + 1)?;
+    fn finish(&mut self, preallocation: Preallocation) -> Result<Segment, LogError> {
+        let segment = preallocation.finish(&self.dir, &self.identity, self.active.number + 1)?;
         self.segments
             .write()
             .insert(segment.number, segment.clone());
-        self.ahead_failed = false;
+        self.preallocation_failed = false;
         Ok(segment)
     }
 
     /// Whether to start preparing the next segment, given that the active one is used up to
     /// `offset`.
-    pub(super) fn wants_preparing(&self, offset: u64) -> bool {
+    pub(super) fn should_preallocate(&self, offset: u64) -> bool {
         /// Preparation starts once `1 / USED_DIVISOR` of the active segment is used.
         const USED_DIVISOR: u64 = 4;
-        !self.ahead_failed
+        !self.preallocation_failed
             && offset >= self.active.bytes / USED_DIVISOR
             && !self.segments.read().contains_key(&(self.active.number + 1))
     }
@@ -135,30 +135,30 @@ impl Room {
     pub(super) fn prepare_step(&mut self) {
         if let Err(error) = self.try_prepare_step() {
             tracing::warn!(%error, "failed to preallocate the next log segment");
-            self.filling = None;
-            self.ahead_failed = true;
+            self.preallocation = None;
+            self.preallocation_failed = true;
         }
     }
 
     fn try_prepare_step(&mut self) -> Result<(), LogError> {
-        let mut filling = match self.filling.take() {
-            Some(filling) => filling,
-            None => self.start_filling()?,
+        let mut preallocation = match self.preallocation.take() {
+            Some(preallocation) => preallocation,
+            None => self.start_preallocation()?,
         };
-        if filling.bytes() < self.options.segment_bytes {
-            filling.step(self.options.segment_bytes)?;
+        if preallocation.bytes() < self.options.segment_bytes {
+            preallocation.step(self.options.segment_bytes)?;
         }
-        if filling.bytes() < self.options.segment_bytes {
-            self.filling = Some(filling);
+        if preallocation.bytes() < self.options.segment_bytes {
+            self.preallocation = Some(preallocation);
         } else {
-            self.finish(filling)?;
+            self.finish(preallocation)?;
         }
         Ok(())
     }
 
     /// Reclaims the segments before `first_needed`, oldest first. A synced batch must already
     /// record that they are unneeded, so that recovery can detect the loss of a needed segment.
-    pub(super) fn take_back(&mut self, first_needed: u64) -> Result<(), LogError> {
+    pub(super) fn reclaim(&mut self, first_needed: u64) -> Result<(), LogError> {
         let free: Vec<u64> = self
             .segments
             .read()
@@ -168,7 +168,7 @@ impl Room {
         for number in free {
             self.segments.write().remove(&number);
             let keep = self.spares.len() < self.options.spare_segments_max;
-            self.folder.retire(number, keep)?;
+            self.dir.retire(number, keep)?;
             if keep {
                 self.spares.push(number);
             }
@@ -178,7 +178,7 @@ impl Room {
 
     /// Returns the oldest segment if it should be compacted: there are too many segments, and at
     /// least half of the log is dead, so that compaction frees more than it writes.
-    pub(super) fn wants_moving(&self, live: &LiveRecords) -> Option<u64> {
+    pub(super) fn segment_to_compact(&self, live: &LiveRecords) -> Option<u64> {
         let segments = self.segments.read();
         let old: u64 = segments
             .range(..self.active.number)

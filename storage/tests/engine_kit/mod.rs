@@ -42,13 +42,13 @@ pub fn options() -> EngineOptions {
 }
 
 /// An engine with the model's range between two others, whose keys must never appear in it.
-pub struct Opened {
+pub struct TestEngine {
     pub engine: Engine,
     pub table: RangeTable,
     pub neighbours: [RangeTable; 2],
 }
 
-impl Opened {
+impl TestEngine {
     pub fn new(disk: &SimDisk, options: EngineOptions) -> Self {
         Self::try_new(disk, options).unwrap()
     }
@@ -111,10 +111,10 @@ impl Model {
     }
 
     /// Records the next write in the model, and returns the change to apply to the engine.
-    pub fn write(&mut self, key: u64, by: u64, value: Option<u64>) -> Change {
+    pub fn write(&mut self, key: u64, revision_step: u64, value: Option<u64>) -> Change {
         self.position.term = 1 + self.position.index / 50;
         self.position.index += 1;
-        self.revision += by;
+        self.revision += revision_step;
         let (key, revision) = (self.key(key), self.revision);
         let version = value.map(|value| Version {
             revision,

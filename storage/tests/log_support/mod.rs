@@ -19,12 +19,12 @@ pub const IDENTITY: LogIdentity = LogIdentity {
 };
 
 /// The log's directory on a simulated disk.
-pub fn folder() -> &'static Path {
+pub fn dir() -> &'static Path {
     Path::new("/node/log")
 }
 
 pub fn open(disk: &SimDisk, options: LogOptions) -> Result<NodeLog, LogError> {
-    NodeLog::open(Arc::new(disk.clone()), folder(), IDENTITY, options)
+    NodeLog::open(Arc::new(disk.clone()), dir(), IDENTITY, options)
 }
 
 pub fn shared(disk: &SimDisk) -> Arc<dyn Disk> {
@@ -111,7 +111,7 @@ impl Model {
     }
 
     /// Builds a model by reading a log through its public API.
-    pub fn of(log: &NodeLog, groups: impl Iterator<Item = u64>) -> Result<Self, LogError> {
+    pub fn from_log(log: &NodeLog, groups: impl Iterator<Item = u64>) -> Result<Self, LogError> {
         let mut model = Self::default();
         for id in groups {
             let group = log.group(id);

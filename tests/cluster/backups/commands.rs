@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use quorate_proto::v1;
 
-use super::{empty, files, run, says};
-use crate::harness::{Cluster, READY_MAX, Ran, wait_until};
+use super::{expect_stderr, files, run, start_empty_cluster};
+use crate::harness::{Cluster, CommandOutput, READY_TIMEOUT, wait_until};
 
 /// Commands that create state other than plain keys, each paired with a command that displays it.
-const BESIDE_KEYS: [(&str, &str); 9] = [
+const METADATA_COMMANDS: [(&str, &str); 9] = [
     (
         "keyspace create short --mode strong --ttl 1h --quota 100000 --split never",
         "keyspace show short -o json",
@@ -31,20 +31,20 @@ const BESIDE_KEYS: [(&str, &str); 9] = [
     ("user create ada --role readers", "user list"),
 ];
 
-async fn shown(cluster: &Cluster) -> Vec<String> {
-    let mut shown = Vec::new();
-    for (_, line) in BESIDE_KEYS {
-        let ran = run(cluster, 0, line).await;
-        shown.push(if line.starts_with("keyspace") {
-            without_ids(&ran)
+async fn show_metadata(cluster: &Cluster) -> Vec<String> {
+    let mut outputs = Vec::new();
+    for (_, line) in METADATA_COMMANDS {
+        let output = run(cluster, 0, line).await;
+        outputs.push(if line.starts_with("keyspace") {
+            without_ids(&output)
         } else {
-            ran.text()
+            output.text()
         });
     }
-    shown
+    outputs
 }
 
-fn without_ids(keyspace: &Ran) -> String {
+fn without_ids(keyspace: &CommandOutput) -> String {
     let mut options = keyspace.json();
     options
         .as_object_mut()
@@ -54,7 +54,7 @@ fn without_ids(keyspace: &Ran) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn configuration_and_users_come_back_and_what_clients_kept_is_refused() {
+async fn restore_recovers_metadata_and_rejects_old_tokens() {
     let work = tempfile::tempdir().unwrap();
     let dir = work.path().to_str().unwrap();
     for (name, text) in [
@@ -64,8 +64,8 @@ async fn configuration_and_users_come_back_and_what_clients_kept_is_refused() {
     ] {
         std::fs::write(format!("{dir}/{name}.json"), text).unwrap();
     }
-    let cluster = empty(1).await;
-    for (line, _) in BESIDE_KEYS {
+    let cluster = start_empty_cluster(1).await;
+    for (line, _) in METADATA_COMMANDS {
         run(&cluster, 0, &line.replace("DIR", dir)).await;
     }
     run(
@@ -81,56 +81,56 @@ async fn configuration_and_users_come_back_and_what_clients_kept_is_refused() {
     )
     .await;
     run(&cluster, 0, &format!("backup create {dir}")).await;
-    let before = shown(&cluster).await;
-    let ghost = cluster.client().put("ghost", "").await.unwrap().revision;
+    let before = show_metadata(&cluster).await;
+    let lost_revision = cluster.client().put("ghost", "").await.unwrap().revision;
     drop(cluster);
 
-    let other = empty(1).await;
+    let other = start_empty_cluster(1).await;
     run(&other, 0, &format!("backup restore {dir} --dry-run")).await;
     run(&other, 3, "keyspace show short").await;
     run(&other, 0, &format!("backup restore {dir}")).await;
-    wait_until("the restored state to match", READY_MAX, async || {
-        shown(&other).await == before
+    wait_until("the restored state to match", READY_TIMEOUT, async || {
+        show_metadata(&other).await == before
     })
     .await;
     run(&other, 0, "config rollback web -y").await;
-    says(
+    expect_stderr(
         &other,
         2,
         &format!("get k --level session --token {dir}/token"),
         "predates a restore",
     )
     .await;
-    says(
+    expect_stderr(
         &other,
         2,
         &format!("put k v --level eventual:one --context {dir}/context"),
         "predates a restore",
     )
     .await;
-    says(
+    expect_stderr(
         &other,
         1,
-        &format!("watch --from {ghost} --limit 1"),
+        &format!("watch --from {lost_revision} --limit 1"),
         "collected",
     )
     .await;
     run(&other, 3, "get ghost").await;
     let new = other.client().put("new", "").await.unwrap().revision;
-    assert!(new > ghost);
+    assert!(new > lost_revision);
     run(&other, 0, &format!("watch --from {new} --limit 1")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_there_stays_and_a_restore_that_was_broken_off_is_done_again() {
-    let cluster = empty(1).await;
+async fn restore_keeps_existing_data_and_redoes_interrupted_restore() {
+    let cluster = start_empty_cluster(1).await;
     let dir = cluster.dir().join("backups").display().to_string();
     for key in ["a/1", "a/2", "b"] {
         run(&cluster, 0, &format!("put {key} old")).await;
     }
     run(&cluster, 0, &format!("backup create {dir}")).await;
     run(&cluster, 0, "put a/1 new").await;
-    says(
+    expect_stderr(
         &cluster,
         4,
         &format!("backup restore {dir}"),
@@ -138,7 +138,7 @@ async fn what_is_there_stays_and_a_restore_that_was_broken_off_is_done_again() {
     )
     .await;
     assert_eq!(run(&cluster, 0, "get a/1").await.text(), "new");
-    says(
+    expect_stderr(
         &cluster,
         3,
         &format!("backup restore {dir} --at -1h"),
@@ -165,14 +165,14 @@ async fn what_is_there_stays_and_a_restore_that_was_broken_off_is_done_again() {
         })
         .await
         .unwrap();
-    says(
+    expect_stderr(
         &cluster,
         5,
         "put k v --keyspace copy --timeout 1s",
         "is being restored",
     )
     .await;
-    says(
+    expect_stderr(
         &cluster,
         0,
         &format!("backup create {dir}-2"),
@@ -194,8 +194,8 @@ async fn what_is_there_stays_and_a_restore_that_was_broken_off_is_done_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damage_is_named_and_nothing_of_it_restored() {
-    let cluster = empty(1).await;
+async fn corrupt_backup_is_reported_and_not_restored() {
+    let cluster = start_empty_cluster(1).await;
     let dir = cluster.dir().join("backups").display().to_string();
     for key in ["a", "b"] {
         cluster.client().put(key, vec![7; 100_000]).await.unwrap();
@@ -207,13 +207,13 @@ async fn damage_is_named_and_nothing_of_it_restored() {
         let mut changed = bytes.clone();
         changed[bytes.len() / 2] ^= 1;
         std::fs::write(&path, changed).unwrap();
-        let named = format!("{} is corrupt", path.file_name().unwrap().display());
-        says(&cluster, 7, &format!("backup verify {dir}"), &named).await;
-        says(
+        let expected = format!("{} is corrupt", path.file_name().unwrap().display());
+        expect_stderr(&cluster, 7, &format!("backup verify {dir}"), &expected).await;
+        expect_stderr(
             &cluster,
             7,
             &format!("backup restore {dir} --keyspace default=copy"),
-            &named,
+            &expected,
         )
         .await;
         std::fs::write(&path, bytes).unwrap();
@@ -223,11 +223,11 @@ async fn damage_is_named_and_nothing_of_it_restored() {
     let newest = run(&cluster, 0, &format!("backup create {dir} --full -o json"))
         .await
         .json();
-    for (more, left) in [("1h", 6), ("0s --dry-run", 6), ("0s", 2)] {
+    for (age, left) in [("1h", 6), ("0s --dry-run", 6), ("0s", 2)] {
         run(
             &cluster,
             0,
-            &format!("backup expire {dir} --older-than {more}"),
+            &format!("backup expire {dir} --older-than {age}"),
         )
         .await;
         assert_eq!(files(Path::new(&dir)).len(), left);
@@ -241,9 +241,9 @@ async fn damage_is_named_and_nothing_of_it_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_killed_backup_goes_on_though_its_keyspace_keeps_no_history() {
+async fn killed_backup_resumes_without_keyspace_history() {
     const KEYS: u8 = 20;
-    let cluster = empty(1).await;
+    let cluster = start_empty_cluster(1).await;
     run(&cluster, 0, "keyspace alter default --history 0").await;
     let (dir, client) = (
         cluster.dir().join("backups").display().to_string(),
@@ -267,7 +267,7 @@ async fn a_killed_backup_goes_on_though_its_keyspace_keeps_no_history() {
     slow.kill().await.unwrap();
     run(&cluster, 3, &format!("backup describe {dir}")).await;
     client.delete(vec![KEYS - 1]).await.unwrap();
-    says(
+    expect_stderr(
         &cluster,
         0,
         &format!("backup create {dir}"),

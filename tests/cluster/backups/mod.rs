@@ -1,7 +1,7 @@
 //! Backup, restore and salvage: what is restored, what must stay monotonic, and what is rejected.
 
 mod commands;
-mod moments;
+mod point_in_time;
 mod round_trip;
 mod s3;
 mod salvage;
@@ -11,23 +11,23 @@ use std::path::{Path, PathBuf};
 
 use quorate_client::WriteOptions;
 
-use crate::harness::{Cluster, Ran};
+use crate::harness::{Cluster, CommandOutput};
 
 /// Runs a command given as one whitespace-separated line, and asserts its exit code.
-async fn run(cluster: &Cluster, code: i32, line: &str) -> Ran {
+async fn run(cluster: &Cluster, code: i32, line: &str) -> CommandOutput {
     cluster
         .expect(code, &line.split_whitespace().collect::<Vec<_>>())
         .await
 }
 
 /// Like `run`, and asserts that standard error contains the given text.
-async fn says(cluster: &Cluster, code: i32, line: &str, words: &str) {
-    let ran = run(cluster, code, line).await;
-    assert!(ran.stderr.contains(words), "{line}: {ran:?}");
+async fn expect_stderr(cluster: &Cluster, code: i32, line: &str, expected: &str) {
+    let output = run(cluster, code, line).await;
+    assert!(output.stderr.contains(expected), "{line}: {output:?}");
 }
 
 /// Starts a cluster with no keys.
-async fn empty(nodes: u64) -> Cluster {
+async fn start_empty_cluster(nodes: u64) -> Cluster {
     let cluster = Cluster::start(nodes).await;
     run(&cluster, 0, "delete ready").await;
     run(&cluster, 0, "upgrade finish").await;

@@ -7,10 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_client::{Client, Entry, Got, ReadOptions, WriteOptions};
 use quorate_types::LeaseId;
-use quorate_types::dice::Dice;
+use quorate_types::rng::SeededRng;
 
-use super::{at_level, empty, run};
-use crate::harness::{Cluster, rounds};
+use super::{at_level, run, start_empty_cluster};
+use crate::harness::{Cluster, count_from_env};
 
 /// Keyspace names and extra options. Each name encodes the mode and the conflict policy.
 const KINDS: [(&str, &str); 14] = [
@@ -41,42 +41,42 @@ fn mode_and_policy(name: &str) -> (&str, &str) {
     words.next().zip(words.next()).unwrap()
 }
 
-async fn write(client: &Client, dice: &mut Dice) {
+async fn write(client: &Client, rng: &mut SeededRng) {
     let (mode, policy) = mode_and_policy(client.keyspace_name());
-    let key = KEYS[dice.below(KEYS.len() as u64) as usize];
-    let deletes = dice.percent(20);
-    let is_strong = mode == "strong" || mode == "mixed" && (deletes || dice.percent(40));
+    let key = KEYS[rng.below(KEYS.len() as u64) as usize];
+    let deletes = rng.percent(20);
+    let is_strong = mode == "strong" || mode == "mixed" && (deletes || rng.percent(40));
     let mut options = at_level(if is_strong {
         "linearizable"
     } else {
         "eventual:all"
     });
-    let word = dice.below(4).to_string();
+    let word = rng.below(4).to_string();
     let done = match policy {
         _ if deletes => client.delete_with(key, options).await.map(drop),
         "counter" => client
-            .increment(key, dice.below(99) as i64 - 30, options)
+            .increment(key, rng.below(99) as i64 - 30, options)
             .await
             .map(drop),
-        "set" if dice.percent(30) => client.set_remove(key, [word], options).await.map(drop),
+        "set" if rng.percent(30) => client.set_remove(key, [word], options).await.map(drop),
         "set" => client.set_add(key, [word], options).await.map(drop),
         "map" => client
-            .map_put(key, word, dice.any().to_string(), options)
+            .map_put(key, word, rng.next_u64().to_string(), options)
             .await
             .map(drop),
         _ => {
-            options.ttl = dice.percent(30).then_some(HOUR);
-            options.context = (!is_strong && dice.percent(70)).then(Bytes::new);
-            options.lease = (is_strong && options.ttl.is_none() && dice.percent(50))
-                .then(|| LEASES[dice.below(2) as usize]);
+            options.ttl = rng.percent(30).then_some(HOUR);
+            options.context = (!is_strong && rng.percent(70)).then(Bytes::new);
+            options.lease = (is_strong && options.ttl.is_none() && rng.percent(50))
+                .then(|| LEASES[rng.below(2) as usize]);
             // Large values force page breaks, including between versions of one key.
-            let bytes = if mode == "strong" && dice.percent(30) {
+            let bytes = if mode == "strong" && rng.percent(30) {
                 400_000
             } else {
-                dice.below(9)
+                rng.below(9)
             };
             client
-                .put_with(key, vec![dice.any() as u8; bytes as usize], options)
+                .put_with(key, vec![rng.next_u64() as u8; bytes as usize], options)
                 .await
                 .map(drop)
         }
@@ -85,7 +85,7 @@ async fn write(client: &Client, dice: &mut Dice) {
 }
 
 /// Formats an entry without its dot, which is specific to the cluster.
-fn told(entry: &Entry) -> String {
+fn describe_entry(entry: &Entry) -> String {
     let Entry {
         value,
         revision,
@@ -101,12 +101,17 @@ fn told(entry: &Entry) -> String {
 }
 
 /// Returns everything that clients can observe in a keyspace.
-async fn answers(client: &Client) -> Vec<String> {
+async fn dump_keyspace(client: &Client) -> Vec<String> {
     let (name, mut all) = (client.keyspace_name(), Vec::new());
     let has_log = !name.starts_with("eventual");
     for key in KEYS {
         let got = client.get(key).await.unwrap();
-        let values: Vec<String> = got.entry.iter().chain(&got.siblings).map(told).collect();
+        let values: Vec<String> = got
+            .entry
+            .iter()
+            .chain(&got.siblings)
+            .map(describe_entry)
+            .collect();
         all.push(format!("{name} {key:?}: {values:?} {:?}", got.typed));
         if has_log && !name.ends_with("forgets") {
             let history = client
@@ -114,11 +119,13 @@ async fn answers(client: &Client) -> Vec<String> {
                 .await
                 .unwrap()
                 .entries;
-            all.extend(
-                history
-                    .iter()
-                    .map(|one| format!("{name} {key:?} was {} {}", told(&one.entry), one.deleted)),
-            );
+            all.extend(history.iter().map(|version| {
+                format!(
+                    "{name} {key:?} was {} {}",
+                    describe_entry(&version.entry),
+                    version.deleted
+                )
+            }));
         }
     }
     if has_log {
@@ -128,7 +135,7 @@ async fn answers(client: &Client) -> Vec<String> {
 }
 
 /// Checks that a context covers all restored values, and none written after it was read.
-async fn contexts_hold(client: &Client) {
+async fn check_contexts(client: &Client) {
     let read = ReadOptions {
         ladder: at_level("eventual:all").ladder,
         ..ReadOptions::default()
@@ -143,7 +150,7 @@ async fn contexts_hold(client: &Client) {
                 .collect::<BTreeSet<_>>()
                 .len()
         };
-        for (context, left) in [
+        for (context, expected_count) in [
             (Bytes::new(), count(&restored) + 1),
             (restored.receipt.context, 2),
         ] {
@@ -153,7 +160,7 @@ async fn contexts_hold(client: &Client) {
             };
             client.put_with(key, "new", options).await.unwrap();
             let got = client.get_with(key, read.clone()).await.unwrap();
-            assert_eq!(count(&got), left, "{got:?}");
+            assert_eq!(count(&got), expected_count, "{got:?}");
         }
     }
 }
@@ -163,23 +170,23 @@ fn clients(cluster: &Cluster) -> [Client; KINDS.len()] {
     KINDS.map(|(name, _)| client.keyspace(name).unwrap())
 }
 
-async fn fill(cluster: &Cluster, dir: &str, dice: &mut Dice) {
-    for ((name, more), client) in KINDS.into_iter().zip(clients(cluster)) {
+async fn populate(cluster: &Cluster, dir: &str, rng: &mut SeededRng) {
+    for ((name, extra_args), client) in KINDS.into_iter().zip(clients(cluster)) {
         let (mode, policy) = mode_and_policy(name);
         run(
             cluster,
             0,
-            &format!("keyspace create {name} --mode {mode} --conflict {policy} {more}"),
+            &format!("keyspace create {name} --mode {mode} --conflict {policy} {extra_args}"),
         )
         .await;
         for id in LEASES.into_iter().filter(|_| mode != "eventual") {
             client.grant_lease(HOUR, Some(id)).await.unwrap();
         }
     }
-    for cut in ["m", "b", "y"] {
+    for split_key in ["m", "b", "y"] {
         for client in clients(cluster) {
             for _ in 0..12 {
-                write(&client, dice).await;
+                write(&client, rng).await;
             }
         }
         for name in [
@@ -187,17 +194,22 @@ async fn fill(cluster: &Cluster, dir: &str, dice: &mut Dice) {
             "strong-siblings-forgets",
             "mixed-siblings",
         ] {
-            run(cluster, 0, &format!("range split {cut} --keyspace {name}")).await;
+            run(
+                cluster,
+                0,
+                &format!("range split {split_key} --keyspace {name}"),
+            )
+            .await;
         }
         run(cluster, 0, &format!("backup create {dir}")).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn indexes_and_the_size_of_a_cache_come_back() {
+async fn indexes_and_eviction_limit_are_restored() {
     let work = tempfile::tempdir().unwrap();
     let dir = work.path().to_str().unwrap();
-    let original = empty(1).await;
+    let original = start_empty_cluster(1).await;
     for line in [
         "keyspace create users --mode strong",
         "keyspace create pages --mode eventual --evict-above 5000",
@@ -207,7 +219,7 @@ async fn indexes_and_the_size_of_a_cache_come_back() {
     ] {
         run(&original, 0, line).await;
     }
-    let restored = empty(1).await;
+    let restored = start_empty_cluster(1).await;
     run(&restored, 0, &format!("backup restore {dir}")).await;
     let admin = restored.client().admin();
     let index = admin.list_indexes("users").await.unwrap().remove(0);
@@ -221,20 +233,21 @@ async fn indexes_and_the_size_of_a_cache_come_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn what_is_restored_equals_the_original() {
-    for seed in 0..rounds("QUORATE_SEEDS", 1) {
+async fn restored_cluster_equals_original() {
+    for seed in 0..count_from_env("QUORATE_SEEDS", 1) {
         let work = tempfile::tempdir().unwrap();
         let dir = work.path().to_str().unwrap();
-        let original = empty(3).await;
-        fill(&original, dir, &mut Dice::new(seed as u64)).await;
-        let expected = futures::future::join_all(clients(&original).iter().map(answers)).await;
+        let original = start_empty_cluster(3).await;
+        populate(&original, dir, &mut SeededRng::new(seed as u64)).await;
+        let expected =
+            futures::future::join_all(clients(&original).iter().map(dump_keyspace)).await;
         drop(original);
-        let restored = empty(3).await;
+        let restored = start_empty_cluster(3).await;
         run(&restored, 0, &format!("backup restore {dir}")).await;
         for (client, expected) in clients(&restored).iter().zip(expected) {
-            assert_eq!(answers(client).await, expected, "seed {seed}");
+            assert_eq!(dump_keyspace(client).await, expected, "seed {seed}");
             if let ("mixed" | "eventual", "siblings") = mode_and_policy(client.keyspace_name()) {
-                contexts_hold(client).await;
+                check_contexts(client).await;
             }
         }
     }

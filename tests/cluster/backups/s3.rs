@@ -10,41 +10,41 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::process::Command;
 
-use super::{empty, files, run};
-use crate::harness::{READY_MAX, finish, free_address, wait_until};
+use super::{files, run, start_empty_cluster};
+use crate::harness::{READY_TIMEOUT, free_address, run_to_completion, wait_until};
 
 #[derive(Clone, Copy, PartialEq)]
-enum Trouble {
+enum Fault {
     None,
     Error,
-    HalfUpload,
-    LostAnswer,
-    HalfAnswer,
+    TruncatedUpload,
+    LostResponse,
+    TruncatedResponse,
     Slow,
 }
 
 /// Faults injected into uploads, in round-robin order.
-const OF_UPLOADS: [Trouble; 6] = [
-    Trouble::Error,
-    Trouble::HalfUpload,
-    Trouble::Slow,
-    Trouble::HalfUpload,
-    Trouble::LostAnswer,
-    Trouble::None,
+const UPLOAD_FAULTS: [Fault; 6] = [
+    Fault::Error,
+    Fault::TruncatedUpload,
+    Fault::Slow,
+    Fault::TruncatedUpload,
+    Fault::LostResponse,
+    Fault::None,
 ];
-const OF_OTHERS: [Trouble; 5] = [
-    Trouble::None,
-    Trouble::Error,
-    Trouble::None,
-    Trouble::HalfAnswer,
-    Trouble::Slow,
+const OTHER_FAULTS: [Fault; 5] = [
+    Fault::None,
+    Fault::Error,
+    Fault::None,
+    Fault::TruncatedResponse,
+    Fault::Slow,
 ];
 
 /// Forwards one request. The counters hold the number of other requests and of uploads so far.
 async fn relay(
     client: TcpStream,
     server: SocketAddr,
-    turns: Arc<[AtomicUsize; 2]>,
+    request_counts: Arc<[AtomicUsize; 2]>,
 ) -> std::io::Result<()> {
     let (mut client, mut head) = (BufReader::new(client), String::new());
     while client.read_line(&mut head).await? > 2 {}
@@ -53,11 +53,15 @@ async fn relay(
         .find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
     let mut body = vec![0; length.unwrap_or(0)];
     client.read_exact(&mut body).await?;
-    let uploads = head.starts_with("PUT");
-    let troubles: &[Trouble] = if uploads { &OF_UPLOADS } else { &OF_OTHERS };
-    let trouble =
-        troubles[turns[usize::from(uploads)].fetch_add(1, Ordering::Relaxed) % troubles.len()];
-    if trouble == Trouble::Error {
+    let is_upload = head.starts_with("PUT");
+    let faults: &[Fault] = if is_upload {
+        &UPLOAD_FAULTS
+    } else {
+        &OTHER_FAULTS
+    };
+    let fault = faults
+        [request_counts[usize::from(is_upload)].fetch_add(1, Ordering::Relaxed) % faults.len()];
+    if fault == Fault::Error {
         return client
             .write_all(b"HTTP/1.1 503 Slow Down\r\ncontent-length: 0\r\nconnection: close\r\n\r\n")
             .await;
@@ -66,32 +70,32 @@ async fn relay(
     server
         .write_all(format!("{}\r\nconnection: close\r\n\r\n", head.trim_end()).as_bytes())
         .await?;
-    if trouble == Trouble::HalfUpload {
+    if fault == Fault::TruncatedUpload {
         server.write_all(&body[..body.len() / 2]).await?;
         server.shutdown().await?;
     } else {
         server.write_all(&body).await?;
     }
-    let mut answer = Vec::new();
-    server.read_to_end(&mut answer).await?;
-    match trouble {
-        Trouble::HalfUpload | Trouble::LostAnswer => answer.clear(),
-        Trouble::HalfAnswer => answer.truncate(answer.len() / 2),
-        Trouble::Slow => tokio::time::sleep(Duration::from_millis(300)).await,
-        Trouble::None | Trouble::Error => {}
+    let mut response = Vec::new();
+    server.read_to_end(&mut response).await?;
+    match fault {
+        Fault::TruncatedUpload | Fault::LostResponse => response.clear(),
+        Fault::TruncatedResponse => response.truncate(response.len() / 2),
+        Fault::Slow => tokio::time::sleep(Duration::from_millis(300)).await,
+        Fault::None | Fault::Error => {}
     }
-    client.write_all(&answer).await
+    client.write_all(&response).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs rclone"]
-async fn backups_outlast_errors_slow_answers_and_half_uploads() {
+async fn backups_survive_errors_slow_responses_and_truncated_uploads() {
     let rclone = std::env::var("QUORATE_RCLONE").unwrap_or("rclone".to_owned());
     let requirement = "rclone 1.65 or newer (in PATH, or QUORATE_RCLONE)";
     let help = ["serve", "s3", "--help", "--config="];
     let help = crate::tools::require(&rclone, &help, requirement);
     assert!(help.contains("--auth-key"), "this test needs {requirement}");
-    let cluster = empty(1).await;
+    let cluster = start_empty_cluster(1).await;
     let (root, key, address) = (
         cluster.dir().join("s3"),
         cluster.dir().join("key"),
@@ -114,14 +118,14 @@ async fn backups_outlast_errors_slow_answers_and_half_uploads() {
         .kill_on_drop(true)
         .spawn()
         .unwrap();
-    wait_until("the S3 server", READY_MAX, async || {
+    wait_until("the S3 server", READY_TIMEOUT, async || {
         TcpStream::connect(address).await.is_ok()
     })
     .await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
-    let turns = Arc::<[AtomicUsize; 2]>::default();
-    let counted = turns.clone();
+    let request_counts = Arc::<[AtomicUsize; 2]>::default();
+    let counted = request_counts.clone();
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
             tokio::spawn(relay(client, address, counted.clone()));
@@ -143,8 +147,8 @@ async fn backups_outlast_errors_slow_answers_and_half_uploads() {
             .arg("backup")
             .args(line.split(' '))
             .arg("s3://bucket/some/path");
-        let ran = finish(command, b"").await;
-        assert_eq!(ran.code, code, "{line}: {ran:?}");
+        let output = run_to_completion(command, b"").await;
+        assert_eq!(output.code, code, "{line}: {output:?}");
     };
     for (key, line) in [("a", "create"), ("b", "create --full"), ("c", "create")] {
         cluster
@@ -166,7 +170,7 @@ async fn backups_outlast_errors_slow_answers_and_half_uploads() {
         run(&cluster, 0, "scan --keyspace copy").await.stdout
             == run(&cluster, 0, "scan").await.stdout
     );
-    assert!(turns[1].load(Ordering::Relaxed) > OF_UPLOADS.len());
+    assert!(request_counts[1].load(Ordering::Relaxed) > UPLOAD_FAULTS.len());
     let stored = files(&root);
     assert_eq!(stored.len(), 4, "{:?}", stored.keys());
     assert!(

@@ -1,11 +1,11 @@
 //! After a majority is lost, salvage builds a cluster from the surviving directories without changing them.
 
-use super::{empty, files, run, says};
-use crate::harness::{READY_MAX, wait_until};
+use super::{expect_stderr, files, run, start_empty_cluster};
+use crate::harness::{READY_TIMEOUT, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_any_folder_knows_is_in_the_new_cluster() {
-    let mut cluster = empty(3).await;
+async fn salvage_combines_data_from_all_surviving_dirs() {
+    let mut cluster = start_empty_cluster(3).await;
     for line in [
         "keyspace create visits --mode eventual --conflict counter",
         "incr n 5 --keyspace visits --level eventual:all",
@@ -19,7 +19,7 @@ async fn what_any_folder_knows_is_in_the_new_cluster() {
     }
     let [one, two, to] =
         ["node-1", "node-2", "new"].map(|name| cluster.dir().join(name).display().to_string());
-    says(&cluster, 2, &format!("salvage {one} --to {to}"), "in use").await;
+    expect_stderr(&cluster, 2, &format!("salvage {one} --to {to}"), "in use").await;
     // Node 1 misses a split and later writes. Then nodes 2 and 1 each accept writes in isolation.
     cluster.node(1).kill();
     cluster.ready().await;
@@ -44,7 +44,7 @@ async fn what_any_folder_knows_is_in_the_new_cluster() {
             cluster.node(id).listen
         );
         let get = format!("get n --keyspace visits {alone}");
-        wait_until("the node", READY_MAX, async || {
+        wait_until("the node", READY_TIMEOUT, async || {
             cluster.run(&get.split(' ').collect::<Vec<_>>()).await.code == 0
         })
         .await;
@@ -59,19 +59,19 @@ async fn what_any_folder_knows_is_in_the_new_cluster() {
     }
 
     let before = [&one, &two].map(|dir| files(dir.as_ref()));
-    let of_one = run(&cluster, 0, &format!("salvage {one} --to {to}-1 --nodes 1"))
+    let report_one = run(&cluster, 0, &format!("salvage {one} --to {to}-1 --nodes 1"))
         .await
         .text();
     assert!(
-        of_one.contains("1 of 3") && of_one.contains("writes after"),
-        "{of_one}"
+        report_one.contains("1 of 3") && report_one.contains("writes after"),
+        "{report_one}"
     );
-    let of_two = run(&cluster, 0, &format!("salvage {one} {two} --to {to}"))
+    let report_two = run(&cluster, 0, &format!("salvage {one} {two} --to {to}"))
         .await
         .text();
     assert!(
-        of_two.contains("only node 3 had") && !of_two.contains("writes after"),
-        "{of_two}"
+        report_two.contains("only node 3 had") && !report_two.contains("writes after"),
+        "{report_two}"
     );
     assert!(before == [&one, &two].map(|dir| files(dir.as_ref())));
     run(&cluster, 4, &format!("salvage {one} --to {to}")).await;

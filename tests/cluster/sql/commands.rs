@@ -3,18 +3,18 @@
 use quorate_sql::Cell;
 use serde_json::json;
 
-use super::{ask, run, session};
+use super::{run, run_query, session};
 use crate::harness::Cluster;
 
-const LITTLE_MEMORY: &str = "--memory-max-bytes=67108864";
+const LOW_MEMORY_FLAG: &str = "--memory-max-bytes=67108864";
 const NUMBERS: &str =
     "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 2000)";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_be_answered_is_refused_by_name() {
+async fn invalid_queries_are_rejected_with_specific_errors() {
     let cluster = Cluster::start(1).await;
     let file = cluster.dir().join("stolen");
-    for (code, query, words) in [
+    for (code, query, expected) in [
         (3, "SELECT * FROM nowhere".to_owned(), "SHOW TABLES"),
         (
             2,
@@ -47,7 +47,7 @@ async fn what_cannot_be_answered_is_refused_by_name() {
         ),
     ] {
         let ran = cluster.expect(code, &["sql", &query]).await;
-        assert!(ran.stderr.contains(words), "{query}: {ran:?}");
+        assert!(ran.stderr.contains(expected), "{query}: {ran:?}");
     }
     assert!(!file.exists());
     cluster.expect(2, &["scan", "--output", "csv"]).await;
@@ -58,23 +58,26 @@ async fn what_cannot_be_answered_is_refused_by_name() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sort_goes_to_disk_and_what_needs_all_memory_is_ended() {
+async fn sort_spills_to_disk_and_query_over_memory_limit_is_aborted() {
     let cluster = Cluster::start(1).await;
     // 100 MB each.
     let rows = format!("{NUMBERS} SELECT i, zeroblob(50000) || i AS wide FROM n");
     let sort = format!("SELECT count(wide) AS n FROM ({rows} ORDER BY -i LIMIT -1)");
     let sorted = cluster
-        .expect(0, &["sql", LITTLE_MEMORY, &sort, "-o", "json"])
+        .expect(0, &["sql", LOW_MEMORY_FLAG, &sort, "-o", "json"])
         .await;
     assert_eq!(sorted.json(), json!({"n": 2000}));
-    let hoard = format!("{NUMBERS} SELECT length(group_concat(hex(zeroblob(25000)))) FROM n");
-    let ended = cluster.expect(1, &["sql", LITTLE_MEMORY, &hoard]).await;
-    assert!(ended.stderr.contains("--memory-max-bytes"), "{ended:?}");
+    let oversized_query =
+        format!("{NUMBERS} SELECT length(group_concat(hex(zeroblob(25000)))) FROM n");
+    let aborted = cluster
+        .expect(1, &["sql", LOW_MEMORY_FLAG, &oversized_query])
+        .await;
+    assert!(aborted.stderr.contains("--memory-max-bytes"), "{aborted:?}");
     run(&cluster, "put goes on").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_script_is_read_however_it_was_saved() {
+async fn script_is_read_in_utf8_and_utf16() {
     let cluster = Cluster::start(1).await;
     let script = "-- é\r\nSET level = stale;\r\nSELECT 'é' AS e;\r\n";
     let wide: Vec<u8> = format!("\u{feff}{script}")
@@ -86,13 +89,13 @@ async fn a_script_is_read_however_it_was_saved() {
         format!("\u{feff}{script}").into_bytes(),
         wide,
     ] {
-        let ran = cluster.run_with(&["sql", "-o", "csv"], &saved).await;
+        let ran = cluster.run_with_stdin(&["sql", "-o", "csv"], &saved).await;
         assert_eq!(ran.text(), "e\né", "{ran:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn counters_siblings_and_keyspaces_without_history_say_what_they_are() {
+async fn queries_handle_counters_siblings_and_keyspaces_without_history() {
     let cluster = Cluster::start(1).await;
     for line in [
         "keyspace create hits --conflict counter --replication 1",
@@ -105,24 +108,26 @@ async fn counters_siblings_and_keyspaces_without_history_say_what_they_are() {
     }
     let client = cluster.client();
     for value in ["one", "other"] {
-        let unseen = quorate_client::WriteOptions {
+        let empty_context = quorate_client::WriteOptions {
             ladder: Some("eventual:one".parse().unwrap()),
             context: Some(bytes::Bytes::new()),
             ..Default::default()
         };
-        client.put_with("both", value, unseen).await.unwrap();
+        client.put_with("both", value, empty_context).await.unwrap();
     }
     let mut session = session(&client);
-    let (rows, receipt) = ask(&mut session, "SELECT value FROM plain").await.unwrap();
+    let (rows, receipt) = run_query(&mut session, "SELECT value FROM plain")
+        .await
+        .unwrap();
     assert_eq!(
         (rows, receipt.revision()),
         (vec![vec![Cell::from("1")]], None)
     );
-    ask(&mut session, "SET level = 'eventual:one'")
+    run_query(&mut session, "SET level = 'eventual:one'")
         .await
         .unwrap();
     assert_eq!(
-        ask(&mut session, "SELECT max(value) FROM hits")
+        run_query(&mut session, "SELECT max(value) FROM hits")
             .await
             .unwrap()
             .0,
@@ -139,10 +144,10 @@ async fn counters_siblings_and_keyspaces_without_history_say_what_they_are() {
     assert!(ran.stderr.contains("concurrent values"), "{ran:?}");
 
     // A session sees fields and keyspaces that were created after it started.
-    ask(&mut session, "RESET level").await.unwrap();
+    run_query(&mut session, "RESET level").await.unwrap();
     run(&cluster, r#"put b {"late":1} --keyspace plain"#).await;
     assert_eq!(
-        ask(&mut session, "SELECT sum(late) FROM plain")
+        run_query(&mut session, "SELECT sum(late) FROM plain")
             .await
             .unwrap()
             .0,
@@ -151,7 +156,7 @@ async fn counters_siblings_and_keyspaces_without_history_say_what_they_are() {
     run(&cluster, "keyspace create newer --replication 1").await;
     let empty = "SELECT count(*) FROM newer a, newer b";
     assert_eq!(
-        ask(&mut session, empty).await.unwrap().0,
+        run_query(&mut session, empty).await.unwrap().0,
         [[Cell::Integer(0)]]
     );
 }
@@ -169,6 +174,6 @@ async fn duckdb_reads_a_parquet_file_of_several_row_groups() {
     let file = cluster.dir().join("result.parquet");
     std::fs::write(&file, written.stdout).unwrap();
     python.args(["-c", include_str!("parquet.py")]).arg(file);
-    let ran = crate::harness::finish(python, b"").await;
+    let ran = crate::harness::run_to_completion(python, b"").await;
     assert_eq!(ran.code, 0, "{}", ran.stderr);
 }

@@ -2,7 +2,7 @@
 
 mod commands;
 mod postgres;
-mod pushed_down;
+mod pushdown;
 mod snapshots;
 
 use bytes::Bytes;
@@ -19,7 +19,10 @@ fn session(client: &Client) -> Session {
 }
 
 /// Executes one statement and returns its rows and receipt.
-async fn ask(session: &mut Session, text: &str) -> Result<(Vec<Row>, QueryReceipt), SqlError> {
+async fn run_query(
+    session: &mut Session,
+    text: &str,
+) -> Result<(Vec<Row>, QueryReceipt), SqlError> {
     let statement = Statement::parse(text)?.remove(0);
     let Outcome::Rows(mut rows) = session.execute(&statement, &[]).await? else {
         return Ok(Default::default());
@@ -45,9 +48,9 @@ async fn fill(
     let puts = rows
         .into_iter()
         .map(|(key, value)| Operation::put(key, value));
-    for part in puts.collect::<Vec<_>>().chunks(1000) {
-        for done in client.batch(part.to_vec()).await.unwrap().results {
-            done.unwrap();
+    for chunk in puts.collect::<Vec<_>>().chunks(1000) {
+        for result in client.batch(chunk.to_vec()).await.unwrap().results {
+            result.unwrap();
         }
     }
 }

@@ -6,7 +6,7 @@ use std::process::Stdio;
 use tokio::process::{Child, Command};
 
 use super::{fill, run};
-use crate::harness::{Cluster, READY_MAX, finish, free_address, wait_until};
+use crate::harness::{Cluster, READY_TIMEOUT, free_address, run_to_completion, wait_until};
 
 const SCRIPT: &str = include_str!("drivers.py");
 const PASSWORD: &str = "open-sesame";
@@ -34,19 +34,19 @@ async fn start() -> (Cluster, Child, SocketAddr) {
     command
         .args(["sql", "--listen", &address.to_string(), "--password-file"])
         .arg(file);
-    let port = command.stderr(Stdio::null()).spawn().unwrap();
-    wait_until("the port", READY_MAX, async || {
+    let listener = command.stderr(Stdio::null()).spawn().unwrap();
+    wait_until("the port", READY_TIMEOUT, async || {
         TcpStream::connect(address).is_ok()
     })
     .await;
-    (cluster, port, address)
+    (cluster, listener, address)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs psql"]
 async fn psql_lists_tables_and_reads() {
     crate::tools::require("psql", &["--version"], "psql (Debian: postgresql-client)");
-    let (_cluster, _port, address) = start().await;
+    let (_cluster, _listener, address) = start().await;
     let psql = async |password: &str, line: &str| {
         let mut psql = Command::new("psql");
         psql.arg(format!("postgresql://anybody:{password}@{address}/quorate"));
@@ -58,7 +58,7 @@ async fn psql_lists_tables_and_reads() {
             line,
         ]);
         psql.env("PGOPTIONS", "-c quorate.level=bounded:1h");
-        finish(psql, b"").await
+        run_to_completion(psql, b"").await
     };
     for (line, expected) in [
         (r"\dt", "public|users|table|quorate"),
@@ -89,8 +89,8 @@ async fn psql_lists_tables_and_reads() {
 #[ignore = "needs python"]
 async fn drivers_and_an_orm_reflect_and_read() {
     let mut command = Command::new(crate::tools::python("asyncpg, psycopg, sqlalchemy"));
-    let (_cluster, _port, address) = start().await;
+    let (_cluster, _listener, address) = start().await;
     command.args(["-c", SCRIPT, &address.to_string(), PASSWORD]);
-    let ran = finish(command, b"").await;
+    let ran = run_to_completion(command, b"").await;
     assert_eq!(ran.code, 0, "{}", ran.stderr);
 }

@@ -4,13 +4,13 @@ use quorate_client::{Operation, Txn, WriteOptions};
 use quorate_sql::{Cell, SqlError};
 use quorate_types::Level;
 
-use super::{ask, fill, run, session};
-use crate::harness::{Cluster, READY_MAX, wait_until};
+use super::{fill, run, run_query, session};
+use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
 
 const QUERIES: usize = 25;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sums_over_pages_ranges_and_keyspaces_are_of_one_moment() {
+async fn sums_across_pages_ranges_and_keyspaces_read_one_snapshot() {
     let cluster = Cluster::start(3).await;
     run(&cluster, "keyspace create bank --mode strong").await;
     run(&cluster, "range split 200 --keyspace bank").await;
@@ -44,7 +44,7 @@ async fn sums_over_pages_ranges_and_keyspaces_are_of_one_moment() {
                 "SELECT (SELECT value FROM bank WHERE key = '399') - \
                         (SELECT value FROM default WHERE key = 'step') IN (0, 1)",
             ] {
-                let (rows, receipt) = ask(&mut session, query).await.unwrap();
+                let (rows, receipt) = run_query(&mut session, query).await.unwrap();
                 assert_eq!(rows, [[Cell::Integer(1)]], "{query}: {receipt}");
                 revisions.push(receipt.revision().unwrap());
                 revisions.dedup();
@@ -58,7 +58,7 @@ async fn sums_over_pages_ranges_and_keyspaces_are_of_one_moment() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_join_sees_what_another_range_or_keyspace_has_acknowledged_later() {
+async fn join_sees_later_writes_in_another_range_or_keyspace() {
     let cluster = Cluster::start(1).await;
     run(
         &cluster,
@@ -76,10 +76,10 @@ async fn a_join_sees_what_another_range_or_keyspace_has_acknowledged_later() {
             "SELECT b.value FROM links a JOIN {table} b ON b.key = a.value WHERE a.key = 'a'"
         );
         assert_eq!(
-            ask(&mut session, &join).await.unwrap().0,
+            run_query(&mut session, &join).await.unwrap().0,
             [[Cell::from("late")]]
         );
-        let (rows, receipt) = ask(&mut session, &format!("/*+ at({}) */ {join}", before.0))
+        let (rows, receipt) = run_query(&mut session, &format!("/*+ at({}) */ {join}", before.0))
             .await
             .unwrap();
         assert_eq!((rows.len(), receipt.revision()), (0, Some(before)));
@@ -87,14 +87,14 @@ async fn a_join_sees_what_another_range_or_keyspace_has_acknowledged_later() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_a_majority_a_query_is_refused_or_says_what_it_got() {
+async fn query_without_majority_fails_or_reports_fallback_level() {
     let mut cluster = Cluster::start(3).await;
     let client = cluster.client();
     fill(&client, (0..300).map(|key| (format!("k{key}"), "v"))).await;
     let count = "SELECT count(*) FROM default WHERE key LIKE 'k%'";
-    let left = cluster.leader().await;
+    let survivor = cluster.leader().await;
     let mut session = session(&client);
-    for id in cluster.ids().into_iter().filter(|id| *id != left) {
+    for id in cluster.ids().into_iter().filter(|id| *id != survivor) {
         cluster.node(id).kill();
     }
     cluster.expect(5, &["sql", count, "--timeout", "1s"]).await;
@@ -102,16 +102,16 @@ async fn without_a_majority_a_query_is_refused_or_says_what_it_got() {
         ("linearizable@100ms > stale", "stale", true),
         ("linearizable@100ms > eventual:one", "eventual:one", false),
     ] {
-        ask(&mut session, &format!("SET level = '{ladder}'"))
+        run_query(&mut session, &format!("SET level = '{ladder}'"))
             .await
             .unwrap();
-        let mut answer = Err(SqlError::Cancelled);
-        wait_until("the remaining node", READY_MAX, async || {
-            answer = ask(&mut session, count).await;
-            answer.is_ok()
+        let mut result = Err(SqlError::Cancelled);
+        wait_until("the remaining node", READY_TIMEOUT, async || {
+            result = run_query(&mut session, count).await;
+            result.is_ok()
         })
         .await;
-        let (rows, receipt) = answer.unwrap();
+        let (rows, receipt) = result.unwrap();
         assert_eq!(rows, [[Cell::Integer(300)]]);
         let read = &receipt.reads[0];
         assert_eq!((read.level, read.rung), (level.parse::<Level>().ok(), 1));

@@ -4,23 +4,23 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use super::join::learn;
-use super::record::{KeyState, Live, Record, Value};
-use super::{Clock, Delta, Dot, Dots, Outcome, accept};
+use super::join::add_context;
+use super::record::{KeyState, LiveValues, Record, Value};
+use super::{Clock, Delta, Dot, Dots, JoinOutcome, accept};
 use crate::ids::Author;
 
 /// Live values that are changed in place.
 struct LiveMap(BTreeMap<Dot, Value>);
 
 impl LiveMap {
-    fn of(live: &Live) -> Self {
+    fn from_live(live: &LiveValues) -> Self {
         Self(live.iter().cloned().collect())
     }
 
     /// Removes the values that `delta` replaces, and adds its own unless its dot is known. Returns
     /// whether anything changed.
     fn apply(&mut self, delta: &Delta, is_known: bool) -> bool {
-        let replaced = self.within(&delta.context);
+        let replaced = self.dots_in(&delta.context);
         for dot in &replaced {
             self.0.remove(dot);
         }
@@ -32,7 +32,7 @@ impl LiveMap {
         !replaced.is_empty()
     }
 
-    fn within(&self, context: &Dots) -> Vec<Dot> {
+    fn dots_in(&self, context: &Dots) -> Vec<Dot> {
         if context.closed().next().is_some() {
             let dots = self.0.keys().copied();
             return dots.filter(|dot| context.contains(*dot)).collect();
@@ -45,13 +45,13 @@ impl LiveMap {
         found.map(|(dot, _)| *dot).collect()
     }
 
-    fn finish(self) -> Live {
+    fn finish(self) -> LiveValues {
         self.0.into_iter().collect()
     }
 }
 
 /// Has the same effect on the clock and the record as [`accept`] of each delta in turn.
-pub fn accept_all(clock: &mut Clock, record: &Record, deltas: &[Delta]) -> Outcome {
+pub fn accept_all(clock: &mut Clock, record: &Record, deltas: &[Delta]) -> JoinOutcome {
     match deltas {
         [delta] => accept(clock, record, delta),
         _ => accept_with_author(clock, record, deltas).0,
@@ -64,8 +64,8 @@ pub(super) fn accept_with_author(
     clock: &mut Clock,
     record: &Record,
     deltas: &[Delta],
-) -> (Outcome, Option<Author>) {
-    let (mut live, mut beyond) = (LiveMap::of(&record.live), record.beyond.clone());
+) -> (JoinOutcome, Option<Author>) {
+    let (mut live, mut beyond) = (LiveMap::from_live(&record.live), record.beyond.clone());
     let (mut author, mut clock_grew) = (None, false);
     for delta in deltas {
         let is_known = clock.covers(delta.dot) || beyond.contains(delta.dot);
@@ -74,21 +74,21 @@ pub(super) fn accept_with_author(
         }
         clock_grew |= clock.add(delta.dot);
         beyond.insert(delta.dot);
-        learn(clock, &mut beyond, &delta.context);
+        add_context(clock, &mut beyond, &delta.context);
     }
     let changed = author.is_some() || beyond != record.beyond;
     let record = changed.then(|| Record {
         live: live.finish(),
         beyond,
     });
-    (Outcome { record, clock_grew }, author)
+    (JoinOutcome { record, clock_grew }, author)
 }
 
 impl KeyState {
     /// Has the same effect as [`KeyState::join`] with the state of each delta in turn, provided
     /// that no delta's context holds its own dot.
     pub fn join_deltas(&mut self, deltas: &[Delta]) {
-        let mut live = LiveMap::of(&self.live);
+        let mut live = LiveMap::from_live(&self.live);
         for delta in deltas {
             live.apply(delta, self.context.contains(delta.dot));
             self.context.insert(delta.dot);

@@ -22,7 +22,7 @@ pub struct Clock {
 
 impl Clock {
     /// Creates a clock that contains `dots`.
-    pub const fn of(dots: Dots) -> Self {
+    pub const fn from_dots(dots: Dots) -> Self {
         Self { dots }
     }
 
@@ -50,9 +50,14 @@ impl Clock {
     }
 
     /// Whether all incarnations of `disk` below `start` are closed.
-    pub fn has_closed(&self, disk: u64, start: u32) -> bool {
-        let last = start.checked_sub(1);
-        last.is_none_or(|start| self.dots.is_closed(Actor { disk, start }))
+    pub fn has_closed(&self, disk: u64, incarnation: u32) -> bool {
+        let last = incarnation.checked_sub(1);
+        last.is_none_or(|incarnation| {
+            self.dots.is_closed(Actor {
+                disk,
+                start: incarnation,
+            })
+        })
     }
 
     /// The gapless prefix of each actor, and the closed incarnations.
@@ -67,13 +72,13 @@ impl Clock {
     }
 
     /// Adds all dots of the range's log up to `revision`. Used by `committed`.
-    pub(super) fn with_log(&mut self, revision: Revision) {
+    pub(super) fn add_log_dots(&mut self, revision: Revision) {
         let counters = Intervals::up_to(revision.0);
         self.dots.insert_all(Actor::LOG, &counters);
     }
 
-    /// Undoes [`Clock::with_log`].
-    pub(super) fn without_log(&mut self) {
+    /// Undoes [`Clock::add_log_dots`].
+    pub(super) fn remove_log_dots(&mut self) {
         self.dots.remove_actor(Actor::LOG);
     }
 
@@ -103,8 +108,8 @@ impl Clock {
     ///
     /// Allowed once those incarnations have ended, no node holds a hint from them, and a full repair of all
     /// primaries has completed after that.
-    pub fn close(&mut self, disk: u64, start: u32) -> bool {
-        self.dots.close(disk, start)
+    pub fn close(&mut self, disk: u64, incarnation: u32) -> bool {
+        self.dots.close(disk, incarnation)
     }
 
     /// The incarnations that still have gaps. `status` shows them until they are closed.
@@ -116,9 +121,9 @@ impl Clock {
 
     /// Encodes the clock: version byte, dots.
     pub fn encode(&self) -> Bytes {
-        let mut to = Writer::versioned(VERSION);
-        self.dots.encode(&mut to);
-        to.finish()
+        let mut writer = Writer::versioned(VERSION);
+        self.dots.encode(&mut writer);
+        writer.finish()
     }
 
     /// Decodes the output of [`Clock::encode`].
@@ -127,9 +132,9 @@ impl Clock {
     ///
     /// [`DecodeError`] for any other input.
     pub fn decode(input: &Bytes) -> Result<Self, DecodeError> {
-        let mut from = Reader::versioned(input, "clock", VERSION)?;
-        let dots = Dots::decode(&mut from)?;
-        from.finish()?;
+        let mut reader = Reader::versioned(input, "clock", VERSION)?;
+        let dots = Dots::decode(&mut reader)?;
+        reader.finish()?;
         Ok(Self { dots })
     }
 }

@@ -13,8 +13,10 @@ use bytes::Bytes;
 use super::batch::accept_with_author;
 use super::encoding::{DecodeError, Reader, Writer};
 use super::intervals::Intervals;
-use super::record::{Live, Record, Value};
-use super::{Actor, Clock, Delta, Dot, Dots, KeyState, Outcome, Unsettled, accept, join_key};
+use super::record::{LiveValues, Record, Value};
+use super::{
+    Actor, Clock, Delta, Dot, Dots, JoinOutcome, KeyState, UnsettledKeys, accept, join_key,
+};
 use crate::ids::Author;
 use crate::time::{Revision, Timestamp};
 
@@ -30,7 +32,7 @@ pub const fn log_dot(revision: Revision) -> Dot {
 
 /// A key's live values as the table stores them: a plain version, or one with `causal` metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stored {
+pub struct StoredValue {
     /// The payload of the only live value, or of the latest one.
     pub value: Bytes,
     /// When the last value expires, in microseconds since the Unix epoch. `None` if any value never expires.
@@ -40,7 +42,7 @@ pub struct Stored {
     pub causal: Option<Bytes>,
 }
 
-impl Stored {
+impl StoredValue {
     /// Packs the live values as of `revision`. Returns `None` if there are none: the key is deleted.
     pub fn pack(live: &[(Dot, Value)], revision: Revision) -> Option<Self> {
         let latest = live
@@ -52,10 +54,10 @@ impl Stored {
         let expiries = live.iter().map(|(_, value)| value.expiry);
         let expiry = expiries.collect::<Option<Vec<_>>>();
         let causal = (!plain).then(|| {
-            let mut to = Writer::versioned(STORED_VERSION);
-            to.count(live.len());
+            let mut writer = Writer::versioned(STORED_VERSION);
+            writer.count(live.len());
             for (dot, value) in live {
-                to.dot(*dot);
+                writer.dot(*dot);
                 // The latest payload is already stored in `value`.
                 let payload = if *dot == latest.0 {
                     Bytes::new()
@@ -66,9 +68,9 @@ impl Stored {
                     payload,
                     ..value.clone()
                 };
-                value.encode(&mut to);
+                value.encode(&mut writer);
             }
-            to.finish()
+            writer.finish()
         });
         Some(Self {
             value: latest.1.payload.clone(),
@@ -81,7 +83,7 @@ impl Stored {
     ///
     /// # Errors
     ///
-    /// [`DecodeError`] if `causal` was not written by [`Stored::pack`].
+    /// [`DecodeError`] if `causal` was not written by [`StoredValue::pack`].
     pub fn unpack(&self, revision: Revision) -> Result<Vec<(Dot, Value)>, DecodeError> {
         let Some(causal) = &self.causal else {
             let value = Value {
@@ -92,17 +94,17 @@ impl Stored {
             };
             return Ok(vec![(log_dot(revision), value)]);
         };
-        let mut from = Reader::versioned(causal, "stored values", STORED_VERSION)?;
-        let count = from.count("live value", 1)?;
+        let mut reader = Reader::versioned(causal, "stored values", STORED_VERSION)?;
+        let count = reader.count("live value", 1)?;
         let mut live: Vec<(Dot, Value)> = Vec::with_capacity(count);
         for _ in 0..count {
-            let dot = from.dot()?;
+            let dot = reader.dot()?;
             if live.last().is_some_and(|(last, _)| *last >= dot) {
                 return Err(DecodeError::Order("live values"));
             }
-            live.push((dot, Value::decode(&mut from)?));
+            live.push((dot, Value::decode(&mut reader)?));
         }
-        from.finish()?;
+        reader.finish()?;
         let latest = live
             .iter_mut()
             .max_by_key(|(dot, value)| (value.timestamp, *dot));
@@ -114,28 +116,28 @@ impl Stored {
 
 /// The causal part of a range's committed state.
 #[derive(Clone, Debug, Default)]
-pub struct Committed {
+pub struct CommittedState {
     /// The clock of absorbed writes. The log's own dots follow from the last revision and are added on
     /// demand.
     clock: Clock,
     /// Dots of a key that the clock's base does not cover.
     beyond: BTreeMap<Bytes, Dots>,
-    unsettled: Unsettled<Bytes>,
+    unsettled: UnsettledKeys<Bytes>,
     changed: BTreeSet<Bytes>,
     clock_changed: bool,
 }
 
-impl PartialEq for Committed {
+impl PartialEq for CommittedState {
     fn eq(&self, other: &Self) -> bool {
         self.clock == other.clock && self.beyond == other.beyond
     }
 }
 
 /// The log position of a read or change: the revision of the last entry, including the one being applied.
-type At = Revision;
+type LogPosition = Revision;
 
-impl Committed {
-    /// Restores the state from the stored output of [`Committed::take_changes`].
+impl CommittedState {
+    /// Restores the state from the stored output of [`CommittedState::take_changes`].
     pub fn restore(clock: Clock, beyond: impl IntoIterator<Item = (Bytes, Dots)>) -> Self {
         let mut restored = Self {
             clock,
@@ -154,15 +156,15 @@ impl Committed {
     }
 
     /// The clock as of `at`, including the log's own dots.
-    pub fn clock(&self, at: At) -> Clock {
+    pub fn clock(&self, at: LogPosition) -> Clock {
         let mut clock = self.clock.clone();
-        clock.with_log(at);
+        clock.add_log_dots(at);
         clock
     }
 
     /// The base of that clock. Avoids copying the dots above the base, which can be a thousand intervals
     /// while many keys are being absorbed.
-    pub fn base(&self, at: At) -> Dots {
+    pub fn base(&self, at: LogPosition) -> Dots {
         let mut base = self.clock.base();
         base.insert_all(Actor::LOG, &Intervals::up_to(at.0));
         base
@@ -174,7 +176,7 @@ impl Committed {
     }
 
     /// The state of a key with these live values.
-    pub fn state(&self, at: At, key: &[u8], live: Vec<(Dot, Value)>) -> KeyState {
+    pub fn state(&self, at: LogPosition, key: &[u8], live: Vec<(Dot, Value)>) -> KeyState {
         KeyState {
             live: live.into_iter().collect(),
             context: self.seen(at, key),
@@ -182,7 +184,7 @@ impl Committed {
     }
 
     /// The key's context: all its dots that the log knows, and that a reader has therefore seen.
-    pub fn seen(&self, at: At, key: &[u8]) -> Dots {
+    pub fn seen(&self, at: LogPosition, key: &[u8]) -> Dots {
         let mut seen = self.base(at);
         if let Some(beyond) = self.beyond.get(key) {
             seen.union(beyond);
@@ -202,7 +204,7 @@ impl Committed {
 
     /// Records that a strong write replaced all live values of a key, and everything that its client had seen
     /// in either store. Replaced dots of the log itself need not be recorded.
-    pub fn replaced(&mut self, at: At, key: &Bytes, seen: &Dots) {
+    pub fn record_replaced(&mut self, at: LogPosition, key: &Bytes, seen: &Dots) {
         let mut beyond = self.beyond.get(key).cloned().unwrap_or_default();
         for (actor, counters) in seen.actors() {
             if actor != Actor::LOG && counters.top() > self.clock.base_of(actor) {
@@ -218,27 +220,27 @@ impl Committed {
     /// Applies a tentative write: the strong attempt of a ladder. Returns the live values if they changed.
     pub fn accept(
         &mut self,
-        at: At,
+        at: LogPosition,
         key: &Bytes,
         live: Vec<(Dot, Value)>,
         delta: &Delta,
     ) -> Option<Vec<(Dot, Value)>> {
-        let delta = as_of(delta, at);
-        self.take_in(at, key, live, |clock, record| accept(clock, record, &delta))
+        let delta = cap_delta(delta, at);
+        self.apply_join(at, key, live, |clock, record| accept(clock, record, &delta))
     }
 
-    /// Has the same effect as [`Committed::accept`] of each delta in turn, in O(n log n). If any
+    /// Has the same effect as [`CommittedState::accept`] of each delta in turn, in O(n log n). If any
     /// delta changed the live values, returns them and the author of the last such delta.
     pub fn accept_all(
         &mut self,
-        at: At,
+        at: LogPosition,
         key: &Bytes,
         live: Vec<(Dot, Value)>,
         deltas: &[Delta],
     ) -> Option<(Vec<(Dot, Value)>, Author)> {
-        let deltas: Vec<Delta> = deltas.iter().map(|delta| as_of(delta, at)).collect();
+        let deltas: Vec<Delta> = deltas.iter().map(|delta| cap_delta(delta, at)).collect();
         let mut changed = None;
-        self.take_in(at, key, live, |clock, record| {
+        self.apply_join(at, key, live, |clock, record| {
             let (outcome, author) = accept_with_author(clock, record, &deltas);
             let after = outcome.record.as_ref().zip(author);
             changed = after.map(|(after, author)| (after.live().cloned().collect(), author));
@@ -250,7 +252,7 @@ impl Committed {
     /// Absorbs a key's state from a primary's view. Returns the live values if they changed.
     pub fn join(
         &mut self,
-        at: At,
+        at: LogPosition,
         key: &Bytes,
         live: Vec<(Dot, Value)>,
         view: &KeyState,
@@ -263,16 +265,19 @@ impl Committed {
             };
             (*dot, value)
         });
-        let view = KeyState::of(values, until(view.context(), at));
-        self.take_in(at, key, live, |clock, record| {
+        let view = KeyState::new(values, cap_context(view.context(), at));
+        self.apply_join(at, key, live, |clock, record| {
             join_key(clock, record, &view)
         })
     }
 
     /// Merges the base of a view. The log must have absorbed all keys of that view as they were when the base
     /// was read, or later.
-    pub fn merge(&mut self, at: At, base: &Dots) {
-        if self.clock.merge(&Clock::of(until(base, at).gapless())) {
+    pub fn merge(&mut self, at: LogPosition, base: &Dots) {
+        if self
+            .clock
+            .merge(&Clock::from_dots(cap_context(base, at).gapless()))
+        {
             self.clock_changed = true;
             self.settle(at);
         }
@@ -291,17 +296,17 @@ impl Committed {
 
     fn record(&self, key: &[u8], live: Vec<(Dot, Value)>) -> Record {
         Record {
-            live: live.into_iter().collect::<Live>(),
+            live: live.into_iter().collect::<LiveValues>(),
             beyond: self.beyond.get(key).cloned().unwrap_or_default(),
         }
     }
 
-    fn take_in(
+    fn apply_join(
         &mut self,
-        at: At,
+        at: LogPosition,
         key: &Bytes,
         live: Vec<(Dot, Value)>,
-        join: impl FnOnce(&mut Clock, &Record) -> Outcome,
+        join: impl FnOnce(&mut Clock, &Record) -> JoinOutcome,
     ) -> Option<Vec<(Dot, Value)>> {
         let before = self.record(key, live);
         let outcome = self.with_clock(at, |_, clock| join(clock, &before));
@@ -318,15 +323,19 @@ impl Committed {
         changed
     }
 
-    /// Runs `act` on the clock as of `at`, without copying it.
-    fn with_clock<T>(&mut self, at: At, act: impl FnOnce(&mut Self, &mut Clock) -> T) -> T {
+    /// Runs `operation` on the clock as of `at`, without copying it.
+    fn with_clock<T>(
+        &mut self,
+        at: LogPosition,
+        operation: impl FnOnce(&mut Self, &mut Clock) -> T,
+    ) -> T {
         let mut clock = std::mem::take(&mut self.clock);
-        clock.with_log(at);
-        let done = act(self, &mut clock);
+        clock.add_log_dots(at);
+        let result = operation(self, &mut clock);
         // The log's dots are not stored: they follow from the last revision.
-        clock.without_log();
+        clock.remove_log_dots();
         self.clock = clock;
-        done
+        result
     }
 
     fn put_beyond(&mut self, key: &Bytes, beyond: Dots) {
@@ -335,7 +344,7 @@ impl Committed {
         if *before == beyond {
             return;
         }
-        self.unsettled.note_beyond(key, before, &beyond);
+        self.unsettled.update_beyond(key, before, &beyond);
         self.changed.insert(key.clone());
         if beyond.is_empty() {
             self.beyond.remove(key);
@@ -346,7 +355,7 @@ impl Committed {
 
     /// Drops the dots that the base now covers. Terminates because each pass removes dots from every key that
     /// is due.
-    fn settle(&mut self, at: At) {
+    fn settle(&mut self, at: LogPosition) {
         self.with_clock(at, |committed, clock| {
             loop {
                 let due = committed.unsettled.due(clock, SETTLE_BATCH_KEYS);
@@ -364,27 +373,27 @@ impl Committed {
 }
 
 /// Caps a delta's context and timestamp at the entry at `at`.
-fn as_of(delta: &Delta, at: At) -> Delta {
+fn cap_delta(delta: &Delta, at: LogPosition) -> Delta {
     Delta {
-        context: until(&delta.context, at),
+        context: cap_context(&delta.context, at),
         timestamp: delta.timestamp.min(Timestamp(at.0)),
         ..delta.clone()
     }
 }
 
 /// Removes log dots after `at` from a context: it cannot have seen them.
-fn until(seen: &Dots, at: At) -> Dots {
+fn cap_context(seen: &Dots, at: LogPosition) -> Dots {
     let later = |counters: &Intervals| counters.top() > at.0;
     if !seen.counters(Actor::LOG).is_some_and(later) {
         return seen.clone();
     }
     let mut kept = Dots::new();
-    for (disk, start) in seen.closed() {
-        kept.close(disk, start);
+    for (disk, incarnation) in seen.closed() {
+        kept.close(disk, incarnation);
     }
     for (actor, counters) in seen.actors() {
         if actor == Actor::LOG {
-            kept.insert_all(actor, &counters.common(&Intervals::up_to(at.0)))
+            kept.insert_all(actor, &counters.intersection(&Intervals::up_to(at.0)))
         } else {
             kept.insert_all(actor, counters)
         };

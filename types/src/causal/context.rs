@@ -132,38 +132,39 @@ impl Context {
     ///
     /// [`ContextError`] unless [`Context::seal`] produced the context for this binding.
     pub fn open(&self, binding: &Binding<'_>) -> Result<Dots, ContextError> {
-        let mut from = self.unsealed()?;
-        let mut is_of = |length, expected: &[u8]| {
-            let found = from
+        let mut reader = self.unsealed()?;
+        let mut field_matches = |length, expected: &[u8]| {
+            let found = reader
                 .raw("context", length)
                 .map_err(ContextError::Malformed)?;
             Ok(found == expected)
         };
-        if !is_of(SHORT_HASH_BYTES, &short_hash(binding.cluster))? {
+        if !field_matches(SHORT_HASH_BYTES, &short_hash(binding.cluster))? {
             return Err(ContextError::OtherCluster);
         }
-        if !is_of(SHORT_HASH_BYTES, &short_hash(binding.keyspace))? {
+        if !field_matches(SHORT_HASH_BYTES, &short_hash(binding.keyspace))? {
             return Err(ContextError::OtherKeyspace);
         }
-        if !is_of(KEY_HASH_BYTES, &stable_hash(binding.key).to_be_bytes())? {
+        if !field_matches(KEY_HASH_BYTES, &stable_hash(binding.key).to_be_bytes())? {
             return Err(ContextError::OtherKey);
         }
-        let seen = Dots::decode(&mut from).map_err(ContextError::Malformed)?;
-        decode_source(from).map_err(ContextError::Malformed)?;
+        let seen = Dots::decode(&mut reader).map_err(ContextError::Malformed)?;
+        decode_source(reader).map_err(ContextError::Malformed)?;
         Ok(seen)
     }
 
     /// The source of a context of any keyspace and key of `cluster`. Returns `None` if the context
     /// records none, is corrupt, or belongs to another cluster.
     pub fn source(&self, cluster: &[u8]) -> Option<ContextSource> {
-        let mut from = self.unsealed().ok()?;
-        if from.raw("context", SHORT_HASH_BYTES).ok()? != short_hash(cluster)[..] {
+        let mut reader = self.unsealed().ok()?;
+        if reader.raw("context", SHORT_HASH_BYTES).ok()? != short_hash(cluster)[..] {
             return None;
         }
-        from.raw("context", SHORT_HASH_BYTES + KEY_HASH_BYTES)
+        reader
+            .raw("context", SHORT_HASH_BYTES + KEY_HASH_BYTES)
             .ok()?;
-        Dots::decode(&mut from).ok()?;
-        decode_source(from).ok()?
+        Dots::decode(&mut reader).ok()?;
+        decode_source(reader).ok()?
     }
 
     /// Checks length, version and checksum, and returns the body.
@@ -172,25 +173,25 @@ impl Context {
         if found > CONTEXT_MAX_BYTES {
             return Err(ContextError::TooLong { found });
         }
-        let cut = |_| ContextError::Truncated {
+        let truncated = |_| ContextError::Truncated {
             found,
             expected: found + 1,
         };
-        let mut from = Reader::new(&self.0);
-        match from.byte("context").map_err(cut)? {
+        let mut reader = Reader::new(&self.0);
+        match reader.byte("context").map_err(truncated)? {
             VERSION => {}
             other => return Err(ContextError::Version { found: other }),
         }
-        let length = from.number("context").map_err(cut)?;
-        let rest = from.rest();
+        let length = reader.number("context").map_err(truncated)?;
+        let rest = reader.rest();
         if (rest.len() as u64) < length {
             let missing = usize::try_from(length - rest.len() as u64).unwrap_or(usize::MAX);
             let expected = found.saturating_add(missing);
             return Err(ContextError::Truncated { found, expected });
         }
-        let mut from = Reader::new(&rest);
-        let checksum = from.raw("checksum", CHECKSUM_BYTES).map_err(cut)?;
-        let body = from.rest();
+        let mut reader = Reader::new(&rest);
+        let checksum = reader.raw("checksum", CHECKSUM_BYTES).map_err(truncated)?;
+        let body = reader.rest();
         if rest.len() as u64 > length || crc32fast::hash(&body).to_be_bytes() != *checksum {
             return Err(ContextError::Damaged);
         }
@@ -221,13 +222,13 @@ impl Context {
 }
 
 /// Decodes the bytes that follow the dots.
-fn decode_source(mut from: Reader) -> Result<Option<ContextSource>, DecodeError> {
-    if from.is_at_end() {
+fn decode_source(mut reader: Reader) -> Result<Option<ContextSource>, DecodeError> {
+    if reader.is_at_end() {
         return Ok(None);
     }
-    let range = RangeId(from.number("range")?);
-    let shown = (!from.is_at_end()).then(|| from.dot()).transpose()?;
-    from.finish()?;
+    let range = RangeId(reader.number("range")?);
+    let shown = (!reader.is_at_end()).then(|| reader.dot()).transpose()?;
+    reader.finish()?;
     Ok(Some(ContextSource { range, shown }))
 }
 

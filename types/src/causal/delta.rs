@@ -5,7 +5,7 @@
 use bytes::Bytes;
 
 use super::encoding::{DecodeError, Reader, Writer};
-use super::record::{KeyState, LIVE_USUAL_BYTES, Value};
+use super::record::{KeyState, LIVE_OVERHEAD_BYTES, Value};
 use super::{Dot, Dots};
 use crate::ids::Author;
 use crate::time::Timestamp;
@@ -44,28 +44,28 @@ impl Delta {
     pub fn state(&self) -> KeyState {
         let mut context = self.context.clone();
         context.insert(self.dot);
-        KeyState::of(self.live_value().map(|value| (self.dot, value)), context)
+        KeyState::new(self.live_value().map(|value| (self.dot, value)), context)
     }
 
     /// Encodes the delta: version byte, dot, context. A delete continues with byte 0 and the timestamp (byte
     /// 2 if an author follows). A value continues with byte 1 and the value as a record encodes it.
     pub fn encode(&self) -> Bytes {
         let payload = self.value.as_ref().map_or(0, Bytes::len);
-        let mut to = Writer::with_room(VERSION, 2 * LIVE_USUAL_BYTES + payload);
-        to.dot(self.dot);
-        self.context.encode(&mut to);
+        let mut writer = Writer::with_capacity(VERSION, 2 * LIVE_OVERHEAD_BYTES + payload);
+        writer.dot(self.dot);
+        self.context.encode(&mut writer);
         match self.live_value() {
             Some(value) => {
-                to.byte(1);
-                value.encode(&mut to);
+                writer.byte(1);
+                value.encode(&mut writer);
             }
             None => {
-                to.byte(if self.author.is_known() { 2 } else { 0 });
-                to.number(self.timestamp.0);
-                to.author(self.author);
+                writer.byte(if self.author.is_known() { 2 } else { 0 });
+                writer.number(self.timestamp.0);
+                writer.author(self.author);
             }
         }
-        to.finish()
+        writer.finish()
     }
 
     /// Decodes the output of [`Delta::encode`].
@@ -74,20 +74,20 @@ impl Delta {
     ///
     /// [`DecodeError`] for any other input.
     pub fn decode(input: &Bytes) -> Result<Self, DecodeError> {
-        let mut from = Reader::versioned(input, "delta", VERSION)?;
-        let dot = from.dot()?;
-        let context = Dots::decode(&mut from)?;
-        let delta = match from.byte("delta")? {
+        let mut reader = Reader::versioned(input, "delta", VERSION)?;
+        let dot = reader.dot()?;
+        let context = Dots::decode(&mut reader)?;
+        let delta = match reader.byte("delta")? {
             kind @ (0 | 2) => Self {
                 dot,
                 context,
                 value: None,
-                timestamp: Timestamp(from.number("timestamp")?),
+                timestamp: Timestamp(reader.number("timestamp")?),
                 expiry: None,
-                author: from.author(kind == 2)?,
+                author: reader.author(kind == 2)?,
             },
             1 => {
-                let value = Value::decode(&mut from)?;
+                let value = Value::decode(&mut reader)?;
                 Self {
                     dot,
                     context,
@@ -99,7 +99,7 @@ impl Delta {
             }
             _ => return Err(DecodeError::Number("kind of delta")),
         };
-        from.finish()?;
+        reader.finish()?;
         Ok(delta)
     }
 }

@@ -137,24 +137,24 @@ impl Dots {
     }
 
     /// Closes the incarnations of `disk` below `start` and returns whether the set changed.
-    pub(super) fn close(&mut self, disk: u64, start: u32) -> bool {
-        if start <= self.closed_below(disk) {
+    pub(super) fn close(&mut self, disk: u64, incarnation: u32) -> bool {
+        if incarnation <= self.closed_below(disk) {
             return false;
         }
         match self.closed.binary_search_by_key(&disk, |(disk, _)| *disk) {
-            Ok(at) => self.closed[at].1 = start,
-            Err(at) => self.closed.insert(at, (disk, start)),
+            Ok(at) => self.closed[at].1 = incarnation,
+            Err(at) => self.closed.insert(at, (disk, incarnation)),
         }
         self.actors
-            .retain(|(actor, _)| actor.disk != disk || actor.start >= start);
+            .retain(|(actor, _)| actor.disk != disk || actor.start >= incarnation);
         true
     }
 
     /// Adds all dots of `other` and returns whether any is new.
     pub fn union(&mut self, other: &Self) -> bool {
         let mut grew = false;
-        for (disk, start) in other.closed() {
-            grew |= self.close(disk, start);
+        for (disk, incarnation) in other.closed() {
+            grew |= self.close(disk, incarnation);
         }
         for (actor, counters) in other.actors() {
             grew |= self.insert_all(actor, counters);
@@ -178,10 +178,10 @@ impl Dots {
     }
 
     /// Whether this set is a subset of `other`.
-    pub fn is_within(&self, other: &Self) -> bool {
+    pub fn is_subset(&self, other: &Self) -> bool {
         let closed = self
             .closed()
-            .all(|(disk, start)| start <= other.closed_below(disk));
+            .all(|(disk, incarnation)| incarnation <= other.closed_below(disk));
         closed && self.without(other).is_empty()
     }
 
@@ -197,7 +197,7 @@ impl Dots {
 
     /// The dots of `actor`. Closed incarnations are omitted, as in [`Dots::without`].
     #[must_use]
-    pub fn of_actor(&self, actor: Actor) -> Self {
+    pub fn for_actor(&self, actor: Actor) -> Self {
         let own = self.actors.iter().filter(|(one, _)| *one == actor);
         Self {
             actors: own.cloned().collect(),
@@ -207,8 +207,8 @@ impl Dots {
 
     /// The total number of intervals.
     pub fn intervals(&self) -> usize {
-        let of_one = |(_, counters): &(Actor, Intervals)| counters.ranges().count();
-        self.actors.iter().map(of_one).sum()
+        let interval_count = |(_, counters): &(Actor, Intervals)| counters.ranges().count();
+        self.actors.iter().map(interval_count).sum()
     }
 
     /// The set with all gaps below each actor's highest counter filled: one interval per actor.
@@ -225,19 +225,19 @@ impl Dots {
 
     /// The intersection of both sets.
     #[must_use]
-    pub fn common(&self, other: &Self) -> Self {
+    pub fn intersection(&self, other: &Self) -> Self {
         let mut both = Self::new();
-        for (disk, start) in self.closed() {
-            match start.min(other.closed_below(disk)) {
+        for (disk, incarnation) in self.closed() {
+            match incarnation.min(other.closed_below(disk)) {
                 0 => {}
-                start => both.closed.push((disk, start)),
+                incarnation => both.closed.push((disk, incarnation)),
             }
         }
         for (actor, mine) in self.actors() {
             if other.is_closed(actor) {
                 both.insert_all(actor, mine);
             } else if let Some(theirs) = other.counters(actor) {
-                both.insert_all(actor, &mine.common(theirs));
+                both.insert_all(actor, &mine.intersection(theirs));
             }
         }
         for (actor, theirs) in other.actors() {
@@ -265,9 +265,9 @@ impl Dots {
     /// [`Intervals::settle`]).
     pub(super) fn settle(&mut self, clock: &Clock) -> bool {
         let closed_before = self.closed.len();
-        let closed_there = |disk| clock.dots().closed_below(disk);
+        let clock_closed_below = |disk| clock.dots().closed_below(disk);
         self.closed
-            .retain(|(disk, start)| closed_there(*disk) < *start);
+            .retain(|(disk, incarnation)| clock_closed_below(*disk) < *incarnation);
         let mut changed = self.closed.len() != closed_before;
         self.actors.retain_mut(|(actor, counters)| {
             changed |= counters.settle(clock.base_of(*actor));
@@ -278,21 +278,21 @@ impl Dots {
 
     /// Writes the number of disks. Per disk: its identity, its lowest open incarnation, and the number of
     /// actors. Per actor: the distance from the lowest incarnation that could come next, and the counters.
-    pub(super) fn encode(&self, to: &mut Writer) {
+    pub(super) fn encode(&self, writer: &mut Writer) {
         let disks = self.disks();
-        to.count(disks.len());
+        writer.count(disks.len());
         for disk in disks {
-            let from = self.actors.partition_point(|(actor, _)| actor.disk < disk);
+            let first = self.actors.partition_point(|(actor, _)| actor.disk < disk);
             let until = self.actors.partition_point(|(actor, _)| actor.disk <= disk);
-            let mut start_min = self.closed_below(disk);
-            to.number(disk);
-            to.number(u64::from(start_min));
-            to.count(until - from);
-            for (actor, counters) in &self.actors[from..until] {
-                to.number(u64::from(actor.start - start_min));
-                counters.encode(to);
+            let mut incarnation_min = self.closed_below(disk);
+            writer.number(disk);
+            writer.number(u64::from(incarnation_min));
+            writer.count(until - first);
+            for (actor, counters) in &self.actors[first..until] {
+                writer.number(u64::from(actor.start - incarnation_min));
+                counters.encode(writer);
                 // Saturating is safe: no actor can follow the highest possible incarnation.
-                start_min = actor.start.saturating_add(1);
+                incarnation_min = actor.start.saturating_add(1);
             }
         }
     }
@@ -307,9 +307,9 @@ impl Dots {
 
     /// Encodes the set on its own: version byte, dots.
     pub fn to_bytes(&self) -> Bytes {
-        let mut to = Writer::versioned(VERSION);
-        self.encode(&mut to);
-        to.finish()
+        let mut writer = Writer::versioned(VERSION);
+        self.encode(&mut writer);
+        writer.finish()
     }
 
     /// Decodes the output of [`Dots::to_bytes`].
@@ -318,47 +318,53 @@ impl Dots {
     ///
     /// [`DecodeError`] for any other input.
     pub fn from_bytes(input: &Bytes) -> Result<Self, DecodeError> {
-        let mut from = Reader::versioned(input, "set of dots", VERSION)?;
-        let dots = Self::decode(&mut from)?;
-        from.finish()?;
+        let mut reader = Reader::versioned(input, "set of dots", VERSION)?;
+        let dots = Self::decode(&mut reader)?;
+        reader.finish()?;
         Ok(dots)
     }
 
-    pub(super) fn decode(from: &mut Reader) -> Result<Self, DecodeError> {
+    pub(super) fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let mut dots = Self::new();
         let mut disk_min = 0;
-        for index in 0..from.count("disk", DISK_MIN_BYTES)? {
-            let disk = from.number("disk")?;
+        for index in 0..reader.count("disk", DISK_MIN_BYTES)? {
+            let disk = reader.number("disk")?;
             if index > 0 && disk <= disk_min {
                 return Err(DecodeError::Order("disks"));
             }
             disk_min = disk;
-            dots.decode_disk(disk, from)?;
+            dots.decode_disk(disk, reader)?;
         }
         Ok(dots)
     }
 
-    fn decode_disk(&mut self, disk: u64, from: &mut Reader) -> Result<(), DecodeError> {
-        let closed_below = from.number_u32("incarnation")?;
+    fn decode_disk(&mut self, disk: u64, reader: &mut Reader) -> Result<(), DecodeError> {
+        let closed_below = reader.number_u32("incarnation")?;
         if closed_below > 0 {
             self.closed.push((disk, closed_below));
         }
-        let count = from.count("actor", ACTOR_MIN_BYTES)?;
+        let count = reader.count("actor", ACTOR_MIN_BYTES)?;
         if closed_below == 0 && count == 0 {
             return Err(DecodeError::Number("disk"));
         }
-        let mut start_min = Some(closed_below);
+        let mut incarnation_min = Some(closed_below);
         for _ in 0..count {
-            let distance = from.number_u32("incarnation")?;
-            let start = start_min
+            let distance = reader.number_u32("incarnation")?;
+            let incarnation = incarnation_min
                 .and_then(|lowest| lowest.checked_add(distance))
                 .ok_or(DecodeError::Number("incarnation"))?;
-            let counters = Intervals::decode(from)?;
+            let counters = Intervals::decode(reader)?;
             if counters.is_empty() {
                 return Err(DecodeError::Number("counter"));
             }
-            self.actors.push((Actor { disk, start }, counters));
-            start_min = start.checked_add(1);
+            self.actors.push((
+                Actor {
+                    disk,
+                    start: incarnation,
+                },
+                counters,
+            ));
+            incarnation_min = incarnation.checked_add(1);
         }
         Ok(())
     }
@@ -368,11 +374,11 @@ impl Dots {
 impl fmt::Display for Dots {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (at, (actor, counters)) in self.actors().enumerate() {
-            let between = if at > 0 { " " } else { "" };
-            write!(f, "{between}{actor}:")?;
+            let separator = if at > 0 { " " } else { "" };
+            write!(f, "{separator}{actor}:")?;
             for (at, (first, last)) in counters.ranges().enumerate() {
-                let between = if at > 0 { "," } else { "" };
-                write!(f, "{between}{first}")?;
+                let separator = if at > 0 { "," } else { "" };
+                write!(f, "{separator}{first}")?;
                 if last > first {
                     write!(f, "-{last}")?;
                 }

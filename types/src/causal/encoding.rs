@@ -46,11 +46,11 @@ pub(super) struct Writer {
 
 impl Writer {
     pub(super) fn versioned(version: u8) -> Self {
-        Self::with_room(version, 0)
+        Self::with_capacity(version, 0)
     }
 
     /// Like `versioned`, and reserves capacity for `bytes` more bytes.
-    pub(super) fn with_room(version: u8, bytes: usize) -> Self {
+    pub(super) fn with_capacity(version: u8, bytes: usize) -> Self {
         let mut out = Vec::with_capacity(1 + bytes);
         out.push(version);
         Self { out }
@@ -209,9 +209,9 @@ impl Reader {
         Ok(Dot::new(Actor { disk, start }, counter))
     }
 
-    /// Reads an author if `is_there`, which an earlier field determines.
-    pub(super) fn author(&mut self, is_there: bool) -> Result<Author, DecodeError> {
-        if !is_there {
+    /// Reads an author if `is_present`, which an earlier field determines.
+    pub(super) fn author(&mut self, is_present: bool) -> Result<Author, DecodeError> {
+        if !is_present {
             return Ok(Author::NONE);
         }
         match self.number_u32("author")? {

@@ -16,7 +16,7 @@ use crate::time::Timestamp;
 
 /// A live value as readers see it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shown {
+pub struct VisibleValue {
     /// The dot of the write.
     pub dot: Dot,
     /// The bytes that were written.
@@ -33,14 +33,14 @@ pub enum Reading {
     /// No value is visible.
     Absent,
     /// Concurrent values, sorted by dot; one if there is no conflict.
-    Siblings(Vec<Shown>),
+    Siblings(Vec<VisibleValue>),
     /// The latest of the concurrent values, and the others. The others stay live until a write that has seen
     /// them replaces them.
     Latest {
         /// The value that wins.
-        shown: Shown,
+        shown: VisibleValue,
         /// The values that lost, sorted by dot.
-        others: Vec<Shown>,
+        others: Vec<VisibleValue>,
     },
     /// A counter's sum.
     Counter(i64),
@@ -68,9 +68,9 @@ impl Reading {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Field {
     /// Multi-value register: concurrent values are siblings, sorted by dot.
-    pub registers: Vec<Shown>,
+    pub registers: Vec<VisibleValue>,
     /// Last-write-wins register: the latest value first, then the others sorted by dot.
-    pub latest: Vec<Shown>,
+    pub latest: Vec<VisibleValue>,
     /// The sum, if the field holds a counter.
     pub counter: Option<i64>,
     /// The elements, if the field holds a set.
@@ -103,7 +103,7 @@ impl KeyReading {
     /// # Errors
     ///
     /// [`EvaluateError`], for typed keys only.
-    pub fn of(
+    pub fn from_state(
         state: &KeyState,
         policy: ConflictPolicy,
         now: Timestamp,
@@ -157,9 +157,11 @@ pub fn evaluate(
         return Ok(Reading::Absent);
     }
     match policy {
-        ConflictPolicy::Siblings => Ok(Reading::Siblings(visible.into_iter().map(show).collect())),
+        ConflictPolicy::Siblings => Ok(Reading::Siblings(
+            visible.into_iter().map(to_visible).collect(),
+        )),
         ConflictPolicy::LastWriteWins => {
-            let mut values = latest_first(visible.into_iter().map(show).collect());
+            let mut values = latest_first(visible.into_iter().map(to_visible).collect());
             let shown = values.remove(0);
             Ok(Reading::Latest {
                 shown,
@@ -167,7 +169,7 @@ pub fn evaluate(
             })
         }
         ConflictPolicy::Counter | ConflictPolicy::Set | ConflictPolicy::Map => {
-            let mut sum = Gathered::default();
+            let mut sum = Accumulator::default();
             for (dot, value) in visible {
                 sum.add_payload(policy, *dot, value)?;
             }
@@ -176,12 +178,12 @@ pub fn evaluate(
     }
 }
 
-fn show((dot, value): &(Dot, Value)) -> Shown {
-    show_as(*dot, value, &value.payload)
+fn to_visible((dot, value): &(Dot, Value)) -> VisibleValue {
+    to_visible_with(*dot, value, &value.payload)
 }
 
-fn show_as(dot: Dot, value: &Value, bytes: &Bytes) -> Shown {
-    Shown {
+fn to_visible_with(dot: Dot, value: &Value, bytes: &Bytes) -> VisibleValue {
+    VisibleValue {
         dot,
         value: bytes.clone(),
         timestamp: value.timestamp,
@@ -191,7 +193,7 @@ fn show_as(dot: Dot, value: &Value, bytes: &Bytes) -> Shown {
 
 /// Moves the value with the highest timestamp to the front. The higher dot breaks ties, so that all replicas
 /// choose the same value.
-fn latest_first(mut values: Vec<Shown>) -> Vec<Shown> {
+fn latest_first(mut values: Vec<VisibleValue>) -> Vec<VisibleValue> {
     let latest = (0..values.len()).max_by_key(|at| (values[*at].timestamp, values[*at].dot));
     if let Some(at) = latest {
         let shown = values.remove(at);
@@ -203,15 +205,15 @@ fn latest_first(mut values: Vec<Shown>) -> Vec<Shown> {
 /// Accumulates the parts of a typed key or of a field. Sums use 128 bits, so the order of addition does not
 /// matter.
 #[derive(Default)]
-struct Gathered {
-    registers: Vec<Shown>,
-    latest: Vec<Shown>,
+struct Accumulator {
+    registers: Vec<VisibleValue>,
+    latest: Vec<VisibleValue>,
     sum: Option<i128>,
     set: BTreeSet<Bytes>,
-    fields: BTreeMap<Bytes, Gathered>,
+    fields: BTreeMap<Bytes, Accumulator>,
 }
 
-impl Gathered {
+impl Accumulator {
     fn add_payload(
         &mut self,
         policy: ConflictPolicy,
@@ -241,8 +243,8 @@ impl Gathered {
             Part::Element(element) => {
                 self.set.insert(element);
             }
-            Part::Register(bytes) => self.registers.push(show_as(dot, value, &bytes)),
-            Part::Latest(bytes) => self.latest.push(show_as(dot, value, &bytes)),
+            Part::Register(bytes) => self.registers.push(to_visible_with(dot, value, &bytes)),
+            Part::Latest(bytes) => self.latest.push(to_visible_with(dot, value, &bytes)),
             Part::Field(name, inner) => {
                 self.fields.entry(name).or_default().add(dot, value, *inner);
             }
@@ -267,8 +269,8 @@ impl Gathered {
     fn field(self) -> Result<Field, EvaluateError> {
         let counter = self.counter()?;
         let mut map = BTreeMap::new();
-        for (name, gathered) in self.fields {
-            map.insert(name, gathered.field()?);
+        for (name, accumulator) in self.fields {
+            map.insert(name, accumulator.field()?);
         }
         Ok(Field {
             registers: self.registers,

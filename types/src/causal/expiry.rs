@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::part::Part;
-use super::record::{KeyState, Live, Record, Value};
+use super::record::{KeyState, LiveValues, Record, Value};
 use super::{Clock, Dot};
 use crate::options::ConflictPolicy;
 use crate::time::Timestamp;
@@ -66,7 +66,11 @@ pub(super) fn windows(amounts: &[&Value]) -> Vec<Window> {
 /// The timestamp is `now` unless that would regroup the amounts. It stays before every expiry in
 /// the window, because the amount that this one folds may be what keeps the others alive, and
 /// after the end of the previous window, which a coordinator with a slow clock still sees.
-pub(super) fn inherited(amounts: &[&Value], open: &[Window], now: Timestamp) -> Option<Lifetime> {
+pub(super) fn inherited_lifetime(
+    amounts: &[&Value],
+    open: &[Window],
+    now: Timestamp,
+) -> Option<Lifetime> {
     let (current, earlier) = open.split_last()?;
     let expiries = current.members.iter().filter_map(|at| amounts[*at].expiry);
     let latest = expiries.min().map(|at| Timestamp(at.0.saturating_sub(1)));
@@ -105,7 +109,7 @@ pub fn effective_expiries<'a>(
     expiries
 }
 
-fn unexpired(live: &Live, now: Timestamp) -> impl Iterator<Item = &(Dot, Value)> {
+fn unexpired(live: &LiveValues, now: Timestamp) -> impl Iterator<Item = &(Dot, Value)> {
     let values = live.iter().zip(effective_expiries(live.iter()));
     values.filter_map(move |(value, expiry)| expiry.is_none_or(|at| now < at).then_some(value))
 }

@@ -129,9 +129,9 @@ impl Intervals {
             }
             return grew;
         }
-        let joined = self.joined(other);
-        let grew = joined != *self;
-        *self = joined;
+        let merged = self.merged(other);
+        let grew = merged != *self;
+        *self = merged;
         grew
     }
 
@@ -168,7 +168,7 @@ impl Intervals {
         true
     }
 
-    fn joined(&self, other: &Self) -> Self {
+    fn merged(&self, other: &Self) -> Self {
         let mut builder = Builder::default();
         let (mut left, mut right) = (self.ranges().peekable(), other.ranges().peekable());
         loop {
@@ -213,7 +213,7 @@ impl Intervals {
 
     /// The intersection. Linear in the intervals of both.
     #[must_use]
-    pub fn common(&self, other: &Self) -> Self {
+    pub fn intersection(&self, other: &Self) -> Self {
         let mut builder = Builder::default();
         let (mut left, mut right) = (self.ranges().peekable(), other.ranges().peekable());
         while let (Some(mine), Some(theirs)) = (left.peek().copied(), right.peek().copied()) {
@@ -276,25 +276,25 @@ impl Intervals {
 
     /// Writes `gapless` and the number of islands. Per island: its distance from the previous interval minus
     /// 2, and its length minus 1 (their minimum values).
-    pub(super) fn encode(&self, to: &mut Writer) {
-        to.number(self.gapless);
-        to.count(self.islands.len());
+    pub(super) fn encode(&self, writer: &mut Writer) {
+        writer.number(self.gapless);
+        writer.count(self.islands.len());
         let mut below = self.gapless;
         for (first, last) in &self.islands {
-            to.number(first - below - 2);
-            to.number(last - first);
+            writer.number(first - below - 2);
+            writer.number(last - first);
             below = *last;
         }
     }
 
-    pub(super) fn decode(from: &mut Reader) -> Result<Self, DecodeError> {
+    pub(super) fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         const WHAT: &str = "counter";
-        let gapless = from.number(WHAT)?;
-        let count = from.count("interval", 2)?;
+        let gapless = reader.number(WHAT)?;
+        let count = reader.count("interval", 2)?;
         let mut islands = Vec::with_capacity(count);
         let mut below = gapless;
         for _ in 0..count {
-            let (distance, length) = (from.number(WHAT)?, from.number(WHAT)?);
+            let (distance, length) = (reader.number(WHAT)?, reader.number(WHAT)?);
             let first = below
                 .checked_add(2)
                 .and_then(|lowest| lowest.checked_add(distance))

@@ -2,25 +2,25 @@
 //!
 //! Joins never fail and enforce no limits; limits apply only to new client writes (see `write`). Each
 //! function updates the clock in place and returns the new record. The caller must store both atomically and
-//! notify [`super::Unsettled`]. Not here: how repair compares two replicas, and which keys it sends.
+//! notify [`super::UnsettledKeys`]. Not here: how repair compares two replicas, and which keys it sends.
 
-use super::record::{KeyState, Live, Record};
+use super::record::{KeyState, LiveValues, Record};
 use super::{Actor, Clock, Delta, Dots};
 use crate::time::Timestamp;
 
 /// The changes that a join made.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "the record must be stored atomically with the clock"]
-pub struct Outcome {
+pub struct JoinOutcome {
     /// The new record, if it changed. The caller stores it, or removes it if `is_gone` is true.
     pub record: Option<Record>,
     /// Whether the clock gained a dot.
     pub clock_grew: bool,
 }
 
-impl Outcome {
+impl JoinOutcome {
     /// Whether there is anything to store. False for a duplicate of a known write.
-    pub const fn is_news(&self) -> bool {
+    pub const fn has_changes(&self) -> bool {
         self.record.is_some() || self.clock_grew
     }
 }
@@ -28,9 +28,9 @@ impl Outcome {
 /// Applies a write: a delta, a hint, or a duplicate of either, in any order.
 ///
 /// Adds the value unless its dot is already known. The dots in the delta's context become known and dead.
-pub fn accept(clock: &mut Clock, record: &Record, delta: &Delta) -> Outcome {
+pub fn accept(clock: &mut Clock, record: &Record, delta: &Delta) -> JoinOutcome {
     let known = record.knows(clock, delta.dot);
-    let mut live: Live = record
+    let mut live: LiveValues = record
         .live()
         .filter(|(dot, _)| !delta.context.contains(*dot))
         .cloned()
@@ -58,13 +58,13 @@ pub fn accept(clock: &mut Clock, record: &Record, delta: &Delta) -> Outcome {
 ///
 /// A dot that either side knows but does not have live is dead. The clock gains only the dots of new values,
 /// excluding those of the log.
-pub fn join_key(clock: &mut Clock, record: &Record, peer: &KeyState) -> Outcome {
+pub fn join_key(clock: &mut Clock, record: &Record, peer: &KeyState) -> JoinOutcome {
     let kept = record
         .live()
         .filter(|(dot, _)| peer.live.contains(*dot) || !peer.context.contains(*dot));
     let fresh = peer.live().filter(|(dot, _)| !record.knows(clock, *dot));
     let fresh: Vec<_> = fresh.cloned().collect();
-    let mut live: Live = kept.cloned().collect();
+    let mut live: LiveValues = kept.cloned().collect();
     let live_changed = live.iter().len() != record.live().len() || !fresh.is_empty();
     let mut clock_grew = false;
     for (dot, value) in fresh {
@@ -103,7 +103,7 @@ pub fn join_key(clock: &mut Clock, record: &Record, peer: &KeyState) -> Outcome 
 /// `peer` is the peer's clock from the same moment as its keys, or earlier (see [`Clock::merge`]). Keys with
 /// equal records may be skipped if everything was read at one moment; a repair that compares Merkle trees
 /// over time must end with [`Clock::merge_base`] instead. Returns whether the clock grew, in which case the
-/// caller settles the records that [`super::Unsettled`] reports.
+/// caller settles the records that [`super::UnsettledKeys`] reports.
 pub fn join_range<K>(
     clock: &mut Clock,
     peer: &Clock,
@@ -139,7 +139,7 @@ pub fn settle(clock: &Clock, record: &Record) -> Option<Record> {
 /// `deadline` is the node's time minus `CLOCK_OFFSET_MAX`, and the node's clock must be known to be within
 /// bounds. Reads hide expired values earlier, independently of this function.
 pub fn expire(clock: &Clock, record: &Record, deadline: Timestamp) -> Option<Record> {
-    let left: Live = record
+    let left: LiveValues = record
         .live()
         .filter(|(_, value)| value.is_visible(deadline))
         .cloned()
@@ -148,7 +148,7 @@ pub fn expire(clock: &Clock, record: &Record, deadline: Timestamp) -> Option<Rec
 }
 
 /// The record with only the values in `left`; `None` if that removes nothing.
-pub(super) fn keep_only(clock: &Clock, record: &Record, left: Live) -> Option<Record> {
+pub(super) fn keep_only(clock: &Clock, record: &Record, left: LiveValues) -> Option<Record> {
     if left.iter().len() == record.live().len() {
         return None;
     }
@@ -161,27 +161,27 @@ pub(super) fn keep_only(clock: &Clock, record: &Record, left: Live) -> Option<Re
 fn finish(
     clock: &Clock,
     before: &Record,
-    live: Live,
+    live: LiveValues,
     live_changed: bool,
     mut beyond: Dots,
     context: &Dots,
     clock_grew: bool,
-) -> Outcome {
-    learn(clock, &mut beyond, context);
+) -> JoinOutcome {
+    add_context(clock, &mut beyond, context);
     let changed = live_changed || beyond != before.beyond;
-    Outcome {
+    JoinOutcome {
         record: changed.then_some(Record { live, beyond }),
         clock_grew,
     }
 }
 
 /// Adds a context to `beyond`, and settles it.
-pub(super) fn learn(clock: &Clock, beyond: &mut Dots, context: &Dots) {
+pub(super) fn add_context(clock: &Clock, beyond: &mut Dots, context: &Dots) {
     // When an incarnation was closed, all primaries at that time knew all its dots. A replica that is being
     // filled knows few of them, and must not treat a replaced write as new.
-    for (disk, start) in context.closed() {
-        if !clock.has_closed(disk, start) {
-            beyond.close(disk, start);
+    for (disk, incarnation) in context.closed() {
+        if !clock.has_closed(disk, incarnation) {
+            beyond.close(disk, incarnation);
         }
     }
     for (actor, counters) in context.actors() {

@@ -42,7 +42,7 @@ pub fn seed(clock: &Clock, committed: &KeyState) -> Record {
 /// peer's clock. Settling counts as a change, because an earlier base may not cover the dots that it dropped
 /// from the row.
 pub fn is_absorbed(row: &Record, base: &Dots, committed: &KeyState) -> bool {
-    let covers = |dots: &Dots| dots.is_within(&committed.context);
+    let covers = |dots: &Dots| dots.is_subset(&committed.context);
     // The log may know the replacing dot from a merged base, yet still have the replaced value live.
     let is_dead = |dot| (base.contains(dot) || row.beyond.contains(dot)) && !row.live.contains(dot);
     covers(base)

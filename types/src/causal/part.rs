@@ -32,28 +32,28 @@ pub struct Origin {
 
 impl Origin {
     /// Splits a payload into its origin, if it has one, and the encoded part.
-    pub fn of(payload: &Bytes) -> (Option<Origin>, Bytes) {
-        let mut from = Reader::new(payload);
+    pub fn split_payload(payload: &Bytes) -> (Option<Origin>, Bytes) {
+        let mut reader = Reader::new(payload);
         let mut read = || {
-            from.byte("part").ok().filter(|kind| *kind == LINKED)?;
-            let keyspace = from.number("origin").ok()?;
-            let dot = from.dot().ok()?;
+            reader.byte("part").ok().filter(|kind| *kind == LINKED)?;
+            let keyspace = reader.number("origin").ok()?;
+            let dot = reader.dot().ok()?;
             Some(Origin { keyspace, dot })
         };
         match read() {
-            Some(origin) => (Some(origin), from.rest()),
+            Some(origin) => (Some(origin), reader.rest()),
             None => (None, payload.clone()),
         }
     }
 
     /// Prefixes an encoded part with this origin: byte 6, keyspace, dot, part.
-    pub fn mark(self, part: &[u8]) -> Bytes {
-        let mut to = Writer::default();
-        to.byte(LINKED);
-        to.number(self.keyspace);
-        to.dot(self.dot);
-        to.raw(part);
-        to.finish()
+    pub fn prefix(self, part: &[u8]) -> Bytes {
+        let mut writer = Writer::default();
+        writer.byte(LINKED);
+        writer.number(self.keyspace);
+        writer.dot(self.dot);
+        writer.raw(part);
+        writer.finish()
     }
 }
 
@@ -105,31 +105,31 @@ impl Part {
     /// Encodes the part. Each enclosing field is byte 5 and the length-prefixed name. The leaf is byte 1 and
     /// a signed number, or a byte from 2 to 4 followed by the remaining bytes.
     pub fn encode(&self) -> Bytes {
-        let mut to = Writer::default();
-        self.write(&mut to);
-        to.finish()
+        let mut writer = Writer::default();
+        self.write(&mut writer);
+        writer.finish()
     }
 
-    fn write(&self, to: &mut Writer) {
+    fn write(&self, writer: &mut Writer) {
         match self {
             Self::Amount(amount) => {
-                to.byte(AMOUNT);
-                to.signed(*amount);
+                writer.byte(AMOUNT);
+                writer.signed(*amount);
             }
-            Self::Element(bytes) => Self::write_bytes(to, ELEMENT, bytes),
-            Self::Register(bytes) => Self::write_bytes(to, REGISTER, bytes),
-            Self::Latest(bytes) => Self::write_bytes(to, LATEST, bytes),
+            Self::Element(bytes) => Self::write_bytes(writer, ELEMENT, bytes),
+            Self::Register(bytes) => Self::write_bytes(writer, REGISTER, bytes),
+            Self::Latest(bytes) => Self::write_bytes(writer, LATEST, bytes),
             Self::Field(name, inner) => {
-                to.byte(FIELD);
-                to.bytes(name);
-                inner.write(to);
+                writer.byte(FIELD);
+                writer.bytes(name);
+                inner.write(writer);
             }
         }
     }
 
-    fn write_bytes(to: &mut Writer, kind: u8, bytes: &[u8]) {
-        to.byte(kind);
-        to.raw(bytes);
+    fn write_bytes(writer: &mut Writer, kind: u8, bytes: &[u8]) {
+        writer.byte(kind);
+        writer.raw(bytes);
     }
 
     /// Decodes the output of [`Part::encode`], with or without an [`Origin`] prefix.
@@ -138,23 +138,23 @@ impl Part {
     ///
     /// [`PartError`] for any other input.
     pub fn decode(input: &Bytes) -> Result<Self, PartError> {
-        Self::read(Reader::new(&Origin::of(input).1), 0)
+        Self::read(Reader::new(&Origin::split_payload(input).1), 0)
     }
 
-    fn read(mut from: Reader, depth: usize) -> Result<Self, PartError> {
-        match from.byte("part").map_err(PartError::Malformed)? {
+    fn read(mut reader: Reader, depth: usize) -> Result<Self, PartError> {
+        match reader.byte("part").map_err(PartError::Malformed)? {
             AMOUNT => {
-                let amount = from.signed("amount").map_err(PartError::Malformed)?;
-                from.finish().map_err(PartError::Malformed)?;
+                let amount = reader.signed("amount").map_err(PartError::Malformed)?;
+                reader.finish().map_err(PartError::Malformed)?;
                 Ok(Self::Amount(amount))
             }
-            ELEMENT => Ok(Self::Element(from.rest())),
-            REGISTER => Ok(Self::Register(from.rest())),
-            LATEST => Ok(Self::Latest(from.rest())),
+            ELEMENT => Ok(Self::Element(reader.rest())),
+            REGISTER => Ok(Self::Register(reader.rest())),
+            LATEST => Ok(Self::Latest(reader.rest())),
             FIELD if depth == MAP_DEPTH_MAX => Err(PartError::Depth),
             FIELD => {
-                let name = from.bytes("field").map_err(PartError::Malformed)?;
-                let inner = Self::read(from, depth + 1)?;
+                let name = reader.bytes("field").map_err(PartError::Malformed)?;
+                let inner = Self::read(reader, depth + 1)?;
                 Ok(Self::Field(name, Box::new(inner)))
             }
             _ => Err(PartError::Malformed(DecodeError::Number("kind of part"))),

@@ -23,7 +23,7 @@ pub(super) struct LivePart<'a> {
 pub(super) struct PartIndex<'a>(Vec<LivePart<'a>>);
 
 impl<'a> PartIndex<'a> {
-    pub(super) fn of(view: &'a KeyState) -> Self {
+    pub(super) fn from_state(view: &'a KeyState) -> Self {
         let parts = view.live().filter_map(|(dot, value)| {
             let (path, leaf) = Part::decode(&value.payload).ok()?.into_leaf();
             Some(LivePart {

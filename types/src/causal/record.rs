@@ -19,7 +19,7 @@ const HAS_AUTHOR: u8 = 2;
 /// Minimum encoded size of a live value with its dot. Bounds the count that the decoder accepts.
 const LIVE_MIN_BYTES: usize = 6;
 /// Usual upper bound on the encoded size of a live value, excluding its payload.
-pub(super) const LIVE_USUAL_BYTES: usize = 48;
+pub(super) const LIVE_OVERHEAD_BYTES: usize = 48;
 
 /// The value of a live dot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -41,32 +41,32 @@ impl Value {
     }
 
     /// Writes the timestamp, a flags byte, expiry and author if flagged, and the length-prefixed payload.
-    pub(super) fn encode(&self, to: &mut Writer) {
-        to.number(self.timestamp.0);
+    pub(super) fn encode(&self, writer: &mut Writer) {
+        writer.number(self.timestamp.0);
         let has_expiry = if self.expiry.is_some() { HAS_EXPIRY } else { 0 };
         let has_author = if self.author.is_known() {
             HAS_AUTHOR
         } else {
             0
         };
-        to.byte(has_expiry | has_author);
+        writer.byte(has_expiry | has_author);
         if let Some(expiry) = self.expiry {
-            to.number(expiry.0);
+            writer.number(expiry.0);
         }
-        to.author(self.author);
-        to.bytes(&self.payload);
+        writer.author(self.author);
+        writer.bytes(&self.payload);
     }
 
-    pub(super) fn decode(from: &mut Reader) -> Result<Self, DecodeError> {
-        let timestamp = Timestamp(from.number("timestamp")?);
-        let flags = from.byte("expiry")?;
+    pub(super) fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let timestamp = Timestamp(reader.number("timestamp")?);
+        let flags = reader.byte("expiry")?;
         if flags & !(HAS_EXPIRY | HAS_AUTHOR) != 0 {
             return Err(DecodeError::Number("expiry"));
         }
-        let expiry = (flags & HAS_EXPIRY != 0).then(|| from.number("expiry"));
+        let expiry = (flags & HAS_EXPIRY != 0).then(|| reader.number("expiry"));
         let expiry = expiry.transpose()?.map(Timestamp);
-        let author = from.author(flags & HAS_AUTHOR != 0)?;
-        let payload = from.bytes("payload")?;
+        let author = reader.author(flags & HAS_AUTHOR != 0)?;
+        let payload = reader.bytes("payload")?;
         Ok(Self {
             payload,
             timestamp,
@@ -78,9 +78,9 @@ impl Value {
 
 /// Live values with their dots, sorted by dot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Live(Vec<(Dot, Value)>);
+pub(super) struct LiveValues(Vec<(Dot, Value)>);
 
-impl Live {
+impl LiveValues {
     pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = &(Dot, Value)> {
         self.0.iter()
     }
@@ -96,36 +96,36 @@ impl Live {
         }
     }
 
-    fn encode(&self, to: &mut Writer) {
-        to.count(self.0.len());
+    fn encode(&self, writer: &mut Writer) {
+        writer.count(self.0.len());
         for (dot, value) in &self.0 {
-            to.dot(*dot);
-            value.encode(to);
+            writer.dot(*dot);
+            value.encode(writer);
         }
     }
 
     /// Estimates the encoded size, with spare capacity for the fields that usually follow.
-    fn room(&self) -> usize {
+    fn size_hint(&self) -> usize {
         let values = self.0.iter();
-        let bytes = values.map(|(_, value)| LIVE_USUAL_BYTES + value.payload.len());
-        bytes.sum::<usize>() + LIVE_USUAL_BYTES
+        let bytes = values.map(|(_, value)| LIVE_OVERHEAD_BYTES + value.payload.len());
+        bytes.sum::<usize>() + LIVE_OVERHEAD_BYTES
     }
 
-    fn decode(from: &mut Reader) -> Result<Self, DecodeError> {
-        let count = from.count("live value", LIVE_MIN_BYTES)?;
+    fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
+        let count = reader.count("live value", LIVE_MIN_BYTES)?;
         let mut live: Vec<(Dot, Value)> = Vec::new();
         for _ in 0..count {
-            let dot = from.dot()?;
+            let dot = reader.dot()?;
             if live.last().is_some_and(|(last, _)| *last >= dot) {
                 return Err(DecodeError::Order("live values"));
             }
-            live.push((dot, Value::decode(from)?));
+            live.push((dot, Value::decode(reader)?));
         }
         Ok(Self(live))
     }
 }
 
-impl FromIterator<(Dot, Value)> for Live {
+impl FromIterator<(Dot, Value)> for LiveValues {
     fn from_iter<T: IntoIterator<Item = (Dot, Value)>>(values: T) -> Self {
         let mut live: Vec<(Dot, Value)> = values.into_iter().collect();
         live.sort_by_key(|(dot, _)| *dot);
@@ -140,7 +140,7 @@ impl FromIterator<(Dot, Value)> for Live {
 /// `beyond`, because the live values alone do not show which dots a record knows to be dead.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
-    pub(super) live: Live,
+    pub(super) live: LiveValues,
     pub(super) beyond: Dots,
 }
 
@@ -158,7 +158,7 @@ impl Record {
     }
 
     /// Whether the record adds nothing to the clock. Such a record is not stored.
-    pub fn is_gone(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.live.iter().len() == 0 && self.beyond.is_empty()
     }
 
@@ -197,10 +197,10 @@ impl Record {
 
     /// Encodes the record: version byte, number of live values, each dot and value, `beyond`.
     pub fn encode(&self) -> Bytes {
-        let mut to = Writer::with_room(RECORD_VERSION, self.live.room());
-        self.live.encode(&mut to);
-        self.beyond.encode(&mut to);
-        to.finish()
+        let mut writer = Writer::with_capacity(RECORD_VERSION, self.live.size_hint());
+        self.live.encode(&mut writer);
+        self.beyond.encode(&mut writer);
+        writer.finish()
     }
 
     /// Decodes the output of [`Record::encode`]. Payloads share the memory of `input`.
@@ -209,10 +209,10 @@ impl Record {
     ///
     /// [`DecodeError`] for any other input.
     pub fn decode(input: &Bytes) -> Result<Self, DecodeError> {
-        let mut from = Reader::versioned(input, "record", RECORD_VERSION)?;
-        let live = Live::decode(&mut from)?;
-        let beyond = Dots::decode(&mut from)?;
-        from.finish()?;
+        let mut reader = Reader::versioned(input, "record", RECORD_VERSION)?;
+        let live = LiveValues::decode(&mut reader)?;
+        let beyond = Dots::decode(&mut reader)?;
+        reader.finish()?;
         Ok(Self { live, beyond })
     }
 }
@@ -221,14 +221,14 @@ impl Record {
 /// several nodes; the repair of a key sends one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyState {
-    pub(super) live: Live,
+    pub(super) live: LiveValues,
     pub(super) context: Dots,
 }
 
 impl KeyState {
     /// Creates a state from live values and a context. Adds the live dots to the context.
-    pub fn of(live: impl IntoIterator<Item = (Dot, Value)>, mut context: Dots) -> Self {
-        let live: Live = live.into_iter().collect();
+    pub fn new(live: impl IntoIterator<Item = (Dot, Value)>, mut context: Dots) -> Self {
+        let live: LiveValues = live.into_iter().collect();
         for (dot, _) in live.iter() {
             context.insert(*dot);
         }
@@ -266,10 +266,10 @@ impl KeyState {
 
     /// Encodes the state: version byte, live values as in a record, context.
     pub fn encode(&self) -> Bytes {
-        let mut to = Writer::with_room(STATE_VERSION, self.live.room());
-        self.live.encode(&mut to);
-        self.context.encode(&mut to);
-        to.finish()
+        let mut writer = Writer::with_capacity(STATE_VERSION, self.live.size_hint());
+        self.live.encode(&mut writer);
+        self.context.encode(&mut writer);
+        writer.finish()
     }
 
     /// Decodes the output of [`KeyState::encode`]. Payloads share the memory of `input`.
@@ -278,10 +278,10 @@ impl KeyState {
     ///
     /// [`DecodeError`] for any other input, including a live dot that is not in the context.
     pub fn decode(input: &Bytes) -> Result<Self, DecodeError> {
-        let mut from = Reader::versioned(input, "key state", STATE_VERSION)?;
-        let live = Live::decode(&mut from)?;
-        let context = Dots::decode(&mut from)?;
-        from.finish()?;
+        let mut reader = Reader::versioned(input, "key state", STATE_VERSION)?;
+        let live = LiveValues::decode(&mut reader)?;
+        let context = Dots::decode(&mut reader)?;
+        reader.finish()?;
         if live.iter().any(|(dot, _)| !context.contains(*dot)) {
             return Err(DecodeError::Number("context"));
         }

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::{
-    Actor, Clock, Delta, Dot, Dots, KeyState, Outcome, Record, Unsettled, accept, expire, join_key,
-    join_range, settle,
+    Actor, Clock, Delta, Dot, Dots, JoinOutcome, KeyState, Record, UnsettledKeys, accept, expire,
+    join_key, join_range, settle,
 };
 use crate::time::Timestamp;
 
@@ -32,20 +32,20 @@ pub struct RangeStore {
     counter: u64,
     clock: Clock,
     records: BTreeMap<Bytes, Record>,
-    unsettled: Unsettled<Bytes>,
+    unsettled: UnsettledKeys<Bytes>,
 }
 
 impl RangeStore {
     /// Creates an empty replica that issues dots as `actor`, which must be an unused incarnation.
     pub fn new(actor: Actor) -> Self {
-        Self::filled(actor, RangeImage::default())
+        Self::from_image(actor, RangeImage::default())
     }
 
     /// Creates a replica from a peer's image, with its own actor.
-    pub fn filled(actor: Actor, image: RangeImage) -> Self {
-        let mut unsettled = Unsettled::default();
+    pub fn from_image(actor: Actor, image: RangeImage) -> Self {
+        let mut unsettled = UnsettledKeys::default();
         for (key, record) in &image.records {
-            unsettled.note(key, &Record::default(), record);
+            unsettled.update(key, &Record::default(), record);
         }
         Self {
             actor,
@@ -96,7 +96,7 @@ impl RangeStore {
     }
 
     /// Applies a write; see [`accept`].
-    pub fn accept(&mut self, key: &Bytes, delta: &Delta) -> Outcome {
+    pub fn accept(&mut self, key: &Bytes, delta: &Delta) -> JoinOutcome {
         let before = self.record(key);
         let outcome = accept(&mut self.clock, &before, delta);
         self.store(key, &before, &outcome);
@@ -104,7 +104,7 @@ impl RangeStore {
     }
 
     /// Joins a peer's state of a key; see [`join_key`].
-    pub fn join_key(&mut self, key: &Bytes, peer: &KeyState) -> Outcome {
+    pub fn join_key(&mut self, key: &Bytes, peer: &KeyState) -> JoinOutcome {
         let before = self.record(key);
         let outcome = join_key(&mut self.clock, &before, peer);
         self.store(key, &before, &outcome);
@@ -132,13 +132,13 @@ impl RangeStore {
         let grew = join_range(&mut self.clock, &peer.clock, both, |key, record| {
             changed.push((key, record));
         });
-        let news = grew || !changed.is_empty();
+        let has_changes = grew || !changed.is_empty();
         for (key, record) in changed {
             let before = self.record(&key);
             self.put(&key, &before, record);
         }
         self.settle();
-        news
+        has_changes
     }
 
     /// Merges a peer's base at the end of a repair that compared records; see [`Clock::merge_base`] for when
@@ -175,8 +175,8 @@ impl RangeStore {
     }
 
     /// Closes incarnations of a disk; see [`Clock::close`].
-    pub fn close(&mut self, disk: u64, start: u32) -> bool {
-        let closed = self.clock.close(disk, start);
+    pub fn close(&mut self, disk: u64, incarnation: u32) -> bool {
+        let closed = self.clock.close(disk, incarnation);
         self.settle();
         closed
     }
@@ -190,12 +190,12 @@ impl RangeStore {
         let bad = self.records.iter().find(|(_, record)| {
             record.validate(&self.clock).is_err()
                 || settle(&self.clock, record).is_some()
-                || record.is_gone()
+                || record.is_empty()
         });
         bad.map_or(Ok(()), |(key, _)| Err(key.clone()))
     }
 
-    fn store(&mut self, key: &Bytes, before: &Record, outcome: &Outcome) {
+    fn store(&mut self, key: &Bytes, before: &Record, outcome: &JoinOutcome) {
         if let Some(record) = &outcome.record {
             self.put(key, before, record.clone());
         }
@@ -205,8 +205,8 @@ impl RangeStore {
     }
 
     fn put(&mut self, key: &Bytes, before: &Record, after: Record) {
-        self.unsettled.note(key, before, &after);
-        if after.is_gone() {
+        self.unsettled.update(key, before, &after);
+        if after.is_empty() {
             self.records.remove(key);
         } else {
             self.records.insert(key.clone(), after);

@@ -11,15 +11,15 @@ use super::{Actor, Clock, Dots, Record};
 /// The keys whose records have dots beyond the base, indexed by actor and by the base at which they must be
 /// settled. A record is rewritten when a gap before or after its dots closes, not every time the base grows.
 ///
-/// A store reports every record that it writes ([`Unsettled::note`]), and after each change of the clock
-/// settles the keys that are due ([`Unsettled::due`], [`super::settle`]). The index is small while deltas
+/// A store reports every record that it writes ([`UnsettledKeys::update`]), and after each change of the clock
+/// settles the keys that are due ([`UnsettledKeys::due`], [`super::settle`]). The index is small while deltas
 /// arrive in order. It is kept in memory and rebuilt at startup from the records whose `beyond` is not empty.
 #[derive(Clone, Debug)]
-pub struct Unsettled<K> {
+pub struct UnsettledKeys<K> {
     thresholds: BTreeMap<Actor, BTreeSet<(u64, K)>>,
 }
 
-impl<K> Default for Unsettled<K> {
+impl<K> Default for UnsettledKeys<K> {
     fn default() -> Self {
         Self {
             thresholds: BTreeMap::new(),
@@ -27,14 +27,14 @@ impl<K> Default for Unsettled<K> {
     }
 }
 
-impl<K: Ord + Clone> Unsettled<K> {
+impl<K: Ord + Clone> UnsettledKeys<K> {
     /// Records that the record of `key` changed from `before` to `after`.
-    pub fn note(&mut self, key: &K, before: &Record, after: &Record) {
-        self.note_beyond(key, before.beyond(), after.beyond());
+    pub fn update(&mut self, key: &K, before: &Record, after: &Record) {
+        self.update_beyond(key, before.beyond(), after.beyond());
     }
 
-    /// Like [`Unsettled::note`], given only the records' dots beyond the base.
-    pub(super) fn note_beyond(&mut self, key: &K, before: &Dots, after: &Dots) {
+    /// Like [`UnsettledKeys::update`], given only the records' dots beyond the base.
+    pub(super) fn update_beyond(&mut self, key: &K, before: &Dots, after: &Dots) {
         if before == after {
             return;
         }
@@ -53,7 +53,7 @@ impl<K: Ord + Clone> Unsettled<K> {
     }
 
     /// Returns up to `keys_max` keys whose records can be settled with this clock. A key stays due until its
-    /// settled record is passed to [`Unsettled::note`]; the caller repeats until no key is due.
+    /// settled record is passed to [`UnsettledKeys::update`]; the caller repeats until no key is due.
     pub fn due(&self, clock: &Clock, keys_max: usize) -> BTreeSet<K> {
         let due = self.thresholds.iter().flat_map(|(actor, keys)| {
             let base = clock.base_of(*actor);
@@ -81,9 +81,15 @@ fn thresholds(beyond: &Dots) -> impl Iterator<Item = (Actor, u64)> {
     let open = beyond
         .actors()
         .filter_map(|(actor, counters)| Some((actor, counters.settles_at()?)));
-    let closed = beyond.closed().filter_map(|(disk, start)| {
-        let start = start.checked_sub(1)?;
-        Some((Actor { disk, start }, u64::MAX))
+    let closed = beyond.closed().filter_map(|(disk, incarnation)| {
+        let incarnation = incarnation.checked_sub(1)?;
+        Some((
+            Actor {
+                disk,
+                start: incarnation,
+            },
+            u64::MAX,
+        ))
     });
     open.chain(closed)
 }

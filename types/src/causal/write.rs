@@ -11,10 +11,10 @@ use thiserror::Error;
 
 use super::context::CONTEXT_MAX_BYTES;
 use super::encoding::Writer;
-use super::expiry::{Lifetime, inherited, windows};
+use super::expiry::{Lifetime, inherited_lifetime, windows};
 use super::part::{MAP_DEPTH_MAX, Origin, Part};
 use super::part_index::{LivePart, PartIndex};
-use super::record::{KeyState, LIVE_USUAL_BYTES, Value};
+use super::record::{KeyState, LIVE_OVERHEAD_BYTES, Value};
 use super::{Actor, Delta, Dot, Dots};
 use crate::ids::Author;
 use crate::limits::KEY_VALUES_MAX_BYTES;
@@ -121,7 +121,7 @@ impl Update {
 
 /// The causal context of a write.
 #[derive(Clone, Copy, Debug)]
-pub enum Seen<'a> {
+pub enum WriteContext<'a> {
     /// The client sent no context: the write replaces the values that its coordinator sees.
     Coordinator,
     /// The client's context, which may be empty.
@@ -132,7 +132,7 @@ pub enum Seen<'a> {
 #[derive(Clone, Copy, Debug)]
 pub struct WriteSource<'a> {
     /// The dots that the write replaces.
-    pub seen: Seen<'a>,
+    pub seen: WriteContext<'a>,
     /// The actor whose dots the deltas get.
     pub actor: Actor,
     /// The coordinator's time, which decides whether a counter has expired.
@@ -141,7 +141,7 @@ pub struct WriteSource<'a> {
 
 /// A planned delta, which has no dot or timestamp yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Planned {
+pub struct PlannedDelta {
     /// The dots that it replaces.
     pub context: Dots,
     /// Its payload; none for a delete.
@@ -153,7 +153,7 @@ pub struct Planned {
     pub inherited: Option<Lifetime>,
 }
 
-impl Planned {
+impl PlannedDelta {
     /// Builds the delta, with an unknown author. A delete has no expiry.
     pub fn delta(self, dot: Dot, timestamp: Timestamp, expiry: Option<Timestamp>) -> Delta {
         let Lifetime { timestamp, expiry } =
@@ -175,7 +175,7 @@ impl Planned {
 pub enum WriteError {
     /// The update does not match the keyspace's conflict policy.
     #[error("{update} is not supported on {holder} with conflict policy {policy}")]
-    Misfit {
+    PolicyMismatch {
         /// The requested operation.
         update: &'static str,
         /// Its target: a key or a field.
@@ -188,7 +188,7 @@ pub enum WriteError {
     Empty(&'static str),
     /// A field appears twice; its updates would not see each other.
     #[error("duplicate field in map update")]
-    Twice,
+    DuplicateField,
     /// Too many siblings: read them, and write with the context of that read.
     #[error(
         "the key would have {found} concurrent values, and the limit is {max}: \
@@ -214,7 +214,7 @@ pub enum WriteError {
     KeyBytes { found: usize, max: usize },
     /// One write changes too many elements and fields.
     #[error("one update can change at most {DELTAS_MAX} elements and fields")]
-    Changes,
+    TooManyChanges,
     /// An element, or the name of a field, is too long.
     #[error("an element or field name is {found} bytes long, and the limit is {max}")]
     ElementBytes {
@@ -251,7 +251,7 @@ struct Plan<'a> {
     added: usize,
     /// The size of the planned deltas, with their contexts.
     planned_bytes: usize,
-    planned: Vec<Planned>,
+    planned: Vec<PlannedDelta>,
 }
 
 /// Plans the deltas of a write, in the order in which they get their dots. They must be stored atomically.
@@ -268,11 +268,13 @@ pub fn plan(
     view: &KeyState,
     source: WriteSource<'_>,
     update: &Update,
-) -> Result<Vec<Planned>, WriteError> {
-    let parts = policy.is_typed().then(|| PartIndex::of(view));
+) -> Result<Vec<PlannedDelta>, WriteError> {
+    let parts = policy.is_typed().then(|| PartIndex::from_state(view));
     let replaceable = match source.seen {
-        Seen::Client(seen) if policy.is_typed() => Cow::Owned(view.context().common(seen)),
-        Seen::Client(_) | Seen::Coordinator => Cow::Borrowed(view.context()),
+        WriteContext::Client(seen) if policy.is_typed() => {
+            Cow::Owned(view.context().intersection(seen))
+        }
+        WriteContext::Client(_) | WriteContext::Coordinator => Cow::Borrowed(view.context()),
     };
     let mut plan = Plan {
         policy,
@@ -295,14 +297,14 @@ pub fn plan(
 ///
 /// The contexts of `deltas` include the dots that those values replaced. A log that applied only `deltas`
 /// would drop the replaced values, and show nothing in their place until it received the newer ones.
-pub fn beside(
+pub fn missing_concurrent_deltas(
     policy: ConflictPolicy,
     view: &KeyState,
     known: &Dots,
     deltas: &[Delta],
 ) -> Vec<Delta> {
     let actors: BTreeSet<Actor> = deltas.iter().map(|delta| delta.dot.actor).collect();
-    let is_named = |dot: Dot| match policy {
+    let may_be_in_context = |dot: Dot| match policy {
         ConflictPolicy::Siblings | ConflictPolicy::LastWriteWins => false,
         // An increment's context holds dots of its own actor.
         ConflictPolicy::Counter => actors.contains(&dot.actor),
@@ -311,14 +313,14 @@ pub fn beside(
     if deltas.iter().all(|delta| delta.context.is_empty()) {
         return Vec::new();
     }
-    let replaced = union_of(deltas.iter().map(|delta| &delta.context));
-    let lacking = view.live().filter(|(dot, _)| {
+    let replaced = union_all(deltas.iter().map(|delta| &delta.context));
+    let missing = view.live().filter(|(dot, _)| {
         dot.actor != Actor::LOG
-            && is_named(*dot)
+            && may_be_in_context(*dot)
             && !known.contains(*dot)
             && !replaced.contains(*dot)
     });
-    let deltas = lacking.map(|(dot, value)| Delta {
+    let deltas = missing.map(|(dot, value)| Delta {
         dot: *dot,
         context: Dots::new(),
         value: Some(value.payload.clone()),
@@ -333,10 +335,12 @@ impl Plan<'_> {
     /// Plans an update of the whole key.
     fn key(&mut self, update: &Update) -> Result<(), WriteError> {
         match (self.policy, update) {
-            (_, Update::Delete) => self.push(self.seen_whole(), None),
-            (_, Update::Linked(payload)) => self.push(self.seen_whole(), Some(payload.clone())),
+            (_, Update::Delete) => self.push(self.whole_key_context(), None),
+            (_, Update::Linked(payload)) => {
+                self.push(self.whole_key_context(), Some(payload.clone()))
+            }
             (ConflictPolicy::Siblings | ConflictPolicy::LastWriteWins, Update::Put(value)) => {
-                let context = self.seen_whole();
+                let context = self.whole_key_context();
                 let left = self.view.live().filter(|(dot, _)| !context.contains(*dot));
                 self.check_siblings(left.count() + 1)?;
                 self.push(context, Some(value.clone()))
@@ -356,7 +360,7 @@ impl Plan<'_> {
                 | Update::Add(_)
                 | Update::Remove(_)
                 | Update::Fields(_),
-            ) => Err(WriteError::Misfit {
+            ) => Err(WriteError::PolicyMismatch {
                 update: update.as_str(),
                 holder: "a key",
                 policy: self.policy,
@@ -369,12 +373,12 @@ impl Plan<'_> {
         match update {
             Update::Put(value) => self.register(path, Part::Register(value.clone())),
             Update::PutLatest(value) => self.register(path, Part::Latest(value.clone())),
-            Update::Delete => self.push(self.scoped(self.parts.under(path)), None),
+            Update::Delete => self.push(self.context_for_parts(self.parts.under(path)), None),
             Update::Increment(amount) => self.increment(path, *amount),
             Update::Add(elements) => self.add(path, elements),
             Update::Remove(elements) => self.remove(path, elements),
             Update::Fields(fields) => self.fields(path, fields),
-            Update::Linked(_) => Err(WriteError::Misfit {
+            Update::Linked(_) => Err(WriteError::PolicyMismatch {
                 update: update.as_str(),
                 holder: "a field",
                 policy: self.policy,
@@ -391,7 +395,7 @@ impl Plan<'_> {
         }
         let names: BTreeSet<&Bytes> = fields.iter().map(|(name, _)| name).collect();
         if names.len() < fields.len() {
-            return Err(WriteError::Twice);
+            return Err(WriteError::DuplicateField);
         }
         for (name, update) in fields {
             self.check_element(name)?;
@@ -407,7 +411,7 @@ impl Plan<'_> {
         let is_value =
             |part: &&LivePart<'_>| matches!(part.leaf, Part::Register(_) | Part::Latest(_));
         let values = self.parts.at(path).iter().filter(is_value);
-        let context = self.scoped(values.clone());
+        let context = self.context_for_parts(values.clone());
         let left = values.filter(|part| !context.contains(part.dot));
         self.check_siblings(left.count() + 1)?;
         self.push_part(context, path, part)
@@ -421,7 +425,7 @@ impl Plan<'_> {
         for element in elements {
             self.check_element(element)?;
             let added = Part::Element(element.clone());
-            let context = self.scoped(self.parts.equal_to(path, &added));
+            let context = self.context_for_parts(self.parts.equal_to(path, &added));
             self.push_part(context, path, added)?;
         }
         Ok(())
@@ -435,7 +439,7 @@ impl Plan<'_> {
         let removed = self.parts.at(path).iter().filter(
             |part| matches!(&part.leaf, Part::Element(element) if elements.contains(element)),
         );
-        self.push(self.scoped(removed), None)
+        self.push(self.context_for_parts(removed), None)
     }
 
     /// An increment folds the actor's own amounts, so a counter has one dot per actor. It does not replace
@@ -453,8 +457,9 @@ impl Plan<'_> {
             Some((part.value, (part.dot, i128::from(amount))))
         });
         let (values, amounts): (Vec<&Value>, Vec<(Dot, i128)>) = amounts.unzip();
-        let (open, ended): (Vec<_>, Vec<_>) =
-            windows(&values).into_iter().partition(|it| it.is_open(now));
+        let (open, ended): (Vec<_>, Vec<_>) = windows(&values)
+            .into_iter()
+            .partition(|item| item.is_open(now));
         let visible = open.iter().flat_map(|window| &window.members);
         let total = i128::from(amount) + visible.map(|at| amounts[*at].1).sum::<i128>();
         if i64::try_from(total).is_err() {
@@ -462,22 +467,23 @@ impl Plan<'_> {
         }
         let current = open.last().into_iter().flat_map(|window| &window.members);
         let own = current.filter(|at| {
-            amounts[**at].0.actor == actor && Origin::of(&values[**at].payload).0.is_none()
+            amounts[**at].0.actor == actor
+                && Origin::split_payload(&values[**at].payload).0.is_none()
         });
         let sum = i128::from(amount) + own.clone().map(|at| amounts[*at].1).sum::<i128>();
-        let folded = set_of(own.map(|at| amounts[*at].0));
+        let folded = to_dots(own.map(|at| amounts[*at].0));
         let (mut context, amount) = match i64::try_from(sum) {
             // Include the dots folded earlier, so that a late copy of an old sum is recognized.
             Ok(sum) if !folded.is_empty() => {
-                let mine = self.view.context().of_actor(actor);
-                (self.narrowed(&mine, folded), sum)
+                let mine = self.view.context().for_actor(actor);
+                (self.exclude_other_live(&mine, folded), sum)
             }
             Ok(_) | Err(_) => (Dots::new(), amount),
         };
         let folds = !context.is_empty();
         let expired = ended.iter().flat_map(|window| &window.members);
-        context.union(&set_of(expired.map(|at| amounts[*at].0)));
-        let inherited = inherited(&values, &open, now);
+        context.union(&to_dots(expired.map(|at| amounts[*at].0)));
+        let inherited = inherited_lifetime(&values, &open, now);
         self.push_part(context, path, Part::Amount(amount))?;
         if let Some(planned) = self.planned.last_mut() {
             (planned.folds, planned.inherited) = (folds, inherited);
@@ -486,22 +492,22 @@ impl Plan<'_> {
     }
 
     /// The dots that a write of the whole key replaces.
-    fn seen_whole(&self) -> Dots {
+    fn whole_key_context(&self) -> Dots {
         match self.source.seen {
-            Seen::Coordinator => self.view.context().clone(),
-            Seen::Client(seen) => seen.clone(),
+            WriteContext::Coordinator => self.view.context().clone(),
+            WriteContext::Client(seen) => seen.clone(),
         }
     }
 
     /// The dots that a write of some parts replaces: all seen dots except the live dots of other parts.
-    fn scoped<'p>(&self, mine: impl IntoIterator<Item = &'p LivePart<'p>>) -> Dots {
+    fn context_for_parts<'p>(&self, mine: impl IntoIterator<Item = &'p LivePart<'p>>) -> Dots {
         let mine = mine.into_iter().map(|part| part.dot);
-        let mine = set_of(mine.filter(|dot| self.replaceable.contains(*dot)));
-        self.narrowed(&self.replaceable, mine)
+        let mine = to_dots(mine.filter(|dot| self.replaceable.contains(*dot)));
+        self.exclude_other_live(&self.replaceable, mine)
     }
 
     /// Removes from `seen` all live dots except `mine`, which must be live.
-    fn narrowed(&self, seen: &Dots, mine: Dots) -> Dots {
+    fn exclude_other_live(&self, seen: &Dots, mine: Dots) -> Dots {
         let others = (self.view.live().len() as u64).saturating_sub(mine.len());
         if others > CONTEXT_HOLES_MAX as u64 || self.planned.len() >= FULL_CONTEXTS_MAX {
             return mine;
@@ -518,7 +524,7 @@ impl Plan<'_> {
     /// of its fields: a small request can expand to gigabytes.
     fn push(&mut self, context: Dots, value: Option<Bytes>) -> Result<(), WriteError> {
         if self.planned.len() == DELTAS_MAX {
-            return Err(WriteError::Changes);
+            return Err(WriteError::TooManyChanges);
         }
         let mut encoded = Writer::default();
         context.encode(&mut encoded);
@@ -532,7 +538,7 @@ impl Plan<'_> {
         if found > max {
             return Err(WriteError::KeyBytes { found, max });
         }
-        self.planned.push(Planned {
+        self.planned.push(PlannedDelta {
             context,
             value,
             folds: false,
@@ -566,7 +572,7 @@ impl Plan<'_> {
     /// Checks the key's size after the write. A key that already exceeds a limit accepts any write that does
     /// not make it larger.
     fn check_sizes(&self, update: &Update) -> Result<(), WriteError> {
-        let replaced = union_of(self.planned.iter().map(|planned| &planned.context));
+        let replaced = union_all(self.planned.iter().map(|planned| &planned.context));
         let parts = self.parts.under(&[]);
         let left = parts.iter().filter(|part| !replaced.contains(part.dot));
         let (found, max) = (self.added + left.count(), self.limits.parts_max);
@@ -577,7 +583,7 @@ impl Plan<'_> {
         if matches!(update, Update::Linked(_)) {
             return Ok(());
         }
-        let added = self.planned.iter().filter_map(|it| it.value.as_ref());
+        let added = self.planned.iter().filter_map(|item| item.value.as_ref());
         let (mut before, mut found) = (0, added.map(stored_bytes).sum::<usize>());
         for (dot, value) in self.view.live() {
             before += stored_bytes(&value.payload);
@@ -595,17 +601,17 @@ impl Plan<'_> {
 
 /// The size that a value counts towards [`Limits::values_max_bytes`].
 fn stored_bytes(payload: &Bytes) -> usize {
-    payload.len() + LIVE_USUAL_BYTES
+    payload.len() + LIVE_OVERHEAD_BYTES
 }
 
 /// Sorts the dots first, so that each insertion appends.
-fn set_of(dots: impl Iterator<Item = Dot>) -> Dots {
+fn to_dots(dots: impl Iterator<Item = Dot>) -> Dots {
     let mut dots: Vec<Dot> = dots.collect();
     dots.sort_unstable();
     dots.into_iter().collect()
 }
 
-fn union_of<'a>(contexts: impl Iterator<Item = &'a Dots>) -> Dots {
+fn union_all<'a>(contexts: impl Iterator<Item = &'a Dots>) -> Dots {
     let mut all = Dots::new();
     for context in contexts {
         all.union(context);

@@ -33,7 +33,7 @@ enum Node {
     SplitPart(Box<Node>, String, i64),
     /// The number of characters to skip, and to take.
     Substr(Box<Node>, usize, usize),
-    Joined(Vec<Node>),
+    Concat(Vec<Node>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,11 +76,11 @@ impl<'a> Row<'a> {
     fn at(&self, path: &[Step]) -> Option<&'a str> {
         let (first, rest) = match path {
             [Step::Member(name), rest @ ..] => (self.member(name)?, rest),
-            _ => (json::whole(self.value)?, path),
+            _ => (json::parse_raw(self.value)?, path),
         };
         rest.iter().try_fold(first, |json, step| match step {
             Step::Member(name) => json::member(json, name),
-            Step::Element(place) => json::element(json, *place),
+            Step::Element(index) => json::element(json, *index),
         })
     }
 }
@@ -120,19 +120,19 @@ impl Node {
         Some(match self {
             Node::Key => Term::text(row.key),
             Node::Value => Term::text(row.value),
-            Node::Path(path) => Term::of_json(row.at(path)?)?,
+            Node::Path(path) => Term::from_json(row.at(path)?)?,
             Node::Text(text) => Term::text(text),
             // ASCII only: Unicode's case tables change between versions, but stored index entries do not.
-            Node::Lower(of) => Term::Text(text(of)?.to_ascii_lowercase().into()),
-            Node::SplitPart(of, separator, number) => {
-                Term::text(split_part(&text(of)?, separator.as_bytes(), *number))
+            Node::Lower(operand) => Term::Text(text(operand)?.to_ascii_lowercase().into()),
+            Node::SplitPart(operand, separator, number) => {
+                Term::text(split_part(&text(operand)?, separator.as_bytes(), *number))
             }
-            Node::Substr(of, passed, taken) => {
-                let text = text(of)?;
-                let rest = &text[characters_bytes(&text, *passed)..];
+            Node::Substr(operand, skip, taken) => {
+                let text = text(operand)?;
+                let rest = &text[characters_bytes(&text, *skip)..];
                 Term::text(&rest[..characters_bytes(rest, *taken)])
             }
-            Node::Joined(parts) => {
+            Node::Concat(parts) => {
                 let parts: Vec<Bytes> = parts.iter().map(text).collect::<Option<_>>()?;
                 Term::Text(parts.concat().into())
             }
@@ -143,8 +143,10 @@ impl Node {
         match self {
             Node::Key | Node::Text(_) => false,
             Node::Value | Node::Path(_) => true,
-            Node::Lower(of) | Node::SplitPart(of, ..) | Node::Substr(of, ..) => of.reads_values(),
-            Node::Joined(parts) => parts.iter().any(Node::reads_values),
+            Node::Lower(operand) | Node::SplitPart(operand, ..) | Node::Substr(operand, ..) => {
+                operand.reads_values()
+            }
+            Node::Concat(parts) => parts.iter().any(Node::reads_values),
         }
     }
 }
@@ -162,10 +164,10 @@ pub fn split_part<'a>(text: &'a [u8], separator: &[u8], number: i64) -> &'a [u8]
         rest = Some(&text[at + separator.len()..]);
         Some(&text[..at])
     });
-    let passed = usize::try_from(number.unsigned_abs()).ok();
-    let part = match passed.and_then(|passed| passed.checked_sub(1)) {
-        Some(passed) if number > 0 => parts.nth(passed),
-        Some(passed) => parts.collect::<Vec<_>>().into_iter().nth_back(passed),
+    let skip = usize::try_from(number.unsigned_abs()).ok();
+    let part = match skip.and_then(|skip| skip.checked_sub(1)) {
+        Some(skip) if number > 0 => parts.nth(skip),
+        Some(skip) => parts.collect::<Vec<_>>().into_iter().nth_back(skip),
         None => None,
     };
     part.unwrap_or_default()
@@ -201,9 +203,9 @@ impl FromStr for Expression {
             rest: text,
             operands: 0,
         };
-        let node = (text.len() <= EXPRESSION_MAX_BYTES).then(|| parser.joined());
-        let is_whole = parser.rest.trim().is_empty() && parser.operands <= OPERANDS_MAX;
-        let node = node.flatten().filter(|_| is_whole);
+        let node = (text.len() <= EXPRESSION_MAX_BYTES).then(|| parser.concat());
+        let is_valid = parser.rest.trim().is_empty() && parser.operands <= OPERANDS_MAX;
+        let node = node.flatten().filter(|_| is_valid);
         Ok(Expression {
             node: node.ok_or_else(|| ParseError::new("expression", text, ALLOWED))?,
             text: text.trim().to_owned(),
@@ -217,14 +219,14 @@ struct Parser<'a> {
 }
 
 impl<'a> Parser<'a> {
-    fn joined(&mut self) -> Option<Node> {
+    fn concat(&mut self) -> Option<Node> {
         let mut parts = vec![self.single()?];
         while self.symbol("||").is_some() {
             parts.push(self.single()?);
         }
         match parts.len() {
             1 => parts.pop(),
-            _ => Some(Node::Joined(parts)),
+            _ => Some(Node::Concat(parts)),
         }
     }
 
@@ -246,16 +248,20 @@ impl<'a> Parser<'a> {
 
     fn call(&mut self, function: &str) -> Option<Node> {
         self.symbol("(")?;
-        let of = Box::new(self.joined()?);
+        let operand = Box::new(self.concat()?);
         let call = match function {
-            "lower" => Node::Lower(of),
+            "lower" => Node::Lower(operand),
             "split_part" => {
                 self.symbol(",")?;
                 let separator = self.quoted('\'')?;
-                Node::SplitPart(of, separator, self.argument().filter(|it| *it != 0)?)
+                Node::SplitPart(
+                    operand,
+                    separator,
+                    self.argument().filter(|item| *item != 0)?,
+                )
             }
             "substr" => Node::Substr(
-                of,
+                operand,
                 self.argument::<usize>()?.checked_sub(1)?,
                 self.argument()?,
             ),
@@ -295,7 +301,8 @@ impl<'a> Parser<'a> {
 
     fn word(&mut self) -> &'a str {
         let text = self.rest.trim_start();
-        self.rest = text.trim_start_matches(|it: char| it.is_alphanumeric() || "_-".contains(it));
+        self.rest =
+            text.trim_start_matches(|item: char| item.is_alphanumeric() || "_-".contains(item));
         &text[..text.len() - self.rest.len()]
     }
 
@@ -355,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_expression_is_refused() {
+    fn invalid_expressions_are_rejected() {
         let many = ["value"; 9].join("||");
         let deep = format!("{}key{}", "lower(".repeat(9999), ")".repeat(9999));
         let bad = [

@@ -5,7 +5,7 @@
 use bytes::{Buf, BufMut, Bytes};
 
 use super::{Expression, Row, Term};
-use crate::causal::{Record, Stored};
+use crate::causal::{Record, StoredValue};
 use crate::error::FieldError;
 use crate::ids::KeyspaceId;
 use crate::key::{EVENTUAL_ROWS, KeyInterval, Partitioning, key_of_record, keyspace_interval};
@@ -65,9 +65,9 @@ impl Index {
 
     /// The user key within an encoded key, if the index covers it.
     pub fn user_key<'a>(&self, encoded: &'a [u8]) -> Option<&'a [u8]> {
-        let is_ours = encoded.starts_with(&self.keyspace.0.to_be_bytes());
+        let in_keyspace = encoded.starts_with(&self.keyspace.0.to_be_bytes());
         let key = encoded.get(self.partitioning.prefix_bytes()..)?;
-        (is_ours && key.starts_with(&self.prefix)).then_some(key)
+        (in_keyspace && key.starts_with(&self.prefix)).then_some(key)
     }
 
     /// The sorted intervals of row keys that contain all rows covered by the index.
@@ -93,7 +93,7 @@ impl Index {
         let stored = |value: &[u8]| self.term(key, value).map(|term| term.stored());
         let live = match (record, causal) {
             (None, None) => return Vec::from_iter(stored(value)),
-            (None, Some(causal)) => Stored {
+            (None, Some(causal)) => StoredValue {
                 value: Bytes::copy_from_slice(value),
                 expiry: None,
                 causal: Some(Bytes::copy_from_slice(causal)),

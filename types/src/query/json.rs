@@ -31,7 +31,7 @@ pub fn members<'a>(value: &'a [u8], each: impl FnMut(Cow<'a, str>, &'a str)) -> 
         }
     }
 
-    let value = unmarked(value);
+    let value = strip_bom(value);
     let mut reader = serde_json::Deserializer::from_slice(value);
     value.trim_ascii_start().starts_with(b"{")
         && reader.deserialize_map(Members(each)).is_ok()
@@ -39,8 +39,8 @@ pub fn members<'a>(value: &'a [u8], each: impl FnMut(Cow<'a, str>, &'a str)) -> 
 }
 
 /// The value without surrounding whitespace; `None` if it is not valid JSON.
-pub(super) fn whole(value: &[u8]) -> Option<&str> {
-    let raw: &RawValue = serde_json::from_slice(unmarked(value)).ok()?;
+pub(super) fn parse_raw(value: &[u8]) -> Option<&str> {
+    let raw: &RawValue = serde_json::from_slice(strip_bom(value)).ok()?;
     Some(raw.get())
 }
 
@@ -56,11 +56,11 @@ pub(super) fn member<'a>(json: &'a str, wanted: &str) -> Option<&'a str> {
 }
 
 /// An array's element, counted from 0.
-pub(super) fn element(json: &str, place: usize) -> Option<&str> {
+pub(super) fn element(json: &str, index: usize) -> Option<&str> {
     let elements: Vec<&RawValue> = serde_json::from_str(json).ok()?;
-    elements.get(place).map(|element| element.get())
+    elements.get(index).map(|element| element.get())
 }
 
-fn unmarked(value: &[u8]) -> &[u8] {
+fn strip_bom(value: &[u8]) -> &[u8] {
     value.strip_prefix(BYTE_ORDER_MARK).unwrap_or(value)
 }

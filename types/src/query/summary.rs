@@ -43,10 +43,16 @@ impl Summary {
     /// The sum of the numbers. It is an exact integer if all are integers that fit in 64 bits. `None` if
     /// there are no numbers, or if both infinities occur.
     pub fn sum(&self) -> Option<Term> {
-        let Some((sum, lost)) = self.real else {
+        let Some((sum, compensation)) = self.real else {
             return (self.numbers > 0).then_some(Term::Integer(self.whole));
         };
-        let sum = sum + self.whole as f64 + if lost.is_finite() { lost } else { 0.0 };
+        let sum = sum
+            + self.whole as f64
+            + if compensation.is_finite() {
+                compensation
+            } else {
+                0.0
+            };
         (!sum.is_nan()).then_some(Term::Real(sum))
     }
 
@@ -60,7 +66,7 @@ impl Summary {
             Term::Real(real) => self.add_real(real),
             Term::Text(_) => {}
         }
-        self.bound(term);
+        self.update_bounds(term);
     }
 
     /// Merges the summary of other rows.
@@ -68,12 +74,16 @@ impl Summary {
         self.count += other.count;
         self.numbers += other.numbers;
         self.whole = self.whole.saturating_add(other.whole);
-        if let Some((sum, lost)) = other.real {
+        if let Some((sum, compensation)) = other.real {
             self.add_real(sum);
-            self.add_real(if lost.is_finite() { lost } else { 0.0 });
+            self.add_real(if compensation.is_finite() {
+                compensation
+            } else {
+                0.0
+            });
         }
         for term in other.min.iter().chain(&other.max) {
-            self.bound(term);
+            self.update_bounds(term);
         }
     }
 
@@ -84,9 +94,9 @@ impl Summary {
     }
 
     fn add_real(&mut self, real: f64) {
-        let (sum, lost) = self.real.get_or_insert((0.0, 0.0));
+        let (sum, compensation) = self.real.get_or_insert((0.0, 0.0));
         let next = *sum + real;
-        *lost += if sum.abs() >= real.abs() {
+        *compensation += if sum.abs() >= real.abs() {
             (*sum - next) + real
         } else {
             (real - next) + *sum
@@ -94,7 +104,7 @@ impl Summary {
         *sum = next;
     }
 
-    fn bound(&mut self, term: &Term) {
+    fn update_bounds(&mut self, term: &Term) {
         if self
             .min
             .as_ref()
@@ -116,24 +126,24 @@ impl Summary {
 mod tests {
     use super::*;
 
-    fn of(terms: &[Term]) -> Summary {
+    fn summarize(terms: &[Term]) -> Summary {
         let mut summary = Summary::default();
         terms.iter().for_each(|term| summary.add(term));
         summary
     }
 
     #[test]
-    fn sums_lose_nothing_in_parts() {
+    fn merged_sums_are_exact() {
         let large = Term::Integer(i64::MAX.into());
-        let mut whole = of(&[large.clone(), Term::text("x")]);
-        whole.join(&of(&[large, Term::Integer(-1)]));
+        let mut whole = summarize(&[large.clone(), Term::text("x")]);
+        whole.join(&summarize(&[large, Term::Integer(-1)]));
         assert_eq!(whole.sum(), Some(Term::Integer((1 << 64) - 3)));
         assert_eq!((whole.count, whole.numbers), (4, 3));
         assert_eq!(whole.min, Some(Term::Integer(-1)));
         assert_eq!(whole.max, Some(Term::text("x")));
-        let mut real = of(&[Term::Real(1e100), Term::Real(0.5)]);
-        real.join(&of(&[Term::Real(-1e100), Term::Integer(1)]));
+        let mut real = summarize(&[Term::Real(1e100), Term::Real(0.5)]);
+        real.join(&summarize(&[Term::Real(-1e100), Term::Integer(1)]));
         assert_eq!(real.sum(), Some(Term::Real(1.5)));
-        assert_eq!(of(&[Term::text("1")]).sum(), None);
+        assert_eq!(summarize(&[Term::text("1")]).sum(), None);
     }
 }

@@ -32,12 +32,12 @@ impl Term {
     /// Parses a JSON number; `None` if the text is not one.
     pub fn number(text: &str) -> Option<Term> {
         let begins = text.starts_with(|first: char| first == '-' || first.is_ascii_digit());
-        let is_json = begins && super::json::whole(text.as_bytes()) == Some(text);
-        is_json.then(|| Term::of_json(text))?
+        let is_json = begins && super::json::parse_raw(text.as_bytes()) == Some(text);
+        is_json.then(|| Term::from_json(text))?
     }
 
     /// Converts valid JSON; `None` for `null`. Objects and arrays become their JSON text.
-    pub(super) fn of_json(json: &str) -> Option<Term> {
+    pub(super) fn from_json(json: &str) -> Option<Term> {
         Some(match json.as_bytes().first()? {
             b'n' => return None,
             b't' => Term::Integer(1),
@@ -109,11 +109,11 @@ impl Term {
 
     /// The truncated encoding that an index stores. Long texts with the same prefix get the same bytes.
     pub fn stored(&self) -> Bytes {
-        cut(self.encode())
+        truncate(self.encode())
     }
 }
 
-fn cut(encoded: Bytes) -> Bytes {
+fn truncate(encoded: Bytes) -> Bytes {
     match encoded.get(..=TERM_STORED_MAX_BYTES) {
         // Copy, so that the long buffer can be freed.
         Some(head) => Bytes::copy_from_slice(head),
@@ -181,10 +181,10 @@ mod tests {
 
     #[test]
     fn encoded_terms_sort_as_their_values_do() {
-        let rising = "-1e999 -18446744073709551617 -18446744073709551616 -2.5 -2 0 1e-300 1 1.5 \
+        let ascending = "-1e999 -18446744073709551617 -18446744073709551616 -2.5 -2 0 1e-300 1 1.5 \
                       9007199254740992 9007199254740993 9007199254740994 18446744073709551614 \
                       18446744073709551615 1e30 1e999";
-        let numbers = rising.split(' ').map(|it| Term::number(it).unwrap());
+        let numbers = ascending.split(' ').map(|item| Term::number(item).unwrap());
         let terms: Vec<Term> = numbers
             .chain(["", "0", "a", "a\0"].map(Term::text))
             .collect();
@@ -192,17 +192,17 @@ mod tests {
             assert!(pair[0].encode() < pair[1].encode(), "{pair:?}");
             assert_eq!(pair[0].compare(&pair[1]), Ordering::Less, "{pair:?}");
         }
-        for term in terms.iter().filter(|it| !matches!(it, Term::Text(_))) {
+        for term in terms.iter().filter(|item| !matches!(item, Term::Text(_))) {
             assert_eq!(Term::number(&term.to_string()).as_ref(), Some(term));
         }
         for (one, other) in [("1", "1.0"), ("0", "-0.0"), ("100", "1e2")] {
-            let [one, other] = [one, other].map(|it| Term::number(it).unwrap().encode());
+            let [one, other] = [one, other].map(|item| Term::number(item).unwrap().encode());
             assert_eq!(one, other);
         }
     }
 
     #[test]
-    fn only_what_json_calls_a_number_is_one() {
+    fn only_json_numbers_parse() {
         for text in [
             "", "007", "+1", "1 ", "1.", "-", "inf", "true", "0x1", "1-2",
         ] {
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_span_with_an_open_end_stays_with_its_kind() {
+    fn open_span_contains_only_terms_of_one_type() {
         let has = |from: Option<Term>, to: Option<Term>| {
             let (start, end) = TermSpan { from, to }.encoded();
             let terms = [

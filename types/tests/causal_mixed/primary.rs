@@ -7,61 +7,63 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_types::causal::{
-    Clock, Dots, KeyState, Outcome, Reading, Record, Unsettled, accept, evaluate, join_key,
+    Clock, Dots, JoinOutcome, KeyState, Reading, Record, UnsettledKeys, accept, evaluate, join_key,
     overlay, settle,
 };
 use quorate_types::{Actor, ConflictPolicy, Dot, Revision, Timestamp};
 
-use crate::causal_mixed::course::{Course, Kind, Mistake};
-use crate::causal_mixed::exact::{DotSet, Exact, ExactState};
-use crate::causal_mixed::table::{Absorb, Disk, Entry, Item, KEYS, Message, Seen, Table, name};
+use crate::causal_mixed::config::{PlantedBug, RunConfig, ValueKind};
+use crate::causal_mixed::exact::{DotSet, ExactState, ReferenceStore};
+use crate::causal_mixed::table::{
+    Absorb, ClientContext, Disk, Entry, Item, KEYS, Message, Table, key_name,
+};
 
 /// Maximum keys per absorption in a random schedule. Small, so that several absorptions are needed.
 const ABSORB_KEYS: usize = 1;
 const SETTLE_BATCH_KEYS: usize = 64;
 
 /// The last counter that each actor issued.
-pub type Names = BTreeMap<Actor, u64>;
+pub type IssuedDots = BTreeMap<Actor, u64>;
 
 /// A checkpoint of the overlay, used to find the rows that have not changed since.
-struct Memory {
+struct Checkpoint {
     base: Dots,
     changed: BTreeSet<usize>,
 }
 
-struct Proposed {
+struct PendingProposal {
     number: u64,
     keys: BTreeSet<usize>,
 }
 
-/// The reference model's overlay. A present row consists of its live values and `beyond` in `Exact`.
+/// The reference model's overlay. A present row consists of its live values and `beyond` in `ReferenceStore`.
 pub struct ExactOverlay {
-    pub rows: Exact,
+    pub rows: ReferenceStore,
     pub present: [bool; KEYS],
 }
 
 pub struct Primary {
-    course: Course,
+    config: RunConfig,
     /// The disk ID. A node that loses its disk gets a new one.
-    pub identity: u64,
-    pub start: u32,
+    pub disk_id: u64,
+    pub incarnation: u32,
     pub counter: u64,
     pub table: Table,
     pub disk: Disk,
     pub clock: Clock,
     pub rows: BTreeMap<usize, Record>,
-    unsettled: Unsettled<usize>,
+    unsettled: UnsettledKeys<usize>,
     pub exact: Option<ExactOverlay>,
     /// Keys whose rows changed since they were last in an entry known to be applied.
-    fresh: BTreeSet<usize>,
-    proposed: Option<Proposed>,
+    dirty: BTreeSet<usize>,
+    proposed: Option<PendingProposal>,
     proposals: u64,
-    memory: Option<Memory>,
+    checkpoint: Option<Checkpoint>,
     /// Unchanged rows that are absorbed, each with the log index as of which that is true.
     candidates: BTreeMap<usize, usize>,
     /// The creation sequence number of each row.
-    begun: BTreeMap<usize, u64>,
-    pub beginnings: u64,
+    row_sequence: BTreeMap<usize, u64>,
+    pub rows_created: u64,
     /// Maximum keys per absorption.
     pub absorb_keys: usize,
     /// Whether its state changed since the last check, which resets the flag.
@@ -70,29 +72,29 @@ pub struct Primary {
 
 impl Primary {
     /// Creates a primary with this disk and an empty overlay.
-    pub fn new(identity: u64, disk: Disk, course: Course) -> Self {
+    pub fn new(disk_id: u64, disk: Disk, config: RunConfig) -> Self {
         let exact = disk.table().exact.as_ref().map(|_| ExactOverlay {
-            rows: Exact::new(KEYS),
+            rows: ReferenceStore::new(KEYS),
             present: [false; KEYS],
         });
         Self {
-            course,
-            identity,
-            start: 1,
+            config,
+            disk_id,
+            incarnation: 1,
             counter: 0,
             table: disk.table().clone(),
             disk,
             clock: Clock::default(),
             rows: BTreeMap::new(),
-            unsettled: Unsettled::default(),
+            unsettled: UnsettledKeys::default(),
             exact,
-            fresh: BTreeSet::new(),
+            dirty: BTreeSet::new(),
             proposed: None,
             proposals: 0,
-            memory: None,
+            checkpoint: None,
             candidates: BTreeMap::new(),
-            begun: BTreeMap::new(),
-            beginnings: 0,
+            row_sequence: BTreeMap::new(),
+            rows_created: 0,
             absorb_keys: ABSORB_KEYS,
             touched: Cell::new(true),
         }
@@ -100,8 +102,8 @@ impl Primary {
 
     pub const fn actor(&self) -> Actor {
         Actor {
-            disk: self.identity,
-            start: self.start,
+            disk: self.disk_id,
+            start: self.incarnation,
         }
     }
 
@@ -113,7 +115,7 @@ impl Primary {
     pub fn view(&self, key: usize) -> KeyState {
         let row = self.rows.get(&key);
         let committed = self.table.state(key);
-        if self.course.has(Mistake::AbsentClaims) {
+        if self.config.has(PlantedBug::AbsentClaims) {
             let row = row.cloned().unwrap_or_default();
             return overlay::view(&self.clock, Some(&row), committed);
         }
@@ -142,17 +144,17 @@ impl Primary {
     }
 
     /// The context that a reader of the view gets.
-    pub fn seen(&self, key: usize) -> Seen {
-        Seen {
+    pub fn seen(&self, key: usize) -> ClientContext {
+        ClientContext {
             exact: self.exact_view(key).1,
             real: self.view(key).context().clone(),
         }
     }
 
     /// The base, in both representations.
-    pub fn base(&self) -> Seen {
+    pub fn base(&self) -> ClientContext {
         let exact = self.exact.as_ref();
-        Seen {
+        ClientContext {
             exact: exact.map_or_else(DotSet::new, |overlay| gapless(&overlay.rows.clock)),
             real: self.clock.base(),
         }
@@ -160,7 +162,7 @@ impl Primary {
 
     pub fn accept(&mut self, message: &Message) {
         let real = &message.real;
-        self.take_in(
+        self.apply_join(
             message.key,
             |clock, record| accept(clock, record, real),
             |exact| exact.accept(message.key, &message.exact),
@@ -169,24 +171,24 @@ impl Primary {
 
     /// Joins a key's state from a peer's view or from the committed state.
     pub fn join(&mut self, key: usize, (real, exact): &(KeyState, ExactState)) {
-        self.take_in(
+        self.apply_join(
             key,
             |clock, record| join_key(clock, record, real),
-            |plain| {
-                plain.join(key, exact);
-                plain.clock.retain(|dot| dot.actor != Actor::LOG);
+            |reference| {
+                reference.join(key, exact);
+                reference.clock.retain(|dot| dot.actor != Actor::LOG);
             },
         );
     }
 
-    fn take_in(
+    fn apply_join(
         &mut self,
         key: usize,
-        real: impl FnOnce(&mut Clock, &Record) -> Outcome,
-        plain: impl FnOnce(&mut Exact),
+        real: impl FnOnce(&mut Clock, &Record) -> JoinOutcome,
+        reference: impl FnOnce(&mut ReferenceStore),
     ) {
         let committed = self.table.state(key);
-        let seeds = committed.live().len() > 0 && !self.course.has(Mistake::NoSeed);
+        let seeds = committed.live().len() > 0 && !self.config.has(PlantedBug::NoSeed);
         let row = self.rows.get(&key);
         let before = match row {
             Some(row) => row.clone(),
@@ -205,19 +207,19 @@ impl Primary {
                 exact.rows.live[key] = table.live[key].clone();
                 exact.rows.beyond[key] = table.context(key);
             }
-            plain(&mut exact.rows);
-            if is_new && !outcome.is_news() {
+            reference(&mut exact.rows);
+            if is_new && !outcome.has_changes() {
                 exact.rows.live[key].clear();
                 exact.rows.beyond[key].clear();
             }
-            exact.present[key] |= outcome.is_news();
+            exact.present[key] |= outcome.has_changes();
         }
-        if !outcome.is_news() {
+        if !outcome.has_changes() {
             return;
         }
         if is_new {
-            self.beginnings += 1;
-            self.begun.insert(key, self.beginnings);
+            self.rows_created += 1;
+            self.row_sequence.insert(key, self.rows_created);
         }
         self.put(key, outcome.record.unwrap_or(before));
         self.changed(key);
@@ -227,17 +229,17 @@ impl Primary {
     }
 
     fn changed(&mut self, key: usize) {
-        self.fresh.insert(key);
+        self.dirty.insert(key);
         self.candidates.remove(&key);
-        if let Some(memory) = &mut self.memory {
-            memory.changed.insert(key);
+        if let Some(checkpoint) = &mut self.checkpoint {
+            checkpoint.changed.insert(key);
         }
     }
 
     fn put(&mut self, key: usize, after: Record) {
         self.touched.set(true);
         let before = self.rows.get(&key).cloned().unwrap_or_default();
-        self.unsettled.note(&key, &before, &after);
+        self.unsettled.update(&key, &before, &after);
         self.rows.insert(key, after);
     }
 
@@ -250,7 +252,7 @@ impl Primary {
             for key in due {
                 if let Some(after) = settle(&self.clock, &self.rows[&key]) {
                     self.put(key, after);
-                    self.settled(key);
+                    self.mark_settled(key);
                 }
             }
         }
@@ -258,20 +260,23 @@ impl Primary {
 
     /// Marks a settled row as changed: the current base covers the dots that it dropped, but the checkpoint's
     /// base does not.
-    fn settled(&mut self, key: usize) {
-        if let Some(memory) = &mut self.memory
-            && !self.course.has(Mistake::SettledUnsaid)
+    fn mark_settled(&mut self, key: usize) {
+        if let Some(checkpoint) = &mut self.checkpoint
+            && !self.config.has(PlantedBug::SettledAsUnchanged)
         {
-            memory.changed.insert(key);
+            checkpoint.changed.insert(key);
         }
     }
 
-    /// Merges a peer's base at the end of a repair. `beginnings` is the number of rows created before the
+    /// Merges a peer's base at the end of a repair. `rows_created` is the number of rows created before the
     /// repair started. A later row may know less than the committed state does by now, and the peer's clock
     /// covers that state.
-    pub fn merge(&mut self, peer: &Seen, beginnings: u64) {
-        if !self.course.has(Mistake::BegunInRepair) {
-            let late = self.begun.iter().filter(|(_, begun)| **begun > beginnings);
+    pub fn merge(&mut self, peer: &ClientContext, rows_created: u64) {
+        if !self.config.has(PlantedBug::StaleRowInRepair) {
+            let late = self
+                .row_sequence
+                .iter()
+                .filter(|(_, row_sequence)| **row_sequence > rows_created);
             let late: Vec<usize> = late.map(|(key, _)| *key).collect();
             for key in late {
                 self.join(key, &self.committed(key));
@@ -284,10 +289,10 @@ impl Primary {
             exact.rows.merge_clock(&peer.exact);
         }
         self.touched.set(true);
-        self.memory = None;
+        self.checkpoint = None;
         self.candidates.clear();
-        if !self.course.has(Mistake::MergedUnsaid) {
-            self.fresh.extend(self.rows.keys());
+        if !self.config.has(PlantedBug::NoProposalAfterMerge) {
+            self.dirty.extend(self.rows.keys());
         }
         self.settle();
     }
@@ -302,41 +307,43 @@ impl Primary {
     /// seeded from that state after a crash. All rows join the committed state in the same step: it has every
     /// write of those incarnations, which an older row may lack.
     pub fn close_rows(&mut self) {
-        let table = if self.course.has(Mistake::CloseAtOnce) {
+        let table = if self.config.has(PlantedBug::CloseBeforeFlush) {
             &self.table
         } else {
             self.durable()
         };
-        let decided = table.causal.absorbed().clone();
-        let mut closed = decided.closed();
-        if closed.all(|(disk, start)| self.clock.has_closed(disk, start)) {
+        let committed_dots = table.causal.absorbed().clone();
+        let mut closed = committed_dots.closed();
+        if closed.all(|(disk, incarnation)| self.clock.has_closed(disk, incarnation)) {
             return;
         }
         let keys: Vec<usize> = self.rows.keys().copied().collect();
         for key in keys {
-            if !self.course.has(Mistake::CloseBesideOldRows) {
+            if !self.config.has(PlantedBug::CloseWithStaleRows) {
                 self.join(key, &self.committed(key));
             }
         }
-        self.close(&decided);
+        self.close(&committed_dots);
     }
 
-    pub fn close(&mut self, decided: &Dots) {
+    pub fn close(&mut self, committed_dots: &Dots) {
         let mut is_new = false;
-        for (disk, start) in decided.closed() {
-            is_new |= self.clock.close(disk, start);
+        for (disk, incarnation) in committed_dots.closed() {
+            is_new |= self.clock.close(disk, incarnation);
         }
         if is_new {
             self.touched.set(true);
-            self.memory = None;
+            self.checkpoint = None;
             self.candidates.clear();
             self.settle();
         }
         if let (Some(exact), Some(table)) = (&mut self.exact, &self.table.exact) {
-            let names = table.clock.iter().copied();
-            exact
-                .rows
-                .merge_clock(&names.filter(|dot| decided.is_closed(dot.actor)).collect());
+            let issued = table.clock.iter().copied();
+            exact.rows.merge_clock(
+                &issued
+                    .filter(|dot| committed_dots.is_closed(dot.actor))
+                    .collect(),
+            );
         }
     }
 
@@ -345,25 +352,25 @@ impl Primary {
         if self.proposed.is_some() {
             return None;
         }
-        let keys: BTreeSet<usize> = self.fresh.iter().take(self.absorb_keys).copied().collect();
-        let all = keys.len() == self.fresh.len() || self.course.has(Mistake::BaseTooEarly);
+        let keys: BTreeSet<usize> = self.dirty.iter().take(self.absorb_keys).copied().collect();
+        let all = keys.len() == self.dirty.len() || self.config.has(PlantedBug::BaseTooEarly);
         let base = all.then(|| self.base());
         let committed = self.table.causal.clock(self.table.at);
-        let news = |base: &Seen| !base.real.is_within(committed.dots());
-        if keys.is_empty() && !base.as_ref().is_some_and(news) {
+        let is_new = |base: &ClientContext| !base.real.is_subset(committed.dots());
+        if keys.is_empty() && !base.as_ref().is_some_and(is_new) {
             return None;
         }
-        self.fresh.retain(|key| !keys.contains(key));
+        self.dirty.retain(|key| !keys.contains(key));
         let items = keys.iter().map(|key| self.item(*key)).collect();
         self.proposals += 1;
-        self.proposed = Some(Proposed {
+        self.proposed = Some(PendingProposal {
             number: self.proposals,
             keys,
         });
-        let from = (self.identity, self.proposals);
+        let from = (self.disk_id, self.proposals);
         let absorb = Absorb { from, items, base };
-        if self.course.has(Mistake::Trim) {
-            self.fresh.clear();
+        if self.config.has(PlantedBug::Trim) {
+            self.dirty.clear();
             let rows: Vec<usize> = self.rows.keys().copied().collect();
             rows.into_iter().for_each(|key| self.drop_row(key));
         }
@@ -380,26 +387,26 @@ impl Primary {
     }
 
     /// Abandons the pending proposal, because the leader's term has ended.
-    pub fn give_up(&mut self) {
+    pub fn abort_proposal(&mut self) {
         if let Some(proposed) = self.proposed.take() {
             let left = proposed.keys.into_iter();
-            self.fresh
+            self.dirty
                 .extend(left.filter(|key| self.rows.contains_key(key)));
         }
     }
 
     pub fn apply(&mut self, at: Revision, entry: &Entry) {
         self.touched.set(true);
-        let held = if self.course.has(Mistake::Unseen) {
-            self.held()
+        let overlay_dots = if self.config.has(PlantedBug::Unseen) {
+            self.overlay_dots()
         } else {
             Vec::new()
         };
-        self.table.apply(at, entry, &self.course, &held);
+        self.table.apply(at, entry, &self.config, &overlay_dots);
         match entry {
             Entry::Absorb(absorb) => {
                 let mine = self.proposed.as_ref();
-                if mine.is_some_and(|mine| absorb.from == (self.identity, mine.number)) {
+                if mine.is_some_and(|mine| absorb.from == (self.disk_id, mine.number)) {
                     self.proposed = None;
                 }
             }
@@ -408,7 +415,7 @@ impl Primary {
     }
 
     /// The live dots of each key in the overlay, which are not part of the committed state.
-    fn held(&self) -> Vec<Dots> {
+    fn overlay_dots(&self) -> Vec<Dots> {
         let rows = (0..KEYS).map(|key| self.rows.get(&key));
         let live = rows.map(|row| row.map(|row| row.live().map(|(dot, _)| *dot)));
         live.map(|dots| dots.into_iter().flatten().collect())
@@ -416,7 +423,7 @@ impl Primary {
     }
 
     pub fn flush(&mut self) {
-        self.disk.flush(&mut self.table, &self.course);
+        self.disk.flush(&mut self.table, &self.config);
     }
 
     pub fn durable(&self) -> &Table {
@@ -424,18 +431,18 @@ impl Primary {
     }
 
     /// Finds the rows that are absorbed by now, and takes a new checkpoint.
-    pub fn remember(&mut self) {
-        let memory = self.memory.replace(Memory {
+    pub fn take_checkpoint(&mut self) {
+        let checkpoint = self.checkpoint.replace(Checkpoint {
             base: self.clock.base(),
             changed: BTreeSet::new(),
         });
-        let Some(memory) = memory else { return };
+        let Some(checkpoint) = checkpoint else { return };
         for (key, row) in &self.rows {
             let committed = self.table.state(*key);
-            if memory.changed.contains(key) || self.candidates.contains_key(key) {
+            if checkpoint.changed.contains(key) || self.candidates.contains_key(key) {
                 continue;
             }
-            if overlay::is_absorbed(row, &memory.base, &committed) {
+            if overlay::is_absorbed(row, &checkpoint.base, &committed) {
                 self.candidates.insert(*key, self.table.index);
             }
         }
@@ -444,7 +451,7 @@ impl Primary {
     /// Drops the rows that the committed state on disk covers. Fails if that would change a key's values, now
     /// or after a crash.
     pub fn trim(&mut self) -> Result<(), String> {
-        let durable = if self.course.has(Mistake::TrimAtOnce) {
+        let durable = if self.config.has(PlantedBug::TrimBeforeFlush) {
             self.table.index
         } else {
             self.durable().index
@@ -456,7 +463,7 @@ impl Primary {
         let due: Vec<usize> = due.map(|(key, _)| *key).collect();
         for key in due {
             let durable = self.durable().state(key);
-            if !self.course.has(Mistake::TrimAtOnce) {
+            if !self.config.has(PlantedBug::TrimBeforeFlush) {
                 let before = overlay::view(&self.clock, self.rows.get(&key), durable.clone());
                 let dots =
                     |state: &KeyState| -> Vec<Dot> { state.live().map(|(dot, _)| *dot).collect() };
@@ -474,10 +481,10 @@ impl Primary {
     fn drop_row(&mut self, key: usize) {
         self.touched.set(true);
         self.candidates.remove(&key);
-        self.fresh.remove(&key);
-        self.begun.remove(&key);
+        self.dirty.remove(&key);
+        self.row_sequence.remove(&key);
         if let Some(row) = self.rows.remove(&key) {
-            self.unsettled.note(&key, &row, &Record::default());
+            self.unsettled.update(&key, &row, &Record::default());
         }
         if let Some(exact) = &mut self.exact {
             exact.present[key] = false;
@@ -489,16 +496,16 @@ impl Primary {
     /// Simulates a crash and restart. In-memory state is lost; the overlay is on disk.
     pub fn restart(&mut self) {
         self.touched.set(true);
-        self.start += 1;
+        self.incarnation += 1;
         self.counter = 0;
         self.table = self.durable().clone();
         self.proposed = None;
-        self.memory = None;
+        self.checkpoint = None;
         self.candidates.clear();
-        if self.course.has(Mistake::FreshForgotten) {
-            self.fresh.clear();
+        if self.config.has(PlantedBug::ForgetDirtyKeys) {
+            self.dirty.clear();
         } else {
-            self.fresh = self.rows.keys().copied().collect();
+            self.dirty = self.rows.keys().copied().collect();
         }
     }
 
@@ -506,11 +513,11 @@ impl Primary {
     pub fn install(&mut self, peer: &Disk) {
         self.touched.set(true);
         self.disk = peer.clone();
-        if self.course.has(Mistake::SnapshotWithoutClock) {
-            self.disk.lose_the_clock();
+        if self.config.has(PlantedBug::SnapshotWithoutClock) {
+            self.disk.drop_clock();
         }
         self.table = self.durable().clone();
-        if self.course.has(Mistake::Wipe) {
+        if self.config.has(PlantedBug::Wipe) {
             self.clock = Clock::default();
             let rows: Vec<usize> = self.rows.keys().copied().collect();
             rows.into_iter().for_each(|key| self.drop_row(key));
@@ -522,11 +529,11 @@ impl Primary {
     }
 
     /// Checks that the real implementation matches the reference model.
-    pub fn compare(&self, names: &Names) -> Result<(), String> {
+    pub fn compare(&self, issued: &IssuedDots) -> Result<(), String> {
         let (Some(exact), Some(table)) = (&self.exact, &self.table.exact) else {
             return Ok(());
         };
-        if explicit_among(self.clock.dots(), names) != exact.rows.clock {
+        if expand_issued(self.clock.dots(), issued) != exact.rows.clock {
             return Err("clock mismatch".to_owned());
         }
         for key in 0..KEYS {
@@ -537,17 +544,17 @@ impl Primary {
             if let Some(row) = row {
                 row.validate(&self.clock)
                     .map_err(|dot| format!("{dot} is not known"))?;
-                self.same(&row.state(&self.clock), &exact.rows.state(key), names)
-                    .map_err(|what| format!("the row of key {key} has different {what}"))?;
+                self.compare_states(&row.state(&self.clock), &exact.rows.state(key), issued)
+                    .map_err(|part| format!("the row of key {key} has different {part}"))?;
             }
-            self.same(&self.table.state(key), &table.state(key), names)
-                .map_err(|what| format!("committed key {key} has different {what}"))?;
-            self.same(&self.view(key), &self.exact_view(key), names)
-                .map_err(|what| format!("the view of key {key} has different {what}"))?;
+            self.compare_states(&self.table.state(key), &table.state(key), issued)
+                .map_err(|part| format!("committed key {key} has different {part}"))?;
+            self.compare_states(&self.view(key), &self.exact_view(key), issued)
+                .map_err(|part| format!("the view of key {key} has different {part}"))?;
             if self
                 .table
                 .causal
-                .beyond(&name(key))
+                .beyond(&key_name(key))
                 .is_some_and(Dots::is_empty)
             {
                 return Err(format!("key {key} stores no dots"));
@@ -559,14 +566,14 @@ impl Primary {
 
     /// Checks that both implementations choose the same winner among concurrent values.
     fn compare_latest(&self, key: usize) -> Result<(), String> {
-        if self.course.kind != Kind::Timed {
+        if self.config.kind != ValueKind::Timed {
             return Ok(());
         }
         let now = Timestamp(self.table.at.0);
-        let kind = self.course.kind;
+        let kind = self.config.kind;
         let state = self.table.state(key);
         let visible = state.live().filter_map(|(dot, value)| {
-            let expiry = kind.expiry_of(kind.value_of(&value.payload));
+            let expiry = kind.expiry_of(kind.decode_value(&value.payload));
             let time = self.table.times.get(dot)?;
             expiry
                 .is_none_or(|expiry| now < expiry)
@@ -586,32 +593,37 @@ impl Primary {
     }
 
     /// Checks that both representations have the same values and context.
-    fn same(&self, real: &KeyState, exact: &ExactState, names: &Names) -> Result<(), &'static str> {
-        let kind = self.course.kind;
+    fn compare_states(
+        &self,
+        real: &KeyState,
+        exact: &ExactState,
+        issued: &IssuedDots,
+    ) -> Result<(), &'static str> {
+        let kind = self.config.kind;
         let shown = real
             .live()
-            .map(|(dot, value)| (*dot, kind.value_of(&value.payload)));
+            .map(|(dot, value)| (*dot, kind.decode_value(&value.payload)));
         if !shown.eq(exact.0.iter().map(|(dot, value)| (*dot, *value))) {
             return Err("live values");
         }
-        if explicit_among(real.context(), names) != exact.1 {
+        if expand_issued(real.context(), issued) != exact.1 {
             return Err("dots in its context");
         }
         Ok(())
     }
 }
 
-/// Expands a set to the dots that were actually issued, including those of closed incarnations. `names` holds
+/// Expands a set to the dots that were actually issued, including those of closed incarnations. `issued` holds
 /// the last counter that each actor issued. The log's dots are all included.
-pub fn explicit_among(dots: &Dots, names: &Names) -> DotSet {
-    let named = names
+pub fn expand_issued(dots: &Dots, issued: &IssuedDots) -> DotSet {
+    let issued_dots = issued
         .iter()
         .flat_map(|(actor, last)| (1..=*last).map(|counter| Dot::new(*actor, counter)));
-    let mut all: DotSet = named.filter(|dot| dots.contains(*dot)).collect();
-    let of_log = dots.counters(Actor::LOG).into_iter();
-    let of_log = of_log.flat_map(|counters| counters.ranges());
-    let of_log = of_log.flat_map(|(first, last)| first..=last);
-    all.extend(of_log.map(|counter| Dot::new(Actor::LOG, counter)));
+    let mut all: DotSet = issued_dots.filter(|dot| dots.contains(*dot)).collect();
+    let log_dots = dots.counters(Actor::LOG).into_iter();
+    let log_dots = log_dots.flat_map(|counters| counters.ranges());
+    let log_dots = log_dots.flat_map(|(first, last)| first..=last);
+    all.extend(log_dots.map(|counter| Dot::new(Actor::LOG, counter)));
     all
 }
 

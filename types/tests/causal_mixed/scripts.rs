@@ -6,10 +6,10 @@
 use quorate_types::causal::{Clock, Delta, Dots};
 use quorate_types::{Actor, Author, Dot, Revision, Timestamp};
 
-use crate::causal_mixed::course::{Course, Kind, Mistake};
+use crate::causal_mixed::config::{PlantedBug, RunConfig, ValueKind};
 use crate::causal_mixed::exact::{DotSet, ExactDelta};
 use crate::causal_mixed::primary::Primary;
-use crate::causal_mixed::table::{Closed, Disk, Entry, Message};
+use crate::causal_mixed::table::{ClosedIncarnations, Disk, Entry, Message};
 
 const KEY: usize = 0;
 
@@ -35,7 +35,7 @@ fn write(dot: Dot, value: Option<u64>, seen: &[Dot]) -> Message {
         real: Delta {
             dot,
             context,
-            value: value.map(|value| Kind::Values.payload(value)),
+            value: value.map(|value| ValueKind::Values.payload(value)),
             timestamp: Timestamp(1),
             expiry: None,
             author: Author::NONE,
@@ -44,12 +44,12 @@ fn write(dot: Dot, value: Option<u64>, seen: &[Dot]) -> Message {
 }
 
 impl Script {
-    fn new(mistake: Option<Mistake>) -> Self {
-        let course = Course {
-            mistake,
-            ..Course::default()
+    fn new(planted_bug: Option<PlantedBug>) -> Self {
+        let config = RunConfig {
+            planted_bug,
+            ..RunConfig::default()
         };
-        let nodes = (1..=3).map(|identity| Primary::new(identity, Disk::new(false), course));
+        let nodes = (1..=3).map(|identity| Primary::new(identity, Disk::new(false), config));
         Self {
             nodes: nodes.collect(),
             log: Vec::new(),
@@ -78,8 +78,8 @@ impl Script {
     }
 
     fn trim(&mut self, at: usize) -> Result<(), String> {
-        self.nodes[at].remember();
-        self.nodes[at].remember();
+        self.nodes[at].take_checkpoint();
+        self.nodes[at].take_checkpoint();
         self.nodes[at].trim()
     }
 
@@ -90,7 +90,7 @@ impl Script {
         }
     }
 
-    fn shown(&self, at: usize) -> Vec<Dot> {
+    fn live_dots(&self, at: usize) -> Vec<Dot> {
         let view = self.nodes[at].view(KEY);
         view.live().map(|(dot, _)| *dot).collect()
     }
@@ -98,32 +98,32 @@ impl Script {
 
 /// The receiver creates a row after its key was compared, and before its committed state has the write for
 /// which the sender has already dropped its row.
-fn begun_in_repair(mistake: Option<Mistake>) -> Vec<Dot> {
-    let mut script = Script::new(mistake);
+fn row_created_in_repair(planted_bug: Option<PlantedBug>) -> Vec<Dot> {
+    let mut script = Script::new(planted_bug);
     script.nodes[0].accept(&write(dot(1, 1), Some(1), &[]));
     script.absorb(0);
     script.trim(0).expect("trimming changes no value");
     assert!(script.nodes[0].rows.is_empty());
-    let (base, beginnings) = (script.nodes[0].base(), script.nodes[1].beginnings);
+    let (base, rows_created) = (script.nodes[0].base(), script.nodes[1].rows_created);
     script.exchange(0, 1);
     script.nodes[1].accept(&write(dot(2, 1), Some(2), &[]));
     script.catch_up(1);
-    script.nodes[1].merge(&base, beginnings);
-    script.shown(1)
+    script.nodes[1].merge(&base, rows_created);
+    script.live_dots(1)
 }
 
 #[test]
-fn a_row_that_began_in_a_repair_shows_what_the_log_has() {
-    assert_eq!(begun_in_repair(None), [dot(1, 1), dot(2, 1)]);
-    let lost = begun_in_repair(Some(Mistake::BegunInRepair));
+fn row_created_during_repair_keeps_committed_values() {
+    assert_eq!(row_created_in_repair(None), [dot(1, 1), dot(2, 1)]);
+    let lost = row_created_in_repair(Some(PlantedBug::StaleRowInRepair));
     assert_eq!(lost, [dot(2, 1)], "the first value is lost");
 }
 
 /// Two rows are equal, but the sender's clock also shows that a committed value is dead. The receiver's base
 /// must not be absorbed while the log still has that value live, or no row could ever be dropped. Returns the
 /// number of rows left.
-fn merged_unsaid(mistake: Option<Mistake>) -> usize {
-    let mut script = Script::new(mistake);
+fn rows_left_after_merge(planted_bug: Option<PlantedBug>) -> usize {
+    let mut script = Script::new(planted_bug);
     for at in [0, 1] {
         script.nodes[at].accept(&write(dot(1, 1), Some(1), &[]));
         script.nodes[at].accept(&write(dot(1, 2), None, &[dot(1, 1)]));
@@ -135,18 +135,18 @@ fn merged_unsaid(mistake: Option<Mistake>) -> usize {
     script.nodes[0].accept(&write(dot(1, 3), None, &[dot(3, 1)]));
     script.catch_up(1);
     script.absorb(1);
-    let (base, beginnings) = (script.nodes[0].base(), script.nodes[1].beginnings);
+    let (base, rows_created) = (script.nodes[0].base(), script.nodes[1].rows_created);
     assert_eq!(script.nodes[0].rows[&KEY], script.nodes[1].rows[&KEY]);
     script.exchange(0, 1);
     script.catch_up(1);
-    script.nodes[1].merge(&base, beginnings);
+    script.nodes[1].merge(&base, rows_created);
     script.absorb(1);
     for at in [0, 1, 2] {
         script.catch_up(at);
         script.trim(at).expect("trimming changes no value");
         assert_eq!(
-            script.shown(at),
-            if at == 2 && mistake.is_some() {
+            script.live_dots(at),
+            if at == 2 && planted_bug.is_some() {
                 vec![dot(3, 1)]
             } else {
                 vec![]
@@ -158,34 +158,40 @@ fn merged_unsaid(mistake: Option<Mistake>) -> usize {
 
 #[test]
 fn a_merged_clock_goes_into_the_log_with_its_rows() {
-    assert_eq!(merged_unsaid(None), 0);
-    assert_eq!(merged_unsaid(Some(Mistake::MergedUnsaid)), 2);
+    assert_eq!(rows_left_after_merge(None), 0);
+    assert_eq!(
+        rows_left_after_merge(Some(PlantedBug::NoProposalAfterMerge)),
+        2
+    );
 }
 
 /// At the checkpoint, a row records a delete beyond a gap. Once the gap closes, the row no longer records it.
-fn settled_unsaid(mistake: Option<Mistake>) -> usize {
-    let mut script = Script::new(mistake);
+fn rows_left_after_settle(planted_bug: Option<PlantedBug>) -> usize {
+    let mut script = Script::new(planted_bug);
     let node = &mut script.nodes[0];
     node.accept(&write(dot(2, 2), None, &[]));
-    node.remember();
+    node.take_checkpoint();
     node.accept(&Message {
         key: KEY + 1,
         ..write(dot(2, 1), None, &[])
     });
-    node.remember();
+    node.take_checkpoint();
     let _ = node.trim();
     node.rows.len()
 }
 
 #[test]
-fn a_row_whose_gap_closed_stays_until_the_log_knows_what_it_knew() {
-    assert_eq!(settled_unsaid(None), 2);
-    assert_eq!(settled_unsaid(Some(Mistake::SettledUnsaid)), 1);
+fn settled_row_stays_until_absorbed() {
+    assert_eq!(rows_left_after_settle(None), 2);
+    assert_eq!(
+        rows_left_after_settle(Some(PlantedBug::SettledAsUnchanged)),
+        1
+    );
 }
 
 /// A repair skips equal rows, and the receiver drops its row before it merges the sender's clock.
-fn dropped_in_repair(mistake: Option<Mistake>) -> Result<Vec<Dot>, String> {
-    let mut script = Script::new(mistake);
+fn dropped_in_repair(planted_bug: Option<PlantedBug>) -> Result<Vec<Dot>, String> {
+    let mut script = Script::new(planted_bug);
     for at in [0, 1] {
         script.nodes[at].accept(&write(dot(1, 1), None, &[]));
     }
@@ -196,42 +202,46 @@ fn dropped_in_repair(mistake: Option<Mistake>) -> Result<Vec<Dot>, String> {
     script.nodes[0].accept(&write(dot(1, 2), None, &[dot(3, 1)]));
     script.catch_up(1);
     script.absorb(1);
-    let (base, beginnings) = (script.nodes[0].base(), script.nodes[1].beginnings);
+    let (base, rows_created) = (script.nodes[0].base(), script.nodes[1].rows_created);
     script.exchange(0, 1);
-    if mistake == Some(Mistake::TrimInRepair) {
+    if planted_bug == Some(PlantedBug::TrimInRepair) {
         script.trim(1)?;
     }
-    script.nodes[1].merge(&base, beginnings);
+    script.nodes[1].merge(&base, rows_created);
     // The sender's disk is lost, so only the receiver can propagate the delete.
     script.absorb(1);
-    Ok(script.shown(1))
+    Ok(script.live_dots(1))
 }
 
 #[test]
 fn a_row_stays_while_it_is_compared() {
     assert_eq!(dropped_in_repair(None), Ok(vec![]));
-    let back = dropped_in_repair(Some(Mistake::TrimInRepair));
-    assert_eq!(back, Ok(vec![dot(3, 1)]), "the deleted value came back");
+    let resurrected = dropped_in_repair(Some(PlantedBug::TrimInRepair));
+    assert_eq!(
+        resurrected,
+        Ok(vec![dot(3, 1)]),
+        "the deleted value came back"
+    );
 }
 
 /// The values of a key that has one value from a closed incarnation, and a later value whose row was created
 /// before the first was committed.
-fn shown_once_closed(mistake: Option<Mistake>) -> Vec<Dot> {
-    let mut script = absorbed_and_closed(mistake);
+fn shown_once_closed(planted_bug: Option<PlantedBug>) -> Vec<Dot> {
+    let mut script = absorbed_and_closed(planted_bug);
     script.nodes[1].accept(&write(dot(1, 1), Some(2), &[]));
     script.catch_up(1);
     script.nodes[1].close_rows();
-    script.shown(1)
+    script.live_dots(1)
 }
 
 /// Builds a log that absorbs a value and then closes its incarnation.
-fn absorbed_and_closed(mistake: Option<Mistake>) -> Script {
-    let mut script = Script::new(mistake);
+fn absorbed_and_closed(planted_bug: Option<PlantedBug>) -> Script {
+    let mut script = Script::new(planted_bug);
     script.nodes[0].accept(&write(dot(3, 1), Some(1), &[]));
     script.absorb(0);
     let mut closed = Clock::default();
     closed.close(3, 2);
-    script.log.push(Entry::Close(Closed {
+    script.log.push(Entry::Close(ClosedIncarnations {
         real: closed,
         exact: DotSet::new(),
     }));
@@ -240,36 +250,36 @@ fn absorbed_and_closed(mistake: Option<Mistake>) -> Script {
 
 /// Together with the overlay's clock, a row that has not received a value would mark it as dead.
 #[test]
-fn rows_take_in_the_logs_state_before_a_start_is_closed_beside_them() {
+fn rows_join_committed_state_before_a_close() {
     assert_eq!(shown_once_closed(None), [dot(1, 1), dot(3, 1)]);
-    let lost = shown_once_closed(Some(Mistake::CloseBesideOldRows));
+    let lost = shown_once_closed(Some(PlantedBug::CloseWithStaleRows));
     assert_eq!(lost, [dot(1, 1)], "the first value is lost");
 }
 
 /// Like `shown_once_closed`, but the committed state that closed the incarnation is not on disk yet, and is
 /// lost in a crash.
-fn shown_once_closed_and_started_again(mistake: Option<Mistake>) -> Vec<Dot> {
-    let mut script = absorbed_and_closed(mistake);
+fn shown_once_closed_and_started_again(planted_bug: Option<PlantedBug>) -> Vec<Dot> {
+    let mut script = absorbed_and_closed(planted_bug);
     script.apply(1);
     script.nodes[1].close_rows();
     script.nodes[1].restart();
     script.nodes[1].accept(&write(dot(1, 1), Some(2), &[]));
     script.catch_up(1);
     script.nodes[1].close_rows();
-    script.shown(1)
+    script.live_dots(1)
 }
 
 #[test]
-fn a_start_is_closed_beside_rows_once_the_log_has_closed_it_on_disk() {
+fn overlay_closes_only_durably_closed_incarnations() {
     let both = [dot(1, 1), dot(3, 1)];
     assert_eq!(shown_once_closed_and_started_again(None), both);
-    let lost = shown_once_closed_and_started_again(Some(Mistake::CloseAtOnce));
+    let lost = shown_once_closed_and_started_again(Some(PlantedBug::CloseBeforeFlush));
     assert_eq!(lost, [dot(1, 1)], "the first value is lost");
 }
 
 /// The receiver creates no row for a key that its committed state already covers, and then loses that state
 /// in a crash during the repair.
-fn shown_after_a_crash_in_a_repair(goes_on: bool) -> Vec<Dot> {
+fn shown_after_a_crash_in_a_repair(continues_repair: bool) -> Vec<Dot> {
     let mut script = Script::new(None);
     script.nodes[0].accept(&write(dot(1, 1), Some(1), &[]));
     while let Some(absorb) = script.nodes[0].propose() {
@@ -279,7 +289,7 @@ fn shown_after_a_crash_in_a_repair(goes_on: bool) -> Vec<Dot> {
             script.nodes[at].apply(Revision(last as u64 + 1), &script.log[last - 1]);
         }
     }
-    let (base, beginnings) = (script.nodes[0].base(), script.nodes[1].beginnings);
+    let (base, rows_created) = (script.nodes[0].base(), script.nodes[1].rows_created);
     script.exchange(0, 1);
     assert!(
         script.nodes[1].rows.is_empty(),
@@ -287,16 +297,16 @@ fn shown_after_a_crash_in_a_repair(goes_on: bool) -> Vec<Dot> {
     );
     script.nodes[1].restart();
     // Neither disk has any log entry, so the merge would not wait.
-    if goes_on {
-        script.nodes[1].merge(&base, beginnings);
+    if continues_repair {
+        script.nodes[1].merge(&base, rows_created);
     }
     script.nodes[1].accept(&write(dot(2, 1), Some(2), &[]));
     script.catch_up(1);
-    script.shown(1)
+    script.live_dots(1)
 }
 
 #[test]
-fn a_repair_ends_where_its_receiver_starts_again() {
+fn receiver_restart_aborts_the_repair() {
     let both = [dot(1, 1), dot(2, 1)];
     assert_eq!(shown_after_a_crash_in_a_repair(false), both);
     let lost = shown_after_a_crash_in_a_repair(true);

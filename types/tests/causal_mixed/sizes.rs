@@ -6,10 +6,10 @@
 use quorate_types::causal::{Binding, Clock, Context, Delta, KeyState};
 use quorate_types::{Author, Revision, Timestamp};
 
-use crate::causal_mixed::course::{Course, Kind};
+use crate::causal_mixed::config::{RunConfig, ValueKind};
 use crate::causal_mixed::exact::{DotSet, ExactDelta};
 use crate::causal_mixed::primary::Primary;
-use crate::causal_mixed::table::{Closed, Disk, Entry, Message, Put};
+use crate::causal_mixed::table::{ClosedIncarnations, Disk, Entry, Message, Put};
 
 const WRITES: u64 = 1_000_000;
 const KEYS: u64 = 1_000;
@@ -21,7 +21,7 @@ const RESTARTS: u32 = 1_000;
 const REPAIR_RESTARTS: u32 = 100;
 /// Upper bounds on the size of causal metadata, in bytes.
 const MIXED_MAX_BYTES: usize = 128;
-const CUT_MAX_BYTES: usize = 256;
+const PARTITIONED_MAX_BYTES: usize = 256;
 const CLOCK_MAX_BYTES: usize = 4 << 10;
 
 /// Primaries that are up, and the last revision of their log.
@@ -33,10 +33,10 @@ struct Range {
 
 impl Range {
     fn new(nodes: u64) -> Self {
-        let nodes = (1..=nodes).map(|identity| {
+        let nodes = (1..=nodes).map(|disk_id| {
             // Real disk IDs are 64 random bits.
-            let identity = identity * 0x1234_5678_9abc_def1;
-            let mut node = Primary::new(identity, Disk::new(false), Course::default());
+            let disk_id = disk_id * 0x1234_5678_9abc_def1;
+            let mut node = Primary::new(disk_id, Disk::new(false), RunConfig::default());
             node.absorb_keys = usize::MAX;
             node
         });
@@ -54,7 +54,7 @@ impl Range {
         let delta = Delta {
             dot,
             context: seen,
-            value: Some(Kind::Values.payload(dot.counter)),
+            value: Some(ValueKind::Values.payload(dot.counter)),
             timestamp: Timestamp(self.at),
             expiry: None,
             author: Author::NONE,
@@ -81,11 +81,11 @@ impl Range {
             seen: self.nodes[at].seen(key),
             request: self.requests,
         });
-        self.decide(&entry);
+        self.commit(&entry);
     }
 
     /// Commits an entry. Every tenth put reaches the other primaries by repair first, then through the log.
-    fn decide(&mut self, entry: &Entry) {
+    fn commit(&mut self, entry: &Entry) {
         self.at += 1_000;
         let [first, others @ ..] = &mut self.nodes[..] else {
             return;
@@ -103,13 +103,13 @@ impl Range {
 
     fn absorb(&mut self) {
         while let Some(absorb) = self.nodes[0].propose() {
-            self.decide(&Entry::Absorb(absorb));
+            self.commit(&Entry::Absorb(absorb));
         }
         for node in &mut self.nodes {
             node.flush();
             node.close_rows();
-            node.remember();
-            node.remember();
+            node.take_checkpoint();
+            node.take_checkpoint();
             node.trim().expect("trimming changes no value");
         }
     }
@@ -130,7 +130,7 @@ impl Range {
             key: b"key",
         };
         let context = Context::seal(view.context(), &binding).0.len();
-        (row + node.table.stored_beside(key), context)
+        (row + node.table.metadata_bytes(key), context)
     }
 }
 
@@ -169,7 +169,7 @@ fn a_hot_key_stays_small_under_mixed_writes_while_a_primary_is_away() {
 }
 
 #[test]
-fn a_hot_key_stays_small_on_a_side_that_is_cut_off() {
+fn hot_key_stays_small_during_a_partition() {
     let mut range = Range::new(1);
     for key in 0..KEYS as usize {
         range.put(0, key);
@@ -182,8 +182,8 @@ fn a_hot_key_stays_small_on_a_side_that_is_cut_off() {
         range.write(0, key);
     }
     let (record, context) = range.sizes(0, HOT);
-    assert!(record <= CUT_MAX_BYTES);
-    assert!(context <= CUT_MAX_BYTES);
+    assert!(record <= PARTITIONED_MAX_BYTES);
+    assert!(context <= PARTITIONED_MAX_BYTES);
 }
 
 #[test]
@@ -206,9 +206,9 @@ fn a_clock_stays_small_over_many_restarts() {
             range.absorb();
             let mut closed = Clock::default();
             for node in &range.nodes {
-                closed.close(node.identity, node.start);
+                closed.close(node.disk_id, node.incarnation);
             }
-            range.decide(&Entry::Close(Closed {
+            range.commit(&Entry::Close(ClosedIncarnations {
                 real: closed,
                 exact: DotSet::new(),
             }));

@@ -6,11 +6,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_types::causal::{Clock, Committed, Delta, Dots, KeyState, Stored, Value, log_dot};
+use quorate_types::causal::{
+    Clock, CommittedState, Delta, Dots, KeyState, StoredValue, Value, log_dot,
+};
 use quorate_types::{Actor, Author, Dot, Revision, Timestamp};
 
-use crate::causal_mixed::course::{Course, Mistake};
-use crate::causal_mixed::exact::{DotSet, Exact, ExactDelta, ExactState, explicit};
+use crate::causal_mixed::config::{PlantedBug, RunConfig};
+use crate::causal_mixed::exact::{DotSet, ExactDelta, ExactState, ReferenceStore, expand};
 
 pub const KEYS: usize = 2;
 /// Number of request IDs kept to deduplicate retries.
@@ -18,7 +20,7 @@ const REQUESTS_MAX: usize = 1_000;
 
 pub type Live = Vec<(Dot, Value)>;
 
-pub fn name(key: usize) -> Bytes {
+pub fn key_name(key: usize) -> Bytes {
     Bytes::from(format!("key-{key}"))
 }
 
@@ -32,7 +34,7 @@ pub struct Message {
 
 /// A client's context for a key, in both representations.
 #[derive(Clone, Default)]
-pub struct Seen {
+pub struct ClientContext {
     pub exact: DotSet,
     pub real: Dots,
 }
@@ -41,7 +43,7 @@ pub struct Seen {
 pub struct Put {
     pub key: usize,
     pub value: Option<u64>,
-    pub seen: Seen,
+    pub seen: ClientContext,
     pub request: u64,
 }
 
@@ -57,7 +59,7 @@ pub struct Absorb {
     /// The proposer's disk ID and the proposal number.
     pub from: (u64, u64),
     pub items: Vec<Item>,
-    pub base: Option<Seen>,
+    pub base: Option<ClientContext>,
 }
 
 #[derive(Clone)]
@@ -66,14 +68,14 @@ pub enum Entry {
     Delta(Message),
     Absorb(Absorb),
     /// The incarnations that this clock has closed issue no more writes, and the log has all their writes.
-    Close(Closed),
+    Close(ClosedIncarnations),
     /// Keys with the expiry times that the proposer considers to have passed.
     Expire(Vec<(usize, Timestamp)>),
 }
 
 /// Closed incarnations, and all dots that they issued.
 #[derive(Clone)]
-pub struct Closed {
+pub struct ClosedIncarnations {
     pub real: Clock,
     pub exact: DotSet,
 }
@@ -85,11 +87,11 @@ pub struct Table {
     pub index: usize,
     /// The revision of the last one.
     pub at: Revision,
-    versions: BTreeMap<usize, (Revision, Stored)>,
-    pub causal: Committed,
+    versions: BTreeMap<usize, (Revision, StoredValue)>,
+    pub causal: CommittedState,
     requests: BTreeSet<u64>,
     /// The reference model; `None` if a bug is planted.
-    pub exact: Option<Exact>,
+    pub exact: Option<ReferenceStore>,
     /// The timestamps that the reference model uses to choose among live values.
     pub times: BTreeMap<Dot, Timestamp>,
 }
@@ -100,9 +102,9 @@ impl Table {
             index: 0,
             at: Revision::ZERO,
             versions: BTreeMap::new(),
-            causal: Committed::default(),
+            causal: CommittedState::default(),
             requests: BTreeSet::new(),
-            exact: with_exact.then(|| Exact::new(KEYS)),
+            exact: with_exact.then(|| ReferenceStore::new(KEYS)),
             times: BTreeMap::new(),
         }
     }
@@ -115,15 +117,15 @@ impl Table {
     }
 
     pub fn state(&self, key: usize) -> KeyState {
-        self.causal.state(self.at, &name(key), self.live(key))
+        self.causal.state(self.at, &key_name(key), self.live(key))
     }
 
     /// Compares the state that must be equal on all replicas at the same index.
-    pub fn is_like(&self, other: &Self) -> bool {
+    pub fn has_same_state(&self, other: &Self) -> bool {
         self.at == other.at && self.versions == other.versions && self.causal == other.causal
     }
 
-    /// Copies the table without the reference model, which is enough for [`Table::is_like`].
+    /// Copies the table without the reference model, which is enough for [`Table::has_same_state`].
     pub fn without_exact(&mut self) -> Self {
         let exact = self.exact.take();
         let copy = self.clone();
@@ -135,8 +137,14 @@ impl Table {
         self.requests.contains(&request)
     }
 
-    /// Applies an entry. `held` has the overlay's live dots of each key, for a planted bug.
-    pub fn apply(&mut self, at: Revision, entry: &Entry, course: &Course, held: &[Dots]) {
+    /// Applies an entry. `overlay_dots` has the overlay's live dots of each key, for a planted bug.
+    pub fn apply(
+        &mut self,
+        at: Revision,
+        entry: &Entry,
+        config: &RunConfig,
+        overlay_dots: &[Dots],
+    ) {
         let before = self.at;
         self.index += 1;
         self.at = at;
@@ -145,22 +153,22 @@ impl Table {
             exact.merge_clock(&passed.map(|number| log_dot(Revision(number))).collect());
         }
         match entry {
-            Entry::Put(put) => self.put(put, course, held.get(put.key)),
+            Entry::Put(put) => self.put(put, config, overlay_dots.get(put.key)),
             Entry::Delta(message) => self.accept(message),
             Entry::Absorb(absorb) => self.absorb(absorb),
             Entry::Close(closed) => self.close(closed),
-            Entry::Expire(due) => self.expire(due, course),
+            Entry::Expire(due) => self.expire(due, config),
         }
-        if course.has(Mistake::LatestAlone) {
+        if config.has(PlantedBug::LatestOnly) {
             self.keep_latest();
         }
-        if course.has(Mistake::Forget) {
+        if config.has(PlantedBug::Forget) {
             self.forget();
         }
-        self.note_times(course);
+        self.record_timestamps(config);
     }
 
-    fn close(&mut self, closed: &Closed) {
+    fn close(&mut self, closed: &ClosedIncarnations) {
         self.causal.merge(self.at, closed.real.dots());
         if let Some(exact) = &mut self.exact {
             exact.merge_clock(&closed.exact);
@@ -168,9 +176,9 @@ impl Table {
     }
 
     /// Removes the values with the given expiry times, if the entry's revision has reached them.
-    fn expire(&mut self, due: &[(usize, Timestamp)], course: &Course) {
+    fn expire(&mut self, due: &[(usize, Timestamp)], config: &RunConfig) {
         for (key, at) in due {
-            if at.0 > self.at.0 && !course.has(Mistake::ExpireEarly) {
+            if at.0 > self.at.0 && !config.has(PlantedBug::ExpireEarly) {
                 continue;
             }
             let mut live = self.live(*key);
@@ -179,15 +187,15 @@ impl Table {
             if live.len() == before {
                 continue;
             }
-            if course.has(Mistake::ExpireAll) {
+            if config.has(PlantedBug::ExpireAll) {
                 live.clear();
             }
             self.store(*key, &live);
             if let Some(exact) = &mut self.exact {
-                let kind = course.kind;
+                let kind = config.kind;
                 exact.live[*key].retain(|_, value| kind.expiry_of(*value) != Some(*at));
             }
-            if course.has(Mistake::ExpireForgets) {
+            if config.has(PlantedBug::ExpireForgets) {
                 self.forget();
             }
         }
@@ -195,17 +203,17 @@ impl Table {
 
     /// Caps a value's timestamp at the revision of the entry that made it live. A strong write's timestamp is
     /// its revision.
-    fn note_times(&mut self, course: &Course) {
+    fn record_timestamps(&mut self, config: &RunConfig) {
         let Some(exact) = &self.exact else { return };
         let live: BTreeMap<Dot, u64> = exact.live.iter().flatten().map(|(d, v)| (*d, *v)).collect();
         self.times.retain(|dot, _| live.contains_key(dot));
         for (dot, value) in live {
-            let said = if dot.actor == Actor::LOG {
+            let written_at = if dot.actor == Actor::LOG {
                 Timestamp(dot.counter)
             } else {
-                course.kind.timestamp_of(value)
+                config.kind.timestamp_of(value)
             };
-            let time = said.min(Timestamp(self.at.0));
+            let time = written_at.min(Timestamp(self.at.0));
             self.times.entry(dot).or_insert(time);
         }
     }
@@ -223,21 +231,21 @@ impl Table {
         }
     }
 
-    fn put(&mut self, put: &Put, course: &Course, held: Option<&Dots>) {
-        if !self.requests.insert(put.request) && !course.has(Mistake::Repeat) {
+    fn put(&mut self, put: &Put, config: &RunConfig, overlay_dots: Option<&Dots>) {
+        if !self.requests.insert(put.request) && !config.has(PlantedBug::Repeat) {
             return;
         }
         if self.requests.len() > REQUESTS_MAX {
             self.requests.pop_first();
         }
         let mut seen = put.seen.real.clone();
-        if let Some(held) = held {
-            seen.union(held);
+        if let Some(overlay_dots) = overlay_dots {
+            seen.union(overlay_dots);
         }
         let value = put.value.map(|value| Value {
-            payload: course.kind.payload(value),
+            payload: config.kind.payload(value),
             timestamp: Timestamp(self.at.0),
-            expiry: course.kind.expiry_of(value),
+            expiry: config.kind.expiry_of(value),
             author: Author::NONE,
         });
         let live: Live = value
@@ -246,7 +254,8 @@ impl Table {
             .collect();
         self.store(put.key, &live);
         if !seen.is_empty() {
-            self.causal.replaced(self.at, &name(put.key), &seen);
+            self.causal
+                .record_replaced(self.at, &key_name(put.key), &seen);
         }
         let (dot, key) = (log_dot(self.at), put.key);
         if let Some(exact) = &mut self.exact {
@@ -261,7 +270,7 @@ impl Table {
     fn accept(&mut self, message: &Message) {
         let (at, key) = (self.at, message.key);
         let live = self.live(key);
-        let changed = self.causal.accept(at, &name(key), live, &message.real);
+        let changed = self.causal.accept(at, &key_name(key), live, &message.real);
         if let Some(live) = changed {
             self.store(key, &live);
         }
@@ -274,7 +283,7 @@ impl Table {
         for item in &absorb.items {
             let (at, key) = (self.at, item.key);
             let live = self.live(key);
-            if let Some(live) = self.causal.join(at, &name(key), live, &item.real) {
+            if let Some(live) = self.causal.join(at, &key_name(key), live, &item.real) {
                 self.store(key, &live);
             }
             if let Some(exact) = &mut self.exact {
@@ -290,18 +299,18 @@ impl Table {
     }
 
     /// The size of a key's committed causal metadata, in bytes.
-    pub fn stored_beside(&self, key: usize) -> usize {
+    pub fn metadata_bytes(&self, key: usize) -> usize {
         let causal =
-            |(_, stored): &(Revision, Stored)| stored.causal.as_ref().map_or(0, Bytes::len);
+            |(_, stored): &(Revision, StoredValue)| stored.causal.as_ref().map_or(0, Bytes::len);
         let beyond = self
             .causal
-            .beyond(&name(key))
-            .map_or(0, |dots| Clock::of(dots.clone()).encode().len());
+            .beyond(&key_name(key))
+            .map_or(0, |dots| Clock::from_dots(dots.clone()).encode().len());
         self.versions.get(&key).map_or(0, causal) + beyond
     }
 
     fn store(&mut self, key: usize, live: &Live) {
-        match Stored::pack(live, self.at) {
+        match StoredValue::pack(live, self.at) {
             Some(stored) => {
                 assert_eq!(stored.unpack(self.at).as_ref(), Ok(live));
                 self.versions.insert(key, (self.at, stored));
@@ -318,20 +327,20 @@ impl Table {
             .flat_map(|key| self.live(key))
             .map(|(dot, _)| dot)
             .collect();
-        let mut taken_in = self.causal.clock(self.at).dots().clone();
-        let of_log: Dots = explicit(&taken_in)
+        let mut absorbed = self.causal.clock(self.at).dots().clone();
+        let log_dots: Dots = expand(&absorbed)
             .into_iter()
             .filter(|dot| dot.actor == Actor::LOG)
             .collect();
-        taken_in = taken_in.without(&of_log);
-        let left = explicit(&taken_in).into_iter();
+        absorbed = absorbed.without(&log_dots);
+        let left = expand(&absorbed).into_iter();
         let left: Dots = left.filter(|dot| live.contains(dot)).collect();
         let beyond = (0..KEYS).filter_map(|key| {
-            let dots = explicit(self.causal.beyond(&name(key))?).into_iter();
+            let dots = expand(self.causal.beyond(&key_name(key))?).into_iter();
             let dots: Dots = dots.filter(|dot| live.contains(dot)).collect();
-            Some((name(key), dots))
+            Some((key_name(key), dots))
         });
-        self.causal = Committed::restore(Clock::of(left), beyond.collect::<Vec<_>>());
+        self.causal = CommittedState::restore(Clock::from_dots(left), beyond.collect::<Vec<_>>());
     }
 }
 
@@ -358,7 +367,7 @@ impl Disk {
     }
 
     /// Persists all changes since the last flush.
-    pub fn flush(&mut self, memory: &mut Table, course: &Course) {
+    pub fn flush(&mut self, memory: &mut Table, config: &RunConfig) {
         let (clock, keys) = memory.causal.take_changes();
         if let Some(clock) = clock {
             self.clock = Clock::decode(&clock.encode()).expect("it was encoded");
@@ -374,21 +383,21 @@ impl Disk {
             let dots = Dots::from_bytes(dots).expect("it was encoded");
             (key.clone(), dots)
         });
-        self.table.causal = Committed::restore(self.clock.clone(), beyond.collect::<Vec<_>>());
-        if course.has(Mistake::Forget) || course.has(Mistake::ExpireForgets) {
+        self.table.causal = CommittedState::restore(self.clock.clone(), beyond.collect::<Vec<_>>());
+        if config.has(PlantedBug::Forget) || config.has(PlantedBug::ExpireForgets) {
             // These planted bugs do not report their changes.
             self.table.causal = memory.causal.clone();
         }
         assert!(
-            self.table.is_like(memory),
+            self.table.has_same_state(memory),
             "the stored state matches memory"
         );
     }
 
     /// Planted bug: drops the causal metadata that a snapshot must contain.
-    pub fn lose_the_clock(&mut self) {
+    pub fn drop_clock(&mut self) {
         self.clock = Clock::default();
         self.beyond.clear();
-        self.table.causal = Committed::default();
+        self.table.causal = CommittedState::default();
     }
 }

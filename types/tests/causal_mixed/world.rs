@@ -2,7 +2,7 @@
 //! duplicate and drop messages, slow repairs, crashes, snapshots and lost disks.
 //!
 //! Client writes are in `writes`, repairs in `repairs`, a primary's rules in `primary`, and the checks in
-//! `truth`.
+//! `oracle`.
 
 mod repairs;
 mod writes;
@@ -12,12 +12,12 @@ use std::collections::BTreeSet;
 use quorate_types::causal::{Dots, log_dot};
 use quorate_types::{Dot, Revision, Timestamp};
 
-use crate::causal_mixed::course::{Course, Kind, Mistake};
-use crate::causal_mixed::primary::{Names, Primary};
+use crate::causal_mixed::config::{PlantedBug, RunConfig, ValueKind};
+use crate::causal_mixed::oracle::{Oracle, Write};
+use crate::causal_mixed::primary::{IssuedDots, Primary};
 use crate::causal_mixed::random::Random;
-use crate::causal_mixed::table::{Disk, Entry, KEYS, Message, Seen, Table};
-use crate::causal_mixed::truth::{Truth, Write};
-use repairs::{Closing, Repair};
+use crate::causal_mixed::table::{ClientContext, Disk, Entry, KEYS, Message, Table};
+use repairs::{PendingClose, Repair};
 
 pub const PRIMARIES: usize = 3;
 const STAND_INS: usize = 2;
@@ -26,21 +26,21 @@ const CLIENTS: usize = 4;
 const W: usize = 2;
 const STEPS: u64 = 300;
 /// Steps per phase. Busy phases alternate with calm ones, in which rows are trimmed.
-const STEPS_A_TEMPO: u64 = 40;
+const STEPS_PER_PHASE: u64 = 40;
 const STEP_KINDS: usize = 19;
 /// How often each kind of step is taken.
 const BUSY: [u64; STEP_KINDS] = [18, 12, 8, 9, 12, 12, 5, 2, 7, 5, 5, 3, 2, 2, 2, 1, 1, 6, 1];
 const CALM: [u64; STEP_KINDS] = [3, 5, 3, 4, 8, 12, 4, 3, 14, 6, 4, 6, 2, 2, 2, 0, 1, 6, 20];
 /// Index of the kind of step that expires values.
-const EXPIRES: usize = 17;
+const EXPIRE_STEP: usize = 17;
 /// Steps between comparisons with the reference model. A divergence persists for many steps.
-const STEPS_A_COMPARISON: u64 = 10;
+const STEPS_PER_COMPARISON: u64 = 10;
 /// Rounds of absorption, repair and trimming after which the overlay must be empty.
 const ROUNDS_MAX: usize = 8;
 
 pub struct StandIn {
-    identity: u64,
-    start: u32,
+    disk_id: u64,
+    incarnation: u32,
     counter: u64,
 }
 
@@ -50,8 +50,8 @@ struct Hint {
     held_by: BTreeSet<u64>,
 }
 
-pub struct World {
-    pub course: Course,
+pub struct Simulation {
+    pub config: RunConfig,
     pub random: Random,
     pub nodes: Vec<Primary>,
     pub stand_ins: Vec<StandIn>,
@@ -59,17 +59,17 @@ pub struct World {
     network: Vec<(u64, Message)>,
     pub repairs: Vec<Repair>,
     /// Incarnations waiting to be closed.
-    closing: Option<Closing>,
+    closing: Option<PendingClose>,
     log: Vec<(Revision, Entry)>,
     /// The committed state at the end of the log. `history` has it after each entry.
     head: Table,
     history: Vec<Table>,
     /// Proposed entries, each with the log length at which it is committed.
     proposals: Vec<(usize, Entry)>,
-    sessions: Vec<Vec<Seen>>,
-    pub truth: Truth,
-    names: Names,
-    identities: u64,
+    sessions: Vec<Vec<ClientContext>>,
+    pub oracle: Oracle,
+    issued: IssuedDots,
+    last_disk_id: u64,
     /// The IDs of lost disks.
     left: Vec<u64>,
     /// Whether a full repair has ended since a disk was lost.
@@ -78,19 +78,19 @@ pub struct World {
     step: u64,
     /// The weight of each kind of step, in quarters of its usual frequency. Each run has its own weights, so
     /// that rare combinations are frequent in some runs (Groce et al., "Swarm testing", 2012).
-    habits: [u64; STEP_KINDS],
+    step_weights: [u64; STEP_KINDS],
     /// The probability that a write is also sent to a primary that did not acknowledge it.
-    reach: f64,
+    delivery_probability: f64,
 }
 
-impl World {
-    pub fn new(seed: u64, course: Course) -> Self {
-        let with_exact = course.mistake.is_none();
+impl Simulation {
+    pub fn new(seed: u64, config: RunConfig) -> Self {
+        let with_exact = config.planted_bug.is_none();
         // Disk IDs start at 1, because the log has ID 0.
-        let identity = |index: usize| index as u64 + 1;
+        let disk_id = |index: usize| index as u64 + 1;
         let stand_in = |at| StandIn {
-            identity: identity(at),
-            start: 1,
+            disk_id: disk_id(at),
+            incarnation: 1,
             counter: 0,
         };
         let mut random = Random::new(seed);
@@ -98,9 +98,9 @@ impl World {
         // Revisions are timestamps, so none is as low as 1.
         head.at = Revision(1);
         Self {
-            course,
+            config,
             nodes: (0..PRIMARIES)
-                .map(|at| Primary::new(identity(at), Disk::new(with_exact), course))
+                .map(|at| Primary::new(disk_id(at), Disk::new(with_exact), config))
                 .collect(),
             stand_ins: (PRIMARIES..PRIMARIES + STAND_INS).map(stand_in).collect(),
             hints: Vec::new(),
@@ -111,16 +111,16 @@ impl World {
             head,
             history: Vec::new(),
             proposals: Vec::new(),
-            sessions: vec![vec![Seen::default(); KEYS]; CLIENTS],
-            truth: Truth::new(course.kind),
-            names: Names::new(),
-            identities: identity(PRIMARIES + STAND_INS),
+            sessions: vec![vec![ClientContext::default(); KEYS]; CLIENTS],
+            oracle: Oracle::new(config.kind),
+            issued: IssuedDots::new(),
+            last_disk_id: disk_id(PRIMARIES + STAND_INS),
             left: Vec::new(),
             repaired: true,
             requests: 0,
             step: 0,
-            habits: [(); STEP_KINDS].map(|()| [1, 4, 12][random.below(3)]),
-            reach: [0.3, 0.6, 0.95][random.below(3)],
+            step_weights: [(); STEP_KINDS].map(|()| [1, 4, 12][random.below(3)]),
+            delivery_probability: [0.3, 0.6, 0.95][random.below(3)],
             random,
         }
     }
@@ -130,29 +130,29 @@ impl World {
         for step in 1..=STEPS {
             self.step = step;
             self.step()
-                .and_then(|()| self.check(step % STEPS_A_COMPARISON == 0))
-                .map_err(|why| format!("step {step}: {why}"))?;
+                .and_then(|()| self.check(step % STEPS_PER_COMPARISON == 0))
+                .map_err(|error| format!("step {step}: {error}"))?;
         }
         self.end()
     }
 
     fn step(&mut self) -> Result<(), String> {
         let key = self.random.below(KEYS);
-        let calm = self.step / STEPS_A_TEMPO % 2 == 1;
+        let calm = self.step / STEPS_PER_PHASE % 2 == 1;
         let mut weights = if calm { CALM } else { BUSY };
-        for (weight, factor) in weights.iter_mut().zip(&self.habits) {
+        for (weight, factor) in weights.iter_mut().zip(&self.step_weights) {
             *weight *= factor;
         }
-        if self.course.kind != Kind::Timed {
-            weights[EXPIRES] = 0;
+        if self.config.kind != ValueKind::Timed {
+            weights[EXPIRE_STEP] = 0;
         }
-        if calm && self.step.is_multiple_of(STEPS_A_TEMPO) && self.random.unit() < 0.7 {
+        if calm && self.step.is_multiple_of(STEPS_PER_PHASE) && self.random.unit() < 0.7 {
             self.deliver_all();
             if self.random.unit() < 0.7 {
                 self.repair_all()?;
             }
         }
-        if self.course.closes {
+        if self.config.closes {
             self.close_some()?;
         }
         match pick(&mut self.random, &weights) {
@@ -162,37 +162,37 @@ impl World {
             3 => self.absorb(),
             4 => self.apply_some()?,
             5 => self.deliver(),
-            6 => self.hand_over(),
+            6 => self.deliver_hint(),
             7 => self.begin_repair(),
-            8 => self.go_on_with_a_repair(),
-            9 => self.any().flush(),
-            10 => self.any().remember(),
+            8 => self.continue_repair(),
+            9 => self.random_primary().flush(),
+            10 => self.random_primary().take_checkpoint(),
             11 => {
                 let at = self.random.below(PRIMARIES);
                 self.trim(at)?;
             }
-            12 => self.any().give_up(),
+            12 => self.random_primary().abort_proposal(),
             13 => self.crash(),
             14 => self.snapshot(),
             15 => self.repair_fully()?,
             16 if self.repaired => self.lose_a_disk()?,
             16 => {}
-            EXPIRES => self.expire(),
+            EXPIRE_STEP => self.expire(),
             _ => {
                 let at = self.random.below(PRIMARIES);
                 if self.random.unit() < 0.5 {
-                    let leader = (self.step / STEPS_A_TEMPO) as usize / 2 % PRIMARIES;
+                    let leader = (self.step / STEPS_PER_PHASE) as usize / 2 % PRIMARIES;
                     self.absorb_all(leader)?;
                 }
                 self.apply(at, usize::MAX)?;
                 if self.random.unit() < 0.5 {
                     self.nodes[at].flush();
                 }
-                self.nodes[at].remember();
+                self.nodes[at].take_checkpoint();
                 self.trim(at)?;
             }
         }
-        self.decide_due()
+        self.commit_due()
     }
 
     fn close_some(&mut self) -> Result<(), String> {
@@ -200,12 +200,12 @@ impl World {
             self.close()?;
         }
         if self.random.unit() < 0.1 {
-            self.any().close_rows();
+            self.random_primary().close_rows();
         }
         Ok(())
     }
 
-    pub fn any(&mut self) -> &mut Primary {
+    pub fn random_primary(&mut self) -> &mut Primary {
         let at = self.random.below(PRIMARIES);
         &mut self.nodes[at]
     }
@@ -215,9 +215,9 @@ impl World {
         let node = &self.nodes[self.random.below(PRIMARIES)];
         let (mut seen, view) = (node.seen(key), node.view(key));
         let live: Dots = view.live().map(|(dot, _)| *dot).collect();
-        if self.course.has(Mistake::LiveOnly) {
+        if self.config.has(PlantedBug::LiveOnly) {
             seen.real = live;
-        } else if self.course.has(Mistake::Compact) {
+        } else if self.config.has(PlantedBug::Compact) {
             let mut base = node.base().real;
             base.union(&node.table.causal.clock(node.table.at).base());
             base.union(&live);
@@ -236,7 +236,7 @@ impl World {
     /// Planted bug: reduces a context to one maximum per actor.
     fn as_written(&self, seen: &Dots) -> Dots {
         let mut written = seen.clone();
-        if self.course.has(Mistake::Maxima) {
+        if self.config.has(PlantedBug::Maxima) {
             for (actor, counters) in seen.actors() {
                 for counter in 1..counters.top() {
                     written.insert(Dot::new(actor, counter));
@@ -248,7 +248,7 @@ impl World {
 
     /// A current or stale leader proposes an absorption, which may commit late or never.
     fn absorb(&mut self) {
-        let Some(absorb) = self.any().propose() else {
+        let Some(absorb) = self.random_primary().propose() else {
             return;
         };
         if self.random.unit() < 0.85 {
@@ -259,8 +259,8 @@ impl World {
 
     /// A current or stale leader proposes to remove the values that have expired by its clock.
     fn expire(&mut self) {
-        let now = Timestamp(self.course.kind.clock(self.step));
-        let table = &self.any().table;
+        let now = Timestamp(self.config.kind.clock(self.step));
+        let table = &self.random_primary().table;
         let live = (0..KEYS).flat_map(|key| table.live(key).into_iter().map(move |at| (key, at)));
         let due = live.filter_map(|(key, (_, value))| {
             let expiry = value.expiry.filter(|expiry| *expiry <= now)?;
@@ -275,15 +275,15 @@ impl World {
 
     /// Absorbs all rows of a leader that can reach all its peers.
     fn absorb_all(&mut self, at: usize) -> Result<(), String> {
-        self.nodes[at].give_up();
+        self.nodes[at].abort_proposal();
         while let Some(absorb) = self.nodes[at].propose() {
-            self.decide(Entry::Absorb(absorb))?;
+            self.commit(Entry::Absorb(absorb))?;
             self.apply(at, usize::MAX)?;
         }
         Ok(())
     }
 
-    fn decide_due(&mut self) -> Result<(), String> {
+    fn commit_due(&mut self) -> Result<(), String> {
         let length = self.log.len();
         let (due, later) = std::mem::take(&mut self.proposals)
             .into_iter()
@@ -291,30 +291,29 @@ impl World {
         self.proposals = later;
         let due: Vec<(usize, Entry)> = due;
         due.into_iter()
-            .try_for_each(|(_, entry)| self.decide(entry))
+            .try_for_each(|(_, entry)| self.commit(entry))
     }
 
     /// The next revision: a timestamp from the leader's clock, strictly increasing.
     fn next_revision(&mut self) -> Revision {
-        let least = self.head.at.0 + 1;
-        match self.course.kind {
-            Kind::Values | Kind::Counters => Revision(least + self.random.below(3) as u64),
-            Kind::Timed => {
+        let min_revision = self.head.at.0 + 1;
+        match self.config.kind {
+            ValueKind::Values | ValueKind::Counters => {
+                Revision(min_revision + self.random.below(3) as u64)
+            }
+            ValueKind::Timed => {
                 let clock = self.step.saturating_sub(self.random.below(20) as u64);
-                Revision(least.max(clock))
+                Revision(min_revision.max(clock))
             }
         }
     }
 
     /// Commits and applies the next log entry.
-    fn decide(&mut self, mut entry: Entry) -> Result<(), String> {
+    fn commit(&mut self, mut entry: Entry) -> Result<(), String> {
         let at = self.next_revision();
-        if self.course.has(Mistake::ClockNewer)
+        if self.config.has(PlantedBug::ClockNewer)
             && let Entry::Absorb(absorb) = &mut entry
-            && let Some(node) = self
-                .nodes
-                .iter()
-                .find(|node| node.identity == absorb.from.0)
+            && let Some(node) = self.nodes.iter().find(|node| node.disk_id == absorb.from.0)
         {
             absorb.base = absorb.base.as_ref().map(|_| node.base());
         }
@@ -328,23 +327,23 @@ impl World {
             });
             let write = Write {
                 key: put.key,
-                past: self.truth.past(put.key, &seen),
+                replaced_dots: self.oracle.replaced_dots(put.key, &seen),
                 value: put.value,
                 counted: BTreeSet::new(),
                 expiry: put
                     .value
-                    .and_then(|value| self.course.kind.expiry_of(value)),
+                    .and_then(|value| self.config.kind.expiry_of(value)),
             };
-            self.truth.add(log_dot(at), write);
+            self.oracle.add(log_dot(at), write);
         }
         let before: Vec<Dots> = (0..KEYS).map(|key| live_before(key).collect()).collect();
         let repeated = matches!(&entry, Entry::Put(put) if self.head.knows_request(put.request));
-        self.head.apply(at, &entry, &self.course, &[]);
-        self.check_decided(at, &entry, &before, repeated)?;
+        self.head.apply(at, &entry, &self.config, &[]);
+        self.check_committed(at, &entry, &before, repeated)?;
         for key in 0..KEYS {
-            self.truth
+            self.oracle
                 .check(key, &self.head.state(key))
-                .map_err(|why| format!("the log: {why}"))?;
+                .map_err(|error| format!("the log: {error}"))?;
         }
         self.log.push((at, entry));
         self.history.push(self.head.without_exact());
@@ -352,36 +351,37 @@ impl World {
     }
 
     /// Checks that an entry removed only the values that it was allowed to.
-    fn check_decided(
+    fn check_committed(
         &mut self,
         at: Revision,
         entry: &Entry,
         before: &[Dots],
         repeated: bool,
     ) -> Result<(), String> {
-        let undone = |key: usize| {
+        let removed = |key: usize| {
             let left: Dots = self.head.live(key).iter().map(|(dot, _)| *dot).collect();
-            crate::causal_mixed::exact::explicit(&before[key].without(&left))
+            crate::causal_mixed::exact::expand(&before[key].without(&left))
         };
         match entry {
-            Entry::Put(put) if repeated && !undone(put.key).is_empty() => {
+            Entry::Put(put) if repeated && !removed(put.key).is_empty() => {
                 Err("a retried write removed other writes".to_owned())
             }
             Entry::Delta(message) => {
-                let write = &self.truth.writes[&message.real.dot];
+                let write = &self.oracle.writes[&message.real.dot];
                 // An increment's context also lists dots that other writes have replaced.
-                let is_known = self.course.kind == Kind::Counters;
-                let unseen =
-                    |dot: &Dot| !(write.past.contains(dot) || is_known && self.truth.is_gone(*dot));
-                if undone(message.key).iter().any(unseen) {
+                let is_known = self.config.kind == ValueKind::Counters;
+                let unseen = |dot: &Dot| {
+                    !(write.replaced_dots.contains(dot) || is_known && self.oracle.is_removed(*dot))
+                };
+                if removed(message.key).iter().any(unseen) {
                     Err("a ladder removed a value that it had not seen".to_owned())
                 } else {
                     Ok(())
                 }
             }
             Entry::Expire(_) => {
-                let expired = (0..KEYS).flat_map(undone).collect();
-                self.truth.expired(at, &expired)
+                let expired = (0..KEYS).flat_map(removed).collect();
+                self.oracle.expired(at, &expired)
             }
             Entry::Put(_) | Entry::Absorb(_) | Entry::Close(_) => Ok(()),
         }
@@ -401,7 +401,7 @@ impl World {
                 return Ok(());
             };
             node.apply(*revision, entry);
-            if !node.table.is_like(&self.history[index]) {
+            if !node.table.has_same_state(&self.history[index]) {
                 return Err("committed state differs at equal positions".to_owned());
             }
         }
@@ -413,43 +413,43 @@ impl World {
         if self.network.is_empty() {
             return;
         }
-        let which = self.random.below(self.network.len());
-        let (identity, message) = self.network.swap_remove(which);
-        if let Some(at) = self.node(identity) {
+        let index = self.random.below(self.network.len());
+        let (disk_id, message) = self.network.swap_remove(index);
+        if let Some(at) = self.node(disk_id) {
             self.nodes[at].accept(&message);
         }
         if self.random.unit() < 0.2 {
-            self.network.push((identity, message));
+            self.network.push((disk_id, message));
         }
     }
 
-    pub fn node(&self, identity: u64) -> Option<usize> {
-        self.nodes.iter().position(|node| node.identity == identity)
+    pub fn node(&self, disk_id: u64) -> Option<usize> {
+        self.nodes.iter().position(|node| node.disk_id == disk_id)
     }
 
     /// Delivers a hint to a primary, and deletes it once W distinct disks have it.
-    fn hand_over(&mut self) {
+    fn deliver_hint(&mut self) {
         if self.hints.is_empty() {
             return;
         }
-        let which = self.random.below(self.hints.len());
+        let index = self.random.below(self.hints.len());
         let to = self.random.below(PRIMARIES);
-        let hint = &mut self.hints[which];
+        let hint = &mut self.hints[index];
         self.nodes[to].accept(&hint.message);
-        hint.held_by.insert(self.nodes[to].identity);
+        hint.held_by.insert(self.nodes[to].disk_id);
         let present = self
             .nodes
             .iter()
-            .filter(|node| hint.held_by.contains(&node.identity));
+            .filter(|node| hint.held_by.contains(&node.disk_id));
         if present.count() >= W {
-            self.hints.swap_remove(which);
+            self.hints.swap_remove(index);
         }
     }
 
     fn trim(&mut self, at: usize) -> Result<(), String> {
-        let identity = self.nodes[at].identity;
-        let compared = self.repairs.iter().any(|repair| repair.to == identity);
-        if !compared || self.course.has(Mistake::TrimInRepair) {
+        let disk_id = self.nodes[at].disk_id;
+        let compared = self.repairs.iter().any(|repair| repair.to == disk_id);
+        if !compared || self.config.has(PlantedBug::TrimInRepair) {
             self.nodes[at].trim()?;
         }
         Ok(())
@@ -460,12 +460,12 @@ impl World {
         let at = self.random.below(PRIMARIES + STAND_INS);
         if at >= PRIMARIES {
             let stand_in = &mut self.stand_ins[at - PRIMARIES];
-            stand_in.start += 1;
+            stand_in.incarnation += 1;
             stand_in.counter = 0;
             return;
         }
-        let identity = self.nodes[at].identity;
-        self.repairs.retain(|repair| repair.to != identity);
+        let disk_id = self.nodes[at].disk_id;
+        self.repairs.retain(|repair| repair.to != disk_id);
         self.nodes[at].restart();
     }
 
@@ -486,12 +486,12 @@ impl World {
         self.closing = None;
         let lost = self.random.below(PRIMARIES);
         let peer = (lost + 1 + self.random.below(PRIMARIES - 1)) % PRIMARIES;
-        let old = self.nodes[lost].identity;
-        self.network.retain(|(identity, _)| *identity != old);
+        let old = self.nodes[lost].disk_id;
+        self.network.retain(|(disk_id, _)| *disk_id != old);
         self.left.push(old);
-        self.identities += 1;
+        self.last_disk_id += 1;
         let disk = self.nodes[peer].disk.clone();
-        self.nodes[lost] = Primary::new(self.identities, disk, self.course);
+        self.nodes[lost] = Primary::new(self.last_disk_id, disk, self.config);
         self.apply(lost, usize::MAX)?;
         self.nodes[lost].flush();
         Ok(())
@@ -504,12 +504,12 @@ impl World {
                 node.accept(&hint.message);
             }
         }
-        for (identity, message) in std::mem::take(&mut self.network) {
-            if let Some(at) = self.node(identity) {
+        for (disk_id, message) in std::mem::take(&mut self.network) {
+            if let Some(at) = self.node(disk_id) {
                 self.nodes[at].accept(&message);
             }
             if self.random.unit() < 0.2 {
-                self.network.push((identity, message));
+                self.network.push((disk_id, message));
             }
         }
     }
@@ -520,16 +520,16 @@ impl World {
                 continue;
             }
             for key in 0..KEYS {
-                self.truth
+                self.oracle
                     .check(key, &node.view(key))
-                    .map_err(|why| format!("node {at}: {why}"))?;
+                    .map_err(|error| format!("node {at}: {error}"))?;
             }
-            self.truth
+            self.oracle
                 .check_claims(node)
-                .map_err(|why| format!("node {at}: {why}"))?;
+                .map_err(|error| format!("node {at}: {error}"))?;
             if thoroughly {
-                node.compare(&self.names)
-                    .map_err(|why| format!("node {at}: {why}"))?;
+                node.compare(&self.issued)
+                    .map_err(|error| format!("node {at}: {error}"))?;
             }
         }
         Ok(())
@@ -538,12 +538,12 @@ impl World {
     fn end(&mut self) -> Result<(), String> {
         self.repairs.clear();
         for (_, entry) in std::mem::take(&mut self.proposals) {
-            self.decide(entry)?;
+            self.commit(entry)?;
         }
         self.repair_fully()?;
-        if self.course.closes {
+        if self.config.closes {
             (0..PRIMARIES).for_each(|at| self.nodes[at].restart());
-            self.stand_ins.iter_mut().for_each(|at| at.start += 1);
+            self.stand_ins.iter_mut().for_each(|at| at.incarnation += 1);
             self.repair_fully()?;
             self.close()?;
         }
@@ -561,8 +561,8 @@ impl World {
         self.repair_all()?;
         for node in &mut self.nodes {
             node.close_rows();
-            node.remember();
-            node.remember();
+            node.take_checkpoint();
+            node.take_checkpoint();
             node.trim()?;
         }
         Ok(())
@@ -571,7 +571,7 @@ impl World {
     fn check_end(&self) -> Result<(), String> {
         for (at, node) in self.nodes.iter().enumerate() {
             for key in 0..KEYS {
-                self.truth.check_end(key, &node.view(key))?;
+                self.oracle.check_end(key, &node.view(key))?;
                 let live = |node: &Primary| -> Vec<_> { node.view(key).live().cloned().collect() };
                 if live(node) != live(&self.nodes[0]) {
                     return Err(format!("node {at}: the views of key {key} differ"));
@@ -590,7 +590,7 @@ impl World {
 
 /// Picks an index at random, in proportion to the weights.
 fn pick(random: &mut Random, weights: &[u64]) -> usize {
-    let mut left = random.0.any() % weights.iter().sum::<u64>();
+    let mut left = random.0.next_u64() % weights.iter().sum::<u64>();
     let at = weights
         .iter()
         .position(|weight| match left.checked_sub(*weight) {

@@ -10,7 +10,7 @@ pub type DotSet = BTreeSet<Dot>;
 pub type Live = BTreeMap<Dot, u64>;
 
 /// Expands an interval set into individual dots.
-pub fn explicit(dots: &Dots) -> DotSet {
+pub fn expand(dots: &Dots) -> DotSet {
     let mut all = DotSet::new();
     for (actor, counters) in dots.actors() {
         for (first, last) in counters.ranges() {
@@ -33,14 +33,14 @@ pub type ExactState = (Live, DotSet);
 
 /// A causal replica of a range with a few numbered keys.
 #[derive(Clone)]
-pub struct Exact {
+pub struct ReferenceStore {
     pub clock: DotSet,
     base: BTreeMap<quorate_types::Actor, u64>,
     pub live: Vec<Live>,
     pub beyond: Vec<DotSet>,
 }
 
-impl Exact {
+impl ReferenceStore {
     pub fn new(keys: usize) -> Self {
         Self {
             clock: DotSet::new(),

@@ -7,79 +7,82 @@ mod exact;
 mod random;
 mod world;
 
-use world::{Course, Mistake, World};
+use world::{PlantedBug, RunConfig, Simulation};
 
 /// Default number of seeds for a run without planted bugs. `QUORATE_SEEDS` overrides it.
 const SEEDS_DEFAULT: u64 = 300;
 /// Number of seeds within which a planted bug must be detected.
-const MISTAKE_SEEDS: u64 = 1_000;
+const PLANTED_BUG_SEEDS: u64 = 1_000;
 
-fn passes(course: Course) {
+fn assert_passes(config: RunConfig) {
     for seed in quorate_seeds::seeds(SEEDS_DEFAULT) {
-        if let Err(why) = World::new(seed, course).run() {
-            panic!("seed {seed}: {why}");
+        if let Err(error) = Simulation::new(seed, config).run() {
+            panic!("seed {seed}: {error}");
         }
     }
 }
 
-fn is_found(mistake: Mistake) {
-    let course = Course {
-        mistake: Some(mistake),
-        ..Course::default()
+fn assert_detected(planted_bug: PlantedBug) {
+    let config = RunConfig {
+        planted_bug: Some(planted_bug),
+        ..RunConfig::default()
     };
-    let found = (0..MISTAKE_SEEDS).any(|seed| World::new(seed, course).run().is_err());
-    assert!(found, "{mistake:?} went unnoticed in {MISTAKE_SEEDS} seeds");
+    let found = (0..PLANTED_BUG_SEEDS).any(|seed| Simulation::new(seed, config).run().is_err());
+    assert!(
+        found,
+        "{planted_bug:?} went unnoticed in {PLANTED_BUG_SEEDS} seeds"
+    );
 }
 
 #[test]
-fn nothing_is_lost_and_nothing_comes_back() {
-    passes(Course::default());
+fn no_write_is_lost_or_resurrected() {
+    assert_passes(RunConfig::default());
 }
 
 #[test]
-fn nothing_is_lost_and_nothing_comes_back_while_a_primary_is_away() {
-    passes(Course {
-        away: true,
-        ..Course::default()
+fn no_write_is_lost_or_resurrected_with_a_primary_offline() {
+    assert_passes(RunConfig {
+        one_offline: true,
+        ..RunConfig::default()
     });
 }
 
 #[test]
-fn a_context_of_live_dots_alone_is_found() {
-    is_found(Mistake::LiveOnly);
+fn detects_context_of_only_live_dots() {
+    assert_detected(PlantedBug::LiveOnly);
 }
 
 #[test]
 fn a_context_without_replaced_dots_beyond_base_is_found() {
-    is_found(Mistake::Compact);
+    assert_detected(PlantedBug::Compact);
 }
 
 #[test]
 fn a_clock_that_forgets_is_found() {
-    is_found(Mistake::Forget);
+    assert_detected(PlantedBug::Forget);
 }
 
 #[test]
 fn a_hint_deleted_after_any_primary_is_found() {
-    is_found(Mistake::AnyPrimary);
+    assert_detected(PlantedBug::AnyPrimary);
 }
 
 #[test]
 fn a_clock_filled_before_its_records_is_found() {
-    is_found(Mistake::ClockFirst);
+    assert_detected(PlantedBug::ClockFirst);
 }
 
 #[test]
 fn a_clock_newer_than_its_records_is_found() {
-    is_found(Mistake::ClockNewer);
+    assert_detected(PlantedBug::ClockNewer);
 }
 
 #[test]
-fn an_empty_primary_under_its_old_name_is_found() {
-    is_found(Mistake::Empty);
+fn detects_empty_primary_with_its_old_id() {
+    assert_detected(PlantedBug::Empty);
 }
 
 #[test]
 fn a_context_of_maxima_is_found() {
-    is_found(Mistake::Maxima);
+    assert_detected(PlantedBug::Maxima);
 }

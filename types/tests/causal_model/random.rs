@@ -1,12 +1,12 @@
 //! A seeded RNG for these tests.
 
-use quorate_types::dice::Dice;
+use quorate_types::rng::SeededRng;
 
-pub struct Random(pub Dice);
+pub struct Random(pub SeededRng);
 
 impl Random {
     pub const fn new(seed: u64) -> Self {
-        Self(Dice::new(seed.wrapping_mul(0xd1b5_4a32_d192_ed03)))
+        Self(SeededRng::new(seed.wrapping_mul(0xd1b5_4a32_d192_ed03)))
     }
 
     /// A number in `[0, 1)`.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_types::causal::{Clock, Delta, Dots, KeyState, RangeImage, RangeStore};
 use quorate_types::{Actor, Author, Dot, Timestamp};
 
-use crate::causal_model::exact::{DotSet, Exact, ExactDelta, ExactState, explicit};
+use crate::causal_model::exact::{DotSet, ExactDelta, ExactState, ReferenceStore, expand};
 use crate::causal_model::random::Random;
 
 const PRIMARIES: usize = 3;
@@ -19,11 +19,11 @@ const KEYS: usize = 2;
 const W: usize = 2;
 const STEPS: u64 = 400;
 /// Steps between comparisons with the reference model. A divergence persists for many steps.
-const STEPS_A_COMPARISON: u64 = 10;
+const STEPS_PER_COMPARISON: u64 = 10;
 
 /// Well-known bugs of causal stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mistake {
+pub enum PlantedBug {
     /// A context contains only the live dots of a read.
     LiveOnly,
     /// A context contains the base and the live dots, but not the replaced dots beyond the base.
@@ -44,10 +44,10 @@ pub enum Mistake {
 
 /// The configuration of one run.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Course {
-    pub mistake: Option<Mistake>,
+pub struct RunConfig {
+    pub planted_bug: Option<PlantedBug>,
     /// Whether one primary is offline for the whole run.
-    pub away: bool,
+    pub one_offline: bool,
 }
 
 #[derive(Clone)]
@@ -59,7 +59,7 @@ struct Message {
 
 /// A client's context for a key, in both representations.
 #[derive(Clone, Default)]
-struct Seen {
+struct ClientContext {
     exact: DotSet,
     real: Dots,
 }
@@ -67,16 +67,16 @@ struct Seen {
 struct Write {
     key: usize,
     /// The dots that it replaces, directly or transitively.
-    past: DotSet,
+    replaced_dots: DotSet,
     value: Option<u64>,
 }
 
 struct Node {
     /// The disk ID. A node that loses its disk gets a new one.
     disk: u64,
-    start: u32,
+    incarnation: u32,
     counter: u64,
-    exact: Exact,
+    exact: ReferenceStore,
     real: RangeStore,
 }
 
@@ -84,9 +84,9 @@ impl Node {
     fn new(disk: u64) -> Self {
         Self {
             disk,
-            start: 1,
+            incarnation: 1,
             counter: 0,
-            exact: Exact::new(KEYS),
+            exact: ReferenceStore::new(KEYS),
             real: RangeStore::new(Actor { disk, start: 1 }),
         }
     }
@@ -95,14 +95,14 @@ impl Node {
         self.counter += 1;
         let actor = Actor {
             disk: self.disk,
-            start: self.start,
+            start: self.incarnation,
         };
         Dot::new(actor, self.counter)
     }
 
     fn accept(&mut self, message: &Message) {
         self.exact.accept(message.key, &message.exact);
-        let _ = self.real.accept(&name(message.key), &message.real);
+        let _ = self.real.accept(&key_name(message.key), &message.real);
     }
 
     fn image(&self) -> Image {
@@ -133,8 +133,8 @@ struct Repair {
     piecewise: bool,
 }
 
-pub struct World {
-    course: Course,
+pub struct Simulation {
+    config: RunConfig,
     random: Random,
     nodes: Vec<Node>,
     stand_ins: Vec<Node>,
@@ -144,12 +144,12 @@ pub struct World {
     repairs: Vec<Repair>,
     /// Whether a full repair has ended since a disk was lost.
     repaired: bool,
-    sessions: Vec<Vec<Seen>>,
+    sessions: Vec<Vec<ClientContext>>,
     writes: BTreeMap<Dot, Write>,
     disks: u64,
 }
 
-fn name(key: usize) -> Bytes {
+fn key_name(key: usize) -> Bytes {
     Bytes::from(format!("key-{key}"))
 }
 
@@ -157,12 +157,12 @@ fn payload(value: u64) -> Bytes {
     Bytes::copy_from_slice(&value.to_be_bytes())
 }
 
-impl World {
-    pub fn new(seed: u64, course: Course) -> Self {
+impl Simulation {
+    pub fn new(seed: u64, config: RunConfig) -> Self {
         // Disk IDs start at 1, because the log has ID 0.
         let disk = |index: usize| index as u64 + 1;
         Self {
-            course,
+            config,
             random: Random::new(seed),
             nodes: (0..PRIMARIES).map(|at| Node::new(disk(at))).collect(),
             stand_ins: (PRIMARIES..PRIMARIES + STAND_INS)
@@ -172,7 +172,7 @@ impl World {
             network: Vec::new(),
             repairs: Vec::new(),
             repaired: true,
-            sessions: vec![vec![Seen::default(); KEYS]; CLIENTS],
+            sessions: vec![vec![ClientContext::default(); KEYS]; CLIENTS],
             writes: BTreeMap::new(),
             disks: disk(PRIMARIES + STAND_INS),
         }
@@ -182,10 +182,10 @@ impl World {
     pub fn run(mut self) -> Result<(), String> {
         for step in 1..=STEPS {
             self.step(step)
-                .map_err(|why| format!("step {step}: {why}"))?;
-            if step % STEPS_A_COMPARISON == 0 {
+                .map_err(|error| format!("step {step}: {error}"))?;
+            if step % STEPS_PER_COMPARISON == 0 {
                 self.compare()
-                    .map_err(|why| format!("step {step}: {why}"))?;
+                    .map_err(|error| format!("step {step}: {error}"))?;
             }
         }
         self.deliver_all();
@@ -200,7 +200,7 @@ impl World {
             at if at < 0.30 => self.write(step, key),
             at if at < 0.50 => return self.read(key),
             at if at < 0.66 => self.deliver(),
-            at if at < 0.76 => self.hand_over(),
+            at if at < 0.76 => self.deliver_hint(),
             at if at < 0.84 => self.repair(key),
             at if at < 0.88 => self.finish_repair(),
             at if at < 0.90 => self.repair_fully(),
@@ -211,17 +211,17 @@ impl World {
         Ok(())
     }
 
-    fn is_away(&self, at: usize) -> bool {
-        self.course.away && at == PRIMARIES - 1
+    fn is_offline(&self, at: usize) -> bool {
+        self.config.one_offline && at == PRIMARIES - 1
     }
 
     /// The primaries that are up, by index.
     fn up(&self) -> Vec<usize> {
-        (0..PRIMARIES).filter(|at| !self.is_away(*at)).collect()
+        (0..PRIMARIES).filter(|at| !self.is_offline(*at)).collect()
     }
 
-    fn planted(&self, mistake: Mistake) -> bool {
-        self.course.mistake == Some(mistake)
+    fn planted(&self, planted_bug: PlantedBug) -> bool {
+        self.config.planted_bug == Some(planted_bug)
     }
 
     /// Writes to at least W nodes. Indexes from `PRIMARIES` on are stand-ins.
@@ -233,7 +233,7 @@ impl World {
         holders.truncate(W);
         let seen = match self.random.unit() {
             at if at < 0.7 => self.sessions[client][key].clone(),
-            _ => Seen::default(),
+            _ => ClientContext::default(),
         };
         let coordinator = match holders[0] {
             at if at < PRIMARIES => &mut self.nodes[at],
@@ -260,17 +260,24 @@ impl World {
         key: usize,
         dot: Dot,
         value: Option<u64>,
-        seen: Seen,
+        seen: ClientContext,
         step: u64,
     ) -> Message {
-        let past = self.past(key, &seen.real);
-        self.writes.insert(dot, Write { key, past, value });
+        let replaced_dots = self.replaced_dots(key, &seen.real);
+        self.writes.insert(
+            dot,
+            Write {
+                key,
+                replaced_dots,
+                value,
+            },
+        );
         let mut exact = seen.exact;
         if value.is_none() {
             exact.insert(dot);
         }
         let mut context = seen.real;
-        if self.planted(Mistake::Maxima) {
+        if self.planted(PlantedBug::Maxima) {
             for (actor, counters) in context.clone().actors() {
                 let below = (1..counters.top()).map(|counter| Dot::new(actor, counter));
                 below.for_each(|dot| {
@@ -297,12 +304,12 @@ impl World {
     }
 
     /// These dots of the key, and all dots that they replace.
-    fn past(&self, key: usize, dots: &Dots) -> DotSet {
+    fn replaced_dots(&self, key: usize, dots: &Dots) -> DotSet {
         let seen = self
             .writes
             .iter()
             .filter(|(dot, write)| write.key == key && dots.contains(**dot));
-        seen.flat_map(|(dot, write)| write.past.iter().copied().chain([*dot]))
+        seen.flat_map(|(dot, write)| write.replaced_dots.iter().copied().chain([*dot]))
             .collect()
     }
 
@@ -312,12 +319,15 @@ impl World {
         let at = up[self.random.below(up.len())];
         let live: Vec<Dot> = self.nodes[at]
             .real
-            .record(&name(key))
+            .record(&key_name(key))
             .live()
             .map(|(dot, _)| *dot)
             .collect();
         for other in &live {
-            if live.iter().any(|dot| self.writes[other].past.contains(dot)) {
+            if live
+                .iter()
+                .any(|dot| self.writes[other].replaced_dots.contains(dot))
+            {
                 return Err("a read returned a value together with one that replaced it".to_owned());
             }
         }
@@ -329,26 +339,26 @@ impl World {
         } else {
             *session = seen;
         }
-        if self.planted(Mistake::Forget) {
+        if self.planted(PlantedBug::Forget) {
             self.forget(at, key);
         }
         Ok(())
     }
 
-    fn seen_at(&self, at: usize, key: usize) -> Seen {
+    fn seen_at(&self, at: usize, key: usize) -> ClientContext {
         let node = &self.nodes[at];
-        let record = node.real.record(&name(key));
+        let record = node.real.record(&key_name(key));
         let live: Dots = record.live().map(|(dot, _)| *dot).collect();
-        let real = if self.planted(Mistake::LiveOnly) {
+        let real = if self.planted(PlantedBug::LiveOnly) {
             live
-        } else if self.planted(Mistake::Compact) {
+        } else if self.planted(PlantedBug::Compact) {
             let mut context = node.real.clock().base();
             context.union(&live);
             context
         } else {
             record.context(node.real.clock())
         };
-        Seen {
+        ClientContext {
             exact: node.exact.context(key),
             real,
         }
@@ -357,25 +367,25 @@ impl World {
     /// Planted bug: removes dead dots from the clock.
     fn forget(&mut self, at: usize, key: usize) {
         let real = &self.nodes[at].real;
-        let record = real.record(&name(key));
+        let record = real.record(&key_name(key));
         let live: BTreeSet<Dot> = real
             .records()
             .flat_map(|(_, record)| record.live().map(|(dot, _)| *dot).collect::<Vec<_>>())
             .collect();
-        let dead: Dots = explicit(real.clock().dots())
+        let dead: Dots = expand(real.clock().dots())
             .into_iter()
             .filter(|dot| record.knows(real.clock(), *dot) && !live.contains(dot))
             .collect();
         let mut rebuilt = RangeStore::new(real.actor());
         for (key, record) in real.records() {
-            let state = KeyState::of(record.live().cloned(), record.beyond().without(&dead));
+            let state = KeyState::new(record.live().cloned(), record.beyond().without(&dead));
             let _ = rebuilt.join_key(key, &state);
         }
         let image = RangeImage {
-            clock: Clock::of(real.clock().dots().without(&dead)),
+            clock: Clock::from_dots(real.clock().dots().without(&dead)),
             ..rebuilt.image()
         };
-        self.nodes[at].real = RangeStore::filled(real.actor(), image);
+        self.nodes[at].real = RangeStore::from_image(real.actor(), image);
     }
 
     /// Delivers a random message, so that messages are delayed, duplicated and reordered.
@@ -387,7 +397,7 @@ impl World {
             .network
             .swap_remove(self.random.below(self.network.len()));
         if let Some(at) = self.primary(disk)
-            && !self.is_away(at)
+            && !self.is_offline(at)
         {
             self.nodes[at].accept(&message);
         }
@@ -401,14 +411,14 @@ impl World {
     }
 
     /// Delivers a hint to a primary, and deletes it once W distinct disks have it.
-    fn hand_over(&mut self) {
+    fn deliver_hint(&mut self) {
         if self.hints.is_empty() {
             return;
         }
-        let which = self.random.below(self.hints.len());
+        let index = self.random.below(self.hints.len());
         let up = self.up();
         let to = up[self.random.below(up.len())];
-        let (message, held_by) = &mut self.hints[which];
+        let (message, held_by) = &mut self.hints[index];
         self.nodes[to].accept(message);
         held_by.insert(self.nodes[to].disk);
         let present = self
@@ -416,13 +426,13 @@ impl World {
             .iter()
             .filter(|node| held_by.contains(&node.disk))
             .count();
-        let enough = if self.planted(Mistake::AnyPrimary) {
+        let enough = if self.planted(PlantedBug::AnyPrimary) {
             1
         } else {
             W
         };
         if present >= enough {
-            self.hints.swap_remove(which);
+            self.hints.swap_remove(index);
         }
     }
 
@@ -433,9 +443,9 @@ impl World {
         let (from, to) = (up[0], up[1]);
         if self.random.unit() < 0.7 {
             let exact = self.nodes[from].exact.state(key);
-            let real = self.nodes[from].real.state(&name(key));
+            let real = self.nodes[from].real.state(&key_name(key));
             self.nodes[to].exact.join(key, &exact);
-            let _ = self.nodes[to].real.join_key(&name(key), &real);
+            let _ = self.nodes[to].real.join_key(&key_name(key), &real);
         } else {
             self.repairs.push(Repair {
                 from: self.nodes[from].disk,
@@ -454,7 +464,7 @@ impl World {
             .repairs
             .swap_remove(self.random.below(self.repairs.len()));
         if let (Some(from), Some(to)) = (self.primary(repair.from), self.primary(repair.to)) {
-            if self.planted(Mistake::ClockNewer) {
+            if self.planted(PlantedBug::ClockNewer) {
                 repair.image.real.clock = self.nodes[from].real.clock().clone();
             }
             if repair.piecewise {
@@ -470,15 +480,15 @@ impl World {
     fn join_pieces(&mut self, from: usize, to: usize, clocks: &Image) {
         for key in 0..KEYS {
             let peer = &self.nodes[from];
-            if peer.real.record(&name(key)) == self.nodes[to].real.record(&name(key)) {
+            if peer.real.record(&key_name(key)) == self.nodes[to].real.record(&key_name(key)) {
                 continue;
             }
-            let (exact, real) = (peer.exact.state(key), peer.real.state(&name(key)));
+            let (exact, real) = (peer.exact.state(key), peer.real.state(&key_name(key)));
             self.nodes[to].exact.join(key, &exact);
-            let _ = self.nodes[to].real.join_key(&name(key), &real);
+            let _ = self.nodes[to].real.join_key(&key_name(key), &real);
         }
         let base = clocks.real.clock.base();
-        self.nodes[to].exact.merge_clock(&explicit(&base));
+        self.nodes[to].exact.merge_clock(&expand(&base));
         self.nodes[to].real.merge_base(&base);
     }
 
@@ -490,7 +500,7 @@ impl World {
             }
         }
         self.join_all(&up, 2);
-        self.repaired = !self.course.away;
+        self.repaired = !self.config.one_offline;
     }
 
     fn join_all(&mut self, nodes: &[usize], rounds: usize) {
@@ -512,12 +522,12 @@ impl World {
         self.network.retain(|(disk, _)| *disk != old);
         let image = self.nodes[peer].image();
         let mut node = Node::new(self.disks + 1);
-        if self.planted(Mistake::Empty) {
+        if self.planted(PlantedBug::Empty) {
             node = Node::new(old);
         } else {
             self.disks += 1;
             node.exact = self.nodes[peer].exact.clone();
-            let image = if self.planted(Mistake::ClockFirst) {
+            let image = if self.planted(PlantedBug::ClockFirst) {
                 RangeImage {
                     clock: image.real.clock,
                     ..RangeImage::default()
@@ -525,7 +535,7 @@ impl World {
             } else {
                 image.real
             };
-            node.real = RangeStore::filled(node.real.actor(), image);
+            node.real = RangeStore::from_image(node.real.actor(), image);
         }
         self.nodes[lost] = node;
     }
@@ -536,7 +546,7 @@ impl World {
             at if at < PRIMARIES => &mut self.nodes[at],
             at => &mut self.stand_ins[at - PRIMARIES],
         };
-        node.start += 1;
+        node.incarnation += 1;
         node.counter = 0;
     }
 
@@ -560,7 +570,7 @@ impl World {
         for node in &self.nodes {
             for (dot, write) in &self.writes {
                 let clock = node.real.clock();
-                let record = node.real.record(&name(write.key));
+                let record = node.real.record(&key_name(write.key));
                 if clock.contains(*dot) && !record.knows(clock, *dot) {
                     return Err(format!("node {}: {dot} could be resurrected", node.disk));
                 }
@@ -573,34 +583,34 @@ impl World {
     /// checks must detect it.
     fn compare(&self) -> Result<(), String> {
         self.check_clocks()?;
-        if self.course.mistake.is_some() {
+        if self.config.planted_bug.is_some() {
             return Ok(());
         }
         for node in &self.nodes {
             if let Err(key) = node.real.validate() {
                 return Err(format!("the record of {key:?} is invalid"));
             }
-            if explicit(node.real.clock().dots()) != node.exact.clock {
+            if expand(node.real.clock().dots()) != node.exact.clock {
                 return Err(format!("node {}: clock mismatch", node.disk));
             }
             for key in 0..KEYS {
-                let record = node.real.record(&name(key));
-                let shown: Vec<_> = record
+                let record = node.real.record(&key_name(key));
+                let actual: Vec<_> = record
                     .live()
                     .map(|(dot, value)| (*dot, value.payload.clone()))
                     .collect();
-                let meant: Vec<_> = node.exact.live[key]
+                let expected: Vec<_> = node.exact.live[key]
                     .iter()
                     .map(|(dot, value)| (*dot, payload(*value)))
                     .collect();
-                if shown != meant {
+                if actual != expected {
                     return Err(format!(
                         "node {}: live values of key {key} differ",
                         node.disk
                     ));
                 }
                 let base = node.real.clock().base();
-                if explicit(&record.beyond().without(&base)) != node.exact.beyond[key] {
+                if expand(&record.beyond().without(&base)) != node.exact.beyond[key] {
                     return Err(format!("node {}: `beyond` of key {key} differs", node.disk));
                 }
             }
@@ -609,12 +619,13 @@ impl World {
     }
 
     fn check_end(&self) -> Result<(), String> {
-        let live_of =
-            |node: &Node, key| -> Vec<_> { node.real.record(&name(key)).live().cloned().collect() };
+        let live_of = |node: &Node, key| -> Vec<_> {
+            node.real.record(&key_name(key)).live().cloned().collect()
+        };
         let replaced: DotSet = self
             .writes
             .values()
-            .flat_map(|write| write.past.iter().copied())
+            .flat_map(|write| write.replaced_dots.iter().copied())
             .collect();
         for key in 0..KEYS {
             let first = live_of(&self.nodes[0], key);

@@ -3,15 +3,15 @@
 
 use bytes::Bytes;
 use quorate_types::causal::{
-    Clock, Committed, Delta, Dots, KeyState, Limits, RangeStore, Record, Seen, Update, accept,
-    accept_all, plan,
+    Clock, CommittedState, Delta, Dots, KeyState, Limits, RangeStore, Record, Update, WriteContext,
+    accept, accept_all, plan,
 };
 use quorate_types::{Actor, Author, ConflictPolicy, Dot, Revision, Timestamp};
 
 use crate::causal_policies::random::Random;
 use crate::causal_policies::{CASES_DEFAULT, NOW, source};
 
-fn any_dot(random: &mut Random) -> Dot {
+fn random_dot(random: &mut Random) -> Dot {
     let actor = Actor {
         disk: 1 + random.below(2) as u64,
         start: 1,
@@ -19,12 +19,12 @@ fn any_dot(random: &mut Random) -> Dot {
     Dot::new(actor, 1 + random.below(24) as u64)
 }
 
-fn any_deltas(random: &mut Random) -> Vec<Delta> {
+fn random_deltas(random: &mut Random) -> Vec<Delta> {
     let mut deltas = Vec::new();
     for _ in 0..random.below(6) {
-        let dot = any_dot(random);
-        let context: Vec<Dot> = (0..random.below(4)).map(|_| any_dot(random)).collect();
-        let mut context: Dots = context.into_iter().filter(|it| *it != dot).collect();
+        let dot = random_dot(random);
+        let context: Vec<Dot> = (0..random.below(4)).map(|_| random_dot(random)).collect();
+        let mut context: Dots = context.into_iter().filter(|item| *item != dot).collect();
         if random.below(4) == 0 {
             context.union(&Dots::up_to(dot.actor, dot.counter - 1));
         }
@@ -47,7 +47,7 @@ fn a_replica_applies_a_batch_like_single_deltas() {
         let (mut clock, mut record) = (Clock::default(), Record::default());
         let mut state = KeyState::default();
         for _ in 0..12 {
-            let deltas = any_deltas(&mut random);
+            let deltas = random_deltas(&mut random);
             let (mut batch_clock, mut batch_state) = (clock.clone(), state.clone());
             let batch = accept_all(&mut batch_clock, &record, &deltas);
             let batch_record = batch.record.unwrap_or_else(|| record.clone());
@@ -66,12 +66,12 @@ fn a_replica_applies_a_batch_like_single_deltas() {
 fn the_log_applies_a_batch_like_single_deltas() {
     for seed in quorate_seeds::seeds(CASES_DEFAULT) {
         let mut random = Random::new(seed);
-        let mut single = Committed::default();
+        let mut single = CommittedState::default();
         let mut tables = [Vec::new(), Vec::new()];
         for at in (1..20).map(Revision) {
             let which = random.below(2);
             let (key, live) = (Bytes::from(which.to_string()), &mut tables[which]);
-            let deltas = any_deltas(&mut random);
+            let deltas = random_deltas(&mut random);
             let mut batch = single.clone();
             let changed = batch.accept_all(at, &key, live.clone(), &deltas);
             let mut expected = None;
@@ -99,11 +99,14 @@ fn a_full_set_is_written_rewritten_and_emptied() {
         (Update::Remove(elements[1..].to_vec()), 1),
         (Update::Add(elements.clone()), elements.len()),
     ] {
-        let (view, by) = (record.state(&clock), source(&store, Seen::Coordinator));
-        let planned = plan(ConflictPolicy::Set, &limits, &view, by, &update);
+        let (view, write_source) = (
+            record.state(&clock),
+            source(&store, WriteContext::Coordinator),
+        );
+        let planned = plan(ConflictPolicy::Set, &limits, &view, write_source, &update);
         let planned = planned.expect("within the limits").into_iter();
         let deltas: Vec<Delta> = planned
-            .map(|it| it.delta(store.next_dot(), NOW, None))
+            .map(|item| item.delta(store.next_dot(), NOW, None))
             .collect();
         record = accept_all(&mut clock, &record, &deltas)
             .record

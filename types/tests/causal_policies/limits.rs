@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use quorate_types::causal::{
-    Delta, Dots, EvaluateError, Limits, Part, Planned, RangeStore, Seen, Update, WriteError,
-    evaluate, plan,
+    Delta, Dots, EvaluateError, Limits, Part, PlannedDelta, RangeStore, Update, WriteContext,
+    WriteError, evaluate, plan,
 };
 use quorate_types::{Actor, Author, ConflictPolicy, Dot, Timestamp};
 
@@ -17,10 +17,10 @@ const LIMITS: Limits = Limits {
     context_max_bytes: 200,
 };
 
-fn refused(
+fn plan_error(
     policy: ConflictPolicy,
     store: &RangeStore,
-    seen: Seen<'_>,
+    seen: WriteContext<'_>,
     update: &Update,
 ) -> WriteError {
     planned(policy, store, seen, update).expect_err("the write is rejected")
@@ -29,9 +29,9 @@ fn refused(
 fn planned(
     policy: ConflictPolicy,
     store: &RangeStore,
-    seen: Seen<'_>,
+    seen: WriteContext<'_>,
     update: &Update,
-) -> Result<Vec<Planned>, WriteError> {
+) -> Result<Vec<PlannedDelta>, WriteError> {
     plan(
         policy,
         &LIMITS,
@@ -66,18 +66,29 @@ fn elements(count: usize) -> Vec<Bytes> {
 }
 
 #[test]
-fn siblings_at_the_limit_stop_blind_writes_and_no_join() {
+fn sibling_limit_rejects_blind_writes_but_not_joins() {
     let policy = ConflictPolicy::Siblings;
     let store = store_of(elements(5));
     assert_eq!(store.record(&KEY).live().len(), 5, "joins have no limit");
     let (blind, put) = (Dots::new(), Update::Put(bytes("new")));
     let full = WriteError::Siblings { found: 6, max: 3 };
-    assert_eq!(refused(policy, &store, Seen::Client(&blind), &put), full);
+    assert_eq!(
+        plan_error(policy, &store, WriteContext::Client(&blind), &put),
+        full
+    );
     assert!(
-        planned(policy, &store, Seen::Coordinator, &put).is_ok(),
+        planned(policy, &store, WriteContext::Coordinator, &put).is_ok(),
         "a write with the full context resolves the siblings"
     );
-    assert!(planned(policy, &store, Seen::Client(&blind), &Update::Delete).is_ok());
+    assert!(
+        planned(
+            policy,
+            &store,
+            WriteContext::Client(&blind),
+            &Update::Delete
+        )
+        .is_ok()
+    );
 }
 
 #[test]
@@ -89,44 +100,52 @@ fn elements_and_fields_have_limits() {
     let store = store_of(parts);
     let add = |element| Update::Add(vec![bytes(element)]);
     let full = WriteError::Parts { found: 5, max: 4 };
-    assert_eq!(refused(set, &store, Seen::Coordinator, &add("new")), full);
+    assert_eq!(
+        plan_error(set, &store, WriteContext::Coordinator, &add("new")),
+        full
+    );
     assert!(
-        planned(set, &store, Seen::Coordinator, &add("0")).is_ok(),
+        planned(set, &store, WriteContext::Coordinator, &add("0")).is_ok(),
         "the element is already present"
     );
     let long = WriteError::ElementBytes { found: 6, max: 5 };
     assert_eq!(
-        refused(set, &store, Seen::Coordinator, &add("longer")),
+        plan_error(set, &store, WriteContext::Coordinator, &add("longer")),
         long
     );
     let field = |name, update| Update::Fields(vec![(bytes(name), update)]);
     let put = Update::Put(bytes("value"));
     let map = ConflictPolicy::Map;
     assert_eq!(
-        refused(
+        plan_error(
             map,
             &store,
-            Seen::Coordinator,
+            WriteContext::Coordinator,
             &field("longer", put.clone())
         ),
         long
     );
     let deep = (0..9).fold(put.clone(), |update, _| field("in", update));
     assert_eq!(
-        refused(map, &store, Seen::Coordinator, &deep),
+        plan_error(map, &store, WriteContext::Coordinator, &deep),
         WriteError::Depth
     );
     let twice = Update::Fields(vec![(bytes("a"), put.clone()), (bytes("a"), put)]);
     assert_eq!(
-        refused(map, &store, Seen::Coordinator, &twice),
-        WriteError::Twice
+        plan_error(map, &store, WriteContext::Coordinator, &twice),
+        WriteError::DuplicateField
     );
-    let empty = refused(set, &store, Seen::Coordinator, &Update::Add(Vec::new()));
+    let empty = plan_error(
+        set,
+        &store,
+        WriteContext::Coordinator,
+        &Update::Add(Vec::new()),
+    );
     assert_eq!(empty, WriteError::Empty("set add"));
 }
 
 #[test]
-fn an_update_of_another_kind_is_refused_by_name() {
+fn update_must_match_the_conflict_policy() {
     let store = store_of([]);
     let kinds = [
         (ConflictPolicy::Siblings, Update::Put(KEY)),
@@ -139,13 +158,14 @@ fn an_update_of_another_kind_is_refused_by_name() {
         ),
     ];
     for (policy, _) in &kinds {
-        for (of, update) in &kinds {
+        for (update_policy, update) in &kinds {
             let registers = [ConflictPolicy::Siblings, ConflictPolicy::LastWriteWins];
-            let fits = of == policy || (registers.contains(of) && registers.contains(policy));
-            let result = planned(*policy, &store, Seen::Coordinator, update);
+            let fits = update_policy == policy
+                || (registers.contains(update_policy) && registers.contains(policy));
+            let result = planned(*policy, &store, WriteContext::Coordinator, update);
             assert_eq!(result.is_ok(), fits, "{update:?} in {policy}: {result:?}");
         }
-        assert!(planned(*policy, &store, Seen::Coordinator, &Update::Delete).is_ok());
+        assert!(planned(*policy, &store, WriteContext::Coordinator, &Update::Delete).is_ok());
     }
 }
 
@@ -160,11 +180,16 @@ fn counters_neither_wrap_nor_stay_stuck() {
         evaluate(counter, &state, NOW),
         Err(EvaluateError::Overflow(sum))
     );
-    let more = refused(counter, &store, Seen::Coordinator, &Update::Increment(1));
+    let more = plan_error(
+        counter,
+        &store,
+        WriteContext::Coordinator,
+        &Update::Increment(1),
+    );
     assert_eq!(more, WriteError::Overflow(sum + 1));
     let less = Update::Increment(-i64::MAX);
     assert!(
-        planned(counter, &store, Seen::Coordinator, &less).is_ok(),
+        planned(counter, &store, WriteContext::Coordinator, &less).is_ok(),
         "a decrement resolves the overflow"
     );
     let lowest = store_of([amount(i64::MIN)]);
@@ -172,7 +197,7 @@ fn counters_neither_wrap_nor_stay_stuck() {
         planned(
             counter,
             &lowest,
-            Seen::Coordinator,
+            WriteContext::Coordinator,
             &Update::Increment(i64::MAX)
         )
         .is_ok()
@@ -180,7 +205,7 @@ fn counters_neither_wrap_nor_stay_stuck() {
 }
 
 #[test]
-fn a_payload_of_another_kind_is_an_error_that_names_its_write() {
+fn mismatched_payload_error_includes_its_dot() {
     let store = store_of([Part::Amount(1).encode()]);
     let dot = store.record(&KEY).live().next().expect("one").0;
     let shown = evaluate(ConflictPolicy::Set, &store.state(&KEY), NOW);
@@ -192,13 +217,18 @@ fn a_payload_of_another_kind_is_an_error_that_names_its_write() {
 }
 
 #[test]
-fn a_context_with_too_many_gaps_is_refused_with_the_way_out() {
+fn context_with_too_many_gaps_is_rejected() {
     let store = store_of([bytes("value")]);
     let gaps: Dots = (1..200)
         .map(|at| Dot::new(Actor { disk: 3, start: 1 }, at * 1000))
         .collect();
     let put = Update::Put(bytes("new"));
-    let refusal = refused(ConflictPolicy::Siblings, &store, Seen::Client(&gaps), &put);
+    let refusal = plan_error(
+        ConflictPolicy::Siblings,
+        &store,
+        WriteContext::Client(&gaps),
+        &put,
+    );
     assert!(
         matches!(refusal, WriteError::ContextBytes { max: 200, .. }),
         "{refusal}"
@@ -209,19 +239,19 @@ fn a_context_with_too_many_gaps_is_refused_with_the_way_out() {
 /// the dots that it replaces.
 #[test]
 fn writes_of_a_part_never_replace_other_parts() {
-    let roomy = Limits::default();
+    let default_limits = Limits::default();
     for others in [10, 1000] {
         let parts = elements(others)
             .into_iter()
             .map(|element| Part::Element(element).encode());
         let mut store = store_of(parts);
         let remove = Update::Remove(vec![bytes("7")]);
-        let asker = source(&store, Seen::Coordinator);
+        let write_source = source(&store, WriteContext::Coordinator);
         let plans = plan(
             ConflictPolicy::Set,
-            &roomy,
+            &default_limits,
             &store.state(&KEY),
-            asker,
+            write_source,
             &remove,
         );
         for planned in plans.expect("within the limits") {
@@ -243,13 +273,16 @@ fn siblings_are_bounded_by_bytes_and_a_key_over_the_limit_can_be_replaced() {
         found: 1_296,
         max: 1_000,
     };
-    assert_eq!(refused(policy, &store, Seen::Client(&blind), &put), full);
+    assert_eq!(
+        plan_error(policy, &store, WriteContext::Client(&blind), &put),
+        full
+    );
     let linked = Update::Linked(value.clone());
-    assert!(planned(policy, &store, Seen::Client(&blind), &linked).is_ok());
+    assert!(planned(policy, &store, WriteContext::Client(&blind), &linked).is_ok());
 
     let store = store_of([value.clone(), value]);
-    assert!(planned(policy, &store, Seen::Coordinator, &put).is_ok());
-    assert!(planned(policy, &store, Seen::Coordinator, &Update::Delete).is_ok());
+    assert!(planned(policy, &store, WriteContext::Coordinator, &put).is_ok());
+    assert!(planned(policy, &store, WriteContext::Coordinator, &Update::Delete).is_ok());
 }
 
 #[test]
@@ -258,8 +291,8 @@ fn long_field_names_do_not_expand_a_small_request_without_bound() {
     let nest = |update, _| Update::Fields(vec![(Bytes::from(vec![7; 4_096]), update)]);
     let update = (0..8).fold(Update::Add(elements(10_000)), nest);
     let (limits, view) = (Limits::default(), store.state(&KEY));
-    let by = source(&store, Seen::Coordinator);
-    match plan(ConflictPolicy::Map, &limits, &view, by, &update) {
+    let write_source = source(&store, WriteContext::Coordinator);
+    match plan(ConflictPolicy::Map, &limits, &view, write_source, &update) {
         Err(WriteError::KeyBytes { found, max }) => assert!(found < max + (64 << 10)),
         other => panic!("{:?}", other.map(|planned| planned.len())),
     }

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use quorate_types::causal::{
-    Delta, Limits, RangeStore, Reading, Seen, Update, WriteSource, evaluate, plan,
+    Delta, Limits, RangeStore, Reading, Update, WriteContext, WriteSource, evaluate, plan,
 };
 use quorate_types::{Actor, Author, ConflictPolicy, Dot, Timestamp};
 use random::Random;
@@ -22,7 +22,7 @@ const NOW: Timestamp = Timestamp(1_000);
 const CASES_DEFAULT: u64 = 1_000;
 const STEPS: usize = 60;
 
-fn source<'a>(store: &RangeStore, seen: Seen<'a>) -> WriteSource<'a> {
+fn source<'a>(store: &RangeStore, seen: WriteContext<'a>) -> WriteSource<'a> {
     WriteSource {
         seen,
         actor: store.actor(),
@@ -50,12 +50,12 @@ impl Range {
     /// A client write without a context at one replica.
     fn write(&mut self, at: usize, update: &Update) -> Vec<Delta> {
         let store = &mut self.replicas[at];
-        let asker = source(store, Seen::Coordinator);
+        let write_source = source(store, WriteContext::Coordinator);
         let planned = plan(
             self.policy,
             &Limits::default(),
             &store.state(&KEY),
-            asker,
+            write_source,
             update,
         );
         let mut deltas = Vec::new();
@@ -72,7 +72,7 @@ impl Range {
     }
 
     /// Performs a random event: a delivery, a duplicate delivery, a repair or a restart.
-    fn stir(&mut self, random: &mut Random) {
+    fn random_event(&mut self, random: &mut Random) {
         let (from, to) = (random.below(3), random.below(3));
         match random.below(10) {
             0 => {
@@ -89,7 +89,7 @@ impl Range {
                     start: actor.start + 1,
                     ..actor
                 };
-                self.replicas[to] = RangeStore::filled(next, self.replicas[to].image());
+                self.replicas[to] = RangeStore::from_image(next, self.replicas[to].image());
             }
             _ if self.network.is_empty() => {}
             copy => {
@@ -121,7 +121,7 @@ impl Range {
 /// A sum's context lists the amounts that it folded and all that were folded earlier. Otherwise a late copy
 /// of an early sum would be counted in addition to the latest one, until repair.
 #[test]
-fn a_late_copy_of_an_early_sum_is_not_counted_beside_a_later_one() {
+fn late_copy_of_an_old_sum_is_not_counted_twice() {
     let mut range = Range::new(ConflictPolicy::Counter);
     let sums: Vec<Delta> = (0..3)
         .flat_map(|_| range.write(0, &Update::Increment(1)))
@@ -134,7 +134,7 @@ fn a_late_copy_of_an_early_sum_is_not_counted_beside_a_later_one() {
 /// A coordinator knows which sums of other actors are replaced. If its increment listed them, a replica that
 /// lacks their replacements would lose them.
 #[test]
-fn an_increment_takes_no_sum_of_others_from_who_lacks_their_next_one() {
+fn increment_does_not_remove_sums_of_other_actors() {
     let mut range = Range::new(ConflictPolicy::Counter);
     let first = range.write(0, &Update::Increment(100));
     let own = range.write(1, &Update::Increment(10));
@@ -164,7 +164,7 @@ fn increments_count_exactly_once() {
                 range.write(random.below(3), &Update::Increment(amount));
                 sum += amount;
             } else {
-                range.stir(&mut random);
+                range.random_event(&mut random);
             }
         }
         let shown = match range.end(&mut random) {
@@ -174,12 +174,12 @@ fn increments_count_exactly_once() {
         };
         assert_eq!(shown, sum, "seed {seed}");
         // One dot per incarnation of each writer, regardless of the number of increments.
-        let starts: u32 = range
+        let incarnations: u32 = range
             .replicas
             .iter()
             .map(|replica| replica.actor().start)
             .sum();
-        assert!(range.replicas[0].record(&KEY).live().len() <= starts as usize);
+        assert!(range.replicas[0].record(&KEY).live().len() <= incarnations as usize);
     }
 }
 
@@ -192,11 +192,11 @@ struct ObservedRemove {
 }
 
 #[test]
-fn sets_keep_what_no_remove_has_seen() {
+fn sets_are_add_wins() {
     for seed in quorate_seeds::seeds(CASES_DEFAULT) {
         let mut random = Random::new(seed);
         let mut range = Range::new(ConflictPolicy::Set);
-        let mut meant = ObservedRemove::default();
+        let mut expected = ObservedRemove::default();
         for _ in 0..STEPS {
             let (at, element) = (
                 random.below(3),
@@ -207,24 +207,24 @@ fn sets_keep_what_no_remove_has_seen() {
                 // Both operations replace the replica's adds of the element. An add also creates a new one.
                 let live = range.replicas[at].record(&KEY);
                 let seen = live.live().map(|(dot, _)| *dot);
-                let seen = seen.filter(|dot| meant.adds.get(dot) == Some(&element));
-                meant.removed.extend(seen);
+                let seen = seen.filter(|dot| expected.adds.get(dot) == Some(&element));
+                expected.removed.extend(seen);
                 let adds = action < 0.25;
                 let elements = vec![element.clone()];
                 if adds {
                     let deltas = range.write(at, &Update::Add(elements));
-                    meant.adds.insert(deltas[0].dot, element);
+                    expected.adds.insert(deltas[0].dot, element);
                 } else {
                     range.write(at, &Update::Remove(elements));
                 }
             } else {
-                range.stir(&mut random);
+                range.random_event(&mut random);
             }
         }
-        let left = meant
+        let left = expected
             .adds
             .iter()
-            .filter(|(dot, _)| !meant.removed.contains(dot));
+            .filter(|(dot, _)| !expected.removed.contains(dot));
         let left: BTreeSet<Bytes> = left.map(|(_, element)| element.clone()).collect();
         match range.end(&mut random) {
             Reading::Set(shown) => assert_eq!(shown, left, "seed {seed}"),
@@ -235,7 +235,7 @@ fn sets_keep_what_no_remove_has_seen() {
 }
 
 #[test]
-fn writers_of_different_fields_do_not_meet() {
+fn writes_to_different_fields_do_not_conflict() {
     for seed in quorate_seeds::seeds(CASES_DEFAULT) {
         let mut random = Random::new(seed);
         let mut range = Range::new(ConflictPolicy::Map);
@@ -252,7 +252,7 @@ fn writers_of_different_fields_do_not_meet() {
                 );
                 last.insert(at, value);
             } else {
-                range.stir(&mut random);
+                range.random_event(&mut random);
             }
         }
         match range.end(&mut random) {
@@ -294,7 +294,7 @@ fn a_tie_of_timestamps_is_decided_by_the_actor() {
 }
 
 #[test]
-fn an_expired_winner_gives_way_before_and_after_it_dies() {
+fn expired_winner_is_hidden_before_and_after_removal() {
     let mut store = RangeStore::new(Actor { disk: 1, start: 1 });
     let put = |counter, timestamp, expiry, value| Delta {
         dot: Dot::new(Actor { disk: 2, start: 1 }, counter),

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_types::causal::{
-    Delta, Dots, Limits, Part, RangeStore, Reading, Seen, Update, WriteSource, evaluate,
+    Delta, Dots, Limits, Part, RangeStore, Reading, Update, WriteContext, WriteSource, evaluate,
     expire_whole_counters, plan,
 };
 use quorate_types::{Actor, Author, ConflictPolicy, Dot, Timestamp};
@@ -17,7 +17,7 @@ fn replicas() -> [RangeStore; 2] {
 
 fn write(store: &mut RangeStore, policy: ConflictPolicy, now: u64, update: &Update) -> Vec<Delta> {
     let source = WriteSource {
-        seen: Seen::Coordinator,
+        seen: WriteContext::Coordinator,
         actor: store.actor(),
         now: Timestamp(now),
     };
@@ -31,7 +31,7 @@ fn write(store: &mut RangeStore, policy: ConflictPolicy, now: u64, update: &Upda
     let expiry = Some(Timestamp(now + TTL_MICROSECONDS));
     let deltas = planned.expect("within the limits").into_iter();
     let deltas: Vec<Delta> = deltas
-        .map(|it| it.delta(store.next_dot(), source.now, expiry))
+        .map(|planned_delta| planned_delta.delta(store.next_dot(), source.now, expiry))
         .collect();
     deliver(store, &deltas);
     deltas

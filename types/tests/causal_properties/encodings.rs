@@ -20,7 +20,7 @@ const BINDING: Binding<'_> = Binding {
 
 /// A random number of random bit length.
 fn wide(random: &mut Random) -> u64 {
-    random.0.any() >> random.below(64)
+    random.0.next_u64() >> random.below(64)
 }
 
 fn wide_dots(random: &mut Random) -> Dots {
@@ -65,7 +65,7 @@ fn check_encoding<T: Debug + PartialEq>(
     let mut changed = encoded.to_vec();
     for _ in 0..=random.below(3) {
         let at = random.below(changed.len());
-        changed[at] = random.0.any() as u8;
+        changed[at] = random.0.next_u64() as u8;
     }
     let changed = Bytes::from(changed);
     if let Ok(other) = decode(&changed) {
@@ -78,15 +78,15 @@ fn check_encoding<T: Debug + PartialEq>(
 }
 
 #[test]
-fn clocks_are_read_as_written() {
+fn clocks_round_trip() {
     for_all(|random| {
-        let clock = Clock::of(wide_dots(random));
+        let clock = Clock::from_dots(wide_dots(random));
         check_encoding(random, &clock, Clock::encode, Clock::decode);
     });
 }
 
 #[test]
-fn deltas_are_read_as_written() {
+fn deltas_round_trip() {
     for_all(|random| {
         for (_, mut delta) in deltas(random) {
             delta.context = wide_dots(random);
@@ -96,7 +96,7 @@ fn deltas_are_read_as_written() {
 }
 
 #[test]
-fn records_and_states_are_read_as_written() {
+fn records_and_states_round_trip() {
     for_all(|random| {
         let store = store_of(&deltas(random));
         for key in [b"a", b"b"] {
@@ -113,10 +113,10 @@ fn records_and_states_are_read_as_written() {
 }
 
 #[test]
-fn noise_is_refused_or_written_back_alike() {
+fn random_bytes_are_rejected_or_round_trip() {
     for_all(|random| {
         let mut noise: Vec<u8> = (0..random.below(40))
-            .map(|_| random.0.any() as u8)
+            .map(|_| random.0.next_u64() as u8)
             .collect();
         if let Some(first) = noise.first_mut() {
             *first = 1;
@@ -154,16 +154,16 @@ fn a_claim_of_a_huge_set_takes_no_memory() {
 }
 
 #[test]
-fn contexts_are_opened_as_sealed() {
+fn contexts_round_trip() {
     for_all(|random| {
         let seen = wide_dots(random);
         let context = Context::seal(&seen, &BINDING);
         assert_eq!(context.open(&BINDING), Ok(seen));
         let at = random.below(context.0.len());
-        let cut = Context(context.0.slice(..at)).open(&BINDING);
+        let truncated = Context(context.0.slice(..at)).open(&BINDING);
         assert!(
-            matches!(cut, Err(ContextError::Truncated { .. })),
-            "{cut:?}"
+            matches!(truncated, Err(ContextError::Truncated { .. })),
+            "{truncated:?}"
         );
         let mut forged = context.0.to_vec();
         forged[at] ^= 1 << random.below(8);
@@ -173,11 +173,11 @@ fn contexts_are_opened_as_sealed() {
 }
 
 #[test]
-fn parts_are_read_as_written() {
+fn parts_round_trip() {
     for_all(|random| {
         let bytes = Bytes::from(wide(random).to_be_bytes().to_vec());
         let mut part = match random.below(4) {
-            0 => Part::Amount(random.0.any() as i64),
+            0 => Part::Amount(random.0.next_u64() as i64),
             1 => Part::Element(bytes),
             2 => Part::Register(bytes),
             _ => Part::Latest(bytes),

@@ -57,7 +57,7 @@ pub fn store_of<'a>(deltas: impl IntoIterator<Item = &'a (Bytes, Delta)>) -> Ran
     store
 }
 
-fn some<T: Clone>(random: &mut Random, all: &[T]) -> Vec<T> {
+fn random_subset<T: Clone>(random: &mut Random, all: &[T]) -> Vec<T> {
     all.iter()
         .filter(|_| random.unit() < 0.5)
         .cloned()
@@ -75,20 +75,20 @@ fn the_order_and_number_of_deltas_do_not_matter() {
     for_all(|random| {
         let all = deltas(random);
         let once = store_of(&all);
-        let mut again = [all.clone(), some(random, &all)].concat();
+        let mut again = [all.clone(), random_subset(random, &all)].concat();
         random.shuffle(&mut again);
         assert_eq!(store_of(&again).image(), once.image());
     });
 }
 
 #[test]
-fn a_late_copy_is_no_news() {
+fn duplicate_delta_changes_nothing() {
     for_all(|random| {
         let all = deltas(random);
         let mut store = store_of(&all);
         let before = store.image();
         for (key, delta) in &all {
-            assert!(!store.accept(key, delta).is_news());
+            assert!(!store.accept(key, delta).has_changes());
         }
         assert_eq!(store.image(), before);
     });
@@ -98,7 +98,7 @@ fn a_late_copy_is_no_news() {
 fn joining_ranges_is_commutative_associative_and_idempotent() {
     for_all(|random| {
         let all = deltas(random);
-        let [a, b, c] = [0; 3].map(|_| store_of(&some(random, &all)));
+        let [a, b, c] = [0; 3].map(|_| store_of(&random_subset(random, &all)));
         let ab = joined(a.clone(), &b);
         assert_eq!(ab.image(), joined(b.clone(), &a).image());
         assert_eq!(
@@ -111,10 +111,10 @@ fn joining_ranges_is_commutative_associative_and_idempotent() {
 }
 
 #[test]
-fn deltas_say_as_much_as_full_states() {
+fn deltas_are_equivalent_to_full_states() {
     for_all(|random| {
         let all = deltas(random);
-        let (some_of, others) = (some(random, &all), some(random, &all));
+        let (some_of, others) = (random_subset(random, &all), random_subset(random, &all));
         let by_states = joined(store_of(&some_of), &store_of(&others));
         let by_deltas = store_of(some_of.iter().chain(&others));
         assert_eq!(by_states.image(), by_deltas.image());
@@ -122,10 +122,13 @@ fn deltas_say_as_much_as_full_states() {
 }
 
 #[test]
-fn a_repair_of_one_key_shows_what_a_repair_of_the_range_shows() {
+fn key_repair_matches_range_repair() {
     for_all(|random| {
         let all = deltas(random);
-        let (a, b) = (store_of(&some(random, &all)), store_of(&some(random, &all)));
+        let (a, b) = (
+            store_of(&random_subset(random, &all)),
+            store_of(&random_subset(random, &all)),
+        );
         let whole = joined(a.clone(), &b);
         let mut pieces = a;
         for key in KEYS {
@@ -139,10 +142,10 @@ fn a_repair_of_one_key_shows_what_a_repair_of_the_range_shows() {
 }
 
 #[test]
-fn what_readers_join_is_what_replicas_join() {
+fn reader_join_matches_replica_join() {
     for_all(|random| {
         let all = deltas(random);
-        let [a, b, c] = [0; 3].map(|_| store_of(&some(random, &all)));
+        let [a, b, c] = [0; 3].map(|_| store_of(&random_subset(random, &all)));
         for key in KEYS {
             let [x, y, z] = [&a, &b, &c].map(|store| store.state(key));
             let join = |left: &KeyState, right: &KeyState| {
@@ -160,10 +163,10 @@ fn what_readers_join_is_what_replicas_join() {
 }
 
 #[test]
-fn what_one_holder_shows_of_a_write_is_its_delta() {
+fn delta_state_is_equivalent_to_the_delta() {
     for_all(|random| {
         let all = deltas(random);
-        let base = store_of(&some(random, &all));
+        let base = store_of(&random_subset(random, &all));
         for (key, delta) in &all {
             let (mut by_delta, mut by_state) = (base.clone(), base.clone());
             let _ = by_delta.accept(key, delta);

@@ -16,10 +16,10 @@ use random::Random;
 const CASES_DEFAULT: u64 = 5_000;
 
 /// Checks a property over many seeds, and reports the seed that fails.
-fn for_all(law: impl Fn(&mut Random)) {
+fn for_all(property: impl Fn(&mut Random)) {
     for seed in quorate_seeds::seeds(CASES_DEFAULT) {
         let run = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            law(&mut Random::new(seed));
+            property(&mut Random::new(seed));
         }));
         assert!(run.is_ok(), "seed {seed}: the property above does not hold");
     }

@@ -50,7 +50,10 @@ fn intervals_are_sets() {
         // Equal sets have equal representations.
         assert_eq!(union, intervals(random, &(&left | &right)));
         assert_eq!(mine.without(&theirs), intervals(random, &(&left - &right)));
-        assert_eq!(mine.common(&theirs), intervals(random, &(&left & &right)));
+        assert_eq!(
+            mine.intersection(&theirs),
+            intervals(random, &(&left & &right))
+        );
         let floor = random.below(17) as u64;
         let above: BTreeSet<u64> = left
             .iter()
@@ -98,6 +101,6 @@ fn sets_of_dots_are_sets() {
         assert_eq!(union.union(&theirs), !right.is_subset(&left));
         assert_eq!(union, set(&left | &right));
         assert_eq!(mine.without(&theirs), set(&left - &right));
-        assert_eq!(mine.common(&theirs), set(&left & &right));
+        assert_eq!(mine.intersection(&theirs), set(&left & &right));
     });
 }

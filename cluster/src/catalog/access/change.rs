@@ -5,10 +5,10 @@ use quorate_proto::internal as wire;
 use quorate_proto::v1;
 use quorate_types::{Timestamp, validate_keyspace_name};
 
-use super::view::{AccessView, Claim, Need};
-use super::{EVERY_KEYSPACE, Permission, ROLE_ROOT, validate_name};
-use crate::catalog::version::{ACCESS_VERSION, all_know};
-use crate::catalog::{CatalogError, advance};
+use super::view::{AccessView, Claim, Requirement};
+use super::{ALL_KEYSPACES, Permission, ROLE_ROOT, validate_name};
+use crate::catalog::version::{ACCESS_VERSION, require_version};
+use crate::catalog::{CatalogError, next_epoch};
 
 /// Maximum number of users per cluster.
 pub const USERS_MAX: usize = 5_000;
@@ -32,7 +32,7 @@ pub enum Change {
     /// Turns access control on. Rejected if the caller could not turn it off again.
     Enable {
         /// The caller's user name. `None` if the caller is not authenticated.
-        by: Option<String>,
+        caller: Option<String>,
     },
     /// Turns access control off, so that all requests are allowed.
     Disable,
@@ -62,7 +62,7 @@ pub enum Change {
         limits: v1::UserLimits,
     },
     /// Applies several changes atomically.
-    Several(Vec<Change>),
+    Batch(Vec<Change>),
     /// Assigns a role to a user.
     GrantRole {
         /// The user's name.
@@ -111,12 +111,12 @@ pub enum Change {
         /// The token's ID.
         id: String,
         /// If set, the token must belong to this user.
-        of: Option<String>,
+        owner: Option<String>,
     },
 }
 
-fn refused(why: impl Into<String>) -> CatalogError {
-    CatalogError::Refused(why.into())
+fn refused(reason: impl Into<String>) -> CatalogError {
+    CatalogError::Refused(reason.into())
 }
 
 /// The next catalog after a change of users and roles.
@@ -125,8 +125,8 @@ fn refused(why: impl Into<String>) -> CatalogError {
 ///
 /// [`CatalogError::Refused`] explains why the change was rejected and what to do first.
 pub fn with_access(base: &wire::Catalog, change: &Change) -> Result<wire::Catalog, CatalogError> {
-    all_know(base, ACCESS_VERSION, "users and roles")?;
-    let mut next = advance(base);
+    require_version(base, ACCESS_VERSION, "users and roles")?;
+    let mut next = next_epoch(base);
     let epoch = next.epoch;
     let access = next.access.get_or_insert_default();
     access.make(change, epoch)?;
@@ -165,8 +165,8 @@ pub fn with_users_restored(
     saved: &wire::CatalogAccess,
     session_key: &[u8],
 ) -> Result<wire::Catalog, CatalogError> {
-    all_know(base, ACCESS_VERSION, "users and roles")?;
-    let mut next = advance(base);
+    require_version(base, ACCESS_VERSION, "users and roles")?;
+    let mut next = next_epoch(base);
     let generation = next.epoch;
     let access = next.access.get_or_insert_default();
     for role in &saved.roles {
@@ -193,21 +193,21 @@ pub fn with_users_restored(
 }
 
 /// Editing operations on a catalog's users and roles.
-trait Editing {
+trait AccessEditor {
     fn make(&mut self, change: &Change, epoch: u64) -> Result<(), CatalogError>;
     fn user(&mut self, name: &str) -> Result<&mut wire::CatalogUser, CatalogError>;
     fn role(&mut self, name: &str) -> Result<&mut v1::AccessRole, CatalogError>;
     fn has_role(&self, name: &str) -> Result<(), CatalogError>;
-    fn enable(&mut self, by: Option<&str>) -> Result<(), CatalogError>;
+    fn enable(&mut self, caller: Option<&str>) -> Result<(), CatalogError>;
     fn add_user(&mut self, name: &str, roles: &[String], epoch: u64) -> Result<(), CatalogError>;
     fn add_role(&mut self, name: &str) -> Result<(), CatalogError>;
-    fn revoke_token(&mut self, id: &str, of: Option<&str>) -> Result<(), CatalogError>;
+    fn revoke_token(&mut self, id: &str, owner: Option<&str>) -> Result<(), CatalogError>;
 }
 
-impl Editing for wire::CatalogAccess {
+impl AccessEditor for wire::CatalogAccess {
     fn make(&mut self, change: &Change, epoch: u64) -> Result<(), CatalogError> {
         match change {
-            Change::Enable { by } => self.enable(by.as_deref())?,
+            Change::Enable { caller } => self.enable(caller.as_deref())?,
             Change::Disable => self.enabled = false,
             Change::AddUser { name, roles } => self.add_user(name, roles, epoch)?,
             Change::RemoveUser(name) => {
@@ -244,7 +244,7 @@ impl Editing for wire::CatalogAccess {
                 user.roles.retain(|has| has != role);
             }
             Change::SetLimits { user, limits } => set_limits(self.user(user)?, limits),
-            Change::Several(changes) => {
+            Change::Batch(changes) => {
                 changes
                     .iter()
                     .try_for_each(|change| self.make(change, epoch))?;
@@ -258,14 +258,14 @@ impl Editing for wire::CatalogAccess {
                 }
             }
             Change::Grant { role, grant } => add_grant(self.role(role)?, grant)?,
-            Change::Revoke { role, grant } => take_grant(self.role(role)?, grant)?,
+            Change::Revoke { role, grant } => revoke_grant(self.role(role)?, grant)?,
             Change::AddToken {
                 user,
                 token,
                 hash,
                 now,
             } => add_token(self.user(user)?, token, hash, *now)?,
-            Change::RevokeToken { id, of } => self.revoke_token(id, of.as_deref())?,
+            Change::RevokeToken { id, owner } => self.revoke_token(id, owner.as_deref())?,
         }
         Ok(())
     }
@@ -291,11 +291,11 @@ impl Editing for wire::CatalogAccess {
     }
 
     fn has_role(&self, name: &str) -> Result<(), CatalogError> {
-        let is_there = name == ROLE_ROOT || self.roles.iter().any(|role| role.name == name);
-        is_there.then_some(()).ok_or_else(|| no_role(name))
+        let exists = name == ROLE_ROOT || self.roles.iter().any(|role| role.name == name);
+        exists.then_some(()).ok_or_else(|| no_role(name))
     }
 
-    fn enable(&mut self, by: Option<&str>) -> Result<(), CatalogError> {
+    fn enable(&mut self, caller: Option<&str>) -> Result<(), CatalogError> {
         let view = AccessView::new(self);
         if !view.has_administrator() {
             return Err(refused(format!(
@@ -303,23 +303,23 @@ impl Editing for wire::CatalogAccess {
                  NAME --role {ROLE_ROOT}`"
             )));
         }
-        let Some(by) = by else {
+        let Some(caller) = caller else {
             return Err(refused(
                 "you would be locked out because you are not authenticated; connect with a client \
                  certificate, or with a token from `quorate token create USER`",
             ));
         };
-        let asking = view.identify(Claim::Proved(by), Timestamp(0));
-        if asking
-            .and_then(|user| user.may(&Need::Everything(Permission::Admin)))
+        let caller_user = view.authenticate(Claim::Verified(caller), Timestamp(0));
+        if caller_user
+            .and_then(|user| user.authorize(&Requirement::Everything(Permission::Admin)))
             .is_err()
         {
-            let first = match view.user(by) {
-                Some(_) => format!("quorate user grant-role {by} {ROLE_ROOT}"),
-                None => format!("quorate user add {by} --role {ROLE_ROOT}"),
+            let command = match view.user(caller) {
+                Some(_) => format!("quorate user grant-role {caller} {ROLE_ROOT}"),
+                None => format!("quorate user add {caller} --role {ROLE_ROOT}"),
             };
             return Err(refused(format!(
-                "your user `{by}` would be locked out; first run `{first}`, or have an administrator \
+                "your user `{caller}` would be locked out; first run `{command}`, or have an administrator \
                  enable access control"
             )));
         }
@@ -364,29 +364,29 @@ impl Editing for wire::CatalogAccess {
         Ok(())
     }
 
-    fn revoke_token(&mut self, id: &str, of: Option<&str>) -> Result<(), CatalogError> {
-        let is_it =
-            |kept: &wire::CatalogToken| kept.token.as_ref().is_some_and(|token| token.id == id);
-        let may = |user: &wire::CatalogUser| of.is_none_or(|of| of == user.name);
-        let mut users = self.users.iter_mut().filter(|user| may(user));
-        let Some(user) = users.find(|user| user.tokens.iter().any(is_it)) else {
+    fn revoke_token(&mut self, id: &str, owner: Option<&str>) -> Result<(), CatalogError> {
+        let has_id =
+            |stored: &wire::CatalogToken| stored.token.as_ref().is_some_and(|token| token.id == id);
+        let is_owner = |user: &wire::CatalogUser| owner.is_none_or(|owner| owner == user.name);
+        let mut users = self.users.iter_mut().filter(|user| is_owner(user));
+        let Some(user) = users.find(|user| user.tokens.iter().any(has_id)) else {
             return Err(refused(format!(
                 "token `{id}` does not exist; list tokens with `quorate token list`"
             )));
         };
-        user.tokens.retain(|kept| !is_it(kept));
+        user.tokens.retain(|stored| !has_id(stored));
         Ok(())
     }
 }
 
 fn set_limits(user: &mut wire::CatalogUser, new: &v1::UserLimits) {
     let old = user.limits.unwrap_or_default();
-    let either = |new: Option<u64>, old| new.or(old).filter(|limit| *limit > 0);
+    let merge_limit = |new: Option<u64>, old| new.or(old).filter(|limit| *limit > 0);
     let limits = v1::UserLimits {
-        requests_per_second: either(new.requests_per_second, old.requests_per_second),
-        bytes_per_second: either(new.bytes_per_second, old.bytes_per_second),
-        requests_in_flight: either(new.requests_in_flight, old.requests_in_flight),
-        bytes_in_flight: either(new.bytes_in_flight, old.bytes_in_flight),
+        requests_per_second: merge_limit(new.requests_per_second, old.requests_per_second),
+        bytes_per_second: merge_limit(new.bytes_per_second, old.bytes_per_second),
+        requests_in_flight: merge_limit(new.requests_in_flight, old.requests_in_flight),
+        bytes_in_flight: merge_limit(new.bytes_in_flight, old.bytes_in_flight),
     };
     user.limits = (limits != v1::UserLimits::default()).then_some(limits);
 }
@@ -399,7 +399,7 @@ fn no_role(name: &str) -> CatalogError {
 }
 
 fn add_grant(role: &mut v1::AccessRole, grant: &v1::Grant) -> Result<(), CatalogError> {
-    if grant.keyspace != EVERY_KEYSPACE {
+    if grant.keyspace != ALL_KEYSPACES {
         validate_keyspace_name(&grant.keyspace).map_err(|error| refused(error.problem))?;
     }
     if grant.prefix.len() > PREFIX_MAX_BYTES {
@@ -424,33 +424,33 @@ fn add_grant(role: &mut v1::AccessRole, grant: &v1::Grant) -> Result<(), Catalog
             "specify one or more permissions: read, write, admin",
         ));
     }
-    let present = role.grants.iter().position(|it| is_on_same(it, grant));
-    let at = present.unwrap_or(role.grants.len());
-    if at >= GRANTS_MAX {
+    let existing = role.grants.iter().position(|it| has_same_keys(it, grant));
+    let index = existing.unwrap_or(role.grants.len());
+    if index >= GRANTS_MAX {
         return Err(refused(format!("a role has at most {GRANTS_MAX} grants")));
     }
-    if present.is_none() {
+    if existing.is_none() {
         role.grants.push(v1::Grant {
             permissions: Vec::new(),
             ..grant.clone()
         });
     }
-    let permissions = &mut role.grants[at].permissions;
+    let permissions = &mut role.grants[index].permissions;
     permissions.extend(&grant.permissions);
     permissions.sort_unstable();
     permissions.dedup();
     Ok(())
 }
 
-fn take_grant(role: &mut v1::AccessRole, grant: &v1::Grant) -> Result<(), CatalogError> {
-    let Some(present) = role.grants.iter_mut().find(|it| is_on_same(it, grant)) else {
+fn revoke_grant(role: &mut v1::AccessRole, grant: &v1::Grant) -> Result<(), CatalogError> {
+    let Some(existing) = role.grants.iter_mut().find(|it| has_same_keys(it, grant)) else {
         return Err(refused(format!(
             "role `{0}` has no grant on exactly that keyspace and prefix; list its grants with `quorate \
              role describe {0}`",
             role.name
         )));
     };
-    present
+    existing
         .permissions
         .retain(|it| !grant.permissions.contains(it));
     role.grants.retain(|it| !it.permissions.is_empty());
@@ -458,7 +458,7 @@ fn take_grant(role: &mut v1::AccessRole, grant: &v1::Grant) -> Result<(), Catalo
 }
 
 /// Whether two grants are for the same keys.
-pub fn is_on_same(one: &v1::Grant, other: &v1::Grant) -> bool {
+pub fn has_same_keys(one: &v1::Grant, other: &v1::Grant) -> bool {
     one.keyspace == other.keyspace && one.prefix == other.prefix && one.end == other.end
 }
 
@@ -473,9 +473,11 @@ fn add_token(
             "a label must not exceed {LABEL_MAX_BYTES} bytes"
         )));
     }
-    let ends = |kept: &wire::CatalogToken| kept.token.as_ref().map_or(0, |token| token.ends_at_ms);
-    let is_over = |kept: &wire::CatalogToken| Timestamp::from_millis(ends(kept)) <= now;
-    user.tokens.retain(|kept| !is_over(kept));
+    let expires_at_ms =
+        |stored: &wire::CatalogToken| stored.token.as_ref().map_or(0, |token| token.ends_at_ms);
+    let is_expired =
+        |stored: &wire::CatalogToken| Timestamp::from_millis(expires_at_ms(stored)) <= now;
+    user.tokens.retain(|stored| !is_expired(stored));
     if user.tokens.len() >= TOKENS_MAX {
         return Err(refused(format!(
             "user `{}` has the maximum of {TOKENS_MAX} tokens; revoke one with `quorate token revoke ID`",

@@ -7,7 +7,7 @@ use quorate_proto::v1;
 use quorate_types::prefix_end;
 
 /// Maximum number of key bytes shown in an error.
-const SHOWN_MAX_BYTES: usize = 64;
+const DISPLAY_MAX_BYTES: usize = 64;
 
 /// User keys of one keyspace.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +25,7 @@ impl Keys {
     pub const ALL: Keys = Keys::Prefix(Bytes::new());
 
     /// The keys of a grant.
-    pub fn of_grant(grant: &v1::Grant) -> Keys {
+    pub fn from_grant(grant: &v1::Grant) -> Keys {
         let start = grant.prefix.clone();
         match &grant.end {
             None => Keys::Prefix(start),
@@ -43,7 +43,7 @@ impl Keys {
         }
     }
 
-    fn contain(&self, key: &Bytes) -> bool {
+    fn contains(&self, key: &Bytes) -> bool {
         match self {
             Keys::One(one) => key == one,
             Keys::Prefix(prefix) => key.starts_with(prefix),
@@ -52,15 +52,15 @@ impl Keys {
     }
 
     /// Whether the union of `granted` covers all of these keys.
-    pub fn are_within<'a>(&self, granted: impl Iterator<Item = &'a Keys> + Clone) -> bool {
-        let holder = |key: &Bytes| granted.clone().find(|keys| keys.contain(key));
+    pub fn is_covered_by<'a>(&self, granted: impl Iterator<Item = &'a Keys> + Clone) -> bool {
+        let covering = |key: &Bytes| granted.clone().find(|keys| keys.contains(key));
         if let Keys::One(key) = self {
-            return holder(key).is_some();
+            return covering(key).is_some();
         }
         let (mut covered, end) = self.bounds();
         // The loop terminates: a grant's end is greater than every key that it contains.
-        while let Some(holder) = holder(&covered) {
-            covered = holder.bounds().1;
+        while let Some(covering) = covering(&covered) {
+            covered = covering.bounds().1;
             if covered.is_empty() || (!end.is_empty() && covered >= end) {
                 return true;
             }
@@ -69,42 +69,48 @@ impl Keys {
     }
 
     /// Whether any of these keys may start with `prefix`.
-    pub fn meets(&self, prefix: &Bytes) -> bool {
+    pub fn overlaps_prefix(&self, prefix: &Bytes) -> bool {
         let (start, end) = match self {
             Keys::One(key) => return key.starts_with(prefix),
-            Keys::Prefix(wider) => return wider.starts_with(prefix) || prefix.starts_with(wider),
+            Keys::Prefix(own_prefix) => {
+                return own_prefix.starts_with(prefix) || prefix.starts_with(own_prefix);
+            }
             Keys::Interval(start, end) => (start, end),
         };
-        let behind = prefix_end(prefix);
-        (end.is_empty() || prefix < end) && (behind.is_empty() || *start < behind)
+        let prefix_limit = prefix_end(prefix);
+        (end.is_empty() || prefix < end) && (prefix_limit.is_empty() || *start < prefix_limit)
     }
 }
 
 impl fmt::Display for Keys {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Keys::One(key) => write!(formatter, "key `{}`", shown(key)),
+            Keys::One(key) => write!(formatter, "key `{}`", display_key(key)),
             Keys::Prefix(prefix) if prefix.is_empty() => formatter.write_str("all keys"),
-            Keys::Prefix(prefix) => write!(formatter, "keys with prefix `{}`", shown(prefix)),
+            Keys::Prefix(prefix) => write!(formatter, "keys with prefix `{}`", display_key(prefix)),
             Keys::Interval(start, end) if end.is_empty() => {
-                write!(formatter, "keys from `{}` on", shown(start))
+                write!(formatter, "keys from `{}` on", display_key(start))
             }
             Keys::Interval(start, end) => {
                 write!(
                     formatter,
                     "keys from `{}` to `{}`",
-                    shown(start),
-                    shown(end)
+                    display_key(start),
+                    display_key(end)
                 )
             }
         }
     }
 }
 
-fn shown(key: &[u8]) -> String {
-    let cut = &key[..key.len().min(SHOWN_MAX_BYTES)];
-    let more = if cut.len() < key.len() { "…" } else { "" };
-    format!("{}{more}", cut.escape_ascii())
+fn display_key(key: &[u8]) -> String {
+    let truncated = &key[..key.len().min(DISPLAY_MAX_BYTES)];
+    let ellipsis = if truncated.len() < key.len() {
+        "…"
+    } else {
+        ""
+    };
+    format!("{}{ellipsis}", truncated.escape_ascii())
 }
 
 #[cfg(test)]
@@ -116,7 +122,7 @@ mod tests {
             .iter()
             .map(|it| Keys::Prefix(Bytes::from_static(it.as_bytes())))
             .collect();
-        keys.are_within(granted.iter())
+        keys.is_covered_by(granted.iter())
     }
 
     fn interval(start: &'static str, end: &'static str) -> Keys {
@@ -124,13 +130,13 @@ mod tests {
     }
 
     #[test]
-    fn single_keys_and_intervals_cover_no_more_than_they_name() {
+    fn key_and_interval_grants_cover_only_their_keys() {
         let granted = [
             Keys::One("a".into()),
             interval("c", "e"),
             Keys::Prefix("e".into()),
         ];
-        let is_within = |keys: Keys| keys.are_within(granted.iter());
+        let is_within = |keys: Keys| keys.is_covered_by(granted.iter());
         assert!(is_within(Keys::One("a".into())) && is_within(interval("d", "f")));
         assert!(!is_within(Keys::One("ab".into())) && !is_within(Keys::Prefix("a".into())));
         assert!(!is_within(interval("b", "d")) && !is_within(interval("d", "f0")));
@@ -146,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wider_than_a_grant_is_not_within_it() {
+    fn keys_wider_than_a_grant_are_not_covered() {
         for (keys, expected) in [
             (Keys::Prefix("app/".into()), true),
             (Keys::Prefix("app/x".into()), true),
@@ -166,12 +172,12 @@ mod tests {
     }
 
     #[test]
-    fn grants_that_meet_cover_what_lies_in_both() {
+    fn adjacent_grants_cover_their_union() {
         assert!(check(&interval("a", "c"), &["b", "a"]));
         assert!(!check(&interval("a", "d"), &["a", "c"]));
         assert!(check(&Keys::Prefix("\u{7f}".into()), &["\u{7f}"]));
         let to_the_end = Keys::Interval(Bytes::from_static(&[0xff, 1]), Bytes::new());
         let last = [Bytes::from_static(&[0xff])];
-        assert!(to_the_end.are_within(last.map(Keys::Prefix).iter()));
+        assert!(to_the_end.is_covered_by(last.map(Keys::Prefix).iter()));
     }
 }

@@ -22,7 +22,7 @@ use quorate_types::FieldError;
 /// The built-in role that has all permissions.
 pub const ROLE_ROOT: &str = "root";
 /// The keyspace name with which a grant covers all keyspaces.
-pub const EVERY_KEYSPACE: &str = "*";
+pub const ALL_KEYSPACES: &str = "*";
 /// Maximum length of a user name (X.520) or role name.
 const NAME_MAX_BYTES: usize = 64;
 
@@ -68,12 +68,12 @@ impl fmt::Display for Permission {
 ///
 /// The name is invalid; the error states what is allowed.
 pub fn validate_name(field: &'static str, text: &str) -> Result<(), FieldError> {
-    let is_name = (1..=NAME_MAX_BYTES).contains(&text.len())
+    let is_valid = (1..=NAME_MAX_BYTES).contains(&text.len())
         && text.starts_with(|first: char| first.is_ascii_alphanumeric())
         && text
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"-._@:".contains(&byte));
-    if is_name {
+    if is_valid {
         return Ok(());
     }
     let problem = format!(

@@ -26,7 +26,7 @@ pub struct NewToken {
 
 impl NewToken {
     /// Generates a token from a source of random bits.
-    pub fn of(mut random: impl FnMut() -> u64) -> NewToken {
+    pub fn generate(mut random: impl FnMut() -> u64) -> NewToken {
         let id = format!("{:0ID_DIGITS$x}", random() >> 16);
         let secret: String = (0..SECRET_WORDS)
             .map(|_| format!("{:016x}", random()))
@@ -44,36 +44,36 @@ pub struct Session<'a> {
     /// The user's password generation at login.
     pub generation: u64,
     /// When the session expires.
-    pub ends: Timestamp,
+    pub expires_at: Timestamp,
 }
 
 /// A parsed credential that has not been verified yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Shown<'a> {
+pub(super) enum ParsedSecret<'a> {
     Token { id: &'a str },
     Session { session: Session<'a>, mac: &'a str },
 }
 
-pub(super) fn read(text: &str) -> Option<Shown<'_>> {
+pub(super) fn read(text: &str) -> Option<ParsedSecret<'_>> {
     let (kind, rest) = text.split_once(SEPARATOR)?;
     match kind {
         TOKEN => {
             let (id, _) = rest.split_once(SEPARATOR)?;
-            (id.len() <= ID_DIGITS).then_some(Shown::Token { id })
+            (id.len() <= ID_DIGITS).then_some(ParsedSecret::Token { id })
         }
         SESSION => {
             // The user name comes last because it may contain separators.
             let mut parts = rest.splitn(4, SEPARATOR);
             let mac = parts.next()?;
             let generation = parts.next()?.parse().ok()?;
-            let ends = Timestamp::from_millis(parts.next()?.parse().ok()?);
+            let expires_at = Timestamp::from_millis(parts.next()?.parse().ok()?);
             let user = parts.next()?;
             let session = Session {
                 user,
                 generation,
-                ends,
+                expires_at,
             };
-            Some(Shown::Session { session, mac })
+            Some(ParsedSecret::Session { session, mac })
         }
         _ => None,
     }
@@ -81,7 +81,7 @@ pub(super) fn read(text: &str) -> Option<Shown<'_>> {
 
 impl Session<'_> {
     /// The session's text, signed with the catalog's key.
-    pub fn signed(&self, key: &[u8]) -> String {
+    pub fn sign(&self, key: &[u8]) -> String {
         let mac = self.mac(key);
         let content = self.content();
         format!("{SESSION}{SEPARATOR}{mac}{SEPARATOR}{content}")
@@ -90,13 +90,13 @@ impl Session<'_> {
     /// Whether it was signed with this key.
     pub(super) fn is_signed(&self, mac: &str, key: &[u8]) -> bool {
         // An empty key means that no key is set.
-        !key.is_empty() && is_same(self.mac(key).as_bytes(), mac.as_bytes())
+        !key.is_empty() && constant_time_eq(self.mac(key).as_bytes(), mac.as_bytes())
     }
 
     fn content(&self) -> String {
-        let ends = self.ends.0 / 1000;
+        let expires_at = self.expires_at.0 / 1000;
         format!(
-            "{}{SEPARATOR}{ends}{SEPARATOR}{}",
+            "{}{SEPARATOR}{expires_at}{SEPARATOR}{}",
             self.generation, self.user
         )
     }
@@ -110,14 +110,14 @@ impl Session<'_> {
 
 /// Whether a credential has the form of an access token rather than a session.
 pub fn is_token(text: &str) -> bool {
-    matches!(read(text), Some(Shown::Token { .. }))
+    matches!(read(text), Some(ParsedSecret::Token { .. }))
 }
 
 /// Describes a credential for logs, without its secret. A token is identified by its ID.
 pub fn kind(text: &str) -> String {
     match read(text) {
-        Some(Shown::Token { id }) => format!("token {}", id.escape_default()),
-        Some(Shown::Session { .. }) => "session".to_owned(),
+        Some(ParsedSecret::Token { id }) => format!("token {}", id.escape_default()),
+        Some(ParsedSecret::Session { .. }) => "session".to_owned(),
         None => "malformed token".to_owned(),
     }
 }
@@ -128,7 +128,7 @@ pub fn hash(text: &str) -> [u8; 32] {
 }
 
 /// Compares in constant time for inputs of equal length.
-pub(super) fn is_same(one: &[u8], other: &[u8]) -> bool {
+pub(super) fn constant_time_eq(one: &[u8], other: &[u8]) -> bool {
     one.ct_eq(other).into()
 }
 
@@ -137,14 +137,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_is_signed_for_one_user_one_password_and_one_end() {
+    fn session_signature_covers_user_generation_and_expiry() {
         let session = Session {
             user: "a_b@c",
             generation: 7,
-            ends: Timestamp::from_millis(99),
+            expires_at: Timestamp::from_millis(99),
         };
-        let text = session.signed(b"key");
-        let Some(Shown::Session { session: read, mac }) = read(&text) else {
+        let text = session.sign(b"key");
+        let Some(ParsedSecret::Session { session: read, mac }) = read(&text) else {
             panic!("{text}");
         };
         assert_eq!(read, session);
@@ -160,7 +160,7 @@ mod tests {
                 ..read.clone()
             },
             Session {
-                ends: Timestamp::from_millis(100),
+                expires_at: Timestamp::from_millis(100),
                 ..read.clone()
             },
         ];
@@ -169,17 +169,20 @@ mod tests {
     }
 
     #[test]
-    fn tokens_name_themselves_and_differ() {
+    fn tokens_are_unique_and_contain_their_id() {
         let mut count = 0;
         let mut random = || {
             count += 1;
             count << 32
         };
-        let (one, other) = (NewToken::of(&mut random), NewToken::of(&mut random));
+        let (one, other) = (
+            NewToken::generate(&mut random),
+            NewToken::generate(&mut random),
+        );
         assert_ne!(one.text, other.text);
-        assert_eq!(read(&one.text), Some(Shown::Token { id: &one.id }));
-        for none in ["", "qt", "qt_1", "x_1_2", "qs_m_1_2", "qs_m_x_2_u"] {
-            assert_eq!(read(none), None, "{none}");
+        assert_eq!(read(&one.text), Some(ParsedSecret::Token { id: &one.id }));
+        for malformed in ["", "qt", "qt_1", "x_1_2", "qs_m_1_2", "qs_m_x_2_u"] {
+            assert_eq!(read(malformed), None, "{malformed}");
         }
     }
 }

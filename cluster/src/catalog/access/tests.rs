@@ -7,7 +7,7 @@ use quorate_types::Timestamp;
 use super::change::{Change, with_access};
 use super::keys::Keys;
 use super::secret::{NewToken, Session, hash};
-use super::view::{AccessView, Claim, Need, Refusal};
+use super::view::{AccessError, AccessView, Claim, Requirement};
 use super::{Permission, ROLE_ROOT};
 use crate::catalog::version::{ACCESS_VERSION, with_version_raised};
 use crate::catalog::{CatalogError, first_catalog, tests::nodes};
@@ -19,14 +19,14 @@ fn catalog() -> wire::Catalog {
     with_version_raised(&first, |_| Some(ACCESS_VERSION)).unwrap()
 }
 
-fn after(base: &wire::Catalog, changes: &[Change]) -> wire::Catalog {
-    let made = changes.iter();
-    made.fold(base.clone(), |base, change| {
+fn apply_changes(base: &wire::Catalog, changes: &[Change]) -> wire::Catalog {
+    let remaining = changes.iter();
+    remaining.fold(base.clone(), |base, change| {
         with_access(&base, change).unwrap()
     })
 }
 
-fn refusal(base: &wire::Catalog, change: &Change) -> String {
+fn rejection_message(base: &wire::Catalog, change: &Change) -> String {
     match with_access(base, change) {
         Err(CatalogError::Refused(why)) => why,
         other => panic!("{other:?}"),
@@ -56,13 +56,19 @@ fn grant(role: &str, keyspace: &str, prefix: &'static str, permissions: &[Permis
     }
 }
 
-fn may(view: &AccessView, user: &str, keyspace: &str, keys: Keys, permission: Permission) -> bool {
-    let need = Need::Keys(keyspace.into(), keys, permission);
-    view.user(user).unwrap().may(&need).is_ok()
+fn is_allowed(
+    view: &AccessView,
+    user: &str,
+    keyspace: &str,
+    keys: Keys,
+    permission: Permission,
+) -> bool {
+    let need = Requirement::Keys(keyspace.into(), keys, permission);
+    view.user(user).unwrap().authorize(&need).is_ok()
 }
 
 #[test]
-fn nothing_is_allowed_that_no_grant_allows() {
+fn access_is_denied_by_default() {
     use Permission::{Admin, Read, Write};
     let changes = [
         Change::AddRole("app".to_owned()),
@@ -71,10 +77,10 @@ fn nothing_is_allowed_that_no_grant_allows() {
         add_user("bob", &["app"]),
         add_user("eve", &[]),
     ];
-    let view = view(&after(&catalog(), &changes));
+    let view = view(&apply_changes(&catalog(), &changes));
     let key = || Keys::One("app/k".into());
-    assert!(may(&view, "bob", "orders", key(), Write));
-    assert!(may(
+    assert!(is_allowed(&view, "bob", "orders", key(), Write));
+    assert!(is_allowed(
         &view,
         "bob",
         "other",
@@ -88,24 +94,33 @@ fn nothing_is_allowed_that_no_grant_allows() {
         ("bob", "other", Keys::Prefix("public/".into()), Write),
         ("eve", "orders", key(), Read),
     ] {
-        assert!(!may(&view, user, keyspace, keys, permission), "{user}");
+        assert!(
+            !is_allowed(&view, user, keyspace, keys, permission),
+            "{user}"
+        );
     }
     let bob = view.user("bob").unwrap();
-    assert!(bob.may(&Need::Everything(Read)).is_err());
-    let steps = |folder: &str| Keys::Prefix(format!(".quorate/config/prefix/{folder}").into());
-    for (folder, expected) in [
+    assert!(bob.authorize(&Requirement::Everything(Read)).is_err());
+    let steps = |dir: &str| Keys::Prefix(format!(".quorate/config/prefix/{dir}").into());
+    for (dir, expected) in [
         ("app/", true),
         ("app%2Fweb/", true),
         ("apple/", false),
         ("", false),
     ] {
-        let found = may(&view, "bob", "orders", steps(folder), Write);
-        assert_eq!(found, expected, "{folder}");
+        let found = is_allowed(&view, "bob", "orders", steps(dir), Write);
+        assert_eq!(found, expected, "{dir}");
     }
-    assert!(bob.may(&Need::Any("orders".into(), Write)).is_ok());
-    assert!(bob.may(&Need::Any("other".into(), Write)).is_err());
+    assert!(
+        bob.authorize(&Requirement::Any("orders".into(), Write))
+            .is_ok()
+    );
+    assert!(
+        bob.authorize(&Requirement::Any("other".into(), Write))
+            .is_err()
+    );
     let missing = bob
-        .may(&Need::Keys("other".into(), key(), Write))
+        .authorize(&Requirement::Keys("other".into(), key(), Write))
         .unwrap_err()
         .to_string();
     for part in ["`bob`", "`other`", "`app/k`", "write"] {
@@ -114,9 +129,9 @@ fn nothing_is_allowed_that_no_grant_allows() {
 }
 
 #[test]
-fn what_is_revoked_is_gone_and_the_rest_stays() {
+fn revoke_removes_only_the_named_permissions() {
     use Permission::{Read, Write};
-    let base = after(
+    let base = apply_changes(
         &catalog(),
         &[
             Change::AddRole("app".to_owned()),
@@ -127,51 +142,61 @@ fn what_is_revoked_is_gone_and_the_rest_stays() {
     let Change::Grant { role, grant } = grant("app", "k", "", &[Write]) else {
         unreachable!()
     };
-    let less = after(&base, &[Change::Revoke { role, grant }]);
-    assert!(may(&view(&less), "bob", "k", Keys::ALL, Read));
-    assert!(!may(&view(&less), "bob", "k", Keys::ALL, Write));
-    let none = after(&base, &[Change::RemoveRole("app".to_owned())]);
-    assert!(!may(&view(&none), "bob", "k", Keys::ALL, Read));
+    let less = apply_changes(&base, &[Change::Revoke { role, grant }]);
+    assert!(is_allowed(&view(&less), "bob", "k", Keys::ALL, Read));
+    assert!(!is_allowed(&view(&less), "bob", "k", Keys::ALL, Write));
+    let none = apply_changes(&base, &[Change::RemoveRole("app".to_owned())]);
+    assert!(!is_allowed(&view(&none), "bob", "k", Keys::ALL, Read));
     // A new role with the same name is a different role.
-    let again = after(&none, &[Change::AddRole("app".to_owned())]);
+    let again = apply_changes(&none, &[Change::AddRole("app".to_owned())]);
     assert!(again.access.unwrap().users[0].roles.is_empty());
 }
 
 #[test]
-fn it_is_not_switched_on_where_somebody_would_be_locked_out() {
+fn changes_that_cause_a_lockout_are_rejected() {
     let enable = |by: Option<&str>| Change::Enable {
-        by: by.map(str::to_owned),
+        caller: by.map(str::to_owned),
     };
     let base = catalog();
-    assert!(refusal(&base, &enable(Some("ann"))).contains("quorate user add NAME --role root"));
-    let base = after(
+    assert!(
+        rejection_message(&base, &enable(Some("ann")))
+            .contains("quorate user add NAME --role root")
+    );
+    let base = apply_changes(
         &base,
         &[add_user("ann", &[ROLE_ROOT]), add_user("bob", &[])],
     );
-    assert!(refusal(&base, &enable(None)).contains("quorate token create"));
-    assert!(refusal(&base, &enable(Some("bob"))).contains("quorate user grant-role bob root"));
-    assert!(refusal(&base, &enable(Some("eve"))).contains("quorate user add eve --role root"));
-    let on = after(&base, &[enable(Some("ann"))]);
+    assert!(rejection_message(&base, &enable(None)).contains("quorate token create"));
+    assert!(
+        rejection_message(&base, &enable(Some("bob"))).contains("quorate user grant-role bob root")
+    );
+    assert!(
+        rejection_message(&base, &enable(Some("eve"))).contains("quorate user add eve --role root")
+    );
+    let on = apply_changes(&base, &[enable(Some("ann"))]);
     assert!(view(&on).is_enabled());
     let revoke = Change::RevokeRole {
         user: "ann".to_owned(),
         role: ROLE_ROOT.to_owned(),
     };
-    assert!(refusal(&on, &revoke).contains("no user would be left"));
-    assert!(refusal(&on, &Change::RemoveUser("ann".to_owned())).contains("no user would be left"));
-    let off = after(&on, &[Change::Disable, revoke]);
+    assert!(rejection_message(&on, &revoke).contains("no user would be left"));
+    assert!(
+        rejection_message(&on, &Change::RemoveUser("ann".to_owned()))
+            .contains("no user would be left")
+    );
+    let off = apply_changes(&on, &[Change::Disable, revoke]);
     assert!(!view(&off).is_enabled());
 }
 
 #[test]
-fn old_programs_would_lose_it() {
+fn access_changes_require_the_cluster_version() {
     let old = first_catalog("c", nodes(1), &[]).unwrap();
-    assert!(refusal(&old, &add_user("ann", &[])).contains("quorate upgrade finish"));
+    assert!(rejection_message(&old, &add_user("ann", &[])).contains("quorate upgrade finish"));
 }
 
 #[test]
-fn a_token_holds_until_it_ends_or_is_revoked() {
-    let made = NewToken::of({
+fn token_is_valid_until_expired_or_revoked() {
+    let new_token = NewToken::generate({
         let mut count = 0;
         move || {
             count += 1;
@@ -181,61 +206,74 @@ fn a_token_holds_until_it_ends_or_is_revoked() {
     let add = Change::AddToken {
         user: "bob".to_owned(),
         token: v1::AccessToken {
-            id: made.id.clone(),
+            id: new_token.id.clone(),
             ends_at_ms: 2_000,
             ..v1::AccessToken::default()
         },
-        hash: hash(&made.text),
+        hash: hash(&new_token.text),
         now: NOW,
     };
-    let base = after(&catalog(), &[add_user("bob", &[]), add]);
-    let holder = |catalog: &wire::Catalog, text: &str, now| {
+    let base = apply_changes(&catalog(), &[add_user("bob", &[]), add]);
+    let authenticated_user = |catalog: &wire::Catalog, text: &str, now| {
         let view = view(catalog);
-        let user = view.identify(Claim::Secret(text), now);
+        let user = view.authenticate(Claim::Secret(text), now);
         user.map(|user| user.name().to_owned())
     };
-    assert_eq!(holder(&base, &made.text, NOW), Ok("bob".to_owned()));
-    let other = made.text.replace('0', "1");
+    assert_eq!(
+        authenticated_user(&base, &new_token.text, NOW),
+        Ok("bob".to_owned())
+    );
+    let other = new_token.text.replace('0', "1");
     let ended = Timestamp::from_millis(2_000);
     for (text, now) in [
-        (&*made.text, ended),
+        (&*new_token.text, ended),
         (&other, NOW),
-        (&made.id, NOW),
+        (&new_token.id, NOW),
         ("", NOW),
     ] {
-        assert_eq!(holder(&base, text, now), Err(Refusal::BadSecret), "{text}");
+        assert_eq!(
+            authenticated_user(&base, text, now),
+            Err(AccessError::BadSecret),
+            "{text}"
+        );
     }
-    let revoke = |of: &str| Change::RevokeToken {
-        id: made.id.clone(),
-        of: Some(of.to_owned()),
+    let revoke = |owner: &str| Change::RevokeToken {
+        id: new_token.id.clone(),
+        owner: Some(owner.to_owned()),
     };
-    assert!(refusal(&base, &revoke("eve")).contains("does not exist"));
-    let revoked = after(&base, &[revoke("bob")]);
-    assert_eq!(holder(&revoked, &made.text, NOW), Err(Refusal::BadSecret));
+    assert!(rejection_message(&base, &revoke("eve")).contains("does not exist"));
+    let revoked = apply_changes(&base, &[revoke("bob")]);
+    assert_eq!(
+        authenticated_user(&revoked, &new_token.text, NOW),
+        Err(AccessError::BadSecret)
+    );
 }
 
 #[test]
-fn a_session_is_over_with_its_password_and_with_its_user() {
+fn password_change_or_user_removal_ends_sessions() {
     let password = |hash: &str| Change::SetPassword {
         user: "bob".to_owned(),
         hash: hash.to_owned(),
         session_key: "random".into(),
     };
-    let base = after(&catalog(), &[add_user("bob", &[]), password("one")]);
+    let base = apply_changes(&catalog(), &[add_user("bob", &[]), password("one")]);
     let text = {
         let view = view(&base);
         let session = Session {
             user: "bob",
             generation: view.user("bob").unwrap().generation(),
-            ends: Timestamp::from_millis(2_000),
+            expires_at: Timestamp::from_millis(2_000),
         };
-        session.signed(view.session_key())
+        session.sign(view.session_key())
     };
-    let is_known =
-        |catalog: &wire::Catalog, now| view(catalog).identify(Claim::Secret(&text), now).is_ok();
+    let is_known = |catalog: &wire::Catalog, now| {
+        view(catalog)
+            .authenticate(Claim::Secret(&text), now)
+            .is_ok()
+    };
     assert!(is_known(&base, NOW));
     assert!(!is_known(&base, Timestamp::from_millis(2_000)));
-    assert!(!is_known(&after(&base, &[password("two")]), NOW));
+    assert!(!is_known(&apply_changes(&base, &[password("two")]), NOW));
     let again = [Change::RemoveUser("bob".to_owned()), add_user("bob", &[])];
-    assert!(!is_known(&after(&base, &again), NOW));
+    assert!(!is_known(&apply_changes(&base, &again), NOW));
 }

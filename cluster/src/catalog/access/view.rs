@@ -11,29 +11,29 @@ use quorate_types::{Author, Timestamp};
 use thiserror::Error;
 
 use super::keys::Keys;
-use super::secret::{self, Shown};
-use super::{EVERY_KEYSPACE, Permission, ROLE_ROOT};
+use super::secret::{self, ParsedSecret};
+use super::{ALL_KEYSPACES, Permission, ROLE_ROOT};
 
 /// The credentials that a request presents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Claim<'a> {
     /// No credentials.
-    Nobody,
+    Anonymous,
     /// A user name authenticated by a certificate or a JWT.
-    Proved(&'a str),
+    Verified(&'a str),
     /// An access token, or a session's text.
     Secret(&'a str),
 }
 
 /// Why a request is denied. It reveals nothing about the stored data.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum Refusal {
+pub enum AccessError {
     /// The request has no credentials.
     #[error(
         "authentication required: connect with a client certificate, or provide an access token \
          (`--access-token-file`, QUORATE_ACCESS_TOKEN)"
     )]
-    Unknown,
+    Unauthenticated,
     /// The token or session is invalid, expired or revoked.
     #[error(
         "the access token is not valid: it has expired, was revoked, or belongs to another cluster; \
@@ -41,10 +41,10 @@ pub enum Refusal {
     )]
     BadSecret,
     /// The JWT is invalid.
-    #[error("invalid JWT: {why}")]
+    #[error("invalid JWT: {reason}")]
     BadJwt {
         /// Why the JWT was rejected.
-        why: &'static str,
+        reason: &'static str,
     },
     /// A login that failed.
     #[error("invalid user name or password")]
@@ -53,23 +53,23 @@ pub enum Refusal {
     #[error(
         "user `{user}` from the certificate or JWT does not exist; add it with `quorate user add {user}`"
     )]
-    NoUser {
+    UnknownUser {
         /// The name in the certificate or JWT.
         user: String,
     },
     /// No grant allows the request.
     #[error(
-        "user `{user}` has no {permission} permission for {what}; grant it to a role with `quorate role \
+        "user `{user}` has no {permission} permission for {resource}; grant it to a role with `quorate role \
          grant ROLE {} {permission}`",
-        if keyspace == EVERY_KEYSPACE { "--all-keyspaces".to_owned() } else { format!("--keyspace {keyspace}") }
+        if keyspace == ALL_KEYSPACES { "--all-keyspaces".to_owned() } else { format!("--keyspace {keyspace}") }
     )]
-    Missing {
+    PermissionDenied {
         /// The caller's user name.
         user: String,
         /// The keyspace, or `*` for all keyspaces.
         keyspace: String,
         /// A description of the keys and keyspace.
-        what: String,
+        resource: String,
         /// The missing permission.
         permission: Permission,
     },
@@ -77,7 +77,7 @@ pub enum Refusal {
 
 /// The authorization that a request requires.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Need<'a> {
+pub enum Requirement<'a> {
     /// Any authenticated user, even one without permissions.
     User,
     /// A permission on all the given keys of a keyspace.
@@ -88,61 +88,63 @@ pub enum Need<'a> {
     Everything(Permission),
 }
 
-impl Need<'_> {
+impl Requirement<'_> {
     /// Converts to an owned value that can outlive the request.
-    pub fn into_owned(self) -> Need<'static> {
+    pub fn into_owned(self) -> Requirement<'static> {
         match self {
-            Need::User => Need::User,
-            Need::Keys(keyspace, keys, permission) => {
-                Need::Keys(keyspace.into_owned().into(), keys, permission)
+            Requirement::User => Requirement::User,
+            Requirement::Keys(keyspace, keys, permission) => {
+                Requirement::Keys(keyspace.into_owned().into(), keys, permission)
             }
-            Need::Any(keyspace, permission) => Need::Any(keyspace.into_owned().into(), permission),
-            Need::Everything(permission) => Need::Everything(permission),
+            Requirement::Any(keyspace, permission) => {
+                Requirement::Any(keyspace.into_owned().into(), permission)
+            }
+            Requirement::Everything(permission) => Requirement::Everything(permission),
         }
     }
 }
 
 /// One grant, parsed for permission checks.
 #[derive(Clone, Debug)]
-struct Granted {
+struct ParsedGrant {
     /// `None` means all keyspaces.
     keyspace: Option<String>,
     keys: Keys,
     permissions: Vec<Permission>,
 }
 
-impl Granted {
-    fn of(grant: &v1::Grant) -> Granted {
+impl ParsedGrant {
+    fn from_wire(grant: &v1::Grant) -> ParsedGrant {
         let is_granted = |it: &Permission| grant.permissions.contains(&(it.to_wire() as i32));
-        Granted {
-            keyspace: (grant.keyspace != EVERY_KEYSPACE).then(|| grant.keyspace.clone()),
-            keys: Keys::of_grant(grant),
+        ParsedGrant {
+            keyspace: (grant.keyspace != ALL_KEYSPACES).then(|| grant.keyspace.clone()),
+            keys: Keys::from_grant(grant),
             permissions: Permission::ALL.into_iter().filter(is_granted).collect(),
         }
     }
 
     /// The same permissions on the configuration history that belongs to these keys.
-    fn for_configuration(&self) -> impl Iterator<Item = Granted> {
-        let folders = match &self.keys {
+    fn for_configuration(&self) -> impl Iterator<Item = ParsedGrant> {
+        let dirs = match &self.keys {
             Keys::Prefix(prefix) => Some(config_folders(prefix)),
             Keys::One(_) | Keys::Interval(..) => None,
         };
-        folders.into_iter().flatten().map(|prefix| Granted {
+        dirs.into_iter().flatten().map(|prefix| ParsedGrant {
             keys: Keys::Prefix(prefix),
             ..self.clone()
         })
     }
 
-    fn everything() -> Granted {
-        Granted {
+    fn everything() -> ParsedGrant {
+        ParsedGrant {
             keyspace: None,
             keys: Keys::ALL,
             permissions: Permission::ALL.to_vec(),
         }
     }
 
-    fn is_for(&self, keyspace: &str) -> bool {
-        self.keyspace.as_deref().is_none_or(|of| of == keyspace)
+    fn applies_to(&self, keyspace: &str) -> bool {
+        self.keyspace.as_deref().is_none_or(|name| name == keyspace)
     }
 }
 
@@ -153,7 +155,7 @@ pub struct User {
     author: Author,
     generation: u64,
     password: String,
-    granted: Vec<Granted>,
+    granted: Vec<ParsedGrant>,
     limits: Option<v1::UserLimits>,
 }
 
@@ -162,7 +164,7 @@ pub struct User {
 struct Token {
     user: String,
     hash: Bytes,
-    ends: Timestamp,
+    expires_at: Timestamp,
 }
 
 impl User {
@@ -191,55 +193,55 @@ impl User {
         &self.password
     }
 
-    /// Checks that the user's roles satisfy `need`.
+    /// Checks that the user's roles satisfy `requirement`.
     ///
     /// # Errors
     ///
-    /// [`Refusal::Missing`].
-    pub fn may(&self, need: &Need<'_>) -> Result<(), Refusal> {
-        let (keyspace, what, permission) = match need {
-            Need::User => return Ok(()),
-            Need::Keys(keyspace, keys, permission) => {
-                let granted = self.granted_in(keyspace, *permission);
-                if keys.are_within(granted.map(|granted| &granted.keys)) {
+    /// [`AccessError::PermissionDenied`].
+    pub fn authorize(&self, requirement: &Requirement<'_>) -> Result<(), AccessError> {
+        let (keyspace, resource, permission) = match requirement {
+            Requirement::User => return Ok(()),
+            Requirement::Keys(keyspace, keys, permission) => {
+                let granted = self.grants_in(keyspace, *permission);
+                if keys.is_covered_by(granted.map(|granted| &granted.keys)) {
                     return Ok(());
                 }
-                let what = format!("{keys} in keyspace `{keyspace}`");
-                (&**keyspace, what, *permission)
+                let resource = format!("{keys} in keyspace `{keyspace}`");
+                (&**keyspace, resource, *permission)
             }
-            Need::Any(keyspace, permission) => {
-                if self.granted_in(keyspace, *permission).next().is_some() {
+            Requirement::Any(keyspace, permission) => {
+                if self.grants_in(keyspace, *permission).next().is_some() {
                     return Ok(());
                 }
-                let what = format!("any key in keyspace `{keyspace}`");
-                (&**keyspace, what, *permission)
+                let resource = format!("any key in keyspace `{keyspace}`");
+                (&**keyspace, resource, *permission)
             }
-            Need::Everything(permission) => {
-                if self.has_everywhere(*permission) {
+            Requirement::Everything(permission) => {
+                if self.has_global_permission(*permission) {
                     return Ok(());
                 }
-                let what = "all keys in all keyspaces".to_owned();
-                (EVERY_KEYSPACE, what, *permission)
+                let resource = "all keys in all keyspaces".to_owned();
+                (ALL_KEYSPACES, resource, *permission)
             }
         };
-        Err(Refusal::Missing {
+        Err(AccessError::PermissionDenied {
             user: self.name.clone(),
             keyspace: keyspace.to_owned(),
-            what,
+            resource,
             permission,
         })
     }
 
-    fn granted_in<'a>(
+    fn grants_in<'a>(
         &'a self,
         keyspace: &'a str,
         permission: Permission,
-    ) -> impl Iterator<Item = &'a Granted> + Clone {
+    ) -> impl Iterator<Item = &'a ParsedGrant> + Clone {
         let granted = self.granted.iter();
-        granted.filter(move |it| it.is_for(keyspace) && it.permissions.contains(&permission))
+        granted.filter(move |it| it.applies_to(keyspace) && it.permissions.contains(&permission))
     }
 
-    fn has_everywhere(&self, permission: Permission) -> bool {
+    fn has_global_permission(&self, permission: Permission) -> bool {
         let mut granted = self.granted.iter();
         granted.any(|it| {
             it.keyspace.is_none() && it.keys == Keys::ALL && it.permissions.contains(&permission)
@@ -247,11 +249,11 @@ impl User {
     }
 
     /// Whether any grant, with any permission, overlaps the keys of a prefix.
-    pub fn knows_of(&self, keyspace: &str, prefix: &[u8]) -> bool {
+    pub fn has_grant_overlapping(&self, keyspace: &str, prefix: &[u8]) -> bool {
         let mut granted = self.granted.iter();
         granted.any(|it| {
-            let meets = it.keys.meets(&Bytes::copy_from_slice(prefix));
-            it.is_for(keyspace) && !it.permissions.is_empty() && meets
+            let overlaps = it.keys.overlaps_prefix(&Bytes::copy_from_slice(prefix));
+            it.applies_to(keyspace) && !it.permissions.is_empty() && overlaps
         })
     }
 }
@@ -270,8 +272,8 @@ pub struct AccessView {
 impl AccessView {
     /// Indexes a catalog's users and roles.
     pub fn new(access: &wire::CatalogAccess) -> AccessView {
-        let of_role = |role: &v1::AccessRole| {
-            let grants = role.grants.iter().map(Granted::of);
+        let role_grants = |role: &v1::AccessRole| {
+            let grants = role.grants.iter().map(ParsedGrant::from_wire);
             let grants = grants.flat_map(|grant| {
                 grant
                     .for_configuration()
@@ -280,14 +282,17 @@ impl AccessView {
             });
             grants.collect()
         };
-        let roles = access.roles.iter().map(|role| (&*role.name, of_role(role)));
-        let roles: HashMap<&str, Vec<Granted>> = roles.collect();
+        let roles = access
+            .roles
+            .iter()
+            .map(|role| (&*role.name, role_grants(role)));
+        let roles: HashMap<&str, Vec<ParsedGrant>> = roles.collect();
         let granted = |user: &wire::CatalogUser| {
-            let of_role = |role: &String| match &**role {
-                ROLE_ROOT => vec![Granted::everything()],
+            let role_grants = |role: &String| match &**role {
+                ROLE_ROOT => vec![ParsedGrant::everything()],
                 role => roles.get(role).cloned().unwrap_or_default(),
             };
-            user.roles.iter().flat_map(of_role).collect()
+            user.roles.iter().flat_map(role_grants).collect()
         };
         let authors: HashMap<&String, Author> =
             access.authors.iter().zip((1..).map(Author)).collect();
@@ -303,16 +308,16 @@ impl AccessView {
             (user.name.clone(), view)
         });
         let tokens = access.users.iter().flat_map(|user| {
-            let kept = |kept: &wire::CatalogToken| {
-                let token = kept.token.as_ref()?;
+            let stored = |stored: &wire::CatalogToken| {
+                let token = stored.token.as_ref()?;
                 let view = Token {
                     user: user.name.clone(),
-                    hash: kept.hash.clone(),
-                    ends: Timestamp::from_millis(token.ends_at_ms),
+                    hash: stored.hash.clone(),
+                    expires_at: Timestamp::from_millis(token.ends_at_ms),
                 };
                 Some((token.id.clone(), view))
             };
-            user.tokens.iter().filter_map(kept)
+            user.tokens.iter().filter_map(stored)
         });
         AccessView {
             enabled: access.enabled,
@@ -334,7 +339,7 @@ impl AccessView {
     }
 
     /// The name of the current or former user with this author number.
-    pub fn name_of(&self, author: Author) -> Option<&str> {
+    pub fn author_name(&self, author: Author) -> Option<&str> {
         let at = author.0.checked_sub(1)?;
         self.authors.get(at as usize).map(String::as_str)
     }
@@ -347,36 +352,38 @@ impl AccessView {
     /// Whether any user may change users and roles.
     pub fn has_administrator(&self) -> bool {
         let mut users = self.users.values();
-        users.any(|user| user.has_everywhere(Permission::Admin))
+        users.any(|user| user.has_global_permission(Permission::Admin))
     }
 
     /// Authenticates a request and returns its user.
     ///
     /// # Errors
     ///
-    /// [`Refusal::Unknown`], [`Refusal::NoUser`] or [`Refusal::BadSecret`].
-    pub fn identify(&self, claim: Claim<'_>, now: Timestamp) -> Result<&User, Refusal> {
+    /// [`AccessError::Unauthenticated`], [`AccessError::UnknownUser`] or [`AccessError::BadSecret`].
+    pub fn authenticate(&self, claim: Claim<'_>, now: Timestamp) -> Result<&User, AccessError> {
         match claim {
-            Claim::Nobody => Err(Refusal::Unknown),
-            Claim::Proved(name) => self.user(name).ok_or_else(|| Refusal::NoUser {
+            Claim::Anonymous => Err(AccessError::Unauthenticated),
+            Claim::Verified(name) => self.user(name).ok_or_else(|| AccessError::UnknownUser {
                 user: name.to_owned(),
             }),
-            Claim::Secret(text) => self.holder(text, now).ok_or(Refusal::BadSecret),
+            Claim::Secret(text) => self
+                .user_for_secret(text, now)
+                .ok_or(AccessError::BadSecret),
         }
     }
 
-    fn holder(&self, text: &str, now: Timestamp) -> Option<&User> {
+    fn user_for_secret(&self, text: &str, now: Timestamp) -> Option<&User> {
         match secret::read(text)? {
-            Shown::Token { id } => {
+            ParsedSecret::Token { id } => {
                 let token = self.tokens.get(id)?;
-                let is_it = secret::is_same(&secret::hash(text), &token.hash);
-                (is_it && now < token.ends).then(|| self.user(&token.user))?
+                let hash_matches = secret::constant_time_eq(&secret::hash(text), &token.hash);
+                (hash_matches && now < token.expires_at).then(|| self.user(&token.user))?
             }
-            Shown::Session { session, mac } => {
+            ParsedSecret::Session { session, mac } => {
                 let is_signed = session.is_signed(mac, &self.session_key);
                 let user = self.user(session.user).filter(|_| is_signed)?;
-                let is_of_now = user.generation == session.generation && now < session.ends;
-                is_of_now.then_some(user)
+                let is_current = user.generation == session.generation && now < session.expires_at;
+                is_current.then_some(user)
             }
         }
     }

@@ -5,27 +5,27 @@
 //! removes nodes.
 
 mod load;
+mod messages;
 #[cfg(test)]
 mod tests;
-mod words;
 
 use quorate_cluster::catalog::CatalogView;
-use quorate_cluster::placement::LACKING_MIN;
+use quorate_cluster::placement::DEFICIT_MIN;
 use quorate_proto::v1::NodeStatus;
 
-use self::load::{Aim, Load, pools};
+use self::load::{Load, UtilizationTarget, pools};
 use super::advice::Remedy;
 
 /// Above this utilization, more nodes are recommended. The headroom is for bursts and for a node failure.
-const GROW: Aim = Aim {
-    processors: 0.6,
+const SCALE_OUT: UtilizationTarget = UtilizationTarget {
+    cpus: 0.6,
     disk: 0.7,
     growth_days: 14.0,
 };
 /// Removing nodes is recommended only if the rest stay below this utilization. It is well below `SCALE_OUT`,
 /// so that a removed node is not needed again soon.
-const SHRINK: Aim = Aim {
-    processors: 0.45,
+const SCALE_IN: UtilizationTarget = UtilizationTarget {
+    cpus: 0.45,
     disk: 0.5,
     growth_days: 60.0,
 };
@@ -62,7 +62,7 @@ impl Verdict {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Layout {
     /// The largest number of replicas of any range.
-    copies: usize,
+    replication: usize,
     /// The total number of replicas of all ranges: the units of load that nodes can share.
     replicas: usize,
     /// A node ID that has never been used.
@@ -70,21 +70,21 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
-    pub(crate) fn of(catalog: &CatalogView) -> Layout {
+    pub(crate) fn new(catalog: &CatalogView) -> Layout {
         let ranges = || catalog.keyspaces().iter().flat_map(|one| &one.ranges);
-        let copies = ranges().map(|range| range.replicas.len());
-        let copies = copies.chain([catalog.meta_voters().len()]);
+        let replication = ranges().map(|range| range.replicas.len());
+        let replication = replication.chain([catalog.meta_voters().len()]);
         let ids = catalog.nodes().iter().map(|node| node.id.0);
         Layout {
-            copies: copies.max().unwrap_or(0),
+            replication: replication.max().unwrap_or(0),
             replicas: ranges().map(|range| range.replicas.len()).sum(),
             free_id: ids.max().unwrap_or(0) + 1,
         }
     }
 
     /// Returns the largest number of nodes that would each get a share of the replicas.
-    fn nodes_used(&self) -> usize {
-        (self.replicas as f64 / LACKING_MIN) as usize
+    fn useful_nodes_max(&self) -> usize {
+        (self.replicas as f64 / DEFICIT_MIN) as usize
     }
 }
 
@@ -99,7 +99,7 @@ pub(crate) struct Capacity {
     pub(crate) reasons: Vec<String>,
     pub(crate) remedies: Vec<Remedy>,
     /// CPU utilization, 0 to 1. `None` if unknown.
-    pub(crate) processor_share: Option<f64>,
+    pub(crate) cpu_share: Option<f64>,
     /// The used fraction of the disk space available for data, 0 to 1. `None` if unknown.
     pub(crate) disk_share: Option<f64>,
     /// Days until the disks are full. `None` if unknown or if the data is not growing.
@@ -108,59 +108,63 @@ pub(crate) struct Capacity {
 
 impl Capacity {
     /// Computes the advice from the status of all nodes, including unreachable ones.
-    pub(crate) fn of(nodes: &[NodeStatus], layout: &Layout) -> Capacity {
-        let all = Load::of(nodes.iter().collect());
-        let hottest = all.hottest(GROW.processors);
-        let mut pools = pools(nodes, layout.copies);
+    pub(crate) fn new(nodes: &[NodeStatus], layout: &Layout) -> Capacity {
+        let all = Load::measure(nodes.iter().collect());
+        let hottest = all.hottest(SCALE_OUT.cpus);
+        let mut pools = pools(nodes, layout.replication);
         if hottest.is_some() {
             // With one overloaded node, CPU load does not indicate how many nodes are needed.
-            pools.iter_mut().for_each(|pool| pool.busy = None);
+            pools.iter_mut().for_each(|pool| pool.cpu_load = None);
         }
-        let grown = pools
+        let needed_total = pools
             .iter()
-            .map(|pool| pool.needed(&GROW).max(pool.staying));
-        let grown: usize = grown.sum();
-        let more = grown.min(layout.nodes_used()).max(all.staying);
-        let fewer = fewest(&pools).max(layout.copies).min(all.staying);
-        let (verdict, nodes_wanted) = if more > all.staying {
-            (Verdict::Add, more)
-        } else if grown > all.staying || hottest.is_some() {
-            (Verdict::Spread, all.staying)
-        } else if all.busy.is_none() {
-            (Verdict::Unknown, all.staying)
-        } else if fewer < all.staying {
-            (Verdict::Remove, fewer)
+            .map(|pool| pool.nodes_needed(&SCALE_OUT).max(pool.active_count));
+        let needed_total: usize = needed_total.sum();
+        let scale_out_count = needed_total
+            .min(layout.useful_nodes_max())
+            .max(all.active_count);
+        let scale_in_count = min_nodes(&pools)
+            .max(layout.replication)
+            .min(all.active_count);
+        let (verdict, nodes_wanted) = if scale_out_count > all.active_count {
+            (Verdict::Add, scale_out_count)
+        } else if needed_total > all.active_count || hottest.is_some() {
+            (Verdict::Spread, all.active_count)
+        } else if all.cpu_load.is_none() {
+            (Verdict::Unknown, all.active_count)
+        } else if scale_in_count < all.active_count {
+            (Verdict::Remove, scale_in_count)
         } else {
-            (Verdict::Enough, all.staying)
+            (Verdict::Enough, all.active_count)
         };
         let mut capacity = Capacity {
-            nodes: all.staying,
+            nodes: all.active_count,
             nodes_wanted,
             verdict,
             reasons: Vec::new(),
             remedies: Vec::new(),
-            processor_share: all.processor_share(all.staying),
-            disk_share: all.disk_share(all.staying),
+            cpu_share: all.cpu_share(all.active_count),
+            disk_share: all.disk_share(all.active_count),
             full_in_days: all.full_in_days(),
         };
-        words::explain(&mut capacity, &all, &pools, layout.free_id);
+        messages::explain(&mut capacity, &all, &pools, layout.free_id);
         capacity
     }
 }
 
 /// Returns the fewest nodes that keep every pool within `SCALE_IN`. Returns the current number while any node
 /// is unreachable, is being drained, or lacks measurements.
-fn fewest(pools: &[Load<'_>]) -> usize {
+fn min_nodes(pools: &[Load<'_>]) -> usize {
     let is_known = |pool: &Load<'_>| {
-        let is_at_rest = |node: &&NodeStatus| node.reachable && !node.draining;
-        pool.busy.is_some() && pool.growth.is_some() && pool.nodes.iter().all(is_at_rest)
+        let is_stable = |node: &&NodeStatus| node.reachable && !node.draining;
+        pool.cpu_load.is_some() && pool.growth.is_some() && pool.nodes.iter().all(is_stable)
     };
     let are_known = pools.iter().all(is_known);
     let needed = |pool: &Load<'_>| {
         if are_known {
-            pool.needed(&SHRINK).min(pool.staying)
+            pool.nodes_needed(&SCALE_IN).min(pool.active_count)
         } else {
-            pool.staying
+            pool.active_count
         }
     };
     pools.iter().map(needed).sum()

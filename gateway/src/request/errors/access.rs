@@ -1,25 +1,29 @@
 //! Maps authentication and authorization failures to error codes, reasons and metadata.
 
-use quorate_cluster::access::view::Refusal;
+use quorate_cluster::access::view::AccessError;
 use quorate_types::Reason;
 use tonic::Code;
 
-pub(super) fn access_meaning(refusal: &Refusal) -> (Code, Reason) {
+pub(super) fn access_code_and_reason(refusal: &AccessError) -> (Code, Reason) {
     match refusal {
-        Refusal::Unknown | Refusal::BadSecret | Refusal::BadJwt { .. } | Refusal::BadPassword => {
-            (Code::Unauthenticated, Reason::Unauthenticated)
-        }
-        Refusal::NoUser { .. } | Refusal::Missing { .. } => {
+        AccessError::Unauthenticated
+        | AccessError::BadSecret
+        | AccessError::BadJwt { .. }
+        | AccessError::BadPassword => (Code::Unauthenticated, Reason::Unauthenticated),
+        AccessError::UnknownUser { .. } | AccessError::PermissionDenied { .. } => {
             (Code::PermissionDenied, Reason::PermissionDenied)
         }
     }
 }
 
-pub(super) fn access_metadata(refusal: &Refusal, mut put: impl FnMut(&str, String)) {
+pub(super) fn access_metadata(refusal: &AccessError, mut put: impl FnMut(&str, String)) {
     match refusal {
-        Refusal::Unknown | Refusal::BadSecret | Refusal::BadJwt { .. } | Refusal::BadPassword => {}
-        Refusal::NoUser { user } => put("user", user.clone()),
-        Refusal::Missing {
+        AccessError::Unauthenticated
+        | AccessError::BadSecret
+        | AccessError::BadJwt { .. }
+        | AccessError::BadPassword => {}
+        AccessError::UnknownUser { user } => put("user", user.clone()),
+        AccessError::PermissionDenied {
             user,
             keyspace,
             permission,

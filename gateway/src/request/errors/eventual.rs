@@ -8,37 +8,37 @@ use quorate_types::Reason;
 use quorate_types::causal::WriteError;
 use tonic::Code;
 
-use crate::request::errors::text::{named, shortened};
+use crate::request::errors::text::{format_ids, truncate_message};
 
 /// The code and reason of an error of the eventual store.
-pub(crate) fn eventual_meaning(error: &EventualError) -> (Code, Reason) {
+pub(crate) fn eventual_code_and_reason(error: &EventualError) -> (Code, Reason) {
     match error {
         EventualError::NoRange(_) => (Code::Unavailable, Reason::RangeMoved),
-        EventualError::TooMany(_) => (Code::InvalidArgument, Reason::FieldInvalid),
+        EventualError::TooManyCopies(_) => (Code::InvalidArgument, Reason::FieldInvalid),
         EventualError::Unreachable { .. }
-        | EventualError::TooFewAnswers { .. }
+        | EventualError::TooFewResponses { .. }
         | EventualError::AbsenceUnknown { .. }
         | EventualError::Filling(_)
         | EventualError::PeerFailed(_) => (Code::Unavailable, Reason::HoldersMissing),
         EventualError::SessionBehind { .. } => (Code::Unavailable, Reason::NotCaughtUp),
-        EventualError::TooFewHolders { .. } | EventualError::NotCommitted { .. } => {
+        EventualError::TooFewAcks { .. } | EventualError::NotCommitted { .. } => {
             (Code::DeadlineExceeded, Reason::HoldersMissing)
         }
         EventualError::RetryUnknown => (Code::FailedPrecondition, Reason::BelowWindow),
         EventualError::RequestIdReused => (Code::FailedPrecondition, Reason::RequestIdReused),
         EventualError::Context(_) => (Code::InvalidArgument, Reason::ContextInvalid),
-        EventualError::Write(error) => write_meaning(error),
+        EventualError::Write(error) => write_code_and_reason(error),
         EventualError::Evaluate(_) => (Code::OutOfRange, Reason::CounterOverflow),
         EventualError::KeyTooLarge { .. } => (Code::FailedPrecondition, Reason::TooManySiblings),
         EventualError::HintsFull { .. } => (Code::ResourceExhausted, Reason::Overloaded),
-        EventualError::OldCopy | EventualError::NotTakenIn => {
+        EventualError::StaleDisk | EventualError::NotAdmitted => {
             (Code::Unavailable, Reason::NodeStopping)
         }
-        EventualError::Damaged(_) | EventualError::DamagedRow(_) => {
+        EventualError::Corrupt(_) | EventualError::CorruptRow(_) => {
             (Code::DataLoss, Reason::DataLoss)
         }
         EventualError::Engine(error) => match error.as_ref() {
-            EngineError::Corrupt { .. } | EngineError::Damaged { .. } => {
+            EngineError::Corrupt { .. } | EngineError::CorruptBlock { .. } => {
                 (Code::DataLoss, Reason::DataLoss)
             }
             _ => (Code::Internal, Reason::Internal),
@@ -47,9 +47,9 @@ pub(crate) fn eventual_meaning(error: &EventualError) -> (Code, Reason) {
     }
 }
 
-fn write_meaning(error: &WriteError) -> (Code, Reason) {
+fn write_code_and_reason(error: &WriteError) -> (Code, Reason) {
     match error {
-        WriteError::Misfit { .. } => (Code::FailedPrecondition, Reason::PolicyMismatch),
+        WriteError::PolicyMismatch { .. } => (Code::FailedPrecondition, Reason::PolicyMismatch),
         WriteError::Siblings { .. } | WriteError::KeyBytes { .. } => {
             (Code::FailedPrecondition, Reason::TooManySiblings)
         }
@@ -57,8 +57,8 @@ fn write_meaning(error: &WriteError) -> (Code, Reason) {
         WriteError::ContextBytes { .. } => (Code::ResourceExhausted, Reason::Overloaded),
         WriteError::Parts { .. } => (Code::FailedPrecondition, Reason::FieldInvalid),
         WriteError::Empty(_)
-        | WriteError::Twice
-        | WriteError::Changes
+        | WriteError::DuplicateField
+        | WriteError::TooManyChanges
         | WriteError::ElementBytes { .. }
         | WriteError::Depth => (Code::InvalidArgument, Reason::FieldInvalid),
     }
@@ -69,14 +69,14 @@ pub(crate) fn eventual_metadata(error: &EventualError, mut put: impl FnMut(&str,
     match error {
         EventualError::Unreachable {
             range,
-            wanted,
+            required: wanted,
             reachable,
             missing,
         } => {
             put("range", range.to_string());
             put("wanted", wanted.to_string());
             put("reachable", reachable.to_string());
-            put("missing", named(missing));
+            put("missing", format_ids(missing));
             if *reachable > 0 {
                 put("levels", format!("eventual:{reachable}"));
             }
@@ -84,17 +84,20 @@ pub(crate) fn eventual_metadata(error: &EventualError, mut put: impl FnMut(&str,
         EventualError::SessionBehind {
             range,
             missing,
-            asked,
+            queried: asked,
         } => {
             put("range", range.to_string());
-            put("missing", shortened(&missing.to_string()));
-            put("asked", named(asked));
+            put("missing", truncate_message(&missing.to_string()));
+            put("asked", format_ids(asked));
         }
-        EventualError::TooFewHolders { wanted, stored } => {
+        EventualError::TooFewAcks {
+            required: wanted,
+            stored,
+        } => {
             put("wanted", wanted.to_string());
             put("stored", stored.to_string());
         }
-        EventualError::TooMany(too_many) => {
+        EventualError::TooManyCopies(too_many) => {
             put("field", "consistency.rungs".to_owned());
             put("problem", too_many.to_string());
         }

@@ -13,7 +13,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use quorate_cluster::access::view::Refusal as AccessRefusal;
+use quorate_cluster::access::view::AccessError as AccessRefusal;
 use quorate_eventual::EventualError;
 use quorate_proto::v1;
 use quorate_types::causal::Dots;
@@ -26,9 +26,9 @@ use thiserror::Error;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-use crate::request::errors::access::{access_meaning, access_metadata};
-use crate::request::errors::eventual::{eventual_meaning, eventual_metadata};
-use crate::request::errors::text::{named, shortened};
+use crate::request::errors::access::{access_code_and_reason, access_metadata};
+use crate::request::errors::eventual::{eventual_code_and_reason, eventual_metadata};
+use crate::request::errors::text::{format_ids, truncate_message};
 
 /// The domain of our `google.rpc.ErrorInfo`.
 pub const ERROR_DOMAIN: &str = "quorate";
@@ -37,7 +37,7 @@ pub(crate) const OVERLOAD_RETRY_AFTER: Duration = Duration::from_millis(100);
 /// The retry delay for `UNAVAILABLE` errors, such as a range without a leader or a majority.
 pub(crate) const UNAVAILABLE_RETRY_AFTER: Duration = Duration::from_millis(200);
 /// Maximum number of ranges or replicas that one error lists.
-pub const NAMED_MAX: usize = 16;
+pub const LISTED_IDS_MAX: usize = 16;
 
 /// Why a request failed, and its effect on the data.
 #[derive(Clone, Debug, Error)]
@@ -85,7 +85,7 @@ pub enum GatewayError {
     IndexBuilding(String),
     /// The index name, or a term of a unique index, is already in use. No effect.
     #[error("{0}")]
-    Taken(String),
+    AlreadyInUse(String),
     /// The keyspace's mode does not serve the operation or level. No effect.
     #[error("keyspace `{keyspace}`: {refusal}")]
     LevelNotServed {
@@ -94,12 +94,12 @@ pub enum GatewayError {
         refusal: Refusal,
     },
     /// This version does not implement the feature. No effect.
-    #[error("{what} is not supported in this version; {instead}")]
+    #[error("{what} is not supported in this version; {alternative}")]
     NotImplemented {
         /// The requested feature.
         what: String,
         /// The available alternative.
-        instead: &'static str,
+        alternative: &'static str,
     },
     /// A condition on a key did not hold. No effect.
     #[error("the key's revision is {current}, not {expected}")]
@@ -110,7 +110,7 @@ pub enum GatewayError {
         current: Revision,
     },
     /// A transaction's keys lie in several ranges. No effect.
-    #[error("the keys of a transaction must be in one range, but these span {} ranges: {}", ranges.len(), named(ranges))]
+    #[error("the keys of a transaction must be in one range, but these span {} ranges: {}", ranges.len(), format_ids(ranges))]
     RangesSpanned {
         /// All ranges that contain its keys.
         ranges: Vec<RangeId>,
@@ -165,7 +165,7 @@ pub enum GatewayError {
     /// The range has no known, reachable leader. No effect.
     #[error(
         "range {range} has no leader available; not reachable: {}",
-        named(missing)
+        format_ids(missing)
     )]
     NoLeader {
         /// The range without a leader.
@@ -178,7 +178,7 @@ pub enum GatewayError {
     /// A majority of the range's replicas is unreachable. No effect.
     #[error(
         "range {range} has no majority available; not reachable: {}; stale reads may still be served",
-        named(missing)
+        format_ids(missing)
     )]
     NoMajority {
         /// The range without a majority.
@@ -228,11 +228,11 @@ pub enum GatewayError {
     /// Not all primaries hold the awaited writes. No effect.
     #[error(
         "not all primaries have stored and committed the awaited writes: {}",
-        listed(lacking)
+        format_missing_writes(lacking)
     )]
     NotConverged {
         /// The primaries that are missing writes.
-        lacking: Vec<Lack>,
+        lacking: Vec<MissingWrites>,
     },
     /// No replica is fresh enough. No effect.
     #[error("no reachable replica of range {range} is known to be at most {} old (the best: {})", format_duration(*wanted), match best { Some(best) => format_duration(*best), None => "none reachable".to_owned() })]
@@ -278,7 +278,7 @@ pub enum GatewayError {
     RequestIdReused,
     /// The id was closed by an `outcome` request. No effect, ever.
     #[error("request {handle} was closed as not applied by an outcome query")]
-    Closed {
+    RequestClosed {
         /// The handle of the write.
         handle: RequestHandle,
     },
@@ -312,7 +312,7 @@ pub enum GatewayError {
     /// There is no such lease. No effect.
     #[error(
         "no lease {}: it was not granted here, was revoked, or has expired; create one with `quorate lease grant`",
-        named(ids)
+        format_ids(ids)
     )]
     LeaseNotFound {
         /// The requested lease; for a transaction, all of its leases.
@@ -363,18 +363,27 @@ pub enum GatewayError {
 
 /// The writes that one primary is missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Lack {
+pub struct MissingWrites {
     /// The primary's node.
     pub node: NodeId,
     /// The range that it replicates.
     pub range: RangeId,
     /// The missing writes, or why they are unknown.
-    pub why: String,
+    pub description: String,
 }
 
-fn listed(lacking: &[Lack]) -> String {
-    let one = |lack: &Lack| format!("node {} of range {}: {}", lack.node, lack.range, lack.why);
-    let texts: Vec<_> = lacking.iter().take(NAMED_MAX).map(one).collect();
+fn format_missing_writes(lacking: &[MissingWrites]) -> String {
+    let format_entry = |entry: &MissingWrites| {
+        format!(
+            "node {} of range {}: {}",
+            entry.node, entry.range, entry.description
+        )
+    };
+    let texts: Vec<_> = lacking
+        .iter()
+        .take(LISTED_IDS_MAX)
+        .map(format_entry)
+        .collect();
     texts.join("; ")
 }
 
@@ -412,8 +421,8 @@ impl GatewayError {
     }
 
     /// An operation that the eventual store does not implement.
-    pub(crate) fn no_eventual_plane(what: impl Into<String>, mode: Mode) -> Self {
-        let instead = match mode {
+    pub(crate) fn unsupported_in_eventual_store(what: impl Into<String>, mode: Mode) -> Self {
+        let alternative = match mode {
             Mode::Strong | Mode::Mixed => {
                 "available: linearizable writes; linearizable, bounded, session and stale reads"
             }
@@ -421,7 +430,7 @@ impl GatewayError {
         };
         Self::NotImplemented {
             what: what.into(),
-            instead,
+            alternative,
         }
     }
 
@@ -442,7 +451,7 @@ impl GatewayError {
             Self::KeyspaceNotFound { .. }
             | Self::IndexNotFound { .. }
             | Self::LeaseNotFound { .. } => Code::NotFound,
-            Self::KeyspaceExists { .. } | Self::LeaseExists { .. } | Self::Taken(_) => {
+            Self::KeyspaceExists { .. } | Self::LeaseExists { .. } | Self::AlreadyInUse(_) => {
                 Code::AlreadyExists
             }
             Self::LevelNotServed { .. }
@@ -451,7 +460,7 @@ impl GatewayError {
             | Self::NoHistory { .. }
             | Self::BelowWindow { .. }
             | Self::RequestIdReused
-            | Self::Closed { .. } => Code::FailedPrecondition,
+            | Self::RequestClosed { .. } => Code::FailedPrecondition,
             Self::NotImplemented { .. } => Code::Unimplemented,
             Self::RevisionCollected { .. }
             | Self::EventsCollected { .. }
@@ -479,8 +488,8 @@ impl GatewayError {
                 Code::ResourceExhausted
             }
             Self::DataLoss { .. } => Code::DataLoss,
-            Self::Access(refusal) => access_meaning(refusal).0,
-            Self::Eventual(error) => eventual_meaning(error).0,
+            Self::Access(refusal) => access_code_and_reason(refusal).0,
+            Self::Eventual(error) => eventual_code_and_reason(error).0,
             Self::Internal { .. } => Code::Internal,
             Self::Remote(error) => Code::from_i32(error.code.cast_signed()),
         }
@@ -514,13 +523,13 @@ impl GatewayError {
             | Self::OutcomeUnknown { .. }
             | Self::ChangeUnknown { .. }
             | Self::Interrupted { .. } => Reason::TimedOut,
-            Self::BelowWindow { .. } | Self::Closed { .. } => Reason::BelowWindow,
+            Self::BelowWindow { .. } | Self::RequestClosed { .. } => Reason::BelowWindow,
             Self::RequestIdReused => Reason::RequestIdReused,
             Self::Overloaded { .. } => Reason::Overloaded,
             Self::ResponseTooLarge { .. } => Reason::ResponseTooLarge,
             Self::QuotaExceeded { .. } => Reason::QuotaExceeded,
             Self::LeaseNotFound { .. } => Reason::LeaseNotFound,
-            Self::LeaseExists { .. } | Self::Taken(_) => Reason::AlreadyExists,
+            Self::LeaseExists { .. } | Self::AlreadyInUse(_) => Reason::AlreadyExists,
             Self::IndexNotFound { .. } => Reason::IndexNotFound,
             Self::IndexBuilding(_) => Reason::IndexBuilding,
             Self::LeaseLimit { .. } => Reason::LeaseLimit,
@@ -528,8 +537,8 @@ impl GatewayError {
             Self::DataLoss { .. } => Reason::DataLoss,
             Self::Stopping => Reason::NodeStopping,
             Self::Internal { .. } => Reason::Internal,
-            Self::Access(refusal) => access_meaning(refusal).1,
-            Self::Eventual(error) => eventual_meaning(error).1,
+            Self::Access(refusal) => access_code_and_reason(refusal).1,
+            Self::Eventual(error) => eventual_code_and_reason(error).1,
             Self::Remote(error) => return error.reason.parse().ok(),
         })
     }
@@ -558,7 +567,7 @@ impl GatewayError {
             | Self::KeyspaceExists { .. }
             | Self::IndexNotFound { .. }
             | Self::IndexBuilding(_)
-            | Self::Taken(_)
+            | Self::AlreadyInUse(_)
             | Self::LevelNotServed { .. }
             | Self::NotImplemented { .. }
             | Self::CompareFailed { .. }
@@ -579,7 +588,7 @@ impl GatewayError {
             | Self::NotConverged { .. }
             | Self::StalenessExceeded { .. }
             | Self::TimedOut
-            | Self::Closed { .. }
+            | Self::RequestClosed { .. }
             | Self::RequestIdReused
             | Self::QuotaExceeded { .. }
             | Self::LeaseNotFound { .. }
@@ -611,7 +620,7 @@ impl GatewayError {
         match self {
             Self::Field { field, problem, .. } => {
                 put("field", field.to_string());
-                put("problem", shortened(problem));
+                put("problem", truncate_message(problem));
             }
             Self::PageToken { problem } => {
                 put("field", "page_token".to_owned());
@@ -633,7 +642,7 @@ impl GatewayError {
                 put("expected_revision", expected.to_string());
                 put("revision", current.to_string());
             }
-            Self::RangesSpanned { ranges } => put("ranges", named(ranges)),
+            Self::RangesSpanned { ranges } => put("ranges", format_ids(ranges)),
             Self::RevisionCollected { at, floor } => {
                 put("revision", at.to_string());
                 put("floor", floor.to_string());
@@ -649,7 +658,7 @@ impl GatewayError {
             }
             Self::NoLeader { range, missing, .. } | Self::NoMajority { range, missing } => {
                 put("range", range.to_string());
-                put("missing", named(missing));
+                put("missing", format_ids(missing));
                 put("levels", "stale, bounded".to_owned());
             }
             Self::RangeMoved { range } | Self::RangeUnknown { range } => {
@@ -666,13 +675,13 @@ impl GatewayError {
                 put("revision", wanted.to_string());
             }
             Self::NotConverged { lacking } => {
-                let nodes: Vec<_> = lacking.iter().map(|lack| lack.node).collect();
-                put("missing", named(&nodes));
-                put("lacking", shortened(&listed(lacking)));
+                let nodes: Vec<_> = lacking.iter().map(|entry| entry.node).collect();
+                put("missing", format_ids(&nodes));
+                put("lacking", truncate_message(&format_missing_writes(lacking)));
             }
             Self::SessionBehind { range, missing } => {
                 put("range", range.to_string());
-                put("missing", shortened(&missing.to_string()));
+                put("missing", truncate_message(&missing.to_string()));
             }
             Self::StalenessExceeded {
                 range,
@@ -688,7 +697,7 @@ impl GatewayError {
             }
             Self::OutcomeUnknown { handle }
             | Self::BelowWindow { handle }
-            | Self::Closed { handle } => put("handle", handle.to_string()),
+            | Self::RequestClosed { handle } => put("handle", handle.to_string()),
             Self::Overloaded { limit, .. } => put("limit", limit.to_string()),
             Self::ResponseTooLarge { transaction, .. } => {
                 put("limit", format!("{RESPONSE_MAX_BYTES} bytes"));
@@ -697,7 +706,7 @@ impl GatewayError {
                     put("succeeded", succeeded.to_string());
                 }
             }
-            Self::LeaseNotFound { ids } => put("lease", named(ids)),
+            Self::LeaseNotFound { ids } => put("lease", format_ids(ids)),
             Self::IndexNotFound { name, .. } | Self::IndexBuilding(name) => {
                 put("index", name.clone())
             }
@@ -707,7 +716,7 @@ impl GatewayError {
             Self::NotImplemented { .. }
             | Self::CatalogUnknown
             | Self::Restoring(_)
-            | Self::Taken(_)
+            | Self::AlreadyInUse(_)
             | Self::TimedOut
             | Self::LeaseLimit { .. }
             | Self::ClockOffset { .. }
@@ -738,7 +747,7 @@ impl From<GatewayError> for v1::Error {
         let retry_after = error.retry_after().unwrap_or_default();
         v1::Error {
             code: (error.code() as i32).cast_unsigned(),
-            message: shortened(&error.to_string()),
+            message: truncate_message(&error.to_string()),
             reason: error.reason().map_or("", Reason::as_str).to_owned(),
             effect: error.effect().as_str().to_owned(),
             retry_after_ms: u32::try_from(retry_after.as_millis()).unwrap_or(u32::MAX),

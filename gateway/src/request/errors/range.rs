@@ -1,6 +1,6 @@
 //! Converts failures of a range's log and table to gateway errors.
 
-use quorate_raft::Proposed;
+use quorate_raft::CommittedProposal;
 use quorate_raft::machine::PrefixFull;
 use quorate_storage::engine::EngineError;
 use quorate_types::{Effect, RangeId, Revision};
@@ -8,32 +8,34 @@ use quorate_types::{Effect, RangeId, Revision};
 use crate::request::errors::GatewayError;
 
 /// The error message for a write that exceeds the quota of a prefix.
-pub fn prefix_full(full: &PrefixFull) -> String {
+pub fn prefix_quota_message(full: &PrefixFull) -> String {
     let prefix = String::from_utf8_lossy(&full.prefix);
-    let mut over = Vec::new();
+    let mut exceeded = Vec::new();
     let kinds = [
         ("keys", full.keys, full.max_keys),
         ("bytes", full.bytes, full.max_bytes),
     ];
-    for (kind, (now, then), limit) in kinds {
-        if limit > 0 && then > now && then > limit {
-            over.push(format!("{now} of {limit} {kind}, {then} with this write"));
+    for (kind, (current, projected), limit) in kinds {
+        if limit > 0 && projected > current && projected > limit {
+            exceeded.push(format!(
+                "{current} of {limit} {kind}, {projected} with this write"
+            ));
         }
     }
     format!(
         "the quota of `{prefix}` is used up: {}; delete some of its keys, or raise its quota",
-        over.join(", and ")
+        exceeded.join(", and ")
     )
 }
 
 /// Converts a storage engine error.
-pub fn stored(error: EngineError) -> GatewayError {
+pub fn from_engine_error(error: EngineError) -> GatewayError {
     match error {
         EngineError::BelowFloor { asked, floor } => GatewayError::RevisionCollected {
             at: Revision(asked),
             floor: Revision(floor),
         },
-        EngineError::Corrupt { .. } | EngineError::Damaged { .. } => GatewayError::DataLoss {
+        EngineError::Corrupt { .. } | EngineError::CorruptBlock { .. } => GatewayError::DataLoss {
             what: error.to_string(),
         },
         // The range was on this node when the request began.
@@ -45,7 +47,7 @@ pub fn stored(error: EngineError) -> GatewayError {
 }
 
 /// An outcome that this kind of command cannot have.
-pub(crate) fn unexpected_outcome(proposed: &Proposed) -> GatewayError {
+pub(crate) fn unexpected_outcome(proposed: &CommittedProposal) -> GatewayError {
     GatewayError::Internal {
         what: format!(
             "unexpected outcome from the range: {:?}",

@@ -41,7 +41,7 @@ fn an_unknown_outcome_carries_the_handle() {
 }
 
 #[test]
-fn overload_says_when_to_retry() {
+fn overload_error_has_a_retry_delay() {
     let error = GatewayError::Overloaded {
         what: "requests in flight",
         limit: "8 requests".into(),
@@ -82,7 +82,7 @@ fn a_failed_precondition_names_what_failed() {
 }
 
 #[test]
-fn long_lists_are_cut() {
+fn long_lists_are_truncated() {
     let error = GatewayError::RangesSpanned {
         ranges: (1..100).map(RangeId).collect(),
     };

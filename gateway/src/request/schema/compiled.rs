@@ -45,7 +45,7 @@ impl Compiled {
     pub(super) fn new(text: &str) -> Result<Compiled, String> {
         budget::require_full();
         let schema: Value = serde_json::from_str(text).map_err(|error| error.to_string())?;
-        let structure = Structure::of(&schema)?;
+        let structure = Structure::analyze(&schema)?;
         let options = options();
         // The compiler repeats subschemas under `unevaluatedProperties`, `unevaluatedItems` and `$id`,
         // at worst exponentially often. A trial run that can be stopped measures it.

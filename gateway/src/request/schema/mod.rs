@@ -33,7 +33,7 @@ use self::budget::{Exceeded, Mode};
 use self::compiled::{Compiled, shortened};
 use self::instance::{STEP_BYTES, memory_bytes};
 use crate::request::errors::GatewayError;
-use crate::request::validate::within;
+use crate::request::validate::with_list_index;
 
 /// Maximum number of cached schemas, and their maximum estimated memory. A full cache is cleared.
 const CACHED_MAX: usize = 1024;
@@ -220,7 +220,7 @@ impl Checker<'_> {
                 let schema = schema.or_insert_with(|| self.schemas.compile(text));
                 let readings = parsed.get_or_insert_with(|| {
                     budget::add_value(value.len());
-                    typed(key, value)
+                    parse_value(key, value)
                 });
                 match (schema, readings) {
                     (Ok(schema), Ok(readings)) => schema.violations(readings),
@@ -255,9 +255,9 @@ impl Checker<'_> {
         list: &'static str,
         operations: &[v1::Operation],
     ) -> Result<(), GatewayError> {
-        for (at, operation) in operations.iter().enumerate() {
+        for (index, operation) in operations.iter().enumerate() {
             if let Some(v1::operation::Operation::Put(put)) = &operation.operation {
-                within(list, at, self.value("put.value", &put.key, &put.value))?;
+                with_list_index(list, index, self.value("put.value", &put.key, &put.value))?;
             }
         }
         Ok(())
@@ -265,7 +265,7 @@ impl Checker<'_> {
 }
 
 /// Parses a value for validation, or returns why it is not a valid document.
-fn typed(key: &[u8], value: &[u8]) -> Result<Readings, String> {
+fn parse_value(key: &[u8], value: &[u8]) -> Result<Readings, String> {
     let is_yaml = Form::of_name(key) == Some(Form::Yaml);
     let form = if is_yaml { Form::Yaml } else { Form::Json };
     if is_yaml && value.contains(&b'*') {

@@ -69,7 +69,7 @@ pub(super) struct PatternCost {
 
 impl PatternCost {
     /// Estimates the cost of any text, valid pattern or not.
-    pub(super) fn of(pattern: &str) -> PatternCost {
+    pub(super) fn estimate(pattern: &str) -> PatternCost {
         let has_lookaround = LOOKAROUNDS.iter().any(|start| pattern.contains(start));
         let mut cost = PatternCost {
             backtracks: has_lookaround,
@@ -237,7 +237,7 @@ impl Pattern {
         Ok(Pattern {
             matcher: Arc::new(jsonschema::validator_for(&schema)?),
             schema: Arc::new(schema),
-            cost: PatternCost::of(pattern.as_str().unwrap_or_default()),
+            cost: PatternCost::estimate(pattern.as_str().unwrap_or_default()),
         })
     }
 

@@ -100,12 +100,12 @@ impl Structure {
     /// # Errors
     ///
     /// A message for the user: the schema refers to another document, or exceeds a limit.
-    pub(super) fn of(schema: &Value) -> Result<Structure, String> {
-        let graph = Graph::of(schema).map_err(|error| error.to_string())?;
+    pub(super) fn analyze(schema: &Value) -> Result<Structure, String> {
+        let graph = Graph::build(schema).map_err(|error| error.to_string())?;
         let costs = graph
             .patterns
             .iter()
-            .map(|pattern| PatternCost::of(pattern));
+            .map(|pattern| PatternCost::estimate(pattern));
         let patterns_bytes = costs.fold(0, |sum, cost| cost.memory_bytes().saturating_add(sum));
         if patterns_bytes > PATTERNS_MAX_BYTES {
             return Err(format!(
@@ -123,7 +123,9 @@ impl Structure {
             expansions.insert(subschema, expander.expand(subschema)?);
         }
         let names = graph.name_patterns.iter();
-        let names: Vec<_> = names.map(|pattern| PatternCost::of(pattern)).collect();
+        let names: Vec<_> = names
+            .map(|pattern| PatternCost::estimate(pattern))
+            .collect();
         let name_max_bytes = names.iter().map(PatternCost::name_max_bytes).min();
         let is_quick = expander.longest_chain <= QUICK_CHAIN_MAX
             && expansions.values().all(|size| *size <= QUICK_EXPANSION_MAX)
@@ -167,7 +169,7 @@ struct Graph {
 
 impl Graph {
     /// Resolves references as the compiler does. The compiler reports those that do not resolve.
-    fn of(schema: &Value) -> Result<Graph, ReferencingError> {
+    fn build(schema: &Value) -> Result<Graph, ReferencingError> {
         let draft = Draft::default().detect(schema);
         let root = draft.create_resource_ref(schema);
         let base_uri = jsonschema::uri::from_str(root.id().unwrap_or(DEFAULT_BASE_URI))?;
@@ -187,7 +189,7 @@ impl Graph {
                 ..Subschema::default()
             };
             for (keyword, argument) in keywords {
-                graph.note_keyword(value, keyword, argument);
+                graph.record_keyword(value, keyword, argument);
                 if let Some(applicator) = applicator(keyword) {
                     for child in children(applicator, argument) {
                         let draft = draft.detect(child);
@@ -219,7 +221,7 @@ impl Graph {
         Ok(graph)
     }
 
-    fn note_keyword(&mut self, subschema: &Value, keyword: &str, argument: &Value) {
+    fn record_keyword(&mut self, subschema: &Value, keyword: &str, argument: &Value) {
         let mut add_anchor = |name: &str| {
             let anchored = self.anchors.entry(name.to_owned()).or_default();
             anchored.push(address(subschema));

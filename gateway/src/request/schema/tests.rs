@@ -22,11 +22,11 @@ fn check(options: &KeyspaceOptions, key: &str, value: &str, expected: Result<(),
     let found = block_on(Schemas::default().check(options, Instant::now(), work));
     match (found, expected) {
         (Ok(()), Ok(())) => {}
-        (Err(error), Err(words)) => {
+        (Err(error), Err(fragment)) => {
             assert_eq!(error.reason(), Some(Reason::SchemaViolated));
             assert!(
-                error.to_string().contains(words),
-                "`{error}` lacks `{words}`"
+                error.to_string().contains(fragment),
+                "`{error}` lacks `{fragment}`"
             );
         }
         (found, expected) => panic!("{key}={value}: {found:?}, not {expected:?}"),
@@ -34,7 +34,7 @@ fn check(options: &KeyspaceOptions, key: &str, value: &str, expected: Result<(),
 }
 
 #[test]
-fn values_are_held_against_all_schemas_of_their_key() {
+fn values_are_checked_against_all_schemas_of_their_key() {
     let service = r#"{"type":"object","required":["port"],
         "properties":{"port":{"type":"integer","maximum":65535}}}"#;
     let with = options;
@@ -96,7 +96,7 @@ fn values_are_held_against_all_schemas_of_their_key() {
 }
 
 #[test]
-fn a_scalar_that_is_read_in_two_ways_is_what_the_schema_wants() {
+fn ambiguous_yaml_scalars_take_the_type_of_the_schema() {
     let schema = r#"{"type":"object","properties":{
         "land":{"type":"string","maxLength":2},"zip":{"type":"string"},"sha":{"type":"string"},
         "on":{"type":"boolean"},"port":{"type":"integer"},"rate":{"type":"number"},
@@ -131,8 +131,8 @@ fn a_scalar_that_is_read_in_two_ways_is_what_the_schema_wants() {
 }
 
 #[test]
-fn what_is_no_schema_is_refused_and_nothing_is_fetched() {
-    for (schema, words) in [
+fn invalid_schemas_are_rejected_and_nothing_is_fetched() {
+    for (schema, fragment) in [
         ("{", "EOF"),
         (r#"{"type":"colour"}"#, "at /type"),
         (r#"{"pattern":"("}"#, "at /pattern"),
@@ -146,7 +146,7 @@ fn what_is_no_schema_is_refused_and_nothing_is_fetched() {
         ));
         let error = error.unwrap_err().to_string();
         assert!(error.contains("`app/`"), "{error}");
-        assert!(error.contains(words), "`{error}` lacks `{words}`");
+        assert!(error.contains(fragment), "`{error}` lacks `{fragment}`");
     }
 }
 

@@ -6,7 +6,7 @@ use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey, Verificat
 use serde_json::Value;
 use thiserror::Error;
 
-use super::decoded;
+use super::decode_base64;
 
 /// Maximum number of keys in a set. A token without a key ID is tried against all of them.
 const KEYS_MAX: usize = 32;
@@ -33,7 +33,7 @@ pub enum JwtKeysError {
 }
 
 #[derive(Debug)]
-enum Public {
+enum PublicKey {
     Rsa(RsaPublicKeyComponents<Vec<u8>>),
     /// An elliptic curve key, with the name of the only algorithm it supports.
     Curve(&'static str, UnparsedPublicKey<Vec<u8>>),
@@ -44,17 +44,17 @@ struct Key {
     id: Option<String>,
     /// The algorithm that the key is restricted to. `None` allows all algorithms of its key type.
     algorithm: Option<String>,
-    public: Public,
+    public: PublicKey,
 }
 
 impl Key {
     /// Parses a key. Returns `None` if it is malformed, unsupported, or not meant for signatures.
-    fn of(key: &Value) -> Option<Key> {
+    fn parse(key: &Value) -> Option<Key> {
         let text = |name: &str| key[name].as_str();
-        let bytes = |name: &str| decoded(text(name)?.trim_end_matches('='));
+        let bytes = |name: &str| decode_base64(text(name)?.trim_end_matches('='));
         let point = || Some([vec![UNCOMPRESSED], bytes("x")?, bytes("y")?].concat());
         let curve = |name, algorithm: &'static dyn VerificationAlgorithm, point| {
-            Public::Curve(name, UnparsedPublicKey::new(algorithm, point))
+            PublicKey::Curve(name, UnparsedPublicKey::new(algorithm, point))
         };
         let public = match (text("kty")?, text("crv")) {
             ("RSA", _) => {
@@ -64,7 +64,7 @@ impl Key {
                     .skip_while(|byte| *byte == 0)
                     .collect();
                 let e = bytes("e").filter(|_| n.len() >= RSA_MIN_BYTES)?;
-                Public::Rsa(RsaPublicKeyComponents { n, e })
+                PublicKey::Rsa(RsaPublicKeyComponents { n, e })
             }
             ("EC", Some("P-256")) => curve("ES256", &signature::ECDSA_P256_SHA256_FIXED, point()?),
             ("EC", Some("P-384")) => curve("ES384", &signature::ECDSA_P384_SHA384_FIXED, point()?),
@@ -78,13 +78,19 @@ impl Key {
         })
     }
 
-    fn has_signed(&self, algorithm: &str, message: &[u8], signed: &[u8]) -> bool {
-        if self.algorithm.as_ref().is_some_and(|own| own != algorithm) {
+    fn verify(&self, algorithm: &str, message: &[u8], signature_bytes: &[u8]) -> bool {
+        if self
+            .algorithm
+            .as_ref()
+            .is_some_and(|allowed| allowed != algorithm)
+        {
             return false;
         }
         match &self.public {
-            Public::Curve(name, key) => *name == algorithm && key.verify(message, signed).is_ok(),
-            Public::Rsa(key) => {
+            PublicKey::Curve(name, key) => {
+                *name == algorithm && key.verify(message, signature_bytes).is_ok()
+            }
+            PublicKey::Rsa(key) => {
                 let parameters = match algorithm {
                     "RS256" => &signature::RSA_PKCS1_2048_8192_SHA256,
                     "RS384" => &signature::RSA_PKCS1_2048_8192_SHA384,
@@ -94,7 +100,7 @@ impl Key {
                     "PS512" => &signature::RSA_PSS_2048_8192_SHA512,
                     _ => return false,
                 };
-                key.verify(parameters, message, signed).is_ok()
+                key.verify(parameters, message, signature_bytes).is_ok()
             }
         }
     }
@@ -116,7 +122,7 @@ impl JwtKeys {
             .as_array()
             .into_iter()
             .flatten()
-            .filter_map(Key::of)
+            .filter_map(Key::parse)
             .collect();
         match keys.len() {
             1..=KEYS_MAX => Ok(JwtKeys(keys)),
@@ -125,15 +131,20 @@ impl JwtKeys {
     }
 
     /// Whether one of the keys verifies the signature, given the key ID and algorithm in the token's header.
-    pub(super) fn have_signed(&self, header: &Value, message: &[u8], signed: &[u8]) -> bool {
+    pub(super) fn verify(&self, header: &Value, message: &[u8], signature_bytes: &[u8]) -> bool {
         let (id, algorithm) = (
             header["kid"].as_str(),
             header["alg"].as_str().unwrap_or_default(),
         );
-        let may_be = |key: &&Key| key.id.as_deref().zip(id).is_none_or(|(own, id)| own == id);
+        let matches_id = |key: &&Key| {
+            key.id
+                .as_deref()
+                .zip(id)
+                .is_none_or(|(key_id, id)| key_id == id)
+        };
         self.0
             .iter()
-            .filter(may_be)
-            .any(|key| key.has_signed(algorithm, message, signed))
+            .filter(matches_id)
+            .any(|key| key.verify(algorithm, message, signature_bytes))
     }
 }

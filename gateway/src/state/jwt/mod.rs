@@ -14,7 +14,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use parking_lot::{Mutex, RwLock};
 use quorate_cluster::access::secret::hash;
-use quorate_cluster::access::view::Refusal;
+use quorate_cluster::access::view::AccessError;
 use quorate_types::Timestamp;
 use serde_json::Value;
 
@@ -22,9 +22,9 @@ pub use self::keys::{JwtKeys, JwtKeysError};
 
 const TOKEN_MAX_BYTES: usize = 8 << 10;
 /// Maximum number of verified tokens in the cache. The cache is cleared when it is full.
-const PROVED_MAX: usize = 10_000;
+const CACHED_TOKENS_MAX: usize = 10_000;
 /// Maximum time by which the issuer's clock may be ahead of this node's.
-const AHEAD_MAX: Duration = Duration::from_secs(60);
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
 /// The claims that a JWT must have.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,10 +39,10 @@ pub struct JwtOptions {
 
 /// The user and validity period of a verified token.
 #[derive(Clone, Debug)]
-struct Proved {
+struct VerifiedToken {
     user: Arc<str>,
-    begins: Timestamp,
-    ends: Timestamp,
+    not_before: Timestamp,
+    expires_at: Timestamp,
 }
 
 #[derive(Debug)]
@@ -50,28 +50,28 @@ struct Issuer {
     options: JwtOptions,
     keys: JwtKeys,
     /// Verified tokens, keyed by token hash.
-    proved: Mutex<HashMap<[u8; 32], Proved>>,
+    verified: Mutex<HashMap<[u8; 32], VerifiedToken>>,
 }
 
 /// A node's JWT verifier. It accepts no tokens until keys are set.
 #[derive(Debug, Default)]
-pub(crate) struct Jwts(RwLock<Option<Issuer>>);
+pub(crate) struct JwtVerifier(RwLock<Option<Issuer>>);
 
 /// Whether a secret looks like a JWT, which starts with a base64-encoded JSON object.
 pub(crate) fn is_jwt(text: &str) -> bool {
     text.starts_with('e') && text.contains('.')
 }
 
-fn decoded(text: &str) -> Option<Vec<u8>> {
+fn decode_base64(text: &str) -> Option<Vec<u8>> {
     URL_SAFE_NO_PAD.decode(text).ok()
 }
 
-impl Jwts {
-    pub(crate) fn accept(&self, options: JwtOptions, keys: JwtKeys) {
+impl JwtVerifier {
+    pub(crate) fn set_keys(&self, options: JwtOptions, keys: JwtKeys) {
         *self.0.write() = Some(Issuer {
             options,
             keys,
-            proved: Mutex::default(),
+            verified: Mutex::default(),
         });
     }
 
@@ -79,60 +79,65 @@ impl Jwts {
     ///
     /// # Errors
     ///
-    /// [`Refusal::BadJwt`], with the reason.
-    pub(crate) fn user_of(&self, token: &str, now: Timestamp) -> Result<Arc<str>, Refusal> {
-        let proved = match &*self.0.read() {
-            Some(issuer) => issuer.proved(token),
+    /// [`AccessError::BadJwt`], with the reason.
+    pub(crate) fn authenticate(
+        &self,
+        token: &str,
+        now: Timestamp,
+    ) -> Result<Arc<str>, AccessError> {
+        let verified = match &*self.0.read() {
+            Some(issuer) => issuer.verified(token),
             None => Err("this node was started without --jwt-keys"),
         };
-        let why = match proved {
-            Ok(proved) if now >= proved.ends => "it has expired",
-            Ok(proved) if now.saturating_add(AHEAD_MAX) < proved.begins => "it is not valid yet",
-            Ok(proved) => return Ok(proved.user),
+        let why = match verified {
+            Ok(verified) if now >= verified.expires_at => "it has expired",
+            Ok(verified) if now.saturating_add(CLOCK_SKEW_MAX) < verified.not_before => {
+                "it is not valid yet"
+            }
+            Ok(verified) => return Ok(verified.user),
             Err(why) => why,
         };
-        Err(Refusal::BadJwt { why })
+        Err(AccessError::BadJwt { reason: why })
     }
 }
 
 impl Issuer {
-    fn proved(&self, token: &str) -> Result<Proved, &'static str> {
+    fn verified(&self, token: &str) -> Result<VerifiedToken, &'static str> {
         if token.len() > TOKEN_MAX_BYTES {
             return Err("it is larger than 8 KiB");
         }
-        let name = hash(token);
-        if let Some(known) = self.proved.lock().get(&name) {
-            return Ok(known.clone());
+        let token_hash = hash(token);
+        if let Some(cached) = self.verified.lock().get(&token_hash) {
+            return Ok(cached.clone());
         }
-        let proved = self.judge(&self.signed_claims(token)?)?;
-        let mut known = self.proved.lock();
-        if known.len() >= PROVED_MAX {
-            known.clear();
+        let verified = self.validate_claims(&self.verify_signature(token)?)?;
+        let mut cached = self.verified.lock();
+        if cached.len() >= CACHED_TOKENS_MAX {
+            cached.clear();
         }
-        known.insert(name, proved.clone());
-        Ok(proved)
+        cached.insert(token_hash, verified.clone());
+        Ok(verified)
     }
 
-    fn signed_claims(&self, token: &str) -> Result<Value, &'static str> {
+    fn verify_signature(&self, token: &str) -> Result<Value, &'static str> {
         const MALFORMED: &str =
             "it is malformed: expected a header, claims and signature in base64url";
-        let object = |part| serde_json::from_slice::<Value>(&decoded(part)?).ok();
+        let object = |part| serde_json::from_slice::<Value>(&decode_base64(part)?).ok();
         let (message, signature) = token.rsplit_once('.').ok_or(MALFORMED)?;
         let (header, claims) = message.split_once('.').ok_or(MALFORMED)?;
-        let (header, signature) = object(header).zip(decoded(signature)).ok_or(MALFORMED)?;
+        let (header, signature) = object(header)
+            .zip(decode_base64(signature))
+            .ok_or(MALFORMED)?;
         if !header["crit"].is_null() {
             return Err("it requires an unsupported extension (`crit`)");
         }
-        if !self
-            .keys
-            .have_signed(&header, message.as_bytes(), &signature)
-        {
+        if !self.keys.verify(&header, message.as_bytes(), &signature) {
             return Err("no key in --jwt-keys verifies its signature");
         }
         object(claims).ok_or(MALFORMED)
     }
 
-    fn judge(&self, claims: &Value) -> Result<Proved, &'static str> {
+    fn validate_claims(&self, claims: &Value) -> Result<VerifiedToken, &'static str> {
         let JwtOptions {
             issuer,
             audience,
@@ -146,7 +151,7 @@ impl Issuer {
             .into_iter()
             .flatten()
             .chain([&claims["aud"]]);
-        if !audiences.any(|named| named == audience) {
+        if !audiences.any(|claimed| claimed == audience) {
             return Err("its `aud` claim does not include --jwt-audience");
         }
         let time = |seconds: &Value| {
@@ -154,14 +159,14 @@ impl Issuer {
                 .as_f64()
                 .map(|seconds| Timestamp((seconds * 1e6) as u64))
         };
-        let begins = claims.get("nbf").map_or(Some(Timestamp(0)), time);
+        let not_before = claims.get("nbf").map_or(Some(Timestamp(0)), time);
         let user = claims[user_claim].as_str();
-        Ok(Proved {
+        Ok(VerifiedToken {
             user: user
                 .ok_or("it lacks the claim named by --jwt-user-claim")?
                 .into(),
-            begins: begins.ok_or("its `nbf` claim is not a number")?,
-            ends: time(&claims["exp"]).ok_or("its `exp` claim is missing or not a number")?,
+            not_before: not_before.ok_or("its `nbf` claim is not a number")?,
+            expires_at: time(&claims["exp"]).ok_or("its `exp` claim is missing or not a number")?,
         })
     }
 }

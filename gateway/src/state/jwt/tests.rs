@@ -12,21 +12,21 @@ const NOW: Timestamp = Timestamp::from_millis(1_000_000);
 const KEYS: &str = include_str!("../../../tests/jwt/keys.json");
 const TOKENS: &str = include_str!("../../../tests/jwt/tokens.txt");
 
-fn accept(jwts: &Jwts, file: &[u8]) {
+fn accept(jwts: &JwtVerifier, file: &[u8]) {
     let options = JwtOptions {
         issuer: "issuer".to_owned(),
         audience: "quorate".to_owned(),
         user_claim: "sub".to_owned(),
     };
-    jwts.accept(options, JwtKeys::parse(file).unwrap());
+    jwts.set_keys(options, JwtKeys::parse(file).unwrap());
 }
 
-fn pair() -> Ed25519KeyPair {
+fn key_pair() -> Ed25519KeyPair {
     Ed25519KeyPair::from_seed_unchecked(&[7; 32]).unwrap()
 }
 
-fn own_keys() -> Vec<u8> {
-    let x = URL_SAFE_NO_PAD.encode(pair().public_key());
+fn generated_key_set() -> Vec<u8> {
+    let x = URL_SAFE_NO_PAD.encode(key_pair().public_key());
     json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": x}]})
         .to_string()
         .into()
@@ -43,15 +43,18 @@ fn check(field: &str, value: Value, expected: &str) {
     let message = [header, claims]
         .map(|part| URL_SAFE_NO_PAD.encode(part.to_string()))
         .join(".");
-    let signature = URL_SAFE_NO_PAD.encode(pair().sign(message.as_bytes()));
-    let jwts = Jwts::default();
-    accept(&jwts, &own_keys());
-    let found = format!("{:?}", jwts.user_of(&format!("{message}.{signature}"), NOW));
-    assert!(found.contains(expected), "{field}: {found}");
+    let signature = URL_SAFE_NO_PAD.encode(key_pair().sign(message.as_bytes()));
+    let jwts = JwtVerifier::default();
+    accept(&jwts, &generated_key_set());
+    let result = format!(
+        "{:?}",
+        jwts.authenticate(&format!("{message}.{signature}"), NOW)
+    );
+    assert!(result.contains(expected), "{field}: {result}");
 }
 
 #[test]
-fn each_claim_counts() {
+fn every_claim_is_validated() {
     check("sub", json!("other"), r#"Ok("other")"#);
     check("aud", json!(["other", "quorate"]), "Ok");
     check("nbf", json!(1030), "Ok");
@@ -72,35 +75,39 @@ fn each_claim_counts() {
 }
 
 #[test]
-fn a_token_holds_unchanged_until_its_end_and_while_its_key_does() {
+fn token_is_rejected_if_expired_tampered_or_key_removed() {
     assert_eq!(TOKENS.lines().count(), 9);
     for token in TOKENS.lines() {
-        let jwts = Jwts::default();
-        assert!(is_jwt(token) && jwts.user_of(token, NOW).is_err());
+        let jwts = JwtVerifier::default();
+        assert!(is_jwt(token) && jwts.authenticate(token, NOW).is_err());
         accept(&jwts, KEYS.as_bytes());
-        assert_eq!(jwts.user_of(token, NOW), Ok("app".into()));
-        assert!(jwts.user_of(token, Timestamp(u64::MAX)).is_err());
+        assert_eq!(jwts.authenticate(token, NOW), Ok("app".into()));
+        assert!(jwts.authenticate(token, Timestamp(u64::MAX)).is_err());
         let claims = token.split('.').nth(1).unwrap();
-        let other = String::from_utf8(decoded(claims).unwrap())
+        let other = String::from_utf8(decode_base64(claims).unwrap())
             .unwrap()
             .replace("app", "ann");
         let forged = token.replace(claims, &URL_SAFE_NO_PAD.encode(other));
-        assert!(jwts.user_of(&forged, NOW).is_err());
-        accept(&jwts, &own_keys());
-        assert!(jwts.user_of(token, NOW).is_err());
+        assert!(jwts.authenticate(&forged, NOW).is_err());
+        accept(&jwts, &generated_key_set());
+        assert!(jwts.authenticate(token, NOW).is_err());
     }
 }
 
 #[test]
-fn keys_are_read_as_people_save_them_or_refused_by_name() {
-    let marked = format!("\u{feff}{}", KEYS.replace('\n', "\r\n"));
-    let wide: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    for file in [marked.as_bytes(), &wide] {
-        let jwts = Jwts::default();
+fn key_sets_parse_in_any_encoding_or_fail_with_a_reason() {
+    let with_bom = format!("\u{feff}{}", KEYS.replace('\n', "\r\n"));
+    let utf16: Vec<u8> = with_bom.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for file in [with_bom.as_bytes(), &utf16] {
+        let jwts = JwtVerifier::default();
         accept(&jwts, file);
-        assert!(TOKENS.lines().all(|token| jwts.user_of(token, NOW).is_ok()));
+        assert!(
+            TOKENS
+                .lines()
+                .all(|token| jwts.authenticate(token, NOW).is_ok())
+        );
     }
-    let refused = |file: &str| JwtKeys::parse(file.as_bytes()).unwrap_err().to_string();
-    assert!(refused("-----BEGIN PUBLIC KEY-----").contains("JSON Web Key Set"));
-    assert!(refused(r#"{"keys":[{"kty":"oct","k":"AA"}]}"#).contains("has 0 public keys"));
+    let parse_error = |file: &str| JwtKeys::parse(file.as_bytes()).unwrap_err().to_string();
+    assert!(parse_error("-----BEGIN PUBLIC KEY-----").contains("JSON Web Key Set"));
+    assert!(parse_error(r#"{"keys":[{"kty":"oct","k":"AA"}]}"#).contains("has 0 public keys"));
 }

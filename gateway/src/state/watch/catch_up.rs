@@ -8,46 +8,46 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate_raft::{Event, EventPosition, Group, Wanted};
-use quorate_storage::engine::{EngineError, Written};
+use quorate_raft::{Event, EventFilter, EventPosition, Group};
+use quorate_storage::engine::{EngineError, KeyWrite};
 use quorate_types::{KeyInterval, RangeId, Revision};
 use tokio::sync::Semaphore;
 
-use super::earliest::Earliest;
+use super::earliest::EarliestEvents;
 use crate::request::errors::GatewayError;
-use crate::request::errors::range::stored;
+use crate::request::errors::range::from_engine_error;
 
 /// Maximum number of concurrent history reads for watches on one node.
 const READS_MAX: usize = 2;
 /// Maximum number of keys in one step of such a read.
 const STEP_KEYS_MAX: usize = 512;
 /// Maximum bytes of keys and values that one read returns, unless its only event is larger.
-const STRETCH_BYTES_MAX: usize = 4 << 20;
+const SPAN_BYTES_MAX: usize = 4 << 20;
 /// Maximum bytes of keys and values in one node's cache.
-const KEPT_BYTES_MAX: usize = 32 << 20;
+const CACHE_BYTES_MAX: usize = 32 << 20;
 /// Maximum number of reads in one node's cache.
-const KEPT_MAX: usize = 64;
+const CACHE_ENTRIES_MAX: usize = 64;
 
 /// Limits the history reads of a node, and caches their results.
 #[derive(Debug)]
 pub(crate) struct CatchUp {
     reads: Semaphore,
     /// An LRU cache; the most recently used entry is last.
-    kept: Mutex<VecDeque<Arc<Stretch>>>,
+    cache: Mutex<VecDeque<Arc<EventSpan>>>,
 }
 
 impl Default for CatchUp {
     fn default() -> Self {
         CatchUp {
             reads: Semaphore::new(READS_MAX),
-            kept: Mutex::default(),
+            cache: Mutex::default(),
         }
     }
 }
 
 /// All events of a key interval between two positions.
 #[derive(Debug)]
-struct Stretch {
+struct EventSpan {
     range: RangeId,
     interval: KeyInterval,
     from: EventPosition,
@@ -56,14 +56,14 @@ struct Stretch {
     bytes: usize,
 }
 
-impl Stretch {
+impl EventSpan {
     /// Whether it has the events that directly follow `from`.
     fn covers(&self, range: RangeId, interval: &KeyInterval, from: &EventPosition) -> bool {
-        let reaches = |place: &EventPosition, other: &EventPosition| match place
+        let reaches = |position: &EventPosition, other: &EventPosition| match position
             .revision
             .cmp(&other.revision)
         {
-            std::cmp::Ordering::Equal => match (&place.key, &other.key) {
+            std::cmp::Ordering::Equal => match (&position.key, &other.key) {
                 (None, _) => true,
                 (Some(_), None) => false,
                 (Some(key), Some(other)) => key >= other,
@@ -77,15 +77,15 @@ impl Stretch {
     }
 
     /// The events after `from` that a watch wants, and the position after them.
-    fn page(&self, from: &EventPosition, wanted: Wanted<'_>) -> (Vec<Event>, EventPosition) {
+    fn page(&self, from: &EventPosition, wanted: EventFilter<'_>) -> (Vec<Event>, EventPosition) {
         let passed = |event: &Event| !from.is_before(event.revision, &event.key);
         let first = self.events.partition_point(passed);
         let (mut page, mut bytes) = (Vec::new(), 0);
-        for (at, event) in self.events.iter().enumerate().skip(first) {
+        for (index, event) in self.events.iter().enumerate().skip(first) {
             if page.len() >= wanted.events_max || bytes >= wanted.bytes_max {
-                return (page, self.events[at - 1].place());
+                return (page, self.events[index - 1].position());
             }
-            if wanted.takes(&event.key, event.version.is_none()) {
+            if wanted.matches(&event.key, event.version.is_none()) {
                 bytes += event.bytes();
                 page.push(event.clone());
             }
@@ -107,22 +107,22 @@ impl CatchUp {
         from: &EventPosition,
         through: Revision,
         events_max: usize,
-        wanted: Wanted<'_>,
+        wanted: EventFilter<'_>,
     ) -> Result<(Vec<Event>, EventPosition), GatewayError> {
         let (range, interval) = (group.range_id(), wanted.interval);
-        if let Some(stretch) = self.kept(range, interval, from) {
-            return Ok(stretch.page(from, wanted));
+        if let Some(span) = self.cache(range, interval, from) {
+            return Ok(span.page(from, wanted));
         }
-        let turn = self.reads.acquire().await;
-        let _turn =
-            turn.map_err(|_| GatewayError::internal("the semaphore for history reads is closed"))?;
+        let permit = self.reads.acquire().await;
+        let _permit = permit
+            .map_err(|_| GatewayError::internal("the semaphore for history reads is closed"))?;
         // Another watch may have read it meanwhile.
-        if let Some(stretch) = self.kept(range, interval, from) {
-            return Ok(stretch.page(from, wanted));
+        if let Some(span) = self.cache(range, interval, from) {
+            return Ok(span.page(from, wanted));
         }
         metrics::counter!("quorate_watch_history_reads_total").increment(1);
         let (events, to) = read_history(group, from, through, events_max, interval).await?;
-        let stretch = Arc::new(Stretch {
+        let span = Arc::new(EventSpan {
             range,
             interval: interval.clone(),
             from: from.clone(),
@@ -130,31 +130,34 @@ impl CatchUp {
             bytes: events.iter().map(Event::bytes).sum(),
             events,
         });
-        self.keep(stretch.clone());
-        Ok(stretch.page(from, wanted))
+        self.insert_cached(span.clone());
+        Ok(span.page(from, wanted))
     }
 
-    fn kept(
+    fn cache(
         &self,
         range: RangeId,
         interval: &KeyInterval,
         from: &EventPosition,
-    ) -> Option<Arc<Stretch>> {
-        let mut kept = self.kept.lock();
-        let at = kept
+    ) -> Option<Arc<EventSpan>> {
+        let mut cache = self.cache.lock();
+        let index = cache
             .iter()
-            .position(|stretch| stretch.covers(range, interval, from))?;
-        let stretch = kept.remove(at)?;
-        kept.push_back(stretch.clone());
-        Some(stretch)
+            .position(|span| span.covers(range, interval, from))?;
+        let span = cache.remove(index)?;
+        cache.push_back(span.clone());
+        Some(span)
     }
 
-    fn keep(&self, stretch: Arc<Stretch>) {
-        let mut kept = self.kept.lock();
-        kept.push_back(stretch);
-        let bytes = |kept: &VecDeque<Arc<Stretch>>| kept.iter().map(|s| s.bytes).sum::<usize>();
-        while kept.len() > KEPT_MAX || (bytes(&kept) > KEPT_BYTES_MAX && kept.len() > 1) {
-            kept.pop_front();
+    fn insert_cached(&self, span: Arc<EventSpan>) {
+        let mut cache = self.cache.lock();
+        cache.push_back(span);
+        let bytes =
+            |cache: &VecDeque<Arc<EventSpan>>| cache.iter().map(|span| span.bytes).sum::<usize>();
+        while cache.len() > CACHE_ENTRIES_MAX
+            || (bytes(&cache) > CACHE_BYTES_MAX && cache.len() > 1)
+        {
+            cache.pop_front();
         }
     }
 }
@@ -166,25 +169,25 @@ async fn read_history(
     events_max: usize,
     interval: &KeyInterval,
 ) -> Result<(Vec<Event>, EventPosition), GatewayError> {
-    let changes = group.table().changes(from.whole().0);
+    let changes = group.table().changes(from.complete_revision().0);
     let changes = changes.map_err(|error| match error {
         EngineError::BelowFloor { floor, .. } => GatewayError::EventsCollected {
             range: group.range_id(),
-            from: Revision(from.whole().0.saturating_add(1)),
+            from: Revision(from.complete_revision().0.saturating_add(1)),
             first: Revision(floor.saturating_add(1)),
         },
-        other => stored(other),
+        other => from_engine_error(other),
     })?;
-    let mut earliest = Earliest::new(events_max, STRETCH_BYTES_MAX);
+    let mut earliest = EarliestEvents::new(events_max, SPAN_BYTES_MAX);
     let mut next = Some(interval.start.clone());
     while let Some(start) = next {
-        let mut see = |written: &Written<'_>| {
+        let mut visit = |written: &KeyWrite<'_>| {
             let revision = Revision(written.revision);
             if revision <= through
                 && from.is_before(revision, written.key)
-                && earliest.wants(revision, written.key)
+                && earliest.accepts(revision, written.key)
             {
-                earliest.hold(Event {
+                earliest.insert(Event {
                     key: written.key.clone(),
                     revision,
                     version: written.version(),
@@ -194,8 +197,8 @@ async fn read_history(
         };
         let bounds = (&start, &interval.end);
         next = changes
-            .walk(bounds, STEP_KEYS_MAX, &mut see)
-            .map_err(stored)?;
+            .walk(bounds, STEP_KEYS_MAX, &mut visit)
+            .map_err(from_engine_error)?;
         tokio::task::yield_now().await;
     }
     Ok(earliest.finish(through))

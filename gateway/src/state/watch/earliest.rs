@@ -8,30 +8,30 @@ use quorate_types::Revision;
 
 /// Holds the earliest events that were offered.
 #[derive(Debug)]
-pub(super) struct Earliest {
+pub(super) struct EarliestEvents {
     events: BTreeMap<(Revision, Bytes), Event>,
     bytes: usize,
     events_max: usize,
     bytes_max: usize,
     /// Whether events after the last one held were dropped.
-    is_cut: bool,
+    is_truncated: bool,
 }
 
-impl Earliest {
+impl EarliestEvents {
     /// Holds up to `events_max` events and `bytes_max` of keys and values, but always at least one event.
-    pub(super) fn new(events_max: usize, bytes_max: usize) -> Earliest {
-        Earliest {
+    pub(super) fn new(events_max: usize, bytes_max: usize) -> EarliestEvents {
+        EarliestEvents {
             events: BTreeMap::new(),
             bytes: 0,
             events_max,
             bytes_max,
-            is_cut: false,
+            is_truncated: false,
         }
     }
 
     /// Whether an event would be held.
-    pub(super) fn wants(&self, revision: Revision, key: &[u8]) -> bool {
-        if !self.is_cut {
+    pub(super) fn accepts(&self, revision: Revision, key: &[u8]) -> bool {
+        if !self.is_truncated {
             return true;
         }
         let last = self.events.last_key_value();
@@ -39,11 +39,11 @@ impl Earliest {
     }
 
     /// Adds an event, and evicts the latest ones if a limit is exceeded.
-    pub(super) fn hold(&mut self, event: Event) {
+    pub(super) fn insert(&mut self, event: Event) {
         self.bytes += event.bytes();
-        let place = (event.revision, event.key.clone());
-        if let Some(twice) = self.events.insert(place, event) {
-            self.bytes -= twice.bytes();
+        let position = (event.revision, event.key.clone());
+        if let Some(duplicate) = self.events.insert(position, event) {
+            self.bytes -= duplicate.bytes();
         }
         while self.events.len() > 1
             && (self.events.len() > self.events_max || self.bytes > self.bytes_max)
@@ -52,19 +52,22 @@ impl Earliest {
                 return;
             };
             self.bytes -= last.bytes();
-            self.is_cut = true;
+            self.is_truncated = true;
         }
     }
 
     /// Returns the events in order, and the position after them. If none was dropped, that is the position
     /// after `through`, up to which all events were offered.
     pub(super) fn finish(self, through: Revision) -> (Vec<Event>, EventPosition) {
-        let last = self.events.last_key_value().map(|(_, event)| event.place());
-        let place = match last.filter(|_| self.is_cut) {
+        let last = self
+            .events
+            .last_key_value()
+            .map(|(_, event)| event.position());
+        let position = match last.filter(|_| self.is_truncated) {
             Some(last) => last,
-            None => EventPosition::behind(through),
+            None => EventPosition::after(through),
         };
-        (self.events.into_values().collect(), place)
+        (self.events.into_values().collect(), position)
     }
 }
 
@@ -81,32 +84,32 @@ mod tests {
         }
     }
 
-    fn names(events: &[Event]) -> Vec<String> {
+    fn labels(events: &[Event]) -> Vec<String> {
         let name = |e: &Event| format!("{}{}", e.revision, String::from_utf8_lossy(&e.key));
         events.iter().map(name).collect()
     }
 
     /// Reads all events in pages, offering them in a different order for each page.
     fn paged(all: &[Event], events_max: usize, bytes_max: usize) -> Vec<String> {
-        let mut place = EventPosition::default();
+        let mut position = EventPosition::default();
         let mut read = Vec::new();
-        for turn in 0.. {
-            let mut earliest = Earliest::new(events_max, bytes_max);
+        for round in 0.. {
+            let mut earliest = EarliestEvents::new(events_max, bytes_max);
             for at in 0..all.len() {
-                let event = &all[(at * 7 + turn) % all.len()];
-                if place.is_before(event.revision, &event.key)
-                    && earliest.wants(event.revision, &event.key)
+                let event = &all[(at * 7 + round) % all.len()];
+                if position.is_before(event.revision, &event.key)
+                    && earliest.accepts(event.revision, &event.key)
                 {
-                    earliest.hold(event.clone());
+                    earliest.insert(event.clone());
                 }
             }
             let (events, next) = earliest.finish(Revision(99));
-            read.extend(names(&events));
-            if next == EventPosition::behind(Revision(99)) {
+            read.extend(labels(&events));
+            if next == EventPosition::after(Revision(99)) {
                 return read;
             }
             assert!(!events.is_empty(), "the page made no progress");
-            place = next;
+            position = next;
         }
         read
     }
@@ -120,8 +123,8 @@ mod tests {
         let mut wanted = all.clone();
         wanted.sort_by(|a, b| (a.revision, &a.key).cmp(&(b.revision, &b.key)));
         for size in 1..20 {
-            assert_eq!(paged(&all, size, usize::MAX), names(&wanted), "{size}");
-            assert_eq!(paged(&all, usize::MAX, size), names(&wanted), "{size} B");
+            assert_eq!(paged(&all, size, usize::MAX), labels(&wanted), "{size}");
+            assert_eq!(paged(&all, usize::MAX, size), labels(&wanted), "{size} B");
         }
     }
 }

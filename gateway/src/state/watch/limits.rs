@@ -27,9 +27,9 @@ const BUFFER_FREE_BYTES: usize = 4 << 20;
 /// Maximum size of what all watches of a node buffer beyond [`BUFFER_FREE_BYTES`] each.
 const BUFFERED_MAX_BYTES: usize = 512 << 20;
 
-fn refused(what: &'static str, limit: String) -> GatewayError {
+fn overloaded(resource: &'static str, limit: String) -> GatewayError {
     GatewayError::Overloaded {
-        what,
+        what: resource,
         limit: limit.into(),
         effect: Effect::None,
     }
@@ -38,7 +38,7 @@ fn refused(what: &'static str, limit: String) -> GatewayError {
 /// The state that all watches of a node share.
 #[derive(Debug, Default)]
 pub struct Watches {
-    open: Arc<Mutex<Open>>,
+    open: Arc<Mutex<WatchCounts>>,
     pub(crate) catch_up: CatchUp,
 }
 
@@ -48,21 +48,24 @@ impl Watches {
     /// # Errors
     ///
     /// `OVERLOADED`: the node or the connection has too many.
-    pub fn open(&self, connection: Option<SocketAddr>) -> Result<Opened, GatewayError> {
+    pub fn open(&self, connection: Option<SocketAddr>) -> Result<WatchPermit, GatewayError> {
         let mut open = self.open.lock();
-        if open.all >= WATCHES_MAX {
+        if open.total >= WATCHES_MAX {
             let limit = format!("{WATCHES_MAX} watches");
-            return Err(refused("the number of watches on this node", limit));
+            return Err(overloaded("the number of watches on this node", limit));
         }
-        let on = open.on.entry(connection).or_default();
-        if *on >= WATCHES_PER_CONNECTION_MAX {
+        let on_connection = open.by_connection.entry(connection).or_default();
+        if *on_connection >= WATCHES_PER_CONNECTION_MAX {
             let limit = format!("{WATCHES_PER_CONNECTION_MAX} watches, open another connection");
-            return Err(refused("the number of watches on this connection", limit));
+            return Err(overloaded(
+                "the number of watches on this connection",
+                limit,
+            ));
         }
-        *on += 1;
-        open.all += 1;
-        metrics::gauge!("quorate_watches").set(open.all as f64);
-        Ok(Opened {
+        *on_connection += 1;
+        open.total += 1;
+        metrics::gauge!("quorate_watches").set(open.total as f64);
+        Ok(WatchPermit {
             open: Arc::clone(&self.open),
             connection,
             ranges: 0,
@@ -73,33 +76,33 @@ impl Watches {
 
 /// Counts of open watches, in total and by connection.
 #[derive(Debug, Default)]
-pub(crate) struct Open {
-    all: usize,
+pub(crate) struct WatchCounts {
+    total: usize,
     ranges: usize,
     buffered_bytes: usize,
-    on: HashMap<Option<SocketAddr>, usize>,
+    by_connection: HashMap<Option<SocketAddr>, usize>,
 }
 
 /// The permit of an open watch; released when dropped.
 #[derive(Debug)]
-pub struct Opened {
-    open: Arc<Mutex<Open>>,
+pub struct WatchPermit {
+    open: Arc<Mutex<WatchCounts>>,
     connection: Option<SocketAddr>,
     ranges: usize,
     buffered_bytes: usize,
 }
 
-impl Opened {
+impl WatchPermit {
     /// Counts the ranges that this watch follows.
     ///
     /// # Errors
     ///
     /// `OVERLOADED` if the node's watches would follow too many ranges.
-    pub(crate) fn follow(&mut self, ranges: usize) -> Result<(), GatewayError> {
+    pub(crate) fn add_ranges(&mut self, ranges: usize) -> Result<(), GatewayError> {
         let mut open = self.open.lock();
         if open.ranges + ranges > WATCHED_RANGES_MAX {
-            let what = "the number of ranges that watches follow on this node";
-            return Err(refused(what, WATCHED_RANGES_MAX.to_string()));
+            let resource = "the number of ranges that watches follow on this node";
+            return Err(overloaded(resource, WATCHED_RANGES_MAX.to_string()));
         }
         open.ranges += ranges;
         self.ranges += ranges;
@@ -111,7 +114,7 @@ impl Opened {
     /// # Errors
     ///
     /// `OVERLOADED` if the node's watches would buffer too much.
-    pub fn buffer(&mut self, size_bytes: usize) -> Result<(), GatewayError> {
+    pub fn set_buffered_bytes(&mut self, size_bytes: usize) -> Result<(), GatewayError> {
         let counted_bytes = size_bytes.saturating_sub(BUFFER_FREE_BYTES);
         if counted_bytes == self.buffered_bytes {
             return Ok(());
@@ -119,8 +122,8 @@ impl Opened {
         let mut open = self.open.lock();
         let total_bytes = open.buffered_bytes - self.buffered_bytes + counted_bytes;
         if total_bytes > BUFFERED_MAX_BYTES {
-            let what = "the size of the revisions that watches buffer on this node";
-            return Err(refused(what, format!("{BUFFERED_MAX_BYTES} bytes")));
+            let resource = "the size of the revisions that watches buffer on this node";
+            return Err(overloaded(resource, format!("{BUFFERED_MAX_BYTES} bytes")));
         }
         open.buffered_bytes = total_bytes;
         self.buffered_bytes = counted_bytes;
@@ -128,17 +131,17 @@ impl Opened {
     }
 }
 
-impl Drop for Opened {
+impl Drop for WatchPermit {
     fn drop(&mut self) {
         let mut open = self.open.lock();
-        open.all -= 1;
+        open.total -= 1;
         open.ranges -= self.ranges;
         open.buffered_bytes -= self.buffered_bytes;
-        metrics::gauge!("quorate_watches").set(open.all as f64);
-        if let Some(on) = open.on.get_mut(&self.connection) {
-            *on -= 1;
-            if *on == 0 {
-                open.on.remove(&self.connection);
+        metrics::gauge!("quorate_watches").set(open.total as f64);
+        if let Some(on_connection) = open.by_connection.get_mut(&self.connection) {
+            *on_connection -= 1;
+            if *on_connection == 0 {
+                open.by_connection.remove(&self.connection);
             }
         }
     }
@@ -152,19 +155,19 @@ mod tests {
     fn ranges_and_buffers_are_limited_per_node_and_released() {
         let watches = Watches::default();
         let (mut first, mut second) = (watches.open(None).unwrap(), watches.open(None).unwrap());
-        first.follow(WATCHED_RANGES_MAX).unwrap();
+        first.add_ranges(WATCHED_RANGES_MAX).unwrap();
         first
-            .buffer(BUFFER_FREE_BYTES + BUFFERED_MAX_BYTES)
+            .set_buffered_bytes(BUFFER_FREE_BYTES + BUFFERED_MAX_BYTES)
             .unwrap();
-        assert!(second.follow(1).is_err());
-        assert!(second.buffer(BUFFER_FREE_BYTES + 1).is_err());
-        second.buffer(BUFFER_FREE_BYTES).unwrap();
+        assert!(second.add_ranges(1).is_err());
+        assert!(second.set_buffered_bytes(BUFFER_FREE_BYTES + 1).is_err());
+        second.set_buffered_bytes(BUFFER_FREE_BYTES).unwrap();
         drop(first);
-        second.follow(WATCHED_RANGES_MAX).unwrap();
+        second.add_ranges(WATCHED_RANGES_MAX).unwrap();
         second
-            .buffer(BUFFER_FREE_BYTES + BUFFERED_MAX_BYTES)
+            .set_buffered_bytes(BUFFER_FREE_BYTES + BUFFERED_MAX_BYTES)
             .unwrap();
-        second.buffer(0).unwrap();
+        second.set_buffered_bytes(0).unwrap();
         assert_eq!(watches.open.lock().buffered_bytes, 0);
     }
 }

@@ -1,15 +1,15 @@
 //! Transactions: atomically evaluate compares, then run one of two lists of operations. If all keys are in
 //! one range, a transaction is one entry of that range's log. Otherwise see `across`.
 
-mod across;
 pub(crate) mod step;
+mod two_phase;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_cluster::splits::MIXED_SPLITS_VERSION;
-use quorate_cluster::version::{RESERVED_ROOM_VERSION, TRANSACTIONS_VERSION};
+use quorate_cluster::version::{RESERVED_SPACE_VERSION, TRANSACTIONS_VERSION};
 use quorate_proto::internal::{Transaction, command};
 use quorate_proto::v1;
 use quorate_raft::Group;
@@ -17,7 +17,7 @@ use quorate_raft::machine::ApplyOutcome;
 use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{Effect, Mode, Operation, Revision, boxed_future};
 
-use self::across::{Across, parts, resend};
+use self::two_phase::{CrossRangeTxn, forwarded_request, parts};
 use crate::gateway::Gateway;
 use crate::request::budget::is_omitted;
 use crate::request::context::Context;
@@ -27,15 +27,15 @@ use crate::request::key::keyspace;
 use crate::request::response::entry_bytes;
 use crate::request::validate;
 use crate::routing::attempt::Prefer;
-use crate::routing::leader::Errand;
-use crate::strong::operations::{Attach, Prepared, results, take_puts};
-use crate::strong::write::{Committed, Write};
+use crate::routing::leader::RouteParams;
+use crate::strong::operations::{EncodedOperation, LeaseAttachment, check_puts_allowed, results};
+use crate::strong::write::{CommittedWrite, Write};
 
 /// A transaction with encoded keys.
-struct Ready {
+struct EncodedTxn {
     compare: Vec<v1::Compare>,
-    then: Vec<Prepared>,
-    otherwise: Vec<Prepared>,
+    then: Vec<EncodedOperation>,
+    otherwise: Vec<EncodedOperation>,
 }
 
 impl Gateway {
@@ -55,7 +55,7 @@ impl Gateway {
         let keyspace = keyspace(&catalog, &request.keyspace)?;
         validate::transaction(&request, &keyspace.options)?;
         for (list, operations) in [("then", &request.then), ("otherwise", &request.otherwise)] {
-            take_puts(list, operations, &keyspace.options)?;
+            check_puts_allowed(list, operations, &keyspace.options)?;
         }
         self.schemas()
             .check(&keyspace.options, context.deadline, |checker| {
@@ -66,87 +66,99 @@ impl Gateway {
         let consistency = request.consistency.as_ref();
         let context = Self::write_context(keyspace, Operation::Transaction, consistency, context)?;
         let session = self.session(keyspace, consistency)?;
-        let mut ready = ready(keyspace, &request);
-        let ranges = ready.ranges(keyspace);
+        let mut encoded = encode_txn(keyspace, &request);
+        let ranges = encoded.ranges(keyspace);
         let Some((home, others)) = ranges.split_last() else {
             let problem = "a transaction must contain at least one key";
             return Err(GatewayError::field("then", problem));
         };
-        if let Some(sent) = context.forwarded.filter(|sent| sent.range != home.id) {
-            return Err(GatewayError::RangeMoved { range: sent.range });
+        if let Some(forwarded) = context
+            .forwarded
+            .filter(|forwarded| forwarded.range != home.id)
+        {
+            return Err(GatewayError::RangeMoved {
+                range: forwarded.range,
+            });
         }
-        if !others.is_empty() && !self.has_transactions_over_ranges(keyspace) {
+        if !others.is_empty() && !self.supports_cross_range_txns(keyspace) {
             let ranges = ranges.iter().map(|range| range.id).collect();
             return Err(GatewayError::RangesSpanned { ranges });
         }
         let mut write = Write {
             range: home,
             key: Bytes::new(),
-            name: self.name_of(request.request_id.as_ref())?,
+            write_id: self.resolve_write_id(request.request_id.as_ref())?,
             session,
-            looks: true,
+            reads_state: true,
             leases: Vec::new(),
             context,
         };
-        let operations = ready.then.iter_mut().chain(&mut ready.otherwise);
+        let operations = encoded.then.iter_mut().chain(&mut encoded.otherwise);
         self.attach_all(keyspace, &mut write, others.is_empty(), operations)
             .await?;
         if !others.is_empty() {
-            let across = self.across(keyspace, &request, &write, &ready);
-            return Box::pin(across).await;
+            let two_phase = self.route_two_phase(keyspace, &request, &write, &encoded);
+            return Box::pin(two_phase).await;
         }
-        let operation = || command::Operation::Transaction(ready.command(keyspace));
-        let answer = |committed: Committed<'_>| transacted(&ready, committed);
-        self.decide(&write, operation, answer, || resend(&request, &write))
-            .await
+        let operation = || command::Operation::Transaction(encoded.command(keyspace));
+        let respond = |committed: CommittedWrite<'_>| txn_response(&encoded, committed);
+        self.commit_write(&write, operation, respond, || {
+            forwarded_request(&request, &write)
+        })
+        .await
     }
 
     /// Whether keys of a transaction may lie in several ranges of a keyspace.
-    fn has_transactions_over_ranges(&self, keyspace: &KeyspaceView) -> bool {
+    fn supports_cross_range_txns(&self, keyspace: &KeyspaceView) -> bool {
         let options = &keyspace.options;
         let needed = match options.mode {
             Mode::Eventual => return false,
-            _ if options.quota_bytes.is_some() => RESERVED_ROOM_VERSION,
+            _ if options.quota_bytes.is_some() => RESERVED_SPACE_VERSION,
             Mode::Strong => TRANSACTIONS_VERSION,
             Mode::Mixed => MIXED_SPLITS_VERSION,
         };
         self.node().catalog().cluster_version() >= needed
     }
 
-    async fn across(
+    async fn route_two_phase(
         &self,
         keyspace: &KeyspaceView,
         request: &v1::TxnRequest,
         write: &Write<'_>,
-        ready: &Ready,
+        encoded: &EncodedTxn,
     ) -> Result<v1::TxnResponse, GatewayError> {
-        let all = parts(keyspace, ready);
+        let all = parts(keyspace, encoded);
         let Some((home, others)) = all.split_last() else {
             return Err(GatewayError::internal("the transaction has no keys"));
         };
-        let across = &Across {
+        let txn = &CrossRangeTxn {
             keyspace,
             write,
-            ready,
+            encoded,
             home,
             others,
         };
-        let errand = Errand {
+        let route = RouteParams {
             range: home.range,
             prefer: Prefer::Leader,
             handle: Some(write.handle()),
             context: &write.context,
         };
-        let here = |group: Arc<Group>| async move { self.transact_across(&group, across).await };
-        self.route(&errand, here, || resend(request, write)).await
+        let serve_local = |group: Arc<Group>| async move { self.run_two_phase(&group, txn).await };
+        self.route(&route, serve_local, || forwarded_request(request, write))
+            .await
     }
 }
 
-impl Ready {
+impl EncodedTxn {
     /// The ranges of all keys, in key order.
     fn ranges<'a>(&self, keyspace: &'a KeyspaceView) -> Vec<&'a RangeView> {
         let compared = self.compare.iter().map(|compare| &compare.key);
-        let operated = self.then.iter().chain(&self.otherwise).map(|one| &one.key);
+        let operated = self
+            .then
+            .iter()
+            .chain(&self.otherwise)
+            .map(|operation| &operation.key);
         let ranges = compared
             .chain(operated)
             .map(|key| keyspace.route_encoded(key));
@@ -157,7 +169,7 @@ impl Ready {
     }
 
     fn command(&self, keyspace: &KeyspaceView) -> Transaction {
-        let list = |operations: &[Prepared]| {
+        let list = |operations: &[EncodedOperation]| {
             operations
                 .iter()
                 .map(|operation| operation.command(keyspace))
@@ -171,13 +183,13 @@ impl Ready {
     }
 }
 
-fn ready(keyspace: &KeyspaceView, request: &v1::TxnRequest) -> Ready {
+fn encode_txn(keyspace: &KeyspaceView, request: &v1::TxnRequest) -> EncodedTxn {
     let prepare = |operation: &v1::Operation| {
         let (_, key) = keyspace.route(&validate::operation_key(operation));
-        Prepared {
+        EncodedOperation {
             key,
             operation: operation.clone(),
-            attach: Attach::default(),
+            attach: LeaseAttachment::default(),
         }
     };
     let compare = request.compare.iter().map(|compare| {
@@ -187,18 +199,20 @@ fn ready(keyspace: &KeyspaceView, request: &v1::TxnRequest) -> Ready {
             expect: compare.expect.clone(),
         }
     });
-    Ready {
+    EncodedTxn {
         compare: compare.collect(),
         then: request.then.iter().map(prepare).collect(),
         otherwise: request.otherwise.iter().map(prepare).collect(),
     }
 }
 
-fn transacted(ready: &Ready, committed: Committed<'_>) -> Result<v1::TxnResponse, GatewayError> {
+fn txn_response(
+    encoded: &EncodedTxn,
+    committed: CommittedWrite<'_>,
+) -> Result<v1::TxnResponse, GatewayError> {
     let succeeded = match &committed.proposed.applied.outcome {
-        ApplyOutcome::Transacted { succeeded, .. } | ApplyOutcome::Remembered { succeeded, .. } => {
-            *succeeded
-        }
+        ApplyOutcome::Transacted { succeeded, .. }
+        | ApplyOutcome::Deduplicated { succeeded, .. } => *succeeded,
         ApplyOutcome::Written { .. }
         | ApplyOutcome::Compared { .. }
         | ApplyOutcome::Renewed(_)
@@ -206,34 +220,37 @@ fn transacted(ready: &Ready, committed: Committed<'_>) -> Result<v1::TxnResponse
         | ApplyOutcome::Refused(_)
         | ApplyOutcome::Nothing => return Err(unexpected_outcome(&committed.proposed)),
     };
-    let ran = if succeeded {
-        &ready.then
+    let executed = if succeeded {
+        &encoded.then
     } else {
-        &ready.otherwise
+        &encoded.otherwise
     };
     let revision = Revision(committed.receipt.revision);
     let outcome = committed.proposed.applied.outcome;
     let response = v1::TxnResponse {
         succeeded,
-        results: results(outcome, revision, ran, committed.group)?,
+        results: results(outcome, revision, executed, committed.group)?,
         revision: revision.0,
         receipt: Some(committed.receipt),
     };
-    complete(response, ran)
+    check_complete(response, executed)
 }
 
-/// The response to a decided transaction, if it has the results of all operations that `ran`.
+/// The response to a decided transaction, if it has the results of all operations that `executed`.
 ///
 /// # Errors
 ///
 /// `RESPONSE_TOO_LARGE`, with effect `applied` if these operations write.
-fn complete(response: v1::TxnResponse, ran: &[Prepared]) -> Result<v1::TxnResponse, GatewayError> {
+fn check_complete(
+    response: v1::TxnResponse,
+    executed: &[EncodedOperation],
+) -> Result<v1::TxnResponse, GatewayError> {
     let entries = response.results.iter().flat_map(|result| &result.entry);
     let bytes: usize = entries.map(entry_bytes).sum();
     if bytes <= RESPONSE_MAX_BYTES && !response.results.iter().any(is_omitted) {
         return Ok(response);
     }
-    let (effect, advice) = if ran.iter().any(Prepared::is_write) {
+    let (effect, advice) = if executed.iter().any(EncodedOperation::is_write) {
         let list = if response.succeeded {
             "then"
         } else {

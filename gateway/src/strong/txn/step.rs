@@ -20,17 +20,17 @@ use quorate_types::{LeaseId, NodeId, RangeId, boxed_future};
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
-use crate::request::budget::{omitted, omitted_error};
+use crate::request::budget::{omitted_error, omitted_result};
 use crate::request::errors::GatewayError;
 use crate::request::errors::range::unexpected_outcome;
-use crate::request::request_ids::unnamed;
+use crate::request::request_ids::command_without_id;
 use crate::request::response::key_value;
 use crate::routing::attempt::{self, Policy, Prefer};
-use crate::routing::leader::Unserved;
-use crate::strong::linearizable_snapshot::mark_here;
+use crate::routing::leader::AttemptError;
+use crate::strong::linearizable_snapshot::mark_locally;
 
 /// Maximum time to wait for one response before the step is resent.
-const ANSWER_MAX: Duration = Duration::from_millis(1_500);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Maximum time that a reservation waits for a scan's write pause. The transaction then releases its other
 /// reservations and restarts, because the scan may be waiting for them.
 const PAUSE_WAIT_MAX: Duration = Duration::from_millis(5);
@@ -42,57 +42,59 @@ impl Gateway {
     ///
     /// `RangeEnded`: the range was split or merged. Otherwise a final rejection, or a failure to reach the
     /// leader, in which case the step may have run.
-    pub(crate) async fn take_step(
+    pub(crate) async fn run_step(
         &self,
         range: &RangeView,
         step: &Step,
         deadline: Instant,
     ) -> Result<Answer, GatewayError> {
-        self.take_step_since(range, step, Instant::now(), deadline)
+        self.run_step_since(range, step, Instant::now(), deadline)
             .await
     }
 
-    /// As [`Gateway::take_step`], for a transaction or read that began at `began`.
+    /// As [`Gateway::run_step`], for a transaction or read that began at `started`.
     #[boxed_future]
-    pub(crate) async fn take_step_since(
+    pub(crate) async fn run_step_since(
         &self,
         range: &RangeView,
         step: &Step,
-        began: Instant,
+        started: Instant,
         deadline: Instant,
     ) -> Result<Answer, GatewayError> {
-        let policy = Policy::of_request(Prefer::Leader, Instant::now(), deadline);
+        let policy = Policy::for_request(Prefer::Leader, Instant::now(), deadline);
         let mut search = self.search(range, policy);
-        let mut why = None;
+        let mut last_error = None;
         while let Some(node) = search.next().await {
-            let taken = if node == self.node_id() {
-                let until = deadline.min(Instant::now() + ANSWER_MAX);
-                self.step_here(range.id, step.clone(), began, until).await
+            let result = if node == self.node_id() {
+                let until = deadline.min(Instant::now() + RESPONSE_TIMEOUT);
+                self.run_local_step(range.id, step.clone(), started, until)
+                    .await
             } else {
-                self.step_there(node, range.id, step, began, deadline).await
+                self.run_remote_step(node, range.id, step, started, deadline)
+                    .await
             };
-            match taken {
-                Ok(answer) => return Ok(answer),
-                Err(Unserved::Refused(error)) => return Err(error),
-                Err(Unserved::Elsewhere { hint }) => search.hint(hint),
-                Err(Unserved::NotNow(error)) => why = Some(error),
-                Err(Unserved::Unknown) => {}
+            match result {
+                Ok(response) => return Ok(response),
+                Err(AttemptError::Rejected(error)) => return Err(error),
+                Err(AttemptError::Redirect { hint }) => search.hint(hint),
+                Err(AttemptError::Retryable(error)) => last_error = Some(error),
+                Err(AttemptError::Unknown) => {}
             }
             if self.node().catalog().has_ended(range.id) {
                 let (range, handle) = (range.id, None);
                 return Err(GatewayError::RangeEnded { range, handle });
             }
         }
-        let missing = self.missing(range);
+        let missing = self.unreachable_replicas(range);
         if !attempt::has_majority(range, &missing) {
             let range = range.id;
             return Err(GatewayError::NoMajority { range, missing });
         }
-        Err(why.unwrap_or(GatewayError::TimedOut))
+        Err(last_error.unwrap_or(GatewayError::TimedOut))
     }
 
-    /// Like `take_step`, on the range that currently has `key`.
-    pub(crate) async fn take_step_at(
+    /// Like `run_step`, on the range that currently has `key`.
+    pub(crate) async fn run_step_for_key(
         &self,
         key: &[u8],
         step: &Step,
@@ -101,109 +103,111 @@ impl Gateway {
         loop {
             let catalog = self.node().catalog();
             let mut keyspaces = catalog.keyspaces().iter();
-            let keyspace = keyspaces.find(|one| key.starts_with(&one.id.0.to_be_bytes()));
+            let keyspace = keyspaces.find(|item| key.starts_with(&item.id.0.to_be_bytes()));
             let Some(keyspace) = keyspace else {
                 return Err(GatewayError::internal(
                     "the transaction's keyspace no longer exists",
                 ));
             };
             match self
-                .take_step(keyspace.route_encoded(key), step, deadline)
+                .run_step(keyspace.route_encoded(key), step, deadline)
                 .await
             {
                 Err(GatewayError::RangeEnded { range, .. }) if Instant::now() < deadline => {
-                    self.until_heirs_serve(range).await;
+                    self.wait_for_successors(range).await;
                 }
-                taken => return taken,
+                result => return result,
             }
         }
     }
 
-    async fn step_there(
+    async fn run_remote_step(
         &self,
         node: NodeId,
         range: RangeId,
         step: &Step,
-        began: Instant,
+        started: Instant,
         deadline: Instant,
-    ) -> Result<Answer, Unserved> {
-        let left = deadline.saturating_duration_since(Instant::now());
-        let left = left.min(ANSWER_MAX);
-        let sent = TransactionStep {
-            timeout_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
+    ) -> Result<Answer, AttemptError> {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let remaining = remaining.min(RESPONSE_TIMEOUT);
+        let request = TransactionStep {
+            timeout_ms: u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX),
             step: Some(step.clone()),
-            age_micros: u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX),
+            age_micros: u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX),
         };
-        match self.ask_peer(node, range, sent, left).await {
+        match self.call_peer(node, range, request, remaining).await {
             Ok(TransactionAnswer {
                 answer: Some(Answer::Refused(refused)),
             }) => {
                 if refused.has_ended {
-                    self.node().note_ended(range);
+                    self.node().record_ended(range);
                 }
                 Err(match refused.error {
-                    Some(error) => Unserved::Refused(GatewayError::Remote(Box::new(error))),
-                    None if refused.elsewhere => Unserved::Elsewhere {
+                    Some(error) => AttemptError::Rejected(GatewayError::Remote(Box::new(error))),
+                    None if refused.elsewhere => AttemptError::Redirect {
                         hint: (refused.leader != 0).then_some(NodeId(refused.leader)),
                     },
-                    None => Unserved::Unknown,
+                    None => AttemptError::Unknown,
                 })
             }
             Ok(TransactionAnswer {
-                answer: Some(answer),
+                answer: Some(response),
             }) => {
-                self.served_by(range, node);
-                Ok(answer)
+                self.record_served_by(range, node);
+                Ok(response)
             }
-            Err(CallError::NotSent(_)) => Err(Unserved::Elsewhere { hint: None }),
+            Err(CallError::NotSent(_)) => Err(AttemptError::Redirect { hint: None }),
             Ok(TransactionAnswer { answer: None })
-            | Err(CallError::Lost | CallError::TimedOut | CallError::Refused(_)) => {
-                Err(Unserved::Unknown)
+            | Err(CallError::ConnectionLost | CallError::TimedOut | CallError::Refused(_)) => {
+                Err(AttemptError::Unknown)
             }
-            Err(CallError::AnswerTooLarge { .. })
+            Err(CallError::ResponseTooLarge { .. })
                 if matches!(step, Step::Prepare(_) | Step::Queue(_)) =>
             {
-                Err(Unserved::Refused(omitted_error()))
+                Err(AttemptError::Rejected(omitted_error()))
             }
-            Err(error @ (CallError::TooLarge { .. } | CallError::AnswerTooLarge { .. })) => {
+            Err(error @ (CallError::TooLarge { .. } | CallError::ResponseTooLarge { .. })) => {
                 let problem = format!("{error}; request less data at a time");
-                Err(Unserved::Refused(GatewayError::field("message", problem)))
+                Err(AttemptError::Rejected(GatewayError::field(
+                    "message", problem,
+                )))
             }
         }
     }
 
     /// Serves a step that another node's gateway sent to this node.
-    pub(crate) async fn step_for_peer(
+    pub(crate) async fn serve_peer_step(
         &self,
         range: RangeId,
         step: TransactionStep,
     ) -> TransactionAnswer {
-        let timeout = Duration::from_millis(u64::from(step.timeout_ms)).min(ANSWER_MAX);
+        let timeout = Duration::from_millis(u64::from(step.timeout_ms)).min(RESPONSE_TIMEOUT);
         let now = Instant::now();
-        let began = now.checked_sub(Duration::from_micros(step.age_micros));
-        let taken = match step.step {
+        let started = now.checked_sub(Duration::from_micros(step.age_micros));
+        let result = match step.step {
             Some(step) if !self.is_stopping() => {
-                self.step_here(range, step, began.unwrap_or(now), now + timeout)
+                self.run_local_step(range, step, started.unwrap_or(now), now + timeout)
                     .await
             }
-            _ => Err(Unserved::Elsewhere { hint: None }),
+            _ => Err(AttemptError::Redirect { hint: None }),
         };
-        let refused = match taken {
-            Ok(answer) => {
+        let refused = match result {
+            Ok(response) => {
                 return TransactionAnswer {
-                    answer: Some(answer),
+                    answer: Some(response),
                 };
             }
-            Err(Unserved::Refused(error)) => Refused {
+            Err(AttemptError::Rejected(error)) => Refused {
                 error: Some(error.into()),
                 ..Refused::default()
             },
-            Err(Unserved::Elsewhere { hint }) => Refused {
+            Err(AttemptError::Redirect { hint }) => Refused {
                 elsewhere: true,
                 leader: hint.map_or(0, |node| node.0),
                 ..Refused::default()
             },
-            Err(Unserved::NotNow(_) | Unserved::Unknown) => Refused::default(),
+            Err(AttemptError::Retryable(_) | AttemptError::Unknown) => Refused::default(),
         };
         let has_ended = self.node().catalog().has_ended(range);
         TransactionAnswer {
@@ -214,61 +218,61 @@ impl Gateway {
         }
     }
 
-    async fn step_here(
+    async fn run_local_step(
         &self,
         range: RangeId,
         step: Step,
-        began: Instant,
+        started: Instant,
         deadline: Instant,
-    ) -> Result<Answer, Unserved> {
+    ) -> Result<Answer, AttemptError> {
         let Some(group) = self.node().group(range) else {
-            return Err(Unserved::Elsewhere { hint: None });
+            return Err(AttemptError::Redirect { hint: None });
         };
         if !group.is_leader() && needs_leader(&step) {
             let hint = group.leader();
-            return Err(Unserved::Elsewhere { hint });
+            return Err(AttemptError::Redirect { hint });
         }
-        let waits = matches!(step, Step::Queue(_));
+        let should_wait = matches!(step, Step::Queue(_));
         match step {
             Step::Prepare(prepare) | Step::Queue(prepare) => {
                 let limit = Instant::now() + PAUSE_WAIT_MAX;
-                let Some(_permit) = group.admit_write_before(began, limit).await else {
+                let Some(_permit) = group.admit_write_before(started, limit).await else {
                     return Ok(Answer::Late(true));
                 };
-                self.reserve(&group, prepare, waits, deadline).await
+                self.reserve(&group, prepare, should_wait, deadline).await
             }
-            Step::Mark(mark) => Box::pin(mark_here(&group, mark, began, deadline)).await,
-            Step::Verify(verify) => self.verify_here(&group, verify, deadline).await,
+            Step::Mark(mark) => Box::pin(mark_locally(&group, mark, started, deadline)).await,
+            Step::Verify(verify) => self.verify_locally(&group, verify, deadline).await,
             Step::Resume(pause_id) => {
                 group.resume_writes(pause_id);
                 Ok(Answer::Finished(true))
             }
             Step::Finish(finish) => {
-                let command = unnamed(command::Operation::Finish(finish));
+                let command = command_without_id(command::Operation::Finish(finish));
                 group.propose(command, deadline).await?;
                 Ok(Answer::Finished(true))
             }
-            Step::Find(question) => {
-                let holders = self.holders_here(&group, question, deadline);
+            Step::Find(request) => {
+                let holders = self.find_local_holders(&group, request, deadline);
                 holders.await.map(Answer::Holders)
             }
             Step::Guard(guard) => {
-                let command = unnamed(command::Operation::Guard(guard));
+                let command = command_without_id(command::Operation::Guard(guard));
                 group.propose(command, deadline).await?;
                 Ok(Answer::Finished(true))
             }
             Step::Ask(attempt) => {
-                let asked = Attempt::from(&attempt);
-                let mut verdict = group.verdict(asked, deadline).await?;
+                let attempt_id = Attempt::from(&attempt);
+                let mut verdict = group.verdict(attempt_id, deadline).await?;
                 // Its coordinator has lost the leadership or failed, so it will never be decided: abort it.
-                if verdict == Decided::Open && !self.attempts().is_driven(asked) {
-                    let given_up = Finish {
+                if verdict == Decided::Pending && !self.attempts().is_in_progress(attempt_id) {
+                    let abort = Finish {
                         attempt: Some(attempt),
                         ..Finish::default()
                     };
-                    let command = unnamed(command::Operation::Finish(given_up));
+                    let command = command_without_id(command::Operation::Finish(abort));
                     group.propose(command, deadline).await?;
-                    verdict = group.verdict(asked, deadline).await?;
+                    verdict = group.verdict(attempt_id, deadline).await?;
                 }
                 Ok(Answer::Verdict(match verdict {
                     Decided::Decided {
@@ -279,8 +283,8 @@ impl Gateway {
                         revision: revision.0,
                         succeeded,
                     },
-                    Decided::Open => Verdict::default(),
-                    Decided::Over => Verdict {
+                    Decided::Pending => Verdict::default(),
+                    Decided::Closed => Verdict {
                         over: true,
                         ..Verdict::default()
                     },
@@ -293,9 +297,9 @@ impl Gateway {
         &self,
         group: &Group,
         prepare: Prepare,
-        waits: bool,
+        should_wait: bool,
         deadline: Instant,
-    ) -> Result<Answer, Unserved> {
+    ) -> Result<Answer, AttemptError> {
         let (then, leases) = match &prepare.part {
             Some(part) => (
                 part.then.len(),
@@ -303,11 +307,11 @@ impl Gateway {
             ),
             None => (0, Vec::new()),
         };
-        let command = unnamed(command::Operation::Prepare(prepare));
-        let proposed = if waits {
+        let command = command_without_id(command::Operation::Prepare(prepare));
+        let proposed = if should_wait {
             group.propose(command, deadline).await
         } else {
-            group.propose_at_once(command, deadline).await
+            group.propose_no_wait(command, deadline).await
         };
         let proposed = match proposed {
             Err(ProposeError::Reserved) => return Ok(Answer::Reserved(true)),
@@ -320,19 +324,21 @@ impl Gateway {
                     revision: proposed.applied.revision.0,
                     holds: *succeeded,
                     then: if *succeeded {
-                        all_found(then)
+                        results_to_wire(then)
                     } else {
                         Vec::new()
                     },
-                    otherwise: all_found(otherwise),
+                    otherwise: results_to_wire(otherwise),
                 }));
             }
-            ApplyOutcome::Refused(ApplyRefusal::Late) => return Ok(Answer::Late(true)),
-            ApplyOutcome::Refused(refusal) => self.refused(refusal, group.range_id(), &leases),
+            ApplyOutcome::Refused(ApplyRefusal::AttemptExpired) => return Ok(Answer::Late(true)),
+            ApplyOutcome::Refused(refusal) => {
+                self.rejection_error(refusal, group.range_id(), &leases)
+            }
             _ => None,
         };
         let refused = refused.unwrap_or_else(|| unexpected_outcome(&proposed));
-        Err(Unserved::Refused(refused))
+        Err(AttemptError::Rejected(refused))
     }
 }
 
@@ -346,7 +352,7 @@ fn needs_leader(step: &Step) -> bool {
 }
 
 fn leases_of<'a>(operations: impl Iterator<Item = &'a TransactionOperation>) -> Vec<LeaseId> {
-    let leases = operations.filter_map(|one| match &one.operation {
+    let leases = operations.filter_map(|item| match &item.operation {
         Some(transaction_operation::Operation::Put(write)) if write.lease != 0 => {
             Some(LeaseId(write.lease))
         }
@@ -356,15 +362,15 @@ fn leases_of<'a>(operations: impl Iterator<Item = &'a TransactionOperation>) -> 
 }
 
 /// The results of one list. If one is omitted the list is of no use, and its values are not sent.
-fn all_found(results: &[TxnResult]) -> Vec<v1::OperationResult> {
+fn results_to_wire(results: &[TxnResult]) -> Vec<v1::OperationResult> {
     if results.iter().any(|result| result.is_omitted) {
-        return vec![omitted(); results.len()];
+        return vec![omitted_result(); results.len()];
     }
-    results.iter().map(found).collect()
+    results.iter().map(result_to_wire).collect()
 }
 
 /// Converts a result to protobuf, keeping the encoded key.
-fn found(result: &TxnResult) -> v1::OperationResult {
+fn result_to_wire(result: &TxnResult) -> v1::OperationResult {
     let entry = result.version.clone();
     v1::OperationResult {
         found: result.found,

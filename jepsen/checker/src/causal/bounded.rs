@@ -6,11 +6,11 @@
 
 use super::key;
 use crate::budget::Budget;
-use crate::checker::{Checker, Misfit};
-use crate::hash::QuickMap;
+use crate::checker::{Checker, ModelMismatch};
+use crate::hash::FastMap;
 use crate::history::{Operation, Outcome};
 use crate::intern::Interner;
-use crate::report::{Finding, Place, Report};
+use crate::report::{Finding, Location, Report};
 
 const NANOSECONDS_PER_MILLISECOND: i64 = 1_000_000;
 
@@ -19,10 +19,10 @@ const NANOSECONDS_PER_MILLISECOND: i64 = 1_000_000;
 pub struct Bounded {
     keys: Interner,
     /// For each key, the time and version of each acknowledged write.
-    written: QuickMap<u32, Vec<(i64, i64)>>,
+    written: FastMap<u32, Vec<(i64, i64)>>,
     reads: Vec<Read>,
     operations: u64,
-    timeless: u64,
+    untimed: u64,
 }
 
 struct Read {
@@ -31,60 +31,64 @@ struct Read {
     /// The read must see all writes acknowledged before this time, in nanoseconds.
     since: i64,
     bound_ms: i64,
-    place: Place,
+    location: Location,
 }
 
-fn whole(operation: &Operation, of: &crate::value::Value, name: &str) -> Result<i64, Misfit> {
-    let found = of.field(name).and_then(|value| value.as_int());
+fn int_field(
+    operation: &Operation,
+    map: &crate::value::Value,
+    name: &str,
+) -> Result<i64, ModelMismatch> {
+    let found = map.field(name).and_then(|value| value.as_int());
     found.ok_or_else(|| {
-        Misfit::new(
+        ModelMismatch::new(
             operation,
-            format!("expected a numeric field `{name}` in `{of}`"),
+            format!("expected a numeric field `{name}` in `{map}`"),
         )
     })
 }
 
 impl Checker for Bounded {
-    fn operation(&mut self, operation: &Operation) -> Result<(), Misfit> {
+    fn operation(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
         self.operations += 1;
         let key = self.keys.id(&key(operation)?);
         let is_read = match &*operation.f {
             "read" => true,
             "write" => false,
-            _ => return Err(Misfit::function(operation, "read, write")),
+            _ => return Err(ModelMismatch::unknown_function(operation, "read, write")),
         };
         if operation.outcome != Outcome::Ok {
             return Ok(());
         }
-        let version = whole(operation, &operation.answered, "version")?;
+        let version = int_field(operation, &operation.output, "version")?;
         let moment = if is_read {
             Some(operation.invoked)
         } else {
             operation.completed
         };
         let Some(time) = moment.and_then(|moment| moment.time_nanoseconds) else {
-            self.timeless += 1;
+            self.untimed += 1;
             return Ok(());
         };
         if !is_read {
             self.written.entry(key).or_default().push((time, version));
             return Ok(());
         }
-        let bound_ms = whole(operation, &operation.asked, "bound_ms")?;
+        let bound_ms = int_field(operation, &operation.input, "bound_ms")?;
         self.reads.push(Read {
             key,
             version,
             since: time.saturating_sub(bound_ms.saturating_mul(NANOSECONDS_PER_MILLISECOND)),
             bound_ms,
-            place: Place::of(operation),
+            location: Location::from_operation(operation),
         });
         Ok(())
     }
 
     fn check(mut self: Box<Self>, _budget: &mut Budget<'_>) -> Report {
         let mut report = Report::valid(self.operations);
-        if self.timeless > 0 {
-            return report.not_known("some operations have no timestamp");
+        if self.untimed > 0 {
+            return report.inconclusive("some operations have no timestamp");
         }
         for written in self.written.values_mut() {
             written.sort_unstable();
@@ -104,12 +108,12 @@ impl Checker for Bounded {
             };
             if read.version < version {
                 let key = self.keys.value(read.key);
-                let past = read.since.saturating_sub(at) / NANOSECONDS_PER_MILLISECOND;
-                let ago = read.bound_ms.saturating_add(past);
+                let excess_ms = read.since.saturating_sub(at) / NANOSECONDS_PER_MILLISECOND;
+                let age_ms = read.bound_ms.saturating_add(excess_ms);
                 let summary = format!(
                     "a read of key {key} ({}) returned version {}, but version {version} was \
-                     acknowledged at least {ago} ms earlier; the requested bound is {} ms",
-                    read.place, read.version, read.bound_ms
+                     acknowledged at least {age_ms} ms earlier; the requested bound is {} ms",
+                    read.location, read.version, read.bound_ms
                 );
                 report.invalid(Finding::new("past-its-bound", summary));
             }
@@ -154,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_older_than_the_bound_must_be_seen() {
+    fn reads_must_see_writes_older_than_the_bound() {
         assert_eq!(verdict(529, 1), Verdict::Valid);
         assert_eq!(verdict(529, 0), Verdict::Invalid);
         assert_eq!(verdict(531, 1), Verdict::Invalid);

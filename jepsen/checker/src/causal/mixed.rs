@@ -7,14 +7,14 @@
 //! replaced. The siblings checker verifies that an `eventual-read` returns only written values, and
 //! none together with a value that replaced it.
 
-use super::{Siblings, context, key, shown, written};
+use super::{Siblings, context, key, parse_write, read_values};
 use crate::budget::Budget;
-use crate::checker::{Checker, Misfit};
-use crate::hash::{QuickMap, QuickSet};
+use crate::checker::{Checker, ModelMismatch};
+use crate::hash::{FastMap, FastSet};
 use crate::history::{Name, Operation, Outcome};
 use crate::intern::Interner;
-use crate::linear::{Call, Linear, Model, NEVER_RETURNED, State, search};
-use crate::report::{Finding, Place, Report};
+use crate::linear::{Call, Model, NEVER_RETURNED, SearchResult, State, search};
+use crate::report::{Finding, Location, Report};
 use crate::value::Value;
 
 /// An operation on the strong copy.
@@ -29,39 +29,39 @@ enum Action {
 }
 
 /// The model of the strong copy. Each state is an interned set of values.
-struct Copy {
+struct StrongCopy {
     sets: Vec<Vec<u32>>,
-    numbers: QuickMap<Vec<u32>, State>,
+    ids: FastMap<Vec<u32>, State>,
     /// For each eventual write, its value (`None` for a delete) and the values that it replaces.
     eventual: Vec<(Option<u32>, Vec<u32>)>,
     /// Values that some eventual write replaces.
-    replaceable: QuickSet<u32>,
+    replaceable: FastSet<u32>,
 }
 
-impl Default for Copy {
+impl Default for StrongCopy {
     fn default() -> Self {
         Self {
             sets: vec![Vec::new()],
-            numbers: std::iter::once((Vec::new(), 0)).collect(),
+            ids: std::iter::once((Vec::new(), 0)).collect(),
             eventual: Vec::new(),
-            replaceable: QuickSet::default(),
+            replaceable: FastSet::default(),
         }
     }
 }
 
-impl Copy {
+impl StrongCopy {
     fn id(&mut self, set: Vec<u32>) -> State {
-        if let Some(id) = self.numbers.get(&set) {
+        if let Some(id) = self.ids.get(&set) {
             return *id;
         }
         let id = self.sets.len() as State;
         self.sets.push(set.clone());
-        self.numbers.insert(set, id);
+        self.ids.insert(set, id);
         id
     }
 }
 
-impl Model for Copy {
+impl Model for StrongCopy {
     type Action = Action;
 
     fn initial(&self) -> State {
@@ -84,22 +84,22 @@ impl Model for Copy {
         }
     }
 
-    fn observes_only(&self, action: Action) -> bool {
+    fn is_read_only(&self, action: Action) -> bool {
         matches!(action, Action::Read(_))
     }
 
-    fn discards(&self, action: Action) -> bool {
+    fn overwrites(&self, action: Action) -> bool {
         matches!(action, Action::Write(_))
     }
 
     /// Any value missing from a read must be one that some eventual write can replace.
-    fn leads_to(&self, state: State, action: Action) -> bool {
+    fn can_reach(&self, state: State, action: Action) -> bool {
         let Action::Read(seen) = action else {
             return true;
         };
         let seen = &self.sets[seen as usize];
-        let mut gone = self.sets[state as usize].iter();
-        gone.all(|value| seen.contains(value) || self.replaceable.contains(value))
+        let mut values = self.sets[state as usize].iter();
+        values.all(|value| seen.contains(value) || self.replaceable.contains(value))
     }
 }
 
@@ -107,24 +107,24 @@ impl Model for Copy {
 #[derive(Default)]
 struct Key {
     values: Interner,
-    copy: Copy,
+    copy: StrongCopy,
     /// Per value, the context that it was written with.
-    contexts: QuickMap<u32, Vec<u32>>,
+    contexts: FastMap<u32, Vec<u32>>,
     calls: Vec<Call<Action>>,
-    places: Vec<Place>,
+    locations: Vec<Location>,
 }
 
 /// Checks strong and eventual operations together, one key at a time.
 #[derive(Default)]
 pub struct Mixed {
-    keys: QuickMap<Value, Key>,
+    keys: FastMap<Value, Key>,
     names: Vec<Value>,
     siblings: Siblings,
     operations: u64,
 }
 
 impl Checker for Mixed {
-    fn operation(&mut self, operation: &Operation) -> Result<(), Misfit> {
+    fn operation(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
         self.operations += 1;
         let name = key(operation)?;
         if !self.keys.contains_key(&name) {
@@ -141,7 +141,7 @@ impl Checker for Mixed {
         report.remarks.clear();
         for name in &self.names {
             if let Some(key) = self.keys.get_mut(name) {
-                report.absorb(&name.label(), key.check(budget));
+                report.merge(&name.label(), key.check(budget));
             }
         }
         report
@@ -150,7 +150,7 @@ impl Checker for Mixed {
 
 impl Mixed {
     /// Forwards all writes and eventual reads to the siblings checker.
-    fn eventual(&mut self, operation: &Operation) -> Result<(), Misfit> {
+    fn eventual(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
         let name = match &*operation.f {
             "eventual-read" => "read",
             "eventual-write" | "write" => "write",
@@ -158,17 +158,17 @@ impl Mixed {
             "read" => return Ok(()),
             _ => {
                 let known = "read, write, eventual-read, eventual-write, eventual-delete";
-                return Err(Misfit::function(operation, known));
+                return Err(ModelMismatch::unknown_function(operation, known));
             }
         };
-        let mut told = operation.clone();
-        told.f = Name::from(name);
-        self.siblings.operation(&told)
+        let mut forwarded = operation.clone();
+        forwarded.f = Name::from(name);
+        self.siblings.operation(&forwarded)
     }
 }
 
 impl Key {
-    fn operation(&mut self, operation: &Operation) -> Result<(), Misfit> {
+    fn operation(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
         let ids = |values: &mut Interner, list: &[Value]| {
             let mut ids: Vec<u32> = list.iter().map(|value| values.id(value)).collect();
             ids.sort_unstable();
@@ -178,11 +178,11 @@ impl Key {
         let (action, returned) = match (&*operation.f, operation.outcome) {
             (_, Outcome::Fail) | ("eventual-read", _) | ("read", Outcome::Unknown) => return Ok(()),
             ("read", Outcome::Ok) => {
-                let set = ids(&mut self.values, shown(operation)?);
+                let set = ids(&mut self.values, read_values(operation)?);
                 (Action::Read(self.copy.id(set)), operation.returned())
             }
             ("write", _) => {
-                let (value, context) = written(operation)?;
+                let (value, context) = parse_write(operation)?;
                 let value = self.values.id(&value);
                 self.contexts.insert(value, ids(&mut self.values, &context));
                 (Action::Write(value), operation.returned())
@@ -190,7 +190,7 @@ impl Key {
             ("eventual-write" | "eventual-delete", _) => {
                 let (value, context) = match &*operation.f {
                     "eventual-write" => {
-                        let (value, context) = written(operation)?;
+                        let (value, context) = parse_write(operation)?;
                         (Some(self.values.id(&value)), context)
                     }
                     _ => (None, context(operation)?),
@@ -210,21 +210,21 @@ impl Key {
             action,
             invoked: operation.invoked.position,
             returned,
-            source: self.places.len() as u32,
+            source: self.locations.len() as u32,
         });
-        self.places.push(Place::of(operation));
+        self.locations.push(Location::from_operation(operation));
         Ok(())
     }
 
     /// Extends each eventual write's context to its transitive closure. This is needed because an
     /// intermediate write may never be absorbed, or may be dropped from the search.
-    fn reach_back(&mut self) {
+    fn close_contexts(&mut self) {
         for (_, replaces) in &mut self.copy.eventual {
-            let mut reached: QuickSet<u32> = replaces.iter().copied().collect();
-            let mut ends = std::mem::take(replaces);
-            while let Some(value) = ends.pop() {
+            let mut reached: FastSet<u32> = replaces.iter().copied().collect();
+            let mut stack = std::mem::take(replaces);
+            while let Some(value) = stack.pop() {
                 let before = self.contexts.get(&value).into_iter().flatten();
-                ends.extend(before.copied().filter(|value| reached.insert(*value)));
+                stack.extend(before.copied().filter(|value| reached.insert(*value)));
             }
             *replaces = reached.into_iter().collect();
             replaces.sort_unstable();
@@ -234,8 +234,8 @@ impl Key {
     /// Drops writes that no operation observed. An eventual write is dropped if no strong read shows
     /// its value or any value that it replaces. A strong write with an unknown outcome is dropped if
     /// its value appears in no strong read and in no eventual write's context.
-    fn drop_unseen(&mut self) {
-        let mut seen: QuickSet<u32> = QuickSet::default();
+    fn drop_unobserved(&mut self) {
+        let mut seen: FastSet<u32> = FastSet::default();
         for call in &self.calls {
             if let Action::Read(set) = call.action {
                 seen.extend(&self.copy.sets[set as usize]);
@@ -258,27 +258,27 @@ impl Key {
 
     fn check(&mut self, budget: &mut Budget<'_>) -> Report {
         let mut report = Report::valid(0);
-        self.reach_back();
-        self.drop_unseen();
+        self.close_contexts();
+        self.drop_unobserved();
         match search(&mut self.copy, &self.calls, budget) {
-            Linear::Valid => {}
-            Linear::Unknown(spent) => report.unknown(spent),
-            Linear::Invalid(stuck) => {
-                let told = |state: &State| {
+            SearchResult::Valid => {}
+            SearchResult::Unknown(limit) => report.unknown(limit),
+            SearchResult::Invalid(stuck) => {
+                let format_state = |state: &State| {
                     let values = self.copy.sets[*state as usize].iter();
                     let values = values.map(|id| self.values.value(*id).to_string());
                     format!("[{}]", values.collect::<Vec<_>>().join(" "))
                 };
                 let call = &self.calls[stuck.call as usize];
-                let what = match &call.action {
-                    Action::Read(set) => format!("strong read {}", told(set)),
+                let description = match &call.action {
+                    Action::Read(set) => format!("strong read {}", format_state(set)),
                     Action::Write(_) => "strong write".to_owned(),
                     Action::Absorb(_) => "eventual write".to_owned(),
                 };
-                let states: Vec<String> = stuck.states.iter().map(told).collect();
-                let place = self.places[call.source as usize];
+                let states: Vec<String> = stuck.states.iter().map(format_state).collect();
+                let location = self.locations[call.source as usize];
                 let summary = format!(
-                    "{what} ({place}) cannot be linearized; possible values before it, with any \
+                    "{description} ({location}) cannot be linearized; possible values before it, with any \
                      eventual writes absorbed: {}",
                     states.join(", ")
                 );

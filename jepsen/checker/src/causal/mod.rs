@@ -11,35 +11,38 @@ pub use mixed::Mixed;
 pub use sessions::Sessions;
 pub use siblings::Siblings;
 
-use crate::checker::Misfit;
+use crate::checker::ModelMismatch;
 use crate::history::Operation;
 use crate::value::Value;
 
 /// The operation's `key` field, which is required.
-fn key(operation: &Operation) -> Result<Value, Misfit> {
+fn key(operation: &Operation) -> Result<Value, ModelMismatch> {
     let key = operation.key.clone();
-    key.ok_or_else(|| Misfit::new(operation, "missing `key`"))
+    key.ok_or_else(|| ModelMismatch::new(operation, "missing `key`"))
 }
 
 /// A write's value and causal context. Accepts `{value, context}`, or a bare value with an empty context.
-fn written(operation: &Operation) -> Result<(Value, Vec<Value>), Misfit> {
-    let asked = &operation.asked;
-    let Some(value) = asked.field("value") else {
-        return match asked.as_map() {
-            None => Ok((asked.clone(), Vec::new())),
-            Some(_) => Err(Misfit::new(operation, format!("`{asked}` has no `value`"))),
+fn parse_write(operation: &Operation) -> Result<(Value, Vec<Value>), ModelMismatch> {
+    let input = &operation.input;
+    let Some(value) = input.field("value") else {
+        return match input.as_map() {
+            None => Ok((input.clone(), Vec::new())),
+            Some(_) => Err(ModelMismatch::new(
+                operation,
+                format!("`{input}` has no `value`"),
+            )),
         };
     };
     Ok((value.clone(), context(operation)?))
 }
 
 /// The causal context of a write or delete: the values that its client had seen.
-fn context(operation: &Operation) -> Result<Vec<Value>, Misfit> {
-    match operation.asked.field("context") {
+fn context(operation: &Operation) -> Result<Vec<Value>, ModelMismatch> {
+    match operation.input.field("context") {
         None | Some(Value::Nil) => Ok(Vec::new()),
         Some(context) => match context.as_elements() {
             Some(values) => Ok(values.to_vec()),
-            None => Err(Misfit::new(
+            None => Err(ModelMismatch::new(
                 operation,
                 format!("context `{context}` is not a list of values"),
             )),
@@ -48,15 +51,15 @@ fn context(operation: &Operation) -> Result<Vec<Value>, Misfit> {
 }
 
 /// The siblings that a read returned; nil means none.
-fn shown(operation: &Operation) -> Result<&[Value], Misfit> {
-    match &operation.answered {
+fn read_values(operation: &Operation) -> Result<&[Value], ModelMismatch> {
+    match &operation.output {
         Value::Nil => Ok(&[]),
-        answered => answered.as_elements().ok_or_else(|| {
-            Misfit::new(
+        output => output.as_elements().ok_or_else(|| {
+            ModelMismatch::new(
                 operation,
                 format!(
                     "a read must return a list of values, not `{}`",
-                    answered.shortened()
+                    output.shortened()
                 ),
             )
         }),

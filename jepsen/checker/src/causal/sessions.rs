@@ -8,66 +8,66 @@ use std::collections::BTreeMap;
 
 use super::key;
 use crate::budget::Budget;
-use crate::checker::{Checker, Misfit};
-use crate::hash::QuickMap;
+use crate::checker::{Checker, ModelMismatch};
+use crate::hash::FastMap;
 use crate::history::{Operation, Outcome, Process};
 use crate::intern::Interner;
-use crate::report::{Finding, Place, Report};
+use crate::report::{Finding, Location, Report};
 
 /// Checks session guarantees. Each process is one session.
 #[derive(Default)]
 pub struct Sessions {
     keys: Interner,
     /// Each process's operations, keyed by invocation position.
-    sessions: BTreeMap<Process, BTreeMap<u64, Act>>,
+    sessions: BTreeMap<Process, BTreeMap<u64, Access>>,
     operations: u64,
 }
 
 #[derive(Clone, Copy)]
-struct Act {
+struct Access {
     key: u32,
     is_read: bool,
     version: i64,
-    place: Place,
+    location: Location,
 }
 
 /// The highest versions of a key that a session has read and written.
 #[derive(Clone, Copy, Default)]
-struct Known {
-    read: Option<(i64, Place)>,
-    written: Option<(i64, Place)>,
+struct SeenVersions {
+    read: Option<(i64, Location)>,
+    written: Option<(i64, Location)>,
 }
 
 impl Checker for Sessions {
-    fn operation(&mut self, operation: &Operation) -> Result<(), Misfit> {
+    fn operation(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
         self.operations += 1;
         let is_read = match &*operation.f {
             "read" => true,
             "write" => false,
-            _ => return Err(Misfit::function(operation, "read, write")),
+            _ => return Err(ModelMismatch::unknown_function(operation, "read, write")),
         };
         let key = self.keys.id(&key(operation)?);
         if operation.process == Process::Unnamed {
-            let what = "missing `process`, which identifies the session";
-            return Err(Misfit::new(operation, what));
+            let message = "missing `process`, which identifies the session";
+            return Err(ModelMismatch::new(operation, message));
         }
         if operation.outcome != Outcome::Ok {
             return Ok(());
         }
-        let answered = &operation.answered;
-        let version = match answered.field("version") {
+        let output = &operation.output;
+        let version = match output.field("version") {
             Some(version) => version.as_int(),
-            None => (is_read && answered.is_nil()).then_some(0),
+            None => (is_read && output.is_nil()).then_some(0),
         };
         let version = version.ok_or_else(|| {
-            let what = format!("expected a result {{value, version}}, found `{answered}`");
-            Misfit::new(operation, what)
+            let message = format!("expected a result {{value, version}}, found `{output}`");
+            ModelMismatch::new(operation, message)
         })?;
-        let act = Act {
+        let act = Access {
             key,
             is_read,
             version,
-            place: Place::of(operation),
+            location: Location::from_operation(operation),
         };
         let session = self.sessions.entry(operation.process.clone()).or_default();
         session.insert(operation.invoked.position, act);
@@ -77,7 +77,7 @@ impl Checker for Sessions {
     fn check(self: Box<Self>, _budget: &mut Budget<'_>) -> Report {
         let mut report = Report::valid(self.operations);
         for session in self.sessions.values() {
-            let mut known: QuickMap<u32, Known> = QuickMap::default();
+            let mut known: FastMap<u32, SeenVersions> = FastMap::default();
             for act in session.values() {
                 self.act(known.entry(act.key).or_default(), act, &mut report);
             }
@@ -87,7 +87,7 @@ impl Checker for Sessions {
 }
 
 impl Sessions {
-    fn act(&self, known: &mut Known, act: &Act, report: &mut Report) {
+    fn act(&self, known: &mut SeenVersions, act: &Access, report: &mut Report) {
         let rules = if act.is_read {
             [
                 ("read-your-writes", known.written),
@@ -100,18 +100,18 @@ impl Sessions {
             ]
         };
         for (name, before) in rules {
-            let Some((version, place)) = before else {
+            let Some((version, location)) = before else {
                 continue;
             };
             // A write creates a new version, so it must be strictly greater than the known one.
-            let broken = act.version < version || (!act.is_read && act.version == version);
-            if broken {
+            let violated = act.version < version || (!act.is_read && act.version == version);
+            if violated {
                 let key = self.keys.value(act.key);
-                let what = if act.is_read { "read" } else { "write" };
+                let kind = if act.is_read { "read" } else { "write" };
                 let summary = format!(
-                    "a {what} of key {key} ({}) returned version {}, but its session had already \
-                     seen version {version} ({place})",
-                    act.place, act.version
+                    "a {kind} of key {key} ({}) returned version {}, but its session had already \
+                     seen version {version} ({location})",
+                    act.location, act.version
                 );
                 report.invalid(Finding::new(name, summary));
             }
@@ -122,7 +122,7 @@ impl Sessions {
             &mut known.written
         };
         if known.is_none_or(|(version, _)| version < act.version) {
-            *known = Some((act.version, act.place));
+            *known = Some((act.version, act.location));
         }
     }
 }

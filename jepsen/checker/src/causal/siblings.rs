@@ -5,13 +5,13 @@
 //! value together with one that replaced it. A `final-read` runs after the cluster has healed and
 //! converged, and must return exactly the values that were written and not replaced.
 
-use super::{context, key, shown, written};
+use super::{context, key, parse_write, read_values};
 use crate::budget::Budget;
-use crate::checker::{Checker, Misfit};
-use crate::hash::{QuickMap, QuickSet};
+use crate::checker::{Checker, ModelMismatch};
+use crate::hash::{FastMap, FastSet};
 use crate::history::{Operation, Outcome};
 use crate::intern::Interner;
-use crate::report::{Finding, Place, Report};
+use crate::report::{Finding, Location, Report};
 use crate::value::Value;
 
 /// Marks a value that has no writer.
@@ -20,7 +20,7 @@ const NONE: u32 = u32::MAX;
 /// Checks siblings, one key at a time.
 #[derive(Default)]
 pub struct Siblings {
-    keys: QuickMap<Value, Key>,
+    keys: FastMap<Value, Key>,
     names: Vec<Value>,
     operations: u64,
 }
@@ -32,8 +32,8 @@ struct Key {
     writes: Vec<Write>,
     /// For each value, the index of its write.
     writers: Vec<u32>,
-    reads: Vec<(Vec<u32>, Place)>,
-    last: Vec<(Vec<u32>, Place)>,
+    reads: Vec<(Vec<u32>, Location)>,
+    final_reads: Vec<(Vec<u32>, Location)>,
 }
 
 /// A write, or a delete if `value` is `None`.
@@ -41,11 +41,11 @@ struct Write {
     value: Option<u32>,
     replaces: Vec<u32>,
     outcome: Outcome,
-    place: Place,
+    location: Location,
 }
 
 impl Checker for Siblings {
-    fn operation(&mut self, operation: &Operation) -> Result<(), Misfit> {
+    fn operation(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
         self.operations += 1;
         let name = key(operation)?;
         if !self.keys.contains_key(&name) {
@@ -54,24 +54,26 @@ impl Checker for Siblings {
         let key = self.keys.entry(name).or_default();
         match (&*operation.f, operation.outcome) {
             ("write", _) => {
-                let (value, context) = written(operation)?;
+                let (value, context) = parse_write(operation)?;
                 key.write(operation, Some(&value), &context)
             }
             ("delete", _) => key.write(operation, None, &context(operation)?),
             ("read" | "final-read", Outcome::Ok) => {
-                let ids = shown(operation)?.iter().map(|value| key.values.id(value));
+                let ids = read_values(operation)?
+                    .iter()
+                    .map(|value| key.values.id(value));
                 let mut ids: Vec<u32> = ids.collect();
                 ids.sort_unstable();
                 ids.dedup();
-                let read = (ids, Place::of(operation));
+                let read = (ids, Location::from_operation(operation));
                 match &*operation.f {
                     "read" => key.reads.push(read),
-                    _ => key.last.push(read),
+                    _ => key.final_reads.push(read),
                 }
                 Ok(())
             }
             ("read" | "final-read", Outcome::Fail | Outcome::Unknown) => Ok(()),
-            _ => Err(Misfit::function(
+            _ => Err(ModelMismatch::unknown_function(
                 operation,
                 "read, write, delete, final-read",
             )),
@@ -81,12 +83,12 @@ impl Checker for Siblings {
     fn check(mut self: Box<Self>, budget: &mut Budget<'_>) -> Report {
         let mut report = Report::valid(self.operations);
         for name in &self.names {
-            if let Err(spent) = budget.look() {
-                report.unknown(spent);
+            if let Err(limit) = budget.check_deadline() {
+                report.unknown(limit);
                 break;
             }
             if let Some(key) = self.keys.get_mut(name) {
-                report.absorb(&name.label(), key.check());
+                report.merge(&name.label(), key.check());
             }
         }
         report
@@ -99,15 +101,16 @@ impl Key {
         operation: &Operation,
         value: Option<&Value>,
         context: &[Value],
-    ) -> Result<(), Misfit> {
+    ) -> Result<(), ModelMismatch> {
         let id = value.map(|value| self.values.id(value));
         let replaces = context.iter().map(|value| self.values.id(value)).collect();
         if let (Some(id), Some(value)) = (id, value) {
             let at = id as usize;
             self.writers.resize(self.writers.len().max(at + 1), NONE);
             if self.writers[at] != NONE {
-                let what = format!("{value} is written twice: the values of a key must be unique");
-                return Err(Misfit::new(operation, what));
+                let message =
+                    format!("{value} is written twice: the values of a key must be unique");
+                return Err(ModelMismatch::new(operation, message));
             }
             self.writers[at] = self.writes.len() as u32;
         }
@@ -115,7 +118,7 @@ impl Key {
             value: id,
             replaces,
             outcome: operation.outcome,
-            place: Place::of(operation),
+            location: Location::from_operation(operation),
         });
         Ok(())
     }
@@ -128,51 +131,53 @@ impl Key {
     fn check(&mut self) -> Report {
         let mut report = Report::valid(0);
         self.writers.resize(self.values.len(), NONE);
-        for (read, place) in self.reads.iter().chain(&self.last) {
-            self.unwritten(read, *place, &mut report);
-            self.beside(read, *place, &mut report);
+        for (read, location) in self.reads.iter().chain(&self.final_reads) {
+            self.check_unwritten(read, *location, &mut report);
+            self.check_resurrected(read, *location, &mut report);
         }
-        let mut ends = self.last.iter();
-        let Some((end, place)) = ends.next() else {
+        let mut final_reads = self.final_reads.iter();
+        let Some((end, location)) = final_reads.next() else {
             report
                 .remarks
                 .push("no final-read: lost writes cannot be detected".to_owned());
             return report;
         };
-        for (other, other_place) in ends.filter(|(other, _)| other != end) {
-            let (one, other) = (self.told(end), self.told(other));
+        for (other, other_location) in final_reads.filter(|(other, _)| other != end) {
+            let (one, other) = (self.format_values(end), self.format_values(other));
             let summary =
-                format!("final reads differ: {one} ({place}) and {other} ({other_place})");
+                format!("final reads differ: {one} ({location}) and {other} ({other_location})");
             report.invalid(Finding::new("diverged", summary));
         }
-        self.end(end, *place, &mut report);
+        self.check_final_read(end, *location, &mut report);
         report
     }
 
-    fn told(&self, values: &[u32]) -> String {
+    fn format_values(&self, values: &[u32]) -> String {
         let values = values.iter().map(|id| self.values.value(*id).to_string());
         format!("[{}]", values.collect::<Vec<_>>().join(" "))
     }
 
-    fn unwritten(&self, read: &[u32], place: Place, report: &mut Report) {
+    fn check_unwritten(&self, read: &[u32], location: Location, report: &mut Report) {
         for value in read {
-            let why = match self
+            let reason = match self
                 .writer(*value)
-                .map(|write| (write.outcome, write.place))
+                .map(|write| (write.outcome, write.location))
             {
                 None => "was never written".to_owned(),
-                Some((Outcome::Fail, place)) => format!("was written by a failed write ({place})"),
+                Some((Outcome::Fail, location)) => {
+                    format!("was written by a failed write ({location})")
+                }
                 Some((Outcome::Ok | Outcome::Unknown, _)) => continue,
             };
             let value = self.values.value(*value);
-            let summary = format!("a read ({place}) returned {value}, which {why}");
+            let summary = format!("a read ({location}) returned {value}, which {reason}");
             report.invalid(Finding::new("unwritten", summary));
         }
     }
 
     /// All values that the write of `value` replaced, directly or transitively.
-    fn replaced(&self, value: u32) -> QuickSet<u32> {
-        let mut replaced = QuickSet::default();
+    fn replaced(&self, value: u32) -> FastSet<u32> {
+        let mut replaced = FastSet::default();
         let mut open = vec![value];
         while let Some(value) = open.pop() {
             for before in self.writer(value).map_or(&[][..], |write| &write.replaces) {
@@ -185,7 +190,7 @@ impl Key {
     }
 
     /// Checks that a read returns no value together with one that replaced it.
-    fn beside(&self, read: &[u32], place: Place, report: &mut Report) {
+    fn check_resurrected(&self, read: &[u32], location: Location, report: &mut Report) {
         if read.len() < 2 {
             return;
         }
@@ -194,7 +199,7 @@ impl Key {
             for other in read.iter().filter(|other| replaced.contains(other)) {
                 let (value, other) = (self.values.value(*value), self.values.value(*other));
                 let summary = format!(
-                    "a read ({place}) returned {other} together with {value}, whose writer had \
+                    "a read ({location}) returned {other} together with {value}, whose writer had \
                      seen and replaced it"
                 );
                 report.invalid(Finding::new("resurrected", summary));
@@ -203,9 +208,9 @@ impl Key {
     }
 
     /// Checks that a final read has every acknowledged, unreplaced value, and no replaced value.
-    fn end(&self, end: &[u32], place: Place, report: &mut Report) {
-        let mut maybe: QuickMap<u32, Place> = QuickMap::default();
-        let mut surely: QuickMap<u32, Place> = QuickMap::default();
+    fn check_final_read(&self, end: &[u32], location: Location, report: &mut Report) {
+        let mut maybe_replaced: FastMap<u32, Location> = FastMap::default();
+        let mut surely_replaced: FastMap<u32, Location> = FastMap::default();
         for write in self
             .writes
             .iter()
@@ -214,9 +219,9 @@ impl Key {
             let seen = write.value.is_some_and(|value| end.contains(&value));
             for before in &write.replaces {
                 for value in self.replaced(*before).into_iter().chain([*before]) {
-                    maybe.insert(value, write.place);
+                    maybe_replaced.insert(value, write.location);
                     if write.outcome == Outcome::Ok || seen {
-                        surely.insert(value, write.place);
+                        surely_replaced.insert(value, write.location);
                     }
                 }
             }
@@ -228,23 +233,23 @@ impl Key {
         {
             let lost = write
                 .value
-                .filter(|value| !end.contains(value) && !maybe.contains_key(value));
+                .filter(|value| !end.contains(value) && !maybe_replaced.contains_key(value));
             if let Some(value) = lost {
                 let value = self.values.value(value);
                 let summary = format!(
                     "{value} was acknowledged ({}) and never replaced, but is missing from the \
-                     final read ({place})",
-                    write.place
+                     final read ({location})",
+                    write.location
                 );
                 report.invalid(Finding::new("lost-update", summary));
             }
         }
         for value in end {
-            if let Some(by) = surely.get(value) {
+            if let Some(by) = surely_replaced.get(value) {
                 let value = self.values.value(*value);
                 let summary = format!(
                     "{value} was seen and replaced ({by}), but is present in the final read \
-                     ({place})"
+                     ({location})"
                 );
                 report.invalid(Finding::new("resurrected", summary));
             }

@@ -11,7 +11,7 @@ const BUFFER_BYTES: usize = 64 << 10;
 pub(super) struct Cursor<R> {
     source: R,
     buffer: Vec<u8>,
-    at: usize,
+    offset: usize,
     end: usize,
     line: u64,
 }
@@ -21,7 +21,7 @@ impl<R: Read> Cursor<R> {
         Self {
             source,
             buffer: vec![0; BUFFER_BYTES],
-            at: 0,
+            offset: 0,
             end: 0,
             line,
         }
@@ -34,19 +34,19 @@ impl<R: Read> Cursor<R> {
 
     /// Returns the next byte without consuming it, or `None` at the end of the file.
     pub(super) fn peek(&mut self) -> Result<Option<u8>, ReadError> {
-        if self.at == self.end && !self.fill()? {
+        if self.offset == self.end && !self.fill()? {
             return Ok(None);
         }
-        Ok(Some(self.buffer[self.at]))
+        Ok(Some(self.buffer[self.offset]))
     }
 
     /// Consumes the byte that `peek` returned.
     pub(super) fn skip(&mut self) {
-        debug_assert!(self.at < self.end, "skip must follow a successful peek");
-        if self.buffer[self.at] == b'\n' {
+        debug_assert!(self.offset < self.end, "skip must follow a successful peek");
+        if self.buffer[self.offset] == b'\n' {
             self.line += 1;
         }
-        self.at += 1;
+        self.offset += 1;
     }
 
     /// Consumes and returns the next byte.
@@ -72,7 +72,7 @@ impl<R: Read> Cursor<R> {
             }
             bytes.push(byte);
         }
-        text(bytes, line).map(Some)
+        decode_utf8(bytes, line).map(Some)
     }
 
     /// Refills the buffer. Returns false at the end of the file.
@@ -80,7 +80,7 @@ impl<R: Read> Cursor<R> {
         loop {
             match self.source.read(&mut self.buffer) {
                 Ok(count) => {
-                    self.at = 0;
+                    self.offset = 0;
                     self.end = count;
                     return Ok(count > 0);
                 }
@@ -92,6 +92,6 @@ impl<R: Read> Cursor<R> {
 }
 
 /// Decodes `bytes` as UTF-8; `line` is used for the error.
-pub(super) fn text(bytes: Vec<u8>, line: u64) -> Result<String, ReadError> {
+pub(super) fn decode_utf8(bytes: Vec<u8>, line: u64) -> Result<String, ReadError> {
     String::from_utf8(bytes).map_err(|_| ReadError::new(line, Problem::NotUtf8))
 }

@@ -5,7 +5,7 @@
 
 use std::io::Read;
 
-use super::cursor::{Cursor, text};
+use super::cursor::{Cursor, decode_utf8};
 use super::error::{Problem, ReadError};
 use super::json;
 use crate::number::{decimal, hexadecimal, ratio};
@@ -16,7 +16,7 @@ pub(super) const NESTING_MAX_LEVELS: usize = 64;
 /// The tag of an object that is printed as an address instead of a value.
 const OBJECT: &str = "object";
 /// Prefixes of tags to ignore: Jepsen's operation records and key-value pairs.
-const OWN_TAGS: [&str; 4] = ["jepsen.", "knossos.", "elle.", "clojure.lang.MapEntry"];
+const IGNORED_TAGS: [&str; 4] = ["jepsen.", "knossos.", "elle.", "clojure.lang.MapEntry"];
 
 /// The next item in a file or collection.
 pub(super) enum Item {
@@ -29,7 +29,7 @@ pub(super) enum Item {
 }
 
 /// Skips whitespace, commas and comments.
-pub(super) fn blanks<R: Read>(cursor: &mut Cursor<R>) -> Result<(), ReadError> {
+pub(super) fn skip_whitespace<R: Read>(cursor: &mut Cursor<R>) -> Result<(), ReadError> {
     while let Some(byte) = cursor.peek()? {
         match byte {
             b';' => while cursor.next()?.is_some_and(|byte| byte != b'\n') {},
@@ -55,7 +55,7 @@ pub(super) fn item<R: Read>(
     levels: usize,
 ) -> Result<Item, ReadError> {
     loop {
-        blanks(cursor)?;
+        skip_whitespace(cursor)?;
         let line = cursor.line();
         let Some(byte) = cursor.peek()? else {
             return Ok(Item::End);
@@ -75,12 +75,12 @@ pub(super) fn item<R: Read>(
             b'\\' => character(cursor)?,
             b'^' => {
                 cursor.skip();
-                inner(cursor, levels)?;
+                required_value(cursor, levels)?;
                 continue;
             }
             b'#' => {
                 cursor.skip();
-                match dispatched(cursor, levels)? {
+                match parse_dispatch(cursor, levels)? {
                     Some(value) => value,
                     None => continue,
                 }
@@ -96,31 +96,34 @@ pub(super) fn item<R: Read>(
 }
 
 /// Parses a required value: one that follows a tag, or one to discard.
-fn inner<R: Read>(cursor: &mut Cursor<R>, levels: usize) -> Result<Value, ReadError> {
+fn required_value<R: Read>(cursor: &mut Cursor<R>, levels: usize) -> Result<Value, ReadError> {
     match item(cursor, None, levels - 1)? {
         Item::Value(value, _) => Ok(value),
-        Item::Closed | Item::End => Err(cut_off(cursor)),
+        Item::Closed | Item::End => Err(truncated(cursor)),
     }
 }
 
-fn cut_off<R: Read>(cursor: &Cursor<R>) -> ReadError {
+fn truncated<R: Read>(cursor: &Cursor<R>) -> ReadError {
     ReadError::new(cursor.line(), Problem::Truncated("a collection"))
 }
 
 /// Parses the form after `#`: a set, a discarded value (`None`), or a tagged value.
-fn dispatched<R: Read>(cursor: &mut Cursor<R>, levels: usize) -> Result<Option<Value>, ReadError> {
+fn parse_dispatch<R: Read>(
+    cursor: &mut Cursor<R>,
+    levels: usize,
+) -> Result<Option<Value>, ReadError> {
     let line = cursor.line();
     match cursor.peek()? {
         Some(b'{') => {
             let set = Value::set(collection(cursor, b'}', levels)?);
-            let twice =
+            let duplicate =
                 |value: Value| format!("duplicate element `{}` in a set", value.shortened());
             set.map(Some)
-                .map_err(|value| ReadError::syntax(line, twice(value)))
+                .map_err(|value| ReadError::syntax(line, duplicate(value)))
         }
         Some(b'_') => {
             cursor.skip();
-            inner(cursor, levels)?;
+            required_value(cursor, levels)?;
             Ok(None)
         }
         Some(b'<') => unreadable(cursor).map(Some),
@@ -139,7 +142,7 @@ fn unreadable<R: Read>(cursor: &mut Cursor<R>) -> Result<Value, ReadError> {
         bytes.push(byte);
         depth += i32::from(byte == b'<') - i32::from(byte == b'>');
         if depth == 0 {
-            let shown = Value::Text(text(bytes, line)?.into());
+            let shown = Value::Text(decode_utf8(bytes, line)?.into());
             return Ok(Value::Tagged(Box::new((OBJECT.into(), shown))));
         }
     }
@@ -153,14 +156,14 @@ fn tagged<R: Read>(cursor: &mut Cursor<R>, levels: usize) -> Result<Value, ReadE
         return Ok(Value::Name(format!("#{tag}").into()));
     }
     if tag.is_empty() && cursor.peek()? != Some(b'"') {
-        let what = "`#` without a tag: the value was truncated when it was printed";
-        return Err(ReadError::syntax(line, what));
+        let message = "`#` without a tag: the value was truncated when it was printed";
+        return Err(ReadError::syntax(line, message));
     }
-    let value = inner(cursor, levels)?;
+    let value = required_value(cursor, levels)?;
     if let Some(namespace) = tag.strip_prefix(':') {
         return Ok(in_namespace(namespace, value));
     }
-    if OWN_TAGS.iter().any(|own| tag.starts_with(own)) {
+    if IGNORED_TAGS.iter().any(|own| tag.starts_with(own)) {
         return Ok(value);
     }
     Ok(Value::Tagged(Box::new((tag.into(), value))))
@@ -171,7 +174,7 @@ fn in_namespace(namespace: &str, value: Value) -> Value {
     let Value::Map(entries) = value else {
         return value;
     };
-    let full = |key: Value| match &key {
+    let qualify = |key: Value| match &key {
         Value::Name(name) => match name.strip_prefix(':') {
             Some(name) if !name.contains('/') => Value::Name(format!(":{namespace}/{name}").into()),
             Some(name) if name.starts_with("_/") => Value::Name(format!(":{}", &name[2..]).into()),
@@ -179,7 +182,9 @@ fn in_namespace(namespace: &str, value: Value) -> Value {
         },
         _ => key,
     };
-    let entries = entries.into_iter().map(|(key, value)| (full(key), value));
+    let entries = entries
+        .into_iter()
+        .map(|(key, value)| (qualify(key), value));
     let mut entries: Vec<(Value, Value)> = entries.collect();
     entries.sort_unstable();
     Value::Map(entries.into())
@@ -196,7 +201,7 @@ fn collection<R: Read>(
         match item(cursor, Some(close), levels - 1)? {
             Item::Value(value, _) => values.push(value),
             Item::Closed => return Ok(values),
-            Item::End => return Err(cut_off(cursor)),
+            Item::End => return Err(truncated(cursor)),
         }
     }
 }
@@ -209,28 +214,28 @@ fn map<R: Read>(cursor: &mut Cursor<R>, levels: usize) -> Result<Value, ReadErro
         let key = match item(cursor, Some(b'}'), levels - 1)? {
             Item::Value(key, _) => key,
             Item::Closed => break,
-            Item::End => return Err(cut_off(cursor)),
+            Item::End => return Err(truncated(cursor)),
         };
         match item(cursor, Some(b'}'), levels - 1)? {
             Item::Value(value, _) => entries.push((key, value)),
             Item::Closed => {
-                let what = format!("the map ends after the key `{key}`, which has no value");
-                return Err(ReadError::syntax(cursor.line(), what));
+                let message = format!("the map ends after the key `{key}`, which has no value");
+                return Err(ReadError::syntax(cursor.line(), message));
             }
-            Item::End => return Err(cut_off(cursor)),
+            Item::End => return Err(truncated(cursor)),
         }
     }
-    Value::map(entries).map_err(|key| ReadError::twice(line, &key))
+    Value::map(entries).map_err(|key| ReadError::duplicate_key(line, &key))
 }
 
 fn string<R: Read>(cursor: &mut Cursor<R>) -> Result<String, ReadError> {
     let line = cursor.line();
-    let cut_off = || ReadError::new(line, Problem::Truncated("a string"));
+    let truncated = || ReadError::new(line, Problem::Truncated("a string"));
     let mut bytes = Vec::new();
     cursor.skip();
     loop {
-        match cursor.next()?.ok_or_else(cut_off)? {
-            b'"' => return text(bytes, line),
+        match cursor.next()?.ok_or_else(truncated)? {
+            b'"' => return decode_utf8(bytes, line),
             b'\\' => json::escape(cursor, &mut bytes, line)?,
             byte => bytes.push(byte),
         }
@@ -243,7 +248,7 @@ fn character<R: Read>(cursor: &mut Cursor<R>) -> Result<Value, ReadError> {
     cursor.skip();
     let mut bytes: Vec<u8> = cursor.next()?.into_iter().collect();
     rest_of_token(cursor, &mut bytes)?;
-    let name = text(bytes, line)?;
+    let name = decode_utf8(bytes, line)?;
     let code = name.strip_prefix('u').filter(|code| code.len() == 4);
     let code = code.and_then(|code| u32::from_str_radix(code, 16).ok());
     Ok(Value::text(match name.as_str() {
@@ -264,7 +269,7 @@ fn token<R: Read>(cursor: &mut Cursor<R>) -> Result<String, ReadError> {
     let line = cursor.line();
     let mut bytes = Vec::new();
     rest_of_token(cursor, &mut bytes)?;
-    text(bytes, line)
+    decode_utf8(bytes, line)
 }
 
 fn rest_of_token<R: Read>(cursor: &mut Cursor<R>, bytes: &mut Vec<u8>) -> Result<(), ReadError> {
@@ -293,8 +298,8 @@ fn atom<R: Read>(cursor: &mut Cursor<R>) -> Result<Value, ReadError> {
                 let number = decimal(digits)
                     .or_else(|| ratio(digits))
                     .or_else(|| hexadecimal(digits));
-                let what = || format!("`{token}` is not a valid EDN number");
-                number.ok_or_else(|| ReadError::syntax(line, what()))?
+                let message = || format!("`{token}` is not a valid EDN number");
+                number.ok_or_else(|| ReadError::syntax(line, message()))?
             }
             None => Value::Name(token.into()),
         },

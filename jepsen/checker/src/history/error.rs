@@ -24,12 +24,12 @@ impl ReadError {
     }
 
     /// A line that is not valid EDN, JSON or log output.
-    pub fn syntax(line: u64, what: impl Into<String>) -> Self {
-        Self::new(line, Problem::Syntax(what.into()))
+    pub fn syntax(line: u64, message: impl Into<String>) -> Self {
+        Self::new(line, Problem::Syntax(message.into()))
     }
 
     /// A map with a duplicate key.
-    pub(super) fn twice(line: u64, key: &Value) -> Self {
+    pub(super) fn duplicate_key(line: u64, key: &Value) -> Self {
         Self::syntax(
             line,
             format!("key `{}` appears twice in one map", key.label()),
@@ -37,8 +37,8 @@ impl ReadError {
     }
 
     /// A line that is well-formed but is not a valid event.
-    pub fn event(line: u64, what: impl Into<String>) -> Self {
-        Self::new(line, Problem::Event(what.into()))
+    pub fn event(line: u64, message: impl Into<String>) -> Self {
+        Self::new(line, Problem::Event(message.into()))
     }
 }
 
@@ -90,20 +90,20 @@ pub enum Problem {
         "process {process} invokes `{f}` while its operation on line {invoked} is still pending: \
          a process can run only one operation at a time"
     )]
-    StillOpen {
+    StillPending {
         process: String,
         f: String,
         /// Line of the open invocation.
         invoked: u64,
     },
     /// A completion whose function differs from its invocation's.
-    #[error("process {process} completes `{f}`, but line {invoked} invoked `{asked}`")]
-    OtherOperation {
+    #[error("process {process} completes `{f}`, but line {invoked} invoked `{invoked_f}`")]
+    FunctionMismatch {
         process: String,
         /// The function of the completion.
         f: String,
         /// The function of the invocation.
-        asked: String,
+        invoked_f: String,
         /// Line of the invocation.
         invoked: u64,
     },

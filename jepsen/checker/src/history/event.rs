@@ -44,7 +44,7 @@ impl Field {
 
     /// Names that other recorders use for this field. They are not accepted as aliases. An event that
     /// has one of them but lacks the real field is rejected, so that its data is not silently ignored.
-    const fn other_names(self) -> &'static [&'static str] {
+    const fn misnomers(self) -> &'static [&'static str] {
         match self {
             Self::Type | Self::Index | Self::Time => &[],
             Self::F => &["op", "operation", "function", "func", "method", "command"],
@@ -68,14 +68,14 @@ impl Field {
     }
 
     /// Looks up a field by name, ignoring case.
-    fn named(name: &str) -> Option<Self> {
+    fn from_name(name: &str) -> Option<Self> {
         let mut fields = Self::ALL.into_iter();
         fields.find(|field| field.name().eq_ignore_ascii_case(name))
     }
 
-    fn meant(name: &str) -> Option<Self> {
+    fn from_misnomer(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|field| {
-            let mut names = field.other_names().iter();
+            let mut names = field.misnomers().iter();
             names.any(|other| other.eq_ignore_ascii_case(name))
         })
     }
@@ -95,48 +95,48 @@ impl Builder {
             other => other,
         };
         let Value::Map(entries) = value else {
-            let what = format!("expected an event map, found `{}`", value.shortened());
-            return Err(ReadError::event(line, what));
+            let message = format!("expected an event map, found `{}`", value.shortened());
+            return Err(ReadError::event(line, message));
         };
         let mut event = self.blank(line);
         let mut kind = None;
         let mut given = Vec::with_capacity(Field::ALL.len());
-        let mut strange = Vec::new();
+        let mut misnamed = Vec::new();
         for (key, value) in entries {
             let Some(name) = key.as_text() else {
                 continue;
             };
-            let Some(field) = Field::named(name) else {
-                let meant = Field::meant(name);
-                strange.extend(meant.map(|field| (field, name.to_owned())));
+            let Some(field) = Field::from_name(name) else {
+                let intended = Field::from_misnomer(name);
+                misnamed.extend(intended.map(|field| (field, name.to_owned())));
                 continue;
             };
             if given.contains(&field) {
-                let what = format!("field `{}` appears twice in one event", field.name());
-                return Err(ReadError::event(line, what));
+                let message = format!("field `{}` appears twice in one event", field.name());
+                return Err(ReadError::event(line, message));
             }
             given.push(field);
             match field {
-                Field::Type => kind = Some(kind_of(&value, line)?),
+                Field::Type => kind = Some(parse_kind(&value, line)?),
                 Field::F => event.f = self.name(&value),
                 Field::Process => event.process = self.process(&value),
                 Field::Value => event.value = value,
                 Field::Key => event.key = Some(value).filter(|key| !key.is_nil()),
-                Field::Index => event.index = whole(&value, field, line)?,
-                Field::Time => event.time_nanoseconds = whole(&value, field, line)?,
+                Field::Index => event.index = parse_integer(&value, field, line)?,
+                Field::Time => event.time_nanoseconds = parse_integer(&value, field, line)?,
             }
         }
         event.kind = kind.ok_or_else(|| {
-            let what = "event has no `type`: expected invoke, ok, fail or info";
-            ReadError::event(line, what)
+            let message = "event has no `type`: expected invoke, ok, fail or info";
+            ReadError::event(line, message)
         })?;
-        let lost = strange.iter().find(|(field, _)| !given.contains(field));
-        if let (Some((field, name)), false) = (lost, event.process.is_nemesis()) {
+        let missing = misnamed.iter().find(|(field, _)| !given.contains(field));
+        if let (Some((field, name)), false) = (missing, event.process.is_nemesis()) {
             let field = field.name();
-            let what = format!("unknown field `{name}`: rename it to `{field}` if equivalent");
-            return Err(ReadError::event(line, what));
+            let message = format!("unknown field `{name}`: rename it to `{field}` if equivalent");
+            return Err(ReadError::event(line, message));
         }
-        comparable(event)
+        ensure_comparable(event)
     }
 
     /// Builds an event from a parsed log line.
@@ -145,7 +145,7 @@ impl Builder {
         logged: super::log::Line,
         line: u64,
     ) -> Result<Event, ReadError> {
-        comparable(Event {
+        ensure_comparable(Event {
             kind: logged.kind,
             f: self.name(&logged.f),
             process: self.process(&logged.process),
@@ -206,19 +206,24 @@ impl Builder {
 }
 
 /// Rejects a client's `invoke` or `ok` event if its key or value cannot be compared for equality.
-fn comparable(event: Event) -> Result<Event, ReadError> {
-    let counts = matches!(event.kind, Kind::Invoke | Kind::Ok) && !event.process.is_nemesis();
-    for value in event.key.iter().chain([&event.value]).filter(|_| counts) {
-        if let Some(why) = value.incomparable() {
-            let what = format!("`{}` cannot be compared: {why}", value.shortened());
-            return Err(ReadError::event(event.line, what));
+fn ensure_comparable(event: Event) -> Result<Event, ReadError> {
+    let is_checked = matches!(event.kind, Kind::Invoke | Kind::Ok) && !event.process.is_nemesis();
+    for value in event
+        .key
+        .iter()
+        .chain([&event.value])
+        .filter(|_| is_checked)
+    {
+        if let Some(reason) = value.incomparable() {
+            let message = format!("`{}` cannot be compared: {reason}", value.shortened());
+            return Err(ReadError::event(event.line, message));
         }
     }
     Ok(event)
 }
 
 /// Parses an event's `type`, ignoring case.
-pub(super) fn kind_of(value: &Value, line: u64) -> Result<Kind, ReadError> {
+pub(super) fn parse_kind(value: &Value, line: u64) -> Result<Kind, ReadError> {
     let kinds = [
         ("invoke", Kind::Invoke),
         ("ok", Kind::Ok),
@@ -230,13 +235,13 @@ pub(super) fn kind_of(value: &Value, line: u64) -> Result<Kind, ReadError> {
     let found = kinds.find(|(name, _)| name.eq_ignore_ascii_case(text));
     found.map(|(_, kind)| kind).ok_or_else(|| {
         let found = value.shortened();
-        let what = format!("`type` must be invoke, ok, fail or info, not `{found}`");
-        ReadError::event(line, what)
+        let message = format!("`type` must be invoke, ok, fail or info, not `{found}`");
+        ReadError::event(line, message)
     })
 }
 
 /// Parses an integer, which may be given as a string.
-fn whole(value: &Value, field: Field, line: u64) -> Result<Option<i64>, ReadError> {
+fn parse_integer(value: &Value, field: Field, line: u64) -> Result<Option<i64>, ReadError> {
     let number = match value {
         Value::Nil => return Ok(None),
         Value::Text(text) => text.parse().ok(),
@@ -248,10 +253,10 @@ fn whole(value: &Value, field: Field, line: u64) -> Result<Option<i64>, ReadErro
             Field::Time => " of nanoseconds",
             _ => "",
         };
-        let what = format!(
+        let message = format!(
             "`{name}` must be a whole number{unit}, not `{found}`: omit it if there is none; \
              events are ordered as in the file"
         );
-        ReadError::event(line, what)
+        ReadError::event(line, message)
     })
 }

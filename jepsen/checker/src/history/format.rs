@@ -16,7 +16,7 @@ pub enum Format {
 }
 
 /// Magic bytes of unsupported binary formats, each with advice for the user.
-const FOREIGN: [(&[u8], &str); 6] = [
+const BINARY_FORMATS: [(&[u8], &str); 6] = [
     (
         b"\x1f\x8b",
         "the file is compressed with gzip: decompress it first (gunzip)",
@@ -44,18 +44,18 @@ const FOREIGN: [(&[u8], &str); 6] = [
 ];
 
 /// Returns advice if the file is in a known binary format.
-pub(super) fn foreign(beginning: &[u8]) -> Option<&'static str> {
-    let mut kinds = FOREIGN.iter();
-    let found = kinds.find(|(magic, _)| beginning.starts_with(magic));
-    found.map(|(_, what)| *what)
+pub(super) fn binary_format_advice(prefix: &[u8]) -> Option<&'static str> {
+    let mut kinds = BINARY_FORMATS.iter();
+    let found = kinds.find(|(magic, _)| prefix.starts_with(magic));
+    found.map(|(_, advice)| *advice)
 }
 
 impl Format {
     /// Detects the format from the file's first bytes, falling back to its extension.
-    pub fn of(path: &Path, beginning: &[u8]) -> Self {
-        let text = String::from_utf8_lossy(beginning);
+    pub fn detect(path: &Path, prefix: &[u8]) -> Self {
+        let text = String::from_utf8_lossy(prefix);
         let text = text.trim_start();
-        if let Some(format) = seen(text) {
+        if let Some(format) = detect_from_content(text) {
             return format;
         }
         match path.extension().and_then(|extension| extension.to_str()) {
@@ -69,7 +69,7 @@ impl Format {
 }
 
 /// The format that the start of `text` indicates, if any.
-fn seen(text: &str) -> Option<Format> {
+fn detect_from_content(text: &str) -> Option<Format> {
     let mut inside = text;
     loop {
         inside = inside.trim_start_matches(|one: char| one.is_whitespace() || "[(".contains(one));
@@ -88,7 +88,7 @@ fn seen(text: &str) -> Option<Format> {
         return is_event.then_some(Format::Log);
     };
     match first.strip_prefix('"').map(|name| name.split_once('"')) {
-        Some(Some((_, behind))) if behind.trim_start().starts_with(':') => Some(Format::Json),
+        Some(Some((_, after))) if after.trim_start().starts_with(':') => Some(Format::Json),
         Some(Some(_)) => Some(Format::Edn),
         Some(None) => None,
         None => first.starts_with(':').then_some(Format::Edn),

@@ -3,13 +3,13 @@
 
 use std::io::Read;
 
-use super::cursor::{Cursor, text};
+use super::cursor::{Cursor, decode_utf8};
 use super::error::{Problem, ReadError};
 use crate::number::decimal;
 use crate::value::Value;
 
 /// Skips whitespace.
-pub(super) fn blanks<R: Read>(cursor: &mut Cursor<R>) -> Result<(), ReadError> {
+pub(super) fn skip_whitespace<R: Read>(cursor: &mut Cursor<R>) -> Result<(), ReadError> {
     while let Some(b' ' | b'\t' | b'\r' | b'\n') = cursor.peek()? {
         cursor.skip();
     }
@@ -21,7 +21,7 @@ pub(super) fn value<R: Read>(
     cursor: &mut Cursor<R>,
     levels: usize,
 ) -> Result<Option<Value>, ReadError> {
-    blanks(cursor)?;
+    skip_whitespace(cursor)?;
     let line = cursor.line();
     let Some(byte) = cursor.peek()? else {
         return Ok(None);
@@ -39,7 +39,7 @@ pub(super) fn value<R: Read>(
     Ok(Some(value))
 }
 
-fn inner<R: Read>(cursor: &mut Cursor<R>, levels: usize) -> Result<Value, ReadError> {
+fn required_value<R: Read>(cursor: &mut Cursor<R>, levels: usize) -> Result<Value, ReadError> {
     let value = value(cursor, levels - 1)?;
     value.ok_or_else(|| ReadError::new(cursor.line(), Problem::Truncated("a value")))
 }
@@ -56,28 +56,28 @@ pub(super) fn unexpected<R: Read>(cursor: &mut Cursor<R>) -> Result<ReadError, R
     })
 }
 
-/// Skips whitespace, then consumes `wanted` if it is next. Returns whether it was.
-pub(super) fn take<R: Read>(cursor: &mut Cursor<R>, wanted: u8) -> Result<bool, ReadError> {
-    blanks(cursor)?;
-    let there = cursor.peek()? == Some(wanted);
-    if there {
+/// Skips whitespace, then consumes `expected` if it is next. Returns whether it was.
+pub(super) fn consume_if<R: Read>(cursor: &mut Cursor<R>, expected: u8) -> Result<bool, ReadError> {
+    skip_whitespace(cursor)?;
+    let matched = cursor.peek()? == Some(expected);
+    if matched {
         cursor.skip();
     }
-    Ok(there)
+    Ok(matched)
 }
 
 fn array<R: Read>(cursor: &mut Cursor<R>, levels: usize) -> Result<Value, ReadError> {
     let mut values = Vec::new();
     cursor.skip();
-    if take(cursor, b']')? {
+    if consume_if(cursor, b']')? {
         return Ok(Value::List([].into()));
     }
     loop {
-        values.push(inner(cursor, levels)?);
-        if take(cursor, b']')? {
+        values.push(required_value(cursor, levels)?);
+        if consume_if(cursor, b']')? {
             return Ok(Value::List(values.into()));
         }
-        if !take(cursor, b',')? {
+        if !consume_if(cursor, b',')? {
             return Err(unexpected(cursor)?);
         }
     }
@@ -87,23 +87,23 @@ fn object<R: Read>(cursor: &mut Cursor<R>, levels: usize) -> Result<Value, ReadE
     let line = cursor.line();
     let mut entries = Vec::new();
     cursor.skip();
-    if take(cursor, b'}')? {
+    if consume_if(cursor, b'}')? {
         return Ok(Value::Map([].into()));
     }
     loop {
-        blanks(cursor)?;
+        skip_whitespace(cursor)?;
         if cursor.peek()? != Some(b'"') {
             return Err(unexpected(cursor)?);
         }
         let key = Value::Text(string(cursor)?.into());
-        if !take(cursor, b':')? {
+        if !consume_if(cursor, b':')? {
             return Err(unexpected(cursor)?);
         }
-        entries.push((key, inner(cursor, levels)?));
-        if take(cursor, b'}')? {
-            return Value::map(entries).map_err(|key| ReadError::twice(line, &key));
+        entries.push((key, required_value(cursor, levels)?));
+        if consume_if(cursor, b'}')? {
+            return Value::map(entries).map_err(|key| ReadError::duplicate_key(line, &key));
         }
-        if !take(cursor, b',')? {
+        if !consume_if(cursor, b',')? {
             return Err(unexpected(cursor)?);
         }
     }
@@ -111,12 +111,12 @@ fn object<R: Read>(cursor: &mut Cursor<R>, levels: usize) -> Result<Value, ReadE
 
 fn string<R: Read>(cursor: &mut Cursor<R>) -> Result<String, ReadError> {
     let line = cursor.line();
-    let cut_off = || ReadError::new(line, Problem::Truncated("a string"));
+    let truncated = || ReadError::new(line, Problem::Truncated("a string"));
     let mut bytes = Vec::new();
     cursor.skip();
     loop {
-        match cursor.next()?.ok_or_else(cut_off)? {
-            b'"' => return text(bytes, line),
+        match cursor.next()?.ok_or_else(truncated)? {
+            b'"' => return decode_utf8(bytes, line),
             b'\\' => escape(cursor, &mut bytes, line)?,
             b'\n' => {
                 return Err(ReadError::syntax(
@@ -148,8 +148,8 @@ pub(super) fn escape<R: Read>(
             bytes.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
         }
         other => {
-            let what = format!("invalid escape `\\{}` in a string", char::from(other));
-            return Err(ReadError::syntax(line, what));
+            let message = format!("invalid escape `\\{}` in a string", char::from(other));
+            return Err(ReadError::syntax(line, message));
         }
     }
     Ok(())
@@ -157,18 +157,18 @@ pub(super) fn escape<R: Read>(
 
 /// Decodes `\uXXXX`, including surrogate pairs.
 fn unicode<R: Read>(cursor: &mut Cursor<R>, line: u64) -> Result<char, ReadError> {
-    let half = || ReadError::syntax(line, "unpaired surrogate in a string");
+    let unpaired = || ReadError::syntax(line, "unpaired surrogate in a string");
     let high = hexadecimal(cursor, line)?;
     if !(0xd800..0xdc00).contains(&high) {
-        return char::from_u32(high).ok_or_else(half);
+        return char::from_u32(high).ok_or_else(unpaired);
     }
     if cursor.next()? != Some(b'\\') || cursor.next()? != Some(b'u') {
-        return Err(half());
+        return Err(unpaired());
     }
     let low = hexadecimal(cursor, line)?;
     let low = low.checked_sub(0xdc00).filter(|low| *low < 0x400);
     let code = low.map(|low| 0x1_0000 + ((high - 0xd800) << 10) + low);
-    code.and_then(char::from_u32).ok_or_else(half)
+    code.and_then(char::from_u32).ok_or_else(unpaired)
 }
 
 fn hexadecimal<R: Read>(cursor: &mut Cursor<R>, line: u64) -> Result<u32, ReadError> {
@@ -195,7 +195,7 @@ fn word<R: Read>(cursor: &mut Cursor<R>) -> Result<Value, ReadError> {
         bytes.push(byte);
         cursor.skip();
     }
-    let token = text(bytes, line)?;
+    let token = decode_utf8(bytes, line)?;
     Ok(match token.as_str() {
         "null" => Value::Nil,
         "true" => Value::Bool(true),

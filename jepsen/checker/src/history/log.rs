@@ -4,12 +4,12 @@
 
 use super::cursor::Cursor;
 use super::error::ReadError;
-use super::event::kind_of;
+use super::event::parse_kind;
 use super::{Kind, edn};
 use crate::value::Value;
 
 /// The error message that describes the expected line format.
-pub(super) const WANTED: &str = "expected: INFO jepsen.util - PROCESS :KIND :F VALUE";
+pub(super) const EXPECTED_FORMAT: &str = "expected: INFO jepsen.util - PROCESS :KIND :F VALUE";
 /// Separators that end the logger's prefix.
 const SEPARATORS: [&str; 2] = [": ", " - "];
 
@@ -29,19 +29,19 @@ pub(super) fn line(text: &str, number: u64) -> Result<Option<Line>, ReadError> {
     let Some((at, kind)) = kind(text) else {
         return Ok(None);
     };
-    let kind = kind_of(&Value::Name(kind.into()), number)?;
+    let kind = parse_kind(&Value::Name(kind.into()), number)?;
     let process = process(text[..at].trim_end());
-    let behind = text[at..].split_once(char::is_whitespace);
-    let mut cursor = Cursor::new(behind.map_or("", |(_, rest)| rest).as_bytes(), number);
-    let wanted = || ReadError::syntax(number, WANTED);
-    let f = edn::value(&mut cursor)?.ok_or_else(wanted)?;
+    let after = text[at..].split_once(char::is_whitespace);
+    let mut cursor = Cursor::new(after.map_or("", |(_, rest)| rest).as_bytes(), number);
+    let syntax_error = || ReadError::syntax(number, EXPECTED_FORMAT);
+    let f = edn::value(&mut cursor)?.ok_or_else(syntax_error)?;
     let value = edn::value(&mut cursor);
     let value = match kind {
         // An error may be printed instead of the value; the invocation still has the argument.
         Kind::Fail | Kind::Info => value.ok().flatten().unwrap_or_default(),
         Kind::Invoke | Kind::Ok => {
-            let value = value?.ok_or_else(wanted)?;
-            ended(&mut cursor, number)?;
+            let value = value?.ok_or_else(syntax_error)?;
+            expect_line_end(&mut cursor, number)?;
             value
         }
     };
@@ -56,7 +56,7 @@ pub(super) fn line(text: &str, number: u64) -> Result<Option<Line>, ReadError> {
 /// Finds the keyword that gives the event's type, and its byte offset.
 fn kind(text: &str) -> Option<(usize, &str)> {
     let mut before = None;
-    let mut garbled = None;
+    let mut malformed = None;
     let words = text.split_whitespace();
     let mut words = words.map(|word| (word.as_ptr() as usize - text.as_ptr() as usize, word));
     while let Some((at, word)) = words.next() {
@@ -64,23 +64,24 @@ fn kind(text: &str) -> Option<(usize, &str)> {
             && word.starts_with(':')
             && word != NEMESIS
         {
-            let apart = text[..at].ends_with('\t');
+            let tab_separated = text[..at].ends_with('\t');
             let is_process = process == NEMESIS || is_number(process);
             let is_kind = [":invoke", ":ok", ":fail", ":info"].contains(&word);
             let is_name = !process.starts_with(['{', '[', '(', ':', '#']);
-            let is_event = is_process || (is_name && (apart || !is_logged(&text[..at])));
+            let is_event =
+                is_process || (is_name && (tab_separated || !has_logger_prefix(&text[..at])));
             let f = words.clone().next().map(|(_, next)| next);
             if is_kind && is_event && f.is_some_and(|f| f.starts_with([':', '"']) || f == "nil") {
-                return garbled.or(Some((at, word)));
+                return malformed.or(Some((at, word)));
             }
             if is_process {
-                garbled = garbled.or(Some((at, word)));
+                malformed = malformed.or(Some((at, word)));
             }
         }
         before = Some(word);
     }
     // Jepsen separates its fields with tabs, so this line is a malformed event.
-    garbled.filter(|(at, _)| text[..*at].ends_with('\t'))
+    malformed.filter(|(at, _)| text[..*at].ends_with('\t'))
 }
 
 fn is_number(word: &str) -> bool {
@@ -88,32 +89,34 @@ fn is_number(word: &str) -> bool {
 }
 
 /// Whether the text before an event contains a logger prefix.
-fn is_logged(front: &str) -> bool {
-    SEPARATORS.iter().any(|separator| front.contains(separator))
+fn has_logger_prefix(prefix: &str) -> bool {
+    SEPARATORS
+        .iter()
+        .any(|separator| prefix.contains(separator))
 }
 
-/// Parses the process: the last word of `front`, or all of it if there is no logger prefix.
-fn process(front: &str) -> Value {
-    let last = front.split_whitespace().next_back().unwrap_or_default();
-    let name = if is_logged(front) {
+/// Parses the process: the last word of `prefix`, or all of it if there is no logger prefix.
+fn process(prefix: &str) -> Value {
+    let last = prefix.split_whitespace().next_back().unwrap_or_default();
+    let name = if has_logger_prefix(prefix) {
         last
     } else {
-        front.trim_start()
+        prefix.trim_start()
     };
     let name = name.trim_matches('"');
     name.parse().map_or_else(|_| Value::text(name), Value::Int)
 }
 
 /// Checks that the value ends the line, or is followed by a tab-separated error field.
-fn ended(cursor: &mut Cursor<&[u8]>, number: u64) -> Result<(), ReadError> {
+fn expect_line_end(cursor: &mut Cursor<&[u8]>, number: u64) -> Result<(), ReadError> {
     while let Some(b' ' | b'\r') = cursor.peek()? {
         cursor.skip();
     }
     match cursor.peek()? {
         None | Some(b'\t') => Ok(()),
         Some(_) => {
-            let what = "unexpected text after the value: were two lines joined?";
-            Err(ReadError::syntax(number, what))
+            let message = "unexpected text after the value: were two lines joined?";
+            Err(ReadError::syntax(number, message))
         }
     }
 }

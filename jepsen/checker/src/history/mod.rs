@@ -20,7 +20,7 @@ use std::sync::Arc;
 pub use error::{Problem, ReadError};
 pub use format::Format;
 pub use pairing::{Pairing, TIME_DISORDER_MAX_NANOSECONDS};
-pub use read::{Events, Operations, Tally, operations};
+pub use read::{Events, Operations, ReadStats, operations};
 
 use crate::value::Value;
 
@@ -126,9 +126,9 @@ pub struct Operation {
     /// The key, if the file gives it as a separate field.
     pub key: Option<Value>,
     /// The value of the invocation.
-    pub asked: Value,
+    pub input: Value,
     /// The value of the completion; [`Value::Nil`] if there is none.
-    pub answered: Value,
+    pub output: Value,
     /// When it began.
     pub invoked: Moment,
     /// When it completed; `None` if the history ends first.
@@ -139,9 +139,13 @@ pub struct Operation {
 
 impl Operation {
     /// The result if the operation succeeded and has one, otherwise the argument.
-    pub fn known(&self) -> &Value {
-        let told = self.outcome == Outcome::Ok && !self.answered.is_nil();
-        if told { &self.answered } else { &self.asked }
+    pub fn result_or_input(&self) -> &Value {
+        let has_result = self.outcome == Outcome::Ok && !self.output.is_nil();
+        if has_result {
+            &self.output
+        } else {
+            &self.input
+        }
     }
 
     /// The latest position at which the operation can take effect; `u64::MAX` if its outcome is unknown.

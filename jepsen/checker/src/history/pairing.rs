@@ -5,7 +5,7 @@ use std::vec::IntoIter;
 
 use super::error::{Problem, ReadError};
 use super::{Event, Kind, Moment, Operation, Outcome, Process};
-use crate::hash::QuickMap;
+use crate::hash::FastMap;
 use crate::value::Value;
 
 /// How far an event's time may precede that of an earlier line. Recorders read the clock before they
@@ -13,7 +13,7 @@ use crate::value::Value;
 pub const TIME_DISORDER_MAX_NANOSECONDS: i64 = 1_000_000_000;
 
 /// Operations that are still pending when the history ends.
-pub(super) type Open = IntoIter<Operation>;
+pub(super) type PendingOperations = IntoIter<Operation>;
 
 /// Pairs invocations with completions, one event at a time.
 #[derive(Debug, Default)]
@@ -22,14 +22,14 @@ pub struct Pairing {
     index: Option<i64>,
     latest: Option<(i64, u64)>,
     /// The latest invocation time among the operations completed so far, and its line.
-    last_begun: Option<(i64, u64)>,
-    processes: QuickMap<Process, Standing>,
+    last_invoked: Option<(i64, u64)>,
+    processes: FastMap<Process, ProcessState>,
 }
 
 /// The state of a process.
 #[derive(Debug)]
-enum Standing {
-    Open(Box<Opened>),
+enum ProcessState {
+    PendingOperations(Box<PendingOperation>),
     Done {
         invoked: u64,
         completed: u64,
@@ -39,10 +39,10 @@ enum Standing {
 
 /// A pending operation.
 #[derive(Debug)]
-struct Opened {
+struct PendingOperation {
     invocation: Event,
     position: u64,
-    /// The value of [`Pairing::last_begun`] at invocation. This operation must not end before that time.
+    /// The value of [`Pairing::last_invoked`] at invocation. This operation must not end before that time.
     after: Option<(i64, u64)>,
 }
 
@@ -53,7 +53,7 @@ impl Pairing {
     ///
     /// The event is inconsistent with earlier events.
     pub fn event(&mut self, event: Event) -> Result<Option<Operation>, ReadError> {
-        self.ordered(&event)?;
+        self.check_order(&event)?;
         let position = self.position;
         self.position += 1;
         if event.process.is_nemesis() {
@@ -66,15 +66,15 @@ impl Pairing {
     }
 
     /// Returns the operations that are still pending, in invocation order, with unknown outcomes.
-    pub fn finish(self) -> Open {
+    pub fn finish(self) -> PendingOperations {
         let mut open = BTreeMap::new();
-        for standing in self.processes.into_values() {
-            if let Standing::Open(opened) = standing {
-                let Opened {
+        for state in self.processes.into_values() {
+            if let ProcessState::PendingOperations(pending) = state {
+                let PendingOperation {
                     invocation,
                     position,
                     ..
-                } = *opened;
+                } = *pending;
                 open.insert(position, operation(invocation, position, None));
             }
         }
@@ -82,7 +82,7 @@ impl Pairing {
     }
 
     /// Checks that indexes increase, and that times do so within the tolerance.
-    fn ordered(&mut self, event: &Event) -> Result<(), ReadError> {
+    fn check_order(&mut self, event: &Event) -> Result<(), ReadError> {
         if let (Some(before), Some(index)) = (self.index, event.index)
             && index <= before
         {
@@ -95,7 +95,7 @@ impl Pairing {
         };
         match self.latest {
             Some((before, line)) if time < before.saturating_sub(TIME_DISORDER_MAX_NANOSECONDS) => {
-                return Err(backwards(event.line, time, before, line));
+                return Err(time_backwards(event.line, time, before, line));
             }
             Some((before, _)) if time <= before => {}
             _ => self.latest = Some((time, event.line)),
@@ -105,35 +105,35 @@ impl Pairing {
 
     fn invoke(&mut self, event: Event, position: u64) -> Result<(), ReadError> {
         match self.processes.get(&event.process) {
-            Some(Standing::Open(open)) => {
-                let problem = Problem::StillOpen {
+            Some(ProcessState::PendingOperations(open)) => {
+                let problem = Problem::StillPending {
                     process: event.process.to_string(),
                     f: event.f.to_string(),
                     invoked: open.invocation.line,
                 };
                 return Err(ReadError::new(event.line, problem));
             }
-            Some(Standing::Done {
+            Some(ProcessState::Done {
                 completed, time, ..
-            }) => not_before(&event, *time, *completed)?,
+            }) => check_not_before(&event, *time, *completed)?,
             None => {}
         }
         let process = event.process.clone();
-        let opened = Opened {
+        let pending = PendingOperation {
             invocation: event,
             position,
-            after: self.last_begun,
+            after: self.last_invoked,
         };
         self.processes
-            .insert(process, Standing::Open(Box::new(opened)));
+            .insert(process, ProcessState::PendingOperations(Box::new(pending)));
         Ok(())
     }
 
     fn complete(&mut self, event: Event, position: u64) -> Result<Operation, ReadError> {
-        let standing = self.processes.remove(&event.process);
-        let opened = match standing {
-            Some(Standing::Open(opened)) => opened,
-            Some(Standing::Done {
+        let state = self.processes.remove(&event.process);
+        let pending = match state {
+            Some(ProcessState::PendingOperations(pending)) => pending,
+            Some(ProcessState::Done {
                 invoked, completed, ..
             }) => {
                 let problem = Problem::CompletedTwice {
@@ -158,27 +158,29 @@ impl Pairing {
                 return Err(ReadError::new(event.line, problem));
             }
         };
-        let Opened {
+        let PendingOperation {
             invocation,
             position: invoked_at,
             after,
-        } = *opened;
-        same_operation(&invocation, &event)?;
+        } = *pending;
+        check_same_operation(&invocation, &event)?;
         // However late lines are written, an operation invoked after another one completed cannot end
         // before that one started. If it does, the file is a concatenation of several clients'
         // recordings.
-        if let (Some(time), Some((begun, line))) = (event.time_nanoseconds, after)
-            && time < begun
+        if let (Some(time), Some((invoked_time, line))) = (event.time_nanoseconds, after)
+            && time < invoked_time
         {
-            return Err(backwards(event.line, time, begun, line));
+            return Err(time_backwards(event.line, time, invoked_time, line));
         }
-        if let Some(begun) = invocation.time_nanoseconds
-            && self.last_begun.is_none_or(|(last, _)| last < begun)
+        if let Some(invoked_time) = invocation.time_nanoseconds
+            && self
+                .last_invoked
+                .is_none_or(|(last, _)| last < invoked_time)
         {
-            self.last_begun = Some((begun, invocation.line));
+            self.last_invoked = Some((invoked_time, invocation.line));
         }
-        not_before(&event, invocation.time_nanoseconds, invocation.line)?;
-        let done = Standing::Done {
+        check_not_before(&event, invocation.time_nanoseconds, invocation.line)?;
+        let done = ProcessState::Done {
             invoked: invocation.line,
             completed: event.line,
             time: event.time_nanoseconds.or(invocation.time_nanoseconds),
@@ -188,7 +190,7 @@ impl Pairing {
     }
 }
 
-fn backwards(line: u64, time: i64, before: i64, before_line: u64) -> ReadError {
+fn time_backwards(line: u64, time: i64, before: i64, before_line: u64) -> ReadError {
     let problem = Problem::TimeBackwards {
         time,
         before,
@@ -198,32 +200,33 @@ fn backwards(line: u64, time: i64, before: i64, before_line: u64) -> ReadError {
 }
 
 /// Checks that time does not decrease within a process, which reads a single clock.
-fn not_before(event: &Event, before: Option<i64>, line: u64) -> Result<(), ReadError> {
+fn check_not_before(event: &Event, before: Option<i64>, line: u64) -> Result<(), ReadError> {
     match (event.time_nanoseconds, before) {
         (Some(time), Some(before)) if time < before => {
-            Err(backwards(event.line, time, before, line))
+            Err(time_backwards(event.line, time, before, line))
         }
         _ => Ok(()),
     }
 }
 
-fn same_operation(invocation: &Event, completion: &Event) -> Result<(), ReadError> {
-    if let (Some(asked), Some(key)) = (&invocation.key, &completion.key)
-        && asked != key
+fn check_same_operation(invocation: &Event, completion: &Event) -> Result<(), ReadError> {
+    if let (Some(expected), Some(key)) = (&invocation.key, &completion.key)
+        && expected != key
     {
         let (process, line) = (&completion.process, invocation.line);
-        let what =
-            format!("process {process} completes key `{key}`, but line {line} invoked `{asked}`");
-        return Err(ReadError::event(completion.line, what));
+        let message = format!(
+            "process {process} completes key `{key}`, but line {line} invoked `{expected}`"
+        );
+        return Err(ReadError::event(completion.line, message));
     }
-    let (asked, f) = (&invocation.f, &completion.f);
-    if asked == f || asked.is_empty() || f.is_empty() {
+    let (expected, f) = (&invocation.f, &completion.f);
+    if expected == f || expected.is_empty() || f.is_empty() {
         return Ok(());
     }
-    let problem = Problem::OtherOperation {
+    let problem = Problem::FunctionMismatch {
         process: completion.process.to_string(),
         f: f.to_string(),
-        asked: asked.to_string(),
+        invoked_f: expected.to_string(),
         invoked: invocation.line,
     };
     Err(ReadError::new(completion.line, problem))
@@ -235,7 +238,7 @@ fn operation(invocation: Event, position: u64, completion: Option<(Event, u64)>)
         line: invocation.line,
         time_nanoseconds: invocation.time_nanoseconds,
     };
-    let (outcome, completed, answered, key) = match completion {
+    let (outcome, completed, output, key) = match completion {
         None => (Outcome::Unknown, None, Value::Nil, None),
         Some((event, position)) => {
             let outcome = match event.kind {
@@ -255,8 +258,8 @@ fn operation(invocation: Event, position: u64, completion: Option<(Event, u64)>)
         process: invocation.process,
         f: invocation.f,
         key: invocation.key.or(key),
-        asked: invocation.value,
-        answered,
+        input: invocation.value,
+        output,
         invoked,
         completed,
         outcome,

@@ -9,8 +9,8 @@ use super::cursor::Cursor;
 use super::edn::Item;
 use super::error::{Problem, ReadError};
 use super::event::Builder;
-use super::format::foreign;
-use super::pairing::{Open, Pairing};
+use super::format::binary_format_advice;
+use super::pairing::{Pairing, PendingOperations};
 use super::{Event, Format, Operation, edn, json, log};
 use crate::value::Value;
 
@@ -19,8 +19,8 @@ pub struct Events<R> {
     cursor: Cursor<R>,
     format: Format,
     builder: Builder,
-    place: Place,
-    seen: bool,
+    state: ReaderState,
+    has_events: bool,
     /// The number of log lines without an event, and the first such line.
     other_lines: u64,
     first_other: u64,
@@ -28,7 +28,7 @@ pub struct Events<R> {
 
 /// The reader's position in the file's structure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum ReaderState {
     Start,
     /// In a sequence of events with no enclosing collection.
     Bare,
@@ -44,8 +44,8 @@ impl<R: Read> Events<R> {
             cursor: Cursor::new(source, 1),
             format,
             builder: Builder::default(),
-            place: Place::Start,
-            seen: false,
+            state: ReaderState::Start,
+            has_events: false,
             other_lines: 0,
             first_other: 0,
         }
@@ -56,13 +56,13 @@ impl<R: Read> Events<R> {
             Format::Log => self.next_logged(),
             Format::Edn | Format::Json => self.next_map(),
         }?;
-        if event.is_none() && !self.seen {
+        if event.is_none() && !self.has_events {
             return Err(match self.other_lines {
                 0 => ReadError::new(self.cursor.line(), Problem::Empty),
-                _ => ReadError::syntax(self.first_other, log::WANTED),
+                _ => ReadError::syntax(self.first_other, log::EXPECTED_FORMAT),
             });
         }
-        self.seen = true;
+        self.has_events = true;
         Ok(event)
     }
 
@@ -72,14 +72,14 @@ impl<R: Read> Events<R> {
             let Some(text) = self.cursor.next_line()? else {
                 return Ok(None);
             };
-            if let Some(event) = self.logged(&text, number)? {
+            if let Some(event) = self.parse_log_line(&text, number)? {
                 return Ok(Some(event));
             }
         }
     }
 
     /// Parses the event of a log line. Counts the line if it has none.
-    fn logged(&mut self, text: &str, number: u64) -> Result<Option<Event>, ReadError> {
+    fn parse_log_line(&mut self, text: &str, number: u64) -> Result<Option<Event>, ReadError> {
         if let Some(line) = log::line(text, number)? {
             return self.builder.logged(line, number).map(Some);
         }
@@ -93,17 +93,17 @@ impl<R: Read> Events<R> {
     }
 
     fn next_map(&mut self) -> Result<Option<Event>, ReadError> {
-        if self.place == Place::Start {
+        if self.state == ReaderState::Start {
             self.open()?;
         }
         loop {
             let Some((value, line)) = self.next_value()? else {
                 return Ok(None);
             };
-            let Some(message) = logged_as_json(&value) else {
+            let Some(message) = json_log_message(&value) else {
                 return self.builder.event(value, line).map(Some);
             };
-            if let Some(event) = self.logged(message, line)? {
+            if let Some(event) = self.parse_log_line(message, line)? {
                 return Ok(Some(event));
             }
         }
@@ -111,9 +111,9 @@ impl<R: Read> Events<R> {
 
     /// Parses the next value of the file or its enclosing collection, with its line number.
     fn next_value(&mut self) -> Result<Option<(Value, u64)>, ReadError> {
-        let close = match self.place {
-            Place::Inside(close) => Some(close),
-            Place::Start | Place::Bare | Place::Ended => None,
+        let close = match self.state {
+            ReaderState::Inside(close) => Some(close),
+            ReaderState::Start | ReaderState::Bare | ReaderState::Ended => None,
         };
         let item = match self.format {
             Format::Edn => edn::item(&mut self.cursor, close, edn::NESTING_MAX_LEVELS)?,
@@ -132,15 +132,15 @@ impl<R: Read> Events<R> {
 
     fn json_item(&mut self, close: Option<u8>) -> Result<Item, ReadError> {
         if let Some(close) = close {
-            if json::take(&mut self.cursor, close)? {
+            if json::consume_if(&mut self.cursor, close)? {
                 return Ok(Item::Closed);
             }
-            let next = self.seen || self.other_lines > 0;
-            if next && !json::take(&mut self.cursor, b',')? {
+            let next = self.has_events || self.other_lines > 0;
+            if next && !json::consume_if(&mut self.cursor, b',')? {
                 return Err(json::unexpected(&mut self.cursor)?);
             }
         }
-        json::blanks(&mut self.cursor)?;
+        json::skip_whitespace(&mut self.cursor)?;
         let line = self.cursor.line();
         let value = json::value(&mut self.cursor, edn::NESTING_MAX_LEVELS)?;
         Ok(value.map_or(Item::End, |value| Item::Value(value, line)))
@@ -148,13 +148,13 @@ impl<R: Read> Events<R> {
 
     /// Detects whether one collection encloses all events.
     fn open(&mut self) -> Result<(), ReadError> {
-        self.blanks()?;
-        self.place = match (self.cursor.peek()?, self.format) {
-            (Some(b'['), _) => Place::Inside(b']'),
-            (Some(b'('), Format::Edn) => Place::Inside(b')'),
-            _ => Place::Bare,
+        self.skip_whitespace()?;
+        self.state = match (self.cursor.peek()?, self.format) {
+            (Some(b'['), _) => ReaderState::Inside(b']'),
+            (Some(b'('), Format::Edn) => ReaderState::Inside(b')'),
+            _ => ReaderState::Bare,
         };
-        if self.place != Place::Bare {
+        if self.state != ReaderState::Bare {
             self.cursor.skip();
         }
         Ok(())
@@ -162,7 +162,7 @@ impl<R: Read> Events<R> {
 
     /// Checks that nothing follows the enclosing collection.
     fn end(&mut self) -> Result<(), ReadError> {
-        self.blanks()?;
+        self.skip_whitespace()?;
         match self.cursor.peek()? {
             None => Ok(()),
             Some(_) => Err(ReadError::syntax(
@@ -172,16 +172,16 @@ impl<R: Read> Events<R> {
         }
     }
 
-    fn blanks(&mut self) -> Result<(), ReadError> {
+    fn skip_whitespace(&mut self) -> Result<(), ReadError> {
         match self.format {
-            Format::Edn => edn::blanks(&mut self.cursor),
-            Format::Json | Format::Log => json::blanks(&mut self.cursor),
+            Format::Edn => edn::skip_whitespace(&mut self.cursor),
+            Format::Json | Format::Log => json::skip_whitespace(&mut self.cursor),
         }
     }
 }
 
 /// The message of a line that Jepsen logged as JSON.
-fn logged_as_json(value: &Value) -> Option<&str> {
+fn json_log_message(value: &Value) -> Option<&str> {
     value.field("logger_name")?;
     value.field("message")?.as_text()
 }
@@ -190,12 +190,12 @@ impl<R: Read> Iterator for Events<R> {
     type Item = Result<Event, ReadError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.place == Place::Ended {
+        if self.state == ReaderState::Ended {
             return None;
         }
         let next = self.next_event().transpose();
         if !matches!(next, Some(Ok(_))) {
-            self.place = Place::Ended;
+            self.state = ReaderState::Ended;
         }
         next
     }
@@ -205,7 +205,7 @@ impl<R: Read> FusedIterator for Events<R> {}
 
 /// Counts of the events read and the lines skipped.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct ReadStats {
     /// All events, from clients and nemeses.
     pub events: u64,
     /// Nemesis events, which checkers ignore.
@@ -216,16 +216,16 @@ pub struct Tally {
     pub other_lines: u64,
 }
 
-impl fmt::Display for Tally {
+impl fmt::Display for ReadStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "read: {} events", self.events)?;
-        for (what, count) in [
+        for (text, count) in [
             ("operations never completed", self.open_operations),
             ("nemesis events skipped", self.nemesis_events),
             ("non-event lines skipped", self.other_lines),
         ] {
             if count > 0 {
-                write!(f, "; {what}: {count}")?;
+                write!(f, "; {text}: {count}")?;
             }
         }
         if self.events == self.nemesis_events {
@@ -236,15 +236,15 @@ impl fmt::Display for Tally {
 }
 
 /// How much of a file is inspected to detect its format.
-const BEGINNING_BYTES: u64 = 4 << 10;
+const DETECTION_BYTES: u64 = 4 << 10;
 
 /// Iterates over a file's operations in completion order, followed by those that never completed.
 pub struct Operations<R> {
-    refused: Option<ReadError>,
+    initial_error: Option<ReadError>,
     events: Events<Chain<io::Cursor<Vec<u8>>, R>>,
     pairing: Option<Pairing>,
-    open: Open,
-    tally: Tally,
+    open: PendingOperations,
+    stats: ReadStats,
 }
 
 /// Reads a file's operations. `source` must yield UTF-8 without a byte-order mark.
@@ -253,44 +253,44 @@ pub struct Operations<R> {
 ///
 /// The iterator yields I/O errors, syntax errors and errors for invalid events. It ends after the first one.
 pub fn operations<R: Read>(mut source: R, path: &Path) -> Operations<R> {
-    let mut beginning = Vec::new();
+    let mut prefix = Vec::new();
     let read = source
         .by_ref()
-        .take(BEGINNING_BYTES)
-        .read_to_end(&mut beginning);
-    let refused = match read {
-        Ok(_) => foreign(&beginning).map(|what| ReadError::syntax(1, what)),
+        .take(DETECTION_BYTES)
+        .read_to_end(&mut prefix);
+    let initial_error = match read {
+        Ok(_) => binary_format_advice(&prefix).map(|text| ReadError::syntax(1, text)),
         Err(error) => Some(ReadError::new(1, Problem::Io(error))),
     };
-    let format = Format::of(path, &beginning);
-    let source = io::Cursor::new(beginning).chain(source);
+    let format = Format::detect(path, &prefix);
+    let source = io::Cursor::new(prefix).chain(source);
     Operations {
-        pairing: refused.is_none().then(Pairing::default),
-        refused,
+        pairing: initial_error.is_none().then(Pairing::default),
+        initial_error,
         events: Events::new(source, format),
-        open: Open::default(),
-        tally: Tally::default(),
+        open: PendingOperations::default(),
+        stats: ReadStats::default(),
     }
 }
 
 impl<R: Read> Operations<R> {
     /// The counts so far.
-    pub fn tally(&self) -> Tally {
-        Tally {
+    pub fn stats(&self) -> ReadStats {
+        ReadStats {
             other_lines: self.events.other_lines,
-            ..self.tally
+            ..self.stats
         }
     }
 
     fn count(&mut self, event: &Event) {
-        self.tally.events += 1;
-        self.tally.nemesis_events += u64::from(event.process.is_nemesis());
+        self.stats.events += 1;
+        self.stats.nemesis_events += u64::from(event.process.is_nemesis());
     }
 
     /// Collects the operations that are still pending at the end of the file.
     fn finish(&mut self) {
         self.open = self.pairing.take().map(Pairing::finish).unwrap_or_default();
-        self.tally.open_operations = self.open.len() as u64;
+        self.stats.open_operations = self.open.len() as u64;
     }
 }
 
@@ -298,7 +298,7 @@ impl<R: Read> Iterator for Operations<R> {
     type Item = Result<Operation, ReadError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if let Some(error) = self.refused.take() {
+        if let Some(error) = self.initial_error.take() {
             return Some(Err(error));
         }
         while self.pairing.is_some() {

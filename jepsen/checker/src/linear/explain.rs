@@ -1,9 +1,9 @@
 //! Explains a linearizability violation: the call that cannot be linearized, the calls concurrent with
 //! it, and the object's possible states.
 
-use super::{Call, Linear, NEVER_RETURNED, State, Stuck, Unique};
+use super::{Call, Counterexample, NEVER_RETURNED, SearchResult, State, UniqueResult};
 use crate::picture::{Bar, Picture};
-use crate::report::{Finding, Place, Report};
+use crate::report::{Finding, Location, Report};
 
 /// Maximum concurrent calls listed in an explanation.
 const CALLS_SHOWN_MAX: usize = 24;
@@ -11,30 +11,30 @@ const CALLS_SHOWN_MAX: usize = 24;
 const ANOMALY: &str = "nonlinearizable";
 
 /// An object's calls, with the data and formatters needed to describe them.
-pub(super) struct Told<'a, A> {
+pub(super) struct Explainer<'a, A> {
     pub(super) calls: &'a [Call<A>],
-    pub(super) places: &'a [Place],
+    pub(super) locations: &'a [Location],
     pub(super) describe: &'a dyn Fn(A) -> String,
     pub(super) state: &'a dyn Fn(State) -> String,
 }
 
-impl<A: Copy> Told<'_, A> {
+impl<A: Copy> Explainer<'_, A> {
     /// Writes a search's result into a report.
-    pub(super) fn conclude(&self, result: Linear, report: &mut Report) {
+    pub(super) fn conclude(&self, result: SearchResult, report: &mut Report) {
         match result {
-            Linear::Valid => {}
-            Linear::Unknown(spent) => report.unknown(spent),
-            Linear::Invalid(stuck) => report.invalid(self.stuck(&stuck)),
+            SearchResult::Valid => {}
+            SearchResult::Unknown(spent) => report.unknown(spent),
+            SearchResult::Invalid(stuck) => report.invalid(self.stuck(&stuck)),
         }
     }
 
     fn call(&self, number: u32) -> String {
         let call = &self.calls[number as usize];
-        let place = self.places[call.source as usize];
-        format!("{} ({place})", (self.describe)(call.action))
+        let location = self.locations[call.source as usize];
+        format!("{} ({location})", (self.describe)(call.action))
     }
 
-    fn stuck(&self, stuck: &Stuck) -> Finding {
+    fn stuck(&self, stuck: &Counterexample) -> Finding {
         let states: Vec<String> = stuck.states.iter().map(|id| (self.state)(*id)).collect();
         let summary = format!(
             "{} cannot be linearized; possible states after the operations that returned before \
@@ -43,20 +43,24 @@ impl<A: Copy> Told<'_, A> {
             states.join(", ")
         );
         let before = self.before(stuck);
-        let beside = stuck
+        let concurrent = stuck
             .open
             .iter()
             .copied()
             .filter(|open| *open != stuck.call);
-        let beside: Vec<u32> = beside.take(CALLS_SHOWN_MAX).collect();
-        let told = |what: &str, number: &u32| format!("{what}: {}", self.call(*number));
+        let concurrent: Vec<u32> = concurrent.take(CALLS_SHOWN_MAX).collect();
+        let format_step = |label: &str, number: &u32| format!("{label}: {}", self.call(*number));
         let mut steps: Vec<String> = before
             .iter()
-            .map(|number| told("earlier", number))
+            .map(|number| format_step("earlier", number))
             .collect();
-        steps.extend(beside.iter().map(|number| told("concurrent", number)));
-        steps.push(told("cannot be linearized", &stuck.call));
-        let drawn = before.iter().chain(&beside).chain([&stuck.call]);
+        steps.extend(
+            concurrent
+                .iter()
+                .map(|number| format_step("concurrent", number)),
+        );
+        steps.push(format_step("cannot be linearized", &stuck.call));
+        let drawn = before.iter().chain(&concurrent).chain([&stuck.call]);
         let bars = drawn
             .map(|number| self.bar(*number, *number == stuck.call))
             .collect();
@@ -65,19 +69,19 @@ impl<A: Copy> Told<'_, A> {
             .picture(Picture::Timeline(bars))
     }
 
-    fn bar(&self, number: u32, wrong: bool) -> Bar {
+    fn bar(&self, number: u32, is_violation: bool) -> Bar {
         let call = &self.calls[number as usize];
         Bar {
-            row: self.places[call.source as usize].row(),
+            row: self.locations[call.source as usize].row(),
             begin: call.invoked,
             end: (call.returned != NEVER_RETURNED).then_some(call.returned),
             label: (self.describe)(call.action),
-            wrong,
+            is_violation,
         }
     }
 
     /// The last calls that returned before the stuck call was invoked.
-    fn before(&self, stuck: &Stuck) -> Vec<u32> {
+    fn before(&self, stuck: &Counterexample) -> Vec<u32> {
         const BEFORE_SHOWN_MAX: usize = 6;
         let begin = self.calls[stuck.call as usize].invoked;
         let earlier = (0..self.calls.len() as u32)
@@ -88,28 +92,28 @@ impl<A: Copy> Told<'_, A> {
     }
 
     /// Explains a violation in a register with unique values.
-    pub(super) fn clash(&self, clash: &Unique) -> Finding {
-        match clash {
-            Unique::NotApplicable | Unique::Valid => {
+    pub(super) fn explain_conflict(&self, conflict: &UniqueResult) -> Finding {
+        match conflict {
+            UniqueResult::NotApplicable | UniqueResult::Valid => {
                 unreachable!("a valid or undecided result has no conflict")
             }
-            Unique::Unwritten(read) => Finding::new(
+            UniqueResult::Unwritten(read) => Finding::new(
                 ANOMALY,
                 format!(
                     "{} returned a value that was never written",
                     self.call(*read)
                 ),
             ),
-            Unique::FromTheFuture(read, write) => Finding::new(
+            UniqueResult::FutureRead(read, write) => Finding::new(
                 ANOMALY,
                 format!("{} returned before its write was invoked", self.call(*read)),
             )
             .steps(vec![self.call(*read), self.call(*write)]),
-            Unique::Returned([one, other]) => self.returned(*one, *other),
+            UniqueResult::ZoneConflict([one, other]) => self.explain_reappearance(*one, *other),
         }
     }
 
-    fn returned(&self, one: (u32, u32), other: (u32, u32)) -> Finding {
+    fn explain_reappearance(&self, one: (u32, u32), other: (u32, u32)) -> Finding {
         let summary = "a value was overwritten and then reappeared, although each value is \
                        written once";
         let mut steps = Vec::new();
@@ -120,13 +124,13 @@ impl<A: Copy> Told<'_, A> {
             (one.1, "first value also present after this was invoked"),
         ];
         let mut bars = Vec::new();
-        for (number, what) in ends {
+        for (number, label) in ends {
             match self.calls.get(number as usize) {
                 Some(_) => {
-                    steps.push(format!("{what}: {}", self.call(number)));
+                    steps.push(format!("{label}: {}", self.call(number)));
                     bars.push(self.bar(number, number == one.1));
                 }
-                None => steps.push(format!("{what}: the initial value")),
+                None => steps.push(format!("{label}: the initial value")),
             }
         }
         bars.dedup();

@@ -2,12 +2,12 @@
 //! An absent key reads as the empty string.
 
 use super::explain;
-use super::{Call, Linear, Model, State, search};
-use crate::budget::{Budget, Spent};
-use crate::checker::{Checker, Misfit, put, saw};
-use crate::hash::QuickMap;
+use super::{Call, Model, SearchResult, State, search};
+use crate::budget::{Budget, LimitExceeded};
+use crate::checker::{Checker, ModelMismatch, read_result, write_value};
+use crate::hash::FastMap;
 use crate::history::{Operation, Outcome};
-use crate::report::{Place, Report, Verdict};
+use crate::report::{Location, Report, Verdict};
 use crate::value::Value;
 
 /// An operation on one key. Strings are interned.
@@ -19,7 +19,7 @@ enum Action {
 }
 
 /// The step limit for each key in the first round.
-const STEPS_FIRST: u64 = 100_000;
+const INITIAL_STEPS: u64 = 100_000;
 /// The factor by which the step limit grows in each later round.
 const STEPS_GROWTH: u64 = 8;
 /// The ID of the initial, empty string.
@@ -27,17 +27,17 @@ const EMPTY: State = 0;
 
 /// Interned strings, with a cache of concatenations.
 struct Strings {
-    numbers: QuickMap<Box<str>, State>,
+    ids: FastMap<Box<str>, State>,
     strings: Vec<Box<str>>,
-    appended: QuickMap<(State, State), State>,
+    appended: FastMap<(State, State), State>,
 }
 
 impl Default for Strings {
     fn default() -> Self {
         let mut strings = Self {
-            numbers: QuickMap::default(),
+            ids: FastMap::default(),
             strings: Vec::new(),
-            appended: QuickMap::default(),
+            appended: FastMap::default(),
         };
         let empty = strings.id("");
         debug_assert_eq!(empty, EMPTY, "the empty string is interned first");
@@ -47,12 +47,12 @@ impl Default for Strings {
 
 impl Strings {
     fn id(&mut self, string: &str) -> State {
-        if let Some(id) = self.numbers.get(string) {
+        if let Some(id) = self.ids.get(string) {
             return *id;
         }
         let id = self.strings.len() as State;
         self.strings.push(string.into());
-        self.numbers.insert(string.into(), id);
+        self.ids.insert(string.into(), id);
         id
     }
 }
@@ -69,26 +69,26 @@ impl Model for Strings {
             Action::Get(seen) => (seen == state).then_some(state),
             Action::Put(string) => Some(string),
             Action::Append(string) => {
-                if let Some(whole) = self.appended.get(&(state, string)) {
-                    return Some(*whole);
+                if let Some(concatenated) = self.appended.get(&(state, string)) {
+                    return Some(*concatenated);
                 }
                 let parts = [state, string].map(|id| &*self.strings[id as usize]);
-                let whole = self.id(&parts.concat());
-                self.appended.insert((state, string), whole);
-                Some(whole)
+                let concatenated = self.id(&parts.concat());
+                self.appended.insert((state, string), concatenated);
+                Some(concatenated)
             }
         }
     }
 
-    fn observes_only(&self, action: Action) -> bool {
+    fn is_read_only(&self, action: Action) -> bool {
         matches!(action, Action::Get(_))
     }
 
-    fn discards(&self, action: Action) -> bool {
+    fn overwrites(&self, action: Action) -> bool {
         matches!(action, Action::Put(_))
     }
 
-    fn leads_to(&self, state: State, action: Action) -> bool {
+    fn can_reach(&self, state: State, action: Action) -> bool {
         match action {
             Action::Put(_) | Action::Append(_) => true,
             Action::Get(seen) => {
@@ -104,13 +104,13 @@ impl Model for Strings {
 pub struct AppendKv {
     strings: Strings,
     keys: Vec<(Value, Vec<Call<Action>>)>,
-    numbers: QuickMap<Value, usize>,
-    places: Vec<Place>,
+    ids: FastMap<Value, usize>,
+    locations: Vec<Location>,
     operations: u64,
 }
 
 impl AppendKv {
-    fn string(&mut self, operation: &Operation, value: &Value) -> Result<State, Misfit> {
+    fn string(&mut self, operation: &Operation, value: &Value) -> Result<State, ModelMismatch> {
         match value {
             Value::Nil => Ok(EMPTY),
             Value::Text(text) => Ok(self.strings.id(text)),
@@ -122,39 +122,48 @@ impl AppendKv {
             | Value::Set(_)
             | Value::Map(_)
             | Value::Tagged(_) => {
-                let what = format!("values must be strings, not `{}`", value.shortened());
-                Err(Misfit::new(operation, what))
+                let message = format!("values must be strings, not `{}`", value.shortened());
+                Err(ModelMismatch::new(operation, message))
             }
         }
     }
 
-    fn action(&mut self, operation: &Operation) -> Result<Option<Action>, Misfit> {
+    fn action(&mut self, operation: &Operation) -> Result<Option<Action>, ModelMismatch> {
         Ok(match &*operation.f {
-            "get" if operation.outcome == Outcome::Ok => {
-                Some(Action::Get(self.string(operation, saw(operation)?)?))
-            }
+            "get" if operation.outcome == Outcome::Ok => Some(Action::Get(
+                self.string(operation, read_result(operation)?)?,
+            )),
             "get" => None,
-            "put" => Some(Action::Put(self.string(operation, put(operation)?)?)),
-            "append" => Some(Action::Append(self.string(operation, put(operation)?)?)),
-            _ => return Err(Misfit::function(operation, "get, put, append")),
+            "put" => Some(Action::Put(
+                self.string(operation, write_value(operation)?)?,
+            )),
+            "append" => Some(Action::Append(
+                self.string(operation, write_value(operation)?)?,
+            )),
+            _ => {
+                return Err(ModelMismatch::unknown_function(
+                    operation,
+                    "get, put, append",
+                ));
+            }
         })
     }
 
-    fn key(&mut self, operation: &Operation) -> Result<usize, Misfit> {
+    fn key(&mut self, operation: &Operation) -> Result<usize, ModelMismatch> {
         let Some(key) = &operation.key else {
-            return Err(Misfit::new(operation, "missing `key`"));
+            return Err(ModelMismatch::new(operation, "missing `key`"));
         };
-        if let Some(number) = self.numbers.get(key) {
+        if let Some(number) = self.ids.get(key) {
             return Ok(*number);
         }
-        self.numbers.insert(key.clone(), self.keys.len());
+        self.ids.insert(key.clone(), self.keys.len());
         self.keys.push((key.clone(), Vec::new()));
         Ok(self.keys.len() - 1)
     }
 }
 
 impl Checker for AppendKv {
-    fn operation(&mut self, operation: &Operation) -> Result<(), Misfit> {
+    fn operation(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
         self.operations += 1;
         let key = self.key(operation)?;
         let action = self.action(operation)?;
@@ -165,9 +174,9 @@ impl Checker for AppendKv {
             action,
             invoked: operation.invoked.position,
             returned: operation.returned(),
-            source: self.places.len() as u32,
+            source: self.locations.len() as u32,
         });
-        self.places.push(Place::of(operation));
+        self.locations.push(Location::from_operation(operation));
         Ok(())
     }
 
@@ -177,24 +186,24 @@ impl Checker for AppendKv {
     fn check(mut self: Box<Self>, budget: &mut Budget<'_>) -> Report {
         let mut report = Report::valid(self.operations);
         let keys = std::mem::take(&mut self.keys);
-        let mut left: Vec<&(Value, Vec<Call<Action>>)> = keys.iter().collect();
-        let mut steps = STEPS_FIRST;
-        while !left.is_empty() && report.verdict != Verdict::Invalid {
-            left.retain(|(key, calls)| {
-                budget.grant(steps);
+        let mut undecided: Vec<&(Value, Vec<Call<Action>>)> = keys.iter().collect();
+        let mut steps = INITIAL_STEPS;
+        while !undecided.is_empty() && report.verdict != Verdict::Invalid {
+            undecided.retain(|(key, calls)| {
+                budget.set_step_limit(steps);
                 match search(&mut self.strings, calls, budget) {
-                    Linear::Unknown(Spent::Steps) => true,
+                    SearchResult::Unknown(LimitExceeded::Steps) => true,
                     decided => {
-                        report.absorb(&key.label(), self.told(calls, decided));
+                        report.merge(&key.label(), self.explain(calls, decided));
                         false
                     }
                 }
             });
             steps = steps.saturating_mul(STEPS_GROWTH);
         }
-        budget.grant(u64::MAX);
-        if !left.is_empty() {
-            let count = left.len();
+        budget.set_step_limit(u64::MAX);
+        if !undecided.is_empty() {
+            let count = undecided.len();
             let remark =
                 format!("{count} more keys were left undecided: one key is already invalid");
             report.remarks.push(remark);
@@ -204,12 +213,12 @@ impl Checker for AppendKv {
 }
 
 impl AppendKv {
-    fn told(&self, calls: &[Call<Action>], decided: Linear) -> Report {
+    fn explain(&self, calls: &[Call<Action>], decided: SearchResult) -> Report {
         let mut part = Report::valid(0);
         let string = |id: State| format!("{:?}", self.strings.strings[id as usize]);
-        let told = explain::Told {
+        let explainer = explain::Explainer {
             calls,
-            places: &self.places,
+            locations: &self.locations,
             describe: &|action| match action {
                 Action::Get(seen) => format!("get {}", string(seen)),
                 Action::Put(put) => format!("put {}", string(put)),
@@ -217,7 +226,7 @@ impl AppendKv {
             },
             state: &string,
         };
-        told.conclude(decided, &mut part);
+        explainer.conclude(decided, &mut part);
         part
     }
 }

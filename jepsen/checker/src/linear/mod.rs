@@ -20,9 +20,9 @@ pub use kv::AppendKv;
 pub use mutex::Mutex;
 pub use register::CasRegister;
 pub use search::search;
-pub use unique::{Unique, unique};
+pub use unique::{UniqueResult, unique};
 
-use crate::budget::Spent;
+use crate::budget::LimitExceeded;
 
 /// An object's state, as an ID assigned by its model.
 pub type State = u32;
@@ -43,17 +43,17 @@ pub trait Model {
 
     /// Whether an action never changes the state. The search linearizes such a call as soon as it is
     /// legal, which is safe because it cannot affect other calls.
-    fn observes_only(&self, action: Self::Action) -> bool;
+    fn is_read_only(&self, action: Self::Action) -> bool;
 
     /// Whether an action overwrites the state, hiding all earlier actions. The search uses
-    /// [`Model::leads_to`] only where no such action can intervene.
-    fn discards(&self, _action: Self::Action) -> bool {
+    /// [`Model::can_reach`] only where no such action can intervene.
+    fn overwrites(&self, _action: Self::Action) -> bool {
         true
     }
 
     /// Whether an action can still become legal from a state through actions that do not overwrite it.
     /// The search prunes orders in which it cannot.
-    fn leads_to(&self, _state: State, _action: Self::Action) -> bool {
+    fn can_reach(&self, _state: State, _action: Self::Action) -> bool {
         true
     }
 }
@@ -73,18 +73,18 @@ pub struct Call<A> {
 
 /// The result of checking one object's calls.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Linear {
+pub enum SearchResult {
     /// A linearization exists.
     Valid,
     /// No linearization exists.
-    Invalid(Stuck),
+    Invalid(Counterexample),
     /// Undecided, because a limit was exceeded.
-    Unknown(Spent),
+    Unknown(LimitExceeded),
 }
 
 /// The point at which every order fails.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stuck {
+pub struct Counterexample {
     /// The index of the call that returned but cannot be linearized.
     pub call: u32,
     /// A sample of the object's possible states just before, from the orders that got furthest.

@@ -3,9 +3,9 @@
 use super::explain;
 use super::{Call, Model, State, search};
 use crate::budget::Budget;
-use crate::checker::{Checker, Misfit};
+use crate::checker::{Checker, ModelMismatch};
 use crate::history::{Operation, Outcome};
-use crate::report::{Place, Report};
+use crate::report::{Location, Report};
 use crate::value::Value;
 
 /// An operation on a lock.
@@ -28,14 +28,14 @@ impl Model for Lock {
     }
 
     fn step(&mut self, state: State, action: Action) -> Option<State> {
-        let (wanted, next) = match action {
+        let (required, next) = match action {
             Action::Acquire => (FREE, HELD),
             Action::Release => (HELD, FREE),
         };
-        (state == wanted).then_some(next)
+        (state == required).then_some(next)
     }
 
-    fn observes_only(&self, _action: Action) -> bool {
+    fn is_read_only(&self, _action: Action) -> bool {
         false
     }
 }
@@ -44,38 +44,43 @@ impl Model for Lock {
 #[derive(Default)]
 pub struct Mutex {
     calls: Vec<Call<Action>>,
-    places: Vec<Place>,
+    locations: Vec<Location>,
     operations: u64,
     /// The first operation's argument and line.
-    asked: Option<(Value, u64)>,
+    first_input: Option<(Value, u64)>,
 }
 
 impl Mutex {
     /// Checks that all operations have the same argument, since different ones may name different locks.
-    fn is_the_same(&mut self, operation: &Operation) -> Result<(), Misfit> {
-        let asked = &operation.asked;
-        let first = (asked.clone(), operation.invoked.line);
-        let (first, line) = self.asked.get_or_insert(first);
-        if first == asked {
+    fn check_same_input(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
+        let input = &operation.input;
+        let first = (input.clone(), operation.invoked.line);
+        let (first, line) = self.first_input.get_or_insert(first);
+        if first == input {
             return Ok(());
         }
-        let (asked, first) = (asked.shortened(), first.shortened());
-        let what = format!(
-            "its value is `{asked}`, but line {line} has `{first}`: if these are lock names, move \
+        let (input, first) = (input.shortened(), first.shortened());
+        let message = format!(
+            "its value is `{input}`, but line {line} has `{first}`: if these are lock names, move \
              them to the `key` field; otherwise omit them"
         );
-        Err(Misfit::new(operation, what))
+        Err(ModelMismatch::new(operation, message))
     }
 }
 
 impl Checker for Mutex {
-    fn operation(&mut self, operation: &Operation) -> Result<(), Misfit> {
+    fn operation(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
         self.operations += 1;
-        self.is_the_same(operation)?;
+        self.check_same_input(operation)?;
         let action = match &*operation.f {
             "acquire" => Action::Acquire,
             "release" => Action::Release,
-            _ => return Err(Misfit::function(operation, "acquire, release")),
+            _ => {
+                return Err(ModelMismatch::unknown_function(
+                    operation,
+                    "acquire, release",
+                ));
+            }
         };
         if operation.outcome == Outcome::Fail {
             return Ok(());
@@ -84,17 +89,17 @@ impl Checker for Mutex {
             action,
             invoked: operation.invoked.position,
             returned: operation.returned(),
-            source: self.places.len() as u32,
+            source: self.locations.len() as u32,
         });
-        self.places.push(Place::of(operation));
+        self.locations.push(Location::from_operation(operation));
         Ok(())
     }
 
     fn check(self: Box<Self>, budget: &mut Budget<'_>) -> Report {
         let mut report = Report::valid(self.operations);
-        let told = explain::Told {
+        let explainer = explain::Explainer {
             calls: &self.calls,
-            places: &self.places,
+            locations: &self.locations,
             describe: &|action| match action {
                 Action::Acquire => "acquire".to_owned(),
                 Action::Release => "release".to_owned(),
@@ -104,7 +109,7 @@ impl Checker for Mutex {
                 _ => "held".to_owned(),
             },
         };
-        told.conclude(search(&mut Lock, &self.calls, budget), &mut report);
+        explainer.conclude(search(&mut Lock, &self.calls, budget), &mut report);
         report
     }
 }

@@ -2,13 +2,13 @@
 //! had been written yet.
 
 use super::explain;
-use super::{Call, Model, State, Unique, search, unique};
+use super::{Call, Model, State, UniqueResult, search, unique};
 use crate::budget::Budget;
-use crate::checker::{Checker, Misfit, put, saw};
-use crate::hash::QuickSet;
+use crate::checker::{Checker, ModelMismatch, read_result, write_value};
+use crate::hash::FastSet;
 use crate::history::{Operation, Outcome};
 use crate::intern::Interner;
-use crate::report::{Place, Report};
+use crate::report::{Location, Report};
 use crate::value::Value;
 
 /// An operation on a register. Values are interned.
@@ -43,7 +43,7 @@ impl Model for Register {
         }
     }
 
-    fn observes_only(&self, action: Action) -> bool {
+    fn is_read_only(&self, action: Action) -> bool {
         match action {
             Action::Read(_) => true,
             Action::Write(_) => false,
@@ -53,20 +53,22 @@ impl Model for Register {
 }
 
 /// The expected and new values of a compare-and-set.
-fn compared(operation: &Operation) -> Result<(&Value, &Value), Misfit> {
-    let asked = match operation.answered {
+fn cas_arguments(operation: &Operation) -> Result<(&Value, &Value), ModelMismatch> {
+    let input = match operation.output {
         // The completion only reports success, so use the invocation's values.
-        Value::Bool(true) => &operation.asked,
-        _ => put(operation)?,
+        Value::Bool(true) => &operation.input,
+        _ => write_value(operation)?,
     };
-    let wrong = |what: &str| Misfit::new(operation, format!("{what}, not `{}`", asked.shortened()));
-    let (seen, value) = asked
+    let mismatch = |message: &str| {
+        ModelMismatch::new(operation, format!("{message}, not `{}`", input.shortened()))
+    };
+    let (seen, value) = input
         .as_pair()
-        .ok_or_else(|| wrong("`cas` takes [OLD NEW]"))?;
+        .ok_or_else(|| mismatch("`cas` takes [OLD NEW]"))?;
     if !seen.is_nil() && seen.as_list().is_none() && value.as_pair().is_some() {
-        let what =
+        let message =
             "`cas` takes [OLD NEW] of the same type (for [KEY [OLD NEW]], use --independent)";
-        return Err(wrong(what));
+        return Err(mismatch(message));
     }
     Ok((seen, value))
 }
@@ -75,7 +77,7 @@ fn compared(operation: &Operation) -> Result<(&Value, &Value), Misfit> {
 pub struct CasRegister {
     values: Interner,
     calls: Vec<Call<Action>>,
-    places: Vec<Place>,
+    locations: Vec<Location>,
     operations: u64,
 }
 
@@ -87,7 +89,7 @@ impl Default for CasRegister {
         Self {
             values,
             calls: Vec::new(),
-            places: Vec::new(),
+            locations: Vec::new(),
             operations: 0,
         }
     }
@@ -95,19 +97,24 @@ impl Default for CasRegister {
 
 impl CasRegister {
     /// Converts an operation to an action. Returns `None` for a read without a result.
-    fn action(&mut self, operation: &Operation) -> Result<Option<Action>, Misfit> {
+    fn action(&mut self, operation: &Operation) -> Result<Option<Action>, ModelMismatch> {
         Ok(match &*operation.f {
             "read" if operation.outcome == Outcome::Ok => {
-                Some(Action::Read(self.values.id(saw(operation)?)))
+                Some(Action::Read(self.values.id(read_result(operation)?)))
             }
             "read" => None,
-            "write" => Some(Action::Write(self.values.id(put(operation)?))),
+            "write" => Some(Action::Write(self.values.id(write_value(operation)?))),
             "cas" => {
-                let (seen, value) = compared(operation)?;
+                let (seen, value) = cas_arguments(operation)?;
                 let (seen, value) = (self.values.id(seen), self.values.id(value));
                 Some(Action::Cas(seen, value))
             }
-            _ => return Err(Misfit::function(operation, "read, write, cas")),
+            _ => {
+                return Err(ModelMismatch::unknown_function(
+                    operation,
+                    "read, write, cas",
+                ));
+            }
         })
     }
 
@@ -121,11 +128,11 @@ impl CasRegister {
     }
 
     /// Drops indeterminate writes whose value was never observed: they can be treated as never happening.
-    fn drop_unseen(&mut self) {
-        let mut wanted: QuickSet<State> = QuickSet::default();
+    fn drop_unobserved(&mut self) {
+        let mut observed: FastSet<State> = FastSet::default();
         for call in &self.calls {
             match call.action {
-                Action::Read(seen) | Action::Cas(seen, _) => wanted.insert(seen),
+                Action::Read(seen) | Action::Cas(seen, _) => observed.insert(seen),
                 Action::Write(_) => false,
             };
         }
@@ -134,13 +141,13 @@ impl CasRegister {
                 Action::Read(_) => return true,
                 Action::Write(value) | Action::Cas(_, value) => value,
             };
-            call.returned != super::NEVER_RETURNED || wanted.contains(&put)
+            call.returned != super::NEVER_RETURNED || observed.contains(&put)
         });
     }
 }
 
 impl Checker for CasRegister {
-    fn operation(&mut self, operation: &Operation) -> Result<(), Misfit> {
+    fn operation(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
         self.operations += 1;
         let action = self.action(operation)?;
         let Some(action) = action.filter(|_| operation.outcome != Outcome::Fail) else {
@@ -150,20 +157,20 @@ impl Checker for CasRegister {
             action,
             invoked: operation.invoked.position,
             returned: operation.returned(),
-            source: self.places.len() as u32,
+            source: self.locations.len() as u32,
         };
         self.calls.push(call);
-        self.places.push(Place::of(operation));
+        self.locations.push(Location::from_operation(operation));
         Ok(())
     }
 
     fn check(mut self: Box<Self>, budget: &mut Budget<'_>) -> Report {
         let mut report = Report::valid(self.operations);
-        self.drop_unseen();
+        self.drop_unobserved();
         let calls = std::mem::take(&mut self.calls);
-        let told = explain::Told {
+        let explainer = explain::Explainer {
             calls: &calls,
-            places: &self.places,
+            locations: &self.locations,
             describe: &|action| self.describe(action),
             state: &|state| match state {
                 INITIAL => "nil (nothing written)".to_owned(),
@@ -171,11 +178,11 @@ impl Checker for CasRegister {
             },
         };
         match unique(&calls, INITIAL) {
-            Unique::NotApplicable => {
-                told.conclude(search(&mut Register, &calls, budget), &mut report)
+            UniqueResult::NotApplicable => {
+                explainer.conclude(search(&mut Register, &calls, budget), &mut report)
             }
-            Unique::Valid => {}
-            wrong => report.invalid(told.clash(&wrong)),
+            UniqueResult::Valid => {}
+            conflict => report.invalid(explainer.explain_conflict(&conflict)),
         }
         report
     }

@@ -10,14 +10,14 @@
 //! equal, a configuration that used fewer of each kind dominates one that used more.
 
 use super::bits::Bits;
-use super::{Call, Linear, Model, NEVER_RETURNED, State, Stuck};
-use crate::budget::{Budget, Spent};
-use crate::hash::QuickMap;
+use super::{Call, Counterexample, Model, NEVER_RETURNED, SearchResult, State};
+use crate::budget::{Budget, LimitExceeded};
+use crate::hash::FastMap;
 
 /// Maximum states listed in a failure.
 const STATES_SHOWN_MAX: usize = 8;
 /// How many returns to look ahead for a read that constrains the state.
-const AHEAD_MAX_RETURNS: usize = 64;
+const LOOKAHEAD_MAX_RETURNS: usize = 64;
 /// Maximum concurrent calls that the search supports.
 const OPEN_CALLS_MAX: u32 = 1024;
 
@@ -26,15 +26,15 @@ pub fn search<M: Model>(
     model: &mut M,
     calls: &[Call<M::Action>],
     budget: &mut Budget<'_>,
-) -> Linear {
+) -> SearchResult {
     let plan = Plan::new(model, calls);
     let found = match plan.slots {
         0..=64 => Search::<M, 1>::new(model, &plan).run(budget),
         65..=256 => Search::<M, 4>::new(model, &plan).run(budget),
         257..=OPEN_CALLS_MAX => Search::<M, 16>::new(model, &plan).run(budget),
-        _ => Err(Spent::OpenOperations),
+        _ => Err(LimitExceeded::OpenOperations),
     };
-    found.unwrap_or_else(Linear::Unknown)
+    found.unwrap_or_else(SearchResult::Unknown)
 }
 
 /// The calls, indexed for a search that advances one return at a time.
@@ -52,11 +52,11 @@ struct Plan<'a, A> {
     slots: u32,
     /// Indeterminate calls, grouped by action. For each call, the index of the first return that it can
     /// precede, in ascending order.
-    lost: Vec<(A, Vec<u32>)>,
+    indeterminate: Vec<(A, Vec<u32>)>,
     /// For each call, the index of its return.
     return_of: Vec<u32>,
     /// For each return, the next return at which an overwriting call invoked after this return is pending.
-    discard_from: Vec<u32>,
+    overwrite_from: Vec<u32>,
     /// For each return, a later read-only call that no overwriting call can precede, or `NO_CALL`.
     ahead: Vec<u32>,
 }
@@ -67,7 +67,7 @@ impl<'a, A: Copy + Eq + std::hash::Hash> Plan<'a, A> {
     fn new<M: Model<Action = A>>(model: &M, calls: &'a [Call<A>]) -> Self {
         let mut events: Vec<(u64, u32, bool)> = Vec::with_capacity(calls.len() * 2);
         for (number, call) in calls.iter().enumerate() {
-            if call.returned == NEVER_RETURNED && model.observes_only(call.action) {
+            if call.returned == NEVER_RETURNED && model.is_read_only(call.action) {
                 continue;
             }
             events.push((call.invoked, number as u32, false));
@@ -83,22 +83,25 @@ impl<'a, A: Copy + Eq + std::hash::Hash> Plan<'a, A> {
             open: Vec::new(),
             slot: vec![0; calls.len()],
             slots: 0,
-            lost: Vec::new(),
+            indeterminate: Vec::new(),
             return_of: vec![NO_CALL; calls.len()],
-            discard_from: Vec::new(),
+            overwrite_from: Vec::new(),
             ahead: Vec::new(),
         };
-        plan.lay_out(&events);
+        plan.index_events(&events);
         plan.look_ahead(model);
         plan
     }
 
     fn look_ahead<M: Model<Action = A>>(&mut self, model: &M) {
         let returns = self.returns.len();
-        let lost = self.lost.iter();
-        let lost = lost.filter(|(action, _)| model.discards(*action));
-        let lost_from = lost.filter_map(|(_, from)| from.first()).min().copied();
-        let lost_from = lost_from.unwrap_or(NO_CALL);
+        let indeterminate = self.indeterminate.iter();
+        let indeterminate = indeterminate.filter(|(action, _)| model.overwrites(*action));
+        let indeterminate_from = indeterminate
+            .filter_map(|(_, from)| from.first())
+            .min()
+            .copied();
+        let indeterminate_from = indeterminate_from.unwrap_or(NO_CALL);
         // Invocation positions of overwriting calls, ascending, each with the first return it is pending at.
         let mut from: Vec<(u64, u32)> = Vec::new();
         for step in 0..returns as u32 {
@@ -107,7 +110,7 @@ impl<'a, A: Copy + Eq + std::hash::Hash> Plan<'a, A> {
                 let known = from
                     .last()
                     .is_some_and(|(invoked, _)| *invoked >= call.invoked);
-                if !known && model.discards(call.action) {
+                if !known && model.overwrites(call.action) {
                     from.push((call.invoked, step));
                 }
             }
@@ -116,27 +119,27 @@ impl<'a, A: Copy + Eq + std::hash::Hash> Plan<'a, A> {
             let now = self.calls[self.returns[step as usize] as usize].returned;
             let later = from.partition_point(|(invoked, _)| *invoked < now);
             let later = from.get(later).map_or(NO_CALL, |(_, step)| *step);
-            later.min(lost_from.max(step))
+            later.min(indeterminate_from.max(step))
         });
-        self.discard_from = next.collect();
+        self.overwrite_from = next.collect();
         let ahead = (0..returns).map(|step| {
             let now = self.calls[self.returns[step] as usize].returned;
-            let until = self.discard_from[step] as usize;
-            let range = step + 1..until.min(returns).min(step + AHEAD_MAX_RETURNS);
+            let until = self.overwrite_from[step] as usize;
+            let range = step + 1..until.min(returns).min(step + LOOKAHEAD_MAX_RETURNS);
             let mut later = self.returns.get(range).unwrap_or(&[]).iter().copied();
             let observes = |number: &u32| {
                 let call = &self.calls[*number as usize];
-                call.invoked > now && model.observes_only(call.action)
+                call.invoked > now && model.is_read_only(call.action)
             };
             later.find(observes).unwrap_or(NO_CALL)
         });
         self.ahead = ahead.collect();
     }
 
-    fn lay_out(&mut self, events: &[(u64, u32, bool)]) {
+    fn index_events(&mut self, events: &[(u64, u32, bool)]) {
         let mut open: Vec<u32> = Vec::new();
         let mut free: Vec<u32> = Vec::new();
-        let mut kinds: QuickMap<A, usize> = QuickMap::default();
+        let mut kinds: FastMap<A, usize> = FastMap::default();
         for (_, number, is_return) in events {
             let call = &self.calls[*number as usize];
             if *is_return {
@@ -147,12 +150,12 @@ impl<'a, A: Copy + Eq + std::hash::Hash> Plan<'a, A> {
                 free.push(self.slot[*number as usize]);
                 open.retain(|other| other != number);
             } else if call.returned == NEVER_RETURNED {
-                let next = self.lost.len();
+                let next = self.indeterminate.len();
                 let kind = *kinds.entry(call.action).or_insert(next);
                 if kind == next {
-                    self.lost.push((call.action, Vec::new()));
+                    self.indeterminate.push((call.action, Vec::new()));
                 }
-                self.lost[kind].1.push(self.returns.len() as u32);
+                self.indeterminate[kind].1.push(self.returns.len() as u32);
             } else {
                 self.slot[*number as usize] = free.pop().unwrap_or(self.slots);
                 self.slots = self.slots.max(self.slot[*number as usize] + 1);
@@ -169,7 +172,9 @@ impl<'a, A: Copy + Eq + std::hash::Hash> Plan<'a, A> {
 
     /// How many indeterminate calls of a kind were invoked before a return.
     fn available(&self, kind: usize, step: u32) -> u32 {
-        self.lost[kind].1.partition_point(|from| *from <= step) as u32
+        self.indeterminate[kind]
+            .1
+            .partition_point(|from| *from <= step) as u32
     }
 }
 
@@ -177,7 +182,7 @@ impl<'a, A: Copy + Eq + std::hash::Hash> Plan<'a, A> {
 type Used = Vec<(u32, u32)>;
 
 /// Whether `fewer` uses no more of any kind than `more`.
-fn within(fewer: &Used, more: &Used) -> bool {
+fn uses_no_more_than(fewer: &Used, more: &Used) -> bool {
     fewer.iter().all(|(kind, count)| {
         let found = more.binary_search_by_key(kind, |(kind, _)| *kind);
         found.is_ok_and(|at| more[at].1 >= *count)
@@ -188,7 +193,7 @@ fn within(fewer: &Used, more: &Used) -> bool {
 struct Configuration<const WORDS: usize> {
     step: u32,
     state: State,
-    placed: Bits<WORDS>,
+    linearized: Bits<WORDS>,
 }
 
 /// A configuration on the search stack, with the next candidate to try.
@@ -203,10 +208,10 @@ struct Search<'a, M: Model, const WORDS: usize> {
     plan: &'a Plan<'a, M::Action>,
     /// Interned sets of used indeterminate calls; 0 is the empty set.
     used: Vec<Used>,
-    used_ids: QuickMap<Used, u32>,
+    used_ids: FastMap<Used, u32>,
     /// Visited configurations with their first used set. Further sets are in `more`.
-    visited: QuickMap<Configuration<WORDS>, u32>,
-    more: QuickMap<Configuration<WORDS>, Vec<u32>>,
+    visited: FastMap<Configuration<WORDS>, u32>,
+    more: FastMap<Configuration<WORDS>, Vec<u32>>,
     stack: Vec<Frame<WORDS>>,
     furthest: u32,
     states: Vec<State>,
@@ -219,41 +224,41 @@ impl<'a, M: Model, const WORDS: usize> Search<'a, M, WORDS> {
             plan,
             used: vec![Used::new()],
             used_ids: std::iter::once((Used::new(), 0)).collect(),
-            visited: QuickMap::default(),
-            more: QuickMap::default(),
+            visited: FastMap::default(),
+            more: FastMap::default(),
             stack: Vec::new(),
             furthest: 0,
             states: Vec::new(),
         }
     }
 
-    fn run(&mut self, budget: &mut Budget<'_>) -> Result<Linear, Spent> {
+    fn run(&mut self, budget: &mut Budget<'_>) -> Result<SearchResult, LimitExceeded> {
         let start = Configuration {
             step: 0,
             state: self.model.initial(),
-            placed: Bits::EMPTY,
+            linearized: Bits::EMPTY,
         };
         if self.enter(start, 0) {
-            return Ok(Linear::Valid);
+            return Ok(SearchResult::Valid);
         }
         while let Some(frame) = self.stack.last_mut() {
             let (configuration, used, candidate) =
                 (frame.configuration, frame.used, frame.candidate);
             frame.candidate += 1;
             budget.step(self.memory_bytes())?;
-            match self.tried(configuration, used, candidate) {
-                Tried::No => {}
-                Tried::NoMore => {
+            match self.try_candidate(configuration, used, candidate) {
+                Attempt::Illegal => {}
+                Attempt::Exhausted => {
                     self.stack.pop();
                 }
-                Tried::To(next, used) => {
+                Attempt::Next(next, used) => {
                     if self.enter(next, used) {
-                        return Ok(Linear::Valid);
+                        return Ok(SearchResult::Valid);
                     }
                 }
             }
         }
-        Ok(Linear::Invalid(self.stuck()))
+        Ok(SearchResult::Invalid(self.counterexample()))
     }
 
     /// Estimates the memory used by the tables.
@@ -267,57 +272,57 @@ impl<'a, M: Model, const WORDS: usize> Search<'a, M, WORDS> {
 
     /// Tries one candidate. The candidates are, in order: the call that returns next, the other pending
     /// calls, and one indeterminate call of each kind.
-    fn tried(
+    fn try_candidate(
         &mut self,
         configuration: Configuration<WORDS>,
         used: u32,
         candidate: u32,
-    ) -> Tried<WORDS> {
+    ) -> Attempt<WORDS> {
         let plan = self.plan;
         let open = plan.open_at(configuration.step);
         let target = plan.returns[configuration.step as usize];
         match candidate as usize {
-            0 => self.place(configuration, target, used),
+            0 => self.linearize(configuration, target, used),
             at if at <= open.len() => match open[at - 1] {
-                call if call == target => Tried::No,
-                call => self.place(configuration, call, used),
+                call if call == target => Attempt::Illegal,
+                call => self.linearize(configuration, call, used),
             },
-            at if at <= open.len() + plan.lost.len() => {
-                self.place_lost(configuration, at - 1 - open.len(), used)
+            at if at <= open.len() + plan.indeterminate.len() => {
+                self.linearize_indeterminate(configuration, at - 1 - open.len(), used)
             }
-            _ => Tried::NoMore,
+            _ => Attempt::Exhausted,
         }
     }
 
-    fn place(
+    fn linearize(
         &mut self,
         mut configuration: Configuration<WORDS>,
         call: u32,
         used: u32,
-    ) -> Tried<WORDS> {
+    ) -> Attempt<WORDS> {
         let slot = self.plan.slot[call as usize];
         let action = self.plan.calls[call as usize].action;
         // Read-only calls were already linearized on entry, if they were legal.
-        if configuration.placed.contains(slot) || self.model.observes_only(action) {
-            return Tried::No;
+        if configuration.linearized.contains(slot) || self.model.is_read_only(action) {
+            return Attempt::Illegal;
         }
         let Some(state) = self.model.step(configuration.state, action) else {
-            return Tried::No;
+            return Attempt::Illegal;
         };
         configuration.state = state;
-        configuration.placed.insert(slot);
-        Tried::To(configuration, used)
+        configuration.linearized.insert(slot);
+        Attempt::Next(configuration, used)
     }
 
-    fn place_lost(
+    fn linearize_indeterminate(
         &mut self,
         mut configuration: Configuration<WORDS>,
         kind: usize,
         used: u32,
-    ) -> Tried<WORDS> {
-        let (action, _) = self.plan.lost[kind];
+    ) -> Attempt<WORDS> {
+        let (action, _) = self.plan.indeterminate[kind];
         let Some(state) = self.model.step(configuration.state, action) else {
-            return Tried::No;
+            return Attempt::Illegal;
         };
         let mut counts = self.used[used as usize].clone();
         let at = counts.binary_search_by_key(&(kind as u32), |(kind, _)| *kind);
@@ -328,10 +333,10 @@ impl<'a, M: Model, const WORDS: usize> Search<'a, M, WORDS> {
         counts[at].1 += 1;
         let exhausted = counts[at].1 > self.plan.available(kind, configuration.step);
         if exhausted || state == configuration.state {
-            return Tried::No;
+            return Attempt::Illegal;
         }
         configuration.state = state;
-        Tried::To(configuration, self.used_id(counts))
+        Attempt::Next(configuration, self.used_id(counts))
     }
 
     fn used_id(&mut self, counts: Used) -> u32 {
@@ -346,10 +351,10 @@ impl<'a, M: Model, const WORDS: usize> Search<'a, M, WORDS> {
 
     /// Pushes a configuration unless it was visited or pruned. Returns true at the end of the history.
     fn enter(&mut self, mut configuration: Configuration<WORDS>, used: u32) -> bool {
-        if !self.settle(&mut configuration) {
+        if !self.advance(&mut configuration) {
             return true;
         }
-        if self.is_hopeless(&configuration) || !self.visit(configuration, used) {
+        if self.is_dead_end(&configuration) || !self.visit(configuration, used) {
             return false;
         }
         if configuration.step > self.furthest {
@@ -372,50 +377,54 @@ impl<'a, M: Model, const WORDS: usize> Search<'a, M, WORDS> {
 
     /// Linearizes read-only calls and advances past the returns of linearized calls. Returns false if
     /// no return is left.
-    fn settle(&mut self, configuration: &mut Configuration<WORDS>) -> bool {
+    fn advance(&mut self, configuration: &mut Configuration<WORDS>) -> bool {
         while let Some(target) = self.plan.returns.get(configuration.step as usize) {
             for call in self.plan.open_at(configuration.step) {
                 let action = self.plan.calls[*call as usize].action;
-                if self.model.observes_only(action)
+                if self.model.is_read_only(action)
                     && self.model.step(configuration.state, action).is_some()
                 {
-                    configuration.placed.insert(self.plan.slot[*call as usize]);
+                    configuration
+                        .linearized
+                        .insert(self.plan.slot[*call as usize]);
                 }
             }
             let slot = self.plan.slot[*target as usize];
-            if !configuration.placed.contains(slot) {
+            if !configuration.linearized.contains(slot) {
                 return true;
             }
-            configuration.placed.remove(slot);
+            configuration.linearized.remove(slot);
             configuration.step += 1;
         }
         false
     }
 
     /// Whether a remaining call can never be linearized, regardless of the other choices.
-    fn is_hopeless(&self, configuration: &Configuration<WORDS>) -> bool {
+    fn is_dead_end(&self, configuration: &Configuration<WORDS>) -> bool {
         let plan = self.plan;
-        let until = plan.discard_from[configuration.step as usize];
+        let until = plan.overwrite_from[configuration.step as usize];
         if until == configuration.step {
             return false;
         }
         let mut open = plan.open_at(configuration.step).iter().filter(|call| {
-            let placed = configuration.placed.contains(plan.slot[**call as usize]);
-            !placed
+            let linearized = configuration
+                .linearized
+                .contains(plan.slot[**call as usize]);
+            !linearized
         });
-        let discards = |call: &u32| self.model.discards(plan.calls[*call as usize].action);
-        if open.clone().any(discards) {
+        let overwrites = |call: &u32| self.model.overwrites(plan.calls[*call as usize].action);
+        if open.clone().any(overwrites) {
             return false;
         }
-        let cannot = |call: u32| {
+        let is_unreachable = |call: u32| {
             let action = plan.calls[call as usize].action;
-            self.model.observes_only(action) && !self.model.leads_to(configuration.state, action)
+            self.model.is_read_only(action) && !self.model.can_reach(configuration.state, action)
         };
         let ahead = plan.ahead[configuration.step as usize];
-        if ahead != NO_CALL && cannot(ahead) {
+        if ahead != NO_CALL && is_unreachable(ahead) {
             return true;
         }
-        open.any(|call| plan.return_of[*call as usize] < until && cannot(*call))
+        open.any(|call| plan.return_of[*call as usize] < until && is_unreachable(*call))
     }
 
     /// Records a configuration. Returns false if one that dominates it was already visited.
@@ -425,23 +434,23 @@ impl<'a, M: Model, const WORDS: usize> Search<'a, M, WORDS> {
             return true;
         };
         let now = &self.used[used as usize];
-        if *first == used || within(&self.used[*first as usize], now) {
+        if *first == used || uses_no_more_than(&self.used[*first as usize], now) {
             return false;
         }
         let others = self.more.entry(configuration).or_default();
         if others
             .iter()
-            .any(|other| within(&self.used[*other as usize], now))
+            .any(|other| uses_no_more_than(&self.used[*other as usize], now))
         {
             return false;
         }
-        others.retain(|other| !within(now, &self.used[*other as usize]));
+        others.retain(|other| !uses_no_more_than(now, &self.used[*other as usize]));
         others.push(used);
         true
     }
 
-    fn stuck(&self) -> Stuck {
-        Stuck {
+    fn counterexample(&self) -> Counterexample {
+        Counterexample {
             call: self.plan.returns[self.furthest as usize],
             states: self.states.clone(),
             open: self.plan.open_at(self.furthest).to_vec(),
@@ -450,11 +459,11 @@ impl<'a, M: Model, const WORDS: usize> Search<'a, M, WORDS> {
 }
 
 /// The result of trying a candidate.
-enum Tried<const WORDS: usize> {
+enum Attempt<const WORDS: usize> {
     /// The candidate is not legal here.
-    No,
+    Illegal,
     /// There are no further candidates.
-    NoMore,
+    Exhausted,
     /// The candidate leads to this configuration and used set.
-    To(Configuration<WORDS>, u32),
+    Next(Configuration<WORDS>, u32),
 }

@@ -9,11 +9,11 @@
 
 use super::register::Action;
 use super::{Call, NEVER_RETURNED, State};
-use crate::hash::QuickMap;
+use crate::hash::FastMap;
 
 /// The result of checking a register with unique values.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Unique {
+pub enum UniqueResult {
     /// The algorithm does not apply: a value is written twice, or there is a compare-and-set.
     NotApplicable,
     /// A linearization exists.
@@ -21,10 +21,10 @@ pub enum Unique {
     /// The index of a read that returned a value that was never written.
     Unwritten(u32),
     /// The indexes of a read and its write, where the read returned before the write was invoked.
-    FromTheFuture(u32, u32),
+    FutureRead(u32, u32),
     /// Two values whose zones conflict. Each has the indexes of its first call to return and its last
     /// call to be invoked. If one zone contains the other, the inner one is second.
-    Returned([(u32, u32); 2]),
+    ZoneConflict([(u32, u32); 2]),
 }
 
 /// A summary of the calls on one value. Positions are shifted by one; 0 is the initial write.
@@ -71,25 +71,25 @@ impl Cluster {
 }
 
 /// Checks linearizability of a register whose values are unique.
-pub fn unique(calls: &[Call<Action>], initial: State) -> Unique {
+pub fn unique(calls: &[Call<Action>], initial: State) -> UniqueResult {
     let Some(clusters) = clusters(calls, initial) else {
-        return Unique::NotApplicable;
+        return UniqueResult::NotApplicable;
     };
-    if let Some(wrong) = misread(calls, &clusters) {
-        return wrong;
+    if let Some(violation) = find_invalid_read(calls, &clusters) {
+        return violation;
     }
     let seen = clusters.values().filter(|cluster| {
         // Ignore unread values of indeterminate writes, which may not have happened, and an unread
         // initial value.
-        let lost = cluster.first_return.0 == u64::MAX || cluster.write.is_none();
-        cluster.reads > 0 || !lost
+        let is_optional = cluster.first_return.0 == u64::MAX || cluster.write.is_none();
+        cluster.reads > 0 || !is_optional
     });
     let (mut forward, backward): (Vec<Cluster>, Vec<Cluster>) =
         seen.copied().partition(Cluster::is_forward);
     forward.sort_unstable_by_key(|cluster| cluster.first_return);
     for pair in forward.windows(2) {
         if pair[1].first_return.0 < pair[0].last_invocation.0 {
-            return Unique::Returned([pair[0].ends(), pair[1].ends()]);
+            return UniqueResult::ZoneConflict([pair[0].ends(), pair[1].ends()]);
         }
     }
     for cluster in &backward {
@@ -98,15 +98,15 @@ pub fn unique(calls: &[Call<Action>], initial: State) -> Unique {
             continue;
         };
         if cluster.first_return.0 < zone.last_invocation.0 {
-            return Unique::Returned([zone.ends(), cluster.ends()]);
+            return UniqueResult::ZoneConflict([zone.ends(), cluster.ends()]);
         }
     }
-    Unique::Valid
+    UniqueResult::Valid
 }
 
 /// Groups the calls by value. Returns `None` if the algorithm does not apply.
-fn clusters(calls: &[Call<Action>], initial: State) -> Option<QuickMap<State, Cluster>> {
-    let mut clusters: QuickMap<State, Cluster> = QuickMap::default();
+fn clusters(calls: &[Call<Action>], initial: State) -> Option<FastMap<State, Cluster>> {
+    let mut clusters: FastMap<State, Cluster> = FastMap::default();
     let mut first = Cluster::EMPTY;
     first.first_return = (0, NO_CALL);
     first.written = true;
@@ -136,7 +136,10 @@ fn clusters(calls: &[Call<Action>], initial: State) -> Option<QuickMap<State, Cl
 }
 
 /// Finds a read of a value that had not been written yet.
-fn misread(calls: &[Call<Action>], clusters: &QuickMap<State, Cluster>) -> Option<Unique> {
+fn find_invalid_read(
+    calls: &[Call<Action>],
+    clusters: &FastMap<State, Cluster>,
+) -> Option<UniqueResult> {
     calls.iter().enumerate().find_map(|(number, call)| {
         let Action::Read(value) = call.action else {
             return None;
@@ -144,9 +147,9 @@ fn misread(calls: &[Call<Action>], clusters: &QuickMap<State, Cluster>) -> Optio
         let number = number as u32;
         let cluster = &clusters[&value];
         match cluster.write {
-            None if !cluster.written => Some(Unique::Unwritten(number)),
+            None if !cluster.written => Some(UniqueResult::Unwritten(number)),
             Some(write) if call.returned < cluster.write_invoked - 1 => {
-                Some(Unique::FromTheFuture(number, write))
+                Some(UniqueResult::FutureRead(number, write))
             }
             _ => None,
         }

@@ -4,15 +4,15 @@
 //! The first read defines the total, so money lost before it is not detected.
 
 use crate::budget::Budget;
-use crate::checker::{Checker, Misfit, saw};
+use crate::checker::{Checker, ModelMismatch, read_result};
 use crate::history::{Operation, Outcome};
-use crate::report::{Finding, Place, Report};
+use crate::report::{Finding, Location, Report};
 use crate::value::Value;
 
 /// Checks the bank model.
 pub struct Bank {
     negative_balances: bool,
-    reads: Vec<(u64, Place, Balances)>,
+    reads: Vec<(u64, Location, Balances)>,
     operations: u64,
 }
 
@@ -30,19 +30,19 @@ impl Bank {
     }
 }
 
-fn balances(operation: &Operation) -> Result<Balances, Misfit> {
-    let answered = saw(operation)?;
-    let wrong = |found: &Value| {
+fn balances(operation: &Operation) -> Result<Balances, ModelMismatch> {
+    let output = read_result(operation)?;
+    let mismatch = |found: &Value| {
         let found = found.shortened();
-        let what = format!("a read must return a map of integer balances, not `{found}`");
-        Misfit::new(operation, what)
+        let message = format!("a read must return a map of integer balances, not `{found}`");
+        ModelMismatch::new(operation, message)
     };
-    let entries = answered.as_map().ok_or_else(|| wrong(answered))?;
+    let entries = output.as_map().ok_or_else(|| mismatch(output))?;
     let mut balances = Balances::new();
     for (account, balance) in entries {
         let known = match balance {
             Value::Nil => None,
-            other => Some(other.as_int().ok_or_else(|| wrong(balance))?),
+            other => Some(other.as_int().ok_or_else(|| mismatch(balance))?),
         };
         balances.push((account.label(), known));
     }
@@ -51,7 +51,11 @@ fn balances(operation: &Operation) -> Result<Balances, Misfit> {
 }
 
 /// Compares a read with the first read. Returns the anomaly's name and description, if any.
-fn wrong(first: &Balances, read: &Balances, negative: bool) -> Option<(&'static str, String)> {
+fn find_anomaly(
+    first: &Balances,
+    read: &Balances,
+    negative: bool,
+) -> Option<(&'static str, String)> {
     let names = |balances: &Balances| -> Vec<String> {
         balances.iter().map(|(name, _)| name.clone()).collect()
     };
@@ -66,9 +70,9 @@ fn wrong(first: &Balances, read: &Balances, negative: bool) -> Option<(&'static 
     if let Some((name, _)) = read.iter().find(|(_, balance)| balance.is_none()) {
         return Some(("no-balance", format!("account {name} without a balance")));
     }
-    let (wanted, found) = (sum(first), sum(read));
-    if wanted != found {
-        return Some(("wrong-total", format!("a total of {found}, not {wanted}")));
+    let (expected, found) = (sum(first), sum(read));
+    if expected != found {
+        return Some(("wrong-total", format!("a total of {found}, not {expected}")));
     }
     let below = |(_, balance): &&(String, Option<i64>)| balance.is_some_and(|balance| balance < 0);
     let (name, balance) = read.iter().find(below).filter(|_| !negative)?;
@@ -77,16 +81,16 @@ fn wrong(first: &Balances, read: &Balances, negative: bool) -> Option<(&'static 
 }
 
 impl Checker for Bank {
-    fn operation(&mut self, operation: &Operation) -> Result<(), Misfit> {
+    fn operation(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
         self.operations += 1;
         match (&*operation.f, operation.outcome) {
             ("read", Outcome::Ok) => {
-                let place = Place::of(operation);
+                let location = Location::from_operation(operation);
                 let position = operation.invoked.position;
-                self.reads.push((position, place, balances(operation)?));
+                self.reads.push((position, location, balances(operation)?));
             }
             ("read" | "transfer", _) => {}
-            _ => return Err(Misfit::function(operation, "read, transfer")),
+            _ => return Err(ModelMismatch::unknown_function(operation, "read, transfer")),
         }
         Ok(())
     }
@@ -95,11 +99,11 @@ impl Checker for Bank {
         let mut report = Report::valid(self.operations);
         self.reads.sort_by_key(|(position, ..)| *position);
         let Some((_, _, first)) = self.reads.first() else {
-            return report.not_known("no balance was ever read");
+            return report.inconclusive("no balance was ever read");
         };
-        for (_, place, read) in &self.reads {
-            if let Some((anomaly, what)) = wrong(first, read, self.negative_balances) {
-                let summary = format!("a read ({place}) returned {what}");
+        for (_, location, read) in &self.reads {
+            if let Some((anomaly, message)) = find_anomaly(first, read, self.negative_balances) {
+                let summary = format!("a read ({location}) returned {message}");
                 report.invalid(Finding::new(anomaly, summary));
             }
         }

@@ -2,9 +2,9 @@
 //! started and the sum possibly added before it returned. This checks bounds, not linearizability.
 
 use crate::budget::Budget;
-use crate::checker::{Checker, Misfit, put, saw};
+use crate::checker::{Checker, ModelMismatch, read_result, write_value};
 use crate::history::{Operation, Outcome};
-use crate::report::{Finding, Place, Report};
+use crate::report::{Finding, Location, Report};
 use crate::value::Value;
 
 /// Checks that counter reads are within bounds.
@@ -25,51 +25,57 @@ struct Read {
     invoked: u64,
     returned: u64,
     value: i64,
-    place: Place,
+    location: Location,
 }
 
 impl Checker for Counter {
-    fn operation(&mut self, operation: &Operation) -> Result<(), Misfit> {
+    fn operation(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
         self.operations += 1;
-        let whole = |value: &Value| {
+        let parse_integer = |value: &Value| {
             let found = value.shortened();
-            let what = || format!("expected an integer of up to 63 bits, found `{found}`");
-            value.as_int().ok_or_else(|| Misfit::new(operation, what()))
+            let message = || format!("expected an integer of up to 63 bits, found `{found}`");
+            value
+                .as_int()
+                .ok_or_else(|| ModelMismatch::new(operation, message()))
         };
         match (&*operation.f, operation.outcome) {
             ("add" | "read", Outcome::Fail) | ("read", Outcome::Unknown) => {}
             ("add", Outcome::Ok | Outcome::Unknown) => self.adds.push(Add {
-                amount: whole(put(operation)?)?,
+                amount: parse_integer(write_value(operation)?)?,
                 invoked: operation.invoked.position,
                 returned: operation.returned(),
             }),
             ("read", Outcome::Ok) => self.reads.push(Read {
                 invoked: operation.invoked.position,
                 returned: operation.returned(),
-                value: whole(saw(operation)?)?,
-                place: Place::of(operation),
+                value: parse_integer(read_result(operation)?)?,
+                location: Location::from_operation(operation),
             }),
-            _ => return Err(Misfit::function(operation, "add, read")),
+            _ => return Err(ModelMismatch::unknown_function(operation, "add, read")),
         }
         Ok(())
     }
 
     fn check(self: Box<Self>, _budget: &mut Budget<'_>) -> Report {
         let mut report = Report::valid(self.operations);
-        let up = || self.adds.iter().filter(|add| add.amount > 0);
-        let down = || self.adds.iter().filter(|add| add.amount < 0);
-        let up_begun = Sums::new(up().map(|add| (add.invoked, add.amount)));
-        let up_done = Sums::new(up().map(|add| (add.returned, add.amount)));
-        let down_begun = Sums::new(down().map(|add| (add.invoked, add.amount)));
-        let down_done = Sums::new(down().map(|add| (add.returned, add.amount)));
+        let increments = || self.adds.iter().filter(|add| add.amount > 0);
+        let decrements = || self.adds.iter().filter(|add| add.amount < 0);
+        let increments_invoked = PrefixSums::new(increments().map(|add| (add.invoked, add.amount)));
+        let increments_completed =
+            PrefixSums::new(increments().map(|add| (add.returned, add.amount)));
+        let decrements_invoked = PrefixSums::new(decrements().map(|add| (add.invoked, add.amount)));
+        let decrements_completed =
+            PrefixSums::new(decrements().map(|add| (add.returned, add.amount)));
         for read in &self.reads {
-            let least = up_done.before(read.invoked) + down_begun.before(read.returned);
-            let most = up_begun.before(read.returned) + down_done.before(read.invoked);
+            let min = increments_completed.before(read.invoked)
+                + decrements_invoked.before(read.returned);
+            let max = increments_invoked.before(read.returned)
+                + decrements_completed.before(read.invoked);
             let value = i128::from(read.value);
-            if value < least || value > most {
+            if value < min || value > max {
                 let summary = format!(
-                    "a read ({}) returned {value}, but the possible range is {least} to {most}",
-                    read.place
+                    "a read ({}) returned {value}, but the possible range is {min} to {max}",
+                    read.location
                 );
                 report.invalid(Finding::new("out-of-bounds", summary));
             }
@@ -79,9 +85,9 @@ impl Checker for Counter {
 }
 
 /// Prefix sums of amounts by position.
-struct Sums(Vec<(u64, i128)>);
+struct PrefixSums(Vec<(u64, i128)>);
 
-impl Sums {
+impl PrefixSums {
     fn new(amounts: impl Iterator<Item = (u64, i64)>) -> Self {
         let mut sums: Vec<(u64, i128)> = amounts
             .map(|(position, amount)| (position, i128::from(amount)))

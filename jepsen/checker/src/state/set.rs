@@ -1,10 +1,10 @@
 //! Checks a set's final read: it must contain every acknowledged element, and none that was not added.
 
 use crate::budget::Budget;
-use crate::checker::{Checker, Misfit, put, saw_elements};
+use crate::checker::{Checker, ModelMismatch, read_elements, write_value};
 use crate::history::{Operation, Outcome};
 use crate::intern::Interner;
-use crate::report::{Finding, Place, Report};
+use crate::report::{Finding, Location, Report};
 
 /// Checks a set's final read.
 #[derive(Default)]
@@ -20,14 +20,14 @@ struct Add {
     outcome: Outcome,
     invoked: u64,
     returned: u64,
-    place: Place,
+    location: Location,
 }
 
 struct Read {
     invoked: u64,
     returned: u64,
     seen: Vec<u32>,
-    place: Place,
+    location: Location,
 }
 
 /// The origin of an element that the final read may contain.
@@ -36,26 +36,26 @@ enum Origin {
     /// It was never added.
     None,
     /// Adding it failed.
-    Refused(Place),
+    Failed(Location),
     /// Its add was invoked after the read had returned.
-    Late(Place),
+    Late(Location),
     /// It was added, or may have been.
     Added,
 }
 
 impl Checker for Set {
-    fn operation(&mut self, operation: &Operation) -> Result<(), Misfit> {
+    fn operation(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
         self.operations += 1;
         match &*operation.f {
             "add" => self.adds.push(Add {
-                element: self.elements.id(put(operation)?),
+                element: self.elements.id(write_value(operation)?),
                 outcome: operation.outcome,
                 invoked: operation.invoked.position,
                 returned: operation.returned(),
-                place: Place::of(operation),
+                location: Location::from_operation(operation),
             }),
             "read" if operation.outcome == Outcome::Ok => {
-                let values = saw_elements(operation)?;
+                let values = read_elements(operation)?;
                 let invoked = operation.invoked.position;
                 let last = self.last_read.as_ref();
                 if last.is_none_or(|last| last.invoked < invoked) {
@@ -63,12 +63,12 @@ impl Checker for Set {
                         invoked,
                         returned: operation.returned(),
                         seen: values.iter().map(|value| self.elements.id(value)).collect(),
-                        place: Place::of(operation),
+                        location: Location::from_operation(operation),
                     });
                 }
             }
             "read" => {}
-            _ => return Err(Misfit::function(operation, "add, read")),
+            _ => return Err(ModelMismatch::unknown_function(operation, "add, read")),
         }
         Ok(())
     }
@@ -76,55 +76,59 @@ impl Checker for Set {
     fn check(self: Box<Self>, _budget: &mut Budget<'_>) -> Report {
         let mut report = Report::valid(self.operations);
         let Some(read) = &self.last_read else {
-            return report.not_known("the set was never read");
+            return report.inconclusive("the set was never read");
         };
         let mut present = vec![false; self.elements.len()];
         for element in &read.seen {
             present[*element as usize] = true;
         }
-        let mut unjudged = 0u64;
+        let mut unchecked = 0u64;
         let mut origins = vec![Origin::None; self.elements.len()];
         for add in &self.adds {
             let at = add.element as usize;
             if add.outcome == Outcome::Ok && !present[at] {
                 // An add acknowledged after the final read started may have taken effect after that read.
                 if add.returned > read.invoked {
-                    unjudged += 1;
+                    unchecked += 1;
                     continue;
                 }
                 let value = self.elements.value(add.element);
                 let summary = format!(
                     "{value} was added ({}) but is missing from the final read ({})",
-                    add.place, read.place
+                    add.location, read.location
                 );
                 report.invalid(Finding::new("lost", summary));
             }
             origins[at] = match (add.outcome, origins[at]) {
                 (_, Origin::Added) => Origin::Added,
-                (Outcome::Fail, _) => Origin::Refused(add.place),
+                (Outcome::Fail, _) => Origin::Failed(add.location),
                 (Outcome::Ok | Outcome::Unknown, _) if add.invoked > read.returned => {
-                    Origin::Late(add.place)
+                    Origin::Late(add.location)
                 }
                 (Outcome::Ok | Outcome::Unknown, _) => Origin::Added,
             };
         }
-        for (element, _) in present.iter().enumerate().filter(|(_, here)| **here) {
+        for (element, _) in present
+            .iter()
+            .enumerate()
+            .filter(|(_, is_present)| **is_present)
+        {
             let value = self.elements.value(element as u32);
             let summary = match origins[element] {
                 Origin::Added => continue,
                 Origin::None => format!("{value} is present but was never added"),
-                Origin::Refused(place) => {
-                    format!("{value} is present, but its add failed ({place})")
+                Origin::Failed(location) => {
+                    format!("{value} is present, but its add failed ({location})")
                 }
-                Origin::Late(place) => {
-                    format!("{value} was read before its add was invoked ({place})")
+                Origin::Late(location) => {
+                    format!("{value} was read before its add was invoked ({location})")
                 }
             };
             report.invalid(Finding::new("unexpected", summary));
         }
-        if unjudged > 0 {
+        if unchecked > 0 {
             report.remarks.push(format!(
-                "{unjudged} elements were acknowledged after the final read started, so they \
+                "{unchecked} elements were acknowledged after the final read started, so they \
                  could not be checked for loss"
             ));
         }

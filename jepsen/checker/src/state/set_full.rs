@@ -5,10 +5,10 @@
 //! one lacks it and a later one contains it, which is a violation only if reads must be linearizable.
 
 use crate::budget::Budget;
-use crate::checker::{Checker, Misfit, put, saw_elements};
+use crate::checker::{Checker, ModelMismatch, read_elements, write_value};
 use crate::history::{Operation, Outcome};
 use crate::intern::Interner;
-use crate::report::{Finding, Place, Report};
+use crate::report::{Finding, Location, Report};
 
 /// Checks a set that is read throughout the history.
 #[derive(Default)]
@@ -27,7 +27,7 @@ struct Add {
     invoked: u64,
     returned: u64,
     time: Option<i64>,
-    place: Place,
+    location: Location,
 }
 
 struct Read {
@@ -35,19 +35,19 @@ struct Read {
     returned: u64,
     time: Option<i64>,
     seen: Vec<u32>,
-    place: Place,
+    location: Location,
 }
 
 /// The history of one element. Reads are in invocation order.
 #[derive(Clone, Default)]
-struct Life {
+struct ElementHistory {
     /// The position and time at which the element became known.
     known: Option<(u64, Option<i64>)>,
-    place: Option<Place>,
+    location: Option<Location>,
     /// The invocation position of its first add that did not fail.
     attempted: Option<u64>,
     acknowledged: bool,
-    refused: bool,
+    failed: bool,
     /// The indexes of the reads that contain it, ascending.
     seen: Vec<u32>,
 }
@@ -61,14 +61,14 @@ impl SetFull {
         }
     }
 
-    fn read(&mut self, operation: &Operation) -> Result<(), Misfit> {
-        let values = saw_elements(operation)?;
+    fn read(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
+        let values = read_elements(operation)?;
         let mut seen: Vec<u32> = values.iter().map(|value| self.elements.id(value)).collect();
         seen.sort_unstable();
         for pair in seen.windows(2).filter(|pair| pair[0] == pair[1]) {
             let value = self.elements.value(pair[0]);
-            let place = Place::of(operation);
-            let summary = format!("a read ({place}) contains {value} more than once");
+            let location = Location::from_operation(operation);
+            let summary = format!("a read ({location}) contains {value} more than once");
             self.duplicates.push(Finding::new("duplicated", summary));
         }
         seen.dedup();
@@ -77,55 +77,64 @@ impl SetFull {
             returned: operation.returned(),
             time: operation.invoked.time_nanoseconds,
             seen,
-            place: Place::of(operation),
+            location: Location::from_operation(operation),
         });
         Ok(())
     }
 
-    fn lives(&self) -> Vec<Life> {
-        let mut lives = vec![Life::default(); self.elements.len()];
+    fn histories(&self) -> Vec<ElementHistory> {
+        let mut histories = vec![ElementHistory::default(); self.elements.len()];
         for add in &self.adds {
-            let life = &mut lives[add.element as usize];
-            life.place = Some(add.place);
+            let history = &mut histories[add.element as usize];
+            history.location = Some(add.location);
             if add.outcome != Outcome::Fail {
-                let first = life
+                let first = history
                     .attempted
                     .map_or(add.invoked, |first| first.min(add.invoked));
-                life.attempted = Some(first);
+                history.attempted = Some(first);
             }
-            life.refused |= add.outcome == Outcome::Fail;
+            history.failed |= add.outcome == Outcome::Fail;
             if add.outcome == Outcome::Ok {
-                life.acknowledged = true;
-                life.know(add.returned, add.time);
+                history.acknowledged = true;
+                history.mark_known(add.returned, add.time);
             }
         }
         for (number, read) in self.reads.iter().enumerate() {
             for element in &read.seen {
-                let life = &mut lives[*element as usize];
-                life.know(read.returned, None);
-                life.seen.push(number as u32);
+                let history = &mut histories[*element as usize];
+                history.mark_known(read.returned, None);
+                history.seen.push(number as u32);
             }
         }
-        lives
+        histories
     }
 
-    fn judge(&self, element: u32, life: &Life, report: &mut Report) -> Fate {
+    fn classify(
+        &self,
+        element: u32,
+        history: &ElementHistory,
+        report: &mut Report,
+    ) -> ElementStatus {
         let value = self.elements.value(element);
-        let mut seen = life.seen.iter().map(|read| &self.reads[*read as usize]);
-        let early = seen.find(|read| life.attempted.is_none_or(|begun| read.returned < begun));
+        let mut seen = history.seen.iter().map(|read| &self.reads[*read as usize]);
+        let early = seen.find(|read| {
+            history
+                .attempted
+                .is_none_or(|invoked| read.returned < invoked)
+        });
         if let Some(read) = early {
-            let why = match (life.attempted, life.refused) {
+            let reason = match (history.attempted, history.failed) {
                 (Some(_), _) => "its add was invoked later",
                 (None, true) => "its add failed",
                 (None, false) => "it was never added",
             };
-            let summary = format!("{value} was read ({}), but {why}", read.place);
+            let summary = format!("{value} was read ({}), but {reason}", read.location);
             report.invalid(Finding::new("unexpected", summary));
         }
-        let Some((known, _)) = life.known else {
-            return Fate::Unread;
+        let Some((known, _)) = history.known else {
+            return ElementStatus::Unread;
         };
-        let mut seen = life.seen.iter().rev().peekable();
+        let mut seen = history.seen.iter().rev().peekable();
         let mut after = None;
         for (number, read) in self.reads.iter().enumerate().rev() {
             if seen.next_if(|last| **last == number as u32).is_some() {
@@ -135,43 +144,43 @@ impl SetFull {
             if read.invoked < known {
                 break;
             }
-            let place = life
-                .place
-                .map(|place| format!(" ({place})"))
+            let location = history
+                .location
+                .map(|location| format!(" ({location})"))
                 .unwrap_or_default();
             let Some(after) = after else {
                 let summary = format!(
-                    "{value}, added{place}, is missing from the last read that should contain it \
+                    "{value}, added{location}, is missing from the last read that should contain it \
                      ({})",
-                    read.place
+                    read.location
                 );
                 report.invalid(Finding::new("lost", summary));
-                return Fate::Lost;
+                return ElementStatus::Lost;
             };
             let summary = format!(
-                "{value}, added{place}, is missing from a read ({}) but present in a later one \
+                "{value}, added{location}, is missing from a read ({}) but present in a later one \
                  ({})",
-                read.place, after.place
+                read.location, after.location
             );
             let finding = Finding::new("stale", summary);
             if self.linearizable {
                 report.invalid(finding)
             } else {
-                report.mention(finding)
+                report.add_finding(finding)
             }
-            return Fate::Stale(read.time);
+            return ElementStatus::Stale(read.time);
         }
-        if life.seen.is_empty() {
-            Fate::Unread
+        if history.seen.is_empty() {
+            ElementStatus::Unread
         } else {
-            Fate::Stable
+            ElementStatus::Stable
         }
     }
 }
 
 /// The classification of an element.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
+enum ElementStatus {
     Unread,
     Lost,
     /// Missing from a read at this time, but present in a later one.
@@ -179,8 +188,8 @@ enum Fate {
     Stable,
 }
 
-impl Life {
-    fn know(&mut self, position: u64, time: Option<i64>) {
+impl ElementHistory {
+    fn mark_known(&mut self, position: u64, time: Option<i64>) {
         if self.known.is_none_or(|(known, _)| position < known) {
             self.known = Some((position, time));
         }
@@ -188,20 +197,20 @@ impl Life {
 }
 
 impl Checker for SetFull {
-    fn operation(&mut self, operation: &Operation) -> Result<(), Misfit> {
+    fn operation(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
         self.operations += 1;
         match &*operation.f {
             "add" => self.adds.push(Add {
-                element: self.elements.id(put(operation)?),
+                element: self.elements.id(write_value(operation)?),
                 invoked: operation.invoked.position,
                 outcome: operation.outcome,
                 returned: operation.returned(),
                 time: operation.completed.and_then(|end| end.time_nanoseconds),
-                place: Place::of(operation),
+                location: Location::from_operation(operation),
             }),
             "read" if operation.outcome == Outcome::Ok => self.read(operation)?,
             "read" => {}
-            _ => return Err(Misfit::function(operation, "add, read")),
+            _ => return Err(ModelMismatch::unknown_function(operation, "add, read")),
         }
         Ok(())
     }
@@ -213,19 +222,19 @@ impl Checker for SetFull {
             report.invalid(finding);
         }
         let (mut stable, mut unread, mut slowest) = (0u64, 0u64, 0);
-        for (element, life) in self.lives().iter().enumerate() {
-            match self.judge(element as u32, life, &mut report) {
-                Fate::Stable => stable += 1,
-                Fate::Unread => unread += u64::from(life.acknowledged),
-                Fate::Stale(missing) => {
+        for (element, history) in self.histories().iter().enumerate() {
+            match self.classify(element as u32, history, &mut report) {
+                ElementStatus::Stable => stable += 1,
+                ElementStatus::Unread => unread += u64::from(history.acknowledged),
+                ElementStatus::Stale(missing) => {
                     stable += 1;
-                    let known = life.known.and_then(|(_, time)| time);
+                    let known = history.known.and_then(|(_, time)| time);
                     let late = missing
                         .zip(known)
                         .map_or(0, |(missing, known)| missing - known);
                     slowest = slowest.max(late);
                 }
-                Fate::Lost => {}
+                ElementStatus::Lost => {}
             }
         }
         let slowest_milliseconds = slowest / 1_000_000;
@@ -234,7 +243,7 @@ impl Checker for SetFull {
              stale read started {slowest_milliseconds} ms after its element was known"
         ));
         match stable {
-            0 => report.not_known("no element was ever read"),
+            0 => report.inconclusive("no element was ever read"),
             _ => report,
         }
     }

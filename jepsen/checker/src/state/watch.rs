@@ -10,14 +10,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::budget::Budget;
-use crate::checker::{Checker, Misfit};
-use crate::hash::QuickMap;
+use crate::checker::{Checker, ModelMismatch};
+use crate::hash::FastMap;
 use crate::history::{Operation, Outcome};
-use crate::report::{Finding, Place, Report};
+use crate::report::{Finding, Location, Report};
 use crate::value::Value;
 
 /// Identifies a change: its range, its revision in that range, and its key.
-type Name = (i64, i64, Value);
+type ChangeId = (i64, i64, Value);
 
 /// Checks watch events against writes.
 #[derive(Default)]
@@ -37,30 +37,30 @@ struct Write {
     revision: Option<i64>,
     invoked: u64,
     returned: u64,
-    place: Place,
+    location: Location,
 }
 
 #[derive(Default)]
 struct Watcher {
-    begin: Option<Begin>,
-    told: Vec<Told>,
+    begin: Option<WatchStart>,
+    events: Vec<ReceivedEvent>,
     /// The invocation of `last-events`, which must deliver all writes acknowledged before it.
-    end: Option<(u64, Place)>,
+    end: Option<(u64, Location)>,
 }
 
 #[derive(Clone, Copy)]
-struct Begin {
+struct WatchStart {
     invoked: u64,
     returned: u64,
-    with_all: bool,
+    from_beginning: bool,
 }
 
 /// An event received by a watcher.
-struct Told {
-    name: Name,
+struct ReceivedEvent {
+    id: ChangeId,
     value: Option<Value>,
     position: u64,
-    place: Place,
+    location: Location,
 }
 
 /// A change that at least one watcher received.
@@ -71,200 +71,214 @@ struct Change {
 }
 
 impl Watch {
-    fn write(&mut self, operation: &Operation, is_put: bool) -> Result<(), Misfit> {
+    fn write(&mut self, operation: &Operation, is_put: bool) -> Result<(), ModelMismatch> {
         let key = operation.key.clone();
-        let key = key.ok_or_else(|| Misfit::new(operation, "missing `key`"))?;
-        let answered = &operation.answered;
-        let revision = match (operation.outcome, answered.field("revision")) {
+        let key = key.ok_or_else(|| ModelMismatch::new(operation, "missing `key`"))?;
+        let output = &operation.output;
+        let revision = match (operation.outcome, output.field("revision")) {
             (Outcome::Ok, Some(Value::Int(revision))) => Some(*revision),
             // The key did not exist, so nothing changed.
             (Outcome::Ok, Some(Value::Nil)) if !is_put => return Ok(()),
             (Outcome::Ok, _) => {
-                let what = format!("expected a result {{revision}}, found `{answered}`");
-                return Err(Misfit::new(operation, what));
+                let message = format!("expected a result {{revision}}, found `{output}`");
+                return Err(ModelMismatch::new(operation, message));
             }
             (Outcome::Fail | Outcome::Unknown, _) => None,
         };
         self.writes.push(Write {
             key,
-            value: is_put.then(|| operation.asked.clone()),
+            value: is_put.then(|| operation.input.clone()),
             outcome: operation.outcome,
             revision,
             invoked: operation.invoked.position,
             returned: operation.returned(),
-            place: Place::of(operation),
+            location: Location::from_operation(operation),
         });
         Ok(())
     }
 
-    fn watcher(&mut self, operation: &Operation) -> Result<&mut Watcher, Misfit> {
-        let number = operation.asked.field("watcher").and_then(Value::as_int);
-        let number = number.ok_or_else(|| Misfit::new(operation, "missing `watcher`"))?;
+    fn watcher(&mut self, operation: &Operation) -> Result<&mut Watcher, ModelMismatch> {
+        let number = operation.input.field("watcher").and_then(Value::as_int);
+        let number = number.ok_or_else(|| ModelMismatch::new(operation, "missing `watcher`"))?;
         Ok(self.watchers.entry(number).or_default())
     }
 
-    fn begin(&mut self, operation: &Operation) -> Result<(), Misfit> {
-        let from = operation.asked.field("from").and_then(Value::as_text);
-        let with_all = match from {
+    fn begin(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
+        let from = operation.input.field("from").and_then(Value::as_text);
+        let from_beginning = match from {
             Some("now") => false,
             Some("beginning") => true,
-            _ => return Err(Misfit::new(operation, "`from` must be now or beginning")),
+            _ => {
+                return Err(ModelMismatch::new(
+                    operation,
+                    "`from` must be now or beginning",
+                ));
+            }
         };
-        let begin = Begin {
+        let begin = WatchStart {
             invoked: operation.invoked.position,
             returned: operation.returned(),
-            with_all,
+            from_beginning,
         };
         let watcher = self.watcher(operation)?;
         if watcher.begin.replace(begin).is_some() {
-            return Err(Misfit::new(operation, "this watcher has already started"));
+            return Err(ModelMismatch::new(
+                operation,
+                "this watcher has already started",
+            ));
         }
         Ok(())
     }
 
-    fn told(&mut self, operation: &Operation, is_last: bool) -> Result<(), Misfit> {
-        let wrong = || {
-            let what = "expected a result {events [[RANGE REVISION KEY VALUE] …]}";
-            Misfit::new(operation, what)
+    fn record_events(&mut self, operation: &Operation, is_last: bool) -> Result<(), ModelMismatch> {
+        let mismatch = || {
+            let message = "expected a result {events [[RANGE REVISION KEY VALUE] …]}";
+            ModelMismatch::new(operation, message)
         };
-        let events = operation.answered.field("events").and_then(Value::as_list);
-        let mut told = Vec::new();
-        for event in events.ok_or_else(wrong)? {
+        let events = operation.output.field("events").and_then(Value::as_list);
+        let mut received = Vec::new();
+        for event in events.ok_or_else(mismatch)? {
             let Some([Value::Int(range), Value::Int(revision), key, value]) = event.as_list()
             else {
-                return Err(wrong());
+                return Err(mismatch());
             };
-            told.push(Told {
-                name: (*range, *revision, key.clone()),
+            received.push(ReceivedEvent {
+                id: (*range, *revision, key.clone()),
                 value: (!value.is_nil()).then(|| value.clone()),
                 position: operation.returned(),
-                place: Place::of(operation),
+                location: Location::from_operation(operation),
             });
         }
         let watcher = self.watcher(operation)?;
-        watcher.told.extend(told);
+        watcher.events.extend(received);
         if is_last {
-            watcher.end = Some((operation.invoked.position, Place::of(operation)));
+            watcher.end = Some((
+                operation.invoked.position,
+                Location::from_operation(operation),
+            ));
         }
         Ok(())
     }
 
     /// Collects all changes that any watcher received, and reports those that match no write.
-    fn changes(&self, report: &mut Report) -> BTreeMap<Name, Change> {
-        let mut matching = Matching::of(&self.writes);
-        let mut changes: BTreeMap<Name, Change> = BTreeMap::new();
+    fn changes(&self, report: &mut Report) -> BTreeMap<ChangeId, Change> {
+        let mut matcher = WriteMatcher::new(&self.writes);
+        let mut changes: BTreeMap<ChangeId, Change> = BTreeMap::new();
         for (number, watcher) in &self.watchers {
-            for told in &watcher.told {
-                if let Some(change) = changes.get(&told.name) {
-                    if change.value != told.value {
+            for event in &watcher.events {
+                if let Some(change) = changes.get(&event.id) {
+                    if change.value != event.value {
                         let summary = format!(
-                            "{told} ({}, watcher {number}); another watcher received {}",
-                            told.place,
-                            shown(change.value.as_ref())
+                            "{event} ({}, watcher {number}); another watcher received {}",
+                            event.location,
+                            format_value(change.value.as_ref())
                         );
                         report.invalid(Finding::new("disagreement", summary));
                     }
                     continue;
                 }
-                let write = matching.take(told).map_err(|(anomaly, why)| {
-                    let summary = format!("{told} ({}, watcher {number}): {why}", told.place);
+                let write = matcher.match_event(event).map_err(|(anomaly, reason)| {
+                    let summary =
+                        format!("{event} ({}, watcher {number}): {reason}", event.location);
                     report.invalid(Finding::new(anomaly, summary));
                 });
-                let value = told.value.clone();
+                let value = event.value.clone();
                 let write = write.ok();
-                changes.insert(told.name.clone(), Change { value, write });
+                changes.insert(event.id.clone(), Change { value, write });
             }
         }
         changes
     }
 
     /// Checks that a watcher received its events once and in order, and none from before it started.
-    fn order(&self, number: i64, changes: &BTreeMap<Name, Change>, report: &mut Report) {
+    fn check_order(&self, number: i64, changes: &BTreeMap<ChangeId, Change>, report: &mut Report) {
         let watcher = &self.watchers[&number];
         let mut seen = BTreeSet::new();
-        let mut last: BTreeMap<i64, &Told> = BTreeMap::new();
-        for told in &watcher.told {
-            let mut found = |anomaly, why: String| {
-                let summary = format!("{told} ({}, watcher {number}): {why}", told.place);
+        let mut last: BTreeMap<i64, &ReceivedEvent> = BTreeMap::new();
+        for event in &watcher.events {
+            let mut add_finding = |anomaly, reason: String| {
+                let summary = format!("{event} ({}, watcher {number}): {reason}", event.location);
                 report.invalid(Finding::new(anomaly, summary));
             };
-            let (range, revision, _) = told.name;
-            if !seen.insert(&told.name) {
-                found("twice", "it was already delivered".to_owned());
+            let (range, revision, _) = event.id;
+            if !seen.insert(&event.id) {
+                add_finding("twice", "it was already delivered".to_owned());
                 continue;
             }
             match last.get(&range) {
-                Some(before) if before.name.1 > revision => {
-                    found(
+                Some(before) if before.id.1 > revision => {
+                    add_finding(
                         "disorder",
-                        format!("delivered after {before} ({})", before.place),
+                        format!("delivered after {before} ({})", before.location),
                     );
                 }
                 _ => {
-                    last.insert(range, told);
+                    last.insert(range, event);
                 }
             }
-            let write = changes.get(&told.name).and_then(|change| change.write);
+            let write = changes.get(&event.id).and_then(|change| change.write);
             let write = write.map(|write| &self.writes[write]);
-            let begin = watcher.begin.filter(|begin| !begin.with_all);
+            let begin = watcher.begin.filter(|begin| !begin.from_beginning);
             if let (Some(write), Some(begin)) = (write, begin)
                 && write.returned < begin.invoked
             {
-                let why = "it was acknowledged before the watch from `now` was invoked";
-                found("early", format!("{why} ({})", write.place));
+                let reason = "it was acknowledged before the watch from `now` was invoked";
+                add_finding("early", format!("{reason} ({})", write.location));
             }
         }
     }
 
     /// Reports changes that a watcher should have received but did not.
-    fn losses(&self, number: i64, changes: &BTreeMap<Name, Change>, report: &mut Report) {
+    fn check_losses(&self, number: i64, changes: &BTreeMap<ChangeId, Change>, report: &mut Report) {
         let watcher = &self.watchers[&number];
         let Some(begin) = watcher.begin else {
             return;
         };
-        let seen: BTreeSet<&Name> = watcher.told.iter().map(|told| &told.name).collect();
+        let seen: BTreeSet<&ChangeId> = watcher.events.iter().map(|event| &event.id).collect();
         let mut spans: BTreeMap<i64, (i64, i64)> = BTreeMap::new();
         for (range, revision, _) in &seen {
             let span = spans.entry(*range).or_insert((*revision, *revision));
             span.1 = *revision;
         }
-        for (name, change) in changes.iter().filter(|(name, _)| !seen.contains(name)) {
+        for (id, change) in changes.iter().filter(|(id, _)| !seen.contains(id)) {
             let write = change.write.map(|write| &self.writes[write]);
-            let span = spans.get(&name.0);
-            let is_late = span.is_none_or(|(_, last)| name.1 > *last);
-            let is_owed = begin.with_all
-                || span.is_some_and(|(first, _)| name.1 > *first)
+            let span = spans.get(&id.0);
+            let is_late = span.is_none_or(|(_, last)| id.1 > *last);
+            let is_after_start = begin.from_beginning
+                || span.is_some_and(|(first, _)| id.1 > *first)
                 || write.is_some_and(|write| write.invoked > begin.returned);
-            let is_due = !is_late || write.is_some_and(|write| watcher.is_after(write));
-            if is_owed && is_due {
-                let what = described(&name.2, change.value.as_ref(), Some(name.1));
-                let of = write.map(|write| format!(" ({})", write.place));
+            let is_before_end = !is_late || write.is_some_and(|write| watcher.ends_after(write));
+            if is_after_start && is_before_end {
+                let message = describe_change(&id.2, change.value.as_ref(), Some(id.1));
+                let location = write.map(|write| format!(" ({})", write.location));
                 let rest = "was delivered to other watchers, but not to watcher";
-                let summary = format!("{what}{} {rest} {number}", of.unwrap_or_default());
+                let summary = format!("{message}{} {rest} {number}", location.unwrap_or_default());
                 report.invalid(Finding::new("lost", summary));
             }
         }
-        self.unheard(number, changes, begin, report);
+        self.check_undelivered(number, changes, begin, report);
     }
 
     /// Reports acknowledged writes that no watcher received.
-    fn unheard(
+    fn check_undelivered(
         &self,
         number: i64,
-        changes: &BTreeMap<Name, Change>,
-        begin: Begin,
+        changes: &BTreeMap<ChangeId, Change>,
+        begin: WatchStart,
         report: &mut Report,
     ) {
-        let heard: BTreeSet<usize> = changes.values().filter_map(|change| change.write).collect();
+        let delivered: BTreeSet<usize> =
+            changes.values().filter_map(|change| change.write).collect();
         let watcher = &self.watchers[&number];
         for (at, write) in self.writes.iter().enumerate() {
-            let is_owed = begin.with_all || write.invoked > begin.returned;
-            let is_due = write.outcome == Outcome::Ok && watcher.is_after(write);
-            if is_owed && is_due && !heard.contains(&at) {
-                let what = described(&write.key, write.value.as_ref(), write.revision);
-                let place = write.place;
-                let summary =
-                    format!("{what} ({place}) was not delivered to watcher {number} or any other");
+            let is_after_start = begin.from_beginning || write.invoked > begin.returned;
+            let is_before_end = write.outcome == Outcome::Ok && watcher.ends_after(write);
+            if is_after_start && is_before_end && !delivered.contains(&at) {
+                let message = describe_change(&write.key, write.value.as_ref(), write.revision);
+                let location = write.location;
+                let summary = format!(
+                    "{message} ({location}) was not delivered to watcher {number} or any other"
+                );
                 report.invalid(Finding::new("lost", summary));
             }
         }
@@ -273,22 +287,22 @@ impl Watch {
 
 impl Watcher {
     /// Whether its `last-events` was invoked after `write` was acknowledged.
-    fn is_after(&self, write: &Write) -> bool {
+    fn ends_after(&self, write: &Write) -> bool {
         self.end.is_some_and(|(end, _)| write.returned < end)
     }
 }
 
 /// Matches events to writes, using each write at most once.
-struct Matching<'a> {
+struct WriteMatcher<'a> {
     writes: &'a [Write],
-    puts: QuickMap<&'a Value, Vec<usize>>,
-    deletes: QuickMap<&'a Value, Vec<usize>>,
+    puts: FastMap<&'a Value, Vec<usize>>,
+    deletes: FastMap<&'a Value, Vec<usize>>,
     taken: BTreeSet<usize>,
 }
 
-impl<'a> Matching<'a> {
-    fn of(writes: &'a [Write]) -> Self {
-        let (mut puts, mut deletes) = (QuickMap::default(), QuickMap::default());
+impl<'a> WriteMatcher<'a> {
+    fn new(writes: &'a [Write]) -> Self {
+        let (mut puts, mut deletes) = (FastMap::default(), FastMap::default());
         for (at, write) in writes.iter().enumerate() {
             let found: &mut Vec<usize> = match &write.value {
                 Some(value) => puts.entry(value).or_default(),
@@ -305,16 +319,19 @@ impl<'a> Matching<'a> {
     }
 
     /// Returns the write that matches an event, or an anomaly's name and explanation.
-    fn take(&mut self, told: &Told) -> Result<usize, (&'static str, &'static str)> {
-        let (_, revision, key) = &told.name;
-        let candidates = match &told.value {
+    fn match_event(
+        &mut self,
+        event: &ReceivedEvent,
+    ) -> Result<usize, (&'static str, &'static str)> {
+        let (_, revision, key) = &event.id;
+        let candidates = match &event.value {
             Some(value) => self.puts.get(value),
             None => self.deletes.get(key),
         };
         let candidates = candidates.map(Vec::as_slice).unwrap_or_default();
         let is_possible = |at: &&usize| {
             let write = &self.writes[**at];
-            write.key == *key && write.outcome != Outcome::Fail && write.invoked < told.position
+            write.key == *key && write.outcome != Outcome::Fail && write.invoked < event.position
         };
         let at_revision = |at: &&usize| self.writes[**at].revision == Some(*revision);
         let is_open = |at: &&usize| self.writes[**at].revision.is_none();
@@ -342,11 +359,11 @@ impl<'a> Matching<'a> {
     }
 }
 
-fn shown(value: Option<&Value>) -> String {
+fn format_value(value: Option<&Value>) -> String {
     value.map_or_else(|| "a delete".to_owned(), ToString::to_string)
 }
 
-fn described(key: &Value, value: Option<&Value>, revision: Option<i64>) -> String {
+fn describe_change(key: &Value, value: Option<&Value>, revision: Option<i64>) -> String {
     let at = revision.map(|revision| format!(" at revision {revision}"));
     let at = at.unwrap_or_default();
     match value {
@@ -355,28 +372,28 @@ fn described(key: &Value, value: Option<&Value>, revision: Option<i64>) -> Strin
     }
 }
 
-impl std::fmt::Display for Told {
+impl std::fmt::Display for ReceivedEvent {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (range, revision, key) = &self.name;
-        f.write_str(&described(key, self.value.as_ref(), Some(*revision)))?;
+        let (range, revision, key) = &self.id;
+        f.write_str(&describe_change(key, self.value.as_ref(), Some(*revision)))?;
         write!(f, " of range {range}")
     }
 }
 
 impl Checker for Watch {
-    fn operation(&mut self, operation: &Operation) -> Result<(), Misfit> {
+    fn operation(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
         self.operations += 1;
         let is_done = operation.outcome == Outcome::Ok;
         match &*operation.f {
             "put" => self.write(operation, true),
             "delete" => self.write(operation, false),
             "watch" if is_done => self.begin(operation),
-            "events" if is_done => self.told(operation, false),
-            "last-events" if is_done => self.told(operation, true),
+            "events" if is_done => self.record_events(operation, false),
+            "last-events" if is_done => self.record_events(operation, true),
             "watch" | "events" | "last-events" => Ok(()),
             _ => {
                 let known = "put, delete, watch, events, last-events";
-                Err(Misfit::function(operation, known))
+                Err(ModelMismatch::unknown_function(operation, known))
             }
         }
     }
@@ -385,21 +402,25 @@ impl Checker for Watch {
         let mut report = Report::valid(self.operations);
         let changes = self.changes(&mut report);
         for number in self.watchers.keys() {
-            self.order(*number, &changes, &mut report);
-            self.losses(*number, &changes, &mut report);
+            self.check_order(*number, &changes, &mut report);
+            self.check_losses(*number, &changes, &mut report);
         }
-        let told: usize = self.watchers.values().map(|it| it.told.len()).sum();
+        let deliveries: usize = self
+            .watchers
+            .values()
+            .map(|watcher| watcher.events.len())
+            .sum();
         let watchers = self.watchers.values();
         let ended = watchers
-            .filter(|it| it.begin.is_some() && it.end.is_some())
+            .filter(|watcher| watcher.begin.is_some() && watcher.end.is_some())
             .count();
         report.remarks.push(format!(
-            "{} changes, {told} deliveries to {} watchers, {ended} of which ran to the end",
+            "{} changes, {deliveries} deliveries to {} watchers, {ended} of which ran to the end",
             changes.len(),
             self.watchers.len()
         ));
         match ended {
-            0 => report.not_known("no watcher ran to the end"),
+            0 => report.inconclusive("no watcher ran to the end"),
             _ => report,
         }
     }

@@ -1,13 +1,13 @@
 //! Finds strongly connected components, which contain the cycles. This is an iterative form of Tarjan's
 //! algorithm ("Depth-first search and linear graph algorithms", 1972).
 
-use super::graph::{Allowed, Graph};
+use super::graph::{EdgeFilter, Graph};
 
 const UNSEEN: u32 = u32::MAX;
 
 /// Returns the components with more than one node, as node lists. If `within` is given, only those
 /// nodes are considered.
-pub fn components(graph: &Graph, allowed: Allowed, within: Option<&[u32]>) -> Vec<Vec<u32>> {
+pub fn components(graph: &Graph, allowed: EdgeFilter, within: Option<&[u32]>) -> Vec<Vec<u32>> {
     let mut local = Vec::new();
     if let Some(nodes) = within {
         local = vec![false; graph.nodes() as usize];
@@ -55,17 +55,23 @@ impl Tarjan {
         self.stack.push(node);
     }
 
-    fn visit(&mut self, graph: &Graph, allowed: Allowed, inside: &dyn Fn(u32) -> bool, root: u32) {
+    fn visit(
+        &mut self,
+        graph: &Graph,
+        allowed: EdgeFilter,
+        inside: &dyn Fn(u32) -> bool,
+        root: u32,
+    ) {
         if self.index[root as usize] != UNSEEN {
             return;
         }
         let mut path: Vec<(u32, usize)> = vec![(root, 0)];
         self.open(root);
         while let Some((node, at)) = path.last_mut() {
-            let (from, edge) = (*node as usize, graph.from(*node).get(*at));
+            let (from, edge) = (*node as usize, graph.edges_from(*node).get(*at));
             *at += 1;
             match edge {
-                Some((to, kind)) if allowed.has(*kind) && inside(*to) => {
+                Some((to, kind)) if allowed.allows(*kind) && inside(*to) => {
                     let index = self.index[*to as usize];
                     if index == UNSEEN {
                         self.open(*to);

@@ -11,9 +11,9 @@ use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
 
 use super::components::components;
-use super::graph::{Allowed, Graph, Ground, Kind, Why};
-use crate::budget::{Budget, Spent};
-use crate::hash::{QuickMap, QuickSet};
+use super::graph::{Assumption, Dependency, EdgeFilter, EdgeKind, Graph};
+use crate::budget::{Budget, LimitExceeded};
+use crate::hash::{FastMap, FastSet};
 use crate::report::FINDINGS_SHOWN_MAX;
 
 /// Maximum starting edges per kind of cycle and component.
@@ -22,7 +22,7 @@ const STARTS_MAX: usize = 2_000;
 const VISITS_MAX: usize = 2_000_000;
 
 /// A cycle of transactions, each with its edge to the next. The last edge leads back to the first.
-pub type Cycle = Vec<(u32, Kind)>;
+pub type Cycle = Vec<(u32, EdgeKind)>;
 
 /// The result of a cycle search.
 #[derive(Debug, Default)]
@@ -35,10 +35,12 @@ pub struct Cycles {
 
 /// The anomaly name of a cycle, determined by its edges.
 pub fn name(cycle: &Cycle) -> String {
-    let is_rw = |at: usize| cycle[at % cycle.len()].1.why == Why::ReadWrite;
+    let is_rw = |at: usize| cycle[at % cycle.len()].1.dependency == Dependency::ReadWrite;
     let rw = (0..cycle.len()).filter(|at| is_rw(*at)).count();
     let adjacent = (0..cycle.len()).any(|at| is_rw(at) && is_rw(at + 1));
-    let has_wr = cycle.iter().any(|(_, kind)| kind.why == Why::WriteRead);
+    let has_wr = cycle
+        .iter()
+        .any(|(_, kind)| kind.dependency == Dependency::WriteRead);
     let base = match (rw, has_wr) {
         (0, false) => "G0",
         (0, true) => "G1c",
@@ -46,105 +48,109 @@ pub fn name(cycle: &Cycle) -> String {
         _ if !adjacent => "G-nonadjacent",
         _ => "G2-item",
     };
-    let suffix = match cycle.iter().map(|(_, kind)| kind.ground).max() {
-        Some(Ground::Session) => "-process",
-        Some(Ground::Realtime) => "-realtime",
-        Some(Ground::Values) | None => "",
+    let suffix = match cycle.iter().map(|(_, kind)| kind.assumption).max() {
+        Some(Assumption::Session) => "-process",
+        Some(Assumption::Realtime) => "-realtime",
+        Some(Assumption::Values) | None => "",
     };
     format!("{base}{suffix}")
 }
 
 /// A kind of cycle to search for: the type of its first edge, and the types allowed for the rest.
-struct Wanted {
-    start: Why,
-    rest: Why,
+struct CyclePattern {
+    start: Dependency,
+    rest: Dependency,
     /// Forbids two adjacent read-write edges.
     nonadjacent: bool,
 }
 
-const WANTED: [Wanted; 5] = [
+const PATTERNS: [CyclePattern; 5] = [
     // G0
-    Wanted {
-        start: Why::WriteWrite,
-        rest: Why::WriteWrite,
+    CyclePattern {
+        start: Dependency::WriteWrite,
+        rest: Dependency::WriteWrite,
         nonadjacent: false,
     },
     // G1c
-    Wanted {
-        start: Why::WriteRead,
-        rest: Why::WriteRead,
+    CyclePattern {
+        start: Dependency::WriteRead,
+        rest: Dependency::WriteRead,
         nonadjacent: false,
     },
     // G-single
-    Wanted {
-        start: Why::ReadWrite,
-        rest: Why::WriteRead,
+    CyclePattern {
+        start: Dependency::ReadWrite,
+        rest: Dependency::WriteRead,
         nonadjacent: false,
     },
     // G-nonadjacent
-    Wanted {
-        start: Why::ReadWrite,
-        rest: Why::ReadWrite,
+    CyclePattern {
+        start: Dependency::ReadWrite,
+        rest: Dependency::ReadWrite,
         nonadjacent: true,
     },
     // G2-item
-    Wanted {
-        start: Why::ReadWrite,
-        rest: Why::ReadWrite,
+    CyclePattern {
+        start: Dependency::ReadWrite,
+        rest: Dependency::ReadWrite,
         nonadjacent: false,
     },
 ];
 
-/// Searches a graph for cycles, using ordering assumptions up to `ground`.
+/// Searches a graph for cycles, using ordering assumptions up to `assumption`.
 ///
 /// # Errors
 ///
 /// The budget ran out before it was clear whether a cycle exists.
-pub fn cycles(graph: &Graph, ground: Ground, budget: &mut Budget<'_>) -> Result<Cycles, Spent> {
-    let all = Allowed {
-        why: Why::ReadWrite,
-        ground,
+pub fn cycles(
+    graph: &Graph,
+    assumption: Assumption,
+    budget: &mut Budget<'_>,
+) -> Result<Cycles, LimitExceeded> {
+    let all = EdgeFilter {
+        dependency: Dependency::ReadWrite,
+        assumption,
     };
     let mut cycles = Cycles::default();
-    let knots = components(graph, all, None);
-    budget.look()?;
-    let knotted: Vec<u32> = knots.iter().flatten().copied().collect();
+    let sccs = components(graph, all, None);
+    budget.check_deadline()?;
+    let cyclic_nodes: Vec<u32> = sccs.iter().flatten().copied().collect();
     let mut searched = Ok(());
-    for ground in Ground::ALL.into_iter().filter(|at| *at <= ground) {
-        for wanted in &WANTED {
+    for assumption in Assumption::ALL.into_iter().filter(|at| *at <= assumption) {
+        for pattern in &PATTERNS {
             let mut search = Search {
                 graph,
-                ground,
-                wanted,
+                assumption,
+                pattern,
                 cycles: &mut cycles,
             };
-            searched = searched.and_then(|()| search.all(&knotted, budget));
+            searched = searched.and_then(|()| search.search_all(&cyclic_nodes, budget));
         }
     }
     cycles.partial |= searched.is_err();
     if cycles.found.is_empty()
-        && let Some(knot) = knots.first()
+        && let Some(scc) = sccs.first()
     {
-        let found = any(graph, all, knot);
+        let found = any_cycle(graph, all, scc);
         cycles.found.push((name(&found), found));
     }
     Ok(cycles)
 }
 
 /// Returns any cycle in a component. Used when the bounded searches found none.
-fn any(graph: &Graph, allowed: Allowed, knot: &[u32]) -> Cycle {
-    let way = Way {
+fn any_cycle(graph: &Graph, allowed: EdgeFilter, scc: &[u32]) -> Cycle {
+    let finder = PathFinder {
         graph,
         allowed,
-        members: &knot.iter().copied().collect(),
+        members: &scc.iter().copied().collect(),
         nonadjacent: false,
     };
-    let mut starts = knot.iter().filter(|node| graph.is_transaction(**node));
+    let mut starts = scc.iter().filter(|node| graph.is_transaction(**node));
     let found = starts.find_map(|start| {
-        let mut first = graph.from(*start).iter();
+        let mut first = graph.edges_from(*start).iter();
         first.find_map(|(to, kind)| {
-            let wanted = allowed.has(*kind) && way.members.contains(to);
-            let path = wanted.then(|| way.find((*to, *start), *kind, &mut 0))??;
+            let is_allowed = allowed.allows(*kind) && finder.members.contains(to);
+            let path = is_allowed.then(|| finder.find((*to, *start), *kind, &mut 0))??;
             Some(cycle(graph, *start, *kind, &path))
         })
     });
@@ -153,21 +159,25 @@ fn any(graph: &Graph, allowed: Allowed, knot: &[u32]) -> Cycle {
 
 struct Search<'a> {
     graph: &'a Graph,
-    ground: Ground,
-    wanted: &'a Wanted,
+    assumption: Assumption,
+    pattern: &'a CyclePattern,
     cycles: &'a mut Cycles,
 }
 
 impl Search<'_> {
     /// Searches for cycles of the wanted kind among the nodes that lie on any cycle.
-    fn all(&mut self, knotted: &[u32], budget: &mut Budget<'_>) -> Result<(), Spent> {
-        let why = self.wanted.rest.max(self.wanted.start);
-        let allowed = Allowed {
-            why,
-            ground: self.ground,
+    fn search_all(
+        &mut self,
+        cyclic_nodes: &[u32],
+        budget: &mut Budget<'_>,
+    ) -> Result<(), LimitExceeded> {
+        let dependency = self.pattern.rest.max(self.pattern.start);
+        let allowed = EdgeFilter {
+            dependency,
+            assumption: self.assumption,
         };
-        for part in components(self.graph, allowed, Some(knotted)) {
-            if self.part(&part, budget)? {
+        for part in components(self.graph, allowed, Some(cyclic_nodes)) {
+            if self.search_component(&part, budget)? {
                 break;
             }
         }
@@ -175,22 +185,27 @@ impl Search<'_> {
     }
 
     /// Searches one component. Returns true if enough cycles were found.
-    fn part(&mut self, part: &[u32], budget: &mut Budget<'_>) -> Result<bool, Spent> {
-        let (graph, wanted) = (self.graph, self.wanted);
-        let members: QuickSet<u32> = part.iter().copied().collect();
-        let way = Way {
+    fn search_component(
+        &mut self,
+        part: &[u32],
+        budget: &mut Budget<'_>,
+    ) -> Result<bool, LimitExceeded> {
+        let (graph, pattern) = (self.graph, self.pattern);
+        let members: FastSet<u32> = part.iter().copied().collect();
+        let finder = PathFinder {
             graph,
-            allowed: Allowed {
-                why: wanted.rest,
-                ground: self.ground,
+            allowed: EdgeFilter {
+                dependency: pattern.rest,
+                assumption: self.assumption,
             },
             members: &members,
-            nonadjacent: wanted.nonadjacent,
+            nonadjacent: pattern.nonadjacent,
         };
         let (mut starts, mut visits) = (0, 0);
         for node in part.iter().filter(|node| graph.is_transaction(**node)) {
-            for (to, kind) in graph.from(*node) {
-                let starts_here = kind.why == wanted.start && kind.ground <= self.ground;
+            for (to, kind) in graph.edges_from(*node) {
+                let starts_here =
+                    kind.dependency == pattern.start && kind.assumption <= self.assumption;
                 if !starts_here || !members.contains(to) {
                     continue;
                 }
@@ -199,9 +214,9 @@ impl Search<'_> {
                     return Ok(false);
                 }
                 starts += 1;
-                budget.look()?;
-                let found = way.find((*to, *node), *kind, &mut visits);
-                if found.is_some_and(|way| self.take(cycle(graph, *node, *kind, &way))) {
+                budget.check_deadline()?;
+                let found = finder.find((*to, *node), *kind, &mut visits);
+                if found.is_some_and(|finder| self.record(cycle(graph, *node, *kind, &finder))) {
                     return Ok(true);
                 }
             }
@@ -210,7 +225,7 @@ impl Search<'_> {
     }
 
     /// Records a cycle unless there are already enough of its kind. Returns true if there are enough now.
-    fn take(&mut self, cycle: Cycle) -> bool {
+    fn record(&mut self, cycle: Cycle) -> bool {
         let name = name(&cycle);
         let known = self.cycles.found.iter();
         let known = known.filter(|(other, _)| *other == name).count();
@@ -235,54 +250,54 @@ impl Search<'_> {
 }
 
 /// A search state: a node, and whether the path reached it through a read-write edge.
-type Spot = (u32, bool);
+type SearchState = (u32, bool);
 
 /// The constraints on a path that closes a cycle.
-struct Way<'a> {
+struct PathFinder<'a> {
     graph: &'a Graph,
-    allowed: Allowed,
+    allowed: EdgeFilter,
     /// The nodes that the path may use.
-    members: &'a QuickSet<u32>,
+    members: &'a FastSet<u32>,
     /// Forbids two adjacent read-write edges.
     nonadjacent: bool,
 }
 
-impl Way<'_> {
-    fn may(&self, after_rw: bool, kind: Kind) -> bool {
-        let adjacent = after_rw && kind.why == Why::ReadWrite;
-        self.allowed.has(kind) && !(self.nonadjacent && adjacent)
+impl PathFinder<'_> {
+    fn allows(&self, after_rw: bool, kind: EdgeKind) -> bool {
+        let adjacent = after_rw && kind.dependency == Dependency::ReadWrite;
+        self.allowed.allows(kind) && !(self.nonadjacent && adjacent)
     }
 
-    /// Finds the shortest path between two nodes, as nodes with their outgoing edges. `over` is the
+    /// Finds the shortest path between two nodes, as nodes with their outgoing edges. `closing_edge` is the
     /// edge that closes the cycle, so it both precedes and follows the path.
     fn find(
         &self,
         (from, to): (u32, u32),
-        over: Kind,
+        closing_edge: EdgeKind,
         visits: &mut usize,
-    ) -> Option<Vec<(u32, Kind)>> {
-        let over_rw = over.why == Why::ReadWrite;
-        let start = (from, over_rw);
-        let mut came: QuickMap<Spot, (Spot, Kind)> = QuickMap::default();
+    ) -> Option<Vec<(u32, EdgeKind)>> {
+        let closes_with_rw = closing_edge.dependency == Dependency::ReadWrite;
+        let start = (from, closes_with_rw);
+        let mut predecessors: FastMap<SearchState, (SearchState, EdgeKind)> = FastMap::default();
         let mut queue = VecDeque::from([start]);
-        came.insert(start, (start, over));
-        while let Some(spot) = queue.pop_front() {
+        predecessors.insert(start, (start, closing_edge));
+        while let Some(state) = queue.pop_front() {
             // The cycle is closed. Its first edge follows the last one, so that pair must be allowed too.
-            if spot.0 == to && !(self.nonadjacent && spot.1 && over_rw) {
-                return Some(back(&came, start, spot));
+            if state.0 == to && !(self.nonadjacent && state.1 && closes_with_rw) {
+                return Some(reconstruct_path(&predecessors, start, state));
             }
-            for (next, kind) in self.graph.from(spot.0) {
-                if !self.members.contains(next) || !self.may(spot.1, *kind) {
+            for (next, kind) in self.graph.edges_from(state.0) {
+                if !self.members.contains(next) || !self.allows(state.1, *kind) {
                     continue;
                 }
                 *visits += 1;
-                let after_rw = match kind.why {
-                    Why::Link => spot.1,
-                    Why::WriteWrite | Why::WriteRead | Why::Order => false,
-                    Why::ReadWrite => true,
+                let after_rw = match kind.dependency {
+                    Dependency::Link => state.1,
+                    Dependency::WriteWrite | Dependency::WriteRead | Dependency::Order => false,
+                    Dependency::ReadWrite => true,
                 };
-                if let Entry::Vacant(place) = came.entry((*next, after_rw)) {
-                    place.insert((spot, *kind));
+                if let Entry::Vacant(entry) = predecessors.entry((*next, after_rw)) {
+                    entry.insert((state, *kind));
                     queue.push_back((*next, after_rw));
                 }
             }
@@ -292,20 +307,24 @@ impl Way<'_> {
 }
 
 /// Reconstructs a path from the search's predecessor map.
-fn back(came: &QuickMap<Spot, (Spot, Kind)>, start: Spot, end: Spot) -> Vec<(u32, Kind)> {
-    let mut way = Vec::new();
-    let mut spot = end;
-    while spot != start {
-        let (before, kind) = came[&spot];
-        way.push((before.0, kind));
-        spot = before;
+fn reconstruct_path(
+    predecessors: &FastMap<SearchState, (SearchState, EdgeKind)>,
+    start: SearchState,
+    end: SearchState,
+) -> Vec<(u32, EdgeKind)> {
+    let mut path = Vec::new();
+    let mut state = end;
+    while state != start {
+        let (before, kind) = predecessors[&state];
+        path.push((before.0, kind));
+        state = before;
     }
-    way.reverse();
-    way
+    path.reverse();
+    path
 }
 
 /// Builds a cycle without its joints: each transaction with its outgoing edge.
-fn cycle(graph: &Graph, start: u32, first: Kind, path: &[(u32, Kind)]) -> Cycle {
+fn cycle(graph: &Graph, start: u32, first: EdgeKind, path: &[(u32, EdgeKind)]) -> Cycle {
     let mut cycle = vec![(start, first)];
     let real = path.iter().filter(|(node, _)| graph.is_transaction(*node));
     cycle.extend(real);

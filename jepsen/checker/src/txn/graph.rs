@@ -5,7 +5,7 @@
 
 /// The type of a dependency between two transactions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Why {
+pub enum Dependency {
     /// The second overwrote what the first wrote.
     WriteWrite,
     /// The second read what the first wrote.
@@ -20,7 +20,7 @@ pub enum Why {
 
 /// The ordering assumption that an edge relies on, beyond the values read and written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Ground {
+pub enum Assumption {
     /// No assumption: the edge follows from values alone.
     Values,
     /// Each process's transactions take effect in order.
@@ -29,52 +29,57 @@ pub enum Ground {
     Realtime,
 }
 
-impl Ground {
+impl Assumption {
     /// All assumptions, weakest first.
     pub const ALL: [Self; 3] = [Self::Values, Self::Session, Self::Realtime];
 }
 
 /// The kind of an edge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Kind {
+pub struct EdgeKind {
     /// The dependency type.
-    pub why: Why,
+    pub dependency: Dependency,
     /// The ordering assumption that it relies on.
-    pub ground: Ground,
+    pub assumption: Assumption,
 }
 
-impl Kind {
+impl EdgeKind {
     /// An edge kind that follows from values alone.
-    pub const fn of(why: Why) -> Self {
+    pub const fn new(dependency: Dependency) -> Self {
         Self {
-            why,
-            ground: Ground::Values,
+            dependency,
+            assumption: Assumption::Values,
         }
     }
 
-    /// An edge kind that relies on the assumption `ground`.
-    pub const fn on(why: Why, ground: Ground) -> Self {
-        Self { why, ground }
+    /// An edge kind that relies on the assumption `assumption`.
+    pub const fn assuming(dependency: Dependency, assumption: Assumption) -> Self {
+        Self {
+            dependency,
+            assumption,
+        }
     }
 }
 
 /// The edges that a search may follow.
 #[derive(Clone, Copy, Debug)]
-pub struct Allowed {
+pub struct EdgeFilter {
     /// The allowed dependency types: only `WriteWrite`, also `WriteRead`, or all.
-    pub why: Why,
+    pub dependency: Dependency,
     /// The strongest allowed ordering assumption.
-    pub ground: Ground,
+    pub assumption: Assumption,
 }
 
-impl Allowed {
+impl EdgeFilter {
     /// Whether an edge of this kind may be followed.
-    pub fn has(self, kind: Kind) -> bool {
-        let why = match kind.why {
-            Why::WriteWrite | Why::WriteRead | Why::ReadWrite => kind.why <= self.why,
-            Why::Order | Why::Link => true,
+    pub fn allows(self, kind: EdgeKind) -> bool {
+        let dependency = match kind.dependency {
+            Dependency::WriteWrite | Dependency::WriteRead | Dependency::ReadWrite => {
+                kind.dependency <= self.dependency
+            }
+            Dependency::Order | Dependency::Link => true,
         };
-        why && kind.ground <= self.ground
+        dependency && kind.assumption <= self.assumption
     }
 }
 
@@ -83,7 +88,7 @@ impl Allowed {
 pub struct Edges {
     transactions: u32,
     nodes: u32,
-    list: Vec<(u32, u32, Kind)>,
+    list: Vec<(u32, u32, EdgeKind)>,
 }
 
 impl Edges {
@@ -97,7 +102,7 @@ impl Edges {
     }
 
     /// Adds an edge. Self-loops are ignored.
-    pub fn add(&mut self, from: u32, to: u32, kind: Kind) {
+    pub fn add(&mut self, from: u32, to: u32, kind: EdgeKind) {
         if from != to {
             self.list.push((from, to, kind));
         }
@@ -111,9 +116,9 @@ impl Edges {
 
     /// Connects every node in `from` to every node in `to`, except to itself, in linear space. It uses
     /// two chains of joints along `to`, one backward and one forward. Both lists must be sorted.
-    pub fn add_all(&mut self, from: &[u32], to: &[u32], kind: Kind) {
-        const FEW: usize = 16;
-        if from.len() * to.len() <= FEW {
+    pub fn add_all(&mut self, from: &[u32], to: &[u32], kind: EdgeKind) {
+        const DIRECT_EDGES_MAX: usize = 16;
+        if from.len() * to.len() <= DIRECT_EDGES_MAX {
             for from in from {
                 for to in to {
                     self.add(*from, *to, kind);
@@ -121,7 +126,7 @@ impl Edges {
             }
             return;
         }
-        let link = Kind::of(Why::Link);
+        let link = EdgeKind::new(Dependency::Link);
         let rows = to.iter().map(|to| {
             let pair = (self.joint(), self.joint());
             self.add(pair.0, *to, link);
@@ -157,11 +162,11 @@ impl Edges {
             starts[node + 1] += starts[node];
         }
         let mut at = starts.clone();
-        let mut edges = vec![(0, Kind::of(Why::Link)); self.list.len()];
+        let mut edges = vec![(0, EdgeKind::new(Dependency::Link)); self.list.len()];
         for (from, to, kind) in &self.list {
-            let place = &mut at[*from as usize];
-            edges[*place as usize] = (*to, *kind);
-            *place += 1;
+            let cursor = &mut at[*from as usize];
+            edges[*cursor as usize] = (*to, *kind);
+            *cursor += 1;
         }
         Graph {
             transactions: self.transactions,
@@ -176,7 +181,7 @@ impl Edges {
 pub struct Graph {
     transactions: u32,
     starts: Vec<u32>,
-    edges: Vec<(u32, Kind)>,
+    edges: Vec<(u32, EdgeKind)>,
 }
 
 impl Graph {
@@ -191,7 +196,7 @@ impl Graph {
     }
 
     /// The edges that leave a node.
-    pub fn from(&self, node: u32) -> &[(u32, Kind)] {
+    pub fn edges_from(&self, node: u32) -> &[(u32, EdgeKind)] {
         let node = node as usize;
         &self.edges[self.starts[node] as usize..self.starts[node + 1] as usize]
     }

@@ -3,83 +3,87 @@
 //! Based on Elle's graph (`consistency_model.clj`), limited to commonly used models. Ruling out a model
 //! also rules out all stronger ones.
 
-use super::graph::Ground;
+use super::graph::Assumption;
 
 /// A model: its name, the order that it guarantees, and the weaker models that it implies.
 struct Consistency {
     name: &'static str,
-    ground: Ground,
-    includes: &'static [&'static str],
+    assumption: Assumption,
+    implies: &'static [&'static str],
 }
 
 const fn model(
     name: &'static str,
-    ground: Ground,
-    includes: &'static [&'static str],
+    assumption: Assumption,
+    implies: &'static [&'static str],
 ) -> Consistency {
     Consistency {
         name,
-        ground,
-        includes,
+        assumption,
+        implies,
     }
 }
 
 const MODELS: [Consistency; 17] = [
-    model("read-uncommitted", Ground::Values, &[]),
-    model("read-committed", Ground::Values, &["read-uncommitted"]),
-    model("read-atomic", Ground::Values, &[]),
-    model("monotonic-atomic-view", Ground::Values, &["read-committed"]),
-    model("cursor-stability", Ground::Values, &["read-committed"]),
-    model("consistent-view", Ground::Values, &["cursor-stability"]),
-    model("repeatable-read", Ground::Values, &["cursor-stability"]),
+    model("read-uncommitted", Assumption::Values, &[]),
+    model("read-committed", Assumption::Values, &["read-uncommitted"]),
+    model("read-atomic", Assumption::Values, &[]),
+    model(
+        "monotonic-atomic-view",
+        Assumption::Values,
+        &["read-committed"],
+    ),
+    model("cursor-stability", Assumption::Values, &["read-committed"]),
+    model("consistent-view", Assumption::Values, &["cursor-stability"]),
+    model("repeatable-read", Assumption::Values, &["cursor-stability"]),
     model(
         "snapshot-isolation",
-        Ground::Values,
+        Assumption::Values,
         &["consistent-view", "monotonic-atomic-view", "read-atomic"],
     ),
     model(
         "serializable",
-        Ground::Values,
+        Assumption::Values,
         &["snapshot-isolation", "repeatable-read"],
     ),
     model(
         "strong-session-read-uncommitted",
-        Ground::Session,
+        Assumption::Session,
         &["read-uncommitted"],
     ),
     model(
         "strong-session-read-committed",
-        Ground::Session,
+        Assumption::Session,
         &["read-committed", "strong-session-read-uncommitted"],
     ),
     model(
         "strong-session-snapshot-isolation",
-        Ground::Session,
+        Assumption::Session,
         &["snapshot-isolation", "strong-session-read-committed"],
     ),
     model(
         "strong-session-serializable",
-        Ground::Session,
+        Assumption::Session,
         &["serializable", "strong-session-snapshot-isolation"],
     ),
     model(
         "strong-read-uncommitted",
-        Ground::Realtime,
+        Assumption::Realtime,
         &["strong-session-read-uncommitted"],
     ),
     model(
         "strong-read-committed",
-        Ground::Realtime,
+        Assumption::Realtime,
         &["strong-session-read-committed", "strong-read-uncommitted"],
     ),
     model(
         "strong-snapshot-isolation",
-        Ground::Realtime,
+        Assumption::Realtime,
         &["strong-session-snapshot-isolation", "strong-read-committed"],
     ),
     model(
         STRICT,
-        Ground::Realtime,
+        Assumption::Realtime,
         &["strong-session-serializable", "strong-snapshot-isolation"],
     ),
 ];
@@ -131,7 +135,7 @@ const RULED_OUT: [(&str, &[&str]); 27] = [
 ];
 
 /// More anomalies that depend on process or real-time order, with the models that they rule out.
-const CYCLIC_ON_GROUND: [(&str, &[&str]); 3] = [
+const RULED_OUT_BY_ORDER: [(&str, &[&str]); 3] = [
     (
         "cyclic-versions-process",
         &["strong-session-read-uncommitted"],
@@ -162,19 +166,19 @@ pub fn parse(name: &str) -> Result<&'static str, String> {
 }
 
 /// The order that a model guarantees between transactions that have no data dependency.
-pub fn ground(model: &str) -> Ground {
-    find(model).map_or(Ground::Realtime, |model| model.ground)
+pub fn assumption(model: &str) -> Assumption {
+    find(model).map_or(Assumption::Realtime, |model| model.assumption)
 }
 
 /// Whether `strong` implies `weak`.
-pub fn includes(strong: &str, weak: &str) -> bool {
+pub fn implies(strong: &str, weak: &str) -> bool {
     strong == weak
-        || find(strong).is_some_and(|model| model.includes.iter().any(|next| includes(next, weak)))
+        || find(strong).is_some_and(|model| model.implies.iter().any(|next| implies(next, weak)))
 }
 
 /// The weakest models that the anomalies rule out. None of them implies another.
 pub fn ruled_out<'a>(anomalies: impl Iterator<Item = &'a str>) -> Vec<&'static str> {
-    let known = || RULED_OUT.iter().chain(&CYCLIC_ON_GROUND);
+    let known = || RULED_OUT.iter().chain(&RULED_OUT_BY_ORDER);
     let mut models: Vec<&'static str> = anomalies
         .filter_map(|anomaly| known().find(|(name, _)| *name == anomaly))
         .flat_map(|(_, models)| models.iter().copied())
@@ -183,7 +187,7 @@ pub fn ruled_out<'a>(anomalies: impl Iterator<Item = &'a str>) -> Vec<&'static s
     models.dedup();
     let all = models.clone();
     models.retain(|model| {
-        let weaker = |other: &&str| other != model && includes(model, other);
+        let weaker = |other: &&str| other != model && implies(model, other);
         !all.iter().any(weaker)
     });
     models

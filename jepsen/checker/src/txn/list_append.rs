@@ -5,51 +5,55 @@
 //! serial order exists.
 
 use super::cycles::{Cycles, cycles};
-use super::graph::{Edges, Kind, Why};
+use super::graph::{Dependency, EdgeKind, Edges};
 use super::lattice;
 use super::list_versions::{Append, Appends, NONE, Versions};
-use super::store::{Act, Store, UNREAD};
-use super::verdict::{self, Words};
-use crate::budget::{Budget, Spent};
-use crate::checker::{Checker, Misfit};
-use crate::hash::QuickMap;
+use super::store::{StepAction, Store, UNREAD};
+use super::verdict::{self, StepSyntax};
+use crate::budget::{Budget, LimitExceeded};
+use crate::checker::{Checker, ModelMismatch};
+use crate::hash::FastMap;
 use crate::history::{Operation, Outcome};
 use crate::report::{Finding, Report};
 
-const WORDS: Words = Words {
+const STEP_SYNTAX: StepSyntax = StepSyntax {
     write: "append",
     lists: true,
 };
 
 /// Checks list-append transactions.
 pub struct ListAppend {
-    asked: &'static str,
+    consistency: &'static str,
     closed: bool,
     store: Store,
     appends: Appends,
 }
 
 impl ListAppend {
-    /// Creates a checker for the consistency model `asked` (see [`super::parse_consistency`]). If
+    /// Creates a checker for the consistency model `consistency` (see [`super::parse_consistency`]). If
     /// `closed`, only the history's clients write, so reading an element that was never appended is an
     /// anomaly.
-    pub fn new(asked: &'static str, closed: bool) -> Self {
+    pub fn new(consistency: &'static str, closed: bool) -> Self {
         Self {
-            asked,
+            consistency,
             closed,
             store: Store::default(),
             appends: Appends::default(),
         }
     }
 
-    fn run(&mut self, report: &mut Report, budget: &mut Budget<'_>) -> Result<Cycles, Spent> {
+    fn run(
+        &mut self,
+        report: &mut Report,
+        budget: &mut Budget<'_>,
+    ) -> Result<Cycles, LimitExceeded> {
         let mut versions = Versions::infer(&self.store, &mut self.appends, report);
-        budget.look()?;
+        budget.check_deadline()?;
         let mut reads = Reads::default();
         let mut edges = Edges::new(self.store.rows.len() as u32);
         for number in 0..self.store.rows.len() as u32 {
             if self.store.is_ok(number) {
-                let mut walk = Walk {
+                let mut pass = TransactionPass {
                     store: &self.store,
                     appends: &self.appends,
                     versions: &mut versions,
@@ -57,29 +61,30 @@ impl ListAppend {
                     edges: &mut edges,
                     report,
                 };
-                walk.transaction(number);
+                pass.transaction(number);
             }
         }
-        budget.look()?;
+        budget.check_deadline()?;
         versions.write_edges(&mut edges);
-        self.unobserved(&versions, &mut reads, &mut edges);
-        let ground = lattice::ground(self.asked);
-        let took_place = |number: u32| versions.took_place(&self.store, number);
-        self.store.orders(&mut edges, ground, &took_place);
-        self.garbage(&versions, report);
-        budget.look()?;
-        cycles(&edges.into_graph(), ground, budget)
+        self.add_unobserved_edges(&versions, &mut reads, &mut edges);
+        let assumption = lattice::assumption(self.consistency);
+        let committed = |number: u32| versions.is_committed(&self.store, number);
+        self.store
+            .add_order_edges(&mut edges, assumption, &committed);
+        self.report_garbage(&versions, report);
+        budget.check_deadline()?;
+        cycles(&edges.into_graph(), assumption, budget)
     }
 
     /// Orders unread appends after the key's last observed append, and after all reads of the full list.
-    fn unobserved(&self, versions: &Versions, reads: &mut Reads, edges: &mut Edges) {
-        let mut unread: QuickMap<u32, Vec<u32>> = QuickMap::default();
+    fn add_unobserved_edges(&self, versions: &Versions, reads: &mut Reads, edges: &mut Edges) {
+        let mut unread: FastMap<u32, Vec<u32>> = FastMap::default();
         for number in 0..self.store.rows.len() as u32 {
-            if !versions.took_place(&self.store, number) {
+            if !versions.is_committed(&self.store, number) {
                 continue;
             }
             for step in self.store.steps(number) {
-                if let Act::Write(element) = step.act
+                if let StepAction::Write(element) = step.action
                     && self.appends[&(step.key, element)].position == NONE
                 {
                     let writers = unread.entry(step.key).or_default();
@@ -93,21 +98,21 @@ impl ListAppend {
             let read = versions.writers(*key).iter().rev();
             let last = read.copied().find(|writer| *writer != NONE);
             let last: Vec<u32> = last.into_iter().collect();
-            edges.add_all(&last, writers, Kind::of(Why::WriteWrite));
-            if let Some(readers) = reads.of_everything.get_mut(key) {
+            edges.add_all(&last, writers, EdgeKind::new(Dependency::WriteWrite));
+            if let Some(readers) = reads.full_readers.get_mut(key) {
                 readers.dedup();
-                edges.add_all(readers, writers, Kind::of(Why::ReadWrite));
+                edges.add_all(readers, writers, EdgeKind::new(Dependency::ReadWrite));
             }
         }
     }
 
-    fn garbage(&self, versions: &Versions, report: &mut Report) {
+    fn report_garbage(&self, versions: &Versions, report: &mut Report) {
         let count = versions.garbage;
         match (count, self.closed) {
             (0, _) => {}
             (_, true) => {
                 let summary = format!("{count} elements were read but never appended");
-                report.mention(Finding::new("garbage-read", summary));
+                report.add_finding(Finding::new("garbage-read", summary));
             }
             (_, false) => report.remarks.push(format!(
                 "{count} elements were read that no transaction of the history appended"
@@ -117,15 +122,17 @@ impl ListAppend {
 }
 
 impl Checker for ListAppend {
-    fn operation(&mut self, operation: &Operation) -> Result<(), Misfit> {
-        let number = self.store.add(operation, WORDS.write, WORDS.lists)?;
+    fn operation(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
+        let number = self
+            .store
+            .add(operation, STEP_SYNTAX.write, STEP_SYNTAX.lists)?;
         let steps = self.store.steps(number);
         for (at, step) in steps.iter().enumerate() {
-            let Act::Write(element) = step.act else {
+            let StepAction::Write(element) = step.action else {
                 continue;
             };
             let more = |later: &super::store::Step| {
-                later.key == step.key && matches!(later.act, Act::Write(_))
+                later.key == step.key && matches!(later.action, StepAction::Write(_))
             };
             let append = Append {
                 transaction: number,
@@ -137,9 +144,9 @@ impl Checker for ListAppend {
                     self.store.keys.value(step.key),
                     self.store.values.value(element),
                 );
-                let what =
+                let message =
                     format!("{value} is appended to key {key} twice: elements must be unique");
-                return Err(Misfit::new(operation, what));
+                return Err(ModelMismatch::new(operation, message));
             }
         }
         Ok(())
@@ -149,11 +156,11 @@ impl Checker for ListAppend {
         let mut report = Report::valid(self.store.rows.len() as u64);
         match self.run(&mut report, budget) {
             Ok(cycles) => {
-                verdict::tell(&cycles, &self.store, &WORDS, &mut report);
-                verdict::decide(&mut report, self.asked, cycles.partial);
+                verdict::report_cycles(&cycles, &self.store, &STEP_SYNTAX, &mut report);
+                verdict::decide(&mut report, self.consistency, cycles.partial);
             }
             Err(spent) => {
-                verdict::decide(&mut report, self.asked, false);
+                verdict::decide(&mut report, self.consistency, false);
                 report.unknown(spent);
             }
         }
@@ -165,13 +172,13 @@ impl Checker for ListAppend {
 #[derive(Default)]
 struct Reads {
     /// For each key, the transactions that read its longest observed list.
-    of_everything: QuickMap<u32, Vec<u32>>,
+    full_readers: FastMap<u32, Vec<u32>>,
     /// For each version (key and length), the first transaction that read it and then wrote the key.
-    updates: QuickMap<(u32, u32), u32>,
+    updates: FastMap<(u32, u32), u32>,
 }
 
 /// A transaction's view of one key so far.
-struct Known {
+struct KeyView {
     key: u32,
     /// The offset and length of the list from its first read.
     read: Option<(u32, u32)>,
@@ -181,7 +188,7 @@ struct Known {
 }
 
 /// One pass over a committed transaction.
-struct Walk<'a> {
+struct TransactionPass<'a> {
     store: &'a Store,
     appends: &'a Appends,
     versions: &'a mut Versions,
@@ -190,35 +197,36 @@ struct Walk<'a> {
     report: &'a mut Report,
 }
 
-impl Walk<'_> {
+impl TransactionPass<'_> {
     fn transaction(&mut self, number: u32) {
-        let mut known: Vec<Known> = Vec::new();
+        let mut view: Vec<KeyView> = Vec::new();
         for step in self.store.steps(number) {
-            let at = known.iter().position(|known| known.key == step.key);
+            let at = view.iter().position(|view| view.key == step.key);
             let at = at.unwrap_or_else(|| {
-                known.push(Known {
+                view.push(KeyView {
                     key: step.key,
                     read: None,
                     version: None,
                     appended: Vec::new(),
                 });
-                known.len() - 1
+                view.len() - 1
             });
-            match step.act {
-                Act::Write(element) => {
-                    known[at].appended.push(element);
-                    if let (Some(version), 1) = (known[at].version, known[at].appended.len()) {
+            match step.action {
+                StepAction::Write(element) => {
+                    view[at].appended.push(element);
+                    if let (Some(version), 1) = (view[at].version, view[at].appended.len()) {
                         self.update(number, step.key, version);
                     }
                 }
-                Act::Read(UNREAD, _) => {}
-                Act::Read(begin, length) => self.read(number, &mut known[at], begin, length),
+                StepAction::Read(UNREAD, _) => {}
+                StepAction::Read(begin, length) => self.read(number, &mut view[at], begin, length),
             }
         }
     }
 
-    fn told(&self, number: u32) -> String {
-        self.store.describe(number, WORDS.write, WORDS.lists)
+    fn describe(&self, number: u32) -> String {
+        self.store
+            .describe(number, STEP_SYNTAX.write, STEP_SYNTAX.lists)
     }
 
     /// Reports a lost update if another transaction also read this version and appended to it.
@@ -229,44 +237,48 @@ impl Walk<'_> {
             let summary = format!(
                 "two transactions read the same version of key {key}, and both appended to it"
             );
-            let steps = vec![self.told(first), self.told(number)];
+            let steps = vec![self.describe(first), self.describe(number)];
             self.report
-                .mention(Finding::new("lost-update", summary).steps(steps));
+                .add_finding(Finding::new("lost-update", summary).steps(steps));
         }
     }
 
-    fn read(&mut self, number: u32, known: &mut Known, begin: u32, length: u32) {
+    fn read(&mut self, number: u32, view: &mut KeyView, begin: u32, length: u32) {
         let list = self.store.list(begin, length);
-        let fits = match known.read {
+        let is_consistent = match view.read {
             Some((begin, length)) => {
                 let before = self.store.list(begin, length);
-                list.len() == before.len() + known.appended.len()
+                list.len() == before.len() + view.appended.len()
                     && list.starts_with(before)
-                    && list.ends_with(&known.appended)
+                    && list.ends_with(&view.appended)
             }
-            None => list.ends_with(&known.appended),
+            None => list.ends_with(&view.appended),
         };
-        if !fits {
-            self.internal(number, known, list);
+        if !is_consistent {
+            self.report_internal(number, view, list);
         }
-        if fits && known.read.is_some() {
+        if is_consistent && view.read.is_some() {
             return;
         }
-        let own = if fits { known.appended.len() as u32 } else { 0 };
-        if fits {
+        let own = if is_consistent {
+            view.appended.len() as u32
+        } else {
+            0
+        };
+        if is_consistent {
             // Track the transaction's own appends from this read onward.
-            known.read = Some((begin, length));
-            known.appended.clear();
+            view.read = Some((begin, length));
+            view.appended.clear();
         }
-        let order = self.versions.order(self.store, known.key);
+        let order = self.versions.order(self.store, view.key);
         if !order.starts_with(list) {
-            self.incompatible(number, known.key, list);
+            self.report_incompatible(number, view.key, list);
             return;
         }
         if own == 0 {
-            known.version = Some(length);
+            view.version = Some(length);
         }
-        self.version(number, known.key, length - own);
+        self.version(number, view.key, length - own);
     }
 
     /// Adds the edges and anomalies implied by a read of a key's first `length` elements.
@@ -274,16 +286,14 @@ impl Walk<'_> {
         let writers = self.versions.writers(key);
         let (before, after) = writers.split_at(length as usize);
         if let Some(writer) = before.iter().rev().find(|writer| **writer != NONE) {
-            self.edges.add(*writer, number, Kind::of(Why::WriteRead));
+            self.edges
+                .add(*writer, number, EdgeKind::new(Dependency::WriteRead));
         }
         match after.iter().find(|writer| **writer != NONE) {
-            Some(writer) => self.edges.add(number, *writer, Kind::of(Why::ReadWrite)),
-            None => self
-                .reads
-                .of_everything
-                .entry(key)
-                .or_default()
-                .push(number),
+            Some(writer) => self
+                .edges
+                .add(number, *writer, EdgeKind::new(Dependency::ReadWrite)),
+            None => self.reads.full_readers.entry(key).or_default().push(number),
         }
         let last = length
             .checked_sub(1)
@@ -295,20 +305,20 @@ impl Walk<'_> {
         let own = append.transaction == number;
         let failed = self.store.rows[append.transaction as usize].outcome == Outcome::Fail;
         let key = self.store.keys.value(key);
-        let (anomaly, what) = match (own, failed, append.last) {
+        let (anomaly, message) = match (own, failed, append.last) {
             (true, ..) => ("future-read", "an element that it appends later"),
             (false, false, false) => ("G1b", "an intermediate state of another transaction"),
             (false, true, _) | (false, false, true) => return,
         };
-        let summary = format!("a transaction's read of key {key} returned {what}");
-        let mut steps = vec![self.told(append.transaction), self.told(number)];
+        let summary = format!("a transaction's read of key {key} returned {message}");
+        let mut steps = vec![self.describe(append.transaction), self.describe(number)];
         steps.dedup();
         let finding = Finding::new(anomaly, summary).steps(steps);
-        self.report.mention(finding);
+        self.report.add_finding(finding);
     }
 
-    fn internal(&mut self, number: u32, known: &Known, list: &[u32]) {
-        let key = self.store.keys.value(known.key);
+    fn report_internal(&mut self, number: u32, view: &KeyView, list: &[u32]) {
+        let key = self.store.keys.value(view.key);
         let list: Vec<String> = list
             .iter()
             .map(|id| self.store.values.value(*id).to_string())
@@ -317,13 +327,14 @@ impl Walk<'_> {
             "a transaction's read of key {key}, [{}], contradicts its earlier reads and appends",
             list.join(" ")
         );
-        let steps = vec![self.told(number)];
+        let steps = vec![self.describe(number)];
         self.report
-            .mention(Finding::new("internal", summary).steps(steps));
+            .add_finding(Finding::new("internal", summary).steps(steps));
     }
 
-    fn incompatible(&mut self, number: u32, key: u32, list: &[u32]) {
-        self.versions.see(self.store, self.appends, key, list);
+    fn report_incompatible(&mut self, number: u32, key: u32, list: &[u32]) {
+        self.versions
+            .mark_observed(self.store, self.appends, key, list);
         let longest = self.versions.order(self.store, key).iter();
         let longest: Vec<String> = longest
             .map(|id| self.store.values.value(*id).to_string())
@@ -331,10 +342,10 @@ impl Walk<'_> {
         let key = self.store.keys.value(key);
         let summary = format!("two reads of key {key} imply incompatible append orders");
         let steps = vec![
-            self.told(number),
+            self.describe(number),
             format!("another read: [{}]", longest.join(" ")),
         ];
         self.report
-            .mention(Finding::new("incompatible-order", summary).steps(steps));
+            .add_finding(Finding::new("incompatible-order", summary).steps(steps));
     }
 }

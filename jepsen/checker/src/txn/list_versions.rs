@@ -1,9 +1,9 @@
 //! Infers the version order of lists. Each element is appended once and a read returns the whole list,
 //! so a key's longest read gives the order of its appends. Every other read must be a prefix of it.
 
-use super::graph::{Edges, Kind, Why};
-use super::store::{Act, Store, UNREAD};
-use crate::hash::QuickMap;
+use super::graph::{Dependency, EdgeKind, Edges};
+use super::store::{StepAction, Store, UNREAD};
+use crate::hash::FastMap;
 use crate::history::Outcome;
 use crate::report::{Finding, Report};
 
@@ -21,7 +21,7 @@ pub(super) struct Append {
 }
 
 /// All appends, by key and element.
-pub(super) type Appends = QuickMap<(u32, u32), Append>;
+pub(super) type Appends = FastMap<(u32, u32), Append>;
 
 /// The order of one key's appends.
 #[derive(Clone, Copy, Debug, Default)]
@@ -55,7 +55,7 @@ impl Versions {
             garbage: 0,
         };
         for key in 0..versions.orders.len() as u32 {
-            versions.lay_out(store, appends, key, report);
+            versions.find_writers(store, appends, key, report);
         }
         versions
     }
@@ -73,12 +73,18 @@ impl Versions {
     }
 
     /// Whether a transaction is known to have committed: it succeeded, or a read observed it.
-    pub(super) fn took_place(&self, store: &Store, number: u32) -> bool {
+    pub(super) fn is_committed(&self, store: &Store, number: u32) -> bool {
         store.is_ok(number) || self.observed[number as usize]
     }
 
     /// Finds the writers of a key's elements.
-    fn lay_out(&mut self, store: &Store, appends: &mut Appends, key: u32, report: &mut Report) {
+    fn find_writers(
+        &mut self,
+        store: &Store,
+        appends: &mut Appends,
+        key: u32,
+        report: &mut Report,
+    ) {
         self.orders[key as usize].writers = self.writers.len();
         let reader = self.orders[key as usize].reader;
         let mut aborted = None;
@@ -89,7 +95,7 @@ impl Versions {
                 continue;
             };
             if append.position != NONE {
-                report.mention(duplicate(store, key, *element, reader));
+                report.add_finding(duplicate(store, key, *element, reader));
                 self.writers.push(NONE);
                 continue;
             }
@@ -98,7 +104,7 @@ impl Versions {
             match store.rows[writer as usize].outcome {
                 Outcome::Fail => {
                     aborted = Some((*element, writer));
-                    report.mention(aborted_read(store, key, *element, writer, reader));
+                    report.add_finding(aborted_read(store, key, *element, writer, reader));
                     self.writers.push(NONE);
                     continue;
                 }
@@ -106,14 +112,20 @@ impl Versions {
                 Outcome::Ok => {}
             }
             self.writers.push(writer);
-            if let Some((aborted, by)) = aborted.take() {
-                report.mention(dirty_update(store, key, aborted, by, writer));
+            if let Some((aborted, aborted_writer)) = aborted.take() {
+                report.add_finding(dirty_update(store, key, aborted, aborted_writer, writer));
             }
         }
     }
 
     /// Marks the writers of a read's elements as observed, for a read that contradicts the version order.
-    pub(super) fn see(&mut self, store: &Store, appends: &Appends, key: u32, list: &[u32]) {
+    pub(super) fn mark_observed(
+        &mut self,
+        store: &Store,
+        appends: &Appends,
+        key: u32,
+        list: &[u32],
+    ) {
         for element in list {
             if let Some(append) = appends.get(&(key, *element))
                 && store.rows[append.transaction as usize].outcome == Outcome::Unknown
@@ -129,7 +141,7 @@ impl Versions {
             let mut before = None;
             for writer in self.writers(key).iter().filter(|writer| **writer != NONE) {
                 if let Some(before) = before {
-                    edges.add(before, *writer, Kind::of(Why::WriteWrite));
+                    edges.add(before, *writer, EdgeKind::new(Dependency::WriteWrite));
                 }
                 before = Some(*writer);
             }
@@ -142,7 +154,7 @@ fn longest(store: &Store) -> Vec<Order> {
     for number in 0..store.rows.len() as u32 {
         for step in store.steps(number) {
             let order = &mut orders[step.key as usize];
-            if let Act::Read(begin, length) = step.act
+            if let StepAction::Read(begin, length) = step.action
                 && begin != UNREAD
                 && length > order.length
             {
@@ -154,31 +166,37 @@ fn longest(store: &Store) -> Vec<Order> {
 }
 
 /// Describes a transaction for a finding.
-fn told(store: &Store, number: u32) -> String {
+fn describe(store: &Store, number: u32) -> String {
     store.describe(number, "append", true)
 }
 
 fn duplicate(store: &Store, key: u32, element: u32, reader: u32) -> Finding {
     let (key, element) = (store.keys.value(key), store.values.value(element));
     let summary = format!("a read of key {key} contains {element} twice, but it was appended once");
-    Finding::new("duplicate-elements", summary).steps(vec![told(store, reader)])
+    Finding::new("duplicate-elements", summary).steps(vec![describe(store, reader)])
 }
 
 fn aborted_read(store: &Store, key: u32, element: u32, writer: u32, reader: u32) -> Finding {
     let (key, element) = (store.keys.value(key), store.values.value(element));
     let summary = format!("a read of key {key} contains {element}, whose transaction failed");
     Finding::new("G1a", summary).steps(vec![
-        format!("failed: {}", told(store, writer)),
-        format!("reader: {}", told(store, reader)),
+        format!("failed: {}", describe(store, writer)),
+        format!("reader: {}", describe(store, reader)),
     ])
 }
 
-fn dirty_update(store: &Store, key: u32, aborted: u32, by: u32, over: u32) -> Finding {
+fn dirty_update(
+    store: &Store,
+    key: u32,
+    aborted: u32,
+    aborted_writer: u32,
+    later_writer: u32,
+) -> Finding {
     let (key, element) = (store.keys.value(key), store.values.value(aborted));
     let summary =
         format!("a transaction appended to key {key} after {element}, whose transaction failed");
     Finding::new("dirty-update", summary).steps(vec![
-        format!("failed: {}", told(store, by)),
-        format!("later append: {}", told(store, over)),
+        format!("failed: {}", describe(store, aborted_writer)),
+        format!("later append: {}", describe(store, later_writer)),
     ])
 }

@@ -5,9 +5,9 @@
 //! so the history's size and the number of steps are limited. (The problem is NP-complete:
 //! Papadimitriou, "The Serializability of Concurrent Database Updates", 1979.)
 
-use super::graph::{Allowed, Graph, Ground, Why};
+use super::graph::{Assumption, Dependency, EdgeFilter, Graph};
 use super::register::Version;
-use crate::budget::{Budget, Spent};
+use crate::budget::{Budget, LimitExceeded};
 
 /// Maximum transactions in a history for which the search runs.
 pub(super) const EXACT_MAX_TRANSACTIONS: usize = 500;
@@ -16,23 +16,23 @@ const CHOICES_MAX: u32 = 20_000;
 
 /// The result of the search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Exact {
+pub(super) enum SerialOrder {
     /// A serial order exists.
-    Some,
+    Exists,
     /// No serial order exists.
-    None,
+    Impossible,
     /// Undecided: the limit on choices was reached.
-    TooMany,
+    Undecided,
 }
 
 /// The transitive closure of the precedence relation, as one row of bits per transaction.
 #[derive(Clone)]
-struct Before {
+struct Precedence {
     words: usize,
     bits: Vec<u64>,
 }
 
-impl Before {
+impl Precedence {
     fn has(&self, from: u32, to: u32) -> bool {
         let word = self.bits[from as usize * self.words + to as usize / 64];
         word >> (to % 64) & 1 == 1
@@ -77,14 +77,14 @@ impl Before {
 type Choice<'a> = (&'a Version, &'a Version);
 
 /// Searches for a serial order. The graph must be acyclic.
-pub(super) fn exists(
+pub(super) fn find_serial_order(
     graph: &Graph,
     transactions: usize,
     versions: &[&Version],
-    ground: Ground,
+    assumption: Assumption,
     budget: &mut Budget<'_>,
-) -> Result<Exact, Spent> {
-    let mut before = known(graph, transactions, ground);
+) -> Result<SerialOrder, LimitExceeded> {
+    let mut before = transitive_closure(graph, transactions, assumption);
     let mut choices = Vec::new();
     for (at, one) in versions.iter().enumerate() {
         for other in &versions[at + 1..] {
@@ -98,13 +98,13 @@ pub(super) fn exists(
 }
 
 /// Computes the transitive closure of the graph's edges.
-fn known(graph: &Graph, transactions: usize, ground: Ground) -> Before {
-    let allowed = Allowed {
-        why: Why::ReadWrite,
-        ground,
+fn transitive_closure(graph: &Graph, transactions: usize, assumption: Assumption) -> Precedence {
+    let allowed = EdgeFilter {
+        dependency: Dependency::ReadWrite,
+        assumption,
     };
     let words = transactions.div_ceil(64).max(1);
-    let mut before = Before {
+    let mut before = Precedence {
         words,
         bits: vec![0; words * transactions],
     };
@@ -112,8 +112,8 @@ fn known(graph: &Graph, transactions: usize, ground: Ground) -> Before {
         let mut seen = vec![false; graph.nodes() as usize];
         let mut open = vec![start];
         while let Some(node) = open.pop() {
-            for (to, kind) in graph.from(node) {
-                if allowed.has(*kind) && !seen[*to as usize] {
+            for (to, kind) in graph.edges_from(node) {
+                if allowed.allows(*kind) && !seen[*to as usize] {
                     seen[*to as usize] = true;
                     open.push(*to);
                     if graph.is_transaction(*to) {
@@ -127,7 +127,7 @@ fn known(graph: &Graph, transactions: usize, ground: Ground) -> Before {
 }
 
 /// Orders the first version before the second. Returns false if that creates a cycle.
-fn decide(before: &mut Before, (first, second): Choice<'_>) -> bool {
+fn order_versions(before: &mut Precedence, (first, second): Choice<'_>) -> bool {
     let readers = first.readers.iter();
     let mut readers = readers.filter(|reader| **reader != second.writer);
     before.add(first.writer, second.writer)
@@ -135,51 +135,51 @@ fn decide(before: &mut Before, (first, second): Choice<'_>) -> bool {
 }
 
 fn search(
-    before: &mut Before,
+    before: &mut Precedence,
     choices: &mut Vec<Choice<'_>>,
     tried: &mut u32,
     budget: &mut Budget<'_>,
-) -> Result<Exact, Spent> {
+) -> Result<SerialOrder, LimitExceeded> {
     // Apply choices that have only one possible order, until none is left.
     loop {
         let open = choices.len();
         let mut stuck = false;
-        let mut left = Vec::new();
+        let mut undecided = Vec::new();
         for (one, other) in choices.drain(..) {
-            let forwards = decide(&mut before.clone(), (one, other));
-            let backwards = decide(&mut before.clone(), (other, one));
+            let forwards = order_versions(&mut before.clone(), (one, other));
+            let backwards = order_versions(&mut before.clone(), (other, one));
             match (forwards, backwards) {
-                (true, true) => left.push((one, other)),
-                (true, false) => stuck |= !decide(before, (one, other)),
-                (false, true) => stuck |= !decide(before, (other, one)),
+                (true, true) => undecided.push((one, other)),
+                (true, false) => stuck |= !order_versions(before, (one, other)),
+                (false, true) => stuck |= !order_versions(before, (other, one)),
                 (false, false) => stuck = true,
             }
             budget.step(0)?;
         }
-        *choices = left;
+        *choices = undecided;
         if stuck {
-            return Ok(Exact::None);
+            return Ok(SerialOrder::Impossible);
         }
         if choices.len() == open || choices.is_empty() {
             break;
         }
     }
     let Some((one, other)) = choices.pop() else {
-        return Ok(Exact::Some);
+        return Ok(SerialOrder::Exists);
     };
     *tried += 1;
     if *tried > CHOICES_MAX {
-        return Ok(Exact::TooMany);
+        return Ok(SerialOrder::Undecided);
     }
     for choice in [(one, other), (other, one)] {
         let mut further = before.clone();
-        if !decide(&mut further, choice) {
+        if !order_versions(&mut further, choice) {
             continue;
         }
         match search(&mut further, &mut choices.clone(), tried, budget)? {
-            Exact::None => {}
+            SerialOrder::Impossible => {}
             decided => return Ok(decided),
         }
     }
-    Ok(Exact::None)
+    Ok(SerialOrder::Impossible)
 }

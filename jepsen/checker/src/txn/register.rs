@@ -7,20 +7,20 @@
 
 use super::components::components;
 use super::cycles::{Cycles, cycles};
-use super::graph::{Allowed, Edges, Graph, Ground, Kind, Why};
+use super::graph::{Assumption, Dependency, EdgeFilter, EdgeKind, Edges, Graph};
 use super::lattice;
-use super::order::{EXACT_MAX_TRANSACTIONS, Exact, exists};
-use super::register_order::{Touch, touched_in_order};
-use super::store::{Act, Store, UNREAD};
-use super::verdict::{self, Words};
-use crate::budget::{Budget, Spent};
-use crate::checker::{Checker, Misfit};
-use crate::hash::QuickMap;
+use super::order::{EXACT_MAX_TRANSACTIONS, SerialOrder, find_serial_order};
+use super::register_order::{KeyAccess, order_by_access};
+use super::store::{StepAction, Store, UNREAD};
+use super::verdict::{self, StepSyntax};
+use crate::budget::{Budget, LimitExceeded};
+use crate::checker::{Checker, ModelMismatch};
+use crate::hash::FastMap;
 use crate::history::{Operation, Outcome};
 use crate::report::{Finding, Report};
 use crate::value::Value;
 
-const WORDS: Words = Words {
+const STEP_SYNTAX: StepSyntax = StepSyntax {
     write: "w",
     lists: false,
 };
@@ -30,11 +30,11 @@ const NONE: u32 = u32::MAX;
 
 /// Checks read-write register transactions.
 pub struct RwRegister {
-    asked: &'static str,
+    consistency: &'static str,
     closed: bool,
     store: Store,
     versions: Vec<Version>,
-    numbers: QuickMap<(u32, u32), u32>,
+    numbers: FastMap<(u32, u32), u32>,
 }
 
 /// One value of one key.
@@ -51,16 +51,16 @@ pub(super) struct Version {
 }
 
 impl RwRegister {
-    /// Creates a checker for the consistency model `asked` (see [`super::parse_consistency`]). If
+    /// Creates a checker for the consistency model `consistency` (see [`super::parse_consistency`]). If
     /// `closed`, only the history's clients write, so reading a value that was never written is an
     /// anomaly.
-    pub fn new(asked: &'static str, closed: bool) -> Self {
+    pub fn new(consistency: &'static str, closed: bool) -> Self {
         Self {
-            asked,
+            consistency,
             closed,
             store: Store::default(),
             versions: Vec::new(),
-            numbers: QuickMap::default(),
+            numbers: FastMap::default(),
         }
     }
 
@@ -84,91 +84,96 @@ impl RwRegister {
         version.writer == NONE && self.store.values.value(version.value).is_nil()
     }
 
-    fn told(&self, number: u32) -> String {
-        self.store.describe(number, WORDS.write, WORDS.lists)
+    fn describe(&self, number: u32) -> String {
+        self.store
+            .describe(number, STEP_SYNTAX.write, STEP_SYNTAX.lists)
     }
 
-    fn run(&mut self, report: &mut Report, budget: &mut Budget<'_>) -> Result<Cycles, Spent> {
-        let mut touches = Vec::new();
+    fn run(
+        &mut self,
+        report: &mut Report,
+        budget: &mut Budget<'_>,
+    ) -> Result<Cycles, LimitExceeded> {
+        let mut accesses = Vec::new();
         let mut garbage = 0;
         for number in 0..self.store.rows.len() as u32 {
-            self.transaction(number, &mut touches, &mut garbage, report);
+            self.transaction(number, &mut accesses, &mut garbage, report);
         }
-        budget.look()?;
-        self.lost_updates(&touches, report);
-        self.say_garbage(garbage, report);
-        let ground = lattice::ground(self.asked);
-        let took_place: Vec<bool> = self.took_place();
-        touches.retain(|touch| took_place[touch.transaction as usize]);
-        let order = self.version_order(&touches, ground);
-        self.cyclic(&order, ground, report);
+        budget.check_deadline()?;
+        self.lost_updates(&accesses, report);
+        self.report_garbage(garbage, report);
+        let assumption = lattice::assumption(self.consistency);
+        let committed: Vec<bool> = self.committed();
+        accesses.retain(|access| committed[access.transaction as usize]);
+        let order = self.version_order(&accesses, assumption);
+        self.report_cyclic_versions(&order, assumption, report);
         let mut edges = Edges::new(self.store.rows.len() as u32);
-        self.edges(&order, &took_place, &mut edges);
+        self.edges(&order, &committed, &mut edges);
         self.store
-            .orders(&mut edges, ground, &|number| took_place[number as usize]);
-        budget.look()?;
+            .add_order_edges(&mut edges, assumption, &|number| committed[number as usize]);
+        budget.check_deadline()?;
         let graph = edges.into_graph();
-        let cycles = cycles(&graph, ground, budget)?;
+        let cycles = cycles(&graph, assumption, budget)?;
         if cycles.found.is_empty() && report.findings.is_empty() {
-            self.exact(&graph, &took_place, report, budget)?;
+            self.search_serial_order(&graph, &committed, report, budget)?;
         }
         Ok(cycles)
     }
 
     /// For each transaction, whether it is known to have committed: it succeeded, or a read observed it.
-    fn took_place(&self) -> Vec<bool> {
+    fn committed(&self) -> Vec<bool> {
         let rows = 0..self.store.rows.len() as u32;
-        let mut took_place: Vec<bool> = rows.map(|number| self.store.is_ok(number)).collect();
+        let mut committed: Vec<bool> = rows.map(|number| self.store.is_ok(number)).collect();
         for version in &self.versions {
             if version.writer != NONE && !version.readers.is_empty() {
                 let outcome = self.store.rows[version.writer as usize].outcome;
-                took_place[version.writer as usize] |= outcome == Outcome::Unknown;
+                committed[version.writer as usize] |= outcome == Outcome::Unknown;
             }
         }
-        took_place
+        committed
     }
 
     /// Checks a transaction's internal consistency and records the keys that it accesses.
     fn transaction(
         &mut self,
         number: u32,
-        touches: &mut Vec<Touch>,
+        accesses: &mut Vec<KeyAccess>,
         garbage: &mut u64,
         report: &mut Report,
     ) {
         let steps = self.store.steps(number).to_vec();
-        let begin = touches.len();
+        let begin = accesses.len();
         for step in steps {
-            let at = touches[begin..]
+            let at = accesses[begin..]
                 .iter()
-                .position(|touch| touch.key == step.key);
+                .position(|access| access.key == step.key);
             let at = at.map_or_else(
                 || {
-                    touches.push(Touch::new(&self.store, number, step.key));
-                    touches.len() - 1
+                    accesses.push(KeyAccess::new(&self.store, number, step.key));
+                    accesses.len() - 1
                 },
                 |at| begin + at,
             );
-            let touch = &mut touches[at];
-            match step.act {
-                Act::Read(UNREAD, _) => {}
-                Act::Write(value) => {
-                    touch.wrote = Some(self.numbers[&(step.key, value)]);
+            let access = &mut accesses[at];
+            match step.action {
+                StepAction::Read(UNREAD, _) => {}
+                StepAction::Write(value) => {
+                    access.wrote = Some(self.numbers[&(step.key, value)]);
                 }
-                Act::Read(begin, _) => {
-                    let version = self.version(step.key, self.store.seen[begin as usize]);
-                    let expected = touch.wrote.or(touch.read);
+                StepAction::Read(begin, _) => {
+                    let version = self.version(step.key, self.store.read_values[begin as usize]);
+                    let expected = access.wrote.or(access.read);
                     if expected.is_none() {
-                        touch.read = Some(version);
-                        self.external(number, version, garbage, report);
+                        access.read = Some(version);
+                        self.external_read(number, version, garbage, report);
                     } else if expected != Some(version) {
                         let key = self.store.keys.value(step.key);
                         let summary = format!(
                             "a transaction's read of key {key} contradicts its earlier reads and \
                              writes"
                         );
-                        let steps = vec![self.told(number)];
-                        report.mention(Finding::new("internal", summary).steps(steps));
+                        let steps = vec![self.describe(number)];
+                        report.add_finding(Finding::new("internal", summary).steps(steps));
                     }
                 }
             }
@@ -176,7 +181,7 @@ impl RwRegister {
     }
 
     /// Records and checks an external read: one that precedes the transaction's own writes of the key.
-    fn external(&mut self, number: u32, version: u32, garbage: &mut u64, report: &mut Report) {
+    fn external_read(&mut self, number: u32, version: u32, garbage: &mut u64, report: &mut Report) {
         self.versions[version as usize].readers.push(number);
         let Version {
             key,
@@ -190,44 +195,44 @@ impl RwRegister {
             return;
         }
         let failed = self.store.rows[writer as usize].outcome == Outcome::Fail;
-        let (anomaly, what) = match (failed, writer == number) {
+        let (anomaly, message) = match (failed, writer == number) {
             (true, _) => ("G1a", "whose transaction failed"),
             (false, true) => ("future-read", "which the same transaction writes later"),
             (false, false) if !last => ("G1b", "which its transaction later overwrote"),
             (false, false) => return,
         };
         let (key, value) = (self.store.keys.value(key), self.store.values.value(value));
-        let summary = format!("a read of key {key} returned {value}, {what}");
-        let steps = vec![self.told(writer), self.told(number)];
-        report.mention(Finding::new(anomaly, summary).steps(steps));
+        let summary = format!("a read of key {key} returned {value}, {message}");
+        let steps = vec![self.describe(writer), self.describe(number)];
+        report.add_finding(Finding::new(anomaly, summary).steps(steps));
     }
 
     /// Reports pairs of transactions that read the same version and both overwrote it.
-    fn lost_updates(&self, touches: &[Touch], report: &mut Report) {
-        let mut updates: QuickMap<u32, u32> = QuickMap::default();
-        for touch in touches {
-            let (Some(read), Some(_)) = (touch.read, touch.wrote) else {
+    fn lost_updates(&self, accesses: &[KeyAccess], report: &mut Report) {
+        let mut updates: FastMap<u32, u32> = FastMap::default();
+        for access in accesses {
+            let (Some(read), Some(_)) = (access.read, access.wrote) else {
                 continue;
             };
-            let first = *updates.entry(read).or_insert(touch.transaction);
+            let first = *updates.entry(read).or_insert(access.transaction);
             let known = self.versions[read as usize].writer != NONE || self.is_nil(read);
-            if first != touch.transaction && known {
-                let key = self.store.keys.value(touch.key);
+            if first != access.transaction && known {
+                let key = self.store.keys.value(access.key);
                 let summary = format!(
                     "two transactions read the same version of key {key}, and both wrote it"
                 );
-                let steps = vec![self.told(first), self.told(touch.transaction)];
-                report.mention(Finding::new("lost-update", summary).steps(steps));
+                let steps = vec![self.describe(first), self.describe(access.transaction)];
+                report.add_finding(Finding::new("lost-update", summary).steps(steps));
             }
         }
     }
 
-    fn say_garbage(&self, count: u64, report: &mut Report) {
+    fn report_garbage(&self, count: u64, report: &mut Report) {
         match (count, self.closed) {
             (0, _) => {}
             (_, true) => {
                 let summary = format!("{count} reads returned values that were never written");
-                report.mention(Finding::new("garbage-read", summary));
+                report.add_finding(Finding::new("garbage-read", summary));
             }
             (_, false) => report.remarks.push(format!(
                 "{count} reads returned values that no transaction in the history wrote"
@@ -236,48 +241,63 @@ impl RwRegister {
     }
 
     /// Infers ordered pairs of versions. Nil is omitted, because it precedes all versions.
-    fn version_order(&mut self, touches: &[Touch], ground: Ground) -> Vec<(u32, u32, Ground)> {
+    fn version_order(
+        &mut self,
+        accesses: &[KeyAccess],
+        assumption: Assumption,
+    ) -> Vec<(u32, u32, Assumption)> {
         let mut order = Vec::new();
-        for touch in touches {
-            if let (Some(read), Some(wrote)) = (touch.read, touch.wrote) {
-                order.push((read, wrote, Ground::Values));
+        for access in accesses {
+            if let (Some(read), Some(wrote)) = (access.read, access.wrote) {
+                order.push((read, wrote, Assumption::Values));
             }
         }
-        touched_in_order(touches, ground, &mut order);
+        order_by_access(accesses, assumption, &mut order);
         // Skip versions without a writer: outside clients may write them repeatedly, and nil is always first.
-        let told = |version: u32| self.versions[version as usize].writer != NONE;
-        order.retain(|(before, after, _)| before != after && told(*before) && told(*after));
+        let has_writer = |version: u32| self.versions[version as usize].writer != NONE;
+        order.retain(|(before, after, _)| {
+            before != after && has_writer(*before) && has_writer(*after)
+        });
         order.sort_unstable();
         order.dedup_by_key(|(before, after, _)| (*before, *after));
         order
     }
 
-    fn cyclic(&self, order: &[(u32, u32, Ground)], ground: Ground, report: &mut Report) {
+    fn report_cyclic_versions(
+        &self,
+        order: &[(u32, u32, Assumption)],
+        assumption: Assumption,
+        report: &mut Report,
+    ) {
         let mut edges = Edges::new(self.versions.len() as u32);
-        for (before, after, ground) in order {
-            edges.add(*before, *after, Kind::on(Why::WriteWrite, *ground));
+        for (before, after, assumption) in order {
+            edges.add(
+                *before,
+                *after,
+                EdgeKind::assuming(Dependency::WriteWrite, *assumption),
+            );
         }
         let graph = edges.into_graph();
-        for ground in Ground::ALL.into_iter().filter(|at| *at <= ground) {
-            let allowed = Allowed {
-                why: Why::WriteWrite,
-                ground,
+        for assumption in Assumption::ALL.into_iter().filter(|at| *at <= assumption) {
+            let allowed = EdgeFilter {
+                dependency: Dependency::WriteWrite,
+                assumption,
             };
-            for circle in components(&graph, allowed, None) {
-                let key = self.versions[circle[0] as usize].key;
-                let values = circle
+            for component in components(&graph, allowed, None) {
+                let key = self.versions[component[0] as usize].key;
+                let values = component
                     .iter()
                     .map(|version| self.versions[*version as usize].value);
                 let values = values.map(|value| self.store.values.value(value).to_string());
                 let values = values.collect::<Vec<_>>().join(", ");
-                let suffix = match ground {
-                    Ground::Values => "",
-                    Ground::Session => "-process",
-                    Ground::Realtime => "-realtime",
+                let suffix = match assumption {
+                    Assumption::Values => "",
+                    Assumption::Session => "-process",
+                    Assumption::Realtime => "-realtime",
                 };
                 let key = self.store.keys.value(key);
                 let summary = format!("the version order of key {key} is cyclic: {values}");
-                report.mention(Finding::new(format!("cyclic-versions{suffix}"), summary));
+                report.add_finding(Finding::new(format!("cyclic-versions{suffix}"), summary));
             }
             if !report.findings.is_empty() {
                 return;
@@ -285,36 +305,44 @@ impl RwRegister {
         }
     }
 
-    fn edges(&self, order: &[(u32, u32, Ground)], took_place: &[bool], edges: &mut Edges) {
+    fn edges(&self, order: &[(u32, u32, Assumption)], committed: &[bool], edges: &mut Edges) {
         for version in self
             .versions
             .iter()
             .filter(|version| version.writer != NONE)
         {
             for reader in &version.readers {
-                edges.add(version.writer, *reader, Kind::of(Why::WriteRead));
+                edges.add(
+                    version.writer,
+                    *reader,
+                    EdgeKind::new(Dependency::WriteRead),
+                );
             }
         }
-        for (before, after, ground) in order {
+        for (before, after, assumption) in order {
             let (before, after) = (
                 &self.versions[*before as usize],
                 &self.versions[*after as usize],
             );
-            if !took_place[after.writer as usize] {
+            if !committed[after.writer as usize] {
                 continue;
             }
             edges.add(
                 before.writer,
                 after.writer,
-                Kind::on(Why::WriteWrite, *ground),
+                EdgeKind::assuming(Dependency::WriteWrite, *assumption),
             );
             for reader in &before.readers {
-                edges.add(*reader, after.writer, Kind::on(Why::ReadWrite, *ground));
+                edges.add(
+                    *reader,
+                    after.writer,
+                    EdgeKind::assuming(Dependency::ReadWrite, *assumption),
+                );
             }
         }
-        let mut writers: QuickMap<u32, Vec<u32>> = QuickMap::default();
+        let mut writers: FastMap<u32, Vec<u32>> = FastMap::default();
         for version in self.versions.iter().filter(|version| version.last) {
-            if took_place[version.writer as usize] {
+            if committed[version.writer as usize] {
                 writers.entry(version.key).or_default().push(version.writer);
             }
         }
@@ -324,20 +352,24 @@ impl RwRegister {
             };
             if self.is_nil(number as u32) {
                 writers.sort_unstable();
-                edges.add_all(&version.readers, writers, Kind::of(Why::ReadWrite));
+                edges.add_all(
+                    &version.readers,
+                    writers,
+                    EdgeKind::new(Dependency::ReadWrite),
+                );
             }
         }
     }
 
     /// Searches the remaining version orders, if the model implies serializability and the history is small.
-    fn exact(
+    fn search_serial_order(
         &self,
         graph: &Graph,
-        took_place: &[bool],
+        committed: &[bool],
         report: &mut Report,
         budget: &mut Budget<'_>,
-    ) -> Result<(), Spent> {
-        if !lattice::includes(self.asked, "serializable") {
+    ) -> Result<(), LimitExceeded> {
+        if !lattice::implies(self.consistency, "serializable") {
             return Ok(());
         }
         let remark = format!(
@@ -348,21 +380,21 @@ impl RwRegister {
             report.remarks.push(remark);
             return Ok(());
         }
-        let last = |version: &&Version| version.last && took_place[version.writer as usize];
+        let last = |version: &&Version| version.last && committed[version.writer as usize];
         let versions: Vec<&Version> = self.versions.iter().filter(last).collect();
-        let ground = lattice::ground(self.asked);
-        match exists(graph, self.store.rows.len(), &versions, ground, budget)? {
-            Exact::Some => {}
-            Exact::TooMany => report.remarks.push(remark),
-            Exact::None => {
-                let suffix = match ground {
-                    Ground::Values => "",
-                    Ground::Session => "-process",
-                    Ground::Realtime => "-realtime",
+        let assumption = lattice::assumption(self.consistency);
+        match find_serial_order(graph, self.store.rows.len(), &versions, assumption, budget)? {
+            SerialOrder::Exists => {}
+            SerialOrder::Undecided => report.remarks.push(remark),
+            SerialOrder::Impossible => {
+                let suffix = match assumption {
+                    Assumption::Values => "",
+                    Assumption::Session => "-process",
+                    Assumption::Realtime => "-realtime",
                 };
                 let summary = "the transactions have no serial order under any order of each \
                                key's writes";
-                report.mention(Finding::new(format!("no-serial-order{suffix}"), summary));
+                report.add_finding(Finding::new(format!("no-serial-order{suffix}"), summary));
             }
         }
         Ok(())
@@ -370,15 +402,17 @@ impl RwRegister {
 }
 
 impl Checker for RwRegister {
-    fn operation(&mut self, operation: &Operation) -> Result<(), Misfit> {
-        let number = self.store.add(operation, WORDS.write, WORDS.lists)?;
+    fn operation(&mut self, operation: &Operation) -> Result<(), ModelMismatch> {
+        let number = self
+            .store
+            .add(operation, STEP_SYNTAX.write, STEP_SYNTAX.lists)?;
         let steps = self.store.steps(number).to_vec();
         for (at, step) in steps.iter().enumerate() {
-            let Act::Write(value) = step.act else {
+            let StepAction::Write(value) = step.action else {
                 continue;
             };
             if self.store.values.value(value) == &Value::Nil {
-                return Err(Misfit::new(
+                return Err(ModelMismatch::new(
                     operation,
                     "cannot write nil: it denotes the initial state",
                 ));
@@ -390,13 +424,14 @@ impl Checker for RwRegister {
                     self.store.keys.value(step.key),
                     self.store.values.value(value),
                 );
-                let what = format!("{value} is written to key {key} twice: values must be unique");
-                return Err(Misfit::new(operation, what));
+                let message =
+                    format!("{value} is written to key {key} twice: values must be unique");
+                return Err(ModelMismatch::new(operation, message));
             }
             version.writer = number;
             version.last = !steps[at + 1..]
                 .iter()
-                .any(|later| later.key == step.key && matches!(later.act, Act::Write(_)));
+                .any(|later| later.key == step.key && matches!(later.action, StepAction::Write(_)));
         }
         Ok(())
     }
@@ -405,11 +440,11 @@ impl Checker for RwRegister {
         let mut report = Report::valid(self.store.rows.len() as u64);
         match self.run(&mut report, budget) {
             Ok(cycles) => {
-                verdict::tell(&cycles, &self.store, &WORDS, &mut report);
-                verdict::decide(&mut report, self.asked, cycles.partial);
+                verdict::report_cycles(&cycles, &self.store, &STEP_SYNTAX, &mut report);
+                verdict::decide(&mut report, self.consistency, cycles.partial);
             }
             Err(spent) => {
-                verdict::decide(&mut report, self.asked, false);
+                verdict::decide(&mut report, self.consistency, false);
                 report.unknown(spent);
             }
         }

@@ -4,13 +4,13 @@
 //! second one's initial version. Only the latest of the earlier transactions matter: those that no
 //! other earlier transaction started after.
 
-use super::graph::Ground;
+use super::graph::Assumption;
 use super::store::Store;
-use crate::hash::QuickMap;
+use crate::hash::FastMap;
 
 /// One transaction's access to one key.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Touch {
+pub(super) struct KeyAccess {
     pub(super) transaction: u32,
     pub(super) key: u32,
     process: u32,
@@ -22,7 +22,7 @@ pub(super) struct Touch {
     pub(super) wrote: Option<u32>,
 }
 
-impl Touch {
+impl KeyAccess {
     pub(super) fn new(store: &Store, transaction: u32, key: u32) -> Self {
         let row = &store.rows[transaction as usize];
         Self {
@@ -36,66 +36,72 @@ impl Touch {
         }
     }
 
-    fn found(&self) -> Option<u32> {
+    fn initial_version(&self) -> Option<u32> {
         self.read.or(self.wrote)
     }
 
-    fn left(&self) -> Option<u32> {
+    fn final_version(&self) -> Option<u32> {
         self.wrote.or(self.read)
     }
 }
 
 /// Adds the (earlier, later) pairs of versions implied by session and real-time order.
-pub(super) fn touched_in_order(
-    touches: &[Touch],
-    ground: Ground,
-    order: &mut Vec<(u32, u32, Ground)>,
+pub(super) fn order_by_access(
+    accesses: &[KeyAccess],
+    assumption: Assumption,
+    order: &mut Vec<(u32, u32, Assumption)>,
 ) {
-    let mut sorted: Vec<&Touch> = touches
+    let mut sorted: Vec<&KeyAccess> = accesses
         .iter()
-        .filter(|touch| touch.found().is_some())
+        .filter(|access| access.initial_version().is_some())
         .collect();
-    sorted.sort_unstable_by_key(|touch| (touch.key, touch.invoked));
+    sorted.sort_unstable_by_key(|access| (access.key, access.invoked));
     for group in sorted.chunk_by(|one, other| one.key == other.key) {
-        if ground >= Ground::Session {
+        if assumption >= Assumption::Session {
             sessions(group, order);
         }
-        if ground >= Ground::Realtime {
+        if assumption >= Assumption::Realtime {
             realtime(group, order);
         }
     }
 }
 
-fn pair(before: &Touch, after: &Touch, ground: Ground, order: &mut Vec<(u32, u32, Ground)>) {
-    if let (Some(left), Some(found)) = (before.left(), after.found())
-        && left != found
+fn pair(
+    before: &KeyAccess,
+    after: &KeyAccess,
+    assumption: Assumption,
+    order: &mut Vec<(u32, u32, Assumption)>,
+) {
+    if let (Some(final_version), Some(initial_version)) =
+        (before.final_version(), after.initial_version())
+        && final_version != initial_version
     {
-        order.push((left, found, ground));
+        order.push((final_version, initial_version, assumption));
     }
 }
 
-fn sessions(group: &[&Touch], order: &mut Vec<(u32, u32, Ground)>) {
-    let mut last: QuickMap<u32, &Touch> = QuickMap::default();
-    for touch in group {
-        if let Some(before) = last.insert(touch.process, touch) {
-            pair(before, touch, Ground::Session, order);
+fn sessions(group: &[&KeyAccess], order: &mut Vec<(u32, u32, Assumption)>) {
+    let mut last: FastMap<u32, &KeyAccess> = FastMap::default();
+    for access in group {
+        if let Some(before) = last.insert(access.process, access) {
+            pair(before, access, Assumption::Session, order);
         }
     }
 }
 
-fn realtime(group: &[&Touch], order: &mut Vec<(u32, u32, Ground)>) {
-    let mut returns: Vec<&Touch> = group.to_vec();
-    returns.retain(|touch| touch.returned != u64::MAX);
-    returns.sort_unstable_by_key(|touch| touch.returned);
+fn realtime(group: &[&KeyAccess], order: &mut Vec<(u32, u32, Assumption)>) {
+    let mut returns: Vec<&KeyAccess> = group.to_vec();
+    returns.retain(|access| access.returned != u64::MAX);
+    returns.sort_unstable_by_key(|access| access.returned);
     let mut returns = returns.into_iter().peekable();
-    let mut latest: Vec<&Touch> = Vec::new();
-    for touch in group {
-        while let Some(ended) = returns.next_if(|ended| ended.returned < touch.invoked) {
+    let mut latest: Vec<&KeyAccess> = Vec::new();
+    for access in group {
+        while let Some(ended) = returns.next_if(|ended| ended.returned < access.invoked) {
             latest.retain(|before| before.returned > ended.invoked);
             latest.push(ended);
         }
         for before in &latest {
-            pair(before, touch, Ground::Realtime, order);
+            pair(before, access, Assumption::Realtime, order);
         }
     }
 }

@@ -1,11 +1,11 @@
 //! Compact storage for transactions and their steps.
 
-use super::graph::{Edges, Ground, Kind, Why};
-use crate::checker::Misfit;
-use crate::hash::QuickMap;
+use super::graph::{Assumption, Dependency, EdgeKind, Edges};
+use crate::checker::ModelMismatch;
+use crate::hash::FastMap;
 use crate::history::{Operation, Outcome, Process};
 use crate::intern::Interner;
-use crate::report::Place;
+use crate::report::Location;
 use crate::value::Value;
 
 /// Marks a read without a result, in a transaction that did not complete successfully.
@@ -13,7 +13,7 @@ pub(super) const UNREAD: u32 = u32::MAX;
 
 /// What one step of a transaction did.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Act {
+pub(super) enum StepAction {
     /// Wrote or appended a value.
     Write(u32),
     /// A read, as the offset and length of its result. The offset is `UNREAD` if there is no result.
@@ -24,7 +24,7 @@ pub(super) enum Act {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Step {
     pub(super) key: u32,
-    pub(super) act: Act,
+    pub(super) action: StepAction,
 }
 
 /// One transaction.
@@ -34,7 +34,7 @@ pub(super) struct Row {
     pub(super) process: u32,
     pub(super) invoked: u64,
     pub(super) returned: u64,
-    pub(super) place: Place,
+    pub(super) location: Location,
     steps: u32,
 }
 
@@ -43,20 +43,20 @@ fn is_read(name: &Value) -> bool {
 }
 
 /// Whether a completed step matches the invoked one. A read may have any result.
-fn same(asked: &Value, answered: &Value) -> bool {
-    match (asked.as_list(), answered.as_list()) {
-        (Some([asked, key, ..]), Some([answered, answered_key, ..])) if is_read(asked) => {
-            asked == answered && key == answered_key
+fn is_same_step(input: &Value, output: &Value) -> bool {
+    match (input.as_list(), output.as_list()) {
+        (Some([input, key, ..]), Some([output, output_key, ..])) if is_read(input) => {
+            input == output && key == output_key
         }
-        _ => asked == answered,
+        _ => input == output,
     }
 }
 
 /// Checks that a completion has the same steps as its invocation and includes the read results.
-fn answered(operation: &Operation, parts: &[Value]) -> Result<(), Misfit> {
+fn check_completion(operation: &Operation, parts: &[Value]) -> Result<(), ModelMismatch> {
     if operation.key.is_some() {
-        let what = "steps contain their own keys; a separate `key` field requires --independent";
-        return Err(Misfit::new(operation, what));
+        let message = "steps contain their own keys; a separate `key` field requires --independent";
+        return Err(ModelMismatch::new(operation, message));
     }
     if operation.outcome != Outcome::Ok {
         return Ok(());
@@ -66,19 +66,22 @@ fn answered(operation: &Operation, parts: &[Value]) -> Result<(), Misfit> {
             .and_then(<[Value]>::first)
             .is_some_and(is_read)
     };
-    if operation.answered.is_nil() && parts.iter().any(is_step_read) {
-        let what = "the completion has no value, so the read results are unknown";
-        return Err(Misfit::new(operation, what));
+    if operation.output.is_nil() && parts.iter().any(is_step_read) {
+        let message = "the completion has no value, so the read results are unknown";
+        return Err(ModelMismatch::new(operation, message));
     }
-    let asked = operation.asked.as_list().unwrap_or(parts);
-    let mut steps = asked.iter().zip(parts);
-    if asked.len() == parts.len() && steps.all(|(asked, answered)| same(asked, answered)) {
+    let input = operation.input.as_list().unwrap_or(parts);
+    let mut steps = input.iter().zip(parts);
+    if input.len() == parts.len()
+        && steps.all(|(input, check_completion)| is_same_step(input, check_completion))
+    {
         return Ok(());
     }
-    let (asked, answered) = (operation.asked.shortened(), operation.answered.shortened());
-    let what =
-        format!("it was invoked with `{asked}` but completed with different steps, `{answered}`");
-    Err(Misfit::new(operation, what))
+    let (input, check_completion) = (operation.input.shortened(), operation.output.shortened());
+    let message = format!(
+        "it was invoked with `{input}` but completed with different steps, `{check_completion}`"
+    );
+    Err(ModelMismatch::new(operation, message))
 }
 
 /// All transactions of a history.
@@ -87,10 +90,10 @@ pub(super) struct Store {
     pub(super) rows: Vec<Row>,
     steps: Vec<Step>,
     /// The results of all reads, concatenated.
-    pub(super) seen: Vec<u32>,
+    pub(super) read_values: Vec<u32>,
     pub(super) keys: Interner,
     pub(super) values: Interner,
-    processes: QuickMap<Process, u32>,
+    processes: FastMap<Process, u32>,
     /// For each key, the offset and length of the longest list read so far.
     longest: Vec<(u32, u32)>,
 }
@@ -103,15 +106,15 @@ impl Store {
         operation: &Operation,
         write: &str,
         lists: bool,
-    ) -> Result<u32, Misfit> {
-        let Some(parts) = operation.known().as_list() else {
-            let what = format!(
+    ) -> Result<u32, ModelMismatch> {
+        let Some(parts) = operation.result_or_input().as_list() else {
+            let message = format!(
                 "a transaction must be a list of steps, not `{}`",
-                operation.known().shortened()
+                operation.result_or_input().shortened()
             );
-            return Err(Misfit::new(operation, what));
+            return Err(ModelMismatch::new(operation, message));
         };
-        answered(operation, parts)?;
+        check_completion(operation, parts)?;
         let number = self.rows.len() as u32;
         for part in parts {
             let step = self.step(operation, part, write, lists)?;
@@ -127,7 +130,7 @@ impl Store {
             process,
             invoked: operation.invoked.position,
             returned: operation.returned(),
-            place: Place::of(operation),
+            location: Location::from_operation(operation),
             steps: self.steps.len() as u32,
         });
         Ok(number)
@@ -139,28 +142,30 @@ impl Store {
         part: &Value,
         write: &str,
         lists: bool,
-    ) -> Result<Step, Misfit> {
-        let wrong = || {
+    ) -> Result<Step, ModelMismatch> {
+        let mismatch = || {
             let part = part.shortened();
-            let what =
+            let message =
                 format!("invalid step `{part}`: expected [r KEY VALUE] or [{write} KEY VALUE]");
-            Misfit::new(operation, what)
+            ModelMismatch::new(operation, message)
         };
         let Some([name, key, value]) = part.as_list() else {
-            return Err(wrong());
+            return Err(mismatch());
         };
-        let name = name.as_text().ok_or_else(wrong)?;
+        let name = name.as_text().ok_or_else(mismatch)?;
         let key = self.keys.id(key);
-        let act = match name {
-            "r" | "read" if operation.outcome != Outcome::Ok => Act::Read(UNREAD, 0),
-            "r" | "read" => self.read(key, value, lists).ok_or_else(wrong)?,
-            _ if name == write || (!lists && name == "write") => Act::Write(self.values.id(value)),
-            _ => return Err(wrong()),
+        let action = match name {
+            "r" | "read" if operation.outcome != Outcome::Ok => StepAction::Read(UNREAD, 0),
+            "r" | "read" => self.read(key, value, lists).ok_or_else(mismatch)?,
+            _ if name == write || (!lists && name == "write") => {
+                StepAction::Write(self.values.id(value))
+            }
+            _ => return Err(mismatch()),
         };
-        Ok(Step { key, act })
+        Ok(Step { key, action })
     }
 
-    fn read(&mut self, key: u32, value: &Value, lists: bool) -> Option<Act> {
+    fn read(&mut self, key: u32, value: &Value, lists: bool) -> Option<StepAction> {
         if lists {
             let list = if value.is_nil() {
                 &[]
@@ -169,39 +174,39 @@ impl Store {
             };
             return Some(self.read_list(key, list));
         }
-        let begin = self.seen.len() as u32;
+        let begin = self.read_values.len() as u32;
         let value = self.values.id(value);
-        self.seen.push(value);
-        Some(Act::Read(begin, 1))
+        self.read_values.push(value);
+        Some(StepAction::Read(begin, 1))
     }
 
     /// Stores a list read. Most lists share a prefix with the longest one so far. Comparing that prefix
     /// is faster than interning it, and a list that is only a prefix is not stored again.
-    fn read_list(&mut self, key: u32, list: &[Value]) -> Act {
+    fn read_list(&mut self, key: u32, list: &[Value]) -> StepAction {
         let key = key as usize;
         if self.longest.len() <= key {
             self.longest.resize(key + 1, (0, 0));
         }
         let (begin, length) = self.longest[key];
         let known = begin as usize..(begin + length) as usize;
-        let same = list.iter().zip(&self.seen[known]);
-        let same = same.take_while(|(value, id)| self.values.value(**id) == *value);
-        let same = same.count();
-        if same == list.len() {
-            return Act::Read(begin, same as u32);
+        let common = list.iter().zip(&self.read_values[known]);
+        let common = common.take_while(|(value, id)| self.values.value(**id) == *value);
+        let common = common.count();
+        if common == list.len() {
+            return StepAction::Read(begin, common as u32);
         }
-        let fresh = self.seen.len() as u32;
-        self.seen
-            .extend_from_within(begin as usize..begin as usize + same);
-        for value in &list[same..] {
+        let fresh = self.read_values.len() as u32;
+        self.read_values
+            .extend_from_within(begin as usize..begin as usize + common);
+        for value in &list[common..] {
             let id = self.values.id(value);
-            self.seen.push(id);
+            self.read_values.push(id);
         }
         let count = list.len() as u32;
         if count > length {
             self.longest[key] = (fresh, count);
         }
-        Act::Read(fresh, count)
+        StepAction::Read(fresh, count)
     }
 
     /// The steps of a transaction.
@@ -215,7 +220,7 @@ impl Store {
 
     /// The result of a read.
     pub(super) fn list(&self, begin: u32, length: u32) -> &[u32] {
-        &self.seen[begin as usize..(begin + length) as usize]
+        &self.read_values[begin as usize..(begin + length) as usize]
     }
 
     /// Whether a transaction completed successfully.
@@ -224,28 +229,32 @@ impl Store {
     }
 
     /// Adds process-order and real-time edges between committed transactions.
-    pub(super) fn orders(
+    pub(super) fn add_order_edges(
         &self,
         edges: &mut Edges,
-        ground: Ground,
-        took_place: &dyn Fn(u32) -> bool,
+        assumption: Assumption,
+        is_committed: &dyn Fn(u32) -> bool,
     ) {
         let numbers = 0..self.rows.len() as u32;
-        let mut rows: Vec<u32> = numbers.filter(|number| took_place(*number)).collect();
+        let mut rows: Vec<u32> = numbers.filter(|number| is_committed(*number)).collect();
         rows.sort_unstable_by_key(|number| self.rows[*number as usize].invoked);
-        if ground >= Ground::Session {
+        if assumption >= Assumption::Session {
             self.sessions(edges, &rows);
         }
-        if ground >= Ground::Realtime {
+        if assumption >= Assumption::Realtime {
             self.realtime(edges, &rows);
         }
     }
 
     fn sessions(&self, edges: &mut Edges, rows: &[u32]) {
-        let mut last: QuickMap<u32, u32> = QuickMap::default();
+        let mut last: FastMap<u32, u32> = FastMap::default();
         for number in rows {
             if let Some(before) = last.insert(self.rows[*number as usize].process, *number) {
-                edges.add(before, *number, Kind::on(Why::Order, Ground::Session));
+                edges.add(
+                    before,
+                    *number,
+                    EdgeKind::assuming(Dependency::Order, Assumption::Session),
+                );
             }
         }
     }
@@ -259,7 +268,7 @@ impl Store {
             .filter(|(returned, _)| *returned != u64::MAX)
             .collect();
         returns.sort_unstable();
-        let link = Kind::of(Why::Link);
+        let link = EdgeKind::new(Dependency::Link);
         let mut joint: Option<u32> = None;
         let mut returns = returns.into_iter().peekable();
         for number in rows {
@@ -267,7 +276,11 @@ impl Store {
             let mut fresh = None;
             while let Some((_, before)) = returns.next_if(|(returned, _)| *returned < invoked) {
                 let next = *fresh.get_or_insert_with(|| edges.joint());
-                edges.add(before, next, Kind::on(Why::Order, Ground::Realtime));
+                edges.add(
+                    before,
+                    next,
+                    EdgeKind::assuming(Dependency::Order, Assumption::Realtime),
+                );
             }
             if let Some(fresh) = fresh {
                 if let Some(joint) = joint {
@@ -286,17 +299,17 @@ impl Store {
         const ELEMENTS_SHOWN_MAX: usize = 12;
         let steps = self.steps(number).iter().map(|step| {
             let key = self.keys.value(step.key);
-            match step.act {
-                Act::Write(value) => format!("{write} {key} {}", self.values.value(value)),
-                Act::Read(UNREAD, _) => format!("r {key} ?"),
-                Act::Read(begin, length) => {
+            match step.action {
+                StepAction::Write(value) => format!("{write} {key} {}", self.values.value(value)),
+                StepAction::Read(UNREAD, _) => format!("r {key} ?"),
+                StepAction::Read(begin, length) => {
                     let list = self.list(begin, length).iter();
                     let mut shown: Vec<String> = list
                         .map(|value| self.values.value(*value).to_string())
                         .collect();
                     if shown.len() > ELEMENTS_SHOWN_MAX {
-                        let cut = shown.len() - ELEMENTS_SHOWN_MAX;
-                        shown.splice(..cut, [format!("…{cut} more")]);
+                        let omitted = shown.len() - ELEMENTS_SHOWN_MAX;
+                        shown.splice(..omitted, [format!("…{omitted} more")]);
                     }
                     if lists {
                         format!("r {key} [{}]", shown.join(" "))
@@ -307,7 +320,7 @@ impl Store {
             }
         });
         let steps: Vec<String> = steps.collect();
-        let place = self.rows[number as usize].place;
-        format!("[{}] ({place})", steps.join(", "))
+        let location = self.rows[number as usize].location;
+        format!("[{}] ({location})", steps.join(", "))
     }
 }

@@ -1,14 +1,14 @@
 //! Derives the verdict for the requested consistency model from the anomalies, and describes cycles.
 
 use super::cycles::{Cycle, Cycles};
-use super::graph::{Ground, Kind, Why};
+use super::graph::{Assumption, Dependency, EdgeKind};
 use super::lattice;
-use super::store::{Act, Store, UNREAD};
+use super::store::{StepAction, Store, UNREAD};
 use crate::picture::Picture;
 use crate::report::{Finding, Report, Verdict};
 
 /// How a model's steps are described.
-pub(super) struct Words {
+pub(super) struct StepSyntax {
     /// The name of a write step.
     pub(super) write: &'static str,
     /// Whether reads return lists.
@@ -16,30 +16,38 @@ pub(super) struct Words {
 }
 
 /// Adds a finding to the report for each cycle.
-pub(super) fn tell(cycles: &Cycles, store: &Store, words: &Words, report: &mut Report) {
+pub(super) fn report_cycles(
+    cycles: &Cycles,
+    store: &Store,
+    syntax: &StepSyntax,
+    report: &mut Report,
+) {
     for (name, cycle) in &cycles.found {
-        report.mention(finding(name, cycle, store, words));
+        report.add_finding(finding(name, cycle, store, syntax));
     }
 }
 
 /// Sets the verdict: invalid if an anomaly rules out the requested model.
-pub(super) fn decide(report: &mut Report, asked: &'static str, partial: bool) {
+pub(super) fn decide(report: &mut Report, consistency: &'static str, partial: bool) {
     let names = report.counts.iter().map(|(name, _)| name.as_str());
     report.ruled_out = lattice::ruled_out(names);
     let broken = report.ruled_out.iter();
-    if broken.clone().any(|model| lattice::includes(asked, model)) {
+    if broken
+        .clone()
+        .any(|model| lattice::implies(consistency, model))
+    {
         report.verdict = Verdict::Invalid;
     } else if partial {
-        let because = "cycles exist, but the search for the kinds that decide the verdict was \
+        let reason = "cycles exist, but the search for the kinds that decide the verdict was \
                        incomplete";
-        *report = report.clone().not_known(because);
+        *report = report.clone().inconclusive(reason);
     } else if !report.ruled_out.is_empty() {
-        let remark = format!("none of the anomalies found rules out {asked}");
+        let remark = format!("none of the anomalies found rules out {consistency}");
         report.remarks.push(remark);
     }
 }
 
-fn finding(name: &str, cycle: &Cycle, store: &Store, words: &Words) -> Finding {
+fn finding(name: &str, cycle: &Cycle, store: &Store, syntax: &StepSyntax) -> Finding {
     let count = cycle.len();
     let kind = match name.split_once('-').map_or(name, |(base, _)| base) {
         "G0" => "a cycle of write-write dependencies",
@@ -51,60 +59,64 @@ fn finding(name: &str, cycle: &Cycle, store: &Store, words: &Words) -> Finding {
     let summary = format!("{kind}: {count} transactions, each of which must precede the next");
     let mut steps: Vec<String> = Vec::new();
     for (at, (node, _)) in cycle.iter().enumerate() {
-        let described = store.describe(*node, words.write, words.lists);
+        let described = store.describe(*node, syntax.write, syntax.lists);
         steps.push(format!("T{} = {described}", at + 1));
     }
     for (at, (node, kind)) in cycle.iter().enumerate() {
         let next = (at + 1) % count;
-        let why = because(store, *node, cycle[next].0, *kind, words);
-        steps.push(format!("T{} < T{}: {why}", at + 1, next + 1));
+        let reason = explain_edge(store, *node, cycle[next].0, *kind, syntax);
+        steps.push(format!("T{} < T{}: {reason}", at + 1, next + 1));
     }
     let nodes = steps[..count].iter().cloned();
-    let picture = Picture::Circle(nodes.zip(steps[count..].iter().cloned()).collect());
+    let picture = Picture::Cycle(nodes.zip(steps[count..].iter().cloned()).collect());
     Finding::new(name, summary).steps(steps).picture(picture)
 }
 
 /// Explains why one transaction precedes another.
-fn because(store: &Store, from: u32, to: u32, kind: Kind, words: &Words) -> String {
-    let key = shared_key(store, from, to, kind.why);
+fn explain_edge(store: &Store, from: u32, to: u32, kind: EdgeKind, syntax: &StepSyntax) -> String {
+    let key = shared_key(store, from, to, kind.dependency);
     let key = key.map(|key| format!(" of key {key}")).unwrap_or_default();
-    let what = match kind.why {
-        Why::WriteWrite => format!("the second's write{key} came after the first's"),
-        Why::WriteRead => format!("the second read the first's write{key}"),
-        Why::ReadWrite if words.lists => {
+    let explanation = match kind.dependency {
+        Dependency::WriteWrite => format!("the second's write{key} came after the first's"),
+        Dependency::WriteRead => format!("the second read the first's write{key}"),
+        Dependency::ReadWrite if syntax.lists => {
             format!("the first read a version{key} without the second's write")
         }
-        Why::ReadWrite => format!("the first read a version{key} that the second's write replaced"),
-        Why::Order | Why::Link => String::new(),
+        Dependency::ReadWrite => {
+            format!("the first read a version{key} that the second's write replaced")
+        }
+        Dependency::Order | Dependency::Link => String::new(),
     };
-    let ground = match kind.ground {
-        Ground::Values => "",
-        Ground::Session => "one process ran the first before the second",
-        Ground::Realtime => "the first completed before the second started",
+    let assumption = match kind.assumption {
+        Assumption::Values => "",
+        Assumption::Session => "one process ran the first before the second",
+        Assumption::Realtime => "the first completed before the second started",
     };
-    match (what.is_empty(), ground.is_empty()) {
-        (false, false) => format!("{what} (version order inferred from accesses where {ground})"),
-        (false, true) => what,
-        (true, _) => ground.to_owned(),
+    match (explanation.is_empty(), assumption.is_empty()) {
+        (false, false) => {
+            format!("{explanation} (version order inferred from accesses where {assumption})")
+        }
+        (false, true) => explanation,
+        (true, _) => assumption.to_owned(),
     }
 }
 
 /// The keys that both transactions access in the way that `why` implies. At least one causes the edge.
-fn shared_key(store: &Store, from: u32, to: u32, why: Why) -> Option<String> {
-    let writes = |act: Act| matches!(act, Act::Write(_));
-    let reads = |act: Act| matches!(act, Act::Read(begin, _) if begin != UNREAD);
-    let fits = |first: Act, second: Act| match why {
-        Why::WriteWrite => writes(first) && writes(second),
-        Why::WriteRead => writes(first) && reads(second),
-        Why::ReadWrite => reads(first) && writes(second),
-        Why::Order | Why::Link => false,
+fn shared_key(store: &Store, from: u32, to: u32, dependency: Dependency) -> Option<String> {
+    let writes = |act: StepAction| matches!(act, StepAction::Write(_));
+    let reads = |act: StepAction| matches!(act, StepAction::Read(begin, _) if begin != UNREAD);
+    let fits = |first: StepAction, second: StepAction| match dependency {
+        Dependency::WriteWrite => writes(first) && writes(second),
+        Dependency::WriteRead => writes(first) && reads(second),
+        Dependency::ReadWrite => reads(first) && writes(second),
+        Dependency::Order | Dependency::Link => false,
     };
     let pairs = store.steps(from).iter().flat_map(|first| {
         let seconds = store.steps(to).iter();
         seconds.map(move |second| (first, second))
     });
     let mut keys: Vec<u32> = pairs
-        .filter(|(first, second)| first.key == second.key && fits(first.act, second.act))
+        .filter(|(first, second)| first.key == second.key && fits(first.action, second.action))
         .map(|(first, _)| first.key)
         .collect();
     keys.sort_unstable();

@@ -4,9 +4,9 @@
 //! `QUORATE_BRUTE_FORCE_HISTORIES` sets the number of histories of each kind. A failure prints its seed,
 //! and `QUORATE_BRUTE_FORCE_SEED` runs only that seed.
 
-mod dice;
 mod recording;
 mod registers;
+mod rng;
 mod transactions;
 
 use std::ops::Range;

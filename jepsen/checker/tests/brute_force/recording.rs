@@ -3,7 +3,7 @@
 use quorate_jepsen::history::{Event, Kind, Name, Operation, Outcome, Pairing, Process};
 use quorate_jepsen::value::Value;
 
-use crate::brute_force::dice::Dice;
+use crate::brute_force::rng::SeededRng;
 
 /// One operation of a schedule.
 #[derive(Clone, Debug)]
@@ -31,15 +31,15 @@ impl Slot {
 }
 
 /// Generates a schedule of `count` operations by up to three concurrent clients.
-pub fn schedule(dice: &mut Dice, count: usize) -> Vec<Slot> {
+pub fn schedule(rng: &mut SeededRng, count: usize) -> Vec<Slot> {
     let mut slots: Vec<Slot> = Vec::new();
     let mut open: Vec<usize> = Vec::new();
     let (mut position, mut next_process) = (0, 3);
     let mut free: Vec<i64> = vec![0, 1, 2];
     while slots.len() < count || !open.is_empty() {
         let may_invoke = slots.len() < count && !free.is_empty();
-        if may_invoke && (open.is_empty() || dice.percent(55)) {
-            let process = free.swap_remove(dice.index(&free));
+        if may_invoke && (open.is_empty() || rng.percent(55)) {
+            let process = free.swap_remove(rng.index(&free));
             open.push(slots.len());
             slots.push(Slot {
                 process,
@@ -49,8 +49,8 @@ pub fn schedule(dice: &mut Dice, count: usize) -> Vec<Slot> {
                 outcome: Outcome::Unknown,
             });
         } else {
-            let slot = &mut slots[open.swap_remove(dice.index(&open))];
-            slot.outcome = match dice.roll(100) {
+            let slot = &mut slots[open.swap_remove(rng.index(&open))];
+            slot.outcome = match rng.below(100) {
                 0..8 => Outcome::Fail,
                 8..22 => Outcome::Unknown,
                 _ => Outcome::Ok,
@@ -60,13 +60,13 @@ pub fn schedule(dice: &mut Dice, count: usize) -> Vec<Slot> {
                 Outcome::Unknown => {
                     free.push(next_process);
                     next_process += 1;
-                    slot.completed = dice.percent(60).then_some(position);
-                    slot.effect = slot.invoked + dice.roll(12);
+                    slot.completed = rng.percent(60).then_some(position);
+                    slot.effect = slot.invoked + rng.below(12);
                 }
                 Outcome::Ok | Outcome::Fail => {
                     free.push(slot.process);
                     slot.completed = Some(position);
-                    slot.effect = slot.invoked + dice.roll(position - slot.invoked);
+                    slot.effect = slot.invoked + rng.below(position - slot.invoked);
                 }
             }
         }
@@ -76,15 +76,15 @@ pub fn schedule(dice: &mut Dice, count: usize) -> Vec<Slot> {
 }
 
 /// Builds a schedule's operations from each slot's function, input and output.
-pub fn operations(slots: &[Slot], what: &[(&str, Value, Value)]) -> Vec<Operation> {
+pub fn operations(slots: &[Slot], calls: &[(&str, Value, Value)]) -> Vec<Operation> {
     let mut events = Vec::new();
-    for (slot, (f, asked, answered)) in slots.iter().zip(what) {
-        events.push((slot.invoked, slot, *f, Kind::Invoke, asked.clone()));
+    for (slot, (f, input, output)) in slots.iter().zip(calls) {
+        events.push((slot.invoked, slot, *f, Kind::Invoke, input.clone()));
         if let Some(position) = slot.completed {
             let (kind, value) = match slot.outcome {
-                Outcome::Ok => (Kind::Ok, answered.clone()),
-                Outcome::Fail => (Kind::Fail, asked.clone()),
-                Outcome::Unknown => (Kind::Info, asked.clone()),
+                Outcome::Ok => (Kind::Ok, output.clone()),
+                Outcome::Fail => (Kind::Fail, input.clone()),
+                Outcome::Unknown => (Kind::Info, input.clone()),
             };
             events.push((position, slot, *f, kind, value));
         }

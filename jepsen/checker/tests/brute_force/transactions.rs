@@ -6,8 +6,8 @@ use quorate_jepsen::history::Outcome;
 use quorate_jepsen::value::Value;
 use quorate_jepsen::{Budget, Model, Options, Verdict, check};
 
-use crate::brute_force::dice::Dice;
 use crate::brute_force::recording::{Slot, operations, schedule};
+use crate::brute_force::rng::SeededRng;
 
 const KEYS: u64 = 3;
 
@@ -29,18 +29,18 @@ enum Order {
     Time,
 }
 
-fn plan(dice: &mut Dice, count: usize) -> Vec<Vec<Step>> {
+fn plan(rng: &mut SeededRng, count: usize) -> Vec<Vec<Step>> {
     let mut next = 0;
-    let mut steps = |dice: &mut Dice| {
-        let key = dice.roll(KEYS);
-        if dice.percent(50) {
+    let mut steps = |rng: &mut SeededRng| {
+        let key = rng.below(KEYS);
+        if rng.percent(50) {
             return Step::Read(key, Vec::new());
         }
         next += 1;
         Step::Write(key, next)
     };
     (0..count)
-        .map(|_| (0..1 + dice.roll(3)).map(|_| steps(dice)).collect())
+        .map(|_| (0..1 + rng.below(3)).map(|_| steps(rng)).collect())
         .collect()
 }
 
@@ -65,17 +65,17 @@ fn fill(state: &State, steps: &mut [Step]) {
 
 /// Simulates a store that commits in the order of the effects. Reads use a recent snapshot, usually the
 /// latest. Occasionally a single read uses an arbitrary snapshot.
-fn play(dice: &mut Dice, slots: &[Slot], transactions: &mut [Vec<Step>]) {
+fn simulate(rng: &mut SeededRng, slots: &[Slot], transactions: &mut [Vec<Step>]) {
     let mut order: Vec<usize> = (0..slots.len()).collect();
     order.sort_by_key(|slot| slots[*slot].effect);
     let mut history: Vec<State> = vec![State::new()];
-    let stale = dice.percent(50);
-    let dirty = dice.percent(10);
+    let stale = rng.percent(50);
+    let dirty = rng.percent(10);
     for slot in order {
-        let back = if stale { dice.roll(3) as usize } else { 0 };
+        let back = if stale { rng.below(3) as usize } else { 0 };
         let at = history.len() - 1 - back.min(history.len() - 1);
         fill(&history[at], &mut transactions[slot]);
-        let lost = slots[slot].outcome == Outcome::Unknown && dice.percent(40);
+        let lost = slots[slot].outcome == Outcome::Unknown && rng.percent(40);
         let gone = slots[slot].outcome == Outcome::Fail && !dirty;
         if !lost && !gone {
             let mut state = history[history.len() - 1].clone();
@@ -83,30 +83,30 @@ fn play(dice: &mut Dice, slots: &[Slot], transactions: &mut [Vec<Step>]) {
             history.push(state);
         }
     }
-    if dice.percent(30) {
-        disturb(dice, &history, transactions);
+    if rng.percent(30) {
+        corrupt_read(rng, &history, transactions);
     }
 }
 
 /// Makes one read return the key's value from another point in time.
-fn disturb(dice: &mut Dice, history: &[State], transactions: &mut [Vec<Step>]) {
-    let transaction = dice.index(transactions);
-    let at = dice.index(history);
-    let step = dice.index(&transactions[transaction]);
+fn corrupt_read(rng: &mut SeededRng, history: &[State], transactions: &mut [Vec<Step>]) {
+    let transaction = rng.index(transactions);
+    let at = rng.index(history);
+    let step = rng.index(&transactions[transaction]);
     if let Step::Read(key, seen) = &mut transactions[transaction][step] {
         *seen = history[at].get(key).cloned().unwrap_or_default();
     }
 }
 
-struct Game<'a> {
+struct BruteForce<'a> {
     slots: &'a [Slot],
     transactions: &'a [Vec<Step>],
     lists: bool,
     order: Order,
 }
 
-impl Game<'_> {
-    fn fits(&self, state: &State, slot: usize) -> bool {
+impl BruteForce<'_> {
+    fn reads_match(&self, state: &State, slot: usize) -> bool {
         if self.slots[slot].outcome != Outcome::Ok {
             return true;
         }
@@ -135,15 +135,21 @@ impl Game<'_> {
         let slots = 0..self.slots.len();
         let open =
             |done: &[bool], slot: usize| !done[slot] && self.slots[slot].outcome != Outcome::Fail;
-        let must = |slot: usize| self.slots[slot].outcome == Outcome::Ok;
-        if slots.clone().all(|slot| !open(done, slot) || !must(slot)) {
+        let is_required = |slot: usize| self.slots[slot].outcome == Outcome::Ok;
+        if slots
+            .clone()
+            .all(|slot| !open(done, slot) || !is_required(slot))
+        {
             return true;
         }
         slots.clone().any(|slot| {
             let blocked = slots.clone().any(|other| {
-                other != slot && open(done, other) && must(other) && self.precedes(other, slot)
+                other != slot
+                    && open(done, other)
+                    && is_required(other)
+                    && self.precedes(other, slot)
             });
-            if !open(done, slot) || blocked || !self.fits(state, slot) {
+            if !open(done, slot) || blocked || !self.reads_match(state, slot) {
                 return false;
             }
             let mut next = state.clone();
@@ -156,7 +162,7 @@ impl Game<'_> {
     }
 }
 
-fn values(steps: &[Step], lists: bool, answered: bool) -> Value {
+fn values(steps: &[Step], lists: bool, with_results: bool) -> Value {
     let parts: Vec<Value> = steps
         .iter()
         .map(|step| match step {
@@ -170,7 +176,7 @@ fn values(steps: &[Step], lists: bool, answered: bool) -> Value {
             }
             Step::Read(key, seen) => {
                 let mut ints = seen.iter().copied().map(Value::Int);
-                let value = match (answered, lists) {
+                let value = match (with_results, lists) {
                     (false, _) => Value::Nil,
                     (true, true) => Value::list(ints.collect::<Vec<_>>()),
                     (true, false) => ints.next_back().unwrap_or_default(),
@@ -182,13 +188,13 @@ fn values(steps: &[Step], lists: bool, answered: bool) -> Value {
     Value::list(parts)
 }
 
-fn agree(seed: u64, lists: bool) -> bool {
-    let mut dice = Dice::new(seed);
-    let count = 2 + dice.roll(5) as usize;
-    let slots = schedule(&mut dice, count);
-    let mut transactions = plan(&mut dice, count);
-    play(&mut dice, &slots, &mut transactions);
-    let what: Vec<(&str, Value, Value)> = transactions
+fn compare_with_brute_force(seed: u64, lists: bool) -> bool {
+    let mut rng = SeededRng::new(seed);
+    let count = 2 + rng.below(5) as usize;
+    let slots = schedule(&mut rng, count);
+    let mut transactions = plan(&mut rng, count);
+    simulate(&mut rng, &slots, &mut transactions);
+    let records: Vec<(&str, Value, Value)> = transactions
         .iter()
         .map(|steps| {
             (
@@ -198,7 +204,7 @@ fn agree(seed: u64, lists: bool) -> bool {
             )
         })
         .collect();
-    let operations = operations(&slots, &what);
+    let operations = operations(&slots, &records);
     let model = if lists {
         Model::ListAppend
     } else {
@@ -214,16 +220,16 @@ fn agree(seed: u64, lists: bool) -> bool {
             consistency: Some(name.to_owned()),
             ..Options::default()
         };
-        let told = operations.clone().into_iter().map(Ok);
-        let report = check(told, model, &options, &mut Budget::unbounded())
+        let stream = operations.clone().into_iter().map(Ok);
+        let report = check(stream, model, &options, &mut Budget::unbounded())
             .expect("a valid transaction history");
-        let game = Game {
+        let search = BruteForce {
             slots: &slots,
             transactions: &transactions,
             lists,
             order,
         };
-        let expected = game.has_order(&mut vec![false; count], &State::new());
+        let expected = search.has_order(&mut vec![false; count], &State::new());
         assert_eq!(
             report.verdict == Verdict::Valid,
             expected,
@@ -239,7 +245,9 @@ fn agree(seed: u64, lists: bool) -> bool {
 fn all_agree(lists: bool) {
     let seeds = crate::brute_force::seeds();
     let count = seeds.end - seeds.start;
-    let valid = seeds.filter(|seed| agree(*seed, lists)).count() as u64;
+    let valid = seeds
+        .filter(|seed| compare_with_brute_force(*seed, lists))
+        .count() as u64;
     assert!(
         count < 100 || (valid > count / 10 && valid < count * 9 / 10),
         "{valid} of {count}"

@@ -16,23 +16,23 @@ use tokio::sync::Mutex;
 
 use super::http::{Http, HttpError};
 use super::options::ComparePlan;
-use super::probe::{Act, AgePromise, Plane, Probe};
-use super::sample::End;
-use super::sides::Standing;
-use super::target::{Answer, Call, LastLevel, Target};
+use super::probe::{OperationKind, Probe, StalenessGuarantee, StoreKind};
+use super::sample::CallOutcome;
+use super::sides::Topology;
+use super::target::{Call, CallResult, FinalReadLevel, Target};
 use crate::caller::number;
 use crate::error::LabError;
-use crate::hosts::{Hosts, Meet};
+use crate::hosts::{Hosts, PeerPort};
 use crate::node::Node;
 
 /// Maximum time for a new cluster to start serving.
-const READY_MAX: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum time after the heal for all members to serve and converge.
-const RECOVER_MAX: Duration = Duration::from_secs(60);
-const ASK_MAX: Duration = Duration::from_secs(2);
-const LOOK_PAUSE: Duration = Duration::from_millis(250);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A command prefix (util-linux) that kills a member when its parent process exits.
-const END_WITH_PARENT: [&str; 3] = ["setpriv", "--pdeathsig", "KILL"];
+const KILL_ON_PARENT_EXIT: [&str; 3] = ["setpriv", "--pdeathsig", "KILL"];
 
 /// The gateway paths that return the hash of all keys: for etcd 3.5 and later, and for older versions.
 const HASH_PATHS: [&str; 2] = ["/v3/maintenance/hashkv", "/v3/maintenance/hash"];
@@ -61,7 +61,7 @@ impl Etcd {
     /// Starts all members, and waits until they serve.
     pub(crate) async fn start(plan: &ComparePlan) -> Result<Self, LabError> {
         let options = &plan.options;
-        let hosts = plan.hosts.open(options.nodes, Meet::WithClients).await?;
+        let hosts = plan.hosts.open(options.nodes, PeerPort::Shared).await?;
         let ids = 1..=options.nodes;
         let log = |id| options.dir.join(format!("node-{id}.log"));
         let mut etcd = Self {
@@ -71,9 +71,9 @@ impl Etcd {
                 .collect(),
             clients: ids.map(|id| Http::new(hosts.http(id))).collect(),
             probes: vec![
-                Probe::read("linearizable", AgePromise::Fresh),
-                Probe::read("serializable", AgePromise::None),
-                Probe::write("linearizable", Some(Plane::Strong)),
+                Probe::read("linearizable", StalenessGuarantee::Fresh),
+                Probe::read("serializable", StalenessGuarantee::None),
+                Probe::write("linearizable", Some(StoreKind::Strong)),
             ],
             hosts,
             timeout: options.timeout,
@@ -118,7 +118,7 @@ impl Etcd {
     }
 
     fn command(&self, id: usize, program: &Path, dir: PathBuf) -> Command {
-        let [wrapper, arguments @ ..] = END_WITH_PARENT;
+        let [wrapper, arguments @ ..] = KILL_ON_PARENT_EXIT;
         let mut command = self.hosts.command(id, Path::new(wrapper));
         command.args(arguments).arg(program);
         let (peer, client) = (self.peer_url(id), format!("http://{}", self.hosts.http(id)));
@@ -140,26 +140,26 @@ impl Etcd {
     }
 
     async fn wait_until_ready(&self) -> Result<(), LabError> {
-        let serving = self.serving(READY_MAX).await;
-        serving.map_err(|problems| LabError::NotReady {
-            waited_seconds: READY_MAX.as_secs(),
+        let result = self.wait_until_serving(READY_TIMEOUT).await;
+        result.map_err(|problems| LabError::NotReady {
+            waited_seconds: READY_TIMEOUT.as_secs(),
             problem: problems.join("; "),
         })
     }
 
     /// Waits until each member accepts a put sent directly to it.
-    async fn serving(&self, longest: Duration) -> Result<(), Vec<String>> {
-        let deadline = Instant::now() + longest;
+    async fn wait_until_serving(&self, timeout: Duration) -> Result<(), Vec<String>> {
+        let deadline = Instant::now() + timeout;
         let waiting = self.ids().into_iter().map(async |id| {
             loop {
-                let problem = match self.put(id, "lab/ready", "yes", ASK_MAX).await {
+                let problem = match self.put(id, "lab/ready", "yes", REQUEST_TIMEOUT).await {
                     Ok(_) => return Ok(()),
                     Err(problem) => problem,
                 };
                 if Instant::now() >= deadline || !self.nodes[id - 1].lock().await.is_running() {
                     return Err(format!("member {id} does not serve: {problem}"));
                 }
-                tokio::time::sleep(LOOK_PAUSE).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         });
         let served = futures::future::join_all(waiting).await;
@@ -172,28 +172,37 @@ impl Etcd {
     }
 
     /// Sends a request to a member. Errors are returned as text.
-    async fn ask(
+    async fn request(
         &self,
         id: usize,
         path: &str,
-        asked: Json,
-        most: Duration,
+        body: Json,
+        timeout: Duration,
     ) -> Result<Json, String> {
-        let answer = tokio::time::timeout(most, self.clients[id - 1].post(path, &asked)).await;
-        match answer {
-            Ok(answer) => answer.map_err(|error| chain(&error)),
+        let response = tokio::time::timeout(timeout, self.clients[id - 1].post(path, &body)).await;
+        match response {
+            Ok(response) => response.map_err(|error| chain(&error)),
             Err(_) => Err("no answer in time".to_owned()),
         }
     }
 
-    async fn put(&self, id: usize, key: &str, value: &str, most: Duration) -> Result<Json, String> {
-        self.ask(id, "/v3/kv/put", put_request(key, value), most)
+    async fn put(
+        &self,
+        id: usize,
+        key: &str,
+        value: &str,
+        timeout: Duration,
+    ) -> Result<Json, String> {
+        self.request(id, "/v3/kv/put", put_request(key, value), timeout)
             .await
     }
 
     async fn status(&self, id: usize) -> Option<Status> {
         let path = "/v3/maintenance/status";
-        let status = self.ask(id, path, json!({}), ASK_MAX).await.ok()?;
+        let status = self
+            .request(id, path, json!({}), REQUEST_TIMEOUT)
+            .await
+            .ok()?;
         let text = |value: &Json| Some(value.as_str()?.to_owned());
         Some(Status {
             member: text(&status["header"]["member_id"])?,
@@ -205,7 +214,7 @@ impl Etcd {
     async fn hash(&self, id: usize) -> Result<Json, String> {
         let mut problem = String::new();
         for path in HASH_PATHS {
-            match self.ask(id, path, json!({}), ASK_MAX).await {
+            match self.request(id, path, json!({}), REQUEST_TIMEOUT).await {
                 Ok(hash) => return Ok(hash),
                 Err(other) => problem = other,
             }
@@ -214,7 +223,7 @@ impl Etcd {
     }
 
     /// Checks that all members have the same revision and hash.
-    async fn same(&self) -> Result<(), String> {
+    async fn check_converged(&self) -> Result<(), String> {
         let mut hashes = Vec::new();
         for id in self.ids() {
             let hash = self.hash(id).await?;
@@ -237,32 +246,36 @@ fn range_request(key: &str, serializable: bool) -> Json {
 }
 
 /// Parses the values in a Range response as integers. A corrupt value becomes a number that no client writes.
-fn values(answer: &Json) -> Vec<i64> {
-    let rows = answer["kvs"].as_array().into_iter().flatten();
+fn values(response: &Json) -> Vec<i64> {
+    let rows = response["kvs"].as_array().into_iter().flatten();
     let value = |row: &Json| STANDARD.decode(row["value"].as_str().unwrap_or_default());
     rows.map(|row| number(&value(row).unwrap_or_default()))
         .collect()
 }
 
 /// Classifies a failed call. A rejected write may already have been proposed.
-fn failed(error: &HttpError) -> Answer {
-    let (came_to, problem) = match error {
+fn classify_error(error: &HttpError) -> CallResult {
+    let (outcome, problem) = match error {
         HttpError::Status { body, .. } => {
             let body: Json = serde_json::from_str(body).unwrap_or_default();
             let message = body["message"]
                 .as_str()
                 .unwrap_or("error without a message");
-            let silent = message.contains("timed out") || message.contains("deadline");
+            let timed_out = message.contains("timed out") || message.contains("deadline");
             (
-                if silent { End::Silent } else { End::Refused },
+                if timed_out {
+                    CallOutcome::NoResponse
+                } else {
+                    CallOutcome::Refused
+                },
                 message.to_owned(),
             )
         }
-        HttpError::Silent(_) | HttpError::Body(_) | HttpError::Request(_) => {
-            (End::Silent, chain(error))
+        HttpError::NoResponse(_) | HttpError::Body(_) | HttpError::Request(_) => {
+            (CallOutcome::NoResponse, chain(error))
         }
     };
-    Answer::failed(came_to, true, problem)
+    CallResult::failed(outcome, true, problem)
 }
 
 #[async_trait]
@@ -291,42 +304,55 @@ impl Target for Etcd {
         &*self.hosts
     }
 
-    async fn standing(&self) -> Result<Standing, LabError> {
-        let mut leads = None;
+    async fn standing(&self) -> Result<Topology, LabError> {
+        let mut leader = None;
         for id in self.ids() {
             let status = self.status(id).await;
             if status.is_some_and(|status| status.member == status.leader) {
-                leads = Some(id);
+                leader = Some(id);
             }
         }
-        Ok(Standing {
+        Ok(Topology {
             nodes: self.ids(),
             primaries: self.ids(),
-            leader: leads,
+            leader,
         })
     }
 
-    async fn perform(&self, call: &Call) -> Answer {
+    async fn perform(&self, call: &Call) -> CallResult {
         let client = &self.clients[call.node - 1];
-        let (path, asked) = match (self.probes[call.probe].act, call.value) {
-            (Act::Write, Some(value)) => ("/v3/kv/put", put_request(&call.key, &value.to_string())),
-            (Act::Read, _) | (Act::Write, None) => {
+        let (path, body) = match (self.probes[call.probe].act, call.value) {
+            (OperationKind::Write, Some(value)) => {
+                ("/v3/kv/put", put_request(&call.key, &value.to_string()))
+            }
+            (OperationKind::Read, _) | (OperationKind::Write, None) => {
                 let serializable = call.probe == SERIALIZABLE_READ;
                 ("/v3/kv/range", range_request(&call.key, serializable))
             }
         };
-        match tokio::time::timeout(self.timeout, client.post(path, &asked)).await {
-            Ok(Ok(answer)) => Answer::done(0, values(&answer)),
-            Ok(Err(error)) => failed(&error),
-            Err(_) => Answer::failed(End::Silent, true, "no answer in time".to_owned()),
+        match tokio::time::timeout(self.timeout, client.post(path, &body)).await {
+            Ok(Ok(response)) => CallResult::done(0, values(&response)),
+            Ok(Err(error)) => classify_error(&error),
+            Err(_) => CallResult::failed(
+                CallOutcome::NoResponse,
+                true,
+                "no answer in time".to_owned(),
+            ),
         }
     }
 
-    async fn last(&self, node: usize, key: &str, level: LastLevel) -> Result<Vec<i64>, String> {
-        let serializable = level == LastLevel::Local;
-        let asked = range_request(key, serializable);
-        let answer = self.ask(node, "/v3/kv/range", asked, RECOVER_MAX).await?;
-        Ok(values(&answer))
+    async fn last(
+        &self,
+        node: usize,
+        key: &str,
+        level: FinalReadLevel,
+    ) -> Result<Vec<i64>, String> {
+        let serializable = level == FinalReadLevel::Local;
+        let body = range_request(key, serializable);
+        let response = self
+            .request(node, "/v3/kv/range", body, RECOVERY_TIMEOUT)
+            .await?;
+        Ok(values(&response))
     }
 
     async fn repaired(&self) -> BTreeMap<String, u64> {
@@ -339,12 +365,12 @@ impl Target for Etcd {
 
     async fn recover(&self) -> Result<Duration, Vec<String>> {
         let begin = Instant::now();
-        self.serving(RECOVER_MAX).await?;
-        while let Err(problem) = self.same().await {
-            if begin.elapsed() > RECOVER_MAX {
+        self.wait_until_serving(RECOVERY_TIMEOUT).await?;
+        while let Err(problem) = self.check_converged().await {
+            if begin.elapsed() > RECOVERY_TIMEOUT {
                 return Err(vec![problem]);
             }
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(begin.elapsed())
     }
@@ -363,27 +389,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_and_values_travel_in_base64() {
+    fn keys_and_values_are_base64_encoded() {
         assert_eq!(
             put_request("own/2", "17"),
             json!({"key": "b3duLzI=", "value": "MTc="})
         );
         assert_eq!(range_request("a", true)["serializable"], true);
-        let answer = json!({"header": {}, "kvs": [{"key": "YQ==", "value": "MTc="}], "count": "1"});
-        assert_eq!(values(&answer), [17]);
+        let response =
+            json!({"header": {}, "kvs": [{"key": "YQ==", "value": "MTc="}], "count": "1"});
+        assert_eq!(values(&response), [17]);
         assert_eq!(values(&json!({"header": {}})), [0; 0]);
         assert_eq!(values(&json!({"kvs": [{"value": "eA=="}]})), [i64::MIN]);
     }
 
     #[test]
-    fn what_it_refuses_is_told_apart_from_what_takes_too_long() {
+    fn rejections_are_distinguished_from_timeouts() {
         let check = |message: &str, expected| {
             let body = json!({"error": message, "code": 14, "message": message}).to_string();
-            let answer = failed(&HttpError::Status { status: 503, body });
-            assert_eq!(answer.came_to, expected, "{message}");
-            assert!(answer.may_apply);
+            let response = classify_error(&HttpError::Status { status: 503, body });
+            assert_eq!(response.outcome, expected, "{message}");
+            assert!(response.may_apply);
         };
-        check("etcdserver: no leader", End::Refused);
-        check("etcdserver: request timed out", End::Silent);
+        check("etcdserver: no leader", CallOutcome::Refused);
+        check("etcdserver: request timed out", CallOutcome::NoResponse);
     }
 }

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use super::page::{html, pictures};
-use super::results::{Comparison, Part};
+use super::page::{html, svg_files};
+use super::results::{Comparison, SideStats};
 use super::sample::Side;
 use crate::error::LabError;
 
@@ -15,17 +15,17 @@ use crate::error::LabError;
 pub fn write_report(
     dir: &Path,
     comparison: &Comparison,
-    beside: &[Comparison],
+    others: &[Comparison],
 ) -> Result<(), LabError> {
-    let stores: Vec<&Comparison> = std::iter::once(comparison).chain(beside).collect();
+    let stores: Vec<&Comparison> = std::iter::once(comparison).chain(others).collect();
     let texts = [
-        ("report.html", html(comparison, beside)),
-        ("availability.csv", table(&stores, PHASE_HEADS, phases)),
-        ("calls.csv", table(&stores, SLICE_HEADS, slices)),
+        ("report.html", html(comparison, others)),
+        ("availability.csv", table(&stores, PHASE_HEADER, phases)),
+        ("calls.csv", table(&stores, SLICE_HEADER, slices)),
     ];
     texts
         .into_iter()
-        .chain(pictures(&stores))
+        .chain(svg_files(&stores))
         .try_for_each(|(name, text)| {
             let path = dir.join(name);
             std::fs::write(&path, text).map_err(|error| LabError::file(&path, error))
@@ -33,13 +33,13 @@ pub fn write_report(
 }
 
 /// Builds a CSV table with rows for each store, level and side.
-fn table(stores: &[&Comparison], heads: &str, lines: fn(&Part) -> Vec<String>) -> String {
-    let mut text = format!("store,cut,operation,level,side,{heads}\n");
+fn table(stores: &[&Comparison], header: &str, lines: fn(&SideStats) -> Vec<String>) -> String {
+    let mut text = format!("store,cut,operation,level,side,{header}\n");
     for store in stores {
         for row in &store.rows {
             let names = [
                 &store.setup.target,
-                &store.cut_name(),
+                &store.partition_name(),
                 &row.act.to_string(),
                 &row.level,
             ];
@@ -47,7 +47,7 @@ fn table(stores: &[&Comparison], heads: &str, lines: fn(&Part) -> Vec<String>) -
                 .map(|name| format!("\"{}\"", name.replace('"', "\"\"")))
                 .join(",");
             for side in Side::BOTH {
-                let lines = lines(&row.sides[side.place()]).into_iter();
+                let lines = lines(&row.sides[side.index()]).into_iter();
                 text.extend(lines.map(|line| format!("{names},{},{line}\n", side.name())));
             }
         }
@@ -59,9 +59,9 @@ fn or_empty(number: Option<impl ToString>) -> String {
     number.map(|number| number.to_string()).unwrap_or_default()
 }
 
-const PHASE_HEADS: &str = "phase,calls,served,served_lower,refused,unanswered,p50_ms,p99_ms";
+const PHASE_HEADER: &str = "phase,calls,served,served_lower,refused,unanswered,p50_ms,p99_ms";
 
-fn phases(part: &Part) -> Vec<String> {
+fn phases(part: &SideStats) -> Vec<String> {
     let named = ["before", "cut", "healed"].into_iter().zip(&part.phases);
     named
         .map(|(name, phase)| {
@@ -83,21 +83,21 @@ fn phases(part: &Part) -> Vec<String> {
         .collect()
 }
 
-const SLICE_HEADS: &str = "asked_at_ms,served,served_lower,refused,unanswered,p50_ms,max_ms";
+const SLICE_HEADER: &str = "asked_at_ms,served,served_lower,refused,unanswered,p50_ms,max_ms";
 
-fn slices(part: &Part) -> Vec<String> {
-    let course = &part.course;
+fn slices(part: &SideStats) -> Vec<String> {
+    let series = &part.course;
     let line = |at: usize| {
-        let counts = [&course.done, &course.lower, &course.refused, &course.silent]
+        let counts = [&series.done, &series.lower, &series.refused, &series.silent]
             .map(|all| or_empty(all.get(at)));
         let times =
-            [&course.p50_ms, &course.max_ms].map(|all| or_empty(all.get(at).copied().flatten()));
+            [&series.p50_ms, &series.max_ms].map(|all| or_empty(all.get(at).copied().flatten()));
         format!(
             "{},{},{}",
-            at as u64 * course.slice_ms,
+            at as u64 * series.slice_ms,
             counts.join(","),
             times.join(",")
         )
     };
-    (0..course.done.len()).map(line).collect()
+    (0..series.done.len()).map(line).collect()
 }

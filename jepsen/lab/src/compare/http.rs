@@ -11,7 +11,7 @@ use serde_json::Value as Json;
 use thiserror::Error as ThisError;
 
 /// Maximum size of a response body.
-const ANSWER_MAX_BYTES: usize = 16 << 20;
+const RESPONSE_MAX_BYTES: usize = 16 << 20;
 
 /// A failed HTTP request.
 #[derive(Debug, ThisError)]
@@ -19,7 +19,7 @@ const ANSWER_MAX_BYTES: usize = 16 << 20;
 pub(super) enum HttpError {
     /// The connection was refused or broke, or the peer does not speak HTTP.
     #[error("no response")]
-    Silent(#[source] Error),
+    NoResponse(#[source] Error),
     /// The response body is too long or truncated.
     #[error("failed to read the response: {0}")]
     Body(String),
@@ -55,14 +55,14 @@ impl Http {
 
     /// Sends a GET request and returns the body as text.
     pub(super) async fn get(&self, path: &str) -> Result<String, HttpError> {
-        let answer = self.send(Method::GET, path, Bytes::new()).await?;
-        Ok(String::from_utf8_lossy(&answer).into_owned())
+        let response = self.send(Method::GET, path, Bytes::new()).await?;
+        Ok(String::from_utf8_lossy(&response).into_owned())
     }
 
     /// Sends a POST request with a JSON body and parses the JSON response.
-    pub(super) async fn post(&self, path: &str, asked: &Json) -> Result<Json, HttpError> {
-        let answer = self.send(Method::POST, path, asked.to_string().into());
-        serde_json::from_slice(&answer.await?).map_err(|error| HttpError::Body(error.to_string()))
+    pub(super) async fn post(&self, path: &str, body: &Json) -> Result<Json, HttpError> {
+        let response = self.send(Method::POST, path, body.to_string().into());
+        serde_json::from_slice(&response.await?).map_err(|error| HttpError::Body(error.to_string()))
     }
 
     async fn send(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, HttpError> {
@@ -72,10 +72,10 @@ impl Http {
             .header(header::CONTENT_TYPE, "application/json")
             .body(Full::new(body))
             .map_err(HttpError::Request)?;
-        let answer = self.client.request(request).await;
-        let answer = answer.map_err(HttpError::Silent)?;
-        let status = answer.status().as_u16();
-        let body = Limited::new(answer.into_body(), ANSWER_MAX_BYTES).collect();
+        let response = self.client.request(request).await;
+        let response = response.map_err(HttpError::NoResponse)?;
+        let status = response.status().as_u16();
+        let body = Limited::new(response.into_body(), RESPONSE_MAX_BYTES).collect();
         let body = body
             .await
             .map_err(|error| HttpError::Body(error.to_string()))?;
@@ -100,36 +100,36 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_connection_is_used_again_and_another_status_is_an_error() {
+    async fn reuses_connection_and_fails_on_error_status() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let http = Http::new(listener.local_addr().unwrap());
         let serving = tokio::spawn(async move {
             // Accept only one connection, so that the client must reuse it.
             let (mut stream, _) = listener.accept().await.unwrap();
-            let answers = [
+            let responses = [
                 "HTTP/1.1 200 OK\r\ncontent-length: 7\r\n\r\n{\"a\":1}",
                 "HTTP/1.1 503 Away\r\ntransfer-encoding: chunked\r\n\r\n2\r\nno\r\n0\r\n\r\n",
                 "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nx 1\n",
             ];
-            let mut asked = Vec::new();
-            for answer in answers {
+            let mut requests = Vec::new();
+            for response in responses {
                 let mut buffer = vec![0; 4096];
                 let read = stream.read(&mut buffer).await.unwrap();
-                asked.push(String::from_utf8_lossy(&buffer[..read]).into_owned());
-                stream.write_all(answer.as_bytes()).await.unwrap();
+                requests.push(String::from_utf8_lossy(&buffer[..read]).into_owned());
+                stream.write_all(response.as_bytes()).await.unwrap();
             }
-            asked
+            requests
         });
         let json = http.post("/v3/kv/put", &serde_json::json!({"k": 1})).await;
         assert_eq!(json.unwrap()["a"], 1);
         let error = http.get("/away").await.unwrap_err();
         assert_eq!(error.to_string(), "status 503: no");
         assert_eq!(http.get("/metrics").await.unwrap(), "x 1\n");
-        let asked = serving.await.unwrap();
+        let requests = serving.await.unwrap();
         assert!(
-            asked[0].starts_with("POST /v3/kv/put HTTP/1.1\r\n"),
-            "{asked:?}"
+            requests[0].starts_with("POST /v3/kv/put HTTP/1.1\r\n"),
+            "{requests:?}"
         );
-        assert!(asked[0].ends_with("{\"k\":1}"), "{asked:?}");
+        assert!(requests[0].ends_with("{\"k\":1}"), "{requests:?}");
     }
 }

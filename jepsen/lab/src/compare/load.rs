@@ -13,7 +13,7 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::probe::Act;
+use super::probe::OperationKind;
 use super::sample::{Key, Moment, Sample, Side};
 use super::sides::Sides;
 use super::target::{Call, Target};
@@ -27,7 +27,7 @@ const SHARED_PERCENT: usize = 25;
 /// How long a shared key is used before it is replaced by a new one.
 const ROUND: Duration = Duration::from_secs(2);
 /// Maximum calls in flight per stream, so that a slow store is not flooded.
-const UNDER_WAY_MAX: usize = 256;
+const IN_FLIGHT_MAX: usize = 256;
 
 /// The state shared by all streams.
 pub(crate) struct Load {
@@ -36,17 +36,17 @@ pub(crate) struct Load {
     /// The end of the warm-up, when measurement starts.
     epoch: Instant,
     values: AtomicI64,
-    tape: Mutex<Tape>,
+    log: Mutex<SampleLog>,
 }
 
 /// Completed calls, kept in memory and also written to a file in case the lab dies.
-struct Tape {
+struct SampleLog {
     samples: Vec<Sample>,
     file: File,
     failed: Option<io::Error>,
 }
 
-impl Tape {
+impl SampleLog {
     /// Records a call as one JSON line.
     fn write(&mut self, sample: Sample) {
         let line = json!({
@@ -56,8 +56,8 @@ impl Tape {
             "key": sample.key.to_string(),
             "begin_us": sample.begin.0,
             "end_us": sample.end.0,
-            "came_to": sample.came_to.name(),
-            "rung": sample.came_to.rung(),
+            "came_to": sample.outcome.name(),
+            "rung": sample.outcome.rung(),
             "written": sample.written,
             "read": sample.read,
             "problem": sample.problem,
@@ -82,7 +82,7 @@ impl Load {
             sides,
             epoch: Instant::now() + warm_up,
             values: AtomicI64::new(0),
-            tape: Mutex::new(Tape {
+            log: Mutex::new(SampleLog {
                 samples: Vec::new(),
                 file: File::create(path).map_err(|error| LabError::file(path, error))?,
                 failed: None,
@@ -101,18 +101,18 @@ impl Load {
 
     /// Returns all completed calls in order of their start, or the error if writing the file failed.
     pub(crate) fn take_samples(&self) -> Result<Vec<Sample>, io::Error> {
-        let mut tape = self.tape.lock().expect("lock is not poisoned");
-        if let Some(error) = tape.failed.take() {
+        let mut log = self.log.lock().expect("lock is not poisoned");
+        if let Some(error) = log.failed.take() {
             return Err(error);
         }
-        let mut samples = std::mem::take(&mut tape.samples);
+        let mut samples = std::mem::take(&mut log.samples);
         samples.sort_by_key(|sample| sample.begin);
         Ok(samples)
     }
 
-    async fn one(self: Arc<Self>, call: Call, key: Key) {
+    async fn run_call(self: Arc<Self>, call: Call, key: Key) {
         let begin = self.now();
-        let answer = self.target.perform(&call).await;
+        let result = self.target.perform(&call).await;
         let sample = Sample {
             probe: call.probe,
             side: call.side,
@@ -120,14 +120,14 @@ impl Load {
             key,
             begin,
             end: self.now(),
-            came_to: answer.came_to,
-            may_apply: answer.may_apply,
+            outcome: result.outcome,
+            may_apply: result.may_apply,
             written: call.value,
-            read: answer.values,
-            problem: answer.problem,
+            read: result.values,
+            problem: result.problem,
         };
-        let tape = self.tape.lock();
-        tape.expect("lock is not poisoned").write(sample);
+        let log = self.log.lock();
+        log.expect("lock is not poisoned").write(sample);
     }
 }
 
@@ -138,58 +138,58 @@ struct Stream {
     side: Side,
     random: Random,
     /// The write probes whose keys are read.
-    shown: Vec<usize>,
+    read_probes: Vec<usize>,
     /// The number of calls so far.
     turn: usize,
 }
 
-/// Starts all streams. They stop when `over` becomes true.
+/// Starts all streams. They stop when `stopped` becomes true.
 pub(crate) fn start(
     load: &Arc<Load>,
     rate_per_second: f64,
     seed: u64,
-    over: &watch::Receiver<bool>,
+    stopped: &watch::Receiver<bool>,
 ) -> JoinSet<()> {
     let probes = load.target.probes();
     let streams = probes.len() * Side::BOTH.len();
-    let pause = Duration::from_secs_f64(streams as f64 / rate_per_second);
-    let shown = probes.iter().enumerate();
-    let shown = shown.filter(|(_, probe)| probe.shows.is_some());
-    let shown: Vec<usize> = shown.map(|(place, _)| place).collect();
+    let interval = Duration::from_secs_f64(streams as f64 / rate_per_second);
+    let read_probes = probes.iter().enumerate();
+    let read_probes = read_probes.filter(|(_, probe)| probe.reference_store.is_some());
+    let read_probes: Vec<usize> = read_probes.map(|(index, _)| index).collect();
     let mut running = JoinSet::new();
     for probe in 0..probes.len() {
         for side in Side::BOTH {
-            let number = (probe * Side::BOTH.len() + side.place()) as u64;
+            let number = (probe * Side::BOTH.len() + side.index()) as u64;
             let stream = Stream {
                 load: load.clone(),
                 probe,
                 side,
-                random: Random::of(seed, 1 + number),
-                shown: shown.clone(),
+                random: Random::new(seed, 1 + number),
+                read_probes: read_probes.clone(),
                 turn: 0,
             };
-            running.spawn(stream.run(pause, over.clone()));
+            running.spawn(stream.run(interval, stopped.clone()));
         }
     }
     running
 }
 
 impl Stream {
-    async fn run(mut self, pause: Duration, mut over: watch::Receiver<bool>) {
+    async fn run(mut self, interval: Duration, mut stopped: watch::Receiver<bool>) {
         let mut calls = JoinSet::new();
         // Stagger the streams so that they do not all call at once.
-        let mut due = Instant::now() + self.random.between(Duration::ZERO, pause);
+        let mut due = Instant::now() + self.random.between(Duration::ZERO, interval);
         loop {
-            let ended = tokio::time::timeout_at(due.into(), over.wait_for(|over| *over));
+            let ended = tokio::time::timeout_at(due.into(), stopped.wait_for(|stopped| *stopped));
             if ended.await.is_ok() {
                 break;
             }
             while calls.try_join_next().is_some() {}
-            if calls.len() < UNDER_WAY_MAX {
+            if calls.len() < IN_FLIGHT_MAX {
                 let (call, key) = self.next();
-                calls.spawn(self.load.clone().one(call, key));
+                calls.spawn(self.load.clone().run_call(call, key));
             }
-            due += pause;
+            due += interval;
         }
         // Wait for the calls in flight; each has a timeout.
         calls.join_all().await;
@@ -198,14 +198,14 @@ impl Stream {
     fn next(&mut self) -> (Call, Key) {
         let nodes = self.load.sides.nodes(self.side);
         let act = self.load.target.probes()[self.probe].act;
-        let kinds = self.shown.len() * Side::BOTH.len();
+        let kinds = self.read_probes.len() * Side::BOTH.len();
         let turn = self.turn;
         self.turn += 1;
         // Rotate so that every node gets every kind of key.
         let node = nodes[(turn + turn / kinds) % nodes.len()];
         let (key, value) = match act {
-            Act::Read => (self.key_to_read(turn), None),
-            Act::Write => {
+            OperationKind::Read => (self.key_to_read(turn), None),
+            OperationKind::Write => {
                 let value = self.load.values.fetch_add(1, Ordering::Relaxed) + 1;
                 (self.key_to_write(), Some(value))
             }
@@ -223,8 +223,8 @@ impl Stream {
     /// Cycles through the keys of each side and store, so that a few calls cover all of them.
     fn key_to_read(&mut self, turn: usize) -> Key {
         Key::Own {
-            probe: self.shown[turn % self.shown.len()],
-            side: Side::BOTH[turn / self.shown.len() % Side::BOTH.len()],
+            probe: self.read_probes[turn % self.read_probes.len()],
+            side: Side::BOTH[turn / self.read_probes.len() % Side::BOTH.len()],
             number: self.random.below(OWN_KEYS),
         }
     }

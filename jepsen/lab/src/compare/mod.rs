@@ -25,10 +25,10 @@ mod table;
 mod target;
 
 pub use files::write_report;
-pub use options::{CompareOptions, ComparePlan, CutShape, LeaderSide, TargetKind};
+pub use options::{CompareOptions, ComparePlan, LeaderSide, PartitionShape, TargetKind};
 pub use page::html;
-pub use regions::figures::{ByRegion, REGION_HEADS, REGION_LEGEND};
+pub use regions::statistics::{REGION_HEADINGS, REGION_LEGEND, RegionResults};
 pub use regions::{compare_regions, regions_load_time};
 pub use results::Comparison;
 pub use run::{Stage, compare};
-pub use table::{HEADS, LEGEND};
+pub use table::{HEADINGS, LEGEND};

@@ -35,7 +35,7 @@ pub enum TargetKind {
 
 /// The shape of the partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CutShape {
+pub enum PartitionShape {
     /// Two sides of equal or nearly equal size.
     Halves,
     /// The leader is isolated from all other nodes.
@@ -51,9 +51,9 @@ pub enum LeaderSide {
     Minority,
 }
 
-fn named<T: Copy>(text: &str, known: [(&str, T); 2]) -> Result<T, String> {
-    let found = known.iter().find(|(name, _)| *name == text);
-    let names = known.map(|(name, _)| name).join(" and ");
+fn parse_choice<T: Copy>(text: &str, choices: [(&str, T); 2]) -> Result<T, String> {
+    let found = choices.iter().find(|(name, _)| *name == text);
+    let names = choices.map(|(name, _)| name).join(" and ");
     found
         .map(|(_, kind)| *kind)
         .ok_or(format!("valid values are {names}"))
@@ -69,7 +69,7 @@ impl TargetKind {
     }
 }
 
-impl CutShape {
+impl PartitionShape {
     /// Its name on the command line.
     pub const fn name(self) -> &'static str {
         match self {
@@ -93,18 +93,18 @@ impl FromStr for TargetKind {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        named(
+        parse_choice(
             text,
             [Self::Quorate, Self::Etcd].map(|kind| (kind.name(), kind)),
         )
     }
 }
 
-impl FromStr for CutShape {
+impl FromStr for PartitionShape {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        named(
+        parse_choice(
             text,
             [Self::Halves, Self::Leader].map(|kind| (kind.name(), kind)),
         )
@@ -115,7 +115,7 @@ impl FromStr for LeaderSide {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        named(
+        parse_choice(
             text,
             [Self::Majority, Self::Minority].map(|kind| (kind.name(), kind)),
         )
@@ -134,13 +134,13 @@ pub struct CompareOptions {
     /// The replication factor; `None` means 3 for Quorate and all nodes for etcd.
     pub replication: Option<u8>,
     /// The shape of the partition.
-    pub cut: CutShape,
+    pub cut: PartitionShape,
     /// The side that the leader is on.
     pub leader: LeaderSide,
     /// How long the load runs before the partition.
     pub before: Duration,
     /// How long the partition lasts.
-    pub cut_time: Duration,
+    pub partition_time: Duration,
     /// How long the load continues after the heal.
     pub after: Duration,
     /// Total calls per second, across all levels and both sides.
@@ -158,7 +158,7 @@ pub struct CompareOptions {
     /// Keep the nodes' data even if the run passes.
     pub keep_data: bool,
     /// Result files of earlier comparisons to include in the report.
-    pub beside: Vec<PathBuf>,
+    pub baselines: Vec<PathBuf>,
 }
 
 /// A validated comparison.
@@ -170,13 +170,13 @@ pub struct ComparePlan {
     /// The binary that nodes run.
     pub(crate) program: PathBuf,
     /// Earlier comparisons to include in the report.
-    pub(crate) beside: Vec<Comparison>,
+    pub(crate) baselines: Vec<Comparison>,
 }
 
 impl ComparePlan {
     /// The earlier comparisons to include in the report.
-    pub fn beside(&self) -> &[Comparison] {
-        &self.beside
+    pub fn baselines(&self) -> &[Comparison] {
+        &self.baselines
     }
 
     /// Validates the options without starting anything.
@@ -187,54 +187,55 @@ impl ComparePlan {
     pub async fn new(options: CompareOptions) -> Result<Self, LabError> {
         let nodes = options.nodes;
         if !(3..=NODES_MAX).contains(&nodes) {
-            let what = format!("--nodes {nodes} must be from 3 to {NODES_MAX}");
+            let message = format!("--nodes {nodes} must be from 3 to {NODES_MAX}");
             return Err(LabError::refused(
-                what,
+                message,
                 "a partition needs two sides, one of them with a majority",
             ));
         }
         let phases = [
             ("--before", options.before),
-            ("--cut-time", options.cut_time),
+            ("--cut-time", options.partition_time),
             ("--after", options.after),
         ];
         for (flag, time) in phases {
-            within(flag, time, PHASE_MIN, PHASE_MAX)?;
+            check_range(flag, time, PHASE_MIN, PHASE_MAX)?;
         }
-        within(
+        check_range(
             "--call-timeout",
             options.timeout,
             TIMEOUT_RANGE.0,
             TIMEOUT_RANGE.1,
         )?;
         if !(options.rate_per_second > 0.0 && options.rate_per_second <= RATE_MAX) {
-            let what = format!("--rate {} is out of range", options.rate_per_second);
+            let message = format!("--rate {} is out of range", options.rate_per_second);
             return Err(LabError::refused(
-                what,
+                message,
                 format!("use a rate above 0 and at most {RATE_MAX}"),
             ));
         }
         let all = u8::try_from(nodes).expect("the node count is small");
         let replication = match (options.target, options.replication) {
-            (TargetKind::Etcd, Some(asked)) if asked != all => {
-                let what = format!("etcd has a replica on each of its {nodes} nodes, not {asked}");
-                return Err(LabError::refused(what, "omit --replication"));
+            (TargetKind::Etcd, Some(requested)) if requested != all => {
+                let message =
+                    format!("etcd has a replica on each of its {nodes} nodes, not {requested}");
+                return Err(LabError::refused(message, "omit --replication"));
             }
             (TargetKind::Etcd, _) => all,
-            (TargetKind::Quorate, asked) => asked.unwrap_or(3),
+            (TargetKind::Quorate, requested) => requested.unwrap_or(3),
         };
         if !(3..=all).contains(&replication) {
-            let what = format!("--replication {replication} must be from 3 to {nodes}");
-            return Err(LabError::refused(what, ""));
+            let message = format!("--replication {replication} must be from 3 to {nodes}");
+            return Err(LabError::refused(message, ""));
         }
-        let beside = options.beside.iter().map(|path| earlier(path));
-        let beside = beside.collect::<Result<_, _>>()?;
+        let baselines = options.baselines.iter().map(|path| load_comparison(path));
+        let baselines = baselines.collect::<Result<_, _>>()?;
         let hosts = HostsKind::choose(options.hosts, &[]).await?;
         let program = match options.target {
             TargetKind::Quorate => options.program.clone(),
             TargetKind::Etcd => {
-                etcd_hosts(hosts)?;
-                etcd_program(options.etcd_binary.as_deref())?
+                check_etcd_hosts(hosts)?;
+                find_etcd(options.etcd_binary.as_deref())?
             }
         };
         Ok(Self {
@@ -242,13 +243,13 @@ impl ComparePlan {
             hosts,
             replication,
             program,
-            beside,
+            baselines,
         })
     }
 
     /// The total duration of the three phases.
     pub fn load_time(&self) -> Duration {
-        self.options.before + self.options.cut_time + self.options.after
+        self.options.before + self.options.partition_time + self.options.after
     }
 
     /// The command line that repeats this comparison.
@@ -263,7 +264,7 @@ impl ComparePlan {
             options.cut.name(),
             options.leader.name(),
             format_duration(options.before),
-            format_duration(options.cut_time),
+            format_duration(options.partition_time),
             format_duration(options.after),
             options.rate_per_second,
             format_duration(options.timeout),
@@ -273,52 +274,52 @@ impl ComparePlan {
     }
 }
 
-fn within(flag: &str, time: Duration, least: Duration, most: Duration) -> Result<(), LabError> {
-    if (least..=most).contains(&time) {
+fn check_range(flag: &str, time: Duration, min: Duration, max: Duration) -> Result<(), LabError> {
+    if (min..=max).contains(&time) {
         return Ok(());
     }
-    let [time, least, most] = [time, least, most].map(format_duration);
-    let what = format!("{flag} {time} must be from {least} to {most}");
-    Err(LabError::refused(what, ""))
+    let [time, min, max] = [time, min, max].map(format_duration);
+    let message = format!("{flag} {time} must be from {min} to {max}");
+    Err(LabError::refused(message, ""))
 }
 
 /// Loads the results of an earlier comparison.
-fn earlier(path: &Path) -> Result<Comparison, LabError> {
+fn load_comparison(path: &Path) -> Result<Comparison, LabError> {
     let text = std::fs::read_to_string(path).map_err(|error| LabError::file(path, error))?;
     Comparison::parse(&text).map_err(|problem| {
-        let what = format!(
+        let message = format!(
             "{} is not a comparison results file: {problem}",
             path.display()
         );
-        LabError::refused(what, "pass the results.json of an earlier comparison")
+        LabError::refused(message, "pass the results.json of an earlier comparison")
     })
 }
 
-fn etcd_hosts(hosts: HostsKind) -> Result<(), LabError> {
+fn check_etcd_hosts(hosts: HostsKind) -> Result<(), LabError> {
     match hosts {
         HostsKind::Netns => Ok(()),
         HostsKind::Proxy => {
             // With one proxy per pair, each peer would need a different address for the same member.
-            let what = "each etcd member has a single address, so proxies cannot be placed between members";
+            let message = "each etcd member has a single address, so proxies cannot be placed between members";
             let hint =
                 "use --hosts netns, which needs Linux, root, `ip` (iproute2) and `nft` (nftables)";
-            Err(LabError::refused(what, hint))
+            Err(LabError::refused(message, hint))
         }
     }
 }
 
 /// Returns the given etcd binary, or the first one in PATH.
-fn etcd_program(named: Option<&Path>) -> Result<PathBuf, LabError> {
-    if let Some(path) = named {
+fn find_etcd(explicit: Option<&Path>) -> Result<PathBuf, LabError> {
+    if let Some(path) = explicit {
         let path = std::path::absolute(path).map_err(|error| LabError::file(path, error))?;
         if path.is_file() {
             return Ok(path);
         }
-        let what = format!("etcd binary not found: {}", path.display());
-        return Err(LabError::refused(what, ETCD_HINT));
+        let message = format!("etcd binary not found: {}", path.display());
+        return Err(LabError::refused(message, ETCD_HINT));
     }
-    let folders = std::env::var_os("PATH").unwrap_or_default();
-    let mut programs = std::env::split_paths(&folders).map(|folder| folder.join(ETCD));
+    let dirs = std::env::var_os("PATH").unwrap_or_default();
+    let mut programs = std::env::split_paths(&dirs).map(|dir| dir.join(ETCD));
     let found = programs.find(|path| path.is_file());
     found.ok_or_else(|| LabError::refused("etcd was not found in PATH", ETCD_HINT))
 }
@@ -335,10 +336,10 @@ mod tests {
             etcd_binary: None,
             nodes: 5,
             replication: None,
-            cut: CutShape::Halves,
+            cut: PartitionShape::Halves,
             leader: LeaderSide::Minority,
             before: Duration::from_secs(10),
-            cut_time: Duration::from_secs(20),
+            partition_time: Duration::from_secs(20),
             after: Duration::from_secs(15),
             rate_per_second: 300.0,
             timeout: Duration::from_secs(1),
@@ -347,11 +348,11 @@ mod tests {
             dir: PathBuf::from("run"),
             program: PathBuf::from("quorate"),
             keep_data: false,
-            beside: Vec::new(),
+            baselines: Vec::new(),
         }
     }
 
-    async fn refused(change: impl FnOnce(&mut CompareOptions)) -> String {
+    async fn error_message(change: impl FnOnce(&mut CompareOptions)) -> String {
         let mut options = options();
         change(&mut options);
         let error = ComparePlan::new(options).await.unwrap_err();
@@ -359,37 +360,38 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_does_not_fit_is_named_before_anything_starts() {
+    async fn invalid_options_are_rejected_up_front() {
         assert!(ComparePlan::new(options()).await.is_ok());
-        let said = refused(|options| options.nodes = 2).await;
-        assert!(said.contains("--nodes 2"), "{said}");
-        let said = refused(|options| options.cut_time = Duration::ZERO).await;
-        assert!(said.contains("--cut-time 0"), "{said}");
-        let said = refused(|options| options.rate_per_second = f64::NAN).await;
-        assert!(said.contains("--rate"), "{said}");
-        let said = refused(|options| options.replication = Some(6)).await;
-        assert!(said.contains("--replication 6"), "{said}");
-        let said = refused(|options| options.beside = vec![PathBuf::from("Cargo.toml")]).await;
+        let message = error_message(|options| options.nodes = 2).await;
+        assert!(message.contains("--nodes 2"), "{message}");
+        let message = error_message(|options| options.partition_time = Duration::ZERO).await;
+        assert!(message.contains("--cut-time 0"), "{message}");
+        let message = error_message(|options| options.rate_per_second = f64::NAN).await;
+        assert!(message.contains("--rate"), "{message}");
+        let message = error_message(|options| options.replication = Some(6)).await;
+        assert!(message.contains("--replication 6"), "{message}");
+        let message =
+            error_message(|options| options.baselines = vec![PathBuf::from("Cargo.toml")]).await;
         assert!(
-            said.contains("Cargo.toml is not a comparison results file"),
-            "{said}"
+            message.contains("Cargo.toml is not a comparison results file"),
+            "{message}"
         );
-        let said = refused(|options| options.target = TargetKind::Etcd).await;
-        assert!(said.contains("netns"), "{said}");
+        let message = error_message(|options| options.target = TargetKind::Etcd).await;
+        assert!(message.contains("netns"), "{message}");
     }
 
     #[test]
-    fn a_program_that_is_not_there_is_told_with_how_to_get_one() {
-        let missing = etcd_program(Some(Path::new("no/such/etcd"))).unwrap_err();
+    fn missing_etcd_error_has_install_hint() {
+        let missing = find_etcd(Some(Path::new("no/such/etcd"))).unwrap_err();
         assert!(missing.hint().contains("--etcd-binary"), "{missing}");
     }
 
     #[test]
-    fn names_are_read_as_they_are_told() {
+    fn names_round_trip() {
         for kind in [TargetKind::Quorate, TargetKind::Etcd] {
             assert_eq!(kind.name().parse(), Ok(kind));
         }
-        assert!("thirds".parse::<CutShape>().is_err());
+        assert!("thirds".parse::<PartitionShape>().is_err());
         assert_eq!("majority".parse(), Ok(LeaderSide::Majority));
     }
 }

@@ -7,12 +7,12 @@ use serde::{Deserialize, Serialize};
 /// Whether a stream reads or writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Act {
+pub(crate) enum OperationKind {
     Read,
     Write,
 }
 
-impl fmt::Display for Act {
+impl fmt::Display for OperationKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Read => "read",
@@ -23,7 +23,7 @@ impl fmt::Display for Act {
 
 /// A read level's staleness guarantee. Violations are reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AgePromise {
+pub(crate) enum StalenessGuarantee {
     /// No guarantee.
     None,
     /// Reads see every acknowledged strong write.
@@ -34,7 +34,7 @@ pub(crate) enum AgePromise {
 
 /// The store whose writes a read is compared with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Plane {
+pub(crate) enum StoreKind {
     /// Writes that a majority commits.
     Strong,
     /// Writes that any node accepts.
@@ -44,31 +44,31 @@ pub(crate) enum Plane {
 /// One level, for reading or for writing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Probe {
-    pub(crate) act: Act,
+    pub(crate) act: OperationKind,
     /// The level in its text form.
     pub(crate) level: String,
     /// For reads: the staleness guarantee.
-    pub(crate) promise: AgePromise,
+    pub(crate) guarantee: StalenessGuarantee,
     /// For writes: if set, reads use this stream's keys to measure staleness against this store.
-    pub(crate) shows: Option<Plane>,
+    pub(crate) reference_store: Option<StoreKind>,
 }
 
 impl Probe {
-    pub(crate) fn read(level: impl Into<String>, promise: AgePromise) -> Self {
+    pub(crate) fn read(level: impl Into<String>, guarantee: StalenessGuarantee) -> Self {
         Self {
-            act: Act::Read,
+            act: OperationKind::Read,
             level: level.into(),
-            promise,
-            shows: None,
+            guarantee,
+            reference_store: None,
         }
     }
 
-    pub(crate) fn write(level: impl Into<String>, shows: Option<Plane>) -> Self {
+    pub(crate) fn write(level: impl Into<String>, reference_store: Option<StoreKind>) -> Self {
         Self {
-            act: Act::Write,
+            act: OperationKind::Write,
             level: level.into(),
-            promise: AgePromise::None,
-            shows,
+            guarantee: StalenessGuarantee::None,
+            reference_store,
         }
     }
 }

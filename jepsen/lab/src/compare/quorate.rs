@@ -13,44 +13,50 @@ use quorate_types::{Copies, Effect, KeyspaceOptions, Ladder, Level, Mode};
 
 use super::http::Http;
 use super::options::ComparePlan;
-use super::probe::{Act, AgePromise, Plane, Probe};
-use super::sample::{End, Side};
-use super::sides::Standing;
-use super::target::{Answer, Call, LastLevel, Target};
+use super::probe::{OperationKind, Probe, StalenessGuarantee, StoreKind};
+use super::sample::{CallOutcome, Side};
+use super::sides::Topology;
+use super::target::{Call, CallResult, FinalReadLevel, Target};
 use crate::caller::{numbers, problem};
 use crate::cluster::Cluster;
 use crate::error::LabError;
 use crate::hosts::Hosts;
 use crate::recovery::recover;
-use crate::run::make_keyspace;
+use crate::run::create_keyspace;
 use crate::workload::KEYSPACE;
 
 const BOUND_MS: u64 = 5_000;
 /// A generous timeout for the final reads.
-const LAST_MAX: Duration = Duration::from_secs(30);
-const METRICS_MAX: Duration = Duration::from_secs(5);
+const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(30);
+const METRICS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The metrics that count repair traffic, each with its name in the results.
-const REPAIRS: [(&str, &str); 2] = [
+const REPAIR_METRICS: [(&str, &str); 2] = [
     ("repair of differences", "quorate_repair_bytes_total"),
     ("hand-over of hints", "quorate_hint_bytes_handed_over_total"),
 ];
 
 /// The read levels and their staleness guarantees.
-const READS: [(&str, AgePromise); 8] = [
-    ("linearizable", AgePromise::Fresh),
-    ("bounded:5s", AgePromise::Bounded { age_ms: BOUND_MS }),
-    ("session", AgePromise::None),
-    ("stale", AgePromise::None),
-    ("eventual:one", AgePromise::None),
-    ("eventual:quorum", AgePromise::None),
-    ("eventual:all", AgePromise::None),
-    ("linearizable@200ms > eventual:one", AgePromise::None),
+const READS: [(&str, StalenessGuarantee); 8] = [
+    ("linearizable", StalenessGuarantee::Fresh),
+    (
+        "bounded:5s",
+        StalenessGuarantee::Bounded { age_ms: BOUND_MS },
+    ),
+    ("session", StalenessGuarantee::None),
+    ("stale", StalenessGuarantee::None),
+    ("eventual:one", StalenessGuarantee::None),
+    ("eventual:quorum", StalenessGuarantee::None),
+    ("eventual:all", StalenessGuarantee::None),
+    (
+        "linearizable@200ms > eventual:one",
+        StalenessGuarantee::None,
+    ),
 ];
 
 /// The write levels, and the store that each represents if reads use its keys.
-const WRITES: [(&str, Option<Plane>); 7] = [
-    ("linearizable", Some(Plane::Strong)),
-    ("eventual:one", Some(Plane::Eventual)),
+const WRITES: [(&str, Option<StoreKind>); 7] = [
+    ("linearizable", Some(StoreKind::Strong)),
+    ("eventual:one", Some(StoreKind::Eventual)),
     ("eventual:quorum", None),
     ("eventual:quorum,strict", None),
     ("eventual:all", None),
@@ -73,7 +79,7 @@ pub(crate) struct Quorate {
 }
 
 /// The clients for each node.
-struct Ways {
+struct NodeClients {
     clients: Vec<Client>,
     readers: Vec<Client>,
     metrics: Vec<Http>,
@@ -87,13 +93,14 @@ impl Quorate {
             Cluster::start_on(plan.hosts, options.nodes, &options.dir, &plan.program).await?;
         let built = Self::build(plan, &cluster).await;
         match built {
-            Ok(Ways {
+            Ok(NodeClients {
                 clients,
                 readers,
                 metrics,
             }) => {
-                let reads = READS.map(|(level, promise)| Probe::read(level, promise));
-                let writes = WRITES.map(|(level, shows)| Probe::write(level, shows));
+                let reads = READS.map(|(level, guarantee)| Probe::read(level, guarantee));
+                let writes =
+                    WRITES.map(|(level, reference_store)| Probe::write(level, reference_store));
                 let probes: Vec<Probe> = reads.into_iter().chain(writes).collect();
                 let ladder =
                     |probe: &Probe| probe.level.parse().expect("the built-in levels are valid");
@@ -115,13 +122,13 @@ impl Quorate {
         }
     }
 
-    async fn build(plan: &ComparePlan, cluster: &Cluster) -> Result<Ways, LabError> {
+    async fn build(plan: &ComparePlan, cluster: &Cluster) -> Result<NodeClients, LabError> {
         let keyspace = KeyspaceOptions {
             mode: Mode::Mixed,
             replication: plan.replication,
             ..KeyspaceOptions::default()
         };
-        make_keyspace(cluster, KEYSPACE, &keyspace, None).await?;
+        create_keyspace(cluster, KEYSPACE, &keyspace, None).await?;
         let timeout = plan.options.timeout;
         let client = |endpoint| {
             Client::connect(ClientOptions {
@@ -137,15 +144,16 @@ impl Quorate {
         let metrics = cluster.ids().into_iter();
         let metrics = metrics.map(|id| Http::new(cluster.hosts().http(id)));
         let endpoints = cluster.endpoints().into_iter();
-        let readers = endpoints.map(|endpoint| cluster.client(&[endpoint], KEYSPACE, LAST_MAX));
-        Ok(Ways {
+        let readers =
+            endpoints.map(|endpoint| cluster.client(&[endpoint], KEYSPACE, FINAL_READ_TIMEOUT));
+        Ok(NodeClients {
             clients: clients.map_err(LabError::Prepare)?,
             readers: readers.collect::<Result<_, _>>()?,
             metrics: metrics.collect(),
         })
     }
 
-    async fn read(&self, call: &Call, client: &Client) -> Result<Answer, ClientError> {
+    async fn read(&self, call: &Call, client: &Client) -> Result<CallResult, ClientError> {
         let ladder = self.ladders[call.probe].clone();
         let session = ladder
             .rungs()
@@ -161,28 +169,36 @@ impl Quorate {
             token: token.clone(),
             ..ReadOptions::default()
         };
-        let got = client.get_with(call.key.clone(), options).await;
+        let response = client.get_with(call.key.clone(), options).await;
         if session {
-            let next = got.as_ref().ok().map(|got| &got.receipt.session_token);
+            let next = response
+                .as_ref()
+                .ok()
+                .map(|response| &response.receipt.session_token);
             let next = next.filter(|token| !token.is_empty()).unwrap_or(&token);
             self.free_sessions(call.side).push(next.clone());
         }
-        let got = got?;
-        Ok(Answer::done(got.receipt.rung, numbers(&got)))
+        let response = response?;
+        Ok(CallResult::done(response.receipt.rung, numbers(&response)))
     }
 
-    async fn write(&self, call: &Call, value: i64, client: &Client) -> Result<Answer, ClientError> {
+    async fn write(
+        &self,
+        call: &Call,
+        value: i64,
+        client: &Client,
+    ) -> Result<CallResult, ClientError> {
         let options = WriteOptions {
             ladder: Some(self.ladders[call.probe].clone()),
             ..WriteOptions::default()
         };
         let written = client.put_with(call.key.clone(), value.to_string(), options);
         let Receipt { rung, .. } = written.await?.receipt;
-        Ok(Answer::done(rung, Vec::new()))
+        Ok(CallResult::done(rung, Vec::new()))
     }
 
     fn free_sessions(&self, side: Side) -> std::sync::MutexGuard<'_, Vec<Bytes>> {
-        let free = self.sessions[side.place()].lock();
+        let free = self.sessions[side.index()].lock();
         free.expect("lock is not poisoned")
     }
 
@@ -192,26 +208,28 @@ impl Quorate {
 }
 
 /// Classifies a failed call as rejected or unanswered.
-fn failed(error: &ClientError) -> Answer {
-    let came_to = match error {
-        ClientError::Lost(_) => End::Silent,
-        ClientError::Server(server) if server.code == Code::DeadlineExceeded => End::Silent,
-        ClientError::Server(_) | ClientError::Invalid(_) => End::Refused,
+fn classify_error(error: &ClientError) -> CallResult {
+    let outcome = match error {
+        ClientError::Lost(_) => CallOutcome::NoResponse,
+        ClientError::Server(server) if server.code == Code::DeadlineExceeded => {
+            CallOutcome::NoResponse
+        }
+        ClientError::Server(_) | ClientError::Invalid(_) => CallOutcome::Refused,
     };
     let may_apply = match error.effect() {
         Effect::None => false,
         Effect::Applied | Effect::Unknown => true,
     };
-    Answer::failed(came_to, may_apply, problem(error))
+    CallResult::failed(outcome, may_apply, problem(error))
 }
 
 /// Sums a counter's samples across all labels in a metrics page.
-fn counted(page: &str, name: &str) -> u64 {
-    let of_name = |line: &&str| {
+fn counter_total(page: &str, name: &str) -> u64 {
+    let is_sample = |line: &&str| {
         let rest = line.strip_prefix(name);
         rest.is_some_and(|rest| rest.starts_with([' ', '{']))
     };
-    let values = page.lines().filter(of_name);
+    let values = page.lines().filter(is_sample);
     let values = values.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok());
     values.map(|value| value as u64).sum()
 }
@@ -248,15 +266,17 @@ impl Target for Quorate {
         self.cluster.hosts()
     }
 
-    async fn standing(&self) -> Result<Standing, LabError> {
+    async fn standing(&self) -> Result<Topology, LabError> {
         let endpoints = self.cluster.endpoints();
-        let client = self.cluster.client(&endpoints, KEYSPACE, LAST_MAX)?;
+        let client = self
+            .cluster
+            .client(&endpoints, KEYSPACE, FINAL_READ_TIMEOUT)?;
         let ranges = client.admin().ranges(KEYSPACE, false).await;
         let ranges = ranges.map_err(LabError::Prepare)?;
         let range = ranges.first();
         let replicas = range.into_iter().flat_map(|range| &range.replicas);
         let number = |node: u64| usize::try_from(node).expect("the node count is small");
-        Ok(Standing {
+        Ok(Topology {
             nodes: self.cluster.ids(),
             primaries: replicas.map(|replica| number(replica.node)).collect(),
             leader: range
@@ -265,27 +285,35 @@ impl Target for Quorate {
         })
     }
 
-    async fn perform(&self, call: &Call) -> Answer {
+    async fn perform(&self, call: &Call) -> CallResult {
         let client = &self.clients[call.node - 1];
-        let answer = match (self.probes[call.probe].act, call.value) {
-            (Act::Write, Some(value)) => self.write(call, value, client).await,
-            (Act::Read, _) | (Act::Write, None) => self.read(call, client).await,
+        let result = match (self.probes[call.probe].act, call.value) {
+            (OperationKind::Write, Some(value)) => self.write(call, value, client).await,
+            (OperationKind::Read, _) | (OperationKind::Write, None) => {
+                self.read(call, client).await
+            }
         };
-        answer.unwrap_or_else(|error| failed(&error))
+        result.unwrap_or_else(|error| classify_error(&error))
     }
 
-    async fn last(&self, node: usize, key: &str, level: LastLevel) -> Result<Vec<i64>, String> {
+    async fn last(
+        &self,
+        node: usize,
+        key: &str,
+        level: FinalReadLevel,
+    ) -> Result<Vec<i64>, String> {
         let level = match level {
-            LastLevel::Local => Level::eventual(Copies::One),
-            LastLevel::Decided => Level::Linearizable,
+            FinalReadLevel::Local => Level::eventual(Copies::One),
+            FinalReadLevel::Committed => Level::Linearizable,
         };
         let options = ReadOptions {
             ladder: Some(level.into()),
             ..ReadOptions::default()
         };
         let client = &self.readers[node - 1];
-        let got = client.get_with(key.to_owned(), options).await;
-        got.map(|got| numbers(&got))
+        let response = client.get_with(key.to_owned(), options).await;
+        response
+            .map(|response| numbers(&response))
             .map_err(|error| error.to_string())
     }
 
@@ -293,10 +321,10 @@ impl Target for Quorate {
         let mut bytes: BTreeMap<String, u64> = BTreeMap::new();
         for node in &self.metrics {
             // Ignore a node that does not respond: its failed calls already show that.
-            let page = tokio::time::timeout(METRICS_MAX, node.get("/metrics")).await;
+            let page = tokio::time::timeout(METRICS_TIMEOUT, node.get("/metrics")).await;
             let page = page.ok().and_then(Result::ok).unwrap_or_default();
-            for (what, counter) in REPAIRS {
-                *bytes.entry(what.to_owned()).or_default() += counted(&page, counter);
+            for (mechanism, counter) in REPAIR_METRICS {
+                *bytes.entry(mechanism.to_owned()).or_default() += counter_total(&page, counter);
             }
         }
         bytes
@@ -308,7 +336,7 @@ impl Target for Quorate {
 
     async fn recover(&self) -> Result<Duration, Vec<String>> {
         let recovery = recover(&self.cluster, Some(Mode::Mixed)).await;
-        match (&recovery.same, recovery.is_whole()) {
+        match (&recovery.converged, recovery.is_complete()) {
             (Some(Ok(after)), true) => Ok(*after),
             _ => Err(recovery.problems()),
         }
@@ -324,7 +352,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_levels_are_levels() {
+    fn all_levels_are_valid() {
         for (level, _) in READS {
             let ladder: Result<Ladder, _> = level.parse();
             let rungs = ladder.map(|ladder| ladder.rungs().to_vec());
@@ -338,9 +366,9 @@ mod tests {
     }
 
     #[test]
-    fn counters_are_found_by_their_whole_name() {
+    fn counters_match_by_full_name() {
         let page = "# TYPE a counter\na 3\na{node=\"2\"} 4\nab 100\n";
-        assert_eq!(counted(page, "a"), 7);
-        assert_eq!(counted(page, "b"), 0);
+        assert_eq!(counter_total(page, "a"), 7);
+        assert_eq!(counter_total(page, "b"), 0);
     }
 }

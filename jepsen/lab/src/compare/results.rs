@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::probe::Act;
+use super::probe::OperationKind;
 use crate::results::Outcome;
 
 /// The format version of `results.json`. Other versions are rejected.
@@ -21,10 +21,10 @@ pub struct Comparison {
     /// The reasons why the run is inconclusive.
     pub(crate) doubts: Vec<String>,
     pub(crate) setup: Setup,
-    pub(crate) cut: CutTold,
+    pub(crate) cut: PartitionReport,
     /// One row per level, reads first. Each has the majority side, then the minority side.
     pub(crate) rows: Vec<Row>,
-    pub(crate) ledger: LedgerTold,
+    pub(crate) ledger: WriteTotals,
     pub(crate) repair: Repair,
     /// How long the nodes took to serve and converge after the load ended; `None` if they did not, or
     /// the run did not wait.
@@ -52,7 +52,7 @@ pub(crate) struct Setup {
 
 /// The partition. Times are in milliseconds since the start of measurement.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct CutTold {
+pub(crate) struct PartitionReport {
     pub(crate) begin_ms: f64,
     pub(crate) end_ms: f64,
     pub(crate) whole_ms: f64,
@@ -68,18 +68,18 @@ pub(crate) struct CutTold {
 /// The results of one level.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Row {
-    pub(crate) act: Act,
+    pub(crate) act: OperationKind,
     pub(crate) level: String,
     /// The number of rungs in its ladder.
     pub(crate) rungs: usize,
-    pub(crate) sides: [Part; 2],
+    pub(crate) sides: [SideStats; 2],
     /// Set for write levels only.
-    pub(crate) written: Option<WrittenTold>,
+    pub(crate) written: Option<WriteStats>,
 }
 
 /// The outcome of one level's writes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct WrittenTold {
+pub(crate) struct WriteStats {
     pub(crate) acknowledged: usize,
     pub(crate) lost: usize,
     /// Keys that both sides wrote.
@@ -90,7 +90,7 @@ pub(crate) struct WrittenTold {
 
 /// The results of one level on one side.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Part {
+pub(crate) struct SideStats {
     /// Before, during and after the partition.
     pub(crate) phases: [Phase; 3],
     /// The time from the start of the partition (and, below, from the heal) until the first call
@@ -100,10 +100,10 @@ pub(crate) struct Part {
     /// The longest interval during the partition in which no call was served.
     pub(crate) silence_ms: f64,
     /// For reads, over all phases: staleness against strong writes, then against eventual writes.
-    pub(crate) behind: [Option<BehindTold>; 2],
+    pub(crate) behind: [Option<StalenessStats>; 2],
     /// The number of unserved calls by error.
     pub(crate) problems: BTreeMap<String, u64>,
-    pub(crate) course: Course,
+    pub(crate) course: TimeSeries,
 }
 
 /// The call statistics of one phase. Latencies cover served calls only.
@@ -128,7 +128,7 @@ impl Phase {
 
 /// Staleness statistics for reads.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct BehindTold {
+pub(crate) struct StalenessStats {
     pub(crate) reads: u64,
     /// The number of reads that missed at least one write.
     pub(crate) stale: u64,
@@ -139,7 +139,7 @@ pub(crate) struct BehindTold {
 
 /// A time series of calls, bucketed by start time.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Course {
+pub(crate) struct TimeSeries {
     pub(crate) slice_ms: u64,
     /// Calls served on the first rung. `lower` counts those served on lower rungs.
     pub(crate) done: Vec<u32>,
@@ -155,7 +155,7 @@ pub(crate) struct Course {
 
 /// Totals of the writes and of the final reads that verify them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct LedgerTold {
+pub(crate) struct WriteTotals {
     pub(crate) acknowledged: usize,
     pub(crate) lost: usize,
     /// Values that were read but never written.
@@ -190,7 +190,7 @@ impl Comparison {
     }
 
     /// A short description of the partition: the size of each side, and the leader's side.
-    pub(crate) fn cut_name(&self) -> String {
+    pub(crate) fn partition_name(&self) -> String {
         let [majority, minority] = &self.cut.sides;
         let leader = match self.cut.leader {
             Some(leader) if minority.contains(&leader) => "the leader cut off",
@@ -202,7 +202,7 @@ impl Comparison {
 
     /// The store and partition, which identify this comparison on a shared page.
     pub fn name(&self) -> String {
-        format!("{}: {}", self.setup.target, self.cut_name())
+        format!("{}: {}", self.setup.target, self.partition_name())
     }
 
     /// The guarantees that the store violated.

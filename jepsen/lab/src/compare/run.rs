@@ -13,23 +13,23 @@ use super::files::write_report;
 use super::load::{self, Load};
 use super::options::{ComparePlan, TargetKind};
 use super::quorate::Quorate;
-use super::results::{Comparison, CutTold, FORMAT, LedgerTold, Repair, Setup};
+use super::results::{Comparison, FORMAT, PartitionReport, Repair, Setup, WriteTotals};
 use super::sample::{Moment, Sample, Side, Span};
-use super::sides::{Sides, Standing, choose};
+use super::sides::{Sides, Topology, choose};
 use super::staleness::Ledger;
-use super::statistics::{LastRead, Run};
-use super::target::{LastLevel, Target};
+use super::statistics::{FinalRead, Run};
+use super::target::{FinalReadLevel, Target};
 use crate::error::LabError;
 use crate::random::Random;
 use crate::results::Outcome;
-use crate::run::{RESULTS, fresh_folder, leave_files};
+use crate::run::{RESULTS, prepare_output_dir, write_files};
 
 /// The file that lists each call on one line.
 const SAMPLES: &str = "samples.jsonl";
 /// Time to open connections and fill caches before measurement starts.
 const WARM_UP: Duration = Duration::from_secs(2);
 /// Maximum concurrent final reads.
-const LAST_AT_ONCE: usize = 32;
+const FINAL_READ_CONCURRENCY: usize = 32;
 
 /// The current stage, for progress reporting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub enum Stage {
     /// The load runs on a healthy cluster.
     Before,
     /// The cluster is partitioned.
-    Cut,
+    Partitioned,
     /// The partition is healed, and the load continues.
     After,
     /// The lab waits for the nodes to converge.
@@ -57,205 +57,210 @@ pub enum Stage {
 /// Returns [`LabError`] if the lab itself fails. No process is left running.
 pub async fn compare(
     plan: ComparePlan,
-    tell: impl Fn(Stage),
+    on_stage: impl Fn(Stage),
     stop: impl Future<Output = ()>,
 ) -> Result<Comparison, LabError> {
     let begin = Instant::now();
     let dir = &plan.options.dir;
-    fresh_folder(dir, SAMPLES)?;
-    tell(Stage::Starting);
+    prepare_output_dir(dir, SAMPLES)?;
+    on_stage(Stage::Starting);
     let target: Arc<dyn Target> = match plan.options.target {
         TargetKind::Quorate => Arc::new(Quorate::start(&plan).await?),
         TargetKind::Etcd => Arc::new(Etcd::start(&plan).await?),
     };
-    let worked = work(&plan, &target, tell, stop).await;
+    let data = run_phases(&plan, &target, on_stage, stop).await;
     target.close().await;
-    let worked = worked?;
-    let comparison = told(&plan, &*target, &worked, begin.elapsed());
+    let data = data?;
+    let comparison = build_comparison(&plan, &*target, &data, begin.elapsed());
     let keep_data = comparison.outcome() != Outcome::Held || plan.options.keep_data;
     let json = format!("{}\n", comparison.to_json());
-    write_report(dir, &comparison, &plan.beside)?;
-    leave_files(dir, &[(RESULTS, &json)], keep_data)?;
+    write_report(dir, &comparison, &plan.baselines)?;
+    write_files(dir, &[(RESULTS, &json)], keep_data)?;
     Ok(comparison)
 }
 
 /// The raw data collected during a run.
-struct Worked {
-    standing: Standing,
+struct RunData {
+    topology: Topology,
     sides: Sides,
     samples: Vec<Sample>,
-    cut: Span,
+    partition: Span,
     /// When the load stopped.
-    over: Moment,
+    load_end: Moment,
     /// How many packets, connections or stream chunks the partition blocked.
-    held: u64,
+    blocked: u64,
     repair: Repair,
     /// `None` if the run was interrupted first.
     recovered: Option<Result<Duration, Vec<String>>>,
-    last: Vec<LastRead>,
+    final_reads: Vec<FinalRead>,
     /// The errors of failed final reads.
-    unread: Vec<String>,
+    final_read_errors: Vec<String>,
 }
 
-async fn work(
+async fn run_phases(
     plan: &ComparePlan,
     target: &Arc<dyn Target>,
-    tell: impl Fn(Stage),
+    on_stage: impl Fn(Stage),
     stop: impl Future<Output = ()>,
-) -> Result<Worked, LabError> {
+) -> Result<RunData, LabError> {
     let options = &plan.options;
     let mut stop = pin!(stop);
-    let standing = target.standing().await?;
-    let mut random = Random::of(options.seed, 0);
-    let sides = choose(&standing, options.cut, options.leader, &mut random)?;
+    let topology = target.standing().await?;
+    let mut random = Random::new(options.seed, 0);
+    let sides = choose(&topology, options.cut, options.leader, &mut random)?;
     let path = options.dir.join(SAMPLES);
     let load = Arc::new(Load::new(target.clone(), sides.clone(), WARM_UP, &path)?);
-    let (tell_over, over) = watch::channel(false);
-    let streams = load::start(&load, options.rate_per_second, options.seed, &over);
-    tell(Stage::Before);
-    let mut worked = Worked {
+    let (stop_sender, stopped) = watch::channel(false);
+    let streams = load::start(&load, options.rate_per_second, options.seed, &stopped);
+    on_stage(Stage::Before);
+    let mut data = RunData {
         // The leader may change; it is looked up again just before the partition.
-        standing,
+        topology,
         sides,
         samples: Vec::new(),
-        cut: Span {
+        partition: Span {
             begin: Moment::NEVER,
             end: Moment::NEVER,
         },
-        over: Moment::NEVER,
-        held: 0,
+        load_end: Moment::NEVER,
+        blocked: 0,
         repair: Repair::default(),
         recovered: None,
-        last: Vec::new(),
-        unread: Vec::new(),
+        final_reads: Vec::new(),
+        final_read_errors: Vec::new(),
     };
-    let course = async {
+    let phases = async {
         tokio::time::sleep(WARM_UP + options.before).await;
-        through_the_cut(plan, &load, &mut worked, &tell).await?;
-        tell(Stage::After);
+        run_partition(plan, &load, &mut data, &on_stage).await?;
+        on_stage(Stage::After);
         tokio::time::sleep(options.after).await;
         Ok::<(), LabError>(())
     };
     let ended = tokio::select! {
-        ended = course => Some(ended),
+        ended = phases => Some(ended),
         () = &mut stop => None,
     };
-    worked.over = load.now();
-    tell_over.send_replace(true);
+    data.load_end = load.now();
+    stop_sender.send_replace(true);
     target.heal().await?;
     streams.join_all().await;
     let samples = load.take_samples();
-    worked.samples = samples.map_err(|error| LabError::file(path, error))?;
-    let before = std::mem::take(&mut worked.repair.bytes);
+    data.samples = samples.map_err(|error| LabError::file(path, error))?;
+    let before = std::mem::take(&mut data.repair.bytes);
     match ended {
         Some(ended) => ended?,
-        None => return Ok(worked),
+        None => return Ok(data),
     }
-    tell(Stage::Recovering);
+    on_stage(Stage::Recovering);
     tokio::select! {
-        recovered = target.recover() => worked.recovered = Some(recovered),
-        () = &mut stop => return Ok(worked),
+        recovered = target.recover() => data.recovered = Some(recovered),
+        () = &mut stop => return Ok(data),
     }
-    tell(Stage::Reading);
+    on_stage(Stage::Reading);
     let after = target.repaired().await.into_iter();
-    let since = after.map(|(what, bytes)| {
-        let before = before.get(&what).copied().unwrap_or(0);
-        (what, bytes.saturating_sub(before))
+    let since = after.map(|(mechanism, bytes)| {
+        let before = before.get(&mechanism).copied().unwrap_or(0);
+        (mechanism, bytes.saturating_sub(before))
     });
-    worked.repair.bytes = since.collect();
+    data.repair.bytes = since.collect();
     tokio::select! {
-        () = last_reads(&**target, &mut worked) => {}
-        () = &mut stop => worked.recovered = None,
+        () = run_final_reads(&**target, &mut data) => {}
+        () = &mut stop => data.recovered = None,
     }
-    Ok(worked)
+    Ok(data)
 }
 
 /// Partitions the cluster, waits, and heals it. The recorded interval lies within the real partition.
-async fn through_the_cut(
+async fn run_partition(
     plan: &ComparePlan,
     load: &Load,
-    worked: &mut Worked,
-    tell: impl Fn(Stage),
+    data: &mut RunData,
+    on_stage: impl Fn(Stage),
 ) -> Result<(), LabError> {
     let target = &load.target;
-    if let Ok(Standing { leader, .. }) = target.standing().await {
-        worked.standing.leader = leader;
+    if let Ok(Topology { leader, .. }) = target.standing().await {
+        data.topology.leader = leader;
     }
     // Save the counters as a baseline; the results report the difference.
-    worked.repair.bytes = target.repaired().await;
+    data.repair.bytes = target.repaired().await;
     let before = target.hosts().held().await?;
-    target.cut(&worked.sides).await?;
-    worked.cut = Span {
+    target.cut(&data.sides).await?;
+    data.partition = Span {
         begin: load.now(),
         end: Moment::NEVER,
     };
-    tell(Stage::Cut);
-    tokio::time::sleep(plan.options.cut_time).await;
-    worked.held = target.hosts().held().await?.saturating_sub(before);
-    worked.cut.end = load.now();
+    on_stage(Stage::Partitioned);
+    tokio::time::sleep(plan.options.partition_time).await;
+    data.blocked = target.hosts().held().await?.saturating_sub(before);
+    data.partition.end = load.now();
     target.heal().await
 }
 
 /// Reads every key locally at one node on each side, and once linearizably.
-async fn last_reads(target: &dyn Target, worked: &mut Worked) {
-    let ledger = Ledger::of(&worked.samples);
-    let ways = [
-        (worked.sides.majority[0], LastLevel::Local),
-        (worked.sides.minority[0], LastLevel::Local),
-        (worked.sides.majority[0], LastLevel::Decided),
+async fn run_final_reads(target: &dyn Target, data: &mut RunData) {
+    let ledger = Ledger::from_samples(&data.samples);
+    let sources = [
+        (data.sides.majority[0], FinalReadLevel::Local),
+        (data.sides.minority[0], FinalReadLevel::Local),
+        (data.sides.majority[0], FinalReadLevel::Committed),
     ];
     let keys = ledger.keys().into_iter();
-    let asked = keys.flat_map(|key| ways.map(|(node, level)| (key, node, level)));
-    let reads = asked.map(async |(key, node, level)| {
+    let requests = keys.flat_map(|key| sources.map(|(node, level)| (key, node, level)));
+    let reads = requests.map(async |(key, node, level)| {
         let values = target.last(node, &key.to_string(), level).await;
         (key, values)
     });
-    let mut reads = futures::stream::iter(reads).buffer_unordered(LAST_AT_ONCE);
+    let mut reads = futures::stream::iter(reads).buffer_unordered(FINAL_READ_CONCURRENCY);
     while let Some((key, values)) = reads.next().await {
         match values {
-            Ok(values) => worked.last.push(LastRead { key, values }),
-            Err(problem) => worked.unread.push(format!("{key}: {problem}")),
+            Ok(values) => data.final_reads.push(FinalRead { key, values }),
+            Err(problem) => data.final_read_errors.push(format!("{key}: {problem}")),
         }
     }
 }
 
-fn told(plan: &ComparePlan, target: &dyn Target, worked: &Worked, took: Duration) -> Comparison {
-    let ledger = Ledger::of(&worked.samples);
+fn build_comparison(
+    plan: &ComparePlan,
+    target: &dyn Target,
+    data: &RunData,
+    took: Duration,
+) -> Comparison {
+    let ledger = Ledger::from_samples(&data.samples);
     let run = Run {
         probes: target.probes(),
         rungs: (0..target.probes().len())
             .map(|probe| target.rungs(probe))
             .collect(),
-        samples: &worked.samples,
+        samples: &data.samples,
         ledger: &ledger,
-        cut: worked.cut,
-        whole: Span {
+        partition: data.partition,
+        measured: Span {
             begin: Moment(0),
-            end: worked.over,
+            end: data.load_end,
         },
-        last: &worked.last,
+        final_reads: &data.final_reads,
     };
     let rows = run.rows();
     let written = || rows.iter().filter_map(|row| row.written.as_ref());
-    let ledger_told = LedgerTold {
-        acknowledged: written().map(|told| told.acknowledged).sum(),
-        lost: written().map(|told| told.lost).sum(),
-        from_nowhere: run.written_by_nobody(),
+    let totals = WriteTotals {
+        acknowledged: written().map(|stats| stats.acknowledged).sum(),
+        lost: written().map(|stats| stats.lost).sum(),
+        from_nowhere: run.count_unwritten(),
         keys: ledger.keys().len(),
-        last_reads: worked.last.len(),
-        conflicts: written().map(|told| told.conflicts).sum(),
+        last_reads: data.final_reads.len(),
+        conflicts: written().map(|stats| stats.conflicts).sum(),
     };
     let mut comparison = Comparison {
         format: FORMAT,
         outcome: String::new(),
-        breaches: breaches(&run, &ledger_told, worked),
-        doubts: doubts(worked),
+        breaches: violations(&run, &totals, data),
+        doubts: inconclusive_reasons(data),
         setup: setup(plan, target, took),
-        cut: cut_told(worked),
+        cut: partition_report(data),
         rows,
-        ledger: ledger_told,
-        repair: worked.repair.clone(),
-        recovered_ms: match &worked.recovered {
+        ledger: totals,
+        repair: data.repair.clone(),
+        recovered_ms: match &data.recovered {
             Some(Ok(after)) => Some(after.as_secs_f64() * 1e3),
             Some(Err(_)) | None => None,
         },
@@ -281,50 +286,50 @@ fn setup(plan: &ComparePlan, target: &dyn Target, took: Duration) -> Setup {
     }
 }
 
-fn cut_told(worked: &Worked) -> CutTold {
-    let until = |moment: Moment| moment.min(worked.over);
+fn partition_report(data: &RunData) -> PartitionReport {
+    let until = |moment: Moment| moment.min(data.load_end);
     let ms = |moment: Moment| until(moment).since(Moment(0)).as_secs_f64() * 1e3;
-    CutTold {
-        begin_ms: ms(worked.cut.begin),
-        end_ms: ms(worked.cut.end),
-        whole_ms: ms(worked.over),
-        sides: Side::BOTH.map(|side| worked.sides.nodes(side).to_vec()),
-        primaries: worked.standing.primaries.clone(),
-        leader: worked.standing.leader,
-        proof: (worked.held > 0).then(|| format!("{} packets or chunks blocked", worked.held)),
+    PartitionReport {
+        begin_ms: ms(data.partition.begin),
+        end_ms: ms(data.partition.end),
+        whole_ms: ms(data.load_end),
+        sides: Side::BOTH.map(|side| data.sides.nodes(side).to_vec()),
+        primaries: data.topology.primaries.clone(),
+        leader: data.topology.leader,
+        proof: (data.blocked > 0).then(|| format!("{} packets or chunks blocked", data.blocked)),
     }
 }
 
 /// Lists the guarantees that the store violated.
-fn breaches(run: &Run<'_>, ledger: &LedgerTold, worked: &Worked) -> Vec<String> {
-    let mut breaches = Vec::new();
+fn violations(run: &Run<'_>, ledger: &WriteTotals, data: &RunData) -> Vec<String> {
+    let mut violations = Vec::new();
     if ledger.lost > 0 {
-        breaches.push(format!("{} acknowledged writes were lost", ledger.lost));
+        violations.push(format!("{} acknowledged writes were lost", ledger.lost));
     }
     if ledger.from_nowhere > 0 {
         let count = ledger.from_nowhere;
-        breaches.push(format!("{count} values were read that were never written"));
+        violations.push(format!("{count} values were read that were never written"));
     }
-    breaches.extend(run.broken_promises());
-    if let Some(Err(problems)) = &worked.recovered {
-        breaches.extend(problems.iter().cloned());
+    violations.extend(run.staleness_violations());
+    if let Some(Err(problems)) = &data.recovered {
+        violations.extend(problems.iter().cloned());
     }
-    breaches
+    violations
 }
 
 /// Lists the reasons why the run is inconclusive.
-fn doubts(worked: &Worked) -> Vec<String> {
-    let mut doubts = Vec::new();
-    match &worked.recovered {
-        None => doubts.push("the run was interrupted".to_owned()),
-        Some(_) if worked.held == 0 => {
-            doubts.push("the partition was not confirmed".to_owned());
+fn inconclusive_reasons(data: &RunData) -> Vec<String> {
+    let mut inconclusive_reasons = Vec::new();
+    match &data.recovered {
+        None => inconclusive_reasons.push("the run was interrupted".to_owned()),
+        Some(_) if data.blocked == 0 => {
+            inconclusive_reasons.push("the partition was not confirmed".to_owned());
         }
         Some(_) => {}
     }
-    if let Some(first) = worked.unread.first() {
-        let count = worked.unread.len();
-        doubts.push(format!("{count} final reads failed, starting with {first}"));
+    if let Some(first) = data.final_read_errors.first() {
+        let count = data.final_read_errors.len();
+        inconclusive_reasons.push(format!("{count} final reads failed, starting with {first}"));
     }
-    doubts
+    inconclusive_reasons
 }

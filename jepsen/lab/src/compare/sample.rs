@@ -44,7 +44,7 @@ impl Side {
     }
 
     /// Its index in per-side arrays.
-    pub(crate) const fn place(self) -> usize {
+    pub(crate) const fn index(self) -> usize {
         match self {
             Self::Majority => 0,
             Self::Minority => 1,
@@ -89,22 +89,22 @@ impl fmt::Display for Key {
 
 /// The outcome of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum CallOutcome {
     /// Served, at this rung of its ladder.
     Done { rung: u32 },
     /// The store rejected the call.
     Refused,
     /// The call got no response in time.
-    Silent,
+    NoResponse,
 }
 
-impl End {
+impl CallOutcome {
     /// Its name in the samples file.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Done { .. } => "done",
             Self::Refused => "refused",
-            Self::Silent => "silent",
+            Self::NoResponse => "silent",
         }
     }
 
@@ -112,7 +112,7 @@ impl End {
     pub(crate) const fn rung(self) -> Option<u32> {
         match self {
             Self::Done { rung } => Some(rung),
-            Self::Refused | Self::Silent => None,
+            Self::Refused | Self::NoResponse => None,
         }
     }
 }
@@ -128,7 +128,7 @@ pub(crate) struct Sample {
     pub(crate) key: Key,
     pub(crate) begin: Moment,
     pub(crate) end: Moment,
-    pub(crate) came_to: End,
+    pub(crate) outcome: CallOutcome,
     /// For an unserved write: whether it may still take effect.
     pub(crate) may_apply: bool,
     /// For a write: the value written.
@@ -141,7 +141,7 @@ pub(crate) struct Sample {
 
 impl Sample {
     pub(crate) fn is_done(&self) -> bool {
-        matches!(self.came_to, End::Done { .. })
+        matches!(self.outcome, CallOutcome::Done { .. })
     }
 }
 
@@ -153,7 +153,7 @@ pub(crate) struct Span {
 }
 
 impl Span {
-    pub(crate) fn holds(self, moment: Moment) -> bool {
+    pub(crate) fn contains(self, moment: Moment) -> bool {
         self.begin <= moment && moment < self.end
     }
 }

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use super::options::{CutShape, LeaderSide};
+use super::options::{LeaderSide, PartitionShape};
 use super::sample::Side;
 use crate::error::LabError;
-use crate::hosts::Cut;
+use crate::hosts::Link;
 use crate::random::Random;
 
 /// The cluster's membership and leader when the sides are chosen.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Standing {
+pub(crate) struct Topology {
     /// All nodes.
     pub(crate) nodes: Vec<usize>,
     /// The nodes that vote.
@@ -35,12 +35,12 @@ impl Sides {
     }
 
     /// All links between the two sides, in both directions.
-    pub(crate) fn cuts(&self) -> BTreeSet<Cut> {
+    pub(crate) fn links_between(&self) -> BTreeSet<Link> {
         let pairs = self.majority.iter().flat_map(|one| {
             let others = self.minority.iter();
             others.map(move |other| (*one, *other))
         });
-        let both_ways = |(a, b)| [Cut { from: a, to: b }, Cut { from: b, to: a }];
+        let both_ways = |(a, b)| [Link { from: a, to: b }, Link { from: b, to: a }];
         pairs.flat_map(both_ways).collect()
     }
 }
@@ -52,44 +52,46 @@ impl Sides {
 ///
 /// Neither side would have a majority.
 pub(crate) fn choose(
-    standing: &Standing,
-    shape: CutShape,
+    topology: &Topology,
+    shape: PartitionShape,
     leader_side: LeaderSide,
     random: &mut Random,
 ) -> Result<Sides, LabError> {
-    let primaries = &standing.primaries;
-    let small = match shape {
-        CutShape::Halves => standing.nodes.len() / 2,
-        CutShape::Leader => 1,
+    let primaries = &topology.primaries;
+    let minority_size = match shape {
+        PartitionShape::Halves => topology.nodes.len() / 2,
+        PartitionShape::Leader => 1,
     };
-    let wants_leader = shape == CutShape::Leader || leader_side == LeaderSide::Minority;
-    let minority_most = primaries.len().saturating_sub(1) / 2;
+    let wants_leader = shape == PartitionShape::Leader || leader_side == LeaderSide::Minority;
+    let minority_primaries_max = primaries.len().saturating_sub(1) / 2;
     let mut order = random.shuffled(primaries.clone());
     // The first nodes in this order go to the minority side.
-    order.sort_by_key(|node| (Some(*node) == standing.leader) != wants_leader);
-    let beside = standing.nodes.iter().copied();
-    let beside: Vec<usize> = beside.filter(|node| !primaries.contains(node)).collect();
-    let (few, rest) = order.split_at(minority_most.min(small));
+    order.sort_by_key(|node| (Some(*node) == topology.leader) != wants_leader);
+    let non_primaries = topology.nodes.iter().copied();
+    let non_primaries: Vec<usize> = non_primaries
+        .filter(|node| !primaries.contains(node))
+        .collect();
+    let (few, rest) = order.split_at(minority_primaries_max.min(minority_size));
     let mut minority = few.to_vec();
     minority.extend(
         random
-            .shuffled(beside)
+            .shuffled(non_primaries)
             .into_iter()
             .chain(rest.iter().copied()),
     );
-    minority.truncate(small);
+    minority.truncate(minority_size);
     minority.sort_unstable();
-    let others = standing.nodes.iter().copied();
+    let others = topology.nodes.iter().copied();
     let majority: Vec<usize> = others.filter(|node| !minority.contains(node)).collect();
-    let deciding = primaries.iter().filter(|node| majority.contains(node));
-    if 2 * deciding.count() <= primaries.len() {
-        let what = format!(
+    let majority_primaries = primaries.iter().filter(|node| majority.contains(node));
+    if 2 * majority_primaries.count() <= primaries.len() {
+        let message = format!(
             "splitting {} nodes with {} replicas into halves leaves no side with a majority",
-            standing.nodes.len(),
+            topology.nodes.len(),
             primaries.len()
         );
         return Err(LabError::refused(
-            what,
+            message,
             "use an odd number of nodes, such as --nodes 5",
         ));
     }
@@ -102,53 +104,59 @@ mod tests {
 
     use super::*;
 
-    fn standing(nodes: usize, primaries: &[usize], leader: usize) -> Standing {
-        Standing {
+    fn topology(nodes: usize, primaries: &[usize], leader: usize) -> Topology {
+        Topology {
             nodes: (1..=nodes).collect(),
             primaries: primaries.to_vec(),
             leader: Some(leader),
         }
     }
 
-    fn sides(standing: &Standing, leader_side: LeaderSide, seed: u64) -> Sides {
-        let mut random = Random::of(seed, 0);
-        choose(standing, CutShape::Halves, leader_side, &mut random).unwrap()
+    fn sides(topology: &Topology, leader_side: LeaderSide, seed: u64) -> Sides {
+        let mut random = Random::new(seed, 0);
+        choose(topology, PartitionShape::Halves, leader_side, &mut random).unwrap()
     }
 
     #[test]
-    fn the_smaller_side_has_a_minority_of_primaries_and_a_node_that_can_stand_in() {
-        let standing = standing(5, &[1, 3, 5], 3);
+    fn minority_side_has_a_primary_and_a_stand_in() {
+        let topology = topology(5, &[1, 3, 5], 3);
         for seed in 0..20 {
-            let sides = sides(&standing, LeaderSide::Minority, seed);
+            let sides = sides(&topology, LeaderSide::Minority, seed);
             assert_eq!((sides.majority.len(), sides.minority.len()), (3, 2));
             let primaries = |nodes: &[usize]| nodes.iter().filter(|node| *node % 2 == 1).count();
             assert_eq!(primaries(&sides.minority), 1, "{sides:?}");
             assert!(sides.minority.contains(&3), "{sides:?}");
-            assert_eq!(sides.cuts().len(), 12);
+            assert_eq!(sides.links_between().len(), 12);
         }
     }
 
     #[test]
-    fn the_leader_is_where_it_is_wanted() {
-        let standing = standing(5, &[1, 2, 3, 4, 5], 2);
+    fn leader_is_on_the_requested_side() {
+        let topology = topology(5, &[1, 2, 3, 4, 5], 2);
         for seed in 0..20 {
-            let with_few = sides(&standing, LeaderSide::Minority, seed);
+            let with_few = sides(&topology, LeaderSide::Minority, seed);
             assert!(with_few.minority.contains(&2), "{with_few:?}");
-            let with_many = sides(&standing, LeaderSide::Majority, seed);
+            let with_many = sides(&topology, LeaderSide::Majority, seed);
             assert!(with_many.majority.contains(&2), "{with_many:?}");
             assert_eq!(with_many.minority.len(), 2);
         }
-        let random = &mut Random::of(1, 0);
-        let alone = choose(&standing, CutShape::Leader, LeaderSide::Majority, random).unwrap();
+        let random = &mut Random::new(1, 0);
+        let alone = choose(
+            &topology,
+            PartitionShape::Leader,
+            LeaderSide::Majority,
+            random,
+        )
+        .unwrap();
         assert_eq!(alone.minority, [2]);
     }
 
     #[test]
-    fn a_cut_that_leaves_no_majority_is_refused() {
-        let random = &mut Random::of(1, 0);
-        let even = standing(4, &[1, 2, 3, 4], 1);
-        assert!(choose(&even, CutShape::Halves, LeaderSide::Minority, random).is_err());
-        let three = standing(4, &[1, 2, 3], 1);
-        assert!(choose(&three, CutShape::Halves, LeaderSide::Minority, random).is_ok());
+    fn partition_without_a_majority_is_rejected() {
+        let random = &mut Random::new(1, 0);
+        let even = topology(4, &[1, 2, 3, 4], 1);
+        assert!(choose(&even, PartitionShape::Halves, LeaderSide::Minority, random).is_err());
+        let three = topology(4, &[1, 2, 3], 1);
+        assert!(choose(&three, PartitionShape::Halves, LeaderSide::Minority, random).is_ok());
     }
 }

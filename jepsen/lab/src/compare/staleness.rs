@@ -11,7 +11,7 @@ use super::sample::{Key, Moment, Sample, Side, Span};
 
 /// A write that took effect, or may have.
 #[derive(Clone, Copy, Debug)]
-struct Written {
+struct WriteRecord {
     value: i64,
     side: Side,
     begin: Moment,
@@ -21,7 +21,7 @@ struct Written {
 
 /// The staleness of one read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Behind {
+pub(crate) struct Staleness {
     /// The number of acknowledged writes that it definitely missed.
     pub(crate) versions: usize,
     /// The time since the first of them was acknowledged.
@@ -30,11 +30,11 @@ pub(crate) struct Behind {
 
 /// All writes of a run.
 #[derive(Debug, Default)]
-pub(crate) struct Ledger(BTreeMap<Key, Vec<Written>>);
+pub(crate) struct Ledger(BTreeMap<Key, Vec<WriteRecord>>);
 
 impl Ledger {
     /// Builds the ledger from all samples.
-    pub(crate) fn of(samples: &[Sample]) -> Self {
+    pub(crate) fn from_samples(samples: &[Sample]) -> Self {
         let mut ledger = Self::default();
         for sample in samples {
             let Some(value) = sample.written else {
@@ -45,7 +45,7 @@ impl Ledger {
                 continue;
             }
             let end = if done { sample.end } else { Moment::NEVER };
-            ledger.0.entry(sample.key).or_default().push(Written {
+            ledger.0.entry(sample.key).or_default().push(WriteRecord {
                 value,
                 side: sample.side,
                 begin: sample.begin,
@@ -55,7 +55,7 @@ impl Ledger {
         ledger
     }
 
-    fn of_key(&self, key: Key) -> &[Written] {
+    fn writes_to(&self, key: Key) -> &[WriteRecord] {
         self.0.get(&key).map_or(&[], Vec::as_slice)
     }
 
@@ -65,27 +65,35 @@ impl Ledger {
     }
 
     /// The writes of a key whose values a read returned.
-    fn found<'a>(&'a self, key: Key, values: &'a [i64]) -> impl Iterator<Item = &'a Written> {
-        let all = self.of_key(key).iter();
+    fn observed_writes<'a>(
+        &'a self,
+        key: Key,
+        values: &'a [i64],
+    ) -> impl Iterator<Item = &'a WriteRecord> {
+        let all = self.writes_to(key).iter();
         all.filter(|written| values.contains(&written.value))
     }
 
     /// Counts values that were never written, or whose write was rejected without effect.
-    pub(crate) fn written_by_nobody(&self, key: Key, values: &[i64]) -> usize {
-        let known: BTreeSet<i64> = self.of_key(key).iter().map(|one| one.value).collect();
+    pub(crate) fn count_unwritten(&self, key: Key, values: &[i64]) -> usize {
+        let known: BTreeSet<i64> = self
+            .writes_to(key)
+            .iter()
+            .map(|record| record.value)
+            .collect();
         let unknown = values.iter().filter(|value| !known.contains(value));
         unknown.count()
     }
 
     /// The staleness of a read that started at `begin`, relative to the writes acknowledged by then.
-    pub(crate) fn behind(&self, key: Key, values: &[i64], begin: Moment) -> Behind {
+    pub(crate) fn staleness(&self, key: Key, values: &[i64], begin: Moment) -> Staleness {
         // Writes that began after the latest end of the returned writes are newer than all of them.
-        let ends = self.found(key, values).map(|written| written.end);
+        let ends = self.observed_writes(key, values).map(|written| written.end);
         let newest = ends.max().unwrap_or(Moment(i64::MIN));
-        let missed = self.of_key(key).iter();
+        let missed = self.writes_to(key).iter();
         let missed = missed.filter(|written| written.end <= begin && newest < written.begin);
         let ends: Vec<Moment> = missed.map(|written| written.end).collect();
-        Behind {
+        Staleness {
             versions: ends.len(),
             age: ends
                 .iter()
@@ -96,45 +104,53 @@ impl Ledger {
 
     /// How many writes of a key were acknowledged.
     pub(crate) fn acknowledged(&self, key: Key) -> usize {
-        let acknowledged = self.of_key(key).iter();
-        acknowledged.filter(|one| one.end < Moment::NEVER).count()
+        let acknowledged = self.writes_to(key).iter();
+        acknowledged
+            .filter(|record| record.end < Moment::NEVER)
+            .count()
     }
 
     /// The acknowledged writes of a key that are not among the final values and cannot have been
     /// replaced by one. Only a later write that may have seen a write can replace it, which is
     /// impossible across the partition.
-    pub(crate) fn lost(&self, key: Key, last: &[i64], cut: Option<Span>) -> Vec<i64> {
-        let there: Vec<&Written> = self.found(key, last).collect();
-        let acknowledged = self.of_key(key).iter();
-        let acknowledged = acknowledged.filter(|one| one.end < Moment::NEVER);
-        let lost = acknowledged.filter(|one| !there.iter().any(|by| accounts_for(by, one, cut)));
-        lost.map(|one| one.value).collect()
+    pub(crate) fn lost(&self, key: Key, final_values: &[i64], partition: Option<Span>) -> Vec<i64> {
+        let surviving: Vec<&WriteRecord> = self.observed_writes(key, final_values).collect();
+        let acknowledged = self.writes_to(key).iter();
+        let acknowledged = acknowledged.filter(|record| record.end < Moment::NEVER);
+        let lost = acknowledged.filter(|record| {
+            !surviving
+                .iter()
+                .any(|by| accounts_for(by, record, partition))
+        });
+        lost.map(|record| record.value).collect()
     }
 
     /// Whether the key has acknowledged writes from both sides.
     pub(crate) fn is_contended(&self, key: Key) -> bool {
-        let acknowledged = self.of_key(key).iter();
-        let sides = acknowledged.filter(|one| one.end < Moment::NEVER);
-        let sides: BTreeSet<Side> = sides.map(|one| one.side).collect();
+        let acknowledged = self.writes_to(key).iter();
+        let sides = acknowledged.filter(|record| record.end < Moment::NEVER);
+        let sides: BTreeSet<Side> = sides.map(|record| record.side).collect();
         sides.len() == Side::BOTH.len()
     }
 }
 
-fn accounts_for(by: &Written, one: &Written, cut: Option<Span>) -> bool {
-    let heard = match cut {
-        Some(cut) if by.side != one.side => one.begin < cut.begin || by.end > cut.end,
+fn accounts_for(by: &WriteRecord, record: &WriteRecord, partition: Option<Span>) -> bool {
+    let may_have_seen = match partition {
+        Some(partition) if by.side != record.side => {
+            record.begin < partition.begin || by.end > partition.end
+        }
         Some(_) | None => true,
     };
-    by.value == one.value || (by.end > one.begin && heard)
+    by.value == record.value || (by.end > record.begin && may_have_seen)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample::End;
+    use super::super::sample::CallOutcome;
     use crate::compare::staleness::*;
 
     const KEY: Key = Key::Shared { probe: 0, round: 0 };
-    const CUT: Span = Span {
+    const PARTITION: Span = Span {
         begin: Moment(100),
         end: Moment(200),
     };
@@ -147,7 +163,7 @@ mod tests {
             key: KEY,
             begin: Moment(begin),
             end: Moment(end.unwrap_or(begin + 1000)),
-            came_to: end.map_or(End::Silent, |_| End::Done { rung: 0 }),
+            outcome: end.map_or(CallOutcome::NoResponse, |_| CallOutcome::Done { rung: 0 }),
             may_apply: true,
             written: Some(value),
             read: Vec::new(),
@@ -156,8 +172,8 @@ mod tests {
     }
 
     #[test]
-    fn a_read_is_behind_what_was_acknowledged_before_it_and_began_after_what_it_found() {
-        let ledger = Ledger::of(&[
+    fn staleness_counts_only_definitely_missed_writes() {
+        let ledger = Ledger::from_samples(&[
             write(1, Side::Majority, 0, Some(10)),
             write(2, Side::Majority, 20, Some(30)),
             write(3, Side::Majority, 40, Some(50)),
@@ -165,11 +181,11 @@ mod tests {
             write(4, Side::Majority, 5, None),
         ]);
         let check = |values: &[i64], begin, versions, micros| {
-            let expected = Behind {
+            let expected = Staleness {
                 versions,
                 age: Duration::from_micros(micros),
             };
-            assert_eq!(ledger.behind(KEY, values, Moment(begin)), expected);
+            assert_eq!(ledger.staleness(KEY, values, Moment(begin)), expected);
         };
         check(&[3], 100, 0, 0);
         check(&[1], 100, 2, 70);
@@ -181,13 +197,13 @@ mod tests {
     }
 
     #[test]
-    fn what_a_younger_value_may_have_replaced_is_not_lost() {
-        let ledger = Ledger::of(&[
+    fn write_replaced_by_a_later_one_is_not_lost() {
+        let ledger = Ledger::from_samples(&[
             write(1, Side::Majority, 110, Some(120)),
             write(2, Side::Majority, 130, Some(140)),
             write(3, Side::Minority, 150, Some(160)),
         ]);
-        let lost = |last: &[i64]| ledger.lost(KEY, last, Some(CUT));
+        let lost = |final_values: &[i64]| ledger.lost(KEY, final_values, Some(PARTITION));
         assert_eq!(lost(&[2, 3]), [0; 0]);
         // The other side cannot have seen it.
         assert_eq!(lost(&[3]), [1, 2]);
@@ -200,22 +216,22 @@ mod tests {
     }
 
     #[test]
-    fn across_the_cut_only_what_was_before_it_or_ends_after_it_is_heard_of() {
+    fn writes_cannot_replace_across_the_partition() {
         let before = write(1, Side::Majority, 50, Some(60));
         let within = write(2, Side::Minority, 150, Some(160));
         let after = write(3, Side::Majority, 190, Some(210));
-        let ledger = Ledger::of(&[before, within, after]);
-        assert_eq!(ledger.lost(KEY, &[2, 3], Some(CUT)), [0; 0]);
-        assert_eq!(ledger.lost(KEY, &[2], Some(CUT)), [3]);
-        assert_eq!(ledger.lost(KEY, &[3], Some(CUT)), [0; 0]);
+        let ledger = Ledger::from_samples(&[before, within, after]);
+        assert_eq!(ledger.lost(KEY, &[2, 3], Some(PARTITION)), [0; 0]);
+        assert_eq!(ledger.lost(KEY, &[2], Some(PARTITION)), [3]);
+        assert_eq!(ledger.lost(KEY, &[3], Some(PARTITION)), [0; 0]);
     }
 
     #[test]
-    fn values_that_were_refused_come_from_nowhere() {
+    fn rejected_values_count_as_unwritten() {
         let mut refused = write(1, Side::Majority, 0, None);
         refused.may_apply = false;
-        let ledger = Ledger::of(&[refused, write(2, Side::Majority, 0, None)]);
-        assert_eq!(ledger.written_by_nobody(KEY, &[1, 2, 7]), 2);
+        let ledger = Ledger::from_samples(&[refused, write(2, Side::Majority, 0, None)]);
+        assert_eq!(ledger.count_unwritten(KEY, &[1, 2, 7]), 2);
         assert_eq!(ledger.acknowledged(KEY), 0);
         assert!(!ledger.is_contended(KEY));
     }

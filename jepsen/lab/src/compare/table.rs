@@ -1,11 +1,11 @@
 //! Builds the cells of the table that is printed to the terminal.
 
-use super::probe::Act;
-use super::results::{BehindTold, Comparison, Part, Phase, Row, WrittenTold};
+use super::probe::OperationKind;
+use super::results::{Comparison, Phase, Row, SideStats, StalenessStats, WriteStats};
 use super::sample::Side;
 
 /// The table's column headings.
-pub const HEADS: [&str; 14] = [
+pub const HEADINGS: [&str; 14] = [
     "call",
     "level",
     "side",
@@ -71,7 +71,7 @@ impl Comparison {
     pub fn summary(&self) -> String {
         let (setup, cut, ledger) = (&self.setup, &self.cut, &self.ledger);
         let nodes = |side: Side| {
-            let nodes = cut.sides[side.place()].iter().map(usize::to_string);
+            let nodes = cut.sides[side.index()].iter().map(usize::to_string);
             nodes.collect::<Vec<_>>().join(" ")
         };
         let mut text = format!(
@@ -93,8 +93,8 @@ impl Comparison {
             "writes: {} acknowledged, {} lost; {} keys checked by {} final reads; {} keys in conflict\n",
             ledger.acknowledged, ledger.lost, ledger.keys, ledger.last_reads, ledger.conflicts,
         );
-        for (what, bytes) in &self.repair.bytes {
-            text += &format!("{what}: {bytes} bytes\n");
+        for (mechanism, bytes) in &self.repair.bytes {
+            text += &format!("{mechanism}: {bytes} bytes\n");
         }
         if let Some(ms) = self.recovered_ms {
             text += &format!(
@@ -102,23 +102,23 @@ impl Comparison {
                 time(ms)
             );
         }
-        for breach in &self.breaches {
-            text += &format!("broken: {breach}\n");
+        for violation in &self.breaches {
+            text += &format!("broken: {violation}\n");
         }
-        for doubt in &self.doubts {
-            text += &format!("inconclusive: {doubt}\n");
+        for reason in &self.doubts {
+            text += &format!("inconclusive: {reason}\n");
         }
         text + &format!("reproduce: {}", setup.command)
     }
 }
 
 fn cells(row: &Row, side: Side) -> Vec<String> {
-    let part = &row.sides[side.place()];
+    let part = &row.sides[side.index()];
     let [before, cut, _] = &part.phases;
     // These totals cover both sides, so show them only once.
     let written = row.written.as_ref();
     let written = written.filter(|_| side == Side::Majority);
-    let conflicts = |told: &WrittenTold| format!("{} of {}", told.conflicts, told.contended_keys);
+    let conflicts = |stats: &WriteStats| format!("{} of {}", stats.conflicts, stats.contended_keys);
     vec![
         row.act.to_string(),
         row.level.clone(),
@@ -130,34 +130,38 @@ fn cells(row: &Row, side: Side) -> Vec<String> {
         time(part.silence_ms),
         time_or_none(part.first_after_cut_ms),
         time_or_none(part.first_after_heal_ms),
-        behind(row.act, part, |told| time(told.max_ms)),
-        behind(row.act, part, |told| told.max_versions.to_string()),
-        written.map_or(NONE.to_owned(), |told| told.lost.to_string()),
+        staleness_cell(row.act, part, |stats| time(stats.max_ms)),
+        staleness_cell(row.act, part, |stats| stats.max_versions.to_string()),
+        written.map_or(NONE.to_owned(), |stats| stats.lost.to_string()),
         written.map_or(NONE.to_owned(), conflicts),
     ]
 }
 
 /// Formats a staleness metric against strong writes, then against eventual writes.
-fn behind(act: Act, part: &Part, what: impl Fn(&BehindTold) -> String) -> String {
-    let told: Vec<String> = part.behind.iter().flatten().map(what).collect();
+fn staleness_cell(
+    act: OperationKind,
+    part: &SideStats,
+    format_metric: impl Fn(&StalenessStats) -> String,
+) -> String {
+    let values: Vec<String> = part.behind.iter().flatten().map(format_metric).collect();
     match act {
-        Act::Write => NONE.to_owned(),
-        Act::Read if told.is_empty() => NONE.to_owned(),
-        Act::Read => told.join(" / "),
+        OperationKind::Write => NONE.to_owned(),
+        OperationKind::Read if values.is_empty() => NONE.to_owned(),
+        OperationKind::Read => values.join(" / "),
     }
 }
 
 /// A short summary of a phase's calls.
-pub(crate) fn words(phase: &Phase) -> String {
+pub(crate) fn describe_phase(phase: &Phase) -> String {
     let served = percent(phase.served());
-    let mut words = format!("{served} of {} calls served", phase.calls);
+    let mut text = format!("{served} of {} calls served", phase.calls);
     if phase.refused > 0 {
-        words += &format!(", {} refused", phase.refused);
+        text += &format!(", {} refused", phase.refused);
     }
     if phase.silent > 0 {
-        words += &format!(", {} without a response", phase.silent);
+        text += &format!(", {} without a response", phase.silent);
     }
-    words
+    text
 }
 
 #[cfg(test)]
@@ -177,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn nearly_all_is_not_all() {
+    fn percent_never_rounds_to_0_or_100() {
         let check = |share, expected: &str| assert_eq!(percent(Some(share)), expected);
         check(1.0, "100 %");
         check(0.9999, "99.9 %");

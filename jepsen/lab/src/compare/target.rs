@@ -6,8 +6,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 
 use super::probe::Probe;
-use super::sample::{End, Side};
-use super::sides::{Sides, Standing};
+use super::sample::{CallOutcome, Side};
+use super::sides::{Sides, Topology};
 use crate::error::LabError;
 use crate::hosts::Hosts;
 
@@ -25,8 +25,8 @@ pub(crate) struct Call {
 
 /// The result of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Answer {
-    pub(crate) came_to: End,
+pub(crate) struct CallResult {
+    pub(crate) outcome: CallOutcome,
     /// For an unserved write: whether it may still take effect.
     pub(crate) may_apply: bool,
     /// The values that a read returned.
@@ -35,19 +35,19 @@ pub(crate) struct Answer {
     pub(crate) problem: Option<String>,
 }
 
-impl Answer {
+impl CallResult {
     pub(crate) fn done(rung: u32, values: Vec<i64>) -> Self {
         Self {
-            came_to: End::Done { rung },
+            outcome: CallOutcome::Done { rung },
             may_apply: true,
             values,
             problem: None,
         }
     }
 
-    pub(crate) fn failed(came_to: End, may_apply: bool, problem: String) -> Self {
+    pub(crate) fn failed(outcome: CallOutcome, may_apply: bool, problem: String) -> Self {
         Self {
-            came_to,
+            outcome,
             may_apply,
             values: Vec::new(),
             problem: Some(problem),
@@ -57,11 +57,11 @@ impl Answer {
 
 /// The consistency level of a final read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LastLevel {
+pub(crate) enum FinalReadLevel {
     /// The node's local state.
     Local,
     /// The committed state, read linearizably.
-    Decided,
+    Committed,
 }
 
 /// A running store.
@@ -82,13 +82,14 @@ pub(crate) trait Target: Send + Sync {
     fn hosts(&self) -> &dyn Hosts;
 
     /// The current voters and leader.
-    async fn standing(&self) -> Result<Standing, LabError>;
+    async fn standing(&self) -> Result<Topology, LabError>;
 
     /// Executes a call with a single attempt.
-    async fn perform(&self, call: &Call) -> Answer;
+    async fn perform(&self, call: &Call) -> CallResult;
 
     /// Reads all values of a key after the cluster has recovered.
-    async fn last(&self, node: usize, key: &str, level: LastLevel) -> Result<Vec<i64>, String>;
+    async fn last(&self, node: usize, key: &str, level: FinalReadLevel)
+    -> Result<Vec<i64>, String>;
 
     /// Total bytes transferred so far per repair mechanism; empty if the store does not report them.
     async fn repaired(&self) -> BTreeMap<String, u64>;
@@ -104,6 +105,6 @@ pub(crate) trait Target: Send + Sync {
 
     /// Partitions the two sides from each other.
     async fn cut(&self, sides: &Sides) -> Result<(), LabError> {
-        self.hosts().cut(&sides.cuts()).await
+        self.hosts().cut(&sides.links_between()).await
     }
 }

@@ -9,7 +9,7 @@ use tokio::process::Command;
 
 use crate::error::LabError;
 
-pub(crate) use program::{Answer, Program};
+pub(crate) use program::{Program, Response};
 
 /// The shell commands that run a third-party store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct ForeignStore {
 }
 
 /// The configuration passed to a node's command.
-pub(crate) struct NodeWords {
+pub(crate) struct NodeConfig {
     pub(crate) node: usize,
     pub(crate) nodes: usize,
     /// The address to listen on for clients.
@@ -34,7 +34,7 @@ pub(crate) struct NodeWords {
     pub(crate) dir: String,
 }
 
-impl NodeWords {
+impl NodeConfig {
     /// The environment of the node's command.
     pub(crate) fn environment(self) -> [(&'static str, String); 6] {
         [
@@ -55,7 +55,11 @@ pub(crate) fn shell(command: &str) -> [String; 2] {
 
 impl ForeignStore {
     /// Starts a client that calls the node at `home` and is given all endpoints.
-    pub(crate) fn program(&self, home: &str, endpoints: &[String]) -> Result<Program, LabError> {
+    pub(crate) fn start_client(
+        &self,
+        home: &str,
+        endpoints: &[String],
+    ) -> Result<Program, LabError> {
         let mut command = Command::new("sh");
         command
             .args(shell(&self.client))

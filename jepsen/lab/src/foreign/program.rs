@@ -11,13 +11,13 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use crate::error::LabError;
 
 /// The response timeout. After it the program is killed, and the call's outcome is unknown.
-const ANSWER_MAX: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A longer timeout for the first response, because interpreters start slowly.
-const FIRST_ANSWER_MAX: Duration = Duration::from_secs(20);
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The result of a call.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Answer {
+pub(crate) enum Response {
     /// The call succeeded with this value.
     Ok(Json),
     /// The call did not take effect and never will. Includes the error, if the client gave one.
@@ -32,13 +32,13 @@ pub(crate) struct Program {
     _child: Child,
     stdin: ChildStdin,
     lines: Lines<BufReader<ChildStdout>>,
-    has_answered: bool,
+    has_responded: bool,
 }
 
 impl Program {
-    pub(super) fn start(mut command: Command, shown: &str) -> Result<Self, LabError> {
+    pub(super) fn start(mut command: Command, command_line: &str) -> Result<Self, LabError> {
         let failed = |problem: String| LabError::Command {
-            command: shown.to_owned(),
+            command: command_line.to_owned(),
             problem,
         };
         let mut child = command
@@ -55,33 +55,33 @@ impl Program {
             _child: child,
             stdin,
             lines: BufReader::new(stdout).lines(),
-            has_answered: false,
+            has_responded: false,
         })
     }
 
     /// Makes one call. The returned flag is false if the process can no longer be used.
-    pub(crate) async fn call(&mut self, f: &str, key: i64, value: &Json) -> (Answer, bool) {
+    pub(crate) async fn call(&mut self, f: &str, key: i64, value: &Json) -> (Response, bool) {
         let mut line = json!({"f": f, "key": key, "value": value}).to_string();
         line.push('\n');
-        let ask = async {
+        let exchange = async {
             self.stdin.write_all(line.as_bytes()).await?;
             self.stdin.flush().await?;
             self.lines.next_line().await
         };
-        let lost = |what: String| (Answer::Info(what), false);
-        let patience = if self.has_answered {
-            ANSWER_MAX
+        let lost = |message: String| (Response::Info(message), false);
+        let timeout = if self.has_responded {
+            RESPONSE_TIMEOUT
         } else {
-            FIRST_ANSWER_MAX
+            FIRST_RESPONSE_TIMEOUT
         };
-        let asked = tokio::time::timeout(patience, ask).await;
-        self.has_answered = true;
-        match asked {
+        let result = tokio::time::timeout(timeout, exchange).await;
+        self.has_responded = true;
+        match result {
             Err(_) => lost("the client timed out".to_owned()),
             Ok(Err(error)) => lost(format!("client I/O error: {error}")),
             Ok(Ok(None)) => lost("the client exited".to_owned()),
-            Ok(Ok(Some(line))) => match answer(&line) {
-                Some(answer) => (answer, true),
+            Ok(Ok(Some(line))) => match parse_response(&line) {
+                Some(response) => (response, true),
                 None => lost(format!("invalid client response {line:?}")),
             },
         }
@@ -89,16 +89,16 @@ impl Program {
 }
 
 /// Parses a response line. Returns `None` if it is not valid.
-fn answer(line: &str) -> Option<Answer> {
-    let said: Json = serde_json::from_str(line).ok()?;
-    let error = said.get("error").map(|error| match error {
+fn parse_response(line: &str) -> Option<Response> {
+    let message: Json = serde_json::from_str(line).ok()?;
+    let error = message.get("error").map(|error| match error {
         Json::String(error) => error.clone(),
         other => other.to_string(),
     });
-    Some(match said.get("type")?.as_str()? {
-        "ok" => Answer::Ok(said.get("value").cloned().unwrap_or(Json::Null)),
-        "fail" => Answer::Fail(error),
-        "info" => Answer::Info(error.unwrap_or_else(|| "unknown".to_owned())),
+    Some(match message.get("type")?.as_str()? {
+        "ok" => Response::Ok(message.get("value").cloned().unwrap_or(Json::Null)),
+        "fail" => Response::Fail(error),
+        "info" => Response::Info(error.unwrap_or_else(|| "unknown".to_owned())),
         _ => return None,
     })
 }
@@ -110,15 +110,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_lines() {
-        let ok = Answer::Ok(json!(4));
-        assert_eq!(answer(r#"{"type":"ok","value":4}"#), Some(ok));
-        assert_eq!(answer(r#"{"type":"fail"}"#), Some(Answer::Fail(None)));
-        let info = Answer::Info("timed out".to_owned());
-        let said = r#"{"type":"info","error":"timed out"}"#;
-        assert_eq!(answer(said), Some(info));
-        assert_eq!(answer("hello"), None);
-        assert_eq!(answer(r#"{"type":"maybe"}"#), None);
+    fn parses_response_lines() {
+        let ok = Response::Ok(json!(4));
+        assert_eq!(parse_response(r#"{"type":"ok","value":4}"#), Some(ok));
+        assert_eq!(
+            parse_response(r#"{"type":"fail"}"#),
+            Some(Response::Fail(None))
+        );
+        let info = Response::Info("timed out".to_owned());
+        let message = r#"{"type":"info","error":"timed out"}"#;
+        assert_eq!(parse_response(message), Some(info));
+        assert_eq!(parse_response("hello"), None);
+        assert_eq!(parse_response(r#"{"type":"maybe"}"#), None);
     }
 
     fn program(script: &str) -> Program {
@@ -128,20 +131,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_program_answers_line_by_line() {
+    async fn program_responds_line_by_line() {
         let mut echo = program(r#"while read line; do echo '{"type":"ok","value":7}'; done"#);
         for _ in 0..2 {
-            let told = echo.call("read", 1, &Json::Null).await;
-            assert_eq!(told, (Answer::Ok(json!(7)), true));
+            let result = echo.call("read", 1, &Json::Null).await;
+            assert_eq!(result, (Response::Ok(json!(7)), true));
         }
     }
 
     #[tokio::test]
-    async fn what_a_program_that_ends_was_asked_is_unknown() {
+    async fn outcome_is_unknown_if_the_program_exits() {
         for script in ["exit 0", "read line; echo nonsense"] {
-            let (answer, is_of_use) = program(script).call("write", 1, &json!(2)).await;
-            assert!(matches!(answer, Answer::Info(_)), "{script}: {answer:?}");
-            assert!(!is_of_use);
+            let (parse_response, is_usable) = program(script).call("write", 1, &json!(2)).await;
+            assert!(
+                matches!(parse_response, Response::Info(_)),
+                "{script}: {parse_response:?}"
+            );
+            assert!(!is_usable);
         }
     }
 }

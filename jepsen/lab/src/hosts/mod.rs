@@ -23,7 +23,7 @@ pub use netns::preflight;
 
 /// A directed link between two nodes, usually one to block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Cut {
+pub struct Link {
     /// The sending node.
     pub from: usize,
     /// The receiving node.
@@ -32,7 +32,7 @@ pub struct Cut {
 
 /// The degradation of a link that is not fully blocked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Strain {
+pub struct LinkFault {
     /// The fixed delay added to all traffic.
     pub delay: Duration,
     /// The maximum additional random delay. Order is preserved.
@@ -45,9 +45,9 @@ pub struct Strain {
     pub resets: bool,
 }
 
-impl Strain {
+impl LinkFault {
     /// Combines two degradations.
-    pub(crate) fn and(self, other: Self) -> Self {
+    pub(crate) fn combine(self, other: Self) -> Self {
         let both = |a: Option<u64>, b: Option<u64>| a.into_iter().chain(b).min();
         Self {
             delay: self.delay + other.delay,
@@ -60,15 +60,15 @@ impl Strain {
 }
 
 /// The degraded links. All other links are unaffected.
-pub type Strains = BTreeMap<Cut, Strain>;
+pub type LinkFaults = BTreeMap<Link, LinkFault>;
 
 /// Which of a node's two ports its peers connect to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Meet {
+pub(crate) enum PeerPort {
     /// The client port.
-    WithClients,
+    Shared,
     /// The second port, which Quorate uses for HTTP.
-    Apart,
+    Separate,
 }
 
 /// The kinds of hosts.
@@ -96,13 +96,13 @@ pub trait Hosts: Send + Sync {
     fn command(&self, node: usize, program: &Path) -> Command;
 
     /// Blocks exactly these links and unblocks all others. Client traffic is never blocked.
-    async fn cut(&self, cuts: &BTreeSet<Cut>) -> Result<(), LabError>;
+    async fn cut(&self, cuts: &BTreeSet<Link>) -> Result<(), LabError>;
 
     /// The total number of packets, or connections and stream chunks, blocked so far.
     async fn held(&self) -> Result<u64, LabError>;
 
     /// Degrades exactly these links. Plan validation has already rejected unsupported faults.
-    async fn strain(&self, strains: &Strains) -> Result<(), LabError>;
+    async fn strain(&self, strains: &LinkFaults) -> Result<(), LabError>;
 
     /// The total number of packets, stream chunks or connections degraded so far.
     async fn strained(&self) -> Result<u64, LabError>;
@@ -128,7 +128,7 @@ impl HostsKind {
     }
 
     /// Describes its requirements and the faults that it supports.
-    pub const fn about(self) -> &'static str {
+    pub const fn description(self) -> &'static str {
         match self {
             Self::Netns => {
                 "network namespaces: need Linux, root, `ip` and `nft`; support one-way and two-way \
@@ -144,7 +144,7 @@ impl HostsKind {
     }
 
     /// Whether this kind of host supports a nemesis.
-    pub(crate) const fn can(self, nemesis: Nemesis) -> bool {
+    pub(crate) const fn supports(self, nemesis: Nemesis) -> bool {
         match self {
             // The target kernels have no queueing discipline that delays packets.
             Self::Netns => !matches!(nemesis, Nemesis::Delay),
@@ -153,24 +153,29 @@ impl HostsKind {
     }
 
     fn check(self, nemeses: &[Nemesis]) -> Result<(), LabError> {
-        let Some(impossible) = nemeses.iter().find(|nemesis| !self.can(**nemesis)) else {
+        let Some(impossible) = nemeses.iter().find(|nemesis| !self.supports(**nemesis)) else {
             return Ok(());
         };
-        let (name, what) = (self.name(), impossible.name());
-        let others = Self::ALL.into_iter().find(|kind| kind.can(*impossible));
-        let hint = others.map(|kind| format!("--hosts {}: {}", kind.name(), kind.about()));
+        let (name, nemesis_name) = (self.name(), impossible.name());
+        let others = Self::ALL
+            .into_iter()
+            .find(|kind| kind.supports(*impossible));
+        let hint = others.map(|kind| format!("--hosts {}: {}", kind.name(), kind.description()));
         Err(LabError::refused(
             format!(
-                "the nemesis {what} is not supported on {name} ({})",
-                self.about()
+                "the nemesis {nemesis_name} is not supported on {name} ({})",
+                self.description()
             ),
             hint.unwrap_or_default(),
         ))
     }
 
     /// Validates the requested kind or, if there is none, picks the best one that supports all nemeses.
-    pub(crate) async fn choose(asked: Option<Self>, nemeses: &[Nemesis]) -> Result<Self, LabError> {
-        match asked {
+    pub(crate) async fn choose(
+        requested: Option<Self>,
+        nemeses: &[Nemesis],
+    ) -> Result<Self, LabError> {
+        match requested {
             Some(Self::Proxy) => Self::Proxy.check(nemeses).map(|()| Self::Proxy),
             Some(Self::Netns) => {
                 Self::Netns.check(nemeses)?;
@@ -192,11 +197,15 @@ impl HostsKind {
         }
     }
 
-    /// Creates hosts for `nodes` nodes, whose peers connect to the port selected by `meet`.
-    pub(crate) async fn open(self, nodes: usize, meet: Meet) -> Result<Arc<dyn Hosts>, LabError> {
+    /// Creates hosts for `nodes` nodes, whose peers connect to the port selected by `peer_port`.
+    pub(crate) async fn open(
+        self,
+        nodes: usize,
+        peer_port: PeerPort,
+    ) -> Result<Arc<dyn Hosts>, LabError> {
         Ok(match self {
             Self::Netns => Arc::new(netns::Netns::open(nodes).await?),
-            Self::Proxy => Arc::new(proxy::Proxies::open(nodes, meet).await?),
+            Self::Proxy => Arc::new(proxy::Proxies::open(nodes, peer_port).await?),
         })
     }
 }
@@ -217,12 +226,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_hosts_cannot_do_is_refused_by_name() {
-        let check = async |asked, nemesis, wanted: &str| {
-            let error = HostsKind::choose(Some(asked), &[nemesis])
+    async fn unsupported_nemesis_is_rejected_by_name() {
+        let check = async |requested, nemesis, expected: &str| {
+            let error = HostsKind::choose(Some(requested), &[nemesis])
                 .await
                 .unwrap_err();
-            assert!(error.to_string().contains(wanted), "{error}");
+            assert!(error.to_string().contains(expected), "{error}");
         };
         check(
             HostsKind::Netns,
@@ -243,19 +252,19 @@ mod tests {
     }
 
     #[test]
-    fn strains_add_up() {
-        let slow = Strain {
+    fn link_faults_combine() {
+        let slow = LinkFault {
             delay: Duration::from_millis(10),
             bytes_per_second: Some(900),
-            ..Strain::default()
+            ..LinkFault::default()
         };
-        let slower = Strain {
+        let slower = LinkFault {
             delay: Duration::from_millis(5),
             bytes_per_second: Some(100),
             resets: true,
-            ..Strain::default()
+            ..LinkFault::default()
         };
-        let both = slow.and(slower);
+        let both = slow.combine(slower);
         assert_eq!(both.delay, Duration::from_millis(15));
         assert_eq!(both.bytes_per_second, Some(100));
         assert!(both.resets);

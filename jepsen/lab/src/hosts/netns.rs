@@ -15,11 +15,11 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::sync::Mutex;
 
-use super::{Cut, Hosts, Strain, Strains};
+use super::{Hosts, Link, LinkFault, LinkFaults};
 use crate::error::LabError;
 
-const NAMESPACE_MARK: &str = "quorate-lab-";
-const LINK_MARK: &str = "qlab";
+const NAMESPACE_PREFIX: &str = "quorate-lab-";
+const LINK_PREFIX: &str = "qlab";
 /// Fixed ports, which are always free inside a namespace.
 const GRPC_PORT: u16 = 7450;
 const HTTP_PORT: u16 = 7451;
@@ -29,19 +29,19 @@ const BRIDGE_HOST: u8 = 254;
 const NETWORKS_TRIED_MAX: u32 = 64;
 const TABLE: &str = "inet quorate_lab";
 /// Held while namespaces are created.
-static OPENING: Mutex<()> = Mutex::const_new(());
+static SETUP_LOCK: Mutex<()> = Mutex::const_new(());
 
 /// The namespaces of one run.
 pub(super) struct Netns {
-    mark: Mark,
+    run_id: RunId,
     nodes: usize,
     network: [u8; 3],
     /// The links that are currently blocked.
-    cuts: Mutex<BTreeSet<Cut>>,
-    strains: Mutex<Strains>,
+    blocked_links: Mutex<BTreeSet<Link>>,
+    link_faults: Mutex<LinkFaults>,
     /// Packets dropped by rules that have since been removed.
     dropped: AtomicU64,
-    strained: AtomicU64,
+    degraded: AtomicU64,
 }
 
 /// The two kinds of rules. Each has its own chain, so that their counters are separate.
@@ -82,23 +82,23 @@ pub async fn preflight() -> Result<(), String> {
             return Err(format!("`{program}` was not found (package {package})"));
         }
     }
-    let _one_at_a_time = OPENING.lock().await;
-    let name = format!("{NAMESPACE_MARK}{}-try", std::process::id());
-    let made = ip(&["netns", "add", &name]).await;
-    let result = match made {
-        Err(error) => Err(told("network namespaces", &error)),
+    let _one_at_a_time = SETUP_LOCK.lock().await;
+    let name = format!("{NAMESPACE_PREFIX}{}-try", std::process::id());
+    let created = ip(&["netns", "add", &name]).await;
+    let result = match created {
+        Err(error) => Err(kernel_error("network namespaces", &error)),
         Ok(_) => in_namespace(&name, &["nft", "-f", "-"], &base_rules())
             .await
             .map(|_| ())
-            .map_err(|error| told("packet filters", &error)),
+            .map_err(|error| kernel_error("packet filters", &error)),
     };
     // This fails harmlessly if the namespace was not created.
     let _ = ip(&["netns", "del", &name]).await;
     result
 }
 
-fn told(what: &str, error: &LabError) -> String {
-    format!("the kernel does not allow {what}: {error}")
+fn kernel_error(subject: &str, error: &LabError) -> String {
+    format!("the kernel does not allow {subject}: {error}")
 }
 
 fn base_rules() -> String {
@@ -112,22 +112,22 @@ fn base_rules() -> String {
 
 /// The unique part of a cluster's namespace and link names. Link names are limited to 15 characters.
 #[derive(Clone, Copy, Debug)]
-struct Mark {
+struct RunId {
     process: u32,
     letter: char,
 }
 
-impl Mark {
-    fn next() -> Mark {
+impl RunId {
+    fn next() -> RunId {
         static OPENED: AtomicU8 = AtomicU8::new(0);
-        Mark {
+        RunId {
             process: std::process::id(),
             letter: char::from(b'a' + OPENED.fetch_add(1, Ordering::Relaxed) % 26),
         }
     }
 }
 
-impl Display for Mark {
+impl Display for RunId {
     fn fmt(&self, f: &mut Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}{}", self.process, self.letter)
     }
@@ -137,17 +137,17 @@ impl Netns {
     /// Creates a namespace for each node.
     pub(super) async fn open(nodes: usize) -> Result<Self, LabError> {
         // Two concurrent calls would pick the same free network.
-        let _one_at_a_time = OPENING.lock().await;
+        let _one_at_a_time = SETUP_LOCK.lock().await;
         remove_leftovers().await;
-        let mark = Mark::next();
+        let run_id = RunId::next();
         let hosts = Self {
-            mark,
+            run_id,
             nodes,
-            network: free_network(mark.process).await?,
-            cuts: Mutex::default(),
-            strains: Mutex::default(),
+            network: free_network(run_id.process).await?,
+            blocked_links: Mutex::default(),
+            link_faults: Mutex::default(),
             dropped: AtomicU64::new(0),
-            strained: AtomicU64::new(0),
+            degraded: AtomicU64::new(0),
         };
         match hosts.build().await {
             Ok(()) => Ok(hosts),
@@ -182,15 +182,15 @@ impl Netns {
     }
 
     fn bridge(&self) -> String {
-        format!("{LINK_MARK}{}b", self.mark)
+        format!("{LINK_PREFIX}{}b", self.run_id)
     }
 
     fn link(&self, node: usize) -> String {
-        format!("{LINK_MARK}{}n{node}", self.mark)
+        format!("{LINK_PREFIX}{}n{node}", self.run_id)
     }
 
     fn namespace(&self, node: usize) -> String {
-        format!("{NAMESPACE_MARK}{}-{node}", self.mark)
+        format!("{NAMESPACE_PREFIX}{}-{node}", self.run_id)
     }
 
     fn address(&self, host: u8) -> Ipv4Addr {
@@ -203,7 +203,7 @@ impl Netns {
     }
 
     /// Counts the packets that matched the rules of a chain in a node's namespace.
-    async fn struck_at(&self, node: usize, chain: Chain) -> Result<u64, LabError> {
+    async fn matched_packets(&self, node: usize, chain: Chain) -> Result<u64, LabError> {
         let list = ["nft", "list", "chain", "inet", "quorate_lab", chain.name()];
         let text = in_namespace(&self.namespace(node), &list, "").await?;
         let words: Vec<&str> = text.split_whitespace().collect();
@@ -213,7 +213,7 @@ impl Netns {
 
     /// Replaces the rules of a chain in a namespace. Each rule is a source node and a verdict for its
     /// packets.
-    async fn rule(
+    async fn set_rules(
         &self,
         to: usize,
         chain: Chain,
@@ -232,7 +232,7 @@ impl Netns {
 }
 
 /// The nftables verdicts for a degraded link. This kind of host does not support delays.
-fn verdicts(from: usize, strain: &Strain) -> Vec<(usize, String)> {
+fn verdicts(from: usize, strain: &LinkFault) -> Vec<(usize, String)> {
     let mut verdicts = Vec::new();
     if strain.resets {
         verdicts.push("meta l4proto tcp counter reject with tcp reset".to_owned());
@@ -253,14 +253,14 @@ fn verdicts(from: usize, strain: &Strain) -> Vec<(usize, String)> {
         .collect()
 }
 
-fn strains_at(strains: &Strains, to: usize) -> Vec<(Cut, Strain)> {
-    let at = strains.iter().filter(|(way, _)| way.to == to);
-    at.map(|(way, strain)| (*way, *strain)).collect()
+fn faults_towards(link_faults: &LinkFaults, to: usize) -> Vec<(Link, LinkFault)> {
+    let at = link_faults.iter().filter(|(link, _)| link.to == to);
+    at.map(|(link, strain)| (*link, *strain)).collect()
 }
 
-fn who_is_cut(cuts: &BTreeSet<Cut>, to: usize) -> Vec<usize> {
-    let towards = cuts.iter().filter(|cut| cut.to == to);
-    towards.map(|cut| cut.from).collect()
+fn blocked_senders(blocked_links: &BTreeSet<Link>, to: usize) -> Vec<usize> {
+    let receivers = blocked_links.iter().filter(|cut| cut.to == to);
+    receivers.map(|cut| cut.from).collect()
 }
 
 #[async_trait]
@@ -285,65 +285,68 @@ impl Hosts for Netns {
         command
     }
 
-    async fn cut(&self, wanted: &BTreeSet<Cut>) -> Result<(), LabError> {
-        let mut cuts = self.cuts.lock().await;
+    async fn cut(&self, wanted: &BTreeSet<Link>) -> Result<(), LabError> {
+        let mut blocked_links = self.blocked_links.lock().await;
         for to in 1..=self.nodes {
-            let (before, after) = (who_is_cut(&cuts, to), who_is_cut(wanted, to));
+            let (before, after) = (
+                blocked_senders(&blocked_links, to),
+                blocked_senders(wanted, to),
+            );
             if before == after {
                 continue;
             }
             if !before.is_empty() {
                 // Flushing the rules also discards their counters.
-                let dropped = self.struck_at(to, Chain::Cut).await?;
+                let dropped = self.matched_packets(to, Chain::Cut).await?;
                 self.dropped.fetch_add(dropped, Ordering::Relaxed);
             }
             let drops = after.iter().map(|from| (*from, "counter drop".to_owned()));
-            self.rule(to, Chain::Cut, &drops.collect::<Vec<_>>())
+            self.set_rules(to, Chain::Cut, &drops.collect::<Vec<_>>())
                 .await?;
-            cuts.retain(|cut| cut.to != to);
-            cuts.extend(wanted.iter().filter(|cut| cut.to == to));
+            blocked_links.retain(|cut| cut.to != to);
+            blocked_links.extend(wanted.iter().filter(|cut| cut.to == to));
         }
         Ok(())
     }
 
     async fn held(&self) -> Result<u64, LabError> {
-        let cuts = self.cuts.lock().await;
+        let blocked_links = self.blocked_links.lock().await;
         let mut held = self.dropped.load(Ordering::Relaxed);
-        let towards: BTreeSet<usize> = cuts.iter().map(|cut| cut.to).collect();
-        for to in towards {
-            held += self.struck_at(to, Chain::Cut).await?;
+        let receivers: BTreeSet<usize> = blocked_links.iter().map(|cut| cut.to).collect();
+        for to in receivers {
+            held += self.matched_packets(to, Chain::Cut).await?;
         }
         Ok(held)
     }
 
-    async fn strain(&self, wanted: &Strains) -> Result<(), LabError> {
-        let mut strains = self.strains.lock().await;
+    async fn strain(&self, wanted: &LinkFaults) -> Result<(), LabError> {
+        let mut link_faults = self.link_faults.lock().await;
         for to in 1..=self.nodes {
-            let (before, after) = (strains_at(&strains, to), strains_at(wanted, to));
+            let (before, after) = (faults_towards(&link_faults, to), faults_towards(wanted, to));
             if before == after {
                 continue;
             }
             if !before.is_empty() {
-                let strained = self.struck_at(to, Chain::Strain).await?;
-                self.strained.fetch_add(strained, Ordering::Relaxed);
+                let strained = self.matched_packets(to, Chain::Strain).await?;
+                self.degraded.fetch_add(strained, Ordering::Relaxed);
             }
             let verdicts = after
                 .iter()
-                .flat_map(|(way, strain)| verdicts(way.from, strain));
-            self.rule(to, Chain::Strain, &verdicts.collect::<Vec<_>>())
+                .flat_map(|(link, strain)| verdicts(link.from, strain));
+            self.set_rules(to, Chain::Strain, &verdicts.collect::<Vec<_>>())
                 .await?;
-            strains.retain(|way, _| way.to != to);
-            strains.extend(after);
+            link_faults.retain(|link, _| link.to != to);
+            link_faults.extend(after);
         }
         Ok(())
     }
 
     async fn strained(&self) -> Result<u64, LabError> {
-        let strains = self.strains.lock().await;
-        let mut strained = self.strained.load(Ordering::Relaxed);
-        let towards: BTreeSet<usize> = strains.keys().map(|way| way.to).collect();
-        for to in towards {
-            strained += self.struck_at(to, Chain::Strain).await?;
+        let link_faults = self.link_faults.lock().await;
+        let mut strained = self.degraded.load(Ordering::Relaxed);
+        let receivers: BTreeSet<usize> = link_faults.keys().map(|link| link.to).collect();
+        for to in receivers {
+            strained += self.matched_packets(to, Chain::Strain).await?;
         }
         Ok(strained)
     }
@@ -385,8 +388,8 @@ async fn remove_leftovers() {
     // If listing fails, skip the cleanup; the setup that follows will report the error.
     let names = ip(&["netns", "list"]).await.unwrap_or_default();
     for name in names.lines().filter_map(|line| line.split(' ').next()) {
-        if let Some(rest) = name.strip_prefix(NAMESPACE_MARK)
-            && is_gone(rest)
+        if let Some(rest) = name.strip_prefix(NAMESPACE_PREFIX)
+            && is_owner_dead(rest)
         {
             let _ = ip(&["netns", "del", name]).await;
         }
@@ -394,8 +397,8 @@ async fn remove_leftovers() {
     let links = ip(&["-o", "link", "show", "type", "bridge"]).await;
     for line in links.unwrap_or_default().lines() {
         let name = line.split(": ").nth(1).unwrap_or_default();
-        if let Some(rest) = name.strip_prefix(LINK_MARK)
-            && is_gone(rest)
+        if let Some(rest) = name.strip_prefix(LINK_PREFIX)
+            && is_owner_dead(rest)
         {
             let _ = ip(&["link", "del", name]).await;
         }
@@ -403,16 +406,16 @@ async fn remove_leftovers() {
 }
 
 /// Whether the process whose ID starts `rest` no longer exists.
-fn is_gone(rest: &str) -> bool {
+fn is_owner_dead(rest: &str) -> bool {
     let digits: String = rest.chars().take_while(char::is_ascii_digit).collect();
     !digits.is_empty() && !Path::new("/proc").join(digits).exists()
 }
 
 /// Finds a /24 network that contains none of this machine's addresses.
-async fn free_network(mark: u32) -> Result<[u8; 3], LabError> {
+async fn free_network(run_id: u32) -> Result<[u8; 3], LabError> {
     let taken = ip(&["-4", "-o", "addr", "show"]).await?;
     let candidates = (0..NETWORKS_TRIED_MAX).map(|step| {
-        let number = mark.wrapping_add(step.wrapping_mul(7919));
+        let number = run_id.wrapping_add(step.wrapping_mul(7919));
         let third = u8::try_from(number % 256).expect("the value is below 256");
         let second = u8::try_from(64 + number / 256 % 128).expect("the value is below 256");
         [10, second, third]
@@ -420,8 +423,8 @@ async fn free_network(mark: u32) -> Result<[u8; 3], LabError> {
     let free = |[a, b, c]: &[u8; 3]| !taken.contains(&format!(" {a}.{b}.{c}."));
     let mut candidates = candidates.filter(free);
     candidates.next().ok_or_else(|| {
-        let what = "all candidate subnets are in use on this machine";
-        LabError::refused(what, "try --hosts proxy")
+        let subject = "all candidate subnets are in use on this machine";
+        LabError::refused(subject, "try --hosts proxy")
     })
 }
 
@@ -466,7 +469,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_that_nobody_acknowledged_are_told_by_the_kernels_table() {
+    fn parses_unacknowledged_bytes() {
         let of = |state: &str, queues: &str| {
             unacknowledged(&format!(
                 "   1: 0A400A01:1D1A 0A400A02:9C40 {state} {queues} 01:00000019 00000004  0 0 7 2"
@@ -479,17 +482,17 @@ mod tests {
     }
 
     #[test]
-    fn only_marks_of_processes_that_are_gone_count_as_left_over() {
+    fn only_dead_processes_have_leftovers() {
         let own = std::process::id().to_string();
-        assert!(!is_gone(&format!("{own}-1")));
-        assert!(is_gone("4194999-1"), "above every process id");
-        assert!(!is_gone("other"));
+        assert!(!is_owner_dead(&format!("{own}-1")));
+        assert!(is_owner_dead("4194999-1"), "above every process id");
+        assert!(!is_owner_dead("other"));
     }
 
     #[test]
-    fn cuts_are_told_to_who_does_not_hear() {
-        let cuts = BTreeSet::from([Cut { from: 1, to: 2 }, Cut { from: 3, to: 2 }]);
-        assert_eq!(who_is_cut(&cuts, 2), [1, 3]);
-        assert_eq!(who_is_cut(&cuts, 1), [0; 0]);
+    fn blocked_links_are_grouped_by_receiver() {
+        let blocked_links = BTreeSet::from([Link { from: 1, to: 2 }, Link { from: 3, to: 2 }]);
+        assert_eq!(blocked_senders(&blocked_links, 2), [1, 3]);
+        assert_eq!(blocked_senders(&blocked_links, 1), [0; 0]);
     }
 }

@@ -20,14 +20,14 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-use super::{Cut, Hosts, Meet, Strain, Strains};
+use super::{Hosts, Link, LinkFault, LinkFaults, PeerPort};
 use crate::error::LabError;
 use crate::ports::free_addresses;
 use crate::random::Random;
 
 const BUFFER_BYTES: usize = 64 << 10;
 /// Maximum chunks of a stream in flight at once.
-const PIECES_MAX: usize = 256;
+const CHUNKS_MAX: usize = 256;
 
 /// Whether traffic in one direction is forwarded.
 type Gate = watch::Sender<bool>;
@@ -41,17 +41,17 @@ struct Relay {
 /// All relays of one run.
 pub(super) struct Proxies {
     nodes: Vec<[SocketAddr; 2]>,
-    meet: Meet,
+    peer_port: PeerPort,
     relays: BTreeMap<(usize, usize), Relay>,
     gates: BTreeMap<(usize, usize), Gate>,
-    strains: BTreeMap<(usize, usize), watch::Sender<Strain>>,
-    held: Arc<AtomicU64>,
-    strained: Arc<AtomicU64>,
+    link_faults: BTreeMap<(usize, usize), watch::Sender<LinkFault>>,
+    blocked: Arc<AtomicU64>,
+    degraded: Arc<AtomicU64>,
 }
 
 impl Proxies {
     /// Allocates ports for the nodes and starts the relays between them.
-    pub(super) async fn open(nodes: usize, meet: Meet) -> Result<Self, LabError> {
+    pub(super) async fn open(nodes: usize, peer_port: PeerPort) -> Result<Self, LabError> {
         let addresses = free_addresses(2 * nodes).map_err(LabError::Listen)?;
         let nodes: Vec<[SocketAddr; 2]> = addresses
             .chunks_exact(2)
@@ -59,14 +59,14 @@ impl Proxies {
             .collect();
         let pairs = pairs(nodes.len());
         let gates = pairs.iter().map(|pair| (*pair, watch::channel(true).0));
-        let strain = |pair: &(usize, usize)| (*pair, watch::channel(Strain::default()).0);
+        let strain = |pair: &(usize, usize)| (*pair, watch::channel(LinkFault::default()).0);
         let mut proxies = Self {
             gates: gates.collect(),
-            strains: pairs.iter().map(strain).collect(),
+            link_faults: pairs.iter().map(strain).collect(),
             relays: BTreeMap::new(),
-            held: Arc::default(),
-            strained: Arc::default(),
-            meet,
+            blocked: Arc::default(),
+            degraded: Arc::default(),
+            peer_port,
             nodes,
         };
         for pair in pairs {
@@ -79,22 +79,22 @@ impl Proxies {
     async fn relay(&self, (from, to): (usize, usize)) -> io::Result<Relay> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
-        let lane = |pair| Lane {
+        let direction = |pair| Direction {
             gate: self.gates[&pair].subscribe(),
-            strain: self.strains[&pair].subscribe(),
-            held: self.held.clone(),
-            strained: self.strained.clone(),
+            strain: self.link_faults[&pair].subscribe(),
+            blocked: self.blocked.clone(),
+            degraded: self.degraded.clone(),
         };
-        let [listen, apart] = self.nodes[to - 1];
-        let way = Way {
-            target: match self.meet {
-                Meet::WithClients => listen,
-                Meet::Apart => apart,
+        let [listen, peer_listen] = self.nodes[to - 1];
+        let route = Route {
+            target: match self.peer_port {
+                PeerPort::Shared => listen,
+                PeerPort::Separate => peer_listen,
             },
-            there: lane((from, to)),
-            back: lane((to, from)),
+            outbound: direction((from, to)),
+            inbound: direction((to, from)),
         };
-        let accepting = tokio::spawn(accept(listener, way)).abort_handle();
+        let accepting = tokio::spawn(accept(listener, route)).abort_handle();
         Ok(Relay { address, accepting })
     }
 }
@@ -131,16 +131,16 @@ impl Hosts for Proxies {
         Command::new(program)
     }
 
-    async fn cut(&self, cuts: &BTreeSet<Cut>) -> Result<(), LabError> {
+    async fn cut(&self, cuts: &BTreeSet<Link>) -> Result<(), LabError> {
         for ((from, to), gate) in &self.gates {
             let (from, to) = (*from, *to);
-            gate.send_replace(!cuts.contains(&Cut { from, to }));
+            gate.send_replace(!cuts.contains(&Link { from, to }));
         }
         Ok(())
     }
 
     async fn held(&self) -> Result<u64, LabError> {
-        Ok(self.held.load(Ordering::Relaxed))
+        Ok(self.blocked.load(Ordering::Relaxed))
     }
 
     /// Always zero, because the loopback interface does not lose or retransmit packets.
@@ -148,17 +148,20 @@ impl Hosts for Proxies {
         Ok(0)
     }
 
-    async fn strain(&self, strains: &Strains) -> Result<(), LabError> {
-        for ((from, to), strain) in &self.strains {
+    async fn strain(&self, link_faults: &LinkFaults) -> Result<(), LabError> {
+        for ((from, to), strain) in &self.link_faults {
             let (from, to) = (*from, *to);
-            let wanted = strains.get(&Cut { from, to }).copied().unwrap_or_default();
+            let wanted = link_faults
+                .get(&Link { from, to })
+                .copied()
+                .unwrap_or_default();
             strain.send_if_modified(|strain| std::mem::replace(strain, wanted) != wanted);
         }
         Ok(())
     }
 
     async fn strained(&self) -> Result<u64, LabError> {
-        Ok(self.strained.load(Ordering::Relaxed))
+        Ok(self.degraded.load(Ordering::Relaxed))
     }
 
     async fn close(&self) {}
@@ -166,48 +169,48 @@ impl Hosts for Proxies {
 
 /// A relay's target address and the state of both directions.
 #[derive(Clone)]
-struct Way {
+struct Route {
     target: SocketAddr,
-    there: Lane,
-    back: Lane,
+    outbound: Direction,
+    inbound: Direction,
 }
 
 /// The fault state of one direction of a link.
 #[derive(Clone)]
-struct Lane {
+struct Direction {
     gate: watch::Receiver<bool>,
-    strain: watch::Receiver<Strain>,
-    held: Arc<AtomicU64>,
-    strained: Arc<AtomicU64>,
+    strain: watch::Receiver<LinkFault>,
+    blocked: Arc<AtomicU64>,
+    degraded: Arc<AtomicU64>,
 }
 
-async fn accept(listener: TcpListener, way: Way) {
+async fn accept(listener: TcpListener, route: Route) {
     while let Ok((dialler, _)) = listener.accept().await {
-        tokio::spawn(carry(dialler, way.clone()));
+        tokio::spawn(forward(dialler, route.clone()));
     }
 }
 
 /// Forwards one connection until either end closes it or it is reset.
-async fn carry(mut dialler: TcpStream, way: Way) {
-    let (mut there, mut back) = (way.there, way.back);
+async fn forward(mut dialler: TcpStream, route: Route) {
+    let (mut outbound, mut inbound) = (route.outbound, route.inbound);
     // A TCP handshake needs both directions.
-    if !(there.pass().await && back.pass().await) {
+    if !(outbound.wait_for_gate().await && inbound.wait_for_gate().await) {
         return;
     }
     // Dropping the dialer's socket tells it that the node is down.
-    let Ok(mut node) = TcpStream::connect(way.target).await else {
+    let Ok(mut node) = TcpStream::connect(route.target).await else {
         return;
     };
     // Disable Nagle's algorithm, which would only add latency.
     let _ = (dialler.set_nodelay(true), node.set_nodelay(true));
-    let (mut resets_there, mut resets_back) = (there.clone(), back.clone());
+    let (mut outbound_resets, mut inbound_resets) = (outbound.clone(), inbound.clone());
     let (dialler_reads, dialler_writes) = dialler.split();
     let (node_reads, node_writes) = node.split();
     let is_reset = tokio::select! {
-        () = there.copy(dialler_reads, node_writes) => false,
-        () = back.copy(node_reads, dialler_writes) => false,
-        () = resets_there.reset() => true,
-        () = resets_back.reset() => true,
+        () = outbound.copy(dialler_reads, node_writes) => false,
+        () = inbound.copy(node_reads, dialler_writes) => false,
+        () = outbound_resets.reset() => true,
+        () = inbound_resets.reset() => true,
     };
     if is_reset {
         // Zero linger makes the close send a reset to both ends. If it fails, they get a normal close.
@@ -215,11 +218,11 @@ async fn carry(mut dialler: TcpStream, way: Way) {
     }
 }
 
-impl Lane {
+impl Direction {
     /// Waits until the gate is open. Returns false if it will never open again.
-    async fn pass(&mut self) -> bool {
+    async fn wait_for_gate(&mut self) -> bool {
         if !*self.gate.borrow() {
-            self.held.fetch_add(1, Ordering::Relaxed);
+            self.blocked.fetch_add(1, Ordering::Relaxed);
         }
         self.gate.wait_for(|open| *open).await.is_ok()
     }
@@ -230,16 +233,16 @@ impl Lane {
             // The relays were dropped; the forwarding tasks detect that through the gate.
             std::future::pending::<()>().await;
         }
-        self.strained.fetch_add(1, Ordering::Relaxed);
+        self.degraded.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn strain(&self) -> Strain {
+    fn strain(&self) -> LinkFault {
         *self.strain.borrow()
     }
 
     /// Forwards one direction: reads chunks as they arrive, and writes each when it is due.
     async fn copy(&mut self, from: impl AsyncRead + Unpin, to: impl AsyncWrite + Unpin) {
-        let (sender, receiver) = mpsc::channel(PIECES_MAX);
+        let (sender, receiver) = mpsc::channel(CHUNKS_MAX);
         let reader = self.clone();
         tokio::select! {
             () = self.write(to, receiver) => {}
@@ -251,20 +254,20 @@ impl Lane {
     async fn read(
         self,
         mut from: impl AsyncRead + Unpin,
-        pieces: mpsc::Sender<(Instant, Vec<u8>)>,
+        chunks: mpsc::Sender<(Instant, Vec<u8>)>,
     ) {
         let mut buffer = vec![0; BUFFER_BYTES];
-        let mut random = Random::of(self.strained.load(Ordering::Relaxed), 0);
+        let mut random = Random::new(self.degraded.load(Ordering::Relaxed), 0);
         let mut due = Instant::now();
         while let Ok(read @ 1..) = from.read(&mut buffer).await {
             let strain = self.strain();
-            let late = random.between(strain.delay, strain.delay + strain.jitter);
-            if !late.is_zero() {
-                self.strained.fetch_add(1, Ordering::Relaxed);
+            let delay = random.between(strain.delay, strain.delay + strain.jitter);
+            if !delay.is_zero() {
+                self.degraded.fetch_add(1, Ordering::Relaxed);
             }
             // Preserve the stream's order.
-            due = due.max(Instant::now() + late);
-            if pieces.send((due, buffer[..read].to_vec())).await.is_err() {
+            due = due.max(Instant::now() + delay);
+            if chunks.send((due, buffer[..read].to_vec())).await.is_err() {
                 return;
             }
         }
@@ -273,24 +276,24 @@ impl Lane {
     async fn write(
         &mut self,
         mut to: impl AsyncWrite + Unpin,
-        mut pieces: mpsc::Receiver<(Instant, Vec<u8>)>,
+        mut chunks: mpsc::Receiver<(Instant, Vec<u8>)>,
     ) {
-        while let Some((due, piece)) = pieces.recv().await {
+        while let Some((due, chunk)) = chunks.recv().await {
             // Avoid the timer if possible: even an expired one takes up to a millisecond.
             if due > Instant::now() {
                 tokio::time::sleep_until(due).await;
             }
             if let Some(rate) = self.strain().bytes_per_second {
-                self.strained.fetch_add(1, Ordering::Relaxed);
-                let seconds = piece.len() as f64 / rate.max(1) as f64;
+                self.degraded.fetch_add(1, Ordering::Relaxed);
+                let seconds = chunk.len() as f64 / rate.max(1) as f64;
                 tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
             }
-            if !self.pass().await || to.write_all(&piece).await.is_err() {
+            if !self.wait_for_gate().await || to.write_all(&chunk).await.is_err() {
                 return;
             }
         }
         // Closing a stream also needs a packet, so wait for the gate.
-        self.pass().await;
+        self.wait_for_gate().await;
     }
 }
 
@@ -301,31 +304,31 @@ mod tests {
     use super::*;
 
     /// Longer than anything on loopback takes.
-    const PATIENCE: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
     const SHORT: Duration = Duration::from_millis(100);
 
     #[tokio::test]
-    async fn what_is_cut_waits_and_goes_on_afterwards() {
-        let proxies = Proxies::open(2, Meet::WithClients).await.unwrap();
+    async fn blocked_data_is_delivered_after_the_heal() {
+        let proxies = Proxies::open(2, PeerPort::Shared).await.unwrap();
         let node = TcpListener::bind(proxies.listen(2)).await.unwrap();
         let mut dialled = TcpStream::connect(proxies.detour(1, 2).unwrap())
             .await
             .unwrap();
-        let (mut met, _) = node.accept().await.unwrap();
+        let (mut accepted, _) = node.accept().await.unwrap();
         let mut byte = [0];
         dialled.write_all(b"a").await.unwrap();
-        met.read_exact(&mut byte).await.unwrap();
-        let one_way = BTreeSet::from([Cut { from: 1, to: 2 }]);
+        accepted.read_exact(&mut byte).await.unwrap();
+        let one_way = BTreeSet::from([Link { from: 1, to: 2 }]);
         proxies.cut(&one_way).await.unwrap();
         dialled.write_all(b"b").await.unwrap();
-        let waited = tokio::time::timeout(SHORT, met.read_exact(&mut byte)).await;
+        let waited = tokio::time::timeout(SHORT, accepted.read_exact(&mut byte)).await;
         assert!(waited.is_err(), "{waited:?}");
-        met.write_all(b"c").await.unwrap();
-        let back = tokio::time::timeout(PATIENCE, dialled.read_exact(&mut byte)).await;
-        back.unwrap().unwrap();
+        accepted.write_all(b"c").await.unwrap();
+        let inbound = tokio::time::timeout(TIMEOUT, dialled.read_exact(&mut byte)).await;
+        inbound.unwrap().unwrap();
         assert_eq!(proxies.held().await.unwrap(), 1);
         proxies.cut(&BTreeSet::new()).await.unwrap();
-        let after = tokio::time::timeout(PATIENCE, met.read_exact(&mut byte)).await;
+        let after = tokio::time::timeout(TIMEOUT, accepted.read_exact(&mut byte)).await;
         after.unwrap().unwrap();
         assert_eq!(byte, *b"b");
     }
@@ -334,22 +337,22 @@ mod tests {
         let node = TcpListener::bind(proxies.listen(2)).await.unwrap();
         let detour = proxies.detour(1, 2).unwrap();
         let dialled = TcpStream::connect(detour).await.unwrap();
-        let (met, _) = node.accept().await.unwrap();
-        (dialled, met)
+        let (accepted, _) = node.accept().await.unwrap();
+        (dialled, accepted)
     }
 
-    fn strained(strain: Strain) -> Strains {
-        BTreeMap::from([(Cut { from: 1, to: 2 }, strain)])
+    fn strained(strain: LinkFault) -> LinkFaults {
+        BTreeMap::from([(Link { from: 1, to: 2 }, strain)])
     }
 
     #[tokio::test]
-    async fn what_is_delayed_comes_later_and_in_order() {
-        let proxies = Proxies::open(2, Meet::WithClients).await.unwrap();
-        let (mut dialled, mut met) = connected(&proxies).await;
-        let strain = Strain {
+    async fn delayed_data_arrives_in_order() {
+        let proxies = Proxies::open(2, PeerPort::Shared).await.unwrap();
+        let (mut dialled, mut accepted) = connected(&proxies).await;
+        let strain = LinkFault {
             delay: SHORT,
             jitter: SHORT,
-            ..Strain::default()
+            ..LinkFault::default()
         };
         proxies.strain(&strained(strain)).await.unwrap();
         let begin = Instant::now();
@@ -357,44 +360,44 @@ mod tests {
             dialled.write_all(&[byte]).await.unwrap();
             tokio::task::yield_now().await;
         }
-        let mut got = [0; 20];
-        met.read_exact(&mut got).await.unwrap();
+        let mut received = [0; 20];
+        accepted.read_exact(&mut received).await.unwrap();
         assert!(begin.elapsed() >= SHORT);
-        assert!(got.is_sorted(), "{got:?}");
+        assert!(received.is_sorted(), "{received:?}");
         assert!(proxies.strained().await.unwrap() > 0);
         // The other direction is unaffected.
         let begin = Instant::now();
-        met.write_all(b"c").await.unwrap();
+        accepted.write_all(b"c").await.unwrap();
         dialled.read_exact(&mut [0]).await.unwrap();
         assert!(begin.elapsed() < SHORT);
     }
 
     #[tokio::test]
-    async fn a_narrow_way_takes_as_long_as_its_bytes() {
-        let proxies = Proxies::open(2, Meet::WithClients).await.unwrap();
-        let (mut dialled, mut met) = connected(&proxies).await;
-        let strain = Strain {
+    async fn bandwidth_limit_slows_transfers() {
+        let proxies = Proxies::open(2, PeerPort::Shared).await.unwrap();
+        let (mut dialled, mut accepted) = connected(&proxies).await;
+        let strain = LinkFault {
             bytes_per_second: Some(10_000),
-            ..Strain::default()
+            ..LinkFault::default()
         };
         proxies.strain(&strained(strain)).await.unwrap();
         let begin = Instant::now();
         dialled.write_all(&[7; 2000]).await.unwrap();
-        met.read_exact(&mut [0; 2000]).await.unwrap();
+        accepted.read_exact(&mut [0; 2000]).await.unwrap();
         assert!(begin.elapsed() >= 2 * SHORT, "{:?}", begin.elapsed());
     }
 
     #[tokio::test]
     async fn a_reset_is_seen_at_both_ends() {
-        let proxies = Proxies::open(2, Meet::WithClients).await.unwrap();
-        let (mut dialled, mut met) = connected(&proxies).await;
-        let strain = Strain {
+        let proxies = Proxies::open(2, PeerPort::Shared).await.unwrap();
+        let (mut dialled, mut accepted) = connected(&proxies).await;
+        let strain = LinkFault {
             resets: true,
-            ..Strain::default()
+            ..LinkFault::default()
         };
         proxies.strain(&strained(strain)).await.unwrap();
-        for end in [&mut dialled, &mut met] {
-            let ended = tokio::time::timeout(PATIENCE, end.read(&mut [0]))
+        for end in [&mut dialled, &mut accepted] {
+            let ended = tokio::time::timeout(TIMEOUT, end.read(&mut [0]))
                 .await
                 .unwrap();
             let kind = ended.unwrap_err().kind();

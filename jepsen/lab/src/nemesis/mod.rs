@@ -2,15 +2,15 @@
 //!
 //! Several nemeses can run concurrently, each on its own schedule. `partition` computes which links to
 //! block. `disturb` injects and heals faults, using `links` for degraded links, `disks` for disk
-//! faults, and `bits` for corruption.
+//! faults, and `corruption` for corruption.
 
-mod bits;
+mod corruption;
 mod disks;
-mod disturb;
 mod links;
 mod nodes;
 mod partition;
 mod ranges;
+mod runner;
 mod upgrade;
 
 use std::str::FromStr;
@@ -20,8 +20,8 @@ use serde_json::{Value as Json, json};
 
 use crate::error::LabError;
 
-pub(crate) use bits::DATA_LOSS;
-pub(crate) use disturb::{Scene, disturb};
+pub(crate) use corruption::DATA_LOSS;
+pub(crate) use runner::{NemesisContext, run_nemesis};
 pub(crate) use upgrade::finish as finish_upgrade;
 
 /// A kind of fault.
@@ -177,7 +177,7 @@ impl Nemesis {
     }
 
     /// Whether it needs disk fault injection in the nodes.
-    pub(crate) const fn is_of_disks(self) -> bool {
+    pub(crate) const fn needs_disk_faults(self) -> bool {
         matches!(
             self,
             Self::PowerCut | Self::PowerCutAll | Self::DiskSlow | Self::DiskFull | Self::SyncError
@@ -185,7 +185,7 @@ impl Nemesis {
     }
 
     /// Whether it works on third-party stores, of which the lab knows only the start command.
-    pub(crate) const fn is_for_any_store(self) -> bool {
+    pub(crate) const fn supports_foreign_stores(self) -> bool {
         match self {
             Self::IsolateLeader
             | Self::IsolateRegion
@@ -230,7 +230,7 @@ impl Nemesis {
     ///
     /// [`LabError::Refused`] gives the required number.
     pub(crate) fn check(self, nodes: usize) -> Result<(), LabError> {
-        let least = match self {
+        let min_nodes = match self {
             // One more than the usual replication factor.
             Self::MajorityRing | Self::Drain | Self::Move => 4,
             Self::Bridge
@@ -265,14 +265,14 @@ impl Nemesis {
             | Self::Join
             | Self::SyncError => 1,
         };
-        if nodes >= least {
+        if nodes >= min_nodes {
             return Ok(());
         }
-        let what = format!(
-            "the nemesis {} needs at least {least} nodes, got {nodes}",
+        let message = format!(
+            "the nemesis {} needs at least {min_nodes} nodes, got {nodes}",
             self.name()
         );
-        Err(LabError::refused(what, ""))
+        Err(LabError::refused(message, ""))
     }
 }
 
@@ -296,11 +296,11 @@ pub(crate) struct Fault {
     pub(crate) begin: Duration,
     pub(crate) end: Duration,
     /// The affected nodes or links.
-    pub(crate) what: String,
+    pub(crate) description: String,
     /// Evidence that the fault took effect; `None` if it is unconfirmed.
     pub(crate) proof: Option<String>,
     /// A violation that the store committed during the fault.
-    pub(crate) breach: Option<String>,
+    pub(crate) violation: Option<String>,
 }
 
 impl Fault {
@@ -309,9 +309,9 @@ impl Fault {
             "nemesis": self.nemesis.name(),
             "begin_ms": self.begin.as_millis() as u64,
             "end_ms": self.end.as_millis() as u64,
-            "what": self.what,
+            "what": self.description,
             "proof": self.proof,
-            "breach": self.breach,
+            "breach": self.violation,
         })
     }
 }
@@ -321,7 +321,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read_as_they_are_told() {
+    fn names_round_trip() {
         for nemesis in Nemesis::ALL {
             assert_eq!(nemesis.name().parse(), Ok(nemesis));
         }

@@ -5,14 +5,14 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_client::ScanOptions;
 
-use super::disturb::Actor;
-use crate::cluster::{ASK_MAX, Cluster, LOOK_PAUSE};
+use super::runner::NemesisRunner;
+use crate::cluster::{Cluster, POLL_INTERVAL, REQUEST_TIMEOUT};
 use crate::error::LabError;
 
 /// Maximum time to wait for a split or merge. After it the cluster continues on its own.
-const CHANGE_MAX: Duration = Duration::from_secs(20);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// No range is split once there are this many more ranges than the minimum.
-const RANGES_MORE_MAX: usize = 7;
+const EXTRA_RANGES_MAX: usize = 7;
 /// The number of keys from which the next split point is chosen.
 const KEYS_MAX: u32 = 200;
 
@@ -25,37 +25,37 @@ enum Change {
 
 impl std::fmt::Display for Change {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (what, key) = match self {
+        let (description, key) = match self {
             Change::Split(key) => ("range split at", key),
             Change::Merge(key) => ("range merge at", key),
         };
-        write!(out, "{what} {}", String::from_utf8_lossy(key))
+        write!(out, "{description} {}", String::from_utf8_lossy(key))
     }
 }
 
-impl Actor {
+impl NemesisRunner {
     /// Splits or merges ranges of the keyspace. The fault ends when the change completes.
     pub(super) async fn change_ranges(&mut self) -> Result<(), LabError> {
-        let cluster = self.scene.cluster.clone();
+        let cluster = self.context.cluster.clone();
         let choice = (self.random.below(2) == 0, self.random.below(usize::MAX));
-        let keyspace = self.scene.keyspace.clone();
+        let keyspace = self.context.keyspace.clone();
         let Some(change) = cluster
-            .planned_change(&keyspace, self.scene.ranges_min, choice)
+            .planned_change(&keyspace, self.context.ranges_min, choice)
             .await
         else {
             return Ok(());
         };
-        let what = change.to_string();
-        let begin = self.begin(&what);
+        let description = change.to_string();
+        let begin = self.begin(&description);
         let mut progress = String::new();
-        let over = self.over.wait_for(|over| *over);
+        let over = self.stopped.wait_for(|over| *over);
         tokio::select! {
             () = cluster.change_range(&keyspace, &change, &mut progress) => {}
             _ = over => {}
         }
         // An accepted change counts as a fault even if the run ends before it completes.
         let proof = (!progress.is_empty()).then_some(progress);
-        self.end(begin, what, proof);
+        self.end(begin, description, proof);
         Ok(())
     }
 }
@@ -66,20 +66,24 @@ impl Cluster {
     async fn planned_change(
         &self,
         keyspace: &str,
-        least: usize,
+        ranges_min: usize,
         choice: (bool, usize),
     ) -> Option<Change> {
-        let client = self.client(&self.endpoints(), keyspace, ASK_MAX).ok()?;
+        let client = self
+            .client(&self.endpoints(), keyspace, REQUEST_TIMEOUT)
+            .ok()?;
         let ranges = client.admin().ranges(keyspace, false).await.ok()?;
-        let (joins, choice) = choice;
-        if ranges.len() > least && joins || ranges.len() >= least + RANGES_MORE_MAX {
-            let borders: Vec<Bytes> = ranges
+        let (prefers_merge, choice) = choice;
+        if ranges.len() > ranges_min && prefers_merge
+            || ranges.len() >= ranges_min + EXTRA_RANGES_MAX
+        {
+            let boundaries: Vec<Bytes> = ranges
                 .into_iter()
                 .map(|range| range.start)
                 .filter(|start| !start.is_empty())
                 .collect();
-            let border = borders.get(choice % borders.len().max(1))?;
-            return Some(Change::Merge(border.clone()));
+            let boundary = boundaries.get(choice % boundaries.len().max(1))?;
+            return Some(Change::Merge(boundary.clone()));
         }
         let options = ScanOptions {
             keys_only: true,
@@ -95,28 +99,28 @@ impl Cluster {
     /// accepted the change.
     async fn change_range(&self, keyspace: &str, change: &Change, progress: &mut String) {
         let begin = Instant::now();
-        while begin.elapsed() < CHANGE_MAX {
-            let Ok(client) = self.client(&self.endpoints(), keyspace, ASK_MAX) else {
+        while begin.elapsed() < CHANGE_TIMEOUT {
+            let Ok(client) = self.client(&self.endpoints(), keyspace, REQUEST_TIMEOUT) else {
                 return;
             };
             let admin = client.admin();
-            let told = match change {
+            let status = match change {
                 Change::Split(key) => {
-                    let answer = admin.split_range(keyspace, key.clone()).await;
-                    answer.map(|answer| (answer.done, answer.step))
+                    let response = admin.split_range(keyspace, key.clone()).await;
+                    response.map(|response| (response.done, response.step))
                 }
                 Change::Merge(key) => {
-                    let answer = admin.merge_range(keyspace, key.clone()).await;
-                    answer.map(|answer| (answer.done, answer.step))
+                    let response = admin.merge_range(keyspace, key.clone()).await;
+                    response.map(|response| (response.done, response.step))
                 }
             };
-            if let Ok((done, step)) = told {
+            if let Ok((done, step)) = status {
                 *progress = format!("{step} after {:.1?}", begin.elapsed());
                 if done {
                     return;
                 }
             }
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }

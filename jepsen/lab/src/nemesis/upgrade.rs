@@ -3,61 +3,62 @@
 
 use std::time::{Duration, Instant};
 
-use super::disturb::Actor;
-use crate::cluster::{Cluster, LOOK_PAUSE};
+use super::runner::NemesisRunner;
+use crate::cluster::{Cluster, POLL_INTERVAL};
 use crate::error::LabError;
 
 /// Maximum time to wait for a node to serve before moving on, as an operator would.
-const SERVES_MAX: Duration = Duration::from_secs(15);
+const SERVING_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum time for all nodes to respond and for the cluster version to be raised.
-const FINISH_MAX: Duration = Duration::from_secs(20);
+const FINISH_TIMEOUT: Duration = Duration::from_secs(20);
 /// On average, one in this many steps is a rollback.
-const BACK_EVERY: usize = 4;
+const ROLLBACK_ONE_IN: usize = 4;
 
-impl Actor {
+impl NemesisRunner {
     /// Switches one node to the other binary, or finishes the upgrade.
     pub(super) async fn upgrade(&mut self) -> Result<(), LabError> {
-        let cluster = self.scene.cluster.clone();
+        let cluster = self.context.cluster.clone();
         if cluster.is_upgraded() {
             return Ok(());
         }
-        let old = cluster.versions().old();
+        let old = cluster.versions().old_nodes();
         let is_new = |id: &usize| !old.contains(id);
         let new: Vec<usize> = self.ids().into_iter().filter(is_new).collect();
         // Roll back at least one node before finishing.
-        let is_due = old.is_empty() && !cluster.versions().one_went_back();
-        let goes_back = is_due || (!new.is_empty() && self.random.below(BACK_EVERY) == 0);
-        if old.is_empty() && !goes_back {
+        let needs_rollback = old.is_empty() && !cluster.versions().has_rolled_back();
+        let rolls_back =
+            needs_rollback || (!new.is_empty() && self.random.below(ROLLBACK_ONE_IN) == 0);
+        if old.is_empty() && !rolls_back {
             let begin = self.begin("finish the upgrade");
             let finished = finish(&cluster).await;
             let proof = finished.as_ref().ok().cloned();
-            let what = "finish the upgrade".to_owned();
-            self.end_with(begin, what, proof, finished.err());
+            let description = "finish the upgrade".to_owned();
+            self.end_with_violation(begin, description, proof, finished.err());
             return Ok(());
         }
         let old: Vec<usize> = old.into_iter().collect();
-        let id = *self.random.pick(if goes_back { &new } else { &old });
-        let to = if goes_back {
+        let id = *self.random.pick(if rolls_back { &new } else { &old });
+        let to = if rolls_back {
             "the old binary"
         } else {
             "the new binary"
         };
-        let what = format!("node {id} runs {to}");
-        let begin = self.begin(&what);
-        let proof = run_other(&cluster, id).await?;
-        self.end(begin, what, proof);
+        let description = format!("node {id} runs {to}");
+        let begin = self.begin(&description);
+        let proof = switch_binary(&cluster, id).await?;
+        self.end(begin, description, proof);
         Ok(())
     }
 }
 
 /// Stops a node gracefully and starts the other binary on its data directory.
-async fn run_other(cluster: &Cluster, id: usize) -> Result<Option<String>, LabError> {
+async fn switch_binary(cluster: &Cluster, id: usize) -> Result<Option<String>, LabError> {
     let before = cluster.node(id).await.stop().await?;
-    cluster.versions().change(id);
+    cluster.versions().switch(id);
     cluster.start_node(id).await?;
     let after = cluster.node(id).await.process_id();
     // Other faults may keep it from serving; the recovery check reports that if it persists.
-    let _ = cluster.serves(id, SERVES_MAX).await;
+    let _ = cluster.wait_until_serving(id, SERVING_TIMEOUT).await;
     let process = before.zip(after).filter(|(before, after)| before != after);
     Ok(process.map(|(before, after)| format!("process {before} → {after}")))
 }
@@ -68,24 +69,24 @@ async fn run_other(cluster: &Cluster, id: usize) -> Result<Option<String>, LabEr
 ///
 /// Returns the error if a node cannot be restarted or the cluster refuses to finish.
 pub(crate) async fn finish(cluster: &Cluster) -> Result<String, String> {
-    for id in cluster.versions().old() {
-        let run = run_other(cluster, id).await;
+    for id in cluster.versions().old_nodes() {
+        let run = switch_binary(cluster, id).await;
         run.map_err(|error| error.to_string())?;
     }
     let begin = Instant::now();
     loop {
-        let client = cluster.client(&cluster.endpoints(), "default", FINISH_MAX);
+        let client = cluster.client(&cluster.endpoints(), "default", FINISH_TIMEOUT);
         let client = client.map_err(|error| error.to_string())?;
         match client.admin().finish_upgrade().await {
             Ok(version) => {
                 cluster.set_upgraded();
                 return Ok(format!("the cluster is at version {version}"));
             }
-            Err(error) if begin.elapsed() > FINISH_MAX => {
+            Err(error) if begin.elapsed() > FINISH_TIMEOUT => {
                 return Err(format!("failed to finish the upgrade: {error}"));
             }
             // The other nodes may not have heard from a restarted node yet.
-            Err(_) => tokio::time::sleep(LOOK_PAUSE).await,
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }

@@ -10,9 +10,9 @@ use serde_json::{Value as Json, json};
 
 use super::Workload;
 use super::keys::{Keys, name};
-use crate::caller::{Ask, Caller, Told};
+use crate::caller::{Caller, Invocation, Response};
 
-const STRAYS_PERCENT: usize = 15;
+const RANDOM_NODE_PERCENT: usize = 15;
 /// Maximum steps in a transaction.
 const STEPS_MAX: usize = 4;
 
@@ -51,7 +51,7 @@ fn list(value: &[u8]) -> Vec<i64> {
 }
 
 /// Reads the keys atomically. Returns each list with the entry that the write's condition compares.
-async fn state(
+async fn read_lists(
     client: &Client,
     keys: &[i64],
 ) -> Result<BTreeMap<i64, (Vec<i64>, Option<Entry>)>, ClientError> {
@@ -74,20 +74,20 @@ async fn transact(
     client: &Client,
     steps: &[Step],
     by_revision: bool,
-) -> Result<Told<()>, ClientError> {
+) -> Result<Response<()>, ClientError> {
     let mut keys: Vec<i64> = steps.iter().map(|step| step.key()).collect();
     keys.sort_unstable();
     keys.dedup();
-    let found = match state(client, &keys).await {
+    let found = match read_lists(client, &keys).await {
         Ok(found) => found,
         // Nothing has been written yet, so a failed read has no effect.
-        Err(_) => return Ok(Told::Refused),
+        Err(_) => return Ok(Response::Refused),
     };
     let mut lists: BTreeMap<i64, Vec<i64>> = found
         .iter()
         .map(|(key, (list, _))| (*key, list.clone()))
         .collect();
-    let mut told = Vec::new();
+    let mut completed = Vec::new();
     let mut changed = BTreeMap::new();
     for step in steps {
         match step {
@@ -95,13 +95,13 @@ async fn transact(
                 let list = lists.entry(*key).or_default();
                 list.push(*value);
                 changed.insert(*key, json!(list).to_string());
-                told.push(json!(["append", key, value]));
+                completed.push(json!(["append", key, value]));
             }
-            Step::Read(key) => told.push(json!(["r", key, lists.get(key)])),
+            Step::Read(key) => completed.push(json!(["r", key, lists.get(key)])),
         }
     }
     if changed.is_empty() {
-        return Ok(Told::Done(Json::Array(told), ()));
+        return Ok(Response::Done(Json::Array(completed), ()));
     }
     let mut txn = Txn::default();
     for (key, (_, entry)) in found {
@@ -117,16 +117,16 @@ async fn transact(
     }
     let done = client.txn(txn, WriteOptions::default()).await?;
     Ok(if done.succeeded {
-        Told::Done(Json::Array(told), ())
+        Response::Done(Json::Array(completed), ())
     } else {
-        Told::Refused
+        Response::Refused
     })
 }
 
 #[async_trait]
 impl Workload for Append {
     async fn step(&self, caller: &mut Caller) {
-        let client = caller.client(STRAYS_PERCENT);
+        let client = caller.client(RANDOM_NODE_PERCENT);
         let count = 1 + caller.random.below(STEPS_MAX);
         let mut steps = Vec::new();
         for _ in 0..count {
@@ -137,18 +137,18 @@ impl Workload for Append {
                 Step::Read(key)
             });
         }
-        let asked = steps.iter().map(|step| match step {
+        let invoked = steps.iter().map(|step| match step {
             Step::Append(key, value) => json!(["append", key, value]),
             Step::Read(key) => json!(["r", key, null]),
         });
-        let ask = Ask {
+        let invocation = Invocation {
             f: "txn",
             key: None,
-            value: asked.collect(),
+            value: invoked.collect(),
         };
         let by_revision = caller.random.percent(50);
         caller
-            .call(ask, transact(&client, &steps, by_revision))
+            .call(invocation, transact(&client, &steps, by_revision))
             .await;
     }
 

@@ -7,14 +7,14 @@ use quorate_jepsen::{Model, Options};
 use serde_json::{Map, Value as Json, json};
 
 use super::Workload;
-use crate::caller::{Ask, Caller, Told, number};
-use crate::cluster::LOOK_PAUSE;
+use crate::caller::{Caller, Invocation, Response, number};
+use crate::cluster::POLL_INTERVAL;
 
-const STRAYS_PERCENT: usize = 15;
+const RANDOM_NODE_PERCENT: usize = 15;
 const ACCOUNTS_MIN: usize = 5;
 /// Maximum polls for an initial split to complete.
-const LOOKS_MAX: usize = 100;
-const BALANCE_FIRST: i64 = 100;
+const POLLS_MAX: usize = 100;
+const INITIAL_BALANCE: i64 = 100;
 const AMOUNT_MAX: usize = 20;
 
 /// The `bank` workload.
@@ -35,7 +35,7 @@ fn account(number: usize) -> String {
     format!("account/{number:02}")
 }
 
-async fn balances(client: &Client, accounts: usize) -> Result<Told<()>, ClientError> {
+async fn balances(client: &Client, accounts: usize) -> Result<Response<()>, ClientError> {
     let txn = Txn {
         then: (0..accounts)
             .map(|number| Operation::get(account(number)))
@@ -43,11 +43,11 @@ async fn balances(client: &Client, accounts: usize) -> Result<Told<()>, ClientEr
         ..Txn::default()
     };
     let done = client.txn(txn, WriteOptions::default()).await?;
-    let balances = done.results.into_iter().enumerate().map(|(place, result)| {
+    let balances = done.results.into_iter().enumerate().map(|(index, result)| {
         let balance = result.entry.map(|entry| number(&entry.value));
-        (place.to_string(), json!(balance))
+        (index.to_string(), json!(balance))
     });
-    Ok(Told::Done(
+    Ok(Response::Done(
         Json::Object(balances.collect::<Map<_, _>>()),
         (),
     ))
@@ -57,15 +57,15 @@ async fn transfer(
     client: &Client,
     [from, to]: [usize; 2],
     amount: i64,
-    asked: Json,
+    value: Json,
     is_atomic: bool,
-) -> Result<Told<()>, ClientError> {
+) -> Result<Response<()>, ClientError> {
     let read = Txn::default()
         .then(Operation::get(account(from)))
         .then(Operation::get(account(to)));
     // Nothing has been written yet, so a failed read has no effect.
     let Ok(done) = client.txn(read, WriteOptions::default()).await else {
-        return Ok(Told::Refused);
+        return Ok(Response::Refused);
     };
     let values: Vec<_> = done
         .results
@@ -73,17 +73,23 @@ async fn transfer(
         .filter_map(|result| result.entry)
         .collect();
     let [source, target] = values.as_slice() else {
-        return Ok(Told::Refused);
+        return Ok(Response::Refused);
     };
-    let (least, most) = (number(&source.value), number(&target.value));
-    if least < amount {
-        return Ok(Told::Refused);
+    let (source_balance, target_balance) = (number(&source.value), number(&target.value));
+    if source_balance < amount {
+        return Ok(Response::Refused);
     }
     let mut txn = Txn::default()
         .compare(account(from), Expect::Value(source.value.clone()))
         .compare(account(to), Expect::Revision(target.revision))
-        .then(Operation::put(account(from), (least - amount).to_string()))
-        .then(Operation::put(account(to), (most + amount).to_string()));
+        .then(Operation::put(
+            account(from),
+            (source_balance - amount).to_string(),
+        ))
+        .then(Operation::put(
+            account(to),
+            (target_balance + amount).to_string(),
+        ));
     if !is_atomic {
         let credit = Txn {
             compare: txn.compare.split_off(1),
@@ -94,9 +100,9 @@ async fn transfer(
     }
     let done = client.txn(txn, WriteOptions::default()).await?;
     Ok(if done.succeeded {
-        Told::Done(asked, ())
+        Response::Done(value, ())
     } else {
-        Told::Refused
+        Response::Refused
     })
 }
 
@@ -105,49 +111,49 @@ impl Workload for Bank {
     async fn prepare(&self, client: &Client) -> Result<(), ClientError> {
         for number in 0..self.accounts() {
             client
-                .put(account(number), BALANCE_FIRST.to_string())
+                .put(account(number), INITIAL_BALANCE.to_string())
                 .await?;
         }
         let admin = client.admin();
-        for border in (1..self.ranges).map(|range| account(2 * range)) {
-            for _ in 0..LOOKS_MAX {
+        for boundary in (1..self.ranges).map(|range| account(2 * range)) {
+            for _ in 0..POLLS_MAX {
                 // A split is rejected while the range is moving.
-                let cut = admin
-                    .split_range(client.keyspace_name(), border.clone())
+                let split = admin
+                    .split_range(client.keyspace_name(), boundary.clone())
                     .await;
-                if cut.is_ok_and(|cut| cut.done) {
+                if split.is_ok_and(|split| split.done) {
                     break;
                 }
-                tokio::time::sleep(LOOK_PAUSE).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())
     }
 
     async fn step(&self, caller: &mut Caller) {
-        let client = caller.client(STRAYS_PERCENT);
+        let client = caller.client(RANDOM_NODE_PERCENT);
         let accounts = self.accounts();
         if caller.random.percent(40) {
-            let ask = Ask {
+            let invocation = Invocation {
                 f: "read",
                 key: None,
                 value: Json::Null,
             };
-            caller.call(ask, balances(&client, accounts)).await;
+            caller.call(invocation, balances(&client, accounts)).await;
             return;
         }
         let from = caller.random.below(accounts);
         let to = (from + 1 + caller.random.below(accounts - 1)) % accounts;
         let amount = 1 + caller.random.below(AMOUNT_MAX) as i64;
         let value = json!({"from": from, "to": to, "amount": amount});
-        let ask = Ask {
+        let invocation = Invocation {
             f: "transfer",
             key: None,
             value: value.clone(),
         };
         caller
             .call(
-                ask,
+                invocation,
                 transfer(&client, [from, to], amount, value, self.is_atomic),
             )
             .await;

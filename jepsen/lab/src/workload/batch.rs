@@ -8,9 +8,9 @@ use serde_json::{Value as Json, json};
 
 use super::Workload;
 use super::keys::{Keys, name};
-use crate::caller::{Ask, Caller, Told, number};
+use crate::caller::{Caller, Invocation, Response, number};
 
-const STRAYS_PERCENT: usize = 15;
+const RANDOM_NODE_PERCENT: usize = 15;
 /// Maximum keys in a batch.
 const KEYS_MAX: usize = 3;
 
@@ -28,7 +28,7 @@ impl Default for Batch {
 }
 
 /// Reads each key and writes its new value, if it has one, in one batch. Records it as a transaction.
-async fn run(client: &Client, keys: &[(i64, Option<i64>)]) -> Result<Told<()>, ClientError> {
+async fn run(client: &Client, keys: &[(i64, Option<i64>)]) -> Result<Response<()>, ClientError> {
     let mut operations = Vec::new();
     for (key, value) in keys {
         operations.push(Operation::get(name(*key)));
@@ -36,22 +36,29 @@ async fn run(client: &Client, keys: &[(i64, Option<i64>)]) -> Result<Told<()>, C
         operations.extend(put);
     }
     let mut results = client.batch(operations).await?.results.into_iter();
-    let mut told = Vec::new();
+    let mut completed = Vec::new();
     for (key, value) in keys {
-        let got = results.next().transpose()?.and_then(|got| got.entry);
-        told.push(json!(["r", key, got.map(|entry| number(&entry.value))]));
+        let response = results
+            .next()
+            .transpose()?
+            .and_then(|response| response.entry);
+        completed.push(json!([
+            "r",
+            key,
+            response.map(|entry| number(&entry.value))
+        ]));
         if value.is_some() {
             results.next().transpose()?;
-            told.push(json!(["w", key, value]));
+            completed.push(json!(["w", key, value]));
         }
     }
-    Ok(Told::Done(Json::Array(told), ()))
+    Ok(Response::Done(Json::Array(completed), ()))
 }
 
 #[async_trait]
 impl Workload for Batch {
     async fn step(&self, caller: &mut Caller) {
-        let client = caller.client(STRAYS_PERCENT);
+        let client = caller.client(RANDOM_NODE_PERCENT);
         let writes = caller.random.percent(60);
         let count = 2 + caller.random.below(KEYS_MAX - 1);
         let mut keys: Vec<i64> = (0..count)
@@ -63,17 +70,17 @@ impl Workload for Batch {
             .into_iter()
             .map(|key| (key, writes.then(|| self.keys.value())))
             .collect();
-        let mut asked = Vec::new();
+        let mut invoked = Vec::new();
         for (key, value) in &keys {
-            asked.push(json!(["r", key, null]));
-            asked.extend(value.map(|value| json!(["w", key, value])));
+            invoked.push(json!(["r", key, null]));
+            invoked.extend(value.map(|value| json!(["w", key, value])));
         }
-        let ask = Ask {
+        let invocation = Invocation {
             f: "txn",
             key: None,
-            value: Json::Array(asked),
+            value: Json::Array(invoked),
         };
-        caller.call(ask, run(&client, &keys)).await;
+        caller.call(invocation, run(&client, &keys)).await;
     }
 
     fn model(&self) -> (Model, Options) {

@@ -12,11 +12,11 @@ use serde_json::json;
 
 use super::Workload;
 use super::keys::{Versions, name};
-use crate::caller::{Ask, Caller, Told, number};
+use crate::caller::{Caller, Invocation, Response, number};
 
 /// The percentage of calls that go to a random node instead of the caller's home node.
-const STRAYS_PERCENT: usize = 60;
-const AGE_USUAL: Duration = Duration::from_millis(1_200);
+const RANDOM_NODE_PERCENT: usize = 60;
+const DEFAULT_AGE: Duration = Duration::from_millis(1_200);
 
 /// The `bounded` workload.
 pub(super) struct Bounded {
@@ -29,7 +29,7 @@ impl Bounded {
     pub(super) fn new(level: Option<Level>) -> Self {
         let age = match level {
             Some(Level::Bounded(age)) => age,
-            Some(_) | None => AGE_USUAL,
+            Some(_) | None => DEFAULT_AGE,
         };
         Self {
             age,
@@ -38,11 +38,11 @@ impl Bounded {
     }
 
     async fn read(&self, caller: &mut Caller) {
-        let Some(key) = self.versions.any(&mut caller.random) else {
+        let Some(key) = self.versions.random_key(&mut caller.random) else {
             return;
         };
-        let client = caller.client(STRAYS_PERCENT);
-        let ask = Ask {
+        let client = caller.client(RANDOM_NODE_PERCENT);
+        let invocation = Invocation {
             f: "read",
             key: Some(key),
             value: json!({"bound_ms": self.age.as_millis() as u64}),
@@ -52,20 +52,20 @@ impl Bounded {
             ..ReadOptions::default()
         };
         caller
-            .call(ask, async {
-                let got = client.get_with(name(key), options).await?;
-                let value = got.entry.map(|entry| number(&entry.value));
-                let told = json!({"value": value, "version": value.unwrap_or(0)});
-                Ok(Told::Done(told, ()))
+            .call(invocation, async {
+                let response = client.get_with(name(key), options).await?;
+                let value = response.entry.map(|entry| number(&entry.value));
+                let result = json!({"value": value, "version": value.unwrap_or(0)});
+                Ok(Response::Done(result, ()))
             })
             .await;
     }
 
     async fn write(&self, caller: &mut Caller) {
         let key = caller.process();
-        let client = caller.client(STRAYS_PERCENT);
+        let client = caller.client(RANDOM_NODE_PERCENT);
         let version = self.versions.next(key);
-        let ask = Ask {
+        let invocation = Invocation {
             f: "write",
             key: Some(key),
             value: json!(version),
@@ -75,10 +75,10 @@ impl Bounded {
             ..WriteOptions::default()
         };
         caller
-            .call(ask, async {
+            .call(invocation, async {
                 let written = client.put_with(name(key), version.to_string(), options);
                 written.await?;
-                Ok(Told::Done(
+                Ok(Response::Done(
                     json!({"value": version, "version": version}),
                     (),
                 ))

@@ -8,9 +8,9 @@ use quorate_types::{Copies, Ladder, Level};
 use serde_json::{Value as Json, json};
 
 use super::Workload;
-use crate::caller::{Ask, Caller, Told};
+use crate::caller::{Caller, Invocation, Response};
 
-const STRAYS_PERCENT: usize = 15;
+const RANDOM_NODE_PERCENT: usize = 15;
 const KEY: &str = "counter";
 const AMOUNT_MAX: usize = 9;
 
@@ -27,9 +27,9 @@ impl Counter {
     }
 
     async fn add(&self, caller: &mut Caller) {
-        let client = caller.client(STRAYS_PERCENT);
+        let client = caller.client(RANDOM_NODE_PERCENT);
         let amount = 1 + caller.random.below(AMOUNT_MAX) as i64;
-        let ask = Ask {
+        let invocation = Invocation {
             f: "add",
             key: None,
             value: json!(amount),
@@ -39,24 +39,24 @@ impl Counter {
             ..WriteOptions::default()
         };
         caller
-            .call(ask, async {
+            .call(invocation, async {
                 client.increment(KEY, amount, options).await?;
-                Ok(Told::Done(json!(amount), ()))
+                Ok(Response::Done(json!(amount), ()))
             })
             .await;
     }
 
     async fn read(&self, caller: &mut Caller, level: Level) {
-        let client = caller.client(STRAYS_PERCENT);
-        let ask = Ask {
+        let client = caller.client(RANDOM_NODE_PERCENT);
+        let invocation = Invocation {
             f: "read",
             key: None,
             value: Json::Null,
         };
         caller
-            .call(ask, async {
+            .call(invocation, async {
                 let sum = sum(&client, level).await?;
-                Ok(Told::Done(json!(sum), ()))
+                Ok(Response::Done(json!(sum), ()))
             })
             .await;
     }
@@ -67,8 +67,8 @@ async fn sum(client: &Client, level: Level) -> Result<i64, ClientError> {
         ladder: Some(Ladder::from(level)),
         ..ReadOptions::default()
     };
-    let got = client.get_with(KEY, options).await?;
-    Ok(match got.typed {
+    let response = client.get_with(KEY, options).await?;
+    Ok(match response.typed {
         Some(TypedValue::Counter(sum)) => sum,
         Some(TypedValue::Set(_) | TypedValue::Map(_)) => i64::MIN,
         None => 0,

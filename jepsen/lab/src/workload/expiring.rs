@@ -17,52 +17,52 @@ use serde_json::{Value as Json, json};
 
 use super::Workload;
 use super::keys::name;
-use crate::caller::{Ask, Caller, Told, number};
+use crate::caller::{Caller, Invocation, Response, number};
 
 /// The percentage of calls that go to a random node instead of the caller's home node.
-const STRAYS_PERCENT: usize = 30;
+const RANDOM_NODE_PERCENT: usize = 30;
 /// The number of keys that each caller uses at a time.
 const KEYS: usize = 4;
 /// The distance between the key numbers of consecutive processes.
-const KEYS_APART: i64 = 16;
+const KEY_STRIDE: i64 = 16;
 /// The range of TTLs.
-const TTL_LEAST: Duration = Duration::from_millis(100);
-const TTL_MOST: Duration = Duration::from_millis(900);
+const TTL_MIN: Duration = Duration::from_millis(100);
+const TTL_MAX: Duration = Duration::from_millis(900);
 
 /// The `expiring` workload.
 #[derive(Default)]
 pub(super) struct Expiring {
-    last: Mutex<BTreeMap<i64, Last>>,
+    state: Mutex<BTreeMap<i64, KeyState>>,
 }
 
 /// A key's last attempted version, and whether its value is known to have no TTL.
 #[derive(Clone, Copy, Default)]
-struct Last {
+struct KeyState {
     version: i64,
-    stays: bool,
+    is_persistent: bool,
 }
 
 impl Expiring {
     fn key(caller: &mut Caller) -> i64 {
         let at = i64::try_from(caller.random.below(KEYS)).expect("the key count is small");
-        caller.process() * KEYS_APART + at
+        caller.process() * KEY_STRIDE + at
     }
 
-    fn note(&self, key: i64, change: impl FnOnce(&mut Last)) -> Last {
-        let mut last = self.last.lock().expect("lock is not poisoned");
-        let last = last.entry(key).or_default();
-        change(last);
-        *last
+    fn update(&self, key: i64, change: impl FnOnce(&mut KeyState)) -> KeyState {
+        let mut state = self.state.lock().expect("lock is not poisoned");
+        let state = state.entry(key).or_default();
+        change(state);
+        *state
     }
 
     async fn write(&self, caller: &mut Caller, key: i64, ttl: Option<Duration>) -> bool {
-        let client = caller.client(STRAYS_PERCENT);
-        let noted = self.note(key, |last| {
-            last.version += 1;
-            last.stays = false;
+        let client = caller.client(RANDOM_NODE_PERCENT);
+        let updated = self.update(key, |state| {
+            state.version += 1;
+            state.is_persistent = false;
         });
-        let version = noted.version;
-        let ask = Ask {
+        let version = updated.version;
+        let invocation = Invocation {
             f: "write",
             key: Some(key),
             value: json!(version),
@@ -72,10 +72,10 @@ impl Expiring {
             ttl,
             ..WriteOptions::default()
         };
-        let write = caller.call(ask, async {
+        let write = caller.call(invocation, async {
             let written = client.put_with(name(key), version.to_string(), options);
             written.await?;
-            Ok(Told::Done(
+            Ok(Response::Done(
                 json!({"value": version, "version": version}),
                 (),
             ))
@@ -84,8 +84,8 @@ impl Expiring {
     }
 
     async fn read(&self, caller: &mut Caller, key: i64) {
-        let client = caller.client(STRAYS_PERCENT);
-        let ask = Ask {
+        let client = caller.client(RANDOM_NODE_PERCENT);
+        let invocation = Invocation {
             f: "read",
             key: Some(key),
             value: Json::Null,
@@ -95,11 +95,11 @@ impl Expiring {
             ..ReadOptions::default()
         };
         caller
-            .call(ask, async {
-                let got = client.get_with(name(key), options).await?;
-                let value = got.entry.map(|entry| number(&entry.value));
-                let told = json!({"value": value, "version": value.unwrap_or(0)});
-                Ok(Told::Done(told, ()))
+            .call(invocation, async {
+                let response = client.get_with(name(key), options).await?;
+                let value = response.entry.map(|entry| number(&entry.value));
+                let result = json!({"value": value, "version": value.unwrap_or(0)});
+                Ok(Response::Done(result, ()))
             })
             .await;
     }
@@ -112,19 +112,19 @@ impl Workload for Expiring {
         match caller.random.below(100) {
             // Let this value expire.
             0..15 => {
-                let ttl = caller.random.between(TTL_LEAST, TTL_MOST);
+                let ttl = caller.random.between(TTL_MIN, TTL_MAX);
                 self.write(caller, key, Some(ttl)).await;
             }
             15..55 => {
-                let ttl = caller.random.between(TTL_LEAST, TTL_MOST);
+                let ttl = caller.random.between(TTL_MIN, TTL_MAX);
                 if self.write(caller, key, Some(ttl)).await && self.write(caller, key, None).await {
-                    self.note(key, |last| last.stays = true);
+                    self.update(key, |state| state.is_persistent = true);
                 }
             }
-            _ if self.note(key, |_| ()).stays => self.read(caller, key).await,
+            _ if self.update(key, |_| ()).is_persistent => self.read(caller, key).await,
             _ => {
                 if self.write(caller, key, None).await {
-                    self.note(key, |last| last.stays = true);
+                    self.update(key, |state| state.is_persistent = true);
                 }
             }
         }

@@ -12,7 +12,7 @@ use serde_json::{Value as Json, json};
 
 use super::Workload;
 use super::keys::name;
-use crate::caller::{Ask, Caller, Told, number};
+use crate::caller::{Caller, Invocation, Response, number};
 
 /// How many times the writer reads a key after writing it.
 const READS: usize = 2;
@@ -40,7 +40,7 @@ impl Fence {
 
     async fn write(&self, caller: &mut Caller, key: i64) -> bool {
         let client = caller.client(50);
-        let ask = Ask {
+        let invocation = Invocation {
             f: "write",
             key: Some(key),
             value: json!(key),
@@ -49,16 +49,16 @@ impl Fence {
             ladder: Some(Ladder::from(WRITE)),
             ..WriteOptions::default()
         };
-        let write = caller.call(ask, async {
+        let write = caller.call(invocation, async {
             client.put_with(name(key), key.to_string(), options).await?;
-            Ok(Told::Done(json!(key), ()))
+            Ok(Response::Done(json!(key), ()))
         });
         write.await.is_some()
     }
 
     async fn read(&self, caller: &mut Caller, key: i64) {
         let client = caller.client(100);
-        let ask = Ask {
+        let invocation = Invocation {
             f: "read",
             key: Some(key),
             value: Json::Null,
@@ -69,10 +69,10 @@ impl Fence {
             ..ReadOptions::default()
         };
         caller
-            .call(ask, async {
-                let got = client.get_with(name(key), options).await?;
-                let value = got.entry.map(|entry| number(&entry.value));
-                Ok(Told::Done(json!(value), ()))
+            .call(invocation, async {
+                let response = client.get_with(name(key), options).await?;
+                let value = response.entry.map(|entry| number(&entry.value));
+                Ok(Response::Done(json!(value), ()))
             })
             .await;
     }
@@ -88,8 +88,8 @@ impl Workload for Fence {
     async fn step(&self, caller: &mut Caller) {
         if caller.random.percent(40) {
             let newest = self.newest.load(Ordering::Relaxed);
-            let back = caller.random.below(RECENT_KEYS as usize) as i64;
-            return self.read(caller, (newest - back).max(0)).await;
+            let offset = caller.random.below(RECENT_KEYS as usize) as i64;
+            return self.read(caller, (newest - offset).max(0)).await;
         }
         let key = self.newest.fetch_add(1, Ordering::Relaxed) + 1;
         if self.write(caller, key).await {

@@ -11,8 +11,8 @@ use tokio::sync::Mutex;
 
 use super::Workload;
 use super::keys::Keys;
-use crate::caller::{Ask, Caller, Came, Seen};
-use crate::foreign::{Answer, ForeignStore, Program};
+use crate::caller::{Caller, Came, Invocation, LastRead};
+use crate::foreign::{ForeignStore, Program, Response};
 
 /// The `register` workload for third-party stores.
 pub(super) struct Foreign {
@@ -37,33 +37,33 @@ impl Foreign {
         drop(programs);
         let mut program = program.lock().await;
         let (home, endpoints) = (caller.home().to_owned(), caller.endpoints().to_vec());
-        let ask = Ask {
+        let invocation = Invocation {
             f,
             key: Some(key),
             value: value.clone(),
         };
         let work = async {
             if program.is_none() {
-                match self.store.program(&home, &endpoints) {
+                match self.store.start_client(&home, &endpoints) {
                     Ok(started) => *program = Some(started),
                     Err(error) => return Came::Failed(error.to_string()),
                 }
             }
             let running = program.as_mut().expect("the client was started above");
-            let (answer, is_of_use) = running.call(f, key, &value).await;
-            if !is_of_use {
+            let (response, is_usable) = running.call(f, key, &value).await;
+            if !is_usable {
                 *program = None;
             }
-            match answer {
+            match response {
                 // Only reads return a new value; other calls record their argument.
-                Answer::Ok(read) if f == "read" => Came::Done(read.clone(), read),
-                Answer::Ok(_) => Came::Done(value.clone(), value),
-                Answer::Fail(None) => Came::Refused,
-                Answer::Fail(Some(problem)) => Came::Failed(problem),
-                Answer::Info(problem) => Came::Unknown(problem),
+                Response::Ok(read) if f == "read" => Came::Done(read.clone(), read),
+                Response::Ok(_) => Came::Done(value.clone(), value),
+                Response::Fail(None) => Came::Refused,
+                Response::Fail(Some(problem)) => Came::Failed(problem),
+                Response::Info(problem) => Came::Unknown(problem),
             }
         };
-        caller.record(ask, work).await
+        caller.record(invocation, work).await
     }
 }
 
@@ -71,7 +71,7 @@ impl Foreign {
 impl Workload for Foreign {
     async fn step(&self, caller: &mut Caller) {
         let key = self.keys.key(&mut caller.random);
-        match (caller.random.below(100), caller.seen.remove(&key)) {
+        match (caller.random.below(100), caller.last_reads.remove(&key)) {
             (75.., Some(seen)) => {
                 let value = json!([seen.values.first(), self.keys.value()]);
                 self.call(caller, "cas", key, value).await;
@@ -85,7 +85,7 @@ impl Workload for Foreign {
                 // Never compare against an absent key, because not every store supports that.
                 if let Some(value) = read.and_then(|value| value.as_i64()) {
                     let (values, context) = (vec![value], Default::default());
-                    caller.seen.insert(key, Seen { values, context });
+                    caller.last_reads.insert(key, LastRead { values, context });
                 }
             }
         }

@@ -19,10 +19,10 @@ use serde_json::{Value as Json, json};
 
 use super::keys::{Keys, name};
 use super::{KEYSPACE, Workload, for_reads, siblings};
-use crate::caller::{Ask, Caller, Told, number};
+use crate::caller::{Caller, Invocation, Response, number};
 
 const INDEX: &str = "by-value";
-const STRAYS_PERCENT: usize = 30;
+const RANDOM_NODE_PERCENT: usize = 30;
 const SNAPSHOT_LEVELS: [&str; 3] = ["linearizable", "bounded:1s", "stale"];
 /// A strict quorum, so that any two quorums intersect.
 const QUORUM: Level = Level::Eventual {
@@ -30,34 +30,34 @@ const QUORUM: Level = Level::Eventual {
     strict: true,
     ack: Ack::Disk,
 };
-const BREACHES_MAX: usize = 10;
+const VIOLATIONS_MAX: usize = 10;
 
 /// The `index` workload.
 pub(super) struct Index {
     keys: Keys,
     level: Level,
     /// The negative control: callers maintain their own index entries, and write each after its value.
-    is_late: bool,
-    breaches: Mutex<Vec<String>>,
+    is_manual: bool,
+    violations: Mutex<Vec<String>>,
 }
 
-fn reading(ladder: Ladder) -> ReadOptions {
+fn read_options(ladder: Ladder) -> ReadOptions {
     ReadOptions {
         ladder: Some(ladder),
         ..ReadOptions::default()
     }
 }
 
-fn own_entry(key: i64) -> String {
+fn manual_entry_key(key: i64) -> String {
     format!("entry-{key}")
 }
 
 /// The values under which the index lists a key.
-async fn values_of(client: &Client, key: i64, level: Level) -> Result<Vec<i64>, ClientError> {
+async fn indexed_values(client: &Client, key: i64, level: Level) -> Result<Vec<i64>, ClientError> {
     let mut options = QueryOptions::new(INDEX, Vec::new());
     options.scan.start = name(key).into();
     options.scan.end = [&options.scan.start[..], b"\0"].concat().into();
-    options.scan.read = reading(for_reads(level));
+    options.scan.read = read_options(for_reads(level));
     let rows: Vec<Entry> = client.query_all(options).try_collect().await?;
     let mut values: Vec<i64> = rows.iter().map(|row| number(&row.value)).collect();
     values.sort_unstable();
@@ -65,26 +65,26 @@ async fn values_of(client: &Client, key: i64, level: Level) -> Result<Vec<i64>, 
 }
 
 impl Index {
-    pub(super) fn new(level: Option<Level>, is_late: bool) -> Self {
+    pub(super) fn new(level: Option<Level>, is_manual: bool) -> Self {
         Self {
             keys: Keys::new(4, 100),
             level: level.unwrap_or(Level::Linearizable),
-            is_late,
-            breaches: Mutex::default(),
+            is_manual,
+            violations: Mutex::default(),
         }
     }
 
-    fn accuse(&self, breach: String) {
-        let mut breaches = self.breaches.lock().expect("lock is not poisoned");
-        if breaches.len() < BREACHES_MAX {
-            breaches.push(breach);
+    fn report_violation(&self, violation: String) {
+        let mut violations = self.violations.lock().expect("lock is not poisoned");
+        if violations.len() < VIOLATIONS_MAX {
+            violations.push(violation);
         }
     }
 
     async fn write_register(&self, caller: &mut Caller, key: i64) {
-        let client = caller.client(STRAYS_PERCENT);
+        let client = caller.client(RANDOM_NODE_PERCENT);
         let value = self.keys.value();
-        let ask = Ask {
+        let invocation = Invocation {
             f: "write",
             key: Some(key),
             value: json!(value),
@@ -96,46 +96,46 @@ impl Index {
             };
             client.put_with(key, value.to_string(), options).await
         };
-        let written = caller.call(ask, async {
+        let written = caller.call(invocation, async {
             put(name(key).into()).await?;
-            Ok(Told::Done(json!(value), ()))
+            Ok(Response::Done(json!(value), ()))
         });
-        if written.await.is_some() && self.is_late {
+        if written.await.is_some() && self.is_manual {
             // If this fails, the entry stays stale, which is typical of such an index.
-            let _ = put(own_entry(key).into()).await;
+            let _ = put(manual_entry_key(key).into()).await;
         }
     }
 
     async fn read(&self, caller: &mut Caller, f: &str, key: i64, level: Level) {
-        let client = caller.client(STRAYS_PERCENT);
-        let ask = Ask {
+        let client = caller.client(RANDOM_NODE_PERCENT);
+        let invocation = Invocation {
             f,
             key: Some(key),
             value: Json::Null,
         };
-        let read = caller.call(ask, async {
-            let values = if self.is_late {
-                let got = client.get_with(own_entry(key), reading(level.into()));
-                Vec::from_iter(got.await?.entry.map(|entry| number(&entry.value)))
+        let read = caller.call(invocation, async {
+            let values = if self.is_manual {
+                let response = client.get_with(manual_entry_key(key), read_options(level.into()));
+                Vec::from_iter(response.await?.entry.map(|entry| number(&entry.value)))
             } else {
-                values_of(&client, key, level).await?
+                indexed_values(&client, key, level).await?
             };
             if level.is_eventual() {
-                return Ok(Told::Done(json!(values), ()));
+                return Ok(Response::Done(json!(values), ()));
             }
             if values.len() > 1 {
-                self.accuse(format!(
+                self.report_violation(format!(
                     "the index has key {key} under several values: {values:?}"
                 ));
             }
-            Ok(Told::Done(json!(values.first()), ()))
+            Ok(Response::Done(json!(values.first()), ()))
         });
         read.await;
     }
 
     /// Compares the whole index with a scan of the same snapshot.
     async fn compare(&self, client: &Client, level: &str) -> Result<(), ClientError> {
-        let mut read = reading(level.parse().expect("the built-in levels are valid"));
+        let mut read = read_options(level.parse().expect("the built-in levels are valid"));
         let mut options = QueryOptions::new(INDEX, Vec::new());
         options.scan.read = read.clone();
         let first = client.query(options.clone()).await?;
@@ -161,7 +161,7 @@ impl Index {
             };
             let (missed, extra) = (lacking(&scanned, &indexed), lacking(&indexed, &scanned));
             let at = first.at;
-            self.accuse(format!(
+            self.report_violation(format!(
                 "at {level}, revision {at}, the index lacks {missed:?} and has extra entries {extra:?}"
             ));
         }
@@ -170,17 +170,19 @@ impl Index {
 
     /// Replaces a key's last seen values, and checks that the index no longer has them.
     async fn replace(&self, caller: &mut Caller, key: i64) -> Result<(), ClientError> {
-        let seen = caller.seen.get(&key).cloned().unwrap_or_default();
+        let seen = caller.last_reads.get(&key).cloned().unwrap_or_default();
         let value = Some(self.keys.value());
         if !siblings::write(caller, "write", key, value, QUORUM.into()).await {
             return Ok(());
         }
         let client = caller.client(100);
-        for dead in seen.values {
-            let mut options = QueryOptions::equal(INDEX, Term::text(dead.to_string()));
-            options.scan.read = reading(for_reads(QUORUM));
+        for replaced in seen.values {
+            let mut options = QueryOptions::equal(INDEX, Term::text(replaced.to_string()));
+            options.scan.read = read_options(for_reads(QUORUM));
             if !client.query(options).await?.rows.is_empty() {
-                self.accuse(format!("the index still lists the replaced value {dead}"));
+                self.report_violation(format!(
+                    "the index still lists the replaced value {replaced}"
+                ));
             }
         }
         Ok(())
@@ -191,8 +193,8 @@ impl Index {
 impl Workload for Index {
     async fn prepare(&self, client: &Client) -> Result<(), ClientError> {
         let admin = client.admin();
-        let made = admin.create_index(KEYSPACE, INDEX, IndexOptions::on("value"));
-        admin.await_index(KEYSPACE, &made.await?, |_| {}).await?;
+        let created = admin.create_index(KEYSPACE, INDEX, IndexOptions::on("value"));
+        admin.await_index(KEYSPACE, &created.await?, |_| {}).await?;
         Ok(())
     }
 
@@ -212,7 +214,7 @@ impl Workload for Index {
                 let _ = self.compare(&caller.client(100), level).await;
             }
             (true, 0..40) => {
-                siblings::read(caller, "read", key, reading(for_reads(self.level))).await;
+                siblings::read(caller, "read", key, read_options(for_reads(self.level))).await;
             }
             (true, 40..80) => {
                 let value = caller.random.percent(85).then(|| self.keys.value());
@@ -233,7 +235,7 @@ impl Workload for Index {
     }
 
     fn breaches(&self) -> Vec<String> {
-        let breaches = self.breaches.lock().expect("lock is not poisoned");
+        let breaches = self.violations.lock().expect("lock is not poisoned");
         breaches.clone()
     }
 

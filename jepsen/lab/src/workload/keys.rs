@@ -8,18 +8,18 @@ use crate::random::Random;
 
 /// A rotating set of keys.
 pub(super) struct Keys {
-    at_once: u64,
-    calls_each: u64,
+    active_keys: u64,
+    calls_per_key: u64,
     calls: AtomicU64,
     values: AtomicI64,
 }
 
 impl Keys {
-    /// Uses `at_once` keys at a time, each for about `calls_each` calls.
-    pub(super) fn new(at_once: u64, calls_each: u64) -> Self {
+    /// Uses `active_keys` keys at a time, each for about `calls_per_key` calls.
+    pub(super) fn new(active_keys: u64, calls_per_key: u64) -> Self {
         Self {
-            at_once,
-            calls_each,
+            active_keys,
+            calls_per_key,
             calls: AtomicU64::new(0),
             values: AtomicI64::new(0),
         }
@@ -28,16 +28,17 @@ impl Keys {
     /// A key for the next call.
     pub(super) fn key(&self, random: &mut Random) -> i64 {
         let call = self.calls.fetch_add(1, Ordering::Relaxed);
-        let generation = call / (self.at_once * self.calls_each);
-        let key = generation * self.at_once + random.next() % self.at_once;
+        let generation = call / (self.active_keys * self.calls_per_key);
+        let key = generation * self.active_keys + random.next() % self.active_keys;
         i64::try_from(key).expect("the key number fits in an i64")
     }
 
     /// All keys that may have been used so far.
     pub(super) fn used(&self) -> Vec<i64> {
         let calls = self.calls.load(Ordering::Relaxed);
-        let generations = calls.div_ceil(self.at_once * self.calls_each);
-        let end = i64::try_from(generations * self.at_once).expect("the key number fits in an i64");
+        let generations = calls.div_ceil(self.active_keys * self.calls_per_key);
+        let end =
+            i64::try_from(generations * self.active_keys).expect("the key number fits in an i64");
         (0..end).collect()
     }
 
@@ -61,7 +62,7 @@ impl Versions {
     }
 
     /// Returns a random key that has a version.
-    pub(super) fn any(&self, random: &mut Random) -> Option<i64> {
+    pub(super) fn random_key(&self, random: &mut Random) -> Option<i64> {
         let last = self.0.lock().expect("lock is not poisoned");
         let keys: Vec<i64> = last.keys().copied().collect();
         (!keys.is_empty()).then(|| *random.pick(&keys))
@@ -78,14 +79,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_left_for_new_ones() {
+    fn keys_rotate() {
         let keys = Keys::new(2, 3);
-        let mut random = Random::of(1, 0);
-        let given: Vec<i64> = (0..12).map(|_| keys.key(&mut random)).collect();
-        assert!(given[..6].iter().all(|key| *key < 2), "{given:?}");
+        let mut random = Random::new(1, 0);
+        let generated: Vec<i64> = (0..12).map(|_| keys.key(&mut random)).collect();
+        assert!(generated[..6].iter().all(|key| *key < 2), "{generated:?}");
         assert!(
-            given[6..].iter().all(|key| (2..4).contains(key)),
-            "{given:?}"
+            generated[6..].iter().all(|key| (2..4).contains(key)),
+            "{generated:?}"
         );
         assert_eq!(keys.used(), [0, 1, 2, 3]);
     }

@@ -14,14 +14,14 @@ use serde_json::{Value as Json, json};
 
 use super::Workload;
 use super::keys::name;
-use crate::caller::{Ask, Caller, Told, numbers};
+use crate::caller::{Caller, Invocation, Response, numbers};
 
 const WRITE: &str = "linearizable@200ms > eventual:quorum@150ms > eventual:one";
 const READ: &str = "linearizable@200ms > eventual:one";
 /// How many of the newest keys are read.
 const RECENT_KEYS: usize = 30;
 /// Maximum violations to record; more would be redundant.
-const BREACHES_MAX: usize = 20;
+const VIOLATIONS_MAX: usize = 20;
 
 /// The `ladders` workload.
 pub(super) struct Ladders {
@@ -29,7 +29,7 @@ pub(super) struct Ladders {
     newest: AtomicI64,
     /// Keys whose write was acknowledged as linearizable.
     strong: Mutex<HashSet<i64>>,
-    breaches: Mutex<Vec<String>>,
+    violations: Mutex<Vec<String>>,
 }
 
 impl Ladders {
@@ -38,15 +38,15 @@ impl Ladders {
             replication: usize::from(replication),
             newest: AtomicI64::new(0),
             strong: Mutex::default(),
-            breaches: Mutex::default(),
+            violations: Mutex::default(),
         }
     }
 
-    fn breach(&self, what: String) {
-        let breaches = self.breaches.lock();
+    fn report_violation(&self, message: String) {
+        let breaches = self.violations.lock();
         let mut breaches = breaches.expect("lock is not poisoned");
-        if breaches.len() < BREACHES_MAX {
-            breaches.push(what);
+        if breaches.len() < VIOLATIONS_MAX {
+            breaches.push(message);
         }
     }
 
@@ -58,7 +58,7 @@ impl Ladders {
     async fn write(&self, caller: &mut Caller) {
         let client = caller.client(50);
         let key = self.newest.fetch_add(1, Ordering::Relaxed) + 1;
-        let ask = Ask {
+        let invocation = Invocation {
             f: "add",
             key: None,
             value: json!(key),
@@ -68,21 +68,25 @@ impl Ladders {
             ladder: Some(ladder.clone()),
             ..WriteOptions::default()
         };
-        let write = caller.call(ask, async {
+        let write = caller.call(invocation, async {
             let written = client.put_with(name(key), key.to_string(), options).await?;
-            Ok(Told::Done(json!(key), written))
+            Ok(Response::Done(json!(key), written))
         });
         let Some(written) = write.await else {
             return;
         };
-        if let Err(wrong) = honest(&ladder, &Said::of(&written.receipt), self.replication) {
-            self.breach(format!("invalid receipt for the write of {key}: {wrong}"));
+        if let Err(error) = check_receipt(
+            &ladder,
+            &ReceiptClaims::from_receipt(&written.receipt),
+            self.replication,
+        ) {
+            self.report_violation(format!("invalid receipt for the write of {key}: {error}"));
         }
         let is_strong = written.receipt.level == Some(Level::Linearizable);
         // A write has a revision if and only if it went through the log.
         if is_strong != (written.revision != Revision::default()) {
             let (level, revision) = (written.receipt.level, written.revision);
-            self.breach(format!(
+            self.report_violation(format!(
                 "the write of {key} at {level:?} has unexpected revision {revision}"
             ));
         }
@@ -96,25 +100,29 @@ impl Ladders {
     async fn read(&self, caller: &mut Caller) {
         let client = caller.client(50);
         let newest = self.newest.load(Ordering::Relaxed);
-        let back = caller.random.below(RECENT_KEYS);
-        let key = newest - i64::try_from(back).expect("the offset is below RECENT_KEYS");
+        let offset = caller.random.below(RECENT_KEYS);
+        let key = newest - i64::try_from(offset).expect("the offset is below RECENT_KEYS");
         let was_strong = self.is_strong(key);
         let ladder = ladder(READ);
         let options = ReadOptions {
             ladder: Some(ladder.clone()),
             ..ReadOptions::default()
         };
-        let Ok(got) = client.get_with(name(key), options).await else {
+        let Ok(response) = client.get_with(name(key), options).await else {
             return;
         };
-        if let Err(wrong) = honest(&ladder, &Said::of(&got.receipt), self.replication) {
-            self.breach(format!("invalid receipt for a read of {key}: {wrong}"));
+        if let Err(error) = check_receipt(
+            &ladder,
+            &ReceiptClaims::from_receipt(&response.receipt),
+            self.replication,
+        ) {
+            self.report_violation(format!("invalid receipt for a read of {key}: {error}"));
         }
-        let values = numbers(&got);
-        let is_missing = was_strong && got.receipt.level == Some(Level::Linearizable);
-        if (is_missing && values.is_empty()) || values.iter().any(|value| *value != key) {
-            let level = got.receipt.level;
-            self.breach(format!("a read of {key} at {level:?} returned {values:?}"));
+        let values = numbers(&response);
+        let must_exist = was_strong && response.receipt.level == Some(Level::Linearizable);
+        if (must_exist && values.is_empty()) || values.iter().any(|value| *value != key) {
+            let level = response.receipt.level;
+            self.report_violation(format!("a read of {key} at {level:?} returned {values:?}"));
         }
     }
 }
@@ -124,42 +132,46 @@ fn ladder(text: &str) -> Ladder {
 }
 
 /// A receipt's claims about a ladder.
-struct Said {
+struct ReceiptClaims {
     level: Option<Level>,
     rung: u32,
     /// The number of replicas and stand-ins that took part.
-    took_part: usize,
+    participants: usize,
     /// Whether the receipt explains why the higher rungs failed.
-    says_why: bool,
+    has_failure_reasons: bool,
 }
 
-impl Said {
-    fn of(receipt: &Receipt) -> Self {
+impl ReceiptClaims {
+    fn from_receipt(receipt: &Receipt) -> Self {
         Self {
             level: receipt.level,
             rung: receipt.rung,
-            took_part: receipt.replicas.len() + receipt.stand_ins.len(),
-            says_why: !receipt.failed.is_empty(),
+            participants: receipt.replicas.len() + receipt.stand_ins.len(),
+            has_failure_reasons: !receipt.failed.is_empty(),
         }
     }
 }
 
 /// Checks that a receipt's claims are consistent with the ladder.
-fn honest(ladder: &Ladder, said: &Said, replication: usize) -> Result<(), String> {
-    let place = usize::try_from(said.rung).unwrap_or(usize::MAX);
-    let Some(rung) = ladder.rungs().get(place) else {
-        return Err(format!("there is no rung {place}"));
+fn check_receipt(
+    ladder: &Ladder,
+    claims: &ReceiptClaims,
+    replication: usize,
+) -> Result<(), String> {
+    let index = usize::try_from(claims.rung).unwrap_or(usize::MAX);
+    let Some(rung) = ladder.rungs().get(index) else {
+        return Err(format!("there is no rung {index}"));
     };
-    if said.level != Some(rung.level) {
-        let (level, wanted) = (said.level, rung.level);
-        return Err(format!("rung {place} is {wanted}, not {level:?}"));
+    if claims.level != Some(rung.level) {
+        let (level, expected) = (claims.level, rung.level);
+        return Err(format!("rung {index} is {expected}, not {level:?}"));
     }
-    if place > 0 && !said.says_why {
+    if index > 0 && !claims.has_failure_reasons {
         return Err(format!(
-            "rung {place} was used, but no earlier failure is reported"
+            "rung {index} was used, but no earlier failure is reported"
         ));
     }
-    let took_part = said.took_part;
+    let participants = claims.participants;
     let needed = match rung.level {
         Level::Eventual { copies, .. } => match copies {
             Copies::One | Copies::Local | Copies::LocalQuorum => 1,
@@ -169,9 +181,9 @@ fn honest(ladder: &Ladder, said: &Said, replication: usize) -> Result<(), String
         },
         Level::Linearizable | Level::Bounded(_) | Level::Session | Level::Stale => 0,
     };
-    if took_part < needed {
+    if participants < needed {
         return Err(format!(
-            "{took_part} nodes took part, but {} needs {needed}",
+            "{participants} nodes took part, but {} needs {needed}",
             rung.level
         ));
     }
@@ -195,29 +207,29 @@ impl Workload for Ladders {
 
     async fn finish(&self, caller: &mut Caller) {
         let client = caller.client(0);
-        let ask = Ask {
+        let invocation = Invocation {
             f: "read",
             key: None,
             value: Json::Null,
         };
         let newest = self.newest.load(Ordering::Relaxed);
-        let read = caller.call(ask, async {
+        let read = caller.call(invocation, async {
             let mut values = Vec::new();
             for key in 1..=newest {
                 let options = ReadOptions {
                     ladder: Some(Level::eventual(Copies::One).into()),
                     ..ReadOptions::default()
                 };
-                let got = client.get_with(name(key), options).await?;
-                values.extend(numbers(&got));
+                let response = client.get_with(name(key), options).await?;
+                values.extend(numbers(&response));
             }
-            Ok(Told::Done(json!(values), ()))
+            Ok(Response::Done(json!(values), ()))
         });
         read.await;
     }
 
     fn breaches(&self) -> Vec<String> {
-        let breaches = self.breaches.lock();
+        let breaches = self.violations.lock();
         breaches.expect("lock is not poisoned").clone()
     }
 
@@ -230,31 +242,31 @@ impl Workload for Ladders {
 mod tests {
     use super::*;
 
-    fn said(rung: u32, level: Level, took_part: usize) -> Said {
-        Said {
+    fn claims(rung: u32, level: Level, participants: usize) -> ReceiptClaims {
+        ReceiptClaims {
             level: Some(level),
             rung,
-            took_part,
-            says_why: rung > 0,
+            participants,
+            has_failure_reasons: rung > 0,
         }
     }
 
     #[test]
-    fn receipts_that_cannot_be_so_are_found() {
+    fn inconsistent_receipts_are_detected() {
         let ladder = ladder(WRITE);
         let quorum = Level::eventual(Copies::Quorum);
-        let check = |said: Said| honest(&ladder, &said, 3);
-        assert_eq!(check(said(0, Level::Linearizable, 0)), Ok(()));
-        assert_eq!(check(said(1, quorum, 2)), Ok(()));
+        let check = |said: ReceiptClaims| check_receipt(&ladder, &said, 3);
+        assert_eq!(check(claims(0, Level::Linearizable, 0)), Ok(()));
+        assert_eq!(check(claims(1, quorum, 2)), Ok(()));
         assert!(
-            check(said(1, quorum, 1)).is_err(),
+            check(claims(1, quorum, 1)).is_err(),
             "one node is not a quorum"
         );
-        assert!(check(said(0, quorum, 3)).is_err(), "another rung's level");
-        assert!(check(said(7, quorum, 3)).is_err(), "no such rung");
-        let silent = Said {
-            says_why: false,
-            ..said(1, quorum, 3)
+        assert!(check(claims(0, quorum, 3)).is_err(), "another rung's level");
+        assert!(check(claims(7, quorum, 3)).is_err(), "no such rung");
+        let silent = ReceiptClaims {
+            has_failure_reasons: false,
+            ..claims(1, quorum, 3)
         };
         assert!(check(silent).is_err(), "no reason");
     }

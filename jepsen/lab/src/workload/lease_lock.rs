@@ -14,20 +14,21 @@ use serde_json::json;
 use super::Workload;
 use super::keys::Keys;
 use super::lock::{LIST, list, read, set_without_stale_reads};
-use crate::caller::{Ask, Caller, Told};
+use crate::caller::{Caller, Invocation, Response};
 
-const STRAYS_PERCENT: usize = 15;
+const RANDOM_NODE_PERCENT: usize = 15;
 const LOCK: &str = "lease-lock";
 /// The minimum lease TTL.
 const TTL: Duration = Duration::from_secs(1);
 /// Maximum time to wait for the lock.
 const WAIT: Duration = Duration::from_millis(500);
 /// How long a holder takes between reading and writing.
-const THINKS: (Duration, Duration) = (Duration::ZERO, Duration::from_millis(20));
+const THINK_TIME: (Duration, Duration) = (Duration::ZERO, Duration::from_millis(20));
 /// How long a stalled holder takes, and the percentage that stall. A lease that is not renewed can
 /// outlive its TTL by up to two seconds.
-const HELD_UP: (Duration, Duration) = (Duration::from_millis(1_200), Duration::from_millis(3_000));
-const HELD_UP_PERCENT: usize = 10;
+const STALL_TIME: (Duration, Duration) =
+    (Duration::from_millis(1_200), Duration::from_millis(3_000));
+const STALL_PERCENT: usize = 10;
 
 /// The `lease-lock` workload.
 pub(super) struct LeaseLock {
@@ -49,24 +50,24 @@ impl LeaseLock {
         client: &Client,
         fence: &Fence,
         element: i64,
-        thinks: Duration,
-    ) -> Result<Told<()>, ClientError> {
+        think_time: Duration,
+    ) -> Result<Response<()>, ClientError> {
         // Nothing has been written yet, so a failed read has no effect.
-        let Ok(got) = client.get(LIST).await else {
-            return Ok(Told::Refused);
+        let Ok(response) = client.get(LIST).await else {
+            return Ok(Response::Refused);
         };
-        let mut list = got.entry.as_ref().map(list).unwrap_or_default();
+        let mut list = response.entry.as_ref().map(list).unwrap_or_default();
         list.push(element);
-        tokio::time::sleep(thinks).await;
+        tokio::time::sleep(think_time).await;
         let text = json!(list).to_string();
         if !self.fenced {
             client.put_with(LIST, text, WriteOptions::default()).await?;
-            return Ok(Told::Done(json!(element), ()));
+            return Ok(Response::Done(json!(element), ()));
         }
         let put = client.put_fenced(fence, LIST, text, WriteOptions::default());
         Ok(match put.await? {
-            Fenced::Done { .. } => Told::Done(json!(element), ()),
-            Fenced::MovedOn { .. } => Told::Refused,
+            Fenced::Done { .. } => Response::Done(json!(element), ()),
+            Fenced::MovedOn { .. } => Response::Refused,
         })
     }
 }
@@ -75,39 +76,39 @@ impl LeaseLock {
 impl Workload for LeaseLock {
     async fn step(&self, caller: &mut Caller) {
         if caller.random.percent(10) {
-            return read(caller, STRAYS_PERCENT).await;
+            return read(caller, RANDOM_NODE_PERCENT).await;
         }
-        let client = caller.client(STRAYS_PERCENT);
+        let client = caller.client(RANDOM_NODE_PERCENT);
         // Without the lock, there is nothing to record.
-        let Ok(Some(held)) = client.lock(LOCK, "a caller", TTL, WAIT).await else {
+        let Ok(Some(guard)) = client.lock(LOCK, "a caller", TTL, WAIT).await else {
             return;
         };
-        let fence = held.fence.clone();
+        let fence = guard.fence.clone();
         let element = self.keys.value();
-        let ask = Ask {
+        let invocation = Invocation {
             f: "add",
             key: None,
             value: json!(element),
         };
-        let is_held_up = caller.random.percent(HELD_UP_PERCENT);
-        let (kept, (least, most)) = if is_held_up {
+        let stalls = caller.random.percent(STALL_PERCENT);
+        let (kept, (min, max)) = if stalls {
             // A paused process does not renew its lease, so let it expire.
-            drop(held);
-            (None, HELD_UP)
+            drop(guard);
+            (None, STALL_TIME)
         } else {
-            (Some(held), THINKS)
+            (Some(guard), THINK_TIME)
         };
-        let thinks = caller.random.between(least, most);
-        let add = self.add(&client, &fence, element, thinks);
-        caller.call(ask, add).await;
-        if let Some(held) = kept {
+        let think_time = caller.random.between(min, max);
+        let add = self.add(&client, &fence, element, think_time);
+        caller.call(invocation, add).await;
+        if let Some(guard) = kept {
             // If the unlock fails, the lock is released when its lease expires.
-            let _ = held.unlock().await;
+            let _ = guard.unlock().await;
         }
     }
 
     async fn finish(&self, caller: &mut Caller) {
-        read(caller, STRAYS_PERCENT).await;
+        read(caller, RANDOM_NODE_PERCENT).await;
     }
 
     fn model(&self) -> (Model, Options) {

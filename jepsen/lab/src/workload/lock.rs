@@ -15,18 +15,18 @@ use serde_json::{Value as Json, json};
 
 use super::Workload;
 use super::keys::Keys;
-use crate::caller::{Ask, Caller, Told};
+use crate::caller::{Caller, Invocation, Response};
 
-const STRAYS_PERCENT: usize = 15;
+const RANDOM_NODE_PERCENT: usize = 15;
 const LOCK: &str = "lock";
 pub(super) const LIST: &str = "lock/list";
 /// The lease duration, which is shorter than a call can hang.
 const LEASE: Duration = Duration::from_millis(400);
 /// How long a holder takes between reading and writing.
-const THINKS: (Duration, Duration) = (Duration::ZERO, Duration::from_millis(20));
+const THINK_TIME: (Duration, Duration) = (Duration::ZERO, Duration::from_millis(20));
 /// How long a stalled holder takes, as in a GC pause, and the percentage that stall.
-const HELD_UP: (Duration, Duration) = (Duration::from_millis(450), Duration::from_millis(1200));
-const HELD_UP_PERCENT: usize = 6;
+const STALL_TIME: (Duration, Duration) = (Duration::from_millis(450), Duration::from_millis(1200));
+const STALL_PERCENT: usize = 6;
 /// The value of a free lock. Otherwise the value is the lease's end, in milliseconds since the run started.
 const FREE: u64 = 0;
 
@@ -59,7 +59,7 @@ impl Lock {
         }
         let expect = entry.map_or(Expect::Absent, |entry| Expect::Revision(entry.revision));
         let until = self.now_ms() + LEASE.as_millis() as u64;
-        let set = client.compare_and_set(LOCK, expect, until.to_string(), usual());
+        let set = client.compare_and_set(LOCK, expect, until.to_string(), default_options());
         Ok(match set.await? {
             CasOutcome::Done(written) => Some(written.revision),
             CasOutcome::Refused { .. } => None,
@@ -68,7 +68,7 @@ impl Lock {
 
     async fn release(client: &Client, token: Revision) {
         let expect = Expect::Revision(token);
-        let set = client.compare_and_set(LOCK, expect, FREE.to_string(), usual());
+        let set = client.compare_and_set(LOCK, expect, FREE.to_string(), default_options());
         // If the release fails, the lock becomes free when its lease expires.
         let _ = set.await;
     }
@@ -79,48 +79,48 @@ impl Lock {
         client: &Client,
         token: Revision,
         element: i64,
-        thinks: Duration,
-    ) -> Result<Told<()>, ClientError> {
+        think_time: Duration,
+    ) -> Result<Response<()>, ClientError> {
         // Nothing has been written yet, so a failed read has no effect.
-        let Ok(got) = client.get(LIST).await else {
-            return Ok(Told::Refused);
+        let Ok(response) = client.get(LIST).await else {
+            return Ok(Response::Refused);
         };
-        let mut list = got.entry.as_ref().map(list).unwrap_or_default();
+        let mut list = response.entry.as_ref().map(list).unwrap_or_default();
         list.push(element);
-        tokio::time::sleep(thinks).await;
+        tokio::time::sleep(think_time).await;
         let text = json!(list).to_string();
         if !self.fenced {
-            client.put_with(LIST, text, usual()).await?;
-            return Ok(Told::Done(json!(element), ()));
+            client.put_with(LIST, text, default_options()).await?;
+            return Ok(Response::Done(json!(element), ()));
         }
         let txn = Txn::default()
             .compare(LOCK, Expect::Revision(token))
             .then(Operation::put(LIST, text));
-        Ok(if client.txn(txn, usual()).await?.succeeded {
-            Told::Done(json!(element), ())
+        Ok(if client.txn(txn, default_options()).await?.succeeded {
+            Response::Done(json!(element), ())
         } else {
-            Told::Refused
+            Response::Refused
         })
     }
 }
 
 /// Reads and records the list.
-pub(super) async fn read(caller: &mut Caller, strays_percent: usize) {
-    let client = caller.client(strays_percent);
-    let ask = Ask {
+pub(super) async fn read(caller: &mut Caller, random_node_percent: usize) {
+    let client = caller.client(random_node_percent);
+    let invocation = Invocation {
         f: "read",
         key: None,
         value: Json::Null,
     };
-    let read = caller.call(ask, async {
+    let read = caller.call(invocation, async {
         let entry = client.get(LIST).await?.entry;
         let list = entry.as_ref().map(list).unwrap_or_default();
-        Ok(Told::Done(json!(list), ()))
+        Ok(Response::Done(json!(list), ()))
     });
     read.await;
 }
 
-fn usual() -> WriteOptions {
+fn default_options() -> WriteOptions {
     WriteOptions::default()
 }
 
@@ -138,33 +138,33 @@ pub(super) fn list(entry: &Entry) -> Vec<i64> {
 impl Workload for Lock {
     async fn step(&self, caller: &mut Caller) {
         if caller.random.percent(10) {
-            return read(caller, STRAYS_PERCENT).await;
+            return read(caller, RANDOM_NODE_PERCENT).await;
         }
-        let client = caller.client(STRAYS_PERCENT);
+        let client = caller.client(RANDOM_NODE_PERCENT);
         // Without the lock, there is nothing to record.
         let Ok(Some(token)) = self.acquire(&client).await else {
             return;
         };
         let element = self.keys.value();
-        let ask = Ask {
+        let invocation = Invocation {
             f: "add",
             key: None,
             value: json!(element),
         };
-        let (least, most) = if caller.random.percent(HELD_UP_PERCENT) {
-            HELD_UP
+        let (min, max) = if caller.random.percent(STALL_PERCENT) {
+            STALL_TIME
         } else {
-            THINKS
+            THINK_TIME
         };
-        let thinks = caller.random.between(least, most);
+        let think_time = caller.random.between(min, max);
         caller
-            .call(ask, self.add(&client, token, element, thinks))
+            .call(invocation, self.add(&client, token, element, think_time))
             .await;
         Self::release(&client, token).await;
     }
 
     async fn finish(&self, caller: &mut Caller) {
-        read(caller, STRAYS_PERCENT).await;
+        read(caller, RANDOM_NODE_PERCENT).await;
     }
 
     fn model(&self) -> (Model, Options) {

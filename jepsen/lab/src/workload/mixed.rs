@@ -38,7 +38,7 @@ const WRITES: [(Copies, bool); 5] = [
     (Copies::All, false),
 ];
 
-fn eventual(caller: &mut Caller) -> Level {
+fn random_eventual_level(caller: &mut Caller) -> Level {
     let (copies, strict) = *caller.random.pick(&WRITES);
     Level::Eventual {
         copies,
@@ -47,7 +47,7 @@ fn eventual(caller: &mut Caller) -> Level {
     }
 }
 
-fn reading(ladder: Ladder) -> ReadOptions {
+fn read_options(ladder: Ladder) -> ReadOptions {
     ReadOptions {
         ladder: Some(ladder),
         ..ReadOptions::default()
@@ -63,13 +63,13 @@ impl Workload for Mixed {
 
     async fn step(&self, caller: &mut Caller) {
         let key = self.keys.key(&mut caller.random);
-        let level = eventual(caller);
+        let level = random_eventual_level(caller);
         let strong = Ladder::from(Level::Linearizable);
         match caller.random.below(100) {
             0..25 => {
                 let options = ReadOptions {
                     fence: caller.random.percent(20),
-                    ..reading(strong)
+                    ..read_options(strong)
                 };
                 read(caller, "read", key, options).await;
             }
@@ -77,7 +77,7 @@ impl Workload for Mixed {
                 let value = Some(self.keys.value());
                 write(caller, "write", key, value, strong).await;
             }
-            45..65 => read(caller, "eventual-read", key, reading(for_reads(level))).await,
+            45..65 => read(caller, "eventual-read", key, read_options(for_reads(level))).await,
             65..93 => {
                 let value = Some(self.keys.value());
                 let ladder = if caller.random.percent(LADDERS_PERCENT) {

@@ -212,7 +212,7 @@ impl WorkloadKind {
     }
 
     /// The default level of its eventual writes, for workloads in which losing one is an anomaly.
-    pub(crate) const fn own_level(self) -> Option<Level> {
+    pub(crate) const fn default_level(self) -> Option<Level> {
         match self {
             Self::Siblings | Self::Ladders => Some(Level::eventual(Copies::One)),
             Self::Register
@@ -240,7 +240,7 @@ impl WorkloadKind {
         }
     }
 
-    fn knows(self, level: &Level) -> bool {
+    fn supports_level(self, level: &Level) -> bool {
         match self {
             Self::Register
             | Self::Append
@@ -303,26 +303,26 @@ impl WorkloadKind {
     ///
     /// [`LabError::Refused`] lists the supported ones.
     pub(crate) fn check(self, options: &PlanOptions) -> Result<(), LabError> {
-        let level = level_of(options)?;
+        let level = requested_level(options)?;
         if options.foreign.is_some() {
             return self.check_foreign(options);
         }
-        if let Some(level) = level.filter(|level| !self.knows(level)) {
-            let what = format!(
+        if let Some(level) = level.filter(|level| !self.supports_level(level)) {
+            let message = format!(
                 "the workload {} does not support level {level}",
                 self.name()
             );
             return Err(LabError::refused(
-                what,
+                message,
                 format!("supported: {}", self.levels()),
             ));
         }
         let modes = self.modes(level);
         if let Some(mode) = options.mode.filter(|mode| !modes.contains(mode)) {
-            let what = format!("the workload {} does not support mode {mode}", self.name());
+            let message = format!("the workload {} does not support mode {mode}", self.name());
             let modes: Vec<String> = modes.iter().map(Mode::to_string).collect();
             return Err(LabError::refused(
-                what,
+                message,
                 format!("supported: {}", modes.join(", ")),
             ));
         }
@@ -331,22 +331,25 @@ impl WorkloadKind {
 
     /// Checks the options for a third-party store, which has only registers and no levels or modes.
     fn check_foreign(self, options: &PlanOptions) -> Result<(), LabError> {
-        let refused = |what: &str, hint| {
-            let what = format!("{what} with a store that is not Quorate");
-            Err(LabError::refused(what, hint))
+        let refused = |message: &str, hint| {
+            let message = format!("{message} with a store that is not Quorate");
+            Err(LabError::refused(message, hint))
         };
         if self != Self::Register {
-            let what = format!("the workload {} is not supported", self.name());
-            return refused(&what, "supported: register");
+            let message = format!("the workload {} is not supported", self.name());
+            return refused(&message, "supported: register");
         }
         if options.level.is_some() || options.mode.is_some() || options.replication.is_some() {
             return refused("--level, --mode and --replication are not supported", "");
         }
-        let known = options.nemeses.iter().find(|one| !one.is_for_any_store());
-        match known {
+        let unsupported = options
+            .nemeses
+            .iter()
+            .find(|nemesis| !nemesis.supports_foreign_stores());
+        match unsupported {
             Some(nemesis) => {
-                let what = format!("the nemesis {} is not supported", nemesis.name());
-                refused(&what, "it needs Quorate's status or control interfaces")
+                let message = format!("the nemesis {} is not supported", nemesis.name());
+                refused(&message, "it needs Quorate's status or control interfaces")
             }
             None => Ok(()),
         }
@@ -354,24 +357,24 @@ impl WorkloadKind {
 
     /// The options of the workload's keyspace.
     pub(crate) fn keyspace(self, options: &PlanOptions) -> Result<KeyspaceOptions, LabError> {
-        let level = level_of(options)?;
+        let level = requested_level(options)?;
         let eventual = level.is_some_and(|level| level.is_eventual());
         let nodes = u8::try_from(options.nodes).expect("the node count is small");
         // Nodes that are not primaries are needed to exercise stand-ins and forwarding.
         let replication = options.replication.unwrap_or(nodes.min(3));
         let defaults = KeyspaceOptions::default();
-        let divides = options.nemeses.contains(&Nemesis::Split);
+        let has_splits = options.nemeses.contains(&Nemesis::Split);
         let modes = self.modes(level);
-        let usual = if divides && modes.contains(&Mode::Strong) {
+        let default_mode = if has_splits && modes.contains(&Mode::Strong) {
             Mode::Strong
         } else {
             modes[0]
         };
-        let mode = options.mode.unwrap_or(usual);
-        if divides && mode == Mode::Eventual {
-            let what = "the nemesis split does not support eventual keyspaces";
+        let mode = options.mode.unwrap_or(default_mode);
+        if has_splits && mode == Mode::Eventual {
+            let message = "the nemesis split does not support eventual keyspaces";
             return Err(LabError::refused(
-                what,
+                message,
                 "use `--mode mixed` or `--mode strong`, if the workload supports it",
             ));
         }
@@ -406,7 +409,7 @@ impl WorkloadKind {
             },
             partitioning: match self {
                 // Hash-partitioned keyspaces have a fixed number of ranges.
-                _ if divides => Partitioning::Ordered,
+                _ if has_splits => Partitioning::Ordered,
                 // Spread transactions over many ranges where possible.
                 Self::Append | Self::Bank | Self::BankControl | Self::Lock | Self::LockControl
                     if mode == Mode::Strong =>
@@ -444,18 +447,18 @@ impl WorkloadKind {
     }
 
     /// Creates the workload.
-    pub(crate) fn make(self, options: &PlanOptions) -> Result<Arc<dyn Workload>, LabError> {
-        let level = level_of(options)?;
+    pub(crate) fn create(self, options: &PlanOptions) -> Result<Arc<dyn Workload>, LabError> {
+        let level = requested_level(options)?;
         if let Some(store) = &options.foreign {
             return Ok(Arc::new(foreign::Foreign::new(store.clone())));
         }
-        let divides = options.nemeses.contains(&Nemesis::Split);
+        let has_splits = options.nemeses.contains(&Nemesis::Split);
         Ok(match self {
             Self::Register => Arc::new(register::Register::default()),
             Self::Append => Arc::new(append::Append::default()),
             Self::Batch => Arc::new(batch::Batch::default()),
             Self::Bank | Self::BankControl => Arc::new(bank::Bank {
-                ranges: if divides { options.ranges } else { 1 },
+                ranges: if has_splits { options.ranges } else { 1 },
                 is_atomic: self == Self::Bank,
             }),
             Self::Set => Arc::new(set::Set::new(level)),
@@ -472,8 +475,8 @@ impl WorkloadKind {
             Self::LockControl => Arc::new(lock::Lock::new(false)),
             Self::LeaseLock => Arc::new(lease_lock::LeaseLock::new(true)),
             Self::LeaseLockControl => Arc::new(lease_lock::LeaseLock::new(false)),
-            Self::Watch => Arc::new(watch::Watch::new(true, divides)),
-            Self::WatchControl => Arc::new(watch::Watch::new(false, divides)),
+            Self::Watch => Arc::new(watch::Watch::new(true, has_splits)),
+            Self::WatchControl => Arc::new(watch::Watch::new(false, has_splits)),
             Self::Index => Arc::new(index::Index::new(level, false)),
             Self::IndexControl => Arc::new(index::Index::new(level, true)),
             Self::Ladders => Arc::new(ladders::Ladders::new(self.keyspace(options)?.replication)),
@@ -494,13 +497,13 @@ impl FromStr for WorkloadKind {
 }
 
 /// The requested level. Ladders are rejected, because no model covers them.
-fn level_of(options: &PlanOptions) -> Result<Option<Level>, LabError> {
+fn requested_level(options: &PlanOptions) -> Result<Option<Level>, LabError> {
     match options.level.as_ref().map(Ladder::rungs) {
         None => Ok(None),
         Some([rung]) => Ok(Some(rung.level)),
         Some(_) => {
-            let what = "a workload cannot be checked against a ladder";
-            Err(LabError::refused(what, "specify a single level"))
+            let message = "a workload cannot be checked against a ladder";
+            Err(LabError::refused(message, "specify a single level"))
         }
     }
 }

@@ -8,10 +8,10 @@ use serde_json::{Value as Json, json};
 
 use super::Workload;
 use super::keys::{Keys, name};
-use crate::caller::{Ask, Caller, Seen, Told, number};
+use crate::caller::{Caller, Invocation, LastRead, Response, number};
 
 /// The percentage of calls that go to a random node instead of the caller's home node.
-const STRAYS_PERCENT: usize = 15;
+const RANDOM_NODE_PERCENT: usize = 15;
 
 /// The `register` workload.
 pub(super) struct Register {
@@ -32,8 +32,8 @@ fn strong() -> Option<Ladder> {
 
 impl Register {
     async fn read(&self, caller: &mut Caller, key: i64) {
-        let client = caller.client(STRAYS_PERCENT);
-        let ask = Ask {
+        let client = caller.client(RANDOM_NODE_PERCENT);
+        let invocation = Invocation {
             f: "read",
             key: Some(key),
             value: Json::Null,
@@ -42,22 +42,22 @@ impl Register {
             ladder: strong(),
             ..ReadOptions::default()
         };
-        let read = caller.call(ask, async {
-            let got = client.get_with(name(key), options).await?;
-            let value = got.entry.map(|entry| number(&entry.value));
-            Ok(Told::Done(json!(value), value))
+        let read = caller.call(invocation, async {
+            let response = client.get_with(name(key), options).await?;
+            let value = response.entry.map(|entry| number(&entry.value));
+            Ok(Response::Done(json!(value), value))
         });
         if let Some(value) = read.await {
             let values = value.into_iter().collect();
             let context = Default::default();
-            caller.seen.insert(key, Seen { values, context });
+            caller.last_reads.insert(key, LastRead { values, context });
         }
     }
 
     async fn write(&self, caller: &mut Caller, key: i64) {
-        let client = caller.client(STRAYS_PERCENT);
+        let client = caller.client(RANDOM_NODE_PERCENT);
         let value = self.keys.value();
-        let ask = Ask {
+        let invocation = Invocation {
             f: "write",
             key: Some(key),
             value: json!(value),
@@ -67,17 +67,17 @@ impl Register {
             ..WriteOptions::default()
         };
         caller
-            .call(ask, async {
+            .call(invocation, async {
                 client
                     .put_with(name(key), value.to_string(), options)
                     .await?;
-                Ok(Told::Done(json!(value), ()))
+                Ok(Response::Done(json!(value), ()))
             })
             .await;
     }
 
-    async fn compare_and_set(&self, caller: &mut Caller, key: i64, seen: &Seen) {
-        let client = caller.client(STRAYS_PERCENT);
+    async fn compare_and_set(&self, caller: &mut Caller, key: i64, seen: &LastRead) {
+        let client = caller.client(RANDOM_NODE_PERCENT);
         let old = seen.values.first().copied();
         let new = self.keys.value();
         let expect = match old {
@@ -85,7 +85,7 @@ impl Register {
             None => Expect::Absent,
         };
         let value = json!([old, new]);
-        let ask = Ask {
+        let invocation = Invocation {
             f: "cas",
             key: Some(key),
             value: value.clone(),
@@ -95,11 +95,11 @@ impl Register {
             ..WriteOptions::default()
         };
         caller
-            .call(ask, async {
+            .call(invocation, async {
                 let set = client.compare_and_set(name(key), expect, new.to_string(), options);
                 Ok(match set.await? {
-                    CasOutcome::Done(_) => Told::Done(value, ()),
-                    CasOutcome::Refused { .. } => Told::Refused,
+                    CasOutcome::Done(_) => Response::Done(value, ()),
+                    CasOutcome::Refused { .. } => Response::Refused,
                 })
             })
             .await;
@@ -110,7 +110,7 @@ impl Register {
 impl Workload for Register {
     async fn step(&self, caller: &mut Caller) {
         let key = self.keys.key(&mut caller.random);
-        match (caller.random.below(100), caller.seen.remove(&key)) {
+        match (caller.random.below(100), caller.last_reads.remove(&key)) {
             (65.., Some(seen)) => self.compare_and_set(caller, key, &seen).await,
             (40..65, _) => self.write(caller, key).await,
             (_, _) => self.read(caller, key).await,

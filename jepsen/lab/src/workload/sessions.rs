@@ -12,10 +12,10 @@ use serde_json::{Value as Json, json};
 
 use super::keys::{Versions, name};
 use super::{Workload, for_reads};
-use crate::caller::{Ask, Caller, Told, numbers};
+use crate::caller::{Caller, Invocation, Response, numbers};
 
 /// The percentage of calls that go to a random node instead of the caller's home node.
-const STRAYS_PERCENT: usize = 60;
+const RANDOM_NODE_PERCENT: usize = 60;
 /// The percentage of calls to a caller's own keys, which test the guarantees best.
 const OWN_PERCENT: usize = 80;
 
@@ -64,8 +64,8 @@ impl Sessions {
     }
 
     async fn read(&self, caller: &mut Caller, key: i64) {
-        let client = caller.client(STRAYS_PERCENT);
-        let ask = Ask {
+        let client = caller.client(RANDOM_NODE_PERCENT);
+        let invocation = Invocation {
             f: "read",
             key: Some(key),
             value: Json::Null,
@@ -75,21 +75,21 @@ impl Sessions {
             token: self.token(caller),
             ..ReadOptions::default()
         };
-        let read = caller.call(ask, async {
-            let got = client.get_with(name(key), options).await?;
-            let highest = numbers(&got).last().copied();
-            let told = json!({"value": highest, "version": highest.unwrap_or(0)});
-            Ok(Told::Done(told, got.receipt.session_token))
+        let read = caller.call(invocation, async {
+            let response = client.get_with(name(key), options).await?;
+            let highest = numbers(&response).last().copied();
+            let result = json!({"value": highest, "version": highest.unwrap_or(0)});
+            Ok(Response::Done(result, response.receipt.session_token))
         });
         if let Some(token) = read.await {
-            caller.remember(&token);
+            caller.save_token(&token);
         }
     }
 
     async fn write(&self, caller: &mut Caller, key: i64) {
-        let client = caller.client(STRAYS_PERCENT);
+        let client = caller.client(RANDOM_NODE_PERCENT);
         let version = self.versions.next(key);
-        let ask = Ask {
+        let invocation = Invocation {
             f: "write",
             key: Some(key),
             value: json!(version),
@@ -99,16 +99,16 @@ impl Sessions {
             token: self.token(caller),
             ..WriteOptions::default()
         };
-        let write = caller.call(ask, async {
+        let write = caller.call(invocation, async {
             let written = client.put_with(name(key), version.to_string(), options);
             let token = written.await?.receipt.session_token;
-            Ok(Told::Done(
+            Ok(Response::Done(
                 json!({"value": version, "version": version}),
                 token,
             ))
         });
         if let Some(token) = write.await {
-            caller.remember(&token);
+            caller.save_token(&token);
         }
     }
 }
@@ -123,12 +123,12 @@ impl Workload for Sessions {
     async fn step(&self, caller: &mut Caller) {
         // Each new process gets a new key, because the old process's pending write may still take effect.
         let own = caller.process();
-        let anybodys = if caller.random.percent(OWN_PERCENT) {
+        let random_key = if caller.random.percent(OWN_PERCENT) {
             None
         } else {
-            self.versions.any(&mut caller.random)
+            self.versions.random_key(&mut caller.random)
         };
-        match anybodys {
+        match random_key {
             Some(key) => self.read(caller, key).await,
             None if caller.random.percent(50) => self.read(caller, own).await,
             None => self.write(caller, own).await,

@@ -10,9 +10,9 @@ use serde_json::{Value as Json, json};
 
 use super::keys::Keys;
 use super::{Workload, for_reads};
-use crate::caller::{Ask, Caller, Told, number};
+use crate::caller::{Caller, Invocation, Response, number};
 
-const STRAYS_PERCENT: usize = 15;
+const RANDOM_NODE_PERCENT: usize = 15;
 const PREFIX: &str = "element/";
 /// A small page size, so that scans have many pages.
 const PAGE_ROWS: u32 = 100;
@@ -35,16 +35,16 @@ impl Set {
     }
 
     async fn add(&self, caller: &mut Caller) {
-        let client = caller.client(STRAYS_PERCENT);
+        let client = caller.client(RANDOM_NODE_PERCENT);
         let element = self.keys.value();
-        let ask = Ask {
+        let invocation = Invocation {
             f: "add",
             key: None,
             value: json!(element),
         };
         let level = self.eventual;
         caller
-            .call(ask, async {
+            .call(invocation, async {
                 let options = WriteOptions {
                     ladder: level.map(Ladder::from),
                     ..WriteOptions::default()
@@ -58,25 +58,25 @@ impl Set {
                         client.put_with(key, element.to_string(), options).await?;
                     }
                 }
-                Ok(Told::Done(json!(element), ()))
+                Ok(Response::Done(json!(element), ()))
             })
             .await;
     }
 
     async fn read(&self, caller: &mut Caller, level: Option<Level>) {
-        let client = caller.client(STRAYS_PERCENT);
-        let ask = Ask {
+        let client = caller.client(RANDOM_NODE_PERCENT);
+        let invocation = Invocation {
             f: "read",
             key: None,
             value: Json::Null,
         };
         caller
-            .call(ask, async {
+            .call(invocation, async {
                 let elements = match level {
                     Some(level) => elements(&client, level).await?,
                     None => scan(&client).await?,
                 };
-                Ok(Told::Done(json!(elements), ()))
+                Ok(Response::Done(json!(elements), ()))
             })
             .await;
     }
@@ -96,9 +96,9 @@ async fn elements(client: &Client, level: Level) -> Result<Vec<i64>, ClientError
         ladder: Some(for_reads(level)),
         ..ReadOptions::default()
     };
-    let got = client.get_with(KEY, options).await?;
-    Ok(match got.typed {
-        Some(TypedValue::Set(elements)) => elements.iter().map(|one| number(one)).collect(),
+    let response = client.get_with(KEY, options).await?;
+    Ok(match response.typed {
+        Some(TypedValue::Set(elements)) => elements.iter().map(|element| number(element)).collect(),
         Some(TypedValue::Counter(_) | TypedValue::Map(_)) => vec![i64::MIN],
         None => Vec::new(),
     })
@@ -115,8 +115,8 @@ impl Workload for Set {
     }
 
     async fn finish(&self, caller: &mut Caller) {
-        let own = Level::eventual(Copies::One);
-        self.read(caller, self.eventual.map(|_| own)).await;
+        let local = Level::eventual(Copies::One);
+        self.read(caller, self.eventual.map(|_| local)).await;
     }
 
     fn model(&self) -> (Model, Options) {

@@ -9,9 +9,9 @@ use serde_json::{Value as Json, json};
 
 use super::keys::{Keys, name};
 use super::{Workload, for_reads};
-use crate::caller::{Ask, Caller, Seen, Told, numbers};
+use crate::caller::{Caller, Invocation, LastRead, Response, numbers};
 
-const STRAYS_PERCENT: usize = 30;
+const RANDOM_NODE_PERCENT: usize = 30;
 
 /// The `siblings` workload.
 pub(super) struct Siblings {
@@ -30,21 +30,21 @@ impl Siblings {
 
 /// Reads all values of a key, and saves them and their context for the next write.
 pub(super) async fn read(caller: &mut Caller, f: &str, key: i64, options: ReadOptions) {
-    let client = caller.client(STRAYS_PERCENT);
-    let ask = Ask {
+    let client = caller.client(RANDOM_NODE_PERCENT);
+    let invocation = Invocation {
         f,
         key: Some(key),
         value: Json::Null,
     };
-    let read = caller.call(ask, async {
-        let got = client.get_with(name(key), options).await?;
-        let values = numbers(&got);
-        let context = got.receipt.context;
-        let told = json!(values);
-        Ok(Told::Done(told, Seen { values, context }))
+    let read = caller.call(invocation, async {
+        let response = client.get_with(name(key), options).await?;
+        let values = numbers(&response);
+        let context = response.receipt.context;
+        let result = json!(values);
+        Ok(Response::Done(result, LastRead { values, context }))
     });
     if let Some(seen) = read.await {
-        caller.seen.insert(key, seen);
+        caller.last_reads.insert(key, seen);
     }
 }
 
@@ -56,16 +56,16 @@ pub(super) async fn write(
     value: Option<i64>,
     ladder: Ladder,
 ) -> bool {
-    let client = caller.client(STRAYS_PERCENT);
-    let seen = caller.seen.remove(&key).unwrap_or_default();
-    let asked = match value {
+    let client = caller.client(RANDOM_NODE_PERCENT);
+    let seen = caller.last_reads.remove(&key).unwrap_or_default();
+    let invoked = match value {
         Some(value) => json!({"value": value, "context": seen.values}),
         None => json!({"context": seen.values}),
     };
-    let ask = Ask {
+    let invocation = Invocation {
         f,
         key: Some(key),
-        value: asked.clone(),
+        value: invoked.clone(),
     };
     let options = WriteOptions {
         ladder: Some(ladder),
@@ -73,7 +73,7 @@ pub(super) async fn write(
         ..WriteOptions::default()
     };
     caller
-        .call(ask, async {
+        .call(invocation, async {
             match value {
                 Some(value) => {
                     client
@@ -84,7 +84,7 @@ pub(super) async fn write(
                     client.delete_with(name(key), options).await?;
                 }
             }
-            Ok(Told::Done(asked, ()))
+            Ok(Response::Done(invoked, ()))
         })
         .await
         .is_some()

@@ -22,31 +22,31 @@ use tokio::task::JoinHandle;
 
 use super::Workload;
 use super::keys::{Keys, name};
-use crate::caller::{Ask, Caller, Told, number, problem};
+use crate::caller::{Caller, Invocation, Response, number, problem};
 
-const STRAYS_PERCENT: usize = 15;
+const RANDOM_NODE_PERCENT: usize = 15;
 /// One in this many callers is a watcher.
 const CALLERS_PER_WATCHER: usize = 4;
 const PREFIX: &str = "key/";
-const KEYS_AT_ONCE: u64 = 12;
-const CALLS_EACH: u64 = 1000;
+const ACTIVE_KEYS: u64 = 12;
+const CALLS_PER_KEY: u64 = 1000;
 const DELETES_PERCENT: usize = 25;
 /// The percentage of a watcher's steps that close and resume its watch.
-const AGAIN_PERCENT: usize = 4;
+const RESUME_PERCENT: usize = 4;
 /// How long a watcher waits for events in one step.
-const STEP_MAX: Duration = Duration::from_millis(60);
+const STEP_TIMEOUT: Duration = Duration::from_millis(60);
 /// Maximum time after recovery for a watcher to receive all acknowledged writes.
-const LAST_MAX: Duration = Duration::from_secs(30);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 /// The interval between a watch's progress notifications.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 /// The first ID of the watchers that start after the load has ended.
-const LATE_FIRST: usize = 1_000_000;
+const FIRST_LATE_WATCHER: usize = 1_000_000;
 /// Maximum batches buffered for a watcher. Further ones wait on the server.
 const BATCHES_MAX: usize = 64;
 
 /// The `watch` workload.
 pub(super) struct Watch {
-    remembers: bool,
+    resumes_from_positions: bool,
     by_key: bool,
     keys: Keys,
     /// The revision of the write that precedes the first call.
@@ -54,7 +54,7 @@ pub(super) struct Watch {
     /// The highest revision that was acknowledged.
     acknowledged: AtomicU64,
     watchers: Mutex<BTreeMap<usize, Watcher>>,
-    breaches: Mutex<Vec<String>>,
+    violations: Mutex<Vec<String>>,
 }
 
 /// A watcher, which has the same number as its caller.
@@ -63,29 +63,29 @@ struct Watcher {
     client: Client,
     /// The revision to start from; `None` starts from the present.
     from: Option<Revision>,
-    has_begun: bool,
+    has_started: bool,
     /// The active watch; `None` if it must be started or resumed.
-    following: Option<Following>,
+    active: Option<ActiveWatch>,
     positions: Vec<WatchPosition>,
     complete: Revision,
 }
 
 /// An active watch and the task that reads it.
-struct Following {
+struct ActiveWatch {
     batches: mpsc::Receiver<Batch>,
     reading: JoinHandle<()>,
 }
 
 type Batch = Result<(WatchBatch, Vec<WatchPosition>), ClientError>;
 
-impl Drop for Following {
+impl Drop for ActiveWatch {
     fn drop(&mut self) {
         self.reading.abort();
     }
 }
 
-impl Following {
-    async fn begin(client: &Client, options: WatchOptions) -> Result<Following, ClientError> {
+impl ActiveWatch {
+    async fn begin(client: &Client, options: WatchOptions) -> Result<ActiveWatch, ClientError> {
         let mut watch = client.watch(options).await?;
         let (sender, batches) = mpsc::channel(BATCHES_MAX);
         let reading = tokio::spawn(async move {
@@ -98,7 +98,7 @@ impl Following {
                 }
             }
         });
-        Ok(Following { batches, reading })
+        Ok(ActiveWatch { batches, reading })
     }
 }
 
@@ -108,8 +108,8 @@ impl Watcher {
             number,
             client,
             from,
-            has_begun: false,
-            following: None,
+            has_started: false,
+            active: None,
             positions: Vec::new(),
             complete: Revision::ZERO,
         }
@@ -122,13 +122,16 @@ impl Watcher {
             progress_interval: Some(PROGRESS_INTERVAL),
             ..WatchOptions::prefix(PREFIX)
         };
-        self.following = Some(Following::begin(&self.client, options).await?);
+        self.active = Some(ActiveWatch::begin(&self.client, options).await?);
         Ok(())
     }
 
     /// Returns the events of the next batch, if one arrives before `until`.
-    async fn take(&mut self, until: Instant) -> Option<Result<Vec<WatchEvent>, ClientError>> {
-        let batches = &mut self.following.as_mut()?.batches;
+    async fn next_events(
+        &mut self,
+        until: Instant,
+    ) -> Option<Result<Vec<WatchEvent>, ClientError>> {
+        let batches = &mut self.active.as_mut()?.batches;
         let batch = tokio::time::timeout_at(until.into(), batches.recv()).await;
         match batch.ok()?? {
             Ok((batch, positions)) => {
@@ -137,7 +140,7 @@ impl Watcher {
                 Some(Ok(batch.events))
             }
             Err(error) => {
-                self.following = None;
+                self.active = None;
                 Some(Err(error))
             }
         }
@@ -146,61 +149,61 @@ impl Watcher {
 
 impl Watch {
     /// Set `by_key` if ranges split or merge during the run.
-    pub(super) fn new(remembers: bool, by_key: bool) -> Self {
+    pub(super) fn new(resumes_from_positions: bool, by_key: bool) -> Self {
         Self {
-            remembers,
+            resumes_from_positions,
             by_key,
-            keys: Keys::new(KEYS_AT_ONCE, CALLS_EACH),
+            keys: Keys::new(ACTIVE_KEYS, CALLS_PER_KEY),
             first: AtomicU64::new(0),
             acknowledged: AtomicU64::new(0),
             watchers: Mutex::default(),
-            breaches: Mutex::default(),
+            violations: Mutex::default(),
         }
     }
 
     /// Formats an event for the history. Events are ordered within a range. If ranges split and merge,
     /// they are ordered only per key, so the key is recorded in place of the range.
-    fn shown(&self, event: &WatchEvent) -> Json {
+    fn event_json(&self, event: &WatchEvent) -> Json {
         let key = event.entry.key.strip_prefix(PREFIX.as_bytes()).map(number);
         let value = (event.kind == WatchKind::Put).then(|| number(&event.entry.value));
-        let place = if self.by_key {
+        let order_key = if self.by_key {
             json!(key)
         } else {
             json!(event.range.0)
         };
-        json!([place, event.entry.revision.0, key, value])
+        json!([order_key, event.entry.revision.0, key, value])
     }
 
     async fn write(&self, caller: &mut Caller) {
-        let client = caller.client(STRAYS_PERCENT);
+        let client = caller.client(RANDOM_NODE_PERCENT);
         let key = self.keys.key(&mut caller.random);
         if caller.random.percent(DELETES_PERCENT) {
-            let ask = Ask {
+            let invocation = Invocation {
                 f: "delete",
                 key: Some(key),
                 value: Json::Null,
             };
-            let delete = caller.call(ask, async {
+            let delete = caller.call(invocation, async {
                 let deleted = client.delete(name(key)).await?;
                 let revision = (deleted.deleted > 0).then_some(deleted.revision);
                 self.acknowledge(deleted.revision);
                 let revision = revision.map(|revision| revision.0);
-                Ok(Told::Done(json!({"revision": revision}), ()))
+                Ok(Response::Done(json!({"revision": revision}), ()))
             });
             delete.await;
             return;
         }
         let value = self.keys.value();
-        let ask = Ask {
+        let invocation = Invocation {
             f: "put",
             key: Some(key),
             value: json!(value),
         };
-        let put = caller.call(ask, async {
+        let put = caller.call(invocation, async {
             let written = client.put(name(key), value.to_string()).await?;
             self.acknowledge(written.revision);
-            let told = json!({"value": value, "revision": written.revision.0});
-            Ok(Told::Done(told, ()))
+            let recorded = json!({"value": value, "revision": written.revision.0});
+            Ok(Response::Done(recorded, ()))
         });
         put.await;
     }
@@ -210,33 +213,33 @@ impl Watch {
         self.acknowledged.fetch_max(revision.0, Ordering::SeqCst);
     }
 
-    fn breach(&self, what: String) {
-        let mut breaches = self.breaches.lock().expect("lock is not poisoned");
-        breaches.push(what);
+    fn report_violation(&self, message: String) {
+        let mut breaches = self.violations.lock().expect("lock is not poisoned");
+        breaches.push(message);
     }
 
-    fn lend(&self, number: usize) -> Option<Watcher> {
+    fn take_watcher(&self, number: usize) -> Option<Watcher> {
         let mut watchers = self.watchers.lock().expect("lock is not poisoned");
         watchers.remove(&number)
     }
 
-    fn lend_any(&self) -> Option<Watcher> {
+    fn take_any_watcher(&self) -> Option<Watcher> {
         let mut watchers = self.watchers.lock().expect("lock is not poisoned");
         watchers.pop_first().map(|(_, watcher)| watcher)
     }
 
-    fn give_back(&self, watcher: Watcher) {
+    fn return_watcher(&self, watcher: Watcher) {
         let mut watchers = self.watchers.lock().expect("lock is not poisoned");
         watchers.insert(watcher.number, watcher);
     }
 
     /// Starts or resumes a watch. Returns whether it is active.
     async fn begin(&self, caller: &mut Caller, watcher: &mut Watcher) -> bool {
-        if watcher.following.is_some() {
+        if watcher.active.is_some() {
             return true;
         }
-        if watcher.has_begun {
-            let positions = if self.remembers {
+        if watcher.has_started {
+            let positions = if self.resumes_from_positions {
                 watcher.positions.clone()
             } else {
                 Vec::new()
@@ -246,8 +249,8 @@ impl Watch {
                 // The next step tries again.
                 Err(error) if error.is_retryable() => false,
                 Err(error) => {
-                    let what = problem(&error);
-                    self.breach(format!("failed to resume a watch: {what}"));
+                    let message = problem(&error);
+                    self.report_violation(format!("failed to resume a watch: {message}"));
                     false
                 }
             };
@@ -256,86 +259,86 @@ impl Watch {
             Some(_) => "beginning",
             None => "now",
         };
-        let ask = Ask {
+        let invocation = Invocation {
             f: "watch",
             key: None,
             value: json!({"watcher": watcher.number, "from": from}),
         };
-        let told = ask.value.clone();
-        let begin = caller.call(ask, async {
+        let recorded = invocation.value.clone();
+        let begin = caller.call(invocation, async {
             watcher.begin(Vec::new()).await?;
-            Ok(Told::Done(told, ()))
+            Ok(Response::Done(recorded, ()))
         });
-        watcher.has_begun = begin.await.is_some();
-        watcher.has_begun
+        watcher.has_started = begin.await.is_some();
+        watcher.has_started
     }
 
     /// Records the events that a watcher receives in one step.
     async fn events(&self, caller: &mut Caller, watcher: &mut Watcher) {
-        let ask = asked("events", watcher.number);
-        let until = Instant::now() + STEP_MAX;
+        let invocation = watcher_invocation("events", watcher.number);
+        let until = Instant::now() + STEP_TIMEOUT;
         let mut error = None;
         caller
-            .call(ask, async {
-                let mut told = Vec::new();
-                while told.is_empty() {
-                    match watcher.take(until).await {
+            .call(invocation, async {
+                let mut recorded = Vec::new();
+                while recorded.is_empty() {
+                    match watcher.next_events(until).await {
                         Some(Ok(events)) => {
-                            told.extend(events.iter().map(|event| self.shown(event)))
+                            recorded.extend(events.iter().map(|event| self.event_json(event)))
                         }
                         Some(Err(failed)) => error = Some(failed),
                         None => break,
                     }
                 }
-                Ok(Told::Done(
-                    json!({"watcher": watcher.number, "events": told}),
+                Ok(Response::Done(
+                    json!({"watcher": watcher.number, "events": recorded}),
                     (),
                 ))
             })
             .await;
         if let Some(error) = error {
-            self.breach(format!("a watch ended unexpectedly: {}", problem(&error)));
+            self.report_violation(format!("a watch ended unexpectedly: {}", problem(&error)));
         }
     }
 
     /// Records a watcher's events until it has caught up with all acknowledged writes.
     async fn last_events(&self, caller: &mut Caller, watcher: &mut Watcher) {
-        let until = Instant::now() + LAST_MAX;
+        let until = Instant::now() + CATCH_UP_TIMEOUT;
         while !self.begin(caller, watcher).await && Instant::now() < until {
-            tokio::time::sleep(STEP_MAX).await;
+            tokio::time::sleep(STEP_TIMEOUT).await;
         }
-        let ask = asked("last-events", watcher.number);
-        let mut late = None;
+        let invocation = watcher_invocation("last-events", watcher.number);
+        let mut failure = None;
         caller
-            .call(ask, async {
+            .call(invocation, async {
                 // This covers every write whose acknowledgement precedes this call in the history.
                 let goal = Revision(self.acknowledged.load(Ordering::SeqCst));
-                let mut told = VecDeque::new();
-                while watcher.complete < goal && late.is_none() {
-                    match watcher.take(until).await {
+                let mut recorded = VecDeque::new();
+                while watcher.complete < goal && failure.is_none() {
+                    match watcher.next_events(until).await {
                         Some(Ok(events)) => {
-                            told.extend(events.iter().map(|event| self.shown(event)))
+                            recorded.extend(events.iter().map(|event| self.event_json(event)))
                         }
-                        Some(Err(error)) => late = Some(problem(&error)),
-                        None => late = Some(format!("timed out after {LAST_MAX:?}")),
+                        Some(Err(error)) => failure = Some(problem(&error)),
+                        None => failure = Some(format!("timed out after {CATCH_UP_TIMEOUT:?}")),
                     }
                 }
-                Ok(Told::Done(
-                    json!({"watcher": watcher.number, "events": told}),
+                Ok(Response::Done(
+                    json!({"watcher": watcher.number, "events": recorded}),
                     (),
                 ))
             })
             .await;
-        if let Some(why) = late {
+        if let Some(reason) = failure {
             let (number, complete) = (watcher.number, watcher.complete);
-            let what = "is stuck at revision";
-            self.breach(format!("watcher {number} {what} {complete}: {why}"));
+            let message = "is stuck at revision";
+            self.report_violation(format!("watcher {number} {message} {complete}: {reason}"));
         }
     }
 }
 
-fn asked(f: &str, watcher: usize) -> Ask<'_> {
-    Ask {
+fn watcher_invocation(f: &str, watcher: usize) -> Invocation<'_> {
+    Invocation {
         f,
         key: None,
         value: json!({"watcher": watcher}),
@@ -354,31 +357,35 @@ impl Workload for Watch {
         if caller.number % CALLERS_PER_WATCHER != 1 {
             return self.write(caller).await;
         }
-        let lent = self.lend(caller.number);
+        let existing = self.take_watcher(caller.number);
         let mut watcher =
-            lent.unwrap_or_else(|| Watcher::new(caller.number, caller.roaming_client(), None));
-        if caller.random.percent(AGAIN_PERCENT) {
-            watcher.following = None;
+            existing.unwrap_or_else(|| Watcher::new(caller.number, caller.failover_client(), None));
+        if caller.random.percent(RESUME_PERCENT) {
+            watcher.active = None;
         }
         if self.begin(caller, &mut watcher).await {
             self.events(caller, &mut watcher).await;
         }
-        self.give_back(watcher);
+        self.return_watcher(watcher);
     }
 
     async fn finish(&self, caller: &mut Caller) {
         // Write once more, so that there is a revision after all earlier writes.
         self.write(caller).await;
         let first = Some(Revision(self.first.load(Ordering::SeqCst)));
-        let mut late = Watcher::new(LATE_FIRST + caller.number, caller.roaming_client(), first);
+        let mut late = Watcher::new(
+            FIRST_LATE_WATCHER + caller.number,
+            caller.failover_client(),
+            first,
+        );
         self.last_events(caller, &mut late).await;
-        while let Some(mut watcher) = self.lend_any() {
+        while let Some(mut watcher) = self.take_any_watcher() {
             self.last_events(caller, &mut watcher).await;
         }
     }
 
     fn breaches(&self) -> Vec<String> {
-        let breaches = self.breaches.lock().expect("lock is not poisoned");
+        let breaches = self.violations.lock().expect("lock is not poisoned");
         breaches.clone()
     }
 

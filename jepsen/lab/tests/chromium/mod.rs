@@ -11,11 +11,11 @@ pub fn chromium() -> PathBuf {
         assert!(named.is_file(), "{} does not exist", named.display());
         return named;
     }
-    let folders = std::env::var_os("PATH").unwrap_or_default();
-    let folders: Vec<PathBuf> = std::env::split_paths(&folders).collect();
+    let dirs = std::env::var_os("PATH").unwrap_or_default();
+    let dirs: Vec<PathBuf> = std::env::split_paths(&dirs).collect();
     let programs = PROGRAMS.iter().flat_map(|name| {
-        let folders = folders.iter();
-        folders.map(move |folder| folder.join(name))
+        let dirs = dirs.iter();
+        dirs.map(move |dir| dir.join(name))
     });
     let found = programs.into_iter().find(|path| path.is_file());
     found.expect("this test needs Chromium (Debian: chromium) in PATH, or QUORATE_CHROMIUM")

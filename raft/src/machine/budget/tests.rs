@@ -18,7 +18,7 @@ use quorate_types::{Author, Revision};
 
 use super::*;
 use crate::machine::etcd::{ETCD_LIMITS, EtcdLimit, EtcdRefusal};
-use crate::machine::plain_store::Plain;
+use crate::machine::plain_store::PlainStore;
 use crate::machine::{ApplyOutcome, Machine, Store};
 
 const VALUE_BYTES: usize = 1_000_000;
@@ -26,12 +26,12 @@ const ETCD_ROWS: usize = 10;
 
 /// A store that counts the rows that are read.
 #[derive(Default)]
-struct Counting {
-    keys: Plain,
+struct CountingStore {
+    keys: PlainStore,
     reads: usize,
 }
 
-impl Store for Counting {
+impl Store for CountingStore {
     fn get(&mut self, key: &[u8]) -> Result<Option<Version>, EngineError> {
         self.reads += 1;
         self.keys.get(key)
@@ -44,11 +44,11 @@ impl Store for Counting {
         start: &Bytes,
         end: &Bytes,
         at: Option<Revision>,
-        see: &mut dyn FnMut(Bytes, Version) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(Bytes, Version) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
         self.keys.scan(start, end, at, &mut |key, version| {
             self.reads += 1;
-            see(key, version)
+            visit(key, version)
         })
     }
     fn stored_bytes(&mut self) -> Result<u64, EngineError> {
@@ -72,7 +72,7 @@ impl Store for Counting {
 #[derive(Default)]
 struct Replicas {
     machines: [Machine; 2],
-    stores: [Counting; 2],
+    stores: [CountingStore; 2],
     sequence: u64,
 }
 
@@ -107,7 +107,7 @@ impl Replicas {
     }
 
     /// Replicas of an etcd keyspace with the large rows `k0` to `k9`.
-    fn of_etcd() -> Replicas {
+    fn with_etcd_rows() -> Replicas {
         let mut replicas = Replicas::default();
         let puts = (0..ETCD_ROWS).map(|number| {
             Request::RequestPut(etcd::PutRequest {
@@ -133,7 +133,7 @@ impl Replicas {
         let ApplyOutcome::Etcd(outcome) = outcome else {
             panic!("expected an etcd outcome");
         };
-        let Some(Response::ResponseTxn(txn)) = outcome.answer? else {
+        let Some(Response::ResponseTxn(txn)) = outcome.response? else {
             panic!("not a transaction");
         };
         Ok(txn
@@ -189,7 +189,7 @@ fn delete_all(prev_kv: bool) -> Request {
     })
 }
 
-fn over(limit: EtcdLimit, limit_bytes: u64, is_applied: bool) -> Option<EtcdRefusal> {
+fn over_limit(limit: EtcdLimit, limit_bytes: u64, is_applied: bool) -> Option<EtcdRefusal> {
     Some(EtcdRefusal::OverLimit {
         limit,
         limit_bytes,
@@ -240,11 +240,11 @@ fn a_transaction_reads_each_key_a_few_times_and_writes_whatever_it_omits() {
 
 #[test]
 fn an_etcd_entry_without_limits_is_applied_and_loses_only_its_response() {
-    let mut replicas = Replicas::of_etcd();
+    let mut replicas = Replicas::with_etcd_rows();
     let refusal = replicas.etcd(ranges_and_put(all_rows(), 127), None).err();
     assert_eq!(
         refusal,
-        over(EtcdLimit::Response, ETCD_LIMITS.response_bytes, true)
+        over_limit(EtcdLimit::Response, ETCD_LIMITS.response_bytes, true)
     );
     assert!(replicas.has("/written"));
     assert_eq!(replicas.reads(), [68 + 1, 1]);
@@ -252,13 +252,13 @@ fn an_etcd_entry_without_limits_is_applied_and_loses_only_its_response() {
 
 #[test]
 fn an_etcd_entry_that_exceeds_its_limits_changes_nothing() {
-    let mut replicas = Replicas::of_etcd();
+    let mut replicas = Replicas::with_etcd_rows();
     let limits = Some(ETCD_LIMITS);
-    let too_much_read = over(EtcdLimit::Read, ETCD_LIMITS.read_bytes, false);
+    let too_much_read = over_limit(EtcdLimit::Read, ETCD_LIMITS.read_bytes, false);
     let refusal = replicas.etcd(ranges_and_put(all_rows(), 127), limits).err();
     assert_eq!(
         refusal,
-        over(EtcdLimit::Response, ETCD_LIMITS.response_bytes, false)
+        over_limit(EtcdLimit::Response, ETCD_LIMITS.response_bytes, false)
     );
 
     let counting = etcd::RangeRequest {
@@ -289,13 +289,16 @@ fn an_etcd_entry_that_exceeds_its_limits_changes_nothing() {
     assert!(!replicas.has("/written"));
     // Without limits its compares decide as in earlier versions.
     let refusal = replicas.etcd(comparing, None).err();
-    assert_eq!(refusal, over(EtcdLimit::Read, ETCD_LIMITS.read_bytes, true));
+    assert_eq!(
+        refusal,
+        over_limit(EtcdLimit::Read, ETCD_LIMITS.read_bytes, true)
+    );
     assert!(replicas.has("/written"));
 }
 
 #[test]
 fn previous_and_copied_values_count_as_response() {
-    let mut replicas = Replicas::of_etcd();
+    let mut replicas = Replicas::with_etcd_rows();
     let response_bytes = 3 * VALUE_BYTES as u64;
     let limits = Some(EtcdLimits {
         response_bytes,
@@ -314,14 +317,17 @@ fn previous_and_copied_values_count_as_response() {
     let before = replicas.stores[0].keys.0.clone();
     for change in [puts(true), puts(false), txn([delete_all(true)])] {
         let refusal = replicas.etcd(change, limits).err();
-        assert_eq!(refusal, over(EtcdLimit::Response, response_bytes, false));
+        assert_eq!(
+            refusal,
+            over_limit(EtcdLimit::Response, response_bytes, false)
+        );
     }
     assert!(replicas.stores[0].keys.0 == before);
 }
 
 #[test]
 fn overlapping_deletes_read_each_row_once_and_have_no_limit() {
-    let mut replicas = Replicas::of_etcd();
+    let mut replicas = Replicas::with_etcd_rows();
     let limits = Some(EtcdLimits::default());
     let responses = replicas.etcd(txn(vec![delete_all(false); 128]), limits);
     let deleted = responses
@@ -338,7 +344,7 @@ fn overlapping_deletes_read_each_row_once_and_have_no_limit() {
 
 #[test]
 fn a_sorted_range_holds_no_more_than_twice_its_limit() {
-    let mut replicas = Replicas::of_etcd();
+    let mut replicas = Replicas::with_etcd_rows();
     let limits = Some(EtcdLimits {
         response_bytes: 4 * VALUE_BYTES as u64,
         ..ETCD_LIMITS

@@ -1,7 +1,7 @@
 //! Bounds on what one change of an etcd keyspace reads and returns.
 //!
 //! An entry that carries [`EtcdLimits`] is refused as a whole when it exceeds them. All replicas must
-//! reach the same verdict, so the charges here, in `txn` and in [`super::RangeAnswer`] are part of the
+//! reach the same verdict, so the charges here, in `txn` and in [`super::RangeResponseBuilder`] are part of the
 //! log format: changing one needs a new cluster version.
 //!
 //! An entry without limits is always applied, as by the versions that do not know them. Only its

@@ -24,7 +24,7 @@ use super::{ApplyOutcome, CorruptMeta, Machine, PrefixFull, Results, Store};
 
 use self::meter::Meter;
 pub use self::meter::{ETCD_LIMITS, EtcdLimit, response_bytes};
-pub use self::range::{RangeAnswer, Span};
+pub use self::range::{RangeResponseBuilder, Span};
 pub use self::revisions::Revisions;
 
 /// The result of a change to an etcd keyspace.
@@ -33,7 +33,7 @@ pub struct EtcdOutcome {
     /// The etcd revision after the change.
     pub revision: i64,
     /// The response, or `None` for a compaction.
-    pub answer: Result<Option<Response>, EtcdRefusal>,
+    pub response: Result<Option<Response>, EtcdRefusal>,
 }
 
 /// Why an etcd request was rejected. It had no effect, unless the variant says otherwise.
@@ -62,18 +62,18 @@ pub enum EtcdRefusal {
         is_applied: bool,
     },
     /// The requested revision has been compacted.
-    #[error("required revision {asked} has been compacted, up to {compacted}")]
+    #[error("required revision {requested} has been compacted, up to {compacted}")]
     Compacted {
         /// The requested revision.
-        asked: i64,
+        requested: i64,
         /// The oldest readable revision.
         compacted: i64,
     },
     /// The requested revision does not exist yet.
-    #[error("required revision {asked} is a future revision, after {current}")]
+    #[error("required revision {requested} is a future revision, after {current}")]
     Future {
         /// The requested revision.
-        asked: i64,
+        requested: i64,
         /// The current revision.
         current: i64,
     },
@@ -81,7 +81,7 @@ pub enum EtcdRefusal {
 
 /// A rejection or a store failure.
 #[derive(Debug, thiserror::Error)]
-enum Failed {
+enum ChangeError {
     #[error(transparent)]
     Refused(#[from] EtcdRefusal),
     #[error(transparent)]
@@ -118,7 +118,7 @@ impl Machine {
         name: &Bytes,
         value: &Bytes,
     ) -> Result<bool, CorruptMeta> {
-        if !Revisions::is_name(name) {
+        if !Revisions::is_meta_key(name) {
             return Ok(false);
         }
         let revisions = self.etcd.get_or_insert_default();
@@ -129,9 +129,9 @@ impl Machine {
     }
 
     /// Advances the etcd revision after keys changed, including deletions at the end of a lease.
-    pub(super) fn etcd_changed(&mut self, revision: Revision) {
+    pub(super) fn advance_etcd_revision(&mut self, revision: Revision) {
         if let Some(revisions) = &mut self.etcd {
-            revisions.next(revision);
+            revisions.advance(revision);
         }
     }
 
@@ -143,7 +143,7 @@ impl Machine {
         store: &mut dyn Store,
     ) -> Result<ApplyOutcome, EngineError> {
         let revisions = self.etcd.get_or_insert_default();
-        let answer = match command.request {
+        let response = match command.request {
             Some(Request::Compact(compact)) => match revisions.compact(compact.revision) {
                 Ok(floor) => {
                     self.floor = self.floor.max(floor);
@@ -154,7 +154,7 @@ impl Machine {
             },
             Some(request) => {
                 let meter = Meter::new(command.limits, results);
-                self.change(revision, &command.prefix, request, meter, store)?
+                self.apply_change(revision, &command.prefix, request, meter, store)?
                     .map(Some)
             }
             None => Ok(None),
@@ -162,12 +162,12 @@ impl Machine {
         let current = self.etcd.get_or_insert_default().current();
         Ok(ApplyOutcome::Etcd(Box::new(EtcdOutcome {
             revision: current,
-            answer,
+            response,
         })))
     }
 
     /// Evaluates a change completely, then writes all of its effects or none.
-    fn change(
+    fn apply_change(
         &mut self,
         revision: Revision,
         prefix: &Bytes,
@@ -176,11 +176,11 @@ impl Machine {
         store: &mut dyn Store,
     ) -> Result<Result<Response, EtcdRefusal>, EngineError> {
         let revisions = self.etcd.get_or_insert_default();
-        let mut run = txn::Run::new(prefix, revisions, &self.leases, meter, store);
+        let mut run = txn::Evaluation::new(prefix, revisions, &self.leases, meter, store);
         let response = match run.request(request) {
             Ok(response) => response,
-            Err(Failed::Refused(refusal)) => return Ok(Err(refusal)),
-            Err(Failed::Store(error)) => return Err(error),
+            Err(ChangeError::Refused(refusal)) => return Ok(Err(refusal)),
+            Err(ChangeError::Store(error)) => return Err(error),
         };
         let exceeded = run.exceeded();
         let changes = run.into_changes().into_iter();
@@ -191,11 +191,11 @@ impl Machine {
             let bytes = value.as_ref().map(|value| value.value.len() as u64);
             (stored.clone(), bytes)
         });
-        if let Err(full) = self.take_prefixes(sizes, store)? {
+        if let Err(full) = self.charge_prefixes(sizes, store)? {
             return Ok(Err(EtcdRefusal::PrefixFull(full)));
         }
         if !changes.is_empty() {
-            self.etcd_changed(revision);
+            self.advance_etcd_revision(revision);
         }
         for (stored, value) in changes {
             self.write(revision, stored, value, store);
@@ -216,15 +216,15 @@ impl Machine {
             return;
         };
         self.leases
-            .written(&txn::attachment(key.clone(), value.lease));
-        let bare = KeyValue {
+            .record_write(&txn::attachment(key.clone(), value.lease));
+        let without_key = KeyValue {
             key: Bytes::new(),
             ..value
         };
         let version = Version {
             revision: revision.0,
             expiry: None,
-            value: bare.encode_to_vec().into(),
+            value: without_key.encode_to_vec().into(),
             causal: None,
         };
         store.put(key, version);

@@ -21,7 +21,7 @@ pub struct Span {
 
 impl Span {
     /// The span that etcd's `key` and `range_end` describe.
-    pub fn of(key: &Bytes, range_end: &Bytes) -> Span {
+    pub fn from_request(key: &Bytes, range_end: &Bytes) -> Span {
         let end = match &range_end[..] {
             [] => Some([&key[..], &[0]].concat().into()),
             [0] => None,
@@ -56,33 +56,33 @@ impl Span {
 
 /// Builds a range response from rows in key order, buffering only the rows that it needs.
 #[derive(Clone, Debug)]
-pub struct RangeAnswer<'a> {
+pub struct RangeResponseBuilder<'a> {
     request: &'a RangeRequest,
     order: SortOrder,
     target: SortTarget,
-    held: Vec<KeyValue>,
-    held_bytes: usize,
+    rows: Vec<KeyValue>,
+    buffered_bytes: usize,
     count: i64,
     more: bool,
     /// Whether to stop at the limit instead of counting all rows.
     is_page: bool,
 }
 
-impl<'a> RangeAnswer<'a> {
+impl<'a> RangeResponseBuilder<'a> {
     /// Starts an empty response to a request.
-    pub fn new(request: &'a RangeRequest) -> RangeAnswer<'a> {
+    pub fn new(request: &'a RangeRequest) -> RangeResponseBuilder<'a> {
         let target = SortTarget::try_from(request.sort_target).unwrap_or_default();
         let order = match SortOrder::try_from(request.sort_order).unwrap_or_default() {
             // Rows arrive in key order. Any other sort target defaults to ascending order.
             SortOrder::None if target != SortTarget::Key => SortOrder::Ascend,
             order => order,
         };
-        RangeAnswer {
+        RangeResponseBuilder {
             request,
             order,
             target,
-            held: Vec::new(),
-            held_bytes: 0,
+            rows: Vec::new(),
+            buffered_bytes: 0,
             count: 0,
             more: false,
             is_page: false,
@@ -91,31 +91,31 @@ impl<'a> RangeAnswer<'a> {
 
     /// Like `new`, but stops at the first row past the limit and does not count the rest. This makes no
     /// difference if there is no limit or the rows are not sorted by ascending key.
-    pub fn page(request: &'a RangeRequest) -> RangeAnswer<'a> {
-        RangeAnswer {
+    pub fn page(request: &'a RangeRequest) -> RangeResponseBuilder<'a> {
+        RangeResponseBuilder {
             is_page: true,
-            ..RangeAnswer::new(request)
+            ..RangeResponseBuilder::new(request)
         }
     }
 
     /// The maximum number of rows still needed. 0 means that the response is complete.
-    pub fn wants(&self) -> usize {
+    pub fn rows_needed(&self) -> usize {
         let limit = usize::try_from(self.request.limit).unwrap_or(0);
-        match self.is_page && limit > 0 && self.comes_sorted() {
+        match self.is_page && limit > 0 && self.is_key_order() {
             true if self.more => 0,
             // One extra row shows whether there are more.
-            true => limit.saturating_add(1).saturating_sub(self.held.len()),
+            true => limit.saturating_add(1).saturating_sub(self.rows.len()),
             false => usize::MAX,
         }
     }
 
-    fn comes_sorted(&self) -> bool {
+    fn is_key_order(&self) -> bool {
         self.target == SortTarget::Key && self.order != SortOrder::Descend
     }
 
     fn is_full(&self) -> bool {
         let limit = usize::try_from(self.request.limit).unwrap_or(0);
-        limit > 0 && self.comes_sorted() && self.held.len() >= limit
+        limit > 0 && self.is_key_order() && self.rows.len() >= limit
     }
 
     /// Whether further rows are only counted, so that their values need not be read.
@@ -129,9 +129,9 @@ impl<'a> RangeAnswer<'a> {
     }
 
     /// Adds a row.
-    pub fn take(&mut self, row: KeyValue) {
+    pub fn push(&mut self, row: KeyValue) {
         self.count += 1;
-        if self.request.count_only || !self.passes(&row) {
+        if self.request.count_only || !self.matches_filters(&row) {
             return;
         }
         if self.is_full() {
@@ -140,42 +140,42 @@ impl<'a> RangeAnswer<'a> {
             let drops_value = self.request.keys_only && self.target != SortTarget::Value;
             let value = if drops_value { Bytes::new() } else { row.value };
             let row = KeyValue { value, ..row };
-            self.held_bytes += response_bytes(&row);
-            self.held.push(row);
+            self.buffered_bytes += response_bytes(&row);
+            self.rows.push(row);
             let limit = usize::try_from(self.request.limit).unwrap_or(0);
-            if limit > 0 && self.held.len() / 2 >= limit {
+            if limit > 0 && self.rows.len() / 2 >= limit {
                 self.sort_and_truncate();
             }
         }
     }
 
     /// Size of the buffered rows, by [`response_bytes`]. Sorting buffers up to twice the limit.
-    pub fn held_bytes(&self) -> usize {
-        self.held_bytes
+    pub fn buffered_bytes(&self) -> usize {
+        self.buffered_bytes
     }
 
-    fn passes(&self, row: &KeyValue) -> bool {
+    fn matches_filters(&self, row: &KeyValue) -> bool {
         let within = |value: i64, min: i64, max: i64| {
             (min == 0 || value >= min) && (max == 0 || value <= max)
         };
-        let asked = self.request;
+        let request = self.request;
         within(
             row.mod_revision,
-            asked.min_mod_revision,
-            asked.max_mod_revision,
+            request.min_mod_revision,
+            request.max_mod_revision,
         ) && within(
             row.create_revision,
-            asked.min_create_revision,
-            asked.max_create_revision,
+            request.min_create_revision,
+            request.max_create_revision,
         )
     }
 
     /// Puts the rows into the requested order, and drops those beyond the limit.
     fn sort_and_truncate(&mut self) {
         let (order, target) = (self.order, self.target);
-        if !self.comes_sorted() {
+        if !self.is_key_order() {
             // The sort is stable, so ties stay in key order.
-            self.held.sort_by(|left, right| {
+            self.rows.sort_by(|left, right| {
                 let ordering = compare(target, left, right);
                 match order {
                     SortOrder::Descend => ordering.reverse(),
@@ -184,9 +184,9 @@ impl<'a> RangeAnswer<'a> {
             });
         }
         let limit = usize::try_from(self.request.limit).unwrap_or(0);
-        if limit > 0 && self.held.len() > limit {
-            let dropped = self.held.drain(limit..);
-            self.held_bytes -= dropped.map(|row| response_bytes(&row)).sum::<usize>();
+        if limit > 0 && self.rows.len() > limit {
+            let dropped = self.rows.drain(limit..);
+            self.buffered_bytes -= dropped.map(|row| response_bytes(&row)).sum::<usize>();
             self.more = true;
         }
     }
@@ -195,7 +195,7 @@ impl<'a> RangeAnswer<'a> {
     pub fn finish(mut self, revision: i64) -> RangeResponse {
         self.sort_and_truncate();
         if self.request.keys_only {
-            for row in &mut self.held {
+            for row in &mut self.rows {
                 row.value = Bytes::new();
                 // When it needs no values, etcd responds from its index, which has no leases.
                 if self.target != SortTarget::Value {
@@ -208,7 +208,7 @@ impl<'a> RangeAnswer<'a> {
                 revision,
                 ..ResponseHeader::default()
             }),
-            kvs: self.held,
+            kvs: self.rows,
             more: self.more,
             count: self.count,
         }

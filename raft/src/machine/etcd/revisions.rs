@@ -21,12 +21,12 @@ const PAGE_REVISIONS: i64 = 128;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Revisions {
     compacted: i64,
-    /// The etcd revision of the first element of `moments`.
+    /// The etcd revision of the first element of `log_revisions`.
     first: i64,
     /// Log revisions in increasing order. Never empty.
-    moments: VecDeque<u64>,
-    changed: BTreeSet<i64>,
-    is_changed: bool,
+    log_revisions: VecDeque<u64>,
+    dirty_pages: BTreeSet<i64>,
+    is_dirty: bool,
 }
 
 impl Default for Revisions {
@@ -35,28 +35,28 @@ impl Default for Revisions {
         Revisions {
             compacted: 0,
             first: 1,
-            moments: VecDeque::from([0]),
-            changed: BTreeSet::from([0]),
-            is_changed: true,
+            log_revisions: VecDeque::from([0]),
+            dirty_pages: BTreeSet::from([0]),
+            is_dirty: true,
         }
     }
 }
 
 impl Revisions {
     /// Creates a counter that starts at `first`, with no earlier history.
-    pub(in crate::machine) fn from(first: i64, moment: Revision) -> Revisions {
+    pub(in crate::machine) fn from(first: i64, log_revision: Revision) -> Revisions {
         Revisions {
             compacted: first,
             first,
-            moments: VecDeque::from([moment.0]),
-            changed: BTreeSet::from([page_of(first)]),
-            is_changed: true,
+            log_revisions: VecDeque::from([log_revision.0]),
+            dirty_pages: BTreeSet::from([page_of(first)]),
+            is_dirty: true,
         }
     }
 
     /// The current etcd revision.
     pub fn current(&self) -> i64 {
-        self.first + self.moments.len() as i64 - 1
+        self.first + self.log_revisions.len() as i64 - 1
     }
 
     /// The oldest readable revision, or 0 if nothing was compacted.
@@ -65,8 +65,8 @@ impl Revisions {
     }
 
     /// The log revision at which the current etcd revision can be read.
-    pub fn moment(&self) -> Revision {
-        Revision(self.moments.back().copied().unwrap_or_default())
+    pub fn log_revision(&self) -> Revision {
+        Revision(self.log_revisions.back().copied().unwrap_or_default())
     }
 
     /// The log revision at which an etcd revision can be read.
@@ -74,64 +74,72 @@ impl Revisions {
     /// # Errors
     ///
     /// [`EtcdRefusal::Compacted`], [`EtcdRefusal::Future`].
-    pub fn moment_of(&self, asked: i64) -> Result<Revision, EtcdRefusal> {
+    pub fn to_log_revision(&self, requested: i64) -> Result<Revision, EtcdRefusal> {
         let current = self.current();
-        if asked > current {
-            return Err(EtcdRefusal::Future { asked, current });
+        if requested > current {
+            return Err(EtcdRefusal::Future { requested, current });
         }
         let compacted = self.compacted;
-        let found = usize::try_from(asked - self.first)
+        let found = usize::try_from(requested - self.first)
             .ok()
-            .and_then(|at| self.moments.get(at));
+            .and_then(|at| self.log_revisions.get(at));
         match found {
-            Some(moment) if asked >= compacted => Ok(Revision(*moment)),
-            Some(_) | None => Err(EtcdRefusal::Compacted { asked, compacted }),
+            Some(log_revision) if requested >= compacted => Ok(Revision(*log_revision)),
+            Some(_) | None => Err(EtcdRefusal::Compacted {
+                requested,
+                compacted,
+            }),
         }
     }
 
-    /// The etcd revision at a log revision, or the oldest retained one if `moment` is earlier.
-    pub fn at(&self, moment: Revision) -> i64 {
-        let known = self.moments.partition_point(|at| *at <= moment.0) as i64;
+    /// The etcd revision at a log revision, or the oldest retained one if `log_revision` is earlier.
+    pub fn to_etcd_revision(&self, log_revision: Revision) -> i64 {
+        let known = self
+            .log_revisions
+            .partition_point(|at| *at <= log_revision.0) as i64;
         self.first + (known - 1).max(0)
     }
 
     /// Assigns the next etcd revision to an entry that changed keys. Repeated calls for an entry have no
     /// effect.
-    pub(super) fn next(&mut self, moment: Revision) {
-        if self.moment() == moment {
+    pub(super) fn advance(&mut self, log_revision: Revision) {
+        if self.log_revision() == log_revision {
             return;
         }
-        self.moments.push_back(moment.0);
-        self.touched(self.current());
+        self.log_revisions.push_back(log_revision.0);
+        self.mark_dirty(self.current());
     }
 
-    fn touched(&mut self, revision: i64) {
-        self.changed.insert(page_of(revision));
-        self.is_changed = true;
+    fn mark_dirty(&mut self, revision: i64) {
+        self.dirty_pages.insert(page_of(revision));
+        self.is_dirty = true;
     }
 
-    /// Drops the revisions before `asked`. Returns the new garbage collection floor, as a log revision.
-    pub(super) fn compact(&mut self, asked: i64) -> Result<Revision, EtcdRefusal> {
+    /// Drops the revisions before `requested`. Returns the new garbage collection floor, as a log revision.
+    pub(super) fn compact(&mut self, requested: i64) -> Result<Revision, EtcdRefusal> {
         let compacted = self.compacted;
-        if asked <= compacted {
-            return Err(EtcdRefusal::Compacted { asked, compacted });
+        if requested <= compacted {
+            return Err(EtcdRefusal::Compacted {
+                requested,
+                compacted,
+            });
         }
-        let moment = self.moment_of(asked)?;
-        while self.first < asked {
-            self.changed.insert(page_of(self.first));
-            self.moments.pop_front();
+        let log_revision = self.to_log_revision(requested)?;
+        while self.first < requested {
+            self.dirty_pages.insert(page_of(self.first));
+            self.log_revisions.pop_front();
             self.first += 1;
         }
-        self.compacted = asked;
-        self.is_changed = true;
+        self.compacted = requested;
+        self.is_dirty = true;
         // Keep the events of the revision itself available to watches.
-        Ok(Revision(moment.0.saturating_sub(1)))
+        Ok(Revision(log_revision.0.saturating_sub(1)))
     }
 
     /// Returns the metadata records that changed since the last call.
     pub(in crate::machine) fn take_meta(&mut self) -> Vec<(Bytes, Option<Bytes>)> {
         let mut records = Vec::new();
-        if !std::mem::take(&mut self.is_changed) {
+        if !std::mem::take(&mut self.is_dirty) {
             return records;
         }
         let record = EtcdRecord {
@@ -140,7 +148,7 @@ impl Revisions {
         };
         let record = record.encode_to_vec().into();
         records.push((Bytes::from_static(RECORD), Some(record)));
-        for page in std::mem::take(&mut self.changed) {
+        for page in std::mem::take(&mut self.dirty_pages) {
             let name = [&[PAGE_PREFIX], &page.to_be_bytes()[..]].concat();
             records.push((name.into(), self.page(page)));
         }
@@ -154,13 +162,13 @@ impl Revisions {
         if from >= to {
             return None;
         }
-        let moments = self.moments.range(index(from)..index(to));
+        let log_revisions = self.log_revisions.range(index(from)..index(to));
         let mut bytes = from.to_le_bytes().to_vec();
-        bytes.extend(moments.flat_map(|moment| moment.to_le_bytes()));
+        bytes.extend(log_revisions.flat_map(|log_revision| log_revision.to_le_bytes()));
         Some(bytes.into())
     }
 
-    pub(super) fn is_name(name: &[u8]) -> bool {
+    pub(super) fn is_meta_key(name: &[u8]) -> bool {
         name == RECORD || name.first() == Some(&PAGE_PREFIX)
     }
 
@@ -169,29 +177,34 @@ impl Revisions {
         if name == RECORD {
             let record = EtcdRecord::decode(value.clone()).ok()?;
             self.compacted = record.compacted;
-            self.moments.clear();
-            self.changed.clear();
-            self.is_changed = false;
+            self.log_revisions.clear();
+            self.dirty_pages.clear();
+            self.is_dirty = false;
             return Some(());
         }
-        let (from, moments) = value.split_first_chunk::<8>()?;
+        let (from, log_revisions) = value.split_first_chunk::<8>()?;
         let from = i64::from_le_bytes(*from);
-        if self.moments.is_empty() {
+        if self.log_revisions.is_empty() {
             self.first = from;
         }
-        let is_next = from == self.first + self.moments.len() as i64;
-        let (moments, []) = moments.as_chunks::<8>() else {
+        let is_next = from == self.first + self.log_revisions.len() as i64;
+        let (log_revisions, []) = log_revisions.as_chunks::<8>() else {
             return None;
         };
-        let moments = moments.iter().map(|moment| u64::from_le_bytes(*moment));
-        self.moments.extend(moments);
+        let log_revisions = log_revisions
+            .iter()
+            .map(|log_revision| u64::from_le_bytes(*log_revision));
+        self.log_revisions.extend(log_revisions);
         is_next.then_some(())
     }
 
     /// Checks the invariants.
     pub(in crate::machine) fn validate(&self) -> Result<(), String> {
-        let rises = self.moments.iter().zip(self.moments.iter().skip(1));
-        if self.moments.is_empty() || !rises.into_iter().all(|(left, right)| left < right) {
+        let pairs = self
+            .log_revisions
+            .iter()
+            .zip(self.log_revisions.iter().skip(1));
+        if self.log_revisions.is_empty() || !pairs.into_iter().all(|(left, right)| left < right) {
             return Err("etcd revisions are not strictly increasing".to_owned());
         }
         if self.compacted > self.first.max(self.compacted) || self.compacted > self.current() {

@@ -60,7 +60,7 @@ mod tests {
     fn spans() -> impl Iterator<Item = Span> {
         let key = |byte: u8| Bytes::from(vec![byte]);
         let all = (1..=4).flat_map(move |start| (0..=5).map(move |end| (key(start), key(end))));
-        let all = all.map(|(start, end)| Span::of(&start, &end));
+        let all = all.map(|(start, end)| Span::from_request(&start, &end));
         all.filter(|span| !span.is_empty())
     }
 

@@ -22,12 +22,12 @@ const PREFIX: &[u8] = b"\x00\x07";
 
 /// All versions of all keys. `None` is a deletion.
 #[derive(Default)]
-struct Kept {
+struct VersionedStore {
     versions: BTreeMap<Bytes, Vec<(u64, Option<Version>)>>,
     floor: u64,
 }
 
-impl Kept {
+impl VersionedStore {
     fn at(&self, key: &[u8], at: u64) -> Option<Version> {
         let versions = self.versions.get(key)?.iter().rev();
         versions
@@ -38,7 +38,7 @@ impl Kept {
     }
 }
 
-impl Store for Kept {
+impl Store for VersionedStore {
     fn term(&self) -> u64 {
         1
     }
@@ -53,7 +53,7 @@ impl Store for Kept {
         start: &Bytes,
         end: &Bytes,
         at: Option<Revision>,
-        see: &mut dyn FnMut(Bytes, Version) -> ControlFlow<()>,
+        visit: &mut dyn FnMut(Bytes, Version) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
         let at = at.map_or(u64::MAX, |at| at.0);
         assert!(at >= self.floor);
@@ -63,7 +63,7 @@ impl Store for Kept {
             .map(|(key, _)| key)
         {
             if let Some(version) = self.at(key, at)
-                && see(key.clone(), version).is_break()
+                && visit(key.clone(), version).is_break()
             {
                 break;
             }
@@ -94,7 +94,7 @@ impl Store for Kept {
 #[derive(Default)]
 struct Keyspace {
     machine: Machine,
-    store: Kept,
+    store: VersionedStore,
     entries: u64,
 }
 
@@ -111,26 +111,26 @@ impl Keyspace {
         applied
     }
 
-    fn ask(&mut self, request: Request) -> (i64, Result<Option<Response>, EtcdRefusal>) {
+    fn request(&mut self, request: Request) -> (i64, Result<Option<Response>, EtcdRefusal>) {
         let command = EtcdCommand {
             prefix: Bytes::from_static(PREFIX),
             request: Some(request),
             limits: Some(ETCD_LIMITS),
         };
         match self.apply(Operation::Etcd(command)).outcome {
-            ApplyOutcome::Etcd(outcome) => (outcome.revision, outcome.answer),
+            ApplyOutcome::Etcd(outcome) => (outcome.revision, outcome.response),
             other => panic!("{other:?}"),
         }
     }
 
     fn put(&mut self, key: &'static str, value: &'static str) -> i64 {
-        let (revision, answer) = self.ask(Request::Put(put(key, value)));
-        answer.unwrap();
+        let (revision, response) = self.request(Request::Put(put(key, value)));
+        response.unwrap();
         revision
     }
 
     fn txn(&mut self, txn: TxnRequest) -> TxnResponse {
-        match self.ask(Request::Txn(txn)).1.unwrap() {
+        match self.request(Request::Txn(txn)).1.unwrap() {
             Some(Response::ResponseTxn(response)) => response,
             other => panic!("{other:?}"),
         }
@@ -170,7 +170,7 @@ fn all() -> RangeRequest {
     }
 }
 
-fn shown(response: &RangeResponse) -> Vec<(String, i64, i64, i64)> {
+fn summarize(response: &RangeResponse) -> Vec<(String, i64, i64, i64)> {
     let show = |row: &KeyValue| {
         let key = String::from_utf8(row.key.to_vec()).unwrap();
         (key, row.create_revision, row.mod_revision, row.version)
@@ -179,7 +179,7 @@ fn shown(response: &RangeResponse) -> Vec<(String, i64, i64, i64)> {
 }
 
 #[test]
-fn revisions_have_no_gaps_and_old_ones_are_read_until_they_are_compacted() {
+fn revisions_are_gapless_and_readable_until_compacted() {
     let mut keyspace = Keyspace::default();
     assert_eq!(keyspace.put("a", "1"), 2);
     assert_eq!(keyspace.put("b", "2"), 3);
@@ -188,12 +188,15 @@ fn revisions_have_no_gaps_and_old_ones_are_read_until_they_are_compacted() {
         key: Bytes::from_static(b"c"),
         ..DeleteRangeRequest::default()
     };
-    let (revision, _) = keyspace.ask(Request::DeleteRange(nothing));
+    let (revision, _) = keyspace.request(Request::DeleteRange(nothing));
     assert_eq!(revision, 4, "a no-op does not advance the revision");
     let old = |revision| RangeRequest { revision, ..all() };
-    assert_eq!(shown(&keyspace.range(old(2))), [("a".to_owned(), 2, 2, 1)]);
+    assert_eq!(
+        summarize(&keyspace.range(old(2))),
+        [("a".to_owned(), 2, 2, 1)]
+    );
     let newest = [("a".to_owned(), 2, 4, 2), ("b".to_owned(), 3, 3, 1)];
-    assert_eq!(shown(&keyspace.range(all())), newest);
+    assert_eq!(summarize(&keyspace.range(all())), newest);
 
     let compact = |revision| {
         Request::Compact(CompactionRequest {
@@ -202,26 +205,26 @@ fn revisions_have_no_gaps_and_old_ones_are_read_until_they_are_compacted() {
         })
     };
     let future = EtcdRefusal::Future {
-        asked: 5,
+        requested: 5,
         current: 4,
     };
-    assert_eq!(keyspace.ask(compact(5)).1, Err(future));
-    assert_eq!(keyspace.ask(compact(3)).1, Ok(None));
-    let gone = |asked| EtcdRefusal::Compacted {
-        asked,
+    assert_eq!(keyspace.request(compact(5)).1, Err(future));
+    assert_eq!(keyspace.request(compact(3)).1, Ok(None));
+    let compacted = |asked| EtcdRefusal::Compacted {
+        requested: asked,
         compacted: 3,
     };
-    assert_eq!(keyspace.ask(compact(3)).1, Err(gone(3)));
+    assert_eq!(keyspace.request(compact(3)).1, Err(compacted(3)));
     let at_two = TxnRequest {
         success: vec![operation(request_op::Request::RequestRange(old(2)))],
         ..TxnRequest::default()
     };
-    assert_eq!(keyspace.ask(Request::Txn(at_two)).1, Err(gone(2)));
-    assert_eq!(shown(&keyspace.range(old(3))).len(), 2);
+    assert_eq!(keyspace.request(Request::Txn(at_two)).1, Err(compacted(2)));
+    assert_eq!(summarize(&keyspace.range(old(3))).len(), 2);
 }
 
 #[test]
-fn a_transaction_sees_what_it_has_done_and_compares_what_was_there() {
+fn transaction_reads_own_writes_but_compares_prior_state() {
     let mut keyspace = Keyspace::default();
     keyspace.put("a", "1");
     keyspace.put("b", "1");
@@ -258,13 +261,13 @@ fn a_transaction_sees_what_it_has_done_and_compares_what_was_there() {
         panic!("{inner:?}");
     };
     let expected = [("a".to_owned(), 2, 4, 2), ("c".to_owned(), 4, 4, 1)];
-    assert_eq!(shown(seen), expected);
+    assert_eq!(summarize(seen), expected);
     assert_eq!(response.header.unwrap().revision, 4);
-    assert_eq!(shown(&keyspace.range(all())), expected);
+    assert_eq!(summarize(&keyspace.range(all())), expected);
 }
 
 #[test]
-fn what_is_refused_leaves_nothing_behind() {
+fn rejected_change_has_no_effect() {
     let mut keyspace = Keyspace::default();
     keyspace.put("a", "1");
     let leased = PutRequest {
@@ -278,19 +281,22 @@ fn what_is_refused_leaves_nothing_behind() {
         ],
         ..TxnRequest::default()
     };
-    let (revision, answer) = keyspace.ask(Request::Txn(txn));
-    assert_eq!((revision, answer), (2, Err(EtcdRefusal::LeaseNotFound)));
-    assert_eq!(shown(&keyspace.range(all())), [("a".to_owned(), 2, 2, 1)]);
+    let (revision, response) = keyspace.request(Request::Txn(txn));
+    assert_eq!((revision, response), (2, Err(EtcdRefusal::LeaseNotFound)));
+    assert_eq!(
+        summarize(&keyspace.range(all())),
+        [("a".to_owned(), 2, 2, 1)]
+    );
     let kept = PutRequest {
         ignore_value: true,
         ..put("b", "")
     };
-    let (_, answer) = keyspace.ask(Request::Put(kept));
-    assert_eq!(answer, Err(EtcdRefusal::KeyNotFound));
+    let (_, response) = keyspace.request(Request::Put(kept));
+    assert_eq!(response, Err(EtcdRefusal::KeyNotFound));
 }
 
 #[test]
-fn keys_alone_come_without_leases_unless_values_were_compared() {
+fn keys_only_omits_leases_unless_sorted_by_value() {
     let mut keyspace = Keyspace::default();
     let grant = LeaseGrant {
         id: 77,
@@ -301,7 +307,7 @@ fn keys_alone_come_without_leases_unless_values_were_compared() {
         lease: 77,
         ..put("a", "1")
     };
-    keyspace.ask(Request::Put(leased)).1.unwrap();
+    keyspace.request(Request::Put(leased)).1.unwrap();
     for (sort_target, lease) in [(0, 0), (1, 0), (4, 77)] {
         let keys = keyspace.range(RangeRequest {
             keys_only: true,
@@ -314,19 +320,19 @@ fn keys_alone_come_without_leases_unless_values_were_compared() {
 }
 
 #[test]
-fn of_a_missing_lease_and_a_missing_key_the_lease_is_named() {
+fn missing_lease_is_reported_before_missing_key() {
     let mut keyspace = Keyspace::default();
     let both = PutRequest {
         lease: 77,
         ignore_value: true,
         ..put("b", "")
     };
-    let (_, answer) = keyspace.ask(Request::Put(both));
-    assert_eq!(answer, Err(EtcdRefusal::LeaseNotFound));
+    let (_, response) = keyspace.request(Request::Put(both));
+    assert_eq!(response, Err(EtcdRefusal::LeaseNotFound));
 }
 
 #[test]
-fn a_transaction_inside_another_is_answered_with_an_empty_header() {
+fn nested_transaction_has_an_empty_header() {
     let mut keyspace = Keyspace::default();
     keyspace.put("a", "1");
     let inner = request_op::Request::RequestTxn(TxnRequest::default());
@@ -344,7 +350,7 @@ fn a_transaction_inside_another_is_answered_with_an_empty_header() {
 }
 
 #[test]
-fn the_end_of_a_lease_is_one_revision_for_all_its_keys() {
+fn lease_revoke_uses_one_revision() {
     let mut keyspace = Keyspace::default();
     let grant = LeaseGrant {
         id: 77,
@@ -356,17 +362,17 @@ fn the_end_of_a_lease_is_one_revision_for_all_its_keys() {
             lease: 77,
             ..put(key, "1")
         };
-        keyspace.ask(Request::Put(leased)).1.unwrap();
+        keyspace.request(Request::Put(leased)).1.unwrap();
     }
     keyspace.put("c", "1");
     keyspace.apply(Operation::LeaseRevoke(LeaseRevoke { id: 77 }));
     let left = keyspace.range(all());
-    assert_eq!(shown(&left), [("c".to_owned(), 4, 4, 1)]);
+    assert_eq!(summarize(&left), [("c".to_owned(), 4, 4, 1)]);
     assert_eq!(left.header.unwrap().revision, 5);
 }
 
 #[test]
-fn the_counter_is_restored_from_what_was_stored_at_any_time() {
+fn revision_counter_survives_restore() {
     let mut keyspace = Keyspace::default();
     let mut stored = BTreeMap::new();
     for round in 0..400 {
@@ -376,7 +382,7 @@ fn the_counter_is_restored_from_what_was_stored_at_any_time() {
                 revision: keyspace.machine.etcd().unwrap().current() - 20,
                 physical: false,
             };
-            keyspace.ask(Request::Compact(compact)).1.unwrap();
+            keyspace.request(Request::Compact(compact)).1.unwrap();
         }
         if round % 7 != 0 {
             continue;
@@ -394,25 +400,25 @@ fn the_counter_is_restored_from_what_was_stored_at_any_time() {
         assert_eq!(etcd.compacted(), kept.compacted());
         for revision in etcd.compacted().max(1)..=etcd.current() {
             assert_eq!(
-                etcd.moment_of(revision),
-                kept.moment_of(revision),
+                etcd.to_log_revision(revision),
+                kept.to_log_revision(revision),
                 "{revision}"
             );
-            let moment = etcd.moment_of(revision).unwrap();
-            assert_eq!(etcd.at(moment), revision);
+            let moment = etcd.to_log_revision(revision).unwrap();
+            assert_eq!(etcd.to_etcd_revision(moment), revision);
         }
     }
 }
 
 #[test]
-fn ranges_sort_filter_and_count_as_they_are_asked_to() {
+fn ranges_sort_filter_and_count() {
     use quorate_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
     let mut keyspace = Keyspace::default();
     for (key, value) in [("a", "3"), ("b", "1"), ("c", "2"), ("a", "0")] {
         keyspace.put(key, value);
     }
     let keys = |response: &RangeResponse| -> Vec<String> {
-        shown(response).into_iter().map(|row| row.0).collect()
+        summarize(response).into_iter().map(|row| row.0).collect()
     };
     let limited = keyspace.range(RangeRequest { limit: 2, ..all() });
     assert_eq!(
@@ -464,34 +470,34 @@ fn limited(max_keys: u64, max_bytes: u64) -> Operation {
 }
 
 #[test]
-fn a_prefix_takes_what_its_quota_allows_of_what_clients_see() {
+fn prefix_quota_counts_client_visible_sizes() {
     let mut keyspace = Keyspace::default();
     keyspace.put("app/a", "12345");
     keyspace.put("b", "12345");
     keyspace.apply(limited(3, 40));
-    let takes = |keyspace: &Keyspace, keys: u64, bytes: u64| {
-        let uses = keyspace.machine.prefix_uses();
+    let assert_usage = |keyspace: &Keyspace, keys: u64, bytes: u64| {
+        let uses = keyspace.machine.prefix_usage();
         assert_eq!((uses[0].keys, uses[0].bytes), (keys, bytes));
     };
-    takes(&keyspace, 1, 10);
+    assert_usage(&keyspace, 1, 10);
     let before = keyspace.put("app/b", "12345");
     let refused = |keyspace: &mut Keyspace, put: PutRequest| {
-        let (revision, answer) = keyspace.ask(Request::Put(put));
-        let Err(EtcdRefusal::PrefixFull(full)) = answer else {
-            panic!("{answer:?}");
+        let (revision, response) = keyspace.request(Request::Put(put));
+        let Err(EtcdRefusal::PrefixFull(full)) = response else {
+            panic!("{response:?}");
         };
         assert_eq!(full.prefix, "app/");
         revision
     };
     let at = refused(&mut keyspace, put("app/c", "1234567890123456"));
     assert_eq!(at, before, "a rejected put has no effect");
-    takes(&keyspace, 2, 20);
+    assert_usage(&keyspace, 2, 20);
     keyspace.put("app/c", "123456789012345");
     refused(&mut keyspace, put("app/d", ""));
     refused(&mut keyspace, put("app/a", "123456"));
     keyspace.put("b", "as long as it likes, which is much longer than that");
     keyspace.put("app/a", "1234");
-    takes(&keyspace, 3, 39);
+    assert_usage(&keyspace, 3, 39);
     // One key is deleted and one is added. The branch that does not run would add many.
     let many = ["app/x", "app/y", "app/z"];
     let many = many.map(|key| operation(request_op::Request::RequestPut(put(key, "1"))));
@@ -512,15 +518,15 @@ fn a_prefix_takes_what_its_quota_allows_of_what_clients_see() {
         failure: many.to_vec(),
         ..TxnRequest::default()
     });
-    takes(&keyspace, 3, 25);
+    assert_usage(&keyspace, 3, 25);
     keyspace.apply(Operation::LeaseRevoke(LeaseRevoke { id: 7 }));
-    takes(&keyspace, 2, 19);
+    assert_usage(&keyspace, 2, 19);
     let meta = keyspace.machine.take_meta().into_iter();
     let kept = meta.filter_map(|(name, value)| Some((name, value?)));
     let restored = Machine::restore(kept).unwrap();
-    assert_eq!(restored.prefix_uses(), keyspace.machine.prefix_uses());
+    assert_eq!(restored.prefix_usage(), keyspace.machine.prefix_usage());
     // Recounting from scratch gives the same result.
     keyspace.apply(Operation::Options(RangeOptions::default()));
     keyspace.apply(limited(3, 40));
-    takes(&keyspace, 2, 19);
+    assert_usage(&keyspace, 2, 19);
 }

@@ -20,15 +20,15 @@ use quorate_storage::engine::EngineError;
 use quorate_types::{LeaseId, Revision};
 
 use super::meter::{Meter, response_bytes};
-use super::range::{RangeAnswer, Span};
+use super::range::{RangeResponseBuilder, Span};
 use super::revisions::Revisions;
 use super::span_set::SpanSet;
-use super::{EtcdRefusal, Failed, key_value};
+use super::{ChangeError, EtcdRefusal, key_value};
 use crate::machine::leases::Leases;
 use crate::machine::{ApplyRefusal, Store};
 
 /// The state of a change during evaluation.
-pub(super) struct Run<'a> {
+pub(super) struct Evaluation<'a> {
     prefix: &'a Bytes,
     revisions: &'a Revisions,
     leases: &'a Leases,
@@ -85,15 +85,15 @@ pub(super) fn attachment(key: Bytes, lease: i64) -> Write {
     }
 }
 
-impl<'a> Run<'a> {
+impl<'a> Evaluation<'a> {
     pub(super) fn new(
         prefix: &'a Bytes,
         revisions: &'a Revisions,
         leases: &'a Leases,
         meter: Meter,
         store: &'a mut dyn Store,
-    ) -> Run<'a> {
-        Run {
+    ) -> Evaluation<'a> {
+        Evaluation {
             prefix,
             revisions,
             leases,
@@ -123,10 +123,10 @@ impl<'a> Run<'a> {
         changes
     }
 
-    pub(super) fn request(&mut self, request: Request) -> Result<Response, Failed> {
+    pub(super) fn request(&mut self, request: Request) -> Result<Response, ChangeError> {
         match request {
             Request::Put(put) => {
-                self.may_put(&put)?;
+                self.validate_put(&put)?;
                 Ok(Response::ResponsePut(self.put(put)?))
             }
             Request::DeleteRange(delete) => {
@@ -136,7 +136,7 @@ impl<'a> Run<'a> {
                 let mut path = Vec::new();
                 self.find_path(&txn, &mut path)?;
                 self.path = path.clone().into_iter();
-                self.may_run(&txn)?;
+                self.validate_txn(&txn)?;
                 self.path = path.into_iter();
                 let mut response = self.txn(txn)?;
                 response.header = Some(self.header());
@@ -159,10 +159,10 @@ impl<'a> Run<'a> {
     }
 
     /// Evaluates all compares, including nested ones, against the state before the change.
-    fn find_path(&mut self, txn: &TxnRequest, path: &mut Vec<bool>) -> Result<(), Failed> {
+    fn find_path(&mut self, txn: &TxnRequest, path: &mut Vec<bool>) -> Result<(), ChangeError> {
         let mut succeeded = true;
         for compare in &txn.compare {
-            succeeded = succeeded && self.holds(compare)?;
+            succeeded = succeeded && self.evaluate_compare(compare)?;
         }
         path.push(succeeded);
         for operation in branch(txn, succeeded) {
@@ -173,58 +173,58 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    fn holds(&mut self, compare: &Compare) -> Result<bool, Failed> {
+    fn evaluate_compare(&mut self, compare: &Compare) -> Result<bool, ChangeError> {
         let name = compare.encode_to_vec();
         if let Some(known) = self.compared.get(&name) {
             return Ok(*known);
         }
         let mut all_hold = None;
-        let span = Span::of(&compare.key, &compare.range_end);
-        self.rows(&span, None, Purpose::Compare, &mut |row| {
-            continue_if(*all_hold.insert(is_so(compare, &row)))
+        let span = Span::from_request(&compare.key, &compare.range_end);
+        self.visit_rows(&span, None, Purpose::Compare, &mut |row| {
+            continue_if(*all_hold.insert(compare_matches(compare, &row)))
         })?;
         self.meter.check()?;
         let all_hold = all_hold.unwrap_or_else(|| {
             // A missing key has no value, not even an empty one.
             let is_value = compare.target == i32::from(CompareTarget::Value);
-            !is_value && is_so(compare, &KeyValue::default())
+            !is_value && compare_matches(compare, &KeyValue::default())
         });
         self.compared.insert(name, all_hold);
         Ok(all_hold)
     }
 
     /// Validates every operation on the chosen path.
-    fn may_run(&mut self, txn: &TxnRequest) -> Result<(), Failed> {
+    fn validate_txn(&mut self, txn: &TxnRequest) -> Result<(), ChangeError> {
         let succeeded = self.path.next().unwrap_or(false);
         for operation in branch(txn, succeeded) {
             match &operation.request {
-                Some(request_op::Request::RequestPut(put)) => self.may_put(put)?,
+                Some(request_op::Request::RequestPut(put)) => self.validate_put(put)?,
                 // A negative revision reads the current state, unless the keyspace has been compacted.
                 Some(request_op::Request::RequestRange(range))
                     if range.revision < 0 && self.revisions.compacted() > 0 =>
                 {
-                    self.revisions.moment_of(range.revision)?;
+                    self.revisions.to_log_revision(range.revision)?;
                 }
                 Some(request_op::Request::RequestRange(range)) => {
-                    self.moment(range)?;
+                    self.read_revision(range)?;
                 }
-                Some(request_op::Request::RequestTxn(inner)) => self.may_run(inner)?,
+                Some(request_op::Request::RequestTxn(inner)) => self.validate_txn(inner)?,
                 Some(request_op::Request::RequestDeleteRange(_)) | None => {}
             }
         }
         Ok(())
     }
 
-    fn may_put(&mut self, put: &PutRequest) -> Result<(), Failed> {
+    fn validate_put(&mut self, put: &PutRequest) -> Result<(), ChangeError> {
         // Check the lease first, so that clients get the same error as from etcd if both checks fail.
-        self.may_attach(put)?;
+        self.validate_lease(put)?;
         if (put.ignore_value || put.ignore_lease) && self.get(&put.key)?.is_none() {
             return Err(EtcdRefusal::KeyNotFound.into());
         }
         Ok(())
     }
 
-    fn may_attach(&self, put: &PutRequest) -> Result<(), EtcdRefusal> {
+    fn validate_lease(&self, put: &PutRequest) -> Result<(), EtcdRefusal> {
         if put.lease == 0 {
             return Ok(());
         }
@@ -236,14 +236,14 @@ impl<'a> Run<'a> {
             return Err(EtcdRefusal::LeaseNotFound);
         }
         let stored: Bytes = [&self.prefix[..], &put.key[..]].concat().into();
-        match self.leases.refuses(&attachment(stored, put.lease)) {
+        match self.leases.check_write(&attachment(stored, put.lease)) {
             None => Ok(()),
             Some(ApplyRefusal::LeaseFull) => Err(EtcdRefusal::LeaseFull),
             Some(_) => Err(EtcdRefusal::LeaseNotFound),
         }
     }
 
-    fn txn(&mut self, txn: TxnRequest) -> Result<TxnResponse, Failed> {
+    fn txn(&mut self, txn: TxnRequest) -> Result<TxnResponse, ChangeError> {
         let succeeded = self.path.next().unwrap_or(false);
         let operations = if succeeded { txn.success } else { txn.failure };
         let mut responses = Vec::with_capacity(operations.len());
@@ -262,7 +262,7 @@ impl<'a> Run<'a> {
         })
     }
 
-    fn operation(&mut self, request: request_op::Request) -> Result<Response, Failed> {
+    fn operation(&mut self, request: request_op::Request) -> Result<Response, ChangeError> {
         Ok(match request {
             request_op::Request::RequestRange(range) => {
                 Response::ResponseRange(self.range(&range)?)
@@ -275,7 +275,7 @@ impl<'a> Run<'a> {
         })
     }
 
-    fn put(&mut self, put: PutRequest) -> Result<PutResponse, Failed> {
+    fn put(&mut self, put: PutRequest) -> Result<PutResponse, ChangeError> {
         let before = self.get(&put.key)?;
         let revision = self.revisions.current() + 1;
         let (created, version) = before
@@ -311,11 +311,14 @@ impl<'a> Run<'a> {
         })
     }
 
-    fn delete_range(&mut self, delete: &DeleteRangeRequest) -> Result<DeleteRangeResponse, Failed> {
-        let span = Span::of(&delete.key, &delete.range_end);
+    fn delete_range(
+        &mut self,
+        delete: &DeleteRangeRequest,
+    ) -> Result<DeleteRangeResponse, ChangeError> {
+        let span = Span::from_request(&delete.key, &delete.range_end);
         let (mut keys, mut prev_kvs) = (Vec::new(), Vec::new());
         let mut meter = self.meter;
-        self.rows(&span, None, Purpose::Delete, &mut |row| {
+        self.visit_rows(&span, None, Purpose::Delete, &mut |row| {
             keys.push(row.key.clone());
             if delete.prev_kv && meter.response.charge(response_bytes(&row)) {
                 prev_kvs.push(row);
@@ -340,34 +343,38 @@ impl<'a> Run<'a> {
     }
 
     /// The log revision at which a range request reads, or `None` for the current state.
-    fn moment(&self, range: &RangeRequest) -> Result<Option<Revision>, EtcdRefusal> {
+    fn read_revision(&self, range: &RangeRequest) -> Result<Option<Revision>, EtcdRefusal> {
         match range.revision {
             ..=0 => Ok(None),
-            asked => self.revisions.moment_of(asked).map(Some),
+            requested => self.revisions.to_log_revision(requested).map(Some),
         }
     }
 
-    fn range(&mut self, range: &RangeRequest) -> Result<RangeResponse, Failed> {
-        let at = self.moment(range)?;
-        let mut answer = RangeAnswer::new(range);
-        let span = Span::of(&range.key, &range.range_end);
+    fn range(&mut self, range: &RangeRequest) -> Result<RangeResponse, ChangeError> {
+        let at = self.read_revision(range)?;
+        let mut builder = RangeResponseBuilder::new(range);
+        let span = Span::from_request(&range.key, &range.range_end);
         if !self.meter.is_exceeded() {
             let budget = self.meter.response;
-            self.rows(&span, at, Purpose::Range, &mut |row| {
-                answer.take(row);
-                continue_if(budget.allows(answer.held_bytes()))
+            self.visit_rows(&span, at, Purpose::Range, &mut |row| {
+                builder.push(row);
+                continue_if(budget.allows(builder.buffered_bytes()))
             })?;
-            self.meter.response.charge(answer.held_bytes());
+            self.meter.response.charge(builder.buffered_bytes());
         }
         self.meter.check()?;
-        Ok(answer.finish(self.revision()))
+        Ok(builder.finish(self.revision()))
     }
 
-    fn get(&mut self, key: &Bytes) -> Result<Option<KeyValue>, Failed> {
+    fn get(&mut self, key: &Bytes) -> Result<Option<KeyValue>, ChangeError> {
         if let Some(written) = self.written.get(key) {
             return Ok(Some(written.clone()));
         }
-        if self.cleared.gaps(&Span::of(key, &Bytes::new())).is_empty() {
+        if self
+            .cleared
+            .gaps(&Span::from_request(key, &Bytes::new()))
+            .is_empty()
+        {
             return Ok(None);
         }
         let stored = [&self.prefix[..], &key[..]].concat();
@@ -381,13 +388,13 @@ impl<'a> Run<'a> {
     }
 
     /// Visits the rows of a span in key order, at a log revision or in the current state. Stops early when
-    /// `see` breaks, or when a limit stops reads of this purpose.
-    fn rows(
+    /// `on_row` breaks, or when a limit stops reads of this purpose.
+    fn visit_rows(
         &mut self,
         span: &Span,
         at: Option<Revision>,
         purpose: Purpose,
-        see: &mut dyn FnMut(KeyValue) -> ControlFlow<()>,
+        on_row: &mut dyn FnMut(KeyValue) -> ControlFlow<()>,
     ) -> Result<(), EngineError> {
         if span.is_empty() {
             return Ok(());
@@ -405,7 +412,7 @@ impl<'a> Run<'a> {
             .peekable();
         let mut visit = |meter: &mut Meter, row: KeyValue| {
             purpose.spend(meter, |meter| meter.charge_read(&row))?;
-            see(row)
+            on_row(row)
         };
         let meter = &mut self.meter;
         let prefix_bytes = self.prefix.len();
@@ -447,9 +454,9 @@ fn branch(txn: &TxnRequest, succeeded: bool) -> &[RequestOp] {
     }
 }
 
-fn is_so(compare: &Compare, row: &KeyValue) -> bool {
+fn compare_matches(compare: &Compare, row: &KeyValue) -> bool {
     use std::cmp::Ordering;
-    let number = |found: i64, wanted: Option<i64>| found.cmp(&wanted.unwrap_or_default());
+    let number = |actual: i64, expected: Option<i64>| actual.cmp(&expected.unwrap_or_default());
     let union = compare.target_union.as_ref();
     // An operand whose type does not match the target counts as zero or empty.
     let ordering = match CompareTarget::try_from(compare.target).unwrap_or_default() {
@@ -460,28 +467,28 @@ fn is_so(compare: &Compare, row: &KeyValue) -> bool {
         CompareTarget::Version => number(
             row.version,
             match union {
-                Some(TargetUnion::Version(wanted)) => Some(*wanted),
+                Some(TargetUnion::Version(expected)) => Some(*expected),
                 _ => None,
             },
         ),
         CompareTarget::Create => number(
             row.create_revision,
             match union {
-                Some(TargetUnion::CreateRevision(wanted)) => Some(*wanted),
+                Some(TargetUnion::CreateRevision(expected)) => Some(*expected),
                 _ => None,
             },
         ),
         CompareTarget::Mod => number(
             row.mod_revision,
             match union {
-                Some(TargetUnion::ModRevision(wanted)) => Some(*wanted),
+                Some(TargetUnion::ModRevision(expected)) => Some(*expected),
                 _ => None,
             },
         ),
         CompareTarget::Lease => number(
             row.lease,
             match union {
-                Some(TargetUnion::Lease(wanted)) => Some(*wanted),
+                Some(TargetUnion::Lease(expected)) => Some(*expected),
                 _ => None,
             },
         ),

@@ -7,8 +7,8 @@ use quorate_proto::internal::{
 use quorate_proto::v1::{Compare, Expect, expect::State};
 use quorate_types::causal::{Dot, KeyState, log_dot};
 
-use super::super::plain_store::{Plain, must_be_noticed};
-use super::super::{heir_meta, live_values};
+use super::super::plain_store::{PlainStore, assert_detected};
+use super::super::{live_values, successor_meta};
 use super::*;
 
 const UNTIL: u64 = 1_000;
@@ -25,9 +25,9 @@ fn key(text: &'static str) -> Bytes {
     [&[0, 0, 0, 9], text.as_bytes()].concat().into()
 }
 
-fn put(of: &'static str, value: &'static str) -> TransactionOperation {
+fn put(name: &'static str, value: &'static str) -> TransactionOperation {
     let write = Write {
-        key: key(of),
+        key: key(name),
         value: value.into(),
         ..Write::default()
     };
@@ -36,9 +36,9 @@ fn put(of: &'static str, value: &'static str) -> TransactionOperation {
     }
 }
 
-fn absent(of: &'static str) -> Compare {
+fn absent(name: &'static str) -> Compare {
     Compare {
-        key: key(of),
+        key: key(name),
         expect: Some(Expect {
             state: Some(State::Absent(true)),
         }),
@@ -72,19 +72,19 @@ fn finish(number: u64, revision: u64) -> Operation {
     })
 }
 
-fn plain_put(of: &'static str) -> Operation {
+fn plain_put(name: &'static str) -> Operation {
     Operation::Put(Write {
-        key: key(of),
+        key: key(name),
         ..Write::default()
     })
 }
 
 /// A state machine, its keys, and its stored metadata.
-struct Range(Machine, Plain, BTreeMap<Bytes, Bytes>);
+struct Range(Machine, PlainStore, BTreeMap<Bytes, Bytes>);
 
 impl Range {
     fn new() -> Range {
-        Range(Machine::default(), Plain::default(), BTreeMap::new())
+        Range(Machine::default(), PlainStore::default(), BTreeMap::new())
     }
 
     fn apply(&mut self, proposed: u64, operation: Operation) -> Applied {
@@ -119,7 +119,7 @@ fn refused(refusal: ApplyRefusal) -> ApplyOutcome {
 }
 
 #[test]
-fn a_part_is_done_at_the_revision_of_the_decision_and_what_follows_comes_after() {
+fn part_applies_at_the_commit_revision() {
     let mut range = Range::new();
     range.apply(10, plain_put("a"));
     let prepared = range.apply(20, prepare(1, "b", "c"));
@@ -136,10 +136,13 @@ fn a_part_is_done_at_the_revision_of_the_decision_and_what_follows_comes_after()
     );
     range.apply(30, plain_put("a"));
     // Reads are complete only below the reservation, while the log keeps advancing.
-    assert_eq!((range.0.complete().0, range.0.closed().0), (19, 30));
-    for taken in ["b", "c"] {
-        let other = range.apply(31, plain_put(taken));
-        assert_eq!(other.outcome, refused(ApplyRefusal::Reserved), "{taken}");
+    assert_eq!(
+        (range.0.complete_revision().0, range.0.closed().0),
+        (19, 30)
+    );
+    for reserved in ["b", "c"] {
+        let other = range.apply(31, plain_put(reserved));
+        assert_eq!(other.outcome, refused(ApplyRefusal::Reserved), "{reserved}");
     }
     let interval = DeleteInterval {
         start: key("b"),
@@ -150,7 +153,7 @@ fn a_part_is_done_at_the_revision_of_the_decision_and_what_follows_comes_after()
     assert_eq!(emptied.outcome, refused(ApplyRefusal::Reserved));
     assert_eq!(range.restored().transactions, {
         let mut now = range.0.transactions.clone();
-        now.changed.clear();
+        now.dirty.clear();
         now
     });
     // Other clocks are ahead, so the commit revision is in this range's future.
@@ -158,14 +161,14 @@ fn a_part_is_done_at_the_revision_of_the_decision_and_what_follows_comes_after()
     let version = range.1.get(&key("c")).unwrap().unwrap();
     assert_eq!((version.revision, &version.value[..]), (500, &b"new"[..]));
     assert!(range.apply(34, plain_put("b")).revision > Revision(500));
-    assert_eq!(range.0.complete(), range.0.closed());
+    assert_eq!(range.0.complete_revision(), range.0.closed());
     // A late duplicate of the `Prepare` reserves nothing.
     let late = range.apply(35, prepare(1, "b", "c"));
-    assert_eq!(late.outcome, refused(ApplyRefusal::Late));
+    assert_eq!(late.outcome, refused(ApplyRefusal::AttemptExpired));
 }
 
 #[test]
-fn several_may_compare_a_key_and_none_may_write_it_then() {
+fn read_reservations_are_shared_and_block_writes() {
     let mut range = Range::new();
     for (number, written) in [(1, "b"), (2, "c")] {
         let prepared = range.apply(10, prepare(number, "a", written));
@@ -196,12 +199,12 @@ fn decide(number: u64, above: u64) -> Operation {
 }
 
 #[test]
-fn a_home_decides_above_what_was_found_and_never_after_the_time_or_once_given_up() {
+fn home_commits_above_reads_and_never_after_deadline_or_abort() {
     let mut home = Range::new();
     let first = home.apply(10, decide(1, 70));
     assert_eq!(first.revision, Revision(71));
     let verdict = |home: &Range, number| {
-        let attempt = Attempt::of(attempt(number).as_ref());
+        let attempt = Attempt::from_wire(attempt(number).as_ref());
         home.0.verdict(attempt)
     };
     let decided = |revision, succeeded| Verdict::Decided {
@@ -214,57 +217,61 @@ fn a_home_decides_above_what_was_found_and_never_after_the_time_or_once_given_up
     assert_eq!(verdict(&home, 2), decided(80, false));
     let version = home.1.get(&key("z")).unwrap().unwrap();
     assert_eq!(&version.value[..], b"other");
-    assert_eq!(verdict(&home, 3), Verdict::Open);
+    assert_eq!(verdict(&home, 3), Verdict::Pending);
     home.apply(81, finish(3, 0));
     let attempts = attempt(1).into_iter().collect();
     home.apply(81, Operation::Forget(Forget { attempts }));
     assert_eq!(verdict(&home, 1), decided(71, true), "kept until deadline");
-    assert_eq!(verdict(&home, 3), Verdict::Over);
+    assert_eq!(verdict(&home, 3), Verdict::Closed);
     for (proposed, number) in [(82, 3), (UNTIL + 1, 4)] {
         let late = home.apply(proposed, decide(number, 0));
-        assert_eq!(late.outcome, refused(ApplyRefusal::Late), "{number}");
+        assert_eq!(
+            late.outcome,
+            refused(ApplyRefusal::AttemptExpired),
+            "{number}"
+        );
     }
-    assert_eq!(verdict(&home, 4), Verdict::Over);
+    assert_eq!(verdict(&home, 4), Verdict::Closed);
     let attempts = [attempt(1), attempt(2)].into_iter().flatten().collect();
     home.apply(UNTIL + 2, Operation::Forget(Forget { attempts }));
     assert!(home.0.transactions().decided().next().is_none());
 }
 
 #[test]
-fn a_range_ends_once_nothing_is_reserved_and_its_heirs_know_what_it_has_decided() {
+fn split_waits_for_reservations_and_keeps_decisions() {
     let mut range = Range::new();
     range.apply(10, decide(1, 0));
     range.apply(11, prepare(2, "a", "b"));
-    let heirs = [("", "m"), ("m", "~")].map(|(start, end)| Heir {
+    let successors = [("", "m"), ("m", "~")].map(|(start, end)| Heir {
         range: 1,
         start: key(start),
         end: key(end),
     });
     let end = || {
         Operation::End(End {
-            heirs: heirs.to_vec(),
+            heirs: successors.to_vec(),
             ..End::default()
         })
     };
-    let waits = range.apply(12, end());
-    assert_eq!(waits.outcome, refused(ApplyRefusal::Reserved));
+    let blocked = range.apply(12, end());
+    assert_eq!(blocked.outcome, refused(ApplyRefusal::Reserved));
     let other = range.apply(13, prepare(3, "c", "d"));
     assert_eq!(other.outcome, refused(ApplyRefusal::Reserved));
-    assert!(range.restored().transactions.drains());
+    assert!(range.restored().transactions.is_draining());
     range.apply(14, finish(2, 0));
     range.apply(15, end());
     assert!(range.0.ended().is_some());
     let stored = range.stored();
-    let [lower, upper] = heirs
+    let [lower, upper] = successors
         .each_ref()
-        .map(|heir| Machine::restore(heir_meta(&stored, heir).unwrap()).unwrap());
+        .map(|successor| Machine::restore(successor_meta(&stored, successor).unwrap()).unwrap());
     assert!(lower.transactions().decided().next().is_none());
     assert_eq!(upper.transactions().decided().count(), 1);
-    assert!(!lower.transactions.drains() && !lower.transactions.settled.is_empty());
+    assert!(!lower.transactions.is_draining() && !lower.transactions.finished.is_empty());
 }
 
 #[test]
-fn in_a_mixed_range_a_part_is_named_by_the_entry_that_did_it() {
+fn mixed_range_part_uses_the_dot_of_the_applying_entry() {
     let mut range = Range::new();
     let Operation::Prepare(prepare) = prepare(1, "b", "c") else {
         unreachable!("expected a Prepare");
@@ -277,9 +284,9 @@ fn in_a_mixed_range_a_part_is_named_by_the_entry_that_did_it() {
         }),
     );
     let state = KeyState::default().encode();
-    let absorb = |of| {
+    let absorb = |name| {
         let item = absorb::Item {
-            key: key(of),
+            key: key(name),
             state: state.clone(),
         };
         Operation::Absorb(Absorb {
@@ -291,9 +298,9 @@ fn in_a_mixed_range_a_part_is_named_by_the_entry_that_did_it() {
         key: key("c"),
         deltas: Vec::new(),
     });
-    for waits in [absorb("b"), absorb("c"), tentative] {
+    for blocked in [absorb("b"), absorb("c"), tentative] {
         assert_eq!(
-            range.apply(21, waits).outcome,
+            range.apply(21, blocked).outcome,
             refused(ApplyRefusal::Reserved)
         );
     }
@@ -308,12 +315,12 @@ fn in_a_mixed_range_a_part_is_named_by_the_entry_that_did_it() {
     let version = range.1.get(&key("c")).unwrap().unwrap();
     assert_eq!((version.revision, &version.value[..]), (30, &b"new"[..]));
     let live = live_values(&key("c"), Some(version)).unwrap();
-    let names: Vec<Dot> = live.into_iter().map(|(name, _)| name).collect();
-    assert_eq!(names, [log_dot(Revision(50))]);
+    let dots: Vec<Dot> = live.into_iter().map(|(name, _)| name).collect();
+    assert_eq!(dots, [log_dot(Revision(50))]);
 }
 
 #[test]
-fn a_reserved_value_outlasts_its_time() {
+fn reserved_value_does_not_expire() {
     let mut range = Range::new();
     let write = Write {
         key: key("b"),
@@ -347,7 +354,7 @@ fn a_reserved_value_outlasts_its_time() {
 }
 
 #[test]
-fn a_quota_keeps_room_for_the_larger_list_until_the_part_is_done() {
+fn prepare_reserves_quota_for_the_larger_branch() {
     let mut range = Range::new();
     // Keys have 5 bytes. A part needs 8 bytes for its `then` branch and 10 for `otherwise`.
     let options = RangeOptions {
@@ -369,28 +376,28 @@ fn a_quota_keeps_room_for_the_larger_list_until_the_part_is_done() {
 }
 
 #[test]
-fn mistakes_of_a_home_are_noticed() {
-    let test = a_home_decides_above_what_was_found_and_never_after_the_time_or_once_given_up;
+fn planted_home_bugs_are_detected() {
+    let test = home_commits_above_reads_and_never_after_deadline_or_abort;
     for bug in [Bug::DecideBelow, Bug::DecideLate, Bug::ForgetEarly] {
-        must_be_noticed(bug, test);
+        assert_detected(bug, test);
     }
 }
 
 #[test]
-fn mistakes_of_a_range_that_ends_are_noticed() {
-    let test = a_range_ends_once_nothing_is_reserved_and_its_heirs_know_what_it_has_decided;
-    for bug in [Bug::EndWhileReserved, Bug::DecisionsWithFirstHeir] {
-        must_be_noticed(bug, test);
+fn planted_split_bugs_are_detected() {
+    let test = split_waits_for_reservations_and_keeps_decisions;
+    for bug in [Bug::EndWhileReserved, Bug::DecisionsWithFirstSuccessor] {
+        assert_detected(bug, test);
     }
 }
 
 #[test]
-fn mistakes_about_what_is_reserved_are_noticed() {
-    let test = a_part_is_done_at_the_revision_of_the_decision_and_what_follows_comes_after;
-    must_be_noticed(Bug::PrepareAgain, test);
-    let test = in_a_mixed_range_a_part_is_named_by_the_entry_that_did_it;
-    must_be_noticed(Bug::AbsorbReserved, test);
-    must_be_noticed(Bug::ExpireReserved, a_reserved_value_outlasts_its_time);
-    let test = a_quota_keeps_room_for_the_larger_list_until_the_part_is_done;
-    must_be_noticed(Bug::ReserveNoRoom, test);
+fn planted_reservation_bugs_are_detected() {
+    let test = part_applies_at_the_commit_revision;
+    assert_detected(Bug::PrepareAgain, test);
+    let test = mixed_range_part_uses_the_dot_of_the_applying_entry;
+    assert_detected(Bug::AbsorbReserved, test);
+    assert_detected(Bug::ExpireReserved, reserved_value_does_not_expire);
+    let test = prepare_reserves_quota_for_the_larger_branch;
+    assert_detected(Bug::QuotaIgnoresReserved, test);
 }

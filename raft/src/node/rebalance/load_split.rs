@@ -12,70 +12,74 @@ use quorate_types::NodeId;
 use tokio::time::Instant;
 
 use crate::group::Group;
-use crate::node::status::of_no_replica;
+use crate::node::status::node_only_request;
 use crate::node::{Inner, RaftNode};
 
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A range is split once it has been busy for this long.
 const BUSY_MIN: Duration = Duration::from_secs(10);
 /// Two ranges merge only if their total request rate is at most the split threshold divided by this.
-const JOINED_PART: u64 = 2;
+const MERGE_LOAD_DIVISOR: u64 = 2;
 /// Maximum hot keys that a node reports. Those with the most requests are kept.
 const HOT_KEYS_MAX: usize = 64;
 
 impl Inner {
     /// Updates the request rate of every local replica, and starts splitting the busiest range that this node
     /// leads.
-    pub(crate) fn split_busy_ranges(self: &Arc<Self>, view: &CatalogView, looked: &mut Instant) {
-        if looked.elapsed() < LOOK_INTERVAL {
+    pub(crate) fn split_busy_ranges(
+        self: &Arc<Self>,
+        view: &CatalogView,
+        last_check: &mut Instant,
+    ) {
+        if last_check.elapsed() < CHECK_INTERVAL {
             return;
         }
-        *looked = Instant::now();
+        *last_check = Instant::now();
         for group in self.all_groups() {
-            group.load.look(self.options.range_max_requests);
+            group.load.update_rate(self.options.range_max_requests);
         }
         let busy = self.ranges_to_split(view).into_iter();
         let busy = busy.filter(|group| group.load.busy_for() >= BUSY_MIN);
-        let found = busy.filter_map(|group| Some((group.load.middle()?, group)));
+        let candidates = busy.filter_map(|group| Some((group.load.split_key()?, group)));
         let busiest =
-            found.max_by(|(_, one), (_, other)| one.load.rate().total_cmp(&other.load.rate()));
-        if let Some((middle, group)) = busiest {
-            self.step(&group, move |inner, group| async move {
-                inner.split_busy(&group, &middle).await;
+            candidates.max_by(|(_, one), (_, other)| one.load.rate().total_cmp(&other.load.rate()));
+        if let Some((split_key, group)) = busiest {
+            self.spawn_step(&group, move |inner, group| async move {
+                inner.split_busy(&group, &split_key).await;
             });
         }
     }
 
-    async fn split_busy(&self, group: &Group, middle: &Bytes) {
+    async fn split_busy(&self, group: &Group, split_key: &Bytes) {
         let (range, requests) = (group.range, group.load.rate().round());
         tracing::info!(%range, requests, "splitting busy range");
-        if let Err(error) = self.split_at(range, middle).await {
+        if let Err(error) = self.split_at(range, split_key).await {
             tracing::debug!(%range, %error, "failed to start split of busy range");
         }
         // A rejected split is retried after another full busy period.
-        group.load.begin_anew();
+        group.load.reset();
     }
 
     /// Whether two adjacent ranges have little enough load to merge, according to their leaders.
-    pub(crate) async fn may_be_one(&self, keyspace: &str, ranges: [&Group; 2]) -> bool {
+    pub(crate) async fn is_load_mergeable(&self, keyspace: &str, ranges: [&Group; 2]) -> bool {
         let mut requests = 0;
         for group in ranges {
             let Some(leader) = group.leader() else {
                 return false;
             };
-            let asked = wire::StatusRequest {
+            let request = wire::StatusRequest {
                 keyspace: keyspace.to_owned(),
                 ..wire::StatusRequest::default()
             };
-            let report = self.ask_report(leader, asked).await;
+            let report = self.request_report(leader, request).await;
             let mut replicas = report.into_iter().flat_map(|report| report.replicas);
-            let told = replicas.find(|told| told.range == group.range.0);
-            let Some(replica) = told.and_then(|told| told.replica) else {
+            let reported = replicas.find(|reported| reported.range == group.range.0);
+            let Some(replica) = reported.and_then(|reported| reported.replica) else {
                 return false;
             };
             requests += replica.requests_per_second;
         }
-        requests <= self.options.range_max_requests / JOINED_PART
+        requests <= self.options.range_max_requests / MERGE_LOAD_DIVISOR
     }
 
     /// The hot keys of ranges that this node leads, busiest first.
@@ -96,21 +100,21 @@ impl Inner {
                 })
             });
         let mut hot: Vec<v1::HotKey> = hot.collect();
-        hot.sort_by(|one, other| requests_for(other).total_cmp(&requests_for(one)));
+        hot.sort_by(|one, other| key_request_rate(other).total_cmp(&key_request_rate(one)));
         hot.truncate(HOT_KEYS_MAX);
         hot
     }
 }
 
 /// The hot key's requests per second.
-fn requests_for(hot: &v1::HotKey) -> f64 {
+fn key_request_rate(hot: &v1::HotKey) -> f64 {
     hot.share * hot.range_requests_per_second as f64
 }
 
 impl RaftNode {
     /// The hot keys of ranges that a node leads. Empty if the node does not respond.
     pub async fn hot_keys_of(&self, node: NodeId) -> Vec<v1::HotKey> {
-        let report = self.inner.ask_report(node, of_no_replica()).await;
+        let report = self.inner.request_report(node, node_only_request()).await;
         report.map_or_else(Vec::new, |report| report.hot_keys)
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::catalog::{CatalogView, RangeView};
-use quorate_cluster::merges::{nearer, with_held, with_merge_given_up};
+use quorate_cluster::merges::{next_aligning_move, with_log_held, with_merge_aborted};
 use quorate_cluster::moves::with_move;
 use quorate_cluster::replica_ids::node_of;
 use quorate_proto::internal as wire;
@@ -21,16 +21,16 @@ use tokio::time::Instant;
 use crate::consensus::state_machine::members_record;
 use crate::consensus::types::Membership;
 use crate::group::Group;
-use crate::machine::joined_meta;
+use crate::machine::merged_meta;
 use crate::node::{Inner, StartError};
 
 /// Maximum time for all replicas to reach the `Hold` entry. After that the merge is aborted, because
 /// cross-range transactions are blocked meanwhile.
-const HOLD_MAX: Duration = Duration::from_secs(5);
+const HOLD_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Maximum time before the hold for `mixed` ranges to absorb their old dots, which involves every node.
-const NAMES_MAX: Duration = Duration::from_secs(15);
+const ABSORB_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum time to move both ranges onto the same nodes before the merge is aborted.
-const TOGETHER_MAX: Duration = Duration::from_secs(600);
+const COLOCATE_TIMEOUT: Duration = Duration::from_secs(600);
 const HOLD_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Inner {
@@ -42,98 +42,105 @@ impl Inner {
         (range, merge): (&RangeView, &RangeMerge),
     ) {
         let Some((keyspace, neighbour)) = view.range(RangeId(merge.with)) else {
-            return self.give_up_merge(group, merge.number, "the adjacent range is gone");
+            return self.abort_merge(group, merge.number, "the adjacent range is gone");
         };
-        let known = group.merging.note(merge.number, |_| ());
-        if let Some((from, to)) = nearer(view, range, neighbour) {
-            let takes = view
+        let progress = group.merge_state.update(merge.number, |_| ());
+        if let Some((from, to)) = next_aligning_move(view, range, neighbour) {
+            let accepts_replicas = view
                 .node(to)
                 .is_some_and(|node| !node.draining && !node.removed);
-            if !takes || known.since.elapsed() >= TOGETHER_MAX {
-                return self.give_up_merge(group, merge.number, "failed to colocate the ranges");
+            if !accepts_replicas || progress.since.elapsed() >= COLOCATE_TIMEOUT {
+                return self.abort_merge(group, merge.number, "failed to colocate the ranges");
             }
             // The right range moves to the left range's nodes.
-            if neighbour.interval.end == range.interval.start && range.rests() {
+            if neighbour.interval.end == range.interval.start && range.has_no_pending_move() {
                 let id = range.id;
                 let moved = move |base: &wire::Catalog| with_move(base, id, from, to);
-                self.change_in_background(group, Box::new(moved));
+                self.update_catalog_in_background(group, Box::new(moved));
             }
             return;
         }
-        if !range.rests() || !neighbour.rests() || merge.is_held {
+        if !range.has_no_pending_move() || !neighbour.has_no_pending_move() || merge.is_held {
             return;
         }
-        let is_mixed = keyspace.options.mode == Mode::Mixed && !is_planted(Bug::MergeOpenNames);
+        let is_mixed =
+            keyspace.options.mode == Mode::Mixed && !is_planted(Bug::MergeWithDotsInFlight);
         if is_mixed
             && ![range.id, neighbour.id]
                 .iter()
-                .all(|id| self.has_closed(*id, merge))
+                .all(|id| self.has_absorbed_old_dots(*id, merge))
         {
-            let known = group.merging.note(merge.number, |known| {
-                known.together.get_or_insert_with(Instant::now);
+            let progress = group.merge_state.update(merge.number, |progress| {
+                progress.colocated_at.get_or_insert_with(Instant::now);
             });
-            if known.together.is_some_and(|at| at.elapsed() >= NAMES_MAX) {
-                let why = "a node is unreachable, or eventual writes are not absorbed yet";
-                self.give_up_merge(group, merge.number, why);
+            if progress
+                .colocated_at
+                .is_some_and(|at| at.elapsed() >= ABSORB_TIMEOUT)
+            {
+                let reason = "a node is unreachable, or eventual writes are not absorbed yet";
+                self.abort_merge(group, merge.number, reason);
             }
             return;
         }
         let hold = group.shared.machine.lock().hold();
         let applied = group.applied().index;
-        let known = group.merging.note(merge.number, |known| {
-            known.ready.get_or_insert_with(Instant::now);
+        let progress = group.merge_state.update(merge.number, |progress| {
+            progress.ready_at.get_or_insert_with(Instant::now);
             if hold.is_for(merge.number) {
-                known.held_at.get_or_insert(applied);
+                progress.held_at.get_or_insert(applied);
             }
         });
-        let since = known.ready.unwrap_or(known.since);
-        if since.elapsed() >= HOLD_MAX || hold.number() > merge.number {
-            return self.give_up_merge(group, merge.number, "a replica is down or lagging");
+        let since = progress.ready_at.unwrap_or(progress.since);
+        if since.elapsed() >= HOLD_WAIT_MAX || hold.number() > merge.number {
+            return self.abort_merge(group, merge.number, "a replica is down or lagging");
         }
         let (voters, _) = group.next_voters();
         if !group.has_voters(&voters) {
             return;
         }
-        match known.held_at {
+        match progress.held_at {
             // Propose the hold only if it can reach all voters, so that nothing is blocked in vain.
-            None if self.all_are_near(group, &voters) => {
+            None if self.all_nearly_caught_up(group, &voters) => {
                 self.propose_hold(group, merge.number, false);
             }
-            Some(held_at) if group.have_all_come_to(held_at, &voters) => {
+            Some(hold_index) if group.all_have_index(hold_index, &voters) => {
                 let (id, number) = (range.id, merge.number);
-                let held = move |base: &wire::Catalog| with_held(base, id, number);
-                self.change_in_background(group, Box::new(held));
+                let held = move |base: &wire::Catalog| with_log_held(base, id, number);
+                self.update_catalog_in_background(group, Box::new(held));
             }
             None | Some(_) => {}
         }
     }
 
     /// Whether a range's log, as applied on this node, has absorbed all old dots of a merge.
-    fn has_closed(&self, range: RangeId, merge: &RangeMerge) -> bool {
-        let (Some(group), Ok(names)) = (self.group(range), Dots::from_bytes(&merge.old_names))
+    fn has_absorbed_old_dots(&self, range: RangeId, merge: &RangeMerge) -> bool {
+        let (Some(group), Ok(dots)) = (self.group(range), Dots::from_bytes(&merge.old_names))
         else {
             return false;
         };
-        names.is_within(group.shared.machine.lock().causal().absorbed())
+        dots.is_subset(group.shared.machine.lock().causal().absorbed())
     }
 
-    fn all_are_near(&self, group: &Group, voters: &BTreeSet<u64>) -> bool {
+    fn all_nearly_caught_up(&self, group: &Group, voters: &BTreeSet<u64>) -> bool {
         voters.iter().all(|id| {
             let node = node_of(*id);
-            node == self.node || self.inbound.heard_lately(node) && group.has_nearly_all(node)
+            node == self.node || self.inbound.is_alive(node) && group.is_nearly_caught_up(node)
         })
     }
 
-    fn give_up_merge(self: &Arc<Self>, group: &Arc<Group>, number: u64, why: &str) {
-        tracing::warn!(range = %group.range, why, "aborting merge");
+    fn abort_merge(self: &Arc<Self>, group: &Arc<Group>, number: u64, reason: &str) {
+        tracing::warn!(range = %group.range, reason, "aborting merge");
         let range = group.range;
-        let given_up = move |base: &wire::Catalog| with_merge_given_up(base, range, number);
-        self.change_in_background(group, Box::new(given_up));
+        let abort = move |base: &wire::Catalog| with_merge_aborted(base, range, number);
+        self.update_catalog_in_background(group, Box::new(abort));
     }
 
-    fn propose_hold(self: &Arc<Self>, group: &Arc<Group>, number: u64, lifts: bool) {
-        self.step(group, move |_, group| async move {
-            let hold = Hold { number, lifts };
+    fn propose_hold(self: &Arc<Self>, group: &Arc<Group>, number: u64, release: bool) {
+        self.spawn_step(group, move |_, group| async move {
+            let hold = Hold {
+                number,
+                lifts: release,
+            };
             let command = Command {
                 operation: Some(command::Operation::Hold(hold)),
                 ..Command::default()
@@ -146,18 +153,20 @@ impl Inner {
 
     /// Whether a range's log must not be compacted because of a hold. If the merge was aborted, the leader
     /// proposes lifting the hold.
-    pub(crate) fn keeps_log(self: &Arc<Self>, group: &Arc<Group>) -> bool {
+    pub(crate) fn is_log_held(self: &Arc<Self>, group: &Arc<Group>) -> bool {
         let hold = group.shared.machine.lock().hold();
         if !hold.is_held() {
             return false;
         }
         let view = self.catalog.borrow().clone();
-        let lineage = view.range(group.range).map(|(_, known)| &known.lineage);
+        let lineage = view
+            .range(group.range)
+            .map(|(_, range_view)| &range_view.lineage);
         let is_wanted = lineage.is_none_or(|lineage| {
             let merge = lineage.merge.as_ref();
             // A catalog that predates the merge does not list it.
             view.epoch() < hold.number()
-                || !lineage.heirs.is_empty()
+                || !lineage.successors.is_empty()
                 || merge.is_some_and(|merge| merge.number <= hold.number())
         });
         if !is_wanted && group.is_leader() {
@@ -167,9 +176,9 @@ impl Inner {
     }
 
     /// Creates the merged range once both ranges have ended on this node.
-    pub(crate) async fn join_ranges(
+    pub(crate) async fn merge_ranges(
         &self,
-        heir: &RangeView,
+        successor: &RangeView,
         parents: [RangeId; 2],
     ) -> Result<(), StartError> {
         let [Some(left), Some(right)] = parents.map(|parent| self.group(parent)) else {
@@ -177,11 +186,11 @@ impl Inner {
         };
         if ![&left, &right]
             .iter()
-            .all(|one| one.table().waits_for_neighbour())
+            .all(|one| one.table().is_awaiting_merge())
         {
             return Ok(());
         }
-        let range = heir.id;
+        let range = successor.id;
         let engine = |source| StartError::Engine { range, source };
         let restore = |source| StartError::Restore { range, source };
         let stored = |group: &Group| {
@@ -198,31 +207,31 @@ impl Inner {
             .ended()
             .cloned()
             .unwrap_or_default();
-        let named = Heir {
+        let span = Heir {
             range: range.0,
-            start: heir.interval.start.clone(),
-            end: heir.interval.end.clone(),
+            start: successor.interval.start.clone(),
+            end: successor.interval.end.clone(),
         };
-        let meta = joined_meta(both, &named);
+        let meta = merged_meta(both, &span);
         let mut meta = meta.map_err(|error| restore(std::io::Error::other(error)))?;
         let members: BTreeSet<u64> = ended.members.into_iter().collect();
         meta.push(members_record(Membership::new_with_defaults(
             vec![members],
             [],
         )));
-        let begun = quorate_storage::engine::Heir {
+        let merged_range = quorate_storage::engine::Successor {
             range: range.0,
-            interval: (named.start, named.end),
+            interval: (span.start, span.end),
             meta,
         };
-        let joined = self.engine.join(begun, left.table(), right.table());
-        joined.await.map_err(engine)
+        let merged = self.engine.merge(merged_range, left.table(), right.table());
+        merged.await.map_err(engine)
     }
 }
 
 impl Group {
     /// Whether all voters have the entry at `index`.
-    fn have_all_come_to(&self, index: u64, voters: &BTreeSet<u64>) -> bool {
+    fn all_have_index(&self, index: u64, voters: &BTreeSet<u64>) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let Some(replication) = &metrics.replication else {

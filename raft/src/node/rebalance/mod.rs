@@ -3,10 +3,10 @@
 
 pub(crate) mod auto_merge;
 pub(crate) mod auto_split;
+pub(crate) mod leader_balance;
 pub(crate) mod load_split;
 pub(crate) mod merges;
 pub(crate) mod moves;
 pub(crate) mod range_costs;
 pub(crate) mod range_sizes;
 pub(crate) mod splits;
-pub(crate) mod spread_leaders;

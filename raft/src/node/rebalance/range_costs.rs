@@ -23,7 +23,7 @@ const FIRST_SURVEYS_MAX: u32 = 30;
 /// The cost that a range adds at its size limit or at its load limit, in units of an empty range.
 const FULL_COST: f64 = 32.0;
 /// Weight of one survey in a range's average load, so that a short burst triggers no move.
-const LOAD_SHARE: f64 = 0.2;
+const LOAD_SMOOTHING: f64 = 0.2;
 /// Requests per second at which a cluster counts as in use.
 const IN_USE_REQUESTS: f64 = 100.0;
 
@@ -40,7 +40,7 @@ pub(crate) struct Surveys {
     costs: Option<Costs>,
     count: u32,
     last: Instant,
-    asking: Option<JoinHandle<Vec<ReplicaReport>>>,
+    in_flight: Option<JoinHandle<Vec<ReplicaReport>>>,
 }
 
 impl Default for Surveys {
@@ -50,7 +50,7 @@ impl Default for Surveys {
             costs: None,
             count: 0,
             last: Instant::now(),
-            asking: None,
+            in_flight: None,
         }
     }
 }
@@ -63,14 +63,14 @@ impl Surveys {
 
     /// Processes a finished survey, or starts one if it is due. `is_urgent` means that moves are waiting for
     /// the first result.
-    pub(crate) fn carry_on(&mut self, inner: &Arc<Inner>, view: &CatalogView, is_urgent: bool) {
-        if let Some(asking) = &mut self.asking {
-            let Some(reports) = asking.now_or_never() else {
+    pub(crate) fn poll(&mut self, inner: &Arc<Inner>, view: &CatalogView, is_urgent: bool) {
+        if let Some(in_flight) = &mut self.in_flight {
+            let Some(reports) = in_flight.now_or_never() else {
                 return;
             };
-            self.asking = None;
-            self.take_in(view, &reports.unwrap_or_default());
-            self.reckon(
+            self.in_flight = None;
+            self.record_reports(view, &reports.unwrap_or_default());
+            self.compute_costs(
                 inner.options.range_max_bytes,
                 inner.options.range_max_requests,
             );
@@ -81,14 +81,14 @@ impl Surveys {
         } else {
             SURVEY_INTERVAL
         };
-        if self.last.elapsed() < interval || !has_choice(view) {
+        if self.last.elapsed() < interval || !has_placement_choice(view) {
             return;
         }
         self.last = Instant::now();
         let node = RaftNode {
             inner: inner.clone(),
         };
-        self.asking = Some(tokio::spawn(async move {
+        self.in_flight = Some(tokio::spawn(async move {
             let request = StatusRequest {
                 sizes: true,
                 ..StatusRequest::default()
@@ -101,16 +101,18 @@ impl Surveys {
         }));
     }
 
-    fn take_in(&mut self, view: &CatalogView, reports: &[ReplicaReport]) {
+    fn record_reports(&mut self, view: &CatalogView, reports: &[ReplicaReport]) {
         let ranges = view
             .keyspaces()
             .iter()
             .flat_map(|keyspace| &keyspace.ranges);
-        let mut found: BTreeMap<_, _> = ranges.map(|range| (range.id, Usage::default())).collect();
+        let mut usage_by_range: BTreeMap<_, _> =
+            ranges.map(|range| (range.id, Usage::default())).collect();
         for report in reports {
-            if let (Some(usage), Some(replica)) =
-                (found.get_mut(&RangeId(report.range)), &report.replica)
-            {
+            if let (Some(usage), Some(replica)) = (
+                usage_by_range.get_mut(&RangeId(report.range)),
+                &report.replica,
+            ) {
                 usage.requests += replica.requests_per_second as f64;
                 // Only leaders measure.
                 usage.bytes = report
@@ -119,17 +121,17 @@ impl Surveys {
                     .or(usage.bytes);
             }
         }
-        for (range, now) in &mut found {
+        for (range, now) in &mut usage_by_range {
             if let Some(before) = self.usage.get(range) {
                 now.bytes = now.bytes.or(before.bytes);
-                now.requests = before.requests + LOAD_SHARE * (now.requests - before.requests);
+                now.requests = before.requests + LOAD_SMOOTHING * (now.requests - before.requests);
             }
         }
-        self.usage = found;
+        self.usage = usage_by_range;
         self.count += 1;
     }
 
-    fn reckon(&mut self, max_bytes: u64, max_requests: u64) {
+    fn compute_costs(&mut self, max_bytes: u64, max_requests: u64) {
         let cost = |(range, usage): (&RangeId, &Usage)| {
             let full = usage.bytes? as f64 / max_bytes.max(1) as f64
                 + usage.requests / max_requests.max(1) as f64;
@@ -137,18 +139,18 @@ impl Surveys {
         };
         let known: BTreeMap<RangeId, f64> = self.usage.iter().filter_map(cost).collect();
         // Require only 90%, because there may always be new ranges.
-        let are_most = known.len() * 10 >= self.usage.len() * 9;
-        if are_most || self.costs.is_some() || self.count >= FIRST_SURVEYS_MAX {
+        let has_enough = known.len() * 10 >= self.usage.len() * 9;
+        if has_enough || self.costs.is_some() || self.count >= FIRST_SURVEYS_MAX {
             let requests: f64 = self.usage.values().map(|usage| usage.requests).sum();
             let mut costs = Costs::new(known);
-            costs.is_in_use = requests >= IN_USE_REQUESTS;
+            costs.is_under_load = requests >= IN_USE_REQUESTS;
             self.costs = Some(costs);
         }
     }
 }
 
 /// Whether some range is not replicated on every node.
-fn has_choice(view: &CatalogView) -> bool {
+fn has_placement_choice(view: &CatalogView) -> bool {
     let nodes = view.nodes().iter().filter(|node| !node.removed).count();
     let mut ranges = view
         .keyspaces()

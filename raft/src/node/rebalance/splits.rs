@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use openraft::async_runtime::WatchReceiver;
 use quorate_cluster::catalog::{CatalogView, RangeView};
-use quorate_cluster::splits::with_heir_begun;
+use quorate_cluster::splits::with_successor_started;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{Command, End, command};
 use quorate_types::{NodeId, RangeId, boxed_future};
@@ -34,22 +34,22 @@ const LEADER_WAIT_MAX: Duration = Duration::from_millis(50);
 /// How long a message from another replica waits for a successor to open on this node.
 const MESSAGE_WAIT_MAX: Duration = Duration::from_millis(200);
 /// How long an ended range stays open so that its successors can be created.
-const BEGIN_MAX: Duration = Duration::from_secs(2);
+const SUCCESSOR_CREATION_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Polling interval while waiting for a successor.
-const HEIR_LOOK: Duration = Duration::from_millis(2);
+const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const CAMPAIGN_MAX: Duration = Duration::from_secs(2);
 
 impl RaftNode {
     /// Records another node's report that a range has ended. Its successors serve its keys from now on, if
     /// this node knows them.
-    pub fn note_ended(&self, range: RangeId) {
+    pub fn record_ended(&self, range: RangeId) {
         let view = self.inner.catalog.borrow().clone();
-        let heirs = view.range(range).into_iter();
-        let mut heirs = heirs.flat_map(|(_, known)| &known.lineage.heirs);
+        let successors = view.range(range).into_iter();
+        let mut successors = successors.flat_map(|(_, known)| &known.lineage.successors);
         // In a merge, both ranges have ended.
-        let joined = heirs.find_map(|heir| view.joins(*heir));
-        for ended in joined.into_iter().flatten().chain([range]) {
-            self.inner.note_ended(ended);
+        let parents = successors.find_map(|successor| view.merge_parents(*successor));
+        for ended in parents.into_iter().flatten().chain([range]) {
+            self.inner.record_ended(ended);
         }
     }
 
@@ -67,9 +67,9 @@ impl RaftNode {
             let end = Instant::now() + pause;
             deadline.map_or(end, |deadline| end.min(deadline))
         };
-        let is_led = || self.group(range).is_some_and(|it| it.leader().is_some());
-        if !is_led() && self.inner.expects_heir(range) {
-            look_until(after(LEADER_WAIT_MAX), is_led).await;
+        let has_leader = || self.group(range).is_some_and(|it| it.leader().is_some());
+        if !has_leader() && self.inner.expects_successor(range) {
+            poll_until(after(LEADER_WAIT_MAX), has_leader).await;
         } else {
             tokio::time::sleep_until(after(pause)).await;
         }
@@ -78,32 +78,39 @@ impl RaftNode {
 
 impl Inner {
     /// Whether a range is the successor in an unfinished split or merge, with a replica on this node.
-    pub(crate) fn expects_heir(&self, range: RangeId) -> bool {
+    pub(crate) fn expects_successor(&self, range: RangeId) -> bool {
         let view = self.catalog.borrow();
-        heirs_in(&view).any(|(heir, _)| heir == range) && view.part_of(range, self.node).is_some()
+        pending_successors(&view).any(|(successor, _)| successor == range)
+            && view.replica_role(range, self.node).is_some()
     }
 
     /// Waits briefly for a successor's replica to open.
-    pub(crate) async fn await_heir(&self, range: RangeId) {
+    pub(crate) async fn await_successor(&self, range: RangeId) {
         let until = Instant::now() + MESSAGE_WAIT_MAX;
-        look_until(until, || self.group(range).is_some()).await;
+        poll_until(until, || self.group(range).is_some()).await;
     }
 
     /// Before a replica that has reached a split is closed, lets it transfer its keys to the successors if
     /// all of them are `wanted` on this node. Otherwise they would need snapshots from another node.
-    pub(crate) async fn await_handed_down(&self, group: &Group, wanted: &BTreeSet<RangeId>) {
+    pub(crate) async fn await_successors_created(&self, group: &Group, wanted: &BTreeSet<RangeId>) {
         let end = group.shared.machine.lock().ended().cloned();
-        let Some(End { heirs, .. }) = end.filter(|end| end.joined.is_empty()) else {
+        let Some(End {
+            heirs: successors, ..
+        }) = end.filter(|end| end.joined.is_empty())
+        else {
             return;
         };
-        let is_missing = |heir: &wire::Heir| {
-            wanted.contains(&RangeId(heir.range))
-                && matches!(self.engine.has_range(heir.range), Ok(false))
+        let is_missing = |successor: &wire::Heir| {
+            wanted.contains(&RangeId(successor.range))
+                && matches!(self.engine.has_range(successor.range), Ok(false))
         };
-        look_until(Instant::now() + BEGIN_MAX, || !heirs.iter().all(is_missing)).await;
+        poll_until(Instant::now() + SUCCESSOR_CREATION_WAIT_MAX, || {
+            !successors.iter().all(is_missing)
+        })
+        .await;
     }
 
-    pub(crate) fn note_ended(&self, range: RangeId) {
+    pub(crate) fn record_ended(&self, range: RangeId) {
         let mut ended = self.ended.lock();
         if !ended.insert(range) {
             return;
@@ -126,80 +133,88 @@ impl Inner {
         let weak = Arc::downgrade(self);
         Box::new(move || {
             if let Some(inner) = weak.upgrade() {
-                tokio::spawn(inner.go_on_in_heirs(range));
+                tokio::spawn(inner.switch_to_successors(range));
             }
         })
     }
 
-    async fn go_on_in_heirs(self: Arc<Self>, range: RangeId) {
+    async fn switch_to_successors(self: Arc<Self>, range: RangeId) {
         tracing::info!(%range, "range was split or merged; its successors now own its keys");
-        self.note_ended(range);
+        self.record_ended(range);
         let view = {
             let _opening = self.opening.lock().await;
             let view = self.catalog.borrow().clone();
-            if let Err(error) = self.open_heirs(&view).await {
+            if let Err(error) = self.open_successors(&view).await {
                 // The next reconciliation opens them.
                 tracing::warn!(%range, %error, "failed to open successor ranges");
             }
             view
         };
-        let leads = |range: RangeId| self.group(range).filter(|parent| parent.is_leader());
-        if let Some(parent) = leads(range) {
+        let if_leader = |range: RangeId| self.group(range).filter(|parent| parent.is_leader());
+        if let Some(parent) = if_leader(range) {
             // A heartbeat tells followers that the end is committed. Losing it only causes a short delay.
             let _ = parent.raft.trigger().heartbeat().await;
         }
-        let heirs = view.range(range).into_iter();
-        for heir in heirs.flat_map(|(_, parent)| parent.lineage.heirs.clone()) {
-            let parents = view.range(heir).map(|(_, heir)| &heir.lineage.parents);
+        let successors = view.range(range).into_iter();
+        for successor in successors.flat_map(|(_, parent)| parent.lineage.successors.clone()) {
+            let parents = view
+                .range(successor)
+                .map(|(_, successor)| &successor.lineage.parents);
             // After a merge, the left range's leader campaigns.
             let first = parents.and_then(|parents| parents.first().copied());
-            if let (Some(parent), Some(heir)) = (first.and_then(leads), self.group(heir)) {
-                tokio::spawn(campaign(heir, parent.pace.majority()));
+            if let (Some(parent), Some(successor)) =
+                (first.and_then(if_leader), self.group(successor))
+            {
+                tokio::spawn(campaign(successor, parent.pace.majority_round_trip()));
             }
         }
     }
 
     /// Opens the successors that exist on this node, even if other nodes have not reached the parents' end.
-    pub(crate) async fn open_heirs(self: &Arc<Self>, view: &CatalogView) -> Result<(), StartError> {
-        for (range, heir) in heirs_in(view) {
-            if let Some(parents) = view.joins(range) {
-                self.join_ranges(heir, parents).await?;
+    pub(crate) async fn open_successors(
+        self: &Arc<Self>,
+        view: &CatalogView,
+    ) -> Result<(), StartError> {
+        for (range, successor) in pending_successors(view) {
+            if let Some(parents) = view.merge_parents(range) {
+                self.merge_ranges(successor, parents).await?;
             }
             let stored = self.engine.has_range(range.0);
-            let has_begun = stored.map_err(|source| StartError::Engine { range, source })?;
-            if has_begun && view.part_of(range, self.node).is_some() {
-                self.open_group(view, range, &heir.interval, &[]).await?;
+            let exists = stored.map_err(|source| StartError::Engine { range, source })?;
+            if exists && view.replica_role(range, self.node).is_some() {
+                self.open_group(view, range, &successor.interval, &[])
+                    .await?;
             }
         }
         Ok(())
     }
 
     /// Takes the next step for ranges that this node leads and that are about to end or have just started.
-    pub(crate) fn carry_on_splits(self: &Arc<Self>, view: &CatalogView) {
+    pub(crate) fn advance_splits(self: &Arc<Self>, view: &CatalogView) {
         for range in view.splitting() {
             let (Some(group), Some((_, known))) = (self.group(*range), view.range(*range)) else {
                 continue;
             };
             // Wake the group: an idle range may have no leader.
             group.wake_by_leader();
-            if !known.lineage.heirs.is_empty() {
+            if !known.lineage.successors.is_empty() {
                 group.flush_ahead();
             }
-            if group.leads_in().is_none() || group.moving.is_busy.load(Ordering::Relaxed) {
+            if group.leader_term().is_none() || group.move_state.is_busy.load(Ordering::Relaxed) {
                 continue;
             }
             if let Some(merge) = &known.lineage.merge {
                 self.prepare_merge(&group, view, (known, merge));
-            } else if !known.lineage.heirs.is_empty() {
+            } else if !known.lineage.successors.is_empty() {
                 self.end_range(&group, view, known);
-            } else if !known.lineage.has_begun
+            } else if !known.lineage.has_started
                 && group.has_own_entry()
                 // The eventual store must take over the parents' data before they are removed.
                 && self.eventual.get().is_none_or(|it| it.has_inherited(*range))
             {
                 let range = *range;
-                let begun = move |base: &wire::Catalog| with_heir_begun(base, range);
-                self.change_in_background(&group, Box::new(begun));
+                let mark_started = move |base: &wire::Catalog| with_successor_started(base, range);
+                self.update_catalog_in_background(&group, Box::new(mark_started));
             }
         }
     }
@@ -210,29 +225,31 @@ impl Inner {
         let knows = |epoch: u64, peer: NodeId| {
             let peers = self.inbound.peers.lock();
             let known = peers.get(&peer).map_or(0, |peer| peer.catalog_epoch);
-            known >= epoch || !self.inbound.heard_lately(peer)
+            known >= epoch || !self.inbound.is_alive(peer)
         };
         let all_know = |epoch| peers.iter().all(|peer| knows(epoch, *peer));
         let (voters, _) = group.next_voters();
-        let is_due = group.splitting.is_due(view.epoch(), all_know);
+        let is_due = group.split_state.is_due(view.epoch(), all_know);
         let is_drained = self.eventual.get().is_none_or(|it| it.is_drained(range.id));
         if group.has_ended() || !is_due || !is_drained || !group.has_voters(&voters) {
             return;
         }
-        let heirs = range.lineage.heirs.iter();
-        let joined = heirs.clone().find_map(|heir| view.joins(*heir));
-        let heirs = heirs.filter_map(|heir| view.range(*heir));
-        let heirs = heirs.map(|(_, heir)| wire::Heir {
-            range: heir.id.0,
-            start: heir.interval.start.clone(),
-            end: heir.interval.end.clone(),
+        let successors = range.lineage.successors.iter();
+        let parents = successors
+            .clone()
+            .find_map(|successor| view.merge_parents(*successor));
+        let successors = successors.filter_map(|successor| view.range(*successor));
+        let successors = successors.map(|(_, successor)| wire::Heir {
+            range: successor.id.0,
+            start: successor.interval.start.clone(),
+            end: successor.interval.end.clone(),
         });
         let end = End {
-            heirs: heirs.collect(),
-            members: joined.iter().flat_map(|_| voters.clone()).collect(),
-            joined: joined.iter().flatten().map(|parent| parent.0).collect(),
+            heirs: successors.collect(),
+            members: parents.iter().flat_map(|_| voters.clone()).collect(),
+            joined: parents.iter().flatten().map(|parent| parent.0).collect(),
         };
-        self.step(group, |_, group| async move {
+        self.spawn_step(group, |_, group| async move {
             group.await_flushed().await;
             let command = Command {
                 operation: Some(command::Operation::End(end)),
@@ -245,30 +262,30 @@ impl Inner {
     }
 }
 
-fn heirs_in(view: &CatalogView) -> impl Iterator<Item = (RangeId, &RangeView)> {
+fn pending_successors(view: &CatalogView) -> impl Iterator<Item = (RangeId, &RangeView)> {
     let found = view
         .splitting()
         .iter()
         .filter_map(|range| view.range(*range));
-    let heirs = found.filter(|(_, range)| !range.lineage.parents.is_empty());
-    heirs.map(|(_, range)| (range.id, range))
+    let successors = found.filter(|(_, range)| !range.lineage.parents.is_empty());
+    successors.map(|(_, range)| (range.id, range))
 }
 
 /// Campaigns until the successor has a leader. It runs on the parent's leader, where clients will look first.
 /// `round_trip` is the time to the nearest majority.
-async fn campaign(heir: Arc<Group>, round_trip: Duration) {
+async fn campaign(successor: Arc<Group>, round_trip: Duration) {
     let until = Instant::now() + CAMPAIGN_MAX;
-    while heir.leader().is_none() && Instant::now() < until {
-        if heir.raft.trigger().elect(false).await.is_err() {
+    while successor.leader().is_none() && Instant::now() < until {
+        if successor.raft.trigger().elect(false).await.is_err() {
             return;
         }
         tokio::time::sleep(CAMPAIGN_PAUSE + 2 * round_trip).await;
     }
 }
 
-async fn look_until(until: Instant, is_so: impl Fn() -> bool) {
-    while !is_so() && Instant::now() < until {
-        tokio::time::sleep_until(until.min(Instant::now() + HEIR_LOOK)).await;
+async fn poll_until(until: Instant, predicate: impl Fn() -> bool) {
+    while !predicate() && Instant::now() < until {
+        tokio::time::sleep_until(until.min(Instant::now() + SUCCESSOR_POLL_INTERVAL)).await;
     }
 }
 
@@ -297,7 +314,7 @@ impl Group {
     }
 
     /// If the range has ended in a merge, returns its neighbour and the merged range.
-    pub fn joined(&self) -> Option<(RangeId, RangeId)> {
+    pub fn merge_result(&self) -> Option<(RangeId, RangeId)> {
         let machine = self.shared.machine.lock();
         let end = machine.ended()?;
         let neighbour = end.joined.iter().find(|id| **id != self.range.0)?;

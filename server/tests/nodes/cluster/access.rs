@@ -21,20 +21,20 @@ use tokio::net::TcpListener;
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
-use crate::cluster::world::{PATIENCE, World, eventually, get, strong};
+use crate::cluster::world::{TIMEOUT, TestCluster, eventually, get, strong};
 
 /// A cluster with access control enabled, and tokens of its users.
-pub struct Guarded {
-    pub world: World,
+pub struct AuthCluster {
+    pub world: TestCluster,
     pub grpc: SocketAddr,
     pub etcd: SocketAddr,
     pub http: SocketAddr,
     /// Token with all permissions.
     pub root: String,
     /// Token with all permissions on the prefix `own/` of the keyspace `default`, and no others.
-    pub little: String,
+    pub limited_user: String,
     /// Token with all permissions on a keyspace that does not exist.
-    pub stranger: String,
+    pub unrelated_user: String,
 }
 
 /// Attaches a bearer token to a request.
@@ -43,7 +43,7 @@ pub fn bearer<T>(request: &mut Request<T>, token: &str) {
     request.metadata_mut().insert("authorization", value);
 }
 
-pub fn by<T>(token: &str, message: T) -> Request<T> {
+pub fn with_token<T>(token: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
     bearer(&mut request, token);
     request
@@ -55,23 +55,23 @@ async fn listener() -> (TcpListener, SocketAddr) {
     (listener, address)
 }
 
-impl Guarded {
+impl AuthCluster {
     /// Runs a test on a cluster, in real time.
-    pub fn run(seed: u64, test: impl AsyncFnOnce(Guarded)) {
+    pub fn run(seed: u64, test: impl AsyncFnOnce(AuthCluster)) {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
             .unwrap();
-        runtime.block_on(async { test(Guarded::start(seed).await).await });
+        runtime.block_on(async { test(AuthCluster::start(seed).await).await });
     }
 
-    async fn start(seed: u64) -> Guarded {
-        let world = World::start(seed, Limits::default()).await;
-        let of_etcd = v1::KeyspaceOptions {
+    async fn start(seed: u64) -> AuthCluster {
+        let world = TestCluster::start(seed, Limits::default()).await;
+        let etcd_options = v1::KeyspaceOptions {
             api: "etcd".to_owned(),
             ..strong("ordered")
         };
-        world.create("etcd", of_etcd).await;
+        world.create("etcd", etcd_options).await;
         let gateway = &world.gateways[0];
         let never = || Box::pin(std::future::pending());
         let (grpc, etcd, http) = (listener().await, listener().await, listener().await);
@@ -80,7 +80,7 @@ impl Guarded {
         let options = EtcdOptions {
             metrics: metrics.clone(),
             keyspace: "etcd".to_owned(),
-            progress_interval: PATIENCE,
+            progress_interval: TIMEOUT,
         };
         tokio::spawn(serve_etcd(gateway.clone(), options, etcd.0.into(), never()));
         tokio::spawn(serve_http(gateway.clone(), metrics, http.0.into(), never()));
@@ -88,19 +88,19 @@ impl Guarded {
             world.nodes[0].catalog().cluster_version() >= ACCESS_VERSION
         })
         .await;
-        let mut guarded = Guarded {
+        let mut guarded = AuthCluster {
             world,
             grpc: grpc.1,
             etcd: etcd.1,
             http: http.1,
             root: String::new(),
-            little: String::new(),
-            stranger: String::new(),
+            limited_user: String::new(),
+            unrelated_user: String::new(),
         };
         guarded.root = guarded.user("ann", &["root"]).await;
         guarded.change(Change::AddRole("own".to_owned())).await;
         guarded.change(Change::Grant(own_keys())).await;
-        guarded.little = guarded.user("bob", &["own"]).await;
+        guarded.limited_user = guarded.user("bob", &["own"]).await;
         guarded.change(Change::AddRole("stranger".to_owned())).await;
         let elsewhere = own_keys().grant.map(|grant| v1::Grant {
             keyspace: "elsewhere".to_owned(),
@@ -112,14 +112,14 @@ impl Guarded {
             grant: elsewhere,
         };
         guarded.change(Change::Grant(elsewhere)).await;
-        guarded.stranger = guarded.user("eve", &["stranger"]).await;
+        guarded.unrelated_user = guarded.user("eve", &["stranger"]).await;
         guarded.change(Change::Enable(true)).await;
         guarded
     }
 
-    pub fn is_of_http_port(&self, path: &str) -> bool {
-        let is_of_console = path == "/" || path.starts_with("/console/");
-        is_of_console
+    pub fn is_http_port_path(&self, path: &str) -> bool {
+        let is_console_path = path == "/" || path.starts_with("/console/");
+        is_console_path
             || [
                 "/healthz",
                 "/metrics",
@@ -137,7 +137,7 @@ impl Guarded {
 
     pub async fn change(&self, change: Change) {
         let change = Some(change);
-        let request = by(&self.root, v1::ChangeAccessRequest { change });
+        let request = with_token(&self.root, v1::ChangeAccessRequest { change });
         let mut access = AccessClient::new(self.channel().await);
         access.change_access(request).await.unwrap();
     }
@@ -154,8 +154,8 @@ impl Guarded {
             ..v1::CreateTokenRequest::default()
         };
         let mut access = AccessClient::new(self.channel().await);
-        let made = access.create_token(by(&self.root, request)).await;
-        made.unwrap().into_inner().secret
+        let created = access.create_token(with_token(&self.root, request)).await;
+        created.unwrap().into_inner().secret
     }
 
     pub async fn put(&self, token: &str, key: &str, lease: u64) -> Code {
@@ -167,7 +167,7 @@ impl Guarded {
             ..v1::PutRequest::default()
         };
         let put = KvClient::new(self.channel().await)
-            .put(by(token, put))
+            .put(with_token(token, put))
             .await;
         put.map_or_else(|status| status.code(), |_| Code::Ok)
     }
@@ -188,9 +188,9 @@ fn own_keys() -> RoleGrant {
 
 /// An audit sink that collects the parsed lines.
 #[derive(Debug, Default)]
-struct Lines(Mutex<Vec<Value>>);
+struct AuditLog(Mutex<Vec<Value>>);
 
-impl AuditSink for Lines {
+impl AuditSink for AuditLog {
     fn write(&self, line: String) {
         let line = serde_json::from_str(&line).unwrap();
         self.0.lock().unwrap().push(line);
@@ -198,20 +198,20 @@ impl AuditSink for Lines {
 }
 
 #[test]
-fn refusals_and_changes_of_rights_have_one_line_each() {
-    Guarded::run(75, async |guarded| {
-        let lines = Arc::new(Lines::default());
-        guarded.world.gateways[0].audit_to("admin".parse().unwrap(), lines.clone());
-        guarded.put(&guarded.little, "own/k", 0).await;
-        guarded.put(&guarded.little, "other", 0).await;
+fn denials_and_permission_changes_are_audited_once() {
+    AuthCluster::run(75, async |guarded| {
+        let lines = Arc::new(AuditLog::default());
+        guarded.world.gateways[0].enable_audit("admin".parse().unwrap(), lines.clone());
+        guarded.put(&guarded.limited_user, "own/k", 0).await;
+        guarded.put(&guarded.limited_user, "other", 0).await;
         guarded.put("qt_none_0", "own/k", 0).await;
         let set = SetPassword {
             user: "bob".to_owned(),
             password: "not told".to_owned(),
         };
         guarded.change(Change::SetPassword(set)).await;
-        let told = std::mem::take(&mut *lines.0.lock().unwrap());
-        let shown: Vec<Value> = told
+        let audit_lines = std::mem::take(&mut *lines.0.lock().unwrap());
+        let shown: Vec<Value> = audit_lines
             .iter()
             .map(|line| json!([line["user"], line["call"], line["result"], line["about"]]))
             .collect();
@@ -226,17 +226,17 @@ fn refusals_and_changes_of_rights_have_one_line_each() {
             ]),
         ];
         assert_eq!(shown, expected);
-        assert!(!format!("{told:?}").contains("not told"));
+        assert!(!format!("{audit_lines:?}").contains("not told"));
     });
 }
 
 #[test]
-fn a_user_has_the_keys_of_the_grants_and_no_way_to_others() {
-    Guarded::run(73, async |guarded| {
-        let little = &*guarded.little;
-        assert_eq!(guarded.put(little, "own/k", 0).await, Code::Ok);
+fn a_user_can_access_only_granted_keys() {
+    AuthCluster::run(73, async |guarded| {
+        let limited_user = &*guarded.limited_user;
+        assert_eq!(guarded.put(limited_user, "own/k", 0).await, Code::Ok);
         assert_eq!(
-            guarded.put(little, "other", 0).await,
+            guarded.put(limited_user, "other", 0).await,
             Code::PermissionDenied
         );
         assert_eq!(
@@ -244,18 +244,18 @@ fn a_user_has_the_keys_of_the_grants_and_no_way_to_others() {
             Code::Unauthenticated
         );
         assert_eq!(guarded.put(&guarded.root, "other", 0).await, Code::Ok);
-        a_page_token_leads_nowhere_else(&guarded).await;
-        a_lease_takes_no_keys_of_others(&guarded).await;
-        keyspaces_of_others_are_not_told(&guarded).await;
-        a_password_gives_a_session(&guarded).await;
+        check_forged_page_token(&guarded).await;
+        check_lease_permissions(&guarded).await;
+        check_keyspace_listing(&guarded).await;
+        check_password_login(&guarded).await;
         // This step revokes the permission.
-        streams_end_with_their_right(&guarded).await;
-        a_node_that_is_cut_off_judges_by_itself(&guarded).await;
+        check_revocation_ends_streams(&guarded).await;
+        check_isolated_node_authorizes(&guarded).await;
     });
 }
 
 /// A page token forged to point outside the scanned prefix returns no keys outside it.
-async fn a_page_token_leads_nowhere_else(guarded: &Guarded) {
+async fn check_forged_page_token(guarded: &AuthCluster) {
     for key in ["own/1", "own/2", "a", "z"] {
         assert_eq!(guarded.put(&guarded.root, key, 0).await, Code::Ok);
     }
@@ -268,7 +268,10 @@ async fn a_page_token_leads_nowhere_else(guarded: &Guarded) {
             limit: 1,
             ..v1::ScanRequest::default()
         };
-        let page = kv.scan(by(&guarded.little, first.clone())).await.unwrap();
+        let page = kv
+            .scan(with_token(&guarded.limited_user, first.clone()))
+            .await
+            .unwrap();
         let token = page.into_inner().next_page_token;
         let next = v1::ScanRequest {
             page_token: forged(&token, outside).into(),
@@ -276,7 +279,7 @@ async fn a_page_token_leads_nowhere_else(guarded: &Guarded) {
             ..first
         };
         let page = kv
-            .scan(by(&guarded.little, next))
+            .scan(with_token(&guarded.limited_user, next))
             .await
             .unwrap()
             .into_inner();
@@ -289,15 +292,15 @@ async fn a_page_token_leads_nowhere_else(guarded: &Guarded) {
 /// Replaces the key in a page token. A token ends with the key and a checksum.
 fn forged(token: &[u8], key: &[u8]) -> Vec<u8> {
     let head_bytes = 10 + 8 + 8 + 2;
-    let mut forged = [&token[..head_bytes], key].concat();
-    let sum = crc32fast::hash(&forged);
-    forged.extend(sum.to_be_bytes());
-    forged
+    let mut forged_token = [&token[..head_bytes], key].concat();
+    let sum = crc32fast::hash(&forged_token);
+    forged_token.extend(sum.to_be_bytes());
+    forged_token
 }
 
-async fn a_lease_takes_no_keys_of_others(guarded: &Guarded) {
+async fn check_lease_permissions(guarded: &AuthCluster) {
     let mut leases = LeaseClient::new(guarded.channel().await);
-    let mut made = Vec::new();
+    let mut created = Vec::new();
     for key in ["own/leased", "foreign"] {
         let grant = v1::LeaseGrantRequest {
             keyspace: "default".to_owned(),
@@ -305,46 +308,51 @@ async fn a_lease_takes_no_keys_of_others(guarded: &Guarded) {
             ..v1::LeaseGrantRequest::default()
         };
         let id = leases
-            .grant(by(&guarded.root, grant))
+            .grant(with_token(&guarded.root, grant))
             .await
             .unwrap()
             .into_inner()
             .id;
         assert_eq!(guarded.put(&guarded.root, key, id).await, Code::Ok);
-        made.push(id);
+        created.push(id);
     }
-    for (id, expected) in made.into_iter().zip([Code::Ok, Code::PermissionDenied]) {
+    for (id, expected) in created.into_iter().zip([Code::Ok, Code::PermissionDenied]) {
         let show = v1::LeaseShowRequest {
             keyspace: "default".to_owned(),
             id,
             keys: true,
             ..v1::LeaseShowRequest::default()
         };
-        let shown = leases.show(by(&guarded.little, show)).await;
+        let shown = leases.show(with_token(&guarded.limited_user, show)).await;
         assert_eq!(shown.map_or_else(|it| it.code(), |_| Code::Ok), expected);
         let revoke = v1::LeaseRevokeRequest {
             keyspace: "default".to_owned(),
             id,
             request_id: None,
         };
-        let refused = leases.revoke(by(&guarded.little, revoke)).await.err();
+        let refused = leases
+            .revoke(with_token(&guarded.limited_user, revoke))
+            .await
+            .err();
         assert_eq!(refused.as_ref().map_or(Code::Ok, |it| it.code()), expected);
-        let says = refused
+        let message = refused
             .map(|it| it.message().to_owned())
             .unwrap_or_default();
-        assert!(!says.contains("foreign"), "{says}");
+        assert!(!message.contains("foreign"), "{message}");
     }
     let mut kv = KvClient::new(guarded.channel().await);
-    let kept = kv.get(by(&guarded.root, get("default", "foreign"))).await;
+    let kept = kv
+        .get(with_token(&guarded.root, get("default", "foreign")))
+        .await;
     assert!(kept.unwrap().into_inner().found);
 }
 
-async fn keyspaces_of_others_are_not_told(guarded: &Guarded) {
+async fn check_keyspace_listing(guarded: &AuthCluster) {
     let mut admin = AdminClient::new(guarded.channel().await);
     let mut list = async |token: &str, name: &str| {
         let name = name.to_owned();
         let listed = admin
-            .list_keyspaces(by(token, v1::ListKeyspacesRequest { name }))
+            .list_keyspaces(with_token(token, v1::ListKeyspacesRequest { name }))
             .await;
         let names = |it: tonic::Response<v1::ListKeyspacesResponse>| {
             let keyspaces = it.into_inner().keyspaces.into_iter();
@@ -357,18 +365,18 @@ async fn keyspaces_of_others_are_not_told(guarded: &Guarded) {
         Ok(vec!["default".to_owned(), "etcd".to_owned()])
     );
     assert_eq!(
-        list(&guarded.little, "").await,
+        list(&guarded.limited_user, "").await,
         Ok(vec!["default".to_owned()])
     );
     for name in ["etcd", "not-there"] {
         assert_eq!(
-            list(&guarded.little, name).await,
+            list(&guarded.limited_user, name).await,
             Err(Code::PermissionDenied)
         );
     }
 }
 
-async fn a_password_gives_a_session(guarded: &Guarded) {
+async fn check_password_login(guarded: &AuthCluster) {
     let set = SetPassword {
         user: "bob".to_owned(),
         password: "correct".to_owned(),
@@ -396,7 +404,7 @@ async fn a_password_gives_a_session(guarded: &Guarded) {
     assert_eq!(guarded.put(&other, "own/k", 0).await, Code::Unauthenticated);
 }
 
-async fn a_node_that_is_cut_off_judges_by_itself(guarded: &Guarded) {
+async fn check_isolated_node_authorizes(guarded: &AuthCluster) {
     guarded.world.isolate(0);
     let mut access = AccessClient::new(guarded.channel().await);
     let login = v1::LoginRequest {
@@ -409,7 +417,7 @@ async fn a_node_that_is_cut_off_judges_by_itself(guarded: &Guarded) {
         Code::PermissionDenied
     );
     let shown = access
-        .show_access(by(&session, v1::ShowAccessRequest {}))
+        .show_access(with_token(&session, v1::ShowAccessRequest {}))
         .await;
     let shown = shown.unwrap().into_inner();
     assert_eq!(
@@ -417,7 +425,7 @@ async fn a_node_that_is_cut_off_judges_by_itself(guarded: &Guarded) {
         (true, "bob", 1)
     );
     let shown = access
-        .show_access(by(&guarded.root, v1::ShowAccessRequest {}))
+        .show_access(with_token(&guarded.root, v1::ShowAccessRequest {}))
         .await;
     assert_eq!(shown.unwrap().into_inner().users.len(), 3);
     eventually("the isolated node's catalog is stale", || {
@@ -425,7 +433,7 @@ async fn a_node_that_is_cut_off_judges_by_itself(guarded: &Guarded) {
     })
     .await;
     let shown = access
-        .show_access(by(&session, v1::ShowAccessRequest {}))
+        .show_access(with_token(&session, v1::ShowAccessRequest {}))
         .await;
     assert!(shown.unwrap().into_inner().receipt.unwrap().catalog_age_ms >= 1000);
     eventually("the majority's catalog is fresh", || {
@@ -434,15 +442,18 @@ async fn a_node_that_is_cut_off_judges_by_itself(guarded: &Guarded) {
     .await;
 }
 
-async fn streams_end_with_their_right(guarded: &Guarded) {
+async fn check_revocation_ends_streams(guarded: &AuthCluster) {
     let watch = v1::WatchRequest {
         keyspace: "default".to_owned(),
         prefix: "own/".into(),
         ..v1::WatchRequest::default()
     };
     let mut client = WatchClient::new(guarded.channel().await);
-    let answer = client.watch(by(&guarded.little, watch)).await.unwrap();
-    let mut events = answer.into_inner();
+    let response = client
+        .watch(with_token(&guarded.limited_user, watch))
+        .await
+        .unwrap();
+    let mut events = response.into_inner();
     events.message().await.unwrap().unwrap();
     guarded.change(Change::Revoke(own_keys())).await;
     let ended = tokio::time::timeout(Duration::from_secs(1), async {
@@ -454,7 +465,7 @@ async fn streams_end_with_their_right(guarded: &Guarded) {
     });
     assert_eq!(ended.await.unwrap().code(), Code::PermissionDenied);
     assert_eq!(
-        guarded.put(&guarded.little, "own/k", 0).await,
+        guarded.put(&guarded.limited_user, "own/k", 0).await,
         Code::PermissionDenied
     );
 }

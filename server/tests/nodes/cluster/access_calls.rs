@@ -23,10 +23,10 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use crate::cluster::access::{Guarded, bearer};
+use crate::cluster::access::{AuthCluster, bearer};
 
 /// RPCs that need no authentication.
-const OPEN: [&str; 5] = [
+const PUBLIC_RPCS: [&str; 5] = [
     "/etcdserverpb.Auth/Authenticate",
     "/grpc.health.v1.Health/Check",
     "/grpc.health.v1.Health/List",
@@ -34,7 +34,7 @@ const OPEN: [&str; 5] = [
     "/quorate.v1.Access/Login",
 ];
 /// RPCs open to every authenticated user: they describe nodes or the caller, and reveal no keys.
-const OF_ALL_USERS: [&str; 10] = [
+const AUTHENTICATED_RPCS: [&str; 10] = [
     "/etcdserverpb.Auth/AuthStatus",
     "/etcdserverpb.Cluster/MemberList",
     "/etcdserverpb.Maintenance/Status",
@@ -47,7 +47,7 @@ const OF_ALL_USERS: [&str; 10] = [
     // The handle in the sample request refers to no range.
     "/quorate.v1.Kv/Outcome",
 ];
-const PAGES_OPEN: [&str; 9] = [
+const PUBLIC_PAGES: [&str; 9] = [
     "/etcdserverpb.Auth/Authenticate",
     "/healthz",
     "/readyz",
@@ -59,7 +59,7 @@ const PAGES_OPEN: [&str; 9] = [
     "/readyz/linearizable_read",
 ];
 /// The console's static files hold no data, and its data endpoints filter by the user's permissions.
-const PAGES_OF_ALL_USERS: [&str; 6] = [
+const AUTHENTICATED_PAGES: [&str; 6] = [
     "/metrics",
     "/rules",
     "/dashboards",
@@ -70,31 +70,31 @@ const PAGES_OF_ALL_USERS: [&str; 6] = [
 /// A call without a response after this time counts as allowed, because rejections are immediate.
 const WAIT: Duration = Duration::from_secs(2);
 /// etcd's error for an anonymous caller. Its status code does not indicate an authentication failure.
-const NOBODY: &str = "etcdserver: user name is empty";
+const ETCD_ANONYMOUS_ERROR: &str = "etcdserver: user name is empty";
 const DEPTH_MAX: usize = 4;
 
 /// The access control outcome of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
-    Unknown,
+    Unauthenticated,
     Denied,
-    LetIn,
+    Allowed,
 }
 
 impl From<Code> for Verdict {
     fn from(code: Code) -> Verdict {
         match code {
-            Code::Unauthenticated => Verdict::Unknown,
+            Code::Unauthenticated => Verdict::Unauthenticated,
             Code::PermissionDenied => Verdict::Denied,
-            _ => Verdict::LetIn,
+            _ => Verdict::Allowed,
         }
     }
 }
 
 #[test]
-fn every_call_is_held_to_its_rights() {
-    Guarded::run(71, async |guarded| {
-        let mut wrong = Vec::new();
+fn every_rpc_enforces_permissions() {
+    AuthCluster::run(71, async |guarded| {
+        let mut mismatches = Vec::new();
         let mut seen = 0;
         for method in methods() {
             let path = path_of(&method);
@@ -104,40 +104,40 @@ fn every_call_is_held_to_its_rights() {
                 guarded.etcd
             };
             let expected = [
-                expected(&path, &OPEN, &[], Verdict::Unknown),
-                expected(&path, &OPEN, &OF_ALL_USERS, Verdict::Denied),
-                Verdict::LetIn,
+                expected(&path, &PUBLIC_RPCS, &[], Verdict::Unauthenticated),
+                expected(&path, &PUBLIC_RPCS, &AUTHENTICATED_RPCS, Verdict::Denied),
+                Verdict::Allowed,
             ];
-            let tokens = [None, Some(&*guarded.stranger), Some(&*guarded.root)];
+            let tokens = [None, Some(&*guarded.unrelated_user), Some(&*guarded.root)];
             for (token, expected) in tokens.into_iter().zip(expected) {
                 let verdict = call(address, &method, token).await;
                 if verdict != expected {
-                    wrong.push(format!("{path}, {token:?}: {verdict:?}, not {expected:?}"));
+                    mismatches.push(format!("{path}, {token:?}: {verdict:?}, not {expected:?}"));
                 }
                 seen += 1;
             }
             enable_again(&guarded, &path).await;
         }
-        assert_eq!(wrong, Vec::<String>::new());
+        assert_eq!(mismatches, Vec::<String>::new());
         assert!(seen > 200, "{seen}");
     });
 }
 
 #[test]
-fn every_page_is_held_to_its_rights() {
-    Guarded::run(72, async |guarded| {
+fn every_http_path_enforces_permissions() {
+    AuthCluster::run(72, async |guarded| {
         let pool = DescriptorPool::decode(ETCD_DESCRIPTOR_SET).unwrap();
-        let mut wrong = Vec::new();
+        let mut mismatches = Vec::new();
         for (path, call) in http_paths() {
             let method = call.map(|(service, name)| {
                 let service = pool.get_service_by_name(service)?;
                 service.methods().find(|method| method.name() == name)
             });
-            let (address, body, like) = match method {
+            let (address, body, policy_path) = match method {
                 None if path.contains("/data/do/") => {
                     (guarded.http, Some(String::new()), path.clone())
                 }
-                None if guarded.is_of_http_port(&path) => (guarded.http, None, path.clone()),
+                None if guarded.is_http_port_path(&path) => (guarded.http, None, path.clone()),
                 None => (guarded.etcd, None, path.clone()),
                 Some(None) => panic!("{path} maps to no RPC"),
                 Some(Some(method)) => {
@@ -145,40 +145,40 @@ fn every_page_is_held_to_its_rights() {
                     (guarded.etcd, Some(body), path_of(&method))
                 }
             };
-            let of_all = [&OF_ALL_USERS[..], &PAGES_OF_ALL_USERS].concat();
+            let authenticated = [&AUTHENTICATED_RPCS[..], &AUTHENTICATED_PAGES].concat();
             let expected = [
-                expected(&like, &PAGES_OPEN, &[], Verdict::Unknown),
-                expected(&like, &PAGES_OPEN, &of_all, Verdict::Denied),
-                Verdict::LetIn,
+                expected(&policy_path, &PUBLIC_PAGES, &[], Verdict::Unauthenticated),
+                expected(&policy_path, &PUBLIC_PAGES, &authenticated, Verdict::Denied),
+                Verdict::Allowed,
             ];
-            let tokens = [None, Some(&*guarded.stranger), Some(&*guarded.root)];
+            let tokens = [None, Some(&*guarded.unrelated_user), Some(&*guarded.root)];
             for (token, expected) in tokens.into_iter().zip(expected) {
                 let verdict = page(address, &path, token, body.as_deref()).await;
                 if verdict != expected {
-                    wrong.push(format!("{path}, {token:?}: {verdict:?}, not {expected:?}"));
+                    mismatches.push(format!("{path}, {token:?}: {verdict:?}, not {expected:?}"));
                 }
             }
-            enable_again(&guarded, &like).await;
+            enable_again(&guarded, &policy_path).await;
         }
         assert_eq!(
             page(guarded.etcd, "/metrics", None, None).await,
-            Verdict::Unknown
+            Verdict::Unauthenticated
         );
-        assert_eq!(wrong, Vec::<String>::new());
+        assert_eq!(mismatches, Vec::<String>::new());
     });
 }
 
 /// Re-enables access control after the RPC that disables it.
-async fn enable_again(guarded: &Guarded, path: &str) {
+async fn enable_again(guarded: &AuthCluster, path: &str) {
     if path.ends_with("/AuthDisable") {
         guarded.change(Change::Enable(true)).await;
     }
 }
 
-fn expected(path: &str, open: &[&str], of_all: &[&str], otherwise: Verdict) -> Verdict {
+fn expected(path: &str, open: &[&str], authenticated: &[&str], otherwise: Verdict) -> Verdict {
     let is_file = path == "/" || path.starts_with("/console/") && !path.contains("/data/");
-    if open.contains(&path) || of_all.contains(&path) || is_file {
-        Verdict::LetIn
+    if open.contains(&path) || authenticated.contains(&path) || is_file {
+        Verdict::Allowed
     } else {
         otherwise
     }
@@ -213,7 +213,7 @@ fn sample(kind: MessageDescriptor, depth: usize) -> DynamicMessage {
     for field in kind.fields() {
         let choice = field.containing_oneof();
         let is_first = choice.is_none_or(|choice| chosen.insert(choice.name().to_owned()));
-        if is_first && let Some(value) = value_of(&field, depth) {
+        if is_first && let Some(value) = sample_value(&field, depth) {
             let value = if field.is_list() {
                 Value::List(vec![value])
             } else {
@@ -225,7 +225,7 @@ fn sample(kind: MessageDescriptor, depth: usize) -> DynamicMessage {
     message
 }
 
-fn value_of(field: &FieldDescriptor, depth: usize) -> Option<Value> {
+fn sample_value(field: &FieldDescriptor, depth: usize) -> Option<Value> {
     if field.is_map() {
         return None;
     }
@@ -260,32 +260,32 @@ async fn call(address: SocketAddr, method: &MethodDescriptor, token: Option<&str
         bearer(&mut request, token);
     }
     let path = PathAndQuery::try_from(path_of(method)).unwrap();
-    let codec = Dynamic(method.output());
-    let answered = async {
-        let mut answers = grpc.streaming(request, path, codec).await?.into_inner();
-        answers.message().await
+    let codec = DynamicCodec(method.output());
+    let first_response = async {
+        let mut responses = grpc.streaming(request, path, codec).await?.into_inner();
+        responses.message().await
     };
-    match timeout(WAIT, answered).await {
-        Err(_) | Ok(Ok(None)) => Verdict::LetIn,
+    match timeout(WAIT, first_response).await {
+        Err(_) | Ok(Ok(None)) => Verdict::Allowed,
         // The login RPC was allowed, but the credentials were wrong.
         Ok(Err(status)) if status.message().contains("invalid user name or password") => {
-            Verdict::LetIn
+            Verdict::Allowed
         }
-        Ok(Err(status)) if status.message() == NOBODY => Verdict::Unknown,
+        Ok(Err(status)) if status.message() == ETCD_ANONYMOUS_ERROR => Verdict::Unauthenticated,
         Ok(Err(status)) => status.code().into(),
-        Ok(Ok(Some(answer))) => within(&answer),
+        Ok(Ok(Some(response))) => verdict_in_response(&response),
     }
 }
 
 /// The verdict inside a response: streaming RPCs report errors per request.
-fn within(answer: &DynamicMessage) -> Verdict {
-    let text = format!("{answer:?}");
+fn verdict_in_response(response: &DynamicMessage) -> Verdict {
+    let text = format!("{response:?}");
     if text.contains("UNAUTHENTICATED") {
-        Verdict::Unknown
+        Verdict::Unauthenticated
     } else if text.contains("PERMISSION_DENIED") || text.contains("etcdserver: permission denied") {
         Verdict::Denied
     } else {
-        Verdict::LetIn
+        Verdict::Allowed
     }
 }
 
@@ -301,39 +301,39 @@ async fn page(address: SocketAddr, path: &str, token: Option<&str>, body: Option
         body.len()
     );
     socket.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     // Streaming responses never end.
-    let _ = timeout(WAIT, socket.read_to_end(&mut answer)).await;
-    let answer = String::from_utf8_lossy(&answer);
-    if answer.starts_with("HTTP/1.1 401") || answer.contains(NOBODY) {
-        Verdict::Unknown
-    } else if answer.starts_with("HTTP/1.1 403") || answer.contains("permission denied") {
+    let _ = timeout(WAIT, socket.read_to_end(&mut response)).await;
+    let response = String::from_utf8_lossy(&response);
+    if response.starts_with("HTTP/1.1 401") || response.contains(ETCD_ANONYMOUS_ERROR) {
+        Verdict::Unauthenticated
+    } else if response.starts_with("HTTP/1.1 403") || response.contains("permission denied") {
         Verdict::Denied
     } else {
-        Verdict::LetIn
+        Verdict::Allowed
     }
 }
 
 /// A codec for messages whose type is known only by its descriptor.
 #[derive(Clone)]
-struct Dynamic(MessageDescriptor);
+struct DynamicCodec(MessageDescriptor);
 
-impl Codec for Dynamic {
+impl Codec for DynamicCodec {
     type Encode = DynamicMessage;
     type Decode = DynamicMessage;
-    type Encoder = Dynamic;
-    type Decoder = Dynamic;
+    type Encoder = DynamicCodec;
+    type Decoder = DynamicCodec;
 
-    fn encoder(&mut self) -> Dynamic {
+    fn encoder(&mut self) -> DynamicCodec {
         self.clone()
     }
 
-    fn decoder(&mut self) -> Dynamic {
+    fn decoder(&mut self) -> DynamicCodec {
         self.clone()
     }
 }
 
-impl Encoder for Dynamic {
+impl Encoder for DynamicCodec {
     type Item = DynamicMessage;
     type Error = Status;
 
@@ -343,7 +343,7 @@ impl Encoder for Dynamic {
     }
 }
 
-impl Decoder for Dynamic {
+impl Decoder for DynamicCodec {
     type Item = DynamicMessage;
     type Error = Status;
 

@@ -7,7 +7,7 @@ use quorate_proto::query::{summary_from_wire, term_from_wire};
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::query::Term;
 
-use crate::cluster::world::{World, hashed, in_world, level};
+use crate::cluster::world::{TestCluster, hashed, level, with_cluster};
 
 /// Per group: key count, sum, minimum and maximum.
 type Totals = BTreeMap<String, [i128; 4]>;
@@ -23,7 +23,11 @@ fn add(totals: &mut Totals, group: String, [keys, sum, min, max]: [i128; 4]) {
 }
 
 /// Returns the totals and the receipts of all pages. Calls `between` between pages.
-async fn totals(world: &World, at: &str, between: impl AsyncFn()) -> (Totals, Vec<v1::Receipt>) {
+async fn totals(
+    world: &TestCluster,
+    at: &str,
+    between: impl AsyncFn(),
+) -> (Totals, Vec<v1::Receipt>) {
     let mut request = v1::AggregateRequest {
         keyspace: "meters".to_owned(),
         prefix: "m/".into(),
@@ -34,20 +38,23 @@ async fn totals(world: &World, at: &str, between: impl AsyncFn()) -> (Totals, Ve
     };
     let (mut totals, mut receipts) = (Totals::new(), Vec::new());
     loop {
-        let asked = world.ask(receipts.len() % 4, Request::Aggregate(request.clone()));
-        let Response::Aggregate(page) = asked.await.unwrap() else {
+        let pending = world.request(receipts.len() % 4, Request::Aggregate(request.clone()));
+        let Response::Aggregate(page) = pending.await.unwrap() else {
             panic!("unexpected response");
         };
         for mut group in page.groups {
             let name = term_from_wire(group.terms.pop()).unwrap().unwrap();
             let name = String::from_utf8(name.into_text().to_vec()).unwrap();
-            let told = group.summaries.pop().unwrap();
-            assert_eq!(summary_from_wire(told.clone()).unwrap().count, group.keys);
-            let [sum, min, max] = [told.sum, told.min, told.max].map(|term| {
-                let Ok(Some(Term::Integer(whole))) = term_from_wire(term) else {
+            let summary = group.summaries.pop().unwrap();
+            assert_eq!(
+                summary_from_wire(summary.clone()).unwrap().count,
+                group.keys
+            );
+            let [sum, min, max] = [summary.sum, summary.min, summary.max].map(|term| {
+                let Ok(Some(Term::Integer(integer))) = term_from_wire(term) else {
                     panic!("not an integer");
                 };
-                whole
+                integer
             });
             add(&mut totals, name, [group.keys.into(), sum, min, max]);
         }
@@ -61,8 +68,8 @@ async fn totals(world: &World, at: &str, between: impl AsyncFn()) -> (Totals, Ve
 }
 
 #[test]
-fn they_come_to_what_the_keys_do_and_followers_make_them_where_the_level_allows() {
-    in_world(96, |world| async move {
+fn aggregates_match_the_data_and_followers_serve_stale_ones() {
+    with_cluster(96, |world| async move {
         // More ranges than one page covers.
         world.create("meters", hashed(12)).await;
         let mut expected = Totals::new();

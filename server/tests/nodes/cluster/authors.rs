@@ -5,19 +5,22 @@ use quorate_proto::v1::change_access_request::Change;
 use quorate_proto::v1::kv_client::KvClient;
 use quorate_proto::v1::{self, operation};
 
-use crate::cluster::access::{Guarded, by};
+use crate::cluster::access::{AuthCluster, with_token};
 use crate::cluster::world::{get, hashed, level};
 
 /// Author and value of each version, the oldest first.
-async fn history(guarded: &Guarded, keyspace: &str, key: &str) -> Vec<String> {
+async fn history(guarded: &AuthCluster, keyspace: &str, key: &str) -> Vec<String> {
     let request = v1::HistoryRequest {
         keyspace: keyspace.to_owned(),
         key: key.to_owned().into(),
         ..Default::default()
     };
     let mut kv = KvClient::new(guarded.channel().await);
-    let history = kv.history(by(&guarded.root, request)).await.unwrap();
-    let shown = |entry: v1::history_response::Entry| {
+    let history = kv
+        .history(with_token(&guarded.root, request))
+        .await
+        .unwrap();
+    let format_entry = |entry: v1::history_response::Entry| {
         format!(
             "{}={}",
             entry.author,
@@ -29,13 +32,13 @@ async fn history(guarded: &Guarded, keyspace: &str, key: &str) -> Vec<String> {
         .entries
         .into_iter()
         .rev()
-        .map(shown)
+        .map(format_entry)
         .collect()
 }
 
 #[test]
-fn versions_name_their_authors_on_both_paths_and_over_ranges() {
-    Guarded::run(76, async |guarded| {
+fn versions_record_their_author_on_every_write_path() {
+    AuthCluster::run(76, async |guarded| {
         // Ranges have local and remote leaders, and some have no local replica.
         guarded.world.create("spread", hashed(8)).await;
         let keys: Vec<String> = (0..8).map(|number| format!("k{number}")).collect();
@@ -53,14 +56,14 @@ fn versions_name_their_authors_on_both_paths_and_over_ranges() {
             then: keys.iter().map(put).collect(),
             ..Default::default()
         };
-        kv.txn(by(cem, txn)).await.unwrap();
+        kv.txn(with_token(cem, txn)).await.unwrap();
         for key in &keys {
             let delete = v1::DeleteRequest {
                 keyspace: "spread".to_owned(),
                 key: key.clone().into(),
                 ..Default::default()
             };
-            kv.delete(by(ann, delete)).await.unwrap();
+            kv.delete(with_token(ann, delete)).await.unwrap();
             for (user, value, at) in [
                 (cem, "eventual", "eventual:one"),
                 (ann, "ladder", "linearizable@3000 > eventual:one"),
@@ -77,13 +80,13 @@ fn versions_name_their_authors_on_both_paths_and_over_ranges() {
                     consistency: Some(consistency),
                     ..Default::default()
                 };
-                kv.put(by(user, put)).await.unwrap();
+                kv.put(with_token(user, put)).await.unwrap();
                 // The fence commits this write before the next one starts.
                 let fence = Some(v1::Consistency {
                     fence: true,
                     ..Default::default()
                 });
-                kv.get(by(
+                kv.get(with_token(
                     user,
                     v1::GetRequest {
                         consistency: fence,
@@ -94,13 +97,18 @@ fn versions_name_their_authors_on_both_paths_and_over_ranges() {
                 .unwrap();
             }
         }
-        let of_etcd = etcd::kv_client::KvClient::connect(format!("http://{}", guarded.etcd)).await;
+        let etcd_client =
+            etcd::kv_client::KvClient::connect(format!("http://{}", guarded.etcd)).await;
         let put = etcd::PutRequest {
             key: "k".into(),
             value: "v".into(),
             ..Default::default()
         };
-        of_etcd.unwrap().put(by(cem, put)).await.unwrap();
+        etcd_client
+            .unwrap()
+            .put(with_token(cem, put))
+            .await
+            .unwrap();
 
         guarded.change(Change::RemoveUser("cem".to_owned())).await;
         guarded.user("dora", &[]).await;

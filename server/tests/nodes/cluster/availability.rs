@@ -10,7 +10,7 @@ use quorate_types::{NodeId, RangeId};
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::explain::try_all;
-use crate::cluster::world::{PATIENCE, World, at_level, eventually, get, level, put};
+use crate::cluster::world::{TIMEOUT, TestCluster, at_level, eventually, get, level, put};
 
 /// A healthy majority must serve again within this time.
 const RECOVERY: Duration = Duration::from_secs(2);
@@ -21,20 +21,20 @@ fn id(node: usize) -> NodeId {
     NodeId(node as u64 + 1)
 }
 
-fn range(world: &World, keyspace: &str) -> RangeId {
+fn range(world: &TestCluster, keyspace: &str) -> RangeId {
     let catalog = world.nodes[0].catalog();
     catalog.keyspace(keyspace).unwrap().ranges[0].id
 }
 
 /// Starts `nodes` nodes and writes `KEY` in `default`.
-async fn start(seed: u64, nodes: u64) -> World {
-    let world = World::with_nodes(seed, Limits::default(), nodes).await;
+async fn start(seed: u64, nodes: u64) -> TestCluster {
+    let world = TestCluster::with_nodes(seed, Limits::default(), nodes).await;
     world.put(0, "default", KEY, "value").await;
     world
 }
 
 /// Leaves the range active or quiesced, and returns its leader.
-async fn prepare(world: &World, keyspace: &str, is_idle: bool) -> usize {
+async fn prepare(world: &TestCluster, keyspace: &str, is_idle: bool) -> usize {
     for node in 0..world.nodes.len() {
         world.put(node, keyspace, KEY, "value").await;
     }
@@ -42,7 +42,7 @@ async fn prepare(world: &World, keyspace: &str, is_idle: bool) -> usize {
         let range = range(world, keyspace);
         let groups: Vec<_> = world.nodes.iter().flat_map(|it| it.group(range)).collect();
         eventually("the range quiesces", || {
-            groups.iter().all(|group| group.is_quiet())
+            groups.iter().all(|group| group.is_quiesced())
         })
         .await;
         // The leader repeats its request once.
@@ -52,15 +52,15 @@ async fn prepare(world: &World, keyspace: &str, is_idle: bool) -> usize {
 }
 
 /// Whether any of `nodes` serves a linearizable put within `RECOVERY`.
-async fn serves(world: &World, keyspace: &str, nodes: &[usize]) -> bool {
-    let puts = nodes
-        .iter()
-        .map(|node| Box::pin(world.ask_within(*node, RECOVERY, put(keyspace, KEY, "value"))));
+async fn serves(world: &TestCluster, keyspace: &str, nodes: &[usize]) -> bool {
+    let puts = nodes.iter().map(|node| {
+        Box::pin(world.request_with_timeout(*node, RECOVERY, put(keyspace, KEY, "value")))
+    });
     futures::future::select_ok(puts).await.is_ok()
 }
 
 /// The levels, on any node, for which `explain` does not predict the response.
-async fn mispredicted(world: &World, case: usize) -> Vec<String> {
+async fn mispredicted(world: &TestCluster, case: usize) -> Vec<String> {
     let mut wrong = Vec::new();
     for node in 0..world.nodes.len() {
         wrong.extend(try_all(world, node, case).await.1);
@@ -76,10 +76,10 @@ fn cut_links(network: &SimulatedNetwork, leader: usize, state: usize) -> Vec<usi
         let (one, other) = ((leader + pair) % 3, (leader + pair + 1) % 3);
         let bits = state >> (2 * pair) & 3;
         if bits & 1 != 0 {
-            network.cut(id(one), id(other));
+            network.block(id(one), id(other));
         }
         if bits & 2 != 0 {
-            network.cut(id(other), id(one));
+            network.block(id(other), id(one));
         }
         if bits == 0 {
             connected.extend([one, other]);
@@ -161,7 +161,7 @@ async fn a_lost_leadership_transfer_does_not_stop_the_range() {
         let group = world.nodes[leader].group(range(&world, "default")).unwrap();
         world.isolate(leader);
         let blip = Instant::now() + Duration::from_millis(100);
-        let moved = group.move_leader(id((leader + 1) % 3), blip).await;
+        let moved = group.transfer_leadership(id((leader + 1) % 3), blip).await;
         assert!(moved.is_err());
         world.network.heal();
         assert!(serves(&world, "default", &[0, 1, 2]).await, "{is_idle}");
@@ -173,21 +173,21 @@ async fn a_leadership_transfer_to_the_leader_changes_nothing() {
     let world = start(13, 3).await;
     let leader = prepare(&world, "default", true).await;
     let group = world.nodes[leader].group(range(&world, "default")).unwrap();
-    let term = group.leads_in();
-    let moved = group.move_leader(id(leader), Instant::now() + RECOVERY);
+    let term = group.leader_term();
+    let moved = group.transfer_leadership(id(leader), Instant::now() + RECOVERY);
     moved.await.unwrap();
     sleep(RECOVERY).await;
     assert!(serves(&world, "default", &[leader]).await);
-    assert_eq!(group.leads_in(), term);
+    assert_eq!(group.leader_term(), term);
 }
 
-async fn alarms(world: &World, node: usize) -> Vec<String> {
+async fn alarms(world: &TestCluster, node: usize) -> Vec<String> {
     let report = world.nodes[node].local_report(false, "").await;
     report.node.unwrap().alarms
 }
 
 /// Writes and reads at every level through `node`; each request has 400 ms.
-async fn assert_all_levels_served(world: &World, node: usize, when: &str) {
+async fn assert_all_levels_served(world: &TestCluster, node: usize, when: &str) {
     let write = || put("default", KEY, "value");
     let read = || Request::Get(get("default", KEY));
     let fenced = Request::Get(v1::GetRequest {
@@ -206,7 +206,9 @@ async fn assert_all_levels_served(world: &World, node: usize, when: &str) {
     ];
     for request in requests {
         let within = Duration::from_millis(400);
-        let response = world.ask_within(node, within, request.clone()).await;
+        let response = world
+            .request_with_timeout(node, within, request.clone())
+            .await;
         assert!(response.is_ok(), "{when}: {request:?}: {response:?}");
     }
 }
@@ -218,9 +220,9 @@ async fn every_level_is_served_on_a_node_with_a_stalled_disk() {
         let leader = prepare(&world, "default", false).await;
         let stalled = if is_leader { leader } else { (leader + 1) % 3 };
         world.disks[stalled].set_sync_latency(Duration::from_secs(25));
-        let began = Instant::now();
-        while began.elapsed() < Duration::from_secs(8) {
-            let when = format!("leader: {is_leader}, after {:?}", began.elapsed());
+        let started = Instant::now();
+        while started.elapsed() < Duration::from_secs(8) {
+            let when = format!("leader: {is_leader}, after {:?}", started.elapsed());
             for node in 0..3 {
                 assert_all_levels_served(&world, node, &when).await;
             }
@@ -248,14 +250,22 @@ async fn a_write_does_not_count_a_disk_that_has_not_synced() {
     let stalled = (prepare(&world, "default", false).await + 1) % 3;
     world.disks[stalled].set_sync_latency(Duration::from_secs(25));
     let write = || at_level(put("default", KEY, "value"), "eventual:one");
-    let response = world.ask_within(stalled, RECOVERY, write()).await.unwrap();
+    let response = world
+        .request_with_timeout(stalled, RECOVERY, write())
+        .await
+        .unwrap();
     let v1::pipeline_response::Response::Put(response) = response else {
         panic!("{response:?}");
     };
     let replicas = response.receipt.unwrap().replicas;
     assert!(!replicas.is_empty() && !replicas.contains(&id(stalled).0));
     world.isolate(stalled);
-    assert!(world.ask_within(stalled, RECOVERY, write()).await.is_err());
+    assert!(
+        world
+            .request_with_timeout(stalled, RECOVERY, write())
+            .await
+            .is_err()
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -266,6 +276,6 @@ async fn writes_are_served_when_every_disk_is_slow() {
     }
     for level in ["eventual:one", LADDER].repeat(3) {
         let write = at_level(put("default", KEY, "value"), level);
-        world.ask_within(0, PATIENCE, write).await.unwrap();
+        world.request_with_timeout(0, TIMEOUT, write).await.unwrap();
     }
 }

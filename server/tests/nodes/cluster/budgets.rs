@@ -9,16 +9,16 @@ use quorate_types::{Effect, Reason};
 use crate::cluster::indexes::{build, by_town, query};
 use crate::cluster::keys::{op_get, op_put};
 use crate::cluster::splits::split;
-use crate::cluster::transactions::settled;
-use crate::cluster::world::{World, in_world, level, strong};
+use crate::cluster::transactions::await_settled;
+use crate::cluster::world::{TestCluster, level, strong, with_cluster};
 
 const KEYSPACE: &str = "large";
 const VALUE_BYTES: usize = 1_000_000;
 /// Number of values that fit in one response.
-const FITTING: usize = RESPONSE_MAX_BYTES / VALUE_BYTES;
+const VALUES_PER_RESPONSE: usize = RESPONSE_MAX_BYTES / VALUE_BYTES;
 
 /// An ordered keyspace with large values at `a` and `z`.
-async fn fill(world: &World, mode: &str) {
+async fn fill(world: &TestCluster, mode: &str) {
     let options = v1::KeyspaceOptions {
         mode: mode.to_owned(),
         ..strong("ordered")
@@ -29,9 +29,9 @@ async fn fill(world: &World, mode: &str) {
     }
 }
 
-/// `of_a` gets of `a`, followed by `of_z` gets of `z`.
-fn gets(of_a: usize, of_z: usize) -> Vec<v1::Operation> {
-    [vec![op_get("a"); of_a], vec![op_get("z"); of_z]].concat()
+/// `a_count` gets of `a`, followed by `z_count` gets of `z`.
+fn gets(a_count: usize, z_count: usize) -> Vec<v1::Operation> {
+    [vec![op_get("a"); a_count], vec![op_get("z"); z_count]].concat()
 }
 
 fn and_put(mut operations: Vec<v1::Operation>, value: &str) -> Vec<v1::Operation> {
@@ -47,24 +47,30 @@ fn transaction(then: Vec<v1::Operation>) -> v1::TxnRequest {
     }
 }
 
-async fn too_large(world: &World, node: usize, request: Request, effect: Effect) -> v1::Error {
-    let error: GatewayError = world.ask(node, request).await.map(drop).unwrap_err();
+async fn too_large(
+    world: &TestCluster,
+    node: usize,
+    request: Request,
+    effect: Effect,
+) -> v1::Error {
+    let error: GatewayError = world.request(node, request).await.map(drop).unwrap_err();
     assert_eq!(error.reason(), Some(Reason::ResponseTooLarge), "{error}");
     assert_eq!((error.effect(), error.retry_after()), (effect, None));
     assert!(error.to_string().contains(&RESPONSE_MAX_BYTES.to_string()));
     error.into()
 }
 
-async fn written(world: &World) -> Option<String> {
+async fn written(world: &TestCluster) -> Option<String> {
     world.value(0, KEYSPACE, "written").await
 }
 
 #[test]
 fn a_transaction_that_reads_too_much_states_whether_it_wrote() {
-    in_world(301, |world| async move {
+    with_cluster(301, |world| async move {
         fill(&world, "strong").await;
         let fitting =
-            crate::cluster::transactions::txn(&world, 0, transaction(gets(FITTING, 0))).await;
+            crate::cluster::transactions::txn(&world, 0, transaction(gets(VALUES_PER_RESPONSE, 0)))
+                .await;
         assert!(fitting.results.iter().all(|result| result.found));
         for node in 0..4 {
             let reading = Request::Txn(transaction(gets(100, 0)));
@@ -84,7 +90,7 @@ fn a_transaction_that_reads_too_much_states_whether_it_wrote() {
 
 #[test]
 fn a_retry_is_answered_within_the_budget_and_writes_nothing() {
-    in_world(302, |world| async move {
+    with_cluster(302, |world| async move {
         fill(&world, "strong").await;
         let request = Request::Txn(v1::TxnRequest {
             request_id: Some(v1::RequestId {
@@ -108,7 +114,7 @@ fn a_retry_is_answered_within_the_budget_and_writes_nothing() {
 
 #[test]
 fn a_transaction_across_ranges_has_one_budget() {
-    in_world(303, |world| async move {
+    with_cluster(303, |world| async move {
         fill(&world, "strong").await;
         split(&world, KEYSPACE, "m").await;
         // The first range exceeds the budget before the commit decision.
@@ -116,16 +122,19 @@ fn a_transaction_across_ranges_has_one_budget() {
         too_large(&world, 0, early, Effect::None).await;
         assert_eq!(written(&world).await, None);
         // Each range's results fit, their sum does not.
-        let late = Request::Txn(transaction(and_put(gets(FITTING, FITTING), "late")));
+        let late = Request::Txn(transaction(and_put(
+            gets(VALUES_PER_RESPONSE, VALUES_PER_RESPONSE),
+            "late",
+        )));
         too_large(&world, 1, late, Effect::Applied).await;
         assert_eq!(written(&world).await.as_deref(), Some("late"));
-        settled(&world).await;
+        await_settled(&world).await;
     });
 }
 
 #[test]
 fn a_batch_returns_the_values_that_fit_and_applies_its_writes() {
-    in_world(304, |world| async move {
+    with_cluster(304, |world| async move {
         fill(&world, "mixed").await;
         split(&world, KEYSPACE, "m").await;
         let levels = ["linearizable", "stale", "bounded:5000", "eventual:one"];
@@ -138,11 +147,15 @@ fn a_batch_returns_the_values_that_fit_and_applies_its_writes() {
                 consistency: level(at),
                 request_id: None,
             });
-            let Response::Batch(batch) = world.ask(number % 4, batch).await.unwrap() else {
+            let Response::Batch(batch) = world.request(number % 4, batch).await.unwrap() else {
                 panic!("unexpected response");
             };
             let (gets, puts) = batch.results.split_at(100);
-            assert_eq!(gets.iter().filter(|it| it.found).count(), FITTING, "{at}");
+            assert_eq!(
+                gets.iter().filter(|it| it.found).count(),
+                VALUES_PER_RESPONSE,
+                "{at}"
+            );
             for omitted in gets.iter().filter(|it| !it.found) {
                 let error = omitted.error.as_ref().unwrap();
                 assert_eq!(
@@ -159,10 +172,10 @@ fn a_batch_returns_the_values_that_fit_and_applies_its_writes() {
 }
 
 #[test]
-fn a_long_history_names_the_limit_that_fits() {
-    in_world(305, |world| async move {
+fn an_oversized_history_reports_the_limit_that_fits() {
+    with_cluster(305, |world| async move {
         fill(&world, "strong").await;
-        for _ in 0..FITTING {
+        for _ in 0..VALUES_PER_RESPONSE {
             world.put(0, KEYSPACE, "a", &"b".repeat(VALUE_BYTES)).await;
         }
         let history = |limit| {
@@ -177,18 +190,20 @@ fn a_long_history_names_the_limit_that_fits() {
         assert!(
             error
                 .message
-                .contains(&format!("at most {FITTING} versions"))
+                .contains(&format!("at most {VALUES_PER_RESPONSE} versions"))
         );
-        let Ok(Response::History(fitting)) = world.ask(0, history(FITTING as u32)).await else {
+        let Ok(Response::History(fitting)) =
+            world.request(0, history(VALUES_PER_RESPONSE as u32)).await
+        else {
             panic!("no history");
         };
-        assert_eq!(fitting.entries.len(), FITTING);
+        assert_eq!(fitting.entries.len(), VALUES_PER_RESPONSE);
     });
 }
 
 #[test]
-fn pages_over_many_ranges_of_large_values_are_whole() {
-    in_world(306, |world| async move {
+fn pages_of_large_values_across_ranges_are_complete() {
+    with_cluster(306, |world| async move {
         world.create(KEYSPACE, strong("hash(32)")).await;
         build(&world, KEYSPACE, by_town()).await;
         let value = format!(r#"{{"town":"Ulm","rest":"{}"}}"#, "x".repeat(VALUE_BYTES));
@@ -217,7 +232,7 @@ fn pages_over_many_ranges_of_large_values_are_whole() {
             bytes_max: 2 * VALUE_BYTES as u32,
             ..query(KEYSPACE, "Ulm", "linearizable")
         });
-        let Ok(Response::Query(page)) = world.ask(2, by_index).await else {
+        let Ok(Response::Query(page)) = world.request(2, by_index).await else {
             panic!("no page");
         };
         check(&page.entries, keys.iter().take(2).collect());
@@ -226,7 +241,7 @@ fn pages_over_many_ranges_of_large_values_are_whole() {
 
 #[test]
 fn an_aggregate_of_large_terms_comes_in_small_pages() {
-    in_world(307, |world| async move {
+    with_cluster(307, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;
         for number in 0..60 {
             let key = format!("{number:02}{}", "k".repeat(4000));
@@ -240,8 +255,8 @@ fn an_aggregate_of_large_terms_comes_in_small_pages() {
         };
         let mut keys = 0;
         loop {
-            let asked = world.ask(0, Request::Aggregate(request.clone()));
-            let Response::Aggregate(page) = asked.await.unwrap() else {
+            let pending = world.request(0, Request::Aggregate(request.clone()));
+            let Response::Aggregate(page) = pending.await.unwrap() else {
                 panic!("unexpected response");
             };
             assert!(prost::Message::encoded_len(&page) < 2 << 20);
@@ -257,7 +272,7 @@ fn an_aggregate_of_large_terms_comes_in_small_pages() {
 
 #[test]
 fn an_eventual_query_of_large_values_returns_each_key_once() {
-    in_world(308, |world| async move {
+    with_cluster(308, |world| async move {
         world.create(KEYSPACE, v1::KeyspaceOptions::default()).await;
         build(&world, KEYSPACE, by_town()).await;
         // The order of the terms is the reverse of that of the keys.
@@ -270,7 +285,7 @@ fn an_eventual_query_of_large_values_returns_each_key_once() {
         }
         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         let rows =
-            crate::cluster::indexes::found(&world, query(KEYSPACE, "", "eventual:one")).await;
+            crate::cluster::indexes::query_all(&world, query(KEYSPACE, "", "eventual:one")).await;
         let keys: Vec<String> = rows.into_iter().map(|(_, key)| key).collect();
         let wanted: Vec<String> = (0..12).rev().map(|it| format!("k{it:02}")).collect();
         assert_eq!(keys, wanted);

@@ -9,10 +9,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::Code;
 
-use crate::cluster::access::Guarded;
+use crate::cluster::access::AuthCluster;
 
 /// Returns the HTTP status and the JSON body of a console endpoint.
-async fn ask(guarded: &Guarded, page: &str, token: &str) -> (u16, Value) {
+async fn fetch(guarded: &AuthCluster, page: &str, token: &str) -> (u16, Value) {
     let mut socket = TcpStream::connect(guarded.http).await.unwrap();
     let verb = if page.starts_with("do/") {
         "POST"
@@ -23,19 +23,19 @@ async fn ask(guarded: &Guarded, page: &str, token: &str) -> (u16, Value) {
         "{verb} /console/data/{page} HTTP/1.1\r\nquorate-console: 1\r\nhost: x\r\nauthorization: Bearer {token}\r\nconnection: close\r\n\r\n"
     );
     socket.write_all(request.as_bytes()).await.unwrap();
-    let mut answer = String::new();
-    socket.read_to_string(&mut answer).await.unwrap();
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let mut response = String::new();
+    socket.read_to_string(&mut response).await.unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
     (status, serde_json::from_str(body).unwrap_or_default())
 }
 
 #[test]
-fn a_user_sees_the_keys_of_the_grants_and_counts_of_no_others() {
-    Guarded::run(76, async |guarded| {
+fn a_user_sees_only_granted_keys_and_their_counts() {
+    AuthCluster::run(76, async |guarded| {
         assert_eq!(guarded.put(&guarded.root, "own/k", 0).await, Code::Ok);
         assert_eq!(guarded.put(&guarded.root, "other", 0).await, Code::Ok);
-        let little = &*guarded.little;
+        let limited_user = &*guarded.limited_user;
         for (page, expected) in [
             ("keys?keyspace=default&prefix=own%2F", 200),
             ("keys?keyspace=default&prefix=o", 403),
@@ -43,24 +43,28 @@ fn a_user_sees_the_keys_of_the_grants_and_counts_of_no_others() {
             ("key?keyspace=default&key=own%2Fk", 200),
             ("key?keyspace=default&key=other", 403),
         ] {
-            assert_eq!(ask(&guarded, page, little).await.0, expected, "{page}");
+            assert_eq!(
+                fetch(&guarded, page, limited_user).await.0,
+                expected,
+                "{page}"
+            );
         }
-        let (_, found) = ask(&guarded, "key?keyspace=default&key=own%2Fk", little).await;
+        let (_, found) = fetch(&guarded, "key?keyspace=default&key=own%2Fk", limited_user).await;
         assert_eq!(found["got"]["values"][0]["value"]["text"], "v", "{found}");
-        let (_, ranges) = ask(&guarded, "ranges", little).await;
+        let (_, ranges) = fetch(&guarded, "ranges", limited_user).await;
         assert_eq!(ranges["ranges"], Value::Array(Vec::new()));
-        let (_, all) = ask(&guarded, "ranges", &guarded.root).await;
+        let (_, all) = fetch(&guarded, "ranges", &guarded.root).await;
         assert!(all["ranges"].as_array().unwrap().len() > 2, "{all}");
-        let (_, keyspaces) = ask(&guarded, "keyspaces", little).await;
+        let (_, keyspaces) = fetch(&guarded, "keyspaces", limited_user).await;
         assert_eq!(keyspaces["keyspaces"].as_array().unwrap().len(), 1);
-        let (_, cluster) = ask(&guarded, "cluster", little).await;
+        let (_, cluster) = fetch(&guarded, "cluster", limited_user).await;
         assert_eq!(cluster["served"]["ranges"], 1, "{cluster}");
     });
 }
 
 #[test]
-fn a_roll_back_needs_the_right_to_write_and_does_what_was_seen() {
-    Guarded::run(77, async |mut guarded| {
+fn a_rollback_needs_write_permission_and_a_current_preview() {
+    AuthCluster::run(77, async |mut guarded| {
         guarded.change(Change::Enable(false)).await;
         // The client library puts the real time in its request IDs.
         let ahead = SystemClock.now().0 - guarded.world.clocks[0].now().0;
@@ -69,7 +73,7 @@ fn a_roll_back_needs_the_right_to_write_and_does_what_was_seen() {
         }
         // The earlier tokens have now expired.
         guarded.root = guarded.user("ada", &["root"]).await;
-        guarded.little = guarded.user("ben", &["own"]).await;
+        guarded.limited_user = guarded.user("ben", &["own"]).await;
         guarded.change(Change::Enable(true)).await;
         let options = ClientOptions {
             endpoints: vec![guarded.grpc.to_string()],
@@ -87,16 +91,16 @@ fn a_roll_back_needs_the_right_to_write_and_does_what_was_seen() {
                 .unwrap();
             config.apply(&plan, "ann", "").await.unwrap();
         }
-        let (_, listed) = ask(&guarded, "prefixes", &guarded.root).await;
+        let (_, listed) = fetch(&guarded, "prefixes", &guarded.root).await;
         assert_eq!(listed["prefixes"], json!(["", "own-not/a b/", "own/"]));
-        let little = &*guarded.little;
-        let (_, last) = ask(&guarded, "steps?prefix=own", little).await;
+        let limited_user = &*guarded.limited_user;
+        let (_, last) = fetch(&guarded, "steps?prefix=own", limited_user).await;
         assert_eq!(
             last["changes"][0]["lines"],
             json!([["gone", "1"], ["new", "2"]])
         );
-        let way_back = async |token: &str| {
-            let (_, shown) = ask(&guarded, "steps?prefix=own&step=1&back=1", token).await;
+        let rollback_path = async |token: &str| {
+            let (_, shown) = fetch(&guarded, "steps?prefix=own&step=1&back=1", token).await;
             format!(
                 "do/roll-back?prefix=own&step=1&seen={}",
                 shown["back"]["seen"].as_str().unwrap()
@@ -116,23 +120,33 @@ fn a_roll_back_needs_the_right_to_write_and_does_what_was_seen() {
             }))
             .await;
         let reader = guarded.user("reader", &["reads"]).await;
-        let seen = way_back(&reader).await;
-        assert_eq!(ask(&guarded, &seen, &reader).await.0, 403);
+        let seen = rollback_path(&reader).await;
+        assert_eq!(fetch(&guarded, &seen, &reader).await.0, 403);
 
         client.put("own/k", "3").await.unwrap();
-        assert_eq!(ask(&guarded, &seen, little).await.0, 409);
-        assert_eq!(ask(&guarded, &way_back(little).await, little).await.0, 200);
+        assert_eq!(fetch(&guarded, &seen, limited_user).await.0, 409);
+        assert_eq!(
+            fetch(&guarded, &rollback_path(limited_user).await, limited_user)
+                .await
+                .0,
+            200
+        );
         assert_eq!(client.get("own/k").await.unwrap().entry.unwrap().value, "1");
         assert_eq!(
             client.config("own").unwrap().steps(1).await.unwrap()[0].author,
             "ben"
         );
         assert_eq!(
-            ask(&guarded, "do/switch?key=own%2Fk&seen=1", little)
+            fetch(&guarded, "do/switch?key=own%2Fk&seen=1", limited_user)
                 .await
                 .0,
             409
         );
-        assert_eq!(ask(&guarded, "do/resolve?key=own%2Fk", little).await.0, 409);
+        assert_eq!(
+            fetch(&guarded, "do/resolve?key=own%2Fk", limited_user)
+                .await
+                .0,
+            409
+        );
     });
 }

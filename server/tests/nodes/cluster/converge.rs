@@ -8,24 +8,24 @@ use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Resp
 use quorate_types::Reason;
 use tonic::Code;
 
-use crate::cluster::world::{World, get, in_world, level, put};
+use crate::cluster::world::{TestCluster, get, level, put, with_cluster};
 
-const BEGIN: Bytes = Bytes::from_static(&[0]);
+const NEW_SESSION: Bytes = Bytes::from_static(&[0]);
 
 async fn wait(
-    world: &World,
+    world: &TestCluster,
     node: usize,
-    named: v1::AwaitConvergedRequest,
+    request: v1::AwaitConvergedRequest,
     within: Duration,
 ) -> Result<v1::Receipt, GatewayError> {
-    let asked = world.ask_within(node, within, Request::AwaitConverged(named));
-    match asked.await? {
+    let pending = world.request_with_timeout(node, within, Request::AwaitConverged(request));
+    match pending.await? {
         Response::AwaitConverged(done) => Ok(done.receipt.unwrap()),
         other => panic!("{other:?}"),
     }
 }
 
-fn of_token(keyspace: &str, token: &Bytes) -> v1::AwaitConvergedRequest {
+fn token_request(keyspace: &str, token: &Bytes) -> v1::AwaitConvergedRequest {
     v1::AwaitConvergedRequest {
         keyspace: keyspace.to_owned(),
         session_token: token.clone(),
@@ -34,7 +34,7 @@ fn of_token(keyspace: &str, token: &Bytes) -> v1::AwaitConvergedRequest {
 }
 
 async fn put_in_session(
-    world: &World,
+    world: &TestCluster,
     node: usize,
     (keyspace, key): (&str, &str),
     at: Option<&str>,
@@ -43,23 +43,23 @@ async fn put_in_session(
     let Request::Put(request) = put(keyspace, key, "v") else {
         unreachable!()
     };
-    let wish = at.and_then(level).unwrap_or_default();
+    let consistency = at.and_then(level).unwrap_or_default();
     let request = Request::Put(v1::PutRequest {
         consistency: Some(v1::Consistency {
             session_token: token.clone(),
-            ..wish
+            ..consistency
         }),
         ..request
     });
-    match world.ask(node, request).await.unwrap() {
+    match world.request(node, request).await.unwrap() {
         Response::Put(put) => put.receipt.unwrap().session_token,
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn it_ends_once_all_primaries_have_it_in_each_mode() {
-    in_world(101, |world| async move {
+fn await_converged_returns_once_all_primaries_have_the_writes() {
+    with_cluster(101, |world| async move {
         for (mode, at) in [
             ("strong", None),
             ("mixed", Some("eventual:one")),
@@ -70,12 +70,12 @@ fn it_ends_once_all_primaries_have_it_in_each_mode() {
                 ..v1::KeyspaceOptions::default()
             };
             world.create(mode, options).await;
-            let mut token = BEGIN;
+            let mut token = NEW_SESSION;
             for (node, key) in ["a", "b", "c", "d"].into_iter().enumerate() {
                 token = put_in_session(&world, node, (mode, key), at, &token).await;
             }
-            let named = of_token(mode, &token);
-            let receipt = wait(&world, 3, named, Duration::from_secs(10))
+            let request = token_request(mode, &token);
+            let receipt = wait(&world, 3, request, Duration::from_secs(10))
                 .await
                 .unwrap();
             assert_eq!(receipt.replicas.len(), 3, "{mode}: {receipt:?}");
@@ -87,12 +87,12 @@ fn it_ends_once_all_primaries_have_it_in_each_mode() {
                 } else {
                     "stale"
                 };
-                let wish = level(at).map(|wish| v1::Consistency {
+                let consistency = level(at).map(|consistency| v1::Consistency {
                     session_token: receipt.session_token.clone(),
-                    ..wish
+                    ..consistency
                 });
                 let request = v1::GetRequest {
-                    consistency: wish,
+                    consistency,
                     ..get(mode, "d")
                 };
                 let got = world.get(node, request).await;
@@ -104,29 +104,30 @@ fn it_ends_once_all_primaries_have_it_in_each_mode() {
 }
 
 #[test]
-fn it_says_who_lacks_what() {
-    in_world(102, |world| async move {
+fn a_timeout_lists_the_lagging_nodes() {
+    with_cluster(102, |world| async move {
         world.put(0, "default", "k", "old").await;
-        let (holders, _) = world.holders("default", "k");
-        let alone = holders[0];
-        world.isolate(alone);
-        let what = ("default", "k");
-        let token = put_in_session(&world, alone, what, Some("eventual:one"), &BEGIN).await;
+        let (holders, _) = world.replicas("default", "k");
+        let isolated = holders[0];
+        world.isolate(isolated);
+        let target = ("default", "k");
+        let token =
+            put_in_session(&world, isolated, target, Some("eventual:one"), &NEW_SESSION).await;
         let within = Duration::from_secs(2);
-        for node in [alone, holders[1]] {
-            let error = wait(&world, node, of_token("default", &token), within).await;
+        for node in [isolated, holders[1]] {
+            let error = wait(&world, node, token_request("default", &token), within).await;
             let error = error.unwrap_err();
             assert_eq!(error.code(), Code::DeadlineExceeded, "{error}");
             assert_eq!(error.reason(), Some(Reason::NotConverged), "{error}");
             let wire = v1::Error::from(error);
-            for other in holders.iter().filter(|other| **other != alone) {
+            for other in holders.iter().filter(|other| **other != isolated) {
                 let word = format!("node {} of range", other + 1);
                 assert!(wire.metadata["lacking"].contains(&word), "{wire:?}");
             }
         }
         world.network.heal();
-        let named = of_token("default", &token);
-        wait(&world, alone, named, Duration::from_secs(20))
+        let request = token_request("default", &token);
+        wait(&world, isolated, request, Duration::from_secs(20))
             .await
             .unwrap();
         assert_eq!(world.value(holders[1], "default", "k").await.unwrap(), "v");
@@ -134,38 +135,45 @@ fn it_says_who_lacks_what() {
 }
 
 #[test]
-fn a_context_is_waited_for_as_well_and_nothing_or_both_is_refused() {
-    in_world(103, |world| async move {
-        put_in_session(&world, 1, ("default", "k"), Some("eventual:one"), &BEGIN).await;
+fn await_converged_needs_either_a_context_or_a_token() {
+    with_cluster(103, |world| async move {
+        put_in_session(
+            &world,
+            1,
+            ("default", "k"),
+            Some("eventual:one"),
+            &NEW_SESSION,
+        )
+        .await;
         let request = v1::GetRequest {
             consistency: level("eventual:one"),
             ..get("default", "k")
         };
         let context = world.get(1, request).await.receipt.unwrap().context;
-        let named = v1::AwaitConvergedRequest {
+        let request = v1::AwaitConvergedRequest {
             keyspace: "default".to_owned(),
             key: Bytes::from_static(b"k"),
             context,
             ..v1::AwaitConvergedRequest::default()
         };
         let within = Duration::from_secs(10);
-        let receipt = wait(&world, 0, named.clone(), within).await.unwrap();
+        let receipt = wait(&world, 0, request.clone(), within).await.unwrap();
         assert_eq!(receipt.replicas.len(), 3, "{receipt:?}");
         let both = v1::AwaitConvergedRequest {
-            session_token: BEGIN,
-            ..named.clone()
+            session_token: NEW_SESSION,
+            ..request.clone()
         };
         let other_key = v1::AwaitConvergedRequest {
             key: Bytes::from_static(b"l"),
-            ..named
+            ..request
         };
-        let none = of_token("default", &Bytes::new());
-        for (named, reason) in [
+        let none = token_request("default", &Bytes::new());
+        for (request, reason) in [
             (both, Reason::FieldInvalid),
             (none, Reason::FieldInvalid),
             (other_key, Reason::ContextInvalid),
         ] {
-            let error = wait(&world, 0, named, within).await.unwrap_err();
+            let error = wait(&world, 0, request, within).await.unwrap_err();
             assert_eq!(error.reason(), Some(reason), "{error}");
             assert_eq!(error.code(), Code::InvalidArgument);
         }

@@ -7,14 +7,14 @@ use quorate_proto::v1::{self, pipeline_request::Request, typed_value::Value};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::cluster::splits::{KEYSPACE, split};
-use crate::cluster::world::{World, get, in_world, level};
+use crate::cluster::world::{TestCluster, get, level, with_cluster};
 
 const KEY: &str = "k";
 const TTL: Duration = Duration::from_secs(20);
 const ONE: &str = "eventual:one";
 
 /// Creates the keyspace, and returns the nodes that hold the key.
-async fn create(world: &World, mode: &str, conflict: &str) -> Vec<usize> {
+async fn create(world: &TestCluster, mode: &str, conflict: &str) -> Vec<usize> {
     let options = v1::KeyspaceOptions {
         mode: mode.to_owned(),
         conflict: conflict.to_owned(),
@@ -23,11 +23,11 @@ async fn create(world: &World, mode: &str, conflict: &str) -> Vec<usize> {
     };
     world.create(KEYSPACE, options).await;
     sleep(Duration::from_secs(2)).await;
-    world.holders(KEYSPACE, KEY).0
+    world.replicas(KEYSPACE, KEY).0
 }
 
 /// Increments the key, or a field of it if it is a map.
-async fn increment(world: &World, node: usize, amount: i64, at: &str) {
+async fn increment(world: &TestCluster, node: usize, amount: i64, at: &str) {
     let change = |change| {
         Some(v1::Change {
             change: Some(change),
@@ -51,10 +51,10 @@ async fn increment(world: &World, node: usize, amount: i64, at: &str) {
         consistency: level(at),
         ..v1::UpdateRequest::default()
     });
-    world.ask(node, request).await.unwrap();
+    world.request(node, request).await.unwrap();
 }
 
-async fn assert_sum(world: &World, levels: &[&str], expected: Option<i64>) {
+async fn assert_sum(world: &TestCluster, levels: &[&str], expected: Option<i64>) {
     for at in levels {
         for node in 0..world.nodes.len() {
             let request = v1::GetRequest {
@@ -82,9 +82,9 @@ const CASES: [(&str, &str, &[&str]); 4] = [
 #[test]
 fn increments_keep_the_expiry_of_the_first_one() {
     for (mode, conflict, levels) in CASES {
-        in_world(141, |world| async move {
+        with_cluster(141, |world| async move {
             let holders = create(&world, mode, conflict).await;
-            let began = Instant::now();
+            let started = Instant::now();
             increment(&world, holders[0], 100, levels[0]).await;
             sleep(TTL / 2).await;
             for (node, at) in holders.iter().cycle().zip(levels.iter().cycle()).take(30) {
@@ -92,7 +92,7 @@ fn increments_keep_the_expiry_of_the_first_one() {
             }
             sleep(Duration::from_secs(2)).await;
             assert_sum(&world, levels, Some(70)).await;
-            sleep_until(began + TTL + Duration::from_secs(2)).await;
+            sleep_until(started + TTL + Duration::from_secs(2)).await;
             assert_sum(&world, levels, None).await;
             increment(&world, holders[1], 5, levels[0]).await;
             sleep(Duration::from_secs(2)).await;
@@ -104,10 +104,10 @@ fn increments_keep_the_expiry_of_the_first_one() {
 #[test]
 fn a_counter_created_on_both_sides_of_a_partition_expires_as_a_whole() {
     for (mode, conflict, levels) in CASES {
-        in_world(142, |world| async move {
+        with_cluster(142, |world| async move {
             let holders = create(&world, mode, conflict).await;
             world.isolate(holders[0]);
-            let began = Instant::now();
+            let started = Instant::now();
             increment(&world, holders[0], 100, ONE).await;
             sleep(TTL / 2).await;
             increment(&world, holders[1], -3, ONE).await;
@@ -116,16 +116,16 @@ fn a_counter_created_on_both_sides_of_a_partition_expires_as_a_whole() {
                 sleep(TTL / 4).await;
                 split(&world, KEYSPACE, "a").await;
             }
-            sleep_until(began + TTL + Duration::from_secs(3)).await;
+            sleep_until(started + TTL + Duration::from_secs(3)).await;
             assert_sum(&world, levels, Some(97)).await;
             increment(&world, holders[1], -1, levels[0]).await;
             sleep(Duration::from_secs(2)).await;
             assert_sum(&world, levels, Some(96)).await;
-            sleep_until(began + TTL * 2).await;
+            sleep_until(started + TTL * 2).await;
             assert_sum(&world, levels, None).await;
 
             // The data is removed, not only hidden.
-            for node in world.holders(KEYSPACE, KEY).0 {
+            for node in world.replicas(KEYSPACE, KEY).0 {
                 let catalog = world.nodes[node].catalog();
                 let (range, key) = catalog.keyspace(KEYSPACE).unwrap().route(KEY.as_bytes());
                 let report = world.eventual_stores[node].report(range.id).unwrap();

@@ -8,20 +8,20 @@ use quorate_types::{Effect, Reason};
 use tokio::time::Instant;
 use tonic::Code;
 
-use crate::cluster::world::{PATIENCE, World, get, in_world, level, put};
+use crate::cluster::world::{TIMEOUT, TestCluster, get, level, put, with_cluster};
 
 #[test]
-fn writes_go_on_when_the_leader_is_cut_off() {
-    in_world(31, |world| async move {
+fn writes_continue_when_the_leader_is_isolated() {
+    with_cluster(31, |world| async move {
         for round in 0..3 {
             world.put(0, "default", "k", "before").await;
             let leader = world.leader("default", "k").await;
             world.isolate(leader);
-            let began = Instant::now();
+            let started = Instant::now();
             let value = format!("after {round}");
-            let through = (leader + 1) % 4;
-            world.put(through, "default", "k", &value).await;
-            let took = began.elapsed();
+            let gateway = (leader + 1) % 4;
+            world.put(gateway, "default", "k", &value).await;
+            let took = started.elapsed();
             assert!(took < Duration::from_secs(5), "fail-over took {took:?}");
             for node in (0..4).filter(|node| *node != leader) {
                 assert_eq!(
@@ -40,42 +40,42 @@ fn writes_go_on_when_the_leader_is_cut_off() {
 
 /// The partition is too short for the failure detector to notice.
 #[test]
-fn a_write_whose_answer_is_lost_is_sent_again_soon() {
-    in_world(35, |world| async move {
+fn a_write_with_a_lost_response_is_retried_promptly() {
+    with_cluster(35, |world| async move {
         let first = world.put(0, "default", "k", "first").await.revision;
         let leader = world.leader("default", "k").await;
-        let through = (leader + 1) % 4;
-        let [from, to] = [leader, through].map(|node| world.nodes[node].node_id());
-        world.network.cut(from, to);
-        let began = Instant::now();
+        let gateway = (leader + 1) % 4;
+        let [from, to] = [leader, gateway].map(|node| world.nodes[node].node_id());
+        world.network.block(from, to);
+        let started = Instant::now();
         let heals = async {
             tokio::time::sleep(Duration::from_millis(150)).await;
             world.network.heal();
         };
-        let (answer, ()) = tokio::join!(world.put(through, "default", "k", "second"), heals);
-        let took = began.elapsed();
+        let (response, ()) = tokio::join!(world.put(gateway, "default", "k", "second"), heals);
+        let took = started.elapsed();
         assert!(took < Duration::from_secs(3), "it took {took:?}");
         assert!(
-            answer.receipt.unwrap().replayed,
+            response.receipt.unwrap().replayed,
             "the first attempt was applied"
         );
-        assert!(answer.revision > first);
+        assert!(response.revision > first);
     });
 }
 
 #[test]
-fn without_a_majority_writes_end_truthfully() {
-    in_world(32, |world| async move {
+fn writes_without_a_majority_report_their_effect_accurately() {
+    with_cluster(32, |world| async move {
         world.put(0, "default", "k", "kept").await;
         let leader = world.leader("default", "k").await;
         world.isolate(leader);
-        let began = Instant::now();
+        let started = Instant::now();
         let within = Duration::from_secs(4);
         let error = world
-            .ask_within(leader, within, put("default", "k", "lost"))
+            .request_with_timeout(leader, within, put("default", "k", "lost"))
             .await
             .unwrap_err();
-        assert!(began.elapsed() <= within + Duration::from_millis(100));
+        assert!(started.elapsed() <= within + Duration::from_millis(100));
         match error.effect() {
             Effect::None => assert_eq!(error.code(), Code::Unavailable, "{error}"),
             Effect::Unknown => assert_eq!(error.code(), Code::DeadlineExceeded, "{error}"),
@@ -93,12 +93,12 @@ fn without_a_majority_writes_end_truthfully() {
         }
         if let Some(handle) = handle {
             // Once the range has reported the outcome, the value no longer changes.
-            let ask = || {
+            let outcome_request = || {
                 Request::Outcome(v1::OutcomeRequest {
                     handle: handle.clone(),
                 })
             };
-            world.ask(0, ask()).await.unwrap();
+            world.request(0, outcome_request()).await.unwrap();
             let value = world.value(0, "default", "k").await.unwrap();
             tokio::time::sleep(Duration::from_secs(5)).await;
             assert_eq!(world.value(1, "default", "k").await.unwrap(), value);
@@ -107,10 +107,10 @@ fn without_a_majority_writes_end_truthfully() {
 }
 
 #[test]
-fn time_that_is_used_up_has_no_effect() {
-    in_world(33, |world| async move {
+fn a_request_past_its_deadline_has_no_effect() {
+    with_cluster(33, |world| async move {
         let error = world
-            .ask_within(0, Duration::ZERO, put("default", "k", "v"))
+            .request_with_timeout(0, Duration::ZERO, put("default", "k", "v"))
             .await
             .unwrap_err();
         assert_eq!(
@@ -122,7 +122,7 @@ fn time_that_is_used_up_has_no_effect() {
 }
 
 #[test]
-fn past_the_limit_the_answer_is_come_again() {
+fn requests_over_the_limit_are_rejected_with_retry_after() {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .start_paused(true)
@@ -133,9 +133,9 @@ fn past_the_limit_the_answer_is_come_again() {
             requests_max: 4,
             ..Limits::default()
         };
-        let world = World::start(34, limits).await;
+        let world = TestCluster::start(34, limits).await;
         world.put(0, "default", "k", "v").await;
-        let many = (0..16).map(|_| world.ask(0, put("default", "k", "v")));
+        let many = (0..16).map(|_| world.request(0, put("default", "k", "v")));
         let results = futures::future::join_all(many).await;
         let (served, refused): (Vec<_>, Vec<_>) = results.into_iter().partition(Result::is_ok);
         assert!(served.len() >= 4 && !refused.is_empty());
@@ -152,14 +152,14 @@ fn past_the_limit_the_answer_is_come_again() {
 }
 
 #[test]
-fn a_node_with_a_strange_clock_refuses_clients_until_it_is_right_again() {
-    in_world(36, |world| async move {
+fn a_node_rejects_clients_while_its_clock_is_skewed() {
+    with_cluster(36, |world| async move {
         world.put(0, "default", "k", "v").await;
         world.clocks[2].set_offset(20_000_000);
-        let asked = async || world.ask(2, put("default", "k", "w")).await;
-        let deadline = Instant::now() + PATIENCE;
+        let try_put = async || world.request(2, put("default", "k", "w")).await;
+        let deadline = Instant::now() + TIMEOUT;
         let error = loop {
-            match asked().await {
+            match try_put().await {
                 Err(error) => break error,
                 Ok(_) => assert!(
                     Instant::now() < deadline,
@@ -175,8 +175,8 @@ fn a_node_with_a_strange_clock_refuses_clients_until_it_is_right_again() {
         // The other nodes are unaffected.
         world.put(0, "default", "k", "x").await;
         world.clocks[2].set_offset(0);
-        let deadline = Instant::now() + PATIENCE;
-        while asked().await.is_err() {
+        let deadline = Instant::now() + TIMEOUT;
+        while try_put().await.is_err() {
             assert!(Instant::now() < deadline, "the node never served again");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
@@ -184,32 +184,32 @@ fn a_node_with_a_strange_clock_refuses_clients_until_it_is_right_again() {
 }
 
 #[test]
-fn a_node_that_stops_says_so_and_others_go_on() {
-    in_world(35, |world| async move {
+fn a_stopping_node_rejects_requests_and_others_serve() {
+    with_cluster(35, |world| async move {
         world.put(0, "default", "k", "v").await;
         let leader = world.leader("default", "k").await;
         assert!(world.gateways[leader].ready().is_ok());
         world.gateways[leader].stop();
         assert!(world.gateways[leader].ready().is_err());
         let error = world
-            .ask(leader, put("default", "k", "v"))
+            .request(leader, put("default", "k", "v"))
             .await
             .unwrap_err();
         assert_eq!(
             (error.reason(), error.effect()),
             (Some(Reason::NodeStopping), Effect::None)
         );
-        world.nodes[leader].hand_over().await;
+        world.nodes[leader].transfer_leaderships().await;
         world.put((leader + 1) % 4, "default", "k", "w").await;
     });
 }
 
 /// The partition is not yet detected, so the isolated replica is chosen as often as the others.
 #[test]
-fn an_eventual_read_waits_for_no_coordinator_that_was_cut_off_a_moment_ago() {
-    in_world(97, |world| async move {
+fn an_eventual_read_does_not_wait_for_a_just_isolated_coordinator() {
+    with_cluster(97, |world| async move {
         let key = (0..).map(|key: u32| format!("{key}"));
-        let mut key = key.filter(|key| !world.holders("default", key).0.contains(&0));
+        let mut key = key.filter(|key| !world.replicas("default", key).0.contains(&0));
         let key = key.next().unwrap();
         world.put(0, "default", &key, "value").await;
         let read = || {
@@ -218,12 +218,13 @@ fn an_eventual_read_waits_for_no_coordinator_that_was_cut_off_a_moment_ago() {
                 ..get("default", &key)
             })
         };
-        world.ask(0, read()).await.unwrap();
-        let away = world.holders("default", &key).0[0];
-        world.isolate(away);
-        let reads = (0..20).map(|_| world.ask_within(0, Duration::from_millis(250), read()));
-        for answer in futures::future::join_all(reads).await {
-            answer.unwrap();
+        world.request(0, read()).await.unwrap();
+        let isolated = world.replicas("default", &key).0[0];
+        world.isolate(isolated);
+        let reads =
+            (0..20).map(|_| world.request_with_timeout(0, Duration::from_millis(250), read()));
+        for response in futures::future::join_all(reads).await {
+            response.unwrap();
         }
     });
 }

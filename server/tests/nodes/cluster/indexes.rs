@@ -14,8 +14,10 @@ use tonic::Code;
 
 use crate::cluster::merges::merge;
 use crate::cluster::splits::{KEYSPACE, split};
-use crate::cluster::transactions::must_be_noticed;
-use crate::cluster::world::{PATIENCE, World, at_level, hashed, in_world, level, put, strong};
+use crate::cluster::transactions::assert_bug_detected;
+use crate::cluster::world::{
+    TIMEOUT, TestCluster, at_level, hashed, level, put, strong, with_cluster,
+};
 
 pub const INDEX: &str = "by-town";
 
@@ -31,23 +33,27 @@ pub fn in_town(town: &str) -> String {
     format!(r#"{{"town": "{town}"}}"#)
 }
 
-async fn begin(world: &World, keyspace: &str, index: v1::Index) -> Result<(), GatewayError> {
+async fn create_index(
+    world: &TestCluster,
+    keyspace: &str,
+    index: v1::Index,
+) -> Result<(), GatewayError> {
     let request = v1::CreateIndexRequest {
         keyspace: keyspace.to_owned(),
         index: Some(index),
     };
-    let asked = world.gateways[2].create_index(request, Instant::now() + PATIENCE);
-    asked.await.map(drop)
+    let pending = world.gateways[2].create_index(request, Instant::now() + TIMEOUT);
+    pending.await.map(drop)
 }
 
 /// Creates an index and returns it once it is ready or has failed.
-pub async fn build(world: &World, keyspace: &str, index: v1::Index) -> v1::Index {
-    let (name, until) = (index.name.clone(), Instant::now() + PATIENCE);
-    begin(world, keyspace, index).await.unwrap();
+pub async fn build(world: &TestCluster, keyspace: &str, index: v1::Index) -> v1::Index {
+    let (name, until) = (index.name.clone(), Instant::now() + TIMEOUT);
+    create_index(world, keyspace, index).await.unwrap();
     loop {
         let keyspace = keyspace.to_owned();
-        let asked = world.gateways[3].list_indexes(v1::ListIndexesRequest { keyspace }, until);
-        let mut all = asked.await.unwrap().indexes.into_iter();
+        let pending = world.gateways[3].list_indexes(v1::ListIndexesRequest { keyspace }, until);
+        let mut all = pending.await.unwrap().indexes.into_iter();
         let index = all.find(|index| index.name == name).unwrap();
         if matches!(index.state(), State::Ready | State::Failed) {
             return index;
@@ -57,13 +63,13 @@ pub async fn build(world: &World, keyspace: &str, index: v1::Index) -> v1::Index
     }
 }
 
-pub async fn drop_index(world: &World, keyspace: &str) -> Result<(), GatewayError> {
+pub async fn drop_index(world: &TestCluster, keyspace: &str) -> Result<(), GatewayError> {
     let request = v1::DropIndexRequest {
         keyspace: keyspace.to_owned(),
         name: INDEX.to_owned(),
     };
-    let asked = world.gateways[1].drop_index(request, Instant::now() + PATIENCE);
-    asked.await.map(drop)
+    let pending = world.gateways[1].drop_index(request, Instant::now() + TIMEOUT);
+    pending.await.map(drop)
 }
 
 fn text(text: &str) -> Option<v1::Term> {
@@ -87,11 +93,11 @@ pub fn query(keyspace: &str, town: &str, at: &str) -> v1::QueryRequest {
 }
 
 async fn page(
-    world: &World,
+    world: &TestCluster,
     node: usize,
     request: v1::QueryRequest,
 ) -> Result<v1::QueryResponse, GatewayError> {
-    match world.ask(node, Request::Query(request)).await? {
+    match world.request(node, Request::Query(request)).await? {
         Response::Query(page) => Ok(page),
         other => panic!("{other:?}"),
     }
@@ -104,15 +110,18 @@ fn rows(page: &v1::QueryResponse) -> Vec<(String, String)> {
 }
 
 /// Values and keys of all pages, each fetched through a different node.
-pub async fn found(world: &World, mut request: v1::QueryRequest) -> Vec<(String, String)> {
+pub async fn query_all(
+    world: &TestCluster,
+    mut request: v1::QueryRequest,
+) -> Vec<(String, String)> {
     let mut all = Vec::new();
     for number in 0..1000 {
-        let answer = page(world, number % 4, request.clone()).await.unwrap();
-        all.extend(rows(&answer));
-        if answer.next_page_token.is_empty() {
+        let response = page(world, number % 4, request.clone()).await.unwrap();
+        all.extend(rows(&response));
+        if response.next_page_token.is_empty() {
             return all;
         }
-        request.page_token = answer.next_page_token;
+        request.page_token = response.next_page_token;
     }
     panic!("the query never ended");
 }
@@ -129,7 +138,12 @@ fn expected(model: &BTreeMap<String, String>, town: &str) -> Vec<(String, String
 }
 
 /// Puts, changes and deletes some of forty keys.
-async fn shuffle(world: &World, keyspace: &str, model: &mut BTreeMap<String, String>, turn: usize) {
+async fn mutate_keys(
+    world: &TestCluster,
+    keyspace: &str,
+    model: &mut BTreeMap<String, String>,
+    turn: usize,
+) {
     for step in turn * 25..(turn + 1) * 25 {
         let key = format!("{:02}", step * 7 % 40);
         let value = match step * step % 11 {
@@ -140,7 +154,10 @@ async fn shuffle(world: &World, keyspace: &str, model: &mut BTreeMap<String, Str
                     key: key.clone().into(),
                     ..v1::DeleteRequest::default()
                 };
-                world.ask(step % 4, Request::Delete(delete)).await.unwrap();
+                world
+                    .request(step % 4, Request::Delete(delete))
+                    .await
+                    .unwrap();
                 model.remove(&key);
                 continue;
             }
@@ -152,15 +169,15 @@ async fn shuffle(world: &World, keyspace: &str, model: &mut BTreeMap<String, Str
 }
 
 fn at_each_level(seed: u64) {
-    in_world(seed, |world| async move {
+    with_cluster(seed, |world| async move {
         world.create("people", hashed(4)).await;
         let mut model = BTreeMap::new();
-        shuffle(&world, "people", &mut model, 0).await;
-        let writing = shuffle(&world, "people", &mut model, 1);
+        mutate_keys(&world, "people", &mut model, 0).await;
+        let writing = mutate_keys(&world, "people", &mut model, 1);
         tokio::join!(build(&world, "people", by_town()), writing);
         for turn in 2..5 {
-            shuffle(&world, "people", &mut model, turn).await;
-            let all = found(&world, query("people", "", "linearizable")).await;
+            mutate_keys(&world, "people", &mut model, turn).await;
+            let all = query_all(&world, query("people", "", "linearizable")).await;
             assert_eq!(all, expected(&model, ""));
         }
         tokio::time::sleep(Duration::from_secs(3)).await;
@@ -170,68 +187,72 @@ fn at_each_level(seed: u64) {
                     limit,
                     ..query("people", town, at)
                 };
-                assert_eq!(found(&world, request).await, expected(&model, town), "{at}");
+                assert_eq!(
+                    query_all(&world, request).await,
+                    expected(&model, town),
+                    "{at}"
+                );
             }
-            let answer = page(&world, 0, query("people", "t4", at)).await.unwrap();
-            let delivered = answer.receipt.unwrap().level.unwrap().level;
+            let response = page(&world, 0, query("people", "t4", at)).await.unwrap();
+            let delivered = response.receipt.unwrap().level.unwrap().level;
             assert_eq!(delivered, level(at).unwrap().rungs[0].level);
         }
     });
 }
 
 #[test]
-fn an_index_that_is_built_among_writes_finds_what_a_scan_would_at_each_level() {
+fn an_index_built_during_writes_matches_a_scan_at_each_level() {
     at_each_level(81);
 }
 
 #[test]
-fn an_index_that_follows_its_values_late_and_one_that_is_believed_are_noticed() {
-    must_be_noticed(Bug::IndexAfterValue, 3, at_each_level);
-    must_be_noticed(Bug::TrustEntries, 3, at_each_level);
+fn detects_late_index_updates_and_unverified_entries() {
+    assert_bug_detected(Bug::IndexAfterValue, 3, at_each_level);
+    assert_bug_detected(Bug::TrustEntries, 3, at_each_level);
 }
 
 #[test]
-fn all_pages_are_of_one_snapshot_whatever_is_written_split_and_merged_between_them() {
-    in_world(82, |world| async move {
+fn query_pages_share_a_snapshot_across_writes_splits_and_merges() {
+    with_cluster(82, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;
         build(&world, KEYSPACE, by_town()).await;
         let mut model = BTreeMap::new();
-        shuffle(&world, KEYSPACE, &mut model, 0).await;
-        let (before, mut told) = (expected(&model, ""), Vec::new());
+        mutate_keys(&world, KEYSPACE, &mut model, 0).await;
+        let (before, mut returned) = (expected(&model, ""), Vec::new());
         let mut request = v1::QueryRequest {
             limit: 4,
             ..query(KEYSPACE, "", "linearizable")
         };
         let mut snapshot = 0;
         for turn in 1.. {
-            let answer = page(&world, turn % 4, request.clone()).await.unwrap();
-            told.extend(rows(&answer));
-            assert!(turn == 1 || answer.at_revision == snapshot);
-            snapshot = answer.at_revision;
-            request.page_token = answer.next_page_token;
+            let response = page(&world, turn % 4, request.clone()).await.unwrap();
+            returned.extend(rows(&response));
+            assert!(turn == 1 || response.at_revision == snapshot);
+            snapshot = response.at_revision;
+            request.page_token = response.next_page_token;
             if request.page_token.is_empty() {
                 assert!(turn > 4);
                 break;
             }
-            shuffle(&world, KEYSPACE, &mut model, turn).await;
+            mutate_keys(&world, KEYSPACE, &mut model, turn).await;
             match turn {
                 1 => drop(split(&world, KEYSPACE, "20").await),
                 2 => drop(split(&world, KEYSPACE, "10").await),
                 3 => drop(merge(&world, "20").await),
                 _ => {}
             }
-            let now = found(&world, query(KEYSPACE, "", "linearizable")).await;
+            let now = query_all(&world, query(KEYSPACE, "", "linearizable")).await;
             assert_eq!(now, expected(&model, ""));
         }
-        assert_eq!(told, before);
+        assert_eq!(returned, before);
         request.at_revision = snapshot;
-        assert_eq!(found(&world, request).await, before);
+        assert_eq!(query_all(&world, request).await, before);
     });
 }
 
 /// Both sides of a partition write one key; a later write replaces both values.
-fn siblings_come_and_go(mode: &str) {
-    in_world(83, |world| async move {
+fn check_sibling_entries(mode: &str) {
+    with_cluster(83, |world| async move {
         let options = v1::KeyspaceOptions {
             mode: mode.to_owned(),
             conflict: "siblings".to_owned(),
@@ -241,27 +262,27 @@ fn siblings_come_and_go(mode: &str) {
         build(&world, "people", by_town()).await;
         let put_at = async |node: usize, town: &str, at: &str| {
             let request = at_level(put("people", "ada", &in_town(town)), at);
-            world.ask(node, request).await.unwrap();
+            world.request(node, request).await.unwrap();
         };
         let towns = async |at: &str| {
-            let rows = found(&world, query("people", "", at)).await;
+            let rows = query_all(&world, query("people", "", at)).await;
             Vec::from_iter(rows.into_iter().map(|(value, _)| value))
         };
         put_at(0, "first", "eventual").await;
         assert_eq!(towns("eventual").await, [in_town("first")]);
         tokio::time::sleep(Duration::from_secs(3)).await;
 
-        let holders = world.holders("people", "ada").0;
-        let (alone, other) = (holders[0], holders[1]);
-        world.isolate(alone);
-        put_at(alone, "left", "eventual:one").await;
+        let holders = world.replicas("people", "ada").0;
+        let (isolated, other) = (holders[0], holders[1]);
+        world.isolate(isolated);
+        put_at(isolated, "left", "eventual:one").await;
         put_at(other, "right", "eventual").await;
         for (node, at, town) in [
-            (alone, "eventual:one", "left"),
+            (isolated, "eventual:one", "left"),
             (other, "eventual", "right"),
         ] {
-            let answer = page(&world, node, query("people", "", at)).await.unwrap();
-            assert_eq!(rows(&answer), [(in_town(town), "ada".to_owned())]);
+            let response = page(&world, node, query("people", "", at)).await.unwrap();
+            assert_eq!(rows(&response), [(in_town(town), "ada".to_owned())]);
         }
         world.network.heal();
         tokio::time::sleep(Duration::from_secs(20)).await;
@@ -271,26 +292,29 @@ fn siblings_come_and_go(mode: &str) {
         }
 
         // One replica still has both siblings and their index entries; the quorum overrides it.
-        world.isolate(alone);
+        world.isolate(isolated);
         put_at(other, "last", "eventual").await;
         world.network.heal();
         assert_eq!(towns("eventual").await, [in_town("last")]);
-        assert_eq!(found(&world, query("people", "left", "eventual")).await, []);
+        assert_eq!(
+            query_all(&world, query("people", "left", "eventual")).await,
+            []
+        );
     });
 }
 
 #[test]
 fn a_key_is_found_by_each_live_value_and_by_no_dead_one() {
-    siblings_come_and_go("mixed");
-    siblings_come_and_go("eventual");
+    check_sibling_entries("mixed");
+    check_sibling_entries("eventual");
 }
 
 #[test]
-fn what_is_wrong_with_an_index_or_a_query_is_said() {
-    in_world(84, |world| async move {
+fn invalid_indexes_and_queries_are_rejected() {
+    with_cluster(84, |world| async move {
         world.create("people", hashed(2)).await;
-        let ask = || page(&world, 0, query("people", "", "linearizable"));
-        let refused = ask().await.unwrap_err();
+        let run_query = || page(&world, 0, query("people", "", "linearizable"));
+        let refused = run_query().await.unwrap_err();
         assert_eq!(refused.reason(), Some(Reason::IndexNotFound));
         let on = |on: &str| v1::Index {
             on: on.to_owned(),
@@ -300,14 +324,16 @@ fn what_is_wrong_with_an_index_or_a_query_is_said() {
             unique: true,
             ..by_town()
         };
-        for (index, said) in [(on("town"), "$.field"), (unique, "strong")] {
-            let refused = begin(&world, "people", index).await.unwrap_err();
+        for (index, expected_text) in [(on("town"), "$.field"), (unique, "strong")] {
+            let refused = create_index(&world, "people", index).await.unwrap_err();
             assert_eq!(refused.code(), Code::InvalidArgument, "{refused}");
-            assert!(refused.to_string().contains(said), "{refused}");
+            assert!(refused.to_string().contains(expected_text), "{refused}");
         }
         let id = build(&world, "people", by_town()).await.id;
         assert_eq!(build(&world, "people", by_town()).await.id, id);
-        let refused = begin(&world, "people", on("$.street")).await.unwrap_err();
+        let refused = create_index(&world, "people", on("$.street"))
+            .await
+            .unwrap_err();
         assert_eq!(refused.code(), Code::AlreadyExists);
 
         for key in ["a", "b"] {
@@ -325,7 +351,7 @@ fn what_is_wrong_with_an_index_or_a_query_is_said() {
             ..first
         };
         drop_index(&world, "people").await.unwrap();
-        let refused = ask().await.unwrap_err();
+        let refused = run_query().await.unwrap_err();
         assert_eq!(refused.reason(), Some(Reason::IndexNotFound));
         // A page token is invalid for a new index with the same name.
         assert_ne!(build(&world, "people", on("key")).await.id, id);

@@ -8,9 +8,9 @@ use quorate_proto::v1::{
 use quorate_types::{Effect, Reason};
 use tonic::Code;
 
-use crate::cluster::world::{NODES, PATIENCE, World, get, hashed, in_world, put};
+use crate::cluster::world::{NODES, TIMEOUT, TestCluster, get, hashed, put, with_cluster};
 
-fn everywhere() -> std::ops::Range<usize> {
+fn all_nodes() -> std::ops::Range<usize> {
     0..usize::try_from(NODES).unwrap()
 }
 
@@ -44,7 +44,7 @@ pub fn op_delete(key: &'static str) -> v1::Operation {
 }
 
 async fn cas(
-    world: &World,
+    world: &TestCluster,
     node: usize,
     state: State,
     value: &'static str,
@@ -57,7 +57,7 @@ async fn cas(
         ..Default::default()
     };
     match world
-        .ask(node, Request::CompareAndSet(request))
+        .request(node, Request::CompareAndSet(request))
         .await
         .unwrap()
     {
@@ -67,9 +67,9 @@ async fn cas(
 }
 
 #[test]
-fn any_node_takes_any_request() {
-    in_world(1, |world| async move {
-        for node in everywhere() {
+fn any_node_serves_any_request() {
+    with_cluster(1, |world| async move {
+        for node in all_nodes() {
             let value = format!("from {node}");
             let written = world.put(node, "default", "k", &value).await;
             let receipt = written.receipt.unwrap();
@@ -78,12 +78,12 @@ fn any_node_takes_any_request() {
             // The receipt lists a majority of the three replicas.
             assert!(receipt.replicas.len() >= 2, "{receipt:?}");
             assert!(receipt.range > 1);
-            for reader in everywhere() {
-                let answer = world.get(reader, get("default", "k")).await;
-                let entry = answer.entry.unwrap();
+            for reader in all_nodes() {
+                let response = world.get(reader, get("default", "k")).await;
+                let entry = response.entry.unwrap();
                 assert_eq!(entry.value, value);
                 assert_eq!(entry.revision, written.revision);
-                assert_eq!(answer.receipt.unwrap().staleness_ms, Some(0));
+                assert_eq!(response.receipt.unwrap().staleness_ms, Some(0));
             }
         }
         let delete = v1::DeleteRequest {
@@ -91,7 +91,8 @@ fn any_node_takes_any_request() {
             key: "k".into(),
             ..Default::default()
         };
-        let Response::Delete(deleted) = world.ask(3, Request::Delete(delete)).await.unwrap() else {
+        let Response::Delete(deleted) = world.request(3, Request::Delete(delete)).await.unwrap()
+        else {
             panic!("unexpected response");
         };
         assert_eq!(deleted.deleted, 1);
@@ -101,9 +102,9 @@ fn any_node_takes_any_request() {
 
 #[test]
 fn compare_and_set_and_conditional_delete() {
-    in_world(2, |world| async move {
-        let made = cas(&world, 0, State::Absent(true), "one").await;
-        assert!(made.succeeded);
+    with_cluster(2, |world| async move {
+        let created = cas(&world, 0, State::Absent(true), "one").await;
+        assert!(created.succeeded);
         let refused = cas(&world, 1, State::Absent(true), "two").await;
         assert!(!refused.succeeded);
         assert_eq!(refused.revision, 0);
@@ -113,7 +114,7 @@ fn compare_and_set_and_conditional_delete() {
             (&b"k"[..], &b"one"[..])
         );
         assert!(
-            cas(&world, 2, State::Revision(made.revision), "two")
+            cas(&world, 2, State::Revision(created.revision), "two")
                 .await
                 .succeeded
         );
@@ -133,7 +134,10 @@ fn compare_and_set_and_conditional_delete() {
                 ..Default::default()
             })
         };
-        let error = world.ask(1, delete(made.revision)).await.unwrap_err();
+        let error = world
+            .request(1, delete(created.revision))
+            .await
+            .unwrap_err();
         assert_eq!(error.reason(), Some(Reason::CompareFailed));
         assert_eq!(
             (error.code(), error.effect()),
@@ -145,14 +149,14 @@ fn compare_and_set_and_conditional_delete() {
             .entry
             .unwrap()
             .revision;
-        assert!(world.ask(1, delete(now)).await.is_ok());
+        assert!(world.request(1, delete(now)).await.is_ok());
         assert_eq!(world.value(2, "default", "k").await, None);
     });
 }
 
 #[test]
-fn transactions_are_atomic_within_a_range_and_refused_over_several() {
-    in_world(3, |world| async move {
+fn single_range_transactions_are_atomic() {
+    with_cluster(3, |world| async move {
         world.put(0, "default", "a", "1").await;
         let txn = |compared: &'static str| {
             Request::Txn(v1::TxnRequest {
@@ -167,7 +171,7 @@ fn transactions_are_atomic_within_a_range_and_refused_over_several() {
             })
         };
         for (node, compared, succeeded) in [(1, "9", false), (2, "1", true)] {
-            let Response::Txn(done) = world.ask(node, txn(compared)).await.unwrap() else {
+            let Response::Txn(done) = world.request(node, txn(compared)).await.unwrap() else {
                 panic!("unexpected response");
             };
             assert_eq!(done.succeeded, succeeded);
@@ -189,7 +193,7 @@ fn transactions_are_atomic_within_a_range_and_refused_over_several() {
 
 #[test]
 fn a_batch_reaches_all_its_ranges_and_answers_in_order() {
-    in_world(4, |world| async move {
+    with_cluster(4, |world| async move {
         world.create("spread", hashed(8)).await;
         let batch = |operations| {
             let keyspace = "spread".to_owned();
@@ -201,7 +205,7 @@ fn a_batch_reaches_all_its_ranges_and_answers_in_order() {
         };
         let keys = ["a", "b", "c", "d", "e", "f", "g", "h"];
         let puts = keys.iter().map(|key| op_put(key, key)).collect();
-        let Response::Batch(written) = world.ask(1, batch(puts)).await.unwrap() else {
+        let Response::Batch(written) = world.request(1, batch(puts)).await.unwrap() else {
             panic!("unexpected response");
         };
         assert!(
@@ -210,10 +214,10 @@ fn a_batch_reaches_all_its_ranges_and_answers_in_order() {
                 .iter()
                 .all(|result| result.error.is_none() && result.revision > 0)
         );
-        for node in everywhere() {
+        for node in all_nodes() {
             let mut gets: Vec<_> = keys.iter().map(|key| op_get(key)).collect();
             gets.push(op_get("nothing"));
-            let Response::Batch(read) = world.ask(node, batch(gets)).await.unwrap() else {
+            let Response::Batch(read) = world.request(node, batch(gets)).await.unwrap() else {
                 panic!("unexpected response");
             };
             for (key, result) in keys.iter().zip(&read.results) {
@@ -228,7 +232,7 @@ fn a_batch_reaches_all_its_ranges_and_answers_in_order() {
             op_put("b", "new"),
             op_get("b"),
         ];
-        let Response::Batch(mixed) = world.ask(2, batch(mixed)).await.unwrap() else {
+        let Response::Batch(mixed) = world.request(2, batch(mixed)).await.unwrap() else {
             panic!("unexpected response");
         };
         let found: Vec<bool> = mixed.results.iter().map(|result| result.found).collect();
@@ -238,9 +242,9 @@ fn a_batch_reaches_all_its_ranges_and_answers_in_order() {
 }
 
 #[test]
-fn a_named_write_is_applied_once_and_its_outcome_can_be_asked() {
-    in_world(5, |world| async move {
-        let named = |sequence, value: &'static str| {
+fn a_write_with_a_request_id_is_applied_once_and_has_an_outcome() {
+    with_cluster(5, |world| async move {
+        let put_with_id = |sequence, value: &'static str| {
             let first_tried = world.nodes[0].now().0;
             let request_id = Some(v1::RequestId {
                 client: 77,
@@ -252,11 +256,11 @@ fn a_named_write_is_applied_once_and_its_outcome_can_be_asked() {
             };
             Request::Put(v1::PutRequest { request_id, ..put })
         };
-        let Response::Put(first) = world.ask(0, named(1, "first")).await.unwrap() else {
+        let Response::Put(first) = world.request(0, put_with_id(1, "first")).await.unwrap() else {
             panic!("unexpected response");
         };
         world.put(1, "default", "k", "second").await;
-        let Response::Put(again) = world.ask(2, named(1, "first")).await.unwrap() else {
+        let Response::Put(again) = world.request(2, put_with_id(1, "first")).await.unwrap() else {
             panic!("unexpected response");
         };
         assert!(again.receipt.as_ref().unwrap().replayed);
@@ -272,7 +276,7 @@ fn a_named_write_is_applied_once_and_its_outcome_can_be_asked() {
             Request::Outcome(v1::OutcomeRequest { handle })
         };
         let state_of =
-            async |node, sequence| match world.ask(node, outcome(sequence)).await.unwrap() {
+            async |node, sequence| match world.request(node, outcome(sequence)).await.unwrap() {
                 Response::Outcome(outcome) => (outcome.state(), outcome.revision),
                 other => panic!("{other:?}"),
             };
@@ -281,7 +285,7 @@ fn a_named_write_is_applied_once_and_its_outcome_can_be_asked() {
         let not_applied = outcome_response::State::NotApplied;
         assert_eq!(state_of(1, 2).await.0, not_applied);
         // The outcome query closed the request ID, so a delayed duplicate has no effect.
-        let late = world.ask(0, named(2, "late")).await.unwrap_err();
+        let late = world.request(0, put_with_id(2, "late")).await.unwrap_err();
         assert_eq!(
             (late.reason(), late.effect()),
             (Some(Reason::BelowWindow), Effect::None)
@@ -295,8 +299,8 @@ fn a_named_write_is_applied_once_and_its_outcome_can_be_asked() {
 }
 
 #[test]
-fn what_has_a_time_to_live_goes_by_the_log() {
-    in_world(8, |world| async move {
+fn keys_with_a_ttl_expire_through_the_log() {
+    with_cluster(8, |world| async move {
         let Request::Put(short) = put("default", "k", "short") else {
             unreachable!()
         };
@@ -304,26 +308,26 @@ fn what_has_a_time_to_live_goes_by_the_log() {
             ttl_ms: 2_000,
             ..short
         };
-        world.ask(0, Request::Put(short)).await.unwrap();
+        world.request(0, Request::Put(short)).await.unwrap();
         let entry = world.get(1, get("default", "k")).await.entry.unwrap();
         assert!(entry.expires_at >= entry.revision + 2_000_000);
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         while world.value(3, "default", "k").await.is_some() {
             assert!(tokio::time::Instant::now() < deadline, "it never expired");
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;
         }
-        for node in everywhere() {
+        for node in all_nodes() {
             assert_eq!(world.value(node, "default", "k").await, None);
         }
     });
 }
 
 #[test]
-fn bad_requests_are_named_and_have_no_effect() {
-    in_world(6, |world| async move {
+fn invalid_requests_are_rejected_without_effect() {
+    with_cluster(6, |world| async move {
         let check = async |request: Request, reason: Reason, word: &str| {
             for node in [0, 3] {
-                let error = world.ask(node, request.clone()).await.unwrap_err();
+                let error = world.request(node, request.clone()).await.unwrap_err();
                 assert_eq!(error.reason(), Some(reason), "{error}");
                 assert_eq!(error.effect(), Effect::None);
                 assert!(error.to_string().contains(word), "`{error}` lacks `{word}`");
@@ -362,7 +366,7 @@ fn bad_requests_are_named_and_have_no_effect() {
             value: bytes.clone(),
             ..exact
         };
-        world.ask(1, Request::Put(exact)).await.unwrap();
+        world.request(1, Request::Put(exact)).await.unwrap();
         let read = v1::GetRequest {
             key: bytes.clone(),
             ..get("default", "")
@@ -372,11 +376,11 @@ fn bad_requests_are_named_and_have_no_effect() {
 }
 
 #[test]
-fn keyspaces_are_made_changed_and_dropped() {
-    in_world(7, |world| async move {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
-        let made = world.create("spread", hashed(4)).await;
-        assert_eq!(made.ranges.len(), 4);
+fn keyspaces_are_created_altered_and_dropped() {
+    with_cluster(7, |world| async move {
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
+        let created = world.create("spread", hashed(4)).await;
+        assert_eq!(created.ranges.len(), 4);
         let again = v1::CreateKeyspaceRequest {
             name: "spread".to_owned(),
             options: None,
@@ -420,7 +424,10 @@ fn keyspaces_are_made_changed_and_dropped() {
             .alter_keyspace(alter(limit), deadline)
             .await
             .unwrap();
-        let error = world.ask(2, put("spread", "k", "12345")).await.unwrap_err();
+        let error = world
+            .request(2, put("spread", "k", "12345"))
+            .await
+            .unwrap_err();
         assert_eq!(error.reason(), Some(Reason::ValueTooLong));
 
         let drop = |name: &str| v1::DropKeyspaceRequest {
@@ -436,7 +443,7 @@ fn keyspaces_are_made_changed_and_dropped() {
             .drop_keyspace(drop("spread"), deadline)
             .await
             .unwrap();
-        let error = world.ask(0, put("spread", "k", "v")).await.unwrap_err();
+        let error = world.request(0, put("spread", "k", "v")).await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::KeyspaceNotFound));
     });
 }

@@ -10,8 +10,8 @@ use quorate_types::Reason;
 use tokio::time::sleep;
 
 use crate::cluster::splits::{KEYSPACE, split};
-use crate::cluster::watches::{begin, watch};
-use crate::cluster::world::{World, at_level, get, in_world, level, put};
+use crate::cluster::watches::{start_watch, watch};
+use crate::cluster::world::{TestCluster, at_level, get, level, put, with_cluster};
 
 const ONE: &str = "eventual:one";
 const BIG: &str = "big";
@@ -20,7 +20,7 @@ const VALUE_BYTES: usize = 11 << 20;
 const SETTLE: Duration = Duration::from_secs(20);
 
 /// Creates the keyspace, and returns the nodes that hold its keys.
-async fn create(world: &World, mode: &str) -> Vec<usize> {
+async fn create(world: &TestCluster, mode: &str) -> Vec<usize> {
     let options = v1::KeyspaceOptions {
         mode: mode.to_owned(),
         value_max_bytes: Some(16 << 20),
@@ -28,10 +28,10 @@ async fn create(world: &World, mode: &str) -> Vec<usize> {
     };
     world.create(KEYSPACE, options).await;
     sleep(Duration::from_secs(2)).await;
-    world.holders(KEYSPACE, BIG).0
+    world.replicas(KEYSPACE, BIG).0
 }
 
-async fn put_sibling(world: &World, node: usize) -> Result<Response, GatewayError> {
+async fn put_sibling(world: &TestCluster, node: usize) -> Result<Response, GatewayError> {
     let request = v1::PutRequest {
         keyspace: KEYSPACE.to_owned(),
         key: BIG.into(),
@@ -40,24 +40,24 @@ async fn put_sibling(world: &World, node: usize) -> Result<Response, GatewayErro
         context: Some(Bytes::new()),
         ..v1::PutRequest::default()
     };
-    world.ask(node, Request::Put(request)).await
+    world.request(node, Request::Put(request)).await
 }
 
 /// Each holder, isolated, takes a large sibling and a small key.
-async fn write_in_partition(world: &World, holders: &[usize]) {
+async fn write_in_partition(world: &TestCluster, holders: &[usize]) {
     holders.iter().for_each(|node| world.isolate(*node));
     sleep(Duration::from_secs(5)).await;
     for node in holders {
         put_sibling(world, *node).await.unwrap();
         let small = put(KEYSPACE, &format!("small-{node}"), "v");
-        world.ask(*node, at_level(small, ONE)).await.unwrap();
+        world.request(*node, at_level(small, ONE)).await.unwrap();
     }
     let refused = put_sibling(world, holders[0]).await.map(drop).unwrap_err();
     assert_eq!(refused.reason(), Some(Reason::TooManySiblings), "{refused}");
     world.network.heal();
 }
 
-async fn assert_only_the_large_key_is_unreadable(world: &World, at: &str) {
+async fn assert_only_the_large_key_is_unreadable(world: &TestCluster, at: &str) {
     for node in 0..world.nodes.len() {
         let scan = v1::ScanRequest {
             keyspace: KEYSPACE.to_owned(),
@@ -80,14 +80,14 @@ async fn assert_only_the_large_key_is_unreadable(world: &World, at: &str) {
         }
         assert_eq!(keys, 4, "node {node} at {at}");
         let request = at_level(Request::Get(get(KEYSPACE, BIG)), at);
-        let refused = world.ask(node, request).await.map(drop).unwrap_err();
+        let refused = world.request(node, request).await.map(drop).unwrap_err();
         assert_eq!(refused.reason(), Some(Reason::TooManySiblings), "{refused}");
     }
 }
 
-async fn overwrite(world: &World, node: usize, at: &str) {
+async fn overwrite(world: &TestCluster, node: usize, at: &str) {
     let request = at_level(put(KEYSPACE, BIG, "merged"), ONE);
-    world.ask(node, request).await.unwrap();
+    world.request(node, request).await.unwrap();
     sleep(SETTLE).await;
     for node in 0..world.nodes.len() {
         let request = v1::GetRequest {
@@ -101,23 +101,23 @@ async fn overwrite(world: &World, node: usize, at: &str) {
 
 #[test]
 fn an_oversized_key_is_absorbed_in_parts() {
-    in_world(143, |world| async move {
+    with_cluster(143, |world| async move {
         let holders = create(&world, "mixed").await;
         write_in_partition(&world, &holders).await;
         sleep(SETTLE).await;
         assert_only_the_large_key_is_unreadable(&world, "linearizable").await;
         assert_only_the_large_key_is_unreadable(&world, ONE).await;
         split(&world, KEYSPACE, "c").await;
-        let holder = world.holders(KEYSPACE, BIG).0[0];
+        let holder = world.replicas(KEYSPACE, BIG).0[0];
         overwrite(&world, holder, "linearizable").await;
     });
 }
 
 #[test]
 fn an_oversized_key_blocks_neither_fences_nor_watches() {
-    in_world(144, |world| async move {
+    with_cluster(144, |world| async move {
         let holders = create(&world, "mixed").await;
-        let mut watching = begin(&world, holders[0], watch(KEYSPACE, "")).await;
+        let mut watcher = start_watch(&world, holders[0], watch(KEYSPACE, "")).await;
         write_in_partition(&world, &holders).await;
         let fenced = |key| {
             let consistency = level("linearizable").map(|it| v1::Consistency { fence: true, ..it });
@@ -128,8 +128,8 @@ fn an_oversized_key_blocks_neither_fences_nor_watches() {
         };
         world.put(holders[1], KEYSPACE, "other", "v").await;
         let (big, other) = tokio::join!(
-            world.ask(holders[1], fenced(BIG)),
-            world.ask(holders[1], fenced("other"))
+            world.request(holders[1], fenced(BIG)),
+            world.request(holders[1], fenced("other"))
         );
         other.unwrap();
         if let Err(refused) = big {
@@ -137,20 +137,20 @@ fn an_oversized_key_blocks_neither_fences_nor_watches() {
         }
         sleep(SETTLE).await;
         world.put(holders[1], KEYSPACE, "last", "v").await;
-        let keys = |told: &[v1::WatchEvent]| -> Vec<(Bytes, u32)> {
-            let entries = told.iter().filter_map(|event| event.entry.as_ref());
+        let keys = |events: &[v1::WatchEvent]| -> Vec<(Bytes, u32)> {
+            let entries = events.iter().filter_map(|event| event.entry.as_ref());
             entries.map(|it| (it.key.clone(), it.siblings)).collect()
         };
-        while !keys(&watching.told).contains(&("last".into(), 0)) {
-            watching.step().await;
+        while !keys(&watcher.events).contains(&("last".into(), 0)) {
+            watcher.receive().await;
         }
-        assert!(keys(&watching.told).contains(&(BIG.into(), 2)));
+        assert!(keys(&watcher.events).contains(&(BIG.into(), 2)));
     });
 }
 
 #[test]
 fn an_oversized_key_converges_and_is_scanned() {
-    in_world(145, |world| async move {
+    with_cluster(145, |world| async move {
         let holders = create(&world, "eventual").await;
         write_in_partition(&world, &holders).await;
         sleep(SETTLE).await;

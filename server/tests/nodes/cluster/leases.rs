@@ -8,7 +8,7 @@ use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Resp
 use quorate_types::{Effect, Reason};
 use tokio::time::Instant;
 
-use crate::cluster::world::{PATIENCE, World, hashed, in_world, put};
+use crate::cluster::world::{TIMEOUT, TestCluster, hashed, put, with_cluster};
 
 /// An ordered keyspace of mode strong.
 const STRONG: &str = "strong";
@@ -16,11 +16,11 @@ const STRONG: &str = "strong";
 const GONE_WITHIN: Duration = Duration::from_secs(2);
 
 /// Runs a test on a cluster with two strong keyspaces, of one range and of eight.
-fn in_leased<Test>(seed: u64, test: impl FnOnce(World) -> Test)
+fn with_lease_keyspaces<Test>(seed: u64, test: impl FnOnce(TestCluster) -> Test)
 where
     Test: Future<Output = ()>,
 {
-    in_world(seed, |world| async move {
+    with_cluster(seed, |world| async move {
         let strong = |partitioned: v1::KeyspaceOptions| v1::KeyspaceOptions {
             mode: "strong".to_owned(),
             ..partitioned
@@ -32,7 +32,7 @@ where
 }
 
 async fn grant(
-    world: &World,
+    world: &TestCluster,
     keyspace: &str,
     id: u64,
     ttl_ms: u64,
@@ -43,25 +43,25 @@ async fn grant(
         ttl_ms,
         request_id: None,
     };
-    match world.ask(0, Request::LeaseGrant(request)).await? {
+    match world.request(0, Request::LeaseGrant(request)).await? {
         Response::LeaseGrant(granted) => Ok(granted),
         other => panic!("{other:?}"),
     }
 }
 
-async fn keep(world: &World, node: usize, keyspace: &str, ids: &[u64]) -> Vec<u64> {
+async fn keep_alive(world: &TestCluster, node: usize, keyspace: &str, ids: &[u64]) -> Vec<u64> {
     let request = Request::LeaseKeepAlive(v1::LeaseKeepAliveRequest {
         keyspace: keyspace.to_owned(),
         ids: ids.to_vec(),
     });
-    match world.ask(node, request).await.unwrap() {
+    match world.request(node, request).await.unwrap() {
         Response::LeaseKeepAlive(kept) => kept.kept.iter().map(|one| one.ttl_ms).collect(),
         other => panic!("{other:?}"),
     }
 }
 
 async fn show(
-    world: &World,
+    world: &TestCluster,
     keyspace: &str,
     id: u64,
 ) -> Result<v1::LeaseShowResponse, GatewayError> {
@@ -71,26 +71,26 @@ async fn show(
         keys: true,
         ..Default::default()
     });
-    match world.ask(1, request).await? {
+    match world.request(1, request).await? {
         Response::LeaseShow(shown) => Ok(shown),
         other => panic!("{other:?}"),
     }
 }
 
-async fn revoke(world: &World, keyspace: &str, id: u64) -> Result<u64, GatewayError> {
+async fn revoke(world: &TestCluster, keyspace: &str, id: u64) -> Result<u64, GatewayError> {
     let request = Request::LeaseRevoke(v1::LeaseRevokeRequest {
         keyspace: keyspace.to_owned(),
         id,
         request_id: None,
     });
-    match world.ask(2, request).await? {
+    match world.request(2, request).await? {
         Response::LeaseRevoke(revoked) => Ok(revoked.deleted),
         other => panic!("{other:?}"),
     }
 }
 
-async fn put_with(
-    world: &World,
+async fn put_with_lease(
+    world: &TestCluster,
     node: usize,
     keyspace: &str,
     key: &str,
@@ -100,28 +100,28 @@ async fn put_with(
         panic!("expected a put");
     };
     let request = Request::Put(v1::PutRequest { lease, ..request });
-    world.ask(node, request).await.map(drop)
+    world.request(node, request).await.map(drop)
 }
 
 /// Waits until a key is deleted, and returns the time elapsed since `since`.
-async fn gone(world: &World, keyspace: &str, key: &str, since: Instant) -> Duration {
+async fn await_deleted(world: &TestCluster, keyspace: &str, key: &str, since: Instant) -> Duration {
     while world.value(0, keyspace, key).await.is_some() {
-        assert!(since.elapsed() < PATIENCE, "`{key}` was not deleted");
+        assert!(since.elapsed() < TIMEOUT, "`{key}` was not deleted");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     since.elapsed()
 }
 
 #[test]
-fn keys_go_with_their_lease_in_time_and_not_before() {
-    in_leased(40, |world| async move {
+fn leased_keys_expire_on_time() {
+    with_lease_keyspaces(40, |world| async move {
         const TTL: Duration = Duration::from_secs(5);
         let granted = grant(&world, STRONG, 0, 5_000).await.unwrap();
         let since = Instant::now();
         assert_eq!(granted.ttl_ms, 5_000);
         for node in 0..4 {
             let key = format!("k{node}");
-            put_with(&world, node, STRONG, &key, granted.id)
+            put_with_lease(&world, node, STRONG, &key, granted.id)
                 .await
                 .unwrap();
         }
@@ -130,7 +130,7 @@ fn keys_go_with_their_lease_in_time_and_not_before() {
         let shown = show(&world, STRONG, granted.id).await.unwrap();
         assert_eq!(shown.keys, ["k0", "k1", "k2"]);
         assert!(shown.remaining_ms <= 5_000 && shown.remaining_ms > 3_000);
-        let took = gone(&world, STRONG, "k0", since).await;
+        let took = await_deleted(&world, STRONG, "k0", since).await;
         assert!(took >= TTL && took <= TTL + GONE_WITHIN, "{took:?}");
         assert_eq!(world.value(1, STRONG, "k2").await, None);
         assert_eq!(world.value(2, STRONG, "k3").await.unwrap(), "free");
@@ -140,19 +140,19 @@ fn keys_go_with_their_lease_in_time_and_not_before() {
 }
 
 #[test]
-fn kept_leases_live_and_dead_ones_stay_dead() {
-    in_leased(41, |world| async move {
+fn renewed_leases_live_and_expired_ones_stay_expired() {
+    with_lease_keyspaces(41, |world| async move {
         grant(&world, STRONG, 7, 3_000).await.unwrap();
         grant(&world, STRONG, 8, 3_000).await.unwrap();
-        put_with(&world, 1, STRONG, "kept", 7).await.unwrap();
-        put_with(&world, 1, STRONG, "lost", 8).await.unwrap();
+        put_with_lease(&world, 1, STRONG, "kept", 7).await.unwrap();
+        put_with_lease(&world, 1, STRONG, "lost", 8).await.unwrap();
         for round in 0..8 {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            assert_eq!(keep(&world, round % 4, STRONG, &[7]).await, [3_000]);
+            assert_eq!(keep_alive(&world, round % 4, STRONG, &[7]).await, [3_000]);
         }
         assert!(world.value(0, STRONG, "kept").await.is_some());
         assert_eq!(world.value(0, STRONG, "lost").await, None);
-        assert_eq!(keep(&world, 3, STRONG, &[8, 7]).await, [0, 3_000]);
+        assert_eq!(keep_alive(&world, 3, STRONG, &[8, 7]).await, [0, 3_000]);
         assert_eq!(revoke(&world, STRONG, 7).await.unwrap(), 1);
         assert_eq!(world.value(3, STRONG, "kept").await, None);
         let again = revoke(&world, STRONG, 7).await.unwrap_err();
@@ -162,12 +162,12 @@ fn kept_leases_live_and_dead_ones_stay_dead() {
 }
 
 #[test]
-fn what_cannot_be_is_refused_by_name() {
-    in_leased(42, |world| async move {
-        let check = |error: GatewayError, reason, says: &str| {
+fn invalid_lease_requests_are_rejected() {
+    with_lease_keyspaces(42, |world| async move {
+        let check = |error: GatewayError, reason, expected_text: &str| {
             assert_eq!(error.reason(), Some(reason), "{error}");
             assert_eq!(error.effect(), Effect::None);
-            assert!(error.to_string().contains(says), "{error}");
+            assert!(error.to_string().contains(expected_text), "{error}");
         };
         for ttl_ms in [0, 999, 31_536_000_000_000_000, u64::MAX] {
             let error = grant(&world, STRONG, 0, ttl_ms).await.unwrap_err();
@@ -182,13 +182,17 @@ fn what_cannot_be_is_refused_by_name() {
         world.create("beside", eventual).await;
         let error = grant(&world, "beside", 0, 5_000).await.unwrap_err();
         check(error, Reason::FieldInvalid, "mode strong");
-        let error = put_with(&world, 0, "beside", "k", 5).await.unwrap_err();
+        let error = put_with_lease(&world, 0, "beside", "k", 5)
+            .await
+            .unwrap_err();
         check(error, Reason::FieldInvalid, "mode strong");
         grant(&world, STRONG, 5, 5_000).await.unwrap();
         let error = grant(&world, STRONG, 5, 5_000).await.unwrap_err();
         check(error, Reason::AlreadyExists, "choose another ID");
         for keyspace in [STRONG, "wide"] {
-            let error = put_with(&world, 2, keyspace, "k", 6).await.unwrap_err();
+            let error = put_with_lease(&world, 2, keyspace, "k", 6)
+                .await
+                .unwrap_err();
             check(error, Reason::LeaseNotFound, "quorate lease grant");
             assert_eq!(world.value(0, keyspace, "k").await, None);
         }
@@ -210,7 +214,7 @@ fn what_cannot_be_is_refused_by_name() {
             operations: vec![put(operation.clone()), put(other)],
             ..Default::default()
         };
-        let error = world.ask(0, Request::Batch(batch)).await.unwrap_err();
+        let error = world.request(0, Request::Batch(batch)).await.unwrap_err();
         check(error, Reason::LeaseNotFound, "0000000000000009");
         assert_eq!(world.value(0, STRONG, "k").await, None, "all or none");
         let txn = |lease| {
@@ -226,16 +230,16 @@ fn what_cannot_be_is_refused_by_name() {
                 ..Default::default()
             })
         };
-        let error = world.ask(3, txn(9)).await.unwrap_err();
+        let error = world.request(3, txn(9)).await.unwrap_err();
         check(error, Reason::LeaseNotFound, "0000000000000009");
-        world.ask(3, txn(5)).await.unwrap();
+        world.request(3, txn(5)).await.unwrap();
         assert_eq!(show(&world, STRONG, 5).await.unwrap().keys, ["k"]);
     });
 }
 
 #[test]
 fn a_batch_attaches_its_keys_in_every_range() {
-    in_leased(44, |world| async move {
+    with_lease_keyspaces(44, |world| async move {
         let granted = grant(&world, "wide", 0, 60_000).await.unwrap();
         let keys: Vec<String> = (0..24).map(|n| format!("k{n:02}")).collect();
         let put = |key: &String| v1::operation::Put {
@@ -251,23 +255,23 @@ fn a_batch_attaches_its_keys_in_every_range() {
             operations: operations.collect(),
             ..Default::default()
         };
-        world.ask(1, Request::Batch(batch)).await.unwrap();
+        world.request(1, Request::Batch(batch)).await.unwrap();
         assert_eq!(show(&world, "wide", granted.id).await.unwrap().keys, keys);
         revoke(&world, "wide", granted.id).await.unwrap();
         let since = Instant::now();
         for key in &keys {
-            gone(&world, "wide", key, since).await;
+            await_deleted(&world, "wide", key, since).await;
         }
     });
 }
 
 #[test]
-fn the_end_of_a_lease_reaches_keys_of_other_ranges() {
-    in_leased(43, |world| async move {
+fn revoking_a_lease_deletes_keys_in_other_ranges() {
+    with_lease_keyspaces(43, |world| async move {
         let granted = grant(&world, "wide", 0, 60_000).await.unwrap();
         let keys: Vec<String> = (0..24).map(|n| format!("k{n:02}")).collect();
         for (at, key) in keys.iter().enumerate() {
-            put_with(&world, at % 4, "wide", key, granted.id)
+            put_with_lease(&world, at % 4, "wide", key, granted.id)
                 .await
                 .unwrap();
         }
@@ -279,11 +283,11 @@ fn the_end_of_a_lease_reaches_keys_of_other_ranges() {
         let since = Instant::now();
         // A new lease with the same ID is a different lease: its keys are kept.
         grant(&world, "wide", granted.id, 60_000).await.unwrap();
-        put_with(&world, 1, "wide", "k07", granted.id)
+        put_with_lease(&world, 1, "wide", "k07", granted.id)
             .await
             .unwrap();
         for key in keys.iter().filter(|key| *key != "k05" && *key != "k07") {
-            let took = gone(&world, "wide", key, since).await;
+            let took = await_deleted(&world, "wide", key, since).await;
             assert!(took <= GONE_WITHIN, "{key}: {took:?}");
         }
         assert_eq!(world.value(2, "wide", "k05").await.unwrap(), "free");
@@ -293,11 +297,11 @@ fn the_end_of_a_lease_reaches_keys_of_other_ranges() {
 
 #[test]
 fn a_change_of_leaders_shortens_no_lease() {
-    in_leased(44, |world| async move {
+    with_lease_keyspaces(44, |world| async move {
         const TTL: Duration = Duration::from_secs(10);
         grant(&world, STRONG, 7, 10_000).await.unwrap();
         let since = Instant::now();
-        put_with(&world, 0, STRONG, "k", 7).await.unwrap();
+        put_with_lease(&world, 0, STRONG, "k", 7).await.unwrap();
         for _ in 0..4 {
             tokio::time::sleep(Duration::from_secs(2)).await;
             let leader = world.leader(STRONG, "k").await;
@@ -317,14 +321,14 @@ fn a_change_of_leaders_shortens_no_lease() {
         }
         // Each leader change extends the lease by the time since the last checkpoint, initially half the
         // TTL.
-        let took = gone(&world, STRONG, "k", since).await;
+        let took = await_deleted(&world, STRONG, "k", since).await;
         assert!(took >= TTL && took <= TTL * 4, "{took:?}");
     });
 }
 
 #[test]
 fn the_default_ttl_spares_leased_keys_and_internal_records() {
-    in_world(140, |world| async move {
+    with_cluster(140, |world| async move {
         for mode in ["strong", "mixed"] {
             let options = v1::KeyspaceOptions {
                 mode: mode.to_owned(),
@@ -365,9 +369,9 @@ fn the_default_ttl_spares_leased_keys_and_internal_records() {
                 put(mode, "plain", "v"),
             ];
             for write in writes {
-                world.ask(0, write).await.unwrap();
+                world.request(0, write).await.unwrap();
             }
-            put_with(&world, 1, mode, "put", lease).await.unwrap();
+            put_with_lease(&world, 1, mode, "put", lease).await.unwrap();
             tokio::time::sleep(Duration::from_secs(4)).await;
             for key in [
                 "put",

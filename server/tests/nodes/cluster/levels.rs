@@ -5,7 +5,7 @@ use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Resp
 use quorate_types::Reason;
 use tonic::Code;
 
-use crate::cluster::world::{World, get, in_world, level, put};
+use crate::cluster::world::{TestCluster, get, level, put, with_cluster};
 
 fn read(name: &str) -> v1::GetRequest {
     v1::GetRequest {
@@ -26,10 +26,10 @@ fn with_token(request: v1::GetRequest, session_token: Bytes) -> v1::GetRequest {
 }
 
 #[test]
-fn receipts_name_level_node_and_bound() {
-    in_world(21, |world| async move {
+fn receipts_report_level_node_and_staleness() {
+    with_cluster(21, |world| async move {
         let written = world.put(0, "default", "k", "v").await;
-        let (holders, _) = world.holders("default", "k");
+        let (holders, _) = world.replicas("default", "k");
         for node in 0..4 {
             for (name, wire) in [
                 ("stale", v1::Level::Stale),
@@ -57,7 +57,7 @@ fn receipts_name_level_node_and_bound() {
 
 #[test]
 fn a_session_reads_its_own_writes_anywhere() {
-    in_world(22, |world| async move {
+    with_cluster(22, |world| async move {
         let mut token = Bytes::from_static(&[0]);
         for round in 0..40u32 {
             let value = format!("{round}");
@@ -72,7 +72,7 @@ fn a_session_reads_its_own_writes_anywhere() {
                 consistency,
                 ..write
             });
-            let Response::Put(written) = world.ask(0, write).await.unwrap() else {
+            let Response::Put(written) = world.request(0, write).await.unwrap() else {
                 panic!("unexpected response");
             };
             token = written.receipt.unwrap().session_token;
@@ -86,19 +86,19 @@ fn a_session_reads_its_own_writes_anywhere() {
             token = receipt.session_token;
         }
         let without = world
-            .ask(0, Request::Get(read("session")))
+            .request(0, Request::Get(read("session")))
             .await
             .unwrap_err();
         assert_eq!(without.code(), Code::InvalidArgument);
-        let damaged = with_token(read("session"), Bytes::from_static(b"garbage"));
-        let error = world.ask(0, Request::Get(damaged)).await.unwrap_err();
+        let corrupt = with_token(read("session"), Bytes::from_static(b"garbage"));
+        let error = world.request(0, Request::Get(corrupt)).await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::TokenInvalid));
     });
 }
 
 #[test]
-fn what_a_mode_does_not_serve_is_refused() {
-    in_world(23, |world| async move {
+fn levels_unsupported_by_the_mode_are_rejected() {
+    with_cluster(23, |world| async move {
         for mode in ["strong", "eventual"] {
             let options = v1::KeyspaceOptions {
                 mode: mode.to_owned(),
@@ -112,7 +112,7 @@ fn what_a_mode_does_not_serve_is_refused() {
                 ..get(keyspace, "k")
             };
             world
-                .ask(1, Request::Get(request))
+                .request(1, Request::Get(request))
                 .await
                 .unwrap_err()
                 .reason()
@@ -131,7 +131,7 @@ fn what_a_mode_does_not_serve_is_refused() {
 
 #[test]
 fn a_keyspace_without_a_log_serves_eventual_levels() {
-    in_world(23, |world| async move {
+    with_cluster(23, |world| async move {
         let options = v1::KeyspaceOptions {
             mode: "eventual".to_owned(),
             ..Default::default()
@@ -151,8 +151,8 @@ fn a_keyspace_without_a_log_serves_eventual_levels() {
 
 /// Regression: only write receipts gave the reasons; read receipts had just the rung.
 #[test]
-fn a_read_by_ladder_says_why_the_rungs_above_were_not_met() {
-    in_world(25, |world| async move {
+fn a_ladder_read_reports_its_failed_rungs() {
+    with_cluster(25, |world| async move {
         world.put(0, "default", "k", "v").await;
         let leader = world.leader("default", "k").await;
         world.isolate(leader);
@@ -164,13 +164,13 @@ fn a_read_by_ladder_says_why_the_rungs_above_were_not_met() {
     });
 }
 
-async fn rung_of(world: &World, node: usize, name: &str) -> u32 {
+async fn rung_of(world: &TestCluster, node: usize, name: &str) -> u32 {
     world.get(node, read(name)).await.receipt.unwrap().rung
 }
 
 #[test]
 fn a_ladder_takes_the_first_rung_that_can_be_met() {
-    in_world(24, |world| async move {
+    with_cluster(24, |world| async move {
         world.put(0, "default", "k", "v").await;
         let ladder = "linearizable@300 > bounded:1500@300 > stale";
         assert_eq!(rung_of(&world, 0, ladder).await, 0);
@@ -178,11 +178,11 @@ fn a_ladder_takes_the_first_rung_that_can_be_met() {
         world.isolate(leader);
         // Once isolated, the node can serve neither linearizable nor bounded reads, but still has its data.
         tokio::time::sleep(std::time::Duration::from_secs(3)).await;
-        let answer = world.get(leader, read(ladder)).await;
-        assert_eq!(answer.entry.unwrap().value, "v");
-        assert_eq!(answer.receipt.unwrap().rung, 2);
+        let response = world.get(leader, read(ladder)).await;
+        assert_eq!(response.entry.unwrap().value, "v");
+        assert_eq!(response.receipt.unwrap().rung, 2);
         let error = world
-            .ask(leader, Request::Get(read("linearizable")))
+            .request(leader, Request::Get(read("linearizable")))
             .await
             .unwrap_err();
         assert_eq!(
@@ -190,7 +190,7 @@ fn a_ladder_takes_the_first_rung_that_can_be_met() {
             (Code::Unavailable, Some(Reason::NoMajority))
         );
         let error = world
-            .ask(leader, Request::Get(read("bounded:1500")))
+            .request(leader, Request::Get(read("bounded:1500")))
             .await
             .unwrap_err();
         assert_eq!(error.reason(), Some(Reason::StalenessExceeded), "{error}");

@@ -7,113 +7,114 @@ use quorate_types::planted::Bug;
 use tokio::time::Instant;
 
 use crate::cluster::splits::{
-    KEYSPACE, is_known, lease_ends, lease_two_keys, named, ranges, settled, split,
+    KEYSPACE, assert_outcome_known, await_lease_expiry, await_settled, lease_two_keys, put_with_id,
+    ranges, split,
 };
-use crate::cluster::transactions::must_be_noticed;
-use crate::cluster::watches::{begin, resume, watch};
-use crate::cluster::world::{PATIENCE, World, eventually, in_world, strong};
+use crate::cluster::transactions::assert_bug_detected;
+use crate::cluster::watches::{resume, start_watch, watch};
+use crate::cluster::world::{TIMEOUT, TestCluster, eventually, strong, with_cluster};
 
 /// Merges the two ranges that meet at a key, polling until it is done.
-pub async fn merge(world: &World, at: &str) -> u64 {
-    let until = Instant::now() + PATIENCE;
+pub async fn merge(world: &TestCluster, at: &str) -> u64 {
+    let until = Instant::now() + TIMEOUT;
     let request = v1::MergeRangeRequest {
         keyspace: KEYSPACE.to_owned(),
         key: at.to_owned().into(),
     };
     loop {
-        let asked = world.gateways[1].merge_range(&request, until);
-        let answer = asked.await.unwrap();
-        if answer.done {
-            return answer.range;
+        let pending = world.gateways[1].merge_range(&request, until);
+        let response = pending.await.unwrap();
+        if response.done {
+            return response.range;
         }
-        assert!(Instant::now() < until, "{}", answer.step);
+        assert!(Instant::now() < until, "{}", response.step);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 #[test]
-fn what_was_known_of_two_ranges_is_known_of_their_heir() {
-    known_after_a_merge(61);
+fn a_merged_range_inherits_the_state_of_both_parents() {
+    check_state_after_merge(61);
 }
 
 #[test]
-fn a_watch_that_leaves_out_the_part_behind_is_noticed() {
-    must_be_noticed(Bug::WatchFurthest, 1, known_after_a_merge);
+fn detects_watch_skipping_the_lagging_parent() {
+    assert_bug_detected(Bug::WatchFurthest, 1, check_state_after_merge);
 }
 
 #[test]
-fn a_range_that_knows_the_writes_of_one_parent_alone_is_noticed() {
-    must_be_noticed(Bug::NamesOfLeft, 1, |_| known_after_a_merge(61));
+fn detects_request_ids_inherited_from_one_parent_only() {
+    assert_bug_detected(Bug::DedupOfLeftOnly, 1, |_| check_state_after_merge(61));
 }
 
-fn known_after_a_merge(seed: u64) {
-    in_world(seed, |world| async move {
+fn check_state_after_merge(seed: u64) {
+    with_cluster(seed, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;
         split(&world, KEYSPACE, "m").await;
-        settled(&world).await;
+        await_settled(&world).await;
         let parents = ranges(&world, 0);
         for (key, sequence) in [("b", 1), ("x", 2)] {
-            world.ask(0, named(key, sequence)).await.unwrap();
+            world.request(0, put_with_id(key, sequence)).await.unwrap();
         }
         lease_two_keys(&world).await;
         // The client's position in the right range is ahead of its position in the left one.
         let request = watch(KEYSPACE, "");
-        let mut watching = begin(&world, 1, request.clone()).await;
-        let old = watching.positions.clone();
+        let mut watcher = start_watch(&world, 1, request.clone()).await;
+        let old = watcher.positions.clone();
         world.put(0, KEYSPACE, "c", "missed").await;
-        let told = world.put(0, KEYSPACE, "y", "told").await.revision;
-        watching.until(told).await;
-        let mut positions = watching.positions.clone();
+        let delivered = world.put(0, KEYSPACE, "y", "told").await.revision;
+        watcher.events_until(delivered).await;
+        let mut positions = watcher.positions.clone();
         positions.insert(parents[0].0, old[&parents[0].0].clone());
-        drop(watching);
+        drop(watcher);
         world.put(0, KEYSPACE, "w", "missed").await;
         merge(&world, "m").await;
-        settled(&world).await;
-        is_known(&world, ("b", 1), parents[0]).await;
-        is_known(&world, ("x", 2), parents[1]).await;
+        await_settled(&world).await;
+        assert_outcome_known(&world, ("b", 1), parents[0]).await;
+        assert_outcome_known(&world, ("x", 2), parents[1]).await;
         let late = world.put(0, KEYSPACE, "d", "late").await.revision;
         let resumed = v1::WatchRequest {
             positions: positions.into_values().collect(),
             ..request
         };
-        let mut watching = resume(&world, 2, resumed).await;
-        let told = watching.until(late).await;
-        assert_eq!(told, ["c=missed", "w=missed", "d=late"]);
-        lease_ends(&world).await;
+        let mut watcher = resume(&world, 2, resumed).await;
+        let delivered = watcher.events_until(late).await;
+        assert_eq!(delivered, ["c=missed", "w=missed", "d=late"]);
+        await_lease_expiry(&world).await;
     });
 }
 
 /// An unreachable replica cannot reach the end of both logs, so the merge aborts and clients continue.
 #[test]
-fn a_merge_is_given_up_while_a_replica_is_away() {
-    in_world(62, |world| async move {
+fn a_merge_aborts_while_a_replica_is_unreachable() {
+    with_cluster(62, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;
         split(&world, KEYSPACE, "m").await;
-        settled(&world).await;
-        let (holders, leader) = world.holders(KEYSPACE, "a");
-        let away = holders.into_iter().find(|node| Some(*node) != leader);
-        let away = away.unwrap();
-        let ask = (0..4).find(|node| *node != away).unwrap();
-        world.isolate(away);
+        await_settled(&world).await;
+        let (holders, leader) = world.replicas(KEYSPACE, "a");
+        let isolated = holders.into_iter().find(|node| Some(*node) != leader);
+        let isolated = isolated.unwrap();
+        let gateway = (0..4).find(|node| *node != isolated).unwrap();
+        world.isolate(isolated);
         let request = v1::MergeRangeRequest {
             keyspace: KEYSPACE.to_owned(),
             key: "m".into(),
         };
-        let until = Instant::now() + PATIENCE;
-        let begun = world.gateways[ask].merge_range(&request, until);
+        let until = Instant::now() + TIMEOUT;
+        let begun = world.gateways[gateway].merge_range(&request, until);
         assert!(!begun.await.unwrap().done);
         let is_over = || {
-            let catalog = world.nodes[ask].catalog();
+            let catalog = world.nodes[gateway].catalog();
             let over = catalog.splitting().is_empty();
             over && catalog.keyspace(KEYSPACE).unwrap().ranges.len() == 2
         };
         eventually("the merge is aborted", is_over).await;
         for key in ["a", "z"] {
-            world.put(ask, KEYSPACE, key, "on").await;
+            world.put(gateway, KEYSPACE, key, "on").await;
         }
         world.network.heal();
         merge(&world, "m").await;
-        settled(&world).await;
+        await_settled(&world).await;
         assert_eq!(ranges(&world, 0).len(), 1);
     });
 }

@@ -13,10 +13,10 @@ use quorate_proto::v1::{
 use quorate_types::planted::Bug;
 
 use crate::cluster::merges::merge;
-use crate::cluster::splits::{KEYSPACE, ranges, settled, split};
-use crate::cluster::transactions::must_be_noticed;
+use crate::cluster::splits::{KEYSPACE, await_settled, ranges, split};
+use crate::cluster::transactions::assert_bug_detected;
 use crate::cluster::world::{
-    PATIENCE, World, at_level, eventually, get, in_world, level, put, strong,
+    TIMEOUT, TestCluster, at_level, eventually, get, level, put, strong, with_cluster,
 };
 
 pub fn mixed(conflict: &str) -> v1::KeyspaceOptions {
@@ -28,8 +28,8 @@ pub fn mixed(conflict: &str) -> v1::KeyspaceOptions {
 }
 
 /// Puts at `eventual:one` through a node, and returns the new session token.
-pub async fn put_here(
-    world: &World,
+pub async fn put_eventual(
+    world: &TestCluster,
     node: usize,
     (key, value): (&str, &str),
     token: &Bytes,
@@ -37,27 +37,27 @@ pub async fn put_here(
     let Request::Put(put) = at_level(put(KEYSPACE, key, value), "eventual:one") else {
         unreachable!("expected a put");
     };
-    let consistency = put.consistency.map(|asked| v1::Consistency {
+    let consistency = put.consistency.map(|base| v1::Consistency {
         session_token: token.clone(),
-        ..asked
+        ..base
     });
     let request = Request::Put(v1::PutRequest { consistency, ..put });
-    match world.ask(node, request).await.unwrap() {
+    match world.request(node, request).await.unwrap() {
         Response::Put(put) => put.receipt.unwrap().session_token,
         other => panic!("{other:?}"),
     }
 }
 
-fn cut_off_during_a_split(seed: u64) {
-    in_world(seed, |world| async move {
+fn isolate_during_split(seed: u64) {
+    with_cluster(seed, |world| async move {
         world.create(KEYSPACE, mixed("siblings")).await;
         for key in ["10", "20", "40"] {
             world.put(0, KEYSPACE, key, "first").await;
         }
         let leader = world.leader(KEYSPACE, "10").await;
-        let holders = world.holders(KEYSPACE, "10").0;
-        let away = holders.into_iter().find(|at| ![leader, 1].contains(at));
-        let away = away.unwrap();
+        let holders = world.replicas(KEYSPACE, "10").0;
+        let isolated = holders.into_iter().find(|at| ![leader, 1].contains(at));
+        let isolated = isolated.unwrap();
         // The node must have the values that it will overwrite.
         eventually("the follower has caught up", || {
             let applied = |at: usize| {
@@ -65,28 +65,28 @@ fn cut_off_during_a_split(seed: u64) {
                 let range = catalog.keyspace(KEYSPACE).unwrap().ranges[0].id;
                 world.nodes[at].group(range).unwrap().applied().index
             };
-            applied(away) == applied(leader)
+            applied(isolated) == applied(leader)
         })
         .await;
-        world.isolate(away);
+        world.isolate(isolated);
         let mut token = Bytes::from_static(&[0]);
         for (key, value) in [("10", "second"), ("40", "second"), ("41", "new")] {
-            token = put_here(&world, away, (key, value), &token).await;
+            token = put_eventual(&world, isolated, (key, value), &token).await;
         }
         split(&world, KEYSPACE, "30").await;
         // Meanwhile the successors accept other writes.
-        put_here(&world, leader, ("11", "other"), &Bytes::new()).await;
+        put_eventual(&world, leader, ("11", "other"), &Bytes::new()).await;
         world.network.heal();
         for key in ["10", "40", "41", "11"] {
-            let consistency = level("linearizable").map(|asked| v1::Consistency {
+            let consistency = level("linearizable").map(|base| v1::Consistency {
                 session_token: token.clone(),
-                ..asked
+                ..base
             });
-            let asked = v1::GetRequest {
+            let base = v1::GetRequest {
                 consistency,
                 ..get(KEYSPACE, key)
             };
-            let got = world.get(leader, asked).await;
+            let got = world.get(leader, base).await;
             let value = String::from_utf8(got.entry.unwrap().value.to_vec()).unwrap();
             let expected = match key {
                 "41" => "new",
@@ -96,21 +96,21 @@ fn cut_off_during_a_split(seed: u64) {
             assert_eq!((&value[..], got.siblings.len()), (expected, 0), "{key}");
         }
         assert_eq!(world.value(0, KEYSPACE, "20").await.unwrap(), "first");
-        settled(&world).await;
+        await_settled(&world).await;
     });
 }
 
 #[test]
-fn what_a_node_took_in_while_it_was_cut_off_is_in_the_halves() {
-    (61..64).for_each(cut_off_during_a_split);
+fn writes_on_an_isolated_node_survive_a_split() {
+    (61..64).for_each(isolate_during_split);
 }
 
 #[test]
-fn heirs_that_lose_what_waited_are_noticed() {
-    must_be_noticed(Bug::HeirsWithoutRows, 1, cut_off_during_a_split);
+fn detects_successors_losing_overlay_rows() {
+    assert_bug_detected(Bug::SuccessorsWithoutRows, 1, isolate_during_split);
 }
 
-async fn increment(world: &World, node: usize, key: &str, at: &str) {
+async fn increment(world: &TestCluster, node: usize, key: &str, at: &str) {
     let change = v1::Change {
         change: Some(Of::Increment(1)),
     };
@@ -121,20 +121,20 @@ async fn increment(world: &World, node: usize, key: &str, at: &str) {
         consistency: level(at),
         ..v1::UpdateRequest::default()
     });
-    world.ask(node, request).await.unwrap();
+    world.request(node, request).await.unwrap();
 }
 
 #[test]
-fn each_increment_counts_once_while_ranges_are_cut_and_joined() {
-    in_world(62, |world| async move {
+fn each_increment_counts_once_across_splits_and_merges() {
+    with_cluster(62, |world| async move {
         world.create(KEYSPACE, mixed("counter")).await;
-        let (world, over) = (Arc::new(world), Arc::new(AtomicBool::new(false)));
+        let (world, stop) = (Arc::new(world), Arc::new(AtomicBool::new(false)));
         let writers = (0..4).map(|node| {
-            let (world, over) = (world.clone(), over.clone());
+            let (world, stop) = (world.clone(), stop.clone());
             tokio::spawn(async move {
                 let mut counts = [0_i64; 4];
                 for turn in 0.. {
-                    if over.load(Ordering::Relaxed) {
+                    if stop.load(Ordering::Relaxed) {
                         break;
                     }
                     let at = if turn % 5 == 0 {
@@ -160,7 +160,7 @@ fn each_increment_counts_once_while_ranges_are_cut_and_joined() {
         }
         split(&world, KEYSPACE, "20").await;
         merge(&world, "10").await;
-        over.store(true, Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
         let mut sums = [0; 4];
         for writer in writers {
             let counts = writer.await.unwrap();
@@ -168,11 +168,11 @@ fn each_increment_counts_once_while_ranges_are_cut_and_joined() {
                 .zip(counts)
                 .for_each(|(sum, count)| *sum += count);
         }
-        settled(&world).await;
+        await_settled(&world).await;
         assert!(sums.iter().all(|sum| *sum > 50), "{sums:?}");
         for (key, sum) in sums.into_iter().enumerate() {
             let key = format!("{key}0");
-            let until = tokio::time::Instant::now() + PATIENCE;
+            let until = tokio::time::Instant::now() + TIMEOUT;
             loop {
                 let got = world.get(key.len(), get(KEYSPACE, &key)).await;
                 let Some(typed_value::Value::Counter(found)) = got.typed.unwrap().value else {
@@ -192,17 +192,17 @@ fn each_increment_counts_once_while_ranges_are_cut_and_joined() {
 #[test]
 fn a_range_under_a_bulk_load_leaves_few_rows_to_its_halves() {
     const WRITERS: usize = 32;
-    in_world(68, |world| async move {
+    with_cluster(68, |world| async move {
         world.create(KEYSPACE, mixed("siblings")).await;
         let leader = world.leader(KEYSPACE, "0").await;
-        let (world, over) = (Arc::new(world), Arc::new(AtomicBool::new(false)));
+        let (world, stop) = (Arc::new(world), Arc::new(AtomicBool::new(false)));
         let written = Arc::new(AtomicUsize::new(0));
         let writers = (0..WRITERS).map(|_| {
-            let (world, over, written) = (world.clone(), over.clone(), written.clone());
+            let (world, stop, written) = (world.clone(), stop.clone(), written.clone());
             tokio::spawn(async move {
-                while !over.load(Ordering::Relaxed) {
+                while !stop.load(Ordering::Relaxed) {
                     let key = written.fetch_add(1, Ordering::Relaxed).to_string();
-                    put_here(&world, leader, (&key, "v"), &Bytes::new()).await;
+                    put_eventual(&world, leader, (&key, "v"), &Bytes::new()).await;
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
             })
@@ -226,10 +226,10 @@ fn a_range_under_a_bulk_load_leaves_few_rows_to_its_halves() {
         };
         let (left, _) = tokio::join!(left, split(&world, KEYSPACE, "5"));
         assert!(left < 1_500, "{left} rows");
-        over.store(true, Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
         for writer in writers {
             writer.await.unwrap();
         }
-        settled(&world).await;
+        await_settled(&world).await;
     });
 }

@@ -10,8 +10,8 @@ use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Resp
 use quorate_types::planted::Bug;
 
 use crate::cluster::keys::op_put;
-use crate::cluster::transactions::{must_be_noticed, settled, txn};
-use crate::cluster::world::{World, at_level, get, hashed, in_world, level, put};
+use crate::cluster::transactions::{assert_bug_detected, await_settled, txn};
+use crate::cluster::world::{TestCluster, at_level, get, hashed, level, put, with_cluster};
 
 const KEYSPACE: &str = "shop";
 const KEYS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
@@ -26,31 +26,31 @@ fn put_all(value: &str, consistency: Option<v1::Consistency>) -> v1::TxnRequest 
     }
 }
 
-fn of_session(at: &str, token: &Bytes) -> Option<v1::Consistency> {
-    level(at).map(|asked| v1::Consistency {
+fn session_level(at: &str, token: &Bytes) -> Option<v1::Consistency> {
+    level(at).map(|base| v1::Consistency {
         session_token: token.clone(),
-        ..asked
+        ..base
     })
 }
 
 /// The values of a key once the session's writes are committed. With an empty token, uses a fence instead.
-async fn values(world: &World, node: usize, key: &str, token: &Bytes) -> Vec<String> {
-    let consistency = of_session("linearizable", token).map(|asked| v1::Consistency {
+async fn values(world: &TestCluster, node: usize, key: &str, token: &Bytes) -> Vec<String> {
+    let consistency = session_level("linearizable", token).map(|base| v1::Consistency {
         fence: token.is_empty(),
-        ..asked
+        ..base
     });
-    let asked = v1::GetRequest {
+    let base = v1::GetRequest {
         consistency,
         ..get(KEYSPACE, key)
     };
-    let got = world.get(node, asked).await;
+    let got = world.get(node, base).await;
     let all = got.entry.into_iter().chain(got.siblings);
     let texts = all.map(|entry| String::from_utf8(entry.value.to_vec()).unwrap());
     texts.collect()
 }
 
 /// Skews the clocks, so that some logs are always ahead of the commit timestamps.
-fn set_clocks(world: &World) {
+fn skew_clocks(world: &TestCluster) {
     for (clock, offset) in world.clocks.iter().zip([-150_000, 0, 200_000, 90_000]) {
         clock.set_offset(offset);
     }
@@ -59,15 +59,15 @@ fn set_clocks(world: &World) {
 /// Eventual puts with an empty context run concurrently with transactions on the same keys. They replace
 /// nothing, so each transaction's values stay until the next transaction.
 fn both_stores_write(seed: u64) {
-    in_world(seed, |world| async move {
-        set_clocks(&world);
+    with_cluster(seed, |world| async move {
+        skew_clocks(&world);
         world.create(KEYSPACE, hashed(8)).await;
-        let (world, over) = (Arc::new(world), Arc::new(AtomicBool::new(false)));
-        let beside = (0..4).map(|node| {
-            let (world, over) = (world.clone(), over.clone());
+        let (world, stop) = (Arc::new(world), Arc::new(AtomicBool::new(false)));
+        let eventual_writers = (0..4).map(|node| {
+            let (world, stop) = (world.clone(), stop.clone());
             tokio::spawn(async move {
                 let mut count = 0;
-                while !over.load(Ordering::Relaxed) {
+                while !stop.load(Ordering::Relaxed) {
                     let key = KEYS[(count + node) % KEYS.len()];
                     let Request::Put(one) = put(KEYSPACE, key, "beside") else {
                         unreachable!("expected a put");
@@ -77,13 +77,13 @@ fn both_stores_write(seed: u64) {
                         ..one
                     });
                     // This may fail with too many siblings.
-                    let _ = world.ask(node, at_level(one, "eventual:one")).await;
+                    let _ = world.request(node, at_level(one, "eventual:one")).await;
                     count += 1;
                     tokio::time::sleep(Duration::from_millis(15)).await;
                 }
             })
         });
-        let beside: Vec<_> = beside.collect();
+        let eventual_writers: Vec<_> = eventual_writers.collect();
         for round in 0..ROUNDS {
             let value = format!("round {round}");
             let done = txn(&world, round % 4, put_all(&value, None)).await;
@@ -94,33 +94,33 @@ fn both_stores_write(seed: u64) {
                 assert_eq!(ours, [&value], "{key} of {found:?}");
             }
         }
-        over.store(true, Ordering::Relaxed);
-        for one in beside {
+        stop.store(true, Ordering::Relaxed);
+        for one in eventual_writers {
             one.await.unwrap();
         }
-        settled(&world).await;
+        await_settled(&world).await;
     });
 }
 
 #[test]
-fn a_transaction_stays_beside_what_the_eventual_store_takes_in() {
+fn a_transaction_survives_concurrent_eventual_writes() {
     (81..84).for_each(both_stores_write);
 }
 
 #[test]
-fn parts_that_are_named_by_the_decision_are_noticed() {
-    must_be_noticed(Bug::NameByDecision, 10, both_stores_write);
+fn detects_dots_derived_from_the_commit_timestamp() {
+    assert_bug_detected(Bug::DotFromDecision, 10, both_stores_write);
 }
 
 #[test]
 fn a_session_replaces_what_its_transaction_has_written() {
-    in_world(84, |world| async move {
-        set_clocks(&world);
+    with_cluster(84, |world| async move {
+        skew_clocks(&world);
         world.create(KEYSPACE, hashed(8)).await;
         let mut token = Bytes::from_static(&[0]);
         for round in 0..ROUNDS {
             let (first, second) = (format!("{round} in one step"), format!("{round} after it"));
-            let request = put_all(&first, of_session("linearizable", &token));
+            let request = put_all(&first, session_level("linearizable", &token));
             token = txn(&world, round % 4, request)
                 .await
                 .receipt
@@ -129,7 +129,7 @@ fn a_session_replaces_what_its_transaction_has_written() {
             for (at, key) in KEYS.iter().enumerate() {
                 let node = (round + at) % 4;
                 let read = v1::GetRequest {
-                    consistency: of_session("eventual:one", &token),
+                    consistency: session_level("eventual:one", &token),
                     ..get(KEYSPACE, key)
                 };
                 let got = world.get(node, read).await;
@@ -138,10 +138,10 @@ fn a_session_replaces_what_its_transaction_has_written() {
                     unreachable!("expected a put");
                 };
                 let one = Request::Put(v1::PutRequest {
-                    consistency: of_session("eventual:one", &token),
+                    consistency: session_level("eventual:one", &token),
                     ..one
                 });
-                let Response::Put(done) = world.ask((node + 1) % 4, one).await.unwrap() else {
+                let Response::Put(done) = world.request((node + 1) % 4, one).await.unwrap() else {
                     panic!("unexpected response");
                 };
                 token = done.receipt.unwrap().session_token;
@@ -149,6 +149,6 @@ fn a_session_replaces_what_its_transaction_has_written() {
                 assert_eq!(found, [second.as_str()], "{key} at node {node}");
             }
         }
-        settled(&world).await;
+        await_settled(&world).await;
     });
 }

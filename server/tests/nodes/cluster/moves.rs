@@ -8,12 +8,12 @@ use quorate_proto::v1;
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
-use crate::cluster::world::{PATIENCE, World, at_level, get, in_world, level, put};
+use crate::cluster::world::{TIMEOUT, TestCluster, at_level, get, level, put, with_cluster};
 
 /// Number of keys written before any move.
 const KEYS: usize = 40;
 
-fn holders(world: &World, keyspace: &str) -> (RangeId, Vec<NodeId>, NodeId) {
+fn holders(world: &TestCluster, keyspace: &str) -> (RangeId, Vec<NodeId>, NodeId) {
     let catalog = world.nodes[0].catalog();
     let range = &catalog.keyspace(keyspace).unwrap().ranges[0];
     let free = (1..=4).map(NodeId).find(|n| !range.replicas.contains(n));
@@ -21,48 +21,48 @@ fn holders(world: &World, keyspace: &str) -> (RangeId, Vec<NodeId>, NodeId) {
 }
 
 /// Moves a replica, polling until it is done.
-async fn move_replica(world: &World, range: RangeId, from: NodeId, to: NodeId) {
-    let until = Instant::now() + PATIENCE;
+async fn move_replica(world: &TestCluster, range: RangeId, from: NodeId, to: NodeId) {
+    let until = Instant::now() + TIMEOUT;
     let request = v1::MoveRangeRequest {
         range: range.0,
         from: from.0,
         to: to.0,
     };
     loop {
-        let asked = world.gateways[0].move_range(&request, until);
-        let answer = asked.await.unwrap();
-        if answer.done {
+        let pending = world.gateways[0].move_range(&request, until);
+        let response = pending.await.unwrap();
+        if response.done {
             return;
         }
-        assert!(Instant::now() < until, "{}", answer.step);
+        assert!(Instant::now() < until, "{}", response.step);
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-async fn fill(world: &World, keyspace: &str, write_at: &str) {
+async fn fill(world: &TestCluster, keyspace: &str, write_at: &str) {
     for key in 0..KEYS {
         let request = put(keyspace, &format!("key/{key}"), &format!("{key}"));
-        let written = world.ask(key % 4, at_level(request, write_at)).await;
+        let written = world.request(key % 4, at_level(request, write_at)).await;
         written.unwrap();
     }
 }
 
-async fn check(world: &World, keyspace: &str, read_at: &str) {
+async fn check(world: &TestCluster, keyspace: &str, read_at: &str) {
     for node in 0..world.gateways.len() {
         for key in 0..KEYS {
             let request = v1::GetRequest {
                 consistency: level(read_at),
                 ..get(keyspace, &format!("key/{key}"))
             };
-            let answer = world.get(node, request).await;
-            let value = answer.entry.map(|entry| entry.value).unwrap_or_default();
+            let response = world.get(node, request).await;
+            let value = response.entry.map(|entry| entry.value).unwrap_or_default();
             assert_eq!(value, format!("{key}"), "key {key} at node {}", node + 1);
         }
     }
 }
 
-fn moves_with(mode: &'static str, write_at: &'static str, read_at: &'static str, seed: u64) {
-    in_world(seed, move |world| async move {
+fn check_moves(mode: &'static str, write_at: &'static str, read_at: &'static str, seed: u64) {
+    with_cluster(seed, move |world| async move {
         let options = v1::KeyspaceOptions {
             mode: mode.to_owned(),
             ..v1::KeyspaceOptions::default()
@@ -71,15 +71,15 @@ fn moves_with(mode: &'static str, write_at: &'static str, read_at: &'static str,
         fill(&world, "moving", write_at).await;
         let (range, held, free) = holders(&world, "moving");
         let world = Arc::new(world);
-        let over = Arc::new(AtomicBool::new(false));
+        let stop = Arc::new(AtomicBool::new(false));
         let writer = tokio::spawn({
-            let (world, over) = (world.clone(), over.clone());
+            let (world, stop) = (world.clone(), stop.clone());
             async move {
                 let mut written = 0;
-                while !over.load(Ordering::Relaxed) {
+                while !stop.load(Ordering::Relaxed) {
                     let request = put("moving", &format!("late/{written}"), "x");
                     let request = at_level(request, write_at);
-                    world.ask(written % 4, request).await.unwrap();
+                    world.request(written % 4, request).await.unwrap();
                     written += 1;
                 }
                 written
@@ -94,7 +94,7 @@ fn moves_with(mode: &'static str, write_at: &'static str, read_at: &'static str,
             move_replica(&world, range, from, free).await;
             free = from;
         }
-        over.store(true, Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
         let written = writer.await.unwrap();
         assert!(written > 100, "{written} writes");
         check(&world, "moving", read_at).await;
@@ -115,22 +115,22 @@ fn moves_with(mode: &'static str, write_at: &'static str, read_at: &'static str,
 
 #[test]
 fn a_replica_of_a_strong_range_moves_while_clients_write() {
-    moves_with("strong", "linearizable", "linearizable", 301);
+    check_moves("strong", "linearizable", "linearizable", 301);
 }
 
 #[test]
-fn a_replica_of_a_mixed_range_moves_while_clients_write_beside_its_log() {
-    moves_with("mixed", "eventual:quorum", "linearizable", 302);
+fn a_replica_of_a_mixed_range_moves_during_eventual_writes() {
+    check_moves("mixed", "eventual:quorum", "linearizable", 302);
 }
 
 #[test]
 fn a_replica_of_an_eventual_range_moves_with_all_that_was_acknowledged() {
-    moves_with("eventual", "eventual:quorum", "eventual:quorum", 303);
+    check_moves("eventual", "eventual:quorum", "eventual:quorum", 303);
 }
 
 #[test]
-fn a_node_is_drained_and_taken_out() {
-    in_world(304, |world| async move {
+fn a_node_is_drained_and_removed() {
+    with_cluster(304, |world| async move {
         let options = v1::KeyspaceOptions {
             partitioning: "hash(8)".to_owned(),
             ..v1::KeyspaceOptions::default()
@@ -138,7 +138,7 @@ fn a_node_is_drained_and_taken_out() {
         world.create("many", options).await;
         fill(&world, "many", "linearizable").await;
         let drained = world.nodes[0].node_id();
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         let removal = v1::RemoveNodeRequest {
             node: drained.0,
             force: false,
@@ -150,12 +150,12 @@ fn a_node_is_drained_and_taken_out() {
             cancel: false,
         };
         loop {
-            let answer = world.gateways[1].drain_node(&request, until).await.unwrap();
-            assert!(answer.draining);
-            if answer.done {
+            let response = world.gateways[1].drain_node(&request, until).await.unwrap();
+            assert!(response.draining);
+            if response.done {
                 break;
             }
-            assert!(Instant::now() < until, "{answer:?}");
+            assert!(Instant::now() < until, "{response:?}");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
         assert_eq!(world.nodes[0].groups().len(), 0);

@@ -10,11 +10,11 @@ use quorate_gateway::{KvService, PIPELINE_IN_FLIGHT_MAX};
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use tonic::Status;
 
-use crate::cluster::world::{get, in_world, put};
+use crate::cluster::world::{get, put, with_cluster};
 
-type Asked = Result<v1::PipelineRequest, Status>;
+type PipelineItem = Result<v1::PipelineRequest, Status>;
 
-fn asked(id: u64, request: Request) -> Asked {
+fn pipeline_item(id: u64, request: Request) -> PipelineItem {
     Ok(v1::PipelineRequest {
         id,
         request: Some(request),
@@ -24,20 +24,23 @@ fn asked(id: u64, request: Request) -> Asked {
 
 #[test]
 fn every_request_is_answered_once_by_its_id() {
-    in_world(41, |world| async move {
+    with_cluster(41, |world| async move {
         let service = KvService::new(world.gateways[1].clone());
-        let puts = (0..3000).map(|id| asked(id, put("default", &format!("k{id}"), "v")));
+        let puts = (0..3000).map(|id| pipeline_item(id, put("default", &format!("k{id}"), "v")));
         let empty = Ok(v1::PipelineRequest {
             id: 3000,
             request: None,
             timeout_ms: 0,
         });
         let requests = stream::iter(puts.chain([empty]));
-        let mut answers = service.run_pipeline(requests);
+        let mut responses = service.run_pipeline(requests);
         let mut seen: BTreeMap<u64, Response> = BTreeMap::new();
-        while let Some(answer) = answers.next().await {
-            let answer = answer.unwrap();
-            assert!(seen.insert(answer.id, answer.response.unwrap()).is_none());
+        while let Some(response) = responses.next().await {
+            let response = response.unwrap();
+            assert!(
+                seen.insert(response.id, response.response.unwrap())
+                    .is_none()
+            );
         }
         assert_eq!(seen.len(), 3001);
         assert!((0..3000).all(|id| matches!(seen[&id], Response::Put(_))));
@@ -56,23 +59,23 @@ fn every_request_is_answered_once_by_its_id() {
 }
 
 #[test]
-fn a_client_that_reads_nothing_is_not_read_either() {
-    in_world(42, |world| async move {
+fn a_client_that_does_not_read_gets_backpressure() {
+    with_cluster(42, |world| async move {
         world.put(0, "default", "k", &"v".repeat(100_000)).await;
         let service = KvService::new(world.gateways[0].clone());
         let taken = Arc::new(AtomicUsize::new(0));
         let counter = Arc::clone(&taken);
         let requests = stream::iter(0..100_000u64).map(move |id| {
             counter.fetch_add(1, Ordering::Relaxed);
-            asked(id, Request::Get(get("default", "k")))
+            pipeline_item(id, Request::Get(get("default", "k")))
         });
-        let mut answers = service.run_pipeline(requests);
+        let mut responses = service.run_pipeline(requests);
         tokio::time::sleep(Duration::from_secs(20)).await;
         assert!(taken.load(Ordering::Relaxed) <= PIPELINE_IN_FLIGHT_MAX);
         // Reads whose responses did not fit in memory are rejected as overloaded.
         let (mut values, mut refused) = (0, 0);
         for _ in 0..PIPELINE_IN_FLIGHT_MAX {
-            match answers.next().await.unwrap().unwrap().response.unwrap() {
+            match responses.next().await.unwrap().unwrap().response.unwrap() {
                 Response::Get(_) => values += 1,
                 Response::Error(error) => {
                     assert_eq!(error.reason, "OVERLOADED");
@@ -86,24 +89,24 @@ fn a_client_that_reads_nothing_is_not_read_either() {
             "{values} values, {refused} refusals"
         );
         // Other clients are still served.
-        drop(answers);
+        drop(responses);
         assert!(world.value(0, "default", "k").await.is_some());
     });
 }
 
 #[test]
-fn a_stopping_node_ends_its_pipelines_after_the_answers_that_are_due() {
-    in_world(43, |world| async move {
+fn a_stopping_node_ends_pipelines_after_pending_responses() {
+    with_cluster(43, |world| async move {
         let service = KvService::new(world.gateways[0].clone());
-        let (sender, receiver) = tokio::sync::mpsc::channel::<Asked>(16);
+        let (sender, receiver) = tokio::sync::mpsc::channel::<PipelineItem>(16);
         let requests = tokio_stream::wrappers::ReceiverStream::new(receiver);
-        let mut answers = service.run_pipeline(requests);
+        let mut responses = service.run_pipeline(requests);
         sender
-            .send(asked(1, put("default", "k", "v")))
+            .send(pipeline_item(1, put("default", "k", "v")))
             .await
             .unwrap();
-        assert_eq!(answers.next().await.unwrap().unwrap().id, 1);
+        assert_eq!(responses.next().await.unwrap().unwrap().id, 1);
         world.gateways[0].stop();
-        assert!(answers.next().await.is_none());
+        assert!(responses.next().await.is_none());
     });
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_cluster::transport::Quality;
+use quorate_cluster::transport::FaultRates;
 use quorate_proto::v1::change::{Change, Elements};
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::NodeId;
@@ -12,17 +12,17 @@ use tokio::time::sleep;
 use crate::cluster::keys::op_delete;
 use crate::cluster::mixed_splits::mixed;
 use crate::cluster::session_splits::{CONVERGENCE, Client, committed};
-use crate::cluster::splits::{KEYSPACE, named};
-use crate::cluster::world::{World, at_level, get, in_world, level, put};
+use crate::cluster::splits::{KEYSPACE, put_with_id};
+use crate::cluster::world::{TestCluster, at_level, get, level, put, with_cluster};
 
 const ONE: &str = "eventual:one";
 
 /// Creates the keyspace, and returns the nodes that hold it.
-async fn create(world: &World, conflict: &str) -> Vec<usize> {
+async fn create(world: &TestCluster, conflict: &str) -> Vec<usize> {
     world.create(KEYSPACE, mixed(conflict)).await;
     world.leader(KEYSPACE, "k").await;
     sleep(Duration::from_secs(1)).await;
-    world.holders(KEYSPACE, "k").0
+    world.replicas(KEYSPACE, "k").0
 }
 
 fn delete(key: &str, at: &str) -> v1::DeleteRequest {
@@ -34,8 +34,8 @@ fn delete(key: &str, at: &str) -> v1::DeleteRequest {
     }
 }
 
-async fn deleted(world: &World, node: usize, request: v1::DeleteRequest) -> u64 {
-    match world.ask(node, Request::Delete(request)).await.unwrap() {
+async fn deleted(world: &TestCluster, node: usize, request: v1::DeleteRequest) -> u64 {
+    match world.request(node, Request::Delete(request)).await.unwrap() {
         Response::Delete(response) => response.deleted,
         other => panic!("{other:?}"),
     }
@@ -43,7 +43,7 @@ async fn deleted(world: &World, node: usize, request: v1::DeleteRequest) -> u64 
 
 #[test]
 fn a_delete_counts_only_keys_that_existed() {
-    in_world(421, async |world| {
+    with_cluster(421, async |world| {
         create(&world, "siblings").await;
         for node in 0..4 {
             for at in [ONE, "linearizable@200 > eventual:one"] {
@@ -60,13 +60,13 @@ fn a_delete_counts_only_keys_that_existed() {
 
 #[test]
 fn a_retried_delete_and_a_batch_report_what_they_deleted() {
-    in_world(422, async |world| {
+    with_cluster(422, async |world| {
         let node = create(&world, "siblings").await[0];
         for key in ["k", "l"] {
             let request = at_level(put(KEYSPACE, key, "v"), ONE);
-            world.ask(node, request).await.unwrap();
+            world.request(node, request).await.unwrap();
         }
-        let Request::Put(v1::PutRequest { request_id, .. }) = named("k", 1) else {
+        let Request::Put(v1::PutRequest { request_id, .. }) = put_with_id("k", 1) else {
             panic!("unexpected request");
         };
         let request = v1::DeleteRequest {
@@ -82,7 +82,7 @@ fn a_retried_delete_and_a_batch_report_what_they_deleted() {
             consistency: level(ONE),
             ..v1::BatchRequest::default()
         });
-        let Response::Batch(batch) = world.ask(node, batch).await.unwrap() else {
+        let Response::Batch(batch) = world.request(node, batch).await.unwrap() else {
             panic!("unexpected response");
         };
         let found: Vec<bool> = batch.results.iter().map(|result| result.found).collect();
@@ -92,7 +92,7 @@ fn a_retried_delete_and_a_batch_report_what_they_deleted() {
 
 #[test]
 fn a_node_that_missed_a_put_deletes_it_only_with_a_context() {
-    in_world(423, async |world| {
+    with_cluster(423, async |world| {
         let holders = create(&world, "siblings").await;
         let (current, lagging) = (holders[0], holders[1]);
         world.isolate(lagging);
@@ -116,7 +116,7 @@ fn a_node_that_missed_a_put_deletes_it_only_with_a_context() {
 
 #[test]
 fn a_delete_counts_a_value_that_its_session_wrote_at_another_node() {
-    in_world(424, async |world| {
+    with_cluster(424, async |world| {
         let holders = create(&world, "siblings").await;
         let mut client = Client::with_session();
         let written = client.put_at(&world, holders[0], "k", "v", ONE);
@@ -129,7 +129,7 @@ fn a_delete_counts_a_value_that_its_session_wrote_at_another_node() {
 
 #[test]
 fn the_elements_of_a_set_are_one_key_without_siblings() {
-    in_world(425, async |world| {
+    with_cluster(425, async |world| {
         let node = create(&world, "set").await[0];
         let elements = ["x", "y", "z"].map(Bytes::from).to_vec();
         let add = Request::Update(v1::UpdateRequest {
@@ -141,7 +141,7 @@ fn the_elements_of_a_set_are_one_key_without_siblings() {
             consistency: level(ONE),
             ..v1::UpdateRequest::default()
         });
-        let Response::Update(added) = world.ask(node, add).await.unwrap() else {
+        let Response::Update(added) = world.request(node, add).await.unwrap() else {
             panic!("unexpected response");
         };
         assert_eq!(added.receipt.unwrap().siblings, 0);
@@ -157,7 +157,7 @@ struct Measured {
     misses: usize,
 }
 
-async fn read(world: &World, node: usize, key: &str) -> v1::GetResponse {
+async fn read(world: &TestCluster, node: usize, key: &str) -> v1::GetResponse {
     let request = v1::GetRequest {
         consistency: level(ONE),
         ..get(KEYSPACE, key)
@@ -166,13 +166,13 @@ async fn read(world: &World, node: usize, key: &str) -> v1::GetResponse {
 }
 
 /// Writes new keys at each replica in turn, and reads them at the next one after its estimate.
-async fn measure(world: &World, holders: &[usize], phase: &str, writes: usize) -> Measured {
+async fn measure(world: &TestCluster, holders: &[usize], phase: &str, writes: usize) -> Measured {
     let mut measured = Measured::default();
     for index in 0..writes {
         let key = format!("{phase}{index}");
         let [writer, reader] = [index, index + 1].map(|at| holders[at % holders.len()]);
         let request = at_level(put(KEYSPACE, &key, "v"), ONE);
-        world.ask(writer, request).await.unwrap();
+        world.request(writer, request).await.unwrap();
         let receipt = read(world, reader, &key).await.receipt.unwrap();
         if let Some(micros) = receipt.visible_after_us {
             sleep(Duration::from_micros(micros)).await;
@@ -184,7 +184,7 @@ async fn measure(world: &World, holders: &[usize], phase: &str, writes: usize) -
     measured
 }
 
-async fn assert_estimates_hold(world: &World, holders: &[usize], phase: &str) {
+async fn assert_estimates_hold(world: &TestCluster, holders: &[usize], phase: &str) {
     let measured = measure(world, holders, phase, 150).await;
     assert!(measured.estimates >= 30, "{phase}: {measured:?}");
     assert_eq!(measured.misses, 0, "{phase}: {measured:?}");
@@ -192,18 +192,18 @@ async fn assert_estimates_hold(world: &World, holders: &[usize], phase: &str) {
 
 #[test]
 fn the_visibility_estimate_holds_or_is_absent_under_packet_loss() {
-    in_world(426, async |world| {
+    with_cluster(426, async |world| {
         let holders = create(&world, "siblings").await;
         assert_estimates_hold(&world, &holders, "healthy").await;
-        world.network.set_quality(Quality {
+        world.network.set_fault_rates(FaultRates {
             lost_per_mille: 200,
-            ..Quality::default()
+            ..FaultRates::default()
         });
         // Each node must lose a message of its own before it can know.
         measure(&world, &holders, "onset", 30).await;
         let lossy = measure(&world, &holders, "lossy", 200).await;
         assert_eq!(lossy.misses, 0, "{lossy:?}");
-        world.network.set_quality(Quality::default());
+        world.network.set_fault_rates(FaultRates::default());
         sleep(CONVERGENCE * 3).await;
         assert_estimates_hold(&world, &holders, "recovered").await;
     });
@@ -211,7 +211,7 @@ fn the_visibility_estimate_holds_or_is_absent_under_packet_loss() {
 
 #[test]
 fn the_visibility_estimate_is_absent_before_a_partition_is_detected() {
-    in_world(427, async |world| {
+    with_cluster(427, async |world| {
         let holders = create(&world, "siblings").await;
         assert_estimates_hold(&world, &holders, "healthy").await;
         world.isolate(holders[1]);
@@ -225,7 +225,7 @@ fn the_visibility_estimate_is_absent_before_a_partition_is_detected() {
 
 #[test]
 fn the_visibility_estimate_expires_with_its_samples() {
-    in_world(428, async |world| {
+    with_cluster(428, async |world| {
         let holders = create(&world, "siblings").await;
         assert_estimates_hold(&world, &holders, "healthy").await;
         sleep(Duration::from_secs(12)).await;

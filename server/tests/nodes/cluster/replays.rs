@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_proto::v1::operation::{self, Operation as Of};
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 
-use crate::cluster::world::{World, in_world};
+use crate::cluster::world::{TestCluster, with_cluster};
 
 fn key(name: &'static str) -> Bytes {
     Bytes::from_static(name.as_bytes())
@@ -35,8 +35,8 @@ fn delete(name: &'static str) -> v1::Operation {
     }
 }
 
-fn named(
-    world: &World,
+fn batch_with_id(
+    world: &TestCluster,
     sequence: u64,
     keyspace: &str,
     operations: Vec<v1::Operation>,
@@ -53,21 +53,25 @@ fn named(
     }
 }
 
-async fn batch(world: &World, request: &v1::BatchRequest) -> v1::BatchResponse {
-    match world.ask(0, Request::Batch(request.clone())).await.unwrap() {
+async fn batch(world: &TestCluster, request: &v1::BatchRequest) -> v1::BatchResponse {
+    match world
+        .request(0, Request::Batch(request.clone()))
+        .await
+        .unwrap()
+    {
         Response::Batch(batch) => batch,
         other => panic!("{other:?}"),
     }
 }
 
 /// The result of each operation: whether it found the key, and the value.
-fn told(answer: &v1::BatchResponse) -> Vec<(bool, Option<Bytes>)> {
-    let results = answer.results.iter();
-    let told = results.map(|one| (one.found, one.entry.clone().map(|entry| entry.value)));
-    told.collect()
+fn outcomes(response: &v1::BatchResponse) -> Vec<(bool, Option<Bytes>)> {
+    let results = response.results.iter();
+    let outcomes = results.map(|one| (one.found, one.entry.clone().map(|entry| entry.value)));
+    outcomes.collect()
 }
 
-fn all_of_it() -> Vec<v1::Operation> {
+fn mixed_operations() -> Vec<v1::Operation> {
     vec![
         get("a"),
         put("a", "second"),
@@ -80,11 +84,11 @@ fn all_of_it() -> Vec<v1::Operation> {
 }
 
 #[test]
-fn a_batch_that_is_sent_again_is_told_what_it_found_the_first_time() {
-    in_world(95, |world| async move {
+fn a_retried_batch_returns_its_original_results() {
+    with_cluster(95, |world| async move {
         batch(
             &world,
-            &named(
+            &batch_with_id(
                 &world,
                 1,
                 "default",
@@ -92,7 +96,7 @@ fn a_batch_that_is_sent_again_is_told_what_it_found_the_first_time() {
             ),
         )
         .await;
-        let request = named(&world, 2, "default", all_of_it());
+        let request = batch_with_id(&world, 2, "default", mixed_operations());
         let first = batch(&world, &request).await;
         let value = |value: &'static str| (true, Some(key(value)));
         let wanted = vec![
@@ -104,38 +108,42 @@ fn a_batch_that_is_sent_again_is_told_what_it_found_the_first_time() {
             (true, None),
             (false, None),
         ];
-        assert_eq!(told(&first), wanted);
+        assert_eq!(outcomes(&first), wanted);
 
         let other = vec![put("a", "later"), put("b", "again")];
-        batch(&world, &named(&world, 3, "default", other)).await;
+        batch(&world, &batch_with_id(&world, 3, "default", other)).await;
         let again = batch(&world, &request).await;
         assert!(again.receipt.as_ref().unwrap().replayed);
-        assert_eq!(told(&again), wanted);
+        assert_eq!(outcomes(&again), wanted);
     });
 }
 
 #[test]
-fn where_no_history_is_kept_a_batch_that_is_sent_again_says_that_it_cannot_tell() {
-    in_world(96, |world| async move {
+fn a_retried_batch_without_history_reports_collected_reads() {
+    with_cluster(96, |world| async move {
         let options = v1::KeyspaceOptions {
             history_ms: Some(0),
             ..v1::KeyspaceOptions::default()
         };
         world.create("short", options).await;
-        batch(&world, &named(&world, 1, "short", vec![put("a", "first")])).await;
-        let request = named(&world, 2, "short", vec![get("a"), put("a", "second")]);
+        batch(
+            &world,
+            &batch_with_id(&world, 1, "short", vec![put("a", "first")]),
+        )
+        .await;
+        let request = batch_with_id(&world, 2, "short", vec![get("a"), put("a", "second")]);
         batch(&world, &request).await;
         let mut sequence = 2;
         let again = loop {
             // The history floor only advances with later entries.
             sequence += 1;
             let other = vec![put("c", "c")];
-            batch(&world, &named(&world, sequence, "short", other)).await;
+            batch(&world, &batch_with_id(&world, sequence, "short", other)).await;
             let again = batch(&world, &request).await;
             if again.results[0].error.is_some() {
                 break again;
             }
-            assert_eq!(told(&again)[0], (true, Some(key("first"))));
+            assert_eq!(outcomes(&again)[0], (true, Some(key("first"))));
             tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         };
         let error = again.results[0].error.as_ref().unwrap();

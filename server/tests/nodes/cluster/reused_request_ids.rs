@@ -5,12 +5,12 @@ use quorate_proto::v1::{self, operation, pipeline_request::Request, pipeline_res
 use quorate_types::{Effect, Reason};
 
 use crate::cluster::merges::merge;
-use crate::cluster::splits::{KEYSPACE, settled, split};
-use crate::cluster::upgrades::make_old;
-use crate::cluster::world::{World, at_level, eventually, in_world, put, strong};
+use crate::cluster::splits::{KEYSPACE, await_settled, split};
+use crate::cluster::upgrades::set_cluster_version;
+use crate::cluster::world::{TestCluster, at_level, eventually, put, strong, with_cluster};
 
 /// Creates the keyspace in a cluster at the current version.
-async fn prepare(world: &World, options: v1::KeyspaceOptions) {
+async fn prepare(world: &TestCluster, options: v1::KeyspaceOptions) {
     eventually("the cluster is at the current version", || {
         let mut nodes = world.nodes.iter();
         nodes.all(|node| node.catalog().cluster_version() == CLUSTER_VERSION)
@@ -19,7 +19,7 @@ async fn prepare(world: &World, options: v1::KeyspaceOptions) {
     world.create(KEYSPACE, options).await;
 }
 
-fn id(world: &World, sequence: u64) -> v1::RequestId {
+fn id(world: &TestCluster, sequence: u64) -> v1::RequestId {
     v1::RequestId {
         client: 7,
         sequence,
@@ -47,15 +47,15 @@ fn two_puts(value: &'static str) -> Vec<v1::Operation> {
     vec![put("a"), put("x")]
 }
 
-async fn assert_rejected(world: &World, node: usize, request: Request) {
-    let error = world.ask(node, request).await.unwrap_err();
+async fn assert_rejected(world: &TestCluster, node: usize, request: Request) {
+    let error = world.request(node, request).await.unwrap_err();
     let expected = (Some(Reason::RequestIdReused), Effect::None);
     assert_eq!((error.reason(), error.effect()), expected, "{error}");
     assert!(error.to_string().contains("create a new client"), "{error}");
 }
 
-async fn assert_replayed(world: &World, node: usize, request: Request) {
-    let receipt = match world.ask(node, request).await.unwrap() {
+async fn assert_replayed(world: &TestCluster, node: usize, request: Request) {
+    let receipt = match world.request(node, request).await.unwrap() {
         Response::Put(response) => response.receipt,
         Response::Update(response) => response.receipt,
         Response::Txn(response) => response.receipt,
@@ -71,10 +71,10 @@ async fn assert_replayed(world: &World, node: usize, request: Request) {
 
 #[test]
 fn a_different_put_is_rejected_and_a_retry_is_replayed_through_every_node() {
-    in_world(1, async |world| {
+    with_cluster(1, async |world| {
         prepare(&world, strong("ordered")).await;
         let first = id(&world, 1);
-        world.ask(0, put_as(first, "a", "first")).await.unwrap();
+        world.request(0, put_as(first, "a", "first")).await.unwrap();
         for node in 0..world.nodes.len() {
             assert_rejected(&world, node, put_as(first, "a", "second")).await;
             assert_rejected(&world, node, put_as(first, "b", "first")).await;
@@ -89,7 +89,7 @@ fn a_different_put_is_rejected_and_a_retry_is_replayed_through_every_node() {
 
 #[test]
 fn batches_and_transactions_keep_their_digests_across_splits_and_merges() {
-    in_world(2, async |world| {
+    with_cluster(2, async |world| {
         prepare(&world, strong("ordered")).await;
         let batch = |id, value| {
             Request::Batch(v1::BatchRequest {
@@ -114,20 +114,20 @@ fn batches_and_transactions_keep_their_digests_across_splits_and_merges() {
             } else if phase == 2 {
                 merge(&world, "m").await;
             }
-            settled(&world).await;
-            let (of_batch, of_txn) = (id(&world, 2 * phase + 1), id(&world, 2 * phase + 2));
-            world.ask(0, batch(of_batch, "first")).await.unwrap();
-            world.ask(0, txn(of_txn, "first")).await.unwrap();
-            sent.push((of_batch, of_txn));
+            await_settled(&world).await;
+            let (batch_id, txn_id) = (id(&world, 2 * phase + 1), id(&world, 2 * phase + 2));
+            world.request(0, batch(batch_id, "first")).await.unwrap();
+            world.request(0, txn(txn_id, "first")).await.unwrap();
+            sent.push((batch_id, txn_id));
             for node in 0..world.nodes.len() {
-                for (of_batch, of_txn) in &sent {
-                    assert_rejected(&world, node, batch(*of_batch, "second")).await;
-                    assert_rejected(&world, node, txn(*of_txn, "second")).await;
-                    assert_replayed(&world, node, txn(*of_txn, "first")).await;
+                for (batch_id, txn_id) in &sent {
+                    assert_rejected(&world, node, batch(*batch_id, "second")).await;
+                    assert_rejected(&world, node, txn(*txn_id, "second")).await;
+                    assert_replayed(&world, node, txn(*txn_id, "first")).await;
                 }
                 // A merged range cannot replay a batch that its parents applied in parts.
-                for (of_batch, _) in &sent[if phase == 2 { 2 } else { 0 }..] {
-                    assert_replayed(&world, node, batch(*of_batch, "first")).await;
+                for (batch_id, _) in &sent[if phase == 2 { 2 } else { 0 }..] {
+                    assert_replayed(&world, node, batch(*batch_id, "first")).await;
                 }
             }
             for key in ["a", "x"] {
@@ -140,7 +140,7 @@ fn batches_and_transactions_keep_their_digests_across_splits_and_merges() {
 /// Forked workers that take one lock send identical grants. With a shared lease all would hold the lock.
 #[test]
 fn identical_lease_grants_of_two_processes_do_not_share_a_lease() {
-    in_world(3, async |world| {
+    with_cluster(3, async |world| {
         prepare(&world, strong("ordered")).await;
         let grant = |id| {
             Request::LeaseGrant(v1::LeaseGrantRequest {
@@ -153,7 +153,7 @@ fn identical_lease_grants_of_two_processes_do_not_share_a_lease() {
         let first = id(&world, 1);
         let mut second = first;
         second.first_tried += 1;
-        world.ask(0, grant(first)).await.unwrap();
+        world.request(0, grant(first)).await.unwrap();
         for node in 0..world.nodes.len() {
             assert_rejected(&world, node, grant(second)).await;
             assert_replayed(&world, node, grant(first)).await;
@@ -163,12 +163,12 @@ fn identical_lease_grants_of_two_processes_do_not_share_a_lease() {
 
 #[test]
 fn the_eventual_coordinator_rejects_a_different_put() {
-    in_world(4, async |world| {
+    with_cluster(4, async |world| {
         prepare(&world, v1::KeyspaceOptions::default()).await;
         let node = world.leader(KEYSPACE, "a").await;
         let first = id(&world, 1);
         let put = |key, value| at_level(put_as(first, key, value), "eventual:one");
-        world.ask(node, put("a", "first")).await.unwrap();
+        world.request(node, put("a", "first")).await.unwrap();
         assert_rejected(&world, node, put("a", "second")).await;
         assert_rejected(&world, node, put("b", "first")).await;
         assert_replayed(&world, node, put("a", "first")).await;
@@ -177,7 +177,7 @@ fn the_eventual_coordinator_rejects_a_different_put() {
 
 #[test]
 fn an_identical_increment_of_another_process_is_not_taken_for_a_retry() {
-    in_world(5, async |world| {
+    with_cluster(5, async |world| {
         let counters = v1::KeyspaceOptions {
             mode: "mixed".to_owned(),
             conflict: "counter".to_owned(),
@@ -199,7 +199,7 @@ fn an_identical_increment_of_another_process_is_not_taken_for_a_retry() {
         let first = id(&world, 1);
         let mut second = first;
         second.first_tried += 1;
-        world.ask(node, increment(first)).await.unwrap();
+        world.request(node, increment(first)).await.unwrap();
         assert_rejected(&world, node, increment(second)).await;
         assert_replayed(&world, node, increment(first)).await;
     });
@@ -208,15 +208,15 @@ fn an_identical_increment_of_another_process_is_not_taken_for_a_retry() {
 /// Replicas of the previous release ignore digests, and all replicas must apply an entry alike.
 #[test]
 fn digests_are_not_used_before_the_upgrade_is_finished() {
-    in_world(6, async |world| {
+    with_cluster(6, async |world| {
         prepare(&world, strong("ordered")).await;
-        make_old(&world, REGIONS_VERSION).await;
+        set_cluster_version(&world, REGIONS_VERSION).await;
         eventually("the old version is known", || {
             world.nodes[0].catalog().cluster_version() < CLUSTER_VERSION
         })
         .await;
         let first = id(&world, 1);
-        world.ask(0, put_as(first, "a", "first")).await.unwrap();
+        world.request(0, put_as(first, "a", "first")).await.unwrap();
         assert_replayed(&world, 0, put_as(first, "a", "second")).await;
     });
 }

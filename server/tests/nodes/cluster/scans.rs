@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::Reason;
 
-use crate::cluster::world::{World, get, hashed, in_world, level};
+use crate::cluster::world::{TestCluster, get, hashed, level, with_cluster};
 
 fn scan(keyspace: &str, prefix: &'static str) -> v1::ScanRequest {
     v1::ScanRequest {
@@ -15,7 +15,7 @@ fn scan(keyspace: &str, prefix: &'static str) -> v1::ScanRequest {
 }
 
 /// All rows of a scan, page by page, each page through another node.
-async fn all(world: &World, request: v1::ScanRequest) -> (Vec<v1::KeyValue>, usize) {
+async fn scan_all(world: &TestCluster, request: v1::ScanRequest) -> (Vec<v1::KeyValue>, usize) {
     let mut entries = Vec::new();
     let mut page_token = Bytes::new();
     for page in 0.. {
@@ -23,15 +23,15 @@ async fn all(world: &World, request: v1::ScanRequest) -> (Vec<v1::KeyValue>, usi
             page_token,
             ..request.clone()
         };
-        let answer = world
+        let response = world
             .scan(page % world.gateways.len(), request)
             .await
             .unwrap();
-        entries.extend(answer.entries);
-        if answer.next_page_token.is_empty() {
+        entries.extend(response.entries);
+        if response.next_page_token.is_empty() {
             return (entries, page + 1);
         }
-        page_token = answer.next_page_token;
+        page_token = response.next_page_token;
         assert!(page < 1000, "the scan never ended");
     }
     unreachable!()
@@ -44,7 +44,7 @@ fn keys(entries: &[v1::KeyValue]) -> Vec<String> {
         .collect()
 }
 
-async fn fill(world: &World, keyspace: &str) -> Vec<String> {
+async fn fill(world: &TestCluster, keyspace: &str) -> Vec<String> {
     let mut keys = Vec::new();
     for number in 0..40 {
         let key = format!("k{number:02}");
@@ -59,7 +59,7 @@ async fn fill(world: &World, keyspace: &str) -> Vec<String> {
 
 #[test]
 fn pages_in_both_directions_over_one_range_and_over_buckets() {
-    in_world(11, |world| async move {
+    with_cluster(11, |world| async move {
         world.create("spread", hashed(8)).await;
         for keyspace in ["default", "spread"] {
             let mut expected = fill(&world, keyspace).await;
@@ -67,7 +67,7 @@ fn pages_in_both_directions_over_one_range_and_over_buckets() {
                 limit: 7,
                 ..scan(keyspace, "k")
             };
-            let (rows, pages) = all(&world, request.clone()).await;
+            let (rows, pages) = scan_all(&world, request.clone()).await;
             assert_eq!(keys(&rows), expected);
             assert_eq!(rows[3].value, "value 3");
             assert_eq!(pages, 6);
@@ -76,7 +76,7 @@ fn pages_in_both_directions_over_one_range_and_over_buckets() {
                 ..request.clone()
             };
             assert!(
-                all(&world, keys_only)
+                scan_all(&world, keys_only)
                     .await
                     .0
                     .iter()
@@ -88,28 +88,31 @@ fn pages_in_both_directions_over_one_range_and_over_buckets() {
                 end: "k08".into(),
                 ..request.clone()
             };
-            assert_eq!(keys(&all(&world, interval).await.0), ["k05", "k06", "k07"]);
+            assert_eq!(
+                keys(&scan_all(&world, interval).await.0),
+                ["k05", "k06", "k07"]
+            );
             expected.reverse();
             let reverse = v1::ScanRequest {
                 reverse: true,
                 ..request
             };
-            assert_eq!(keys(&all(&world, reverse).await.0), expected);
-            assert_eq!(all(&world, scan(keyspace, "")).await.0.len(), 41);
-            assert!(all(&world, scan(keyspace, "zz")).await.0.is_empty());
+            assert_eq!(keys(&scan_all(&world, reverse).await.0), expected);
+            assert_eq!(scan_all(&world, scan(keyspace, "")).await.0.len(), 41);
+            assert!(scan_all(&world, scan(keyspace, "zz")).await.0.is_empty());
         }
     });
 }
 
 #[test]
 fn pages_are_limited_by_bytes() {
-    in_world(12, |world| async move {
+    with_cluster(12, |world| async move {
         let expected = fill(&world, "default").await;
         let request = v1::ScanRequest {
             bytes_max: 50,
             ..scan("default", "k")
         };
-        let (rows, pages) = all(&world, request).await;
+        let (rows, pages) = scan_all(&world, request).await;
         assert_eq!(keys(&rows), expected);
         assert!(pages > 5, "{pages} pages");
     });
@@ -117,7 +120,7 @@ fn pages_are_limited_by_bytes() {
 
 #[test]
 fn all_pages_belong_to_one_snapshot() {
-    in_world(13, |world| async move {
+    with_cluster(13, |world| async move {
         world.create("spread", hashed(8)).await;
         for keyspace in ["default", "spread"] {
             let expected = fill(&world, keyspace).await;
@@ -150,14 +153,14 @@ fn all_pages_belong_to_one_snapshot() {
                 at_revision,
                 ..scan(keyspace, "k")
             };
-            assert_eq!(keys(&all(&world, again).await.0), expected);
+            assert_eq!(keys(&scan_all(&world, again).await.0), expected);
             let old = v1::GetRequest {
                 at_revision,
                 ..get(keyspace, "k00")
             };
             assert_eq!(world.get(2, old).await.entry.unwrap().value, "value 0");
             assert_eq!(
-                all(&world, scan(keyspace, "k")).await.0.len(),
+                scan_all(&world, scan(keyspace, "k")).await.0.len(),
                 expected.len() + 1
             );
         }
@@ -166,7 +169,7 @@ fn all_pages_belong_to_one_snapshot() {
 
 #[test]
 fn every_strong_level_scans_many_ranges() {
-    in_world(14, |world| async move {
+    with_cluster(14, |world| async move {
         world.create("spread", hashed(8)).await;
         let expected = fill(&world, "spread").await;
         for name in ["bounded:5000", "stale", "linearizable"] {
@@ -188,8 +191,8 @@ fn every_strong_level_scans_many_ranges() {
 }
 
 #[test]
-fn tokens_and_revisions_that_do_not_fit_are_refused_by_name() {
-    in_world(15, |world| async move {
+fn invalid_page_tokens_and_revisions_are_rejected() {
+    with_cluster(15, |world| async move {
         fill(&world, "default").await;
         let first = world
             .scan(
@@ -211,10 +214,10 @@ fn tokens_and_revisions_that_do_not_fit_are_refused_by_name() {
             ..scan("default", "o")
         };
         check(other, Reason::PageTokenMismatch).await;
-        let cut = page_token.slice(..page_token.len() - 1);
+        let truncated = page_token.slice(..page_token.len() - 1);
         check(
             v1::ScanRequest {
-                page_token: cut,
+                page_token: truncated,
                 ..scan("default", "k")
             },
             Reason::PageTokenMismatch,
@@ -249,26 +252,26 @@ fn tokens_and_revisions_that_do_not_fit_are_refused_by_name() {
 
 #[test]
 fn a_scan_of_an_idle_range_outlasts_the_next_write() {
-    in_world(17, |world| async move {
-        let rest = |seconds| tokio::time::sleep(std::time::Duration::from_secs(seconds));
+    with_cluster(17, |world| async move {
+        let sleep_secs = |seconds| tokio::time::sleep(std::time::Duration::from_secs(seconds));
         let short = v1::KeyspaceOptions {
             history_ms: Some(20_000),
             ..Default::default()
         };
         world.create("idle", short).await;
         fill(&world, "idle").await;
-        rest(40).await;
+        sleep_secs(40).await;
         let mut paged = v1::ScanRequest {
             limit: 5,
             ..scan("idle", "k")
         };
         paged.page_token = world.scan(0, paged.clone()).await.unwrap().next_page_token;
         world.put(1, "idle", "k05", "later").await;
-        rest(10).await;
+        sleep_secs(10).await;
         let second = world.scan(2, paged.clone()).await.unwrap();
         assert_eq!(second.entries[0].value, "value 5");
         // The scan does not extend the history retention.
-        rest(15).await;
+        sleep_secs(15).await;
         let error = world.scan(2, paged).await.unwrap_err();
         assert_eq!(error.reason(), Some(Reason::RevisionCollected), "{error}");
     });
@@ -276,7 +279,7 @@ fn a_scan_of_an_idle_range_outlasts_the_next_write() {
 
 #[test]
 fn without_history_there_is_one_page_of_one_range() {
-    in_world(16, |world| async move {
+    with_cluster(16, |world| async move {
         let plain = v1::KeyspaceOptions {
             history_ms: Some(0),
             ..Default::default()
@@ -333,8 +336,8 @@ fn without_history_there_is_one_page_of_one_range() {
 }
 
 #[test]
-fn history_tells_the_versions_of_a_key() {
-    in_world(17, |world| async move {
+fn history_lists_the_versions_of_a_key() {
+    with_cluster(17, |world| async move {
         let first = world.put(0, "default", "k", "one").await.revision;
         world.put(1, "default", "k", "two").await;
         let delete = v1::DeleteRequest {
@@ -342,7 +345,7 @@ fn history_tells_the_versions_of_a_key() {
             key: "k".into(),
             ..Default::default()
         };
-        world.ask(2, Request::Delete(delete)).await.unwrap();
+        world.request(2, Request::Delete(delete)).await.unwrap();
         world.put(3, "default", "k", "three").await;
         for node in 0..4 {
             let request = v1::HistoryRequest {
@@ -350,11 +353,14 @@ fn history_tells_the_versions_of_a_key() {
                 key: "k".into(),
                 ..Default::default()
             };
-            let Response::History(told) = world.ask(node, Request::History(request)).await.unwrap()
+            let Response::History(history) = world
+                .request(node, Request::History(request))
+                .await
+                .unwrap()
             else {
                 panic!("unexpected response");
             };
-            let versions: Vec<_> = told
+            let versions: Vec<_> = history
                 .entries
                 .iter()
                 .map(|entry| (entry.deleted, entry.version.as_ref().unwrap().value.clone()))
@@ -367,14 +373,14 @@ fn history_tells_the_versions_of_a_key() {
                 (false, value(b"one")),
             ];
             assert_eq!(versions, expected);
-            assert_eq!(told.entries[3].version.as_ref().unwrap().revision, first);
+            assert_eq!(history.entries[3].version.as_ref().unwrap().revision, first);
         }
     });
 }
 
 #[test]
-fn a_prefix_goes_in_steps() {
-    in_world(18, |world| async move {
+fn a_prefix_delete_is_paged() {
+    with_cluster(18, |world| async move {
         world.create("spread", hashed(20)).await;
         for keyspace in ["default", "spread"] {
             fill(&world, keyspace).await;
@@ -388,8 +394,10 @@ fn a_prefix_goes_in_steps() {
                     page_token,
                     ..Default::default()
                 };
-                let Response::Delete(done) =
-                    world.ask(step % 4, Request::Delete(request)).await.unwrap()
+                let Response::Delete(done) = world
+                    .request(step % 4, Request::Delete(request))
+                    .await
+                    .unwrap()
                 else {
                     panic!("unexpected response");
                 };
@@ -400,15 +408,18 @@ fn a_prefix_goes_in_steps() {
                 }
             }
             assert_eq!(deleted, 40);
-            assert_eq!(keys(&all(&world, scan(keyspace, "")).await.0), ["other"]);
+            assert_eq!(
+                keys(&scan_all(&world, scan(keyspace, "")).await.0),
+                ["other"]
+            );
         }
     });
 }
 
 /// More keys than a table examines per page are outside the snapshot, so a page is empty but not the last.
 #[test]
-fn a_scan_goes_on_behind_thousands_of_keys_that_it_does_not_show() {
-    in_world(98, |world| async move {
+fn a_scan_continues_past_thousands_of_invisible_keys() {
+    with_cluster(98, |world| async move {
         let options = v1::KeyspaceOptions {
             mode: "strong".to_owned(),
             ..hashed(1)
@@ -430,6 +441,6 @@ fn a_scan_goes_on_behind_thousands_of_keys_that_it_does_not_show() {
             limit: 10,
             ..scan("gap", "")
         };
-        assert_eq!(keys(&all(&world, request).await.0), ["z"]);
+        assert_eq!(keys(&scan_all(&world, request).await.0), ["z"]);
     });
 }

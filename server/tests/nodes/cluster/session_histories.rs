@@ -13,8 +13,8 @@ use tonic::Code;
 use crate::cluster::merges::merge;
 use crate::cluster::mixed_splits::mixed;
 use crate::cluster::session_splits::{CONVERGENCE, Client, committed, values};
-use crate::cluster::splits::{KEYSPACE, settled, split};
-use crate::cluster::world::{World, eventually, in_world};
+use crate::cluster::splits::{KEYSPACE, await_settled, split};
+use crate::cluster::world::{TestCluster, eventually, with_cluster};
 
 const SESSIONS: usize = 3;
 /// Keys begin with one of these letters, and ranges are split at them.
@@ -53,7 +53,7 @@ struct Session {
 }
 
 struct History<'a> {
-    world: &'a World,
+    world: &'a TestCluster,
     rng: SeededRandomness,
     round: usize,
     isolated: Option<usize>,
@@ -174,7 +174,7 @@ impl History<'_> {
         self.world.network.heal();
         self.isolated = None;
         tokio::time::sleep(CONVERGENCE).await;
-        settled(self.world).await;
+        await_settled(self.world).await;
         self.sides = [Horizon([self.writes.len(); 2]); 2];
         for (index, write) in self.writes.iter().enumerate().skip(first) {
             self.assert_kept(index, &committed(self.world, &write.key).await);
@@ -201,7 +201,12 @@ impl History<'_> {
         let requests = async {
             let is_decided = || {
                 let catalog = world.nodes[1].catalog();
-                is_merged.get() || !catalog.keyspace(KEYSPACE).unwrap().aside.is_empty()
+                is_merged.get()
+                    || !catalog
+                        .keyspace(KEYSPACE)
+                        .unwrap()
+                        .inactive_ranges
+                        .is_empty()
             };
             eventually("the merge is decided", is_decided).await;
             self.isolate();
@@ -214,7 +219,7 @@ impl History<'_> {
 }
 
 fn run(seed: u64) {
-    in_world(seed, async |world| {
+    with_cluster(seed, async |world| {
         world.create(KEYSPACE, mixed("siblings")).await;
         world.put(0, KEYSPACE, "ready", "yes").await;
         let session = |_| Session {

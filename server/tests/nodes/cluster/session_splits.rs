@@ -12,8 +12,8 @@ use tonic::Code;
 
 use crate::cluster::merges::merge;
 use crate::cluster::mixed_splits::mixed;
-use crate::cluster::splits::{KEYSPACE, settled, split};
-use crate::cluster::world::{World, get, in_world, level};
+use crate::cluster::splits::{KEYSPACE, await_settled, split};
+use crate::cluster::world::{TestCluster, get, level, with_cluster};
 
 /// Timeout of a request that may be refused.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -48,7 +48,7 @@ impl Client {
 
     pub async fn put_at(
         &mut self,
-        world: &World,
+        world: &TestCluster,
         node: usize,
         key: &str,
         value: &str,
@@ -62,7 +62,7 @@ impl Client {
             context: self.context.take(),
             ..v1::PutRequest::default()
         });
-        let Response::Put(put) = world.ask_within(node, TIMEOUT, request).await? else {
+        let Response::Put(put) = world.request_with_timeout(node, TIMEOUT, request).await? else {
             panic!("unexpected response");
         };
         let receipt = put.receipt.unwrap();
@@ -72,7 +72,7 @@ impl Client {
 
     async fn put(
         &mut self,
-        world: &World,
+        world: &TestCluster,
         node: usize,
         key: &str,
         value: &str,
@@ -82,7 +82,7 @@ impl Client {
 
     pub async fn get(
         &mut self,
-        world: &World,
+        world: &TestCluster,
         node: usize,
         key: &str,
         at: &str,
@@ -91,7 +91,7 @@ impl Client {
             consistency: self.consistency(at),
             ..get(KEYSPACE, key)
         });
-        let Response::Get(got) = world.ask_within(node, TIMEOUT, request).await? else {
+        let Response::Get(got) = world.request_with_timeout(node, TIMEOUT, request).await? else {
             panic!("unexpected response");
         };
         self.token = got.receipt.as_ref().unwrap().session_token.clone();
@@ -107,11 +107,11 @@ pub fn values(got: &v1::GetResponse) -> Vec<String> {
     values
 }
 
-pub async fn committed(world: &World, key: &str) -> Vec<String> {
+pub async fn committed(world: &TestCluster, key: &str) -> Vec<String> {
     values(&world.get(1, get(KEYSPACE, key)).await)
 }
 
-async fn heal(world: &World) {
+async fn heal(world: &TestCluster) {
     world.network.heal();
     tokio::time::sleep(CONVERGENCE).await;
 }
@@ -128,18 +128,18 @@ struct Replicas {
     lagging: usize,
 }
 
-async fn create(world: &World) -> Replicas {
+async fn create(world: &TestCluster) -> Replicas {
     world.create(KEYSPACE, mixed("siblings")).await;
     world.put(0, KEYSPACE, "ready", "yes").await;
     tokio::time::sleep(TIMEOUT).await;
     let current = world.leader(KEYSPACE, "a").await;
-    let mut holders = world.holders(KEYSPACE, "a").0.into_iter();
+    let mut holders = world.replicas(KEYSPACE, "a").0.into_iter();
     let lagging = holders.find(|node| ![current, 1].contains(node)).unwrap();
     Replicas { current, lagging }
 }
 
 /// Splits at `m` without one replica, and returns a session that has written three times to the left half.
-async fn missed_split(world: &World, nodes: &Replicas) -> Client {
+async fn missed_split(world: &TestCluster, nodes: &Replicas) -> Client {
     world.isolate(nodes.lagging);
     split(world, KEYSPACE, "m").await;
     tokio::time::sleep(TIMEOUT).await;
@@ -151,7 +151,7 @@ async fn missed_split(world: &World, nodes: &Replicas) -> Client {
 }
 
 /// Writes `z` with the first dot of the right half, heals the partition, and checks that the write survives.
-async fn later_write_survives(world: &World, nodes: &Replicas) {
+async fn later_write_survives(world: &TestCluster, nodes: &Replicas) {
     let mut other = Client::default();
     other.put(world, nodes.current, "z", "later").await.unwrap();
     heal(world).await;
@@ -161,7 +161,7 @@ async fn later_write_survives(world: &World, nodes: &Replicas) {
 
 #[test]
 fn a_token_does_not_erase_writes_at_a_node_that_missed_a_split() {
-    in_world(401, async |world| {
+    with_cluster(401, async |world| {
         let nodes = create(&world).await;
         let mut session = missed_split(&world, &nodes).await;
         let written = session.put(&world, nodes.lagging, "z", "session").await;
@@ -174,7 +174,7 @@ fn a_token_does_not_erase_writes_at_a_node_that_missed_a_split() {
 
 #[test]
 fn a_context_does_not_leak_into_a_token_at_a_node_that_missed_a_split() {
-    in_world(402, async |world| {
+    with_cluster(402, async |world| {
         let nodes = create(&world).await;
         let mut session = missed_split(&world, &nodes).await;
         let got = session.get(&world, nodes.current, "a", "eventual:one");
@@ -194,7 +194,7 @@ fn a_context_does_not_leak_into_a_token_at_a_node_that_missed_a_split() {
 
 #[test]
 fn a_node_that_missed_a_split_reports_what_it_cannot_check() {
-    in_world(403, async |world| {
+    with_cluster(403, async |world| {
         let nodes = create(&world).await;
         let mut session = missed_split(&world, &nodes).await;
         for at in ["session", "stale", "eventual:one"] {
@@ -205,7 +205,7 @@ fn a_node_that_missed_a_split_reports_what_it_cannot_check() {
             session_token: session.token.clone(),
             ..v1::AwaitConvergedRequest::default()
         });
-        let refused = world.ask_within(nodes.lagging, TIMEOUT, awaited.clone());
+        let refused = world.request_with_timeout(nodes.lagging, TIMEOUT, awaited.clone());
         assert_not_caught_up(refused.await);
 
         session.best_available = true;
@@ -218,23 +218,23 @@ fn a_node_that_missed_a_split_reports_what_it_cannot_check() {
         session.best_available = false;
         let got = session.get(&world, nodes.lagging, "a", "session").await;
         assert_eq!(values(&got.unwrap()), ["3"]);
-        world.ask(nodes.lagging, awaited).await.unwrap();
+        world.request(nodes.lagging, awaited).await.unwrap();
     });
 }
 
 #[test]
 fn a_token_of_one_parent_does_not_erase_writes_of_the_other_after_a_merge() {
-    in_world(404, async |world| {
+    with_cluster(404, async |world| {
         let nodes = create(&world).await;
         split(&world, KEYSPACE, "m").await;
-        settled(&world).await;
+        await_settled(&world).await;
         // Both writes get the same dot.
         let (mut session, mut other) = (Client::with_session(), Client::default());
         session.put(&world, nodes.current, "a", "a").await.unwrap();
         other.put(&world, nodes.current, "z", "z").await.unwrap();
         merge(&world, "m").await;
-        settled(&world).await;
-        let holders = world.holders(KEYSPACE, "z").0;
+        await_settled(&world).await;
+        let holders = world.replicas(KEYSPACE, "z").0;
         let stand_in = (0..4).find(|node| !holders.contains(node)).unwrap();
         world.isolate(stand_in);
         tokio::time::sleep(CONVERGENCE).await;
@@ -249,7 +249,7 @@ fn a_token_of_one_parent_does_not_erase_writes_of_the_other_after_a_merge() {
 }
 
 /// Splits the last range until the catalog no longer records its first ancestor.
-async fn exhaust_lineage(world: &World) {
+async fn exhaust_lineage(world: &TestCluster) {
     for index in 0..=RANGE_ANCESTORS_MAX {
         split(world, KEYSPACE, &format!("m{index:02}")).await;
     }
@@ -257,7 +257,7 @@ async fn exhaust_lineage(world: &World) {
 
 #[test]
 fn a_session_outlives_the_lineage_that_the_catalog_records() {
-    in_world(405, async |world| {
+    with_cluster(405, async |world| {
         let nodes = create(&world).await;
         world.isolate(nodes.lagging);
         let mut session = Client::with_session();
@@ -272,7 +272,7 @@ fn a_session_outlives_the_lineage_that_the_catalog_records() {
 
 #[test]
 fn a_node_that_missed_the_whole_lineage_does_not_reuse_dots() {
-    in_world(406, async |world| {
+    with_cluster(406, async |world| {
         let nodes = create(&world).await;
         let mut client = Client::default();
         client.put(&world, nodes.lagging, "y", "y").await.unwrap();

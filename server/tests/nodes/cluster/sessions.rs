@@ -8,13 +8,13 @@ use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Resp
 use quorate_types::Reason;
 use tonic::Code;
 
-use crate::cluster::world::{World, get, in_world, level, put};
+use crate::cluster::world::{TestCluster, get, level, put, with_cluster};
 
-const BEGIN: Bytes = Bytes::from_static(&[0]);
+const NEW_SESSION: Bytes = Bytes::from_static(&[0]);
 /// A timeout shorter than any partition in these tests.
 const SHORT: Duration = Duration::from_millis(300);
 
-fn wished(text: &str, token: &Bytes) -> Option<v1::Consistency> {
+fn session_level(text: &str, token: &Bytes) -> Option<v1::Consistency> {
     Some(v1::Consistency {
         session_token: token.clone(),
         ..level(text).unwrap()
@@ -23,13 +23,13 @@ fn wished(text: &str, token: &Bytes) -> Option<v1::Consistency> {
 
 fn read(keyspace: &str, key: &str, at: &str, token: &Bytes) -> v1::GetRequest {
     v1::GetRequest {
-        consistency: wished(at, token),
+        consistency: session_level(at, token),
         ..get(keyspace, key)
     }
 }
 
 async fn put_at(
-    world: &World,
+    world: &TestCluster,
     node: usize,
     (keyspace, key, value): (&str, &str, &str),
     at: &str,
@@ -39,10 +39,10 @@ async fn put_at(
         unreachable!()
     };
     let request = Request::Put(v1::PutRequest {
-        consistency: wished(at, token),
+        consistency: session_level(at, token),
         ..request
     });
-    match world.ask(node, request).await.unwrap() {
+    match world.request(node, request).await.unwrap() {
         Response::Put(put) => put.receipt.unwrap(),
         other => panic!("{other:?}"),
     }
@@ -56,7 +56,7 @@ fn values(got: &v1::GetResponse) -> Vec<&[u8]> {
 
 #[test]
 fn an_eventual_write_is_seen_at_each_level_at_once() {
-    in_world(81, |world| async move {
+    with_cluster(81, |world| async move {
         let levels = [
             "session",
             "linearizable",
@@ -67,8 +67,8 @@ fn an_eventual_write_is_seen_at_each_level_at_once() {
         for (round, at) in levels.iter().cycle().take(20).enumerate() {
             let (key, value) = (format!("k{round}"), format!("v{round}"));
             let node = round % 4;
-            let what = ("default", &key[..], &value[..]);
-            let written = put_at(&world, node, what, "eventual:one", &BEGIN).await;
+            let write = ("default", &key[..], &value[..]);
+            let written = put_at(&world, node, write, "eventual:one", &NEW_SESSION).await;
             let token = written.session_token;
             let got = world
                 .get((round + 1) % 4, read("default", &key, at, &token))
@@ -83,16 +83,23 @@ fn an_eventual_write_is_seen_at_each_level_at_once() {
 
 #[test]
 fn a_write_replaces_what_its_session_has_seen_though_its_node_has_not() {
-    in_world(82, |world| async move {
-        let (holders, _) = world.holders("default", "k");
+    with_cluster(82, |world| async move {
+        let (holders, _) = world.replicas("default", "k");
         let [first, second] = [holders[0], holders[1]];
-        let planes = ["eventual:one", "linearizable"];
+        let store_levels = ["eventual:one", "linearizable"];
         for (round, (old, new)) in [(0, 1), (1, 0), (0, 0)].into_iter().enumerate() {
             let key = format!("k{round}");
-            let what = ("default", &key[..], "old");
-            let token = put_at(&world, first, what, planes[old], &BEGIN).await;
-            let what = ("default", &key[..], "new");
-            let token = put_at(&world, second, what, planes[new], &token.session_token).await;
+            let write = ("default", &key[..], "old");
+            let token = put_at(&world, first, write, store_levels[old], &NEW_SESSION).await;
+            let write = ("default", &key[..], "new");
+            let token = put_at(
+                &world,
+                second,
+                write,
+                store_levels[new],
+                &token.session_token,
+            )
+            .await;
             for (node, at) in [(0, "linearizable"), (1, "eventual:one"), (2, "session")] {
                 let request = read("default", &key, at, &token.session_token);
                 let got = world.get(node, request).await;
@@ -103,34 +110,34 @@ fn a_write_replaces_what_its_session_has_seen_though_its_node_has_not() {
 }
 
 #[test]
-fn what_cannot_be_met_is_an_error_that_says_what_is_missing_or_the_best_there_is() {
-    in_world(83, |world| async move {
+fn an_unmet_session_fails_or_returns_the_best_available() {
+    with_cluster(83, |world| async move {
         world.put(0, "default", "k", "old").await;
-        let (holders, _) = world.holders("default", "k");
-        let alone = holders[0];
+        let (holders, _) = world.replicas("default", "k");
+        let isolated = holders[0];
         // After this read, the replica has the value.
         world.value(holders[1], "default", "k").await;
-        world.isolate(alone);
-        let what = ("default", "k", "new");
-        let token = put_at(&world, alone, what, "eventual:one", &BEGIN).await;
+        world.isolate(isolated);
+        let write = ("default", "k", "new");
+        let token = put_at(&world, isolated, write, "eventual:one", &NEW_SESSION).await;
         let token = token.session_token;
         for at in ["session", "linearizable", "stale", "eventual:one"] {
             let request = Request::Get(read("default", "k", at, &token));
-            let asked = world.ask_within(holders[1], SHORT, request).await;
-            let error = asked.unwrap_err();
+            let result = world.request_with_timeout(holders[1], SHORT, request).await;
+            let error = result.unwrap_err();
             assert_eq!(error.code(), Code::Unavailable, "{at}: {error}");
             assert_eq!(error.reason(), Some(Reason::NotCaughtUp), "{at}: {error}");
             let wire = v1::Error::from(error);
             assert!(!wire.metadata["missing"].is_empty(), "{at}: {wire:?}");
             let best = Request::Get(v1::GetRequest {
-                consistency: wished(at, &token).map(|wish| v1::Consistency {
+                consistency: session_level(at, &token).map(|consistency| v1::Consistency {
                     best_available: true,
-                    ..wish
+                    ..consistency
                 }),
                 ..get("default", "k")
             });
             let best = world
-                .ask_within(holders[1], Duration::from_secs(2), best)
+                .request_with_timeout(holders[1], Duration::from_secs(2), best)
                 .await;
             let Response::Get(best) = best.unwrap() else {
                 panic!("unexpected response")
@@ -150,17 +157,17 @@ fn what_cannot_be_met_is_an_error_that_says_what_is_missing_or_the_best_there_is
 
 #[test]
 fn a_session_of_a_keyspace_without_a_log_reads_its_own_writes_anywhere() {
-    in_world(84, |world| async move {
+    with_cluster(84, |world| async move {
         let options = v1::KeyspaceOptions {
             mode: "eventual".to_owned(),
             ..v1::KeyspaceOptions::default()
         };
         world.create("carts", options).await;
-        let mut token = BEGIN;
+        let mut token = NEW_SESSION;
         for round in 0..20 {
             let value = format!("v{round}");
-            let what = ("carts", "k", &value[..]);
-            let written = put_at(&world, round % 4, what, "eventual:one", &token).await;
+            let write = ("carts", "k", &value[..]);
+            let written = put_at(&world, round % 4, write, "eventual:one", &token).await;
             for at in ["session", "eventual:one"] {
                 let node = (round + 2) % 4;
                 let request = read("carts", "k", at, &written.session_token);
@@ -173,7 +180,7 @@ fn a_session_of_a_keyspace_without_a_log_reads_its_own_writes_anywhere() {
             }
             let page = v1::ScanRequest {
                 keyspace: "carts".to_owned(),
-                consistency: wished("session", &token),
+                consistency: session_level("session", &token),
                 ..v1::ScanRequest::default()
             };
             let page = world.scan((round + 3) % 4, page).await.unwrap();
@@ -185,9 +192,9 @@ fn a_session_of_a_keyspace_without_a_log_reads_its_own_writes_anywhere() {
 
 #[test]
 fn a_compare_and_a_scan_see_what_the_session_wrote_eventually() {
-    in_world(85, |world| async move {
-        let what = ("default", "k", "tentative");
-        let written = put_at(&world, 1, what, "eventual:one", &BEGIN).await;
+    with_cluster(85, |world| async move {
+        let write = ("default", "k", "tentative");
+        let written = put_at(&world, 1, write, "eventual:one", &NEW_SESSION).await;
         let compare = Request::CompareAndSet(v1::CompareAndSetRequest {
             keyspace: "default".to_owned(),
             key: Bytes::from_static(b"k"),
@@ -195,10 +202,10 @@ fn a_compare_and_a_scan_see_what_the_session_wrote_eventually() {
                 state: Some(v1::expect::State::Value(Bytes::from_static(b"tentative"))),
             }),
             value: Bytes::from_static(b"committed"),
-            consistency: wished("linearizable", &written.session_token),
+            consistency: session_level("linearizable", &written.session_token),
             ..v1::CompareAndSetRequest::default()
         });
-        let Response::CompareAndSet(set) = world.ask(2, compare).await.unwrap() else {
+        let Response::CompareAndSet(set) = world.request(2, compare).await.unwrap() else {
             panic!("unexpected response")
         };
         assert!(set.succeeded, "{set:?}");
@@ -207,7 +214,7 @@ fn a_compare_and_a_scan_see_what_the_session_wrote_eventually() {
         for at in ["linearizable", "session", "stale"] {
             let page = v1::ScanRequest {
                 keyspace: "default".to_owned(),
-                consistency: wished(at, &token.session_token),
+                consistency: session_level(at, &token.session_token),
                 ..v1::ScanRequest::default()
             };
             let page = world.scan(0, page).await.unwrap();
@@ -218,11 +225,11 @@ fn a_compare_and_a_scan_see_what_the_session_wrote_eventually() {
 }
 
 #[test]
-fn strange_tokens_are_refused_by_name() {
-    in_world(86, |world| async move {
+fn invalid_session_tokens_are_rejected() {
+    with_cluster(86, |world| async move {
         world.create("other", v1::KeyspaceOptions::default()).await;
-        let what = ("default", "k", "v");
-        let token = put_at(&world, 0, what, "eventual:one", &BEGIN)
+        let write = ("default", "k", "v");
+        let token = put_at(&world, 0, write, "eventual:one", &NEW_SESSION)
             .await
             .session_token;
         let mut future = token.to_vec();
@@ -239,7 +246,7 @@ fn strange_tokens_are_refused_by_name() {
         for (keyspace, token, word) in cases {
             for at in ["session", "linearizable", "eventual:one"] {
                 let request = Request::Get(read(keyspace, "k", at, &token));
-                let error = world.ask(1, request).await.unwrap_err();
+                let error = world.request(1, request).await.unwrap_err();
                 assert_eq!(
                     error.reason(),
                     Some(Reason::TokenInvalid),
@@ -253,23 +260,26 @@ fn strange_tokens_are_refused_by_name() {
 }
 
 #[test]
-fn a_write_replaces_an_absorbed_value_that_its_session_read_of_the_log() {
-    in_world(87, |world| async move {
-        let (holders, _) = world.holders("default", "k");
-        let alone = holders[0];
-        world.isolate(alone);
+fn a_write_replaces_an_absorbed_value_that_its_session_read() {
+    with_cluster(87, |world| async move {
+        let (holders, _) = world.replicas("default", "k");
+        let isolated = holders[0];
+        world.isolate(isolated);
         put_at(
             &world,
             holders[1],
             ("default", "k", "absorbed"),
             "eventual:one",
-            &BEGIN,
+            &NEW_SESSION,
         )
         .await;
         let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
         let token = loop {
             let got = world
-                .get(holders[1], read("default", "k", "linearizable", &BEGIN))
+                .get(
+                    holders[1],
+                    read("default", "k", "linearizable", &NEW_SESSION),
+                )
                 .await;
             if values(&got) == [b"absorbed"] {
                 break got.receipt.unwrap().session_token;
@@ -279,7 +289,7 @@ fn a_write_replaces_an_absorbed_value_that_its_session_read_of_the_log() {
         };
         let page = v1::ScanRequest {
             keyspace: "default".to_owned(),
-            consistency: wished("linearizable", &BEGIN),
+            consistency: session_level("linearizable", &NEW_SESSION),
             ..v1::ScanRequest::default()
         };
         let page = world.scan(holders[1], page).await.unwrap();
@@ -288,14 +298,17 @@ fn a_write_replaces_an_absorbed_value_that_its_session_read_of_the_log() {
             unreachable!()
         };
         let blind = Request::Put(v1::PutRequest {
-            consistency: wished("eventual:one", &page.receipt.unwrap().session_token),
+            consistency: session_level("eventual:one", &page.receipt.unwrap().session_token),
             ..blind
         });
-        let error = world.ask_within(alone, SHORT, blind).await.unwrap_err();
+        let error = world
+            .request_with_timeout(isolated, SHORT, blind)
+            .await
+            .unwrap_err();
         assert_eq!(error.reason(), Some(Reason::NotCaughtUp), "{error}");
         let token = put_at(
             &world,
-            alone,
+            isolated,
             ("default", "k", "new"),
             "eventual:one",
             &token,

@@ -18,8 +18,8 @@ use crate::cluster::keys::op_put;
 use crate::cluster::merges::merge;
 use crate::cluster::splits::{KEYSPACE, split};
 use crate::cluster::transactions::txn;
-use crate::cluster::upgrades::make_old;
-use crate::cluster::world::{World, hashed, in_world, strong};
+use crate::cluster::upgrades::set_cluster_version;
+use crate::cluster::world::{TestCluster, hashed, strong, with_cluster};
 
 const KEYS: u64 = 8;
 /// No clock is out of bounds by the median, but the first and the last are 800 ms apart.
@@ -47,7 +47,7 @@ enum Read {
 }
 
 /// The least and the greatest number in the ring.
-async fn read_ring(world: &World, node: usize, read: Read) -> [u64; 2] {
+async fn read_ring(world: &TestCluster, node: usize, read: Read) -> [u64; 2] {
     let mut numbers = Vec::new();
     let mut page_token = bytes::Bytes::new();
     loop {
@@ -71,7 +71,7 @@ async fn read_ring(world: &World, node: usize, read: Read) -> [u64; 2] {
                 ..v1::AggregateRequest::default()
             }),
         };
-        page_token = match world.ask(node, request).await.unwrap() {
+        page_token = match world.request(node, request).await.unwrap() {
             Response::Scan(page) => {
                 numbers.extend(page.entries.iter().map(number_in));
                 page.next_page_token
@@ -101,7 +101,7 @@ async fn read_ring(world: &World, node: usize, read: Read) -> [u64; 2] {
 }
 
 /// Fills the ring, builds its index, and makes the clocks wrong.
-async fn prepare(world: &World) {
+async fn prepare(world: &TestCluster) {
     for number in 0..KEYS {
         world.put(0, KEYSPACE, &key(number), &value(number)).await;
     }
@@ -109,7 +109,7 @@ async fn prepare(world: &World) {
     skew_clocks(world).await;
 }
 
-async fn skew_clocks(world: &World) {
+async fn skew_clocks(world: &TestCluster) {
     for (clock, offset) in world.clocks.iter().zip(OFFSETS_MICROS) {
         clock.set_offset(offset);
     }
@@ -117,7 +117,7 @@ async fn skew_clocks(world: &World) {
 }
 
 /// Writes the ring for ever, each key at its leader. With `transactions`, every third write covers two keys.
-async fn write_ring(world: &World, acknowledged: &Cell<u64>, transactions: bool) {
+async fn write_ring(world: &TestCluster, acknowledged: &Cell<u64>, transactions: bool) {
     for step in 0_u64.. {
         let next = acknowledged.get() + 1;
         let node = world.leader(KEYSPACE, &key(next)).await;
@@ -139,7 +139,7 @@ async fn write_ring(world: &World, acknowledged: &Cell<u64>, transactions: bool)
 
 /// Reads through all gateways at once while the ring is written, until `is_done` and for at least
 /// [`READS_EACH`] reads each.
-async fn check_reads(world: &World, transactions: bool, is_done: impl Fn() -> bool) {
+async fn check_reads(world: &TestCluster, transactions: bool, is_done: impl Fn() -> bool) {
     let (acknowledged, shown) = (&Cell::new(KEYS - 1), &Cell::new(0));
     let is_done = &is_done;
     let readers = (0..world.nodes.len()).map(|node| async move {
@@ -165,10 +165,10 @@ async fn check_reads(world: &World, transactions: bool, is_done: impl Fn() -> bo
 
 #[test]
 fn no_read_shows_a_write_without_one_acknowledged_before_it() {
-    in_world(411, |world| async move {
+    with_cluster(411, |world| async move {
         world.create(KEYSPACE, hashed(6)).await;
         prepare(&world).await;
-        world.network.set_distance(Duration::from_millis(2));
+        world.network.set_base_latency(Duration::from_millis(2));
         check_reads(&world, false, || true).await;
     });
 }
@@ -177,29 +177,29 @@ fn no_read_shows_a_write_without_one_acknowledged_before_it() {
 #[test]
 #[should_panic(expected = "missed a write")]
 fn an_unverified_snapshot_misses_a_write() {
-    in_world(411, |world| async move {
+    with_cluster(411, |world| async move {
         world.create(KEYSPACE, hashed(6)).await;
         prepare(&world).await;
-        make_old(&world, REGIONS_VERSION).await;
+        set_cluster_version(&world, REGIONS_VERSION).await;
         // With the full skew, such a scan is refused for a revision in the future.
         for (clock, offset) in world.clocks.iter().zip(OFFSETS_MICROS) {
             clock.set_offset(offset / 2);
         }
         sleep(Duration::from_secs(1)).await;
-        world.network.set_distance(Duration::from_millis(2));
+        world.network.set_base_latency(Duration::from_millis(2));
         check_reads(&world, false, || true).await;
     });
 }
 
 #[test]
 fn reads_stay_linearizable_through_transactions_splits_and_merges() {
-    in_world(412, |world| async move {
+    with_cluster(412, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;
         for at in ["ring2", "ring4", "ring6"] {
             split(&world, KEYSPACE, at).await;
         }
         prepare(&world).await;
-        world.network.set_distance(Duration::from_millis(5));
+        world.network.set_base_latency(Duration::from_millis(5));
         let is_done = Cell::new(false);
         let reshape = async {
             sleep(Duration::from_millis(300)).await;
@@ -214,14 +214,14 @@ fn reads_stay_linearizable_through_transactions_splits_and_merges() {
 #[test]
 fn scans_and_busy_writers_do_not_starve_each_other() {
     const LATENCY_MAX: Duration = Duration::from_millis(1_500);
-    in_world(413, |world| async move {
+    with_cluster(413, |world| async move {
         world.create(KEYSPACE, strong("hash(4)")).await;
         prepare(&world).await;
-        world.network.set_distance(Duration::from_millis(5));
+        world.network.set_base_latency(Duration::from_millis(5));
         let world = &world;
         let writers = (0..6).map(|writer: usize| async move {
             for step in 0_u32.. {
-                let (began, node) = (Instant::now(), writer % world.nodes.len());
+                let (started, node) = (Instant::now(), writer % world.nodes.len());
                 let keys = [0, 1].map(|part| format!("busy{writer}/{step}/{part}"));
                 if writer < 4 {
                     world.put(node, KEYSPACE, &keys[0], "v").await;
@@ -233,14 +233,14 @@ fn scans_and_busy_writers_do_not_starve_each_other() {
                     };
                     txn(world, node, request).await;
                 }
-                assert!(began.elapsed() < LATENCY_MAX, "{:?}", began.elapsed());
+                assert!(started.elapsed() < LATENCY_MAX, "{:?}", started.elapsed());
             }
         });
         let readers = (0..12).map(|reader: usize| async move {
             for _ in 0..4 {
-                let began = Instant::now();
+                let started = Instant::now();
                 read_ring(world, reader % world.nodes.len(), Read::Scan).await;
-                assert!(began.elapsed() < LATENCY_MAX, "{:?}", began.elapsed());
+                assert!(started.elapsed() < LATENCY_MAX, "{:?}", started.elapsed());
             }
         });
         tokio::select! {
@@ -255,14 +255,14 @@ fn scans_and_busy_writers_do_not_starve_each_other() {
 #[test]
 fn one_snapshot_covers_several_keyspaces() {
     const KEYSPACES: u64 = 4;
-    in_world(414, |world| async move {
+    with_cluster(414, |world| async move {
         let name = |number: u64| format!("part{}", number % KEYSPACES);
         for number in 0..KEYSPACES {
             world.create(&name(number), strong("ordered")).await;
             world.put(0, &name(number), "k", &value(number)).await;
         }
         skew_clocks(&world).await;
-        world.network.set_distance(Duration::from_millis(2));
+        world.network.set_base_latency(Duration::from_millis(2));
         let scan = |number| v1::ScanRequest {
             keyspace: name(number),
             ..v1::ScanRequest::default()

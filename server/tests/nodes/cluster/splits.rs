@@ -15,48 +15,49 @@ use tokio::time::Instant;
 
 use crate::cluster::keys::op_put;
 use crate::cluster::merges::merge;
-use crate::cluster::transactions::must_be_noticed;
-use crate::cluster::watches::{begin, watch};
-use crate::cluster::world::{PATIENCE, World, eventually, get, in_world, put, strong};
+use crate::cluster::transactions::assert_bug_detected;
+use crate::cluster::watches::{start_watch, watch};
+use crate::cluster::world::{TIMEOUT, TestCluster, eventually, get, put, strong, with_cluster};
 
 const LEASE: u64 = u64::from_be_bytes(*b"leaseabc");
 pub const KEYSPACE: &str = "splitting";
 
 /// Splits a range at a key, polling until it is done.
-pub async fn split(world: &World, keyspace: &str, at: &str) -> Vec<u64> {
-    let until = Instant::now() + PATIENCE;
+pub async fn split(world: &TestCluster, keyspace: &str, at: &str) -> Vec<u64> {
+    let until = Instant::now() + TIMEOUT;
     let request = v1::SplitRangeRequest {
         keyspace: keyspace.to_owned(),
         key: at.to_owned().into(),
     };
     loop {
-        let asked = world.gateways[1].split_range(&request, until);
-        let step = match asked.await {
-            Ok(answer) if answer.done => return answer.ranges,
-            Ok(answer) => answer.step,
+        let pending = world.gateways[1].split_range(&request, until);
+        let step = match pending.await {
+            Ok(response) if response.done => return response.ranges,
+            Ok(response) => response.step,
             Err(refused) => refused.to_string(),
         };
         let is_moving = step.contains("is moving") || step.contains("handing off");
-        let goes_on = is_moving || step.contains("closing range") || step.contains("a leader");
-        assert!(goes_on && Instant::now() < until, "{step}");
+        let is_in_progress =
+            is_moving || step.contains("closing range") || step.contains("a leader");
+        assert!(is_in_progress && Instant::now() < until, "{step}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 #[test]
-fn over_oceans_a_split_holds_writes_up_for_a_few_round_trips() {
+fn a_split_at_high_latency_blocks_writes_for_a_few_round_trips() {
     const ONE_WAY: Duration = Duration::from_millis(40);
-    in_world(3, async |world| {
+    with_cluster(3, async |world| {
         world.create(KEYSPACE, strong("ordered")).await;
-        world.network.set_distance(ONE_WAY);
+        world.network.set_base_latency(ONE_WAY);
         // Let the nodes measure round-trip times.
         tokio::time::sleep(Duration::from_secs(5)).await;
         let mut longest = Duration::ZERO;
         let writes = async {
             loop {
-                let began = Instant::now();
-                world.ask(0, put(KEYSPACE, "z", "v")).await.unwrap();
-                longest = longest.max(began.elapsed());
+                let started = Instant::now();
+                world.request(0, put(KEYSPACE, "z", "v")).await.unwrap();
+                longest = longest.max(started.elapsed());
             }
         };
         tokio::select! {
@@ -70,14 +71,14 @@ fn over_oceans_a_split_holds_writes_up_for_a_few_round_trips() {
     });
 }
 
-pub fn ranges(world: &World, node: usize) -> Vec<RangeId> {
+pub fn ranges(world: &TestCluster, node: usize) -> Vec<RangeId> {
     let catalog = world.nodes[node].catalog();
     let ranges = &catalog.keyspace(KEYSPACE).unwrap().ranges;
     ranges.iter().map(|range| range.id).collect()
 }
 
 /// Waits until every node has exactly the replicas that the catalog assigns to it.
-pub async fn settled(world: &World) {
+pub async fn await_settled(world: &TestCluster) {
     eventually("the replicas match the catalog", || {
         let is_right = |(at, node): (usize, &quorate_raft::RaftNode)| {
             let catalog = node.catalog();
@@ -96,7 +97,9 @@ pub async fn settled(world: &World) {
             let mut open: Vec<RangeId> =
                 node.groups().iter().map(|group| group.range_id()).collect();
             open.retain(|range| *range != RangeId::META && !others.contains(range));
-            keyspace.aside.is_empty() && open == held && ranges(world, 0) == ranges(world, at)
+            keyspace.inactive_ranges.is_empty()
+                && open == held
+                && ranges(world, 0) == ranges(world, at)
         };
         world.nodes.iter().enumerate().all(is_right)
     })
@@ -104,33 +107,33 @@ pub async fn settled(world: &World) {
 }
 
 #[test]
-fn clients_notice_nothing_of_splits_and_merges() {
-    in_world(51, |world| async move {
+fn splits_and_merges_are_transparent_to_clients() {
+    with_cluster(51, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;
         for key in 0..60 {
             world
                 .put(key % 4, KEYSPACE, &format!("{:02}", key), "first")
                 .await;
         }
-        let mut watching = begin(&world, 3, watch(KEYSPACE, "")).await;
+        let mut watcher = start_watch(&world, 3, watch(KEYSPACE, "")).await;
         let world = Arc::new(world);
-        let over = Arc::new(AtomicBool::new(false));
+        let stop = Arc::new(AtomicBool::new(false));
         let writers = (0..4).map(|node| {
-            let (world, over) = (world.clone(), over.clone());
+            let (world, stop) = (world.clone(), stop.clone());
             tokio::spawn(async move {
                 let (mut written, mut slowest) = (BTreeMap::new(), Duration::ZERO);
                 for turn in 0.. {
-                    if over.load(Ordering::Relaxed) {
+                    if stop.load(Ordering::Relaxed) {
                         break;
                     }
                     let key = format!("{:02}", (turn * 7 + node * 13) % 60);
                     let key = format!("{key}/{node}");
-                    let began = Instant::now();
-                    let answer = world.put(node, KEYSPACE, &key, &turn.to_string()).await;
-                    slowest = slowest.max(began.elapsed());
+                    let started = Instant::now();
+                    let response = world.put(node, KEYSPACE, &key, &turn.to_string()).await;
+                    slowest = slowest.max(started.elapsed());
                     let seen = world.value(3 - node, KEYSPACE, &key).await;
                     assert_eq!(seen, Some(turn.to_string()), "{key}");
-                    written.insert(key, (turn, answer.revision));
+                    written.insert(key, (turn, response.revision));
                 }
                 (written, slowest)
             })
@@ -145,11 +148,11 @@ fn clients_notice_nothing_of_splits_and_merges() {
         assert_eq!(ranges(&world, 0).len(), 4);
         for at in ["15", "45", "30"] {
             let before = ranges(&world, 0);
-            let heir = merge(&world, at).await;
-            assert!(!before.contains(&RangeId(heir)));
+            let successor = merge(&world, at).await;
+            assert!(!before.contains(&RangeId(successor)));
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
-        over.store(true, Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
         let mut written = BTreeMap::new();
         for writer in writers {
             let (keys, slowest) = writer.await.unwrap();
@@ -159,10 +162,10 @@ fn clients_notice_nothing_of_splits_and_merges() {
         }
         assert!(written.len() > 100, "{} keys", written.len());
         assert_eq!(ranges(&world, 0).len(), 1);
-        settled(&world).await;
-        for (place, (key, (turn, revision))) in written.iter().enumerate() {
-            let answer = world.get(place % 4, get(KEYSPACE, key)).await;
-            let entry = answer.entry.unwrap();
+        await_settled(&world).await;
+        for (index, (key, (turn, revision))) in written.iter().enumerate() {
+            let response = world.get(index % 4, get(KEYSPACE, key)).await;
+            let entry = response.entry.unwrap();
             assert_eq!(
                 (entry.value, entry.revision),
                 (turn.to_string().into(), *revision)
@@ -178,29 +181,29 @@ fn clients_notice_nothing_of_splits_and_merges() {
             .map(|(_, revision)| *revision)
             .max()
             .unwrap();
-        watching.until(last).await;
-        let mut told: BTreeMap<String, Vec<u64>> = BTreeMap::new();
-        for event in &watching.told {
+        watcher.events_until(last).await;
+        let mut delivered: BTreeMap<String, Vec<u64>> = BTreeMap::new();
+        for event in &watcher.events {
             let entry = event.entry.as_ref().unwrap();
             let key = String::from_utf8(entry.key.to_vec()).unwrap();
-            told.entry(key).or_default().push(entry.revision);
+            delivered.entry(key).or_default().push(entry.revision);
         }
-        for (key, revisions) in &told {
+        for (key, revisions) in &delivered {
             assert!(
                 revisions.is_sorted_by(|one, next| one < next),
                 "{key}: {revisions:?}"
             );
             assert_eq!(revisions.last(), Some(&written[key].1), "{key}");
         }
-        assert_eq!(told.len(), written.len());
-        let scanned = world.scan(2, scan_of(200)).await.unwrap();
+        assert_eq!(delivered.len(), written.len());
+        let scanned = world.scan(2, scan_request(200)).await.unwrap();
         assert_eq!(scanned.entries.len(), (written.len() + 60).min(200));
     });
 }
 
 #[test]
-fn a_request_from_before_a_split_goes_on_in_the_heirs() {
-    in_world(52, |world| async move {
+fn a_request_routed_before_a_split_reaches_the_successors() {
+    with_cluster(52, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;
         world.put(0, KEYSPACE, "10", "first").await;
         let holders = {
@@ -210,34 +213,34 @@ fn a_request_from_before_a_split_goes_on_in_the_heirs() {
                 .clone()
         };
         let is_outside = |at: &usize| !holders.contains(&world.nodes[*at].node_id());
-        let alone = (0..4).find(is_outside).unwrap();
-        assert_ne!(alone, 1, "`split` uses this node");
-        world.isolate(alone);
-        let heirs = split(&world, KEYSPACE, "15").await;
-        assert_eq!(ranges(&world, alone).len(), 1);
+        let isolated = (0..4).find(is_outside).unwrap();
+        assert_ne!(isolated, 1, "`split` uses this node");
+        world.isolate(isolated);
+        let successors = split(&world, KEYSPACE, "15").await;
+        assert_eq!(ranges(&world, isolated).len(), 1);
         // The node learns of the split while its requests are in flight.
         let requests = [
             Request::Get(get(KEYSPACE, "10")),
             put(KEYSPACE, "20", "second"),
         ];
         let world = Arc::new(world);
-        let asking = requests.map(|request| {
+        let tasks = requests.map(|request| {
             let world = world.clone();
-            tokio::spawn(async move { world.ask(alone, request).await })
+            tokio::spawn(async move { world.request(isolated, request).await })
         });
         tokio::time::sleep(Duration::from_millis(1)).await;
         world.network.heal();
-        for asked in asking {
-            let answer = asked.await.unwrap().unwrap();
-            assert!(matches!(answer, Response::Get(_) | Response::Put(_)));
+        for pending in tasks {
+            let response = pending.await.unwrap().unwrap();
+            assert!(matches!(response, Response::Get(_) | Response::Put(_)));
         }
-        let heirs: Vec<RangeId> = heirs.into_iter().map(RangeId).collect();
-        assert_eq!(ranges(&world, alone), heirs);
+        let successors: Vec<RangeId> = successors.into_iter().map(RangeId).collect();
+        assert_eq!(ranges(&world, isolated), successors);
     });
 }
 
 /// A put with a client-assigned request ID.
-pub fn named(key: &str, sequence: u64) -> Request {
+pub fn put_with_id(key: &str, sequence: u64) -> Request {
     let Request::Put(request) = put(KEYSPACE, key, "once") else {
         unreachable!()
     };
@@ -252,8 +255,12 @@ pub fn named(key: &str, sequence: u64) -> Request {
 }
 
 /// Checks that a put's outcome is still known, even through a handle for a range that no longer exists.
-pub async fn is_known(world: &World, (key, sequence): (&str, u64), range: RangeId) {
-    match world.ask(2, named(key, sequence)).await.unwrap() {
+pub async fn assert_outcome_known(
+    world: &TestCluster,
+    (key, sequence): (&str, u64),
+    range: RangeId,
+) {
+    match world.request(2, put_with_id(key, sequence)).await.unwrap() {
         Response::Put(again) => assert!(again.receipt.unwrap().replayed, "{key}"),
         other => panic!("{other:?}"),
     }
@@ -262,17 +269,17 @@ pub async fn is_known(world: &World, (key, sequence): (&str, u64), range: RangeI
         sequence,
     };
     let handle = RequestHandle { range, request };
-    let asked = v1::OutcomeRequest {
+    let pending = v1::OutcomeRequest {
         handle: handle.to_string(),
     };
-    match world.ask(3, Request::Outcome(asked)).await.unwrap() {
-        Response::Outcome(told) => assert_eq!(told.state(), State::Applied, "{key}"),
+    match world.request(3, Request::Outcome(pending)).await.unwrap() {
+        Response::Outcome(delivered) => assert_eq!(delivered.state(), State::Applied, "{key}"),
         other => panic!("{other:?}"),
     }
 }
 
 /// Attaches the first and the last key to one lease, which is never renewed.
-pub async fn lease_two_keys(world: &World) {
+pub async fn lease_two_keys(world: &TestCluster) {
     let grant = v1::LeaseGrantRequest {
         keyspace: KEYSPACE.to_owned(),
         id: LEASE,
@@ -280,19 +287,19 @@ pub async fn lease_two_keys(world: &World) {
         ..v1::LeaseGrantRequest::default()
     };
     let lease = grant.id;
-    world.ask(0, Request::LeaseGrant(grant)).await.unwrap();
+    world.request(0, Request::LeaseGrant(grant)).await.unwrap();
     for key in ["a", "z"] {
         let Request::Put(request) = put(KEYSPACE, key, "leased") else {
             unreachable!()
         };
         let leased = v1::PutRequest { lease, ..request };
-        world.ask(1, Request::Put(leased)).await.unwrap();
+        world.request(1, Request::Put(leased)).await.unwrap();
     }
 }
 
 /// Waits until the lease's keys are deleted in all ranges.
-pub async fn lease_ends(world: &World) {
-    let until = Instant::now() + PATIENCE;
+pub async fn await_lease_expiry(world: &TestCluster) {
+    let until = Instant::now() + TIMEOUT;
     for key in ["a", "z"] {
         while world.value(3, KEYSPACE, key).await.is_some() {
             assert!(Instant::now() < until, "{key} has outlived its lease");
@@ -301,7 +308,7 @@ pub async fn lease_ends(world: &World) {
     }
 }
 
-fn scan_of(limit: u32) -> v1::ScanRequest {
+fn scan_request(limit: u32) -> v1::ScanRequest {
     v1::ScanRequest {
         keyspace: KEYSPACE.to_owned(),
         limit,
@@ -310,68 +317,68 @@ fn scan_of(limit: u32) -> v1::ScanRequest {
 }
 
 #[test]
-fn what_was_known_of_the_range_is_known_of_its_halves() {
-    known_after_a_split(52);
+fn both_halves_inherit_the_state_of_their_parent() {
+    check_state_after_split(52);
 }
 
 #[test]
-fn heirs_that_forget_what_their_parent_knew_are_noticed() {
+fn detects_successors_losing_parent_state() {
     for bug in [
-        Bug::HeirsWithoutNames,
-        Bug::HeirsWithoutLeases,
-        Bug::HeirsWithoutRevisions,
-        Bug::HeirsWithoutHistory,
-        Bug::OutcomeOfFirstHeir,
+        Bug::SuccessorsWithoutDedup,
+        Bug::SuccessorsWithoutLeases,
+        Bug::SuccessorsWithoutRevisions,
+        Bug::SuccessorsWithoutHistory,
+        Bug::OutcomeOfFirstSuccessor,
     ] {
-        must_be_noticed(bug, 1, |_| known_after_a_split(52));
+        assert_bug_detected(bug, 1, |_| check_state_after_split(52));
     }
 }
 
 #[test]
-fn a_range_that_goes_on_after_its_end_is_noticed() {
-    must_be_noticed(Bug::ApplyAfterEnd, 5, batches_go_through);
+fn detects_applying_entries_after_a_range_ends() {
+    assert_bug_detected(Bug::ApplyAfterEnd, 5, check_batches);
 }
 
-fn cut_at_the_same_time(seed: u64) {
-    in_world(seed, |world| async move {
+fn split_concurrently(seed: u64) {
+    with_cluster(seed, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;
         split(&world, KEYSPACE, "m").await;
-        settled(&world).await;
-        let cut = async |node: usize, key: &'static str| {
+        await_settled(&world).await;
+        let start_split = async |node: usize, key: &'static str| {
             let request = v1::SplitRangeRequest {
                 keyspace: KEYSPACE.to_owned(),
                 key: key.into(),
             };
-            let asked = world.gateways[node].split_range(&request, Instant::now() + PATIENCE);
-            asked.await.unwrap();
+            let pending = world.gateways[node].split_range(&request, Instant::now() + TIMEOUT);
+            pending.await.unwrap();
         };
-        tokio::join!(cut(2, "f"), cut(3, "t"));
+        tokio::join!(start_split(2, "f"), start_split(3, "t"));
         eventually("both ranges are split", || ranges(&world, 0).len() == 4).await;
-        settled(&world).await;
+        await_settled(&world).await;
     });
 }
 
 #[test]
 fn two_nodes_begin_splits_at_the_same_time() {
-    cut_at_the_same_time(59);
-    must_be_noticed(Bug::BlindCatalog, 10, cut_at_the_same_time);
+    split_concurrently(59);
+    assert_bug_detected(Bug::BlindCatalog, 10, split_concurrently);
 }
 
-fn known_after_a_split(seed: u64) {
-    in_world(seed, |world| async move {
+fn check_state_after_split(seed: u64) {
+    with_cluster(seed, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;
         let parent = ranges(&world, 0)[0];
         // A write with a request ID, a lease with keys in both halves, and a watch position.
-        world.ask(0, named("x", 1)).await.unwrap();
+        world.request(0, put_with_id("x", 1)).await.unwrap();
         lease_two_keys(&world).await;
         let request = watch(KEYSPACE, "");
-        let watching = begin(&world, 1, request.clone()).await;
-        let positions: Vec<_> = watching.positions.values().cloned().collect();
-        drop(watching);
+        let watcher = start_watch(&world, 1, request.clone()).await;
+        let positions: Vec<_> = watcher.positions.values().cloned().collect();
+        drop(watcher);
         world.put(0, KEYSPACE, "y", "replaced").await;
         let missed = world.put(0, KEYSPACE, "y", "missed").await.revision;
         split(&world, KEYSPACE, "m").await;
-        settled(&world).await;
+        await_settled(&world).await;
         for group in world.nodes.iter().flat_map(|node| {
             ranges(&world, 0)
                 .into_iter()
@@ -387,26 +394,26 @@ fn known_after_a_split(seed: u64) {
             id: LEASE,
             ..v1::LeaseShowRequest::default()
         };
-        world.ask(0, Request::LeaseShow(show)).await.unwrap();
-        is_known(&world, ("x", 1), parent).await;
+        world.request(0, Request::LeaseShow(show)).await.unwrap();
+        assert_outcome_known(&world, ("x", 1), parent).await;
         let late = world.put(0, KEYSPACE, "b", "late").await.revision;
         let resumed = v1::WatchRequest {
             positions,
             ..request
         };
-        let mut watching = crate::cluster::watches::resume(&world, 2, resumed).await;
-        let told = watching.until(late.max(missed)).await;
-        assert_eq!(told, ["y=replaced", "y=missed", "b=late"]);
+        let mut watcher = crate::cluster::watches::resume(&world, 2, resumed).await;
+        let delivered = watcher.events_until(late.max(missed)).await;
+        assert_eq!(delivered, ["y=replaced", "y=missed", "b=late"]);
         // A request sent to the parent may have been applied by either successor.
-        world.ask(0, named("x", 2)).await.unwrap();
-        is_known(&world, ("x", 2), parent).await;
-        lease_ends(&world).await;
+        world.request(0, put_with_id("x", 2)).await.unwrap();
+        assert_outcome_known(&world, ("x", 2), parent).await;
+        await_lease_expiry(&world).await;
     });
 }
 
 #[test]
-fn ranges_are_cut_and_joined_by_themselves_where_their_keyspace_wants_that() {
-    in_world(54, |world| async move {
+fn ranges_split_and_merge_automatically_if_enabled() {
+    with_cluster(54, |world| async move {
         let request = |name: &str, split: &str| v1::CreateKeyspaceRequest {
             geography: None,
             name: name.to_owned(),
@@ -415,7 +422,7 @@ fn ranges_are_cut_and_joined_by_themselves_where_their_keyspace_wants_that() {
             together: None,
             evict_above_bytes: None,
         };
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         let refused = world.gateways[0].create_keyspace(request("w", "weekly"), until);
         assert!(
             refused
@@ -454,15 +461,15 @@ fn ranges_are_cut_and_joined_by_themselves_where_their_keyspace_wants_that() {
                 key: format!("{key:03}").into(),
                 ..v1::DeleteRequest::default()
             });
-            world.ask(0, delete).await.unwrap();
+            world.request(0, delete).await.unwrap();
         }
-        let began = Instant::now();
+        let started = Instant::now();
         while ranges(&world, 0).len() > 1 {
-            assert!(began.elapsed() < Duration::from_secs(1_800));
+            assert!(started.elapsed() < Duration::from_secs(1_800));
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         assert!(
-            began.elapsed() > Duration::from_secs(60),
+            started.elapsed() > Duration::from_secs(60),
             "merged too early"
         );
         for key in [0, 100, 200, 300] {
@@ -475,24 +482,24 @@ fn ranges_are_cut_and_joined_by_themselves_where_their_keyspace_wants_that() {
 /// Part of a batch commits before its range ends, and the rest after. Each part is applied once.
 #[test]
 fn batches_go_through_splits_and_merges() {
-    batches_go_through(55);
+    check_batches(55);
 }
 
 #[test]
-fn a_batch_that_one_of_two_joined_ranges_had_is_no_batch_of_both() {
-    must_be_noticed(Bug::NamesOfBoth, 30, batches_go_through);
+fn detects_partial_batch_treated_as_complete_after_a_merge() {
+    assert_bug_detected(Bug::DedupAcrossMergedRanges, 30, check_batches);
 }
 
-fn batches_go_through(seed: u64) {
-    in_world(seed, |world| async move {
+fn check_batches(seed: u64) {
+    with_cluster(seed, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;
         let world = Arc::new(world);
-        let over = Arc::new(AtomicBool::new(false));
+        let stop = Arc::new(AtomicBool::new(false));
         let writer = {
-            let (world, over) = (world.clone(), over.clone());
+            let (world, stop) = (world.clone(), stop.clone());
             tokio::spawn(async move {
                 let mut turns = 0;
-                while !over.load(Ordering::Relaxed) {
+                while !stop.load(Ordering::Relaxed) {
                     turns += 1;
                     let value = turns.to_string();
                     let keys = ["10", "20", "40", "50"];
@@ -501,9 +508,9 @@ fn batches_go_through(seed: u64) {
                         operations: keys.iter().map(|key| op_put(key, &value)).collect(),
                         ..v1::BatchRequest::default()
                     });
-                    let answer = world.ask(turns % 4, request).await.unwrap();
-                    let Response::Batch(written) = answer else {
-                        panic!("{answer:?}");
+                    let response = world.request(turns % 4, request).await.unwrap();
+                    let Response::Batch(written) = response else {
+                        panic!("{response:?}");
                     };
                     for (key, result) in keys.iter().zip(&written.results) {
                         assert_eq!(result.error, None, "{key}, {turns}");
@@ -521,32 +528,32 @@ fn batches_go_through(seed: u64) {
         for at in ["30", "45", "15"] {
             merge(&world, at).await;
         }
-        over.store(true, Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
         let turns = writer.await.unwrap();
         assert!(turns > 50, "{turns} batches");
     });
 }
 
 #[test]
-fn a_node_that_was_away_gets_the_halves() {
-    in_world(53, |world| async move {
+fn a_node_that_missed_a_split_catches_up() {
+    with_cluster(53, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;
         for key in 0..40 {
             world.put(0, KEYSPACE, &format!("{key:02}"), "before").await;
         }
-        let (holders, leader) = world.holders(KEYSPACE, "00");
-        let away = holders
+        let (holders, leader) = world.replicas(KEYSPACE, "00");
+        let isolated = holders
             .into_iter()
             .find(|node| Some(*node) != leader)
             .unwrap();
-        world.isolate(away);
-        let ask = (0..4).find(|node| *node != away && *node != 1).unwrap();
-        let until = Instant::now() + PATIENCE;
+        world.isolate(isolated);
+        let gateway = (0..4).find(|node| *node != isolated && *node != 1).unwrap();
+        let until = Instant::now() + TIMEOUT;
         let request = v1::SplitRangeRequest {
             keyspace: KEYSPACE.to_owned(),
             key: "20".into(),
         };
-        while !world.gateways[ask]
+        while !world.gateways[gateway]
             .split_range(&request, until)
             .await
             .unwrap()
@@ -557,20 +564,20 @@ fn a_node_that_was_away_gets_the_halves() {
         }
         for key in 0..40 {
             world
-                .put(ask, KEYSPACE, &format!("{key:02}"), "after")
+                .put(gateway, KEYSPACE, &format!("{key:02}"), "after")
                 .await;
         }
         world.network.heal();
-        settled(&world).await;
+        await_settled(&world).await;
         for key in 0..40 {
             let request = v1::GetRequest {
                 consistency: crate::cluster::world::level("stale"),
                 ..get(KEYSPACE, &format!("{key:02}"))
             };
-            let until = Instant::now() + PATIENCE;
+            let until = Instant::now() + TIMEOUT;
             loop {
-                let answer = world.get(away, request.clone()).await;
-                if answer.entry.is_some_and(|entry| entry.value == "after") {
+                let response = world.get(isolated, request.clone()).await;
+                if response.entry.is_some_and(|entry| entry.value == "after") {
                     break;
                 }
                 assert!(Instant::now() < until, "key {key}");
@@ -581,8 +588,8 @@ fn a_node_that_was_away_gets_the_halves() {
 }
 
 #[test]
-fn keys_that_stay_together_are_never_parted() {
-    in_world(58, |world| async move {
+fn colocated_keys_are_never_split_apart() {
+    with_cluster(58, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;
         let alter = async || {
             let request = v1::AlterKeyspaceRequest {
@@ -594,7 +601,7 @@ fn keys_that_stay_together_are_never_parted() {
                 together: Some("/".to_owned()),
             };
             world.gateways[0]
-                .alter_keyspace(request, Instant::now() + PATIENCE)
+                .alter_keyspace(request, Instant::now() + TIMEOUT)
                 .await
         };
         split(&world, KEYSPACE, "1/5").await;
@@ -642,22 +649,22 @@ fn keys_that_stay_together_are_never_parted() {
 }
 
 #[test]
-fn a_node_that_has_missed_a_split_does_not_take_up_a_watch_of_the_halves() {
-    in_world(71, |world| async move {
+fn a_node_that_missed_a_split_rejects_successor_watch_positions() {
+    with_cluster(71, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;
         world.put(0, KEYSPACE, "10", "before").await;
-        let mut watching = begin(&world, 1, watch(KEYSPACE, "")).await;
-        let parent = *watching.positions.keys().next().unwrap();
+        let mut watcher = start_watch(&world, 1, watch(KEYSPACE, "")).await;
+        let parent = *watcher.positions.keys().next().unwrap();
         world.isolate(0);
         split(&world, KEYSPACE, "30").await;
-        while watching.positions.len() < 3 {
-            watching.step().await;
+        while watcher.positions.len() < 3 {
+            watcher.receive().await;
         }
         // Positions of a client that watched through the split, and of one that started after it.
         for first in [parent, parent + 1] {
-            let positions = watching.positions.range(first..);
+            let positions = watcher.positions.range(first..);
             let request = v1::WatchRequest {
-                positions: positions.map(|(_, told)| told.clone()).collect(),
+                positions: positions.map(|(_, delivered)| delivered.clone()).collect(),
                 ..watch(KEYSPACE, "")
             };
             let service = WatchService::new(world.gateways[0].clone());

@@ -13,7 +13,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Streaming};
 
-use crate::cluster::access::{Guarded, by};
+use crate::cluster::access::{AuthCluster, with_token};
 
 struct WatchStream {
     requests: mpsc::UnboundedSender<WatchRequest>,
@@ -21,11 +21,11 @@ struct WatchStream {
 }
 
 impl WatchStream {
-    async fn open(guarded: &Guarded, token: &str) -> WatchStream {
+    async fn open(guarded: &AuthCluster, token: &str) -> WatchStream {
         let channel = Channel::from_shared(format!("http://{}", guarded.etcd)).unwrap();
         let mut client = WatchClient::new(channel.connect().await.unwrap());
         let (requests, receiver) = mpsc::unbounded_channel();
-        let call = client.watch(by(token, UnboundedReceiverStream::new(receiver)));
+        let call = client.watch(with_token(token, UnboundedReceiverStream::new(receiver)));
         let responses = call.await.unwrap().into_inner();
         WatchStream {
             requests,
@@ -62,7 +62,7 @@ impl WatchStream {
 
 #[test]
 fn cancelled_watches_do_not_count_against_their_stream() {
-    Guarded::run(1, async |guarded| {
+    AuthCluster::run(1, async |guarded| {
         let mut stream = WatchStream::open(&guarded, &guarded.root).await;
         for id in 1..=4_200 {
             stream.create(id, format!("job/{id}"));
@@ -86,10 +86,10 @@ fn revoking_a_permission_ends_a_stream_only_while_a_watch_needs_it() {
             ..Default::default()
         }),
     };
-    Guarded::run(2, async |guarded| {
+    AuthCluster::run(2, async |guarded| {
         guarded.change(Change::Grant(reading("a"))).await;
         guarded.change(Change::Grant(reading("b"))).await;
-        let mut stream = WatchStream::open(&guarded, &guarded.little).await;
+        let mut stream = WatchStream::open(&guarded, &guarded.limited_user).await;
         for (id, key) in [(1, "a"), (2, "b"), (3, "b")] {
             stream.create(id, key.to_owned());
             stream.expect(id, false).await;
@@ -107,14 +107,17 @@ fn revoking_a_permission_ends_a_stream_only_while_a_watch_needs_it() {
 
 #[test]
 fn a_message_of_many_empty_entries_is_refused_before_it_is_decoded() {
-    Guarded::run(3, async |guarded| {
+    AuthCluster::run(3, async |guarded| {
         let request = v1::BatchRequest {
             keyspace: "default".to_owned(),
             operations: vec![v1::Operation::default(); 200_000],
             ..Default::default()
         };
         let mut client = KvClient::new(guarded.channel().await);
-        let status = client.batch(by(&guarded.root, request)).await.unwrap_err();
+        let status = client
+            .batch(with_token(&guarded.root, request))
+            .await
+            .unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument);
         assert!(status.message().contains("too many entries"), "{status}");
     });

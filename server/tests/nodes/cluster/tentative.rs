@@ -8,8 +8,8 @@ use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Resp
 use quorate_types::Reason;
 use tonic_types::StatusExt;
 
-use crate::cluster::watches::{Watching, begin, refused, watch};
-use crate::cluster::world::{World, eventually, in_world, level, put};
+use crate::cluster::watches::{Watcher, start_watch, watch, watch_error};
+use crate::cluster::world::{TestCluster, eventually, level, put, with_cluster};
 
 fn tentative(keyspace: &str, prefix: &'static str) -> v1::WatchRequest {
     v1::WatchRequest {
@@ -19,7 +19,13 @@ fn tentative(keyspace: &str, prefix: &'static str) -> v1::WatchRequest {
 }
 
 /// Puts at `eventual:one` and returns the write's dot.
-async fn put_at(world: &World, node: usize, keyspace: &str, key: &str, value: &str) -> String {
+async fn put_at(
+    world: &TestCluster,
+    node: usize,
+    keyspace: &str,
+    key: &str,
+    value: &str,
+) -> String {
     let Request::Put(request) = put(keyspace, key, value) else {
         panic!("expected a put");
     };
@@ -27,33 +33,33 @@ async fn put_at(world: &World, node: usize, keyspace: &str, key: &str, value: &s
         consistency: level("eventual:one"),
         ..request
     });
-    match world.ask(node, request).await.unwrap() {
+    match world.request(node, request).await.unwrap() {
         Response::Put(put) => put.dot,
         other => panic!("{other:?}"),
     }
 }
 
-async fn delete_at(world: &World, node: usize, keyspace: &str, key: &'static str) -> String {
+async fn delete_at(world: &TestCluster, node: usize, keyspace: &str, key: &'static str) -> String {
     let request = Request::Delete(v1::DeleteRequest {
         keyspace: keyspace.to_owned(),
         key: key.into(),
         consistency: level("eventual:one"),
         ..v1::DeleteRequest::default()
     });
-    match world.ask(node, request).await.unwrap() {
+    match world.request(node, request).await.unwrap() {
         Response::Delete(delete) => delete.dot,
         other => panic!("{other:?}"),
     }
 }
 
-impl Watching {
+impl Watcher {
     /// Reads until a write is reported in `state`. Returns the event's kind and value.
-    async fn until_told(&mut self, state: State, dot: &str) -> (Kind, String) {
+    async fn await_event(&mut self, state: State, dot: &str) -> (Kind, String) {
         loop {
-            let is_it = |event: &&v1::WatchEvent| {
+            let is_match = |event: &&v1::WatchEvent| {
                 event.state() == state && event.dots.iter().any(|it| it == dot)
             };
-            if let Some(event) = self.told.iter().find(is_it) {
+            if let Some(event) = self.events.iter().find(is_match) {
                 let entry = event.entry.as_ref().unwrap();
                 assert_eq!(entry.revision > 0, state == State::Committed);
                 return (
@@ -61,72 +67,72 @@ impl Watching {
                     String::from_utf8(entry.value.to_vec()).unwrap(),
                 );
             }
-            self.step().await;
+            self.receive().await;
         }
     }
 
-    fn of(&self, state: State) -> Vec<&v1::WatchEvent> {
-        let told = self.told.iter();
-        told.filter(|event| event.state() == state).collect()
+    fn events_in(&self, state: State) -> Vec<&v1::WatchEvent> {
+        let received = self.events.iter();
+        received.filter(|event| event.state() == state).collect()
     }
 }
 
 /// A write on an isolated node is reported there immediately, and as committed after the partition heals.
 #[test]
-fn a_write_is_told_when_it_is_visible_and_when_it_is_committed() {
-    in_world(91, |world| async move {
+fn a_write_is_reported_when_visible_and_when_committed() {
+    with_cluster(91, |world| async move {
         let leader = world.leader("default", "t/k").await;
-        let (holders, _) = world.holders("default", "t/k");
-        let away = holders.into_iter().find(|at| *at != leader).unwrap();
-        let mut watching = begin(&world, away, tentative("default", "t/")).await;
-        let mut plain = begin(&world, away, watch("default", "t/")).await;
-        world.isolate(away);
-        let put = put_at(&world, away, "default", "t/k", "one").await;
-        put_at(&world, away, "default", "other", "x").await;
-        let replaced = put_at(&world, away, "default", "t/r", "old").await;
-        let deleted = delete_at(&world, away, "default", "t/r").await;
-        let told = watching.until_told(State::Tentative, &put).await;
-        assert_eq!(told, (Kind::Put, "one".to_owned()));
-        let told = watching.until_told(State::Tentative, &replaced).await;
-        assert_eq!(told, (Kind::Put, "old".to_owned()));
-        let told = watching.until_told(State::Tentative, &deleted).await;
-        assert_eq!(told, (Kind::Delete, String::new()));
-        assert!(watching.of(State::Committed).is_empty());
+        let (holders, _) = world.replicas("default", "t/k");
+        let isolated = holders.into_iter().find(|at| *at != leader).unwrap();
+        let mut watcher = start_watch(&world, isolated, tentative("default", "t/")).await;
+        let mut plain = start_watch(&world, isolated, watch("default", "t/")).await;
+        world.isolate(isolated);
+        let put = put_at(&world, isolated, "default", "t/k", "one").await;
+        put_at(&world, isolated, "default", "other", "x").await;
+        let replaced = put_at(&world, isolated, "default", "t/r", "old").await;
+        let deleted = delete_at(&world, isolated, "default", "t/r").await;
+        let received = watcher.await_event(State::Tentative, &put).await;
+        assert_eq!(received, (Kind::Put, "one".to_owned()));
+        let received = watcher.await_event(State::Tentative, &replaced).await;
+        assert_eq!(received, (Kind::Put, "old".to_owned()));
+        let received = watcher.await_event(State::Tentative, &deleted).await;
+        assert_eq!(received, (Kind::Delete, String::new()));
+        assert!(watcher.events_in(State::Committed).is_empty());
         world.network.heal();
-        let told = watching.until_told(State::Committed, &put).await;
-        assert_eq!(told, (Kind::Put, "one".to_owned()));
+        let received = watcher.await_event(State::Committed, &put).await;
+        assert_eq!(received, (Kind::Put, "one".to_owned()));
         // These writes never became visible in the log, so they are reported as settled.
-        while watching.settled.len() < 2 {
-            watching.step().await;
+        while watcher.settled.len() < 2 {
+            watcher.receive().await;
         }
-        assert_eq!(watching.settled, [replaced, deleted]);
-        assert_eq!(watching.of(State::Tentative).len(), 3);
+        assert_eq!(watcher.settled, [replaced, deleted]);
+        assert_eq!(watcher.events_in(State::Tentative).len(), 3);
         assert_eq!(
-            (watching.of(State::Committed).len(), watching.skipped),
+            (watcher.events_in(State::Committed).len(), watcher.skipped),
             (1, 0)
         );
         // A plain watch sees no tentative events, and a resumed watch starts with committed ones.
-        while plain.told.is_empty() {
-            plain.step().await;
+        while plain.events.is_empty() {
+            plain.receive().await;
         }
-        assert!(plain.of(State::Tentative).is_empty() && plain.told[0].dots.is_empty());
+        assert!(plain.events_in(State::Tentative).is_empty() && plain.events[0].dots.is_empty());
         let resumed = v1::WatchRequest {
-            from_revision: plain.told[0].entry.as_ref().unwrap().revision,
+            from_revision: plain.events[0].entry.as_ref().unwrap().revision,
             ..tentative("default", "t/")
         };
-        let mut again = begin(&world, leader, resumed).await;
-        again.until_told(State::Committed, &put).await;
-        assert!(again.of(State::Tentative).is_empty());
+        let mut again = start_watch(&world, leader, resumed).await;
+        again.await_event(State::Committed, &put).await;
+        assert!(again.events_in(State::Tentative).is_empty());
     });
 }
 
 /// A stalled reader loses tentative events and learns how many, but receives all committed events.
 #[test]
-fn a_slow_reader_skips_tentative_events_alone() {
-    in_world(92, |world| async move {
+fn a_slow_reader_skips_only_tentative_events() {
+    with_cluster(92, |world| async move {
         const PUTS: usize = 60;
         let at = world.leader("default", "s/").await;
-        let mut watching = begin(&world, at, tentative("default", "s/")).await;
+        let mut watcher = start_watch(&world, at, tentative("default", "s/")).await;
         let value = "v".repeat(64 << 10);
         let mut dots = BTreeSet::new();
         for number in 0..PUTS {
@@ -135,63 +141,66 @@ fn a_slow_reader_skips_tentative_events_alone() {
         eventually("all is committed", || {
             let catalog = world.nodes[at].catalog();
             let (range, _) = catalog.keyspace("default").unwrap().route(b"s/");
-            let taken_in = world.nodes[at].group(range.id).unwrap().taken_in().0;
+            let absorbed = world.nodes[at].group(range.id).unwrap().absorbed_dots().0;
             dots.iter()
-                .all(|dot| taken_in.contains(dot.parse().unwrap()))
+                .all(|dot| absorbed.contains(dot.parse().unwrap()))
         })
         .await;
         let mut committed = BTreeSet::new();
         while committed.len() < PUTS {
-            watching.step().await;
-            let events = watching.of(State::Committed);
+            watcher.receive().await;
+            let events = watcher.events_in(State::Committed);
             committed = events.iter().flat_map(|event| event.dots.clone()).collect();
         }
         assert_eq!(committed, dots);
-        assert_eq!(watching.of(State::Committed).len(), PUTS);
-        let told = watching.of(State::Tentative).len();
-        println!("{told} of {PUTS} delivered, {} skipped", watching.skipped);
-        assert!(told < PUTS && watching.skipped > 0);
+        assert_eq!(watcher.events_in(State::Committed).len(), PUTS);
+        let received = watcher.events_in(State::Tentative).len();
+        println!(
+            "{received} of {PUTS} delivered, {} skipped",
+            watcher.skipped
+        );
+        assert!(received < PUTS && watcher.skipped > 0);
     });
 }
 
 /// Without a log there are only tentative events, both at a replica and at a node that forwards the watch.
 #[test]
-fn a_keyspace_without_a_log_tells_of_what_becomes_visible() {
-    in_world(93, |world| async move {
+fn an_eventual_keyspace_reports_tentative_events() {
+    with_cluster(93, |world| async move {
         let options = v1::KeyspaceOptions {
             mode: "eventual".to_owned(),
             ..v1::KeyspaceOptions::default()
         };
         world.create("ev", options).await;
-        let (holders, _) = world.holders("ev", "e/k");
+        let (holders, _) = world.replicas("ev", "e/k");
         assert!(holders.len() < world.nodes.len(), "one node must forward");
         let mut all = Vec::new();
         for node in 0..world.nodes.len() {
-            all.push(begin(&world, node, tentative("ev", "e/")).await);
+            all.push(start_watch(&world, node, tentative("ev", "e/")).await);
         }
         let one = put_at(&world, 0, "ev", "e/k", "one").await;
         put_at(&world, 1, "ev", "other", "x").await;
         let two = put_at(&world, 2, "ev", "e/j", "two").await;
-        for watching in &mut all {
-            let told = watching.until_told(State::Tentative, &one).await;
-            assert_eq!(told, (Kind::Put, "one".to_owned()));
-            let told = watching.until_told(State::Tentative, &two).await;
-            assert_eq!(told, (Kind::Put, "two".to_owned()));
+        for watcher in &mut all {
+            let received = watcher.await_event(State::Tentative, &one).await;
+            assert_eq!(received, (Kind::Put, "one".to_owned()));
+            let received = watcher.await_event(State::Tentative, &two).await;
+            assert_eq!(received, (Kind::Put, "two".to_owned()));
         }
         // A delete removes what its coordinator sees.
         let gone = delete_at(&world, 3, "ev", "e/k").await;
-        for watching in &mut all {
-            let told = watching.until_told(State::Tentative, &gone).await;
-            assert_eq!(told, (Kind::Delete, String::new()));
-            assert_eq!((watching.told.len(), watching.skipped), (3, 0));
-            assert!(watching.positions.is_empty());
+        for watcher in &mut all {
+            let received = watcher.await_event(State::Tentative, &gone).await;
+            assert_eq!(received, (Kind::Delete, String::new()));
+            assert_eq!((watcher.events.len(), watcher.skipped), (3, 0));
+            assert!(watcher.positions.is_empty());
         }
     });
 }
 
 #[test]
-fn what_a_mode_cannot_tell_is_refused_with_what_can_be_had() {
-    in_world(94, |world| async move {
+fn watch_options_unsupported_by_the_mode_are_rejected() {
+    with_cluster(94, |world| async move {
         for (name, mode) in [("strong", "strong"), ("ev", "eventual")] {
             let options = v1::KeyspaceOptions {
                 mode: mode.to_owned(),
@@ -220,11 +229,14 @@ fn what_a_mode_cannot_tell_is_refused_with_what_can_be_had() {
             (from, "become visible from now on"),
             (previous, "keeps no previous values"),
         ];
-        for (request, words) in cases {
-            let status = refused(&world, request).await;
+        for (request, expected_text) in cases {
+            let status = watch_error(&world, request).await;
             let info = status.get_details_error_info().expect("details");
             assert_eq!(info.reason, Reason::FieldInvalid.as_str(), "{status}");
-            assert!(status.message().contains(words), "{words}: {status}");
+            assert!(
+                status.message().contains(expected_text),
+                "{expected_text}: {status}"
+            );
         }
     });
 }

@@ -15,14 +15,14 @@ use tokio::time::Instant;
 
 use crate::cluster::keys::{expect, op_delete, op_get, op_put};
 use crate::cluster::splits::split;
-use crate::cluster::watches::{begin, watch};
-use crate::cluster::world::{PATIENCE, World, eventually, get, hashed, in_world, strong};
+use crate::cluster::watches::{start_watch, watch};
+use crate::cluster::world::{TIMEOUT, TestCluster, eventually, get, hashed, strong, with_cluster};
 
 const KEYSPACE: &str = "bank";
 const ACCOUNTS: usize = 12;
-const EACH: u64 = 100;
+const INITIAL_BALANCE: u64 = 100;
 /// Client timeout. Responses can be lost while nodes are isolated.
-const WITHIN: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn account(number: usize) -> String {
     format!("account{number:02}")
@@ -35,15 +35,15 @@ fn value_is(key: &str, value: &str) -> v1::Compare {
     }
 }
 
-pub async fn txn(world: &World, node: usize, request: v1::TxnRequest) -> v1::TxnResponse {
-    match world.ask(node, Request::Txn(request)).await.unwrap() {
+pub async fn txn(world: &TestCluster, node: usize, request: v1::TxnRequest) -> v1::TxnResponse {
+    match world.request(node, Request::Txn(request)).await.unwrap() {
         Response::Txn(done) => done,
         other => panic!("{other:?}"),
     }
 }
 
 /// Waits until no range has locks or transaction records left.
-pub async fn settled(world: &World) {
+pub async fn await_settled(world: &TestCluster) {
     eventually("no transaction is left", || {
         let groups = world.nodes.iter().flat_map(|node| node.groups());
         groups.into_iter().all(|group| {
@@ -55,12 +55,12 @@ pub async fn settled(world: &World) {
 }
 
 #[test]
-fn one_over_several_ranges_does_all_or_nothing_and_says_what_it_found() {
+fn a_cross_range_transaction_is_atomic_and_returns_its_reads() {
     all_or_nothing(71);
 }
 
 fn all_or_nothing(seed: u64) {
-    in_world(seed, |world| async move {
+    with_cluster(seed, |world| async move {
         world.create(KEYSPACE, strong("hash(8)")).await;
         for key in ["a", "b", "c", "d", "e"] {
             world.put(0, KEYSPACE, key, "old").await;
@@ -87,7 +87,7 @@ fn all_or_nothing(seed: u64) {
             )
             .await;
             assert_eq!(done.succeeded, holds, "node {node}");
-            let told: Vec<(bool, Option<String>)> = done
+            let observed: Vec<(bool, Option<String>)> = done
                 .results
                 .iter()
                 .map(|result| {
@@ -108,7 +108,7 @@ fn all_or_nothing(seed: u64) {
                 ],
                 _ => vec![(true, some("new")), (false, None), (false, None)],
             };
-            assert_eq!(told, expected, "node {node}");
+            assert_eq!(observed, expected, "node {node}");
             if holds {
                 assert_eq!(done.results[1].revision, done.revision);
                 assert_eq!(
@@ -126,13 +126,13 @@ fn all_or_nothing(seed: u64) {
                 }
             }
         }
-        settled(&world).await;
+        await_settled(&world).await;
     });
 }
 
 #[test]
-fn one_that_is_sent_again_is_done_once_and_tells_the_same() {
-    in_world(72, |world| async move {
+fn a_retried_transaction_applies_once_with_the_same_results() {
+    with_cluster(72, |world| async move {
         world.create(KEYSPACE, strong("hash(8)")).await;
         for key in ["a", "b", "c"] {
             world.put(0, KEYSPACE, key, "old").await;
@@ -167,13 +167,13 @@ fn one_that_is_sent_again_is_done_once_and_tells_the_same() {
             Some("newer")
         );
         assert_eq!(world.value(1, KEYSPACE, "c").await.as_deref(), Some("old"));
-        settled(&world).await;
+        await_settled(&world).await;
     });
 }
 
 #[test]
-fn one_that_a_range_has_no_room_for_writes_nowhere() {
-    in_world(73, |world| async move {
+fn a_transaction_over_quota_in_one_range_writes_nothing() {
+    with_cluster(73, |world| async move {
         for (keyspace, options) in [("strong", strong("hash(8)")), ("mixed", hashed(8))] {
             let options = v1::KeyspaceOptions {
                 quota_bytes: Some(8 * 1_000),
@@ -193,21 +193,24 @@ fn one_that_a_range_has_no_room_for_writes_nowhere() {
             assert!(txn(&world, 0, all("x", "")).await.succeeded);
             // Exceed the quota in the home range and in each of the others.
             for large in keys {
-                let refused = world.ask(0, Request::Txn(all("y", large))).await;
+                let refused = world.request(0, Request::Txn(all("y", large))).await;
                 assert_eq!(refused.unwrap_err().reason(), Some(Reason::QuotaExceeded));
             }
             for key in keys {
                 assert_eq!(world.value(1, keyspace, key).await.unwrap(), "x", "{key}");
             }
         }
-        settled(&world).await;
+        await_settled(&world).await;
     });
 }
 
 /// An account's balance as text and as a number, or `None` if it cannot be read now.
-async fn amount(world: &World, node: usize, key: &str) -> Option<(String, u64)> {
+async fn amount(world: &TestCluster, node: usize, key: &str) -> Option<(String, u64)> {
     let request = Request::Get(get(KEYSPACE, key));
-    let Ok(Response::Get(got)) = world.ask_within(node, WITHIN, request).await else {
+    let Ok(Response::Get(got)) = world
+        .request_with_timeout(node, REQUEST_TIMEOUT, request)
+        .await
+    else {
         return None;
     };
     let value = String::from_utf8(got.entry?.value.to_vec()).unwrap();
@@ -217,10 +220,10 @@ async fn amount(world: &World, node: usize, key: &str) -> Option<(String, u64)> 
 
 /// Makes transfers, conditional on the balances read, until stopped. Returns how many succeeded and how
 /// many have an unknown outcome.
-async fn transfer(world: Arc<World>, node: usize, over: Arc<AtomicBool>) -> (u64, u64) {
+async fn transfer(world: Arc<TestCluster>, node: usize, stop: Arc<AtomicBool>) -> (u64, u64) {
     let (mut done, mut unknown) = (0, 0);
     let mut turn = node;
-    while !over.load(Ordering::Relaxed) {
+    while !stop.load(Ordering::Relaxed) {
         turn += 1;
         let from = account(turn * 5 % ACCOUNTS);
         let to = account((turn * 7 + 1 + node) % ACCOUNTS);
@@ -245,8 +248,11 @@ async fn transfer(world: Arc<World>, node: usize, over: Arc<AtomicBool>) -> (u64
             ],
             ..Default::default()
         };
-        match world.ask_within(node, WITHIN, Request::Txn(request)).await {
-            Ok(Response::Txn(answer)) => done += u64::from(answer.succeeded),
+        match world
+            .request_with_timeout(node, REQUEST_TIMEOUT, Request::Txn(request))
+            .await
+        {
+            Ok(Response::Txn(response)) => done += u64::from(response.succeeded),
             Ok(other) => panic!("{other:?}"),
             Err(error) => unknown += u64::from(error.effect() == Effect::Unknown),
         }
@@ -254,32 +260,35 @@ async fn transfer(world: Arc<World>, node: usize, over: Arc<AtomicBool>) -> (u64
     (done, unknown)
 }
 
-async fn page_of(
-    world: &World,
+async fn scan_page(
+    world: &TestCluster,
     node: usize,
     scan: v1::ScanRequest,
 ) -> Result<v1::ScanResponse, GatewayError> {
-    match world.ask_within(node, WITHIN, Request::Scan(scan)).await? {
+    match world
+        .request_with_timeout(node, REQUEST_TIMEOUT, Request::Scan(scan))
+        .await?
+    {
         Response::Scan(page) => Ok(page),
         other => panic!("{other:?}"),
     }
 }
 
 /// The total balance in one snapshot.
-async fn sum(world: &World, node: usize) -> Result<u64, GatewayError> {
+async fn sum(world: &TestCluster, node: usize) -> Result<u64, GatewayError> {
     let scan = v1::ScanRequest {
         keyspace: KEYSPACE.to_owned(),
         limit: 5,
         ..Default::default()
     };
-    let mut page = page_of(world, node, scan.clone()).await?;
+    let mut page = scan_page(world, node, scan.clone()).await?;
     let mut rows = std::mem::take(&mut page.entries);
     while !page.next_page_token.is_empty() {
         let next = v1::ScanRequest {
             page_token: page.next_page_token,
             ..scan.clone()
         };
-        page = page_of(world, node, next).await?;
+        page = scan_page(world, node, next).await?;
         rows.append(&mut page.entries);
     }
     assert_eq!(rows.len(), ACCOUNTS);
@@ -290,46 +299,50 @@ async fn sum(world: &World, node: usize) -> Result<u64, GatewayError> {
 }
 
 /// Runs cross-range transfers, snapshot reads and `meanwhile` concurrently.
-fn money_stays<Meanwhile>(
+fn check_total_balance<Meanwhile>(
     seed: u64,
     options: v1::KeyspaceOptions,
-    meanwhile: impl FnOnce(Arc<World>) -> Meanwhile + 'static,
+    meanwhile: impl FnOnce(Arc<TestCluster>) -> Meanwhile + 'static,
 ) where
     Meanwhile: Future<Output = ()>,
 {
-    in_world(seed, |world| async move {
+    with_cluster(seed, |world| async move {
         // Skew the clocks.
         for (clock, offset) in world.clocks.iter().zip([-150_000, 0, 200_000, 90_000]) {
             clock.set_offset(offset);
         }
         world.create(KEYSPACE, options).await;
         for number in 0..ACCOUNTS {
-            let amount = EACH.to_string();
+            let amount = INITIAL_BALANCE.to_string();
             world.put(0, KEYSPACE, &account(number), &amount).await;
         }
-        let mut watching = begin(&world, 2, watch(KEYSPACE, "")).await;
+        let mut watcher = start_watch(&world, 2, watch(KEYSPACE, "")).await;
         let world = Arc::new(world);
-        let over = Arc::new(AtomicBool::new(false));
+        let stop = Arc::new(AtomicBool::new(false));
         let transfers: Vec<_> = (0..4)
-            .map(|node| tokio::spawn(transfer(world.clone(), node, over.clone())))
+            .map(|node| tokio::spawn(transfer(world.clone(), node, stop.clone())))
             .collect();
         let reader = {
-            let (world, over) = (world.clone(), over.clone());
+            let (world, stop) = (world.clone(), stop.clone());
             tokio::spawn(async move {
                 let mut snapshots = 0;
-                while !over.load(Ordering::Relaxed) {
+                while !stop.load(Ordering::Relaxed) {
                     let Ok(total) = sum(&world, snapshots % 4).await else {
                         tokio::time::sleep(Duration::from_millis(20)).await;
                         continue;
                     };
-                    assert_eq!(total, EACH * ACCOUNTS as u64, "snapshot {snapshots}");
+                    assert_eq!(
+                        total,
+                        INITIAL_BALANCE * ACCOUNTS as u64,
+                        "snapshot {snapshots}"
+                    );
                     snapshots += 1;
                 }
                 snapshots
             })
         };
         meanwhile(world.clone()).await;
-        over.store(true, Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
         let (mut done, mut unknown) = (0, 0);
         for one in transfers {
             let (more_done, more_unknown) = one.await.unwrap();
@@ -338,10 +351,13 @@ fn money_stays<Meanwhile>(
         let snapshots = reader.await.unwrap();
         println!("{done} transfers, {unknown} unknown, {snapshots} snapshots");
         assert!(done > 50 && snapshots > 0, "{done} and {snapshots}");
-        settled(&world).await;
-        assert_eq!(sum(&world, 0).await.unwrap(), EACH * ACCOUNTS as u64);
+        await_settled(&world).await;
+        assert_eq!(
+            sum(&world, 0).await.unwrap(),
+            INITIAL_BALANCE * ACCOUNTS as u64
+        );
         // The watch delivers both events of each transfer exactly once, with the same revision.
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + TIMEOUT;
         let last = v1::TxnRequest {
             keyspace: KEYSPACE.to_owned(),
             then: (0..ACCOUNTS)
@@ -352,38 +368,43 @@ fn money_stays<Meanwhile>(
         let last = txn(&world, 0, last).await.revision;
         let is_last =
             |event: &v1::WatchEvent| event.entry.as_ref().is_some_and(|one| one.revision == last);
-        while watching.told.iter().filter(|one| is_last(one)).count() < ACCOUNTS {
+        while watcher.events.iter().filter(|one| is_last(one)).count() < ACCOUNTS {
             assert!(Instant::now() < until);
-            watching.step().await;
+            watcher.receive().await;
         }
-        watching.told.retain(|event| !is_last(event));
-        let told = watching.told.len() as u64;
+        watcher.events.retain(|event| !is_last(event));
+        let observed = watcher.events.len() as u64;
         assert!(
-            (done * 2..=(done + unknown) * 2).contains(&told),
-            "{told} events"
+            (done * 2..=(done + unknown) * 2).contains(&observed),
+            "{observed} events"
         );
-        let mut told: BTreeMap<u64, BTreeSet<Bytes>> = BTreeMap::new();
-        for event in watching.told {
+        let mut observed: BTreeMap<u64, BTreeSet<Bytes>> = BTreeMap::new();
+        for event in watcher.events {
             let entry = event.entry.unwrap();
-            assert!(told.entry(entry.revision).or_default().insert(entry.key));
+            assert!(
+                observed
+                    .entry(entry.revision)
+                    .or_default()
+                    .insert(entry.key)
+            );
         }
         // Transfers on other ranges may share a revision.
-        assert!(told.values().all(|keys| keys.len() % 2 == 0));
+        assert!(observed.values().all(|keys| keys.len() % 2 == 0));
     });
 }
 
 #[test]
 fn transfers_over_ranges_keep_the_sum_in_every_snapshot() {
     for (seed, options) in [(74, strong("hash(8)")), (78, hashed(8))] {
-        money_stays(seed, options, |_| {
+        check_total_balance(seed, options, |_| {
             tokio::time::sleep(Duration::from_secs(4))
         });
     }
 }
 
 #[test]
-fn transfers_go_on_while_ranges_split() {
-    money_stays(75, strong("ordered"), |world| async move {
+fn transfers_continue_while_ranges_split() {
+    check_total_balance(75, strong("ordered"), |world| async move {
         for at in ["account06", "account03", "account09", "account10"] {
             split(&world, KEYSPACE, at).await;
             tokio::time::sleep(Duration::from_millis(500)).await;
@@ -391,8 +412,8 @@ fn transfers_go_on_while_ranges_split() {
     });
 }
 
-fn cut_off_in_turn(seed: u64) {
-    money_stays(seed, strong("hash(8)"), |world| async move {
+fn transfer_with_rolling_isolation(seed: u64) {
+    check_total_balance(seed, strong("hash(8)"), |world| async move {
         for node in [3, 1, 2, 3, 0] {
             world.isolate(node);
             tokio::time::sleep(Duration::from_millis(700)).await;
@@ -403,57 +424,64 @@ fn cut_off_in_turn(seed: u64) {
 }
 
 #[test]
-fn a_gateway_that_is_cut_off_leaves_nothing_reserved() {
-    cut_off_in_turn(76);
+fn an_isolated_gateway_leaves_no_locks() {
+    transfer_with_rolling_isolation(76);
 }
 
 /// Runs seeds with a planted bug until one detects it.
-pub fn must_be_noticed(bug: Bug, seeds: u64, play: impl Fn(u64)) {
-    let shown = (0..seeds).find(|seed| {
+pub fn assert_bug_detected(bug: Bug, seeds: u64, run_seed: impl Fn(u64)) {
+    let detecting_seed = (0..seeds).find(|seed| {
         plant_in_thread(bug.into());
-        let played = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| play(*seed)));
+        let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| run_seed(*seed)));
         plant_in_thread(Bugs::default());
-        played.is_err()
+        result.is_err()
     });
-    assert!(shown.is_some(), "not detected in {seeds} seeds: {bug:?}");
-    println!("seed {}", shown.unwrap_or_default());
+    assert!(
+        detecting_seed.is_some(),
+        "not detected in {seeds} seeds: {bug:?}"
+    );
+    println!("seed {}", detecting_seed.unwrap_or_default());
 }
 
-fn calm(seed: u64) {
-    money_stays(seed, strong("hash(8)"), |_| {
+fn transfer_without_faults(seed: u64) {
+    check_total_balance(seed, strong("hash(8)"), |_| {
         tokio::time::sleep(Duration::from_secs(2))
     });
 }
 
 #[test]
-fn reads_that_take_no_notice_of_reservations_are_noticed() {
-    must_be_noticed(Bug::IgnoreReserved, 30, calm);
-    must_be_noticed(Bug::ReadReserved, 30, all_or_nothing);
+fn detects_reads_that_ignore_locks() {
+    assert_bug_detected(Bug::IgnoreReserved, 30, transfer_without_faults);
+    assert_bug_detected(Bug::ReadReserved, 30, all_or_nothing);
 }
 
 #[test]
-fn ranges_that_go_on_below_a_transaction_are_noticed() {
-    must_be_noticed(Bug::FinishBelow, 30, calm);
+fn detects_revisions_below_a_committed_transaction() {
+    assert_bug_detected(Bug::FinishBelow, 30, transfer_without_faults);
 }
 
 #[test]
-fn a_transaction_that_is_given_up_though_it_may_be_decided_is_noticed() {
-    must_be_noticed(Bug::LiftUndecided, 30, cut_off_in_turn);
-    must_be_noticed(Bug::LiftImpatiently, 30, cut_off_in_turn);
+fn detects_abort_of_a_possibly_committed_transaction() {
+    assert_bug_detected(Bug::AbortUndecided, 30, transfer_with_rolling_isolation);
+    assert_bug_detected(
+        Bug::ReleaseWithoutDecision,
+        30,
+        transfer_with_rolling_isolation,
+    );
 }
 
 #[test]
-fn a_writer_gets_its_turn_though_others_always_compare_its_key() {
-    in_world(77, |world| async move {
+fn a_writer_is_not_starved_by_comparisons_of_its_key() {
+    with_cluster(77, |world| async move {
         world.create(KEYSPACE, strong("hash(8)")).await;
         world.put(0, KEYSPACE, "lock", "0").await;
         let world = Arc::new(world);
-        let over = Arc::new(AtomicBool::new(false));
+        let stop = Arc::new(AtomicBool::new(false));
         let fenced = (0..12).map(|client: usize| {
-            let (world, over) = (world.clone(), over.clone());
+            let (world, stop) = (world.clone(), stop.clone());
             tokio::spawn(async move {
                 let mut done = 0;
-                while !over.load(Ordering::Relaxed) {
+                while !stop.load(Ordering::Relaxed) {
                     let request = v1::TxnRequest {
                         keyspace: KEYSPACE.to_owned(),
                         compare: vec![v1::Compare {
@@ -470,17 +498,17 @@ fn a_writer_gets_its_turn_though_others_always_compare_its_key() {
         });
         let fenced: Vec<_> = fenced.collect();
         for turn in 0..20 {
-            let began = Instant::now();
+            let started = Instant::now();
             world.put(turn % 4, KEYSPACE, "lock", "1").await;
-            assert!(began.elapsed() < Duration::from_millis(300));
+            assert!(started.elapsed() < Duration::from_millis(300));
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        over.store(true, Ordering::Relaxed);
+        stop.store(true, Ordering::Relaxed);
         let mut done = 0;
         for one in fenced {
             done += one.await.unwrap();
         }
         assert!(done > 200, "{done}");
-        settled(&world).await;
+        await_settled(&world).await;
     });
 }

@@ -8,11 +8,11 @@ use quorate_proto::v1::{self, pipeline_request::Request, typed_value};
 use quorate_types::Reason;
 
 use crate::cluster::keys::op_put;
-use crate::cluster::world::{World, get, in_world, level, put};
+use crate::cluster::world::{TestCluster, get, level, put, with_cluster};
 
 const KEY: &str = "k";
 
-async fn keyspace(world: &World, conflict: &str) {
+async fn keyspace(world: &TestCluster, conflict: &str) {
     let options = v1::KeyspaceOptions {
         mode: "mixed".to_owned(),
         conflict: conflict.to_owned(),
@@ -21,7 +21,7 @@ async fn keyspace(world: &World, conflict: &str) {
     world.create(conflict, options).await;
 }
 
-async fn change(world: &World, node: usize, (keyspace, change): (&str, Of), at: &str) {
+async fn change(world: &TestCluster, node: usize, (keyspace, change): (&str, Of), at: &str) {
     let change = v1::Change {
         change: Some(change),
     };
@@ -32,11 +32,11 @@ async fn change(world: &World, node: usize, (keyspace, change): (&str, Of), at: 
         consistency: level(at),
         ..v1::UpdateRequest::default()
     });
-    world.ask(node, request).await.unwrap();
+    world.request(node, request).await.unwrap();
 }
 
 /// The value that a linearizable read returns.
-async fn committed(world: &World, keyspace: &str) -> typed_value::Value {
+async fn committed(world: &TestCluster, keyspace: &str) -> typed_value::Value {
     let got = world.get(0, get(keyspace, KEY)).await;
     got.typed.unwrap().value.unwrap()
 }
@@ -57,10 +57,10 @@ fn set_field(name: &'static str, value: &'static str) -> Of {
 }
 
 #[test]
-fn an_increment_takes_no_acknowledged_sum_of_others_out_of_the_log() {
-    in_world(91, |world| async move {
+fn an_increment_keeps_other_committed_increments() {
+    with_cluster(91, |world| async move {
         keyspace(&world, "counter").await;
-        let holders = world.holders("counter", KEY).0;
+        let holders = world.replicas("counter", KEY).0;
         let (one, other) = (holders[0], holders[1]);
         let by = |amount| ("counter", Of::Increment(amount));
         change(&world, one, by(100), "linearizable").await;
@@ -76,10 +76,10 @@ fn an_increment_takes_no_acknowledged_sum_of_others_out_of_the_log() {
 }
 
 #[test]
-fn an_add_takes_no_element_of_others_out_of_the_log() {
-    in_world(92, |world| async move {
+fn an_add_keeps_other_committed_elements() {
+    with_cluster(92, |world| async move {
         keyspace(&world, "set").await;
-        let holders = world.holders("set", KEY).0;
+        let holders = world.replicas("set", KEY).0;
         let (one, other) = (holders[0], holders[1]);
         change(&world, one, ("set", add("e")), "linearizable").await;
         // This replaces the first add, and is not yet absorbed when the next one commits.
@@ -93,10 +93,10 @@ fn an_add_takes_no_element_of_others_out_of_the_log() {
 }
 
 #[test]
-fn a_change_of_a_field_takes_no_other_field_out_of_the_log() {
-    in_world(93, |world| async move {
+fn a_field_update_keeps_other_committed_fields() {
+    with_cluster(93, |world| async move {
         keyspace(&world, "map").await;
-        let holders = world.holders("map", KEY).0;
+        let holders = world.replicas("map", KEY).0;
         let (one, other) = (holders[0], holders[1]);
         change(&world, one, ("map", set_field("e", "1")), "linearizable").await;
         change(&world, one, ("map", set_field("e", "2")), "eventual:one").await;
@@ -110,8 +110,8 @@ fn a_change_of_a_field_takes_no_other_field_out_of_the_log() {
 }
 
 #[test]
-fn a_counter_takes_no_value_and_a_scan_shows_its_sum() {
-    in_world(94, |world| async move {
+fn a_counter_rejects_puts_and_scans_as_its_sum() {
+    with_cluster(94, |world| async move {
         keyspace(&world, "counter").await;
         change(&world, 0, ("counter", Of::Increment(5)), "linearizable").await;
         let operations = vec![op_put(KEY, "7")];
@@ -135,7 +135,7 @@ fn a_counter_takes_no_value_and_a_scan_shows_its_sum() {
             }),
         ];
         for write in writes {
-            let refused = world.ask(0, write).await.unwrap_err();
+            let refused = world.request(0, write).await.unwrap_err();
             assert_eq!(refused.reason(), Some(Reason::PolicyMismatch), "{refused}");
         }
         let scan = v1::ScanRequest {

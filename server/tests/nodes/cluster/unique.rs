@@ -11,12 +11,12 @@ use quorate_types::Effect;
 use quorate_types::planted::Bug;
 use tonic::Code;
 
-use crate::cluster::indexes::{build, by_town, drop_index, found, in_town, query};
+use crate::cluster::indexes::{build, by_town, drop_index, in_town, query, query_all};
 use crate::cluster::keys::{op_delete, op_put};
 use crate::cluster::merges::merge;
 use crate::cluster::splits::{KEYSPACE, split};
-use crate::cluster::transactions::must_be_noticed;
-use crate::cluster::world::{World, in_world, put, strong};
+use crate::cluster::transactions::assert_bug_detected;
+use crate::cluster::world::{TestCluster, put, strong, with_cluster};
 
 fn unique() -> v1::Index {
     v1::Index {
@@ -25,11 +25,11 @@ fn unique() -> v1::Index {
     }
 }
 
-fn moves(key: &str, town: &str) -> Request {
+fn put_town(key: &str, town: &str) -> Request {
     put(KEYSPACE, key, &in_town(town))
 }
 
-fn all_at_once(then: Vec<v1::Operation>) -> Request {
+fn transaction(then: Vec<v1::Operation>) -> Request {
     Request::Txn(v1::TxnRequest {
         keyspace: KEYSPACE.to_owned(),
         then,
@@ -38,18 +38,18 @@ fn all_at_once(then: Vec<v1::Operation>) -> Request {
 }
 
 /// Whether a write succeeded. If not, asserts that it was rejected as a duplicate.
-fn was_done<T>(answer: Result<T, GatewayError>) -> bool {
-    let Err(refused) = answer else {
+fn succeeded<T>(result: Result<T, GatewayError>) -> bool {
+    let Err(refused) = result else {
         return true;
     };
-    let told = (refused.code(), refused.effect());
-    assert_eq!(told, (Code::AlreadyExists, Effect::None), "{refused}");
+    let actual = (refused.code(), refused.effect());
+    assert_eq!(actual, (Code::AlreadyExists, Effect::None), "{refused}");
     assert!(refused.to_string().contains("`by-town` is unique"));
     false
 }
 
 /// Checks with a scan, which does not depend on the index.
-async fn has_duplicates(world: &World) -> bool {
+async fn has_duplicates(world: &TestCluster) -> bool {
     let request = v1::ScanRequest {
         keyspace: KEYSPACE.to_owned(),
         ..v1::ScanRequest::default()
@@ -60,9 +60,9 @@ async fn has_duplicates(world: &World) -> bool {
 }
 
 #[test]
-fn a_term_is_free_again_once_its_key_has_let_it_go_and_two_keys_can_swap() {
+fn a_released_term_can_be_reused_and_two_keys_can_swap() {
     for partitioning in ["ordered", "hash(8)"] {
-        in_world(91, |world| async move {
+        with_cluster(91, |world| async move {
             world.create(KEYSPACE, strong(partitioning)).await;
             build(&world, KEYSPACE, unique()).await;
             let moving = |key, town| op_put(key, &in_town(town));
@@ -72,45 +72,45 @@ fn a_term_is_free_again_once_its_key_has_let_it_go_and_two_keys_can_swap() {
                 ..v1::BatchRequest::default()
             });
             let steps = [
-                (moves("a", "x"), true),
-                (moves("a", "x"), true),
-                (moves("b", "x"), false),
-                (moves("b", "y"), true),
+                (put_town("a", "x"), true),
+                (put_town("a", "x"), true),
+                (put_town("b", "x"), false),
+                (put_town("b", "y"), true),
                 (batch, false),
-                (all_at_once(vec![moving("a", "y"), moving("b", "x")]), true),
-                (all_at_once(vec![moving("c", "z"), moving("d", "z")]), false),
-                (all_at_once(vec![moving("c", "z"), moving("d", "x")]), false),
-                (all_at_once(vec![op_delete("b"), moving("d", "x")]), true),
-                (moves("a", "w"), true),
-                (moves("c", "y"), true),
+                (transaction(vec![moving("a", "y"), moving("b", "x")]), true),
+                (transaction(vec![moving("c", "z"), moving("d", "z")]), false),
+                (transaction(vec![moving("c", "z"), moving("d", "x")]), false),
+                (transaction(vec![op_delete("b"), moving("d", "x")]), true),
+                (put_town("a", "w"), true),
+                (put_town("c", "y"), true),
                 // Values without a term are no duplicates.
                 (put(KEYSPACE, "f", "{}"), true),
                 (put(KEYSPACE, "g", "{}"), true),
             ];
             for (step, (request, is_done)) in steps.into_iter().enumerate() {
-                let answer = world.ask(step % 4, request).await;
-                assert_eq!(was_done(answer), is_done, "{partitioning}, step {step}");
+                let result = world.request(step % 4, request).await;
+                assert_eq!(succeeded(result), is_done, "{partitioning}, step {step}");
             }
-            let rows = found(&world, query(KEYSPACE, "", "linearizable")).await;
+            let rows = query_all(&world, query(KEYSPACE, "", "linearizable")).await;
             let expected = [("w", "a"), ("x", "d"), ("y", "c")];
             assert_eq!(rows, expected.map(|it| (in_town(it.0), it.1.to_owned())));
             drop_index(&world, KEYSPACE).await.unwrap();
-            assert!(was_done(world.ask(3, moves("b", "x")).await));
+            assert!(succeeded(world.request(3, put_town("b", "x")).await));
         });
     }
 }
 
 /// In each round, eight writers compete for one town with puts and transactions.
-async fn race(world: &World, rounds: usize) {
+async fn race(world: &TestCluster, rounds: usize) {
     for round in 0..rounds {
         let town = format!("t{round}");
         let writers = (0..8).map(|writer| {
             let key = format!("{writer}/{round}");
             let request = match writer % 3 {
-                0 => all_at_once(vec![op_put(&key, &in_town(&town)), op_delete("9")]),
-                _ => moves(&key, &town),
+                0 => transaction(vec![op_put(&key, &in_town(&town)), op_delete("9")]),
+                _ => put_town(&key, &town),
             };
-            async move { was_done(world.ask(writer % 4, request).await) }
+            async move { succeeded(world.request(writer % 4, request).await) }
         });
         let winners = join_all(writers).await.into_iter().filter(|won| *won);
         assert_eq!(winners.count(), 1, "round {round}");
@@ -119,7 +119,7 @@ async fn race(world: &World, rounds: usize) {
 }
 
 fn race_over_buckets(seed: u64) {
-    in_world(seed, |world| async move {
+    with_cluster(seed, |world| async move {
         world.create(KEYSPACE, strong("hash(4)")).await;
         build(&world, KEYSPACE, unique()).await;
         race(&world, 10).await;
@@ -127,9 +127,9 @@ fn race_over_buckets(seed: u64) {
 }
 
 #[test]
-fn of_writers_that_want_the_same_term_one_wins() {
+fn exactly_one_concurrent_writer_of_a_term_wins() {
     race_over_buckets(92);
-    in_world(93, |world| async move {
+    with_cluster(93, |world| async move {
         world.create(KEYSPACE, strong("ordered")).await;
         build(&world, KEYSPACE, unique()).await;
         let changing = async {
@@ -143,13 +143,13 @@ fn of_writers_that_want_the_same_term_one_wins() {
 }
 
 #[test]
-fn a_check_that_overlooks_writes_on_their_way_is_noticed() {
-    must_be_noticed(Bug::IgnoreClaims, 3, race_over_buckets);
+fn detects_uniqueness_check_ignoring_in_flight_writes() {
+    assert_bug_detected(Bug::IgnoreClaims, 3, race_over_buckets);
 }
 
 #[test]
-fn an_index_over_duplicates_fails_names_them_and_refuses_nothing() {
-    in_world(94, |world| async move {
+fn an_index_over_duplicates_fails_lists_them_and_blocks_no_writes() {
+    with_cluster(94, |world| async move {
         world.create(KEYSPACE, strong("hash(4)")).await;
         for (key, town) in [("ada", "x"), ("bob", "y"), ("eve", "x")] {
             world.put(0, KEYSPACE, key, &in_town(town)).await;
@@ -166,18 +166,22 @@ fn an_index_over_duplicates_fails_names_them_and_refuses_nothing() {
 /// Whenever a duplicate is written during the build, either it is rejected or the index fails.
 #[test]
 fn an_index_does_not_become_ready_over_a_duplicate_that_came_while_it_was_built() {
-    in_world(95, |world| async move {
+    with_cluster(95, |world| async move {
         world.create(KEYSPACE, strong("hash(4)")).await;
         world.put(0, KEYSPACE, "ada", &in_town("x")).await;
-        let began = tokio::time::Instant::now();
+        let started = tokio::time::Instant::now();
         build(&world, KEYSPACE, unique()).await;
-        let (took, mut outcomes) = (began.elapsed(), BTreeSet::new());
+        let (took, mut outcomes) = (started.elapsed(), BTreeSet::new());
         for moment in 0..=20 {
             drop_index(&world, KEYSPACE).await.unwrap();
             world.put(0, KEYSPACE, "eve", &in_town("y")).await;
             let writing = async {
                 tokio::time::sleep(took * moment / 10).await;
-                was_done(world.ask(moment as usize % 4, moves("eve", "x")).await)
+                succeeded(
+                    world
+                        .request(moment as usize % 4, put_town("eve", "x"))
+                        .await,
+                )
             };
             let (index, is_done) = tokio::join!(build(&world, KEYSPACE, unique()), writing);
             assert_eq!(has_duplicates(&world).await, is_done);

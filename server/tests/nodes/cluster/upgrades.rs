@@ -3,49 +3,49 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_cluster::catalog::advance;
+use quorate_cluster::catalog::next_epoch;
 use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion, SETTING_VERSION};
 use quorate_proto::v1;
 use tokio::time::Instant;
 
-use crate::cluster::world::{PATIENCE, World, eventually, in_world, strong};
+use crate::cluster::world::{TIMEOUT, TestCluster, eventually, strong, with_cluster};
 
 const KEYSPACE: &str = "orders";
 /// A cluster version that does not support splits.
-const BEFORE: ClusterVersion = ClusterVersion(2);
+const OLD_VERSION: ClusterVersion = ClusterVersion(2);
 /// Much longer than a new cluster takes to raise its version automatically.
-const A_WHILE: Duration = Duration::from_secs(30);
+const AUTO_UPGRADE_WAIT: Duration = Duration::from_secs(30);
 
 /// Rewrites the catalog as an older release would have left it.
-pub async fn make_old(world: &World, version: ClusterVersion) {
-    let made = world.nodes[0].update_catalog(Instant::now() + PATIENCE, |base| {
-        let mut next = advance(base);
+pub async fn set_cluster_version(world: &TestCluster, version: ClusterVersion) {
+    let updated = world.nodes[0].update_catalog(Instant::now() + TIMEOUT, |base| {
+        let mut next = next_epoch(base);
         next.settings.remove("founded-at-version");
         next.settings
             .insert(SETTING_VERSION.to_owned(), version.to_string());
         Ok(next)
     });
-    made.await.unwrap();
+    updated.await.unwrap();
 }
 
-async fn split(world: &World) -> Result<(), String> {
+async fn split(world: &TestCluster) -> Result<(), String> {
     let request = v1::SplitRangeRequest {
         keyspace: KEYSPACE.to_owned(),
         key: Bytes::from_static(b"m"),
     };
-    let begun = world.gateways[0].split_range(&request, Instant::now() + PATIENCE);
+    let begun = world.gateways[0].split_range(&request, Instant::now() + TIMEOUT);
     begun.await.map(drop).map_err(|error| error.to_string())
 }
 
 #[test]
-fn what_a_new_program_brings_is_used_once_an_operator_says_so() {
-    in_world(95, |world| async move {
+fn new_features_are_enabled_only_by_finishing_the_upgrade() {
+    with_cluster(95, |world| async move {
         let version = || world.nodes[0].catalog().cluster_version();
         eventually("the version is raised", || version() == CLUSTER_VERSION).await;
         world.create(KEYSPACE, strong("ordered")).await;
-        make_old(&world, BEFORE).await;
-        tokio::time::sleep(A_WHILE).await;
-        assert_eq!(version(), BEFORE, "a downgrade is still possible");
+        set_cluster_version(&world, OLD_VERSION).await;
+        tokio::time::sleep(AUTO_UPGRADE_WAIT).await;
+        assert_eq!(version(), OLD_VERSION, "a downgrade is still possible");
         let refused = split(&world).await.unwrap_err();
         assert!(refused.contains("`quorate upgrade finish`"), "{refused}");
 
@@ -56,7 +56,7 @@ fn what_a_new_program_brings_is_used_once_an_operator_says_so() {
         .await;
         let finish = async || {
             world.gateways[0]
-                .finish_upgrade(Instant::now() + PATIENCE)
+                .finish_upgrade(Instant::now() + TIMEOUT)
                 .await
         };
         let refused = finish().await.unwrap_err().to_string();
@@ -64,7 +64,7 @@ fn what_a_new_program_brings_is_used_once_an_operator_says_so() {
         world.network.heal();
         let begin = Instant::now();
         while let Err(error) = finish().await {
-            assert!(begin.elapsed() < PATIENCE, "{error}");
+            assert!(begin.elapsed() < TIMEOUT, "{error}");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         assert_eq!(version(), CLUSTER_VERSION);

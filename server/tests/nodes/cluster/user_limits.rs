@@ -11,10 +11,10 @@ use quorate_proto::v1::watch_client::WatchClient;
 use quorate_proto::v1::{self, UserLimits, operation};
 use tonic::Code;
 
-use crate::cluster::access::{Guarded, by};
+use crate::cluster::access::{AuthCluster, with_token};
 use crate::cluster::world::get;
 
-async fn limit(guarded: &Guarded, user: &str, requests: u64, bytes: u64) {
+async fn limit(guarded: &AuthCluster, user: &str, requests: u64, bytes: u64) {
     let limits = Some(UserLimits {
         requests_per_second: Some(requests),
         bytes_per_second: Some(bytes),
@@ -29,11 +29,12 @@ async fn limit(guarded: &Guarded, user: &str, requests: u64, bytes: u64) {
 }
 
 #[test]
-fn a_user_is_held_to_the_limits_and_others_go_on() {
-    Guarded::run(77, async |guarded| {
+fn rate_limits_affect_only_their_user() {
+    AuthCluster::run(77, async |guarded| {
         let mut kv = KvClient::new(guarded.channel().await);
-        let of_etcd = etcd::kv_client::KvClient::connect(format!("http://{}", guarded.etcd)).await;
-        let mut of_etcd = of_etcd.unwrap();
+        let etcd_client =
+            etcd::kv_client::KvClient::connect(format!("http://{}", guarded.etcd)).await;
+        let mut etcd_client = etcd_client.unwrap();
         let large = "v".repeat(100_000);
         guarded.world.put(0, "default", "large", &large).await;
         let put = etcd::PutRequest {
@@ -45,11 +46,11 @@ fn a_user_is_held_to_the_limits_and_others_go_on() {
             key: "large".into(),
             ..Default::default()
         };
-        for way in ["batch", "get", "etcd-put", "etcd-range"] {
-            let token = &guarded.user(way, &["root"]).await;
-            let (requests, bytes) = if way == "batch" { (2, 0) } else { (0, 100) };
-            limit(&guarded, way, requests, bytes).await;
-            match way {
+        for case in ["batch", "get", "etcd-put", "etcd-range"] {
+            let token = &guarded.user(case, &["root"]).await;
+            let (requests, bytes) = if case == "batch" { (2, 0) } else { (0, 100) };
+            limit(&guarded, case, requests, bytes).await;
+            match case {
                 "batch" => {
                     let operation = Some(operation::Operation::Get(operation::Get {
                         key: "k".into(),
@@ -59,30 +60,53 @@ fn a_user_is_held_to_the_limits_and_others_go_on() {
                         operations: vec![v1::Operation { operation }; 1000],
                         ..Default::default()
                     };
-                    kv.batch(by(token, batch)).await.unwrap();
+                    kv.batch(with_token(token, batch)).await.unwrap();
                 }
-                "get" => drop(kv.get(by(token, get("default", "large"))).await.unwrap()),
-                "etcd-put" => drop(of_etcd.put(by(token, put.clone())).await.unwrap()),
-                _ => drop(of_etcd.range(by(token, range.clone())).await.unwrap()),
+                "get" => drop(
+                    kv.get(with_token(token, get("default", "large")))
+                        .await
+                        .unwrap(),
+                ),
+                "etcd-put" => drop(
+                    etcd_client
+                        .put(with_token(token, put.clone()))
+                        .await
+                        .unwrap(),
+                ),
+                _ => drop(
+                    etcd_client
+                        .range(with_token(token, range.clone()))
+                        .await
+                        .unwrap(),
+                ),
             }
-            let refused = kv.get(by(token, get("default", "k"))).await.unwrap_err();
-            assert_eq!(refused.code(), Code::ResourceExhausted, "{way}");
+            let refused = kv
+                .get(with_token(token, get("default", "k")))
+                .await
+                .unwrap_err();
+            assert_eq!(refused.code(), Code::ResourceExhausted, "{case}");
             assert!(
                 refused.message().contains("quorate user limit"),
                 "{refused}"
             );
-            let refused = of_etcd.range(by(token, range.clone())).await.unwrap_err();
+            let refused = etcd_client
+                .range(with_token(token, range.clone()))
+                .await
+                .unwrap_err();
             assert_eq!(refused.message(), "etcdserver: too many requests");
-            assert_eq!(guarded.put(&guarded.little, "own/k", 0).await, Code::Ok);
-            limit(&guarded, way, 0, 0).await;
+            assert_eq!(
+                guarded.put(&guarded.limited_user, "own/k", 0).await,
+                Code::Ok
+            );
+            limit(&guarded, case, 0, 0).await;
             assert_eq!(guarded.put(token, "k", 0).await, Code::Ok);
         }
     });
 }
 
 #[test]
-fn a_watch_rests_once_its_user_has_had_enough_bytes() {
-    Guarded::run(78, async |guarded| {
+fn a_watch_pauses_at_the_byte_limit_of_its_user() {
+    AuthCluster::run(78, async |guarded| {
         limit(&guarded, "bob", 0, 1000).await;
         let watch = v1::WatchRequest {
             keyspace: "default".to_owned(),
@@ -91,7 +115,7 @@ fn a_watch_rests_once_its_user_has_had_enough_bytes() {
         };
         let mut client = WatchClient::new(guarded.channel().await);
         let mut events = client
-            .watch(by(&guarded.little, watch))
+            .watch(with_token(&guarded.limited_user, watch))
             .await
             .unwrap()
             .into_inner();
@@ -108,8 +132,8 @@ fn a_watch_rests_once_its_user_has_had_enough_bytes() {
 }
 
 #[test]
-fn little_is_read_from_a_caller_who_is_not_known() {
-    Guarded::run(79, async |guarded| {
+fn unauthenticated_requests_have_a_small_size_limit() {
+    AuthCluster::run(79, async |guarded| {
         let login = v1::LoginRequest {
             user: "u".repeat(20_000),
             password: "p".to_owned(),

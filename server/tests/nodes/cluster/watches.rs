@@ -10,7 +10,7 @@ use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::Reason;
 use tonic_types::StatusExt;
 
-use crate::cluster::world::{PATIENCE, World, eventually, hashed, in_world};
+use crate::cluster::world::{TIMEOUT, TestCluster, eventually, hashed, with_cluster};
 
 pub fn watch(keyspace: &str, prefix: &'static str) -> v1::WatchRequest {
     v1::WatchRequest {
@@ -24,41 +24,41 @@ pub fn watch(keyspace: &str, prefix: &'static str) -> v1::WatchRequest {
 type Messages = <WatchService as Watch>::WatchStream;
 
 /// A watch at one node.
-pub struct Watching {
+pub struct Watcher {
     messages: Messages,
     pub positions: BTreeMap<u64, v1::WatchPosition>,
-    pub told: Vec<v1::WatchEvent>,
+    pub events: Vec<v1::WatchEvent>,
     pub settled: Vec<String>,
     pub skipped: u64,
     complete: u64,
 }
 
-pub async fn begin(world: &World, node: usize, request: v1::WatchRequest) -> Watching {
-    let mut watching = resume(world, node, request).await;
+pub async fn start_watch(world: &TestCluster, node: usize, request: v1::WatchRequest) -> Watcher {
+    let mut watcher = resume(world, node, request).await;
     // After the first message, all later writes are delivered.
-    watching.step().await;
-    assert!(watching.told.is_empty(), "first message has events");
-    watching
+    watcher.receive().await;
+    assert!(watcher.events.is_empty(), "first message has events");
+    watcher
 }
 
-pub async fn resume(world: &World, node: usize, request: v1::WatchRequest) -> Watching {
+pub async fn resume(world: &TestCluster, node: usize, request: v1::WatchRequest) -> Watcher {
     let service = WatchService::new(world.gateways[node].clone());
     let opened = service.watch(tonic::Request::new(request)).await.unwrap();
-    Watching {
+    Watcher {
         messages: opened.into_inner(),
         positions: BTreeMap::new(),
-        told: Vec::new(),
+        events: Vec::new(),
         settled: Vec::new(),
         skipped: 0,
         complete: 0,
     }
 }
 
-impl Watching {
-    pub async fn step(&mut self) {
-        let next = tokio::time::timeout(PATIENCE, self.messages.next()).await;
+impl Watcher {
+    pub async fn receive(&mut self) {
+        let next = tokio::time::timeout(TIMEOUT, self.messages.next()).await;
         let message = next.expect("timed out").expect("a message").unwrap();
-        self.told.extend(message.events);
+        self.events.extend(message.events);
         self.settled.extend(message.settled);
         self.skipped += message.tentative_skipped;
         for position in message.positions {
@@ -68,14 +68,14 @@ impl Watching {
     }
 
     /// Reads until `revision` is complete, and returns all events so far.
-    pub async fn until(&mut self, revision: u64) -> Vec<String> {
+    pub async fn events_until(&mut self, revision: u64) -> Vec<String> {
         while self.complete < revision {
-            self.step().await;
+            self.receive().await;
         }
-        let mut told: Vec<_> = self.told.iter().collect();
+        let mut events: Vec<_> = self.events.iter().collect();
         // Events are ordered within a range, but not across ranges.
-        told.sort_by_key(|event| event.entry.as_ref().unwrap().revision);
-        told.into_iter().map(name).collect()
+        events.sort_by_key(|event| event.entry.as_ref().unwrap().revision);
+        events.into_iter().map(format_event).collect()
     }
 
     /// The request that resumes this watch at another node.
@@ -92,7 +92,7 @@ fn text(bytes: &[u8]) -> &str {
 }
 
 /// Formats an event as `key=value` or `-key`, followed by `<value` for the previous value.
-fn name(event: &v1::WatchEvent) -> String {
+fn format_event(event: &v1::WatchEvent) -> String {
     let entry = event.entry.as_ref().unwrap();
     assert_eq!(event.state(), v1::watch_event::State::Committed);
     let now = match event.kind() {
@@ -106,16 +106,16 @@ fn name(event: &v1::WatchEvent) -> String {
     format!("{now}{before}{omitted}")
 }
 
-async fn delete(world: &World, keyspace: &str, key: &'static str) {
+async fn delete(world: &TestCluster, keyspace: &str, key: &'static str) {
     let request = v1::DeleteRequest {
         keyspace: keyspace.to_owned(),
         key: key.into(),
         ..v1::DeleteRequest::default()
     };
-    world.ask(0, Request::Delete(request)).await.unwrap();
+    world.request(0, Request::Delete(request)).await.unwrap();
 }
 
-async fn write_some(world: &World, keyspace: &str) -> (u64, u64) {
+async fn write_some(world: &TestCluster, keyspace: &str) -> (u64, u64) {
     let first = world.put(0, keyspace, "k1", "a").await.revision;
     world.put(1, keyspace, "other", "x").await;
     world.put(2, keyspace, "k2", "b").await;
@@ -130,8 +130,8 @@ async fn write_some(world: &World, keyspace: &str) -> (u64, u64) {
 const WRITTEN: [&str; 5] = ["k1=a", "k2=b", "k1=c", "-k1", "k1=d"];
 
 #[test]
-fn all_is_told_at_every_node_as_it_comes_and_from_history() {
-    in_world(71, |world| async move {
+fn every_node_delivers_live_and_historical_events() {
+    with_cluster(71, |world| async move {
         world.create("spread", hashed(4)).await;
         let bare = v1::KeyspaceOptions {
             history_ms: Some(0),
@@ -142,19 +142,19 @@ fn all_is_told_at_every_node_as_it_comes_and_from_history() {
             world.put(0, keyspace, "k0", "before").await;
             let mut live = Vec::new();
             for node in 0..4 {
-                live.push(begin(&world, node, watch(keyspace, "k")).await);
+                live.push(start_watch(&world, node, watch(keyspace, "k")).await);
             }
             let (first, last) = write_some(&world, keyspace).await;
             // Ranges without the last write may be at a lower revision; each must reach its own last write.
             let fence = world.put(0, keyspace, "k9", "z").await.revision;
-            for watching in &mut live {
-                let mut told = Vec::new();
-                while told.len() < WRITTEN.len() + 1 {
-                    watching.step().await;
-                    told = watching.until(0).await;
+            for watcher in &mut live {
+                let mut events = Vec::new();
+                while events.len() < WRITTEN.len() + 1 {
+                    watcher.receive().await;
+                    events = watcher.events_until(0).await;
                 }
-                assert_eq!(told[..5], WRITTEN, "{keyspace}");
-                assert_eq!(told[5], "k9=z");
+                assert_eq!(events[..5], WRITTEN, "{keyspace}");
+                assert_eq!(events[5], "k9=z");
             }
             assert!(first < last && last < fence);
             if keyspace == "bare" {
@@ -166,25 +166,25 @@ fn all_is_told_at_every_node_as_it_comes_and_from_history() {
                     previous: true,
                     ..watch(keyspace, "k1")
                 };
-                let mut watching = begin(&world, node, request).await;
-                while watching.told.len() < 4 {
-                    watching.step().await;
+                let mut watcher = start_watch(&world, node, request).await;
+                while watcher.events.len() < 4 {
+                    watcher.receive().await;
                 }
                 let wanted = ["k1=a", "k1=c<a", "-k1<c", "k1=d"];
-                assert_eq!(watching.until(0).await, wanted, "{keyspace}");
+                assert_eq!(watcher.events_until(0).await, wanted, "{keyspace}");
             }
         }
     });
 }
 
 #[test]
-fn a_watch_goes_on_at_another_node_where_it_was() {
-    in_world(72, |world| async move {
+fn a_watch_resumes_at_another_node() {
+    with_cluster(72, |world| async move {
         world.create("spread", hashed(4)).await;
         for keyspace in ["default", "spread"] {
             let request = watch(keyspace, "n/");
-            let mut watching = begin(&world, 0, request.clone()).await;
-            let (mut told, mut wanted) = (Vec::new(), Vec::new());
+            let mut watcher = start_watch(&world, 0, request.clone()).await;
+            let (mut events, mut wanted) = (Vec::new(), Vec::new());
             for number in 0..40 {
                 let key = format!("n/{:02}", number % 7);
                 world
@@ -192,71 +192,71 @@ fn a_watch_goes_on_at_another_node_where_it_was() {
                     .await;
                 wanted.push(format!("{key}={number}"));
                 if number % 3 == 0 {
-                    watching.step().await;
-                    told.append(&mut watching.told);
-                    let resumed = watching.resumed(&request);
-                    watching = begin(&world, (number + 1) % 4, resumed).await;
+                    watcher.receive().await;
+                    events.append(&mut watcher.events);
+                    let resumed = watcher.resumed(&request);
+                    watcher = start_watch(&world, (number + 1) % 4, resumed).await;
                 }
             }
-            while told.len() + watching.told.len() < wanted.len() {
-                watching.step().await;
+            while events.len() + watcher.events.len() < wanted.len() {
+                watcher.receive().await;
             }
-            told.append(&mut watching.told);
-            told.sort_by_key(|event| event.entry.as_ref().unwrap().revision);
-            assert_eq!(told.iter().map(name).collect::<Vec<_>>(), wanted);
+            events.append(&mut watcher.events);
+            events.sort_by_key(|event| event.entry.as_ref().unwrap().revision);
+            assert_eq!(events.iter().map(format_event).collect::<Vec<_>>(), wanted);
         }
     });
 }
 
 #[test]
 fn keys_intervals_and_filters() {
-    in_world(73, |world| async move {
+    with_cluster(73, |world| async move {
         let (first, _) = write_some(&world, "default").await;
         let all = v1::WatchRequest {
             from_revision: first,
             ..watch("default", "")
         };
-        let of = |request: v1::WatchRequest, count: usize| {
+        let collect_events = |request: v1::WatchRequest, count: usize| {
             let world = &world;
             async move {
-                let mut watching = begin(world, 1, request).await;
-                while watching.told.len() < count {
-                    watching.step().await;
+                let mut watcher = start_watch(world, 1, request).await;
+                while watcher.events.len() < count {
+                    watcher.receive().await;
                 }
-                let complete = watching.complete;
-                watching.until(complete).await
+                let complete = watcher.complete;
+                watcher.events_until(complete).await
             }
         };
         let key = v1::WatchRequest {
             key: "k2".into(),
             ..all.clone()
         };
-        assert_eq!(of(key, 1).await, ["k2=b"]);
+        assert_eq!(collect_events(key, 1).await, ["k2=b"]);
         let interval = v1::WatchRequest {
             start: "k2".into(),
             end: "p".into(),
             ..all.clone()
         };
-        assert_eq!(of(interval, 2).await, ["other=x", "k2=b"]);
+        assert_eq!(collect_events(interval, 2).await, ["other=x", "k2=b"]);
         let deletes = v1::WatchRequest {
             no_puts: true,
             ..all.clone()
         };
-        assert_eq!(of(deletes, 1).await, ["-k1"]);
+        assert_eq!(collect_events(deletes, 1).await, ["-k1"]);
         let puts = v1::WatchRequest {
             no_deletes: true,
             prefix: "k1".into(),
             ..all.clone()
         };
-        assert_eq!(of(puts, 3).await, ["k1=a", "k1=c", "k1=d"]);
+        assert_eq!(collect_events(puts, 3).await, ["k1=a", "k1=c", "k1=d"]);
     });
 }
 
 /// All writes of one entry share a revision. Each key is reported once, with its final state.
 #[test]
-fn a_batch_tells_each_key_once() {
-    in_world(74, |world| async move {
-        let mut watching = begin(&world, 2, watch("default", "b/")).await;
+fn a_batch_reports_each_key_once() {
+    with_cluster(74, |world| async move {
+        let mut watcher = start_watch(&world, 2, watch("default", "b/")).await;
         let put = |key: &'static str, value: &'static str| v1::Operation {
             operation: Some(v1::operation::Operation::Put(v1::operation::Put {
                 key: key.into(),
@@ -281,26 +281,26 @@ fn a_batch_tells_each_key_once() {
             then,
             ..v1::TxnRequest::default()
         };
-        world.ask(0, Request::Txn(request)).await.unwrap();
+        world.request(0, Request::Txn(request)).await.unwrap();
         let last = world.put(0, "default", "b/9", "end").await.revision;
         let wanted = ["b/1=y", "b/2=x", "b/4=z", "b/9=end"];
-        assert_eq!(watching.until(last).await, wanted);
-        let first = watching.told[0].entry.as_ref().unwrap().revision;
+        assert_eq!(watcher.events_until(last).await, wanted);
+        let first = watcher.events[0].entry.as_ref().unwrap().revision;
         let again = v1::WatchRequest {
             from_revision: first,
             ..watch("default", "b/")
         };
-        let mut history = begin(&world, 0, again).await;
-        assert_eq!(history.until(last).await, wanted);
+        let mut history = start_watch(&world, 0, again).await;
+        assert_eq!(history.events_until(last).await, wanted);
     });
 }
 
 /// A watcher that does not read stalls without affecting the others.
 #[test]
-fn a_reader_that_stands_still_delays_nobody() {
-    in_world(75, |world| async move {
-        let mut slow = begin(&world, 1, watch("default", "s/")).await;
-        let mut quick = begin(&world, 1, watch("default", "s/")).await;
+fn a_stalled_reader_does_not_delay_others() {
+    with_cluster(75, |world| async move {
+        let mut slow = start_watch(&world, 1, watch("default", "s/")).await;
+        let mut quick = start_watch(&world, 1, watch("default", "s/")).await;
         let mut last = 0;
         // More than the in-memory event buffer holds.
         let value = "v".repeat(16 << 10);
@@ -308,18 +308,18 @@ fn a_reader_that_stands_still_delays_nobody() {
             let key = format!("s/{}", number % 3);
             last = world.put(0, "default", &key, &value).await.revision;
         }
-        assert_eq!(quick.until(last).await.len(), 400);
-        assert_eq!(slow.until(last).await.len(), 400);
-        let revisions = |watching: &Watching| {
-            let of = |event: &v1::WatchEvent| event.entry.as_ref().unwrap().revision;
-            watching.told.iter().map(of).collect::<Vec<_>>()
+        assert_eq!(quick.events_until(last).await.len(), 400);
+        assert_eq!(slow.events_until(last).await.len(), 400);
+        let revisions = |watcher: &Watcher| {
+            let revision_of = |event: &v1::WatchEvent| event.entry.as_ref().unwrap().revision;
+            watcher.events.iter().map(revision_of).collect::<Vec<_>>()
         };
         assert_eq!(revisions(&slow), revisions(&quick));
         assert!(revisions(&slow).is_sorted_by(|one, next| one < next));
     });
 }
 
-pub async fn refused(world: &World, request: v1::WatchRequest) -> tonic::Status {
+pub async fn watch_error(world: &TestCluster, request: v1::WatchRequest) -> tonic::Status {
     let service = WatchService::new(world.gateways[0].clone());
     let mut messages = match service.watch(tonic::Request::new(request)).await {
         Ok(opened) => opened.into_inner(),
@@ -334,8 +334,8 @@ pub async fn refused(world: &World, request: v1::WatchRequest) -> tonic::Status 
 }
 
 #[test]
-fn misuse_is_refused_by_name() {
-    in_world(76, |world| async move {
+fn invalid_watch_requests_are_rejected() {
+    with_cluster(76, |world| async move {
         let written = world.put(0, "default", "k", "v").await.revision;
         let eventual = v1::KeyspaceOptions {
             mode: "eventual".to_owned(),
@@ -434,17 +434,20 @@ fn misuse_is_refused_by_name() {
             ),
             (watch("none", ""), Reason::KeyspaceNotFound, "none"),
         ];
-        for (request, reason, words) in cases {
-            let status = refused(&world, request.clone()).await;
+        for (request, reason, expected_text) in cases {
+            let status = watch_error(&world, request.clone()).await;
             let info = status.get_details_error_info().expect("details");
             assert_eq!(info.reason, reason.as_str(), "{request:?}: {status}");
-            assert!(status.message().contains(words), "{words}: {status}");
+            assert!(
+                status.message().contains(expected_text),
+                "{expected_text}: {status}"
+            );
         }
         let collected = v1::WatchRequest {
             from_revision: 5,
             ..default()
         };
-        let status = refused(&world, collected).await;
+        let status = watch_error(&world, collected).await;
         let info = status.get_details_error_info().unwrap();
         // A watch can start at the revision in the error.
         let first = info.metadata["first_revision"].parse().unwrap();
@@ -452,24 +455,24 @@ fn misuse_is_refused_by_name() {
             from_revision: first,
             ..default()
         };
-        let mut watching = begin(&world, 0, from_first).await;
-        assert_eq!(watching.until(written).await, ["k=v"]);
+        let mut watcher = start_watch(&world, 0, from_first).await;
+        assert_eq!(watcher.events_until(written).await, ["k=v"]);
     });
 }
 
 #[test]
-fn too_many_watches_are_refused_and_ended_ones_make_room() {
-    in_world(77, |world| async move {
+fn the_watch_limit_counts_only_open_watches() {
+    with_cluster(77, |world| async move {
         let mut all = Vec::new();
         for _ in 0..WATCHES_PER_CONNECTION_MAX {
-            all.push(begin(&world, 0, watch("default", "k")).await);
+            all.push(start_watch(&world, 0, watch("default", "k")).await);
         }
-        let status = refused(&world, watch("default", "k")).await;
+        let status = watch_error(&world, watch("default", "k")).await;
         let info = status.get_details_error_info().unwrap();
         assert_eq!(info.reason, Reason::Overloaded.as_str());
         assert!(status.message().contains("another connection"), "{status}");
         all.clear();
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         let service = WatchService::new(world.gateways[0].clone());
         while let Err(status) = service
             .watch(tonic::Request::new(watch("default", "k")))
@@ -484,19 +487,19 @@ fn too_many_watches_are_refused_and_ended_ones_make_room() {
 /// Dropping a keyspace ends its watches; a new keyspace with the same name is a different one.
 #[test]
 fn a_dropped_keyspace_ends_its_watches() {
-    in_world(78, |world| async move {
+    with_cluster(78, |world| async move {
         world.create("gone", v1::KeyspaceOptions::default()).await;
-        let mut watching = begin(&world, 3, watch("gone", "")).await;
+        let mut watcher = start_watch(&world, 3, watch("gone", "")).await;
         let request = v1::DropKeyspaceRequest {
             name: "gone".to_owned(),
         };
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         world.gateways[0]
             .drop_keyspace(request, deadline)
             .await
             .unwrap();
         let status = loop {
-            match watching.messages.next().await.expect("an error") {
+            match watcher.messages.next().await.expect("an error") {
                 Ok(message) => assert!(message.events.is_empty()),
                 Err(status) => break status,
             }
@@ -508,61 +511,64 @@ fn a_dropped_keyspace_ends_its_watches() {
 
 /// A watch that is interrupted by a partition neither repeats nor skips events.
 #[test]
-fn a_cut_off_gateway_goes_on_when_it_is_back() {
-    in_world(79, |world| async move {
+fn a_watch_continues_after_a_partition() {
+    with_cluster(79, |world| async move {
         let leader = world.leader("default", "c").await;
-        let (holders, _) = world.holders("default", "c");
+        let (holders, _) = world.replicas("default", "c");
         let follower = holders.into_iter().find(|it| *it != leader).unwrap();
-        let mut watching = begin(&world, follower, watch("default", "c/")).await;
+        let mut watcher = start_watch(&world, follower, watch("default", "c/")).await;
         world.put(leader, "default", "c/1", "a").await;
         world.isolate(follower);
         world.put(leader, "default", "c/2", "b").await;
         let last = world.put(leader, "default", "c/3", "c").await.revision;
         world.network.heal();
-        while watching.complete < last {
-            let next = tokio::time::timeout(PATIENCE, watching.messages.next()).await;
+        while watcher.complete < last {
+            let next = tokio::time::timeout(TIMEOUT, watcher.messages.next()).await;
             match next.unwrap().unwrap() {
                 Ok(message) => {
-                    watching.told.extend(message.events);
-                    watching.complete = message.complete_revision;
+                    watcher.events.extend(message.events);
+                    watcher.complete = message.complete_revision;
                     for position in message.positions {
-                        watching.positions.insert(position.range, position);
+                        watcher.positions.insert(position.range, position);
                     }
                 }
                 Err(status) => {
                     assert_eq!(status.code(), tonic::Code::Unavailable, "{status}");
-                    let resumed = watching.resumed(&watch("default", "c/"));
-                    let told = std::mem::take(&mut watching.told);
-                    watching = begin(&world, leader, resumed).await;
-                    watching.told = told;
+                    let resumed = watcher.resumed(&watch("default", "c/"));
+                    let events = std::mem::take(&mut watcher.events);
+                    watcher = start_watch(&world, leader, resumed).await;
+                    watcher.events = events;
                 }
             }
         }
-        assert_eq!(watching.until(last).await, ["c/1=a", "c/2=b", "c/3=c"]);
+        assert_eq!(
+            watcher.events_until(last).await,
+            ["c/1=a", "c/2=b", "c/3=c"]
+        );
     });
 }
 
 /// Regression: an idle range has only old revisions, so its watches failed as collected when they resumed
 /// after a brief disconnect during which a write happened.
 #[test]
-fn a_watch_of_a_range_that_rests_may_be_away_for_a_moment() {
-    in_world(80, |world| async move {
+fn a_watch_of_an_idle_range_survives_a_brief_disconnect() {
+    with_cluster(80, |world| async move {
         let options = v1::KeyspaceOptions {
             history_ms: Some(60_000),
             ..v1::KeyspaceOptions::default()
         };
         world.create("rests", options).await;
-        for rested in [false, true] {
+        for was_idle in [false, true] {
             let request = watch("rests", "r/");
-            let mut watching = begin(&world, 1, request.clone()).await;
-            if rested {
+            let mut watcher = start_watch(&world, 1, request.clone()).await;
+            if was_idle {
                 let end = tokio::time::Instant::now() + std::time::Duration::from_secs(600);
                 while tokio::time::Instant::now() < end {
-                    watching.step().await;
+                    watcher.receive().await;
                 }
             }
-            let resumed = watching.resumed(&request);
-            drop(watching);
+            let resumed = watcher.resumed(&request);
+            drop(watcher);
             let range = world.nodes[0].catalog().keyspace("rests").unwrap().ranges[0].id;
             let mut groups = world.nodes.iter().filter_map(|node| node.group(range));
             let before = groups.next().unwrap().applied().last_change.0;
@@ -573,7 +579,7 @@ fn a_watch_of_a_range_that_rests_may_be_away_for_a_moment() {
             // After an idle period, the floor stays at the last earlier change for a minute after this
             // write.
             let has_risen = |floor| {
-                if rested {
+                if was_idle {
                     floor == before
                 } else {
                     floor > written - 60_000_000
@@ -583,8 +589,12 @@ fn a_watch_of_a_range_that_rests_may_be_away_for_a_moment() {
                 floors().all(|group| has_risen(group.table().floor()))
             })
             .await;
-            let mut watching = begin(&world, 2, resumed).await;
-            assert_eq!(watching.until(written).await, ["r/1=now"], "{rested}");
+            let mut watcher = start_watch(&world, 2, resumed).await;
+            assert_eq!(
+                watcher.events_until(written).await,
+                ["r/1=now"],
+                "{was_idle}"
+            );
         }
     });
 }
@@ -592,26 +602,26 @@ fn a_watch_of_a_range_that_rests_may_be_away_for_a_moment() {
 /// A watch receives progress even while other keys are written constantly. Otherwise its positions would
 /// expire.
 #[test]
-fn a_range_that_is_busy_with_other_keys_says_how_far_it_is() {
-    in_world(81, |world| async move {
-        let mut watching = begin(&world, 1, watch("default", "q/")).await;
+fn a_range_busy_with_other_keys_reports_progress() {
+    with_cluster(81, |world| async move {
+        let mut watcher = start_watch(&world, 1, watch("default", "q/")).await;
         let busy = async {
             loop {
                 world.put(0, "default", "other", "x").await;
                 tokio::time::sleep(std::time::Duration::from_millis(20)).await;
             }
         };
-        let told = async {
+        let events = async {
             for _ in 0..5 {
                 let goal = world.put(2, "default", "another", "x").await.revision;
                 let within = std::time::Duration::from_secs(5);
-                let told = tokio::time::timeout(within, watching.until(goal)).await;
-                assert!(told.expect("progress while others write").is_empty());
+                let events = tokio::time::timeout(within, watcher.events_until(goal)).await;
+                assert!(events.expect("progress while others write").is_empty());
             }
         };
         tokio::select! {
             () = busy => {}
-            () = told => {}
+            () = events => {}
         }
     });
 }

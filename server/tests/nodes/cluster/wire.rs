@@ -14,9 +14,9 @@ use tonic::transport::Channel;
 use tonic::{Code, Request};
 use tonic_types::StatusExt;
 
-use crate::cluster::world::{PATIENCE, World, get, hashed};
+use crate::cluster::world::{TIMEOUT, TestCluster, get, hashed};
 
-async fn served(world: &World, node: usize) -> (std::net::SocketAddr, Channel) {
+async fn start_grpc(world: &TestCluster, node: usize) -> (std::net::SocketAddr, Channel) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let routes = routes(&world.gateways[node]).unwrap();
@@ -45,8 +45,8 @@ fn clients_on_the_wire() {
         .build()
         .unwrap();
     runtime.block_on(async {
-        let world = World::start(51, Limits::default()).await;
-        let (address, channel) = served(&world, 0).await;
+        let world = TestCluster::start(51, Limits::default()).await;
+        let (address, channel) = start_grpc(&world, 0).await;
         let mut kv = KvClient::new(channel.clone());
         kv.put(put(b"v".to_vec())).await.unwrap();
         let got = kv.get(get("default", "k")).await.unwrap().into_inner();
@@ -55,7 +55,7 @@ fn clients_on_the_wire() {
         garbage_does_no_harm(address).await;
         assert!(kv.get(get("default", "k")).await.is_ok());
         operators_see_the_cluster(channel.clone()).await;
-        health_is_told(channel).await;
+        health_is_reported(channel).await;
         pages_are_served(&world).await;
     });
 }
@@ -76,11 +76,11 @@ async fn errors_carry_details(kv: &mut KvClient<Channel>) {
         "value"
     );
 
-    let mut strange = Request::new(get("default", "k"));
-    strange
+    let mut invalid = Request::new(get("default", "k"));
+    invalid
         .metadata_mut()
         .insert("grpc-timeout", "-1S".parse().unwrap());
-    let status = kv.get(strange).await.unwrap_err();
+    let status = kv.get(invalid).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
     let mut long = Request::new(get("default", "k"));
     long.metadata_mut()
@@ -105,15 +105,15 @@ async fn garbage_does_no_harm(address: std::net::SocketAddr) {
         let mut socket = TcpStream::connect(address).await.unwrap();
         // The server may close at once.
         let _ = socket.write_all(garbage).await;
-        let mut answer = [0; 1024];
-        let reading = socket.read(&mut answer);
+        let mut response = [0; 1024];
+        let reading = socket.read(&mut response);
         let _ = tokio::time::timeout(Duration::from_millis(200), reading).await;
     }
 }
 
 async fn operators_see_the_cluster(channel: Channel) {
     let mut admin = AdminClient::new(channel);
-    let made = admin
+    let created = admin
         .create_keyspace(v1::CreateKeyspaceRequest {
             name: "spread".to_owned(),
             options: Some(hashed(4)),
@@ -122,7 +122,7 @@ async fn operators_see_the_cluster(channel: Channel) {
         .await
         .unwrap()
         .into_inner();
-    assert_eq!(made.keyspace.unwrap().ranges.len(), 4);
+    assert_eq!(created.keyspace.unwrap().ranges.len(), 4);
     let status = admin
         .status(v1::StatusRequest {})
         .await
@@ -135,7 +135,7 @@ async fn operators_see_the_cluster(channel: Channel) {
         hash: true,
         sizes: true,
     };
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     let ranges = loop {
         let ranges = admin
             .ranges(request.clone())
@@ -172,7 +172,7 @@ async fn operators_see_the_cluster(channel: Channel) {
     );
 }
 
-async fn health_is_told(channel: Channel) {
+async fn health_is_reported(channel: Channel) {
     use tonic_health::pb::health_client::HealthClient;
     use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus};
     let mut health = HealthClient::new(channel);
@@ -180,8 +180,8 @@ async fn health_is_told(channel: Channel) {
         let request = HealthCheckRequest {
             service: service.to_owned(),
         };
-        let answer = health.check(request).await.unwrap().into_inner();
-        assert_eq!(answer.status(), ServingStatus::Serving, "{service}");
+        let response = health.check(request).await.unwrap().into_inner();
+        assert_eq!(response.status(), ServingStatus::Serving, "{service}");
     }
 }
 
@@ -194,11 +194,11 @@ async fn page(address: std::net::SocketAddr, path: &str) -> String {
     page
 }
 
-async fn pages_are_served(world: &World) {
+async fn pages_are_served(world: &TestCluster) {
     // The recorder is thread-local, so other tests do not affect it.
     let recorder = recorder().unwrap();
     let pages = recorder.handle();
-    let _counted_here = metrics::set_default_local_recorder(&recorder);
+    let _recorder_guard = metrics::set_default_local_recorder(&recorder);
     world.put(1, "default", "k", "v").await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

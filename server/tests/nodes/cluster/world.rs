@@ -11,7 +11,7 @@ use quorate_eventual::{EventualNode, EventualOptions};
 use quorate_gateway::{Context, Gateway, GatewayError, GatewayOptions, Limits, start_eventual};
 use quorate_proto::internal::CatalogNode;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
-use quorate_raft::{RaftNode, RaftNodeOptions, Seams, seed_thread};
+use quorate_raft::{Environment, RaftNode, RaftNodeOptions, seed_thread};
 use quorate_server::start_gateway;
 use quorate_storage::disk::{Disk, SimDisk};
 use quorate_storage::engine::{Engine, EngineOptions};
@@ -22,9 +22,9 @@ use tokio::time::Instant;
 pub const NODES: u64 = 4;
 const EPOCH: Timestamp = Timestamp(1_700_000_000_000_000);
 /// Long enough for an election; a test that needs longer has failed.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+pub const TIMEOUT: Duration = Duration::from_secs(30);
 
-pub struct World {
+pub struct TestCluster {
     pub network: SimulatedNetwork,
     pub nodes: Vec<RaftNode>,
     pub gateways: Vec<Gateway>,
@@ -34,7 +34,7 @@ pub struct World {
 }
 
 /// Runs a test on a cluster, in simulated time.
-pub fn in_world<Test>(seed: u64, test: impl FnOnce(World) -> Test)
+pub fn with_cluster<Test>(seed: u64, test: impl FnOnce(TestCluster) -> Test)
 where
     Test: Future<Output = ()>,
 {
@@ -43,15 +43,15 @@ where
         .start_paused(true)
         .build()
         .unwrap();
-    runtime.block_on(async { test(World::start(seed, Limits::default()).await).await });
+    runtime.block_on(async { test(TestCluster::start(seed, Limits::default()).await).await });
 }
 
-impl World {
-    pub async fn start(seed: u64, limits: Limits) -> World {
-        World::with_nodes(seed, limits, NODES).await
+impl TestCluster {
+    pub async fn start(seed: u64, limits: Limits) -> TestCluster {
+        TestCluster::with_nodes(seed, limits, NODES).await
     }
 
-    pub async fn with_nodes(seed: u64, limits: Limits, count: u64) -> World {
+    pub async fn with_nodes(seed: u64, limits: Limits, count: u64) -> TestCluster {
         seed_thread(Some(seed));
         let network = SimulatedNetwork::new(seed);
         let mut nodes = Vec::new();
@@ -73,7 +73,7 @@ impl World {
             eventual_stores.push(eventual);
             nodes.push(node);
         }
-        let world = World {
+        let world = TestCluster {
             network,
             nodes,
             gateways,
@@ -100,14 +100,14 @@ impl World {
             options: Some(options),
             ..v1::CreateKeyspaceRequest::default()
         };
-        let answer = self.gateways[0]
-            .create_keyspace(request, Instant::now() + PATIENCE)
+        let response = self.gateways[0]
+            .create_keyspace(request, Instant::now() + TIMEOUT)
             .await;
         self.await_catalog(name).await;
-        answer.unwrap().keyspace.unwrap()
+        response.unwrap().keyspace.unwrap()
     }
 
-    pub async fn ask_within(
+    pub async fn request_with_timeout(
         &self,
         node: usize,
         within: Duration,
@@ -119,8 +119,8 @@ impl World {
             .await
     }
 
-    pub async fn ask(&self, node: usize, request: Request) -> Result<Response, GatewayError> {
-        self.ask_within(node, PATIENCE, request).await
+    pub async fn request(&self, node: usize, request: Request) -> Result<Response, GatewayError> {
+        self.request_with_timeout(node, TIMEOUT, request).await
     }
 
     pub async fn put(
@@ -130,14 +130,14 @@ impl World {
         key: &str,
         value: &str,
     ) -> v1::PutResponse {
-        match self.ask(node, put(keyspace, key, value)).await.unwrap() {
+        match self.request(node, put(keyspace, key, value)).await.unwrap() {
             Response::Put(put) => put,
             other => panic!("{other:?}"),
         }
     }
 
     pub async fn get(&self, node: usize, request: v1::GetRequest) -> v1::GetResponse {
-        match self.ask(node, Request::Get(request)).await.unwrap() {
+        match self.request(node, Request::Get(request)).await.unwrap() {
             Response::Get(get) => get,
             other => panic!("{other:?}"),
         }
@@ -145,9 +145,9 @@ impl World {
 
     /// The value of a key, read linearizably.
     pub async fn value(&self, node: usize, keyspace: &str, key: &str) -> Option<String> {
-        let answer = self.get(node, get(keyspace, key)).await;
-        assert_eq!(answer.found, answer.entry.is_some());
-        answer
+        let response = self.get(node, get(keyspace, key)).await;
+        assert_eq!(response.found, response.entry.is_some());
+        response
             .entry
             .map(|entry| String::from_utf8(entry.value.to_vec()).unwrap())
     }
@@ -157,54 +157,57 @@ impl World {
         node: usize,
         request: v1::ScanRequest,
     ) -> Result<v1::ScanResponse, GatewayError> {
-        match self.ask(node, Request::Scan(request)).await? {
+        match self.request(node, Request::Scan(request)).await? {
             Response::Scan(scan) => Ok(scan),
             other => panic!("{other:?}"),
         }
     }
 
     /// The replicas and the leader of a key's range, as indexes into `nodes`.
-    pub fn holders(&self, keyspace: &str, key: &str) -> (Vec<usize>, Option<usize>) {
-        let place = |node: NodeId| usize::try_from(node.0 - 1).unwrap();
+    pub fn replicas(&self, keyspace: &str, key: &str) -> (Vec<usize>, Option<usize>) {
+        let to_index = |node: NodeId| usize::try_from(node.0 - 1).unwrap();
         let catalog = self.nodes[0].catalog();
         let (range, _) = catalog.keyspace(keyspace).unwrap().route(key.as_bytes());
-        let holders: Vec<usize> = range.replicas.iter().copied().map(place).collect();
+        let replicas: Vec<usize> = range.replicas.iter().copied().map(to_index).collect();
         let leads = |at: &usize| {
             self.nodes[*at]
                 .group(range.id)
                 .is_some_and(|g| g.is_leader())
         };
-        let leader = holders.iter().copied().find(leads);
-        (holders, leader)
+        let leader = replicas.iter().copied().find(leads);
+        (replicas, leader)
     }
 
     /// The leader of a key's range, once there is one.
     pub async fn leader(&self, keyspace: &str, key: &str) -> usize {
         eventually("there is a leader", || {
-            self.holders(keyspace, key).1.is_some()
+            self.replicas(keyspace, key).1.is_some()
         })
         .await;
-        self.holders(keyspace, key).1.unwrap()
+        self.replicas(keyspace, key).1.unwrap()
     }
 
     /// Partitions one node from all others.
     pub fn isolate(&self, node: usize) {
-        let alone = NodeId(node as u64 + 1);
+        let isolated = NodeId(node as u64 + 1);
         let others: Vec<NodeId> = self
             .nodes
             .iter()
             .map(RaftNode::node_id)
-            .filter(|id| *id != alone)
+            .filter(|id| *id != isolated)
             .collect();
-        self.network.partition(&[alone], &others);
+        self.network.partition(&[isolated], &others);
     }
 }
 
 /// Waits until a condition holds.
-pub async fn eventually(what: &str, mut so: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !so() {
-        assert!(Instant::now() < deadline, "timed out waiting for: {what}");
+pub async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !condition() {
+        assert!(
+            Instant::now() < deadline,
+            "timed out waiting for: {description}"
+        );
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
@@ -327,7 +330,7 @@ async fn start_node(
         merge_after: Duration::from_secs(60),
         ..RaftNodeOptions::new(me, "simulated", dir)
     };
-    let seams = Seams {
+    let seams = Environment {
         clock,
         randomness: Arc::new(SeededRandomness::new(
             seed.wrapping_mul(31).wrapping_add(id),

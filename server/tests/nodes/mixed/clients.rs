@@ -13,8 +13,8 @@ use quorate_types::causal::Dot;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::mixed::asking::{Asked, Level, Saw, Shown, Stored};
-use crate::mixed::world::{Shared, World};
+use crate::mixed::requests::{Level, Outcome, ReadResult, WriteContext, WriteResult};
+use crate::mixed::world::{SharedCluster, TestCluster};
 
 /// Maximum attempts per write.
 const ATTEMPTS_MAX: usize = 3;
@@ -24,7 +24,7 @@ pub fn key(number: u64) -> String {
 }
 
 /// A request ID, so that the write can be retried.
-pub fn request_id(world: &World, client: u64, sequence: u64) -> v1::RequestId {
+pub fn request_id(world: &TestCluster, client: u64, sequence: u64) -> v1::RequestId {
     v1::RequestId {
         client,
         sequence,
@@ -39,7 +39,7 @@ pub struct Clients {
 }
 
 impl Clients {
-    pub fn start(world: &Shared, count: u64, keys: u64, pause_max_millis: u64) -> Clients {
+    pub fn start(world: &SharedCluster, count: u64, keys: u64, pause_max_millis: u64) -> Clients {
         let stop = Arc::new(AtomicBool::new(false));
         let tasks = (1..=count).map(|number| {
             let client = Client {
@@ -69,42 +69,42 @@ impl Clients {
 
 /// A client's last read of a key.
 #[derive(Clone, Debug, Default)]
-struct Seen {
+struct LastRead {
     context: Bytes,
     dots: BTreeSet<Dot>,
     revision: u64,
 }
 
 struct Client {
-    world: Shared,
+    world: SharedCluster,
     number: u64,
     keys: u64,
     pause_max_millis: u64,
     sequence: u64,
     /// The last read of any kind.
-    seen: BTreeMap<String, Seen>,
+    seen: BTreeMap<String, LastRead>,
     /// The last linearizable read.
-    committed: BTreeMap<String, Seen>,
+    committed: BTreeMap<String, LastRead>,
 }
 
 /// A planned write, with what its client has read.
-struct Intent {
+struct PlannedWrite {
     key: String,
     value: Option<String>,
     level: Level,
     /// The expected revision, for a conditional write.
     expected: Option<u64>,
-    seen: Seen,
-    saw: Saw,
+    seen: LastRead,
+    write_context: WriteContext,
 }
 
 impl Client {
     async fn run(mut self, stop: Arc<AtomicBool>) {
         while !stop.load(Ordering::Relaxed) {
-            let pause = self.world.roll(self.pause_max_millis);
+            let pause = self.world.random_below(self.pause_max_millis);
             tokio::time::sleep(Duration::from_millis(pause)).await;
-            let key = key(self.world.roll(self.keys));
-            match self.world.roll(100) {
+            let key = key(self.world.random_below(self.keys));
+            match self.world.random_below(100) {
                 0..25 => {
                     let level = self.eventual_level();
                     self.read(&key, level).await;
@@ -121,7 +121,7 @@ impl Client {
     }
 
     fn eventual_level(&self) -> Level {
-        let copies = match self.world.roll(4) {
+        let copies = match self.world.random_below(4) {
             0 | 1 => v1::Copies::One,
             2 => v1::Copies::Quorum,
             _ => v1::Copies::All,
@@ -130,13 +130,13 @@ impl Client {
         Level::Eventual { copies, strict }
     }
 
-    fn within(&self) -> Duration {
-        Duration::from_millis(100 + self.world.roll(1_500))
+    fn timeout(&self) -> Duration {
+        Duration::from_millis(100 + self.world.random_below(1_500))
     }
 
     async fn read(&mut self, key: &str, level: Level) {
-        let at = self.world.any();
-        let began = Instant::now();
+        let at = self.world.random_node();
+        let started = Instant::now();
         let level = match level {
             Level::Eventual { copies, .. } => Level::Eventual {
                 copies,
@@ -144,51 +144,57 @@ impl Client {
             },
             other => other,
         };
-        let within = self.within();
-        let asked = self.world.read_within(at, key, level, 0, within).await;
-        let Some(shown) = asked.done() else { return };
+        let timeout = self.timeout();
+        let outcome = self.world.read_within(at, key, level, 0, timeout).await;
+        let Some(result) = outcome.done() else { return };
         let committed = !matches!(level, Level::Eventual { .. });
         let mut ledger = self.world.ledger.lock();
-        if let Some(problem) = ledger.judge_read(key, &shown, committed) {
+        if let Some(problem) = ledger.check_read(key, &result, committed) {
             self.world
                 .report_violation(format!("{level:?} at {at}: {problem}"));
         }
         if self.world.settings.conflict.is_none() {
-            let context = self.world.opened(key, &shown.context);
-            if let Some(problem) = ledger.judge_context(key, &shown, &context) {
+            let context = self.world.decode_context(key, &result.context);
+            if let Some(problem) = ledger.check_context(key, &result, &context) {
                 self.world
                     .report_violation(format!("{level:?} at {at}: {problem}"));
             }
         }
         ledger.note(|| {
-            let dots: Vec<String> = shown.values.keys().map(ToString::to_string).collect();
-            let context = crate::mixed::ledger::brief(&self.world.opened(key, &shown.context));
+            let dots: Vec<String> = result.values.keys().map(ToString::to_string).collect();
+            let context =
+                crate::mixed::ledger::format_dots(&self.world.decode_context(key, &result.context));
             format!(
                 "{key} {level:?} at {at} by {}: {dots:?}, {context}",
-                shown.node
+                result.node
             )
         });
-        let seen = self.seen_of(&ledger, key, &shown);
+        let seen = self.last_read_from(&ledger, key, &result);
         if level == Level::Linearizable {
-            let revision = (shown.revision != 0).then_some(shown.revision);
-            ledger.point(key, began, revision);
+            let revision = (result.revision != 0).then_some(result.revision);
+            ledger.record_strong(key, started, revision);
             self.committed.insert(key.to_owned(), seen.clone());
         }
         self.seen.insert(key.to_owned(), seen);
     }
 
     /// If reads return only one of several live values, the others are known only from the context.
-    fn seen_of(&self, ledger: &crate::mixed::ledger::Ledger, key: &str, shown: &Shown) -> Seen {
-        let mut dots: BTreeSet<Dot> = shown.values.keys().copied().collect();
+    fn last_read_from(
+        &self,
+        ledger: &crate::mixed::ledger::Ledger,
+        key: &str,
+        result: &ReadResult,
+    ) -> LastRead {
+        let mut dots: BTreeSet<Dot> = result.values.keys().copied().collect();
         if self.world.settings.conflict.is_some() {
-            let context = self.world.opened(key, &shown.context);
-            let names = ledger.names_of(key);
-            dots.extend(names.filter(|dot| context.contains(*dot)));
+            let context = self.world.decode_context(key, &result.context);
+            let known_dots = ledger.dots_of(key);
+            dots.extend(known_dots.filter(|dot| context.contains(*dot)));
         }
-        Seen {
-            context: shown.context.clone(),
+        LastRead {
+            context: result.context.clone(),
             dots,
-            revision: shown.revision,
+            revision: result.revision,
         }
     }
 
@@ -197,9 +203,9 @@ impl Client {
         format!("{}-{}", self.number, self.sequence)
     }
 
-    fn next_saw(&mut self, seen: &Seen) -> Saw {
+    fn next_write_context(&mut self, seen: &LastRead) -> WriteContext {
         self.sequence += 1;
-        Saw {
+        WriteContext {
             context: Some(seen.context.clone()),
             id: Some(request_id(&self.world, self.number, self.sequence)),
         }
@@ -209,12 +215,12 @@ impl Client {
         let mut seen = self.seen.get(&key).cloned().unwrap_or_default();
         if is_put && self.world.percent(25) || seen.context.is_empty() {
             // With an explicit empty context, a put adds a sibling and a delete removes nothing.
-            seen = Seen::default();
+            seen = LastRead::default();
         }
         let level = self.eventual_level();
-        let intent = Intent {
+        let intent = PlannedWrite {
             value: is_put.then(|| self.next_value()),
-            saw: self.next_saw(&seen),
+            write_context: self.next_write_context(&seen),
             expected: None,
             key,
             level,
@@ -226,18 +232,18 @@ impl Client {
     async fn write_strongly(&mut self, key: String, is_put: bool) {
         let mut seen = self.seen.get(&key).cloned().unwrap_or_default();
         if self.world.percent(30) {
-            seen = Seen::default();
+            seen = LastRead::default();
         }
-        let mut saw = self.next_saw(&seen);
+        let mut write_context = self.next_write_context(&seen);
         if seen.context.is_empty() {
-            saw.context = None;
+            write_context.context = None;
         }
-        let intent = Intent {
+        let intent = PlannedWrite {
             value: is_put.then(|| self.next_value()),
             level: Level::Linearizable,
             expected: None,
             key,
-            saw,
+            write_context,
             seen,
         };
         self.write(intent).await;
@@ -252,18 +258,18 @@ impl Client {
             return;
         };
         let is_put = seen.revision == 0 || self.world.percent(80);
-        let intent = Intent {
+        let intent = PlannedWrite {
             value: is_put.then(|| self.next_value()),
             level: Level::Linearizable,
             expected: Some(seen.revision),
-            saw: self.next_saw(&seen),
+            write_context: self.next_write_context(&seen),
             key,
             seen,
         };
         self.write(intent).await;
     }
 
-    async fn write(&mut self, intent: Intent) {
+    async fn write(&mut self, intent: PlannedWrite) {
         let world = self.world.clone();
         let value = intent.value.as_deref();
         let strong = intent.level == Level::Linearizable;
@@ -273,55 +279,61 @@ impl Client {
                 .ledger
                 .lock()
                 .begin(&intent.key, value, replaces, strong, intent.expected);
-        let began = Instant::now();
+        let started = Instant::now();
         let mut lost = false;
         for _ in 0..ATTEMPTS_MAX {
-            let at = world.any();
+            let at = world.random_node();
             match self.attempt(at, &intent).await {
-                Asked::Done(Some(stored)) => {
+                Outcome::Done(Some(stored)) => {
                     let mut ledger = world.ledger.lock();
                     let key = &intent.key;
                     ledger.note(|| format!("{key}: {} stored through {at}", stored.dot));
-                    ledger.acknowledged(number, stored.dot, stored.revision);
+                    ledger.record_acknowledged(number, stored.dot, stored.revision);
                     if strong {
-                        ledger.point(&intent.key, began, Some(stored.revision));
+                        ledger.record_strong(&intent.key, started, Some(stored.revision));
                     }
                     return;
                 }
-                Asked::Done(None) => return world.ledger.lock().undone(number),
-                Asked::Refused(_) => {}
-                Asked::Unknown(_) => lost = true,
+                Outcome::Done(None) => return world.ledger.lock().record_no_effect(number),
+                Outcome::Refused(_) => {}
+                Outcome::Unknown(_) => lost = true,
             }
             if !lost || world.percent(30) {
                 break;
             }
         }
         if !lost {
-            world.ledger.lock().undone(number);
+            world.ledger.lock().record_no_effect(number);
         }
     }
 
-    async fn attempt(&self, at: usize, intent: &Intent) -> Asked<Option<Stored>> {
+    async fn attempt(&self, at: usize, intent: &PlannedWrite) -> Outcome<Option<WriteResult>> {
         let world = &self.world;
-        let (key, saw) = (&intent.key, &intent.saw);
-        let leveled = (intent.level, self.within());
+        let (key, write_context) = (&intent.key, &intent.write_context);
+        let level_and_timeout = (intent.level, self.timeout());
         let stored = match (&intent.value, intent.expected) {
             (Some(value), Some(expected)) => {
                 let compared = (expected, value.as_str());
                 return world
-                    .compare_and_set(at, key, compared, leveled.1, saw)
+                    .compare_and_set(at, key, compared, level_and_timeout.1, write_context)
                     .await;
             }
-            (Some(value), None) => world.put_within(at, key, value, leveled, saw).await,
+            (Some(value), None) => {
+                world
+                    .put_within(at, key, value, level_and_timeout, write_context)
+                    .await
+            }
             (None, expected) => {
                 let expected = expected.unwrap_or(0);
-                world.delete(at, key, leveled, expected, saw).await
+                world
+                    .delete(at, key, level_and_timeout, expected, write_context)
+                    .await
             }
         };
         match stored {
-            Asked::Done(stored) => Asked::Done(Some(stored)),
-            Asked::Refused(why) => Asked::Refused(why),
-            Asked::Unknown(why) => Asked::Unknown(why),
+            Outcome::Done(stored) => Outcome::Done(Some(stored)),
+            Outcome::Refused(why) => Outcome::Refused(why),
+            Outcome::Unknown(why) => Outcome::Unknown(why),
         }
     }
 }

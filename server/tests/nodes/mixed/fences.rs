@@ -9,17 +9,17 @@ use futures::future::join_all;
 use quorate_proto::v1;
 use quorate_types::causal::Dot;
 
-use crate::mixed::asking::{Asked, Level, Saw};
-use crate::mixed::run::{number_from, run_all};
+use crate::mixed::requests::{Level, Outcome, WriteContext};
+use crate::mixed::run::{env_number, run_seeds};
 use crate::mixed::storm::{Storm, faults};
-use crate::mixed::world::{Settings, Shared, World};
+use crate::mixed::world::{Settings, SharedCluster, TestCluster};
 
 const TRIALS: u64 = 150;
 const CLIENTS: u64 = 6;
-const WITHIN: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a failed request.
 const PAUSE: Duration = Duration::from_millis(20);
-const ACKNOWLEDGED: Level = Level::Eventual {
+const STRICT_QUORUM: Level = Level::Eventual {
     copies: v1::Copies::Quorum,
     strict: true,
 };
@@ -30,7 +30,7 @@ struct Counts {
     plain: Cell<u64>,
     plain_missed: Cell<u64>,
     /// The acknowledged writes.
-    kept: RefCell<Vec<(String, Dot)>>,
+    acknowledged: RefCell<Vec<(String, Dot)>>,
 }
 
 fn count(cell: &Cell<u64>) {
@@ -38,37 +38,40 @@ fn count(cell: &Cell<u64>) {
 }
 
 /// An eventual write, and a read of it elsewhere, one in eight without the fence.
-async fn trial(world: &World, key: &str, counts: &Counts) {
-    let nothing = Saw::nothing();
-    let put = world.put(world.any(), key, "value", ACKNOWLEDGED, &nothing);
-    let Asked::Done(stored) = put.await else {
+async fn trial(world: &TestCluster, key: &str, counts: &Counts) {
+    let nothing = WriteContext::empty();
+    let put = world.put(world.random_node(), key, "value", STRICT_QUORUM, &nothing);
+    let Outcome::Done(stored) = put.await else {
         return tokio::time::sleep(PAUSE).await;
     };
-    counts.kept.borrow_mut().push((key.to_owned(), stored.dot));
-    let level = match world.roll(8) {
+    counts
+        .acknowledged
+        .borrow_mut()
+        .push((key.to_owned(), stored.dot));
+    let level = match world.random_below(8) {
         0 => Level::Linearizable,
         _ => Level::Fenced,
     };
-    let read = world.read_within(world.any(), key, level, 0, WITHIN);
-    let Asked::Done(shown) = read.await else {
+    let read = world.read_within(world.random_node(), key, level, 0, REQUEST_TIMEOUT);
+    let Outcome::Done(result) = read.await else {
         return tokio::time::sleep(PAUSE).await;
     };
-    let is_shown = shown.values.contains_key(&stored.dot);
+    let is_visible = result.values.contains_key(&stored.dot);
     if level == Level::Linearizable {
         count(&counts.plain);
-        if !is_shown {
+        if !is_visible {
             count(&counts.plain_missed);
         }
         return;
     }
     count(&counts.fenced);
-    if !is_shown {
-        world.report_violation(format!("a fenced read at {} misses {key}", shown.node));
+    if !is_visible {
+        world.report_violation(format!("a fenced read at {} misses {key}", result.node));
     }
 }
 
-async fn trials(world: Shared, counts: Rc<Counts>) {
-    let wanted = counts.fenced.get() + number_from("QUORATE_TRIALS").unwrap_or(TRIALS);
+async fn trials(world: SharedCluster, counts: Rc<Counts>) {
+    let wanted = counts.fenced.get() + env_number("QUORATE_TRIALS").unwrap_or(TRIALS);
     let client = async |client: u64| {
         let mut turn = 0;
         while counts.fenced.get() < wanted {
@@ -84,12 +87,12 @@ async fn trials(world: Shared, counts: Rc<Counts>) {
         _ = join_all((0..CLIENTS).map(client)) => {}
         () = faults(&world, forever) => {}
     }
-    world.all().for_each(|at| world.cut_power(at));
-    world.make_whole().await;
-    for (key, dot) in counts.kept.take() {
-        let read = world.read_within(0, &key, Level::Fenced, 0, WITHIN);
-        let shown = read.await.unwrap();
-        if !shown.values.contains_key(&dot) {
+    world.node_indexes().for_each(|at| world.cut_power(at));
+    world.heal_all().await;
+    for (key, dot) in counts.acknowledged.take() {
+        let read = world.read_within(0, &key, Level::Fenced, 0, REQUEST_TIMEOUT);
+        let result = read.await.unwrap();
+        if !result.values.contains_key(&dot) {
             world.report_violation(format!("{key} {dot} is lost"));
         }
     }
@@ -99,7 +102,7 @@ async fn trials(world: Shared, counts: Rc<Counts>) {
 fn a_fence_misses_nothing_that_a_majority_acknowledged() {
     let name = "a_fence_misses_nothing_that_a_majority_acknowledged";
     let counts = Rc::new(Counts::default());
-    run_all(name, 4, &Settings::default(), |world| {
+    run_seeds(name, 4, &Settings::default(), |world| {
         trials(world, counts.clone())
     });
     let (fenced, plain) = (counts.fenced.get(), counts.plain.get());

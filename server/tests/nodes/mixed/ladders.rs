@@ -10,18 +10,18 @@ use futures::future::join_all;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use tokio::time::Instant;
 
-use crate::mixed::asking::{Asked, Level};
-use crate::mixed::judge::{EMPTY_WITHIN, EQUAL_WITHIN};
-use crate::mixed::run::{must_be_right, number_from};
-use crate::mixed::world::{NODES, Settings, Shared, World};
+use crate::mixed::checks::{EMPTY_WITHIN, EQUAL_WITHIN};
+use crate::mixed::requests::{Level, Outcome};
+use crate::mixed::run::{assert_no_violations, env_number};
+use crate::mixed::world::{NODES, Settings, SharedCluster, TestCluster};
 
 const PUTS: u64 = 360;
 const CLIENTS: u64 = 8;
-const CUTS: u64 = 3;
+const PARTITIONS: u64 = 3;
 /// Maximum latency of a put: 1.5 times the sum of the rung timeouts.
-const WITHIN: Duration = Duration::from_millis(450);
+const LATENCY_MAX: Duration = Duration::from_millis(450);
 /// Maximum time after a heal until writes are linearizable again.
-const CLIMB_WITHIN: Duration = Duration::from_secs(1);
+const RECOVERY_MAX: Duration = Duration::from_secs(1);
 const PAUSE_MAX_MILLISECONDS: u64 = 20;
 
 /// `linearizable@200ms > eventual:quorum@100ms > eventual:one`
@@ -48,18 +48,18 @@ fn contradiction(put: &v1::PutResponse, receipt: &v1::Receipt) -> Option<&'stati
     let copies = receipt.replicas.len() + receipt.stand_ins.len();
     let level = receipt.level.unwrap_or_default();
     let is_strong = level.level == v1::Level::Linearizable as i32;
-    let right = match receipt.rung {
+    let is_consistent = match receipt.rung {
         0 => is_strong && receipt.revision > 0 && !receipt.tentative && receipt.failed.is_empty(),
         1 => level.copies == v1::Copies::Quorum as i32 && copies >= 2 && receipt.failed.len() == 1,
         2 => level.copies == v1::Copies::One as i32 && copies >= 1 && receipt.failed.len() == 2,
         _ => false,
     };
-    let is_named = receipt.rung == 0 || receipt.tentative && !put.dot.is_empty() && !is_strong;
-    (!right || !is_named).then_some("the receipt contradicts itself")
+    let has_dot = receipt.rung == 0 || receipt.tentative && !put.dot.is_empty() && !is_strong;
+    (!is_consistent || !has_dot).then_some("the receipt contradicts itself")
 }
 
 /// Makes and checks one put, and returns the rung that served it.
-async fn put(world: &World, at: usize, key: &str, far: usize) -> Option<u32> {
+async fn put(world: &TestCluster, at: usize, key: &str, majority_node: usize) -> Option<u32> {
     let request = Request::Put(v1::PutRequest {
         keyspace: world.keyspace().to_owned(),
         key: Bytes::copy_from_slice(key.as_bytes()),
@@ -67,22 +67,22 @@ async fn put(world: &World, at: usize, key: &str, far: usize) -> Option<u32> {
         consistency: Some(ladder()),
         ..v1::PutRequest::default()
     });
-    let began = Instant::now();
-    let asked = world.ask(at, WITHIN, request).await;
-    let took = began.elapsed();
-    let Asked::Done(Response::Put(put)) = asked else {
-        world.report_violation(format!("{key} after {took:?}: {asked:?}"));
+    let started = Instant::now();
+    let outcome = world.request(at, LATENCY_MAX, request).await;
+    let took = started.elapsed();
+    let Outcome::Done(Response::Put(put)) = outcome else {
+        world.report_violation(format!("{key} after {took:?}: {outcome:?}"));
         return None;
     };
     let receipt = put.receipt.clone().unwrap_or_default();
-    if took > WITHIN {
+    if took > LATENCY_MAX {
         world.report_violation(format!("{key} took {took:?}"));
     }
     if let Some(problem) = contradiction(&put, &receipt) {
         world.report_violation(format!("{key}: {problem}: {receipt:?}"));
     }
     if receipt.rung == 0 {
-        let read = world.read(far, key, Level::Linearizable).await;
+        let read = world.read(majority_node, key, Level::Linearizable).await;
         if read.done().is_some_and(|shown| shown.texts() != [key]) {
             world.report_violation(format!("{key} is reported as committed, but is not"));
         }
@@ -94,70 +94,83 @@ async fn put(world: &World, at: usize, key: &str, far: usize) -> Option<u32> {
 type Rungs = BTreeMap<u32, u64>;
 
 /// Partitions the cluster, writes on the minority side, heals, and keeps writing until well afterwards.
-async fn one_cut(world: &Shared, number: u64, rungs: &mut Rungs, keys: &mut Vec<String>) {
-    let first = world.roll(NODES as u64) as usize;
-    let few = [first, (first + 1) % NODES];
-    let many: Vec<usize> = world.all().filter(|at| !few.contains(at)).collect();
-    world.part(&few, &many);
-    let puts = number_from("QUORATE_PUTS").unwrap_or(PUTS) / CUTS / CLIENTS;
+async fn run_partition(
+    world: &SharedCluster,
+    number: u64,
+    rungs: &mut Rungs,
+    keys: &mut Vec<String>,
+) {
+    let first = world.random_below(NODES as u64) as usize;
+    let minority = [first, (first + 1) % NODES];
+    let majority: Vec<usize> = world
+        .node_indexes()
+        .filter(|at| !minority.contains(at))
+        .collect();
+    world.partition(&minority, &majority);
+    let puts = env_number("QUORATE_PUTS").unwrap_or(PUTS) / PARTITIONS / CLIENTS;
     let client = async |client: u64, puts: u64, phase: &str| {
-        let mut met = Vec::new();
+        let mut results = Vec::new();
         for turn in 0..puts {
             let key = format!("key-{number}-{phase}-{client}-{turn}");
-            let began = Instant::now();
-            let at = few[world.roll(2) as usize];
-            let rung = put(world, at, &key, many[0]).await;
-            met.push((key, began, rung));
-            let pause = world.roll(PAUSE_MAX_MILLISECONDS);
+            let started = Instant::now();
+            let at = minority[world.random_below(2) as usize];
+            let rung = put(world, at, &key, majority[0]).await;
+            results.push((key, started, rung));
+            let pause = world.random_below(PAUSE_MAX_MILLISECONDS);
             tokio::time::sleep(Duration::from_millis(pause)).await;
         }
-        met
+        results
     };
-    for met in join_all((0..CLIENTS).map(|n| client(n, puts, "cut"))).await {
-        for (key, _, rung) in met {
+    for results in join_all((0..CLIENTS).map(|n| client(n, puts, "cut"))).await {
+        for (key, _, rung) in results {
             *rungs.entry(rung.unwrap_or(u32::MAX)).or_default() += 1;
             keys.push(key);
         }
     }
     world.network.heal();
     let healed = Instant::now();
-    for met in join_all((0..CLIENTS).map(|n| client(n, 100, "healed"))).await {
-        for (key, began, rung) in met {
-            if began > healed + CLIMB_WITHIN && rung != Some(0) {
-                let after = began - healed;
+    for results in join_all((0..CLIENTS).map(|n| client(n, 100, "healed"))).await {
+        for (key, started, rung) in results {
+            if started > healed + RECOVERY_MAX && rung != Some(0) {
+                let after = started - healed;
                 world.report_violation(format!("{key} met rung {rung:?} {after:?} after the heal"));
             }
             keys.push(key);
         }
     }
-    assert!(healed.elapsed() > CLIMB_WITHIN, "puts ended too early");
+    assert!(healed.elapsed() > RECOVERY_MAX, "puts ended too early");
 }
 
 #[test]
-fn ladders_hold_through_cuts_and_climb_back() {
+fn ladders_serve_during_partitions_and_recover() {
     let settings = Settings {
         // Avoid backpressure, because latencies are checked.
         memory_bytes: 4 << 20,
         ..Settings::default()
     };
-    must_be_right(5, settings, |world| async move {
+    assert_no_violations(5, settings, |world| async move {
         let (mut rungs, mut keys) = (Rungs::new(), Vec::new());
-        for number in 0..CUTS {
-            one_cut(&world, number, &mut rungs, &mut keys).await;
+        for number in 0..PARTITIONS {
+            run_partition(&world, number, &mut rungs, &mut keys).await;
         }
         println!("puts during partitions, by rung: {rungs:?}");
-        for at in world.all() {
+        for at in world.node_indexes() {
             let raft = world.process(at).map(|process| process.raft);
             let failed = raft.and_then(|raft| raft.log().failed());
             if let Some(error) = failed {
                 world.report_violation(format!("node {at}'s log has failed: {error}"));
             }
         }
-        assert!(rungs.get(&1).is_some_and(|met| *met > 0), "{rungs:?}");
+        assert!(
+            rungs.get(&1).is_some_and(|results| *results > 0),
+            "{rungs:?}"
+        );
         world.await_logs(EQUAL_WITHIN).await;
-        world.await_empty(EMPTY_WITHIN).await;
+        world.await_overlays_empty(EMPTY_WITHIN).await;
         for key in &keys {
-            let shown = world.read(world.any(), key, Level::Linearizable).await;
+            let shown = world
+                .read(world.random_node(), key, Level::Linearizable)
+                .await;
             let texts = shown.unwrap().texts();
             if texts != [key.as_str()] {
                 world.report_violation(format!("{key} shows {texts:?}"));

@@ -9,16 +9,16 @@ use bytes::Bytes;
 use quorate_types::causal::{Actor, Delta, Dot, Dots, Intervals};
 use tokio::time::Instant;
 
-use crate::mixed::asking::Shown;
+use crate::mixed::requests::ReadResult;
 
 /// The outcome of a write, as its client knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum WriteStatus {
     /// It may have taken effect, and may still.
     Unknown,
     Acknowledged,
     /// It has no effect.
-    Nothing,
+    NoEffect,
 }
 
 /// One logical write. Retries may give it several dots.
@@ -33,8 +33,8 @@ pub struct Write {
     past: BTreeSet<Dot>,
     /// A strong put or delete replaces all that is committed as well.
     pub strong: bool,
-    pub fate: Fate,
-    pub began: Instant,
+    pub status: WriteStatus,
+    pub started: Instant,
     /// When its client received the acknowledgement.
     pub ended: Option<Instant>,
     /// Whether a read from the log has returned it. A write seen only by eventual reads may be lost with
@@ -48,9 +48,9 @@ pub struct Write {
 
 /// A strong operation and its real-time interval.
 #[derive(Clone, Debug)]
-pub struct Point {
+pub struct StrongOperation {
     pub key: String,
-    pub began: Instant,
+    pub started: Instant,
     pub ended: Instant,
     /// The revision read or written; `None` if the key was absent.
     pub revision: Option<u64>,
@@ -64,19 +64,19 @@ pub struct Ledger {
     by_value: BTreeMap<Bytes, usize>,
     by_dot: BTreeMap<Dot, usize>,
     /// The dots of acknowledged puts.
-    pub promised: BTreeMap<Dot, usize>,
-    pub points: Vec<Point>,
+    pub acknowledged_dots: BTreeMap<Dot, usize>,
+    pub strong_operations: Vec<StrongOperation>,
     /// The dots that reads from the log returned for each version.
     pub versions: BTreeMap<(String, u64), BTreeSet<Dot>>,
 }
 
 /// Whether tracing is enabled.
 fn is_traced() -> bool {
-    crate::mixed::run::number_from("QUORATE_TRACE").is_some()
+    crate::mixed::run::env_number("QUORATE_TRACE").is_some()
 }
 
 /// Formats dots on one line.
-pub fn brief(dots: &Dots) -> String {
+pub fn format_dots(dots: &Dots) -> String {
     let part = |(actor, counters): (Actor, &Intervals)| {
         let ranges: Vec<String> = counters.ranges().map(|(a, b)| format!("{a}-{b}")).collect();
         format!("{actor}:{}", ranges.join(","))
@@ -86,14 +86,14 @@ pub fn brief(dots: &Dots) -> String {
 
 impl Ledger {
     /// Adds a line to the trace, for debugging.
-    pub fn note(&mut self, what: impl FnOnce() -> String) {
+    pub fn note(&mut self, line: impl FnOnce() -> String) {
         if is_traced() {
-            self.trace.push(what());
+            self.trace.push(line());
         }
     }
 
     /// Records the dots that a coordinator has assigned.
-    pub fn named(&mut self, deltas: &[Bytes]) {
+    pub fn record_dots(&mut self, deltas: &[Bytes]) {
         for delta in deltas {
             let delta = Delta::decode(delta).unwrap();
             self.note(|| {
@@ -101,7 +101,7 @@ impl Ledger {
                     "{} assigned to {:?}, context {}",
                     delta.dot,
                     delta.value,
-                    brief(&delta.context)
+                    format_dots(&delta.context)
                 )
             });
             let value = delta.value.as_ref();
@@ -137,8 +137,8 @@ impl Ledger {
             replaces,
             past,
             strong,
-            fate: Fate::Unknown,
-            began: Instant::now(),
+            status: WriteStatus::Unknown,
+            started: Instant::now(),
             ended: None,
             committed: false,
             revision: 0,
@@ -148,33 +148,33 @@ impl Ledger {
     }
 
     /// Records that a write was acknowledged with this dot.
-    pub fn acknowledged(&mut self, number: usize, dot: Dot, revision: u64) {
+    pub fn record_acknowledged(&mut self, number: usize, dot: Dot, revision: u64) {
         let write = &mut self.writes[number];
-        write.fate = Fate::Acknowledged;
+        write.status = WriteStatus::Acknowledged;
         write.ended = Some(Instant::now());
         write.revision = revision;
         if write.value.is_some() {
             self.by_dot.insert(dot, number);
-            self.promised.insert(dot, number);
+            self.acknowledged_dots.insert(dot, number);
         }
     }
 
     /// Records that a write had no effect.
-    pub fn undone(&mut self, number: usize) {
-        self.writes[number].fate = Fate::Nothing;
+    pub fn record_no_effect(&mut self, number: usize) {
+        self.writes[number].status = WriteStatus::NoEffect;
     }
 
-    pub fn point(&mut self, key: &str, began: Instant, revision: Option<u64>) {
-        self.points.push(Point {
+    pub fn record_strong(&mut self, key: &str, started: Instant, revision: Option<u64>) {
+        self.strong_operations.push(StrongOperation {
             key: key.to_owned(),
-            began,
+            started,
             ended: Instant::now(),
             revision,
         });
     }
 
     /// The known dots of a key's writes.
-    pub fn names_of<'a>(&'a self, key: &'a str) -> impl Iterator<Item = Dot> + 'a {
+    pub fn dots_of<'a>(&'a self, key: &'a str) -> impl Iterator<Item = Dot> + 'a {
         let ours = move |(_, number): &(&Dot, &usize)| self.writes[**number].key == key;
         self.by_dot.iter().filter(ours).map(|(dot, _)| *dot)
     }
@@ -186,13 +186,14 @@ impl Ledger {
 
     /// Reports a value that a read's context covers but the read omits, although no write can have replaced
     /// it. The next write with that context would erase it.
-    pub fn judge_context(&self, key: &str, shown: &Shown, context: &Dots) -> Option<String> {
-        let hidden = |dot: &Dot| context.contains(*dot) && !shown.values.contains_key(dot);
-        let hidden = self.promised.iter().find(|(dot, number)| {
+    pub fn check_context(&self, key: &str, read: &ReadResult, context: &Dots) -> Option<String> {
+        let hidden = |dot: &Dot| context.contains(*dot) && !read.values.contains_key(dot);
+        let hidden = self.acknowledged_dots.iter().find(|(dot, number)| {
             let written = &self.writes[**number];
             let may_replace = |write: &Write| {
-                let sweeps = write.strong && write.ended.is_none_or(|at| at >= written.began);
-                write.fate != Fate::Nothing && (sweeps || write.replaces.contains(dot))
+                let overwrites = write.strong && write.ended.is_none_or(|at| at >= written.started);
+                write.status != WriteStatus::NoEffect
+                    && (overwrites || write.replaces.contains(dot))
             };
             let ours = written.key == key && hidden(dot);
             ours && !self.writes.iter().any(|w| w.key == key && may_replace(w))
@@ -202,8 +203,8 @@ impl Ledger {
     }
 
     /// Describes what is wrong with a read's result, if anything.
-    pub fn judge_read(&mut self, key: &str, shown: &Shown, committed: bool) -> Option<String> {
-        for (dot, value) in &shown.values {
+    pub fn check_read(&mut self, key: &str, read: &ReadResult, committed: bool) -> Option<String> {
+        for (dot, value) in &read.values {
             let Some(number) = self.by_value.get(value).copied() else {
                 return Some(format!("{key} shows {value:?}, which was never written"));
             };
@@ -215,11 +216,11 @@ impl Ledger {
             if write.key != key {
                 return Some(format!("{key} shows {value:?}, which is another key's"));
             }
-            if write.fate == Fate::Nothing {
+            if write.status == WriteStatus::NoEffect {
                 return Some(format!("{key} shows {value:?}, which was refused"));
             }
         }
-        let dots: BTreeSet<Dot> = shown.values.keys().copied().collect();
+        let dots: BTreeSet<Dot> = read.values.keys().copied().collect();
         for dot in &dots {
             let past = &self.write_of(*dot)?.past;
             if let Some(replaced) = dots.iter().find(|other| past.contains(other)) {
@@ -228,11 +229,11 @@ impl Ledger {
                 ));
             }
         }
-        if committed && shown.revision != 0 {
-            let version = (key.to_owned(), shown.revision);
+        if committed && read.revision != 0 {
+            let version = (key.to_owned(), read.revision);
             let before = self.versions.entry(version).or_insert_with(|| dots.clone());
             if *before != dots {
-                let revision = shown.revision;
+                let revision = read.revision;
                 return Some(format!(
                     "{key} at {revision} shows {before:?}, and {dots:?}"
                 ));

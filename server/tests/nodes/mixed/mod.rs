@@ -8,24 +8,24 @@
 //! A run is fully deterministic only if tokio is built with `--cfg tokio_unstable`. Otherwise tokio
 //! wakes the tasks that wait for one value in random order.
 
-mod asking;
+mod backpressure;
+mod checks;
 mod clients;
-mod closing;
 mod fences;
-mod held;
-mod judge;
 mod ladders;
 mod leases;
 mod ledger;
-mod mistakes;
+mod planted_bugs;
 mod redelivery;
 mod regressions;
+mod requests;
+mod retirement;
 mod run;
 mod scans;
 mod scenarios;
 mod sessions;
 mod storm;
-mod twice;
+mod tentative_checker;
 mod typed;
 mod watching;
 mod world;

@@ -6,9 +6,9 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_proto::internal::envelope::Body;
 
-use crate::mixed::asking::{ALL, Saw};
-use crate::mixed::run::must_be_right;
-use crate::mixed::world::{Settings, id_of};
+use crate::mixed::requests::{ALL, WriteContext};
+use crate::mixed::run::assert_no_violations;
+use crate::mixed::world::{Settings, node_id};
 
 const KEY: &str = "key-0";
 /// Long enough for replication, absorption and heartbeats.
@@ -16,10 +16,13 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 #[test]
 fn a_forwarded_put_redelivered_after_a_restart_does_not_revive_its_value() {
-    must_be_right(1, Settings::default(), async |world| {
+    assert_no_violations(1, Settings::default(), async |world| {
         tokio::time::sleep(SETTLE_TIME).await;
         let primaries = world.primaries();
-        let outside = world.all().find(|at| !primaries.contains(at)).unwrap();
+        let outside = world
+            .node_indexes()
+            .find(|at| !primaries.contains(at))
+            .unwrap();
         let forwarded = Arc::new(Mutex::new(None));
         let captured = forwarded.clone();
         world.network.watch(move |_, to, _, envelope, _| {
@@ -27,11 +30,14 @@ fn a_forwarded_put_redelivered_after_a_restart_does_not_revive_its_value() {
                 captured.lock().get_or_insert((to, envelope.clone()));
             }
         });
-        let nothing = Saw::nothing();
+        let nothing = WriteContext::empty();
         world.put(outside, KEY, "old", ALL, &nothing).await.unwrap();
         let (coordinator, envelope) = forwarded.lock().clone().unwrap();
-        let at = world.all().find(|at| id_of(*at) == coordinator).unwrap();
-        let saw = Saw::of(&world.read(at, KEY, ALL).await.unwrap());
+        let at = world
+            .node_indexes()
+            .find(|at| node_id(*at) == coordinator)
+            .unwrap();
+        let saw = WriteContext::from_read(&world.read(at, KEY, ALL).await.unwrap());
         world.put(at, KEY, "new", ALL, &saw).await.unwrap();
 
         world.kill(at);
@@ -39,10 +45,10 @@ fn a_forwarded_put_redelivered_after_a_restart_does_not_revive_its_value() {
         tokio::time::sleep(SETTLE_TIME).await;
         let handler = world.process(at).unwrap().raft.peer_handler();
         let handler = handler.upgrade().unwrap();
-        handler.receive(id_of(outside), vec![envelope]);
+        handler.receive(node_id(outside), vec![envelope]);
         tokio::time::sleep(SETTLE_TIME).await;
 
-        for node in world.all() {
+        for node in world.node_indexes() {
             assert_eq!(world.read(node, KEY, ALL).await.unwrap().texts(), ["new"]);
         }
     });

@@ -7,27 +7,27 @@ use quorate_eventual::EventualOptions;
 use quorate_proto::v1;
 use quorate_types::planted::Bug;
 
-use crate::mixed::asking::{Asked, Level, ONE, Saw};
-use crate::mixed::judge::{EMPTY_WITHIN, judge};
-use crate::mixed::run::{must_be_right, run};
-use crate::mixed::world::{Settings, Shared, id_of};
+use crate::mixed::checks::{EMPTY_WITHIN, check_keys};
+use crate::mixed::requests::{Level, ONE, Outcome, WriteContext};
+use crate::mixed::run::{assert_no_violations, run};
+use crate::mixed::world::{Settings, SharedCluster, node_id};
 
 const KEY: &str = "key-0";
-const WITHIN: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A step that seeded a new row from committed state and left it unchanged wrote the row without updating
 /// the hash tree or the overlay. The row was never absorbed, and its removal made the tree's count
 /// underflow, which stopped the node's background work.
 #[test]
-fn a_new_row_that_its_step_leaves_alone_is_counted() {
-    must_be_right(1, Settings::default(), |world: Shared| async move {
+fn a_new_unchanged_overlay_row_is_counted() {
+    assert_no_violations(1, Settings::default(), |world: SharedCluster| async move {
         let at = world.primaries()[0];
         let ledger = world.ledger.clone();
         ledger
             .lock()
             .begin(KEY, Some("value"), [].into(), true, None);
-        let saw = Saw::default();
-        let put = world.put(at, KEY, "value", Level::Linearizable, &saw);
+        let write_context = WriteContext::default();
+        let put = world.put(at, KEY, "value", Level::Linearizable, &write_context);
         put.await.unwrap();
         for primary in world.primaries() {
             world.read(primary, KEY, ONE).await.unwrap();
@@ -36,15 +36,15 @@ fn a_new_row_that_its_step_leaves_alone_is_counted() {
             .eventually("trees are built", || world.overlay_rows().is_some())
             .await;
         // The delete has an empty context, so it removes nothing.
-        let saw = Saw::nothing();
-        let delete = world.delete(at, KEY, (ONE, WITHIN), 0, &saw);
+        let write_context = WriteContext::empty();
+        let delete = world.delete(at, KEY, (ONE, REQUEST_TIMEOUT), 0, &write_context);
         delete.await.unwrap();
         let rows = world.overlay_rows().unwrap();
         if rows.iter().all(|(_, rows)| *rows == 0) {
             world.report_violation("no row is counted".to_owned());
         }
-        world.await_empty(EMPTY_WITHIN).await;
-        judge(&world, &[KEY.to_owned()]).await;
+        world.await_overlays_empty(EMPTY_WITHIN).await;
+        check_keys(&world, &[KEY.to_owned()]).await;
     });
 }
 
@@ -52,30 +52,33 @@ fn a_new_row_that_its_step_leaves_alone_is_counted() {
 /// If that attempt reached too few primaries, its error was returned: the put was reported as having no
 /// effect, although all primaries had it.
 #[test]
-fn a_put_whose_first_coordinator_is_lost_is_not_said_to_have_failed() {
-    must_be_right(3, Settings::default(), |world| async move {
+fn a_put_whose_first_coordinator_is_lost_is_not_reported_as_failed() {
+    assert_no_violations(3, Settings::default(), |world| async move {
         let primaries = world.primaries();
-        let outside = world.all().find(|at| !primaries.contains(at)).unwrap();
+        let outside = world
+            .node_indexes()
+            .find(|at| !primaries.contains(at))
+            .unwrap();
         for primary in &primaries {
-            world.network.cut(id_of(*primary), id_of(outside));
+            world.network.block(node_id(*primary), node_id(outside));
         }
         let level = Level::Eventual {
             copies: v1::Copies::All,
             strict: true,
         };
         // No request ID: with one, the gateway would not retry.
-        let saw = Saw::nothing();
+        let write_context = WriteContext::empty();
         let put = world.put_within(
             outside,
             KEY,
             "value",
             (level, Duration::from_secs(10)),
-            &saw,
+            &write_context,
         );
         let breaking = async {
             tokio::time::sleep(Duration::from_millis(200)).await;
-            let shown = world.read(primaries[0], KEY, ONE).await.unwrap();
-            assert_eq!(shown.texts(), ["value"]);
+            let result = world.read(primaries[0], KEY, ONE).await.unwrap();
+            assert_eq!(result.texts(), ["value"]);
             world.kill(primaries[0]);
             world.kill(primaries[1]);
             world.network.heal();
@@ -83,15 +86,15 @@ fn a_put_whose_first_coordinator_is_lost_is_not_said_to_have_failed() {
             // Requests sent to the killed nodes are lost too.
             for _ in 0..primaries.len() {
                 for primary in &primaries {
-                    let (of, to) = (id_of(outside), id_of(*primary));
+                    let (of, to) = (node_id(outside), node_id(*primary));
                     world.network.break_connections(of, to);
                 }
                 tokio::time::sleep(Duration::from_millis(300)).await;
             }
         };
         let (put, ()) = tokio::join!(put, breaking);
-        if let Asked::Refused(why) = put {
-            world.report_violation(format!("applied, but reported as failed: {why}"));
+        if let Outcome::Refused(reason) = put {
+            world.report_violation(format!("applied, but reported as failed: {reason}"));
         }
     });
 }
@@ -100,34 +103,37 @@ fn a_put_whose_first_coordinator_is_lost_is_not_said_to_have_failed() {
 /// a new dot. No client had seen that dot, so the value reappeared as a sibling even if the first dot had
 /// been replaced. A put with a request ID must be applied once or report an unknown outcome.
 #[test]
-fn a_named_put_whose_coordinator_is_lost_has_one_dot() {
+fn a_put_with_a_request_id_has_one_dot_after_coordinator_loss() {
     for delay in 0..12 {
-        must_be_right(delay, Settings::default(), |world| async move {
+        assert_no_violations(delay, Settings::default(), |world| async move {
             let primaries = world.primaries();
-            let outside = world.all().find(|at| !primaries.contains(at)).unwrap();
-            let saw = Saw {
+            let outside = world
+                .node_indexes()
+                .find(|at| !primaries.contains(at))
+                .unwrap();
+            let write_context = WriteContext {
                 id: Some(v1::RequestId {
                     client: 7,
                     sequence: 1,
                     first_tried: world.clock(outside).now().0,
                 }),
-                ..Saw::nothing()
+                ..WriteContext::empty()
             };
             let breaking = async {
                 tokio::time::sleep(Duration::from_micros(200 * (delay + 1))).await;
                 for primary in &primaries {
                     world
                         .network
-                        .break_connections(id_of(outside), id_of(*primary));
+                        .break_connections(node_id(outside), node_id(*primary));
                 }
             };
-            let put = world.put(outside, KEY, "value", ONE, &saw);
+            let put = world.put(outside, KEY, "value", ONE, &write_context);
             tokio::join!(put, breaking);
-            tokio::time::sleep(WITHIN).await;
+            tokio::time::sleep(REQUEST_TIMEOUT).await;
             for primary in primaries {
-                let shown = world.read(primary, KEY, ONE).await.unwrap();
-                if shown.values.len() > 1 {
-                    world.report_violation(format!("one put has {} dots", shown.values.len()));
+                let result = world.read(primary, KEY, ONE).await.unwrap();
+                if result.values.len() > 1 {
+                    world.report_violation(format!("one put has {} dots", result.values.len()));
                 }
             }
         });
@@ -137,14 +143,14 @@ fn a_named_put_whose_coordinator_is_lost_has_one_dot() {
 const KEYS: u64 = 50;
 const WRITE_EVERY: Duration = Duration::from_millis(100);
 
-fn settings_of_waits() -> Settings {
+fn clock_wait_settings() -> Settings {
     // Avoid snapshots, which would take longer than the clock merge waits.
     let mut settings = Settings {
         purge_entries: 100_000,
         ..Settings::default()
     };
     // Timely hinted handoff would hide the bug.
-    settings.eventual.hand_over = false;
+    settings.eventual.hinted_handoff = false;
     settings
 }
 
@@ -152,45 +158,51 @@ fn settings_of_waits() -> Settings {
 /// merging its clock. A row created meanwhile was seeded from the old committed state. Combined with the
 /// merged clock, it erased newly absorbed values in all stores.
 #[test]
-fn a_row_that_began_while_a_clock_waited_kills_nothing() {
+fn a_row_created_during_a_clock_merge_erases_nothing() {
     // Repair waits for two seconds out of every few, so one of these heals falls within a wait.
     for heal in (10..KEYS).step_by(4) {
-        must_be_right(heal, settings_of_waits(), |world| {
-            a_clock_waits(world, heal)
+        assert_no_violations(heal, clock_wait_settings(), |world| {
+            run_clock_wait(world, heal)
         });
     }
 }
 
 /// Negative control: the scenario above detects the bug when it is planted again.
 #[test]
-fn a_clock_beside_rows_that_lack_what_the_log_has_is_noticed() {
+fn detects_clock_merge_over_outdated_rows() {
     let found = (10..KEYS).step_by(4).any(|heal| {
-        let mut settings = settings_of_waits();
-        settings.planted = Bug::MergeBesideOldRows.into();
-        let shown = run(heal, settings, |world| a_clock_waits(world, heal));
-        !shown.violations.is_empty()
+        let mut settings = clock_wait_settings();
+        settings.planted = Bug::MergeClockWithStaleRows.into();
+        let result = run(heal, settings, |world| run_clock_wait(world, heal));
+        !result.violations.is_empty()
     });
     assert!(found, "no run detected the bug");
 }
 
 /// Heals the partition after `heal` writes.
-async fn a_clock_waits(world: Shared, heal: u64) {
+async fn run_clock_wait(world: SharedCluster, heal: u64) {
     let leader = world.leader().await;
     let mut primaries = world.primaries();
     primaries.retain(|at| *at != leader);
-    let (link, alone) = (primaries[0], primaries[1]);
+    let (link, isolated) = (primaries[0], primaries[1]);
     let key = |number: u64| format!("key-{number}");
     let keys: Vec<String> = (0..KEYS).map(key).collect();
-    world.part(&[alone], &[leader]);
-    let saw = Saw::nothing();
+    world.partition(&[isolated], &[leader]);
+    let write_context = WriteContext::empty();
     let put = async |at: usize, key: &str, value: &str| {
         let begun = |key: &str| {
             let mut ledger = world.ledger.lock();
             ledger.begin(key, Some(value), [].into(), false, None)
         };
         let number = begun(key);
-        let stored = world.put(at, key, value, ONE, &saw).await.unwrap();
-        world.ledger.lock().acknowledged(number, stored.dot, 0);
+        let stored = world
+            .put(at, key, value, ONE, &write_context)
+            .await
+            .unwrap();
+        world
+            .ledger
+            .lock()
+            .record_acknowledged(number, stored.dot, 0);
     };
     for key in &keys {
         put(leader, key, &format!("old {key}")).await;
@@ -204,15 +216,15 @@ async fn a_clock_waits(world: Shared, heal: u64) {
             world.overlay_rows().is_some() && !has_rows(leader) && !has_rows(link)
         })
         .await;
-    put(alone, "lingering", "value").await;
+    put(isolated, "lingering", "value").await;
     for (number, key) in keys.iter().enumerate() {
         put(link, key, &format!("new {key}")).await;
         tokio::time::sleep(WRITE_EVERY).await;
         for key in &keys {
-            let shown = world.read(alone, key, ONE).await.unwrap();
-            let context = world.opened(key, &shown.context);
-            let judged = world.ledger.lock().judge_context(key, &shown, &context);
-            if let Some(problem) = judged {
+            let result = world.read(isolated, key, ONE).await.unwrap();
+            let context = world.decode_context(key, &result.context);
+            let violation = world.ledger.lock().check_context(key, &result, &context);
+            if let Some(problem) = violation {
                 world.report_violation(problem);
             }
         }
@@ -225,11 +237,11 @@ async fn a_clock_waits(world: Shared, heal: u64) {
 /// A follower's rows remain until the log has its clock. The leader merges that clock after a repair during
 /// which none of its own rows were removed. Under steady writes, a long repair never ended that way.
 #[test]
-fn many_rows_of_a_follower_go_while_the_leader_takes_writes() {
+fn a_large_follower_overlay_drains_during_leader_writes() {
     const ROWS: u64 = 200;
-    let usual = Settings::default();
+    let defaults = Settings::default();
     let eventual = EventualOptions {
-        hand_over: false,
+        hinted_handoff: false,
         background_bytes_per_second: 128 << 10,
         ..EventualOptions::default()
     };
@@ -237,26 +249,35 @@ fn many_rows_of_a_follower_go_while_the_leader_takes_writes() {
         eventual,
         memory_bytes: 8 << 20,
         purge_entries: 100_000,
-        ..usual
+        ..defaults
     };
-    must_be_right(1, settings, |world| async move {
+    assert_no_violations(1, settings, |world| async move {
         let leader = world.leader().await;
         let follower = world
             .primaries()
             .into_iter()
             .find(|at| *at != leader)
             .unwrap();
-        let (saw, value) = (Saw::default(), "v".repeat(2_000));
+        let (write_context, value) = (WriteContext::default(), "v".repeat(2_000));
         world.isolate(follower);
         // This put and delete leave a trace only in the clock.
-        world.put(follower, "gone", "v", ONE, &saw).await.unwrap();
         world
-            .delete(follower, "gone", (ONE, WITHIN), 0, &saw)
+            .put(follower, "gone", "v", ONE, &write_context)
+            .await
+            .unwrap();
+        world
+            .delete(follower, "gone", (ONE, REQUEST_TIMEOUT), 0, &write_context)
             .await
             .unwrap();
         for number in 0..ROWS {
             world
-                .put(follower, &format!("far-{number}"), &value, ONE, &saw)
+                .put(
+                    follower,
+                    &format!("far-{number}"),
+                    &value,
+                    ONE,
+                    &write_context,
+                )
                 .await
                 .unwrap();
         }
@@ -265,7 +286,13 @@ fn many_rows_of_a_follower_go_while_the_leader_takes_writes() {
         let writes = async {
             for number in 0.. {
                 world
-                    .put(leader, &format!("near-{}", number % 20), "v", ONE, &saw)
+                    .put(
+                        leader,
+                        &format!("near-{}", number % 20),
+                        "v",
+                        ONE,
+                        &write_context,
+                    )
                     .await
                     .done();
                 tokio::time::sleep(Duration::from_millis(100)).await;

@@ -7,21 +7,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 
-use crate::mixed::asking::{ALL, Asked, Level, ONE, QUORUM, Saw};
-use crate::mixed::run::{must_be_right, run_all};
-use crate::mixed::world::{PATIENCE, Settings, Shared, World};
+use crate::mixed::requests::{ALL, Level, ONE, Outcome, QUORUM, WriteContext};
+use crate::mixed::run::{assert_no_violations, run_seeds};
+use crate::mixed::world::{Settings, SharedCluster, TIMEOUT, TestCluster};
 
 /// Number of keys that never change.
-const KEPT: u64 = 24;
+const STABLE_KEYS: u64 = 24;
 const SCANS: u64 = 40;
 const PAGE_ROWS: u32 = 3;
-const WITHIN: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-fn kept(number: u64) -> String {
+fn stable_key(number: u64) -> String {
     format!("key-{number:02}")
 }
 
-impl World {
+impl TestCluster {
     /// All rows, with each page fetched through a random node. `None` if a page failed.
     async fn scan(&self, level: Level, reverse: bool) -> Option<Vec<v1::KeyValue>> {
         let mut rows = Vec::new();
@@ -29,14 +29,16 @@ impl World {
         loop {
             let request = v1::ScanRequest {
                 keyspace: self.keyspace().to_owned(),
-                consistency: level.wire(),
+                consistency: level.to_proto(),
                 limit: PAGE_ROWS,
                 reverse,
                 page_token,
                 ..v1::ScanRequest::default()
             };
-            let asked = self.ask(self.any(), WITHIN, Request::Scan(request)).await;
-            let Asked::Done(Response::Scan(page)) = asked else {
+            let outcome = self
+                .request(self.random_node(), REQUEST_TIMEOUT, Request::Scan(request))
+                .await;
+            let Outcome::Done(Response::Scan(page)) = outcome else {
                 return None;
             };
             rows.extend(page.entries);
@@ -49,34 +51,37 @@ impl World {
 }
 
 /// Writes and deletes keys between the unchanged ones, in both stores.
-async fn churn(world: Shared, stop: Arc<AtomicBool>) {
+async fn churn(world: SharedCluster, stop: Arc<AtomicBool>) {
     while !stop.load(Ordering::Relaxed) {
-        let key = format!("{}-more", kept(world.roll(KEPT)));
-        let (at, saw) = (world.any(), Saw::default());
-        let level = [ONE, QUORUM, Level::Linearizable][world.roll(3) as usize];
+        let key = format!("{}-more", stable_key(world.random_below(STABLE_KEYS)));
+        let (at, write_context) = (world.random_node(), WriteContext::default());
+        let level = [ONE, QUORUM, Level::Linearizable][world.random_below(3) as usize];
         let number = world
             .ledger
             .lock()
             .begin(&key, Some("more"), [].into(), false, None);
         if world.percent(60) {
-            world.put(at, &key, "more", level, &saw).await.done();
+            world
+                .put(at, &key, "more", level, &write_context)
+                .await
+                .done();
         } else {
             world
-                .delete(at, &key, (level, WITHIN), 0, &saw)
+                .delete(at, &key, (level, REQUEST_TIMEOUT), 0, &write_context)
                 .await
                 .done();
         }
-        world.ledger.lock().undone(number);
-        tokio::time::sleep(Duration::from_millis(world.roll(30))).await;
+        world.ledger.lock().record_no_effect(number);
+        tokio::time::sleep(Duration::from_millis(world.random_below(30))).await;
     }
 }
 
-async fn scan_beside_churn(world: Shared) {
-    for number in 0..KEPT {
+async fn scan_during_churn(world: SharedCluster) {
+    for number in 0..STABLE_KEYS {
         let level = [ALL, Level::Linearizable][(number % 2) as usize];
-        let saw = Saw::default();
-        let (at, key) = (world.any(), kept(number));
-        let put = world.put_within(at, &key, "kept", (level, PATIENCE), &saw);
+        let write_context = WriteContext::default();
+        let (at, key) = (world.random_node(), stable_key(number));
+        let put = world.put_within(at, &key, "kept", (level, TIMEOUT), &write_context);
         put.await.unwrap();
     }
     // A strong write may reach some views a moment later.
@@ -86,7 +91,7 @@ async fn scan_beside_churn(world: Shared) {
         .map(|_| tokio::spawn(churn(world.clone(), stop.clone())))
         .collect();
     for _ in 0..SCANS {
-        let level = [ONE, QUORUM, ALL][world.roll(3) as usize];
+        let level = [ONE, QUORUM, ALL][world.random_below(3) as usize];
         let reverse = world.percent(40);
         let Some(mut rows) = world.scan(level, reverse).await else {
             continue;
@@ -97,11 +102,11 @@ async fn scan_beside_churn(world: Shared) {
         if !rows.is_sorted_by(|one, next| one.key < next.key) {
             world.report_violation(format!("{level:?}: rows are out of order, or duplicated"));
         }
-        for number in 0..KEPT {
-            if !rows.iter().any(|row| row.key == kept(number)) {
+        for number in 0..STABLE_KEYS {
+            if !rows.iter().any(|row| row.key == stable_key(number)) {
                 world.report_violation(format!(
                     "{level:?}, reverse: {reverse}: {} is missing",
-                    kept(number)
+                    stable_key(number)
                 ));
             }
         }
@@ -113,24 +118,24 @@ async fn scan_beside_churn(world: Shared) {
 }
 
 #[test]
-fn no_key_is_missed_at_the_border_of_a_page() {
-    run_all(
+fn no_key_is_missed_at_a_page_boundary() {
+    run_seeds(
         "no_key_is_missed_at_a_page_boundary",
         5,
         &Settings::default(),
-        scan_beside_churn,
+        scan_during_churn,
     );
 }
 
 /// A scan on an isolated node returns its tentative writes together with committed data, and counts
 /// siblings.
 #[test]
-fn a_scan_shows_the_view_and_says_what_is_tentative() {
-    must_be_right(1, Settings::default(), |world: Shared| async move {
-        let saw = Saw::nothing();
+fn an_eventual_scan_reports_tentative_values() {
+    assert_no_violations(1, Settings::default(), |world: SharedCluster| async move {
+        let write_context = WriteContext::empty();
         let leader = world.leader().await;
         for (key, value) in [("a", "strong"), ("b", "strong")] {
-            let put = world.put(leader, key, value, Level::Linearizable, &saw);
+            let put = world.put(leader, key, value, Level::Linearizable, &write_context);
             put.await.unwrap();
         }
         let at = world
@@ -144,15 +149,20 @@ fn a_scan_shows_the_view_and_says_what_is_tentative() {
         }
         world.isolate(at);
         for key in ["b", "c"] {
-            world.put(at, key, "tentative", ONE, &saw).await.unwrap();
+            world
+                .put(at, key, "tentative", ONE, &write_context)
+                .await
+                .unwrap();
         }
         let request = v1::ScanRequest {
             keyspace: world.keyspace().to_owned(),
-            consistency: ONE.wire(),
+            consistency: ONE.to_proto(),
             ..v1::ScanRequest::default()
         };
-        let asked = world.ask(at, WITHIN, Request::Scan(request)).await;
-        let Response::Scan(page) = asked.unwrap() else {
+        let outcome = world
+            .request(at, REQUEST_TIMEOUT, Request::Scan(request))
+            .await;
+        let Response::Scan(page) = outcome.unwrap() else {
             panic!("unexpected response")
         };
         let rows: Vec<_> = page

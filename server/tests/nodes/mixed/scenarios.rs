@@ -6,28 +6,30 @@ use bytes::Bytes;
 use quorate_cluster::environment::Clock;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 
-use crate::mixed::asking::{ALL, Level, ONE, QUORUM, Saw, Shown};
-use crate::mixed::judge::{EMPTY_WITHIN, EQUAL_WITHIN};
-use crate::mixed::run::must_be_right;
-use crate::mixed::world::{PATIENCE, Settings, World};
+use crate::mixed::checks::{EMPTY_WITHIN, EQUAL_WITHIN};
+use crate::mixed::requests::{ALL, Level, ONE, QUORUM, ReadResult, WriteContext};
+use crate::mixed::run::assert_no_violations;
+use crate::mixed::world::{Settings, TIMEOUT, TestCluster};
 
 const KEY: &str = "key";
-const WITHIN: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const LINEARIZABLE: Level = Level::Linearizable;
 
-impl World {
+impl TestCluster {
     /// A put that must succeed.
-    async fn must_put(&self, at: usize, value: &str, level: Level, saw: &Saw) {
-        self.put(at, KEY, value, level, saw).await.unwrap();
+    async fn must_put(&self, at: usize, value: &str, level: Level, write_context: &WriteContext) {
+        self.put(at, KEY, value, level, write_context)
+            .await
+            .unwrap();
     }
 
-    async fn must_read(&self, at: usize, level: Level) -> Shown {
+    async fn must_read(&self, at: usize, level: Level) -> ReadResult {
         self.read(at, KEY, level).await.unwrap()
     }
 
     /// Waits until a read shows just these values.
     async fn await_values(&self, at: usize, level: Level, values: &[&str]) {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
             let texts = self.read(at, KEY, level).await.done().map(|s| s.texts());
             if texts.as_deref().is_some_and(|texts| texts == values) {
@@ -43,10 +45,10 @@ impl World {
     }
 
     /// Waits until nothing is tentative, and all stores of all nodes show just these values.
-    async fn ends_with(&self, values: &[&str]) {
+    async fn assert_converges_to(&self, values: &[&str]) {
         self.await_logs(EQUAL_WITHIN).await;
-        self.await_empty(EMPTY_WITHIN).await;
-        for at in self.all() {
+        self.await_overlays_empty(EMPTY_WITHIN).await;
+        for at in self.node_indexes() {
             self.await_values(at, LINEARIZABLE, values).await;
         }
         for at in self.primaries() {
@@ -57,8 +59,8 @@ impl World {
 
     /// Kills all nodes, and starts them again.
     async fn restart_all(&self) {
-        self.all().for_each(|at| self.cut_power(at));
-        for at in self.all() {
+        self.node_indexes().for_each(|at| self.cut_power(at));
+        for at in self.node_indexes() {
             self.restart(at).await;
         }
     }
@@ -71,58 +73,66 @@ impl World {
         (leader, [others[0], others[1]])
     }
 
-    fn others(&self, but: &[usize]) -> Vec<usize> {
-        self.all().filter(|at| !but.contains(at)).collect()
+    fn others(&self, except: &[usize]) -> Vec<usize> {
+        self.node_indexes()
+            .filter(|at| !except.contains(at))
+            .collect()
     }
 }
 
-fn scenario<Test>(test: impl FnOnce(crate::mixed::world::Shared) -> Test)
+fn scenario<Test>(test: impl FnOnce(crate::mixed::world::SharedCluster) -> Test)
 where
     Test: Future<Output = ()>,
 {
-    must_be_right(1, Settings::default(), test);
+    assert_no_violations(1, Settings::default(), test);
 }
 
 #[test]
 fn an_eventual_put_is_read_strongly_once_it_is_absorbed() {
     scenario(|world| async move {
-        world.must_put(4, "one", ONE, &Saw::nothing()).await;
+        world.must_put(4, "one", ONE, &WriteContext::empty()).await;
         world.await_values(0, LINEARIZABLE, &["one"]).await;
-        world.ends_with(&["one"]).await;
+        world.assert_converges_to(&["one"]).await;
     });
 }
 
 #[test]
 fn a_strong_put_is_read_eventually_at_every_node() {
     scenario(|world| async move {
-        let saw = Saw::default();
-        world.must_put(0, "strong", LINEARIZABLE, &saw).await;
-        for at in world.all() {
+        let write_context = WriteContext::default();
+        world
+            .must_put(0, "strong", LINEARIZABLE, &write_context)
+            .await;
+        for at in world.node_indexes() {
             world.await_values(at, QUORUM, &["strong"]).await;
         }
-        world.ends_with(&["strong"]).await;
+        world.assert_converges_to(&["strong"]).await;
     });
 }
 
 #[test]
-fn writes_that_have_not_seen_each_other_are_siblings_on_both_planes() {
+fn concurrent_writes_are_siblings_in_both_stores() {
     scenario(|world| async move {
-        let (nothing, none) = (Saw::nothing(), Saw::default());
+        let (nothing, none) = (WriteContext::empty(), WriteContext::default());
         let (_, [follower, _]) = world.followers().await;
         world.must_put(0, "strong", LINEARIZABLE, &none).await;
         world.must_put(follower, "eventual", ALL, &nothing).await;
-        world.ends_with(&["eventual", "strong"]).await;
+        world.assert_converges_to(&["eventual", "strong"]).await;
     });
 }
 
 #[test]
 fn an_eventual_put_replaces_the_strong_value_that_it_has_seen() {
     scenario(|world| async move {
-        let saw = Saw::default();
-        world.must_put(0, "strong", LINEARIZABLE, &saw).await;
-        let shown = world.must_read(1, LINEARIZABLE).await;
-        world.must_put(2, "later", ONE, &Saw::of(&shown)).await;
-        world.ends_with(&["later"]).await;
+        let write_context = WriteContext::default();
+        world
+            .must_put(0, "strong", LINEARIZABLE, &write_context)
+            .await;
+        let result = world.must_read(1, LINEARIZABLE).await;
+        world
+            .must_put(2, "later", ONE, &WriteContext::from_read(&result))
+            .await;
+        world.assert_converges_to(&["later"]).await;
     });
 }
 
@@ -130,21 +140,25 @@ fn an_eventual_put_replaces_the_strong_value_that_it_has_seen() {
 fn a_strong_put_replaces_the_tentative_value_that_it_has_seen_and_no_other() {
     scenario(|world| async move {
         let (leader, [one, other]) = world.followers().await;
-        world.part(&[one], &world.others(&[one]));
-        world.part(&[other], &world.others(&[other]));
-        world.must_put(one, "seen", ONE, &Saw::nothing()).await;
-        world.must_put(other, "unseen", ONE, &Saw::nothing()).await;
-        let shown = world.must_read(one, ONE).await;
-        assert_eq!(shown.texts(), ["seen"]);
+        world.partition(&[one], &world.others(&[one]));
+        world.partition(&[other], &world.others(&[other]));
+        world
+            .must_put(one, "seen", ONE, &WriteContext::empty())
+            .await;
+        world
+            .must_put(other, "unseen", ONE, &WriteContext::empty())
+            .await;
+        let result = world.must_read(one, ONE).await;
+        assert_eq!(result.texts(), ["seen"]);
         world.network.heal();
         // Only uncommitted values distinguish what the context replaces from what any strong put replaces.
-        let saw = Saw::of(&shown);
-        let leveled = (LINEARIZABLE, PATIENCE);
-        let put = world.put_within(leader, KEY, "strong", leveled, &saw);
+        let write_context = WriteContext::from_read(&result);
+        let leveled = (LINEARIZABLE, TIMEOUT);
+        let put = world.put_within(leader, KEY, "strong", leveled, &write_context);
         put.await.unwrap();
         let texts = world.must_read(leader, LINEARIZABLE).await.texts();
         assert!(!texts.contains(&"seen".to_owned()), "{texts:?}");
-        world.await_empty(EMPTY_WITHIN).await;
+        world.await_overlays_empty(EMPTY_WITHIN).await;
         let texts = world.must_read(leader, LINEARIZABLE).await.texts();
         assert!(!texts.contains(&"seen".to_owned()), "{texts:?}");
         assert!(texts.contains(&"strong".to_owned()), "{texts:?}");
@@ -156,54 +170,64 @@ fn a_strong_put_replaces_the_tentative_value_that_it_has_seen_and_no_other() {
 #[test]
 fn a_strong_put_counts_what_its_client_had_not_seen() {
     scenario(|world| async move {
-        let put = async |saw: &Saw| {
+        let put = async |write_context: &WriteContext| {
             let request = v1::PutRequest {
                 keyspace: world.keyspace().to_owned(),
                 key: Bytes::from_static(KEY.as_bytes()),
                 value: Bytes::from_static(b"value"),
-                request_id: saw.id,
-                context: saw.context.clone(),
+                request_id: write_context.id,
+                context: write_context.context.clone(),
                 ..v1::PutRequest::default()
             };
-            match world.ask(0, WITHIN, Request::Put(request)).await.unwrap() {
+            match world
+                .request(0, REQUEST_TIMEOUT, Request::Put(request))
+                .await
+                .unwrap()
+            {
                 Response::Put(put) => put.receipt.unwrap().replaced_unseen,
                 other => panic!("{other:?}"),
             }
         };
-        assert_eq!(put(&Saw::default()).await, 0);
-        let shown = world.must_read(0, LINEARIZABLE).await;
-        assert_eq!(put(&Saw::of(&shown)).await, 0, "it was seen");
-        let retried = Saw {
+        assert_eq!(put(&WriteContext::default()).await, 0);
+        let result = world.must_read(0, LINEARIZABLE).await;
+        assert_eq!(
+            put(&WriteContext::from_read(&result)).await,
+            0,
+            "it was seen"
+        );
+        let retried = WriteContext {
             id: Some(v1::RequestId {
                 client: 7,
                 sequence: 1,
                 first_tried: world.clock(0).now().0,
             }),
-            ..Saw::of(&shown)
+            ..WriteContext::from_read(&result)
         };
         assert_eq!(put(&retried).await, 1, "previous put not seen");
         assert_eq!(put(&retried).await, 1, "same count on retry");
-        assert_eq!(put(&Saw::nothing()).await, 1, "nothing was seen");
-        assert_eq!(put(&Saw::default()).await, 0, "no context");
+        assert_eq!(put(&WriteContext::empty()).await, 1, "nothing was seen");
+        assert_eq!(put(&WriteContext::default()).await, 0, "no context");
     });
 }
 
 #[test]
-fn both_sides_of_a_cut_write_and_what_was_not_seen_are_siblings() {
+fn writes_on_both_sides_of_a_partition_are_siblings() {
     scenario(|world| async move {
-        let saw = Saw::default();
-        world.must_put(0, "base", LINEARIZABLE, &saw).await;
+        let write_context = WriteContext::default();
+        world
+            .must_put(0, "base", LINEARIZABLE, &write_context)
+            .await;
         let (leader, [minority, _]) = world.followers().await;
         let base = world.must_read(minority, LINEARIZABLE).await;
-        world.part(&[minority], &world.others(&[minority]));
+        world.partition(&[minority], &world.others(&[minority]));
         world
-            .must_put(minority, "tentative", ONE, &Saw::of(&base))
+            .must_put(minority, "tentative", ONE, &WriteContext::from_read(&base))
             .await;
         world
-            .must_put(leader, "strong", LINEARIZABLE, &Saw::default())
+            .must_put(leader, "strong", LINEARIZABLE, &WriteContext::default())
             .await;
         world.network.heal();
-        world.ends_with(&["strong", "tentative"]).await;
+        world.assert_converges_to(&["strong", "tentative"]).await;
     });
 }
 
@@ -211,43 +235,45 @@ fn both_sides_of_a_cut_write_and_what_was_not_seen_are_siblings() {
 fn a_minority_that_deletes_what_the_majority_replaces_leaves_the_new_value() {
     scenario(|world| async move {
         world
-            .must_put(0, "base", LINEARIZABLE, &Saw::default())
+            .must_put(0, "base", LINEARIZABLE, &WriteContext::default())
             .await;
         let (leader, [minority, _]) = world.followers().await;
         let base = world.must_read(minority, LINEARIZABLE).await;
-        world.part(&[minority], &world.others(&[minority]));
-        let saw = Saw::of(&base);
-        let deleted = world.delete(minority, KEY, (ONE, WITHIN), 0, &saw);
+        world.partition(&[minority], &world.others(&[minority]));
+        let write_context = WriteContext::from_read(&base);
+        let deleted = world.delete(minority, KEY, (ONE, REQUEST_TIMEOUT), 0, &write_context);
         deleted.await.unwrap();
         world.await_values(minority, ONE, &[]).await;
         let set = (base.revision, "set");
-        let none = Saw::default();
-        let set = world.compare_and_set(leader, KEY, set, WITHIN, &none);
+        let none = WriteContext::default();
+        let set = world.compare_and_set(leader, KEY, set, REQUEST_TIMEOUT, &none);
         assert!(set.await.unwrap().is_some());
         world.network.heal();
-        world.ends_with(&["set"]).await;
+        world.assert_converges_to(&["set"]).await;
     });
 }
 
 #[test]
-fn deletes_of_either_plane_leave_nothing_on_both() {
+fn a_delete_in_either_store_empties_both() {
     scenario(|world| async move {
         for level in [ONE, LINEARIZABLE] {
-            world.must_put(0, "eventual", ONE, &Saw::nothing()).await;
-            world.ends_with(&["eventual"]).await;
-            let shown = world.must_read(1, LINEARIZABLE).await;
-            let saw = Saw::of(&shown);
-            let deleted = world.delete(2, KEY, (level, WITHIN), 0, &saw);
-            deleted.await.unwrap();
-            world.ends_with(&[]).await;
             world
-                .must_put(0, "strong", LINEARIZABLE, &Saw::default())
+                .must_put(0, "eventual", ONE, &WriteContext::empty())
                 .await;
-            let shown = world.must_read(1, QUORUM).await;
-            let saw = Saw::of(&shown);
-            let deleted = world.delete(3, KEY, (level, WITHIN), 0, &saw);
+            world.assert_converges_to(&["eventual"]).await;
+            let result = world.must_read(1, LINEARIZABLE).await;
+            let write_context = WriteContext::from_read(&result);
+            let deleted = world.delete(2, KEY, (level, REQUEST_TIMEOUT), 0, &write_context);
             deleted.await.unwrap();
-            world.ends_with(&[]).await;
+            world.assert_converges_to(&[]).await;
+            world
+                .must_put(0, "strong", LINEARIZABLE, &WriteContext::default())
+                .await;
+            let result = world.must_read(1, QUORUM).await;
+            let write_context = WriteContext::from_read(&result);
+            let deleted = world.delete(3, KEY, (level, REQUEST_TIMEOUT), 0, &write_context);
+            deleted.await.unwrap();
+            world.assert_converges_to(&[]).await;
         }
     });
 }
@@ -260,21 +286,27 @@ fn what_was_acknowledged_before_all_restart_is_absorbed_afterwards() {
         for at in [leader, one, other] {
             world.isolate(at);
         }
-        world.must_put(one, "one", ONE, &Saw::nothing()).await;
-        world.must_put(other, "other", ONE, &Saw::nothing()).await;
+        world
+            .must_put(one, "one", ONE, &WriteContext::empty())
+            .await;
+        world
+            .must_put(other, "other", ONE, &WriteContext::empty())
+            .await;
         world.network.heal();
         world.restart_all().await;
-        world.ends_with(&["one", "other"]).await;
+        world.assert_converges_to(&["one", "other"]).await;
     });
 }
 
 #[test]
 fn a_leader_that_is_killed_while_it_absorbs_loses_nothing() {
     for pause in 0..12 {
-        must_be_right(pause, Settings::default(), |world| async move {
+        assert_no_violations(pause, Settings::default(), |world| async move {
             let leader = world.leader().await;
             for value in ["a", "b", "c"] {
-                world.must_put(leader, value, QUORUM, &Saw::nothing()).await;
+                world
+                    .must_put(leader, value, QUORUM, &WriteContext::empty())
+                    .await;
             }
             tokio::time::sleep(Duration::from_millis(pause * 10)).await;
             world.cut_power(leader);
@@ -282,19 +314,19 @@ fn a_leader_that_is_killed_while_it_absorbs_loses_nothing() {
             let up = *primaries.iter().find(|at| **at != leader).unwrap();
             world.await_values(up, LINEARIZABLE, &["a", "b", "c"]).await;
             world.restart(leader).await;
-            world.ends_with(&["a", "b", "c"]).await;
+            world.assert_converges_to(&["a", "b", "c"]).await;
         });
     }
 }
 
 #[test]
-fn rows_empty_on_those_who_are_up_while_one_primary_is_away() {
+fn overlays_drain_while_one_primary_is_down() {
     scenario(|world| async move {
-        let (_, [away, _]) = world.followers().await;
-        world.kill(away);
-        let at = *world.primaries().iter().find(|at| **at != away).unwrap();
+        let (_, [lagging, _]) = world.followers().await;
+        world.kill(lagging);
+        let at = *world.primaries().iter().find(|at| **at != lagging).unwrap();
         for value in ["a", "b"] {
-            world.must_put(at, value, ONE, &Saw::nothing()).await;
+            world.must_put(at, value, ONE, &WriteContext::empty()).await;
         }
         let deadline = tokio::time::Instant::now() + EMPTY_WITHIN;
         let empty = || {
@@ -304,63 +336,67 @@ fn rows_empty_on_those_who_are_up_while_one_primary_is_away() {
         world.await_values(at, LINEARIZABLE, &["a", "b"]).await;
         world.eventually("rows are gone", empty).await;
         assert!(tokio::time::Instant::now() < deadline);
-        world.restart(away).await;
-        world.ends_with(&["a", "b"]).await;
+        world.restart(lagging).await;
+        world.assert_converges_to(&["a", "b"]).await;
     });
 }
 
 #[test]
 fn a_follower_that_gets_a_snapshot_shows_what_was_absorbed() {
     scenario(|world| async move {
-        let (leader, [away, _]) = world.followers().await;
-        world.must_put(away, "kept", ONE, &Saw::nothing()).await;
-        world.ends_with(&["kept"]).await;
-        let kept = world.must_read(away, ONE).await;
-        world.isolate(away);
+        let (leader, [lagging, _]) = world.followers().await;
+        world
+            .must_put(lagging, "kept", ONE, &WriteContext::empty())
+            .await;
+        world.assert_converges_to(&["kept"]).await;
+        let kept = world.must_read(lagging, ONE).await;
+        world.isolate(lagging);
         // The isolated node accepts a write too.
         world
-            .must_put(away, "tentative", ONE, &Saw::of(&kept))
+            .must_put(lagging, "tentative", ONE, &WriteContext::from_read(&kept))
             .await;
-        let last = world.group(away).unwrap().applied().index;
+        let last = world.group(lagging).unwrap().applied().index;
         for count in 0..120 {
             let (key, value) = (format!("filler-{}", count % 7), count.to_string());
-            let saw = Saw::default();
-            let put = world.put(leader, &key, &value, LINEARIZABLE, &saw);
+            let write_context = WriteContext::default();
+            let put = world.put(leader, &key, &value, LINEARIZABLE, &write_context);
             put.await.unwrap();
         }
         let range = world.range().0;
-        let has_forgotten = || {
-            let others = world.primaries().into_iter().filter(|at| *at != away);
+        let is_purged = || {
+            let others = world.primaries().into_iter().filter(|at| *at != lagging);
             let mut firsts = others.map(|at| {
                 let log = world.process(at).unwrap().raft.log().group(range.0);
                 log.first_index()
             });
             firsts.all(|first| first.is_some_and(|first| first > last + 1))
         };
-        world.eventually("logs are purged", has_forgotten).await;
+        world.eventually("logs are purged", is_purged).await;
         world.network.heal();
-        world.ends_with(&["tentative"]).await;
+        world.assert_converges_to(&["tentative"]).await;
     });
 }
 
 /// Power fails before the catalog with the keyspace is saved to disk, so the node opens its replica before
 /// it knows the range's placement.
 #[test]
-fn a_range_that_is_unknown_at_a_start_is_absorbed_all_the_same() {
+fn a_range_unknown_at_startup_is_still_absorbed() {
     let settings = Settings {
         conflict: Some("siblings"),
         ..Settings::default()
     };
-    must_be_right(1, settings, |world| async move {
+    assert_no_violations(1, settings, |world| async move {
         let (_, [one, _]) = world.followers().await;
         world.isolate(one);
-        world.must_put(one, "value", ONE, &Saw::nothing()).await;
+        world
+            .must_put(one, "value", ONE, &WriteContext::empty())
+            .await;
         world.cut_power(one);
         let copy = std::path::PathBuf::from(format!("/node{}/catalog.copy", one + 1));
         let disk = world.disk(one);
         quorate_storage::disk::Disk::remove(&disk, &copy).unwrap();
         world.restart(one).await;
         world.network.heal();
-        world.ends_with(&["value"]).await;
+        world.assert_converges_to(&["value"]).await;
     });
 }

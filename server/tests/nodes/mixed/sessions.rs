@@ -14,24 +14,24 @@ use parking_lot::Mutex;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::causal::Dot;
 
-use crate::mixed::asking::{Asked, Level, Shown, dot_named};
-use crate::mixed::run::{number_from, run};
+use crate::mixed::requests::{Level, Outcome, ReadResult, dot_from_response};
+use crate::mixed::run::{env_number, run};
 use crate::mixed::storm::{Storm, faults};
-use crate::mixed::world::{Settings, Shared};
+use crate::mixed::world::{Settings, SharedCluster};
 
 const CLIENTS: u64 = 8;
 const KEYS_SHARED: u64 = 4;
 const KEYS_OWN: u64 = 2;
-const BEGIN: &[u8] = &[0];
+const NEW_SESSION: &[u8] = &[0];
 /// Number of preceding steps printed with a violation.
-const COURSE_SHOWN: usize = 12;
+const LOG_LINES_SHOWN: usize = 12;
 const SEEDS: u64 = 6;
 /// Number of seeds within which a run without tokens must show a violation.
 const CONTROL_SEEDS: u64 = 30;
 
 /// State shared by all sessions of a run.
 #[derive(Default)]
-struct Common {
+struct SharedState {
     /// For each acknowledged write, the writes to its key that its session had seen.
     replaces: BTreeMap<Dot, BTreeSet<Dot>>,
     token_bytes: Vec<usize>,
@@ -41,22 +41,22 @@ struct Common {
 
 /// What a session knows of a key.
 #[derive(Clone, Debug, Default)]
-struct Known {
+struct KeyHistory {
     /// Writes that the session has read or made.
     seen: BTreeSet<Dot>,
     /// Those writes that it replaced or saw replaced.
     gone: BTreeSet<Dot>,
     /// The operations on the key, for debugging a violation.
-    course: Vec<String>,
+    log: Vec<String>,
 }
 
 struct Session {
-    world: Shared,
-    common: Arc<Mutex<Common>>,
+    world: SharedCluster,
+    shared: Arc<Mutex<SharedState>>,
     number: u64,
     /// Empty in a run without tokens.
     token: Bytes,
-    keys: BTreeMap<String, Known>,
+    keys: BTreeMap<String, KeyHistory>,
     /// Incremented after a write with an unknown outcome, which may still apply, so its key is not reused.
     generation: u64,
     sequence: u64,
@@ -92,7 +92,7 @@ impl Session {
     fn read_rungs(&self) -> Vec<v1::Rung> {
         use v1::Level::{Bounded, Eventual, Linearizable, Session, Stale};
         let none = v1::Copies::Unspecified;
-        match self.world.roll(8) {
+        match self.world.random_below(8) {
             0 => rungs(&[(Linearizable, none, 0)]),
             1 => rungs(&[(Stale, none, 0)]),
             2 => rungs(&[(Bounded, none, 0)]),
@@ -106,7 +106,7 @@ impl Session {
     fn write_rungs(&self) -> Vec<v1::Rung> {
         use v1::Level::{Eventual, Linearizable};
         let none = v1::Copies::Unspecified;
-        match self.world.roll(6) {
+        match self.world.random_below(6) {
             0 | 1 => rungs(&[(Linearizable, none, 0)]),
             2 => rungs(&[(Linearizable, none, 100), (Eventual, v1::Copies::One, 0)]),
             3 => rungs(&[(Eventual, v1::Copies::Quorum, 0)]),
@@ -116,11 +116,11 @@ impl Session {
 
     fn key(&self) -> String {
         if self.world.percent(50) {
-            return format!("shared-{}", self.world.roll(KEYS_SHARED));
+            return format!("shared-{}", self.world.random_below(KEYS_SHARED));
         }
-        let (slot, generation) = (self.world.roll(KEYS_OWN), self.generation);
+        let (slot, generation) = (self.world.random_below(KEYS_OWN), self.generation);
         // Also use other sessions' keys, of their first generation.
-        let other = 1 + self.world.roll(CLIENTS);
+        let other = 1 + self.world.random_below(CLIENTS);
         if other == self.number || self.world.percent(70) {
             format!("own-{}-{slot}-{generation}", self.number)
         } else {
@@ -130,12 +130,12 @@ impl Session {
 
     async fn run(mut self, stop: Arc<AtomicBool>, pause_max_millis: u64) {
         while !stop.load(Ordering::Relaxed) {
-            let pause = self.world.roll(pause_max_millis);
+            let pause = self.world.random_below(pause_max_millis);
             tokio::time::sleep(Duration::from_millis(pause)).await;
             let key = self.key();
             let mine =
                 key.starts_with("shared") || key.starts_with(&format!("own-{}-", self.number));
-            match self.world.roll(100) {
+            match self.world.random_below(100) {
                 0..30 if mine => self.write(&key, Write::Put).await,
                 30..36 if mine => self.write(&key, Write::Delete).await,
                 _ => self.read(&key).await,
@@ -143,25 +143,25 @@ impl Session {
         }
     }
 
-    fn within(&self) -> Duration {
-        Duration::from_millis(50 + self.world.roll(800))
+    fn timeout(&self) -> Duration {
+        Duration::from_millis(50 + self.world.random_below(800))
     }
 
-    fn remember(&mut self, receipt: Option<&v1::Receipt>) {
-        let mut common = self.common.lock();
-        common.operations += 1;
+    fn record_receipt(&mut self, receipt: Option<&v1::Receipt>) {
+        let mut shared = self.shared.lock();
+        shared.operations += 1;
         if self.token.is_empty() {
             return;
         }
         let token = &receipt.unwrap().session_token;
         assert!(!token.is_empty(), "response has no session token");
-        common.token_bytes.push(token.len());
+        shared.token_bytes.push(token.len());
         self.token = token.clone();
     }
 
     async fn write(&mut self, key: &str, write: Write) {
         self.sequence += 1;
-        let at = self.world.any();
+        let at = self.world.random_node();
         let (keyspace, name) = (self.world.keyspace().to_owned(), key.as_bytes().to_vec());
         let consistency = self.consistency(self.write_rungs());
         let request = match write {
@@ -179,134 +179,141 @@ impl Session {
                 ..v1::DeleteRequest::default()
             }),
         };
-        let asked = self.world.ask(at, self.within(), request).await;
-        let (dot, receipt) = match asked {
-            Asked::Done(Response::Put(put)) => (dot_named(&put.dot, put.revision), put.receipt),
-            Asked::Done(Response::Delete(gone)) => {
-                (dot_named(&gone.dot, gone.revision), gone.receipt)
+        let outcome = self.world.request(at, self.timeout(), request).await;
+        let (dot, receipt) = match outcome {
+            Outcome::Done(Response::Put(put)) => {
+                (dot_from_response(&put.dot, put.revision), put.receipt)
             }
-            Asked::Done(other) => panic!("{other:?}"),
-            Asked::Refused(why) => {
-                let known = self.keys.entry(key.to_owned()).or_default();
-                known.course.push(format!("write at {at} refused: {why}"));
-                return self.common.lock().refused += 1;
+            Outcome::Done(Response::Delete(gone)) => {
+                (dot_from_response(&gone.dot, gone.revision), gone.receipt)
             }
-            Asked::Unknown(_) => {
+            Outcome::Done(other) => panic!("{other:?}"),
+            Outcome::Refused(reason) => {
+                let history = self.keys.entry(key.to_owned()).or_default();
+                history.log.push(format!("write at {at} refused: {reason}"));
+                return self.shared.lock().refused += 1;
+            }
+            Outcome::Unknown(_) => {
                 self.generation += 1;
                 return;
             }
         };
         let level = receipt.as_ref().and_then(|of| of.level).unwrap().level;
-        self.remember(receipt.as_ref());
-        let known = self.keys.entry(key.to_owned()).or_default();
+        self.record_receipt(receipt.as_ref());
+        let history = self.keys.entry(key.to_owned()).or_default();
         let word = if write == Write::Put { "put" } else { "delete" };
         let replayed = receipt.is_some_and(|of| of.replayed);
-        let course = format!("{word} at {at}, level {level}: {dot}, replayed {replayed}");
-        known.course.push(course);
-        let replaced = std::mem::take(&mut known.seen);
-        known.gone.extend(replaced.iter().copied());
-        known.seen.insert(dot);
+        let log = format!("{word} at {at}, level {level}: {dot}, replayed {replayed}");
+        history.log.push(log);
+        let replaced = std::mem::take(&mut history.seen);
+        history.gone.extend(replaced.iter().copied());
+        history.seen.insert(dot);
         if write == Write::Delete {
             // A delete is visible only through the values that it removed.
-            known.seen.clear();
+            history.seen.clear();
         }
-        self.common.lock().replaces.insert(dot, replaced);
+        self.shared.lock().replaces.insert(dot, replaced);
     }
 
     async fn read(&mut self, key: &str) {
-        let at = self.world.any();
+        let at = self.world.random_node();
         let request = Request::Get(v1::GetRequest {
             keyspace: self.world.keyspace().to_owned(),
             key: Bytes::copy_from_slice(key.as_bytes()),
             consistency: self.consistency(self.read_rungs()),
             at_revision: 0,
         });
-        let asked = self.world.ask(at, self.within(), request).await;
-        let got = match asked {
-            Asked::Done(Response::Get(got)) => got,
-            Asked::Done(other) => panic!("{other:?}"),
-            Asked::Refused(_) => return self.common.lock().refused += 1,
-            Asked::Unknown(_) => return,
+        let outcome = self.world.request(at, self.timeout(), request).await;
+        let got = match outcome {
+            Outcome::Done(Response::Get(got)) => got,
+            Outcome::Done(other) => panic!("{other:?}"),
+            Outcome::Refused(_) => return self.shared.lock().refused += 1,
+            Outcome::Unknown(_) => return,
         };
-        self.remember(got.receipt.as_ref());
+        self.record_receipt(got.receipt.as_ref());
         let level = got.receipt.as_ref().unwrap().level;
         let level = level.map_or(0, |rung| rung.level);
         let has_context = got
             .receipt
             .as_ref()
-            .is_some_and(|of| !of.context.is_empty());
-        let shown = Shown::of(got, Level::Linearizable);
+            .is_some_and(|receipt| !receipt.context.is_empty());
+        let shown = ReadResult::from_response(got, Level::Linearizable);
         // The context covers a prefix of the log, including replaced values that the read omits.
-        let told = has_context.then(|| self.world.opened(key, &shown.context));
-        let what = format!("session {} at {at}, level {level}, {key}", self.number);
-        self.judge(key, &shown, told.as_ref(), &what);
+        let context = has_context.then(|| self.world.decode_context(key, &shown.context));
+        let label = format!("session {} at {at}, level {level}, {key}", self.number);
+        self.check_read(key, &shown, context.as_ref(), &label);
     }
 
-    fn judge(
+    fn check_read(
         &mut self,
         key: &str,
-        shown: &Shown,
-        told: Option<&quorate_types::causal::Dots>,
-        what: &str,
+        shown: &ReadResult,
+        context: Option<&quorate_types::causal::Dots>,
+        label: &str,
     ) {
         let live: BTreeSet<Dot> = shown.values.keys().copied().collect();
-        let known = self.keys.entry(key.to_owned()).or_default();
-        let mut wrong = Vec::new();
-        for dot in live.intersection(&known.gone) {
-            wrong.push(format!("{what}: {dot} reappeared"));
+        let history = self.keys.entry(key.to_owned()).or_default();
+        let mut violations = Vec::new();
+        for dot in live.intersection(&history.gone) {
+            violations.push(format!("{label}: {dot} reappeared"));
         }
-        for dot in known.seen.difference(&live) {
+        for dot in history.seen.difference(&live) {
             // If another write replaced the value, the read's context must still cover it.
-            if told.is_some_and(|told| !told.contains(*dot)) {
-                wrong.push(format!("{what}: {dot} is not known any more"));
+            if context.is_some_and(|context| !context.contains(*dot)) {
+                violations.push(format!("{label}: {dot} is not known any more"));
             }
             // A session's own key has one writer, and this read is between two of its writes.
             if key.starts_with(&format!("own-{}-", self.number)) && live.is_empty() {
-                wrong.push(format!("{what}: own write {dot} is not there"));
+                violations.push(format!("{label}: own write {dot} is not there"));
             }
         }
         {
-            let common = self.common.lock();
+            let shared = self.shared.lock();
             for dot in &live {
-                let replaced = common.replaces.get(dot).into_iter().flatten();
+                let replaced = shared.replaces.get(dot).into_iter().flatten();
                 for old in replaced.filter(|old| live.contains(old)) {
-                    wrong.push(format!(
-                        "{what}: {dot} does not replace {old}, which it followed"
+                    violations.push(format!(
+                        "{label}: {dot} does not replace {old}, which it followed"
                     ));
                 }
             }
         }
-        let replaced: Vec<Dot> = known.seen.difference(&live).copied().collect();
-        known.gone.extend(replaced);
-        known.seen = live;
-        let shown: Vec<String> = known.seen.iter().map(Dot::to_string).collect();
-        known.course.push(format!("{what} shows {shown:?}"));
-        if !wrong.is_empty() {
-            let course = &known.course[known.course.len().saturating_sub(COURSE_SHOWN)..];
+        let replaced: Vec<Dot> = history.seen.difference(&live).copied().collect();
+        history.gone.extend(replaced);
+        history.seen = live;
+        let shown: Vec<String> = history.seen.iter().map(Dot::to_string).collect();
+        history.log.push(format!("{label} shows {shown:?}"));
+        if !violations.is_empty() {
+            let log = &history.log[history.log.len().saturating_sub(LOG_LINES_SHOWN)..];
             self.world
-                .report_violation(format!("{wrong:?} after {course:#?}"));
+                .report_violation(format!("{violations:?} after {log:#?}"));
         }
     }
 }
 
-async fn storm_of_sessions(world: Shared, common: Arc<Mutex<Common>>, tokens: bool, what: Storm) {
+async fn storm_of_sessions(
+    world: SharedCluster,
+    shared: Arc<Mutex<SharedState>>,
+    tokens: bool,
+    parameters: Storm,
+) {
     let stop = Arc::new(AtomicBool::new(false));
-    let token = Bytes::from_static(if tokens { BEGIN } else { &[] });
+    let token = Bytes::from_static(if tokens { NEW_SESSION } else { &[] });
     let sessions = (1..=CLIENTS).map(|number| {
         let session = Session {
             world: world.clone(),
-            common: common.clone(),
+            shared: shared.clone(),
             number,
             token: token.clone(),
             keys: BTreeMap::new(),
             generation: 0,
             sequence: 0,
         };
-        tokio::spawn(session.run(stop.clone(), what.pause_max_millis))
+        tokio::spawn(session.run(stop.clone(), parameters.pause_max_millis))
     });
     let sessions: Vec<_> = sessions.collect();
-    faults(&world, what).await;
-    world.make_whole().await;
+    faults(&world, parameters).await;
+    world.heal_all().await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     stop.store(true, Ordering::Relaxed);
     for session in sessions {
@@ -321,27 +328,27 @@ const STORM: Storm = Storm {
 };
 
 #[test]
-fn sessions_hop_over_gateways_levels_and_planes() {
+fn sessions_hold_across_gateways_levels_and_stores() {
     let name = "sessions_hold_across_gateways_levels_and_stores";
-    let first = number_from("QUORATE_SEED").unwrap_or(0);
-    let seeds = number_from("QUORATE_SEEDS").unwrap_or(SEEDS);
-    let wanted = number_from("QUORATE_OPERATIONS").unwrap_or(0);
+    let first = env_number("QUORATE_SEED").unwrap_or(0);
+    let seeds = env_number("QUORATE_SEEDS").unwrap_or(SEEDS);
+    let wanted = env_number("QUORATE_OPERATIONS").unwrap_or(0);
     let (mut failed, mut operations, mut refused) = (Vec::new(), 0, 0);
     let mut token_bytes: Vec<usize> = Vec::new();
     let mut seed = first;
     while seed < first + seeds || operations < wanted {
-        let common = Arc::<Mutex<Common>>::default();
+        let shared = Arc::<Mutex<SharedState>>::default();
         let shown = run(seed, Settings::default(), |world| {
-            storm_of_sessions(world, common.clone(), true, STORM)
+            storm_of_sessions(world, shared.clone(), true, STORM)
         });
         if !shown.violations.is_empty() {
             println!("seed {seed} failed: {:#?}", shown.violations);
             failed.push(seed);
         }
-        let mut common = common.lock();
-        operations += common.operations;
-        refused += common.refused;
-        token_bytes.append(&mut common.token_bytes);
+        let mut shared = shared.lock();
+        operations += shared.operations;
+        refused += shared.refused;
+        token_bytes.append(&mut shared.token_bytes);
         seed += 1;
     }
     token_bytes.sort_unstable();
@@ -362,11 +369,11 @@ fn sessions_hop_over_gateways_levels_and_planes() {
 }
 
 #[test]
-fn the_same_course_without_tokens_goes_back() {
+fn the_same_run_without_tokens_violates_session_guarantees() {
     for seed in 0..CONTROL_SEEDS {
-        let common = Arc::<Mutex<Common>>::default();
+        let shared = Arc::<Mutex<SharedState>>::default();
         let shown = run(seed, Settings::default(), |world| {
-            storm_of_sessions(world, common, false, STORM)
+            storm_of_sessions(world, shared, false, STORM)
         });
         if let Some(found) = shown.violations.first() {
             println!(

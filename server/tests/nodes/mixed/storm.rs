@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
+use crate::mixed::checks::check_keys;
 use crate::mixed::clients::{Clients, key};
-use crate::mixed::judge::judge;
-use crate::mixed::run::run_all;
-use crate::mixed::world::{BAD, NODES, Settings, Shared};
+use crate::mixed::run::run_seeds;
+use crate::mixed::world::{LOSSY_LINKS, NODES, Settings, SharedCluster};
 
 /// The workload and fault parameters of a storm.
 #[derive(Clone, Copy, Debug)]
@@ -17,9 +17,9 @@ pub struct Storm {
     /// Longest pause of a client between two requests.
     pub pause_max_millis: u64,
     /// Longest time between two faults.
-    pub calm_max_millis: u64,
+    pub fault_interval_max_millis: u64,
     /// Inject only partitions that leave a primary connected to a single other primary.
-    pub apart: bool,
+    pub single_link: bool,
 }
 
 impl Storm {
@@ -28,24 +28,24 @@ impl Storm {
         clients: 4,
         faults: 6,
         pause_max_millis: 120,
-        calm_max_millis: 900,
-        apart: false,
+        fault_interval_max_millis: 900,
+        single_link: false,
     };
     /// Partitions long enough for repair to fetch what the log does not deliver.
     pub const LONG: Storm = Storm {
         faults: 3,
         pause_max_millis: 400,
-        calm_max_millis: 7_000,
+        fault_interval_max_millis: 7_000,
         ..Storm::ALL
     };
     /// Repair between primaries, one of which cannot reach the Raft leader.
-    pub const APART: Storm = Storm {
+    pub const SINGLE_LINK: Storm = Storm {
         keys: 12,
         clients: 5,
         faults: 3,
         pause_max_millis: 500,
-        calm_max_millis: 9_000,
-        apart: true,
+        fault_interval_max_millis: 9_000,
+        single_link: true,
     };
     /// Many writes while rows are absorbed and trimmed.
     pub const BUSY: Storm = Storm {
@@ -62,64 +62,66 @@ const OPERATIONS_MAX: u64 = 60;
 /// Maximum clock offset.
 const OFFSET_MAX_MILLIS: u64 = 400;
 
-fn partition(world: &Shared) {
-    let side = 1 + world.roll(30);
-    let (left, right): (Vec<usize>, Vec<usize>) = world.all().partition(|at| side & (1 << at) != 0);
+fn partition(world: &SharedCluster) {
+    let side = 1 + world.random_below(30);
+    let (left, right): (Vec<usize>, Vec<usize>) =
+        world.node_indexes().partition(|at| side & (1 << at) != 0);
     if world.percent(70) {
-        return world.part(&left, &right);
+        return world.partition(&left, &right);
     }
     for one in &left {
         for other in &right {
             let (from, to) = (
-                crate::mixed::world::id_of(*one),
-                crate::mixed::world::id_of(*other),
+                crate::mixed::world::node_id(*one),
+                crate::mixed::world::node_id(*other),
             );
-            world.network.cut(from, to);
+            world.network.block(from, to);
         }
     }
 }
 
 /// Disconnects two primaries from each other. Other nodes still reach both.
-fn part_primaries(world: &Shared) {
+fn partition_primaries(world: &SharedCluster) {
     let mut primaries = world.primaries();
-    let one = primaries.remove(world.roll(3) as usize);
-    let other = primaries[world.roll(2) as usize];
-    world.part(&[one], &[other]);
+    let one = primaries.remove(world.random_below(3) as usize);
+    let other = primaries[world.random_below(2) as usize];
+    world.partition(&[one], &[other]);
 }
 
 /// Leaves a primary connected only to one other primary: it gets no hints, and possibly no log entries.
-fn leave_one_link(world: &Shared) {
+fn leave_one_link(world: &SharedCluster) {
     let mut primaries = world.primaries();
-    let one = primaries.remove(world.roll(3) as usize);
-    let other = primaries[world.roll(2) as usize];
+    let one = primaries.remove(world.random_below(3) as usize);
+    let other = primaries[world.random_below(2) as usize];
     let others: Vec<usize> = world
-        .all()
+        .node_indexes()
         .filter(|at| ![one, other].contains(at))
         .collect();
-    world.part(&[one], &others);
+    world.partition(&[one], &others);
 }
 
-async fn one_fault(world: &Shared, storm: Storm, away: Option<usize>) {
-    let at = world.any();
+async fn inject_fault(world: &SharedCluster, storm: Storm, stopped: Option<usize>) {
+    let at = world.random_node();
     let mut planned = None;
-    match world.roll(100) {
-        0..80 if storm.apart => leave_one_link(world),
-        _ if storm.apart => world.network.heal(),
+    match world.random_below(100) {
+        0..80 if storm.single_link => leave_one_link(world),
+        _ if storm.single_link => world.network.heal(),
         0..18 => partition(world),
         18..26 => world.isolate(at),
-        26..36 => part_primaries(world),
+        26..36 => partition_primaries(world),
         36..58 => world.network.heal(),
         58..70 => world.kill(at),
         70..82 => world.cut_power(at),
         82..88 => {
-            world.all().for_each(|at| world.cut_power(at));
+            world.node_indexes().for_each(|at| world.cut_power(at));
         }
         88..92 => {
-            let millis = world.roll(2 * OFFSET_MAX_MILLIS) as i64 - OFFSET_MAX_MILLIS as i64;
+            let millis =
+                world.random_below(2 * OFFSET_MAX_MILLIS) as i64 - OFFSET_MAX_MILLIS as i64;
             world.clock(at).set_offset(millis * 1_000);
         }
         _ => {
-            let operations = world.roll(OPERATIONS_MAX);
+            let operations = world.random_below(OPERATIONS_MAX);
             world.disk(at).fail_power_after(operations);
             planned = Some(at);
         }
@@ -127,77 +129,78 @@ async fn one_fault(world: &Shared, storm: Storm, away: Option<usize>) {
     let millis = if world.percent(20) {
         0
     } else {
-        world.roll(storm.calm_max_millis)
+        world.random_below(storm.fault_interval_max_millis)
     };
     tokio::time::sleep(Duration::from_millis(millis)).await;
     if let Some(at) = planned {
         world.cut_power(at);
     }
     world.reap_failed();
-    for at in world.all() {
-        if Some(at) != away && world.percent(70) {
+    for at in world.node_indexes() {
+        if Some(at) != stopped && world.percent(70) {
             world.restart(at).await;
         }
     }
 }
 
 /// All faults of a storm, one after the other.
-pub async fn faults(world: &Shared, storm: Storm) {
-    if !storm.apart && world.percent(60) {
-        world.network.set_quality(BAD);
+pub async fn faults(world: &SharedCluster, storm: Storm) {
+    if !storm.single_link && world.percent(60) {
+        world.network.set_fault_rates(LOSSY_LINKS);
     }
-    let away = (!storm.apart && world.percent(20)).then(|| world.roll(NODES as u64) as usize);
-    if let Some(at) = away {
+    let stopped = (!storm.single_link && world.percent(20))
+        .then(|| world.random_below(NODES as u64) as usize);
+    if let Some(at) = stopped {
         world.kill(at);
     }
     for _ in 0..storm.faults {
-        one_fault(world, storm, away).await;
+        inject_fault(world, storm, stopped).await;
     }
 }
 
-pub async fn storm(world: Shared, storm: Storm) {
+pub async fn storm(world: SharedCluster, storm: Storm) {
     let clients = Clients::start(&world, storm.clients, storm.keys, storm.pause_max_millis);
     faults(&world, storm).await;
     clients.stop().await;
-    world.make_whole().await;
+    world.heal_all().await;
     let keys: Vec<String> = (0..storm.keys).map(key).collect();
-    judge(&world, &keys).await;
+    check_keys(&world, &keys).await;
 }
 
-fn must_hold(name: &str, seeds: u64, settings: &Settings, what: Storm) {
-    run_all(name, seeds, settings, |world| storm(world, what));
+fn run_storms(name: &str, seeds: u64, settings: &Settings, parameters: Storm) {
+    run_seeds(name, seeds, settings, |world| storm(world, parameters));
 }
 
 #[test]
-fn both_planes_keep_what_they_promise() {
+fn both_stores_keep_their_guarantees() {
     let name = "both_stores_keep_their_guarantees";
-    must_hold(name, 25, &Settings::default(), Storm::ALL);
+    run_storms(name, 25, &Settings::default(), Storm::ALL);
 }
 
 #[test]
-fn both_planes_agree_after_long_cuts() {
+fn both_stores_agree_after_long_partitions() {
     let name = "both_stores_agree_after_long_partitions";
-    must_hold(name, 6, &Settings::default(), Storm::LONG);
+    run_storms(name, 6, &Settings::default(), Storm::LONG);
 }
 
 #[test]
 fn repair_does_not_run_ahead_of_the_log() {
     let name = "repair_does_not_run_ahead_of_the_log";
-    must_hold(name, 6, &Settings::default(), Storm::APART);
+    run_storms(name, 6, &Settings::default(), Storm::SINGLE_LINK);
 }
 
 #[test]
-fn absorption_meets_many_writes() {
+fn absorption_is_correct_under_heavy_writes() {
     let name = "absorption_is_correct_under_heavy_writes";
-    must_hold(name, 6, &Settings::default(), Storm::BUSY);
+    run_storms(name, 6, &Settings::default(), Storm::BUSY);
 }
 
 #[test]
-fn the_last_write_wins_on_both_planes() {
+fn the_last_write_wins_in_both_stores() {
     let settings = Settings {
         conflict: Some("last_write_wins"),
         ..Settings::default()
     };
     let name = "the_last_write_wins_in_both_stores";
-    must_hold(name, 6, &settings, Storm::ALL);
+    run_storms(name, 6, &settings, Storm::ALL);
 }

@@ -9,12 +9,12 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_proto::v1::{self, change::Change, typed_value::Value};
 
-use crate::mixed::asking::{Asked, Level, ONE, QUORUM, Saw, Shown};
+use crate::mixed::checks::await_converged;
 use crate::mixed::clients::request_id;
-use crate::mixed::judge::await_whole;
-use crate::mixed::run::run_all;
+use crate::mixed::requests::{Level, ONE, Outcome, QUORUM, ReadResult, WriteContext};
+use crate::mixed::run::run_seeds;
 use crate::mixed::storm::{Storm, faults};
-use crate::mixed::world::{Settings, Shared};
+use crate::mixed::world::{Settings, SharedCluster};
 
 const KEY: &str = "key-0";
 const CLIENTS: u64 = 4;
@@ -22,24 +22,24 @@ const PAUSE_MAX_MILLISECONDS: u64 = 60;
 
 /// The model: acknowledged updates, and those that may have taken effect.
 #[derive(Debug, Default)]
-struct Known {
+struct Model {
     sum: i64,
-    perhaps: i64,
+    indeterminate: i64,
     /// The part of `sum` that is known to be committed.
     committed: i64,
     /// The sum of all attempted increments.
-    begun: i64,
+    attempted: i64,
     added: BTreeSet<Bytes>,
-    perhaps_added: BTreeSet<Bytes>,
+    maybe_added: BTreeSet<Bytes>,
     committed_added: BTreeSet<Bytes>,
     /// Possibly removed: a coordinator removes only the adds that it has, which may be none.
     removed: BTreeSet<Bytes>,
 }
 
-type SharedKnown = Arc<Mutex<Known>>;
+type SharedModel = Arc<Mutex<Model>>;
 
-fn any_level(world: &Shared) -> Level {
-    match world.roll(100) {
+fn any_level(world: &SharedCluster) -> Level {
+    match world.random_below(100) {
         0..40 => ONE,
         40..65 => QUORUM,
         _ => Level::Linearizable,
@@ -47,37 +47,43 @@ fn any_level(world: &Shared) -> Level {
 }
 
 async fn change(
-    world: &Shared,
+    world: &SharedCluster,
     (client, sequence): (u64, u64),
     (change, level): (Change, Level),
-    saw: Saw,
-) -> Asked<()> {
-    let within = Duration::from_millis(100 + world.roll(1_000));
-    let saw = Saw {
+    write_context: WriteContext,
+) -> Outcome<()> {
+    let within = Duration::from_millis(100 + world.random_below(1_000));
+    let write_context = WriteContext {
         id: Some(request_id(world, client, sequence)),
-        ..saw
+        ..write_context
     };
     world
-        .change(world.any(), KEY, change, (level, within), &saw)
+        .change(
+            world.random_node(),
+            KEY,
+            change,
+            (level, within),
+            &write_context,
+        )
         .await
 }
 
-async fn increment(world: &Shared, known: &SharedKnown, client: u64, sequence: u64) {
-    let amount = 1 + world.roll(9) as i64;
+async fn increment(world: &SharedCluster, model: &SharedModel, client: u64, sequence: u64) {
+    let amount = 1 + world.random_below(9) as i64;
     let level = any_level(world);
-    known.lock().begun += amount;
+    model.lock().attempted += amount;
     let by = (Change::Increment(amount), level);
-    let asked = change(world, (client, sequence), by, Saw::default()).await;
-    let mut known = known.lock();
-    match asked {
-        Asked::Done(()) => {
-            known.sum += amount;
+    let outcome = change(world, (client, sequence), by, WriteContext::default()).await;
+    let mut model = model.lock();
+    match outcome {
+        Outcome::Done(()) => {
+            model.sum += amount;
             if level == Level::Linearizable {
-                known.committed += amount;
+                model.committed += amount;
             }
         }
-        Asked::Unknown(_) => known.perhaps += amount,
-        Asked::Refused(_) => {}
+        Outcome::Unknown(_) => model.indeterminate += amount,
+        Outcome::Refused(_) => {}
     }
 }
 
@@ -87,107 +93,120 @@ fn elements(one: &Bytes) -> v1::change::Elements {
     }
 }
 
-async fn add(world: &Shared, known: &SharedKnown, client: u64, sequence: u64) {
+async fn add(world: &SharedCluster, model: &SharedModel, client: u64, sequence: u64) {
     let one = Bytes::from(format!("{client}-{sequence}"));
     let level = any_level(world);
     let adding = (Change::Add(elements(&one)), level);
-    let asked = change(world, (client, sequence), adding, Saw::default()).await;
-    let mut known = known.lock();
-    let _is_new = match asked {
-        Asked::Done(()) => {
+    let outcome = change(world, (client, sequence), adding, WriteContext::default()).await;
+    let mut model = model.lock();
+    let _is_new = match outcome {
+        Outcome::Done(()) => {
             if level == Level::Linearizable {
-                known.committed_added.insert(one.clone());
+                model.committed_added.insert(one.clone());
             }
-            known.added.insert(one)
+            model.added.insert(one)
         }
-        Asked::Unknown(_) => known.perhaps_added.insert(one),
-        Asked::Refused(_) => false,
+        Outcome::Unknown(_) => model.maybe_added.insert(one),
+        Outcome::Refused(_) => false,
     };
 }
 
 /// Removes an element that a read returned, with that read's context.
-async fn remove(world: &Shared, known: &SharedKnown, client: u64, sequence: u64) {
-    let shown = world.read(world.any(), KEY, ONE).await.done();
-    let Some(shown) = shown else { return };
-    let all: Vec<Bytes> = set_of(&shown).into_iter().collect();
+async fn remove(world: &SharedCluster, model: &SharedModel, client: u64, sequence: u64) {
+    let result = world.read(world.random_node(), KEY, ONE).await.done();
+    let Some(result) = result else { return };
+    let all: Vec<Bytes> = set_of(&result).into_iter().collect();
     if all.is_empty() {
         return;
     }
-    let one = &all[world.roll(all.len() as u64) as usize];
+    let one = &all[world.random_below(all.len() as u64) as usize];
     let removing = (Change::Remove(elements(one)), any_level(world));
-    known.lock().removed.insert(one.clone());
-    let _any = change(world, (client, sequence), removing, Saw::of(&shown)).await;
+    model.lock().removed.insert(one.clone());
+    let _any = change(
+        world,
+        (client, sequence),
+        removing,
+        WriteContext::from_read(&result),
+    )
+    .await;
 }
 
 /// A linearizable read shows all that was committed before it began.
-async fn look(world: &Shared, known: &SharedKnown) {
+async fn check_strong_read(world: &SharedCluster, model: &SharedModel) {
     let (committed, committed_added) = {
-        let known = known.lock();
-        (known.committed, known.committed_added.clone())
+        let model = model.lock();
+        (model.committed, model.committed_added.clone())
     };
-    let shown = world.read(world.any(), KEY, Level::Linearizable).await;
-    let Some(shown) = shown.done() else { return };
-    let (sum, set) = (sum_of(&shown), set_of(&shown));
-    let known = known.lock();
-    let is_right = committed <= sum && sum <= known.begun;
+    let result = world
+        .read(world.random_node(), KEY, Level::Linearizable)
+        .await;
+    let Some(result) = result.done() else { return };
+    let (sum, set) = (sum_of(&result), set_of(&result));
+    let model = model.lock();
+    let is_right = committed <= sum && sum <= model.attempted;
     if !is_right {
-        let begun = known.begun;
+        let attempted = model.attempted;
         world.report_violation(format!(
-            "a strong read shows {sum}, expected {committed} to {begun}"
+            "a strong read shows {sum}, expected {committed} to {attempted}"
         ));
     }
     let mut kept = committed_added
         .iter()
-        .filter(|one| !known.removed.contains(*one));
+        .filter(|one| !model.removed.contains(*one));
     if let Some(lost) = kept.find(|one| !set.contains(*one)) {
         world.report_violation(format!("a strong read lacks {lost:?}: {set:?}"));
     }
 }
 
-fn set_of(shown: &Shown) -> BTreeSet<Bytes> {
-    match &shown.typed {
+fn set_of(result: &ReadResult) -> BTreeSet<Bytes> {
+    match &result.typed {
         Some(Value::Set(set)) => set.elements.iter().cloned().collect(),
         Some(Value::Counter(_) | Value::Map(_)) | None => BTreeSet::new(),
     }
 }
 
-fn sum_of(shown: &Shown) -> i64 {
-    match &shown.typed {
+fn sum_of(result: &ReadResult) -> i64 {
+    match &result.typed {
         Some(Value::Counter(sum)) => *sum,
         Some(Value::Set(_) | Value::Map(_)) | None => 0,
     }
 }
 
-fn judge(known: &Known, shown: &Shown, is_counter: bool) -> Option<String> {
+fn check_final_value(model: &Model, result: &ReadResult, is_counter: bool) -> Option<String> {
     if is_counter {
-        let sum = sum_of(shown);
-        let right = known.sum <= sum && sum <= known.sum + known.perhaps;
+        let sum = sum_of(result);
+        let right = model.sum <= sum && sum <= model.sum + model.indeterminate;
         return (!right).then(|| format!("the sum is {sum}"));
     }
-    let set = set_of(shown);
-    let stays = |one: &&Bytes| !known.removed.contains(*one);
-    let mut kept = known.added.iter().filter(stays);
+    let set = set_of(result);
+    let stays = |one: &&Bytes| !model.removed.contains(*one);
+    let mut kept = model.added.iter().filter(stays);
     let lost = kept.find(|one| !set.contains(*one));
-    let strange = |one: &&Bytes| !known.added.contains(*one) && !known.perhaps_added.contains(*one);
-    let strange = set.iter().find(strange);
-    (lost.is_some() || strange.is_some()).then(|| format!("lost {lost:?}, unexpected {strange:?}"))
+    let unexpected =
+        |one: &&Bytes| !model.added.contains(*one) && !model.maybe_added.contains(*one);
+    let unexpected = set.iter().find(unexpected);
+    (lost.is_some() || unexpected.is_some())
+        .then(|| format!("lost {lost:?}, unexpected {unexpected:?}"))
 }
 
-async fn storm(world: Shared, is_counter: bool) {
-    let known = SharedKnown::default();
+async fn storm(world: SharedCluster, is_counter: bool) {
+    let model = SharedModel::default();
     let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
     let clients = (1..=CLIENTS).map(|client| {
-        let (world, known, stop) = (world.clone(), known.clone(), stop.clone());
+        let (world, model, stop) = (world.clone(), model.clone(), stop.clone());
         tokio::spawn(async move {
             let mut sequence = 0;
             while !stop.load(std::sync::atomic::Ordering::Relaxed) {
                 sequence += 1;
-                tokio::time::sleep(Duration::from_millis(world.roll(PAUSE_MAX_MILLISECONDS))).await;
-                match (is_counter, world.roll(100)) {
-                    (_, 0..20) => look(&world, &known).await,
-                    (true, _) => increment(&world, &known, client, sequence).await,
-                    (false, 20..75) => add(&world, &known, client, sequence).await,
-                    (false, _) => remove(&world, &known, client, sequence).await,
+                tokio::time::sleep(Duration::from_millis(
+                    world.random_below(PAUSE_MAX_MILLISECONDS),
+                ))
+                .await;
+                match (is_counter, world.random_below(100)) {
+                    (_, 0..20) => check_strong_read(&world, &model).await,
+                    (true, _) => increment(&world, &model, client, sequence).await,
+                    (false, 20..75) => add(&world, &model, client, sequence).await,
+                    (false, _) => remove(&world, &model, client, sequence).await,
                 }
             }
         })
@@ -198,17 +217,17 @@ async fn storm(world: Shared, is_counter: bool) {
     for client in clients {
         client.await.unwrap();
     }
-    world.make_whole().await;
-    await_whole(&world).await;
+    world.heal_all().await;
+    await_converged(&world).await;
     let mut seen: BTreeMap<String, usize> = BTreeMap::new();
-    let everywhere = world.all().map(|at| (at, Level::Linearizable));
+    let everywhere = world.node_indexes().map(|at| (at, Level::Linearizable));
     let eventual = world.primaries().into_iter().map(|at| (at, ONE));
     for (at, level) in everywhere.chain(eventual) {
-        let shown = world.read(at, KEY, level).await.unwrap();
-        seen.insert(format!("{:?}", shown.typed), at);
-        let known = known.lock();
-        if let Some(problem) = judge(&known, &shown, is_counter) {
-            world.report_violation(format!("{level:?} at {at}: {problem} of {known:?}"));
+        let result = world.read(at, KEY, level).await.unwrap();
+        seen.insert(format!("{:?}", result.typed), at);
+        let model = model.lock();
+        if let Some(problem) = check_final_value(&model, &result, is_counter) {
+            world.report_violation(format!("{level:?} at {at}: {problem} of {model:?}"));
         }
     }
     if seen.len() > 1 {
@@ -221,17 +240,17 @@ fn must_be_exact(name: &str, conflict: &'static str) {
         conflict: Some(conflict),
         ..Settings::default()
     };
-    run_all(name, 8, &settings, |world| {
+    run_seeds(name, 8, &settings, |world| {
         storm(world, conflict == "counter")
     });
 }
 
 #[test]
-fn counters_are_exact_on_both_planes() {
+fn counters_are_exact_in_both_stores() {
     must_be_exact("counters_are_exact_in_both_stores", "counter");
 }
 
 #[test]
-fn sets_are_exact_on_both_planes() {
+fn sets_are_exact_in_both_stores() {
     must_be_exact("sets_are_exact_in_both_stores", "set");
 }

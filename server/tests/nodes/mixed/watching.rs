@@ -16,37 +16,37 @@ use quorate_types::causal::Actor;
 use quorate_types::planted::Bug;
 use tokio::time::Instant;
 
-use crate::mixed::asking::{Asked, Level, Saw};
+use crate::mixed::checks::await_converged;
 use crate::mixed::clients::{Clients, key};
-use crate::mixed::judge::await_whole;
-use crate::mixed::run::{must_be_found, run_all};
+use crate::mixed::requests::{Level, Outcome, WriteContext};
+use crate::mixed::run::{assert_bug_detected, run_seeds};
 use crate::mixed::storm::{Storm, faults};
-use crate::mixed::twice::{Counts, Twice};
-use crate::mixed::world::{EPOCH, PATIENCE, Settings, Shared, World};
+use crate::mixed::tentative_checker::{Counts, TentativeChecker};
+use crate::mixed::world::{EPOCH, Settings, SharedCluster, TIMEOUT, TestCluster};
 
 const WATCHERS: u64 = 5;
 /// A watcher switches to another node if its stream is silent for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// Revision, key, and whether it was deleted.
-type Told = (u64, Bytes, bool);
+type Event = (u64, Bytes, bool);
 
 /// A client that watches, and leaves its gateway for another one at any time.
 struct Watcher {
-    world: Shared,
+    world: SharedCluster,
     number: u64,
     request: v1::WatchRequest,
     positions: BTreeMap<u64, v1::WatchPosition>,
     /// The watch delivers only events after this revision.
-    begun: Option<u64>,
-    told: Vec<Told>,
+    start_revision: Option<u64>,
+    received: Vec<Event>,
     complete: Arc<AtomicU64>,
     /// Set for a tentative watch.
-    twice: Option<Twice>,
+    tentative_checker: Option<TentativeChecker>,
 }
 
 impl Watcher {
-    fn new(world: &Shared, number: u64, counts: Option<&Counts>) -> Watcher {
+    fn new(world: &SharedCluster, number: u64, counts: Option<&Counts>) -> Watcher {
         Watcher {
             world: world.clone(),
             number,
@@ -60,25 +60,25 @@ impl Watcher {
                 ..v1::WatchRequest::default()
             },
             positions: BTreeMap::new(),
-            begun: None,
-            told: Vec::new(),
+            start_revision: None,
+            received: Vec::new(),
             complete: Arc::default(),
-            twice: counts.map(Twice::new),
+            tentative_checker: counts.map(TentativeChecker::new),
         }
     }
 
     async fn run(mut self, stop: Arc<AtomicBool>) -> Watcher {
         while !stop.load(Ordering::Relaxed) {
-            self.follow_one(&stop).await;
-            let pause = self.world.roll(100);
+            self.watch_once(&stop).await;
+            let pause = self.world.random_below(100);
             tokio::time::sleep(Duration::from_millis(pause)).await;
         }
         self
     }
 
     /// Watches at a random node until the stream ends, or for a random number of messages.
-    async fn follow_one(&mut self, stop: &AtomicBool) {
-        let Some(mut process) = self.world.process(self.world.any()) else {
+    async fn watch_once(&mut self, stop: &AtomicBool) {
+        let Some(mut process) = self.world.process(self.world.random_node()) else {
             return;
         };
         let mut request = self.request.clone();
@@ -86,14 +86,14 @@ impl Watcher {
         let service = WatchService::new(process.gateway.clone());
         let mut messages = match service.watch(tonic::Request::new(request)).await {
             Ok(opened) => opened.into_inner(),
-            Err(status) => return self.refused(&status),
+            Err(status) => return self.check_status(&status),
         };
-        if let Some(twice) = &mut self.twice {
-            twice.begin();
+        if let Some(tentative_checker) = &mut self.tentative_checker {
+            tentative_checker.start_stream();
         }
         // Number of messages to read before disconnecting.
         let mut left = if self.world.percent(30) {
-            self.world.roll(20)
+            self.world.random_below(20)
         } else {
             u64::MAX
         };
@@ -101,72 +101,75 @@ impl Watcher {
             left -= 1;
             let message = tokio::select! {
                 biased;
-                _ = process.life.changed() => return,
+                _ = process.alive.changed() => return,
                 message = tokio::time::timeout(SILENCE_MAX, messages.next()) => message,
             };
             match message {
-                Ok(Some(Ok(message))) => self.take(message),
-                Ok(Some(Err(status))) => return self.refused(&status),
+                Ok(Some(Ok(message))) => self.handle_message(message),
+                Ok(Some(Err(status))) => return self.check_status(&status),
                 Ok(None) | Err(_) => return,
             }
             // A slow reader falls behind the in-memory event buffer.
             if self.world.percent(10) {
-                let pause = self.world.roll(400);
+                let pause = self.world.random_below(400);
                 tokio::time::sleep(Duration::from_millis(pause)).await;
             }
         }
     }
 
-    fn refused(&self, status: &tonic::Status) {
-        let passing = [tonic::Code::Unavailable, tonic::Code::DeadlineExceeded];
-        if !passing.contains(&status.code()) {
+    fn check_status(&self, status: &tonic::Status) {
+        let transient = [tonic::Code::Unavailable, tonic::Code::DeadlineExceeded];
+        if !transient.contains(&status.code()) {
             self.report_violation(&format!("is refused: {status}"));
         }
     }
 
-    fn report_violation(&self, what: &str) {
+    fn report_violation(&self, problem: &str) {
         self.world
-            .report_violation(format!("watcher {} {what}", self.number));
+            .report_violation(format!("watcher {} {problem}", self.number));
     }
 
-    fn take(&mut self, mut message: v1::WatchResponse) {
-        self.world.count_answer();
-        let twice = self.twice.as_mut();
-        for wrong in twice.map_or(Vec::new(), |twice| twice.take(&mut message)) {
+    fn handle_message(&mut self, mut message: v1::WatchResponse) {
+        self.world.count_response();
+        let tentative_checker = self.tentative_checker.as_mut();
+        for wrong in tentative_checker.map_or(Vec::new(), |tentative_checker| {
+            tentative_checker.check_message(&mut message)
+        }) {
             self.report_violation(&format!("found that {wrong}"));
         }
         for event in message.events {
             let is_delete = event.kind() == Kind::Delete;
             let entry = event.entry.unwrap_or_default();
-            let told = (entry.revision, entry.key, is_delete);
-            if let Some(last) = self.told.last()
-                && (last.0, &last.1) >= (told.0, &told.1)
+            let received = (entry.revision, entry.key, is_delete);
+            if let Some(last) = self.received.last()
+                && (last.0, &last.1) >= (received.0, &received.1)
             {
-                self.report_violation(&format!("received {told:?} after {last:?}"));
+                self.report_violation(&format!("received {received:?} after {last:?}"));
             }
-            self.told.push(told);
+            self.received.push(received);
         }
         for position in message.positions {
             self.positions.insert(position.range, position);
         }
-        self.begun.get_or_insert(match self.request.from_revision {
-            0 => message.complete_revision,
-            _ => 0,
-        });
+        self.start_revision
+            .get_or_insert(match self.request.from_revision {
+                0 => message.complete_revision,
+                _ => 0,
+            });
         self.complete
             .store(message.complete_revision, Ordering::Relaxed);
     }
 
     /// Compares the received events with the committed history up to a revision.
-    fn judge(&self, committed: &BTreeSet<Told>, until: u64) {
-        let begun = self.begun.unwrap_or(0);
-        let within = |told: &&Told| told.0 > begun && told.0 <= until;
-        let told: BTreeSet<&Told> = self.told.iter().filter(within).collect();
-        let wanted: BTreeSet<&Told> = committed.iter().filter(within).collect();
-        for lost in wanted.difference(&told) {
-            self.report_violation(&format!("missed {lost:?}, started at {begun}"));
+    fn check_events(&self, committed: &BTreeSet<Event>, until: u64) {
+        let start_revision = self.start_revision.unwrap_or(0);
+        let within = |received: &&Event| received.0 > start_revision && received.0 <= until;
+        let received: BTreeSet<&Event> = self.received.iter().filter(within).collect();
+        let wanted: BTreeSet<&Event> = committed.iter().filter(within).collect();
+        for lost in wanted.difference(&received) {
+            self.report_violation(&format!("missed {lost:?}, started at {start_revision}"));
         }
-        for other in told.difference(&wanted) {
+        for other in received.difference(&wanted) {
             self.report_violation(&format!("received {other:?}, which was not committed"));
         }
     }
@@ -174,23 +177,23 @@ impl Watcher {
 
 impl Watcher {
     /// Checks that each eventual write that was visible in the log appeared in a committed event.
-    fn judge_names(&self, shown: &BTreeSet<String>) {
-        let Some(twice) = self
-            .twice
+    fn check_dots(&self, visible_dots: &BTreeSet<String>) {
+        let Some(tentative_checker) = self
+            .tentative_checker
             .as_ref()
             .filter(|_| self.request.from_revision > 0)
         else {
             return;
         };
-        for lost in shown.difference(&twice.named) {
+        for lost in visible_dots.difference(&tentative_checker.all_committed) {
             self.report_violation(&format!("missed the commit of {lost}"));
         }
     }
 }
 
-impl World {
+impl TestCluster {
     /// All committed versions of keys.
-    async fn committed(&self, keys: &[String]) -> BTreeSet<Told> {
+    async fn committed(&self, keys: &[String]) -> BTreeSet<Event> {
         let mut committed = BTreeSet::new();
         for key in keys {
             let request = v1::HistoryRequest {
@@ -198,8 +201,8 @@ impl World {
                 key: Bytes::copy_from_slice(key.as_bytes()),
                 ..v1::HistoryRequest::default()
             };
-            let asked = self.ask(self.any(), SILENCE_MAX, Request::History(request));
-            let Asked::Done(Response::History(history)) = asked.await else {
+            let outcome = self.request(self.random_node(), SILENCE_MAX, Request::History(request));
+            let Outcome::Done(Response::History(history)) = outcome.await else {
                 panic!("seed {}: no history after healing", self.seed);
             };
             assert!(history.floor < EPOCH.0, "history is longer than a storm");
@@ -212,10 +215,10 @@ impl World {
     }
 }
 
-impl World {
+impl TestCluster {
     /// The dots of all eventual writes that were visible in the log.
-    async fn shown(&self, keys: &[String]) -> BTreeSet<String> {
-        let mut shown = BTreeSet::new();
+    async fn visible_dots(&self, keys: &[String]) -> BTreeSet<String> {
+        let mut visible_dots = BTreeSet::new();
         for key in keys {
             let dots = self
                 .history(key)
@@ -223,19 +226,23 @@ impl World {
                 .into_iter()
                 .flat_map(|(_, live)| live);
             let named = dots.filter(|dot| dot.actor != Actor::LOG);
-            shown.extend(named.map(|dot| dot.to_string()));
+            visible_dots.extend(named.map(|dot| dot.to_string()));
         }
-        shown
+        visible_dots
     }
 }
 
 /// With `counts`, the watches are tentative.
-async fn watched_storm(world: Shared, storm: Storm, counts: Option<Counts>) {
+async fn watched_storm(world: SharedCluster, storm: Storm, counts: Option<Counts>) {
     let stop = Arc::new(AtomicBool::new(false));
     let watchers = (0..WATCHERS).map(|at| Watcher::new(&world, at, counts.as_ref()));
     let watchers: Vec<Watcher> = watchers.collect();
-    let twice = watchers.iter().filter_map(|it| it.twice.as_ref());
-    let open: Vec<_> = twice.map(|twice| twice.open.clone()).collect();
+    let tentative_checker = watchers
+        .iter()
+        .filter_map(|it| it.tentative_checker.as_ref());
+    let open: Vec<_> = tentative_checker
+        .map(|tentative_checker| tentative_checker.pending.clone())
+        .collect();
     let complete: Vec<_> = watchers.iter().map(|it| it.complete.clone()).collect();
     let watching: Vec<_> = watchers
         .into_iter()
@@ -244,13 +251,13 @@ async fn watched_storm(world: Shared, storm: Storm, counts: Option<Counts>) {
     let clients = Clients::start(&world, storm.clients, storm.keys, storm.pause_max_millis);
     faults(&world, storm).await;
     clients.stop().await;
-    world.make_whole().await;
-    await_whole(&world).await;
+    world.heal_all().await;
+    await_converged(&world).await;
     // A final write: once a watcher reaches it, it must have all earlier ones.
-    let (leader, saw) = (world.leader().await, Saw::default());
-    let last = world.put(leader, "last", "", Level::Linearizable, &saw);
+    let (leader, write_context) = (world.leader().await, WriteContext::default());
+    let last = world.put(leader, "last", "", Level::Linearizable, &write_context);
     let until = last.await.unwrap().revision;
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     for (number, complete) in complete.iter().enumerate() {
         while complete.load(Ordering::Relaxed) < until {
             if Instant::now() > deadline {
@@ -277,18 +284,18 @@ async fn watched_storm(world: Shared, storm: Storm, counts: Option<Counts>) {
     stop.store(true, Ordering::Relaxed);
     let keys: Vec<String> = (0..storm.keys).map(key).collect();
     let committed = world.committed(&keys).await;
-    let shown = world.shown(&keys).await;
+    let visible_dots = world.visible_dots(&keys).await;
     for watching in watching {
         let watcher = watching.await.unwrap();
-        watcher.judge(&committed, until);
-        watcher.judge_names(&shown);
+        watcher.check_events(&committed, until);
+        watcher.check_dots(&visible_dots);
     }
 }
 
 #[test]
 fn each_version_comes_once_and_in_order() {
     let name = "each_version_comes_once_and_in_order";
-    run_all(name, 12, &Settings::default(), |world| {
+    run_seeds(name, 12, &Settings::default(), |world| {
         watched_storm(world, Storm::ALL, None)
     });
 }
@@ -296,18 +303,18 @@ fn each_version_comes_once_and_in_order() {
 #[test]
 fn each_version_comes_once_while_many_are_written() {
     let name = "each_version_comes_once_while_many_are_written";
-    run_all(name, 5, &Settings::default(), |world| {
+    run_seeds(name, 5, &Settings::default(), |world| {
         watched_storm(world, Storm::BUSY, None)
     });
 }
 
 /// A write of the eventual store is told once as tentative and once as committed.
 #[test]
-fn each_tentative_write_comes_once_and_then_what_the_log_made_of_it() {
+fn each_write_is_reported_once_as_tentative_and_then_resolved() {
     let name = "each_write_is_reported_once_as_tentative_and_then_resolved";
     let counts = Counts::default();
     for (seeds, storm) in [(8, Storm::ALL), (3, Storm::BUSY)] {
-        run_all(name, seeds, &Settings::default(), |world| {
+        run_seeds(name, seeds, &Settings::default(), |world| {
             watched_storm(world, storm, Some(counts.clone()))
         });
     }
@@ -318,46 +325,46 @@ fn each_tentative_write_comes_once_and_then_what_the_log_made_of_it() {
     assert!(is_enough, "too few events to be meaningful");
 }
 
-fn must_notice(settings: &Settings) {
-    must_be_found(400, settings, |world| {
+fn assert_detected(settings: &Settings) {
+    assert_bug_detected(400, settings, |world| {
         watched_storm(world, Storm::BUSY, None)
     });
 }
 
 #[test]
-fn a_tentative_write_that_the_log_has_committed_is_noticed() {
-    let planted = Bug::WatchTellsCommitted.into();
+fn detects_tentative_event_after_commit() {
+    let planted = Bug::WatchCommittedAsTentative.into();
     let settings = Settings {
         planted,
         ..Settings::default()
     };
-    must_be_found(400, &settings, |world| {
+    assert_bug_detected(400, &settings, |world| {
         watched_storm(world, Storm::BUSY, Some(Counts::default()))
     });
 }
 
 #[test]
-fn a_watch_that_skips_what_is_not_recent_is_noticed() {
+fn detects_watch_skipping_history() {
     let planted = Bug::WatchSkipsHistory.into();
-    must_notice(&Settings {
+    assert_detected(&Settings {
         planted,
         ..Settings::default()
     });
 }
 
 #[test]
-fn a_watch_that_takes_a_part_of_a_revision_for_all_is_noticed() {
+fn detects_partial_revision_treated_as_complete() {
     let planted = Bug::WatchWholeRevisions.into();
-    must_notice(&Settings {
+    assert_detected(&Settings {
         planted,
         ..Settings::default()
     });
 }
 
 #[test]
-fn followers_that_do_not_hear_of_a_snapshot_are_noticed() {
+fn detects_subscribers_missing_a_snapshot() {
     let planted = Bug::FeedOverSnapshot.into();
-    must_notice(&Settings {
+    assert_detected(&Settings {
         planted,
         ..Settings::default()
     });

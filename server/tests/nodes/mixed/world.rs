@@ -11,14 +11,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_cluster::environment::{Clock, SimulatedClock};
-use quorate_cluster::transport::{Quality, SimulatedNetwork};
-use quorate_eventual::{EventualOptions, Witness};
+use quorate_cluster::transport::{FaultRates, SimulatedNetwork};
+use quorate_eventual::{EventualOptions, WriteObserver};
 use quorate_gateway::Limits;
 use quorate_proto::v1;
 use quorate_raft::{Group, seed_thread};
 use quorate_simulate::{NodeSettings, Process};
 use quorate_storage::disk::SimDisk;
-use quorate_storage::disk::sim::Dice;
+use quorate_storage::disk::sim::SeededRng;
 use quorate_types::planted::{Bugs, plant_in_thread};
 use quorate_types::{NodeId, RangeId};
 use tokio::sync::watch;
@@ -26,17 +26,17 @@ use tokio::time::Instant;
 
 use crate::mixed::ledger::Ledger;
 
-pub use quorate_simulate::{EPOCH, id_of};
+pub use quorate_simulate::{EPOCH, node_id};
 
 pub const NODES: usize = 5;
 /// Default timeout, in simulated time.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// Link quality during a storm.
-pub const BAD: Quality = Quality {
+pub const LOSSY_LINKS: FaultRates = FaultRates {
     lost_per_mille: 10,
     slow_per_mille: 20,
     slow_max_micros: 150_000,
-    doubled_per_mille: 0,
+    duplicated_per_mille: 0,
     late_per_mille: 0,
     late_max: Duration::ZERO,
 };
@@ -79,32 +79,32 @@ struct Member {
     clock: SimulatedClock,
     process: Option<Process>,
     life: Option<watch::Sender<()>>,
-    starts: u64,
+    incarnation: u64,
 }
 
 /// A cluster and the violations found in it. Nodes are indexed from 0.
-pub struct World {
+pub struct TestCluster {
     pub seed: u64,
     pub network: SimulatedNetwork,
     pub ledger: Arc<Mutex<Ledger>>,
     /// Number of successful requests.
-    pub answered: AtomicU64,
+    pub responses: AtomicU64,
     pub settings: Settings,
     members: Vec<Mutex<Member>>,
-    dice: Mutex<Dice>,
+    rng: Mutex<SeededRng>,
     /// The last known ID and replicas of the test range.
-    place: Mutex<Option<(RangeId, Vec<NodeId>)>>,
+    placement: Mutex<Option<(RangeId, Vec<NodeId>)>>,
     /// The cluster's name and the keyspace's identity, once known: all nodes may be down when a
     /// context is opened.
     pub binding: OnceLock<(String, [u8; 12])>,
     violations: Mutex<Vec<String>>,
 }
 
-pub type Shared = Arc<World>;
+pub type SharedCluster = Arc<TestCluster>;
 
-impl World {
+impl TestCluster {
     /// Starts all nodes, and waits until all know the keyspace and it has a leader.
-    pub async fn start(seed: u64, settings: Settings) -> Shared {
+    pub async fn start(seed: u64, settings: Settings) -> SharedCluster {
         seed_thread(Some(seed));
         plant_in_thread(settings.planted);
         let member = || {
@@ -115,30 +115,30 @@ impl World {
                 clock: SimulatedClock::new(EPOCH),
                 process: None,
                 life: None,
-                starts: 0,
+                incarnation: 0,
             })
         };
         let members = (0..NODES).map(|_| member()).collect();
-        let world = Arc::new(World {
+        let world = Arc::new(TestCluster {
             seed,
             network: SimulatedNetwork::new(seed),
             ledger: Arc::default(),
-            answered: AtomicU64::new(0),
+            responses: AtomicU64::new(0),
             members,
-            dice: Mutex::new(Dice::new(seed ^ 0x5eed)),
-            place: Mutex::default(),
+            rng: Mutex::new(SeededRng::new(seed ^ 0x5eed)),
+            placement: Mutex::default(),
             binding: OnceLock::new(),
             violations: Mutex::default(),
             settings,
         });
-        for at in world.all() {
+        for at in world.node_indexes() {
             world.restart(at).await;
         }
         world.await_keyspace("default").await;
         if let Some(conflict) = world.settings.conflict {
             world.create(conflict).await;
         }
-        world.learn_binding();
+        world.init_binding();
         world.leader().await;
         world
     }
@@ -154,7 +154,7 @@ impl World {
             ..v1::CreateKeyspaceRequest::default()
         };
         let gateway = self.process(0).unwrap().gateway;
-        let created = gateway.create_keyspace(request, Instant::now() + PATIENCE);
+        let created = gateway.create_keyspace(request, Instant::now() + TIMEOUT);
         created.await.unwrap();
         self.await_keyspace(self.keyspace()).await;
     }
@@ -164,28 +164,30 @@ impl World {
             let catalog = self.process(at).unwrap().raft.catalog();
             catalog.keyspace(name).is_some()
         };
-        self.eventually("the keyspace is known everywhere", || self.all().all(knows))
-            .await;
+        self.eventually("the keyspace is known everywhere", || {
+            self.node_indexes().all(knows)
+        })
+        .await;
     }
 
     pub fn keyspace(&self) -> &'static str {
         self.settings.conflict.map_or("default", |_| "other")
     }
 
-    pub fn all(&self) -> std::ops::Range<usize> {
+    pub fn node_indexes(&self) -> std::ops::Range<usize> {
         0..NODES
     }
 
-    pub fn roll(&self, bound: u64) -> u64 {
-        self.dice.lock().below(bound)
+    pub fn random_below(&self, bound: u64) -> u64 {
+        self.rng.lock().below(bound)
     }
 
     pub fn percent(&self, percent: u64) -> bool {
-        self.dice.lock().percent(percent)
+        self.rng.lock().percent(percent)
     }
 
-    pub fn any(&self) -> usize {
-        self.roll(NODES as u64) as usize
+    pub fn random_node(&self) -> usize {
+        self.random_below(NODES as u64) as usize
     }
 
     pub fn disk(&self, at: usize) -> SimDisk {
@@ -203,16 +205,16 @@ impl World {
 
     /// The range that holds all test keys, and its primaries.
     pub fn range(&self) -> (RangeId, Vec<usize>) {
-        let mut running = self.all().filter_map(|at| self.process(at));
+        let mut running = self.node_indexes().filter_map(|at| self.process(at));
         let known = running.find_map(|process| {
             let catalog = process.raft.catalog();
             let (range, _) = catalog.keyspace(self.keyspace())?.route(b"");
             Some((range.id, range.replicas.clone()))
         });
         // If no running node has the catalog, use the last known placement: the range never moves.
-        let mut place = self.place.lock();
-        *place = known.or(place.take());
-        let (range, replicas) = place.clone().unwrap();
+        let mut placement = self.placement.lock();
+        *placement = known.or(placement.take());
+        let (range, replicas) = placement.clone().unwrap();
         let at = |node: NodeId| usize::try_from(node.0 - 1).unwrap();
         (range, replicas.into_iter().map(at).collect())
     }
@@ -229,7 +231,7 @@ impl World {
 
     /// The range's leader, once a majority agrees on it.
     pub async fn leader(&self) -> usize {
-        let believed = || {
+        let agreed_leader = || {
             let primaries = self.primaries();
             let groups = primaries.iter().filter_map(|at| self.group(*at));
             let leaders: Vec<_> = groups.filter_map(|group| group.leader()).collect();
@@ -239,79 +241,81 @@ impl World {
             let at = usize::try_from(agreed?.0 - 1).unwrap();
             self.process(at).map(|_| at)
         };
-        self.eventually("there is a leader", || believed().is_some())
+        self.eventually("there is a leader", || agreed_leader().is_some())
             .await;
-        believed().unwrap()
+        agreed_leader().unwrap()
     }
 
     /// Waits until a condition holds, and panics on timeout.
-    pub async fn eventually(&self, what: &str, mut so: impl FnMut() -> bool) {
-        let deadline = Instant::now() + PATIENCE;
-        while !so() {
+    pub async fn eventually(&self, description: &str, mut condition: impl FnMut() -> bool) {
+        let deadline = Instant::now() + TIMEOUT;
+        while !condition() {
             assert!(
                 Instant::now() < deadline,
-                "seed {}: timed out waiting for: {what}",
+                "seed {}: timed out waiting for: {description}",
                 self.seed
             );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
-    pub fn report_violation(&self, what: String) {
-        self.violations.lock().push(what);
+    pub fn report_violation(&self, description: String) {
+        self.violations.lock().push(description);
     }
 
     /// Adds a timestamped line to the trace.
-    pub fn note(&self, what: impl FnOnce() -> String) {
+    pub fn note(&self, description: impl FnOnce() -> String) {
         let at = self.clock(0).now().0.saturating_sub(EPOCH.0);
-        self.ledger.lock().note(|| format!("-- {at} {}", what()));
+        self.ledger
+            .lock()
+            .note(|| format!("-- {at} {}", description()));
     }
 
     pub fn violations(&self) -> Vec<String> {
         self.violations.lock().clone()
     }
 
-    pub fn count_answer(&self) {
-        self.answered.fetch_add(1, Ordering::Relaxed);
+    pub fn count_response(&self) {
+        self.responses.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Partitions one node from all others.
     pub fn isolate(&self, at: usize) {
-        let others: Vec<usize> = self.all().filter(|other| *other != at).collect();
-        self.part(&[at], &others);
+        let others: Vec<usize> = self.node_indexes().filter(|other| *other != at).collect();
+        self.partition(&[at], &others);
     }
 
     /// Partitions two groups of nodes in both directions.
-    pub fn part(&self, left: &[usize], right: &[usize]) {
+    pub fn partition(&self, left: &[usize], right: &[usize]) {
         self.note(|| format!("cut {left:?} | {right:?}"));
         self.network.partition(&ids_of(left), &ids_of(right));
     }
 
     /// Kills a node's process. Its writes survive, whether synced or not.
     pub fn kill(&self, at: usize) {
-        self.end(at, SimDisk::process_kill);
+        self.stop_process(at, SimDisk::process_kill);
     }
 
     /// Cuts a node's power. Unsynced writes are lost, torn or reordered.
     pub fn cut_power(&self, at: usize) {
-        let seed = self.roll(u64::MAX);
-        self.end(at, |disk| disk.power_cut(seed));
+        let seed = self.random_below(u64::MAX);
+        self.stop_process(at, |disk| disk.power_cut(seed));
     }
 
-    fn end(&self, at: usize, what_is_left: impl FnOnce(&SimDisk) -> SimDisk) {
+    fn stop_process(&self, at: usize, surviving_disk: impl FnOnce(&SimDisk) -> SimDisk) {
         self.note(|| format!("node {at} stops"));
-        self.network.crash(id_of(at));
+        self.network.crash(node_id(at));
         let mut member = self.members[at].lock();
-        member.disk = what_is_left(&member.disk);
+        member.disk = surviving_disk(&member.disk);
         member.life = None;
         if let Some(process) = member.process.take() {
-            process.end();
+            process.stop();
         }
     }
 
     /// Kills nodes whose log or engine has failed, as the server does.
     pub fn reap_failed(&self) {
-        for at in self.all() {
+        for at in self.node_indexes() {
             let failed = self.process(at).is_some_and(|process| {
                 let raft = process.raft;
                 raft.log().failed().is_some() || raft.engine().failed().is_some()
@@ -340,20 +344,25 @@ impl World {
     }
 
     async fn open(&self, at: usize, life: watch::Receiver<()>) -> Result<Process, String> {
-        let (disk, clock, starts) = {
+        let (disk, clock, incarnation) = {
             let mut member = self.members[at].lock();
-            member.starts += 1;
-            (member.disk.clone(), member.clock.clone(), member.starts)
+            member.incarnation += 1;
+            (
+                member.disk.clone(),
+                member.clock.clone(),
+                member.incarnation,
+            )
         };
-        let made = self.node_settings();
-        let process = made.start(at, starts, disk, clock, &self.network, life);
+        let settings = self.node_settings();
+        let process = settings.start(at, incarnation, disk, clock, &self.network, life);
         process.await
     }
 
     fn node_settings(&self) -> NodeSettings {
         let settings = &self.settings;
         let ledger = self.ledger.clone();
-        let named = move |_: RangeId, _: &Bytes, deltas: &[Bytes]| ledger.lock().named(deltas);
+        let record_dots =
+            move |_: RangeId, _: &Bytes, deltas: &[Bytes]| ledger.lock().record_dots(deltas);
         NodeSettings {
             nodes: NODES,
             has_regions: false,
@@ -366,7 +375,7 @@ impl World {
             // Small, so that watches fall behind.
             followed_events_max: Some(12),
             eventual: EventualOptions {
-                witness: Witness(Some(Arc::new(named))),
+                witness: WriteObserver(Some(Arc::new(record_dots))),
                 ..settings.eventual.clone()
             },
             limits: Limits {
@@ -378,22 +387,22 @@ impl World {
     }
 
     /// Heals the network, restarts stopped nodes and resets the clocks.
-    pub async fn make_whole(&self) {
+    pub async fn heal_all(&self) {
         self.network.heal();
-        self.network.set_quality(Quality::default());
+        self.network.set_fault_rates(FaultRates::default());
         self.reap_failed();
-        for at in self.all() {
+        for at in self.node_indexes() {
             self.clock(at).set_offset(0);
             self.restart(at).await;
         }
     }
 
     /// Kills all nodes, so that the runtime has no tasks left.
-    pub fn end_all(&self) {
-        self.all().for_each(|at| self.kill(at));
+    pub fn stop_all(&self) {
+        self.node_indexes().for_each(|at| self.kill(at));
     }
 }
 
-fn ids_of(all: &[usize]) -> Vec<NodeId> {
-    all.iter().copied().map(id_of).collect()
+fn ids_of(node_indexes: &[usize]) -> Vec<NodeId> {
+    node_indexes.iter().copied().map(node_id).collect()
 }

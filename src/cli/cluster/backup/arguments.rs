@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches, Subcommand};
-use quorate_backup::restore::Choice;
-use quorate_backup::{Archive, Key, Observer, Saver};
+use quorate_backup::restore::RestoreOptions;
+use quorate_backup::{Archive, BackupWriter, Key, Observer};
 use quorate_client::Admin;
 use quorate_types::{Timestamp, parse_duration};
 
 use crate::cli::error::CliError;
 use crate::cli::global::parse_keyspace;
 use crate::cli::input;
-use crate::cli::kv::moment::parse_moment;
+use crate::cli::kv::point_in_time::parse_point_in_time;
 
 const KEY_FILE_MAX_BYTES: u64 = 4096;
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -56,13 +56,13 @@ backup.")]
     #[command(after_help = "Example:\n  quorate backup list /backups")]
     List {
         #[command(flatten)]
-        place: Place,
+        place: LocationArgs,
     },
     /// Show a backup's contents and the points in time that it can restore
     #[command(after_help = "Example:\n  quorate backup describe /backups")]
     Describe {
         #[command(flatten)]
-        place: Place,
+        place: LocationArgs,
         /// Backup ID [default: the latest]
         id: Option<String>,
     },
@@ -72,7 +72,7 @@ backup.")]
     )]
     Verify {
         #[command(flatten)]
-        place: Place,
+        place: LocationArgs,
         /// Backup ID [default: all]
         id: Option<String>,
     },
@@ -82,7 +82,7 @@ backup.")]
     #[command(after_help = "Example:\n  quorate backup expire /backups --older-than 30d")]
     Expire {
         #[command(flatten)]
-        place: Place,
+        place: LocationArgs,
         /// Remove backups whose latest restore point is older than this
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         older_than: Duration,
@@ -93,7 +93,7 @@ backup.")]
 }
 
 #[derive(Args, Debug)]
-pub(in crate::cli) struct Place {
+pub(in crate::cli) struct LocationArgs {
     /// Backup location: a directory, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH
     url: String,
     /// File with the backup encryption key: one line of at least 32 random characters
@@ -101,8 +101,8 @@ pub(in crate::cli) struct Place {
     key_file: Option<PathBuf>,
 }
 
-impl Place {
-    pub(super) fn open(&self, makes: bool) -> Result<Archive, CliError> {
+impl LocationArgs {
+    pub(super) fn open(&self, create: bool) -> Result<Archive, CliError> {
         let key = match &self.key_file {
             Some(path) => Some(Key::from_file(&input::read_file(
                 path,
@@ -110,16 +110,16 @@ impl Place {
             )?)?),
             None => None,
         };
-        Ok(Archive::open(&self.url, key, makes)?)
+        Ok(Archive::open(&self.url, key, create)?)
     }
 }
 
 #[derive(Args, Debug)]
 pub(in crate::cli) struct SaveArgs {
     #[command(flatten)]
-    pub(super) place: Place,
+    pub(super) place: LocationArgs,
     #[command(flatten)]
-    keyspaces: TypedKeyspaces,
+    keyspaces: ExplicitKeyspaces,
     /// Read rate limit in MiB per second, or 0 for no limit
     #[arg(long, value_name = "MIB", default_value_t = 32)]
     rate: u32,
@@ -132,15 +132,15 @@ impl SaveArgs {
         archive: &'a Archive,
         full_every: Duration,
         observer: &'a dyn Observer,
-    ) -> Result<Saver<'a>, CliError> {
+    ) -> Result<BackupWriter<'a>, CliError> {
         let mut keyspaces = self
             .keyspaces
             .0
             .iter()
-            .map(|name| checked(name))
+            .map(|name| validate_keyspace(name))
             .collect::<Result<Vec<_>, _>>()?;
         keyspaces.sort();
-        Ok(Saver {
+        Ok(BackupWriter {
             admin,
             archive,
             keyspaces,
@@ -161,14 +161,14 @@ existing keyspace. Client requests are rejected until the restore is complete. S
 causal contexts and watches from before the restore remain invalid.")]
 pub(in crate::cli) struct RestoreArgs {
     #[command(flatten)]
-    pub(super) place: Place,
+    pub(super) place: LocationArgs,
     /// Backup ID [default: the latest that covers the restore point]
     id: Option<String>,
     /// Restore point: a time with a time zone, a revision, or a relative time such as -10m [default: latest]
-    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = parse_moment)]
+    #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = parse_point_in_time)]
     at: Option<Timestamp>,
     #[command(flatten)]
-    keyspaces: TypedKeyspaces,
+    keyspaces: ExplicitKeyspaces,
     /// New name for the restored keyspace; requires exactly one --keyspace
     #[arg(long = "as", value_name = "NEW", hide = true)]
     new_name: Option<String>,
@@ -181,20 +181,20 @@ pub(in crate::cli) struct RestoreArgs {
 }
 
 impl RestoreArgs {
-    pub(super) fn choice(&self) -> Result<Choice, CliError> {
+    pub(super) fn choice(&self) -> Result<RestoreOptions, CliError> {
         if self.new_name.is_some() && self.keyspaces.0.len() != 1 {
             return Err(CliError::usage(
                 "--as requires exactly one keyspace",
                 "use --keyspace OLD=NEW",
             ));
         }
-        let keyspaces = self.keyspaces.0.iter().map(|typed| {
-            let (old, new) = typed
+        let keyspaces = self.keyspaces.0.iter().map(|argument| {
+            let (old, new) = argument
                 .split_once('=')
-                .unwrap_or((typed, self.new_name.as_ref().unwrap_or(typed)));
-            Ok((checked(old)?, checked(new)?))
+                .unwrap_or((argument, self.new_name.as_ref().unwrap_or(argument)));
+            Ok((validate_keyspace(old)?, validate_keyspace(new)?))
         });
-        Ok(Choice {
+        Ok(RestoreOptions {
             id: self.id.clone(),
             at: self.at,
             keyspaces: keyspaces.collect::<Result<_, CliError>>()?,
@@ -208,7 +208,7 @@ impl RestoreArgs {
     }
 }
 
-fn checked(name: &str) -> Result<String, CliError> {
+fn validate_keyspace(name: &str) -> Result<String, CliError> {
     parse_keyspace(name).map_err(|problem| CliError::usage(problem, ""))
 }
 
@@ -223,11 +223,11 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
 /// `--keyspace` for commands that default to all keyspaces. Only values given on the command line count; the
 /// environment variable and the default keyspace are ignored.
 #[derive(Debug, Default)]
-struct TypedKeyspaces(Vec<String>);
+struct ExplicitKeyspaces(Vec<String>);
 
 const KEYSPACE: &str = "keyspace";
 
-impl FromArgMatches for TypedKeyspaces {
+impl FromArgMatches for ExplicitKeyspaces {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         if matches.value_source(KEYSPACE) != Some(ValueSource::CommandLine) {
             return Ok(Self::default());
@@ -242,7 +242,7 @@ impl FromArgMatches for TypedKeyspaces {
     }
 }
 
-impl Args for TypedKeyspaces {
+impl Args for ExplicitKeyspaces {
     fn augment_args(command: clap::Command) -> clap::Command {
         command.arg(
             Arg::new(KEYSPACE)

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_backup::Observer;
-use quorate_backup::etcd::{Imported, Source, import_live, import_snapshot};
+use quorate_backup::etcd::{ImportSummary, Source, import_live, import_snapshot};
 use quorate_cluster::catalog::KEYSPACE_DEFAULT;
 use quorate_types::parse_duration;
 use serde_json::json;
 
-use super::meter::Meter;
+use super::meter::ProgressMeter;
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
 use crate::cli::input;
@@ -37,7 +37,7 @@ pub(in crate::cli) struct EtcdArgs {
     key: Option<PathBuf>,
 }
 
-fn pem(path: Option<PathBuf>) -> Result<Option<String>, CliError> {
+fn read_pem(path: Option<PathBuf>) -> Result<Option<String>, CliError> {
     let Some(path) = path else { return Ok(None) };
     let text = quorate_documents::into_text(input::read_file(&path, PEM_MAX_BYTES)?);
     text.map(Some).map_err(|error| {
@@ -49,11 +49,11 @@ fn pem(path: Option<PathBuf>) -> Result<Option<String>, CliError> {
 }
 
 /// Waits for the signal to switch over. Before this is called, a signal aborts the import as usual.
-async fn told_to_switch(meter: &Meter) {
+async fn wait_for_switch_signal(meter: &ProgressMeter) {
     let Ok(mut signals) = StopSignals::listen() else {
         return std::future::pending().await;
     };
-    meter.remark(
+    meter.on_message(
         "caught up with etcd, and following it: stop its clients, then press Ctrl-C to switch",
     );
     signals.next().await;
@@ -69,20 +69,20 @@ pub(in crate::cli) async fn run(
         KEYSPACE_DEFAULT => "etcd",
         named => named,
     };
-    let (admin, meter) = (client.admin(), Meter::show("importing", None));
-    let Imported { revision, leases } = match snapshot {
+    let (admin, meter) = (client.admin(), ProgressMeter::show("importing", None));
+    let ImportSummary { revision, leases } = match snapshot {
         Some(path) => import_snapshot(&admin, &path, keyspace, &meter).await?,
         None => {
-            let identity = pem(args.cert)?
-                .zip(pem(args.key)?)
+            let identity = read_pem(args.cert)?
+                .zip(read_pem(args.key)?)
                 .map(|(cert, key)| format!("{cert}\n{key}"));
             let source = Source::new(
                 &args.from_etcd.unwrap_or_default(),
-                pem(args.cacert)?.as_deref(),
+                read_pem(args.cacert)?.as_deref(),
                 identity.as_deref(),
             )?;
             let switch = (
-                told_to_switch(&meter),
+                wait_for_switch_signal(&meter),
                 args.switch_after.unwrap_or(Duration::MAX),
             );
             import_live(&admin, &source, keyspace, switch, &meter).await?
@@ -93,7 +93,7 @@ pub(in crate::cli) async fn run(
         "imported etcd's keys as of revision {revision} and {leases} lease(s) into keyspace {keyspace}; \
          users were not imported"
     );
-    output.either(
+    output.text_or_json(
         text,
         &json!({"keyspace": keyspace, "revision": revision, "leases": leases}),
     )?;

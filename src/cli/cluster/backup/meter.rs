@@ -6,18 +6,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use quorate_backup::Observer;
 
-use crate::cli::kv::transfer::DRAW_PAUSE;
+use crate::cli::kv::transfer::REDRAW_INTERVAL;
 use crate::cli::output::table;
 
 /// A progress bar, which is cleared on drop.
-pub(super) struct Meter {
+pub(super) struct ProgressMeter {
     bar: ProgressBar,
     bytes: AtomicU64,
 }
 
-impl Meter {
+impl ProgressMeter {
     /// `total` is the number of key versions to process, if known.
-    pub(super) fn show(doing: &'static str, total: Option<u64>) -> Meter {
+    pub(super) fn show(label: &'static str, total: Option<u64>) -> ProgressMeter {
         let template = match total {
             Some(_) => "{prefix} {bar:30} {human_pos}/{human_len} versions, {msg}, {eta} left",
             None => "{spinner} {prefix} {human_pos} versions, {msg} ({elapsed})",
@@ -25,30 +25,30 @@ impl Meter {
         let style = ProgressStyle::with_template(template).expect("the template is valid");
         let bar = ProgressBar::with_draw_target(total, ProgressDrawTarget::stderr())
             .with_style(style)
-            .with_prefix(doing);
-        bar.enable_steady_tick(DRAW_PAUSE);
-        Meter {
+            .with_prefix(label);
+        bar.enable_steady_tick(REDRAW_INTERVAL);
+        ProgressMeter {
             bar,
             bytes: AtomicU64::new(0),
         }
     }
 }
 
-impl Observer for Meter {
-    fn advanced(&self, rows: u64, bytes: u64) {
+impl Observer for ProgressMeter {
+    fn on_progress(&self, rows: u64, bytes: u64) {
         self.bar.inc(rows);
         self.bar.set_message(table::bytes(
             self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes,
         ));
     }
 
-    fn remark(&self, text: &str) {
+    fn on_message(&self, text: &str) {
         // A failed write to standard error cannot be reported.
         let _ = self.bar.suspend(|| writeln!(std::io::stderr(), "{text}"));
     }
 }
 
-impl Drop for Meter {
+impl Drop for ProgressMeter {
     fn drop(&mut self) {
         self.bar.finish_and_clear();
     }

@@ -3,8 +3,8 @@
 mod arguments;
 pub(in crate::cli) mod from_etcd;
 mod meter;
+mod print;
 pub(in crate::cli) mod salvage;
-mod shown;
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use quorate_types::chain;
 use serde_json::json;
 
 pub(in crate::cli) use self::arguments::BackupCommand;
-use self::meter::Meter;
+use self::meter::ProgressMeter;
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::global::Session;
@@ -34,26 +34,31 @@ pub(in crate::cli) async fn run(command: BackupCommand, session: Session) -> Res
             let archive = save.place.open(true)?;
             let full_every = if full { Duration::ZERO } else { full_every };
             let saved = save
-                .saver(admin, &archive, full_every, &Meter::show("saving", None))?
+                .saver(
+                    admin,
+                    &archive,
+                    full_every,
+                    &ProgressMeter::show("saving", None),
+                )?
                 .create()
                 .await?;
-            shown::saved(&saved, &archive, output)?;
+            print::saved(&saved, &archive, output)?;
         }
         BackupCommand::Follow {
             save,
             every,
             full_every,
         } => {
-            let (archive, meter) = (save.place.open(true)?, Meter::show("saving", None));
+            let (archive, meter) = (save.place.open(true)?, ProgressMeter::show("saving", None));
             let saver = save.saver(admin, &archive, full_every, &meter)?;
             let mut signals = StopSignals::listen()?;
             tokio::select! {
-                ended = saver.follow(every) => match ended? {},
+                result = saver.follow(every) => match result? {},
                 () = signals.next() => {}
             }
         }
-        BackupCommand::List { place } => shown::list(place.open(false)?.list().await?, output)?,
-        BackupCommand::Describe { place, id } => shown::describe(
+        BackupCommand::List { place } => print::list(place.open(false)?.list().await?, output)?,
+        BackupCommand::Describe { place, id } => print::describe(
             &place.open(false)?.choose(id.as_deref(), None, &[]).await?,
             output,
         )?,
@@ -62,17 +67,22 @@ pub(in crate::cli) async fn run(command: BackupCommand, session: Session) -> Res
         }
         BackupCommand::Restore(args) => {
             let (choice, archive) = (args.choice()?, args.place.open(false)?);
-            let plan =
-                Plan::make(&admin, &archive, &choice, &Meter::show("checking", None)).await?;
+            let plan = Plan::prepare(
+                &admin,
+                &archive,
+                &choice,
+                &ProgressMeter::show("checking", None),
+            )
+            .await?;
             let mut users = None;
             if !args.dry_run {
                 let rows = plan.keyspaces.iter().map(|planned| planned.rows).sum();
                 users = Some(
-                    plan.run(&admin, &Meter::show("restoring", Some(rows)))
+                    plan.run(&admin, &ProgressMeter::show("restoring", Some(rows)))
                         .await?,
                 );
             }
-            shown::restored(&plan, users, output)?;
+            print::restored(&plan, users, output)?;
         }
         BackupCommand::Expire {
             place,
@@ -88,7 +98,7 @@ pub(in crate::cli) async fn run(command: BackupCommand, session: Session) -> Res
             }
             let verb = if dry_run { "would remove" } else { "removed" };
             let text = format!("{verb} {} backup(s) {}", expired.len(), expired.join(" "));
-            output.either(
+            output.text_or_json(
                 text.trim_end(),
                 &json!({"expired": expired, "dry_run": dry_run}),
             )?;
@@ -112,18 +122,21 @@ async fn verify(
         let checked = match found {
             Ok(Some(backup)) => {
                 archive
-                    .verify(&backup, &Meter::show("reading", Some(backup.last.rows)))
+                    .verify(
+                        &backup,
+                        &ProgressMeter::show("reading", Some(backup.last.rows)),
+                    )
                     .await
             }
             Ok(None) => {
-                output.remark(&format!("{id} is unfinished"));
+                output.notice(&format!("{id} is unfinished"));
                 continue;
             }
             Err(error) => Err(error),
         };
         match checked {
             Ok(()) => good.push(id),
-            Err(error @ BackupError::Damaged { .. }) => problems.push(chain(&error)),
+            Err(error @ BackupError::Corrupt { .. }) => problems.push(chain(&error)),
             Err(error) => return Err(error.into()),
         }
     }
@@ -135,7 +148,7 @@ async fn verify(
     } else {
         good.iter()
             .try_for_each(|id| output.line(format_args!("{id}: all files are intact")))?;
-        problems.iter().for_each(|problem| output.remark(problem));
+        problems.iter().for_each(|problem| output.notice(problem));
     }
     output.flush()?;
     if problems.is_empty() {

@@ -6,14 +6,14 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use clap::Args;
-use quorate_backup::salvage::{Loss, Salvage};
+use quorate_backup::salvage::{RangeLoss, Salvage};
 use quorate_client::{Admin, Client, ClientOptions};
 use quorate_cluster::version::CLUSTER_VERSION;
 use quorate_types::Timestamp;
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
-use super::meter::Meter;
+use super::meter::ProgressMeter;
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::output::Output;
@@ -21,8 +21,8 @@ use crate::cli::output::table::table;
 use crate::cli::signal::StopSignals;
 use crate::dev::{DEV_NODES_MAX, Topology};
 
-const START_MAX: Duration = Duration::from_secs(60);
-const LOOK_PAUSE: Duration = Duration::from_millis(100);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Log file of the new nodes while they are being loaded.
 const LOG_NAME: &str = "nodes.log";
 
@@ -46,7 +46,7 @@ pub(in crate::cli) struct SalvageArgs {
 
 pub(in crate::cli) async fn run(args: SalvageArgs, mut output: Output) -> Result<(), CliError> {
     let to = &args.to;
-    let failed = |error| CliError::file("write to", to, error);
+    let write_error = |error| CliError::file("write to", to, error);
     if fs::read_dir(to).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(CliError::refused(
             Exit::Condition,
@@ -54,58 +54,60 @@ pub(in crate::cli) async fn run(args: SalvageArgs, mut output: Output) -> Result
             "specify a new directory",
         ));
     }
-    let around = std::path::absolute(to)
-        .map_err(failed)?
+    let existing_ancestor = std::path::absolute(to)
+        .map_err(write_error)?
         .ancestors()
         .find_map(|dir| dir.canonicalize().ok())
         .unwrap_or_default();
-    if args
-        .dirs
-        .iter()
-        .any(|dir| dir.canonicalize().is_ok_and(|dir| around.starts_with(dir)))
-    {
+    if args.dirs.iter().any(|dir| {
+        dir.canonicalize()
+            .is_ok_and(|dir| existing_ancestor.starts_with(dir))
+    }) {
         return Err(CliError::usage(
             "--to is inside a directory that is being salvaged",
             "specify a directory outside of it",
         ));
     }
-    fs::create_dir_all(to).map_err(failed)?;
+    fs::create_dir_all(to).map_err(write_error)?;
     // The node directories get their final names only once all of them are complete.
-    let work = tempfile::TempDir::with_prefix_in("unfinished-", to).map_err(failed)?;
-    let meter = Meter::show("salvaging", None);
+    let work = tempfile::TempDir::with_prefix_in("unfinished-", to).map_err(write_error)?;
+    let meter = ProgressMeter::show("salvaging", None);
     let salvage = Salvage::open(&args.dirs, &work.path().join("copies"), &meter).await?;
     let cluster = salvage.catalog().saved().cluster;
-    let before = salvage
+    let old_node_count = salvage
         .catalog()
         .nodes()
         .iter()
         .filter(|node| !node.removed)
         .count();
-    let nodes = args
-        .nodes
-        .unwrap_or(u16::try_from(before).unwrap_or(u16::MAX).min(DEV_NODES_MAX));
+    let nodes = args.nodes.unwrap_or(
+        u16::try_from(old_node_count)
+            .unwrap_or(u16::MAX)
+            .min(DEV_NODES_MAX),
+    );
     let mut topology = Topology::plan(nodes, 0, 0, &[], work.path())?;
     topology.nodes.iter_mut().for_each(|node| node.etcd = None);
     let mut signals = StopSignals::listen()?;
-    let children = start(&topology, &cluster, work.path()).map_err(failed)?;
+    let children = start(&topology, &cluster, work.path()).map_err(write_error)?;
     let filled = tokio::select! {
-        filled = async { Ok(salvage.fill(&ready(&topology, work.path()).await?, &meter).await?) } => filled,
+        filled = async { Ok(salvage.load(&wait_until_ready(&topology, work.path()).await?, &meter).await?) } => filled,
         () = signals.next() => Err(CliError::refused(Exit::Failed, "interrupted", "nothing was created")),
     };
     for mut child in children {
         // Waiting closes the child's standard input, which makes it shut down.
-        child.wait().await.map_err(failed)?;
+        child.wait().await.map_err(write_error)?;
     }
     let (losses, may_lack_keyspaces) = (salvage.losses(), salvage.may_lack_keyspaces());
     salvage.close().await;
     drop(meter);
     filled?;
     for node in &topology.nodes {
-        fs::rename(&node.dir, to.join(node.dir.file_name().unwrap_or_default())).map_err(failed)?;
+        fs::rename(&node.dir, to.join(node.dir.file_name().unwrap_or_default()))
+            .map_err(write_error)?;
     }
     File::open(to)
         .and_then(|dir| dir.sync_all())
-        .map_err(failed)?;
+        .map_err(write_error)?;
     report(
         &losses,
         may_lack_keyspaces,
@@ -122,7 +124,7 @@ fn start(topology: &Topology, cluster: &str, work: &Path) -> std::io::Result<Vec
             topology
                 .arguments(node)
                 .iter()
-                .filter(|one| !one.starts_with("--cluster=")),
+                .filter(|argument| !argument.starts_with("--cluster=")),
         );
         command.args(["--stdin-watch", &format!("--cluster={cluster}")]);
         // Variables in the environment are meant for other nodes.
@@ -136,7 +138,7 @@ fn start(topology: &Topology, cluster: &str, work: &Path) -> std::io::Result<Vec
     started.collect()
 }
 
-async fn ready(topology: &Topology, work: &Path) -> Result<Admin, CliError> {
+async fn wait_until_ready(topology: &Topology, work: &Path) -> Result<Admin, CliError> {
     let admin = Client::connect(ClientOptions {
         endpoints: topology.endpoints(),
         ..ClientOptions::default()
@@ -144,45 +146,45 @@ async fn ready(topology: &Topology, work: &Path) -> Result<Admin, CliError> {
     .admin();
     let waiting = async {
         while admin.finish_upgrade().await.ok() != Some(CLUSTER_VERSION.0) {
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    if tokio::time::timeout(START_MAX, waiting).await.is_err() {
-        let said = fs::read_to_string(work.join(LOG_NAME)).unwrap_or_default();
+    if tokio::time::timeout(START_TIMEOUT, waiting).await.is_err() {
+        let log = fs::read_to_string(work.join(LOG_NAME)).unwrap_or_default();
         return Err(CliError::refused(
             Exit::Failed,
-            format!("the new nodes failed to start:\n{said}"),
+            format!("the new nodes failed to start:\n{log}"),
             "",
         ));
     }
     Ok(admin)
 }
 
-fn in_words(loss: &Loss) -> String {
-    if loss.left == 0 {
+fn describe_loss(loss: &RangeLoss) -> String {
+    if loss.surviving == 0 {
         return "all keys".to_owned();
     }
     let strong = loss.writes_after.map(|after| match after.0 {
         0 => "any write: none was found".to_owned(),
         _ => format!("writes after {}", Timestamp::from(after).to_rfc3339()),
     });
-    let nodes: Vec<String> = loss.eventual_of.iter().map(ToString::to_string).collect();
+    let nodes: Vec<String> = loss.lost_nodes.iter().map(ToString::to_string).collect();
     let eventual = (!nodes.is_empty())
         .then(|| format!("eventual values that only node {} had", nodes.join(" or ")));
     strong
         .into_iter()
         .chain(eventual)
-        .reduce(|one, other| format!("{one}; {other}"))
+        .reduce(|argument, other| format!("{argument}; {other}"))
         .unwrap_or("nothing".to_owned())
 }
 
 fn report(
-    losses: &[Loss],
+    losses: &[RangeLoss],
     may_lack_keyspaces: bool,
     (cluster, nodes, to): (&str, u16, &Path),
     output: &mut Output,
 ) -> Result<(), CliError> {
-    let keys = |loss: &Loss| {
+    let keys = |loss: &RangeLoss| {
         format!(
             "{}..{}",
             loss.keys.0.escape_ascii(),
@@ -194,8 +196,8 @@ fn report(
             loss.keyspace.clone(),
             loss.range.to_string(),
             keys(loss),
-            format!("{} of {}", loss.left, loss.replicas),
-            in_words(loss),
+            format!("{} of {}", loss.surviving, loss.replicas),
+            describe_loss(loss),
         ]
     });
     let mut lines = vec![
@@ -226,12 +228,12 @@ fn report(
             "range": loss.range,
             "keys": keys(loss),
             "replicas": loss.replicas,
-            "replicas_left": loss.left,
+            "replicas_left": loss.surviving,
             "may_have_lost_writes_after": loss.writes_after,
-            "may_have_lost_eventual_values_of": loss.eventual_of,
+            "may_have_lost_eventual_values_of": loss.lost_nodes,
         })
     });
     let ranges: Value = ranges.collect();
-    output.either(lines.join("\n"), &json!({"cluster": cluster, "nodes": nodes, "may_lack_keyspaces": may_lack_keyspaces, "ranges": ranges}))?;
+    output.text_or_json(lines.join("\n"), &json!({"cluster": cluster, "nodes": nodes, "may_lack_keyspaces": may_lack_keyspaces, "ranges": ranges}))?;
     output.flush()
 }

@@ -11,12 +11,12 @@ const REGION_BYTES_PER_SECOND_MIN: u64 = 256 << 10;
 /// Rejects options that cannot work, or that are unsafe without explicit consent.
 pub(super) fn check(options: &ServerOptions) -> Result<(), CliError> {
     check_identity(options)?;
-    let listens = [
+    let listeners = [
         ("--listen", Some(&options.listen)),
         ("--http-listen", Some(&options.http_listen)),
         ("--etcd-listen", options.etcd_listen.as_ref()),
     ];
-    for (flag, address) in listens {
+    for (flag, address) in listeners {
         // Host names are checked after resolution, when the listener is bound.
         if let Some(address) = address.filter(|address| address.is_outside_loopback())
             && !options.may_be_exposed()
@@ -83,9 +83,9 @@ fn check_identity(options: &ServerOptions) -> Result<(), CliError> {
             format!("the maximum node ID is {}", u32::MAX),
         ));
     }
-    let mut seen: Vec<u64> = ids().collect();
-    seen.sort_unstable();
-    if let Some(pair) = seen.windows(2).find(|pair| pair[0] == pair[1]) {
+    let mut sorted_ids: Vec<u64> = ids().collect();
+    sorted_ids.sort_unstable();
+    if let Some(pair) = sorted_ids.windows(2).find(|pair| pair[0] == pair[1]) {
         return Err(CliError::usage(
             format!("node ID {} is given twice", pair[0]),
             "list only the other nodes with --peer, each with a unique ID",

@@ -4,7 +4,7 @@ use std::str::FromStr;
 
 use serde::Deserialize;
 
-const WANTED: &str = "expected region=REGION[,zone=ZONE], for example region=eu,zone=a";
+const EXPECTED: &str = "expected region=REGION[,zone=ZONE], for example region=eu,zone=a";
 
 /// A node's region and zone. Both are optional.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -43,7 +43,7 @@ impl FromStr for Locality {
                 Some(("zone", name)) if locality.zone.is_none() && !name.is_empty() => {
                     locality.zone = Some(name.to_owned())
                 }
-                _ => return Err(format!("unknown or duplicate setting `{part}`; {WANTED}")),
+                _ => return Err(format!("unknown or duplicate setting `{part}`; {EXPECTED}")),
             }
         }
         Ok(locality)
@@ -64,12 +64,12 @@ mod tests {
 
     #[test]
     fn tiers_come_in_any_order_and_others_are_refused() {
-        let wanted = Locality {
+        let expected = Locality {
             region: "eu".to_owned(),
             zone: Some("a".to_owned()),
         };
-        assert_eq!("zone=a, region=eu".parse(), Ok(wanted));
-        for wrong in [
+        assert_eq!("zone=a, region=eu".parse(), Ok(expected));
+        for invalid in [
             "",
             "eu",
             "region=",
@@ -77,7 +77,7 @@ mod tests {
             "rack=1",
             "region=eu,region=us",
         ] {
-            assert!(wrong.parse::<Locality>().is_err(), "{wrong}");
+            assert!(invalid.parse::<Locality>().is_err(), "{invalid}");
         }
     }
 }

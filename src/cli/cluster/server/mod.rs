@@ -101,7 +101,7 @@ pub struct ServerArgs {
     /// Enable a planted bug (for tests that must detect it)
     #[cfg(feature = "planted-faults")]
     #[arg(long, value_name = "NAME", env = "QUORATE_PLANT", hide = true)]
-    #[arg(value_parser = crate::planted::named)]
+    #[arg(value_parser = crate::planted::by_name)]
     pub plant: Option<quorate_types::planted::Bug>,
     /// Region and zone of this node, used to spread replicas and to route requests to nearby nodes
     #[arg(long, value_name = "region=R[,zone=Z]", env = "QUORATE_LOCALITY")]
@@ -192,7 +192,7 @@ pub async fn run(args: ServerArgs) -> Result<(), CliError> {
     }
     let format = args.log_format;
     let options = args.resolve()?;
-    with_small_pages();
+    reexec_without_huge_pages();
     log_to_stderr(format)?;
     quorate_server::server::run(options).await?;
     Ok(())
@@ -209,22 +209,22 @@ const PURGE_DELAY_MS: &str = "1000";
 /// Re-executes this process, keeping its PID, with huge pages disabled in the allocator. With huge pages an
 /// idle node uses 80 MB instead of 47, and 2 MB per range. The allocator can only be configured through the
 /// environment, before it starts. Does nothing if the variable is already set.
-fn with_small_pages() {
+fn reexec_without_huge_pages() {
     if std::env::var_os(HUGE_PAGES_VARIABLE).is_some() {
         return;
     }
     let Ok(program) = std::env::current_exe() else {
         return;
     };
-    let mut again = std::process::Command::new(program);
-    again
+    let mut command = std::process::Command::new(program);
+    command
         .args(std::env::args_os().skip(1))
         .env(HUGE_PAGES_VARIABLE, "0");
     if std::env::var_os(PURGE_DELAY_VARIABLE).is_none() {
-        again.env(PURGE_DELAY_VARIABLE, PURGE_DELAY_MS);
+        command.env(PURGE_DELAY_VARIABLE, PURGE_DELAY_MS);
     }
     // `exec` returns only on failure, in which case the node runs with the current settings.
-    let error = std::os::unix::process::CommandExt::exec(&mut again);
+    let error = std::os::unix::process::CommandExt::exec(&mut command);
     drop(error);
 }
 
@@ -274,13 +274,16 @@ impl ServerArgs {
             peers.retain(|peer| peer.id != id);
         }
         let id = self.id_from_name.or(self.id).or(file.id);
-        let (locality, in_file) = (
+        let (locality, file_locality) = (
             self.locality.unwrap_or_default(),
             file.locality.unwrap_or_default(),
         );
         let options = ServerOptions {
-            id: id.ok_or_else(|| missing("--id"))?,
-            dir: self.dir.or(file.dir).ok_or_else(|| missing("--dir"))?,
+            id: id.ok_or_else(|| missing_flag_error("--id"))?,
+            dir: self
+                .dir
+                .or(file.dir)
+                .ok_or_else(|| missing_flag_error("--dir"))?,
             http_listen: match self.http_listen.or(file.http_listen) {
                 Some(address) => address,
                 None => next_port(&listen)?,
@@ -302,7 +305,7 @@ impl ServerArgs {
             disk_fault_file: self.disk_fault_file,
             kept_entries: self.kept_entries,
             region: if locality.region.is_empty() {
-                in_file.region
+                file_locality.region
             } else {
                 locality.region
             },
@@ -314,7 +317,7 @@ impl ServerArgs {
                 .zone
                 .or(locality.zone)
                 .or(file.zone)
-                .or(in_file.zone)
+                .or(file_locality.zone)
                 .unwrap_or_else(|| ZONE_DEFAULT.to_owned()),
             weight: self.weight.or(file.weight).unwrap_or(1),
             cluster: self
@@ -391,7 +394,7 @@ fn jwt_source(
     Ok(Some(JwtSource { file, options }))
 }
 
-fn missing(flag: &str) -> CliError {
+fn missing_flag_error(flag: &str) -> CliError {
     CliError::usage(
         format!("{flag} is missing"),
         "try `quorate server --id 1 --dir DIR --listen 127.0.0.1:7450`, or `--config FILE.toml`",
@@ -408,32 +411,32 @@ fn next_port(listen: &HostPort) -> Result<HostPort, CliError> {
             "set the address with --http-listen",
         )
     })?;
-    Ok(listen.at_port(port))
+    Ok(listen.with_port(port))
 }
 
 /// Derives a node ID from a name that ends in a zero-based ordinal, as Kubernetes pod names do.
 fn parse_numbered_name(name: &str) -> Result<u64, String> {
-    let before = name.trim_end_matches(|end: char| end.is_ascii_digit());
-    let number: Option<u64> = name[before.len()..].parse().ok();
+    let stem = name.trim_end_matches(|end: char| end.is_ascii_digit());
+    let number: Option<u64> = name[stem.len()..].parse().ok();
     let id = number.and_then(|number| number.checked_add(1));
     id.ok_or_else(|| "expected a name that ends in a number, such as quorate-0".to_owned())
 }
 
 /// Parses `2=127.0.0.1:7452,zone=b,weight=2`.
 fn parse_peer(text: &str) -> Result<PeerOptions, String> {
-    const WANTED: &str = "expected ID=HOST:PORT[,region=REGION][,zone=ZONE][,weight=N]";
+    const EXPECTED: &str = "expected ID=HOST:PORT[,region=REGION][,zone=ZONE][,weight=N]";
     let mut parts = text.split(',');
     let (id, address) = parts
         .next()
         .and_then(|first| first.split_once('='))
-        .ok_or(WANTED)?;
+        .ok_or(EXPECTED)?;
     let mut peer = PeerOptions {
         id: id
             .parse()
-            .map_err(|_| format!("invalid node ID `{id}`; {WANTED}"))?,
+            .map_err(|_| format!("invalid node ID `{id}`; {EXPECTED}"))?,
         address: address
             .parse()
-            .map_err(|problem| format!("{problem}; {WANTED}"))?,
+            .map_err(|problem| format!("{problem}; {EXPECTED}"))?,
         region: String::new(),
         zone: ZONE_DEFAULT.to_owned(),
         weight: 1,
@@ -445,9 +448,9 @@ fn parse_peer(text: &str) -> Result<PeerOptions, String> {
             Some(("weight", weight)) => {
                 peer.weight = weight
                     .parse()
-                    .map_err(|_| format!("invalid weight `{weight}`; {WANTED}"))?;
+                    .map_err(|_| format!("invalid weight `{weight}`; {EXPECTED}"))?;
             }
-            _ => return Err(format!("unknown setting `{part}`; {WANTED}")),
+            _ => return Err(format!("unknown setting `{part}`; {EXPECTED}")),
         }
     }
     Ok(peer)
@@ -490,13 +493,13 @@ mod tests {
     fn peers_parse_with_zone_and_weight() {
         let peer = parse_peer("2=127.0.0.1:7452,zone=b,weight=3").unwrap();
         assert_eq!((peer.id, peer.zone.as_str(), peer.weight), (2, "b", 3));
-        for wrong in ["2", "x=127.0.0.1:1", "2=host", "2=127.0.0.1:1,colour=red"] {
-            assert!(parse_peer(wrong).is_err(), "{wrong}");
+        for invalid in ["2", "x=127.0.0.1:1", "2=host", "2=127.0.0.1:1,colour=red"] {
+            assert!(parse_peer(invalid).is_err(), "{invalid}");
         }
     }
 
     #[test]
-    fn a_node_with_a_numbered_name_is_left_out_of_the_list_of_all() {
+    fn id_from_name_removes_self_from_peers() {
         let mut node = args();
         node.id = None;
         node.id_from_name = Some(parse_numbered_name("quorate-1").unwrap());
@@ -506,8 +509,8 @@ mod tests {
         let peers: Vec<u64> = options.peers.iter().map(|peer| peer.id).collect();
         assert_eq!((options.id, peers), (2, vec![1, 3]));
         assert_eq!(parse_numbered_name("db9-10"), Ok(11));
-        for wrong in ["", "quorate", "0-quorate", "q-18446744073709551615"] {
-            assert!(parse_numbered_name(wrong).is_err(), "{wrong}");
+        for invalid in ["", "quorate", "0-quorate", "q-18446744073709551615"] {
+            assert!(parse_numbered_name(invalid).is_err(), "{invalid}");
         }
     }
 
@@ -528,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn outside_loopback_needs_a_word_for_it() {
+    fn non_loopback_address_requires_insecure() {
         let mut open = args();
         open.listen = Some("0.0.0.0:7450".parse().unwrap());
         let error = open.clone().resolve().unwrap_err();
@@ -539,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn who_listens_everywhere_says_where_it_is_found() {
+    fn wildcard_listen_requires_advertise() {
         let mut node = args();
         node.insecure = true;
         node.listen = Some("0.0.0.0:7450".parse().unwrap());
@@ -547,13 +550,13 @@ mod tests {
         let error = node.clone().resolve().unwrap_err();
         assert!(error.hint().unwrap().contains("--advertise"), "{error}");
         assert_eq!(error.exit().code(), 2);
-        for (advertised, is_one) in [
+        for (advertised, is_valid) in [
             ("[::]:7450", false),
             ("node-1:0", false),
             ("node-1:1", true),
         ] {
             node.advertise = Some(advertised.parse().unwrap());
-            assert_eq!(node.clone().resolve().is_ok(), is_one, "{advertised}");
+            assert_eq!(node.clone().resolve().is_ok(), is_valid, "{advertised}");
         }
     }
 
@@ -568,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_given_once_and_begin_at_one() {
+    fn node_ids_are_unique_and_nonzero() {
         let mut twice = args();
         twice.peers = vec![parse_peer("1=127.0.0.1:7452").unwrap()];
         assert!(
@@ -585,8 +588,8 @@ mod tests {
 
     #[test]
     fn flags_win_over_the_file() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("node.toml");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("node.toml");
         std::fs::write(
             &path,
             "id = 7\ndir = \"elsewhere\"\nhttp-listen = \"127.0.0.1:9000\"\n\
@@ -612,11 +615,11 @@ mod tests {
         let error = too_short.resolve().unwrap_err().to_string();
         assert!(error.contains("the minimum is 100ms"), "{error}");
         std::fs::write(&path, "etcd-watch-progress-notify-interval = \"5s\"").unwrap();
-        let often = ServerArgs {
+        let valid = ServerArgs {
             config: Some(path.clone()),
             ..args()
         };
-        let options = often.resolve().unwrap();
+        let options = valid.resolve().unwrap();
         assert_eq!(options.etcd_progress_interval, Duration::from_secs(5));
         std::fs::write(&path, "idd = 7").unwrap();
         let error = ServerArgs {

@@ -15,16 +15,16 @@ const KEY_BYTES: usize = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Key {
     NextColumn,
-    LastColumn,
+    PreviousColumn,
     Reverse,
     Quit,
 }
 
 impl Key {
-    fn of(sent: &[u8]) -> Option<Key> {
-        match sent {
+    fn parse(bytes: &[u8]) -> Option<Key> {
+        match bytes {
             b"\x1b[C" | b"\x1bOC" | b">" => Some(Key::NextColumn),
-            b"\x1b[D" | b"\x1bOD" | b"<" => Some(Key::LastColumn),
+            b"\x1b[D" | b"\x1bOD" | b"<" => Some(Key::PreviousColumn),
             b"r" | b"R" => Some(Key::Reverse),
             b"q" | b"Q" => Some(Key::Quit),
             _ => None,
@@ -33,25 +33,25 @@ impl Key {
 }
 
 /// The keyboard of a terminal.
-pub(super) struct Keys {
-    before: Option<Termios>,
+pub(super) struct Keyboard {
+    original: Option<Termios>,
     pressed: mpsc::Receiver<Key>,
 }
 
-impl Keys {
+impl Keyboard {
     /// Disables line buffering and echo. If standard input is not a terminal, no keys are reported.
-    pub(super) fn listen() -> Keys {
+    pub(super) fn listen() -> Keyboard {
         let (sender, pressed) = mpsc::channel(KEYS_MAX);
-        let before = tcgetattr(stdin()).ok();
-        if let Some(before) = &before {
-            let mut silent = before.clone();
+        let original = tcgetattr(stdin()).ok();
+        if let Some(original) = &original {
+            let mut raw = original.clone();
             // Ctrl-C still raises a signal.
-            silent.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
-            if tcsetattr(stdin(), OptionalActions::Now, &silent).is_ok() {
+            raw.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
+            if tcsetattr(stdin(), OptionalActions::Now, &raw).is_ok() {
                 thread::spawn(move || read(&sender));
             }
         }
-        Keys { before, pressed }
+        Keyboard { original, pressed }
     }
 
     /// Waits for the next key. Never returns if there is no keyboard.
@@ -63,19 +63,19 @@ impl Keys {
     }
 }
 
-impl Drop for Keys {
+impl Drop for Keyboard {
     fn drop(&mut self) {
-        if let Some(before) = &self.before {
+        if let Some(original) = &self.original {
             // A closed terminal does not need to be restored.
-            let _ = tcsetattr(stdin(), OptionalActions::Now, before);
+            let _ = tcsetattr(stdin(), OptionalActions::Now, original);
         }
     }
 }
 
 fn read(keys: &mpsc::Sender<Key>) {
-    let mut sent = [0; KEY_BYTES];
-    while let Ok(count @ 1..) = stdin().read(&mut sent) {
-        if let Some(key) = Key::of(&sent[..count])
+    let mut bytes = [0; KEY_BYTES];
+    while let Ok(count @ 1..) = stdin().read(&mut bytes) {
+        if let Some(key) = Key::parse(&bytes[..count])
             && keys.blocking_send(key).is_err()
         {
             return;

@@ -23,7 +23,7 @@ use crate::cli::output::Output;
 use crate::cli::output::table::{bytes, table};
 use crate::cli::signal::StopSignals;
 use crate::connection::AccessToken;
-use keys::{Key, Keys};
+use keys::{Key, Keyboard};
 use sample::{Rates, Sample};
 
 /// Escape sequences to enter and leave the alternate screen, which preserves the terminal's contents.
@@ -54,8 +54,8 @@ pub(in crate::cli) struct TopArgs {
 
 fn interval(text: &str) -> Result<Duration, String> {
     let interval = parse_duration(text).map_err(|error| error.to_string())?;
-    let (least, most) = (Duration::from_millis(200), Duration::from_secs(3600));
-    if (least..=most).contains(&interval) {
+    let (min, max) = (Duration::from_millis(200), Duration::from_secs(3600));
+    if (min..=max).contains(&interval) {
         Ok(interval)
     } else {
         Err("must be from 200ms to 1h".to_owned())
@@ -82,7 +82,7 @@ enum Column {
 }
 
 impl Column {
-    const fn head(self) -> &'static str {
+    const fn header(self) -> &'static str {
         match self {
             Column::Node => "node",
             Column::State => "state",
@@ -101,11 +101,11 @@ impl Column {
         }
     }
 
-    fn moved(self, by: isize) -> Column {
+    fn shifted(self, offset: isize) -> Column {
         let all = Column::value_variants();
-        let at = all.iter().position(|column| *column == self).unwrap_or(0);
+        let index = all.iter().position(|column| *column == self).unwrap_or(0);
         let count = all.len() as isize;
-        all[(at as isize + by).rem_euclid(count) as usize]
+        all[(index as isize + offset).rem_euclid(count) as usize]
     }
 }
 
@@ -200,7 +200,7 @@ struct Order {
 }
 
 impl Order {
-    fn of(args: &TopArgs) -> Order {
+    fn from_args(args: &TopArgs) -> Order {
         Order {
             column: args.sort,
             is_reversed: false,
@@ -221,23 +221,23 @@ impl Order {
 }
 
 /// Credentials for fetching the nodes' metrics pages.
-type Way = (Option<Arc<Credentials>>, Option<AccessToken>);
+type HttpAuth = (Option<Arc<Credentials>>, Option<AccessToken>);
 
 /// Polls the nodes and keeps their latest samples.
-struct Nodes {
+struct NodePoller {
     client: Client,
-    way: Way,
+    auth: HttpAuth,
     last: HashMap<u64, Sample>,
 }
 
-impl Nodes {
+impl NodePoller {
     /// Samples all nodes and computes their rates since the previous sample.
-    async fn look(&mut self) -> Result<Vec<Row>, CliError> {
+    async fn poll(&mut self) -> Result<Vec<Row>, CliError> {
         let status = self.client.admin().status().await?;
-        let longest = self.client.timeout();
-        let asked = status.nodes.into_iter().map(async |node| {
-            let (credentials, token) = self.way.clone();
-            let page = timeout(longest, fetch(&node.http, credentials, token));
+        let fetch_timeout = self.client.timeout();
+        let fetches = status.nodes.into_iter().map(async |node| {
+            let (credentials, token) = self.auth.clone();
+            let page = timeout(fetch_timeout, fetch(&node.http, credentials, token));
             let text = match page.await {
                 Ok(Ok(text)) if node.reachable => Some(text),
                 Ok(Ok(_) | Err(_)) | Err(_) => None,
@@ -246,7 +246,7 @@ impl Nodes {
             (node, sample)
         });
         let mut rows = Vec::new();
-        for (node, sample) in join_all(asked).await {
+        for (node, sample) in join_all(fetches).await {
             let before = match &sample {
                 Some(sample) => self.last.insert(node.id, sample.clone()),
                 None => self.last.remove(&node.id),
@@ -262,37 +262,45 @@ impl Nodes {
     }
 }
 
-pub(in crate::cli) async fn run(args: TopArgs, way: Way, session: Session) -> Result<(), CliError> {
+pub(in crate::cli) async fn run(
+    args: TopArgs,
+    auth: HttpAuth,
+    session: Session,
+) -> Result<(), CliError> {
     let Session { client, mut output } = session;
-    let mut nodes = Nodes {
+    let mut nodes = NodePoller {
         client,
-        way,
+        auth,
         last: HashMap::new(),
     };
     // Report errors at startup in the same way as other commands.
-    nodes.look().await?;
+    nodes.poll().await?;
     if !output.is_terminal() || output.is_json() || args.count.is_some() {
-        return tell(&args, &mut nodes, &mut output).await;
+        return print_samples(&args, &mut nodes, &mut output).await;
     }
     output.bytes(SCREEN.0.as_bytes())?;
-    let ended = show(&args, &mut nodes, &mut output).await;
+    let result = run_interactive(&args, &mut nodes, &mut output).await;
     output.bytes(SCREEN.1.as_bytes())?;
     output.flush()?;
-    ended
+    result
 }
 
 /// Writes one table, or one line of JSON, after each interval.
-async fn tell(args: &TopArgs, nodes: &mut Nodes, output: &mut Output) -> Result<(), CliError> {
-    let order = Order::of(args);
+async fn print_samples(
+    args: &TopArgs,
+    nodes: &mut NodePoller,
+    output: &mut Output,
+) -> Result<(), CliError> {
+    let order = Order::from_args(args);
     for _ in 0..args.count.unwrap_or(1) {
         tokio::time::sleep(args.interval).await;
-        let mut rows = nodes.look().await?;
+        let mut rows = nodes.poll().await?;
         order.sort(&mut rows);
         if output.is_json() {
             let nodes: Vec<Value> = rows.iter().map(Row::as_json).collect();
             output.json(&json!({ "nodes": nodes }))?;
         } else {
-            output.line(shown(&rows))?;
+            output.line(render_table(&rows))?;
         }
         output.flush()?;
     }
@@ -300,23 +308,27 @@ async fn tell(args: &TopArgs, nodes: &mut Nodes, output: &mut Output) -> Result<
 }
 
 /// Redraws the table until the user quits.
-async fn show(args: &TopArgs, nodes: &mut Nodes, output: &mut Output) -> Result<(), CliError> {
+async fn run_interactive(
+    args: &TopArgs,
+    nodes: &mut NodePoller,
+    output: &mut Output,
+) -> Result<(), CliError> {
     let mut stop = StopSignals::listen()?;
-    let mut keys = Keys::listen();
-    let mut order = Order::of(args);
-    let mut due = tokio::time::interval(args.interval);
-    due.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut keys = Keyboard::listen();
+    let mut order = Order::from_args(args);
+    let mut ticker = tokio::time::interval(args.interval);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut rows, mut problem) = (Vec::new(), String::new());
     loop {
         tokio::select! {
-            _ = due.tick() => match nodes.look().await {
-                Ok(looked) => (rows, problem) = (looked, String::new()),
+            _ = ticker.tick() => match nodes.poll().await {
+                Ok(new_rows) => (rows, problem) = (new_rows, String::new()),
                 // The cluster may recover, so keep showing the last rows.
                 Err(error) => problem = format!("\n\n{error}"),
             },
             key = keys.next() => match key {
-                Key::NextColumn => order.column = order.column.moved(1),
-                Key::LastColumn => order.column = order.column.moved(-1),
+                Key::NextColumn => order.column = order.column.shifted(1),
+                Key::PreviousColumn => order.column = order.column.shifted(-1),
                 Key::Reverse => order.is_reversed = !order.is_reversed,
                 Key::Quit => return Ok(()),
             },
@@ -326,23 +338,26 @@ async fn show(args: &TopArgs, nodes: &mut Nodes, output: &mut Output) -> Result<
         let help = format!(
             "every {}, by {}   ← → column   r reverse   q quit",
             format_duration(args.interval),
-            order.column.head()
+            order.column.header()
         );
-        output.line(format_args!("{CLEAR}{help}\n\n{}{problem}", shown(&rows)))?;
+        output.line(format_args!(
+            "{CLEAR}{help}\n\n{}{problem}",
+            render_table(&rows)
+        ))?;
         output.flush()?;
     }
 }
 
-fn shown(rows: &[Row]) -> String {
+fn render_table(rows: &[Row]) -> String {
     let columns = Column::value_variants();
-    let heads: Vec<&str> = columns.iter().map(|column| column.head()).collect();
+    let headers: Vec<&str> = columns.iter().map(|column| column.header()).collect();
     let cells = |row: &Row| {
         columns
             .iter()
             .map(|column| row.cell(*column))
             .collect::<Vec<_>>()
     };
-    table(&heads, rows.iter().map(cells))
+    table(&headers, rows.iter().map(cells))
 }
 
 #[cfg(test)]
@@ -366,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn the_busiest_node_comes_first_and_equals_by_number() {
+    fn rows_sort_by_load_then_node_id() {
         let mut rows = [row(1, 5.0), row(2, 9.0), row(3, 5.0)];
         let ids = |rows: &[Row]| rows.iter().map(|row| row.node.id).collect::<Vec<_>>();
         let mut order = Order {
@@ -387,9 +402,9 @@ mod tests {
     }
 
     #[test]
-    fn columns_follow_each_other_in_a_ring() {
-        assert_eq!(Column::Node.moved(-1), Column::Lag);
-        assert_eq!(Column::Lag.moved(1), Column::Node);
-        assert_eq!(Column::Node.moved(1), Column::State);
+    fn column_selection_wraps_around() {
+        assert_eq!(Column::Node.shifted(-1), Column::Lag);
+        assert_eq!(Column::Lag.shifted(1), Column::Node);
+        assert_eq!(Column::Node.shifted(1), Column::State);
     }
 }

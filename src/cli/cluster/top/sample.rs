@@ -66,13 +66,13 @@ impl Sample {
     /// Computes the rates since an earlier sample of the same node.
     pub(super) fn since(&self, earlier: &Sample) -> Rates {
         let seconds = (self.at - earlier.at).as_secs_f64().max(f64::EPSILON);
-        let all = self.rise(earlier, REQUESTS, |_| true);
-        let served = self.rise(earlier, REQUESTS, |labels| {
+        let all = self.total_increase(earlier, REQUESTS, |_| true);
+        let served = self.total_increase(earlier, REQUESTS, |labels| {
             label(labels, "code") == Some("OK")
         });
         let is_read = |labels: &str| label(labels, "op").is_some_and(|op| READS.contains(&op));
-        let quantile = |part, name, wanted: &dyn Fn(&str) -> bool| {
-            quantile(part, &self.buckets(earlier, name, wanted))
+        let quantile = |fraction, name, filter: &dyn Fn(&str) -> bool| {
+            quantile(fraction, &self.buckets(earlier, name, filter))
         };
         Rates {
             requests: all / seconds,
@@ -86,10 +86,10 @@ impl Sample {
     }
 
     /// The total increase of the matching counters. Counters reset to 0 when a node restarts.
-    fn rise(&self, earlier: &Sample, name: &str, wanted: impl Fn(&str) -> bool) -> f64 {
+    fn total_increase(&self, earlier: &Sample, name: &str, filter: impl Fn(&str) -> bool) -> f64 {
         let now = self.values.get(name).into_iter().flatten();
-        now.filter(|(labels, _)| wanted(labels))
-            .map(|(labels, value)| risen(earlier, name, labels, *value))
+        now.filter(|(labels, _)| filter(labels))
+            .map(|(labels, value)| increase(earlier, name, labels, *value))
             .sum()
     }
 
@@ -98,7 +98,7 @@ impl Sample {
         &self,
         earlier: &Sample,
         name: &str,
-        wanted: &dyn Fn(&str) -> bool,
+        filter: &dyn Fn(&str) -> bool,
     ) -> Vec<(f64, f64)> {
         let mut buckets: Vec<(f64, f64)> = Vec::new();
         for (labels, value) in self.values.get(name).into_iter().flatten() {
@@ -106,13 +106,13 @@ impl Sample {
                 "+Inf" => Some(f64::INFINITY),
                 bound => bound.parse().ok(),
             });
-            let Some(bound) = bound.filter(|_| wanted(labels)) else {
+            let Some(bound) = bound.filter(|_| filter(labels)) else {
                 continue;
             };
-            let risen = risen(earlier, name, labels, *value);
+            let increase = increase(earlier, name, labels, *value);
             match buckets.iter_mut().find(|(known, _)| *known == bound) {
-                Some((_, count)) => *count += risen,
-                None => buckets.push((bound, risen)),
+                Some((_, count)) => *count += increase,
+                None => buckets.push((bound, increase)),
             }
         }
         buckets.sort_by(|(a, _), (b, _)| a.total_cmp(b));
@@ -120,7 +120,7 @@ impl Sample {
     }
 }
 
-fn risen(earlier: &Sample, name: &str, labels: &str, value: f64) -> f64 {
+fn increase(earlier: &Sample, name: &str, labels: &str, value: f64) -> f64 {
     let before = earlier.values.get(name).into_iter().flatten();
     let before = before.filter(|(known, _)| known == labels);
     let before = before.map(|(_, value)| *value).next().unwrap_or(0.0);
@@ -139,17 +139,17 @@ fn label<'a>(labels: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// Estimates a quantile by linear interpolation between bucket bounds.
-fn quantile(part: f64, buckets: &[(f64, f64)]) -> Option<f64> {
+fn quantile(fraction: f64, buckets: &[(f64, f64)]) -> Option<f64> {
     let (_, all) = buckets.last().filter(|(_, all)| *all > 0.0)?;
-    let wanted = all * part;
+    let rank = all * fraction;
     let (mut below, mut counted) = (0.0, 0.0);
     for (bound, count) in buckets {
-        if *count >= wanted {
+        if *count >= rank {
             // The last bucket has no upper bound to interpolate to.
             if bound.is_infinite() {
                 return Some(below);
             }
-            let share = (wanted - counted) / (count - counted).max(f64::EPSILON);
+            let share = (rank - counted) / (count - counted).max(f64::EPSILON);
             return Some(below + (bound - below) * share);
         }
         (below, counted) = (*bound, *count);
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_of_the_time_between_two_looks() {
+    fn rates_cover_interval_between_samples() {
         let begin = Instant::now();
         let before = Sample::read(&text(1_000, 0), begin);
         let after = Sample::read(&text(1_090, 10), begin + Duration::from_secs(2));
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_has_started_again_counts_from_nothing() {
+    fn counters_reset_after_restart() {
         let begin = Instant::now();
         let before = Sample::read(&text(1_000, 0), begin);
         let after = Sample::read(&text(30, 0), begin + Duration::from_secs(1));

@@ -11,11 +11,11 @@ use quorate_types::{RangeId, Revision, stable_hash};
 use serde::{Deserialize, Serialize};
 
 /// The prefix that identifies a checkpoint line.
-const MARK: &str = r#"{"type":"resolved","#;
+const CHECKPOINT_PREFIX: &str = r#"{"type":"resolved","#;
 
 /// The keys that a feed covers. A recreated keyspace has a different ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Keys {
+pub(super) struct FeedScope {
     pub(super) keyspace: String,
     pub(super) id: u32,
     pub(super) prefix: Bytes,
@@ -24,17 +24,21 @@ pub(super) struct Keys {
 /// A position after which a feed can resume.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Cursor {
-    pub(super) keys: Keys,
+    pub(super) keys: FeedScope,
     /// All changes up to this revision precede the position.
     pub(super) resolved: Revision,
     ranges: Vec<(RangeId, Revision, Option<Bytes>)>,
 }
 
 impl Cursor {
-    pub(super) fn new(keys: Keys, resolved: Revision, positions: Vec<WatchPosition>) -> Cursor {
+    pub(super) fn new(
+        keys: FeedScope,
+        resolved: Revision,
+        positions: Vec<WatchPosition>,
+    ) -> Cursor {
         let ranges = positions
             .into_iter()
-            .map(|at| (at.range, at.revision, at.key))
+            .map(|position| (position.range, position.revision, position.key))
             .collect();
         Cursor {
             keys,
@@ -55,20 +59,20 @@ impl Cursor {
     }
 
     /// Formats the cursor as a checkpoint line.
-    pub(super) fn mark(&self) -> String {
+    pub(super) fn to_checkpoint(&self) -> String {
         format!(
-            "{MARK}\"revision\":{},\"cursor\":\"{self}\"}}\n",
+            "{CHECKPOINT_PREFIX}\"revision\":{},\"cursor\":\"{self}\"}}\n",
             self.resolved
         )
     }
 
     /// Parses a checkpoint line, including its newline. Returns `None` for other or incomplete lines.
-    pub(super) fn of_mark(line: &[u8]) -> Option<Cursor> {
-        if !line.starts_with(MARK.as_bytes()) || !line.ends_with(b"\n") {
+    pub(super) fn from_checkpoint(line: &[u8]) -> Option<Cursor> {
+        if !line.starts_with(CHECKPOINT_PREFIX.as_bytes()) || !line.ends_with(b"\n") {
             return None;
         }
-        let mark: serde_json::Value = serde_json::from_slice(line).ok()?;
-        mark["cursor"].as_str()?.parse().ok()
+        let checkpoint: serde_json::Value = serde_json::from_slice(line).ok()?;
+        checkpoint["cursor"].as_str()?.parse().ok()
     }
 }
 

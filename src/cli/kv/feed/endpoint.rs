@@ -15,10 +15,10 @@ use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::output::Output;
 
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Initial retry delay, which doubles after each attempt.
-const PAUSE_FIRST: Duration = Duration::from_millis(200);
-const PAUSE_MAX: Duration = Duration::from_secs(10);
+const BACKOFF_INITIAL: Duration = Duration::from_millis(200);
+const BACKOFF_MAX: Duration = Duration::from_secs(10);
 
 /// An HTTP endpoint and its client.
 #[derive(Debug)]
@@ -54,36 +54,36 @@ impl Endpoint {
     ///
     /// Fails if the endpoint responds with a non-retryable status.
     pub(super) async fn post(&self, lines: Bytes, output: &Output) -> Result<(), CliError> {
-        let (uri, mut pause) = (&self.uri, PAUSE_FIRST);
+        let (uri, mut backoff) = (&self.uri, BACKOFF_INITIAL);
         loop {
             let request = Request::post(uri)
                 .header(CONTENT_TYPE, "application/x-ndjson")
                 .body(Full::new(lines.clone()));
-            let answer = self
+            let response = self
                 .client
                 .request(request.expect("address and header are valid"));
-            let problem = match tokio::time::timeout(ANSWER_TIMEOUT, answer).await {
-                Ok(Ok(answer)) if answer.status().is_success() => return Ok(()),
-                Ok(Ok(answer)) if !may_pass(answer.status()) => {
-                    let problem = format!("{uri} responded with {}", answer.status());
+            let problem = match tokio::time::timeout(RESPONSE_TIMEOUT, response).await {
+                Ok(Ok(response)) if response.status().is_success() => return Ok(()),
+                Ok(Ok(response)) if !is_retryable(response.status()) => {
+                    let problem = format!("{uri} responded with {}", response.status());
                     return Err(CliError::refused(
                         Exit::Failed,
                         problem,
                         "the endpoint must accept a POST of JSON lines",
                     ));
                 }
-                Ok(Ok(answer)) => answer.status().to_string(),
+                Ok(Ok(response)) => response.status().to_string(),
                 Ok(Err(error)) => chain(&error),
-                Err(_) => format!("no response within {ANSWER_TIMEOUT:?}"),
+                Err(_) => format!("no response within {RESPONSE_TIMEOUT:?}"),
             };
-            output.remark(&format!("{uri}: {problem}; retrying in {pause:?}"));
-            tokio::time::sleep(pause).await;
-            pause = (2 * pause).min(PAUSE_MAX);
+            output.notice(&format!("{uri}: {problem}; retrying in {backoff:?}"));
+            tokio::time::sleep(backoff).await;
+            backoff = (2 * backoff).min(BACKOFF_MAX);
         }
     }
 }
 
-fn may_pass(status: StatusCode) -> bool {
+fn is_retryable(status: StatusCode) -> bool {
     status.is_server_error()
         || [StatusCode::REQUEST_TIMEOUT, StatusCode::TOO_MANY_REQUESTS].contains(&status)
 }

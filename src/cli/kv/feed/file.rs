@@ -17,7 +17,7 @@ const TAIL_MAX_BYTES: u64 = 1 << 30;
 pub(super) struct FeedFile {
     file: File,
     /// The end of the last checkpoint, at which the first write truncates the file.
-    cut_at: Option<u64>,
+    truncate_at: Option<u64>,
 }
 
 impl FeedFile {
@@ -38,19 +38,19 @@ impl FeedFile {
             }
             std::fs::TryLockError::Error(error) => error,
         })?;
-        if let Some(folder) = path.canonicalize()?.parent() {
-            File::open(folder)?.sync_all()?;
+        if let Some(dir) = path.canonicalize()?.parent() {
+            File::open(dir)?.sync_all()?;
         }
-        let (cut_at, cursor) = last_mark(&file)?.unzip();
-        Ok((FeedFile { file, cut_at }, cursor))
+        let (truncate_at, cursor) = last_checkpoint(&file)?.unzip();
+        Ok((FeedFile { file, truncate_at }, cursor))
     }
 
     /// Appends and syncs the changes, then the checkpoint, so that a checkpoint never outlives its changes.
-    pub(super) fn append(&mut self, changes: &str, mark: &str) -> io::Result<()> {
-        if let Some(length) = self.cut_at.take() {
+    pub(super) fn append(&mut self, changes: &str, checkpoint: &str) -> io::Result<()> {
+        if let Some(length) = self.truncate_at.take() {
             self.file.set_len(length)?;
         }
-        for lines in [changes, mark]
+        for lines in [changes, checkpoint]
             .into_iter()
             .filter(|lines| !lines.is_empty())
         {
@@ -62,7 +62,7 @@ impl FeedFile {
 }
 
 /// Returns the end offset and cursor of the last checkpoint, or `None` if the file is empty.
-fn last_mark(file: &File) -> io::Result<Option<(u64, Cursor)>> {
+fn last_checkpoint(file: &File) -> io::Result<Option<(u64, Cursor)>> {
     let length = file.metadata()?.len();
     if length == 0 {
         return Ok(None);
@@ -74,7 +74,7 @@ fn last_mark(file: &File) -> io::Result<Option<(u64, Cursor)>> {
         file.read_exact_at(&mut tail, length - searched)?;
         let mut end = length;
         for line in tail.split_inclusive(|byte| *byte == b'\n').rev() {
-            if let Some(cursor) = Cursor::of_mark(line) {
+            if let Some(cursor) = Cursor::from_checkpoint(line) {
                 return Ok(Some((end, cursor)));
             }
             end -= line.len() as u64;

@@ -16,7 +16,7 @@ use quorate_types::{Revision, parse_duration};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use self::cursor::{Cursor, Keys};
+use self::cursor::{Cursor, FeedScope};
 use self::endpoint::Endpoint;
 use self::file::FeedFile;
 use crate::cli::error::CliError;
@@ -28,8 +28,8 @@ use crate::cli::output::{Output, write_file};
 use crate::cli::signal::StopSignals;
 
 /// A batch is delivered once it reaches this size, or at the interval below.
-const PORTION_BYTES: usize = 512 << 10;
-const PORTION_TIME: Duration = Duration::from_millis(200);
+const BATCH_BYTES: usize = 512 << 10;
+const BATCH_INTERVAL: Duration = Duration::from_millis(200);
 const CURSOR_MAX_BYTES: u64 = 64 << 20;
 
 #[derive(Args, Debug)]
@@ -64,14 +64,14 @@ pub(in crate::cli) struct FeedArgs {
 #[derive(Clone, Debug)]
 enum Start {
     At(Revision),
-    Behind(Cursor),
+    After(Cursor),
 }
 
 fn parse_start(text: &str) -> Result<Start, &'static str> {
     match text.parse() {
         Ok(0) => Err("the first revision is 1"),
         Ok(revision) => Ok(Start::At(Revision(revision))),
-        Err(_) => text.parse().map(Start::Behind),
+        Err(_) => text.parse().map(Start::After),
     }
 }
 
@@ -102,18 +102,18 @@ impl Sink {
     async fn deliver(
         &mut self,
         changes: String,
-        mark: &str,
+        checkpoint: &str,
         output: &mut Output,
     ) -> Result<(), CliError> {
         match self {
             Sink::Output => {
-                output.bytes((changes + mark).as_bytes())?;
+                output.bytes((changes + checkpoint).as_bytes())?;
                 output.flush()
             }
             Sink::File(path, file) => file
-                .append(&changes, mark)
+                .append(&changes, checkpoint)
                 .map_err(|error| CliError::file("write", path.as_path(), error)),
-            Sink::Endpoint(endpoint) => endpoint.post((changes + mark).into(), output).await,
+            Sink::Endpoint(endpoint) => endpoint.post((changes + checkpoint).into(), output).await,
         }
     }
 }
@@ -127,10 +127,11 @@ pub(in crate::cli) async fn run(args: FeedArgs, session: Session) -> Result<(), 
 }
 
 async fn feed(args: FeedArgs, Session { client, mut output }: Session) -> Result<(), CliError> {
-    let keys = keys_of(&client, &args).await?;
-    let (mut sink, reached) = Sink::open(args.to.as_deref())?;
-    let reached = reached.or(saved(args.cursor.as_deref())?);
-    let (options, mut resolved) = beginning(&keys, reached.map(Start::Behind).or(args.from))?;
+    let keys = feed_scope(&client, &args).await?;
+    let (mut sink, saved_cursor) = Sink::open(args.to.as_deref())?;
+    let saved_cursor = saved_cursor.or(load_cursor(args.cursor.as_deref())?);
+    let (options, mut resolved) =
+        initial_watch(&keys, saved_cursor.map(Start::After).or(args.from))?;
     let mut watch = client
         .watch(WatchOptions {
             previous: args.previous,
@@ -141,8 +142,12 @@ async fn feed(args: FeedArgs, Session { client, mut output }: Session) -> Result
     let mut changes = String::new();
     loop {
         let cursor = Cursor::new(keys.clone(), resolved, watch.positions());
-        sink.deliver(std::mem::take(&mut changes), &cursor.mark(), &mut output)
-            .await?;
+        sink.deliver(
+            std::mem::take(&mut changes),
+            &cursor.to_checkpoint(),
+            &mut output,
+        )
+        .await?;
         if let Some(path) = &args.cursor {
             write_file(path, format!("{cursor}\n").as_bytes())?;
         }
@@ -156,19 +161,19 @@ async fn feed(args: FeedArgs, Session { client, mut output }: Session) -> Result
                     .iter()
                     .map(|event| format!("{}\n", Value::from(json::event(event)))),
             );
-            let pause = if changes.is_empty() {
+            let interval = if changes.is_empty() {
                 args.resolved
             } else {
-                PORTION_TIME
+                BATCH_INTERVAL
             };
-            if changes.len() >= PORTION_BYTES || delivered.elapsed() >= pause {
+            if changes.len() >= BATCH_BYTES || delivered.elapsed() >= interval {
                 break;
             }
         }
     }
 }
 
-async fn keys_of(client: &Client, args: &FeedArgs) -> Result<Keys, CliError> {
+async fn feed_scope(client: &Client, args: &FeedArgs) -> Result<FeedScope, CliError> {
     let name = client.keyspace_name();
     let Some(keyspace) = client.admin().keyspace(name).await? else {
         return Err(CliError::refused(
@@ -177,7 +182,7 @@ async fn keys_of(client: &Client, args: &FeedArgs) -> Result<Keys, CliError> {
             "`quorate keyspace list` shows all keyspaces",
         ));
     };
-    Ok(Keys {
+    Ok(FeedScope {
         keyspace: keyspace.name,
         id: keyspace.id,
         prefix: args
@@ -189,38 +194,41 @@ async fn keys_of(client: &Client, args: &FeedArgs) -> Result<Keys, CliError> {
 }
 
 /// Loads the cursor file, or returns `None` if it does not exist yet.
-fn saved(path: Option<&Path>) -> Result<Option<Cursor>, CliError> {
+fn load_cursor(path: Option<&Path>) -> Result<Option<Cursor>, CliError> {
     let Some(path) = path.filter(|path| !matches!(path.try_exists(), Ok(false))) else {
         return Ok(None);
     };
     let text = into_text(input::read_file(path, CURSOR_MAX_BYTES)?).unwrap_or_default();
-    let refused = |why| {
+    let invalid = |reason| {
         CliError::usage(
-            format!("{}: {why}", path.display()),
+            format!("{}: {reason}", path.display()),
             "delete the file to start a new feed",
         )
     };
-    text.parse().map(Some).map_err(refused)
+    text.parse().map(Some).map_err(invalid)
 }
 
 /// Returns the options of the feed's watch and the initial resolved revision.
-fn beginning(keys: &Keys, start: Option<Start>) -> Result<(WatchOptions, Revision), CliError> {
+fn initial_watch(
+    keys: &FeedScope,
+    start: Option<Start>,
+) -> Result<(WatchOptions, Revision), CliError> {
     let options = WatchOptions {
-        progress_interval: Some(PORTION_TIME),
+        progress_interval: Some(BATCH_INTERVAL),
         ..WatchOptions::prefix(keys.prefix.clone())
     };
     match start {
         None => Ok((options, Revision::ZERO)),
         Some(Start::At(revision)) => Ok((options.from(revision), Revision::ZERO)),
-        Some(Start::Behind(cursor)) if cursor.keys == *keys => Ok((
+        Some(Start::After(cursor)) if cursor.keys == *keys => Ok((
             WatchOptions {
                 positions: cursor.positions(),
                 ..options
             },
             cursor.resolved,
         )),
-        Some(Start::Behind(cursor)) => {
-            let Keys {
+        Some(Start::After(cursor)) => {
+            let FeedScope {
                 keyspace,
                 id,
                 prefix,

@@ -12,7 +12,7 @@ use quorate_server::server::{ServerError, listen};
 use quorate_sql::{Outcome, Session, Statement};
 use quorate_types::Revision;
 
-use super::moment::parse_moment;
+use super::point_in_time::parse_point_in_time;
 use crate::cli::access::password;
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
@@ -54,7 +54,7 @@ pub(in crate::cli) struct SqlArgs {
         long,
         value_name = "BYTES",
         default_value_t = 512 << 20,
-        value_parser = crate::cli::size::parse_from::<MEMORY_MIN_BYTES>
+        value_parser = crate::cli::size::parse_at_least::<MEMORY_MIN_BYTES>
     )]
     memory_max_bytes: u64,
     /// Serve the PostgreSQL protocol on this address until stopped
@@ -75,7 +75,7 @@ pub(in crate::cli) async fn run(
 ) -> Result<(), CliError> {
     quorate_sql::limit_memory(args.memory_max_bytes)?;
     let has_credentials = connection.tls.is_some() || connection.access_token.is_some();
-    let revision = |text: &str| parse_moment(text).map(|moment| Revision(moment.0));
+    let revision = |text: &str| parse_point_in_time(text).map(|moment| Revision(moment.0));
     let mut session = Session::new(connection.client()?, revision);
     for (name, value) in [("level", &args.level), ("at", &args.at)] {
         if let Some(value) = value {
@@ -148,7 +148,7 @@ async fn serve(
     })?;
     let bound = listener.local_addr();
     let bound = bound.map_err(|error| CliError::refused(Exit::Failed, error.to_string(), ""))?;
-    output.remark(&format!("ready: psql postgresql://{bound}/quorate"));
+    output.notice(&format!("ready: psql postgresql://{bound}/quorate"));
     tokio::select! {
         () = quorate_sql::postgres::serve(listener, session, password) => {}
         () = stop.next() => {}

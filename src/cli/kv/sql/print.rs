@@ -21,7 +21,7 @@ pub(super) async fn rows(rows: &mut Rows, output: &mut Output) -> Result<(), Cli
         Some(receipt) if output.receipt && output.is_json() => {
             output.json(&receipt_json(&receipt))?
         }
-        Some(receipt) if output.receipt => output.remark(&receipt.to_string()),
+        Some(receipt) if output.receipt => output.notice(&receipt.to_string()),
         Some(receipt) => warn_of_siblings(&receipt, output),
         None => {}
     }
@@ -32,8 +32,8 @@ async fn lines(rows: &mut Rows, output: &mut Output) -> Result<(), CliError> {
     let columns = rows.columns().to_vec();
     let mut batch = rows.next().await?.unwrap_or_default();
     let layout = Layout::new(output.format, columns, &batch);
-    if let Some(head) = layout.head() {
-        output.line(head)?;
+    if let Some(header) = layout.header() {
+        output.line(header)?;
     }
     while !batch.is_empty() {
         for row in &batch {
@@ -60,7 +60,7 @@ fn warn_of_siblings(receipt: &QueryReceipt, output: &Output) {
         .iter()
         .filter(|read| read.rows_with_siblings > 0)
     {
-        output.remark(&format!(
+        output.notice(&format!(
             "warning: {} row(s) of {} show the first of several concurrent values: WHERE siblings > 0 \
              finds them",
             read.rows_with_siblings, read.keyspace
@@ -99,18 +99,18 @@ struct Layout {
 impl Layout {
     fn new(format: Format, mut columns: Vec<Column>, first: &[Row]) -> Self {
         // Make names unique, because JSON parsers keep only one of two members with the same name.
-        for at in (0..columns.len()).filter(|_| format == Format::Json) {
-            while columns[..at]
+        for index in (0..columns.len()).filter(|_| format == Format::Json) {
+            while columns[..index]
                 .iter()
-                .any(|other| other.name == columns[at].name)
+                .any(|other| other.name == columns[index].name)
             {
-                columns[at].name.push('_');
+                columns[index].name.push('_');
             }
         }
-        let width = |(at, column): (usize, &Column)| {
+        let width = |(index, column): (usize, &Column)| {
             let cells = first
                 .iter()
-                .map(|row| for_people(&row[at], column).chars().count());
+                .map(|row| display_cell(&row[index], column).chars().count());
             let cells = cells.filter(|width| *width <= WIDTH_MAX_CHARS);
             cells.fold(column.name.chars().count(), usize::max)
         };
@@ -122,7 +122,7 @@ impl Layout {
         }
     }
 
-    fn head(&self) -> Option<String> {
+    fn header(&self) -> Option<String> {
         let names = self
             .columns
             .iter()
@@ -135,7 +135,7 @@ impl Layout {
         match self.format {
             Format::Text => {
                 let padded = cells.zip(&self.widths).map(|((cell, column), width)| {
-                    format!("{:width$}  ", for_people(cell, column))
+                    format!("{:width$}  ", display_cell(cell, column))
                 });
                 padded.collect::<String>().trim_end().to_owned()
             }
@@ -150,25 +150,25 @@ impl Layout {
 
 fn plain(cell: &Cell, column: &Column) -> String {
     match (cell, column.kind) {
-        (Cell::Integer(truth @ (0 | 1)), Kind::Boolean) => (*truth == 1).to_string(),
+        (Cell::Integer(flag @ (0 | 1)), Kind::Boolean) => (*flag == 1).to_string(),
         _ => cell.to_string(),
     }
 }
 
 /// Formats a cell on one line, with control characters escaped.
-fn for_people(cell: &Cell, column: &Column) -> String {
+fn display_cell(cell: &Cell, column: &Column) -> String {
     if *cell == Cell::Null {
         return "NULL".to_owned();
     }
-    let mut shown = String::new();
+    let mut escaped = String::new();
     for c in plain(cell, column).chars() {
         if c.is_control() {
-            shown.extend(c.escape_default());
+            escaped.extend(c.escape_default());
         } else {
-            shown.push(c);
+            escaped.push(c);
         }
     }
-    shown
+    escaped
 }
 
 /// Quotes a field according to RFC 4180. As in PostgreSQL, NULL is empty and an empty string is `""`.
@@ -183,13 +183,13 @@ fn csv_field((cell, column): (&Cell, &Column)) -> String {
 /// Written member by member, so that the columns keep their order.
 fn json_member((cell, column): (&Cell, &Column)) -> String {
     let name = Value::from(column.name.as_str());
-    let is_of_column = column.kind.holds(cell);
+    let matches_column_type = column.kind.can_represent(cell);
     match (cell, column.kind) {
         (Cell::Null, _) => format!("{name}:null"),
         (Cell::Integer(_), _) => format!("{name}:{}", plain(cell, column)),
         (Cell::Real(number), _) if number.is_finite() => format!("{name}:{cell}"),
         // In valid JSON, line breaks occur only between tokens.
-        (Cell::Text(json), Kind::Json) if is_of_column => {
+        (Cell::Text(json), Kind::Json) if matches_column_type => {
             format!("{name}:{}", json.replace(['\r', '\n'], " "))
         }
         (Cell::Text(_) | Cell::Real(_), _) => format!("{name}:{}", Value::from(cell.to_string())),
@@ -218,7 +218,7 @@ mod tests {
         ];
         let layout = Layout::new(format, columns.to_vec(), &rows);
         let lines = layout
-            .head()
+            .header()
             .into_iter()
             .chain(rows.iter().map(|row| layout.line(row)));
         assert_eq!(lines.collect::<Vec<_>>(), expected);

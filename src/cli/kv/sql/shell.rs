@@ -26,15 +26,15 @@ const KEYWORDS: &str = "SELECT DISTINCT FROM JOIN LEFT WHERE BETWEEN LIKE GROUP 
 
 /// A parsed line of input.
 #[derive(Debug, PartialEq, Eq)]
-enum Typed {
+enum Input {
     Quit,
     Help,
     Sql(String),
 }
 
-impl Typed {
+impl Input {
     /// Returns `None` if the statement continues on the next line.
-    fn of(line: &str) -> Option<Typed> {
+    fn parse(line: &str) -> Option<Input> {
         let words: Vec<&str> = line.trim_end_matches(';').split_whitespace().collect();
         Some(match words[..] {
             ["\\q" | ".quit" | ".exit" | "quit" | "exit"] => Self::Quit,
@@ -58,125 +58,125 @@ pub(super) async fn run(mut session: Session, mut output: Output) -> Result<(), 
         .auto_add_history(true)
         .completion_type(CompletionType::List);
     let mut editor =
-        Editor::<Names, DefaultHistory>::with_config(config.build()).map_err(failed)?;
-    output.remark("End statements with a semicolon. Press Tab to complete names, or type `help`.");
+        Editor::<NameCompleter, DefaultHistory>::with_config(config.build()).map_err(failed)?;
+    output.notice("End statements with a semicolon. Press Tab to complete names, or type `help`.");
     loop {
-        editor.set_helper(Some(Names(session.clone())));
+        editor.set_helper(Some(NameCompleter(session.clone())));
         let line = match tokio::task::block_in_place(|| editor.readline("quorate> ")) {
             Ok(line) => line,
             Err(ReadlineError::Interrupted) => continue,
             Err(ReadlineError::Eof) => return Ok(()),
             Err(error) => return Err(failed(error)),
         };
-        let text = match Typed::of(&line) {
-            Some(Typed::Quit) => return Ok(()),
-            Some(Typed::Help) => {
-                output.remark(HELP);
+        let text = match Input::parse(&line) {
+            Some(Input::Quit) => return Ok(()),
+            Some(Input::Help) => {
+                output.notice(HELP);
                 continue;
             }
-            Some(Typed::Sql(text)) => text,
+            Some(Input::Sql(text)) => text,
             // A terminal without line editing returns one line at a time.
             None => line,
         };
-        let done = tokio::select! {
-            done = super::execute(&text, &mut session, &mut output) => done,
+        let result = tokio::select! {
+            result = super::execute(&text, &mut session, &mut output) => result,
             Ok(()) = tokio::signal::ctrl_c() => Err(quorate_sql::SqlError::Cancelled.into()),
         };
         output.flush()?;
-        done.unwrap_or_else(|error| error.report());
+        result.unwrap_or_else(|error| error.report());
     }
 }
 
 /// Completes table and column names by querying a session.
-struct Names(Session);
+struct NameCompleter(Session);
 
-impl Names {
+impl NameCompleter {
     /// Returns the first column of a statement's result, or nothing if the cluster does not respond.
-    fn ask(&self, text: &str) -> Vec<String> {
-        let asked = async {
+    fn query_names(&self, text: &str) -> Vec<String> {
+        let query = async {
             let statement = Statement::parse(text).ok()?.pop()?;
             match self.0.clone().execute(&statement, &[]).await.ok()? {
                 Outcome::Rows(mut rows) => rows.next().await.ok()?,
                 Outcome::Done(_) => None,
             }
         };
-        let rows = Handle::current().block_on(asked).unwrap_or_default();
+        let rows = Handle::current().block_on(query).unwrap_or_default();
         rows.iter().map(|row| row[0].to_string()).collect()
     }
 }
 
-impl Completer for Names {
+impl Completer for NameCompleter {
     type Candidate = String;
 
     fn complete(
         &self,
         line: &str,
-        at: usize,
+        position: usize,
         _: &rustyline::Context<'_>,
     ) -> rustyline::Result<(usize, Vec<String>)> {
-        let mut names = self.ask("SHOW TABLES");
+        let mut names = self.query_names("SHOW TABLES");
         for table in names.clone().iter().filter(|table| line.contains(*table)) {
-            names.extend(self.ask(&format!("DESCRIBE {}", quote_name(table))));
+            names.extend(self.query_names(&format!("DESCRIBE {}", quote_name(table))));
         }
-        Ok(candidates(&line[..at], &names))
+        Ok(candidates(&line[..position], &names))
     }
 }
 
 /// Returns the start of the last word and its completions.
 fn candidates(before: &str, names: &[String]) -> (usize, Vec<String>) {
-    let is_of_word = |c: char| c.is_alphanumeric() || c == '_';
-    let start = before.trim_end_matches(is_of_word).len();
+    let is_word_char = |c: char| c.is_alphanumeric() || c == '_';
+    let start = before.trim_end_matches(is_word_char).len();
     let word = before[start..].to_lowercase();
     let all = names.iter().map(String::as_str).chain(KEYWORDS.split(' '));
-    let fitting = all.filter(|name| name.to_lowercase().starts_with(&word));
+    let matching = all.filter(|name| name.to_lowercase().starts_with(&word));
     // Any writer can choose field names, so control characters must not reach the terminal.
-    let fitting = fitting.filter(|name| !name.contains(char::is_control));
-    let written = |name: &str| {
-        let is_plain = name.chars().all(is_of_word) && !name.starts_with(char::is_numeric);
+    let matching = matching.filter(|name| !name.contains(char::is_control));
+    let quote_if_needed = |name: &str| {
+        let is_plain = name.chars().all(is_word_char) && !name.starts_with(char::is_numeric);
         if is_plain {
             name.to_owned()
         } else {
             quote_name(name)
         }
     };
-    let mut found: Vec<String> = fitting.map(written).collect();
+    let mut found: Vec<String> = matching.map(quote_if_needed).collect();
     found.sort();
     found.dedup();
     (start, found)
 }
 
-impl Validator for Names {
+impl Validator for NameCompleter {
     fn validate(&self, typed: &mut ValidationContext<'_>) -> rustyline::Result<ValidationResult> {
-        Ok(match Typed::of(typed.input()) {
+        Ok(match Input::parse(typed.input()) {
             Some(_) => ValidationResult::Valid(None),
             None => ValidationResult::Incomplete,
         })
     }
 }
 
-impl rustyline::hint::Hinter for Names {
+impl rustyline::hint::Hinter for NameCompleter {
     type Hint = String;
 }
-impl rustyline::highlight::Highlighter for Names {}
-impl rustyline::Helper for Names {}
+impl rustyline::highlight::Highlighter for NameCompleter {}
+impl rustyline::Helper for NameCompleter {}
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn a_statement_goes_on_until_its_semicolon_and_a_command_does_not() {
-        assert_eq!(Typed::of("select ';'"), None);
+    fn only_statements_need_a_semicolon() {
+        assert_eq!(Input::parse("select ';'"), None);
         assert_eq!(
-            Typed::of("select\n1;"),
-            Some(Typed::Sql("select\n1;".to_owned()))
+            Input::parse("select\n1;"),
+            Some(Input::Sql("select\n1;".to_owned()))
         );
         assert_eq!(
-            Typed::of("\\d users"),
-            Some(Typed::Sql("DESCRIBE users".to_owned()))
+            Input::parse("\\d users"),
+            Some(Input::Sql("DESCRIBE users".to_owned()))
         );
-        assert_eq!(Typed::of("exit;"), Some(Typed::Quit));
-        assert_eq!(Typed::of("\\x"), Some(Typed::Help));
+        assert_eq!(Input::parse("exit;"), Some(Input::Quit));
+        assert_eq!(Input::parse("\\x"), Some(Input::Help));
     }
 
     #[test]

@@ -63,12 +63,12 @@ fn parse_deadline(text: &str) -> Result<Duration, String> {
 }
 
 pub(super) fn run(args: &CheckArgs, output: Output) -> Result<(), CliError> {
-    let report = checked(args)?;
+    let report = check_file(args)?;
     if let Some(path) = &args.report {
         let page = html(&report, args.model.name());
         fs::write(path, page).map_err(|error| CliError::file("write", path, error))?;
     }
-    tell(args, &report, output)?;
+    print_report(args, &report, output)?;
     match report.verdict {
         Verdict::Valid => Ok(()),
         Verdict::Invalid => Err(CliError::Reported(Exit::Failed)),
@@ -76,7 +76,7 @@ pub(super) fn run(args: &CheckArgs, output: Output) -> Result<(), CliError> {
     }
 }
 
-fn checked(args: &CheckArgs) -> Result<Report, CliError> {
+fn check_file(args: &CheckArgs) -> Result<Report, CliError> {
     let options = Options {
         independent: args.independent,
         consistency: args.consistency.clone(),
@@ -85,28 +85,29 @@ fn checked(args: &CheckArgs) -> Result<Report, CliError> {
         group_size_keys: args.group_size,
     };
     let path = args.file.display();
-    let unreadable = |what: String| CliError::refused(Exit::Usage, format!("{path}: {what}"), "");
+    let unreadable =
+        |problem: String| CliError::refused(Exit::Usage, format!("{path}: {problem}"), "");
     if args.file.is_dir() {
-        let what = "is a directory; specify the history.edn, history.txt or jepsen.log in it";
-        return Err(unreadable(what.to_owned()));
+        let problem = "is a directory; specify the history.edn, history.txt or jepsen.log in it";
+        return Err(unreadable(problem.to_owned()));
     }
     let file = File::open(&args.file).map_err(|error| unreadable(error.to_string()))?;
-    let begin = Instant::now();
-    let expired = || begin.elapsed() > args.deadline;
+    let started = Instant::now();
+    let expired = || started.elapsed() > args.deadline;
     let mut budget = Budget::new(&expired, args.memory_mib.saturating_mul(1 << 20));
     let mut operations = operations(TextReader::new(file), &args.file);
-    let checked = check(&mut operations, args.model, &options, &mut budget);
-    let mut report = checked.map_err(|error| match &error {
-        CheckError::Option(what) => CliError::usage(what.clone(), ""),
+    let result = check(&mut operations, args.model, &options, &mut budget);
+    let mut report = result.map_err(|error| match &error {
+        CheckError::Option(problem) => CliError::usage(problem.clone(), ""),
         CheckError::Read(_) | CheckError::Misfit(_) | CheckError::TooLong => {
             unreadable(chain(&error))
         }
     })?;
-    report.read = Some(operations.tally());
+    report.read = Some(operations.stats());
     Ok(report)
 }
 
-fn tell(args: &CheckArgs, report: &Report, mut output: Output) -> Result<(), CliError> {
+fn print_report(args: &CheckArgs, report: &Report, mut output: Output) -> Result<(), CliError> {
     if output.is_json() {
         let mut json = report.to_json(args.model.name());
         json["file"] = json!(args.file.display().to_string());

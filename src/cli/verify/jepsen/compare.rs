@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use quorate_lab::compare::{
-    CompareOptions, ComparePlan, Comparison, CutShape, HEADS, LEGEND, LeaderSide, REGION_HEADS,
-    REGION_LEGEND, Stage, TargetKind, compare, compare_regions, regions_load_time, write_report,
+    CompareOptions, ComparePlan, Comparison, HEADINGS, LEGEND, LeaderSide, PartitionShape,
+    REGION_HEADINGS, REGION_LEGEND, Stage, TargetKind, compare, compare_regions, regions_load_time,
+    write_report,
 };
 use quorate_lab::{HostsKind, LabError, Outcome};
 use quorate_types::parse_duration;
@@ -17,10 +18,10 @@ use crate::cli::output::Output;
 use crate::cli::output::table::table;
 use crate::cli::signal::StopSignals;
 
-use super::matrix::end;
-use super::run::told;
+use super::matrix::exit_for;
+use super::run::lab_error;
 
-const DRAW_PAUSE: Duration = Duration::from_millis(200);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
@@ -84,7 +85,7 @@ pub(in crate::cli) struct CompareArgs {
         default_value = "halves",
         value_delimiter = ','
     )]
-    cut: Vec<CutShape>,
+    cut: Vec<PartitionShape>,
     /// Side of the partition that has the leader: minority or majority
     #[arg(
         long,
@@ -132,7 +133,7 @@ fn duration(text: &str) -> Result<Duration, String> {
 pub(super) async fn run(args: CompareArgs, mut output: Output) -> Result<(), CliError> {
     let mut signals = StopSignals::listen()?;
     if args.regions {
-        return in_regions(options(args)?, signals.next(), output).await;
+        return run_regions(options(args)?, signals.next(), output).await;
     }
     let cases = cases(&args);
     let first = options(args)?;
@@ -150,17 +151,17 @@ pub(super) async fn run(args: CompareArgs, mut output: Output) -> Result<(), Cli
                 .dir
                 .push([target.name(), cut.name(), leader.name()].join("-"));
         }
-        plans.push(ComparePlan::new(options).await.map_err(told)?);
+        plans.push(ComparePlan::new(options).await.map_err(lab_error)?);
     }
-    let beside = plans[0].beside().to_vec();
+    let earlier = plans[0].baselines().to_vec();
     let (mut all, mut is_stopped) = (Vec::new(), false);
     for plan in plans {
         let stop = async {
             signals.next().await;
             is_stopped = true;
         };
-        let comparison = watched(plan.load_time(), async |tell| {
-            compare(plan, tell, stop).await
+        let comparison = with_progress(plan.load_time(), async |on_stage| {
+            compare(plan, on_stage, stop).await
         })
         .await?;
         show(&comparison, cases.len() > 1, &mut output)?;
@@ -170,7 +171,7 @@ pub(super) async fn run(args: CompareArgs, mut output: Output) -> Result<(), Cli
         }
     }
     if cases.len() > 1 {
-        write_report(&first.dir, &all[0], &[&all[1..], &beside].concat()).map_err(told)?;
+        write_report(&first.dir, &all[0], &[&all[1..], &earlier].concat()).map_err(lab_error)?;
     }
     if !output.is_json() {
         output.line(format!(
@@ -179,14 +180,16 @@ pub(super) async fn run(args: CompareArgs, mut output: Output) -> Result<(), Cli
         ))?;
     }
     output.flush()?;
-    let has = |outcome: &Outcome| all.iter().any(|one| one.outcome() == *outcome);
-    end([Outcome::Broken, Outcome::Open]
-        .into_iter()
-        .find(has)
-        .unwrap_or(Outcome::Held))
+    let has_outcome = |outcome: &Outcome| all.iter().any(|result| result.outcome() == *outcome);
+    exit_for(
+        [Outcome::Broken, Outcome::Open]
+            .into_iter()
+            .find(has_outcome)
+            .unwrap_or(Outcome::Held),
+    )
 }
 
-async fn in_regions(
+async fn run_regions(
     options: CompareOptions,
     stop: impl Future<Output = ()>,
     mut output: Output,
@@ -195,27 +198,30 @@ async fn in_regions(
     let hosts = Some(HostsKind::Proxy);
     let plan = ComparePlan::new(CompareOptions { hosts, ..options })
         .await
-        .map_err(told)?;
+        .map_err(lab_error)?;
     let load = regions_load_time(&plan);
-    let figures = watched(load, async |tell| compare_regions(plan, tell, stop).await).await?;
+    let figures = with_progress(load, async |on_stage| {
+        compare_regions(plan, on_stage, stop).await
+    })
+    .await?;
     if output.is_json() {
         output.json(&figures.to_json())?;
     } else {
-        output.line(table(&REGION_HEADS, figures.table()))?;
+        output.line(table(&REGION_HEADINGS, figures.table()))?;
         output.line(format!("\n{REGION_LEGEND}\n\n{}", figures.summary()))?;
         output.line(format!("report: {}", report.display()))?;
     }
     output.flush()?;
-    end(figures.outcome())
+    exit_for(figures.outcome())
 }
 
 /// Every distinct combination of store, partition shape and leader side.
-fn cases(args: &CompareArgs) -> Vec<(TargetKind, CutShape, LeaderSide)> {
+fn cases(args: &CompareArgs) -> Vec<(TargetKind, PartitionShape, LeaderSide)> {
     let mut cases = Vec::new();
     for &cut in &args.cut {
         for &side in &args.leader {
             // An isolated leader is always in the minority.
-            let side = if cut == CutShape::Leader {
+            let side = if cut == PartitionShape::Leader {
                 LeaderSide::Minority
             } else {
                 side
@@ -241,7 +247,7 @@ fn show(
         if is_one_of_several {
             output.line(format!("\n{}", comparison.name()))?;
         }
-        output.line(table(&HEADS, comparison.table()))?;
+        output.line(table(&HEADINGS, comparison.table()))?;
         output.line(format!("\n{LEGEND}\n"))?;
         output.line(comparison.summary())?;
     }
@@ -254,12 +260,12 @@ fn options(args: CompareArgs) -> Result<CompareOptions, CliError> {
     let program =
         program.map_err(|error| CliError::file("find", Path::new("this program"), error))?;
     let dir = args.dir.unwrap_or_else(|| {
-        let what = if args.regions {
+        let label = if args.regions {
             "regions"
         } else {
             args.target[0].name()
         };
-        let name = format!("compare-{what}-{}", args.seed);
+        let name = format!("compare-{label}-{}", args.seed);
         PathBuf::from("quorate-jepsen").join(name)
     });
     let dir = std::path::absolute(&dir).map_err(|error| CliError::file("use", &dir, error))?;
@@ -271,7 +277,7 @@ fn options(args: CompareArgs) -> Result<CompareOptions, CliError> {
         cut: args.cut[0],
         leader: args.leader[0],
         before: args.before,
-        cut_time: args.cut_time,
+        partition_time: args.cut_time,
         after: args.after,
         rate_per_second: args.rate,
         timeout: args.call_timeout,
@@ -280,54 +286,54 @@ fn options(args: CompareArgs) -> Result<CompareOptions, CliError> {
         dir,
         program,
         keep_data: args.keep_data,
-        beside: args.beside,
+        baselines: args.beside,
     })
 }
 
 /// Runs `work` with a terminal progress bar that shows the current stage.
-async fn watched<T>(
+async fn with_progress<T>(
     load: Duration,
     work: impl AsyncFnOnce(&dyn Fn(Stage)) -> Result<T, LabError>,
 ) -> Result<T, CliError> {
     let bar = bar(load);
-    let begun = std::cell::Cell::new(None);
-    let tell = |stage: Stage| {
-        bar.set_message(words(stage));
+    let started = std::cell::Cell::new(None);
+    let on_stage = |stage: Stage| {
+        bar.set_message(stage_label(stage));
         if stage == Stage::Before {
-            begun.set(Some(Instant::now()));
+            started.set(Some(Instant::now()));
         }
     };
-    let mut running = std::pin::pin!(work(&tell));
-    let mut drawn = tokio::time::interval(DRAW_PAUSE);
-    let ended = loop {
+    let mut running = std::pin::pin!(work(&on_stage));
+    let mut ticker = tokio::time::interval(REDRAW_INTERVAL);
+    let result = loop {
         tokio::select! {
-            ended = &mut running => break ended,
-            _ = drawn.tick() => {
-                let passed = begun.get().map_or(Duration::ZERO, |begun: Instant| begun.elapsed());
-                bar.set_position(passed.min(load).as_millis() as u64);
+            result = &mut running => break result,
+            _ = ticker.tick() => {
+                let elapsed = started.get().map_or(Duration::ZERO, |started: Instant| started.elapsed());
+                bar.set_position(elapsed.min(load).as_millis() as u64);
             }
         }
     };
     bar.finish_and_clear();
-    ended.map_err(told)
+    result.map_err(lab_error)
 }
 
 fn bar(load: Duration) -> ProgressBar {
     let style = ProgressStyle::with_template("{spinner} {bar:40} {elapsed} {msg}");
     let target = ProgressDrawTarget::stderr();
     let bar = ProgressBar::with_draw_target(Some(load.as_millis() as u64), target);
-    bar.enable_steady_tick(DRAW_PAUSE);
+    bar.enable_steady_tick(REDRAW_INTERVAL);
     match style {
         Ok(style) => bar.with_style(style),
         Err(_) => bar,
     }
 }
 
-fn words(stage: Stage) -> &'static str {
+fn stage_label(stage: Stage) -> &'static str {
     match stage {
         Stage::Starting => "starting nodes",
         Stage::Before => "before the partition",
-        Stage::Cut => "partitioned",
+        Stage::Partitioned => "partitioned",
         Stage::After => "healed",
         Stage::Recovering => "waiting for nodes to settle",
         Stage::Reading => "reading all keys",

@@ -16,11 +16,11 @@ use crate::cli::output::Output;
 use crate::cli::output::table::table;
 use crate::cli::signal::StopSignals;
 
-use super::run::told;
+use super::run::lab_error;
 
 /// Maximum size of a matrix file.
 const MATRIX_MAX_BYTES: u64 = 1 << 20;
-const HEADS: [&str; 10] = [
+const HEADERS: [&str; 10] = [
     "run", "workload", "nemesis", "level", "mode", "outcome", "calls", "answered", "faults", "said",
 ];
 
@@ -36,11 +36,11 @@ pub(super) fn read(name: &str) -> Result<Matrix, CliError> {
             &file
         }
     };
-    matrix::parse(text).map_err(told)
+    matrix::parse(text).map_err(lab_error)
 }
 
 /// Options for running a matrix.
-pub(super) struct How {
+pub(super) struct MatrixOptions {
     /// Workload duration, overriding that of the matrix.
     pub(super) time: Option<Duration>,
     /// Number of parallel runs.
@@ -49,21 +49,21 @@ pub(super) struct How {
     pub(super) base: PlanOptions,
 }
 
-impl How {
-    fn options(&self, matrix: &Matrix, place: usize) -> PlanOptions {
-        let cell = &matrix.cells[place];
+impl MatrixOptions {
+    fn options(&self, matrix: &Matrix, index: usize) -> PlanOptions {
+        let cell = &matrix.cells[index];
         PlanOptions {
             workload: cell.workload,
             nemeses: cell.nemeses.clone(),
             level: cell.level.clone(),
             mode: cell.mode,
             time: self.time.or(matrix.time).unwrap_or(self.base.time),
-            seed: self.base.seed + place as u64,
+            seed: self.base.seed + index as u64,
             dir: self.base.dir.join(format!(
                 "{:03}-{}-{}",
-                place + 1,
+                index + 1,
                 cell.workload.name(),
-                cell.trouble()
+                cell.nemesis_names()
             )),
             ..self.base.clone()
         }
@@ -73,43 +73,43 @@ impl How {
 /// Runs all cells and prints their rows in order. An inconclusive cell is retried once with another seed.
 pub(super) async fn run(
     matrix: Matrix,
-    how: How,
+    matrix_options: MatrixOptions,
     signals: &mut StopSignals,
     mut output: Output,
 ) -> Result<(), CliError> {
     let (stop, stopped) = watch::channel(false);
     let count = matrix.cells.len();
-    let ran = stream::iter(0..count).map(|place| {
-        let (options, stopped) = (how.options(&matrix, place), stopped.clone());
-        async move { (place, one_or_two(options, count as u64, stopped).await) }
+    let result = stream::iter(0..count).map(|index| {
+        let (options, stopped) = (matrix_options.options(&matrix, index), stopped.clone());
+        async move { (index, run_with_retry(options, count as u64, stopped).await) }
     });
-    let mut ran = std::pin::pin!(ran.buffered(how.jobs));
+    let mut result = std::pin::pin!(result.buffered(matrix_options.jobs));
     let mut rows = Vec::new();
     let mut not_held = Vec::new();
     let mut worst = Outcome::Held;
     loop {
         let next = tokio::select! {
             biased;
-            next = ran.next() => next,
+            next = result.next() => next,
             () = signals.next() => {
                 stop.send_replace(true);
                 continue;
             }
         };
-        let Some((place, Some(ran))) = next else {
+        let Some((index, Some(result))) = next else {
             break;
         };
-        let outcome = ran.as_ref().map_or(Outcome::Open, Results::outcome);
-        let row = row(place + 1, &matrix.cells[place], &ran);
+        let outcome = result.as_ref().map_or(Outcome::Open, Results::outcome);
+        let row = row(index + 1, &matrix.cells[index], &result);
         if outcome != Outcome::Held {
-            not_held.push(in_full(place + 1, &ran));
+            not_held.push(run_details(index + 1, &result));
         }
         if output.is_json() {
-            let mut json = match &ran {
+            let mut json = match &result {
                 Ok(results) => results.to_json(),
                 Err(error) => json!({"outcome": outcome.name(), "error": chain(error)}),
             };
-            json["run"] = json!(place + 1);
+            json["run"] = json!(index + 1);
             output.json(&json)?;
         } else {
             output.line(row.join("  "))?;
@@ -124,19 +124,19 @@ pub(super) async fn run(
     }
     if !output.is_json() {
         output.line("")?;
-        output.line(table(&HEADS, rows))?;
+        output.line(table(&HEADERS, rows))?;
         // Print the details last, because the end of a long output is the most visible part.
         for run in not_held {
             output.line(format!("\n{run}"))?;
         }
     }
     output.flush()?;
-    end(worst)
+    exit_for(worst)
 }
 
 /// The full results and output directory of a failed or inconclusive run.
-fn in_full(number: usize, ran: &Result<Results, LabError>) -> String {
-    match ran {
+fn run_details(number: usize, result: &Result<Results, LabError>) -> String {
+    match result {
         Ok(results) => {
             let dir = results.dir().display();
             format!("run {number}, in {dir}: {}", results.to_text().trim_end())
@@ -146,24 +146,24 @@ fn in_full(number: usize, ran: &Result<Results, LabError>) -> String {
 }
 
 /// Runs a cell, retrying with its seed plus `seeds` if inconclusive. Returns `None` if already stopped.
-async fn one_or_two(
+async fn run_with_retry(
     mut options: PlanOptions,
-    seeds: u64,
+    seed_offset: u64,
     stopped: watch::Receiver<bool>,
 ) -> Option<Result<Results, LabError>> {
     if *stopped.borrow() {
         return None;
     }
-    let ran = one(options.clone(), stopped.clone()).await;
-    if !ran.as_ref().is_ok_and(is_worth_another_try) {
-        return Some(ran);
+    let result = run_once(options.clone(), stopped.clone()).await;
+    if !result.as_ref().is_ok_and(is_worth_another_try) {
+        return Some(result);
     }
-    options.seed += seeds;
-    Some(one(options, stopped).await)
+    options.seed += seed_offset;
+    Some(run_once(options, stopped).await)
 }
 
 /// Maps an outcome to an exit code.
-pub(super) fn end(outcome: Outcome) -> Result<(), CliError> {
+pub(super) fn exit_for(outcome: Outcome) -> Result<(), CliError> {
     match outcome {
         Outcome::Held => Ok(()),
         Outcome::Broken => Err(CliError::Reported(Exit::Failed)),
@@ -172,7 +172,7 @@ pub(super) fn end(outcome: Outcome) -> Result<(), CliError> {
 }
 
 /// Executes one run. A lab error is shown in its row and does not stop later runs.
-async fn one(
+async fn run_once(
     options: PlanOptions,
     mut stopped: watch::Receiver<bool>,
 ) -> Result<Results, LabError> {
@@ -188,30 +188,30 @@ fn is_worth_another_try(results: &Results) -> bool {
     results.outcome() == Outcome::Open && !results.was_interrupted()
 }
 
-fn row(number: usize, cell: &Cell, ran: &Result<Results, LabError>) -> Vec<String> {
-    let or_usual = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
+fn row(number: usize, cell: &Cell, result: &Result<Results, LabError>) -> Vec<String> {
+    let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
     let mut row = vec![
         number.to_string(),
         cell.workload.name().to_owned(),
-        cell.trouble(),
-        or_usual(cell.level.as_ref().map(ToString::to_string)),
-        or_usual(cell.mode.as_ref().map(ToString::to_string)),
+        cell.nemesis_names(),
+        or_dash(cell.level.as_ref().map(ToString::to_string)),
+        or_dash(cell.mode.as_ref().map(ToString::to_string)),
     ];
-    match ran {
+    match result {
         Ok(results) => {
-            let (calls, answered) = results.calls();
-            let said: Vec<String> = results
+            let (calls, served_percent) = results.calls();
+            let notes: Vec<String> = results
                 .findings()
                 .into_iter()
-                .chain(results.doubts())
+                .chain(results.inconclusive_reasons())
                 .collect();
             let seed = results.plan().options().seed;
             row.extend([
                 results.outcome().name().to_owned(),
                 calls.to_string(),
-                format!("{answered:.0}%"),
+                format!("{served_percent:.0}%"),
                 results.faults_proven().to_string(),
-                format!("seed {seed} {}", said.join("; "))
+                format!("seed {seed} {}", notes.join("; "))
                     .trim_end()
                     .to_owned(),
             ]);

@@ -37,7 +37,7 @@ pub(in crate::cli) async fn run(command: JepsenCommand, output: Output) -> Resul
 #[cfg(feature = "planted-faults")]
 fn plants(mut output: Output) -> Result<(), CliError> {
     for plant in crate::planted::TABLE {
-        output.line(format!("{}\t{}", plant.name, plant.what))?;
+        output.line(format!("{}\t{}", plant.name, plant.description))?;
     }
     output.flush()
 }

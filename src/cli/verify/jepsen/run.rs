@@ -143,7 +143,7 @@ fn duration(text: &str) -> Result<Duration, String> {
 /// Validates the name of a planted bug.
 #[cfg(feature = "planted-faults")]
 fn plant(name: &str) -> Result<String, String> {
-    crate::planted::named(name).map(|_| name.to_owned())
+    crate::planted::by_name(name).map(|_| name.to_owned())
 }
 
 /// Extra command-line arguments for the nodes.
@@ -171,7 +171,7 @@ fn nemeses(text: &str) -> Result<Vec<Nemesis>, CliError> {
 }
 
 /// The requested matrix, or `None` for a single run.
-fn many_runs(args: &RunArgs) -> Result<Option<Matrix>, CliError> {
+fn requested_matrix(args: &RunArgs) -> Result<Option<Matrix>, CliError> {
     if let Some(name) = &args.matrix {
         return matrix::read(name).map(Some);
     }
@@ -188,16 +188,18 @@ fn many_runs(args: &RunArgs) -> Result<Option<Matrix>, CliError> {
 
 pub(super) async fn run(args: RunArgs, mut output: Output) -> Result<(), CliError> {
     let mut signals = StopSignals::listen()?;
-    if let Some(matrix) = many_runs(&args)? {
-        let how = matrix::How {
+    if let Some(matrix) = requested_matrix(&args)? {
+        let matrix_options = matrix::MatrixOptions {
             time: args.time,
             jobs: args.jobs.into(),
             base: options(args)?,
         };
-        return matrix::run(matrix, how, &mut signals, output).await;
+        return matrix::run(matrix, matrix_options, &mut signals, output).await;
     }
-    let plan = Plan::new(options(args)?).await.map_err(told)?;
-    let results = quorate_lab::run(plan, signals.next()).await.map_err(told)?;
+    let plan = Plan::new(options(args)?).await.map_err(lab_error)?;
+    let results = quorate_lab::run(plan, signals.next())
+        .await
+        .map_err(lab_error)?;
     if output.is_json() {
         output.json(&results.to_json())?;
     } else {
@@ -208,7 +210,7 @@ pub(super) async fn run(args: RunArgs, mut output: Output) -> Result<(), CliErro
         ))?;
     }
     output.flush()?;
-    matrix::end(results.outcome())
+    matrix::exit_for(results.outcome())
 }
 
 fn options(args: RunArgs) -> Result<PlanOptions, CliError> {
@@ -223,7 +225,7 @@ fn options(args: RunArgs) -> Result<PlanOptions, CliError> {
         .transpose()?;
     let dir = args.dir.unwrap_or_else(|| {
         let name = match (&args.matrix, &args.workload[..]) {
-            (None, [one]) => one.name(),
+            (None, [workload]) => workload.name(),
             _ => "matrix",
         };
         PathBuf::from("quorate-jepsen").join(format!("{name}-{}", args.seed))
@@ -239,7 +241,7 @@ fn options(args: RunArgs) -> Result<PlanOptions, CliError> {
         hosts: args.hosts,
         dir,
         program,
-        before: upgrade_from,
+        old_program: upgrade_from,
         clients: args.clients,
         rate_per_second: args.rate,
         mode: args.mode,
@@ -260,7 +262,7 @@ fn options(args: RunArgs) -> Result<PlanOptions, CliError> {
 }
 
 /// Converts a lab error, which makes the run inconclusive.
-pub(super) fn told(error: LabError) -> CliError {
+pub(super) fn lab_error(error: LabError) -> CliError {
     let hint = error.hint().to_owned();
     CliError::refused(Exit::Usage, chain(&error), hint)
 }

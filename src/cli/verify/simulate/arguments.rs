@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use quorate_simulate::{Chosen, Family, Options, Plan, Planned, Setting, Work};
+use quorate_simulate::{Family, FaultSelection, Options, Plan, ScheduledFault, Setting, Workload};
 use quorate_types::parse_duration;
 #[cfg(feature = "planted-faults")]
 use quorate_types::planted::Bug;
@@ -34,11 +34,11 @@ pub(in crate::cli) struct SimulateArgs {
     #[arg(long, value_name = "A..B", default_value = "0..100", value_parser = seeds)]
     pub(super) seeds: Range<u64>,
     /// Kind of faults to inject
-    #[arg(long, value_name = "NAME", default_value = "all", value_parser = Family::named)]
+    #[arg(long, value_name = "NAME", default_value = "all", value_parser = Family::from_name)]
     scenario: Family,
     /// Run only these workloads
-    #[arg(long, value_name = "WORK[,…]", value_delimiter = ',', value_parser = Work::named)]
-    work: Vec<Work>,
+    #[arg(long, value_name = "WORK[,…]", value_delimiter = ',', value_parser = Workload::from_name)]
+    work: Vec<Workload>,
     /// Number of nodes, from 3 to 7 [default: chosen by the seed]
     #[arg(long, value_name = "N", value_parser = nodes)]
     nodes: Option<usize>,
@@ -71,7 +71,7 @@ pub(in crate::cli) struct SimulateArgs {
         require_equals = true,
         default_missing_value = "all"
     )]
-    pub(super) trace: Option<Traced>,
+    pub(super) trace: Option<TraceFilter>,
     /// Do not shrink failing runs
     #[arg(long)]
     pub(super) no_shrink: bool,
@@ -89,7 +89,7 @@ pub(in crate::cli) struct SimulateArgs {
 
 /// Selects the lines of a trace to print.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Traced {
+pub(super) enum TraceFilter {
     /// All recorded events.
     All,
     /// Only events relevant to the problem.
@@ -97,7 +97,7 @@ pub(super) enum Traced {
 }
 
 #[derive(Clone, Debug)]
-struct Faults(Vec<Chosen>);
+struct Faults(Vec<FaultSelection>);
 
 fn seeds(text: &str) -> Result<Range<u64>, String> {
     let number = |text: &str| {
@@ -133,9 +133,9 @@ fn faults(text: &str) -> Result<Faults, String> {
 }
 
 /// Parses a fault number with an optional `@START` and `+DURATION`.
-fn fault(text: &str) -> Result<Chosen, String> {
-    let (rest, lasts) = match text.split_once('+') {
-        Some((rest, lasts)) => (rest, Some(duration(lasts)?)),
+fn fault(text: &str) -> Result<FaultSelection, String> {
+    let (rest, duration_override) = match text.split_once('+') {
+        Some((rest, duration_override)) => (rest, Some(duration(duration_override)?)),
         None => (text, None),
     };
     let (number, at) = match rest.split_once('@') {
@@ -145,17 +145,21 @@ fn fault(text: &str) -> Result<Chosen, String> {
     let number = number.parse().map_err(|_| {
         "expected comma-separated numbers such as 3,7 or 3@500ms+200ms, or none".to_owned()
     })?;
-    Ok(Chosen { number, at, lasts })
+    Ok(FaultSelection {
+        number,
+        at,
+        duration: duration_override,
+    })
 }
 
 /// Formats a fault for `--faults`, with its start and duration if they differ from the generated ones.
-fn asked(fault: &Planned, drawn: &Planned) -> String {
+fn format_fault(fault: &ScheduledFault, generated: &ScheduledFault) -> String {
     let mut text = fault.number.to_string();
-    if fault.at != drawn.at {
+    if fault.at != generated.at {
         text += &format!("@{}ms", fault.at.as_millis());
     }
-    if fault.lasts != drawn.lasts {
-        text += &format!("+{}ms", fault.lasts.as_millis());
+    if fault.duration != generated.duration {
+        text += &format!("+{}ms", fault.duration.as_millis());
     }
     text
 }
@@ -166,7 +170,7 @@ fn with_commas(words: impl Iterator<Item = String>) -> String {
 
 #[cfg(feature = "planted-faults")]
 fn plant(name: &str) -> Result<String, String> {
-    crate::planted::named(name).map(|_| name.to_owned())
+    crate::planted::by_name(name).map(|_| name.to_owned())
 }
 
 impl SimulateArgs {
@@ -176,9 +180,9 @@ impl SimulateArgs {
             nodes: self.nodes,
             clients: self.clients,
             time: self.time,
-            work: self.work.clone(),
+            workloads: self.work.clone(),
             only: self.faults.clone().map(|faults| faults.0),
-            course: self.course,
+            execution_seed: self.course,
             settings: self.settings.clone(),
             thorough: self.thorough,
             ..Options::default()
@@ -186,7 +190,7 @@ impl SimulateArgs {
         #[cfg(feature = "planted-faults")]
         if let Some(name) = &self.plant {
             // A real process delays the write. The simulated equivalent is a disk that lies about syncs.
-            let planted = crate::planted::named(name).ok().map(|bug| match bug {
+            let planted = crate::planted::by_name(name).ok().map(|bug| match bug {
                 Bug::AcknowledgeBeforeWrite => Bug::LyingSyncs,
                 bug => bug,
             });
@@ -206,67 +210,70 @@ impl SimulateArgs {
             time: None,
             ..self.options()
         };
-        let count = |seed| Plan::of(seed, &all).faults.len();
-        let most = chosen.iter().map(|chosen| chosen.number).max()?;
-        let has = |seed| most < count(seed);
-        let is_missing = !self.seeds.clone().any(has);
-        is_missing.then(|| (most, count(self.seeds.start)))
+        let count = |seed| Plan::from_seed(seed, &all).faults.len();
+        let highest = chosen.iter().map(|chosen| chosen.number).max()?;
+        let has_fault = |seed| highest < count(seed);
+        let is_missing = !self.seeds.clone().any(has_fault);
+        is_missing.then(|| (highest, count(self.seeds.start)))
     }
 
     /// Formats the command that replays a plan, with only the flags that differ from the seed's defaults.
     pub(super) fn command(&self, plan: &Plan) -> String {
-        let drawn = |nodes| {
+        let generated = |nodes| {
             let options = Options {
                 family: self.scenario,
                 nodes,
                 ..Options::default()
             };
-            Plan::of(plan.seed, &options)
+            Plan::from_seed(plan.seed, &options)
         };
         // A smaller replica count follows from the node count and needs no flag.
-        let whole = drawn((plan.nodes != drawn(None).nodes).then_some(plan.nodes));
+        let baseline = generated((plan.nodes != generated(None).nodes).then_some(plan.nodes));
         let mut words = vec![format!("quorate simulate --seeds {}", plan.seed)];
-        let mut say = |differs: bool, word: &dyn Fn() -> String| {
+        let mut push_if = |differs: bool, word: &dyn Fn() -> String| {
             words.extend(differs.then(word));
         };
-        say(plan.course != plan.seed, &|| {
-            format!("--course {}", plan.course)
+        push_if(plan.execution_seed != plan.seed, &|| {
+            format!("--course {}", plan.execution_seed)
         });
-        say(self.scenario != Family::All, &|| {
+        push_if(self.scenario != Family::All, &|| {
             format!("--scenario {}", self.scenario.name())
         });
-        say(plan.nodes != drawn(None).nodes, &|| {
+        push_if(plan.nodes != generated(None).nodes, &|| {
             format!("--nodes {}", plan.nodes)
         });
-        say(plan.clients != whole.clients, &|| {
+        push_if(plan.clients != baseline.clients, &|| {
             format!("--clients {}", plan.clients)
         });
-        say(plan.time != whole.time, &|| {
+        push_if(plan.time != baseline.time, &|| {
             format!("--time {}ms", plan.time.as_millis())
         });
-        say(plan.work != whole.work, &|| {
-            let names = plan.work.iter().map(|work| work.name().to_owned());
+        push_if(plan.workloads != baseline.workloads, &|| {
+            let names = plan.workloads.iter().map(|work| work.name().to_owned());
             format!("--work {}", with_commas(names))
         });
-        say(plan.faults != whole.faults, &|| {
+        push_if(plan.faults != baseline.faults, &|| {
             if plan.faults.is_empty() {
                 "--faults none".to_owned()
             } else {
                 // The full-length run contains all of the faults.
-                let drawn = |fault: &Planned| {
-                    let same = |one: &&Planned| one.number == fault.number;
-                    let drawn = whole.faults.iter().find(same);
-                    asked(fault, drawn.unwrap_or(fault))
+                let generated = |fault: &ScheduledFault| {
+                    let same = |other: &&ScheduledFault| other.number == fault.number;
+                    let generated = baseline.faults.iter().find(same);
+                    format_fault(fault, generated.unwrap_or(fault))
                 };
-                format!("--faults {}", with_commas(plan.faults.iter().map(drawn)))
+                format!(
+                    "--faults {}",
+                    with_commas(plan.faults.iter().map(generated))
+                )
             }
         });
-        say(plan.settings != whole.settings, &|| {
-            let settings = plan.settings.beside(&whole.settings);
+        push_if(plan.settings != baseline.settings, &|| {
+            let settings = plan.settings.diff(&baseline.settings);
             let settings = settings.map(|(setting, value)| format!("{}={value}", setting.name));
             format!("--settings {}", with_commas(settings))
         });
-        say(self.thorough, &|| "--thorough".to_owned());
+        push_if(self.thorough, &|| "--thorough".to_owned());
         #[cfg(feature = "planted-faults")]
         words.extend(self.plant.iter().map(|name| format!("--plant {name}")));
         words.join(" ")
@@ -292,26 +299,26 @@ mod tests {
         assert_eq!((plain[0].number, plain[1].number), (3, 7));
         let moved = numbers("3@1500ms+200ms").unwrap();
         assert_eq!(moved[0].at, Some(Duration::from_millis(1_500)));
-        assert_eq!(moved[0].lasts, Some(Duration::from_millis(200)));
+        assert_eq!(moved[0].duration, Some(Duration::from_millis(200)));
         assert!(numbers("none").unwrap().is_empty());
         assert!(numbers("3,x").is_err());
         assert!(numbers("3@x").is_err());
     }
 
     #[derive(clap::Parser)]
-    struct Asked {
+    struct TestCli {
         #[command(flatten)]
         arguments: SimulateArgs,
     }
 
-    fn asked_for(command: &str) -> SimulateArgs {
+    fn parse_command(command: &str) -> SimulateArgs {
         let words = command.split(' ').skip(1);
-        <Asked as clap::Parser>::parse_from(words).arguments
+        <TestCli as clap::Parser>::parse_from(words).arguments
     }
 
     #[test]
     fn a_fault_that_no_seed_has_is_missing() {
-        let missing = |command| asked_for(command).missing_fault();
+        let missing = |command| parse_command(command).missing_fault();
         let (number, count) = missing("quorate simulate --seeds 7 --faults 0,900").unwrap();
         assert_eq!(number, 900);
         let last = format!(
@@ -327,14 +334,14 @@ mod tests {
 
     #[test]
     fn the_command_of_a_plan_plays_that_plan() {
-        let first = asked_for("quorate simulate --seeds 0..40 --thorough");
+        let first = parse_command("quorate simulate --seeds 0..40 --thorough");
         for seed in first.seeds.clone() {
-            let mut plan = Plan::of(seed, &first.options());
+            let mut plan = Plan::from_seed(seed, &first.options());
             for step in 0..8 {
                 let command = first.command(&plan);
-                let again = asked_for(&command);
+                let again = parse_command(&command);
                 assert_eq!(again.seeds, seed..seed + 1, "{command}");
-                assert_eq!(Plan::of(seed, &again.options()), plan, "{command}");
+                assert_eq!(Plan::from_seed(seed, &again.options()), plan, "{command}");
                 smaller(&mut plan, step);
             }
         }
@@ -343,12 +350,12 @@ mod tests {
     /// Applies one shrinking step to a plan.
     fn smaller(plan: &mut Plan, step: u64) {
         let setting = &quorate_simulate::SETTINGS[(plan.seed + step) as usize % 10];
-        plan.settings = plan.settings.with_plain(setting);
+        plan.settings = plan.settings.with_simplest(setting);
         match step {
             0 => plan.nodes = 3,
             1 => plan.settings.replication = 3,
             2 => plan.clients = 1,
-            3 => plan.work.truncate(1),
+            3 => plan.workloads.truncate(1),
             4 => {
                 plan.time = Duration::from_millis(3_500);
                 plan.faults.retain(|fault| fault.at < plan.time);
@@ -357,17 +364,17 @@ mod tests {
             6 => {
                 for (at, fault) in plan.faults.iter_mut().enumerate() {
                     fault.at = Duration::from_millis(100 + at as u64);
-                    fault.lasts = Duration::from_millis(70);
+                    fault.duration = Duration::from_millis(70);
                 }
             }
-            _ => plan.course = step,
+            _ => plan.execution_seed = step,
         }
     }
 
     #[test]
     fn a_plain_seed_needs_no_more_than_its_number() {
-        let arguments = asked_for("quorate simulate --seeds 17");
-        let plan = Plan::of(17, &arguments.options());
+        let arguments = parse_command("quorate simulate --seeds 17");
+        let plan = Plan::from_seed(17, &arguments.options());
         assert_eq!(arguments.command(&plan), "quorate simulate --seeds 17");
     }
 }

@@ -6,8 +6,8 @@
 //! remove) take effect immediately, as if the file system journal were always written first. Only
 //! the simulated disk models the loss of directory entries.
 
-mod held;
-mod orders;
+mod control;
+mod write_buffer;
 
 use std::collections::HashMap;
 use std::ffi::OsString;
@@ -19,17 +19,17 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use self::held::Held;
-use self::orders::Desk;
-use super::{Disk, DiskFile, Doorbell, FolderLock, OpenMode, RealDisk, Worker, WorkerHandle};
+use self::control::FaultControl;
+use self::write_buffer::WriteBuffer;
+use super::{DirLock, Disk, DiskFile, Notifier, OpenMode, RealDisk, Worker, WorkerHandle};
 
 /// `EIO`, which a failing sync returns.
 const IO_ERROR: i32 = 5;
 
 /// The path of the tally file for the control file `orders`. The disk reports its buffered bytes
 /// and injected faults there.
-pub fn tally_path(orders: &Path) -> PathBuf {
-    let mut name = OsString::from(orders);
+pub fn stats_path(control_path: &Path) -> PathBuf {
+    let mut name = OsString::from(control_path);
     name.push(".tally");
     PathBuf::from(name)
 }
@@ -50,7 +50,7 @@ pub struct FaultDisk {
 #[derive(Debug)]
 struct Shared {
     real: RealDisk,
-    desk: Desk,
+    control: FaultControl,
     files: Mutex<HashMap<PathBuf, Arc<Contents>>>,
 }
 
@@ -58,10 +58,10 @@ struct Shared {
 #[derive(Debug)]
 struct Contents {
     real: Arc<dyn DiskFile>,
-    held: Mutex<Held>,
+    write_buffer: Mutex<WriteBuffer>,
     /// Whether the file still has a directory entry. Buffered bytes of an unlinked file are not
-    /// counted. Changed only while `held` is locked.
-    is_named: AtomicBool,
+    /// counted. Changed only while `write_buffer` is locked.
+    is_linked: AtomicBool,
 }
 
 impl FaultDisk {
@@ -71,10 +71,10 @@ impl FaultDisk {
     /// # Errors
     ///
     /// The tally file cannot be created.
-    pub fn new(orders: &Path, seed: u64) -> io::Result<Self> {
+    pub fn new(control_path: &Path, seed: u64) -> io::Result<Self> {
         let shared = Shared {
             real: RealDisk,
-            desk: Desk::open(orders, seed)?,
+            control: FaultControl::open(control_path, seed)?,
             files: Mutex::default(),
         };
         Ok(Self {
@@ -82,17 +82,19 @@ impl FaultDisk {
         })
     }
 
-    fn refuse(&self) -> io::Error {
-        self.shared.desk.count(&self.shared.desk.refused);
+    fn disk_full_error(&self) -> io::Error {
+        self.shared.control.count(&self.shared.control.refused);
         io::Error::from(io::ErrorKind::StorageFull)
     }
 
     /// Stops counting the buffered bytes of a removed or replaced file.
-    fn forget(&self, gone: Option<Arc<Contents>>) {
-        if let Some(gone) = gone {
-            let held = gone.held.lock();
-            gone.is_named.store(false, Ordering::Relaxed);
-            self.shared.desk.holds(held.bytes(), 0);
+    fn untrack(&self, removed: Option<Arc<Contents>>) {
+        if let Some(removed) = removed {
+            let write_buffer = removed.write_buffer.lock();
+            removed.is_linked.store(false, Ordering::Relaxed);
+            self.shared
+                .control
+                .update_buffered_bytes(write_buffer.bytes(), 0);
         }
     }
 }
@@ -108,12 +110,12 @@ impl Disk for FaultDisk {
             OpenMode::OpenOrCreate => !self.shared.real.exists(path)?,
             OpenMode::Existing | OpenMode::ReadOnly => false,
         };
-        if creates && self.shared.desk.orders().full {
-            return Err(self.refuse());
+        if creates && self.shared.control.faults().full {
+            return Err(self.disk_full_error());
         }
         let mut files = self.shared.files.lock();
-        let known = files.get(path).filter(|_| !creates).cloned();
-        let contents = match known {
+        let cached = files.get(path).filter(|_| !creates).cloned();
+        let contents = match cached {
             Some(contents) => contents,
             None => {
                 // Open read-write even for a reader, because writers share this handle.
@@ -124,12 +126,12 @@ impl Disk for FaultDisk {
                         OpenMode::CreateNew | OpenMode::OpenOrCreate | OpenMode::Existing => mode,
                     },
                 )?;
-                let held = Mutex::new(Held::new(real.len()?));
-                let is_named = AtomicBool::new(true);
+                let write_buffer = Mutex::new(WriteBuffer::new(real.len()?));
+                let is_linked = AtomicBool::new(true);
                 let contents = Arc::new(Contents {
                     real,
-                    held,
-                    is_named,
+                    write_buffer,
+                    is_linked,
                 });
                 files.insert(path.to_owned(), contents.clone());
                 contents
@@ -154,16 +156,16 @@ impl Disk for FaultDisk {
             files.insert(to.to_owned(), contents);
         }
         drop(files);
-        self.forget(replaced);
+        self.untrack(replaced);
         Ok(())
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         let mut files = self.shared.files.lock();
         self.shared.real.remove(path)?;
-        let gone = files.remove(path);
+        let removed = files.remove(path);
         drop(files);
-        self.forget(gone);
+        self.untrack(removed);
         Ok(())
     }
 
@@ -176,14 +178,14 @@ impl Disk for FaultDisk {
         self.shared.real.exists(path)
     }
 
-    fn lock_folder(&self, dir: &Path) -> io::Result<Box<dyn FolderLock>> {
-        self.shared.real.lock_folder(dir)
+    fn lock_dir(&self, dir: &Path) -> io::Result<Box<dyn DirLock>> {
+        self.shared.real.lock_dir(dir)
     }
 
     fn spawn(
         &self,
         name: &str,
-        bell: Doorbell,
+        bell: Notifier,
         worker: Box<dyn Worker>,
     ) -> io::Result<WorkerHandle> {
         self.shared.real.spawn(name, bell, worker)
@@ -197,14 +199,14 @@ impl Disk for FaultDisk {
 impl FaultDisk {
     /// Injects the configured delay or failure before a sync.
     fn before_sync(&self) -> io::Result<()> {
-        let desk = &self.shared.desk;
-        let orders = desk.orders();
-        if !orders.sync_slower.is_zero() {
-            std::thread::sleep(orders.sync_slower);
-            desk.count(&desk.slowed);
+        let control = &self.shared.control;
+        let faults = control.faults();
+        if !faults.sync_delay.is_zero() {
+            std::thread::sleep(faults.sync_delay);
+            control.count(&control.slowed);
         }
-        if orders.sync_error {
-            desk.count(&desk.failed);
+        if faults.sync_error {
+            control.count(&control.failed);
             return Err(io::Error::from_raw_os_error(IO_ERROR));
         }
         Ok(())
@@ -223,36 +225,39 @@ impl FaultFile {
         if self.read_only {
             return Err(io::Error::from(io::ErrorKind::PermissionDenied));
         }
-        if self.disk.shared.desk.orders().full {
-            Err(self.disk.refuse())
+        if self.disk.shared.control.faults().full {
+            Err(self.disk.disk_full_error())
         } else {
             Ok(())
         }
     }
 
     /// Modifies the buffered state and updates the count of buffered bytes.
-    fn change<T>(
+    fn modify<T>(
         &self,
-        work: impl FnOnce(&mut Held, &dyn DiskFile) -> io::Result<T>,
+        work: impl FnOnce(&mut WriteBuffer, &dyn DiskFile) -> io::Result<T>,
     ) -> io::Result<T> {
-        let mut held = self.contents.held.lock();
-        let before = held.bytes();
-        let done = work(&mut held, &*self.contents.real);
-        if self.contents.is_named.load(Ordering::Relaxed) {
-            self.disk.shared.desk.holds(before, held.bytes());
+        let mut write_buffer = self.contents.write_buffer.lock();
+        let before = write_buffer.bytes();
+        let result = work(&mut write_buffer, &*self.contents.real);
+        if self.contents.is_linked.load(Ordering::Relaxed) {
+            self.disk
+                .shared
+                .control
+                .update_buffered_bytes(before, write_buffer.bytes());
         }
-        done
+        result
     }
 }
 
 impl DiskFile for FaultFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.contents.held.lock().len())
+        Ok(self.contents.write_buffer.lock().len())
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        let held = self.contents.held.lock();
-        held.read(&*self.contents.real, buffer, offset)
+        let write_buffer = self.contents.write_buffer.lock();
+        write_buffer.read(&*self.contents.real, buffer, offset)
     }
 
     fn write_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
@@ -261,12 +266,12 @@ impl DiskFile for FaultFile {
         if data.is_empty() {
             return Ok(());
         }
-        let desk = &self.disk.shared.desk;
-        let early_percent = desk.orders().write_back_percent;
-        self.change(|held, real| {
-            for number in held.write(real, data, offset)? {
-                if desk.percent(early_percent) {
-                    held.write_back(real, number)?;
+        let control = &self.disk.shared.control;
+        let early_percent = control.faults().write_back_percent;
+        self.modify(|write_buffer, real| {
+            for number in write_buffer.write(real, data, offset)? {
+                if control.percent(early_percent) {
+                    write_buffer.write_back(real, number)?;
                 }
             }
             Ok(())
@@ -275,8 +280,8 @@ impl DiskFile for FaultFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.check_writable()?;
-        self.change(|held, _| {
-            held.set_len(len);
+        self.modify(|write_buffer, _| {
+            write_buffer.set_len(len);
             Ok(())
         })
     }
@@ -285,10 +290,10 @@ impl DiskFile for FaultFile {
     /// all unsynced data.
     fn sync_data(&self) -> io::Result<()> {
         let before = self.disk.before_sync();
-        self.change(|held, real| match before {
-            Ok(()) => held.sync(real),
+        self.modify(|write_buffer, real| match before {
+            Ok(()) => write_buffer.sync(real),
             Err(error) => {
-                held.doom();
+                write_buffer.mark_sync_failed();
                 Err(error)
             }
         })

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_types::dice::Dice;
+use quorate_types::rng::SeededRng;
 
 /// The unit that a disk writes atomically, in bytes.
 pub(super) const SECTOR_BYTES: usize = 512;
@@ -119,11 +119,11 @@ impl Content {
     }
 
     /// Simulates a power failure, which keeps all, none or some of the unsynced changes.
-    pub(super) fn cut(&mut self, dice: &mut Dice) {
-        match dice.below(10) {
+    pub(super) fn power_cut(&mut self, rng: &mut SeededRng) {
+        match rng.below(10) {
             0 => self.sync(),
             1..=3 => {}
-            _ => self.keep_some(dice),
+            _ => self.keep_random_changes(rng),
         }
         self.unsynced.clear();
         self.live.clone_from(&self.durable);
@@ -131,7 +131,7 @@ impl Content {
 
     /// Keeps an independent prefix of each sector's changes, because a cache writes sectors back at
     /// arbitrary times and in any order. The length is also taken from an arbitrary point in time.
-    fn keep_some(&mut self, dice: &mut Dice) {
+    fn keep_random_changes(&mut self, rng: &mut SeededRng) {
         let mut end = self.durable.len();
         let mut lens = vec![end];
         let mut touched: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
@@ -142,12 +142,12 @@ impl Content {
             lens.push(change.len_after(lens[number]));
             end = end.max(lens[number + 1]);
         }
-        let lost_percent = dice.below(101);
+        let lost_percent = rng.below(101);
         let mut bytes = std::mem::take(&mut self.durable);
         bytes.resize(end.next_multiple_of(SECTOR_BYTES), 0);
         for (sector, changes) in touched {
-            let kept = if dice.percent(lost_percent) {
-                dice.below(changes.len() as u64) as usize
+            let kept = if rng.percent(lost_percent) {
+                rng.below(changes.len() as u64) as usize
             } else {
                 changes.len()
             };
@@ -157,20 +157,20 @@ impl Content {
                 self.unsynced[*number].apply_to_sector(slice, start);
             }
         }
-        bytes.resize(lens[dice.below(lens.len() as u64) as usize], 0);
+        bytes.resize(lens[rng.below(lens.len() as u64) as usize], 0);
         self.durable = bytes;
     }
 }
 
 /// An unsynced change to a directory.
 #[derive(Clone, Debug)]
-enum NameChange {
+enum DirChange {
     Link { name: String, file: u64 },
     Unlink { name: String },
     Rename { from: String, to: String },
 }
 
-impl NameChange {
+impl DirChange {
     fn apply(&self, names: &mut BTreeMap<String, u64>) {
         match self {
             Self::Link { name, file } => {
@@ -190,38 +190,38 @@ impl NameChange {
 
 /// A directory's entries. The directory itself is durable as soon as it is created.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Folder {
+pub(super) struct Dir {
     live: BTreeMap<String, u64>,
     durable: BTreeMap<String, u64>,
-    unsynced: Vec<NameChange>,
+    unsynced: Vec<DirChange>,
 }
 
-impl Folder {
+impl Dir {
     pub(super) fn names(&self) -> &BTreeMap<String, u64> {
         &self.live
     }
 
     pub(super) fn link(&mut self, name: &str, file: u64) {
-        self.change(NameChange::Link {
+        self.change(DirChange::Link {
             name: name.to_owned(),
             file,
         });
     }
 
     pub(super) fn unlink(&mut self, name: &str) {
-        self.change(NameChange::Unlink {
+        self.change(DirChange::Unlink {
             name: name.to_owned(),
         });
     }
 
     pub(super) fn rename(&mut self, from: &str, to: &str) {
-        self.change(NameChange::Rename {
+        self.change(DirChange::Rename {
             from: from.to_owned(),
             to: to.to_owned(),
         });
     }
 
-    fn change(&mut self, change: NameChange) {
+    fn change(&mut self, change: DirChange) {
         change.apply(&mut self.live);
         self.unsynced.push(change);
     }
@@ -234,9 +234,9 @@ impl Folder {
 
     /// Simulates a power failure, which keeps a prefix of the unsynced changes because the journal
     /// preserves their order.
-    pub(super) fn cut(&mut self, dice: &mut Dice) {
+    pub(super) fn power_cut(&mut self, rng: &mut SeededRng) {
         self.unsynced
-            .truncate(dice.below(self.unsynced.len() as u64 + 1) as usize);
+            .truncate(rng.below(self.unsynced.len() as u64 + 1) as usize);
         self.sync();
         self.live.clone_from(&self.durable);
     }

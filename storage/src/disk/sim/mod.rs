@@ -16,14 +16,14 @@ use std::time::Duration;
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
-use self::content::{Content, Folder, SECTOR_BYTES};
+use self::content::{Content, Dir, SECTOR_BYTES};
 use super::worker::{spawn_task, spawn_thread};
-use super::{Disk, DiskFile, Doorbell, FolderLock, OpenMode, Worker, WorkerHandle};
-pub use quorate_types::dice::Dice;
+use super::{DirLock, Disk, DiskFile, Notifier, OpenMode, Worker, WorkerHandle};
+pub use quorate_types::rng::SeededRng;
 
 thread_local! {
     /// Simulated disk latency that this thread has incurred and not yet slept for.
-    static UNSLEPT: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    static PENDING_LATENCY: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
 /// An operation that a [`Fault`] can apply to.
@@ -40,7 +40,7 @@ pub enum Operation {
     /// Syncing a file; nothing becomes durable.
     Sync,
     /// Renaming or removing a file.
-    Name,
+    RenameOrRemove,
     /// Syncing a directory.
     SyncDir,
 }
@@ -49,7 +49,7 @@ pub enum Operation {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultError {
     /// `EIO`.
-    Broken,
+    Io,
     /// `ENOSPC`.
     Full,
 }
@@ -57,7 +57,7 @@ pub enum FaultError {
 impl FaultError {
     fn to_io(self) -> io::Error {
         io::Error::from_raw_os_error(match self {
-            Self::Broken => 5,
+            Self::Io => 5,
             Self::Full => 28,
         })
     }
@@ -102,7 +102,7 @@ struct State {
     generation: u64,
     powered_off: bool,
     operations_until_cut: Option<u64>,
-    folders: BTreeMap<PathBuf, Folder>,
+    dirs: BTreeMap<PathBuf, Dir>,
     files: BTreeMap<u64, Content>,
     last_file: u64,
     locks: BTreeSet<PathBuf>,
@@ -112,9 +112,9 @@ struct State {
     lie_after: Option<u64>,
     misdirection: Option<Misdirection>,
     /// The file that received a misdirected write. The power fails before it is synced.
-    astray: Option<u64>,
+    misdirected_file: Option<u64>,
     /// If set, the state that a power failure restores, regardless of later syncs.
-    held: Option<Held>,
+    rollback_state: Option<DiskSnapshot>,
     sync_latency: Duration,
     elapsed: Duration,
     counts: SimCounts,
@@ -131,8 +131,8 @@ struct Misdirection {
 
 /// A snapshot of all directories and files.
 #[derive(Clone, Debug)]
-struct Held {
-    folders: BTreeMap<PathBuf, Folder>,
+struct DiskSnapshot {
+    dirs: BTreeMap<PathBuf, Dir>,
     files: BTreeMap<u64, Content>,
 }
 
@@ -157,28 +157,28 @@ impl SimDisk {
     #[must_use = "the old handle is no longer usable"]
     pub fn power_cut(&self, seed: u64) -> Self {
         let mut state = self.shared.lock();
-        let mut dice = Dice::new(seed);
-        if let Some(held) = state.held.take() {
-            state.folders = held.folders;
-            state.files = held.files;
+        let mut rng = SeededRng::new(seed);
+        if let Some(rollback_state) = state.rollback_state.take() {
+            state.dirs = rollback_state.dirs;
+            state.files = rollback_state.files;
         }
-        for folder in state.folders.values_mut() {
-            folder.cut(&mut dice);
+        for dir in state.dirs.values_mut() {
+            dir.power_cut(&mut rng);
         }
-        let named: BTreeSet<u64> = state
-            .folders
+        let linked: BTreeSet<u64> = state
+            .dirs
             .values()
-            .flat_map(|folder| folder.names().values().copied())
+            .flat_map(|dir| dir.names().values().copied())
             .collect();
-        state.files.retain(|number, _| named.contains(number));
+        state.files.retain(|number, _| linked.contains(number));
         for content in state.files.values_mut() {
-            content.cut(&mut dice);
+            content.power_cut(&mut rng);
         }
         state.locks.clear();
         state.faults.clear();
         state.operations_until_cut = None;
         state.misdirection = None;
-        state.astray = None;
+        state.misdirected_file = None;
         state.powered_off = false;
         state.generation += 1;
         Self {
@@ -230,7 +230,7 @@ impl SimDisk {
         state.faults.clear();
         state.operations_until_cut = None;
         state.misdirection = None;
-        state.astray = None;
+        state.misdirected_file = None;
     }
 
     /// Sets whether syncs report success without making anything durable. This is the negative
@@ -249,15 +249,15 @@ impl SimDisk {
     /// Makes the current state durable. All later writes, even if synced, are lost together at the
     /// next power failure. This models a cache that ignores syncs but writes back in order, so the
     /// files show no trace of the lost writes.
-    pub fn hold_back_from_now(&self) {
+    pub fn drop_writes_from_now(&self) {
         let mut state = self.shared.lock();
-        let mut held = Held {
-            folders: state.folders.clone(),
+        let mut rollback_state = DiskSnapshot {
+            dirs: state.dirs.clone(),
             files: state.files.clone(),
         };
-        held.folders.values_mut().for_each(Folder::sync);
-        held.files.values_mut().for_each(Content::sync);
-        state.held = Some(held);
+        rollback_state.dirs.values_mut().for_each(Dir::sync);
+        rollback_state.files.values_mut().for_each(Content::sync);
+        state.rollback_state = Some(rollback_state);
     }
 
     /// Schedules a misdirected write. After `writes` more writes to paths that contain
@@ -302,8 +302,8 @@ impl SimDisk {
 
     fn change(&self, operation: Operation, path: &Path) -> io::Result<MutexGuard<'_, State>> {
         let mut state = self.state()?;
-        state.strike(operation, path)?;
-        state.spend_operation()?;
+        state.check_faults(operation, path)?;
+        state.count_operation()?;
         Ok(state)
     }
 }
@@ -311,7 +311,7 @@ impl SimDisk {
 impl State {
     fn check_power(&self, generation: u64) -> io::Result<()> {
         if self.powered_off || self.generation != generation {
-            return Err(no_power());
+            return Err(powered_off_error());
         }
         Ok(())
     }
@@ -323,13 +323,13 @@ impl State {
     }
 
     /// Counts a mutating operation, and fails if the power is scheduled to fail during it.
-    fn spend_operation(&mut self) -> io::Result<()> {
+    fn count_operation(&mut self) -> io::Result<()> {
         self.counts.operations += 1;
         self.digest(self.counts.operations);
         match &mut self.operations_until_cut {
             Some(0) => {
                 self.powered_off = true;
-                Err(no_power())
+                Err(powered_off_error())
             }
             Some(left) => {
                 *left -= 1;
@@ -340,7 +340,7 @@ impl State {
     }
 
     /// Fails if a scheduled fault applies.
-    fn strike(&mut self, operation: Operation, path: &Path) -> io::Result<()> {
+    fn check_faults(&mut self, operation: Operation, path: &Path) -> io::Result<()> {
         let path = path.to_string_lossy();
         for fault in &mut self.faults {
             if fault.operation != operation || !path.contains(&fault.path_contains) {
@@ -362,19 +362,19 @@ impl State {
 
     /// Fails if a scheduled fault applies to an open file. Matches the file's current name, or the
     /// name it was opened with if it has been unlinked.
-    fn strike_file(&mut self, operation: Operation, file: &SimFile) -> io::Result<()> {
+    fn check_file_faults(&mut self, operation: Operation, file: &SimFile) -> io::Result<()> {
         if self.faults.is_empty() {
             return Ok(());
         }
         let (dir, _) = split(&file.path)?;
-        let names = self.folder(dir)?.names();
+        let names = self.dir(dir)?.names();
         let name = names.iter().find(|(_, number)| **number == file.number);
         let path = name.map_or_else(|| file.path.clone(), |(name, _)| dir.join(name));
-        self.strike(operation, &path)
+        self.check_faults(operation, &path)
     }
 
     /// Counts a file sync, and returns whether it is the one to acknowledge falsely.
-    fn loses_a_sync(&mut self) -> bool {
+    fn should_lose_sync(&mut self) -> bool {
         match self.lie_after {
             Some(0) => self.lie_after.take().is_some(),
             Some(left) => {
@@ -386,16 +386,17 @@ impl State {
     }
 
     /// Returns the actual offset of a write aimed at `start`, after any misdirection.
-    fn place_of(&mut self, path: &Path, file: u64, start: usize) -> usize {
-        let is_there = |m: &&mut Misdirection| path.to_string_lossy().contains(&m.path_contains);
-        match self.misdirection.as_mut().filter(is_there) {
+    fn actual_offset(&mut self, path: &Path, file: u64, start: usize) -> usize {
+        let matches_path =
+            |m: &&mut Misdirection| path.to_string_lossy().contains(&m.path_contains);
+        match self.misdirection.as_mut().filter(matches_path) {
             Some(Misdirection {
                 after: 0, sectors, ..
             }) => {
-                let further = usize::try_from(*sectors).unwrap_or(1) * SECTOR_BYTES;
+                let shift = usize::try_from(*sectors).unwrap_or(1) * SECTOR_BYTES;
                 self.misdirection = None;
-                self.astray = Some(file);
-                start + further
+                self.misdirected_file = Some(file);
+                start + shift
             }
             Some(misdirection) => {
                 misdirection.after -= 1;
@@ -405,17 +406,17 @@ impl State {
         }
     }
 
-    fn folder(&mut self, dir: &Path) -> io::Result<&mut Folder> {
-        self.folders.get_mut(dir).ok_or_else(not_found)
+    fn dir(&mut self, dir: &Path) -> io::Result<&mut Dir> {
+        self.dirs.get_mut(dir).ok_or_else(not_found)
     }
 
     fn content(&mut self, file: u64) -> io::Result<&mut Content> {
-        self.files.get_mut(&file).ok_or_else(no_power)
+        self.files.get_mut(&file).ok_or_else(powered_off_error)
     }
 
     fn find(&mut self, path: &Path) -> io::Result<u64> {
         let (dir, name) = split(path)?;
-        self.folder(dir)?
+        self.dir(dir)?
             .names()
             .get(name)
             .copied()
@@ -423,10 +424,10 @@ impl State {
     }
 
     fn create(&mut self, dir: &Path, name: &str) -> io::Result<u64> {
-        self.spend_operation()?;
+        self.count_operation()?;
         self.last_file += 1;
         let number = self.last_file;
-        self.folder(dir)?.link(name, number);
+        self.dir(dir)?.link(name, number);
         self.files.insert(number, Content::default());
         Ok(number)
     }
@@ -436,16 +437,16 @@ impl Disk for SimDisk {
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.state()?;
         for ancestor in dir.ancestors() {
-            state.folders.entry(ancestor.to_owned()).or_default();
+            state.dirs.entry(ancestor.to_owned()).or_default();
         }
         Ok(())
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         let mut state = self.state()?;
-        state.strike(Operation::Open, path)?;
+        state.check_faults(Operation::Open, path)?;
         let (dir, name) = split(path)?;
-        let found = state.folder(dir)?.names().get(name).copied();
+        let found = state.dir(dir)?.names().get(name).copied();
         let number = match (found, mode) {
             (Some(_), OpenMode::CreateNew) => {
                 return Err(io::Error::from(io::ErrorKind::AlreadyExists));
@@ -463,47 +464,47 @@ impl Disk for SimDisk {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        Ok(self.state()?.folder(dir)?.names().keys().cloned().collect())
+        Ok(self.state()?.dir(dir)?.names().keys().cloned().collect())
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let mut state = self.change(Operation::Name, from)?;
+        let mut state = self.change(Operation::RenameOrRemove, from)?;
         let (dir, from_name) = split(from)?;
         let (to_dir, to_name) = split(to)?;
         if dir != to_dir {
             return Err(io::Error::from(io::ErrorKind::CrossesDevices));
         }
         state.find(from)?;
-        state.folder(dir)?.rename(from_name, to_name);
+        state.dir(dir)?.rename(from_name, to_name);
         Ok(())
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let mut state = self.change(Operation::Name, path)?;
+        let mut state = self.change(Operation::RenameOrRemove, path)?;
         let (dir, name) = split(path)?;
         state.find(path)?;
-        state.folder(dir)?.unlink(name);
+        state.dir(dir)?.unlink(name);
         Ok(())
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.change(Operation::SyncDir, dir)?;
         let lies = state.lies_about_sync;
-        let folder = state.folder(dir)?;
+        let dir = state.dir(dir)?;
         if !lies {
-            folder.sync();
+            dir.sync();
         }
         Ok(())
     }
 
     fn exists(&self, path: &Path) -> io::Result<bool> {
         let mut state = self.state()?;
-        Ok(state.folders.contains_key(path) || state.find(path).is_ok())
+        Ok(state.dirs.contains_key(path) || state.find(path).is_ok())
     }
 
-    fn lock_folder(&self, dir: &Path) -> io::Result<Box<dyn FolderLock>> {
+    fn lock_dir(&self, dir: &Path) -> io::Result<Box<dyn DirLock>> {
         let mut state = self.state()?;
-        state.folder(dir)?;
+        state.dir(dir)?;
         if !state.locks.insert(dir.to_owned()) {
             return Err(io::Error::from(io::ErrorKind::WouldBlock));
         }
@@ -516,11 +517,13 @@ impl Disk for SimDisk {
     fn spawn(
         &self,
         name: &str,
-        bell: Doorbell,
+        bell: Notifier,
         worker: Box<dyn Worker>,
     ) -> io::Result<WorkerHandle> {
         match tokio::runtime::Handle::try_current() {
-            Ok(runtime) => Ok(spawn_task(&runtime, bell, worker, || UNSLEPT.take())),
+            Ok(runtime) => Ok(spawn_task(&runtime, bell, worker, || {
+                PENDING_LATENCY.take()
+            })),
             Err(_) => spawn_thread(name, bell, worker),
         }
     }
@@ -537,7 +540,7 @@ struct SimLock {
     dir: PathBuf,
 }
 
-impl FolderLock for SimLock {}
+impl DirLock for SimLock {}
 
 impl Drop for SimLock {
     fn drop(&mut self) {
@@ -560,7 +563,7 @@ impl SimFile {
     fn content(&self) -> io::Result<MappedMutexGuard<'_, Content>> {
         let state = self.disk.state()?;
         MutexGuard::try_map(state, |state| state.files.get_mut(&self.number))
-            .map_err(|_| no_power())
+            .map_err(|_| powered_off_error())
     }
 
     fn check_writable(&self) -> io::Result<()> {
@@ -578,7 +581,9 @@ impl DiskFile for SimFile {
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        self.disk.state()?.strike_file(Operation::Read, self)?;
+        self.disk
+            .state()?
+            .check_file_faults(Operation::Read, self)?;
         let start = position(offset)?;
         let content = self.content()?;
         let end = start.checked_add(buffer.len());
@@ -591,7 +596,7 @@ impl DiskFile for SimFile {
         self.check_writable()?;
         let mut state = self.disk.state()?;
         let start = position(offset)?;
-        if let Err(error) = state.strike_file(Operation::Write, self) {
+        if let Err(error) = state.check_file_faults(Operation::Write, self) {
             // Each 512-byte sector is written atomically.
             let end = (start + data.len() / 2) / SECTOR_BYTES * SECTOR_BYTES;
             let written = &data[..end.saturating_sub(start)];
@@ -599,35 +604,35 @@ impl DiskFile for SimFile {
             return Err(error);
         }
         // A write that is interrupted by a power failure may still reach the disk.
-        let spent = state.spend_operation();
+        let result = state.count_operation();
         state.counts.bytes_written += data.len() as u64;
-        let (place, sum) = (self.number << 40 ^ offset, crc32fast::hash(data));
-        state.digest(place);
+        let (location, sum) = (self.number << 40 ^ offset, crc32fast::hash(data));
+        state.digest(location);
         state.digest(u64::from(sum));
-        let start = state.place_of(&self.path, self.number, start);
+        let start = state.actual_offset(&self.path, self.number, start);
         state.content(self.number)?.write(start, data);
-        spent
+        result
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.check_writable()?;
         let mut state = self.disk.state()?;
-        state.strike_file(Operation::SetLen, self)?;
-        state.spend_operation()?;
+        state.check_file_faults(Operation::SetLen, self)?;
+        state.count_operation()?;
         state.content(self.number)?.set_len(position(len)?);
         Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {
         let mut state = self.disk.state()?;
-        state.strike_file(Operation::Sync, self)?;
-        state.spend_operation()?;
-        if state.astray == Some(self.number) {
+        state.check_file_faults(Operation::Sync, self)?;
+        state.count_operation()?;
+        if state.misdirected_file == Some(self.number) {
             state.powered_off = true;
-            return Err(no_power());
+            return Err(powered_off_error());
         }
         let lies = state.lies_about_sync;
-        let loses = state.loses_a_sync();
+        let loses = state.should_lose_sync();
         let content = state.content(self.number)?;
         match (loses, lies) {
             (true, _) => content.lose_unsynced(),
@@ -637,7 +642,7 @@ impl DiskFile for SimFile {
         state.counts.syncs += 1;
         let latency = state.sync_latency;
         state.elapsed += latency;
-        UNSLEPT.set(UNSLEPT.get() + latency);
+        PENDING_LATENCY.set(PENDING_LATENCY.get() + latency);
         Ok(())
     }
 }
@@ -657,6 +662,6 @@ fn not_found() -> io::Error {
     io::Error::from(io::ErrorKind::NotFound)
 }
 
-fn no_power() -> io::Error {
+fn powered_off_error() -> io::Error {
     io::Error::other("the simulated disk is powered off")
 }

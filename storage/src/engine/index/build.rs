@@ -8,17 +8,17 @@ use bytes::Bytes;
 use quorate_types::query::Index;
 use redb::{ReadableTable, Table};
 
-use super::entries::{add_block, terms_of_stored};
-use super::{EntryName, Kept, LIVE, Phase};
+use super::entries::{add_block, stored_row_terms};
+use super::{EntryKey, LIVE, Phase, StoredIndex};
 use crate::engine::EngineOptions;
 use crate::engine::error::EngineError;
 use crate::engine::file::EngineFile;
 use crate::engine::flush::Tables;
-use crate::engine::store::{Common, Engine};
+use crate::engine::store::{Engine, SharedState};
 
 /// A build step reads this many times the rows of a garbage collection step. Steps are large
 /// because each one rewrites every index page that it adds an entry to.
-const STEP_ROWS_TIMES: usize = 16;
+const STEP_ROWS_FACTOR: usize = 16;
 /// A step ends early after reading this many bytes of rows.
 const STEP_MAX_BYTES: usize = 32 << 20;
 
@@ -34,14 +34,14 @@ pub struct IndexProgress {
 impl Engine {
     /// Sets the desired indexes. New ones are built and all others dropped, in the background.
     /// Until the first call, the indexes on disk are maintained.
-    pub fn keep_indexes(&self, wanted: Vec<Index>) {
+    pub fn set_indexes(&self, wanted: Vec<Index>) {
         let engine = self.shared();
-        let mut known = engine.common.indexes.lock();
-        let before = known.replace(wanted);
+        let mut desired = engine.common.indexes.lock();
+        let before = desired.replace(wanted);
         let mut files = engine.files.iter();
         let has_any = files.any(|file| !file.view().indexes.is_empty());
-        if before != *known && (has_any || known.as_ref().is_some_and(|all| !all.is_empty())) {
-            engine.files.iter().for_each(|file| file.bell.ring());
+        if before != *desired && (has_any || desired.as_ref().is_some_and(|all| !all.is_empty())) {
+            engine.files.iter().for_each(|file| file.notifier.notify());
         }
     }
 
@@ -50,9 +50,9 @@ impl Engine {
         let (mut rows, mut is_built) = (0, true);
         for file in &self.shared().files {
             let view = file.view();
-            let kept = view.indexes.iter().find(|kept| kept.index.id == id);
-            rows += kept.map_or(0, |kept| kept.rows);
-            is_built &= kept.is_some_and(|kept| kept.phase == Phase::Built);
+            let state = view.indexes.iter().find(|state| state.index.id == id);
+            rows += state.map_or(0, |state| state.rows);
+            is_built &= state.is_some_and(|state| state.phase == Phase::Built);
         }
         IndexProgress { rows, is_built }
     }
@@ -73,10 +73,13 @@ impl Engine {
 }
 
 /// Performs one build or drop step on one index. Returns whether there was any work.
-pub(in crate::engine) fn step(file: &EngineFile, common: &Common) -> Result<bool, EngineError> {
+pub(in crate::engine) fn step(
+    file: &EngineFile,
+    common: &SharedState,
+) -> Result<bool, EngineError> {
     // Only this thread changes which indexes the file has.
     let view = file.view();
-    let Some((mut kept, is_as_stored)) = next(&view.indexes, common.indexes.lock().as_deref())
+    let Some((mut state, is_persisted)) = next(&view.indexes, common.indexes.lock().as_deref())
     else {
         return Ok(false);
     };
@@ -85,13 +88,13 @@ pub(in crate::engine) fn step(file: &EngineFile, common: &Common) -> Result<bool
     let transaction = writer.begin()?;
     {
         let mut tables = Tables::open(&transaction)?;
-        let name = kept.name();
-        if is_as_stored && advance(&mut tables, &mut kept, &common.options)? {
+        let name = state.name();
+        if is_persisted && advance(&mut tables, &mut state, &common.options)? {
             tables.meta.remove(name.as_slice())?;
         } else {
             tables
                 .meta
-                .insert(name.as_slice(), kept.encode().as_slice())?;
+                .insert(name.as_slice(), state.encode().as_slice())?;
         }
     }
     writer.commit(transaction, &[])?;
@@ -99,12 +102,16 @@ pub(in crate::engine) fn step(file: &EngineFile, common: &Common) -> Result<bool
 }
 
 /// Chooses the next index to work on, and returns whether the file already stores it in that state.
-fn next(stored: &[Kept], wanted: Option<&[Index]>) -> Option<(Kept, bool)> {
-    let is_wanted = |kept: &Kept| wanted.is_none_or(|wanted| wanted.contains(&kept.index));
-    if let Some(kept) = stored.iter().find(|it| it.is_kept_up() && !is_wanted(it)) {
+fn next(stored: &[StoredIndex], desired: Option<&[Index]>) -> Option<(StoredIndex, bool)> {
+    let is_wanted =
+        |kept: &StoredIndex| desired.is_none_or(|desired| desired.contains(&kept.index));
+    if let Some(kept) = stored
+        .iter()
+        .find(|state| state.is_maintained() && !is_wanted(state))
+    {
         let phase = Phase::Dropping;
         return Some((
-            Kept {
+            StoredIndex {
                 phase,
                 ..kept.clone()
             },
@@ -112,8 +119,8 @@ fn next(stored: &[Kept], wanted: Option<&[Index]>) -> Option<(Kept, bool)> {
         ));
     }
     let is_new = |index: &&Index| stored.iter().all(|kept| kept.index.id != index.id);
-    if let Some(index) = wanted.into_iter().flatten().find(is_new) {
-        let new = Kept {
+    if let Some(index) = desired.into_iter().flatten().find(is_new) {
+        let new = StoredIndex {
             index: index.clone(),
             phase: Phase::History(0, 0, Bytes::new(), 0),
             rows: 0,
@@ -121,27 +128,32 @@ fn next(stored: &[Kept], wanted: Option<&[Index]>) -> Option<(Kept, bool)> {
         return Some((new, false));
     }
     let unfinished = stored.iter().filter(|kept| kept.phase != Phase::Built);
-    let first = unfinished.min_by_key(|kept| !kept.is_kept_up())?;
+    let first = unfinished.min_by_key(|kept| !kept.is_maintained())?;
     Some((first.clone(), true))
 }
 
 /// Advances a build or drop by one step. Returns true if the index is now completely removed.
 fn advance(
     tables: &mut Tables<'_>,
-    kept: &mut Kept,
+    state: &mut StoredIndex,
     options: &EngineOptions,
 ) -> Result<bool, EngineError> {
     let table = tables.index.table.as_mut();
     let table = table.expect("a file with an index has an entries table");
-    let rows_max = options.collect_records_max.max(1) * STEP_ROWS_TIMES;
-    match kept.phase.clone() {
+    let rows_max = options.collect_records_max.max(1) * STEP_ROWS_FACTOR;
+    match state.phase.clone() {
         Phase::History(range, run, key, complement) => {
             let mut blocks = tables.history.range((range, run, &key[..], complement)..)?;
             for found in blocks.by_ref().take(options.history_blocks_max()) {
                 let (name, block) = found?;
-                add_block(table, kept, (name.value().0, name.value().1), block.value())?;
+                add_block(
+                    table,
+                    state,
+                    (name.value().0, name.value().1),
+                    block.value(),
+                )?;
             }
-            kept.phase = match blocks.next().transpose()? {
+            state.phase = match blocks.next().transpose()? {
                 Some((name, _)) => {
                     let (range, run, key, complement) = name.value();
                     Phase::History(range, run, Bytes::copy_from_slice(key), complement)
@@ -151,15 +163,15 @@ fn advance(
         }
         Phase::Rows(from) => {
             let mut entries = Vec::new();
-            let next = read_rows(&tables.current, kept, (&from, rows_max), &mut entries)?;
-            kept.phase = next.map_or(Phase::Built, Phase::Rows);
+            let next = read_rows(&tables.current, state, (&from, rows_max), &mut entries)?;
+            state.phase = next.map_or(Phase::Built, Phase::Rows);
             entries.sort_unstable();
             for (term, key) in entries {
-                table.insert((kept.index.id, &term[..], &key[..], LIVE), 0)?;
+                table.insert((state.index.id, &term[..], &key[..], LIVE), 0)?;
             }
         }
         Phase::Built => {}
-        Phase::Dropping => return remove_entries(table, kept.index.id, rows_max),
+        Phase::Dropping => return remove_entries(table, state.index.id, rows_max),
     }
     Ok(false)
 }
@@ -167,12 +179,12 @@ fn advance(
 /// Collects the terms and keys of a batch of rows. Returns the key to resume from, if any.
 fn read_rows(
     current: &Table<'_, &'static [u8], &'static [u8]>,
-    kept: &mut Kept,
+    state: &mut StoredIndex,
     (from, rows_max): (&Bytes, usize),
     entries: &mut Vec<(Bytes, Bytes)>,
 ) -> Result<Option<Bytes>, EngineError> {
     let (mut rows, mut bytes) = (0, 0);
-    let intervals = kept.index.row_intervals();
+    let intervals = state.index.row_intervals();
     for interval in intervals.iter().filter(|interval| *from < interval.end) {
         for found in current.range(&from.max(&interval.start)[..]..&interval.end[..])? {
             let (key, stored) = found?;
@@ -182,8 +194,8 @@ fn read_rows(
             }
             rows += 1;
             bytes += key.len() + stored.len();
-            kept.rows += u64::from(kept.index.is_of(key));
-            let terms = terms_of_stored(kept, key, stored).into_iter();
+            state.rows += u64::from(state.index.is_of(key));
+            let terms = stored_row_terms(state, key, stored).into_iter();
             entries.extend(terms.map(|term| (term, Bytes::copy_from_slice(key))));
         }
     }
@@ -192,19 +204,19 @@ fn read_rows(
 
 /// Removes up to `entries_max` entries of an index. Returns true if it found fewer, so none remain.
 fn remove_entries(
-    table: &mut Table<'_, EntryName, u64>,
+    table: &mut Table<'_, EntryKey, u64>,
     id: u64,
     entries_max: usize,
 ) -> Result<bool, EngineError> {
     let first = |id: u64| (id, [].as_slice(), [].as_slice(), 0);
-    let mut doomed = Vec::new();
+    let mut to_remove = Vec::new();
     for found in table.range(first(id)..first(id + 1))?.take(entries_max) {
         let (name, _) = found?;
         let (_, term, key, owner) = name.value();
-        doomed.push((term.to_vec(), key.to_vec(), owner));
+        to_remove.push((term.to_vec(), key.to_vec(), owner));
     }
-    for (term, key, owner) in &doomed {
+    for (term, key, owner) in &to_remove {
         table.remove((id, &term[..], &key[..], *owner))?;
     }
-    Ok(doomed.len() < entries_max)
+    Ok(to_remove.len() < entries_max)
 }

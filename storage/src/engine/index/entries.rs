@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use redb::{ReadableTable, Table, WriteTransaction};
 
-use super::{ENTRIES, EntryName, Indexes, Kept, LIVE, read_all};
+use super::{ENTRIES, EntryKey, Indexes, LIVE, StoredIndex, read_all};
 use crate::engine::error::EngineError;
 use crate::engine::history::{self, Block};
 use crate::engine::memtable::Slots;
@@ -11,19 +11,19 @@ use crate::engine::record;
 
 /// The table of index entries, open for writing. It is created with the file's first index.
 pub(in crate::engine) struct Entries<'a> {
-    pub(super) table: Option<Table<'a, EntryName, u64>>,
+    pub(super) table: Option<Table<'a, EntryKey, u64>>,
     pub(super) indexes: Indexes,
 }
 
 /// The terms of a stored row. A corrupt row has none; reading the row reports the corruption.
-pub(super) fn terms_of_stored(kept: &Kept, key: &[u8], stored: &[u8]) -> Vec<Bytes> {
-    if !kept.index.is_of(key) {
+pub(super) fn stored_row_terms(state: &StoredIndex, key: &[u8], stored: &[u8]) -> Vec<Bytes> {
+    if !state.index.is_of(key) {
         return Vec::new();
     }
     match record::decode(key, stored) {
-        Ok(record) => kept.index.terms_of_row(key, record.value, record.causal),
+        Ok(record) => state.index.terms_of_row(key, record.value, record.causal),
         Err(error) => {
-            tracing::error!(%error, index = kept.index.id, "failed to index a row");
+            tracing::error!(%error, index = state.index.id, "failed to index a row");
             Vec::new()
         }
     }
@@ -48,34 +48,34 @@ impl<'a> Entries<'a> {
     }
 
     /// Calls `change` for each index that is being maintained.
-    fn each(
+    fn for_each_index(
         &mut self,
-        mut change: impl FnMut(&mut Table<'a, EntryName, u64>, &Kept) -> Result<(), EngineError>,
+        mut change: impl FnMut(&mut Table<'a, EntryKey, u64>, &StoredIndex) -> Result<(), EngineError>,
     ) -> Result<(), EngineError> {
         let Some(table) = &mut self.table else {
             return Ok(());
         };
-        let mut indexes = self.indexes.iter().filter(|kept| kept.is_kept_up());
-        indexes.try_for_each(|kept| change(table, kept))
+        let mut indexes = self.indexes.iter().filter(|state| state.is_maintained());
+        indexes.try_for_each(|state| change(table, state))
     }
 
     /// Updates the entries when a flush replaces the stored row `old` with `slots`. Terms
     /// superseded above the floor get entries in the range's history.
-    pub(in crate::engine) fn flushed(
+    pub(in crate::engine) fn update_on_flush(
         &mut self,
         (key, old): (&[u8], Option<&[u8]>),
         slots: &Slots,
         (range, floor): (u64, u64),
     ) -> Result<(), EngineError> {
-        self.each(|table, kept| {
-            if !kept.index.is_of(key) {
+        self.for_each_index(|table, state| {
+            if !state.index.is_of(key) {
                 return Ok(());
             }
-            let id = kept.index.id;
-            let before = old.map_or(Vec::new(), |old| terms_of_stored(kept, key, old));
+            let id = state.index.id;
+            let before = old.map_or(Vec::new(), |old| stored_row_terms(state, key, old));
             let mut live = before.clone();
             for slot in slots.as_slice() {
-                let next = slot.terms(&kept.index, key);
+                let next = slot.terms(&state.index, key);
                 let ended = live.iter().filter(|term| !next.contains(term));
                 for term in ended.filter(|_| slot.revision > floor) {
                     table.insert((id, &term[..], key, range), slot.revision)?;
@@ -98,9 +98,9 @@ impl<'a> Entries<'a> {
         key: &[u8],
         stored: &[u8],
     ) -> Result<(), EngineError> {
-        self.each(|table, kept| {
-            for term in terms_of_stored(kept, key, stored) {
-                table.insert((kept.index.id, &term[..], key, LIVE), 0)?;
+        self.for_each_index(|table, state| {
+            for term in stored_row_terms(state, key, stored) {
+                table.insert((state.index.id, &term[..], key, LIVE), 0)?;
             }
             Ok(())
         })
@@ -112,9 +112,9 @@ impl<'a> Entries<'a> {
         key: &[u8],
         stored: &[u8],
     ) -> Result<(), EngineError> {
-        self.each(|table, kept| {
-            for term in terms_of_stored(kept, key, stored) {
-                table.remove((kept.index.id, &term[..], key, LIVE))?;
+        self.for_each_index(|table, state| {
+            for term in stored_row_terms(state, key, stored) {
+                table.remove((state.index.id, &term[..], key, LIVE))?;
             }
             Ok(())
         })
@@ -126,7 +126,7 @@ impl<'a> Entries<'a> {
         name: (u64, u64),
         block: &[u8],
     ) -> Result<(), EngineError> {
-        self.each(|table, kept| add_block(table, kept, name, block))
+        self.for_each_index(|table, state| add_block(table, state, name, block))
     }
 
     /// Removes the entries of a deleted history block, except those that a later version still
@@ -136,9 +136,9 @@ impl<'a> Entries<'a> {
         (range, run): (u64, u64),
         block: &[u8],
     ) -> Result<(), EngineError> {
-        self.each(|table, kept| {
-            for (term, key, ending) in ended_in(kept, run, block) {
-                let name = (kept.index.id, &term[..], &key[..], range);
+        self.for_each_index(|table, state| {
+            for (term, key, ending) in block_entries(state, run, block) {
+                let name = (state.index.id, &term[..], &key[..], range);
                 if table.get(name)?.is_some_and(|last| last.value() <= ending) {
                     table.remove(name)?;
                 }
@@ -150,13 +150,13 @@ impl<'a> Entries<'a> {
 
 /// Adds entries to one index for the versions in a block.
 pub(super) fn add_block(
-    table: &mut Table<'_, EntryName, u64>,
-    kept: &Kept,
+    table: &mut Table<'_, EntryKey, u64>,
+    state: &StoredIndex,
     (range, run): (u64, u64),
     block: &[u8],
 ) -> Result<(), EngineError> {
-    for (term, key, ending) in ended_in(kept, run, block) {
-        let name = (kept.index.id, &term[..], &key[..], range);
+    for (term, key, ending) in block_entries(state, run, block) {
+        let name = (state.index.id, &term[..], &key[..], range);
         if table.get(name)?.is_none_or(|last| last.value() < ending) {
             table.insert(name, ending)?;
         }
@@ -165,14 +165,14 @@ pub(super) fn add_block(
 }
 
 /// The term, key and ending of each version in a block. Skips corrupt records.
-fn ended_in(kept: &Kept, run: u64, block: &[u8]) -> Vec<(Bytes, Bytes, u64)> {
+fn block_entries(state: &StoredIndex, run: u64, block: &[u8]) -> Vec<(Bytes, Bytes, u64)> {
     let mut ended = Vec::new();
     let block = Block::open(block);
     for (key, stored) in block.iter().flat_map(Block::entries) {
-        if kept.index.is_of(&key)
+        if state.index.is_of(&key)
             && let Ok((record, ending)) = history::decode(run, &key, &stored)
         {
-            let terms = kept.index.terms_of_row(&key, record.value, record.causal);
+            let terms = state.index.terms_of_row(&key, record.value, record.causal);
             ended.extend(
                 terms
                     .into_iter()

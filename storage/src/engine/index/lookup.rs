@@ -6,7 +6,7 @@ use quorate_types::planted::{Bug, is_planted};
 use quorate_types::query::{Index, IndexPlace};
 use redb::ReadOnlyTable;
 
-use super::{EntryName, LIVE};
+use super::{EntryKey, LIVE};
 use crate::engine::error::EngineError;
 use crate::engine::memtable::MemTable;
 use crate::engine::scan::successor;
@@ -16,7 +16,7 @@ use crate::engine::table::{RangeTable, check_floor};
 /// revisions.
 const EXAMINED_EXTRA_MAX: usize = 4096;
 /// After this many entries for out-of-range keys under one term, the lookup seeks past the rest.
-const FOREIGN_MAX: usize = 8;
+const OUT_OF_RANGE_MAX: usize = 8;
 
 /// The parameters of an index lookup.
 #[derive(Clone, Debug)]
@@ -47,7 +47,7 @@ pub struct IndexPage {
 
 impl IndexPage {
     /// Merges pages that start at the same position, up to the earliest of their resume positions.
-    pub fn joined(pages: impl IntoIterator<Item = IndexPage>) -> IndexPage {
+    pub fn merge(pages: impl IntoIterator<Item = IndexPage>) -> IndexPage {
         let mut all = IndexPage::default();
         for page in pages {
             all.entries.extend(page.entries);
@@ -63,15 +63,15 @@ impl IndexPage {
 }
 
 /// Builds one page.
-struct Taking<'a> {
+struct PageBuilder<'a> {
     request: &'a IndexRequest,
     page: IndexPage,
     examined: usize,
 }
 
-impl<'a> Taking<'a> {
+impl<'a> PageBuilder<'a> {
     fn new(request: &'a IndexRequest) -> Self {
-        Taking {
+        PageBuilder {
             request,
             page: IndexPage::default(),
             examined: 0,
@@ -79,12 +79,12 @@ impl<'a> Taking<'a> {
     }
 
     /// Processes the next entry, and returns whether the page can take more.
-    fn see(&mut self, term: &[u8], key: &[u8], is_of_its_time: bool) -> bool {
+    fn push(&mut self, term: &[u8], key: &[u8], is_visible: bool) -> bool {
         let request = self.request;
         if term >= &request.end_term[..] {
             return false;
         }
-        let place = || IndexPlace {
+        let position = || IndexPlace {
             term: Bytes::copy_from_slice(term),
             key: Bytes::copy_from_slice(key),
         };
@@ -97,12 +97,12 @@ impl<'a> Taking<'a> {
         if self.page.entries.len() >= request.entries_max.max(1)
             || self.examined >= request.entries_max + EXAMINED_EXTRA_MAX
         {
-            self.page.resume = Some(place());
+            self.page.resume = Some(position());
             return false;
         }
         self.examined += 1;
-        if is_of_its_time && request.keys.contains(key) {
-            self.page.entries.push(place());
+        if is_visible && request.keys.contains(key) {
+            self.page.entries.push(position());
         }
         true
     }
@@ -112,7 +112,7 @@ impl RangeTable {
     /// A page of the range's entries in an index, as of one applied position.
     ///
     /// # Errors
-    /// [`EngineError::Unindexed`]; or as [`RangeTable::get_at`].
+    /// [`EngineError::IndexNotBuilt`]; or as [`RangeTable::get_at`].
     pub fn index_page(&self, request: &IndexRequest) -> Result<IndexPage, EngineError> {
         let (start, end) = self.interval();
         let request = &IndexRequest {
@@ -122,81 +122,90 @@ impl RangeTable {
             ..request.clone()
         };
         let mut state = self.range.state.write();
-        self.check_served(&state)?;
+        self.check_readable(&state)?;
         check_floor(&state, request.at)?;
         let view = state.view.clone();
-        let kept = view.indexes.iter().find(|it| it.index.id == request.index);
-        let Some(kept) = kept.filter(|kept| kept.is_built_below(&end)) else {
+        let stored_index = view
+            .indexes
+            .iter()
+            .find(|item| item.index.id == request.index);
+        let Some(stored_index) =
+            stored_index.filter(|stored_index| stored_index.is_built_below(&end))
+        else {
             let index = request.index;
-            return Err(EngineError::Unindexed { index });
+            return Err(EngineError::IndexNotBuilt { index });
         };
         // The active memtable predates the index and must be scanned in full. Make it immutable, so
         // that the scan does not block the writer.
         if state.active.entries(request.index).is_none() {
-            state.set_active_aside();
+            state.rotate_memtable();
         }
-        let mut pages = vec![of_memory(&state.active, &kept.index, request)];
+        let mut pages = vec![memtable_page(&state.active, &stored_index.index, request)];
         let layers = state.tables_newest_first();
         drop(state);
-        pages.extend(layers.iter().map(|it| of_memory(it, &kept.index, request)));
+        pages.extend(
+            layers
+                .iter()
+                .map(|item| memtable_page(item, &stored_index.index, request)),
+        );
         if is_planted(Bug::IndexAfterValue) {
             pages.clear();
         }
         if let Some(table) = &view.entries {
-            pages.push(self.engine.watched(of_file(table, request))?);
+            pages.push(self.engine.fail_on_fatal(file_page(table, request))?);
         }
-        Ok(IndexPage::joined(pages))
+        Ok(IndexPage::merge(pages))
     }
 }
 
-fn of_memory(table: &MemTable, index: &Index, request: &IndexRequest) -> IndexPage {
-    let made;
+fn memtable_page(table: &MemTable, index: &Index, request: &IndexRequest) -> IndexPage {
+    let computed;
     let entries = match table.entries(index.id) {
         Some(entries) => entries,
         None => {
-            made = table.make_entries(index);
-            &made
+            computed = table.build_index_entries(index);
+            &computed
         }
     };
-    let mut taking = Taking::new(request);
+    let mut builder = PageBuilder::new(request);
     for entry in entries.range(&request.from..) {
-        if !taking.see(&entry.term, &entry.key, true) {
+        if !builder.push(&entry.term, &entry.key, true) {
             break;
         }
     }
-    taking.page
+    builder.page
 }
 
-fn of_file(
-    table: &ReadOnlyTable<EntryName, u64>,
+fn file_page(
+    table: &ReadOnlyTable<EntryKey, u64>,
     request: &IndexRequest,
 ) -> Result<IndexPage, EngineError> {
     let (id, keys) = (request.index, &request.keys);
-    let mut taking = Taking::new(request);
+    let mut builder = PageBuilder::new(request);
     let mut next = Some(request.from.clone());
     while let Some(from) = next.take() {
-        let (mut foreign, mut foreign_term) = (0, Vec::new());
+        let (mut out_of_range, mut out_of_range_term) = (0, Vec::new());
         let first = (id, &from.term[..], &from.key.max(keys.start.clone())[..], 0);
         for found in table.range(first..)? {
             let (name, ending) = found?;
             let (index, term, key, owner) = name.value();
-            let is_of_its_time = owner == LIVE || request.at.is_some_and(|at| ending.value() > at);
-            if index != id || !taking.see(term, key, is_of_its_time) {
+            let is_visible = owner == LIVE || request.at.is_some_and(|at| ending.value() > at);
+            if index != id || !builder.push(term, key, is_visible) {
                 break;
             }
             if keys.contains(key) {
                 continue;
             }
-            if foreign_term != term {
-                term.clone_into(&mut foreign_term);
-                foreign = 0;
+            if out_of_range_term != term {
+                term.clone_into(&mut out_of_range_term);
+                out_of_range = 0;
             }
-            foreign += 1;
-            if foreign == FOREIGN_MAX {
+            out_of_range += 1;
+            if out_of_range == OUT_OF_RANGE_MAX {
                 let is_before = key < &keys.start[..];
                 next = Some(IndexPlace {
                     term: if is_before {
-                        foreign_term.into()
+                        out_of_range_term.into()
                     } else {
                         successor(term)
                     },
@@ -206,5 +215,5 @@ fn of_file(
             }
         }
     }
-    Ok(taking.page)
+    Ok(builder.page)
 }

@@ -24,23 +24,23 @@ pub use self::lookup::{IndexPage, IndexRequest};
 use super::error::EngineError;
 use super::file::FILE_RECORD_RANGE;
 use super::record;
-use super::view::{MetaKind, meta_name};
+use super::view::{MetaKind, meta_key};
 
 /// The key of an entry: index, term, row key, and either [`LIVE`] or the range whose history has a
 /// version with that term.
-pub(super) type EntryName = (u64, &'static [u8], &'static [u8], u64);
+pub(super) type EntryKey = (u64, &'static [u8], &'static [u8], u64);
 /// The table of entries. For a history entry, the value is the revision at which the last such
 /// version was superseded.
-pub(super) const ENTRIES: TableDefinition<'_, EntryName, u64> = TableDefinition::new("index");
+pub(super) const ENTRIES: TableDefinition<'_, EntryKey, u64> = TableDefinition::new("index");
 /// Used instead of a range ID when the key's newest version has the term.
 const LIVE: u64 = 0;
 
 /// The indexes of a file.
-pub(super) type Indexes = Arc<[Kept]>;
+pub(super) type Indexes = Arc<[StoredIndex]>;
 
 /// An index in a file, with its build state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Kept {
+pub(super) struct StoredIndex {
     pub(super) index: Index,
     phase: Phase,
     /// Number of rows that the build has read.
@@ -59,9 +59,9 @@ enum Phase {
     Dropping,
 }
 
-impl Kept {
+impl StoredIndex {
     /// Whether new versions get entries.
-    pub(super) fn is_kept_up(&self) -> bool {
+    pub(super) fn is_maintained(&self) -> bool {
         self.phase != Phase::Dropping
     }
 
@@ -76,7 +76,7 @@ impl Kept {
 
     fn name(&self) -> Vec<u8> {
         let id = self.index.id.to_be_bytes();
-        meta_name(FILE_RECORD_RANGE, MetaKind::Index, &id)
+        meta_key(FILE_RECORD_RANGE, MetaKind::Index, &id)
     }
 
     fn encode(&self) -> Vec<u8> {
@@ -93,16 +93,16 @@ impl Kept {
         }
         encoded.put_slice(key);
         encoded.extend(self.index.encode());
-        record::seal_bytes(&self.name(), &encoded)
+        record::encode_checksummed(&self.name(), &encoded)
     }
 
-    fn decode(mut encoded: &[u8]) -> Option<Kept> {
+    fn decode(mut encoded: &[u8]) -> Option<StoredIndex> {
         let phase = encoded.try_get_u8().ok()?;
         let [range, run, complement, rows, length] =
             [(); 5].map(|()| encoded.try_get_u64_le().ok());
         let (key, index) = encoded.split_at_checked(usize::try_from(length?).ok()?)?;
         let key = Bytes::copy_from_slice(key);
-        Some(Kept {
+        Some(StoredIndex {
             index: Index::decode(index)?,
             phase: match phase {
                 0 => Phase::History(range?, run?, key, complement?),
@@ -120,16 +120,19 @@ impl Kept {
 pub(super) fn read_all(
     meta: &impl ReadableTable<&'static [u8], &'static [u8]>,
 ) -> Result<Indexes, EngineError> {
-    let first = meta_name(FILE_RECORD_RANGE, MetaKind::Index, &[]);
+    let first = meta_key(FILE_RECORD_RANGE, MetaKind::Index, &[]);
     let mut indexes = Vec::new();
     for found in meta.range(first.as_slice()..)? {
         let (name, stored) = found?;
         if !name.value().starts_with(&first) {
             break;
         }
-        let kept = Kept::decode(record::open_bytes(name.value(), stored.value())?);
-        indexes
-            .push(kept.ok_or_else(|| EngineError::corrupt(name.value(), "invalid index record"))?);
+        let stored_index =
+            StoredIndex::decode(record::decode_checksummed(name.value(), stored.value())?);
+        indexes.push(
+            stored_index
+                .ok_or_else(|| EngineError::corrupt(name.value(), "invalid index record"))?,
+        );
     }
     Ok(indexes.into())
 }

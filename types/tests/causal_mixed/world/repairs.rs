@@ -6,11 +6,11 @@
 use quorate_types::Actor;
 use quorate_types::causal::{Clock, KeyState};
 
-use super::{PRIMARIES, World};
-use crate::causal_mixed::course::Mistake;
+use super::{PRIMARIES, Simulation};
+use crate::causal_mixed::config::PlantedBug;
 use crate::causal_mixed::exact::ExactState;
-use crate::causal_mixed::primary::explicit_among;
-use crate::causal_mixed::table::{Closed, Entry, KEYS, Seen};
+use crate::causal_mixed::primary::expand_issued;
+use crate::causal_mixed::table::{ClientContext, ClosedIncarnations, Entry, KEYS};
 
 /// Maximum number of concurrent repairs.
 const REPAIRS_MAX: usize = 2;
@@ -20,27 +20,27 @@ pub struct Repair {
     pub from: u64,
     pub to: u64,
     /// The sender's base, read before the first key was compared.
-    pub base: Seen,
+    pub base: ClientContext,
     /// The number of rows that the receiver had created at that time.
-    pub beginnings: u64,
+    pub rows_created: u64,
     pub keys: Vec<usize>,
     /// The log index that the receiver's disk must reach before it merges the base; `None` while keys remain.
     pub needed: Option<usize>,
 }
 
 /// Incarnations waiting to be closed.
-pub struct Closing {
+pub struct PendingClose {
     /// The leader that closes them, unless it restarts first.
     leader: Actor,
-    finished: Closed,
+    finished: ClosedIncarnations,
 }
 
-impl World {
+impl Simulation {
     pub fn begin_repair(&mut self) {
         let mut nodes: Vec<usize> = (0..PRIMARIES).collect();
         self.random.shuffle(&mut nodes);
         if self.repairs.len() == REPAIRS_MAX {
-            return self.go_on_with_a_repair();
+            return self.continue_repair();
         }
         let mut repair = self.repair(nodes[0], nodes[1]);
         self.random.shuffle(&mut repair.keys);
@@ -49,21 +49,21 @@ impl World {
 
     fn repair(&self, from: usize, to: usize) -> Repair {
         Repair {
-            from: self.nodes[from].identity,
-            to: self.nodes[to].identity,
+            from: self.nodes[from].disk_id,
+            to: self.nodes[to].disk_id,
             base: self.nodes[from].base(),
-            beginnings: self.nodes[to].beginnings,
+            rows_created: self.nodes[to].rows_created,
             keys: (0..KEYS).collect(),
             needed: None,
         }
     }
 
-    pub fn go_on_with_a_repair(&mut self) {
+    pub fn continue_repair(&mut self) {
         if self.repairs.is_empty() {
             return;
         }
-        let which = self.random.below(self.repairs.len());
-        let mut repair = self.repairs.swap_remove(which);
+        let index = self.random.below(self.repairs.len());
+        let mut repair = self.repairs.swap_remove(index);
         if !self.advance(&mut repair) {
             self.repairs.push(repair);
         }
@@ -82,11 +82,11 @@ impl World {
         let needed = *repair
             .needed
             .get_or_insert(sender.durable().index.max(receiver.table.index));
-        if receiver.durable().index < needed && !self.course.has(Mistake::MergeAtOnce) {
+        if receiver.durable().index < needed && !self.config.has(PlantedBug::MergeBeforeFlush) {
             // Either keep waiting, or leave the base to the next repair.
             return self.random.unit() < 0.3;
         }
-        self.nodes[to].merge(&repair.base, repair.beginnings);
+        self.nodes[to].merge(&repair.base, repair.rows_created);
         true
     }
 
@@ -103,25 +103,25 @@ impl World {
     /// Finished incarnations are closed later, once the log has absorbed the repaired writes.
     pub fn repair_fully(&mut self) -> Result<(), String> {
         self.deliver_all();
-        if self.course.has(Mistake::CloseEarly) {
-            self.decide(Entry::Close(self.finished()))?;
+        if self.config.has(PlantedBug::CloseEarly) {
+            self.commit(Entry::Close(self.finished()))?;
         }
         self.repair_all()?;
         self.repaired = true;
-        if !self.course.closes {
+        if !self.config.closes {
             return Ok(());
         }
         let finished = self.finished();
-        if self.course.has(Mistake::CloseUnabsorbed) {
-            return self.decide(Entry::Close(finished));
+        if self.config.has(PlantedBug::CloseUnabsorbed) {
+            return self.commit(Entry::Close(finished));
         }
-        if self.course.has(Mistake::CloseUndecided) {
+        if self.config.has(PlantedBug::CloseUncommitted) {
             let nodes = self.nodes.iter_mut();
             nodes.for_each(|node| node.close(finished.real.dots()));
             return Ok(());
         }
         let leader = &self.nodes[self.random.below(PRIMARIES)];
-        self.closing = Some(Closing {
+        self.closing = Some(PendingClose {
             leader: leader.actor(),
             finished,
         });
@@ -140,7 +140,7 @@ impl World {
             .position(|node| node.actor() == closing.leader);
         let Some(leader) = leader else { return Ok(()) };
         self.absorb_all(leader)?;
-        self.decide(Entry::Close(closing.finished))
+        self.commit(Entry::Close(closing.finished))
     }
 
     /// Repairs all pairs of primaries twice, with no other steps in between.
@@ -162,15 +162,18 @@ impl World {
     }
 
     /// The finished incarnations and the removed disks. No node holds a hint from them.
-    pub fn finished(&self) -> Closed {
-        let nodes = self.nodes.iter().map(|node| (node.identity, node.start));
-        let stand_ins = self.stand_ins.iter().map(|at| (at.identity, at.start));
-        let left = self.left.iter().map(|identity| (*identity, u32::MAX));
+    pub fn finished(&self) -> ClosedIncarnations {
+        let nodes = self
+            .nodes
+            .iter()
+            .map(|node| (node.disk_id, node.incarnation));
+        let stand_ins = self.stand_ins.iter().map(|at| (at.disk_id, at.incarnation));
+        let left = self.left.iter().map(|disk_id| (*disk_id, u32::MAX));
         let mut real = Clock::default();
-        for (identity, start) in nodes.chain(stand_ins).chain(left) {
-            real.close(identity, start);
+        for (disk_id, incarnation) in nodes.chain(stand_ins).chain(left) {
+            real.close(disk_id, incarnation);
         }
-        let exact = explicit_among(real.dots(), &self.names);
-        Closed { real, exact }
+        let exact = expand_issued(real.dots(), &self.issued);
+        ClosedIncarnations { real, exact }
     }
 }

@@ -6,34 +6,35 @@
 use std::collections::BTreeSet;
 
 use quorate_types::causal::{
-    Delta, Dots, KeyState, Limits, Part, Planned, Seen as PlanSeen, Update, log_dot, plan,
+    Delta, Dots, KeyState, Limits, Part, PlannedDelta, Update, WriteContext as PlanSeen, log_dot,
+    plan,
 };
 use quorate_types::{Actor, Author, ConflictPolicy, Dot, Revision};
 
-use super::{CLIENTS, Hint, PRIMARIES, STAND_INS, W, World};
-use crate::causal_mixed::course::{Kind, Mistake};
+use super::{CLIENTS, Hint, PRIMARIES, STAND_INS, Simulation, W};
+use crate::causal_mixed::config::{PlantedBug, ValueKind};
 use crate::causal_mixed::exact::ExactDelta;
-use crate::causal_mixed::primary::explicit_among;
-use crate::causal_mixed::table::{Entry, Message, Put, Seen};
-use crate::causal_mixed::truth::Write;
+use crate::causal_mixed::oracle::Write;
+use crate::causal_mixed::primary::expand_issued;
+use crate::causal_mixed::table::{ClientContext, Entry, Message, Put};
 
 /// Largest amount of one increment.
 const AMOUNT_MAX: usize = 3;
 
-impl World {
+impl Simulation {
     /// An eventual write to W nodes, or a ladder: a strong attempt and its eventual rung.
     pub fn write(&mut self, key: usize) {
         let mut holders: Vec<usize> = (0..PRIMARIES + STAND_INS).collect();
         self.random.shuffle(&mut holders);
         holders.truncate(W);
-        if self.course.kind == Kind::Counters {
+        if self.config.kind == ValueKind::Counters {
             return self.increment(key, &holders);
         }
         let client = self.random.below(CLIENTS);
         let seen = match self.random.unit() {
             at if at < 0.5 => self.sessions[client][key].clone(),
             at if at < 0.75 && holders[0] < PRIMARIES => self.nodes[holders[0]].seen(key),
-            _ => Seen::default(),
+            _ => ClientContext::default(),
         };
         let dot = self.next_dot(holders[0]);
         let value = (self.random.unit() >= 0.25).then_some(self.step);
@@ -41,31 +42,31 @@ impl World {
         if self.random.unit() < 0.2 {
             self.attempt(&message, &seen, holders[0]);
         }
-        self.spread(&holders, &message);
-        if self.course.has(Mistake::NewDot) && self.random.unit() < 0.2 {
+        self.replicate(&holders, &message);
+        if self.config.has(PlantedBug::NewDot) && self.random.unit() < 0.2 {
             let dot = self.next_dot(holders[1]);
             let again = self.message(key, dot, value, &seen);
-            self.spread(&holders[1..], &again);
+            self.replicate(&holders[1..], &again);
         }
     }
 
     /// An increment. Its coordinator folds those of its own amounts that it holds.
     fn increment(&mut self, key: usize, holders: &[usize]) {
         let amount = 1 + self.random.below(AMOUNT_MAX) as u64;
-        self.truth.increments.insert(self.step, amount);
+        self.oracle.increments.insert(self.step, amount);
         let message = self.folded(key, holders[0], amount);
         if self.random.unit() < 0.2 {
             let due = self.due();
             let mut attempt = message.clone();
-            if self.course.has(Mistake::TwoDots) {
+            if self.config.has(PlantedBug::TwoDots) {
                 attempt = self.folded(key, holders[0], amount);
             }
             self.proposals.push((due, Entry::Delta(attempt)));
         }
-        self.spread(holders, &message);
-        if self.course.has(Mistake::NewDot) && self.random.unit() < 0.2 {
+        self.replicate(holders, &message);
+        if self.config.has(PlantedBug::NewDot) && self.random.unit() < 0.2 {
             let again = self.folded(key, holders[1], amount);
-            self.spread(&holders[1..], &again);
+            self.replicate(&holders[1..], &again);
         }
     }
 
@@ -76,13 +77,13 @@ impl World {
         };
         let planned = self.planned(&view, actor, amount);
         let value = planned.value.as_ref().expect("an amount");
-        let value = self.course.kind.value_of(value);
+        let value = self.config.kind.decode_value(value);
         let mut counted: BTreeSet<u64> = [self.step].into();
         for (dot, _) in view.live() {
             // The amounts are folded even if a planted bug omits the context.
-            let folds = dot.actor == actor || self.course.has(Mistake::FoldOthers);
+            let folds = dot.actor == actor || self.config.has(PlantedBug::FoldOthers);
             if folds {
-                counted.extend(&self.truth.writes[dot].counted);
+                counted.extend(&self.oracle.writes[dot].counted);
             }
         }
         // The other dots in its context were replaced by other writes.
@@ -90,25 +91,25 @@ impl World {
         let replaced: Dots = replaced
             .filter(|dot| planned.context.contains(*dot))
             .collect();
-        let past = self.truth.past(key, &replaced);
+        let replaced_dots = self.oracle.replaced_dots(key, &replaced);
         let dot = self.next_dot(at);
-        let seen = Seen {
-            exact: explicit_among(&planned.context, &self.names),
+        let seen = ClientContext {
+            exact: expand_issued(&planned.context, &self.issued),
             real: planned.context,
         };
         let write = Write {
             key,
-            past,
+            replaced_dots,
             value: Some(value),
             counted,
             expiry: None,
         };
-        self.truth.add(dot, write);
-        self.message_of(key, dot, Some(value), &seen)
+        self.oracle.add(dot, write);
+        self.build_message(key, dot, Some(value), &seen)
     }
 
     /// Plans an increment as a coordinator does, with any planted bug.
-    fn planned(&self, view: &KeyState, actor: Actor, amount: u64) -> Planned {
+    fn planned(&self, view: &KeyState, actor: Actor, amount: u64) -> PlannedDelta {
         let amount = i64::try_from(amount).expect("a small amount");
         let seen = quorate_types::causal::WriteSource {
             seen: PlanSeen::Coordinator,
@@ -123,15 +124,17 @@ impl World {
         let folded: Dots = folded
             .filter(|dot| planned.context.contains(*dot))
             .collect();
-        if self.course.has(Mistake::FoldOthers) {
-            let kind = self.course.kind;
-            let all = view.live().map(|(_, value)| kind.value_of(&value.payload));
+        if self.config.has(PlantedBug::FoldOthers) {
+            let kind = self.config.kind;
+            let all = view
+                .live()
+                .map(|(_, value)| kind.decode_value(&value.payload));
             let sum = amount + i64::try_from(all.sum::<u64>()).expect("small amounts");
             planned.context = view.context().clone();
             planned.value = Some(Part::Amount(sum).encode());
-        } else if self.course.has(Mistake::FoldUnsaid) {
+        } else if self.config.has(PlantedBug::FoldWithoutContext) {
             planned.context = Dots::new();
-        } else if self.course.has(Mistake::FoldForgets) {
+        } else if self.config.has(PlantedBug::FoldForgets) {
             planned.context = folded;
         }
         planned
@@ -144,15 +147,15 @@ impl World {
             at => {
                 let stand_in = &self.stand_ins[at - PRIMARIES];
                 Actor {
-                    disk: stand_in.identity,
-                    start: stand_in.start,
+                    disk: stand_in.disk_id,
+                    start: stand_in.incarnation,
                 }
             }
         }
     }
 
     fn next_dot(&mut self, at: usize) -> Dot {
-        let unused = self.course.closes && self.random.unit() < 0.1;
+        let unused = self.config.closes && self.random.unit() < 0.1;
         let count = if unused { 2 } else { 1 };
         let mut dot = log_dot(Revision::ZERO);
         for _ in 0..count {
@@ -166,28 +169,40 @@ impl World {
                 }
             };
         }
-        self.names.insert(dot.actor, dot.counter);
+        self.issued.insert(dot.actor, dot.counter);
         dot
     }
 
-    fn message(&mut self, key: usize, dot: Dot, value: Option<u64>, seen: &Seen) -> Message {
+    fn message(
+        &mut self,
+        key: usize,
+        dot: Dot,
+        value: Option<u64>,
+        seen: &ClientContext,
+    ) -> Message {
         let write = Write {
             key,
-            past: self.truth.past(key, &seen.real),
+            replaced_dots: self.oracle.replaced_dots(key, &seen.real),
             value,
             counted: BTreeSet::new(),
-            expiry: value.and_then(|value| self.course.kind.expiry_of(value)),
+            expiry: value.and_then(|value| self.config.kind.expiry_of(value)),
         };
-        self.truth.add(dot, write);
-        self.message_of(key, dot, value, seen)
+        self.oracle.add(dot, write);
+        self.build_message(key, dot, value, seen)
     }
 
-    fn message_of(&self, key: usize, dot: Dot, value: Option<u64>, seen: &Seen) -> Message {
+    fn build_message(
+        &self,
+        key: usize,
+        dot: Dot,
+        value: Option<u64>,
+        seen: &ClientContext,
+    ) -> Message {
         let mut exact = seen.exact.clone();
         if value.is_none() {
             exact.insert(dot);
         }
-        let kind = self.course.kind;
+        let kind = self.config.kind;
         let delta = Delta {
             dot,
             context: self.as_written(&seen.real),
@@ -208,9 +223,9 @@ impl World {
     }
 
     /// Proposes the strong attempt of a ladder, which commits soon, late or never.
-    fn attempt(&mut self, message: &Message, seen: &Seen, at: usize) {
+    fn attempt(&mut self, message: &Message, seen: &ClientContext, at: usize) {
         let due = self.due();
-        let entry = if self.course.has(Mistake::BlindLadder) {
+        let entry = if self.config.has(PlantedBug::BlindLadder) {
             self.requests += 1;
             Entry::Put(Put {
                 key: message.key,
@@ -218,7 +233,7 @@ impl World {
                 seen: seen.clone(),
                 request: self.requests,
             })
-        } else if self.course.has(Mistake::TwoDots) {
+        } else if self.config.has(PlantedBug::TwoDots) {
             let dot = self.next_dot(at);
             Entry::Delta(self.message(message.key, dot, message.exact.value, seen))
         } else {
@@ -235,7 +250,7 @@ impl World {
         }
     }
 
-    fn spread(&mut self, holders: &[usize], message: &Message) {
+    fn replicate(&mut self, holders: &[usize], message: &Message) {
         for at in holders {
             match *at {
                 at if at < PRIMARIES => self.nodes[at].accept(message),
@@ -246,9 +261,8 @@ impl World {
             }
         }
         for at in (0..PRIMARIES).filter(|at| !holders.contains(at)) {
-            if self.random.unit() < self.reach {
-                self.network
-                    .push((self.nodes[at].identity, message.clone()));
+            if self.random.unit() < self.delivery_probability {
+                self.network.push((self.nodes[at].disk_id, message.clone()));
             }
         }
     }
@@ -256,18 +270,18 @@ impl World {
     /// A strong write, or a delete for a counter. Its entry carries the client's context from both stores. It
     /// is sometimes retried, as if its response had been lost.
     pub fn strong_put(&mut self, key: usize) -> Result<(), String> {
-        let is_delete = match self.course.kind {
-            Kind::Counters => true,
-            Kind::Values | Kind::Timed => self.random.unit() < 0.2,
+        let is_delete = match self.config.kind {
+            ValueKind::Counters => true,
+            ValueKind::Values | ValueKind::Timed => self.random.unit() < 0.2,
         };
-        if self.course.kind == Kind::Counters && self.random.unit() < 0.7 {
+        if self.config.kind == ValueKind::Counters && self.random.unit() < 0.7 {
             // Keep deletes rare, or few amounts would ever be folded.
             return Ok(());
         }
         let client = self.random.below(CLIENTS);
         let seen = match self.random.unit() {
             at if at < 0.7 => self.sessions[client][key].clone(),
-            _ => Seen::default(),
+            _ => ClientContext::default(),
         };
         self.requests += 1;
         let entry = Entry::Put(Put {
@@ -280,6 +294,6 @@ impl World {
             let due = self.log.len() + 1 + self.random.below(20);
             self.proposals.push((due, entry.clone()));
         }
-        self.decide(entry)
+        self.commit(entry)
     }
 }

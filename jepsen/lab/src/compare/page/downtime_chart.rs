@@ -3,10 +3,10 @@
 
 use std::fmt::Write;
 
-use super::super::results::{Comparison, Part};
+use super::super::results::{Comparison, SideStats};
 use super::super::sample::Side;
 use super::super::table::time;
-use super::scale::{Line, Up, level_names, lines, power_above, store_name};
+use super::scale::{Line, LogScale, level_names, lines, next_power_of_ten, store_name};
 
 const LEFT: f64 = 224.0;
 const WIDTH: f64 = 690.0;
@@ -14,24 +14,24 @@ const BAR: f64 = 11.0;
 const ROW: f64 = 38.0;
 const TOP: f64 = 26.0;
 /// The lower end of the scale. Shorter outages are below the interval between calls.
-const LEAST_MS: f64 = 10.0;
+const MIN_MS: f64 = 10.0;
 
 /// The logarithmic scale, turned horizontal so that positions are measured from the left.
-fn across(stores: &[&Comparison]) -> Up {
+fn horizontal_scale(stores: &[&Comparison]) -> LogScale {
     let rows = stores.iter().flat_map(|store| &store.rows);
     let parts = rows.flat_map(|row| &row.sides);
     let longest = parts.map(|part| part.silence_ms.max(part.first_after_heal_ms.unwrap_or(0.0)));
-    let longest = longest.fold(LEAST_MS * 10.0, f64::max);
-    Up {
+    let longest = longest.fold(MIN_MS * 10.0, f64::max);
+    LogScale {
         bottom: 0.0,
         height: -WIDTH,
-        least_ms: LEAST_MS,
-        most_ms: power_above(longest),
+        min_ms: MIN_MS,
+        max_ms: next_power_of_ten(longest),
     }
 }
 
-pub(super) fn picture(stores: &[&Comparison]) -> String {
-    let scale = across(stores);
+pub(super) fn render(stores: &[&Comparison]) -> String {
+    let scale = horizontal_scale(stores);
     let (lines, bottom) = lines(stores, TOP + 5.0, ROW);
     let height = bottom + 4.0;
     let width = LEFT + WIDTH + 110.0;
@@ -47,7 +47,7 @@ pub(super) fn picture(stores: &[&Comparison]) -> String {
         mark = swatch(&diamond(11.0, 7.0)),
     );
     for ms in scale.ticks() {
-        let x = LEFT + scale.at(ms);
+        let x = LEFT + scale.position(ms);
         // Writing to a string does not fail.
         let _ = write!(
             svg,
@@ -66,8 +66,8 @@ pub(super) fn picture(stores: &[&Comparison]) -> String {
         };
         svg += &level_names(row, y + BAR + 1.0);
         for side in Side::BOTH {
-            let y = y + side.place() as f64 * (BAR + 2.0);
-            bar(&mut svg, &row.sides[side.place()], side, y, &scale);
+            let y = y + side.index() as f64 * (BAR + 2.0);
+            bar(&mut svg, &row.sides[side.index()], side, y, &scale);
         }
     }
     svg + "</svg></div>"
@@ -87,13 +87,13 @@ fn diamond(x: f64, y: f64) -> String {
     )
 }
 
-fn bar(svg: &mut String, part: &Part, side: Side, y: f64, scale: &Up) {
+fn bar(svg: &mut String, part: &SideStats, side: Side, y: f64, scale: &LogScale) {
     let class = match side {
         Side::Majority => "done",
         Side::Minority => "refused",
     };
-    let width = scale.at(part.silence_ms).max(2.0);
-    let silence = time(part.silence_ms);
+    let width = scale.position(part.silence_ms).max(2.0);
+    let outage = time(part.silence_ms);
     let heal = part.first_after_heal_ms;
     let healed = heal.map_or("none served after the heal".to_owned(), |ms| {
         format!("first served {} after the heal", time(ms))
@@ -101,11 +101,11 @@ fn bar(svg: &mut String, part: &Part, side: Side, y: f64, scale: &Up) {
     // Writing to a string does not fail.
     let _ = write!(
         svg,
-        "<g><title>{} side: unavailable for {silence}; {healed}</title><rect x=\"{LEFT}\" y=\"{y:.1}\" \
+        "<g><title>{} side: unavailable for {outage}; {healed}</title><rect x=\"{LEFT}\" y=\"{y:.1}\" \
          width=\"{width:.1}\" height=\"{BAR}\" rx=\"2\" class=\"{class}\"/>",
         side.name()
     );
-    let mark = heal.map(|ms| LEFT + scale.at(ms));
+    let mark = heal.map(|ms| LEFT + scale.position(ms));
     // Keep the label from overlapping the marker.
     let end = LEFT + width;
     let label = match mark {
@@ -114,7 +114,7 @@ fn bar(svg: &mut String, part: &Part, side: Side, y: f64, scale: &Up) {
     };
     let _ = write!(
         svg,
-        "<text x=\"{label:.1}\" y=\"{:.1}\" class=\"small\">{silence}</text>",
+        "<text x=\"{label:.1}\" y=\"{:.1}\" class=\"small\">{outage}</text>",
         y + BAR - 2.0
     );
     if let Some(mark) = mark {

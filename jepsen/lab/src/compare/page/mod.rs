@@ -3,28 +3,28 @@
 
 mod downtime_chart;
 mod grid;
-mod lanes;
 mod nodes;
-mod numbers;
 pub(super) mod regions;
 mod scale;
 mod style;
 mod summary;
+mod tables;
+mod timeline;
 
 use std::fmt::Write;
 
-use quorate_jepsen::picture::escaped;
+use quorate_jepsen::picture::escape;
 
 use super::results::Comparison;
 use super::table::time;
 use style::STYLE;
 
-/// Renders a comparison's page, which also shows the comparisons in `beside`.
-pub fn html(comparison: &Comparison, beside: &[Comparison]) -> String {
-    let stores: Vec<&Comparison> = std::iter::once(comparison).chain(beside).collect();
+/// Renders a comparison's page, which also shows the comparisons in `others`.
+pub fn html(comparison: &Comparison, others: &[Comparison]) -> String {
+    let stores: Vec<&Comparison> = std::iter::once(comparison).chain(others).collect();
     let (setup, cut) = (&comparison.setup, &comparison.cut);
     let outcome = &comparison.outcome;
-    let target = escaped(&setup.target);
+    let target = escape(&setup.target);
     let seconds = time(cut.end_ms - cut.begin_ms);
     let mut page = format!(
         "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">\
@@ -42,66 +42,66 @@ pub fn html(comparison: &Comparison, beside: &[Comparison]) -> String {
         timeout = time(setup.timeout_ms as f64),
     );
     for store in &stores {
-        let whose = if beside.is_empty() {
+        let store_suffix = if others.is_empty() {
             String::new()
         } else {
-            format!(" ({})", escaped(&store.name()))
+            format!(" ({})", escape(&store.name()))
         };
-        for (what, texts) in [("Broken", &store.breaches), ("Inconclusive", &store.doubts)] {
+        for (label, texts) in [("Broken", &store.breaches), ("Inconclusive", &store.doubts)] {
             for text in texts {
                 // Writing to a string does not fail.
                 let _ = write!(
                     page,
-                    "<p class=\"alarm\">{what}{whose}: {}</p>",
-                    escaped(text)
+                    "<p class=\"alarm\">{label}{store_suffix}: {}</p>",
+                    escape(text)
                 );
             }
         }
     }
-    let of_each = |draw: fn(&Comparison) -> String| -> String {
-        if beside.is_empty() {
+    let render_each = |draw: fn(&Comparison) -> String| -> String {
+        if others.is_empty() {
             return draw(comparison);
         }
         let named =
-            |store: &&Comparison| format!("<h3>{}</h3>{}", escaped(&store.name()), draw(store));
+            |store: &&Comparison| format!("<h3>{}</h3>{}", escape(&store.name()), draw(store));
         stores.iter().map(named).collect()
     };
     page += "<main>";
-    page += &section("nodes", "Topology", &of_each(nodes::picture));
-    page += &section("said", "Summary", &of_each(summary::told));
+    page += &section("nodes", "Topology", &render_each(nodes::render));
+    page += &section("said", "Summary", &render_each(summary::render));
     page += &section(
         "grid",
         "Availability by level and side",
-        &grid::picture(&stores),
+        &grid::render(&stores),
     );
-    page += &section("darkness", "Downtime", &downtime_chart::picture(&stores));
-    page += &section("lanes", "Timeline", &of_each(lanes::picture));
-    page += &section("numbers", "Statistics", &of_each(numbers::tables));
-    page += &section("reading", "Methodology", &summary::measured(&stores));
+    page += &section("darkness", "Downtime", &downtime_chart::render(&stores));
+    page += &section("lanes", "Timeline", &render_each(timeline::render));
+    page += &section("numbers", "Statistics", &render_each(tables::render));
+    page += &section("reading", "Methodology", &summary::methodology(&stores));
     page + "</main></body></html>\n"
 }
 
 /// The charts as standalone SVG files, with their file names. Single-store charts show the first store.
-pub(super) fn pictures(stores: &[&Comparison]) -> [(&'static str, String); 4] {
+pub(super) fn svg_files(stores: &[&Comparison]) -> [(&'static str, String); 4] {
     [
-        ("availability.svg", grid::picture(stores)),
-        ("downtime.svg", downtime_chart::picture(stores)),
-        ("calls.svg", lanes::picture(stores[0])),
-        ("nodes.svg", nodes::picture(stores[0])),
+        ("availability.svg", grid::render(stores)),
+        ("downtime.svg", downtime_chart::render(stores)),
+        ("calls.svg", timeline::render(stores[0])),
+        ("nodes.svg", nodes::render(stores[0])),
     ]
-    .map(|(name, section)| (name, alone(&section)))
+    .map(|(name, section)| (name, standalone_svg(&section)))
 }
 
 /// Extracts a section's chart as a standalone SVG, with embedded styles and no legend.
-fn alone(section: &str) -> String {
+fn standalone_svg(section: &str) -> String {
     let from = section
         .split_once("<div class=\"scroll\"><svg")
         .unwrap_or_default()
         .1;
-    let picture = from.split_once("</svg>").unwrap_or_default().0;
-    let (attributes, shapes) = picture.split_once('>').unwrap_or_default();
-    let style = style::of_pictures();
-    style::in_light_colours(format!(
+    let chart = from.split_once("</svg>").unwrap_or_default().0;
+    let (attributes, shapes) = chart.split_once('>').unwrap_or_default();
+    let style = style::chart_styles();
+    style::inline_light_colours(format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\"{attributes}><style>{style}</style>\
          <rect width=\"100%\" height=\"100%\" fill=\"var(--card)\"/>{shapes}</svg>\n"
     ))

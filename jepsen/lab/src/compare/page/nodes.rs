@@ -10,35 +10,35 @@ const HEIGHT: f64 = 190.0;
 const RADIUS: f64 = 20.0;
 
 /// A node's position on a ring around the center of its side.
-fn place(side: Side, number: usize, of: usize) -> (f64, f64) {
+fn position(side: Side, number: usize, count: usize) -> (f64, f64) {
     let middle = match side {
         Side::Majority => 200.0,
         Side::Minority => 520.0,
     };
-    let turn = std::f64::consts::TAU * (number as f64 + 0.25) / of as f64;
-    let radius = if of == 1 { 0.0 } else { 50.0 };
+    let angle = std::f64::consts::TAU * (number as f64 + 0.25) / count as f64;
+    let radius = if count == 1 { 0.0 } else { 50.0 };
     (
-        middle + radius * 1.5 * turn.cos(),
-        92.0 + radius * turn.sin(),
+        middle + radius * 1.5 * angle.cos(),
+        92.0 + radius * angle.sin(),
     )
 }
 
-pub(super) fn picture(comparison: &Comparison) -> String {
+pub(super) fn render(comparison: &Comparison) -> String {
     let cut = &comparison.cut;
-    let places: Vec<(usize, Side, (f64, f64))> = Side::BOTH
+    let positions: Vec<(usize, Side, (f64, f64))> = Side::BOTH
         .into_iter()
         .flat_map(|side| {
-            let nodes = &cut.sides[side.place()];
+            let nodes = &cut.sides[side.index()];
             let placed = nodes.iter().enumerate();
-            placed.map(move |(number, node)| (*node, side, place(side, number, nodes.len())))
+            placed.map(move |(number, node)| (*node, side, position(side, number, nodes.len())))
         })
         .collect();
     let mut svg = format!(
         "<div class=\"scroll\"><svg width=\"{WIDTH}\" height=\"{HEIGHT}\" viewBox=\"0 0 {WIDTH} {HEIGHT}\" \
          role=\"img\" aria-label=\"nodes on both sides of the partition\">"
     );
-    for (number, (_, side, (x1, y1))) in places.iter().enumerate() {
-        for (_, other, (x2, y2)) in &places[number + 1..] {
+    for (number, (_, side, (x1, y1))) in positions.iter().enumerate() {
+        for (_, other, (x2, y2)) in &positions[number + 1..] {
             let class = if side == other { "wire" } else { "gone" };
             // Writing to a string does not fail.
             let _ = write!(
@@ -47,9 +47,9 @@ pub(super) fn picture(comparison: &Comparison) -> String {
             );
         }
     }
-    for (node, _, (x, y)) in &places {
-        let holds = cut.primaries.contains(node);
-        let (class, label) = if holds {
+    for (node, _, (x, y)) in &positions {
+        let is_primary = cut.primaries.contains(node);
+        let (class, label) = if is_primary {
             ("holder", "on-holder")
         } else {
             ("outsider", "")

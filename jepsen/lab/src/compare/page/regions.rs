@@ -1,11 +1,13 @@
 //! The multi-region report: for each call and region, a bar from the median to p99 in each phase.
 
-use quorate_jepsen::picture::escaped;
+use quorate_jepsen::picture::escape;
 
 use super::style::STYLE;
-use super::{alone, section};
-use crate::compare::regions::figures::{ByRegion, Figures, REGION_HEADS, REGION_LEGEND, Row};
-use crate::compare::regions::{HOME, Phase};
+use super::{section, standalone_svg};
+use crate::compare::regions::statistics::{
+    PhaseStats, REGION_HEADINGS, REGION_LEGEND, RegionResults, Row,
+};
+use crate::compare::regions::{LEADER_REGION, Phase};
 use crate::regions::REGIONS;
 
 /// Layout dimensions, in pixels.
@@ -24,23 +26,23 @@ const TICKS: [(f64, &str); 5] = [
 ];
 /// The phases that are drawn, from top to bottom, with their CSS classes.
 const BARS: [(Phase, &str); 3] = [
-    (Phase::Near, "lower"),
-    (Phase::Far, "done"),
-    (Phase::Cut, "refused"),
+    (Phase::Local, "lower"),
+    (Phase::Wan, "done"),
+    (Phase::Partitioned, "refused"),
 ];
 
 /// Renders the whole page.
-pub(in crate::compare) fn html(figures: &ByRegion) -> String {
-    let outcome = figures.outcome().name();
+pub(in crate::compare) fn html(stats: &RegionResults) -> String {
+    let outcome = stats.outcome().name();
     let line = |tag: &str, cells: &[String]| {
         let cells = cells.iter().enumerate().map(|(at, cell)| {
             let class = if at < 2 { " class=\"left\"" } else { "" };
-            format!("<{tag}{class}>{}</{tag}>", escaped(cell))
+            format!("<{tag}{class}>{}</{tag}>", escape(cell))
         });
         format!("<tr>{}</tr>", cells.collect::<String>())
     };
-    let head = line("th", &REGION_HEADS.map(str::to_owned));
-    let rows: String = figures
+    let head = line("th", &REGION_HEADINGS.map(str::to_owned));
+    let rows: String = stats
         .table()
         .iter()
         .map(|cells| line("td", cells))
@@ -54,41 +56,45 @@ pub(in crate::compare) fn html(figures: &ByRegion) -> String {
          <title>Quorate in three regions: {outcome}</title><style>{STYLE}</style></head><body><header>\
          <h1>Quorate in three regions <b class=\"badge {outcome}\">{outcome}</b></h1>\
          <p class=\"lead\">{}</p></header><main>{}{}</main></body></html>\n",
-        escaped(&figures.summary()),
-        section("latency", "Latency by level and region", &picture(figures)),
+        escape(&stats.summary()),
+        section(
+            "latency",
+            "Latency by level and region",
+            &render_chart(stats)
+        ),
         section("numbers", "Statistics", &table),
     )
 }
 
 /// Renders the chart as a standalone SVG file.
-pub(in crate::compare) fn svg(figures: &ByRegion) -> String {
-    alone(&picture(figures))
+pub(in crate::compare) fn svg(stats: &RegionResults) -> String {
+    standalone_svg(&render_chart(stats))
 }
 
-fn left_of(region: usize) -> f64 {
+fn column_x(region: usize) -> f64 {
     NAMES_WIDTH + COLUMN_WIDTH * region as f64
 }
 
-fn x_of(region: usize, ms: f64) -> f64 {
-    left_of(region) + AXIS_WIDTH * (ms.log10() + 1.0).clamp(0.0, 4.0) / 4.0
+fn latency_x(region: usize, ms: f64) -> f64 {
+    column_x(region) + AXIS_WIDTH * (ms.log10() + 1.0).clamp(0.0, 4.0) / 4.0
 }
 
-fn text(x: f64, y: f64, class: &str, words: &str) -> String {
+fn text(x: f64, y: f64, class: &str, label: &str) -> String {
     format!(
         "<text x=\"{x:.0}\" y=\"{y:.0}\" class=\"{class}\">{}</text>",
-        escaped(words)
+        escape(label)
     )
 }
 
-fn picture(figures: &ByRegion) -> String {
-    let calls: Vec<&[Row]> = figures.rows.chunks(REGIONS.len()).collect();
+fn render_chart(stats: &RegionResults) -> String {
+    let calls: Vec<&[Row]> = stats.rows.chunks(REGIONS.len()).collect();
     let (width, height) = (
-        left_of(REGIONS.len()),
+        column_x(REGIONS.len()),
         HEAD_HEIGHT + ROW_HEIGHT * calls.len() as f64,
     );
-    let mut shapes = heads(height);
-    for (place, rows) in calls.into_iter().enumerate() {
-        let top = HEAD_HEIGHT + ROW_HEIGHT * place as f64;
+    let mut shapes = draw_header(height);
+    for (index, rows) in calls.into_iter().enumerate() {
+        let top = HEAD_HEIGHT + ROW_HEIGHT * index as f64;
         shapes += &format!("<path class=\"axis\" d=\"M0 {top}H{width}\"/>");
         shapes += &match rows[0].call.split_once(" > ") {
             Some((first, rest)) => {
@@ -102,9 +108,9 @@ fn picture(figures: &ByRegion) -> String {
                 let y = top + 10.0 + 9.0 * at as f64;
                 shapes += &bar(&row.phases[phase as usize], region, y, class);
             }
-            let share = row.phases[Phase::Cut as usize].share();
+            let share = row.phases[Phase::Partitioned as usize].share();
             shapes += &text(
-                left_of(region) + AXIS_WIDTH + 14.0,
+                column_x(region) + AXIS_WIDTH + 14.0,
                 top + 23.0,
                 "soft",
                 &share,
@@ -118,7 +124,7 @@ fn picture(figures: &ByRegion) -> String {
 }
 
 /// Draws the legend, the region names and their axes.
-fn heads(height: f64) -> String {
+fn draw_header(height: f64) -> String {
     let mut shapes = text(4.0, 14.0, "soft", "Dot: median. Bar: up to p99.");
     for (at, (phase, class)) in BARS.into_iter().enumerate() {
         let x = NAMES_WIDTH + 110.0 * at as f64;
@@ -132,14 +138,19 @@ fn heads(height: f64) -> String {
         "%: calls served during the partition",
     );
     for (region, name) in REGIONS.iter().enumerate() {
-        let role = if region == HOME {
+        let role = if region == LEADER_REGION {
             ": has leaders, gets isolated"
         } else {
             ""
         };
-        shapes += &text(left_of(region), 40.0, "head", &format!("from {name}{role}"));
+        shapes += &text(
+            column_x(region),
+            40.0,
+            "head",
+            &format!("from {name}{role}"),
+        );
         for (ms, label) in TICKS {
-            let x = x_of(region, ms);
+            let x = latency_x(region, ms);
             shapes += &format!("<path class=\"axis\" d=\"M{x:.0} {HEAD_HEIGHT}V{height}\"/>");
             shapes += &text(
                 x - 3.0 * label.len() as f64,
@@ -152,15 +163,15 @@ fn heads(height: f64) -> String {
     shapes
 }
 
-fn bar(figures: &Figures, region: usize, y: f64, class: &str) -> String {
-    let Some((p50, p99)) = figures.p50_ms.zip(figures.p99_ms) else {
+fn bar(stats: &PhaseStats, region: usize, y: f64, class: &str) -> String {
+    let Some((p50, p99)) = stats.p50_ms.zip(stats.p99_ms) else {
         return String::new();
     };
-    let (from, to) = (x_of(region, p50), x_of(region, p99));
+    let (from, to) = (latency_x(region, p50), latency_x(region, p99));
     format!(
         "<g class=\"{class}\"><title>{}: {p50:.1} ms, p99 {p99:.1} ms</title><rect x=\"{from:.0}\" y=\"{}\" \
          width=\"{:.0}\" height=\"3\"/><circle cx=\"{from:.0}\" cy=\"{y}\" r=\"4\"/></g>",
-        figures.phase,
+        stats.phase,
         y - 1.5,
         to - from,
     )

@@ -2,26 +2,26 @@
 
 use std::fmt::Write;
 
-use quorate_jepsen::picture::escaped;
+use quorate_jepsen::picture::escape;
 
 use super::super::results::{Comparison, Row};
 
 /// Maps time linearly to an x coordinate.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Across {
+pub(super) struct TimeScale {
     pub(super) left: f64,
     pub(super) width: f64,
-    pub(super) whole_ms: f64,
+    pub(super) total_ms: f64,
 }
 
-impl Across {
-    pub(super) fn at(&self, ms: f64) -> f64 {
-        self.left + self.width * (ms / self.whole_ms.max(1.0)).clamp(0.0, 1.0)
+impl TimeScale {
+    pub(super) fn position(&self, ms: f64) -> f64 {
+        self.left + self.width * (ms / self.total_ms.max(1.0)).clamp(0.0, 1.0)
     }
 
     /// The seconds to label on the axis, at most about ten of them.
     pub(super) fn ticks(&self) -> Vec<u64> {
-        let seconds = (self.whole_ms / 1e3).floor() as u64;
+        let seconds = (self.total_ms / 1e3).floor() as u64;
         let steps = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 1800, 3600];
         let step = steps.into_iter().find(|step| seconds / step <= 9);
         let step = step.unwrap_or(7200);
@@ -31,16 +31,16 @@ impl Across {
 
 /// A vertical logarithmic scale. Values below the minimum are drawn at the bottom.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Up {
+pub(super) struct LogScale {
     pub(super) bottom: f64,
     pub(super) height: f64,
-    pub(super) least_ms: f64,
-    pub(super) most_ms: f64,
+    pub(super) min_ms: f64,
+    pub(super) max_ms: f64,
 }
 
-impl Up {
-    pub(super) fn at(&self, ms: f64) -> f64 {
-        let share = (ms / self.least_ms).ln() / (self.most_ms / self.least_ms).ln();
+impl LogScale {
+    pub(super) fn position(&self, ms: f64) -> f64 {
+        let share = (ms / self.min_ms).ln() / (self.max_ms / self.min_ms).ln();
         let share = if ms > 0.0 { share.clamp(0.0, 1.0) } else { 0.0 };
         self.bottom - self.height * share
     }
@@ -49,7 +49,7 @@ impl Up {
     pub(super) fn ticks(&self) -> Vec<f64> {
         let powers = (0..9).map(|power| 10_f64.powi(power - 1));
         powers
-            .filter(|ms| (self.least_ms..=self.most_ms).contains(ms))
+            .filter(|ms| (self.min_ms..=self.max_ms).contains(ms))
             .collect()
     }
 }
@@ -67,7 +67,7 @@ pub(super) fn level_names(row: &Row, middle: f64) -> String {
             first + 15.0 * number as f64,
             if number > 0 { "&gt; " } else { "" },
         );
-        let rung = escaped(rung);
+        let rung = escape(rung);
         // Writing to a string does not fail.
         let _ = write!(
             svg,
@@ -95,14 +95,14 @@ pub(super) fn lines<'a>(
     row_height: f64,
 ) -> (Vec<(f64, Line<'a>)>, f64) {
     let (mut lines, mut y) = (Vec::new(), top);
-    for (place, store) in stores.iter().enumerate() {
+    for (index, store) in stores.iter().enumerate() {
         if stores.len() > 1 {
-            y += if place > 0 { GROUP_GAP } else { 0.0 };
+            y += if index > 0 { GROUP_GAP } else { 0.0 };
             lines.push((y, Line::Store(store.name())));
             y += STORE_HEIGHT;
         }
-        for (place, row) in store.rows.iter().enumerate() {
-            if place > 0 && store.rows[place - 1].act != row.act {
+        for (index, row) in store.rows.iter().enumerate() {
+            if index > 0 && store.rows[index - 1].act != row.act {
                 y += GROUP_GAP;
             }
             lines.push((y, Line::Level(row)));
@@ -114,12 +114,12 @@ pub(super) fn lines<'a>(
 
 /// Draws a store's name above its levels.
 pub(super) fn store_name(name: &str, y: f64) -> String {
-    let (y, name) = (y + 16.0, escaped(name));
+    let (y, name) = (y + 16.0, escape(name));
     format!("<text x=\"0\" y=\"{y:.1}\" class=\"head\" font-size=\"14\">{name}</text>")
 }
 
 /// Rounds up to a power of ten.
-pub(super) fn power_above(ms: f64) -> f64 {
+pub(super) fn next_power_of_ten(ms: f64) -> f64 {
     10_f64.powf(ms.max(1.0).log10().ceil())
 }
 
@@ -128,33 +128,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_goes_from_left_to_right_with_few_ticks() {
-        let across = Across {
+    fn time_scale_is_linear_with_few_ticks() {
+        let scale = TimeScale {
             left: 10.0,
             width: 100.0,
-            whole_ms: 45_000.0,
+            total_ms: 45_000.0,
         };
-        assert_eq!(across.at(0.0), 10.0);
-        assert_eq!(across.at(22_500.0), 60.0);
-        assert_eq!(across.at(99_000.0), 110.0);
-        assert_eq!(across.ticks(), [0, 5, 10, 15, 20, 25, 30, 35, 40, 45]);
+        assert_eq!(scale.position(0.0), 10.0);
+        assert_eq!(scale.position(22_500.0), 60.0);
+        assert_eq!(scale.position(99_000.0), 110.0);
+        assert_eq!(scale.ticks(), [0, 5, 10, 15, 20, 25, 30, 35, 40, 45]);
     }
 
     #[test]
-    fn tenfold_is_one_step_up() {
-        let up = Up {
+    fn log_scale_has_one_step_per_decade() {
+        let scale = LogScale {
             bottom: 30.0,
             height: 30.0,
-            least_ms: 1.0,
-            most_ms: 1_000.0,
+            min_ms: 1.0,
+            max_ms: 1_000.0,
         };
-        let rounded = |ms| (up.at(ms) * 1e6).round() / 1e6;
+        let rounded = |ms| (scale.position(ms) * 1e6).round() / 1e6;
         assert_eq!(
             [0.0, 1.0, 10.0, 100.0, 5_000.0].map(rounded),
             [30.0, 30.0, 20.0, 10.0, 0.0]
         );
-        assert_eq!(up.ticks(), [1.0, 10.0, 100.0, 1_000.0]);
-        assert_eq!(power_above(1_001.0), 10_000.0);
-        assert_eq!(power_above(0.0), 1.0);
+        assert_eq!(scale.ticks(), [1.0, 10.0, 100.0, 1_000.0]);
+        assert_eq!(next_power_of_ten(1_001.0), 10_000.0);
+        assert_eq!(next_power_of_ten(0.0), 1.0);
     }
 }

@@ -50,15 +50,15 @@ pub(super) const HATCH: &str = "<defs><pattern id=\"hatch\" width=\"5\" height=\
     class=\"silent\"/><line x1=\"0\" y1=\"0\" x2=\"0\" y2=\"5\" class=\"hatch\"/></pattern></defs>";
 
 /// The part of the style sheet that charts need.
-pub(super) fn of_pictures() -> &'static str {
+pub(super) fn chart_styles() -> &'static str {
     &STYLE[STYLE.find("svg{").unwrap_or(0)..STYLE.find(".key{").unwrap_or(STYLE.len())]
 }
 
 /// Replaces CSS variables with the light theme's colours, because presentation software ignores variables.
-pub(super) fn in_light_colours(text: String) -> String {
+pub(super) fn inline_light_colours(text: String) -> String {
     let light = STYLE.split('}').next().unwrap_or_default().split(';');
     light
-        .filter_map(|one| one.split_once(':'))
+        .filter_map(|declaration| declaration.split_once(':'))
         .fold(text, |text, (name, colour)| {
             text.replace(&format!("var({name})"), colour)
         })

@@ -2,30 +2,30 @@
 
 use std::fmt::Write;
 
-use quorate_jepsen::picture::escaped;
+use quorate_jepsen::picture::escape;
 
-use super::super::probe::Act;
-use super::super::results::{Comparison, Part, Row};
+use super::super::probe::OperationKind;
+use super::super::results::{Comparison, Row, SideStats};
 use super::super::sample::Side;
 use super::super::table::time;
 
 /// A level that served at least this share of calls counts as always available.
-const ALWAYS: f64 = 0.99;
+const AVAILABLE_MIN_SHARE: f64 = 0.99;
 /// A level that served at most this share counts as unavailable. The margin allows for calls in flight.
-const NEVER: f64 = 0.02;
+const UNAVAILABLE_MAX_SHARE: f64 = 0.02;
 
 /// The shortest outage to mention for an available level. Shorter gaps are just intervals between calls.
-const PAUSE_TOLD_MS: f64 = 500.0;
+const REPORTED_OUTAGE_MIN_MS: f64 = 500.0;
 
 fn level(row: &Row) -> String {
-    format!("<code>{}</code>", escaped(&row.level))
+    format!("<code>{}</code>", escape(&row.level))
 }
 
-fn part(row: &Row, side: Side) -> &Part {
-    &row.sides[side.place()]
+fn part(row: &Row, side: Side) -> &SideStats {
+    &row.sides[side.index()]
 }
 
-fn served_in_cut(row: &Row, side: Side) -> Option<f64> {
+fn served_during_partition(row: &Row, side: Side) -> Option<f64> {
     part(row, side).phases[1].served()
 }
 
@@ -34,24 +34,24 @@ fn list(names: &[String]) -> String {
     match names {
         [] => String::new(),
         [one] => one.clone(),
-        [most @ .., last] => format!("{} and {last}", most.join(", ")),
+        [rest @ .., last] => format!("{} and {last}", rest.join(", ")),
     }
 }
 
-pub(super) fn told(comparison: &Comparison) -> String {
-    let mut said: Vec<(bool, String)> = Vec::new();
+pub(super) fn render(comparison: &Comparison) -> String {
+    let mut sentences: Vec<(bool, String)> = Vec::new();
     for side in [Side::Minority, Side::Majority] {
-        for act in [Act::Write, Act::Read] {
-            said.extend(availability(comparison, side, act).map(|text| (false, text)));
+        for act in [OperationKind::Write, OperationKind::Read] {
+            sentences.extend(availability(comparison, side, act).map(|text| (false, text)));
         }
     }
-    said.extend(election(comparison).map(|text| (false, text)));
-    said.extend(recovery(comparison).map(|text| (false, text)));
-    said.extend(oldest(comparison).map(|text| (false, text)));
-    said.extend(writes(comparison));
-    said.extend(repair(comparison).map(|text| (false, text)));
+    sentences.extend(election(comparison).map(|text| (false, text)));
+    sentences.extend(recovery(comparison).map(|text| (false, text)));
+    sentences.extend(stalest_read(comparison).map(|text| (false, text)));
+    sentences.extend(writes(comparison));
+    sentences.extend(repair(comparison).map(|text| (false, text)));
     let mut html = "<ul class=\"said\">".to_owned();
-    for (warns, text) in said {
+    for (warns, text) in sentences {
         let class = if warns { " class=\"warn\"" } else { "" };
         // Writing to a string does not fail.
         let _ = write!(html, "<li{class}>{text}</li>");
@@ -60,26 +60,32 @@ pub(super) fn told(comparison: &Comparison) -> String {
 }
 
 /// Describes which read or write levels were available on one side during the partition.
-fn availability(comparison: &Comparison, side: Side, act: Act) -> Option<String> {
-    let of_act = || comparison.rows.iter().filter(|row| row.act == act);
+fn availability(comparison: &Comparison, side: Side, act: OperationKind) -> Option<String> {
+    let rows_of_kind = || comparison.rows.iter().filter(|row| row.act == act);
     let named = |wanted: &dyn Fn(f64) -> bool| {
-        let rows = of_act().filter(|row| served_in_cut(row, side).is_some_and(wanted));
+        let rows =
+            rows_of_kind().filter(|row| served_during_partition(row, side).is_some_and(wanted));
         rows.map(level).collect::<Vec<_>>()
     };
-    let always = of_act().filter(|row| served_in_cut(row, side).is_some_and(|it| it >= ALWAYS));
-    let always: Vec<String> = always.map(|row| level(row) + &pause(row, side)).collect();
-    let never = named(&|share| share <= NEVER);
-    let between = of_act().filter_map(|row| {
-        let share = served_in_cut(row, side).filter(|share| *share > NEVER && *share < ALWAYS)?;
+    let always = rows_of_kind().filter(|row| {
+        served_during_partition(row, side).is_some_and(|share| share >= AVAILABLE_MIN_SHARE)
+    });
+    let always: Vec<String> = always
+        .map(|row| level(row) + &outage_note(row, side))
+        .collect();
+    let never = named(&|share| share <= UNAVAILABLE_MAX_SHARE);
+    let between = rows_of_kind().filter_map(|row| {
+        let share = served_during_partition(row, side)
+            .filter(|share| *share > UNAVAILABLE_MAX_SHARE && *share < AVAILABLE_MIN_SHARE)?;
         Some(format!("{} ({:.0} %)", level(row), share * 100.0))
     });
     let between: Vec<String> = between.collect();
-    let (what, all) = match act {
-        Act::Read => ("reads", "all read levels"),
-        Act::Write => ("writes", "all write levels"),
+    let (label, all) = match act {
+        OperationKind::Read => ("reads", "all read levels"),
+        OperationKind::Write => ("writes", "all write levels"),
     };
     let name = side.name();
-    if always.len() == of_act().count() {
+    if always.len() == rows_of_kind().count() {
         return Some(format!(
             "On the {name} side, {all} stayed available throughout the partition."
         ));
@@ -95,20 +101,20 @@ fn availability(comparison: &Comparison, side: Side, act: Act) -> Option<String>
         parts.push(format!("unavailable: {}", list(&never)));
     }
     let parts = (!parts.is_empty()).then(|| parts.join("; "))?;
-    Some(format!("On the {name} side, {what} \u{2013} {parts}."))
+    Some(format!("On the {name} side, {label} \u{2013} {parts}."))
 }
 
 /// Describes a brief outage of an otherwise available level, if it had one.
-fn pause(row: &Row, side: Side) -> String {
+fn outage_note(row: &Row, side: Side) -> String {
     match part(row, side).silence_ms {
-        ms if ms >= PAUSE_TOLD_MS => format!(" (after {})", time(ms)),
+        ms if ms >= REPORTED_OUTAGE_MIN_MS => format!(" (after {})", time(ms)),
         _ => String::new(),
     }
 }
 
 fn linearizable_write(comparison: &Comparison) -> Option<&Row> {
     let mut rows = comparison.rows.iter();
-    rows.find(|row| row.act == Act::Write && row.level == "linearizable")
+    rows.find(|row| row.act == OperationKind::Write && row.level == "linearizable")
 }
 
 fn election(comparison: &Comparison) -> Option<String> {
@@ -118,8 +124,8 @@ fn election(comparison: &Comparison) -> Option<String> {
         Some(ms) => format!("served its first strong write after {}", time(ms)),
         None => "served no strong write until the heal".to_owned(),
     };
-    let led = comparison.cut.sides[Side::Minority.place()].contains(&leader);
-    Some(if led {
+    let leader_in_minority = comparison.cut.sides[Side::Minority.index()].contains(&leader);
+    Some(if leader_in_minority {
         format!("The partition separated the leader from the majority, which {after}.")
     } else {
         format!("The leader stayed with the majority, which {after}.")
@@ -143,15 +149,18 @@ fn recovery(comparison: &Comparison) -> Option<String> {
     Some(text)
 }
 
-fn oldest(comparison: &Comparison) -> Option<String> {
-    let reads = comparison.rows.iter().filter(|row| row.act == Act::Read);
-    let oldest = reads.flat_map(|row| {
+fn stalest_read(comparison: &Comparison) -> Option<String> {
+    let reads = comparison
+        .rows
+        .iter()
+        .filter(|row| row.act == OperationKind::Read);
+    let stalest_read = reads.flat_map(|row| {
         Side::BOTH.into_iter().flat_map(move |side| {
             let behind = part(row, side).behind.iter().flatten();
             behind.map(move |behind| (row, side, behind))
         })
     });
-    let (row, side, behind) = oldest.max_by(|a, b| a.2.max_ms.total_cmp(&b.2.max_ms))?;
+    let (row, side, behind) = stalest_read.max_by(|a, b| a.2.max_ms.total_cmp(&b.2.max_ms))?;
     Some(format!(
         "The stalest read was {} behind, by {} writes: {}, on the {} side.",
         time(behind.max_ms),
@@ -167,7 +176,7 @@ fn writes(comparison: &Comparison) -> Vec<(bool, String)> {
         0 => "none were lost".to_owned(),
         lost => format!("<b>{lost} were lost</b>"),
     };
-    let mut said = vec![(
+    let mut sentences = vec![(
         ledger.lost > 0,
         format!(
             "{} writes were acknowledged, and {lost}. Final reads ({} keys, {} reads) on both sides checked \
@@ -181,7 +190,7 @@ fn writes(comparison: &Comparison) -> Vec<(bool, String)> {
         .filter_map(|row| row.written.as_ref());
     let contended: usize = written.map(|written| written.contended_keys).sum();
     if contended > 0 {
-        said.push((
+        sentences.push((
             false,
             format!(
                 "Of {contended} keys that both sides wrote, {} had conflicts. Their values are kept as \
@@ -190,7 +199,7 @@ fn writes(comparison: &Comparison) -> Vec<(bool, String)> {
             ),
         ));
     }
-    said
+    sentences
 }
 
 fn repair(comparison: &Comparison) -> Option<String> {
@@ -200,16 +209,16 @@ fn repair(comparison: &Comparison) -> Option<String> {
     }
     let parts = bytes
         .iter()
-        .map(|(what, bytes)| format!("{what} {}", amount(*bytes)));
+        .map(|(label, bytes)| format!("{label} {}", format_bytes(*bytes)));
     let parts: Vec<String> = parts.collect();
     Some(format!(
         "To converge, the nodes transferred {} outside the Raft log: {}.",
-        amount(comparison.repair.total_bytes()),
+        format_bytes(comparison.repair.total_bytes()),
         list(&parts)
     ))
 }
 
-fn amount(bytes: u64) -> String {
+fn format_bytes(bytes: u64) -> String {
     match bytes {
         0..1_024 => format!("{bytes} bytes"),
         1_024..1_048_576 => format!("{:.0} KiB", bytes as f64 / 1_024.0),
@@ -217,7 +226,7 @@ fn amount(bytes: u64) -> String {
     }
 }
 
-pub(super) fn measured(stores: &[&Comparison]) -> String {
+pub(super) fn methodology(stores: &[&Comparison]) -> String {
     let mut html = "<p>Each level has its own stream of calls on each side. The load is open-loop: calls \
         start at a fixed rate, whether or not earlier ones have completed, and rotate over the nodes of \
         their side. The partition separates nodes from each other, never clients from nodes. Calls are not \
@@ -229,19 +238,19 @@ pub(super) fn measured(stores: &[&Comparison]) -> String {
         .to_owned();
     for store in stores {
         let setup = &store.setup;
-        let remarks: Vec<String> = setup.remarks.iter().map(|remark| escaped(remark)).collect();
+        let remarks: Vec<String> = setup.remarks.iter().map(|remark| escape(remark)).collect();
         let proof = store.cut.proof.as_deref();
         // Writing to a string does not fail.
         let _ = write!(
             html,
             "<p><b>{target}.</b> {remarks} Hosts: {hosts}; partition: {proof}. The run took {took}. To \
              reproduce:</p><pre>{command}</pre>",
-            target = escaped(&setup.target),
+            target = escape(&setup.target),
             remarks = remarks.join(" "),
             hosts = setup.hosts,
             proof = proof.unwrap_or("not confirmed"),
             took = time(setup.took_ms as f64),
-            command = escaped(&setup.command),
+            command = escape(&setup.command),
         );
     }
     html

@@ -4,14 +4,14 @@
 
 use std::collections::BTreeMap;
 
-use super::super::probe::Act;
+use super::super::probe::OperationKind;
 use super::super::results::{
-    BehindTold, Comparison, Course, CutTold, FORMAT, LedgerTold, Part, Phase, Repair, Row, Setup,
-    WrittenTold,
+    Comparison, FORMAT, PartitionReport, Phase, Repair, Row, Setup, SideStats, StalenessStats,
+    TimeSeries, WriteStats, WriteTotals,
 };
 use super::html;
 
-fn part(share_in_cut: u64) -> Part {
+fn part(served_during_partition: u64) -> SideStats {
     let phase = |done| Phase {
         calls: 100,
         done: vec![done],
@@ -20,13 +20,13 @@ fn part(share_in_cut: u64) -> Part {
         p50_ms: (done > 0).then_some(2.5),
         p99_ms: (done > 0).then_some(40.0),
     };
-    Part {
-        phases: [phase(100), phase(share_in_cut), phase(100)],
+    SideStats {
+        phases: [phase(100), phase(served_during_partition), phase(100)],
         first_after_cut_ms: Some(40.0),
         first_after_heal_ms: Some(90.0),
         silence_ms: 120.0,
         behind: [
-            Some(BehindTold {
+            Some(StalenessStats {
                 reads: 50,
                 stale: 5,
                 p50_ms: 0.0,
@@ -36,7 +36,7 @@ fn part(share_in_cut: u64) -> Part {
             None,
         ],
         problems: BTreeMap::from([("<no> majority".to_owned(), 3)]),
-        course: Course {
+        course: TimeSeries {
             slice_ms: 500,
             done: vec![5, 0, 3],
             lower: vec![0, 2, 0],
@@ -55,7 +55,7 @@ fn comparison() -> Comparison {
         level: level.to_owned(),
         rungs: 1,
         sides: [part(100), part(0)],
-        written: (act == Act::Write).then_some(WrittenTold {
+        written: (act == OperationKind::Write).then_some(WriteStats {
             acknowledged: 200,
             lost: 0,
             contended_keys: 4,
@@ -79,7 +79,7 @@ fn comparison() -> Comparison {
             command: "quorate jepsen compare --seed 7".to_owned(),
             took_ms: 3_000,
         },
-        cut: CutTold {
+        cut: PartitionReport {
             begin_ms: 500.0,
             end_ms: 1_000.0,
             whole_ms: 1_500.0,
@@ -88,8 +88,11 @@ fn comparison() -> Comparison {
             leader: Some(3),
             proof: Some("12 held up".to_owned()),
         },
-        rows: vec![row(Act::Read, "stale"), row(Act::Write, "linearizable")],
-        ledger: LedgerTold {
+        rows: vec![
+            row(OperationKind::Read, "stale"),
+            row(OperationKind::Write, "linearizable"),
+        ],
+        ledger: WriteTotals {
             acknowledged: 200,
             lost: 0,
             from_nowhere: 0,
@@ -111,7 +114,7 @@ fn section<'a>(page: &'a str, id: &str) -> &'a str {
 }
 
 #[test]
-fn the_page_needs_nothing_else_and_escapes_what_is_not_its_own() {
+fn page_is_self_contained_and_escapes_input() {
     let page = html(&comparison(), &[]);
     for outside in ["http://", "https://", "<script", "@import", "src="] {
         assert!(!page.contains(outside), "{outside}");
@@ -122,7 +125,7 @@ fn the_page_needs_nothing_else_and_escapes_what_is_not_its_own() {
 }
 
 #[test]
-fn the_grid_says_of_each_level_and_side_how_much_was_served() {
+fn grid_shows_availability_by_level_and_side() {
     let page = html(&comparison(), &[]);
     let grid = section(&page, "grid");
     // Two levels, two sides, three phases; the minority side is unavailable during the partition.
@@ -135,34 +138,34 @@ fn the_grid_says_of_each_level_and_side_how_much_was_served() {
 }
 
 #[test]
-fn stores_stand_beside_each_other() {
+fn page_shows_several_stores() {
     let mut other = comparison();
     other.setup.target = "another".to_owned();
     let page = html(&comparison(), &[other]);
-    let (grid, darkness) = (section(&page, "grid"), section(&page, "darkness"));
+    let (grid, downtime) = (section(&page, "grid"), section(&page, "darkness"));
     assert_eq!(grid.matches("class=\"bad\"").count(), 4, "{grid}");
-    for picture in [grid, darkness] {
-        assert!(picture.contains(">a &lt;store&gt;: "), "{picture}");
-        assert!(picture.contains(">another: "), "{picture}");
+    for svg in [grid, downtime] {
+        assert!(svg.contains(">a &lt;store&gt;: "), "{svg}");
+        assert!(svg.contains(">another: "), "{svg}");
     }
     assert!(section(&page, "lanes").contains("<h3>another: "));
 }
 
 #[test]
-fn pictures_and_tables_stand_by_themselves() {
+fn svg_and_csv_files_are_standalone() {
     let dir = tempfile::tempdir().unwrap();
     let mut other = comparison();
     other.setup.target = "an \"other\"".to_owned();
     crate::compare::write_report(dir.path(), &comparison(), &[other]).unwrap();
     let read = |name| std::fs::read_to_string(dir.path().join(name)).unwrap();
     for name in ["availability.svg", "downtime.svg", "calls.svg", "nodes.svg"] {
-        let picture = read(name);
+        let svg = read(name);
         assert!(
-            picture.starts_with("<svg xmlns=") && picture.ends_with("</svg>\n"),
-            "{picture}"
+            svg.starts_with("<svg xmlns=") && svg.ends_with("</svg>\n"),
+            "{svg}"
         );
-        assert_eq!(picture.matches("<svg").count(), 1, "{picture}");
-        assert!(!picture.contains("var("), "{picture}");
+        assert_eq!(svg.matches("<svg").count(), 1, "{svg}");
+        assert!(!svg.contains("var("), "{svg}");
     }
     let phases = read("availability.csv");
     assert_eq!(phases.lines().count(), 1 + 2 * 12, "{phases}");
@@ -175,10 +178,10 @@ fn pictures_and_tables_stand_by_themselves() {
 }
 
 #[test]
-fn sentences_say_what_the_numbers_say() {
+fn summary_matches_the_metrics() {
     let mut comparison = comparison();
-    let said = |comparison: &Comparison| section(&html(comparison, &[]), "said").to_owned();
-    let text = said(&comparison);
+    let summary = |comparison: &Comparison| section(&html(comparison, &[]), "said").to_owned();
+    let text = summary(&comparison);
     assert!(
         text.contains("writes \u{2013} unavailable: <code>linearizable</code>."),
         "{text}"
@@ -192,13 +195,13 @@ fn sentences_say_what_the_numbers_say() {
     assert!(text.contains("2 KiB"), "{text}");
     comparison.ledger.lost = 4;
     comparison.cut.leader = Some(1);
-    let text = said(&comparison);
+    let text = summary(&comparison);
     assert!(text.contains("<b>4 were lost</b>"), "{text}");
     assert!(text.contains("stayed with the majority"), "{text}");
 }
 
 #[test]
-fn lanes_draw_each_kind_of_end_in_its_own_way() {
+fn timeline_draws_each_outcome_distinctly() {
     let page = html(&comparison(), &[]);
     let lanes = section(&page, "lanes");
     // Each panel has all four outcomes, a median and a band, and shades the partition.
@@ -215,7 +218,7 @@ fn lanes_draw_each_kind_of_end_in_its_own_way() {
 }
 
 #[test]
-fn results_are_read_as_they_were_written() {
+fn results_round_trip() {
     let comparison = comparison();
     let text = comparison.to_json().to_string();
     assert_eq!(Comparison::parse(&text), Ok(comparison));

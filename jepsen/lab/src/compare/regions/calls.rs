@@ -63,8 +63,8 @@ impl Probe {
     /// A display name, such as `get linearizable, by lease`.
     pub(super) fn name(self) -> String {
         let call = if self.is_write { "put" } else { "get" };
-        let how = if self.is_leased { ", by lease" } else { "" };
-        format!("{call} {}{how}", self.level)
+        let suffix = if self.is_leased { ", by lease" } else { "" };
+        format!("{call} {}{suffix}", self.level)
     }
 }
 
@@ -75,7 +75,7 @@ pub(super) struct Call {
     pub(super) probe: usize,
     pub(super) region: usize,
     /// The phase in which it started and the time into that phase; `None` between phases.
-    pub(super) began: Option<(Phase, Duration)>,
+    pub(super) started: Option<(Phase, Duration)>,
     pub(super) took: Duration,
     /// The ladder rung that served it; `None` if it failed.
     pub(super) rung: Option<u32>,
@@ -90,7 +90,7 @@ impl Call {
 
 pub(super) fn as_csv(calls: &[Call]) -> String {
     let lines = calls.iter().filter_map(|call| {
-        let (phase, since) = call.began?;
+        let (phase, since) = call.started?;
         let (name, region) = (PROBES[call.probe].name(), REGIONS[call.region]);
         let rung = call.rung.map(|rung| rung.to_string()).unwrap_or_default();
         let (phase, since, took) = (phase.name(), since.as_millis(), call.took.as_micros());
@@ -133,41 +133,41 @@ impl Callers {
         Ok(Self { clients, phase })
     }
 
-    /// Calls the nodes of a region in turn, with `pause` between two calls on average.
+    /// Calls the nodes of a region in turn, with `interval` between two calls on average.
     pub(super) async fn stream(
         self: Arc<Self>,
         probe: usize,
         region: usize,
-        pause: Duration,
+        interval: Duration,
         seed: u64,
     ) -> Vec<Call> {
-        let mut random = Random::of(seed, (probe * REGIONS.len() + region) as u64);
-        let mut under_way = JoinSet::new();
+        let mut random = Random::new(seed, (probe * REGIONS.len() + region) as u64);
+        let mut in_flight = JoinSet::new();
         while self.phase.has_changed().is_ok() {
-            under_way.spawn(self.clone().call(probe, region, under_way.len()));
-            tokio::time::sleep(random.between(pause / 2, pause * 3 / 2)).await;
+            in_flight.spawn(self.clone().call(probe, region, in_flight.len()));
+            tokio::time::sleep(random.between(interval / 2, interval * 3 / 2)).await;
         }
-        under_way.join_all().await
+        in_flight.join_all().await
     }
 
     async fn call(self: Arc<Self>, probe: usize, region: usize, number: usize) -> Call {
-        let (what, nodes) = (PROBES[probe], &self.clients[region]);
-        let client = &nodes[number % nodes.len()][usize::from(what.is_leased)];
-        let key = if what.is_write {
+        let (kind, nodes) = (PROBES[probe], &self.clients[region]);
+        let client = &nodes[number % nodes.len()][usize::from(kind.is_leased)];
+        let key = if kind.is_write {
             format!("written/{probe}/{region}/{number}")
         } else {
             READ_KEY.to_owned()
         };
-        let began = self
+        let started = self
             .phase
             .borrow()
             .map(|(phase, since)| (phase, since.elapsed()));
         let begin = Instant::now();
-        let rung = perform(client, what, key.clone()).await.ok();
+        let rung = perform(client, kind, key.clone()).await.ok();
         Call {
             probe,
             region,
-            began,
+            started,
             took: begin.elapsed(),
             rung,
             key,

@@ -4,7 +4,7 @@
 //! `calls` generates the load, `figures` computes the statistics, and `page::regions` renders them.
 
 mod calls;
-pub(super) mod figures;
+pub(super) mod statistics;
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -19,21 +19,21 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use self::calls::{Call, Callers, LEASED, PROBES, READ_KEY};
-use self::figures::ByRegion;
+use self::statistics::RegionResults;
 use super::options::ComparePlan;
 use super::page;
 use super::run::Stage;
 use crate::cluster::Cluster;
 use crate::error::LabError;
-use crate::hosts::Cut;
+use crate::hosts::Link;
 use crate::recovery::recover;
-use crate::regions::{REGIONS, region_of, surviving};
+use crate::regions::{REGIONS, region_of, region_survival};
 use crate::results::Outcome;
-use crate::run::{RESULTS, fresh_folder, leave_files, make_keyspace};
+use crate::run::{RESULTS, create_keyspace, prepare_output_dir, write_files};
 use crate::workload::KEYSPACE;
 
 /// The keyspaces' preferred leader region, which is also the one that is partitioned.
-pub(super) const HOME: usize = 0;
+pub(super) const LEADER_REGION: usize = 0;
 /// Three nodes in each region.
 const NODES: usize = 9;
 /// Two replicas in each of two regions, and one in the third.
@@ -41,30 +41,30 @@ const REPLICATION: u8 = 5;
 /// The file that lists each call on one line.
 const CALLS: &str = "calls.csv";
 /// Warm-up time for nodes to connect and measure their round trips.
-const SETTLE: Duration = Duration::from_secs(4);
-const ASK_MAX: Duration = Duration::from_secs(30);
+const WARM_UP: Duration = Duration::from_secs(4);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A phase of the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     /// No latency is added between nodes.
-    Near,
+    Local,
     /// Inter-region latency is added.
-    Far,
-    /// In addition, [`HOME`] is partitioned from the other regions.
-    Cut,
+    Wan,
+    /// In addition, [`LEADER_REGION`] is partitioned from the other regions.
+    Partitioned,
     /// The partition is healed, and the region catches up.
     Healed,
 }
 
 impl Phase {
-    pub(super) const ALL: [Self; 4] = [Self::Near, Self::Far, Self::Cut, Self::Healed];
+    pub(super) const ALL: [Self; 4] = [Self::Local, Self::Wan, Self::Partitioned, Self::Healed];
 
     pub(super) const fn name(self) -> &'static str {
         match self {
-            Self::Near => "no oceans",
-            Self::Far => "oceans",
-            Self::Cut => "cut",
+            Self::Local => "no oceans",
+            Self::Wan => "oceans",
+            Self::Partitioned => "cut",
             Self::Healed => "healed",
         }
     }
@@ -72,7 +72,7 @@ impl Phase {
 
 /// The total duration of the load.
 pub fn regions_load_time(plan: &ComparePlan) -> Duration {
-    plan.load_time() + plan.options.before + plan.options.timeout + SETTLE * 2
+    plan.load_time() + plan.options.before + plan.options.timeout + WARM_UP * 2
 }
 
 /// Runs nine nodes in three regions, with the plan's durations and rate. Writes `report.html`,
@@ -83,74 +83,78 @@ pub fn regions_load_time(plan: &ComparePlan) -> Duration {
 /// Returns [`LabError`] if the lab itself fails or `stop` completes first. No process is left running.
 pub async fn compare_regions(
     plan: ComparePlan,
-    tell: impl Fn(Stage),
+    on_stage: impl Fn(Stage),
     stop: impl Future<Output = ()>,
-) -> Result<ByRegion, LabError> {
+) -> Result<RegionResults, LabError> {
     let dir = &plan.options.dir;
-    fresh_folder(dir, CALLS)?;
-    tell(Stage::Starting);
+    prepare_output_dir(dir, CALLS)?;
+    on_stage(Stage::Starting);
     let cluster = Cluster::start_in_regions(NODES, dir, &plan.program).await?;
-    let worked = tokio::select! {
-        worked = work(&plan, &cluster, tell) => worked,
+    let result = tokio::select! {
+        result = run_phases(&plan, &cluster, on_stage) => result,
         () = stop => Err(LabError::refused("the run was interrupted", "")),
     };
     cluster.close().await;
-    let (calls, problems, lost) = worked?;
-    let figures = ByRegion::of(&calls, problems, lost);
+    let (calls, problems, lost) = result?;
+    let results = RegionResults::from_calls(&calls, problems, lost);
     let files = [
         (CALLS, calls::as_csv(&calls)),
-        (RESULTS, format!("{}\n", figures.to_json())),
-        ("report.html", page::regions::html(&figures)),
-        ("regions.svg", page::regions::svg(&figures)),
+        (RESULTS, format!("{}\n", results.to_json())),
+        ("report.html", page::regions::html(&results)),
+        ("regions.svg", page::regions::svg(&results)),
     ];
     let files = files.each_ref().map(|(name, text)| (*name, text.as_str()));
-    let keep_data = figures.outcome() != Outcome::Held || plan.options.keep_data;
-    leave_files(dir, &files, keep_data)?;
-    Ok(figures)
+    let keep_data = results.outcome() != Outcome::Held || plan.options.keep_data;
+    write_files(dir, &files, keep_data)?;
+    Ok(results)
 }
 
 /// Runs all phases. Returns the calls, any recovery problems, and the number of lost acknowledged writes.
-async fn work(
+async fn run_phases(
     plan: &ComparePlan,
     cluster: &Cluster,
-    tell: impl Fn(Stage),
+    on_stage: impl Fn(Stage),
 ) -> Result<(Vec<Call>, Vec<String>, usize), LabError> {
     let options = &plan.options;
     let client = prepare(cluster).await?;
-    let (tell_phase, phase) = watch::channel(None);
+    let (phase_sender, phase) = watch::channel(None);
     let callers = Arc::new(Callers::new(cluster, options.timeout, phase)?);
     let count = (PROBES.len() * REGIONS.len()) as f64;
-    let pause = Duration::from_secs_f64(count / options.rate_per_second);
+    let interval = Duration::from_secs_f64(count / options.rate_per_second);
     let mut streams = JoinSet::new();
     for probe in 0..PROBES.len() {
         for region in 0..REGIONS.len() {
-            streams.spawn(callers.clone().stream(probe, region, pause, options.seed));
+            streams.spawn(
+                callers
+                    .clone()
+                    .stream(probe, region, interval, options.seed),
+            );
         }
     }
-    let last = async |phase: Option<Phase>, time: Duration| {
-        tell_phase.send_replace(phase.map(|phase| (phase, Instant::now())));
+    let run_phase = async |phase: Option<Phase>, time: Duration| {
+        phase_sender.send_replace(phase.map(|phase| (phase, Instant::now())));
         tokio::time::sleep(time).await;
     };
-    tell(Stage::Before);
-    last(None, SETTLE).await;
-    last(Some(Phase::Near), options.before).await;
-    last(None, Duration::ZERO).await;
-    cluster.lay_oceans().await?;
-    last(None, SETTLE).await;
-    last(Some(Phase::Far), options.before).await;
-    tell(Stage::Cut);
-    cluster.cut(0, around_home()).await?;
-    last(Some(Phase::Cut), options.cut_time).await;
+    on_stage(Stage::Before);
+    run_phase(None, WARM_UP).await;
+    run_phase(Some(Phase::Local), options.before).await;
+    run_phase(None, Duration::ZERO).await;
+    cluster.enable_wan_latency().await?;
+    run_phase(None, WARM_UP).await;
+    run_phase(Some(Phase::Wan), options.before).await;
+    on_stage(Stage::Partitioned);
+    cluster.block_links(0, leader_region_links()).await?;
+    run_phase(Some(Phase::Partitioned), options.partition_time).await;
     // Let the partition's calls time out, so that none is served after the heal.
-    last(None, options.timeout).await;
-    tell(Stage::After);
+    run_phase(None, options.timeout).await;
+    on_stage(Stage::After);
     cluster.heal().await?;
-    last(Some(Phase::Healed), options.after).await;
-    drop(tell_phase);
+    run_phase(Some(Phase::Healed), options.after).await;
+    drop(phase_sender);
     let calls = streams.join_all().await.concat();
-    tell(Stage::Recovering);
+    on_stage(Stage::Recovering);
     let problems = recover(cluster, Some(Mode::Mixed)).await.problems();
-    tell(Stage::Reading);
+    on_stage(Stage::Reading);
     let lost = lost(&client, &calls).await?;
     Ok((calls, problems, lost))
 }
@@ -164,20 +168,21 @@ async fn prepare(cluster: &Cluster) -> Result<Client, LabError> {
     };
     for name in [KEYSPACE, LEASED] {
         let geography = Geography {
-            leaders: Some(REGIONS[HOME].to_owned()),
-            ..surviving(name == LEASED)
+            leaders: Some(REGIONS[LEADER_REGION].to_owned()),
+            ..region_survival(name == LEASED)
         };
-        make_keyspace(cluster, name, &options, Some(geography)).await?;
-        let client = cluster.client(&cluster.endpoints(), name, ASK_MAX)?;
+        create_keyspace(cluster, name, &options, Some(geography)).await?;
+        let client = cluster.client(&cluster.endpoints(), name, REQUEST_TIMEOUT)?;
         client.put(READ_KEY, "0").await.map_err(LabError::Prepare)?;
     }
-    cluster.client(&cluster.endpoints(), KEYSPACE, ASK_MAX)
+    cluster.client(&cluster.endpoints(), KEYSPACE, REQUEST_TIMEOUT)
 }
 
-fn around_home() -> BTreeSet<Cut> {
-    let ways = (1..=NODES).flat_map(|from| (1..=NODES).map(move |to| Cut { from, to }));
-    let is_home = |node| region_of(node) == HOME;
-    ways.filter(|way| is_home(way.from) != is_home(way.to))
+fn leader_region_links() -> BTreeSet<Link> {
+    let links = (1..=NODES).flat_map(|from| (1..=NODES).map(move |to| Link { from, to }));
+    let is_in_leader_region = |node| region_of(node) == LEADER_REGION;
+    links
+        .filter(|link| is_in_leader_region(link.from) != is_in_leader_region(link.to))
         .collect()
 }
 

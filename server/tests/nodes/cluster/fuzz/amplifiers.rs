@@ -5,13 +5,13 @@ use quorate_documents::{Form, Readings, line, parse, write};
 use quorate_gateway::GatewayError;
 use quorate_proto::v1;
 use quorate_types::Reason;
-use quorate_types::dice::Dice;
+use quorate_types::rng::SeededRng;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use super::capped::capped;
 use super::{assert_no_panic, each_seed, pick};
-use crate::cluster::world::{PATIENCE, World, in_world, put, strong};
+use crate::cluster::world::{TIMEOUT, TestCluster, put, strong, with_cluster};
 
 const DOCUMENT_ROUNDS: usize = 30;
 const SCHEMA_ROUNDS: usize = 12;
@@ -33,16 +33,16 @@ fn alias_chain(first: &str, anchors: usize, aliases: usize, depth: usize) -> Str
     text
 }
 
-fn random_document(dice: &mut Dice, form: Form) -> String {
-    let count = *pick(dice, &[2, 9, 60, 2_000]);
-    let depth = *pick(dice, &[1, 2, 70, 120]);
-    let name = "n".repeat(*pick(dice, &[1, 900, 100_000]));
-    let scalar = match dice.below(4) {
-        0 => format!("0x{}", "f".repeat(*pick(dice, &[1_000, 300_000]))),
+fn random_document(rng: &mut SeededRng, form: Form) -> String {
+    let count = *pick(rng, &[2, 9, 60, 2_000]);
+    let depth = *pick(rng, &[1, 2, 70, 120]);
+    let name = "n".repeat(*pick(rng, &[1, 900, 100_000]));
+    let scalar = match rng.below(4) {
+        0 => format!("0x{}", "f".repeat(*pick(rng, &[1_000, 300_000]))),
         1 => format!("\"{name}\""),
-        _ => (*pick(dice, &["1", "no", "1e999999999", "{}"])).to_owned(),
+        _ => (*pick(rng, &["1", "no", "1e999999999", "{}"])).to_owned(),
     };
-    match (form, dice.below(5)) {
+    match (form, rng.below(5)) {
         (Form::Json, 0 | 1) => nested("{\"a\":[", &scalar, "]}", depth * count),
         (Form::Json, _) => format!("{{\"{name}\":[{}1]}}", "[{}],".repeat(count)),
         (Form::Toml, 0..=2) => {
@@ -53,7 +53,7 @@ fn random_document(dice: &mut Dice, form: Form) -> String {
             )
         }
         (Form::Toml, _) => format!("{name} = [{}{{}}]", "{a = {}},".repeat(count)),
-        (Form::Yaml, 0 | 1) => alias_chain(&scalar, count.min(60), *pick(dice, &[1, 2, 9]), depth),
+        (Form::Yaml, 0 | 1) => alias_chain(&scalar, count.min(60), *pick(rng, &[1, 2, 9]), depth),
         (Form::Yaml, 2) => {
             let merge = |n| {
                 format!(
@@ -85,10 +85,10 @@ fn documents() {
             Form::Yaml,
         );
         each_seed(|seed| {
-            let mut dice = Dice::new(seed);
+            let mut rng = SeededRng::new(seed);
             for round in 0..DOCUMENT_ROUNDS {
-                let form = *pick(&mut dice, &[Form::Yaml, Form::Yaml, Form::Toml, Form::Json]);
-                let text = random_document(&mut dice, form);
+                let form = *pick(&mut rng, &[Form::Yaml, Form::Yaml, Form::Toml, Form::Json]);
+                let text = random_document(&mut rng, form);
                 println!("round {round}: {} bytes of {form:?}", text.len());
                 use_document(&text, form);
             }
@@ -97,7 +97,7 @@ fn documents() {
 }
 
 /// Creates a keyspace all of whose keys have one schema.
-async fn create(world: &World, name: &str, schema: &Value) -> Result<(), GatewayError> {
+async fn create(world: &TestCluster, name: &str, schema: &Value) -> Result<(), GatewayError> {
     let mut options = strong("ordered");
     options.schemas.push(Default::default());
     options.schemas[0].schema = schema.to_string();
@@ -106,15 +106,15 @@ async fn create(world: &World, name: &str, schema: &Value) -> Result<(), Gateway
         options: Some(options),
         ..Default::default()
     };
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     world.gateways[0].create_keyspace(request, deadline).await?;
     world.await_catalog(name).await;
     Ok(())
 }
 
 /// Puts a value, and returns the message if the schema refuses it.
-async fn refusal(world: &World, keyspace: &str, key: &str, value: &str) -> Option<String> {
-    let error = world.ask(0, put(keyspace, key, value)).await.err()?;
+async fn refusal(world: &TestCluster, keyspace: &str, key: &str, value: &str) -> Option<String> {
+    let error = world.request(0, put(keyspace, key, value)).await.err()?;
     assert_eq!(error.reason(), Some(Reason::SchemaViolated), "{error}");
     Some(error.to_string())
 }
@@ -138,7 +138,7 @@ fn recursive_schemas_accept_valid_values_and_refuse_others() {
         json!({"anyOf": [{"type": "integer"}, operator("and"), operator("or"), operator("not")]});
     let rule = |depth, leaf| nested(r#"{"op":"not","args":["#, leaf, "]}", depth);
     capped(|| {
-        in_world(1, |world| async move {
+        with_cluster(1, |world| async move {
             create(&world, "rules", &rules).await.unwrap();
             let wide = format!(
                 r#"{{"op":"or","args":[{}]}}"#,
@@ -209,7 +209,7 @@ fn schemas_that_expand_without_bound_are_refused() {
         (json!({ "allOf": patterns }), "its patterns need"),
     ];
     capped(|| {
-        in_world(1, |world| async move {
+        with_cluster(1, |world| async move {
             for (schema, expected) in schemas {
                 println!("expecting: {expected}");
                 let error = create(&world, "refused", &schema).await.unwrap_err();
@@ -271,7 +271,7 @@ fn expensive_values_end_with_a_verdict() {
         ),
     ];
     capped(|| {
-        in_world(1, |world| async move {
+        with_cluster(1, |world| async move {
             for (index, (schema, value, expected)) in cases.into_iter().enumerate() {
                 let name = format!("case{index}");
                 println!("{name}");
@@ -287,20 +287,20 @@ fn expensive_values_end_with_a_verdict() {
     });
 }
 
-fn random_schema(dice: &mut Dice) -> Value {
-    let length = *pick(dice, &[1, 4, 10, 40]);
+fn random_schema(rng: &mut SeededRng) -> Value {
+    let length = *pick(rng, &[1, 4, 10, 40]);
     let last = [
         json!(true),
         json!(false),
         json!({"type": "integer"}),
         json!({"$ref": "#"}),
     ];
-    definition_chain(length, pick(dice, &last).clone(), |next| {
-        let back = json!({ "$ref": format!("#/$defs/{}", dice.below(length as u64)) });
-        let other = if dice.percent(20) { back } else { next.clone() };
-        let applicator = *pick(dice, &["allOf", "anyOf", "oneOf"]);
+    definition_chain(length, pick(rng, &last).clone(), |next| {
+        let back = json!({ "$ref": format!("#/$defs/{}", rng.below(length as u64)) });
+        let other = if rng.percent(20) { back } else { next.clone() };
+        let applicator = *pick(rng, &["allOf", "anyOf", "oneOf"]);
         let both = json!({ applicator: [next, other] });
-        match dice.below(8) {
+        match rng.below(8) {
             0 => both,
             1 => json!({"if": next, "then": other, "else": {"not": other}}),
             2 => json!({"items": both, "contains": next}),
@@ -315,18 +315,17 @@ fn random_schema(dice: &mut Dice) -> Value {
 #[test]
 fn schemas() {
     let play = |seed| {
-        in_world(seed, |world| async move {
-            let mut dice = Dice::new(seed);
+        with_cluster(seed, |world| async move {
+            let mut rng = SeededRng::new(seed);
             for round in 0..SCHEMA_ROUNDS {
-                let (name, schema) = (format!("round{round}"), random_schema(&mut dice));
+                let (name, schema) = (format!("round{round}"), random_schema(&mut rng));
                 println!("{name}: {schema}");
                 if let Err(error) = create(&world, &name, &schema).await {
                     assert_eq!(error.reason(), Some(Reason::FieldInvalid), "{error}");
                     continue;
                 }
                 for (open, close) in [("[", "]"), ("{\"a\":", "}"), ("[1,{\"a\":", "}]")] {
-                    let (leaf, depth) =
-                        (*pick(&mut dice, &["1", "no"]), *pick(&mut dice, &[3, 60]));
+                    let (leaf, depth) = (*pick(&mut rng, &["1", "no"]), *pick(&mut rng, &[3, 60]));
                     refusal(&world, &name, "a.yaml", &nested(open, leaf, close, depth)).await;
                 }
                 assert_no_panic(&schema);

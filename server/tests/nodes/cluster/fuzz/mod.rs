@@ -14,7 +14,7 @@ mod requests;
 use std::cell::Cell;
 use std::sync::Once;
 
-use quorate_types::dice::Dice;
+use quorate_types::rng::SeededRng;
 
 thread_local! {
     /// Includes task panics, which the runtime swallows. All tasks of a test run on its thread.
@@ -22,20 +22,20 @@ thread_local! {
 }
 
 /// Runs each seed, with a panic hook that counts panics.
-fn each_seed(play: impl Fn(u64)) {
+fn each_seed(run_seed: impl Fn(u64)) {
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
-        let usual = std::panic::take_hook();
+        let default = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
             PANICS.set(PANICS.get() + 1);
-            usual(panic);
+            default(panic);
         }));
     });
-    let number = |name, usual| std::env::var(name).map_or(usual, |text| text.parse().unwrap());
+    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let first = number("QUORATE_SEED", 0);
     for seed in first..first + number("QUORATE_FUZZ", 1) {
         println!("QUORATE_SEED={seed} cargo test -p quorate-server --test nodes fuzz");
-        play(seed);
+        run_seed(seed);
     }
 }
 
@@ -48,12 +48,12 @@ fn assert_no_panic(input: &impl std::fmt::Debug) {
     );
 }
 
-fn pick<'a, T>(dice: &mut Dice, among: &'a [T]) -> &'a T {
-    &among[dice.below(among.len() as u64) as usize]
+fn pick<'a, T>(rng: &mut SeededRng, choices: &'a [T]) -> &'a T {
+    &choices[rng.below(choices.len() as u64) as usize]
 }
 
 /// Byte sequences that often break parsers.
-const SPLINTERS: [&[u8]; 20] = [
+const EDGE_CASE_BYTES: [&[u8]; 20] = [
     b"\0",
     b"\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01",
     b"\xff\xff\xff\xff\x0f",
@@ -77,23 +77,23 @@ const SPLINTERS: [&[u8]; 20] = [
 ];
 
 /// Applies up to four random mutations to a sample.
-fn mutated(dice: &mut Dice, sample: &[u8]) -> Vec<u8> {
+fn mutated(rng: &mut SeededRng, sample: &[u8]) -> Vec<u8> {
     let mut bytes = sample.to_vec();
-    for _ in 0..=dice.below(4) {
-        let start = dice.below(bytes.len() as u64 + 1) as usize;
-        let end = bytes.len().min(start + dice.below(5) as usize);
+    for _ in 0..=rng.below(4) {
+        let start = rng.below(bytes.len() as u64 + 1) as usize;
+        let end = bytes.len().min(start + rng.below(5) as usize);
         let part = &bytes[start..end];
-        let instead = match dice.below(12) {
+        let replacement = match rng.below(12) {
             0 => {
                 bytes.truncate(start);
                 continue;
             }
-            1 => part.repeat(*pick(dice, &[2, 3, 200, 3000])),
+            1 => part.repeat(*pick(rng, &[2, 3, 200, 3000])),
             2 | 3 => Vec::new(),
-            4..=7 => pick(dice, &SPLINTERS).to_vec(),
-            _ => part.iter().map(|byte| byte ^ 1 << dice.below(8)).collect(),
+            4..=7 => pick(rng, &EDGE_CASE_BYTES).to_vec(),
+            _ => part.iter().map(|byte| byte ^ 1 << rng.below(8)).collect(),
         };
-        bytes.splice(start..end, instead);
+        bytes.splice(start..end, replacement);
     }
     bytes
 }
@@ -103,7 +103,7 @@ fn mutated(dice: &mut Dice, sample: &[u8]) -> Vec<u8> {
 #[should_panic(expected = "a task has panicked")]
 fn a_panic_in_a_task_is_noticed() {
     each_seed(|seed| {
-        crate::cluster::world::in_world(seed, |_| async {
+        crate::cluster::world::with_cluster(seed, |_| async {
             let _ = tokio::spawn(async { panic!("planted") }).await;
             assert_no_panic(&"nothing");
         });

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_documents::{Form, parse, text_of, write};
 use quorate_gateway::{AuditPolicy, JwtKeys};
 use quorate_types::causal::{Delta, Dots, KeyState};
-use quorate_types::dice::Dice;
+use quorate_types::rng::SeededRng;
 use quorate_types::{
     Actor, Author, Dot, Ladder, LeaseId, Partitioning, RequestHandle, Timestamp, parse_duration,
 };
@@ -18,19 +18,25 @@ use super::capped::capped;
 use super::{each_seed, mutated};
 
 const ROUNDS: usize = 2000;
-const TAKES_MAX: Duration = Duration::from_secs(10);
+const PARSE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Fuzzes a parser; `takes` returns whether it accepts an input. Accepted inputs are mutated further.
-fn check(seed: u64, sample: impl AsRef<[u8]>, takes: impl Fn(&Bytes) -> bool) {
-    let (mut dice, sample) = (Dice::new(seed), Bytes::copy_from_slice(sample.as_ref()));
-    assert!(takes(&sample), "{sample:?}");
+/// Fuzzes a parser; `accepts` returns whether it accepts an input. Accepted inputs are mutated further.
+fn check(seed: u64, sample: impl AsRef<[u8]>, accepts: impl Fn(&Bytes) -> bool) {
+    let (mut rng, sample) = (
+        SeededRng::new(seed),
+        Bytes::copy_from_slice(sample.as_ref()),
+    );
+    assert!(accepts(&sample), "{sample:?}");
     let mut last = sample.clone();
     for _ in 0..ROUNDS {
-        let from = if dice.percent(50) { &sample } else { &last };
-        let (input, began) = (Bytes::from(mutated(&mut dice, from)), Instant::now());
-        let taken = catch_unwind(AssertUnwindSafe(|| takes(&input)));
-        assert!(taken.is_ok() && began.elapsed() < TAKES_MAX, "{input:?}");
-        if taken.is_ok_and(|is_taken| is_taken) && input.len() < 4096 {
+        let from = if rng.percent(50) { &sample } else { &last };
+        let (input, started) = (Bytes::from(mutated(&mut rng, from)), Instant::now());
+        let result = catch_unwind(AssertUnwindSafe(|| accepts(&input)));
+        assert!(
+            result.is_ok() && started.elapsed() < PARSE_TIME_MAX,
+            "{input:?}"
+        );
+        if result.is_ok_and(|is_accepted| is_accepted) && input.len() < 4096 {
             last = input;
         }
     }
@@ -40,7 +46,7 @@ fn each_seed_capped(play: impl Fn(u64)) {
     capped(|| each_seed(play));
 }
 
-fn is<T: FromStr>(input: &Bytes) -> bool {
+fn parses_as<T: FromStr>(input: &Bytes) -> bool {
     String::from_utf8_lossy(input).parse::<T>().is_ok()
 }
 
@@ -50,16 +56,16 @@ fn texts() {
         check(
             seed,
             "linearizable@200ms > bounded:5s@1s > eventual:2",
-            is::<Ladder>,
+            parses_as::<Ladder>,
         );
-        check(seed, "eventual:quorum,strict,memory", is::<Ladder>);
-        check(seed, "r7-00c0ffee00000001-42", is::<RequestHandle>);
-        check(seed, "00c0ffee00000001", is::<LeaseId>);
-        check(seed, "hash(16)", is::<Partitioning>);
+        check(seed, "eventual:quorum,strict,memory", parses_as::<Ladder>);
+        check(seed, "r7-00c0ffee00000001-42", parses_as::<RequestHandle>);
+        check(seed, "00c0ffee00000001", parses_as::<LeaseId>);
+        check(seed, "hash(16)", parses_as::<Partitioning>);
         check(
             seed,
             "admin,orders=writes,orders/pay/=all",
-            is::<AuditPolicy>,
+            parses_as::<AuditPolicy>,
         );
         check(seed, "90m", |input| {
             parse_duration(&String::from_utf8_lossy(input)).is_ok()
@@ -102,7 +108,7 @@ fn documents() {
 }
 
 #[test]
-fn what_decodes_has_one_encoding() {
+fn encodings_are_canonical() {
     let dot = |disk, counter| Dot::new(Actor { disk, start: 2 }, counter);
     let mut context = Dots::new();
     for seen in [dot(1, 1), dot(1, 2), dot(1, 9), dot(3, 300)] {

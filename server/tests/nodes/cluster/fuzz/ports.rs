@@ -15,9 +15,9 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tonic::Code;
 
-use super::messages::Maker;
+use super::messages::MessageGenerator;
 use super::{assert_no_panic, each_seed, mutated, pick};
-use crate::cluster::access::Guarded;
+use crate::cluster::access::AuthCluster;
 use crate::cluster::access_calls::{methods, path_of};
 
 /// Requests per RPC and per HTTP path.
@@ -87,14 +87,14 @@ async fn send(address: SocketAddr, bytes: &[u8]) {
 }
 
 /// Generates client requests.
-struct Caller {
-    maker: Maker,
+struct FuzzClient {
+    generator: MessageGenerator,
     tokens: Vec<String>,
 }
 
-impl Caller {
+impl FuzzClient {
     /// Creates a user who may read and write everything, with an access token and JWTs.
-    async fn new(seed: u64, guarded: &Guarded) -> Caller {
+    async fn new(seed: u64, guarded: &AuthCluster) -> FuzzClient {
         guarded.change(Change::AddRole("all".to_owned())).await;
         let permissions = vec![v1::Permission::Read.into(), v1::Permission::Write.into()];
         let grant = Some(v1::Grant {
@@ -123,24 +123,24 @@ impl Caller {
                 .map(str::to_owned),
         );
         tokens.push("qs_00ff_7_1999999999999_app".to_owned());
-        Caller {
-            maker: Maker::new(seed, &["default"]),
+        FuzzClient {
+            generator: MessageGenerator::new(seed, &["default"]),
             tokens,
         }
     }
 
-    fn now_and_then_broken(&mut self, bytes: &[u8]) -> Vec<u8> {
-        let dice = &mut self.maker.dice;
-        if dice.percent(20) {
-            mutated(dice, bytes)
+    fn maybe_mutate(&mut self, bytes: &[u8]) -> Vec<u8> {
+        let rng = &mut self.generator.rng;
+        if rng.percent(20) {
+            mutated(rng, bytes)
         } else {
             bytes.to_vec()
         }
     }
 
     fn token(&mut self) -> Vec<u8> {
-        let token = pick(&mut self.maker.dice, &self.tokens).clone();
-        self.now_and_then_broken(token.as_bytes())
+        let token = pick(&mut self.generator.rng, &self.tokens).clone();
+        self.maybe_mutate(token.as_bytes())
     }
 
     fn message(
@@ -148,15 +148,15 @@ impl Caller {
         method: &MethodDescriptor,
         encode: fn(&DynamicMessage) -> Vec<u8>,
     ) -> Vec<u8> {
-        let message = self.maker.message(&method.input(), 0);
-        self.now_and_then_broken(&encode(&message))
+        let message = self.generator.message(&method.input(), 0);
+        self.maybe_mutate(&encode(&message))
     }
 
     /// Sends `ROUNDS` requests concurrently.
-    async fn send(&mut self, address: SocketAddr, make: impl Fn(&mut Caller) -> Vec<u8>) {
+    async fn send(&mut self, address: SocketAddr, make: impl Fn(&mut FuzzClient) -> Vec<u8>) {
         let one = |_| {
-            let made = make(self);
-            self.now_and_then_broken(&made)
+            let bytes = make(self);
+            self.maybe_mutate(&bytes)
         };
         let all: Vec<Vec<u8>> = (0..ROUNDS).map(one).collect();
         futures::future::join_all(all.iter().map(|bytes| send(address, bytes))).await;
@@ -165,15 +165,19 @@ impl Caller {
 }
 
 #[test]
-fn nothing_that_a_port_is_sent_harms_its_node() {
+fn a_node_survives_malformed_input_on_every_port() {
     let methods = methods();
     each_seed(|seed| {
-        Guarded::run(seed, async |guarded| {
-            let mut caller = Caller::new(seed, &guarded).await;
+        AuthCluster::run(seed, async |guarded| {
+            let mut caller = FuzzClient::new(seed, &guarded).await;
             for method in &methods {
                 let path = path_of(method);
-                let is_ours = path.starts_with("/quorate") || path.starts_with("/grpc");
-                let address = if is_ours { guarded.grpc } else { guarded.etcd };
+                let is_native = path.starts_with("/quorate") || path.starts_with("/grpc");
+                let address = if is_native {
+                    guarded.grpc
+                } else {
+                    guarded.etcd
+                };
                 caller
                     .send(address, |it| {
                         grpc(
@@ -185,14 +189,14 @@ fn nothing_that_a_port_is_sent_harms_its_node() {
                     .await;
             }
             for (path, call) in http_paths() {
-                let address = if guarded.is_of_http_port(&path) {
+                let address = if guarded.is_http_port_path(&path) {
                     guarded.http
                 } else {
                     guarded.etcd
                 };
                 let call = call.map(|(service, name)| format!("/{service}/{name}"));
                 let method = methods.iter().find(|method| Some(path_of(method)) == call);
-                let make = |it: &mut Caller| match method {
+                let make = |it: &mut FuzzClient| match method {
                     Some(method) => http(
                         "POST",
                         path.as_bytes(),
@@ -201,7 +205,7 @@ fn nothing_that_a_port_is_sent_harms_its_node() {
                     ),
                     None => {
                         let query = mutated(
-                            &mut it.maker.dice,
+                            &mut it.generator.rng,
                             b"key=own%2Fa&prefix=own&level=bounded:5s&limit=5",
                         );
                         http(
@@ -231,10 +235,13 @@ fn nothing_that_a_port_is_sent_harms_its_node() {
                 .unwrap();
             let arrived =
                 async { while guarded.world.value(0, "default", "framed").await.is_none() {} };
-            timeout(crate::cluster::world::PATIENCE, arrived)
+            timeout(crate::cluster::world::TIMEOUT, arrived)
                 .await
                 .unwrap();
-            assert_eq!(guarded.put(&guarded.little, "own/k", 0).await, Code::Ok);
+            assert_eq!(
+                guarded.put(&guarded.limited_user, "own/k", 0).await,
+                Code::Ok
+            );
         });
     });
 }

@@ -6,25 +6,27 @@ use prost_reflect::{DescriptorPool, DynamicMessage};
 use quorate_proto::v1::pipeline_request::Request;
 use quorate_proto::{FILE_DESCRIPTOR_SET, v1};
 
-use super::messages::Maker;
+use super::messages::MessageGenerator;
 use super::{assert_no_panic, each_seed};
-use crate::cluster::world::{NODES, PATIENCE, at_level, get, hashed, in_world, level, put, strong};
+use crate::cluster::world::{
+    NODES, TIMEOUT, at_level, get, hashed, level, put, strong, with_cluster,
+};
 
 const REQUESTS: u64 = 4000;
 const KEYSPACES: [&str; 5] = ["default", "default", "strong", "eventual", "maps"];
 
 #[test]
-fn no_request_harms_a_cluster() {
+fn a_cluster_survives_random_requests() {
     let pool = &DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap();
     let kind = |name| pool.get_message_by_name(name).unwrap();
-    let answer_of = |response| {
-        let mut answer = DynamicMessage::new(kind("quorate.v1.PipelineResponse"));
+    let to_dynamic = |response| {
+        let mut reply = DynamicMessage::new(kind("quorate.v1.PipelineResponse"));
         let typed = v1::PipelineResponse { id: 0, response };
-        answer.transcode_from(&typed).unwrap();
-        answer
+        reply.transcode_from(&typed).unwrap();
+        reply
     };
     each_seed(|seed| {
-        in_world(seed, |world| async move {
+        with_cluster(seed, |world| async move {
             world.create("strong", strong("hash(2)")).await;
             world
                 .create(
@@ -44,7 +46,7 @@ fn no_request_harms_a_cluster() {
                     },
                 )
                 .await;
-            let (mut maker, mut served) = (Maker::new(seed, &KEYSPACES), 0);
+            let (mut generator, mut served) = (MessageGenerator::new(seed, &KEYSPACES), 0);
             // One request for each kind of token comes first.
             let scan = v1::ScanRequest {
                 keyspace: "default".to_owned(),
@@ -66,29 +68,30 @@ fn no_request_harms_a_cluster() {
                 at_level(put("eventual", "own/a", "v"), "eventual:one"),
                 at_level(Request::Get(get("eventual", "own/a")), "eventual:one"),
             ] {
-                maker.learn(&answer_of(Some(world.ask(0, request).await.unwrap())));
+                generator
+                    .record_tokens(&to_dynamic(Some(world.request(0, request).await.unwrap())));
             }
             for number in 0..REQUESTS {
-                let made = maker.message(&kind("quorate.v1.PipelineRequest"), 0);
-                let request = made
+                let message = generator.message(&kind("quorate.v1.PipelineRequest"), 0);
+                let request = message
                     .transcode_to::<v1::PipelineRequest>()
                     .unwrap()
                     .request
                     .unwrap();
-                let asked = world.ask_within(
+                let pending = world.request_with_timeout(
                     (number % NODES) as usize,
                     Duration::from_millis(300),
                     request.clone(),
                 );
-                let answer = tokio::time::timeout(PATIENCE, asked).await;
+                let reply = tokio::time::timeout(TIMEOUT, pending).await;
                 assert_no_panic(&request);
-                let response = answer
+                let response = reply
                     .unwrap_or_else(|_| panic!("no response to {request:?}"))
                     .ok();
                 served += u64::from(response.is_some());
-                maker.learn(&answer_of(response));
+                generator.record_tokens(&to_dynamic(response));
             }
-            assert_eq!(maker.missing_tokens(), [""; 0]);
+            assert_eq!(generator.missing_tokens(), [""; 0]);
             assert!(
                 served > REQUESTS / 20,
                 "too few requests succeeded: {served}"

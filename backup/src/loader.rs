@@ -1,0 +1,236 @@
+//! Bulk loading of a keyspace in numbered batches. The keyspace rejects clients until
+//! the load finishes.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+use quorate_client::Admin;
+use quorate_proto::v1::{self, SavedKeyspace, SavedLease, SavedPage, SavedRow};
+use quorate_types::{KeyspaceOptions, Mode, Reason};
+
+use crate::cluster::{keyspace_options, with_retries};
+use crate::{BackupError, Observer};
+
+/// Maximum size of a batch. A single larger row is still accepted.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// Maximum rows or leases in a batch. A replica applies each batch in one step.
+const BATCH_ROWS_MAX: usize = 4096;
+
+/// A keyspace that is being loaded.
+pub(crate) struct Loader<'a> {
+    admin: &'a Admin,
+    observer: &'a dyn Observer,
+    keyspace: v1::KeyspaceRef,
+    options: KeyspaceOptions,
+    /// Maps an author's number in the source, minus one, to its number in the target cluster.
+    authors: Vec<u32>,
+    /// For `eventual` keyspaces, the number of values loaded so far in each hash partition.
+    values: BTreeMap<Option<u16>, u64>,
+    batch: SavedPage,
+    batch_bytes: usize,
+    batches_sent: u64,
+    /// Leases are sent last, so that their TTLs start when the load ends.
+    pub(crate) leases: BTreeMap<u64, SavedLease>,
+    /// The request that will finish the load.
+    pub(crate) end_request: v1::EndRestoreRequest,
+}
+
+/// Caps a keyspace's replication factor at the number of nodes.
+pub(crate) fn cap_replication(keyspace: &mut SavedKeyspace, nodes: u32, observer: &dyn Observer) {
+    if let Some(options) = keyspace
+        .options
+        .as_mut()
+        .filter(|options| options.replication > nodes)
+    {
+        observer.on_message(&format!(
+            "keyspace {} gets {nodes} of its {} replicas: the cluster has too few nodes",
+            keyspace.name, options.replication
+        ));
+        options.replication = nodes;
+    }
+}
+
+async fn begin(
+    admin: &Admin,
+    keyspace: &SavedKeyspace,
+    authors: &[String],
+    dry_run: bool,
+) -> Result<v1::BeginRestoreResponse, BackupError> {
+    let name = keyspace.name.clone();
+    let request = v1::BeginRestoreRequest {
+        keyspace: Some(keyspace.clone()),
+        authors: authors.to_vec(),
+        dry_run,
+    };
+    match with_retries(&format!("create keyspace {name}"), || {
+        admin.begin_restore(request.clone())
+    })
+    .await
+    {
+        Err(error) if error.reason() == Some(Reason::KeyspaceExists) => {
+            Err(BackupError::Exists { name })
+        }
+        result => result,
+    }
+}
+
+/// Fails if a keyspace with this name has keys. Changes nothing.
+pub(crate) async fn check_target_empty(
+    admin: &Admin,
+    keyspace: &SavedKeyspace,
+) -> Result<(), BackupError> {
+    begin(admin, keyspace, &[], true).await.map(drop)
+}
+
+/// Adds a catalog's users and roles, and returns the number of new users.
+pub(crate) async fn add_users(
+    admin: &Admin,
+    catalog: &v1::SavedCatalog,
+    enable_auth: bool,
+) -> Result<u32, BackupError> {
+    let Some(users) = catalog.users.clone().filter(|users| !users.is_empty()) else {
+        return Ok(0);
+    };
+    let request = v1::RestoreUsersRequest {
+        users,
+        check_rights: enable_auth,
+    };
+    Ok(
+        with_retries("restore the users", || admin.restore_users(request.clone()))
+            .await?
+            .users,
+    )
+}
+
+impl<'a> Loader<'a> {
+    /// Creates the keyspace. `authors` lists the names that the author numbers in the rows refer
+    /// to.
+    pub(crate) async fn begin(
+        admin: &'a Admin,
+        saved: &SavedKeyspace,
+        authors: &[String],
+        observer: &'a dyn Observer,
+    ) -> Result<Loader<'a>, BackupError> {
+        let options = keyspace_options(saved)?;
+        let v1::BeginRestoreResponse {
+            incarnation,
+            authors,
+        } = begin(admin, saved, authors, false).await?;
+        let keyspace = v1::KeyspaceRef {
+            name: saved.name.clone(),
+            incarnation,
+        };
+        Ok(Loader {
+            end_request: v1::EndRestoreRequest {
+                keyspace: Some(keyspace.clone()),
+                split: saved.split.clone(),
+                ..v1::EndRestoreRequest::default()
+            },
+            admin,
+            observer,
+            keyspace,
+            options,
+            authors,
+            values: BTreeMap::new(),
+            batch: SavedPage::default(),
+            batch_bytes: 0,
+            batches_sent: 0,
+            leases: BTreeMap::new(),
+        })
+    }
+
+    /// Appends the contents of a page.
+    pub(crate) async fn add_page(&mut self, page: SavedPage) -> Result<(), BackupError> {
+        self.end_request.floor = self.end_request.floor.max(page.floor);
+        self.end_request.etcd_revision = self.end_request.etcd_revision.max(page.etcd_revision);
+        for lease in page.leases {
+            match lease.ended {
+                0 => self.leases.insert(lease.id, lease),
+                _ => self.leases.remove(&lease.id),
+            };
+        }
+        if page.sweep.is_some() {
+            self.flush().await?;
+            self.batch.sweep = page.sweep;
+        }
+        for row in page.rows {
+            self.add(row).await?;
+        }
+        Ok(())
+    }
+
+    /// Appends the next version of a key.
+    pub(crate) async fn add(&mut self, mut row: SavedRow) -> Result<(), BackupError> {
+        for author in row
+            .values
+            .iter_mut()
+            .map(|value| &mut value.author)
+            .chain([&mut row.author])
+        {
+            *author = author
+                .checked_sub(1)
+                .and_then(|index| self.authors.get(index as usize).copied())
+                .unwrap_or(0);
+        }
+        if self.options.mode == Mode::Eventual {
+            let count = self
+                .values
+                .entry(self.options.partitioning.bucket_of(&row.key))
+                .or_default();
+            row.values_before = *count;
+            *count += row.values.len() as u64;
+        }
+        let bytes = row.encoded_len();
+        if self.batch_bytes + bytes > BATCH_BYTES_MAX || self.batch.rows.len() >= BATCH_ROWS_MAX {
+            self.flush().await?;
+        }
+        self.end_request.through = self.end_request.through.max(row.revision);
+        self.batch_bytes += bytes;
+        self.batch.rows.push(row);
+        Ok(())
+    }
+
+    /// Returns once the cluster has all rows so far.
+    pub(crate) async fn flush(&mut self) -> Result<(), BackupError> {
+        let page = std::mem::take(&mut self.batch);
+        if page == SavedPage::default() {
+            return Ok(());
+        }
+        self.batches_sent += 1;
+        let rows = page.rows.len() as u64;
+        let request = v1::LoadRowsRequest {
+            keyspace: Some(self.keyspace.clone()),
+            number: self.batches_sent,
+            page: Some(page),
+        };
+        with_retries(&format!("load keyspace {}", self.keyspace.name), || {
+            self.admin.load_rows(request.clone())
+        })
+        .await?;
+        self.observer
+            .on_progress(rows, std::mem::take(&mut self.batch_bytes) as u64);
+        Ok(())
+    }
+
+    /// Skips the revisions that the source may have issued after `as_of`, so that none is reused.
+    /// Assumes at most one etcd revision per microsecond.
+    pub(crate) fn skip_lost_revisions(&mut self, as_of: u64, now: u64) {
+        self.end_request.through = self.end_request.through.max(as_of);
+        self.end_request.etcd_revision += now.saturating_sub(as_of).cast_signed();
+    }
+
+    /// Opens the keyspace to clients.
+    pub(crate) async fn finish(mut self) -> Result<(), BackupError> {
+        self.flush().await?;
+        let leases: Vec<SavedLease> = self.leases.values().copied().collect();
+        for chunk in leases.chunks(BATCH_ROWS_MAX) {
+            self.batch.leases = chunk.to_vec();
+            self.flush().await?;
+        }
+        with_retries(&format!("open keyspace {}", self.keyspace.name), || {
+            self.admin.end_restore(self.end_request.clone())
+        })
+        .await
+        .map(drop)
+    }
+}

@@ -1,0 +1,184 @@
+//! Determines which pages of a backup make up the state at one point in time.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures::TryStreamExt;
+use quorate_proto::internal::{Chunk, Manifest};
+use quorate_proto::v1::{SavedCatalog, SavedKeyspace, SavedPage};
+use quorate_types::{Mode, Timestamp};
+
+use crate::cluster::keyspace_options;
+use crate::{Archive, Backup, BackupError};
+
+/// The passes that apply to one keyspace.
+#[derive(Debug, Default)]
+struct KeyspacePasses {
+    last: u64,
+    as_of: u64,
+    /// The last pass that lists all leases. Leases in earlier passes are ignored.
+    leases_from: u64,
+    /// For each range without a log, the last pass that copied it in full.
+    copies: BTreeMap<u32, u64>,
+}
+
+/// A restore point in a backup.
+pub(super) struct RestorePoint<'a> {
+    archive: &'a Archive,
+    id: String,
+    pub(super) at: Timestamp,
+    /// The catalog at the restore point. Catalog changes are recorded only once per pass.
+    pub(super) catalog: SavedCatalog,
+    passes: BTreeMap<u64, KeyspacePasses>,
+}
+
+impl<'a> RestorePoint<'a> {
+    /// Reads the manifests up to the one that covers `at`.
+    pub(super) async fn find(
+        archive: &'a Archive,
+        backup: &Backup,
+        at: Timestamp,
+    ) -> Result<RestorePoint<'a>, BackupError> {
+        let mut point = RestorePoint {
+            archive,
+            id: backup.id.clone(),
+            at,
+            catalog: SavedCatalog::default(),
+            passes: BTreeMap::new(),
+        };
+        let mut manifests = Box::pin(archive.manifests(&backup.id, backup.last.number));
+        let mut through = 0;
+        while through < at.0
+            && let Some(mut pass) = manifests.try_next().await?
+        {
+            let previous = pass
+                .catalog
+                .take()
+                .map(|catalog| std::mem::replace(&mut point.catalog, catalog));
+            point.add_pass(&pass)?;
+            if let Some(previous) =
+                previous.filter(|_| at.0 < pass.through && pass.floor <= through)
+            {
+                point.prefer_earlier_catalog(previous);
+            }
+            through = pass.through;
+        }
+        Ok(point)
+    }
+
+    fn add_pass(&mut self, pass: &Manifest) -> Result<(), BackupError> {
+        for keyspace in &self.catalog.keyspaces {
+            let has_log = keyspace_options(keyspace)?.mode != Mode::Eventual;
+            let is_later = pass.ended > self.at.0 && pass.through != self.at.0;
+            if !has_log && is_later && self.passes.contains_key(&keyspace.incarnation) {
+                continue;
+            }
+            let passes = self.passes.entry(keyspace.incarnation).or_default();
+            passes.last = pass.number;
+            passes.as_of = if has_log {
+                pass.through.min(self.at.0)
+            } else {
+                pass.through
+            };
+            if pass.all_leases {
+                passes.leases_from = pass.number;
+            }
+            let copied = pass
+                .copied
+                .iter()
+                .filter(|part| part.incarnation == keyspace.incarnation);
+            passes
+                .copies
+                .extend(copied.map(|part| (part.number, pass.number)));
+        }
+        Ok(())
+    }
+
+    /// For a restore point between two passes, prefers the earlier version of dropped or altered
+    /// keyspaces and of the users. The change may be the mistake that the restore is meant to undo.
+    fn prefer_earlier_catalog(&mut self, previous: SavedCatalog) {
+        let keyspaces = &mut self.catalog.keyspaces;
+        keyspaces.retain(|new| previous.keyspaces.iter().all(|old| old.name != new.name));
+        keyspaces.extend(previous.keyspaces);
+        self.catalog.users = previous.users;
+    }
+
+    /// The revision at which `keyspace` is restored.
+    pub(super) fn as_of(&self, keyspace: &SavedKeyspace) -> Timestamp {
+        Timestamp(
+            self.passes
+                .get(&keyspace.incarnation)
+                .map_or(0, |passes| passes.as_of),
+        )
+    }
+
+    /// Passes the pages of the `incarnations` keyspace incarnations to `take`, in order, omitting data
+    /// after the restore point.
+    pub(super) async fn replay(
+        &self,
+        incarnations: &[u64],
+        prefix: &[u8],
+        mut on_page: impl AsyncFnMut(u64, SavedPage) -> Result<(), BackupError>,
+    ) -> Result<(), BackupError> {
+        let last = self
+            .passes
+            .values()
+            .map(|passes| passes.last)
+            .max()
+            .unwrap_or(0);
+        let mut manifests = Box::pin(self.archive.manifests(&self.id, last));
+        while let Some(pass) = manifests.try_next().await? {
+            let chunks = pass.chunks.iter().filter(|chunk| {
+                chunk
+                    .incarnations
+                    .iter()
+                    .any(|incarnation| incarnations.contains(incarnation))
+            });
+            for chunk_ref in chunks.map(Some).chain([None]) {
+                let chunk = match chunk_ref {
+                    Some(chunk_ref) => self.archive.chunk(&self.id, chunk_ref).await?,
+                    None => pass.rest.clone().unwrap_or_default(),
+                };
+                for (incarnation, page) in self.pages(chunk, pass.number, prefix) {
+                    on_page(incarnation, page).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn pages(
+        &self,
+        chunk: Chunk,
+        number: u64,
+        prefix: &[u8],
+    ) -> impl Iterator<Item = (u64, SavedPage)> {
+        let at = self.at.0;
+        chunk.items.into_iter().filter_map(move |item| {
+            let (part, mut page) = item.part.zip(item.page)?;
+            let passes = self.passes.get(&part.incarnation)?;
+            let first = passes.copies.get(&part.number).copied().unwrap_or(0);
+            page.rows
+                .retain(|row| row.revision <= at && row.key.starts_with(prefix));
+            // Copy the bytes, so that a few buffered rows do not pin whole chunks in memory.
+            for row in &mut page.rows {
+                for bytes in row
+                    .values
+                    .iter_mut()
+                    .map(|value| &mut value.payload)
+                    .chain([&mut row.key])
+                {
+                    *bytes = Bytes::copy_from_slice(bytes);
+                }
+            }
+            page.leases
+                .retain(|lease| lease.granted <= at && number >= passes.leases_from);
+            for lease in page.leases.iter_mut().filter(|lease| lease.ended > at) {
+                lease.ended = 0;
+            }
+            (first..=passes.last)
+                .contains(&number)
+                .then_some((part.incarnation, page))
+        })
+    }
+}

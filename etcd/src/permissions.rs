@@ -1,0 +1,286 @@
+//! The permissions that each etcd request needs in the etcd keyspace, derived from the keys it names. The
+//! rules follow etcd's.
+
+use bytes::Bytes;
+use quorate_cluster::access::Permission::{self, Admin, Read, Write};
+use quorate_cluster::access::keys::Keys;
+use quorate_cluster::access::view::{AccessError, Requirement, User};
+use quorate_gateway::access::{PermissionCheck, PermissionGuard, Principal, RequiresPermissions};
+use quorate_proto::etcd::etcdserverpb::{
+    AlarmRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
+    LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
+    request_op,
+};
+use quorate_proto::etcd::v3electionpb::{
+    CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
+};
+use quorate_proto::etcd::v3lockpb::{LockRequest, UnlockRequest};
+use quorate_proto::internal::EtcdLeaseLook;
+use quorate_raft::machine::etcd::Span;
+use tokio::time::Instant;
+use tonic::{Request, Status};
+
+use super::EtcdStore;
+use super::admission::to_etcd_status;
+use super::lock_queue::prefix_of;
+
+/// A callback that checks a permission on keys of the etcd keyspace.
+type KeyCheck<'a> = &'a mut dyn FnMut(Keys, Permission) -> Result<(), AccessError>;
+
+/// The permissions that an etcd message needs, independent of the keyspace.
+pub(super) trait RequiresKeys {
+    /// Calls `check` for each set of keys and the permission needed on it.
+    fn wants(&self, check: KeyCheck<'_>) -> Result<(), AccessError>;
+
+    /// Whether write permission on any key is enough. True for lease calls, which name no key.
+    const NEEDS_ANY_WRITE: bool = false;
+}
+
+struct InKeyspace<'a, T>(&'a str, &'a T);
+
+impl<T: RequiresKeys> RequiresPermissions for InKeyspace<'_, T> {
+    fn demand(&self, check: PermissionCheck<'_>) -> Result<(), AccessError> {
+        let InKeyspace(keyspace, message) = self;
+        if T::NEEDS_ANY_WRITE {
+            check(Requirement::Any((*keyspace).into(), Write))?;
+        }
+        message.wants(&mut |keys, permission| {
+            check(Requirement::Keys((*keyspace).into(), keys, permission))
+        })
+    }
+}
+
+impl EtcdStore {
+    /// Checks the permissions of a call. Must precede any work for the call.
+    ///
+    /// # Errors
+    ///
+    /// etcd's authentication and permission errors.
+    pub(super) fn authorize<T: RequiresKeys>(&self, request: &Request<T>) -> Result<(), Status> {
+        self.authorize_message(
+            &Principal::from_extensions(request.extensions()),
+            request.get_ref(),
+        )
+    }
+
+    /// Like [`EtcdStore::authorize`], for a call that changes keys. Returns the store with the caller as its
+    /// author.
+    pub(super) fn authorize_change<T: RequiresKeys>(
+        &self,
+        request: &Request<T>,
+    ) -> Result<EtcdStore, Status> {
+        let principal = Principal::from_extensions(request.extensions());
+        self.authorize_message(&principal, request.get_ref())?;
+        let author = self
+            .gateway
+            .with_user(&principal, User::author)
+            .unwrap_or_default();
+        Ok(EtcdStore {
+            author,
+            ..self.clone()
+        })
+    }
+
+    /// Like [`EtcdStore::authorize`], for one message of a stream.
+    pub(super) fn authorize_message<T: RequiresKeys>(
+        &self,
+        principal: &Principal,
+        message: &T,
+    ) -> Result<(), Status> {
+        let message = InKeyspace(&self.keyspace, message);
+        self.gateway
+            .authorize(principal, &message)
+            .map_err(to_etcd_status)
+    }
+
+    /// Checks a new watch. Its stream depends on the permission until the guard is dropped.
+    pub(super) fn authorize_watch(
+        &self,
+        principal: &Principal,
+        create: &WatchCreateRequest,
+    ) -> Result<PermissionGuard, Status> {
+        let message = InKeyspace(&self.keyspace, create);
+        let guard = self.gateway.authorize_scoped(principal, &message);
+        guard.map_err(to_etcd_status)
+    }
+
+    /// Checks write permission on a lease's keys, because revoking the lease deletes them.
+    pub(super) async fn authorize_revoke(
+        &self,
+        request: &Request<LeaseRevokeRequest>,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        let principal = Principal::from_extensions(request.extensions());
+        let id = request.get_ref().id;
+        if !self.gateway.node().catalog().access().is_enabled() {
+            return Ok(());
+        }
+        let query = EtcdLeaseLook {
+            id: id.cast_unsigned(),
+            keys: true,
+        };
+        // No lease has ID 0, and looking it up would return all leases.
+        let leases = match id {
+            0 => Vec::new(),
+            _ => self.leases(query, deadline).await?.1,
+        };
+        leases
+            .iter()
+            .try_for_each(|lease| self.authorize_attached_keys(&principal, id, &lease.keys, Write))
+    }
+
+    /// Checks a permission on the keys attached to a lease.
+    pub(super) fn authorize_attached_keys(
+        &self,
+        principal: &Principal,
+        id: i64,
+        keys: &[Bytes],
+        permission: Permission,
+    ) -> Result<(), Status> {
+        let id = id.cast_unsigned();
+        let permitted =
+            self.gateway
+                .authorize_attached_keys(principal, &self.keyspace, id, keys, permission);
+        permitted.map_err(to_etcd_status)
+    }
+}
+
+/// Converts etcd's `key` and `range_end` to a set of keys.
+fn span(key: &Bytes, range_end: &Bytes) -> Keys {
+    if range_end.is_empty() {
+        return Keys::One(key.clone());
+    }
+    let Span { start, end } = Span::from_request(key, range_end);
+    Keys::Interval(start, end.unwrap_or_default())
+}
+
+impl RequiresKeys for RangeRequest {
+    fn wants(&self, check: KeyCheck<'_>) -> Result<(), AccessError> {
+        check(span(&self.key, &self.range_end), Read)
+    }
+}
+
+impl RequiresKeys for PutRequest {
+    fn wants(&self, check: KeyCheck<'_>) -> Result<(), AccessError> {
+        if self.prev_kv {
+            check(Keys::One(self.key.clone()), Read)?;
+        }
+        check(Keys::One(self.key.clone()), Write)
+    }
+}
+
+impl RequiresKeys for DeleteRangeRequest {
+    fn wants(&self, check: KeyCheck<'_>) -> Result<(), AccessError> {
+        if self.prev_kv {
+            check(span(&self.key, &self.range_end), Read)?;
+        }
+        check(span(&self.key, &self.range_end), Write)
+    }
+}
+
+impl RequiresKeys for TxnRequest {
+    fn wants(&self, check: KeyCheck<'_>) -> Result<(), AccessError> {
+        for compare in &self.compare {
+            check(span(&compare.key, &compare.range_end), Read)?;
+        }
+        let mut operations = self.success.iter().chain(&self.failure);
+        operations.try_for_each(|operation| operation.wants(check))
+    }
+}
+
+impl RequiresKeys for RequestOp {
+    fn wants(&self, check: KeyCheck<'_>) -> Result<(), AccessError> {
+        match &self.request {
+            Some(request_op::Request::RequestRange(range)) => range.wants(check),
+            Some(request_op::Request::RequestPut(put)) => put.wants(check),
+            Some(request_op::Request::RequestDeleteRange(delete)) => delete.wants(check),
+            Some(request_op::Request::RequestTxn(txn)) => txn.wants(check),
+            // Validation rejects an empty operation later.
+            None => Ok(()),
+        }
+    }
+}
+
+impl RequiresKeys for WatchCreateRequest {
+    fn wants(&self, check: KeyCheck<'_>) -> Result<(), AccessError> {
+        check(span(&self.key, &self.range_end), Read)
+    }
+}
+
+/// Implements `RequiresKeys` for lease calls, which name no key.
+macro_rules! keyless_requests {
+    ($($message:ty),*) => {
+        $(impl RequiresKeys for $message {
+            const NEEDS_ANY_WRITE: bool = true;
+
+            fn wants(&self, _: KeyCheck<'_>) -> Result<(), AccessError> {
+                Ok(())
+            }
+        })*
+    };
+}
+keyless_requests!(
+    LeaseGrantRequest,
+    LeaseRevokeRequest,
+    LeaseKeepAliveRequest,
+    LeaseTimeToLiveRequest
+);
+
+impl RequiresKeys for AlarmRequest {
+    /// Listing alarms needs no permission.
+    fn wants(&self, check: KeyCheck<'_>) -> Result<(), AccessError> {
+        match self.action {
+            0 => Ok(()),
+            _ => check(Keys::ALL, Admin),
+        }
+    }
+}
+
+/// Joining a queue needs read and write permission on its prefix.
+fn check_queue(name: &[u8], check: KeyCheck<'_>) -> Result<(), AccessError> {
+    check(Keys::Prefix(prefix_of(name)), Read)?;
+    check(Keys::Prefix(prefix_of(name)), Write)
+}
+
+impl RequiresKeys for LockRequest {
+    fn wants(&self, check: KeyCheck<'_>) -> Result<(), AccessError> {
+        check_queue(&self.name, check)
+    }
+}
+
+impl RequiresKeys for UnlockRequest {
+    fn wants(&self, check: KeyCheck<'_>) -> Result<(), AccessError> {
+        check(Keys::One(self.key.clone()), Write)
+    }
+}
+
+impl RequiresKeys for CampaignRequest {
+    fn wants(&self, check: KeyCheck<'_>) -> Result<(), AccessError> {
+        check_queue(&self.name, check)
+    }
+}
+
+impl RequiresKeys for LeaderRequest {
+    fn wants(&self, check: KeyCheck<'_>) -> Result<(), AccessError> {
+        check(Keys::Prefix(prefix_of(&self.name)), Read)
+    }
+}
+
+/// `Proclaim` and `Resign` compare the leader's key before changing it, so they need both permissions.
+fn check_leader_key(leader: Option<&LeaderKey>, check: KeyCheck<'_>) -> Result<(), AccessError> {
+    let key = leader.map(|leader| leader.key.clone()).unwrap_or_default();
+    check(Keys::One(key.clone()), Read)?;
+    check(Keys::One(key), Write)
+}
+
+impl RequiresKeys for ProclaimRequest {
+    fn wants(&self, check: KeyCheck<'_>) -> Result<(), AccessError> {
+        check_leader_key(self.leader.as_ref(), check)
+    }
+}
+
+impl RequiresKeys for ResignRequest {
+    fn wants(&self, check: KeyCheck<'_>) -> Result<(), AccessError> {
+        check_leader_key(self.leader.as_ref(), check)
+    }
+}

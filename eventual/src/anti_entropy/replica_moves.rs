@@ -1,0 +1,310 @@
+//! Replica moves: when a new replica has every acknowledged write, and when a former one may be removed.
+//!
+//! A write is acknowledged by a majority of the range's primaries at that time. A new replica may therefore
+//! serve only after it has compared all keys with enough of them to intersect every majority. A former
+//! replica stays until all current primaries serve.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use quorate_types::{NodeId, RangeId};
+
+use crate::anti_entropy::repair::{PeerState, Repairer};
+use crate::dependencies::RangePlacement;
+use crate::error::EventualError;
+use crate::node::{EventualNode, Inner};
+use crate::replica::Replica;
+use crate::replica::log_entry::Step;
+
+/// A node's in-memory state about ranges that arrive, leave or end.
+#[derive(Default)]
+pub(crate) struct MoveState {
+    /// See [`MoveState::is_dropping`].
+    dropping: Mutex<BTreeSet<RangeId>>,
+    /// By range, the peers with which a filling replica has compared all keys.
+    sources: Mutex<BTreeMap<RangeId, FillSources>>,
+    /// Ranges whose local data has been fully handed over to the current primaries.
+    handed_off: Mutex<BTreeSet<RangeId>>,
+    /// For removed replicas, the last dot counter that this incarnation issued.
+    counters: Mutex<BTreeMap<RangeId, u64>>,
+    /// Ranges that have ended, with the successors that inherited their local state.
+    inherited_by: Mutex<BTreeMap<RangeId, Vec<RangeId>>>,
+    /// The subset of `inherited_by` that was filled, and whose successors continue from their logs.
+    inherited_filled: Mutex<BTreeSet<RangeId>>,
+}
+
+#[derive(Debug, Default)]
+struct FillSources {
+    /// The other current and former primaries.
+    others: BTreeSet<NodeId>,
+    /// Those with which all keys were compared, and whether each was filled.
+    compared: BTreeMap<NodeId, bool>,
+}
+
+impl FillSources {
+    /// Whether the compared peers together have every acknowledged write, in a range with `replicas`
+    /// primaries. They must include all nodes in `leaving`, because such a node acknowledges writes until it
+    /// learns that the range has moved.
+    ///
+    /// If other replicas were lost too, comparing with all remaining ones is enough, provided that one is
+    /// filled.
+    fn is_enough(&self, replicas: usize, leaving: &[NodeId]) -> bool {
+        if !leaving.iter().all(|node| self.compared.contains_key(node)) {
+            return false;
+        }
+        let filled = self.compared.values().filter(|filled| **filled).count();
+        let majority = replicas / 2 + 1;
+        let intersects_every_majority = filled + majority > replicas;
+        intersects_every_majority || filled > 0 && self.compared.len() == self.others.len()
+    }
+}
+
+impl MoveState {
+    /// Whether a range's stored data is being removed.
+    pub(crate) fn is_dropping(&self, range: RangeId) -> bool {
+        self.dropping.lock().contains(&range)
+    }
+
+    /// The counter from which the next replica of a range continues.
+    pub(crate) fn counter(&self, range: RangeId) -> u64 {
+        self.counters.lock().get(&range).copied().unwrap_or(0)
+    }
+
+    /// The ranges for which [`MoveState::counter`] has a value.
+    pub(crate) fn counted_ranges(&self) -> Vec<RangeId> {
+        self.counters.lock().keys().copied().collect()
+    }
+
+    /// The successors that inherited the local state of an ended range.
+    pub(crate) fn inherited_by(&self, range: RangeId) -> Option<Vec<RangeId>> {
+        self.inherited_by.lock().get(&range).cloned()
+    }
+
+    /// Whether successors have inherited the local state of an ended range.
+    pub(crate) fn was_inherited(&self, range: RangeId) -> bool {
+        self.inherited_by.lock().contains_key(&range)
+    }
+
+    /// Whether that state included every write that this node had acknowledged in the range.
+    pub(crate) fn was_inherited_filled(&self, range: RangeId) -> bool {
+        self.inherited_filled.lock().contains(&range)
+    }
+
+    /// Records that `successors` inherited a range's state, and the last counter that this incarnation issued in
+    /// it.
+    pub(crate) fn record_inherited(
+        &self,
+        range: RangeId,
+        successors: Vec<RangeId>,
+        counter: u64,
+        is_filled: bool,
+    ) {
+        if is_filled {
+            self.inherited_filled.lock().insert(range);
+        }
+        self.counters.lock().insert(range, counter);
+        self.inherited_by.lock().insert(range, successors);
+    }
+}
+
+impl EventualNode {
+    /// Whether the current primaries of a range that moved away have all of this node's data.
+    pub fn has_handed_off(&self, range: RangeId) -> bool {
+        let inner = &self.inner;
+        // Without a replica or an eventual store there is nothing to hand over.
+        inner.placement(range).is_err()
+            || !self.has_replica(range)
+            || inner.move_state.handed_off.lock().contains(&range)
+    }
+}
+
+impl Inner {
+    /// Returns the replica that stores writes of a range, whether this node is a primary, and whether its
+    /// acknowledgement counts as a primary's.
+    pub(crate) fn write_target(
+        &self,
+        range: RangeId,
+    ) -> Result<(Arc<Replica>, bool, bool), EventualError> {
+        let placement = self.placement(range)?;
+        let primary = placement.holders.is_primary(self.node);
+        let replica = self.replica(range)?;
+        if !primary {
+            self.check_hint_capacity(&replica)?;
+        }
+        let counts_as_primary = self.counts_as_primary(&placement, &replica);
+        Ok((replica, primary, counts_as_primary))
+    }
+
+    /// Whether this node's acknowledgement counts as a primary's. While a former primary is leaving, a new
+    /// one does not count until it is filled; by then the former one knows that it must not acknowledge.
+    /// Otherwise two disjoint majorities could acknowledge writes.
+    pub(crate) fn counts_as_primary(&self, placement: &RangePlacement, replica: &Replica) -> bool {
+        let is_safe = placement.leaving.is_empty() || replica.is_filled();
+        placement.holders.is_primary(self.node) && is_safe
+    }
+
+    /// Records that a new replica has compared all keys with a peer. Returns whether it is now filled.
+    pub(crate) fn record_fill_source(&self, range: RangeId, peer: PeerState) -> bool {
+        let Ok(placement) = self.placement(range) else {
+            return false;
+        };
+        if !placement.holders.is_primary(self.node) {
+            return false;
+        }
+        let others = placement.holders.primaries.iter().chain(&placement.leaving);
+        let others: BTreeSet<NodeId> = others.copied().filter(|node| *node != self.node).collect();
+        // A former primary acknowledges writes until it learns that it has left.
+        let is_usable = !placement.leaving.contains(&peer.node) || peer.has_left;
+        let mut all = self.move_state.sources.lock();
+        let sources = all.entry(range).or_default();
+        if sources.others != others {
+            *sources = FillSources {
+                others,
+                ..FillSources::default()
+            };
+        }
+        if is_usable && sources.others.contains(&peer.node) {
+            sources.compared.insert(peer.node, peer.is_filled);
+        }
+        debug_assert!(
+            sources
+                .compared
+                .keys()
+                .all(|node| sources.others.contains(node)),
+            "a new primary serves no reads: only the range's other replicas count towards filling it"
+        );
+        let is_complete = sources.is_enough(placement.holders.primaries.len(), &placement.leaving);
+        if is_complete {
+            all.remove(&range);
+        }
+        is_complete
+    }
+
+    /// Repair on a node that is not a primary of the range. An incoming replica starts to fill; a former
+    /// primary hands over its data, once.
+    pub(crate) async fn repair_as_non_primary(
+        &self,
+        replica: &Arc<Replica>,
+        placement: &RangePlacement,
+    ) {
+        let range = replica.range;
+        if placement.incoming == Some(self.node) {
+            for node in &placement.holders.primaries {
+                Repairer::new(self).compare(replica, *node).await;
+            }
+            return;
+        }
+        let is_leaving = placement.leaving.contains(&self.node);
+        if !is_leaving {
+            self.move_state.handed_off.lock().remove(&range);
+        }
+        let is_done = self.move_state.handed_off.lock().contains(&range);
+        if (is_leaving && !is_done || replica.is_filled())
+            && let Err(error) = self.hand_off(replica, placement).await
+        {
+            tracing::debug!(%range, %error, "failed to hand off moved range");
+        }
+    }
+
+    /// Hands a former primary's data to the current primaries, then clears its filled flag. It may hold the
+    /// only copy of an acknowledged write.
+    async fn hand_off(
+        &self,
+        replica: &Arc<Replica>,
+        placement: &RangePlacement,
+    ) -> Result<(), EventualError> {
+        let range = replica.range;
+        for node in &placement.holders.primaries {
+            let repaired = Repairer::new(self).repair_with(replica, *node).await?;
+            if placement.leaving.contains(&self.node) && !repaired.peer_is_filled {
+                return Err(EventualError::Filling(range));
+            }
+        }
+        tracing::info!(%range, "handed off all data to the current primaries");
+        replica.submit_step(&Step::Left)?.wait().await?;
+        self.move_state.handed_off.lock().insert(range);
+        Ok(())
+    }
+
+    /// Removes the replica of a range that has moved away, unless it is in use.
+    pub(crate) async fn remove_if_moved_away(&self, range: RangeId) {
+        if self.detach_if_moved_away(range).is_some() {
+            self.drop_data(range).await;
+        }
+    }
+
+    fn detach_if_moved_away(&self, range: RangeId) -> Option<()> {
+        let placement = self.placement(range).ok()?;
+        let has_role = placement.holders.is_primary(self.node)
+            || placement.incoming == Some(self.node)
+            || placement.leaving.contains(&self.node);
+        if has_role {
+            return None;
+        }
+        let _guard = self.opening.lock();
+        let mut replicas = self.replicas.write();
+        // Every user of a replica holds a clone of this `Arc`.
+        let is_idle = |replica: &&Arc<Replica>| Arc::strong_count(replica) == 1;
+        let replica = replicas.get(&range).filter(is_idle);
+        let counter = replica.filter(|one| one.is_leftover())?.counter();
+        self.move_state.counters.lock().insert(range, counter);
+        self.move_state.dropping.lock().insert(range);
+        replicas.remove(&range).map(drop)
+    }
+
+    /// Removes the replica of a range that no longer exists, and its data.
+    pub(crate) async fn drop_replica(&self, range: RangeId) {
+        self.move_state.dropping.lock().insert(range);
+        self.replicas.write().remove(&range);
+        self.drop_data(range).await;
+    }
+
+    /// Removes the data of a range that is marked as dropping. It may be reopened afterwards.
+    async fn drop_data(&self, range: RangeId) {
+        let id = crate::replica::rows::store_id(range);
+        self.log.remove_group(id, Box::new(|_| {}));
+        if let Err(error) = self.engine.drop_range_in_background(id).await {
+            tracing::error!(%range, %error, "failed to delete dropped range from the engine");
+        }
+        self.move_state.dropping.lock().remove(&range);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_replica_must_intersect_every_majority_before_serving() {
+        let enough = |others: &[u64], compared: &[(u64, bool)], replicas| {
+            let sources = FillSources {
+                others: others.iter().copied().map(NodeId).collect(),
+                compared: compared
+                    .iter()
+                    .map(|(id, all)| (NodeId(*id), *all))
+                    .collect(),
+            };
+            sources.is_enough(replicas, &[])
+        };
+        // A write that 2 and 3 have acknowledged is not at 1.
+        assert!(!enough(&[1, 2], &[(1, true)], 3));
+        assert!(enough(&[1, 2], &[(1, true), (2, true)], 3));
+        // With the former primary available, one of the others may be down.
+        assert!(enough(&[1, 2, 3], &[(1, true), (3, true)], 3));
+        // An unfilled replica does not count, unless there is no other.
+        assert!(!enough(&[1, 2, 3], &[(1, true), (2, false)], 3));
+        assert!(enough(&[1, 2], &[(1, true), (2, false)], 3));
+        assert!(!enough(&[1, 2], &[(1, false), (2, false)], 3));
+        // A former primary that was not compared may still acknowledge writes.
+        let compared_peers = BTreeMap::from([(NodeId(1), true), (NodeId(2), true)]);
+        let sources = FillSources {
+            others: [1, 2, 3].map(NodeId).into(),
+            compared: compared_peers,
+        };
+        assert!(sources.is_enough(3, &[]) && !sources.is_enough(3, &[NodeId(3)]));
+        // A range with a single replica.
+        assert!(enough(&[1], &[(1, true)], 1));
+        assert!(!enough(&[], &[], 1));
+    }
+}

@@ -1,0 +1,345 @@
+//! The traits through which the eventual store sees the rest of the node: other nodes, range placement, and
+//! the committed state of `mixed` ranges. They are connected to the transport, the catalog and the Raft log
+//! where a node is assembled.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_proto::internal::{EventualRequest, EventualResponse};
+use quorate_storage::engine::{Engine, IndexPage, IndexRequest};
+use quorate_storage::log::NodeLog;
+use quorate_types::causal::{Dots, KeyState};
+use quorate_types::{ConflictPolicy, NodeId, RangeId, Revision, Task, Timestamp};
+use thiserror::Error;
+use tokio::time::Instant;
+
+use crate::error::EventualError;
+use crate::quorum::Holders;
+
+/// The dependencies of a node's eventual store.
+#[derive(Clone)]
+pub struct EventualDependencies {
+    /// The node's write-ahead log.
+    pub log: NodeLog,
+    /// The node's storage engine.
+    pub engine: Engine,
+    /// The transport to other nodes.
+    pub peers: Arc<dyn Peers>,
+    /// Where ranges live.
+    pub placements: Arc<dyn Placements>,
+    /// The committed state of `mixed` ranges.
+    pub committed_state: Arc<dyn CommittedState>,
+}
+
+/// Why a request to another node failed.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[allow(missing_docs, reason = "the error messages document the fields")]
+pub enum PeerFailure {
+    /// The request was not sent, so it had no effect.
+    #[error("node {0} is unreachable")]
+    NotSent(NodeId),
+    /// No response arrived. The node may have executed the request.
+    #[error("node {0} did not respond")]
+    NoResponse(NodeId),
+    /// The node rejected the request.
+    #[error("node {node} rejected the request: {problem}")]
+    Refused { node: NodeId, problem: String },
+}
+
+/// Communication with other nodes.
+#[async_trait::async_trait]
+pub trait Peers: Send + Sync {
+    /// Sends a request and waits for its response.
+    async fn ask(
+        &self,
+        to: NodeId,
+        range: RangeId,
+        request: EventualRequest,
+        timeout: Duration,
+    ) -> Result<EventualResponse, PeerFailure>;
+
+    /// Whether a node is believed to be up.
+    fn reachable(&self, node: NodeId) -> bool;
+
+    /// Whether a node is up and has not flapped recently. Coordinators prefer steady nodes.
+    fn steady(&self, node: NodeId) -> bool;
+
+    /// The round-trip time to a node in another region; zero within the local region.
+    fn distance(&self, _node: NodeId) -> Duration {
+        Duration::ZERO
+    }
+
+    /// Throttles background traffic: waits until `bytes` fit in the bandwidth budget for a node's region.
+    async fn pace(&self, _node: NodeId, _bytes: usize) {}
+
+    /// Whether WAL syncs on this node have stopped returning.
+    fn is_disk_stalled(&self) -> bool {
+        false
+    }
+
+    /// Records one attempt of a background task; `error` is `None` on success.
+    fn record_task(&self, _task: Task, _range: RangeId, _error: Option<String>) {}
+
+    /// The wall clock.
+    fn now(&self) -> Timestamp;
+
+    /// Whether the wall clock is known to be within `CLOCK_OFFSET_MAX` of most other nodes' clocks.
+    fn clock_is_sound(&self) -> bool;
+
+    /// How many disks this node had before its current one. `None` if the node must not participate, or not
+    /// yet.
+    fn former_disks(&self) -> Option<u32> {
+        Some(0)
+    }
+}
+
+/// A range's placement and options from the catalog.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RangePlacement {
+    /// Its primaries and stand-ins.
+    pub holders: Holders,
+    /// Its initial primaries, which need no filling.
+    pub initial_primaries: Vec<NodeId>,
+    /// The node to which a replica is being moved.
+    pub incoming: Option<NodeId>,
+    /// Former primaries that are still handing over their data.
+    pub leaving: Vec<NodeId>,
+    /// What happens to concurrent values.
+    pub policy: ConflictPolicy,
+    /// Whether the range holds counters whose amounts all nodes remove together when they expire.
+    pub expires_whole_counters: bool,
+    /// Whether the range has a Raft log that absorbs eventual writes (mode `mixed`).
+    pub has_log: bool,
+    /// Its ancestors: ranges that have ended and had its keys.
+    pub ancestors: Vec<RangeId>,
+    /// It is about to end: the catalog lists its successors.
+    pub is_ending: bool,
+    /// Its pending merge with a neighbour, if any.
+    pub merge: Option<Merge>,
+}
+
+/// The progress of a range's merge with its neighbour, until the range has ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Merge {
+    /// The range that it merges with.
+    pub neighbour: RangeId,
+    /// The epoch of the catalog that began it; 0 once nothing is left to prepare.
+    pub number: u64,
+    /// Whether this range's leader must collect the old dots now.
+    pub must_collect_old_dots: bool,
+    /// Dots that both ranges may have issued; empty until the catalog has recorded them.
+    pub old_dots: Dots,
+}
+
+/// How far the local replica of a range's log is from the range's end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RangeEnd {
+    /// The successors have not started on this node yet.
+    Pending,
+    /// The range was split, and its successors continue from its final state.
+    Split,
+    /// The range was merged, and one successor continues from its final state and this neighbour's.
+    Merged(RangeId),
+}
+
+/// Range placement. Served from the cached catalog, so it needs no majority.
+pub trait Placements: Send + Sync {
+    /// Where a range lives; `None`: the catalog does not have it, or it has no eventual store.
+    fn place(&self, range: RangeId) -> Option<Arc<RangePlacement>>;
+
+    /// Whether the catalog is known and no longer contains a range.
+    fn was_dropped(&self, range: RangeId) -> bool;
+
+    /// The placement of a range that has ended, if the catalog still records it.
+    fn former(&self, _range: RangeId) -> Option<Arc<RangePlacement>> {
+        None
+    }
+
+    /// The successors of a range that has ended; empty if it has not ended.
+    fn successors(&self, _range: RangeId) -> Vec<RangeId> {
+        Vec::new()
+    }
+
+    /// The range that has an encoded key now.
+    fn range_of(&self, _key: &[u8]) -> Option<RangeId> {
+        None
+    }
+
+    /// This node's ranges that a recent split or merge created.
+    fn begun(&self) -> Vec<RangeId> {
+        Vec::new()
+    }
+
+    /// Ranges that are about to merge with a neighbour.
+    fn merging(&self) -> Vec<RangeId> {
+        Vec::new()
+    }
+
+    /// Whether this node has persisted a catalog of this epoch or a later one.
+    fn has_saved(&self, _epoch: u64) -> bool {
+        false
+    }
+}
+
+/// The committed state of `mixed` ranges, as this node has applied it, and proposals to their Raft logs.
+#[async_trait::async_trait]
+pub trait CommittedState: Send + Sync {
+    /// A key's committed live values and context, and the index of the entry as of which they hold, or a
+    /// later one. `None` if this node has no replica of the range's log.
+    ///
+    /// # Errors
+    /// [`EventualError`] if the replica is temporarily unavailable or corrupt.
+    fn committed(
+        &self,
+        range: RangeId,
+        key: &[u8],
+    ) -> Result<Option<(KeyState, u64)>, EventualError>;
+
+    /// A page of committed keys, in order, with the log's base from before the scan. `None` if this node has
+    /// no replica of the range's log.
+    ///
+    /// # Errors
+    /// As [`CommittedState::committed`].
+    fn keys(
+        &self,
+        range: RangeId,
+        request: &quorate_storage::engine::ScanRequest,
+    ) -> Result<Option<KeysPage>, EventualError>;
+
+    /// A page of index entries of the committed keys.
+    ///
+    /// # Errors
+    /// As [`CommittedState::committed`]; also if the index is not built.
+    fn entries(&self, range: RangeId, _request: &IndexRequest) -> Result<IndexPage, EventualError> {
+        Err(EventualError::NoRange(range))
+    }
+
+    /// All dots that the log has received, including closed incarnations, and the applied index at that time.
+    /// `None` if this node has no replica of the range's log.
+    fn taken_in(&self, range: RangeId) -> Option<(Dots, u64)>;
+
+    /// The index of the last applied entry, and of the last one whose effects are on this disk.
+    fn applied_and_durable(&self, range: RangeId) -> (u64, u64);
+
+    /// Whether the log has ended a range on this node. `None` if this node has no replica of the range's log.
+    fn ending(&self, _range: RangeId) -> Option<RangeEnd> {
+        None
+    }
+
+    /// Records the old dots of a range's merge in the catalog.
+    ///
+    /// # Errors
+    /// [`EventualError`] if the catalog has different ones, the merge is over, or `deadline` passes.
+    async fn note_old_names(
+        &self,
+        range: RangeId,
+        _merge: u64,
+        _dots: &Dots,
+        _deadline: Instant,
+    ) -> Result<(), EventualError> {
+        Err(EventualError::NoRange(range))
+    }
+
+    /// The leader of the range's log, as far as this node knows.
+    fn leader(&self, range: RangeId) -> Option<NodeId>;
+
+    /// Whether a transaction has reserved a key, so that it cannot be absorbed now.
+    fn is_reserved(&self, _range: RangeId, _key: &[u8]) -> bool {
+        false
+    }
+
+    /// Requests a flush of the applied state to disk.
+    async fn flush(&self, range: RangeId);
+
+    /// Waits until this node has applied everything that was committed when this was called. Returns whether
+    /// it did.
+    async fn catch_up(&self, range: RangeId, deadline: Instant) -> bool;
+
+    /// Proposes an entry and returns once it is applied locally. Only the leader can do this. After an error
+    /// the entry may or may not be committed later.
+    ///
+    /// # Errors
+    /// [`EventualError`] if it was not committed by `deadline`.
+    async fn decide(
+        &self,
+        range: RangeId,
+        proposal: Proposal,
+        deadline: Instant,
+    ) -> Result<Revision, EventualError>;
+}
+
+/// A page of committed keys.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeysPage {
+    /// The encoded keys, in scan order.
+    pub keys: Vec<Bytes>,
+    /// The base of the log's clock from before the keys were read. It applies to every key.
+    pub base: Dots,
+    /// Where the next page begins (or ends, if reverse).
+    pub resume: Option<Bytes>,
+}
+
+/// A proposal to a range's Raft log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Proposal {
+    /// Joins the states of some keys into the committed state.
+    Absorb {
+        /// Encoded keys, with their states.
+        items: Vec<(Bytes, Bytes)>,
+        /// An encoded base. With this entry, the log has everything that this node knows about its dots.
+        base: Option<Bytes>,
+    },
+    /// The strong attempt of a ladder.
+    Tentative {
+        /// The encoded key.
+        key: Bytes,
+        /// Its deltas, encoded.
+        deltas: Vec<Bytes>,
+    },
+}
+
+/// A committed state for nodes without Raft logs.
+pub struct NoLogs;
+
+#[async_trait::async_trait]
+impl CommittedState for NoLogs {
+    fn committed(&self, _: RangeId, _: &[u8]) -> Result<Option<(KeyState, u64)>, EventualError> {
+        Ok(None)
+    }
+
+    fn keys(
+        &self,
+        _: RangeId,
+        _: &quorate_storage::engine::ScanRequest,
+    ) -> Result<Option<KeysPage>, EventualError> {
+        Ok(None)
+    }
+
+    fn taken_in(&self, _: RangeId) -> Option<(Dots, u64)> {
+        None
+    }
+
+    fn applied_and_durable(&self, _: RangeId) -> (u64, u64) {
+        (0, 0)
+    }
+
+    fn leader(&self, _: RangeId) -> Option<NodeId> {
+        None
+    }
+
+    async fn flush(&self, _: RangeId) {}
+
+    async fn catch_up(&self, _: RangeId, _: Instant) -> bool {
+        false
+    }
+
+    async fn decide(
+        &self,
+        range: RangeId,
+        _: Proposal,
+        _: Instant,
+    ) -> Result<Revision, EventualError> {
+        Err(EventualError::NoRange(range))
+    }
+}

@@ -1,0 +1,118 @@
+//! Periodic maintenance of a replica: expiring values, settling records, flushing the table and purging the
+//! WAL.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_storage::engine::Change;
+use quorate_types::Timestamp;
+use quorate_types::causal::{Clock, Record, effective_expiries, expire, expire_whole_counters};
+
+use super::{META_CLOCK, META_FILLED, PURGE_ENTRIES, Replica, State, first_expiry};
+use crate::error::EventualError;
+use crate::replica::log_entry::Step;
+use crate::replica::rows::RowKeys;
+
+/// A record that keeps expired amounts for the rest of their counter is checked again after at most
+/// this long: that rest may never expire, and may be deleted.
+const RECHECK_MICROSECONDS: u64 = 3_600_000_000;
+
+/// When to check a record again of which nothing could be removed at `deadline`; `None` if its usual
+/// row in the expiry index is still to come.
+fn recheck_at(record: &Record, deadline: Timestamp) -> Option<Timestamp> {
+    first_expiry(record).filter(|first| *first <= deadline)?;
+    let latest = Timestamp(deadline.0.saturating_add(RECHECK_MICROSECONDS));
+    let expiries = effective_expiries(record.live()).into_iter().flatten();
+    expiries.chain([latest]).min()
+}
+
+impl Replica {
+    /// Removes expired values. They are then dead here and on every replica that joins these records.
+    pub(super) fn expire(
+        &self,
+        state: &mut State,
+        deadline: Timestamp,
+        keys: &[Bytes],
+        whole_counters: bool,
+        index: u64,
+        changes: &mut Vec<Change>,
+    ) -> Result<bool, EventualError> {
+        let keys: BTreeSet<&Bytes> = keys.iter().collect();
+        // Read all records before changing any.
+        let records = keys.into_iter().map(|key| Ok((key, self.row(key)?)));
+        let records = records.collect::<Result<Vec<_>, EventualError>>()?;
+        let due = self.expired(deadline)?;
+        for (key, before) in records {
+            let after = if whole_counters {
+                expire_whole_counters(&state.clock, &before.record, deadline)
+            } else {
+                expire(&state.clock, &before.record, deadline)
+            };
+            if whole_counters && after.is_none() {
+                // The key must not stay at the head of the index, where it would block others.
+                let rows = due.iter().filter(|row| RowKeys::key_of_expiry(row) == *key);
+                changes.extend(rows.map(|row| self.remove(row.clone(), index)));
+                let row = recheck_at(&before.record, deadline).map(|at| self.rows.expiry(at, key));
+                changes.extend(row.map(|row| self.put(row, Bytes::new(), index)));
+            }
+            self.put_record(state, key, &before, after.as_ref(), index, changes);
+        }
+        Ok(!changes.is_empty())
+    }
+
+    /// Removes one batch of values that expired at or before `deadline`, which is this node's time minus the
+    /// maximum clock offset; its clock must be within bounds. Returns whether anything changed.
+    pub(crate) fn expire_batch(
+        &self,
+        deadline: Timestamp,
+        whole_counters: bool,
+    ) -> Result<bool, EventualError> {
+        let rows = self.expired(deadline)?;
+        let keys: Vec<Bytes> = rows.iter().map(RowKeys::key_of_expiry).collect();
+        if keys.is_empty() {
+            return Ok(false);
+        }
+        let mut state = self.state.lock();
+        let index = state.index;
+        metrics::counter!("quorate_keys_expired_total").increment(keys.len() as u64);
+        let step = Step::Expire {
+            deadline,
+            keys,
+            whole_counters,
+        };
+        drop(self.commit(&mut state, &step)?);
+        Ok(state.index > index)
+    }
+
+    /// Settles one batch of the records that are due. Returns whether anything changed.
+    pub(crate) fn settle_batch(&self) -> Result<bool, EventualError> {
+        let mut state = self.state.lock();
+        let index = state.index;
+        if !state.unsettled.due(&state.clock, 1).is_empty() {
+            let clock = Clock::default().encode();
+            drop(self.commit(&mut state, &Step::Merge { clock })?);
+        }
+        Ok(state.index > index)
+    }
+
+    /// Freezes the table for a flush if one is due, and purges the WAL entries that the table has on disk.
+    pub(crate) fn flush_and_purge(&self) -> Result<(), EventualError> {
+        let state = self.state.lock();
+        if self.table.wants_flush() {
+            let filled = Bytes::copy_from_slice(&[u8::from(state.filled)]);
+            self.table.freeze(vec![
+                (Bytes::from_static(META_CLOCK), Some(state.clock.encode())),
+                (Bytes::from_static(META_FILLED), Some(filled)),
+            ]);
+        }
+        let durable = self.table.durable().map_or(0, |position| position.index);
+        if durable >= state.purged + PURGE_ENTRIES
+            && let Some(id) = self.log.log_id(durable)
+        {
+            let mut state = state;
+            state.purged = durable;
+            self.log.purge(id, Box::new(|_| {}));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,266 @@
+//! The auth middleware of a port. Every call passes through it before reaching its service.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::body::{Body, Bytes, HttpBody};
+use axum::extract::{Request, State};
+use axum::middleware::{Next, from_fn_with_state};
+use axum::response::Response;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use http_body::Frame;
+use quorate_cluster::access::keys::Keys;
+use quorate_cluster::access::view::Requirement;
+use quorate_cluster::catalog::CatalogView;
+use quorate_proto::Rpc;
+use quorate_tls::Caller;
+use tokio::sync::watch;
+use tokio::time::Instant;
+use tonic::service::Routes;
+use tonic::{Code, Status};
+
+use super::Principal;
+use super::metered::{read_small_body, serve_unauthenticated, serve_user};
+use super::rules::{Rule, is_long_running, is_metered, rule, standard_service_rule};
+use super::stream_permissions::StreamPermissions;
+use crate::gateway::{Gateway, WeakGateway};
+use crate::request::errors::GatewayError;
+use crate::request::list_limit;
+
+/// How often a stream's token is checked for expiry while the catalog does not change.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The auth middleware for the services of one port. Cheap to clone.
+#[derive(Clone, Debug)]
+pub struct AuthMiddleware {
+    /// The gateway that checks permissions.
+    pub gateway: Gateway,
+    /// The keyspace that etcd clients use on this port. Empty if this is not the etcd port.
+    pub etcd_keyspace: Arc<str>,
+    /// Converts a refusal to a gRPC status.
+    pub to_status: fn(GatewayError) -> Status,
+}
+
+impl AuthMiddleware {
+    /// Wraps the routes in this middleware.
+    pub fn wrap(self, routes: Routes) -> Routes {
+        let layer = from_fn_with_state(self, handle_call);
+        routes.into_axum_router().layer(layer).into()
+    }
+
+    /// Performs the checks that do not need the request body.
+    fn admit(&self, principal: &Principal, rule: Rule) -> Result<(), GatewayError> {
+        let need = match rule {
+            Rule::Open => return Ok(()),
+            // Refuse unauthenticated callers before reading the body.
+            Rule::User | Rule::Request => Requirement::User,
+            Rule::Everything(permission) => Requirement::Everything(permission),
+            Rule::EtcdKeyspace(permission) => {
+                Requirement::Keys((&*self.etcd_keyspace).into(), Keys::ALL, permission)
+            }
+        };
+        principal
+            .register_permissions(vec![need.clone().into_owned()])
+            .keep_until_stream_ends();
+        if need != Requirement::User {
+            principal.record_permission(need.clone().into_owned());
+        }
+        self.gateway.authorize_one(principal, &need)
+    }
+
+    /// Passes an authorized call to its service, enforcing the caller's limits.
+    async fn forward(
+        &self,
+        principal: &Principal,
+        (rpc, rule): (Option<Rpc>, Rule),
+        call: Request,
+        next: Next,
+    ) -> Response {
+        let accounts = self.gateway.accounts();
+        let result = async {
+            if rule == Rule::Open {
+                let in_flight = principal
+                    .address
+                    .map(|from| accounts.admit_unauthenticated(from.ip()));
+                return Box::pin(serve_unauthenticated(in_flight.transpose()?, call, next)).await;
+            }
+            let admitted = rpc.filter(|rpc| is_metered(*rpc)).and_then(|_| {
+                self.gateway
+                    .with_user(principal, |user| accounts.admit(user, 1))
+            });
+            Ok(match admitted.transpose()?.flatten() {
+                Some(in_flight) => {
+                    Box::pin(serve_user(
+                        in_flight,
+                        rpc.is_some_and(is_long_running),
+                        call,
+                        next,
+                    ))
+                    .await
+                }
+                None => next.run(call).await,
+            })
+        };
+        result
+            .await
+            .unwrap_or_else(|error| self.refuse(principal, error))
+    }
+
+    /// Guards the body of a call that is read before the middleware runs, such as a JSON call, with the
+    /// middleware's own limits. Returns `None` if the call must be refused without reading its body.
+    ///
+    /// # Errors
+    ///
+    /// An open call exceeds the limits for unauthenticated callers.
+    pub async fn guard_body(
+        &self,
+        principal: &Principal,
+        path: &str,
+        body: Body,
+    ) -> Result<Option<Body>, Status> {
+        if Rpc::of_path(path).map(rule) != Some(Rule::Open) {
+            return Ok(self
+                .gateway
+                .authorize_one(principal, &Requirement::User)
+                .is_ok()
+                .then_some(body));
+        }
+        let in_flight = principal
+            .address
+            .map(|from| self.gateway.accounts().admit_unauthenticated(from.ip()));
+        let _in_flight = in_flight.transpose().map_err(self.to_status)?;
+        read_small_body(body)
+            .await
+            .map(Some)
+            .map_err(self.to_status)
+    }
+
+    fn refuse(&self, principal: &Principal, error: GatewayError) -> Response {
+        principal.record_refusal(&error);
+        (self.to_status)(error).into_http::<Body>()
+    }
+}
+
+/// Admits or refuses a call. A long-running call ends when the caller loses a permission that it needs.
+async fn handle_call(State(auth): State<AuthMiddleware>, call: Request, next: Next) -> Response {
+    let path = call.uri().path();
+    let rpc = Rpc::of_path(path);
+    let Some(rule) = rpc.map(rule).or_else(|| standard_service_rule(path)) else {
+        // Unknown service: the router returns the error.
+        return next.run(call).await;
+    };
+    let path = auth
+        .gateway
+        .audit()
+        .map(|_| path.trim_start_matches('/').to_owned());
+    let call = match rpc {
+        Some(rpc) => call.map(|body| list_limit::limit_body(body, rpc, auth.to_status)),
+        None => call,
+    };
+    let mut principal =
+        Principal::from_connection(call.extensions().get::<Caller>(), call.headers());
+    let Some(path) = path else {
+        return authorize_and_run(auth, principal, (rpc, rule), call, next).await;
+    };
+    principal.audit_details = Some(Arc::default());
+    let (started, audited_principal, gateway) =
+        (Instant::now(), principal.clone(), auth.gateway.clone());
+    let response = authorize_and_run(auth, principal, (rpc, rule), call, next).await;
+    // For a stream, this status only shows whether it started.
+    let status = Status::from_header_map(response.headers());
+    let code = status.map_or(Code::Ok, |status| status.code());
+    gateway.audit_call(&audited_principal, &path, (started, code));
+    response
+}
+
+async fn authorize_and_run(
+    auth: AuthMiddleware,
+    mut principal: Principal,
+    (rpc, rule): (Option<Rpc>, Rule),
+    mut call: Request,
+    next: Next,
+) -> Response {
+    if !rpc.is_some_and(is_long_running) {
+        if let Err(error) = auth.admit(&principal, rule) {
+            return auth.refuse(&principal, error);
+        }
+        call.extensions_mut().insert(principal.clone());
+        return auth.forward(&principal, (rpc, rule), call, next).await;
+    }
+    principal.stream_permissions = Some(StreamPermissions::default());
+    // Subscribe before the first check, so that no catalog change is missed.
+    let catalogs = auth.gateway.node().watch_catalog();
+    if let Err(error) = auth.admit(&principal, rule) {
+        return auth.refuse(&principal, error);
+    }
+    call.extensions_mut().insert(principal.clone());
+    let mut permission_lost =
+        permission_lost(auth.gateway.downgrade(), principal.clone(), catalogs).boxed();
+    tokio::select! {
+        biased;
+        response = auth.forward(&principal, (rpc, rule), call, next) => {
+            let to_status = auth.to_status;
+            response.map(|body| Body::new(RevocableBody { body, permission_lost, to_status, is_finished: false }))
+        }
+        error = &mut permission_lost => auth.refuse(&principal, error),
+    }
+}
+
+/// Waits until the caller loses a permission that the call depends on.
+async fn permission_lost(
+    gateway: WeakGateway,
+    principal: Principal,
+    mut catalogs: watch::Receiver<Arc<CatalogView>>,
+) -> GatewayError {
+    loop {
+        let changed = if principal.can_expire() {
+            let changed = tokio::time::timeout(EXPIRY_CHECK_INTERVAL, catalogs.changed()).await;
+            changed.unwrap_or(Ok(()))
+        } else {
+            catalogs.changed().await
+        };
+        let Some(gateway) = gateway.upgrade().filter(|_| changed.is_ok()) else {
+            // The node has stopped, which ends the stream anyway.
+            return std::future::pending().await;
+        };
+        if let Err(error) = gateway.reauthorize(&principal) {
+            return error;
+        }
+    }
+}
+
+/// A response body that ends early if the caller loses a required permission.
+struct RevocableBody {
+    body: Body,
+    permission_lost: BoxFuture<'static, GatewayError>,
+    to_status: fn(GatewayError) -> Status,
+    is_finished: bool,
+}
+
+impl HttpBody for RevocableBody {
+    type Data = Bytes;
+    type Error = axum::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        if self.is_finished {
+            return Poll::Ready(None);
+        }
+        if let Poll::Ready(error) = self.permission_lost.poll_unpin(cx) {
+            self.is_finished = true;
+            let status = (self.to_status)(error);
+            let trailers = status.into_http::<Body>().headers().clone();
+            return Poll::Ready(Some(Ok(Frame::trailers(trailers))));
+        }
+        Pin::new(&mut self.body).poll_frame(cx)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.is_finished || self.body.is_end_stream()
+    }
+}

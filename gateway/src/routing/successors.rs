@@ -1,0 +1,125 @@
+//! Retries a request on the successor ranges if its range is split or merged while it is in flight.
+//!
+//! A write keeps its request ID, which the successors also remember, so it is not applied twice. If its
+//! outcome cannot be determined, no response claims that it had no effect.
+
+use std::time::Duration;
+
+use quorate_cluster::catalog::KeyspaceView;
+use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_types::{RangeId, RequestHandle, boxed_future};
+
+use crate::gateway::Gateway;
+use crate::request::context::Context;
+use crate::request::errors::GatewayError;
+use crate::request::key::keyspace_of;
+use crate::request::request_ids::request_id_to_wire;
+use crate::routing::leader::adjust_error_effect;
+
+/// Pause between two attempts on a range that is being merged.
+const MERGE_RETRY_PAUSE: Duration = Duration::from_millis(10);
+
+/// Rewrites a batch's errors so that none claims "no effect" for a write that a range may have applied before
+/// it ended.
+pub(crate) fn adjust_batch_errors(batch: &mut v1::BatchResponse, lost: Option<RequestHandle>) {
+    if lost.is_none() {
+        return;
+    }
+    let failed = batch.results.iter_mut();
+    for error in failed.filter_map(|result| result.error.as_mut()) {
+        let original = GatewayError::Remote(Box::new(std::mem::take(error)));
+        *error = v1::Error::from(adjust_error_effect(original, lost));
+    }
+}
+
+impl Gateway {
+    /// Executes a request, and retries it if its range is split or merged meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// A [`GatewayError`], which states the request's effect on the data.
+    pub(crate) async fn execute_through_splits(
+        &self,
+        request: Request,
+        context: Context,
+    ) -> Result<Response, GatewayError> {
+        let catalog = self.node().catalog();
+        let keyspace = keyspace_of(&request).and_then(|request_id| catalog.keyspace(request_id));
+        // This node may not know yet that a range is about to end. No copy is needed for a forwarded request,
+        // whose sender keeps one, or for a batch, which retries its own parts.
+        if context.forwarded.is_some()
+            || matches!(request, Request::Batch(_))
+            || !keyspace.is_some_and(KeyspaceView::supports_splits)
+        {
+            return self.execute(request, context).await;
+        }
+        let (request, is_id_generated) = self.ensure_request_id(request);
+        let context = Context {
+            is_id_generated,
+            ..context
+        };
+        match self.execute(request.clone(), context).await {
+            Err(ended @ GatewayError::RangeEnded { .. }) => {
+                self.retry_on_successors(request, context, ended).await
+            }
+            result => result,
+        }
+    }
+
+    /// Retries a request whose range has ended on the successor ranges.
+    #[boxed_future]
+    async fn retry_on_successors(
+        &self,
+        request: Request,
+        context: Context,
+        ended: GatewayError,
+    ) -> Result<Response, GatewayError> {
+        // The handle of a write that a range may have applied before it ended.
+        let mut lost: Option<RequestHandle> = None;
+        let mut result = Err(ended);
+        while let Err(GatewayError::RangeEnded { range, handle }) = result {
+            lost = lost.or(handle);
+            if context.is_expired() {
+                break;
+            }
+            self.wait_for_successors(range).await;
+            result = self.execute(request.clone(), context).await;
+        }
+        result.map_err(|error| adjust_error_effect(error, lost))
+    }
+
+    /// Pauses briefly if a range has ended for a merge, and the merged range is not serving yet.
+    pub(crate) async fn wait_for_successors(&self, range: RangeId) {
+        if self.node().catalog().serves(range) {
+            tokio::time::sleep(MERGE_RETRY_PAUSE).await;
+        }
+    }
+
+    /// Assigns a request ID to a write that has none. Also returns whether it did.
+    fn ensure_request_id(&self, mut request: Request) -> (Request, bool) {
+        let request_id = match &mut request {
+            Request::Put(put) => &mut put.request_id,
+            Request::Delete(delete) => &mut delete.request_id,
+            Request::CompareAndSet(cas) => &mut cas.request_id,
+            Request::Txn(txn) => &mut txn.request_id,
+            Request::Update(update) => &mut update.request_id,
+            Request::LeaseGrant(grant) => &mut grant.request_id,
+            Request::LeaseRevoke(revoke) => &mut revoke.request_id,
+            Request::Get(_)
+            | Request::Batch(_)
+            | Request::Scan(_)
+            | Request::Query(_)
+            | Request::Aggregate(_)
+            | Request::History(_)
+            | Request::Outcome(_)
+            | Request::AwaitConverged(_)
+            | Request::LeaseKeepAlive(_)
+            | Request::LeaseShow(_) => return (request, false),
+        };
+        let is_id_generated = request_id.is_none();
+        if is_id_generated {
+            *request_id = request_id_to_wire(&self.request_ids().next(self.node().clock()));
+        }
+        (request, is_id_generated)
+    }
+}

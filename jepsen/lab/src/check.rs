@@ -1,0 +1,46 @@
+//! Checks the recorded history against the workload's model.
+
+use std::fs::File;
+use std::io::BufReader;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use quorate_jepsen::history::operations;
+use quorate_jepsen::{Budget, Model, Options, Report, check};
+use quorate_types::chain;
+
+use crate::error::LabError;
+
+/// The deadline for a check, after which its verdict is unknown.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(120);
+const MEMORY_MAX_BYTES: usize = 2 << 30;
+
+/// A check's report and duration.
+pub(crate) struct CheckResult {
+    pub(crate) model: Model,
+    pub(crate) report: Report,
+    pub(crate) took: Duration,
+}
+
+/// Checks a history file on a blocking thread.
+pub(crate) async fn check_history(
+    path: PathBuf,
+    (model, options): (Model, Options),
+) -> Result<CheckResult, LabError> {
+    let work = move || {
+        let begin = Instant::now();
+        let file = File::open(&path).map_err(|error| LabError::file(&path, error))?;
+        let expired = || begin.elapsed() > CHECK_TIMEOUT;
+        let mut budget = Budget::new(&expired, MEMORY_MAX_BYTES);
+        let operations = operations(BufReader::new(file), &path);
+        let report = check(operations, model, &options, &mut budget);
+        let report = report.map_err(|error| LabError::Check(chain(&error)))?;
+        Ok(CheckResult {
+            model,
+            report,
+            took: begin.elapsed(),
+        })
+    };
+    let result = tokio::task::spawn_blocking(work).await;
+    result.unwrap_or_else(|error| Err(LabError::Check(error.to_string())))
+}

@@ -1,0 +1,200 @@
+//! Membership changes. The leader adds a new replica as a learner, and promotes it once it has caught up.
+//!
+//! Each step is a log entry, so a majority of the current voters commits it, and a new leader continues where
+//! the old one stopped. Disk replacement is automatic: if a node's disk differs from the voter's, the replica
+//! on the new disk replaces the old one.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::ChangeMembers;
+use openraft::async_runtime::WatchReceiver;
+use openraft::impls::EmptyNode;
+use openraft::raft::Precondition;
+use quorate_cluster::replica_ids::node_of;
+use quorate_types::NodeId;
+use tokio::time::Instant;
+
+use crate::consensus::types::{Consensus, log_id_term};
+use crate::group::Group;
+
+const CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum number of entries by which a replica may lag and still be a candidate for leadership.
+pub(crate) const CAUGHT_UP_LAG_ENTRIES_MAX: u64 = 1_000;
+/// Maximum time to wait for an unreachable new replica.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Group {
+    /// Changes the voters in the background. A change in progress to a different set is abandoned.
+    pub(crate) fn start_membership_change(self: &Arc<Self>, desired: BTreeSet<u64>) {
+        let before = self.new_voters.lock().replace(desired);
+        if before.is_some() {
+            return;
+        }
+        let group = self.clone();
+        tokio::spawn(async move {
+            let range = group.range;
+            while let Some(desired) = group.desired_voters() {
+                tracing::info!(%range, ?desired, "changing voters");
+                match group.change_voters(&desired).await {
+                    Ok(()) => tracing::info!(%range, ?desired, "changed voters"),
+                    Err(problem) => tracing::warn!(%range, problem, "failed to change voters"),
+                }
+                // Finish, unless the target has changed meanwhile.
+                let mut new = group.new_voters.lock();
+                if *new == Some(desired) {
+                    *new = None;
+                }
+            }
+        });
+    }
+
+    /// Keeps replicating to non-voters that the catalog lists: they are about to be promoted, or are still
+    /// handing off data.
+    pub(crate) fn keep_learners(&self, is_known: impl Fn(u64) -> bool) {
+        let members = self.raft.voter_ids().chain(self.raft.learner_ids());
+        *self.kept_learners.lock() = members.filter(|id| is_known(*id)).collect();
+    }
+
+    /// Learners that are no longer needed.
+    fn unneeded_learners(&self) -> BTreeSet<u64> {
+        let kept = self.kept_learners.lock();
+        let learners = self.raft.learner_ids();
+        learners.filter(|id| !kept.contains(id)).collect()
+    }
+
+    /// Whether there are unneeded learners, and no change in progress that would remove them.
+    pub(crate) fn has_unneeded_learners(&self) -> bool {
+        !self.unneeded_learners().is_empty() && self.new_voters.lock().is_none()
+    }
+
+    /// Whether a member is not a voter, and no membership change is in progress.
+    pub(crate) fn is_stable_non_voter(&self, id: u64) -> bool {
+        let (voters, is_joint) = self.next_voters();
+        !is_joint && !voters.contains(&id) && self.new_voters.lock().is_none()
+    }
+
+    fn desired_voters(&self) -> Option<BTreeSet<u64>> {
+        self.new_voters.lock().clone()
+    }
+
+    /// Returns the voters, and whether the group is in joint consensus. If it is, the voters are the new set.
+    pub(crate) fn next_voters(&self) -> (BTreeSet<u64>, bool) {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let sets = metrics.membership_config.membership().get_joint_config();
+        (sets.last().cloned().unwrap_or_default(), sets.len() > 1)
+    }
+
+    /// Whether exactly these voters form the committed configuration.
+    pub(crate) fn has_voters(&self, desired: &BTreeSet<u64>) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let effective = &metrics.membership_config;
+        let committed = &metrics.committed_membership_config;
+        let voters: BTreeSet<u64> = effective.voter_ids().collect();
+        effective.log_id() == committed.log_id()
+            && effective.get_joint_config().len() == 1
+            && voters == *desired
+    }
+
+    /// Waits until this leader has committed an entry in its own term, and returns a precondition on that
+    /// term.
+    ///
+    /// Until then, a change started by an earlier leader may be committed elsewhere. openraft does not check
+    /// this, so two leaders could end up with disjoint majorities.
+    async fn await_own_entry(&self) -> Result<Precondition<Consensus>, String> {
+        let mut metrics = self.raft.metrics();
+        let own = metrics.wait_until(|now| {
+            let applied = now.last_applied.as_ref();
+            now.current_leader != Some(self.id)
+                || applied.is_some_and(|id| log_id_term(id) >= now.current_term)
+        });
+        // The metrics channel closes when the replica stops.
+        let _ = tokio::time::timeout(UNREACHABLE_TIMEOUT, own).await;
+        let now = metrics.borrow_watched();
+        let applied = now.last_applied.as_ref();
+        match applied.filter(|id| log_id_term(id) == now.current_term && self.is_leader()) {
+            Some(id) => Ok(Precondition::CommittedLeaderId {
+                committed_leader_id: id.leader_id,
+            }),
+            None => Err("the leader has not committed an entry in its term yet".to_string()),
+        }
+    }
+
+    async fn change_voters(&self, desired: &BTreeSet<u64>) -> Result<(), String> {
+        let as_leader = self.await_own_entry().await?;
+        let voters: BTreeSet<u64> = self.raft.voter_ids().collect();
+        let new: Vec<u64> = desired.difference(&voters).copied().collect();
+        for id in &new {
+            let added = self.raft.add_learner(*id, EmptyNode::new(), false).await;
+            added.map_err(|error| error.to_string())?;
+        }
+        self.await_catch_up(&new, desired).await?;
+        // A removed voter stays a learner while it has data to hand off.
+        let retain_as_learners = !self.kept_learners.lock().is_subset(desired);
+        let change =
+            self.raft
+                .change_membership_if(desired.clone(), retain_as_learners, [as_leader]);
+        change.await.map_err(|error| error.to_string())?;
+        // This includes learners left over from abandoned changes.
+        let unneeded = self.unneeded_learners();
+        if unneeded.is_empty() {
+            return Ok(());
+        }
+        let leave = ChangeMembers::RemoveNodes(unneeded);
+        let changed = self.raft.change_membership(leave, false).await;
+        changed.map(drop).map_err(|error| error.to_string())
+    }
+
+    /// Waits until the new replicas have every entry that the log had at the time of the call.
+    async fn await_catch_up(&self, new: &[u64], desired: &BTreeSet<u64>) -> Result<(), String> {
+        let (_, target) = self.replication_progress(None);
+        let mut last_connected = Instant::now();
+        while new
+            .iter()
+            .any(|id| self.replication_progress(Some(*id)).0 < target)
+        {
+            let is_connected = |id: &u64| self.calls.transport().connected(node_of(*id));
+            if new.iter().all(is_connected) {
+                last_connected = Instant::now();
+            }
+            if self.has_stopped() {
+                return Err("the replica has stopped".to_string());
+            }
+            if !self.is_leader() || last_connected.elapsed() >= UNREACHABLE_TIMEOUT {
+                return Err("the new replica cannot be reached from the leader".to_string());
+            }
+            if self.new_voters.lock().as_ref() != Some(desired) {
+                return Err("superseded by another membership change".to_string());
+            }
+            self.wake();
+            tokio::time::sleep(CATCH_UP_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Whether Raft has stopped on this replica. Its leader information is then frozen.
+    fn has_stopped(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        metrics.running_state.is_err()
+    }
+
+    /// Whether a node's replica is caught up enough to take over leadership.
+    pub(crate) fn is_nearly_caught_up(&self, node: NodeId) -> bool {
+        let (matched, last_index) = self.replication_progress(Some(self.member_id(node)));
+        matched > 0 && last_index.saturating_sub(matched) <= CAUGHT_UP_LAG_ENTRIES_MAX
+    }
+
+    /// Returns a replica's match index and the leader's last log index.
+    pub(crate) fn replication_progress(&self, id: Option<u64>) -> (u64, u64) {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let replication = metrics.replication.as_ref();
+        let matched = id.and_then(|id| replication?.get(&id)?.as_ref());
+        let last = metrics.last_log_index.unwrap_or(0);
+        (matched.map_or(0, |log_id| log_id.index), last)
+    }
+}

@@ -1,0 +1,222 @@
+//! Waiting for keys that cross-range transactions have reserved (locked) in two-phase commit. Writers retry
+//! once the keys are free. Readers wait if the transaction may already be committed.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quorate_proto::internal::Decision;
+use quorate_proto::internal::command::Operation;
+use quorate_types::Revision;
+use quorate_types::planted::{Bug, is_planted};
+use tokio::time::Instant;
+
+use super::{Group, ProposeError, ReadError, ReadPoint};
+use crate::consensus::state_machine::AppliedState;
+use crate::machine::transactions::{Attempt, Verdict, claims};
+
+/// Interval at which a waiter checks whether earlier waiters have given up.
+const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The leader's FIFO queue for reserved keys. Without it, a series of read-only reservations could keep a key
+/// locked forever.
+#[derive(Default)]
+pub(crate) struct ReservationQueue {
+    /// Checked before each new proposal.
+    length: AtomicUsize,
+    waiting: Mutex<Waiters>,
+}
+
+#[derive(Default)]
+struct Waiters {
+    next: u64,
+    /// The keys that each waiter needs, and whether it writes them.
+    claims: BTreeMap<u64, Vec<(Bytes, bool)>>,
+}
+
+/// Holds a position in the queue until dropped.
+pub(super) struct QueueTicket<'a> {
+    queue: &'a ReservationQueue,
+    ticket: u64,
+}
+
+impl Drop for QueueTicket<'_> {
+    fn drop(&mut self) {
+        self.queue.waiting.lock().claims.remove(&self.ticket);
+        self.queue.length.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl ReservationQueue {
+    fn join(&self, operation: Option<&Operation>) -> QueueTicket<'_> {
+        self.length.fetch_add(1, Ordering::Relaxed);
+        let claims = operation.map(claims).unwrap_or_default().into_iter();
+        let claims = claims.map(|(key, writes)| (key.clone(), writes)).collect();
+        let mut waiting = self.waiting.lock();
+        let ticket = waiting.next;
+        waiting.next += 1;
+        waiting.claims.insert(ticket, claims);
+        drop(waiting);
+        QueueTicket {
+            queue: self,
+            ticket,
+        }
+    }
+
+    /// Whether a waiter ahead of `ticket` conflicts with the operation.
+    fn conflicts_with_earlier(&self, operation: &Operation, ticket: u64) -> bool {
+        let wanted = claims(operation);
+        let waiting = self.waiting.lock();
+        let earlier = waiting.claims.range(..ticket).flat_map(|(_, keys)| keys);
+        earlier.into_iter().any(|(key, writes)| {
+            let mut same = wanted.iter().filter(|(wanted, _)| *wanted == key);
+            same.any(|(_, wants_to_write)| *writes || *wants_to_write)
+        })
+    }
+
+    /// Whether a new operation must queue after existing waiters.
+    pub(super) fn must_queue(&self, operation: Option<&Operation>) -> bool {
+        self.length.load(Ordering::Relaxed) > 0
+            && operation.is_some_and(|operation| self.conflicts_with_earlier(operation, u64::MAX))
+    }
+}
+
+/// A transaction attempt's reservation in this range.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReservationInfo {
+    /// The attempt that holds the reservation.
+    pub attempt: Attempt,
+    /// An encoded key of the home range, which decides the outcome.
+    pub home: Bytes,
+    /// The revision at which the keys were reserved.
+    pub since: Revision,
+}
+
+impl Group {
+    /// Waits until the operation conflicts with no reservation and no earlier waiter.
+    pub(super) async fn await_turn<'a>(
+        &'a self,
+        operation: Option<&Operation>,
+        queued: Option<QueueTicket<'a>>,
+        deadline: Instant,
+    ) -> Result<QueueTicket<'a>, ProposeError> {
+        let queued = queued.unwrap_or_else(|| self.queue.join(operation));
+        let mut watch = self.watch_applied();
+        while let Some(operation) = operation
+            && (self.queue.conflicts_with_earlier(operation, queued.ticket)
+                || self.shared.machine.lock().is_reserved(operation))
+        {
+            // Poll, because a waiter that gives up does not trigger the watch.
+            let poll_at = deadline.min(Instant::now() + QUEUE_POLL_INTERVAL);
+            match tokio::time::timeout_at(poll_at, watch.changed()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(_)) => return Err(ProposeError::Stopped),
+                Err(_) if Instant::now() >= deadline => return Err(ProposeError::Reserved),
+                Err(_) => {}
+            }
+        }
+        Ok(queued)
+    }
+
+    /// Makes a confirmed read of one key, or of the whole range, wait for transactions that may be committed
+    /// but are not yet applied here.
+    pub(super) async fn await_transactions(
+        &self,
+        key: Option<&[u8]>,
+        mut at: AppliedState,
+        deadline: Instant,
+    ) -> Result<ReadPoint, ReadError> {
+        if at.may_write && !is_planted(Bug::ReadReserved) {
+            let awaited: Vec<Attempt> = {
+                let machine = self.shared.machine.lock();
+                let transactions = machine.transactions();
+                match key {
+                    Some(key) => transactions.writer_of(key).into_iter().collect(),
+                    None => transactions.writers().collect(),
+                }
+            };
+            let is_done = |_: &AppliedState| {
+                let machine = self.shared.machine.lock();
+                let transactions = machine.transactions();
+                !awaited
+                    .iter()
+                    .any(|attempt| transactions.has_reserved(*attempt))
+            };
+            at = self.wait_applied_until(is_done, deadline).await?;
+            // The read may also see these transactions in other ranges, so no lower revision may be missing.
+            if key.is_none() {
+                let wanted = at.revision;
+                let is_complete = |at: &AppliedState| at.closed >= wanted;
+                let complete_revision = self.wait_applied_until(is_complete, deadline).await?;
+                at.has_ended = complete_revision.has_ended;
+            }
+        }
+        // The successor ranges may have accepted writes since.
+        if at.has_ended {
+            return Err(ReadError::Stopped);
+        }
+        Ok(ReadPoint {
+            revision: at.revision,
+            index: at.index,
+        })
+    }
+
+    /// The revision up to which this replica's applied state is complete.
+    pub fn complete_revision(&self) -> Revision {
+        self.shared.machine.lock().complete_revision()
+    }
+
+    /// Whether this range has reservations, or keeps decisions for other ranges.
+    pub fn has_transactions(&self) -> bool {
+        let machine = self.shared.machine.lock();
+        let transactions = machine.transactions();
+        !transactions.is_free() || transactions.decided().next().is_some()
+    }
+
+    /// Whether a transaction has reserved the key, as applied on this replica.
+    pub fn is_reserved(&self, key: &[u8]) -> bool {
+        self.shared.machine.lock().is_key_reserved(key)
+    }
+
+    /// All reservations, as applied on this replica.
+    pub fn reserved(&self) -> Vec<ReservationInfo> {
+        let machine = self.shared.machine.lock();
+        let reserved = machine.transactions().reserved();
+        let reserved = reserved.map(|(attempt, home, since)| ReservationInfo {
+            attempt,
+            home: home.clone(),
+            since,
+        });
+        reserved.collect()
+    }
+
+    /// Up to `limit` decisions that this range still keeps for other ranges, of attempts whose deadline was
+    /// before `now`.
+    pub fn decided_before(&self, now: Revision, limit: usize) -> Vec<(Attempt, Decision)> {
+        let machine = self.shared.machine.lock();
+        let decided = machine.transactions().decided();
+        let expired = decided.take_while(|(attempt, _)| attempt.until < now);
+        expired
+            .take(limit)
+            .map(|(attempt, decision)| (attempt, decision.clone()))
+            .collect()
+    }
+
+    /// Returns the outcome of an attempt whose home is this range. Only the leader can close the deadline of
+    /// an undecided attempt.
+    ///
+    /// # Errors
+    /// As [`Group::read_barrier`].
+    pub async fn verdict(&self, attempt: Attempt, deadline: Instant) -> Result<Verdict, ReadError> {
+        self.confirm_read(deadline).await?;
+        let verdict = self.shared.machine.lock().verdict(attempt);
+        if verdict != Verdict::Pending || self.clock.now().0 <= attempt.until.0 {
+            return Ok(verdict);
+        }
+        // On an idle range, the closed timestamp may not have passed the attempt's deadline yet.
+        self.propose_ceiling(attempt.until, deadline).await?;
+        Ok(self.shared.machine.lock().verdict(attempt))
+    }
+}

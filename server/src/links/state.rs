@@ -1,0 +1,253 @@
+//! A link's durable state, stored in its own strong keyspace: its progress and the pairs of each key.
+//!
+//! Every row is updated by compare-and-set. A node that has lost the link without noticing therefore finds
+//! out on its next write, and changes nothing that its successor relies on.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message;
+use quorate_cluster::links::state_keyspace_name;
+use quorate_gateway::Gateway;
+use quorate_gateway::request::errors::GatewayError;
+use quorate_proto::v1::link_step_response::Row;
+use quorate_proto::v1::{self, expect::State, operation, pipeline_request::Request};
+use quorate_types::limits::{CLOCK_OFFSET_MAX, KEY_MAX_BYTES};
+use quorate_types::{Timestamp, prefix_end, stable_hash};
+use tokio::time::Instant;
+
+use super::{LinkError, STEP_TIMEOUT};
+use crate::links::execute_for_link;
+
+const PROGRESS_KEY: Bytes = Bytes::from_static(b"progress");
+const PAIRS_PREFIX: &[u8] = b"key/";
+/// A row key keeps this many bytes of a longer position, followed by a hash of the rest.
+const POSITION_KEPT_BYTES: usize = KEY_MAX_BYTES - 32;
+/// The interval between routine saves of the progress.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout of a transaction that writes to a copy.
+pub(super) const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A handle to one link's durable state.
+pub(super) struct LinkState {
+    gateway: Gateway,
+    name: String,
+    keyspace: String,
+    pub(super) progress: v1::LinkProgress,
+    /// The revision of the progress row, or 0 if it does not exist.
+    revision: u64,
+    saved: Instant,
+}
+
+/// The stored state of one key, and the revision of its row (0 if there is no row).
+pub(super) type StoredKey = (v1::LinkedKey, u64);
+
+/// A guard that resets a link's lag metric to zero when this node stops running the link.
+pub(super) struct LagMetricGuard(pub(super) String);
+
+impl Drop for LagMetricGuard {
+    fn drop(&mut self) {
+        set_lag_metric(&self.0, Duration::ZERO);
+    }
+}
+
+fn set_lag_metric(link: &str, lag: Duration) {
+    metrics::gauge!("quorate_link_lag_seconds", "link" => link.to_owned()).set(lag.as_secs_f64());
+}
+
+fn row_key(position: &[u8]) -> Bytes {
+    match position.split_at_checked(POSITION_KEPT_BYTES) {
+        None => [PAIRS_PREFIX, position].concat(),
+        Some((kept, rest)) => [PAIRS_PREFIX, kept, &stable_hash(rest).to_be_bytes()].concat(),
+    }
+    .into()
+}
+
+fn decode_row<T: Message + Default>(entry: Option<v1::KeyValue>) -> Result<(T, u64), GatewayError> {
+    let entry = entry.unwrap_or_default();
+    let corrupt = |error| GatewayError::internal(format!("failed to decode link state: {error}"));
+    Ok((T::decode(entry.value).map_err(corrupt)?, entry.revision))
+}
+
+impl LinkState {
+    /// Reads a link's progress.
+    pub(super) async fn open(
+        gateway: &Gateway,
+        link: &v1::Link,
+        deadline: Instant,
+    ) -> Result<LinkState, GatewayError> {
+        let keyspace = state_keyspace_name(link);
+        let get = v1::GetRequest {
+            keyspace: keyspace.clone(),
+            key: PROGRESS_KEY,
+            ..v1::GetRequest::default()
+        };
+        let got: v1::GetResponse = execute_for_link(gateway, Request::Get(get), deadline).await?;
+        let (progress, revision) = decode_row(got.entry)?;
+        Ok(LinkState {
+            gateway: gateway.clone(),
+            name: link.name.clone(),
+            keyspace,
+            progress,
+            revision,
+            saved: Instant::now(),
+        })
+    }
+
+    /// Opens a link's state for a new worker and fences the previous one, which can do nothing once this
+    /// returns.
+    pub(super) async fn take_over(
+        gateway: &Gateway,
+        link: &v1::Link,
+    ) -> Result<LinkState, LinkError> {
+        let mut state = LinkState::open(gateway, link, Instant::now() + STEP_TIMEOUT).await?;
+        if state.progress.is_ended {
+            return Err(LinkError::Other("the link is being dropped".to_owned()));
+        }
+        state.save().await?;
+        state.await_last_transaction().await;
+        Ok(state)
+    }
+
+    /// Waits until any transaction that the previous worker may have started has finished or timed out.
+    pub(super) async fn await_last_transaction(&self) {
+        let until = Timestamp(self.progress.applying_until).saturating_add(CLOCK_OFFSET_MAX);
+        let left = until.saturating_duration_since(self.gateway.node().now());
+        tokio::time::sleep(left.min(APPLY_TIMEOUT + CLOCK_OFFSET_MAX)).await;
+    }
+
+    /// Returns the time since the link was last fully caught up, or `None` if it never was.
+    pub(super) fn lag(&self) -> Option<Duration> {
+        let complete = Some(Timestamp(self.progress.complete)).filter(|at| at.0 > 0)?;
+        Some(
+            self.gateway
+                .node()
+                .now()
+                .saturating_duration_since(complete),
+        )
+    }
+
+    /// Saves the progress.
+    ///
+    /// # Errors
+    ///
+    /// The write fails, or another node has saved the progress since it was read.
+    pub(super) async fn save(&mut self) -> Result<(), LinkError> {
+        set_lag_metric(&self.name, self.lag().unwrap_or_default());
+        let saved = self
+            .replace(PROGRESS_KEY, self.revision, &self.progress)
+            .await?;
+        self.revision = saved
+            .ok_or_else(|| LinkError::Other("another node has taken over the link".to_owned()))?;
+        self.saved = Instant::now();
+        Ok(())
+    }
+
+    /// Saves the progress, unless it was saved within the last [`SAVE_INTERVAL`].
+    pub(super) async fn save_if_due(&mut self) -> Result<(), LinkError> {
+        if self.saved.elapsed() < SAVE_INTERVAL {
+            return Ok(());
+        }
+        self.save().await
+    }
+
+    /// Replaces a row by compare-and-set. Returns its new revision, or `None` if it was not at `revision`.
+    async fn replace(
+        &self,
+        key: Bytes,
+        revision: u64,
+        value: &impl Message,
+    ) -> Result<Option<u64>, GatewayError> {
+        let state = if revision == 0 {
+            State::Absent(true)
+        } else {
+            State::Revision(revision)
+        };
+        let request = Request::CompareAndSet(v1::CompareAndSetRequest {
+            keyspace: self.keyspace.clone(),
+            key,
+            expect: Some(v1::Expect { state: Some(state) }),
+            value: value.encode_to_vec().into(),
+            ..v1::CompareAndSetRequest::default()
+        });
+        let response: v1::CompareAndSetResponse =
+            execute_for_link(&self.gateway, request, Instant::now() + STEP_TIMEOUT).await?;
+        Ok(response.succeeded.then_some(response.revision))
+    }
+
+    /// Reads the stored state of the given keys.
+    pub(super) async fn keys(&self, positions: &[Bytes]) -> Result<Vec<StoredKey>, GatewayError> {
+        let get = |position: &Bytes| v1::Operation {
+            operation: Some(operation::Operation::Get(operation::Get {
+                key: row_key(position),
+            })),
+        };
+        let request = Request::Batch(v1::BatchRequest {
+            keyspace: self.keyspace.clone(),
+            operations: positions.iter().map(get).collect(),
+            ..v1::BatchRequest::default()
+        });
+        let response: v1::BatchResponse =
+            execute_for_link(&self.gateway, request, Instant::now() + STEP_TIMEOUT).await?;
+        let found = |result: v1::OperationResult| match result.error {
+            Some(error) => Err(GatewayError::Remote(Box::new(error))),
+            None => decode_row(result.entry),
+        };
+        response.results.into_iter().map(found).collect()
+    }
+
+    /// Stores a key's state, or deletes its row if it has no pairs. Both require that the row is unchanged
+    /// since it was read. Returns false if a store fails that check.
+    pub(super) async fn store_key(&self, (key, revision): StoredKey) -> Result<bool, GatewayError> {
+        let row = row_key(&key.position);
+        if !key.pairs.is_empty() {
+            return Ok(self.replace(row, revision, &key).await?.is_some());
+        }
+        let request = Request::Delete(v1::DeleteRequest {
+            keyspace: self.keyspace.clone(),
+            key: row,
+            if_revision: revision,
+            ..v1::DeleteRequest::default()
+        });
+        let deleted = execute_for_link::<v1::DeleteResponse>(
+            &self.gateway,
+            request,
+            Instant::now() + STEP_TIMEOUT,
+        );
+        deleted.await.map(|_| true)
+    }
+
+    /// Returns the stored hashes from `start` up to, but excluding, `end`. An empty `end` means no upper
+    /// bound.
+    pub(super) async fn hashes(
+        &self,
+        start: &Bytes,
+        end: &Bytes,
+    ) -> Result<Vec<Row>, GatewayError> {
+        let mut scan = v1::ScanRequest {
+            keyspace: self.keyspace.clone(),
+            start: row_key(start),
+            end: if end.is_empty() {
+                prefix_end(PAIRS_PREFIX)
+            } else {
+                row_key(end)
+            },
+            ..v1::ScanRequest::default()
+        };
+        let mut rows = Vec::new();
+        while scan.start < scan.end {
+            let request = Request::Scan(scan.clone());
+            let page: v1::ScanResponse =
+                execute_for_link(&self.gateway, request, Instant::now() + STEP_TIMEOUT).await?;
+            for entry in page.entries {
+                let (v1::LinkedKey { position, hash, .. }, _) = decode_row(Some(entry))?;
+                rows.push(Row { position, hash });
+            }
+            if page.next_page_token.is_empty() {
+                break;
+            }
+            scan.page_token = page.next_page_token;
+        }
+        Ok(rows)
+    }
+}

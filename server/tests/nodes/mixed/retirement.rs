@@ -1,0 +1,151 @@
+//! Finished incarnations are retired by a log entry. The clocks of both stores stay small however often
+//! nodes restart, and no acknowledged write is lost when gaps are dropped.
+
+use std::time::Duration;
+
+use quorate_types::causal::{Actor, Clock};
+use quorate_types::planted::{Bug, Bugs};
+use tokio::time::Instant;
+
+use crate::mixed::checks::{EMPTY_WITHIN, EQUAL_WITHIN};
+use crate::mixed::requests::{Level, ONE, WriteContext};
+use crate::mixed::run::{assert_bug_detected, env_number, run_seeds};
+use crate::mixed::storm::{Storm, storm};
+use crate::mixed::world::{NODES, Settings, SharedCluster, TIMEOUT};
+
+/// Number of node restarts, unless `QUORATE_RESTARTS` is set.
+const RESTARTS_DEFAULT: u64 = 40;
+/// Number of writes on isolated nodes.
+const ROUNDS: u64 = 8;
+/// Maximum encoded size of a clock, regardless of the number of restarts.
+const CLOCK_MAX_BYTES: usize = 4 << 10;
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Settings that retire incarnations as soon as possible.
+fn eager_retirement(planted: Bugs) -> Settings {
+    let mut settings = Settings::default();
+    settings.eventual.close_interval = Duration::ZERO;
+    settings.planted = planted;
+    settings
+}
+
+/// Nodes write, crash and restart, one at a time.
+async fn restart_repeatedly(world: SharedCluster) {
+    for number in 0..env_number("QUORATE_RESTARTS").unwrap_or(RESTARTS_DEFAULT) {
+        let at = world.random_node();
+        let key = format!("key-{}", world.random_below(4));
+        let write_context = WriteContext::default();
+        let value = format!("value {number}");
+        // Even a failed write leaves a gap.
+        let put = world.put_within(at, &key, &value, (ONE, REQUEST_TIMEOUT), &write_context);
+        put.await.done();
+        world.cut_power(at);
+        world.restart(at).await;
+        tokio::time::sleep(Duration::from_millis(world.random_below(100))).await;
+    }
+    world.heal_all().await;
+    let started = Instant::now();
+    while let Some(problem) = large_clock(&world) {
+        if started.elapsed() > TIMEOUT {
+            world.report_violation(problem);
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+    world.await_logs(EQUAL_WITHIN).await;
+    world.await_overlays_empty(EMPTY_WITHIN).await;
+}
+
+/// Reports a primary whose eventual or log clock still lists finished incarnations.
+fn large_clock(world: &SharedCluster) -> Option<String> {
+    world.primaries().into_iter().find_map(|at| {
+        let eventual_clock = world.process(at)?.eventual.clock(world.range().0).ok()?;
+        let log_clock = Clock::from_dots(world.group(at)?.absorbed_dots().0);
+        [eventual_clock, log_clock].into_iter().find_map(|clock| {
+            let incarnations = clock.dots().actors();
+            let incarnations = incarnations
+                .filter(|(actor, _)| *actor != Actor::LOG)
+                .count();
+            let bytes = clock.encode().len();
+            (incarnations > NODES || bytes > CLOCK_MAX_BYTES)
+                .then(|| format!("a clock of node {at} has {incarnations} actors in {bytes} bytes"))
+        })
+    })
+}
+
+#[test]
+fn clocks_stay_small_across_restarts() {
+    run_seeds(
+        "clocks_stay_small_across_restarts",
+        3,
+        &eager_retirement(Bugs::default()),
+        restart_repeatedly,
+    );
+}
+
+#[test]
+fn retiring_incarnations_loses_nothing() {
+    run_seeds(
+        "retiring_incarnations_loses_nothing",
+        20,
+        &eager_retirement(Bugs::default()),
+        |world| storm(world, Storm::ALL),
+    );
+}
+
+/// Isolated nodes write, crash before replicating, and restart. Each round leaves an incarnation to retire,
+/// with a write that only one node has.
+async fn write_while_isolated(world: SharedCluster) {
+    let mut kept = Vec::new();
+    for number in 0..ROUNDS {
+        let at = world.random_node();
+        world.isolate(at);
+        tokio::time::sleep(Duration::from_millis(world.random_below(600))).await;
+        let (key, write_context) = (format!("key-{number}"), WriteContext::empty());
+        let put = world.put_within(at, &key, "value", (ONE, REQUEST_TIMEOUT), &write_context);
+        if put.await.done().is_some() {
+            kept.push(key);
+        }
+        world.kill(at);
+        world.network.heal();
+        world.restart(at).await;
+        tokio::time::sleep(Duration::from_millis(world.random_below(3_500))).await;
+    }
+    world.heal_all().await;
+    world.await_logs(EQUAL_WITHIN).await;
+    world.await_overlays_empty(EMPTY_WITHIN).await;
+    for key in kept {
+        for (at, level) in world
+            .primaries()
+            .into_iter()
+            .flat_map(|at| [(at, ONE), (at, Level::Linearizable)])
+        {
+            let result = world.read(at, &key, level).await.done();
+            if result.is_none_or(|result| result.values.len() != 1) {
+                world.report_violation(format!("{key} is lost at node {at}, {level:?}"));
+            }
+        }
+    }
+}
+
+#[test]
+fn an_unreplicated_write_survives_retirement() {
+    run_seeds(
+        "an_unreplicated_write_survives_retirement",
+        20,
+        &eager_retirement(Bugs::default()),
+        write_while_isolated,
+    );
+}
+
+#[test]
+fn detects_retirement_before_the_last_repair() {
+    let planted = Bug::CloseBeforeRepair.into();
+    assert_bug_detected(300, &eager_retirement(planted), write_while_isolated);
+}
+
+#[test]
+fn detects_retirement_before_repaired_writes_are_absorbed() {
+    let planted = Bug::CloseUnabsorbed.into();
+    assert_bug_detected(300, &eager_retirement(planted), write_while_isolated);
+}

@@ -1,0 +1,264 @@
+//! Importing and then exporting a directory tree reproduces it byte for byte.
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use crate::harness::{Cluster, CommandOutput, run_to_completion, wait_until};
+
+/// Number of files in the generated tree. Set `QUORATE_TREE=PATH` to use an existing tree instead.
+const FILES: usize = 400;
+const LARGE_FILE_BYTES: usize = 900 << 10;
+const SKIPPED_LINKS: u64 = 1;
+
+/// Generates nested text and binary files of many sizes, and files with unusual names.
+fn build_tree(dir: &Path) {
+    for number in 0..FILES {
+        let path = format!("d{}/d{}/file-{number}", number % 7, number % 31);
+        let size = if number % 100 == 0 { 100_000 } else { number };
+        let bytes = if number % 3 == 0 {
+            Vec::from_iter((0..=u8::MAX).cycle().skip(number).take(size))
+        } else {
+            let line = format!("setting = {number}\n");
+            Vec::from_iter(line.bytes().cycle().take(size))
+        };
+        write(&dir.join(path), &bytes);
+    }
+    write(&dir.join("with space/a file"), b"spaces");
+    write(&dir.join("ünïcödé/日本語.conf"), "größe=1".as_bytes());
+    write(&dir.join(OsStr::from_bytes(b"not-\xff\xfe-text")), b"bytes");
+    write(&dir.join("empty"), b"");
+    write(&dir.join("new\nline\tand \"quotes\" 'too'"), b"names");
+    write(&dir.join("large"), &vec![7; LARGE_FILE_BYTES]);
+    write(&dir.join("binary"), &(0..=255).collect::<Vec<u8>>());
+    std::os::unix::fs::symlink("empty", dir.join("link")).unwrap();
+}
+
+fn write(path: &Path, bytes: &[u8]) {
+    std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+    std::fs::write(path, bytes).unwrap();
+}
+
+/// Reads all regular files under a directory.
+fn read_tree(dir: &Path) -> BTreeMap<OsString, Vec<u8>> {
+    let files = walkdir::WalkDir::new(dir).into_iter().map(Result::unwrap);
+    let files = files.filter(|entry| entry.file_type().is_file());
+    files
+        .map(|entry| {
+            let name = entry.path().strip_prefix(dir).unwrap().into();
+            (name, std::fs::read(entry.path()).unwrap())
+        })
+        .collect()
+}
+
+fn assert_equal(one: &Path, other: &Path) {
+    let (one, other) = (read_tree(one), read_tree(other));
+    for (name, bytes) in &one {
+        assert!(
+            other.get(name) == Some(bytes),
+            "{name:?} differs or is missing"
+        );
+    }
+    assert_eq!(one.len(), other.len(), "the export contains extra files");
+}
+
+fn count(ran: &CommandOutput, name: &str) -> u64 {
+    ran.json()[name].as_u64().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tree_round_trips_through_import_and_export() {
+    let cluster = Cluster::start(1).await;
+    let tree = match std::env::var_os("QUORATE_TREE") {
+        Some(path) => PathBuf::from(path),
+        None => {
+            let tree = cluster.dir().join("tree");
+            build_tree(&tree);
+            tree
+        }
+    };
+    let path = tree.to_str().unwrap();
+    let started = Instant::now();
+    let first = cluster.expect(0, &["import", path, "-o", "json"]).await;
+    let (written, imported) = (count(&first, "written"), started.elapsed());
+    assert!(written > 0 && count(&first, "failed") == 0, "{first:?}");
+    assert!(count(&first, "skipped") >= SKIPPED_LINKS, "{first:?}");
+    let again = cluster.expect(0, &["import", path, "-o", "json"]).await;
+    assert_eq!(count(&again, "written"), 0, "{again:?}");
+    assert_eq!(count(&again, "unchanged"), written, "{again:?}");
+
+    let started = Instant::now();
+    let out = cluster.dir().join("out");
+    // The key that the harness wrote is not part of the tree.
+    cluster.expect(0, &["delete", "ready"]).await;
+    cluster
+        .expect(0, &["export", "--to", out.to_str().unwrap()])
+        .await;
+    assert_equal(&tree, &out);
+    eprintln!(
+        "{written} files imported in {imported:.1?}, exported in {:.1?}",
+        started.elapsed()
+    );
+    lines(&cluster, &tree).await;
+}
+
+/// The same round trip through JSON Lines, under a prefix.
+async fn lines(cluster: &Cluster, tree: &Path) {
+    let lines = cluster.dir().join("keys.jsonl");
+    let out = cluster.dir().join("out-of-lines");
+    let lines = lines.to_str().unwrap();
+    cluster.expect(0, &["export", "--to", lines]).await;
+    cluster
+        .expect(0, &["import", lines, "--prefix", "copy/"])
+        .await;
+    cluster
+        .expect(0, &["export", "copy/", "--to", out.to_str().unwrap()])
+        .await;
+    assert_equal(tree, &out);
+    let existing = ["export", "copy/", "--to", out.to_str().unwrap()];
+    let existing = cluster.expect(2, &existing).await;
+    assert!(existing.stderr.contains("out-of-lines"), "{existing:?}");
+}
+
+/// JSON Lines preserve siblings and TTLs, which plain files cannot, in mixed and eventual keyspaces.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn json_lines_preserve_siblings_and_ttls() {
+    let cluster = Cluster::start(3).await;
+    for mode in ["mixed", "eventual"] {
+        let create = ["keyspace", "create", mode, "--mode", mode];
+        cluster.expect(0, &create).await;
+        let run = async |code, arguments: &[&str]| {
+            let all = [arguments, &["--keyspace", mode]].concat();
+            cluster.expect(code, &all).await
+        };
+        let level = ["--level", "eventual:quorum"];
+        let empty_context = cluster.dir().join("unseen");
+        let context_args = ["--context", empty_context.to_str().unwrap()];
+        for (value, flags) in [("one", &["--ttl", "1h"][..]), ("two", &[]), ("three", &[])] {
+            std::fs::write(&empty_context, b"").unwrap();
+            let put = [&["put", "s", value], &level[..], &context_args, flags].concat();
+            run(0, &put).await;
+        }
+        run(0, &["put", "short", "v", "--ttl", "10s"]).await;
+        run(0, &["put", "long", "v", "--ttl", "1h"]).await;
+        run(0, &["put", "plain", "v"]).await;
+        let read_values = async || {
+            let get = [&["get", "s", "-o", "json"], &level[..]].concat();
+            let got = run(0, &get).await.json();
+            let one = |read_values: &serde_json::Value| {
+                let value = read_values["value"].as_str().unwrap().to_owned();
+                (value, read_values.get("expires_at").is_some())
+            };
+            let siblings = got["siblings"].as_array().unwrap().iter().map(one);
+            let mut all: Vec<_> = siblings.chain([one(&got)]).collect();
+            all.sort();
+            all
+        };
+        let values = [("one", true), ("three", false), ("two", false)];
+        let values = values.map(|(value, expires)| (value.to_owned(), expires));
+        assert_eq!(read_values().await, values);
+        let lines = cluster.dir().join(format!("{mode}.jsonl"));
+        let lines = lines.to_str().unwrap();
+        // Wait for the log to absorb the eventual writes.
+        wait_until("all values", Duration::from_secs(20), async || {
+            let _ = std::fs::remove_file(lines);
+            run(0, &["export", "--to", lines]).await;
+            let text = std::fs::read_to_string(lines).unwrap();
+            ["one", "two", "three"]
+                .iter()
+                .all(|value| text.contains(value))
+        })
+        .await;
+        run(0, &["delete", "s", "long", "plain"]).await;
+        wait_until(
+            "the short TTL to expire",
+            Duration::from_secs(20),
+            async || run(0, &["import", lines, "-o", "json"]).await.json()["skipped"] == 1,
+        )
+        .await;
+        assert_eq!(read_values().await, values);
+        let again = run(0, &["import", lines, "-o", "json"]).await.json();
+        assert_eq!(
+            (&again["written"], &again["unchanged"]),
+            (&0.into(), &3.into())
+        );
+        let long = run(0, &["get", "long", "-o", "json"]).await.json();
+        assert!(long["expires_at"].is_u64(), "{long}");
+        let plain = run(0, &["get", "plain", "-o", "json"]).await.json();
+        assert!(plain.get("expires_at").is_none(), "{plain}");
+        let dir = cluster.dir().join(mode);
+        let exported = run(0, &["export", "--to", dir.to_str().unwrap()]).await;
+        assert!(
+            exported.stderr.contains("s: 2 concurrent value(s)"),
+            "{exported:?}"
+        );
+        assert!(
+            exported.stderr.contains("long: its time to live"),
+            "{exported:?}"
+        );
+    }
+    let strong = ["keyspace", "create", "strong", "--mode", "strong"];
+    cluster.expect(0, &strong).await;
+    let lines = cluster.dir().join("mixed.jsonl");
+    let import = ["import", lines.to_str().unwrap(), "--keyspace", "strong"];
+    let refused = cluster.expect(1, &import).await;
+    assert!(
+        refused.stderr.contains("siblings: keyspace strong"),
+        "{refused:?}"
+    );
+    cluster
+        .expect(0, &["get", "plain", "--keyspace", "strong"])
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn an_import_that_was_interrupted_is_completed_by_the_next() {
+    let cluster = Cluster::start(3).await;
+    let tree = cluster.dir().join("tree");
+    build_tree(&tree);
+    let path = tree.to_str().unwrap();
+    let mut command = cluster.command();
+    command
+        .args(["import", path, "-o", "json"])
+        .stdout(Stdio::piped());
+    let child = command.spawn().unwrap();
+    let client = cluster.client();
+    wait_until("the first keys", Duration::from_secs(10), async || {
+        let page = client
+            .scan(quorate_client::ScanOptions::prefix("etc/"))
+            .await;
+        !page.unwrap().entries.is_empty()
+    })
+    .await;
+    crate::harness::signal(child.id().unwrap(), "INT");
+    let output = child.wait_with_output().await.unwrap();
+    let first: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    eprintln!("interrupted with {}: {first}", output.status);
+    if first["interrupted"] == true {
+        assert_eq!(output.status.code(), Some(1));
+    }
+    let second = cluster.expect(0, &["import", path, "-o", "json"]).await;
+    assert_eq!(count(&second, "failed"), 0, "{second:?}");
+    assert!(count(&second, "unchanged") >= first["written"].as_u64().unwrap());
+    cluster.expect(0, &["delete", "ready"]).await;
+    let out = cluster.dir().join("out");
+    cluster
+        .expect(0, &["export", "--to", out.to_str().unwrap()])
+        .await;
+    assert_equal(&tree, &out);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn missing_tree_is_reported() {
+    let cluster = Cluster::start(1).await;
+    let mut command = cluster.command();
+    command.args(["import", "/no/such/tree"]);
+    let ran = run_to_completion(command, b"").await;
+    assert_eq!(ran.code, 3, "{ran:?}");
+    assert!(ran.stderr.contains("/no/such/tree"), "{ran:?}");
+}

@@ -1,0 +1,238 @@
+//! Write coalescing: sends a small request or response in one packet.
+//!
+//! The HTTP/2 library writes a frame of 256 bytes or more separately from its header, and flushes
+//! it before taking the next frame. A response and its trailing status would therefore take two
+//! system calls and two packets, and wake the client twice. A request would take three, because its
+//! headers go first, and the node would send an extra packet just to acknowledge them.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use http::Uri;
+use hyper_util::rt::TokioIo;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tonic::transport::server::Connected;
+use tower_service::Service;
+
+/// Maximum bytes to buffer. Larger writes are not worth copying.
+const BUFFER_MAX_BYTES: usize = 8 << 10;
+
+/// A connection that buffers a small write across one flush, to coalesce it with the next write.
+///
+/// Use it only with a writer that flushes every time its task runs, as HTTP connections do, and
+/// that shuts the connection down when it is done.
+#[derive(Debug)]
+pub struct CoalescingStream<T> {
+    connection: T,
+    buffered: Vec<u8>,
+    /// Whether the last write was buffered and no flush has happened since.
+    expects_more: bool,
+    /// A vectored write with fewer slices than this is known to end its message.
+    slices_min: usize,
+}
+
+impl<T> CoalescingStream<T> {
+    /// Wraps the server side of a connection.
+    pub fn for_server(connection: T) -> CoalescingStream<T> {
+        CoalescingStream::new(connection, 2)
+    }
+
+    /// Wraps the client side of a connection.
+    fn for_client(connection: T) -> CoalescingStream<T> {
+        CoalescingStream::new(connection, 1)
+    }
+
+    fn new(connection: T, slices_min: usize) -> CoalescingStream<T> {
+        CoalescingStream {
+            connection,
+            buffered: Vec::new(),
+            expects_more: false,
+            slices_min,
+        }
+    }
+}
+
+impl<T: AsyncWrite + Unpin> CoalescingStream<T> {
+    fn poll_send_buffered(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.buffered.is_empty() {
+            match ready!(Pin::new(&mut self.connection).poll_write(cx, &self.buffered))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                // Reallocate, so that an idle connection holds no buffer.
+                sent => self.buffered = self.buffered[sent..].to_vec(),
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<T: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<T> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let bytes: usize = slices.iter().map(|slice| slice.len()).sum();
+        let fits = self.buffered.len() + bytes <= BUFFER_MAX_BYTES;
+        self.expects_more = fits && slices.len() >= self.slices_min;
+        if self.expects_more || fits && !self.buffered.is_empty() {
+            self.buffered.reserve(bytes);
+            for slice in slices {
+                self.buffered.extend_from_slice(slice);
+            }
+            return Poll::Ready(Ok(bytes));
+        }
+        ready!(self.poll_send_buffered(cx))?;
+        Pin::new(&mut self.connection).poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if std::mem::take(&mut self.expects_more) {
+            // Wake the task, so that the next flush sends the data even if no write follows.
+            cx.waker().wake_by_ref();
+            return Poll::Ready(Ok(()));
+        }
+        ready!(self.poll_send_buffered(cx))?;
+        Pin::new(&mut self.connection).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_send_buffered(cx))?;
+        Pin::new(&mut self.connection).poll_shutdown(cx)
+    }
+}
+
+impl<T: AsyncRead + Unpin> AsyncRead for CoalescingStream<T> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.connection).poll_read(cx, buffer)
+    }
+}
+
+impl<T: Connected> Connected for CoalescingStream<T> {
+    type ConnectInfo = T::ConnectInfo;
+
+    fn connect_info(&self) -> T::ConnectInfo {
+        self.connection.connect_info()
+    }
+}
+
+/// A connector for `tonic` channels that wraps each connection in [`CoalescingStream`].
+#[derive(Clone, Debug)]
+pub struct CoalescingConnector<C>(pub C);
+
+impl<C, T> Service<Uri> for CoalescingConnector<C>
+where
+    C: Service<Uri, Response = TokioIo<T>>,
+    C::Future: Send + 'static,
+{
+    type Response = TokioIo<CoalescingStream<T>>;
+    type Error = C::Error;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, C::Error>> + Send>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), C::Error>> {
+        self.0.poll_ready(cx)
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let connecting = self.0.call(uri);
+        Box::pin(async move {
+            let connection = connecting.await?.into_inner();
+            Ok(TokioIo::new(CoalescingStream::for_client(connection)))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+    use std::time::Duration;
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    use super::*;
+
+    async fn write_frame(to: &mut (impl AsyncWrite + Unpin), body: &[u8]) -> usize {
+        let slices = [IoSlice::new(b"head "), IoSlice::new(body)];
+        let written = to.write_vectored(&slices).await.unwrap();
+        to.flush().await.unwrap();
+        written
+    }
+
+    #[tokio::test]
+    async fn response_is_coalesced_with_its_status() {
+        let mut sending = CoalescingStream::for_server(Vec::new());
+        write_frame(&mut sending, b"answer").await;
+        sending.write_all(b" status").await.unwrap();
+        assert_eq!(sending.connection, b"");
+        sending.flush().await.unwrap();
+        assert_eq!(sending.connection, b"head answer status");
+    }
+
+    #[tokio::test]
+    async fn request_is_coalesced_with_its_headers() {
+        let mut sending = CoalescingStream::for_client(Vec::new());
+        sending.write_all(b"headers ").await.unwrap();
+        sending.flush().await.unwrap();
+        write_frame(&mut sending, b"call").await;
+        assert_eq!(sending.connection, b"");
+        sending.flush().await.unwrap();
+        assert_eq!(sending.connection, b"headers head call");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn buffered_write_is_sent_without_a_following_write() {
+        let (near, mut far) = duplex(64);
+        tokio::spawn(async move {
+            let mut sending = CoalescingStream::for_server(near);
+            let slices = [IoSlice::new(b"head "), IoSlice::new(b"event")];
+            assert_eq!(sending.write_vectored(&slices).await.unwrap(), 10);
+            let flush_and_idle = |cx: &mut Context<'_>| {
+                assert!(Pin::new(&mut sending).poll_flush(cx).is_ready());
+                Poll::<()>::Pending
+            };
+            poll_fn(flush_and_idle).await;
+        });
+        let mut got = [0; 10];
+        let read = tokio::time::timeout(Duration::from_secs(1), far.read_exact(&mut got));
+        read.await.unwrap().unwrap();
+        assert_eq!(&got, b"head event");
+    }
+
+    #[tokio::test]
+    async fn slow_reader_gets_all_data_in_order_with_a_bounded_buffer() {
+        let (near, mut far) = duplex(100);
+        let send = async {
+            let (mut sending, mut sent) = (CoalescingStream::for_server(near), Vec::new());
+            for (byte, length) in (0..).zip([300, 5_000, 5_000, 20_000, 1, 300]) {
+                let body = vec![byte; length];
+                let frame = [b"head ", &body[..]].concat();
+                let written = write_frame(&mut sending, &body).await;
+                sending.write_all(&frame[written..]).await.unwrap();
+                assert!(sending.buffered.len() <= BUFFER_MAX_BYTES);
+                sent.extend(frame);
+            }
+            sending.shutdown().await.unwrap();
+            sent
+        };
+        let mut got = Vec::new();
+        let (sent, read) = tokio::join!(send, far.read_to_end(&mut got));
+        assert_eq!(read.unwrap(), sent.len());
+        assert!(got == sent);
+    }
+}
