@@ -157,7 +157,7 @@ async fn send_chunks(
         summary.keys += 1;
         summary.bytes += bytes;
         chunk_bytes += bytes;
-        observer.advanced(1, bytes);
+        observer.on_progress(1, bytes);
         chunk.push(row);
         if chunk.len() >= CHUNK_ENTRIES || chunk_bytes >= CHUNK_BYTES {
             last = chunk.last().map_or(last, |row| path::display_key(&row.key));

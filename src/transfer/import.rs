@@ -180,15 +180,15 @@ fn record_outcome(
         Ok(KeyOutcome::Written(bytes)) => {
             summary.written += 1;
             summary.bytes_written += bytes;
-            observer.advanced(1, bytes);
+            observer.on_progress(1, bytes);
         }
         Ok(KeyOutcome::Unchanged(bytes)) => {
             summary.unchanged += 1;
-            observer.advanced(1, bytes);
+            observer.on_progress(1, bytes);
         }
         Ok(KeyOutcome::Expired) => {
             *summary.skipped.entry(SkipKind::Expired).or_default() += 1;
-            observer.advanced(1, 0);
+            observer.on_progress(1, 0);
             observer.skipped(SkipKind::Expired, &name);
         }
         Err(source) if is_fatal(&source) => {
@@ -230,7 +230,7 @@ fn record_failure(
     problem: &str,
 ) {
     summary.failed += 1;
-    observer.advanced(1, 0);
+    observer.on_progress(1, 0);
     observer.failed(name, problem);
 }
 

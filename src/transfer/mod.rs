@@ -37,5 +37,5 @@ pub trait Observer {
     /// A file or key failed, and the transfer continues.
     fn failed(&mut self, name: &str, problem: &str);
     /// Reports the keys and bytes processed since the last call.
-    fn advanced(&mut self, keys: u64, bytes: u64);
+    fn on_progress(&mut self, keys: u64, bytes: u64);
 }
