@@ -229,9 +229,7 @@ async fn an_import_that_was_interrupted_is_completed_by_the_next() {
     let child = command.spawn().unwrap();
     let client = cluster.client();
     wait_until("the first keys", Duration::from_secs(10), async || {
-        let page = client
-            .scan(quorate_client::ScanOptions::prefix("etc/"))
-            .await;
+        let page = client.scan(quorate_client::ScanOptions::prefix("d")).await;
         !page.unwrap().entries.is_empty()
     })
     .await;

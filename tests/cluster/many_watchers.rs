@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use quorate_client::{Client, ClientOptions};
 
-use self::measure::{Failure, begin_all, measure};
+use self::measure::{BoxError, measure, start_watches};
 use crate::harness::{Cluster, count_from_env};
 
 /// Maximum time to wait beyond the expected duration of the writes.
@@ -21,7 +21,7 @@ const DEFAULT_EVENTS: usize = 400;
 const DEFAULT_RATE: usize = 200;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_watch_one_prefix() -> Result<(), Failure> {
+async fn many_watch_one_prefix() -> Result<(), BoxError> {
     let watchers = count_from_env("QUORATE_WATCHERS", DEFAULT_WATCHERS);
     let events = u32::try_from(count_from_env("QUORATE_EVENTS", DEFAULT_EVENTS))?;
     let rate = u32::try_from(count_from_env("QUORATE_RATE", DEFAULT_RATE))?;
@@ -36,8 +36,8 @@ async fn many_watch_one_prefix() -> Result<(), Failure> {
         })
     };
     for stalled in [0, 1] {
-        let stalled = begin_all(connect, stalled).await?;
-        let watches = begin_all(connect, watchers).await?;
+        let stalled = start_watches(connect, stalled).await?;
+        let watches = start_watches(connect, watchers).await?;
         let writer = cluster.client();
         let measured = measure(&writer, watches, (rate, events));
         let time_limit = TIMEOUT + Duration::from_secs(u64::from(events / rate));
@@ -48,7 +48,7 @@ async fn many_watch_one_prefix() -> Result<(), Failure> {
              at most",
             stalled.len(),
             delays.written,
-            delays.told,
+            delays.delivered,
             delays.percentile(0.5),
             delays.percentile(0.99),
             delays.percentile(1.0)

@@ -7,18 +7,14 @@
 //! one of them.
 
 mod config;
-#[expect(dead_code, reason = "only the eventual model joins whole ranges")]
-#[path = "../causal_model/exact.rs"]
-mod exact;
 mod oracle;
 mod primary;
-#[path = "../causal_model/random.rs"]
-mod random;
 mod scripts;
 mod sizes;
 mod table;
 mod world;
 
+use crate::causal_model::{exact, random};
 use config::{PlantedBug, RunConfig, ValueKind};
 use world::Simulation;
 

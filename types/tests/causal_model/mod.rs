@@ -3,8 +3,8 @@
 //!
 //! `QUORATE_SEEDS=100000` sets the number of seeds for runs without planted bugs.
 
-mod exact;
-mod random;
+pub mod exact;
+pub mod random;
 mod world;
 
 use world::{PlantedBug, RunConfig, Simulation};

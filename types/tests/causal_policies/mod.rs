@@ -1,12 +1,11 @@
 //! Conflict policies under delayed, duplicated and reordered replication: counters are exact, sets are
 //! add-wins, and limits reject client writes with specific errors.
 
-#[path = "../causal_model/random.rs"]
-mod random;
-
 mod batches;
 mod limits;
 mod ttl;
+
+use crate::causal_model::random;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,12 +3,11 @@
 //!
 //! `QUORATE_SEEDS=1000000` sets the number of cases per property.
 
-#[path = "../causal_model/random.rs"]
-mod random;
-
 mod encodings;
 mod joins;
 mod sets;
+
+use crate::causal_model::random;
 
 use random::Random;
 

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_proto::v1;
+use quorate_seeds::number_from;
 use quorate_types::causal::Dot;
 
 use crate::mixed::requests::{Level, Outcome, WriteContext};
-use crate::mixed::run::{env_number, run_seeds};
+use crate::mixed::run::run_seeds;
 use crate::mixed::storm::{Storm, faults};
 use crate::mixed::world::{Settings, SharedCluster, TestCluster};
 
@@ -71,7 +72,7 @@ async fn trial(world: &TestCluster, key: &str, counts: &Counts) {
 }
 
 async fn trials(world: SharedCluster, counts: Rc<Counts>) {
-    let wanted = counts.fenced.get() + env_number("QUORATE_TRIALS").unwrap_or(TRIALS);
+    let wanted = counts.fenced.get() + number_from("QUORATE_TRIALS").unwrap_or(TRIALS);
     let client = async |client: u64| {
         let mut turn = 0;
         while counts.fenced.get() < wanted {

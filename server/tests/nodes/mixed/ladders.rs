@@ -8,11 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::join_all;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_seeds::number_from;
 use tokio::time::Instant;
 
 use crate::mixed::checks::{EMPTY_WITHIN, EQUAL_WITHIN};
 use crate::mixed::requests::{Level, Outcome};
-use crate::mixed::run::{assert_no_violations, env_number};
+use crate::mixed::run::assert_no_violations;
 use crate::mixed::world::{NODES, Settings, SharedCluster, TestCluster};
 
 const PUTS: u64 = 360;
@@ -107,7 +108,7 @@ async fn run_partition(
         .filter(|at| !minority.contains(at))
         .collect();
     world.partition(&minority, &majority);
-    let puts = env_number("QUORATE_PUTS").unwrap_or(PUTS) / PARTITIONS / CLIENTS;
+    let puts = number_from("QUORATE_PUTS").unwrap_or(PUTS) / PARTITIONS / CLIENTS;
     let client = async |client: u64, puts: u64, phase: &str| {
         let mut results = Vec::new();
         for turn in 0..puts {

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use quorate_seeds::number_from;
 use quorate_types::causal::{Actor, Delta, Dot, Dots, Intervals};
 use tokio::time::Instant;
 
@@ -72,7 +73,7 @@ pub struct Ledger {
 
 /// Whether tracing is enabled.
 fn is_traced() -> bool {
-    crate::mixed::run::env_number("QUORATE_TRACE").is_some()
+    number_from("QUORATE_TRACE").is_some()
 }
 
 /// Formats dots on one line.

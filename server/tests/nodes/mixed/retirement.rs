@@ -3,13 +3,14 @@
 
 use std::time::Duration;
 
+use quorate_seeds::number_from;
 use quorate_types::causal::{Actor, Clock};
 use quorate_types::planted::{Bug, Bugs};
 use tokio::time::Instant;
 
 use crate::mixed::checks::{EMPTY_WITHIN, EQUAL_WITHIN};
 use crate::mixed::requests::{Level, ONE, WriteContext};
-use crate::mixed::run::{assert_bug_detected, env_number, run_seeds};
+use crate::mixed::run::{assert_bug_detected, run_seeds};
 use crate::mixed::storm::{Storm, storm};
 use crate::mixed::world::{NODES, Settings, SharedCluster, TIMEOUT};
 
@@ -31,7 +32,7 @@ fn eager_retirement(planted: Bugs) -> Settings {
 
 /// Nodes write, crash and restart, one at a time.
 async fn restart_repeatedly(world: SharedCluster) {
-    for number in 0..env_number("QUORATE_RESTARTS").unwrap_or(RESTARTS_DEFAULT) {
+    for number in 0..number_from("QUORATE_RESTARTS").unwrap_or(RESTARTS_DEFAULT) {
         let at = world.random_node();
         let key = format!("key-{}", world.random_below(4));
         let write_context = WriteContext::default();

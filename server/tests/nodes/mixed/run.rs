@@ -2,14 +2,10 @@
 
 use std::sync::atomic::Ordering;
 
+use quorate_seeds::number_from;
 use quorate_simulate::{record_panics, seeded_runtime, take_panics};
 
 use crate::mixed::world::{Settings, SharedCluster, TestCluster};
-
-/// Reads a number from an environment variable.
-pub fn env_number(name: &str) -> Option<u64> {
-    std::env::var(name).ok()?.parse().ok()
-}
 
 /// The result of one seed.
 pub struct RunResult {
@@ -63,8 +59,8 @@ pub fn run_seeds<Test>(
 ) where
     Test: Future<Output = ()>,
 {
-    let seeds = env_number("QUORATE_SEEDS").unwrap_or(seeds_default);
-    let first = env_number("QUORATE_SEED").unwrap_or(0);
+    let seeds = number_from("QUORATE_SEEDS").unwrap_or(seeds_default);
+    let first = number_from("QUORATE_SEED").unwrap_or(0);
     let (mut responses, mut failed) = (0, Vec::new());
     for seed in first..first + seeds {
         println!(
@@ -101,12 +97,12 @@ pub fn assert_bug_detected<Test>(
         println!("found with seed {seed}: {found}");
         Some(found)
     };
-    if let Some(sample_size) = env_number("QUORATE_SHARE") {
+    if let Some(sample_size) = number_from("QUORATE_SHARE") {
         let found = (0..sample_size).filter_map(&first_violation).count();
         return println!("{found} of {sample_size} seeds detect it; {seeds} are tried");
     }
-    let seeds = env_number("QUORATE_SEEDS").unwrap_or(seeds);
-    let first = env_number("QUORATE_SEED").unwrap_or(0);
+    let seeds = number_from("QUORATE_SEEDS").unwrap_or(seeds);
+    let first = number_from("QUORATE_SEED").unwrap_or(0);
     let is_detected = (first..first + seeds).any(|seed| first_violation(seed).is_some());
     assert!(is_detected, "not detected in {seeds} seeds: {settings:?}");
 }

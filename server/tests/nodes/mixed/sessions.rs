@@ -12,10 +12,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_seeds::number_from;
 use quorate_types::causal::Dot;
 
 use crate::mixed::requests::{Level, Outcome, ReadResult, dot_from_response};
-use crate::mixed::run::{env_number, run};
+use crate::mixed::run::run;
 use crate::mixed::storm::{Storm, faults};
 use crate::mixed::world::{Settings, SharedCluster};
 
@@ -330,9 +331,9 @@ const STORM: Storm = Storm {
 #[test]
 fn sessions_hold_across_gateways_levels_and_stores() {
     let name = "sessions_hold_across_gateways_levels_and_stores";
-    let first = env_number("QUORATE_SEED").unwrap_or(0);
-    let seeds = env_number("QUORATE_SEEDS").unwrap_or(SEEDS);
-    let wanted = env_number("QUORATE_OPERATIONS").unwrap_or(0);
+    let first = number_from("QUORATE_SEED").unwrap_or(0);
+    let seeds = number_from("QUORATE_SEEDS").unwrap_or(SEEDS);
+    let wanted = number_from("QUORATE_OPERATIONS").unwrap_or(0);
     let (mut failed, mut operations, mut refused) = (Vec::new(), 0, 0);
     let mut token_bytes: Vec<usize> = Vec::new();
     let mut seed = first;
