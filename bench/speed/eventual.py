@@ -5,7 +5,7 @@
     python3 bench/speed/eventual.py target/dist/quorate [--seconds 5] [--rounds 3]
 
 Workloads alternate, so that what else the machine does meets all of them; the medians of the rounds
-are compared. Processor time is that of the three nodes for each operation: on a busy machine it says
+are compared. CPU time is that of the three nodes for each operation: on a busy machine it says
 more than operations in a second. The last lines are puts at eventual:one while one node is stopped
 (SIGSTOP) against the same clients before that; clients use the other two nodes.
 """

@@ -153,7 +153,7 @@ def absorption(cluster, rate, seconds):
     for name, (strong, written, cpu, errors) in [("no log", without), ("absorbed", beside)]:
         print(
             f"strong puts beside {written:8.0f}/s eventual ones, {name:9}: {strong:8.0f}/s ({strong / alone:.2f}x of alone), "
-            f"nodes' processor time {cpu:.1f} s, errors {errors:.0f}",
+            f"nodes' CPU time {cpu:.1f} s, errors {errors:.0f}",
             flush=True,
         )
 

@@ -393,7 +393,7 @@ mod tests {
             for _ in 0..SAMPLES {
                 histogram.record(0.001);
             }
-            // Slow enough for the upkeep thread, which only runs periodically.
+            // Slow enough for the maintenance thread, which only runs periodically.
             thread::sleep(DRAIN_INTERVAL / 50);
             assert!(
                 Instant::now() < deadline,

@@ -101,7 +101,7 @@ async fn an_export_of_version_1_imports() {
 }
 
 #[tokio::test]
-#[ignore = "writes the golden files"]
+#[ignore = "manual: writes the golden files"]
 async fn write_golden_files() {
     let disk = SimDisk::new();
     let (engine, table) = open(&disk);

@@ -46,8 +46,8 @@ async fn pair(disk: &SimDisk, right: u64, seed: u64) -> Pair {
     let halves = [(11, start, split_key()), (12, split_key(), end)];
     let halves = halves.map(|(range, start, end)| successor(range, (start, end)));
     opened.table.end(halves.to_vec()).await.unwrap();
-    let open = |heir: &Successor| {
-        let table = opened.engine.open_range(heir.range, heir.interval.clone());
+    let open = |half: &Successor| {
+        let table = opened.engine.open_range(half.range, half.interval.clone());
         table.unwrap()
     };
     let mut tables = halves.each_ref().map(open);

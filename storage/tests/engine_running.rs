@@ -326,7 +326,7 @@ fn cpu_time() -> Duration {
 
 /// `cargo test --release -p quorate-storage engine_running:: -- --ignored --nocapture`
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "prints timings; needs a release build and an idle machine"]
+#[ignore = "manual: prints timings; needs a release build and an idle machine"]
 #[allow(clippy::print_stdout)]
 async fn timings() {
     const COUNT: u64 = 60_000;
@@ -412,7 +412,7 @@ async fn timings() {
 ///
 /// `cargo test --release -p quorate-storage --test integration random -- --ignored --nocapture`
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "prints timings; needs a release build and an idle machine"]
+#[ignore = "manual: prints timings; needs a release build and an idle machine"]
 #[allow(clippy::print_stdout)]
 async fn random_keys() {
     const STEPS: u64 = 10;

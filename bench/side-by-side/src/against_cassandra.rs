@@ -56,7 +56,7 @@ pub fn render(cassandra: &[Run], quorate: &[Run], memory_keys: u64) -> String {
     let rows: Vec<Row> = throughput.chain([memory]).collect();
     let table = render_rows("Cassandra", &rows);
     let cost = render_cost(&[("Cassandra", cassandra), ("Quorate", quorate)]);
-    format!("{table}\n\nLatency, and processor time of all nodes per request:\n\n{cost}\n")
+    format!("{table}\n\nLatency, and CPU time of all nodes per request:\n\n{cost}\n")
 }
 
 #[cfg(test)]

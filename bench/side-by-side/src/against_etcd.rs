@@ -45,7 +45,7 @@ pub fn render(etcd: &[Run], quorate: &[Run], memory_keys: u64) -> String {
     let scale = render_scale(etcd, quorate);
     let cost = render_cost(&[("etcd", etcd), ("Quorate", quorate)]);
     format!(
-        "{table}\n\nPuts per second as load grows:\n\n{scale}\n\nProcessor time of all nodes per request:\n\n{cost}\n"
+        "{table}\n\nPuts per second as load grows:\n\n{scale}\n\nCPU time of all nodes per request:\n\n{cost}\n"
     )
 }
 

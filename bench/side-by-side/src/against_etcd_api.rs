@@ -21,7 +21,7 @@ pub fn cells() -> Vec<Cell> {
 pub fn render(etcd: &[Run], quorate: &[Run], keys: u64) -> String {
     let table = render_rows("etcd", &rows(etcd, quorate, keys));
     let cost = render_cost(&[("etcd", etcd), ("Quorate", quorate)]);
-    format!("{table}\n\nProcessor time of all nodes per request:\n\n{cost}\n")
+    format!("{table}\n\nCPU time of all nodes per request:\n\n{cost}\n")
 }
 
 fn rows(etcd: &[Run], quorate: &[Run], keys: u64) -> Vec<Row> {

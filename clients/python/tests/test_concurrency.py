@@ -55,8 +55,8 @@ async def test_closing_an_asyncio_watch_or_client_ends_pending_reads(cluster):
 
 
 async def test_cancelling_next_loses_no_events(cluster):
-    async with quorate.aio.connect(cluster.endpoints) as client, client.watch("patience/") as watch:
-        puts = [asyncio.ensure_future(client.put("patience/k", str(number))) for number in range(50)]
+    async with quorate.aio.connect(cluster.endpoints) as client, client.watch("timeout/") as watch:
+        puts = [asyncio.ensure_future(client.put("timeout/k", str(number))) for number in range(50)]
         revisions = []
         while len(revisions) < len(puts):
             try:

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A store to be found guilty: registers that each node answers for at once, and tells the others of
+"""A deliberately faulty store: registers that each node answers for at once, and tells the others of
 afterwards. `late_register.py node` is one node, `late_register.py client` speaks to one for the lab:
   quorate jepsen run --node 'python3 late_register.py node' --client 'python3 late_register.py client'
 """
@@ -33,7 +33,7 @@ def node():
                 return {"type": "fail"}
             change = (op["key"], op["value"][1] if op["f"] == "cas" else op["value"], time.time())
             take(*change)
-        for outbox in outboxes:                      # told later: this is what makes it guilty
+        for outbox in outboxes:                      # told later: this is what makes it faulty
             outbox.put(change)
         return {"type": "ok", "value": op["value"]}
     def tell(peer, outbox):

@@ -12,7 +12,7 @@ import sqlalchemy
 from sqlalchemy import orm
 
 ADDRESS, PASSWORD = sys.argv[1:]
-URL = f"postgresql://anybody:{PASSWORD}@{ADDRESS}/quorate"
+URL = f"postgresql://anyuser:{PASSWORD}@{ADDRESS}/quorate"
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
 
 
@@ -104,7 +104,7 @@ def without_the_password():
     """A query sent instead of the password is not executed."""
     host, port = ADDRESS.split(":")
     with socket.create_connection((host, int(port)), timeout=20) as plain:
-        start = struct.pack("!I", 3 << 16) + b"user\0anybody\0\0"
+        start = struct.pack("!I", 3 << 16) + b"user\0anyuser\0\0"
         plain.sendall(struct.pack("!I", len(start) + 4) + start)
         assert plain.recv(9) == b"R" + struct.pack("!II", 8, 3)
         query = b"SELECT name FROM users\0"

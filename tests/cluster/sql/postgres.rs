@@ -49,7 +49,7 @@ async fn psql_lists_tables_and_reads() {
     let (_cluster, _listener, address) = start().await;
     let psql = async |password: &str, line: &str| {
         let mut psql = Command::new("psql");
-        psql.arg(format!("postgresql://anybody:{password}@{address}/quorate"));
+        psql.arg(format!("postgresql://anyuser:{password}@{address}/quorate"));
         psql.args([
             "--no-psqlrc",
             "--no-align",
