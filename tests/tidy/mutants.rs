@@ -1,20 +1,10 @@
-//! That hunts for mistakes can begin: each mistake that can be planted has cells and a row in the
-//! document, and the sample patches still apply. The hunts themselves are `tests/mutants/run`.
-
-#![allow(clippy::unwrap_used)]
+//! The inputs of `tests/mutants/run` match the source: its cells, patches, paths and messages.
 
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
-fn root() -> &'static Path {
-    let package = Path::new(env!("CARGO_MANIFEST_DIR"));
-    package.ancestors().nth(2).unwrap()
-}
-
-fn read(path: &str) -> String {
-    std::fs::read_to_string(root().join(path)).unwrap()
-}
+use crate::repository::{files, read, relative, report, root};
 
 /// The names in `quorate::planted::TABLE`, read from the source to avoid building Quorate.
 fn planted() -> BTreeSet<String> {
@@ -57,7 +47,38 @@ fn the_sample_patches_still_apply() {
         let mut check = Command::new("git");
         check.args(["apply", "--check", "-p1"]).arg(&patch);
         let checked = check.current_dir(root()).output().unwrap();
-        let said = String::from_utf8_lossy(&checked.stderr);
-        assert!(checked.status.success(), "{}: {said}", patch.display());
+        let stderr = String::from_utf8_lossy(&checked.stderr);
+        assert!(
+            checked.status.success(),
+            "regenerate {} with `git diff`: {stderr}",
+            patch.display()
+        );
     }
+}
+
+#[test]
+fn the_runner_names_existing_paths() {
+    let runner = read("tests/mutants/run");
+    let (_, table) = runner.split_once("\nNEAR = [\n").unwrap();
+    let (table, _) = table.split_once("\n]").unwrap();
+    let paths: Vec<String> = files().map(|path| relative(&path)).collect();
+    let stale = table
+        .lines()
+        .filter_map(|line| line.split('"').nth(1))
+        .filter(|prefix| !paths.iter().any(|path| path.starts_with(prefix)));
+    report(
+        "update `NEAR` in tests/mutants/run",
+        stale.map(str::to_owned),
+    );
+}
+
+#[test]
+fn the_runner_matches_the_startup_error_of_the_lab() {
+    let runner = read("tests/mutants/run");
+    let (_, rest) = runner.split_once("\nNOT_READY = \"").unwrap();
+    let (message, _) = rest.split_once('"').unwrap();
+    assert!(
+        read("jepsen/lab/src/error.rs").contains(message),
+        "set `NOT_READY` in tests/mutants/run to the message of the lab's `NotReady` error"
+    );
 }
