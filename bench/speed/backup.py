@@ -4,8 +4,8 @@
     cargo build --release
     python3 bench/speed/backup.py target/release/quorate [--megabytes 1000] [--rate 250]
 
-Three nodes hold values of 16 KB in 16 ranges. Clients put at a steady rate: alone, beside a full backup,
-and beside a follower. Then a new cluster is restored, and its keys are counted.
+Three nodes hold values of 16 KB in 16 ranges. Clients put at a steady rate: alone, during a full backup,
+and during `backup follow`. Then a new cluster is restored, and its keys are counted.
 """
 
 import argparse
@@ -38,7 +38,7 @@ def load(cluster, keys):
 
 
 def beside(cluster, name, command, rate, rounds_max=None, calm=None):
-    """Rounds of puts while a command runs. Returns the median of their p99."""
+    """Runs rounds of puts while a command runs. Returns the median of their p99."""
     began, rounds, own, nodes, bench = time.monotonic(), [], 0, 0, None
     puts = ["bench", "--workload", "put", "--clients", "16", "--rate", str(rate), "--duration", f"{ROUND_SECONDS}s"]
     while len(rounds) != rounds_max and (not command or command.poll() is None):
@@ -49,7 +49,7 @@ def beside(cluster, name, command, rate, rounds_max=None, calm=None):
             rounds.append(json.load(bench.stdout))
             bench = None
         time.sleep(0.2)
-    said = f"{name:8} {time.monotonic() - began:4.0f} s, memory {own} MB, of a node {nodes} MB"
+    said = f"{name:8} {time.monotonic() - began:4.0f} s, memory {own} MB, per node {nodes} MB"
     if command and command.returncode:
         raise SystemExit(f"{name} failed")
     rounds += [json.load(bench.stdout)] if bench else []
@@ -61,14 +61,14 @@ def beside(cluster, name, command, rate, rounds_max=None, calm=None):
 
 
 def save(cluster, place, rate):
-    # Until the load is flushed.
+    # Wait for the loaded data to be flushed.
     beside(cluster, "loaded", None, rate, 2)
     calm = beside(cluster, "calm", None, rate, 4)
     beside(cluster, "create", start(cluster, "backup", "create", place), rate, None, calm)
     follower = start(cluster, "backup", "follow", place)
     try:
         beside(cluster, "follow", follower, rate, 5, calm)
-        # Its first passes read all ranges once more.
+        # The follower's first passes read all ranges again.
         beside(cluster, "later", follower, rate, 10, calm)
         saved = json.loads(cluster.run(cluster.nodes, ["backup", "describe", place]))
         print(f"{saved['bytes'] / 1e6:.0f} MB saved, {time.time() - saved['revision'] / 1e6:.1f} s behind")
@@ -77,10 +77,10 @@ def save(cluster, place, rate):
 
 
 def main():
-    parser = argparse.ArgumentParser(description="What a backup and a restore cost.")
+    parser = argparse.ArgumentParser(description="Measures the cost of backup and restore.")
     parser.add_argument("binary")
     parser.add_argument("--megabytes", type=int, default=1000)
-    parser.add_argument("--rate", type=int, default=250, help="puts a second")
+    parser.add_argument("--rate", type=int, default=250, help="puts per second")
     chosen = parser.parse_args()
     keys = chosen.megabytes * 10**6 // VALUE_BYTES
     with tempfile.TemporaryDirectory(prefix="quorate-speed-") as place:
@@ -93,7 +93,7 @@ def main():
             cluster = Cluster(chosen.binary, ROUND_SECONDS)
             beside(cluster, "restore", start(cluster, "backup", "restore", place), 0)
             found = sum(1 for _ in start(cluster, "scan", "loaded/", "--keys-only", "--timeout", "60s").stdout)
-            print(f"{found} of {keys} keys are there")
+            print(f"{found} of {keys} keys restored")
         finally:
             cluster.stop()
     raise SystemExit(found != keys)

@@ -4,10 +4,10 @@
     cargo build --profile dist
     python3 bench/speed/eventual.py target/dist/quorate [--seconds 5] [--rounds 3]
 
-Workloads alternate, so that what else the machine does meets all of them; the medians of the rounds
-are compared. Processor time is that of the three nodes for each operation: on a busy machine it says
-more than operations in a second. The last lines are puts at eventual:one while one node is stopped
-(SIGSTOP) against the same clients before that; clients use the other two nodes.
+Workloads alternate, so that background load affects them equally; the medians of the rounds
+are compared. CPU time is per operation, summed over the nodes; on a busy machine it is more reliable
+than throughput. The last lines compare puts at eventual:one before and while one node is stopped
+(SIGSTOP); clients use the other two nodes.
 """
 
 import argparse
@@ -21,7 +21,7 @@ import tempfile
 import time
 
 WORKLOADS = [
-    # Name, workload, clients, in flight on the stream of each (1: unary), eventual levels.
+    # Name, workload, clients, requests in flight per client (1: unary), eventual levels.
     ("put, 1 client", "put", 1, 1, ["eventual:one"]),
     ("put, 64 unary", "put", 64, 1, ["eventual:one", "eventual:quorum"]),
     ("put, 256 in flight", "put", 4, 64, ["eventual:one", "eventual:quorum"]),
@@ -44,7 +44,7 @@ class Cluster:
         while not os.path.exists(ready):
             if time.monotonic() > deadline or self.process.poll() is not None:
                 self.stop()
-                raise SystemExit("the cluster does not start")
+                raise SystemExit("the cluster failed to start")
             time.sleep(0.1)
         with open(ready, encoding="utf-8") as file:
             described = json.load(file)
@@ -118,14 +118,14 @@ def pause_one(cluster, rounds):
             stopped.append(cluster.bench("put", 64, 1, "eventual:one", others))
         finally:
             os.kill(paused, signal.SIGCONT)
-        # Until what it has missed is with it.
+        # Wait for the node to catch up.
         time.sleep(cluster.seconds)
-    line("put, all nodes run", "eventual:one", medians(healthy), medians(healthy))
-    line("put, one is stopped", "eventual:one", medians(stopped), medians(healthy))
+    line("put, all nodes up", "eventual:one", medians(healthy), medians(healthy))
+    line("put, one stopped", "eventual:one", medians(stopped), medians(healthy))
 
 
 def main():
-    parser = argparse.ArgumentParser(description="The eventual path's speed against the strong one's.")
+    parser = argparse.ArgumentParser(description="Compares the speed of the eventual and strong stores.")
     parser.add_argument("binary")
     parser.add_argument("--seconds", type=int, default=5)
     parser.add_argument("--rounds", type=int, default=3)

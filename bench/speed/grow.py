@@ -5,8 +5,8 @@
     python3 bench/speed/grow.py target/release/quorate [--megabytes 1000] [--ranges 100] [--rate 250]
 
 Three nodes get data on both paths, in one range that splits by itself. Then clients write at a steady rate:
-while nothing moves, while two nodes join and get their share, and while the first node is drained.
-Latencies are compared with the calm ones, and in the end all keys with what was loaded.
+with no moves, while two nodes join and receive replicas, and while the first node is drained.
+Latencies are compared with the baseline. Finally, all keys are checked against the loaded data.
 """
 
 import argparse
@@ -44,7 +44,7 @@ def value_of(key):
 
 
 def load(cluster, keys):
-    """Keys lie between those of `bench`, so that it writes to all ranges. Half of them go by each path."""
+    """Loads keys interleaved with those of `bench`, so that it writes to all ranges. Half use each path."""
     began, running = time.monotonic(), []
     for first, level in enumerate(LEVELS):
         path = os.path.join(cluster.dir, f"{first}.jsonl")
@@ -64,7 +64,7 @@ def check(cluster, keys):
     right = sum(row["key"].endswith("/loaded") and row["value"] == value_of(row["key"]) for row in rows)
     print(f"read back  {right} of {keys} keys")
     if right != keys:
-        raise SystemExit("keys are lost")
+        raise SystemExit("keys were lost")
 
 
 def ranges(cluster):
@@ -97,11 +97,11 @@ def has_settled(nodes):
 
 
 def phase(cluster, name, keys, bench, is_over, calm=None):
-    """Rounds of puts on both paths until it is over. Returns the median of their p99."""
+    """Runs rounds of puts on both paths until the phase ends. Returns the median of their p99."""
     began, rounds = time.monotonic(), []
     while not is_over(counts := held(cluster, keys)) or len(rounds) < 3 * len(LEVELS):
         if time.monotonic() - began > PHASE_MAX_SECONDS:
-            raise SystemExit(f"{name} does not end: {shares(counts)}")
+            raise SystemExit(f"{name} timed out: {shares(counts)}")
         running = [start(cluster, *bench, "--level", level) for level in LEVELS]
         rounds += [json.loads(one.communicate()[0]) for one in running]
     each = [one["latency_us"]["p99"] / 1e3 for one in rounds]
@@ -126,11 +126,11 @@ def join(cluster, node):
 
 
 def main():
-    parser = argparse.ArgumentParser(description="What clients notice while a cluster grows and shrinks.")
+    parser = argparse.ArgumentParser(description="Measures the client impact of resizing a cluster.")
     parser.add_argument("binary")
     parser.add_argument("--megabytes", type=int, default=1000)
-    parser.add_argument("--ranges", type=int, default=100, help="at least")
-    parser.add_argument("--rate", type=int, default=250, help="puts a second")
+    parser.add_argument("--ranges", type=int, default=100, help="minimum number of ranges")
+    parser.add_argument("--rate", type=int, default=250, help="puts per second")
     chosen = parser.parse_args()
     keys = chosen.megabytes * 10**6 // VALUE_BYTES
     os.environ["QUORATE_RANGE_MAX_BYTES"] = str(keys * VALUE_BYTES // chosen.ranges)

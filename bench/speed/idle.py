@@ -12,7 +12,7 @@ import time
 
 from eventual import Cluster
 
-# A new range ticks for some seconds. More at a time would keep two cores too busy for heartbeats.
+# A new range ticks for a few seconds. Larger batches would delay heartbeats on two cores.
 STEP_RANGES = 100
 STEP_SECONDS = 1.5
 SECONDS = 8
@@ -29,7 +29,7 @@ def resident_bytes(node):
 
 
 def main():
-    parser = argparse.ArgumentParser(description="What ranges cost three nodes while nobody asks them.")
+    parser = argparse.ArgumentParser(description="Measures the cost of idle ranges on three nodes.")
     parser.add_argument("binary")
     parser.add_argument("--ranges", type=int, default=10_000)
     parser.add_argument("--mode", default="strong")
@@ -43,7 +43,7 @@ def main():
             deadline = time.monotonic() + ELECTIONS_MAX_SECONDS
             while led(cluster) < count:
                 if time.monotonic() > deadline:
-                    raise SystemExit(f"of {count} ranges {led(cluster)} have a leader")
+                    raise SystemExit(f"only {led(cluster)} of {count} ranges have a leader")
                 time.sleep(1)
             if count in (1000, 5000, chosen.ranges):
                 time.sleep(SECONDS)
@@ -52,7 +52,7 @@ def main():
                 cores = (cluster.cpu_seconds() - before) / SECONDS / len(cluster.nodes)
                 memory = max(map(resident_bytes, cluster.nodes)) / 1e6
                 after = time.monotonic() - began
-                print(f"{count} ranges, after {after:.0f} s: {memory:.0f} MB and {cores:.2f} cores a node", flush=True)
+                print(f"{count} ranges, {after:.0f} s: {memory:.0f} MB, {cores:.2f} cores/node", flush=True)
     finally:
         cluster.stop()
 

@@ -5,10 +5,10 @@
     python3 bench/speed/planes.py target/dist/quorate [--only overhead|fence|absorption]
 
 overhead    strong puts in a keyspace of mode mixed, without eventual traffic, against mode strong
-fence       linearizable gets with a fence against those without, nothing being beside the log
-absorption  eventual writes at a fixed rate, and silence: how long until all is in the log and all
-            replicas are equal, how far the log was behind, what strong puts beside it lose, against
-            the same eventual writes to a keyspace that has no log
+fence       linearizable gets with a fence against those without, with an empty overlay
+absorption  eventual writes at a fixed rate, then none: the time until all are absorbed and the
+            replicas converge, the absorption lag, and the slowdown of concurrent strong puts compared
+            with the same eventual writes to a keyspace without a log
 
 Workloads alternate; the medians of the rounds are compared.
 """
@@ -83,7 +83,7 @@ def is_settled(cluster, keyspace):
 
 
 def metrics(cluster):
-    """All samples of all nodes: name with labels, value."""
+    """Returns the metric samples of all nodes: name with labels, and value."""
     for node in cluster.nodes:
         text = urllib.request.urlopen(f"http://{node['http']}/metrics", timeout=5).read().decode()
         for line in text.splitlines():
@@ -103,7 +103,7 @@ def lag_p99(cluster):
 
 
 def strong_beside(cluster, eventual_keyspace, rate, seconds):
-    """Strong puts while eventual writes of `eventual_keyspace` go on at `rate`."""
+    """Measures strong puts during eventual writes to `eventual_keyspace` at `rate`."""
     found = {}
 
     def strong():
@@ -127,7 +127,7 @@ def absorption(cluster, rate, seconds):
         while not done.wait(1):
             rows.extend(value for name, value in metrics(cluster) if name.startswith("quorate_overlay_rows"))
 
-    # First by themselves.
+    # First measure eventual writes alone.
     watcher = threading.Thread(target=watch)
     watcher.start()
     level = ["--level", "eventual:one", "--rate", str(rate)]
@@ -142,8 +142,8 @@ def absorption(cluster, rate, seconds):
     watcher.join()
     print(
         f"eventual puts {eventual[0]:.0f}/s for {seconds} s, errors {eventual[4]:.0f}, p99 {eventual[2] / 1000:.1f} ms; "
-        f"absorption lag p99 at most {lag_p99(cluster)} s; rows beside the log at most {max(rows):.0f}; "
-        f"all absorbed and equal {settled:.2f} s after the last",
+        f"absorption lag p99 at most {lag_p99(cluster)} s; overlay rows at most {max(rows):.0f}; "
+        f"converged {settled:.2f} s after the last write",
         flush=True,
     )
     short = max(5, seconds // 6)
@@ -152,19 +152,20 @@ def absorption(cluster, rate, seconds):
     beside = strong_beside(cluster, "default", rate, short)
     for name, (strong, written, cpu, errors) in [("no log", without), ("absorbed", beside)]:
         print(
-            f"strong puts beside {written:8.0f}/s eventual ones, {name:9}: {strong:8.0f}/s ({strong / alone:.2f}x of alone), "
-            f"nodes' processor time {cpu:.1f} s, errors {errors:.0f}",
+            f"strong puts with {written:8.0f}/s eventual puts, {name:9}: "
+            f"{strong:8.0f}/s ({strong / alone:.2f}x baseline), "
+            f"node CPU time {cpu:.1f} s, errors {errors:.0f}",
             flush=True,
         )
 
 
 def main():
-    parser = argparse.ArgumentParser(description="What one key in two stores costs.")
+    parser = argparse.ArgumentParser(description="Measures the cost of keeping a key in both stores.")
     parser.add_argument("binary")
     parser.add_argument("--seconds", type=int, default=5)
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--rate", type=int, default=10_000, help="eventual writes a second")
-    parser.add_argument("--load-seconds", type=int, default=60, help="how long they go on")
+    parser.add_argument("--rate", type=int, default=10_000, help="eventual writes per second")
+    parser.add_argument("--load-seconds", type=int, default=60, help="duration of the eventual writes")
     parser.add_argument("--only", choices=["overhead", "fence", "absorption"])
     chosen = parser.parse_args()
     cluster = Cluster(os.path.abspath(chosen.binary), chosen.seconds)

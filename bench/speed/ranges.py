@@ -26,7 +26,7 @@ def keys(cluster, keyspace):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary")
-    parser.add_argument("--seconds", type=int, default=4, help="of each measurement")
+    parser.add_argument("--seconds", type=int, default=4, help="duration of each measurement")
     parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
     cluster = Cluster(options.binary, options.seconds)

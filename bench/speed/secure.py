@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures the cost of TLS, alone and with permissions and authors: puts to `dev --secure` and `dev`, in turns.
+"""Measures the cost of TLS, alone and with access control, by alternating puts to `dev --secure` and `dev`.
 
     cargo build --release
     python3 bench/speed/secure.py target/release/quorate [--seconds 3] [--rounds 7]
@@ -13,7 +13,7 @@ from eventual import STRONG, Cluster
 
 
 def main():
-    parser = argparse.ArgumentParser(description="What TLS costs, alone and with rights and authors.")
+    parser = argparse.ArgumentParser(description="Measures the cost of TLS and access control.")
     parser.add_argument("binary")
     parser.add_argument("--seconds", type=int, default=3)
     parser.add_argument("--rounds", type=int, default=7)

@@ -4,9 +4,9 @@
     cargo build --release
     python3 bench/speed/split.py target/release/quorate [--rate 500] [--keys 100000] [--times 9]
 
-Three nodes hold one range. Clients write at a steady rate, first while nothing happens, then while the range
-is cut at one key after the other, and then while that is undone: the longest put is how long its keys waited.
-With --in-turns each cut is undone before the next one, so that ranges which were joined are cut.
+Three nodes hold one range. Clients write at a steady rate, first as a baseline, then while the range
+is split repeatedly, then while the parts are merged. The slowest put shows how long keys were unavailable.
+With --in-turns each split is merged before the next one, so that merged ranges are split again.
 """
 
 import argparse
@@ -39,15 +39,15 @@ def told(name, running):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary")
-    parser.add_argument("--rate", type=int, default=500, help="puts a second")
+    parser.add_argument("--rate", type=int, default=500, help="puts per second")
     parser.add_argument("--keys", type=int, default=100_000)
-    parser.add_argument("--times", type=int, default=9, help="that it is cut and joined")
+    parser.add_argument("--times", type=int, default=9, help="number of splits and merges")
     parser.add_argument("--in-turns", action="store_true")
     options = parser.parse_args()
     cluster = Cluster(options.binary, SECONDS)
     try:
         cluster.run(cluster.nodes, ["keyspace", "create", KEYSPACE, "--mode", "strong"])
-        # As much as comes in this time; most of it is superseded again, and kept as history.
+        # Write at full speed for a fixed time. Most values are overwritten and kept as history.
         told("filling", bench(cluster, options, "--depth", "16", "--duration", "20s"))
         steady = ["--rate", str(options.rate), "--duration", f"{SECONDS}s"]
         cuts = [f"bench/{options.keys * at // (options.times + 1):012}" for at in range(1, options.times + 1)]
@@ -61,7 +61,7 @@ def main():
                 time.sleep(SECONDS / 6)
                 cluster.run(cluster.nodes, ["--keyspace", KEYSPACE, "range", change, cut])
                 if running.poll() is not None:
-                    raise SystemExit(f"a {change} has outlasted the puts")
+                    raise SystemExit(f"a {change} took longer than the puts")
             longest[change].append(told(change, running))
         for change, found in longest.items():
             print(f"{change:8} longest put: median {statistics.median(found):.0f} ms, at most {max(found):.0f} ms")

@@ -4,8 +4,9 @@
     cargo build --release
     python3 bench/speed/sql.py target/release/quorate [--keys 10000000] [--rate 250]
 
-Three nodes hold readings of 100 devices as JSON, in four ranges. They are exported into a table of keys and values:
-as CSV for SQLite, and as Parquet for DuckDB where its module is installed. Each gets an index on one field. All three must give the same answers.
+Three nodes hold readings of 100 devices as JSON, in four ranges. They are exported to a key-value table:
+as CSV for SQLite, and as Parquet for DuckDB. Each engine gets an index on one field. All three must return
+the same results.
 """
 
 import argparse
@@ -86,7 +87,7 @@ def others(path):
         raise SystemExit("the duckdb module is missing: pip install duckdb")
     duck = duckdb.connect(f"{path}.duckdb", config={"autoinstall_known_extensions": False})
     duck.execute(f"CREATE TABLE {KEYSPACE} AS SELECT *, {EXTRACTED['serial']} AS serial FROM read_parquet('{path}.parquet')")
-    # It uses no index on an expression: the field gets a column.
+    # DuckDB does not use expression indexes, so the field gets its own column.
     duck.execute(f"CREATE INDEX by_serial ON {KEYSPACE} (serial)")
     yield "DuckDB", duck, {**EXTRACTED, "serial": "serial"}
 
@@ -119,16 +120,16 @@ def compare(cluster):
     for name, query in QUERIES:
         rounds = [[timed(lambda: ask(query)) for ask in engines.values()] for _ in range(ROUNDS)]
         if any(answer != rounds[0][0][1] or not answer for one in rounds for _, answer in one):
-            raise SystemExit(f"{name}: the answers differ: {rounds[0]}")
+            raise SystemExit(f"{name}: the results differ: {rounds[0]}")
         medians = [statistics.median(seconds for seconds, _ in runs) for runs in zip(*rounds)]
         print(f"{name:32}", *(f"{engine} {seconds:.3f} s" for engine, seconds in zip(engines, medians)), flush=True)
 
 
 def main():
-    parser = argparse.ArgumentParser(description="What queries take.")
+    parser = argparse.ArgumentParser(description="Measures SQL query times.")
     parser.add_argument("binary")
     parser.add_argument("--keys", type=int, default=10_000_000)
-    parser.add_argument("--rate", type=int, default=250, help="puts a second")
+    parser.add_argument("--rate", type=int, default=250, help="puts per second")
     chosen = parser.parse_args()
     cluster = Cluster(chosen.binary, ROUND_SECONDS)
     try:

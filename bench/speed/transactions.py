@@ -4,7 +4,7 @@
     cargo build --release
     python3 bench/speed/transactions.py target/release/quorate [--seconds 5] [--rounds 3]
 
-Both alternate, so that what else the machine does meets them alike; the medians of the rounds are compared.
+They alternate, so that background load affects both equally; the medians of the rounds are compared.
 """
 
 import argparse
@@ -30,7 +30,7 @@ def bench(cluster, workload, clients, seconds):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("binary")
-    parser.add_argument("--seconds", type=int, default=5, help="of each measurement")
+    parser.add_argument("--seconds", type=int, default=5, help="duration of each measurement")
     parser.add_argument("--rounds", type=int, default=3)
     options = parser.parse_args()
     cluster = Cluster(options.binary, options.seconds)
@@ -46,7 +46,7 @@ def main():
             for name, rounds in measured.items():
                 latency, rate = (statistics.median(column) for column in zip(*rounds))
                 medians[name] = latency
-                print(f"{load:10} {name:10} p50 {latency / 1e3:6.2f} ms  {rate:7.0f} a second", flush=True)
+                print(f"{load:10} {name:10} p50 {latency / 1e3:6.2f} ms  {rate:7.0f}/s", flush=True)
             one, two = medians.values()
             print(f"{load:10} p50 over two ranges: {two / one:.2f}x", flush=True)
     finally:

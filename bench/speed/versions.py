@@ -4,7 +4,8 @@
     cargo build --profile dist
     python3 bench/speed/versions.py OLD target/dist/quorate [--seconds 4] [--rounds 5]
 
-The cluster that is not measured rests. The medians of the rounds are compared. Both programs must be built alike.
+One cluster is idle while the other is measured. The medians of the rounds are compared. Build both binaries
+with the same profile.
 """
 
 import argparse
@@ -20,7 +21,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("old")
     parser.add_argument("new")
-    parser.add_argument("--seconds", type=int, default=4, help="of each measurement")
+    parser.add_argument("--seconds", type=int, default=4, help="duration of each measurement")
     parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
     clusters = {}

@@ -8,7 +8,7 @@ use tonic::Status;
 
 use crate::errors;
 
-/// The cases of [`attempt::Unserved`] in a type of this crate, so that `?` can convert errors to it.
+/// The cases of [`attempt::AttemptError`] in a type of this crate, so that `?` can convert errors to it.
 #[derive(Debug)]
 pub(crate) enum Unserved {
     Elsewhere { hint: Option<NodeId> },

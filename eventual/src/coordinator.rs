@@ -489,7 +489,7 @@ fn planned(
     let limits = Limits::default();
     let session;
     let later = written_since(request, current_state);
-    // For a coarse session, `held` already includes the writes that it has seen.
+    // For a coarse session, `current_state` already includes the writes that it has seen.
     let state_covers_session = request.session.dots.is_empty() || request.session.is_coarse;
     let seen = match &request.seen {
         None if state_covers_session && later.is_empty() => WriteContext::Coordinator,

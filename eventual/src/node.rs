@@ -310,7 +310,7 @@ impl EventualNode {
         self.inner.replica(range).map(VisibleSubscriber::new)
     }
 
-    /// Handles a peer's request and passes the response, including any error, to `answer`. Writes are applied
+    /// Handles a peer's request and passes the response, including any error, to `reply`. Writes are applied
     /// inline and acknowledged by the WAL worker. Small fence requests are served inline; all others run in a
     /// new task.
     pub fn handle_with_callback(

@@ -161,7 +161,7 @@ pub(crate) struct Replica {
     rows: RowKeys,
     /// The committed state of the range's Raft log; `None` if it has no log.
     committed_state: Option<Arc<dyn CommittedState>>,
-    /// See [`Replica::is_whole`].
+    /// See [`Replica::has_inherited`].
     has_inherited: AtomicBool,
     state: DiskMutex<State>,
 }
@@ -239,7 +239,7 @@ impl Replica {
     }
 
     /// Applies a step to the in-memory state, and adds the table's changes to `changes`. Returns whether
-    /// anything changed; a duplicate changes nothing. `begun`: the key's row before the step, if it was
+    /// anything changed; a duplicate changes nothing. `row_before`: the key's row before the step, if it was
     /// already read.
     fn apply_step(
         &self,
@@ -619,8 +619,8 @@ impl Replica {
         self.table.apply(Position { term, index }, changes);
     }
 
-    /// Applies several steps with one WAL append. `then` receives the rejected steps by index, and returns
-    /// the callback that the WAL worker calls once the others are on disk. Neither may block.
+    /// Applies several steps with one WAL append. `make_callback` receives the rejected steps by index, and
+    /// returns the callback that the WAL worker calls once the others are on disk. Neither may block.
     pub(crate) fn apply_batch(
         &self,
         steps: impl Iterator<Item = Result<Step, EventualError>>,

@@ -125,7 +125,7 @@ impl Reader {
         self.cancelled.load(Ordering::Relaxed)
     }
 
-    /// Stores an error for [`Reader::failure`] and converts it for SQLite.
+    /// Stores an error for [`Reader::take_failure`] and converts it for SQLite.
     pub(crate) fn fail(&self, error: SqlError) -> rusqlite::Error {
         let text = error.to_string();
         self.state.lock().failure = Some(error);

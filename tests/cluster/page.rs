@@ -1,5 +1,5 @@
 //! Parses a documentation page into commands, their output, and the comments between them. Does no I/O;
-//! `documented` runs the commands.
+//! `doc_examples` runs the commands.
 //!
 //! A fenced block without a language is a terminal session: `$ ` starts a command, `# ` starts a comment, and
 //! the lines after a command are its output. Blocks with a language are ignored.

@@ -81,7 +81,7 @@ fn read_revision_and_leases(bolt: &Bolt) -> io::Result<(i64, Vec<(i64, i64)>)> {
 /// Imports a snapshot into a new or empty keyspace.
 ///
 /// # Errors
-/// [`BackupError::Damaged`], [`BackupError::Exists`]; or the cluster fails.
+/// [`BackupError::Corrupt`], [`BackupError::Exists`]; or the cluster fails.
 pub async fn import_snapshot(
     admin: &Admin,
     path: &Path,

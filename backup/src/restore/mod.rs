@@ -110,7 +110,7 @@ impl<'a> Plan<'a> {
     /// Surveys the cluster, and reads and verifies all required backup data.
     ///
     /// # Errors
-    /// [`BackupError::NotFound`], [`BackupError::Exists`], [`BackupError::Damaged`], and more.
+    /// [`BackupError::NotFound`], [`BackupError::Exists`], [`BackupError::Corrupt`], and more.
     pub async fn prepare(
         admin: &Admin,
         archive: &'a Archive,

@@ -112,7 +112,7 @@ impl<'a> RestorePoint<'a> {
         )
     }
 
-    /// Passes the pages of the `incarnations` keyspace incarnations to `take`, in order, omitting data
+    /// Passes the pages of the `incarnations` keyspace incarnations to `on_page`, in order, omitting data
     /// after the restore point.
     pub(super) async fn replay(
         &self,

@@ -1,7 +1,7 @@
 //! The comparison with Cassandra: its workloads and target ratios.
 //!
-//! Cassandra chooses for a whole node when a write is on disk (`commitlog_sync`), Quorate for
-//! each write (`ack`): so Cassandra is measured in two clusters, Quorate in one.
+//! Cassandra configures durability per node (`commitlog_sync`), and Quorate per write (`ack`).
+//! Cassandra is therefore measured in two clusters, and Quorate in one.
 
 use crate::cell::{Ack, Cell, Copies, Work};
 use crate::measure::Run;
@@ -22,7 +22,7 @@ pub fn cells(ack: Ack) -> Vec<Cell> {
         Work::EventualGet(Copies::One),
         Work::EventualGet(Copies::Quorum),
     ];
-    // Reads do not depend on it.
+    // Reads do not depend on the acknowledgement mode.
     let count = match ack {
         Ack::Disk => work.len(),
         Ack::Memory => 2,
@@ -32,12 +32,12 @@ pub fn cells(ack: Ack) -> Vec<Cell> {
         .collect()
 }
 
-/// All loads.
+/// Returns all cells.
 pub fn all_cells() -> Vec<Cell> {
     [cells(Ack::Disk), cells(Ack::Memory)].concat()
 }
 
-/// The whole result as Markdown. All values are medians over the runs.
+/// Renders the results as Markdown. All values are medians over the runs.
 pub fn render(cassandra: &[Run], quorate: &[Run], memory_keys: u64) -> String {
     let throughput = all_cells().into_iter().map(|cell| Row {
         name: cell.to_string(),
@@ -56,7 +56,7 @@ pub fn render(cassandra: &[Run], quorate: &[Run], memory_keys: u64) -> String {
     let rows: Vec<Row> = throughput.chain([memory]).collect();
     let table = render_rows("Cassandra", &rows);
     let cost = render_cost(&[("Cassandra", cassandra), ("Quorate", quorate)]);
-    format!("{table}\n\nLatency, and processor time of all nodes per request:\n\n{cost}\n")
+    format!("{table}\n\nLatency, and CPU time of all nodes per request:\n\n{cost}\n")
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ pub fn etcd_cells() -> Vec<Cell> {
     [puts.as_slice(), &gets].concat()
 }
 
-/// The cells of Quorate.
+/// Returns the cells for Quorate.
 pub fn quorate_cells() -> Vec<Cell> {
     let unary = [Cell::unary(Work::Put, 1), Cell::unary(Work::Put, 64)];
     let puts = SCALE.map(|in_flight| Cell::streams(Work::Put, in_flight, 1));
@@ -39,13 +39,13 @@ pub fn quorate_cells() -> Vec<Cell> {
     [unary.as_slice(), &puts, &others].concat()
 }
 
-/// The whole result as Markdown. All values are medians over the runs.
+/// Renders the results as Markdown. All values are medians over the runs.
 pub fn render(etcd: &[Run], quorate: &[Run], memory_keys: u64) -> String {
     let table = render_rows("etcd", &rows(etcd, quorate, memory_keys));
     let scale = render_scale(etcd, quorate);
     let cost = render_cost(&[("etcd", etcd), ("Quorate", quorate)]);
     format!(
-        "{table}\n\nPuts per second as load grows:\n\n{scale}\n\nProcessor time of all nodes per request:\n\n{cost}\n"
+        "{table}\n\nPuts per second by load:\n\n{scale}\n\nCPU time of all nodes per request:\n\n{cost}\n"
     )
 }
 
@@ -114,7 +114,7 @@ fn rows(etcd: &[Run], quorate: &[Run], memory_keys: u64) -> Vec<Row> {
             1.0,
         ),
         Row {
-            name: "stale get against an empty call to Quorate".to_owned(),
+            name: "stale get vs. an empty call to Quorate".to_owned(),
             other: empty,
             ..throughput("", unary(StaleGet, 64), unary(StaleGet, 64), 0.85)
         },
@@ -140,7 +140,7 @@ fn rows(etcd: &[Run], quorate: &[Run], memory_keys: u64) -> Vec<Row> {
 
 /// Renders put throughput at increasing load. It must not fall below the best so far.
 fn render_scale(etcd: &[Run], quorate: &[Run]) -> Table {
-    let mut table = markdown(&["in flight", "etcd", "Quorate", "of the best before", ""]);
+    let mut table = markdown(&["in flight", "etcd", "Quorate", "vs. best so far", ""]);
     let mut best: f64 = 0.0;
     for in_flight in SCALE {
         let other = median(etcd, |run| {

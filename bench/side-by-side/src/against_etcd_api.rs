@@ -5,7 +5,7 @@ use crate::measure::Run;
 use crate::range_memory::Reading;
 use crate::table::{Row, Wanted, median, p50_ms, per_second, render_cost, render_rows};
 
-/// The cells of both stores.
+/// Returns the cells, which are the same for both stores.
 pub fn cells() -> Vec<Cell> {
     vec![
         Cell::unary(Work::Put, 1),
@@ -17,11 +17,11 @@ pub fn cells() -> Vec<Cell> {
     ]
 }
 
-/// The whole result as Markdown. All values are medians over the runs.
+/// Renders the results as Markdown. All values are medians over the runs.
 pub fn render(etcd: &[Run], quorate: &[Run], keys: u64) -> String {
     let table = render_rows("etcd", &rows(etcd, quorate, keys));
     let cost = render_cost(&[("etcd", etcd), ("Quorate", quorate)]);
-    format!("{table}\n\nProcessor time of all nodes per request:\n\n{cost}\n")
+    format!("{table}\n\nCPU time of all nodes per request:\n\n{cost}\n")
 }
 
 fn rows(etcd: &[Run], quorate: &[Run], keys: u64) -> Vec<Row> {
@@ -46,7 +46,7 @@ fn rows(etcd: &[Run], quorate: &[Run], keys: u64) -> Vec<Row> {
         })
     };
     let memory = |name: &str, reading| Row {
-        name: format!("memory for a Range over {keys} keys of 100 B, {name} (etcd: whole)"),
+        name: format!("memory for a Range over {keys} keys of 100 B, {name} (etcd: unpaged)"),
         other: grown(etcd, Reading::Whole),
         own: grown(quorate, reading),
         unit: "MB",
@@ -57,8 +57,8 @@ fn rows(etcd: &[Run], quorate: &[Run], keys: u64) -> Vec<Row> {
         throughput("linearizable Range", Work::Get, 1.5),
         throughput("serializable Range", Work::StaleGet, 1.0),
         latency("put", Work::Put, 1, 1.0),
-        latency("put until its event is there", Work::Watch, 1, 0.6),
-        latency("put until its event is there", Work::Watch, 64, 0.6),
+        latency("put to watch event", Work::Watch, 1, 0.6),
+        latency("put to watch event", Work::Watch, 64, 0.6),
         memory("streamed", Reading::Streamed),
         memory("in pages of 1,000", Reading::Pages),
     ]

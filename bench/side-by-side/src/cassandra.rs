@@ -1,4 +1,4 @@
-//! Three nodes of Cassandra, and Cassandra as a target of the load generator.
+//! A three-node Cassandra cluster and its load generator target.
 //!
 //! Uses Cassandra's defaults, except for what three nodes on one machine need: separate loopback
 //! addresses, a small heap, preassigned tokens, and no waiting for peers at startup.
@@ -25,14 +25,14 @@ use crate::store::{Counter, LOOK_PAUSE, NODES, Store, run_counted, spawn, stop};
 const READY_MAX: Duration = Duration::from_secs(300);
 /// Candidate ports, below the ephemeral range.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
-/// Three nodes with a replica on each: every key is everywhere, as in a range of Quorate.
+/// Replicates every key to all three nodes, like a Quorate range.
 const KEYSPACE: &str = "CREATE KEYSPACE bench WITH replication = \
      {'class': 'SimpleStrategy', 'replication_factor': 3}";
 const TABLE: &str = "CREATE TABLE bench.kv (key blob PRIMARY KEY, value blob)";
 const PUT: &str = "INSERT INTO bench.kv (key, value) VALUES (?, ?)";
 const GET: &str = "SELECT value FROM bench.kv WHERE key = ?";
 
-/// What Cassandra's own start script gives Java 17, as far as the daemon needs it.
+/// The Java 17 options from Cassandra's start script that the daemon needs.
 const JAVA_OPENS: [&str; 14] = [
     "java.base/java.io",
     "java.base/java.lang",
@@ -65,14 +65,14 @@ const JAVA_EXPORTS: [&str; 7] = [
 pub struct CassandraOptions {
     /// The directory with Cassandra's jars and their dependencies.
     pub jars: PathBuf,
-    /// The heap of each node, MiB.
+    /// The heap size of each node, in MiB.
     pub heap_mib: u32,
-    /// `disk`: the commit log is synced before an answer (`batch`); `memory`: every 10 s
+    /// `disk`: the commit log is synced before each response (`batch`); `memory`: every 10 s
     /// (`periodic`, its default).
     pub ack: Ack,
 }
 
-/// A running cluster of Cassandra.
+/// A running Cassandra cluster.
 pub struct Cassandra {
     children: Vec<Child>,
     pids: Vec<u32>,
@@ -81,18 +81,18 @@ pub struct Cassandra {
 }
 
 impl Cassandra {
-    /// Starts nodes with their data in `dir`, and waits until all of them take writes.
+    /// Starts nodes with their data in `dir`, and waits until all of them accept writes.
     ///
     /// # Errors
     ///
     /// Fails if Java is missing, a node exits, or the cluster is not ready in time.
     pub async fn start(options: &CassandraOptions, dir: &Path) -> Result<Self, CompareError> {
-        // Nodes find each other by address alone: all have the same ports.
+        // Nodes identify each other by address only, so all use the same ports.
         let (storage, native) = free_ports().ok_or(CompareError::NoPorts)?;
         let mut children = Vec::with_capacity(NODES);
         for node in 0..NODES {
             let folder = dir.join(format!("cassandra-{node}"));
-            std::fs::create_dir(&folder).map_err(CompareError::io("make a folder for a node"))?;
+            std::fs::create_dir(&folder).map_err(CompareError::io("create a node directory"))?;
             write_files(&folder, node, storage, native, options.ack)?;
             let log = dir.join(format!("cassandra-{node}.log"));
             children.push(spawn(
@@ -116,7 +116,7 @@ impl Cassandra {
             for (node, child) in self.children.iter_mut().enumerate() {
                 let ended = child.try_wait();
                 if ended
-                    .map_err(CompareError::io("watch Cassandra"))?
+                    .map_err(CompareError::io("poll the Cassandra process"))?
                     .is_some()
                 {
                     return Err(CompareError::Ended {
@@ -137,12 +137,12 @@ impl Cassandra {
         Ok(())
     }
 
-    /// Makes the table, and writes to every node.
+    /// Creates the table and writes to every node.
     async fn create_table(&self) -> Result<(), String> {
         let session = connect(&self.endpoint).await?;
         let known = session.get_cluster_state().get_nodes_info().len();
         if known < NODES {
-            return Err(format!("{known} nodes have found each other"));
+            return Err(format!("only {known} nodes have joined"));
         }
         for (what, statement) in [("KEYSPACE", KEYSPACE), ("TABLE", TABLE)] {
             // An earlier attempt may have created it already.
@@ -176,7 +176,7 @@ fn free_ports() -> Option<(u16, u16)> {
     free.next().zip(free.next())
 }
 
-/// Where a node listens.
+/// Returns a node's listen address.
 fn address(node: usize) -> String {
     format!("127.0.0.{}", node + 1)
 }
@@ -245,10 +245,10 @@ fn settings(folder: &Path, node: usize, storage: u16, native: u16, ack: Ack) -> 
         ("cdc_raw_directory", "cdc"),
     ] {
         let path = folder.join(below);
-        writeln!(text, "{name}: {}", path.display()).expect("text takes in any text");
+        writeln!(text, "{name}: {}", path.display()).expect("writing to a String");
     }
     let data = folder.join("data");
-    writeln!(text, "data_file_directories:\n- {}", data.display()).expect("text takes in any text");
+    writeln!(text, "data_file_directories:\n- {}", data.display()).expect("writing to a String");
     text
 }
 
@@ -289,7 +289,7 @@ fn arguments(options: &CassandraOptions, folder: &Path) -> Result<Vec<String>, C
     Ok(arguments)
 }
 
-/// The one file of `jars` whose name begins with `name`.
+/// Returns the file in `jars` whose name starts with `name`.
 fn jar(jars: &Path, name: &str) -> Result<PathBuf, CompareError> {
     let files = std::fs::read_dir(jars).map_err(CompareError::io("list Cassandra's jars"))?;
     files
@@ -340,7 +340,7 @@ impl Store for Cassandra {
         let copies = match cell.work {
             Work::EventualPut(copies, _) | Work::EventualGet(copies) => copies,
             Work::Put | Work::Get | Work::StaleGet | Work::Watch | Work::Empty => {
-                let problem = format!("Cassandra has no `{}`", cell.work);
+                let problem = format!("Cassandra does not support `{}`", cell.work);
                 return Err(BenchError::Connect { client: 0, problem });
             }
         };
@@ -352,8 +352,8 @@ impl Store for Cassandra {
     }
 }
 
-/// Cassandra under load. Each client has a session, with a connection to each node, and sends a
-/// request to a node that holds its key: to any, as all do.
+/// The Cassandra load target. Each client has a session with a connection to each node. Any node can
+/// serve a request, because all nodes hold all keys.
 struct CassandraTarget {
     endpoint: String,
     consistency: Consistency,
@@ -400,7 +400,7 @@ impl Connection for CassandraConnection {
             .map_err(|error| error.to_string())?
             .into_rows_result();
         match rows.map_err(|error| error.to_string())?.rows_num() {
-            0 => Err("nothing there to read".to_owned()),
+            0 => Err("key not found".to_owned()),
             _ => Ok(()),
         }
     }

@@ -2,13 +2,13 @@
 
 use std::fmt;
 
-/// Streams that requests in flight are spread over, where there are as many.
+/// Maximum number of streams that in-flight requests are spread over.
 const STREAMS: usize = 4;
 
-/// How many nodes a request of the eventual path waits for.
+/// The number of replicas that an eventual request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Copies {
-    /// Any one.
+    /// Any one replica.
     One,
     /// More than half of the replicas.
     Quorum,
@@ -32,9 +32,9 @@ pub enum Work {
     Get,
     /// Reads of the node's local state (etcd: serializable).
     StaleGet,
-    /// Writes of 256 bytes, until a watcher at another node has their event.
+    /// Writes of 256 bytes, until a watcher on another node receives the event.
     Watch,
-    /// A call that does nothing: the bound of all unary calls.
+    /// A no-op call, the baseline for all unary calls.
     Empty,
     /// Writes of 256 bytes without consensus.
     EventualPut(Copies, Ack),
@@ -43,7 +43,7 @@ pub enum Work {
 }
 
 impl Work {
-    /// Whether it writes.
+    /// Whether the request is a write.
     pub const fn is_put(self) -> bool {
         matches!(self, Self::Put | Self::Watch | Self::EventualPut(..))
     }
@@ -73,7 +73,7 @@ impl fmt::Display for Work {
             Self::Put => f.write_str("put"),
             Self::Get => f.write_str("linearizable get"),
             Self::StaleGet => f.write_str("stale get"),
-            Self::Watch => f.write_str("put until watched"),
+            Self::Watch => f.write_str("put to watch event"),
             Self::Empty => f.write_str("empty call"),
             Self::EventualPut(copies, ack) => write!(f, "put at {copies}, ack = {ack}"),
             Self::EventualGet(copies) => write!(f, "get at {copies}"),
@@ -97,9 +97,9 @@ pub struct Cell {
     pub work: Work,
     /// How requests are sent.
     pub way: Way,
-    /// How many are in flight.
+    /// The number of requests in flight.
     pub in_flight: usize,
-    /// Over how many ranges the keys are spread (etcd has one).
+    /// The number of ranges that the keys are spread over (one for etcd).
     pub ranges: u16,
 }
 
@@ -124,7 +124,7 @@ impl Cell {
         }
     }
 
-    /// Clients, and the requests that each has in flight.
+    /// Returns the number of clients and of in-flight requests per client.
     pub fn clients_and_depth(&self) -> (usize, usize) {
         match self.way {
             Way::Unary => (self.in_flight, 1),

@@ -1,4 +1,4 @@
-//! Three nodes of Quorate under `quorate dev`, and loads on them.
+//! A three-node Quorate cluster run by `quorate dev`, and its workloads.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,24 +20,24 @@ use crate::store::{Counter, LOOK_PAUSE, NODES, Store, run_counted, spawn, stop, 
 
 /// Maximum time for the cluster to become ready.
 const READY_MAX: Duration = Duration::from_secs(30);
-/// Ranges of the keyspace that is spread.
+/// Number of ranges in the multi-range keyspace.
 const SPREAD_RANGES: u16 = 16;
 
-/// Keyspace of the loads without consensus.
+/// The keyspace for eventual workloads.
 const EVENTUAL: &str = "bench-eventual";
 
-/// Which path of Quorate is compared.
+/// The Quorate request path to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Plane {
     /// With consensus.
     Strong,
     /// Without consensus.
     Eventual,
-    /// With consensus, by etcd's API.
+    /// With consensus, through the etcd API.
     Etcd,
 }
 
-/// A running cluster of Quorate.
+/// A running Quorate cluster.
 #[derive(Debug)]
 pub struct Quorate {
     dev: Child,
@@ -48,11 +48,11 @@ pub struct Quorate {
 }
 
 impl Quorate {
-    /// Starts `quorate dev` with its data in `dir`, and makes the keyspaces of the loads.
+    /// Starts `quorate dev` with its data in `dir`, and creates the workloads' keyspaces.
     ///
     /// # Errors
     ///
-    /// It does not start or serve in time, or refuses a keyspace.
+    /// Fails if the cluster is not ready in time or a keyspace cannot be created.
     pub async fn start(program: &Path, plane: Plane, dir: &Path) -> Result<Self, CompareError> {
         let ready = dir.join("ready.json");
         let args = [
@@ -158,7 +158,7 @@ fn keyspaces(plane: Plane) -> Vec<(String, KeyspaceOptions)> {
             };
             vec![(EVENTUAL.to_owned(), options)]
         }
-        // `dev` has made it.
+        // `dev` has already created it.
         Plane::Etcd => Vec::new(),
     }
 }
@@ -184,7 +184,7 @@ fn keyspace(ranges: u16) -> String {
 async fn wait_for_file(ready: &Path, dev: &mut Child, log: &Path) -> Result<(), CompareError> {
     let begin = Instant::now();
     while !ready.exists() {
-        let ended = dev.try_wait().map_err(CompareError::io("watch quorate"))?;
+        let ended = dev.try_wait().map_err(CompareError::io("poll the quorate process"))?;
         if ended.is_some() {
             return Err(CompareError::Ended {
                 store: Quorate::NAME,

@@ -16,7 +16,7 @@ impl Counter {
     }
 }
 
-/// A target, counted.
+/// A target whose successful requests are counted.
 #[derive(Debug)]
 pub struct Counted<T> {
     target: T,

@@ -13,27 +13,27 @@ use thiserror::Error;
 #[allow(missing_docs, reason = "the error messages describe the fields")]
 pub enum CompareError {
     /// A program did not start.
-    #[error("cannot start {}", program.display())]
+    #[error("failed to start {}", program.display())]
     Start {
         program: PathBuf,
         source: io::Error,
     },
     /// A store exited unexpectedly.
-    #[error("{store} ended while it was needed; its log: {}", log.display())]
+    #[error("{store} exited unexpectedly; see {}", log.display())]
     Ended {
         store: &'static str,
         /// Its log file, which is removed with the run's directory unless that is kept.
         log: PathBuf,
     },
-    /// A store did not serve in time.
-    #[error("{store} does not serve after {waited:?}")]
+    /// A store was not ready in time.
+    #[error("{store} is not ready after {waited:?}")]
     NotReady {
         store: &'static str,
         /// The time spent waiting.
         waited: Duration,
     },
     /// A store was not ready in time, and its client reported an error.
-    #[error("{store} does not serve after {waited:?}: {problem}")]
+    #[error("{store} is not ready after {waited:?}: {problem}")]
     Refused {
         store: &'static str,
         /// The time spent waiting.
@@ -42,32 +42,32 @@ pub enum CompareError {
         problem: String,
     },
     /// All ports that were tried are in use.
-    #[error("no two ports are free at all addresses of the nodes")]
+    #[error("failed to find two ports that are free on all node addresses")]
     NoPorts,
     /// A required jar is missing.
     #[error("no {name}*.jar in {}", folder.display())]
     NoJar {
         /// The prefix of its file name.
         name: String,
-        /// Where it should be.
+        /// The directory that was searched.
         folder: PathBuf,
     },
     /// A file, a port, or a process could not be used.
-    #[error("cannot {action}")]
+    #[error("failed to {action}")]
     Io {
-        /// What was tried.
+        /// The attempted action.
         action: &'static str,
         /// The underlying error.
         source: io::Error,
     },
-    /// The ready file is not what it should be.
+    /// The ready file is invalid.
     #[error("the ready file of `quorate dev` lacks `{field}`")]
     ReadyFile {
-        /// What is missing.
+        /// The missing field.
         field: &'static str,
     },
-    /// Quorate refused a request of the setup.
-    #[error("Quorate refused to set up a keyspace")]
+    /// Quorate rejected a setup request.
+    #[error("failed to create a Quorate keyspace")]
     Quorate(#[from] ClientError),
     /// A load could not be run.
     #[error("the load failed: {cell}")]
@@ -75,14 +75,14 @@ pub enum CompareError {
         cell: String,
         source: BenchError,
     },
-    /// A read of many keys went wrong.
-    #[error("{store}: the read of all keys failed")]
+    /// A read of all keys failed.
+    #[error("{store}: failed to read all keys")]
     Range {
         store: &'static str,
         source: Box<tonic::Status>,
     },
     /// Interrupted by a signal.
-    #[error("stopped before the end")]
+    #[error("interrupted")]
     Stopped,
 }
 

@@ -1,4 +1,4 @@
-//! Three nodes of etcd.
+//! A three-node etcd cluster.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,10 +13,10 @@ use crate::error::CompareError;
 use crate::etcd_api::{EtcdTarget, load_by_etcd_api};
 use crate::store::{Counter, LOOK_PAUSE, NODES, Store, free_addresses, spawn, stop};
 
-/// How long the first election may take.
+/// Maximum time for the first election.
 const READY_MAX: Duration = Duration::from_secs(30);
 
-/// A running cluster of etcd with its defaults.
+/// A running etcd cluster with default settings.
 #[derive(Debug)]
 pub struct Etcd {
     children: Vec<Child>,
@@ -26,11 +26,11 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Starts nodes with their data in `dir`, and waits until they serve.
+    /// Starts nodes with their data in `dir`, and waits until they are ready.
     ///
     /// # Errors
     ///
-    /// A node does not start, or there is no leader in time.
+    /// Fails if a node does not start or no leader is elected in time.
     pub async fn start(program: &Path, dir: &Path) -> Result<Self, CompareError> {
         let addresses = free_addresses(2 * NODES)?;
         let urls: Vec<String> = addresses.iter().map(|it| format!("http://{it}")).collect();
@@ -64,7 +64,7 @@ impl Etcd {
                 Ok(None) | Err(_) => sleep(LOOK_PAUSE).await,
             }
             for child in &mut self.children {
-                let ended = child.try_wait().map_err(CompareError::io("watch etcd"))?;
+                let ended = child.try_wait().map_err(CompareError::io("poll the etcd process"))?;
                 if ended.is_some() {
                     let log = PathBuf::from(log);
                     return Err(CompareError::Ended {
@@ -100,7 +100,7 @@ fn arguments(dir: &Path, node: usize, client: &str, peer: &str, members: &str) -
     .to_vec()
 }
 
-/// Which endpoint is the leader's, once a put succeeds.
+/// Finds the leader's endpoint once a put succeeds.
 pub async fn leader(endpoints: &[String]) -> Result<Option<usize>, etcd_client::Error> {
     for (number, endpoint) in endpoints.iter().enumerate() {
         let mut client = Client::connect([endpoint], None).await?;

@@ -11,7 +11,7 @@ use crate::cell::Work;
 use crate::channel;
 use crate::store::{Counter, run_counted};
 
-/// Puts one kind of load on nodes that serve etcd's API.
+/// Runs one workload against nodes that serve the etcd API.
 ///
 /// # Errors
 ///
@@ -97,13 +97,13 @@ impl Connection for EtcdConnection {
         .map_err(|error| error.to_string())
         .and_then(|found| match found {
             true => Ok(()),
-            false => Err("nothing there to read".to_owned()),
+            false => Err("key not found".to_owned()),
         })
     }
 }
 
-/// From a put to its event: each client writes a key of its own by one node, and watches it by the
-/// next one.
+/// Measures the time from a put to its watch event. Each client writes its own key through one node and
+/// watches it through the next.
 #[derive(Debug)]
 struct WatchTarget(Vec<String>);
 
@@ -112,7 +112,7 @@ struct WatchConnection {
     client: KvClient,
     key: String,
     events: Mutex<WatchStream>,
-    /// Keeps the stream's other half, and with it the watch.
+    /// The stream's other half, held to keep the watch open.
     _watcher: Arc<etcd_client::WatchClient>,
 }
 

@@ -1,4 +1,4 @@
-//! Quorate and another store side by side: the same machine, the same load generator, one run.
+//! Compares Quorate with another store in one run, on the same machine with the same load generator.
 //!
 //! Started by the script `run`, which builds both stores. The load generator is that of `quorate
 //! bench`.
@@ -53,22 +53,22 @@ struct Args {
     /// The quorate binary
     #[arg(long, value_name = "FILE", global = true, default_value = "quorate")]
     quorate: PathBuf,
-    /// An empty folder on the disk that is to be measured
+    /// An empty directory on the disk to measure
     #[arg(long, value_name = "DIR", global = true, default_value = ".")]
     dir: PathBuf,
-    /// Runs of each store; the table has the medians [default: 3; quick: 1]
+    /// Runs per store; the table shows medians [default: 3; quick: 1]
     #[arg(long, value_name = "N", global = true)]
     runs: Option<usize>,
-    /// Measured seconds of each cell [default: 10; quick: 3]
+    /// Measured seconds per cell [default: 10; quick: 3]
     #[arg(long, value_name = "S", global = true)]
     seconds: Option<u64>,
-    /// Keys in the store when its memory is read; 0: leave that out [default: 1000000; quick: 100000]
+    /// Keys to store for the memory measurement; 0 skips it [default: 1000000; quick: 100000]
     #[arg(long, value_name = "N", global = true)]
     keys: Option<u64>,
     /// Measure only this store; the table then has no ratios
     #[arg(long, value_name = "STORE", global = true, value_parser = ["etcd", "quorate"])]
     only: Option<String>,
-    /// One short run
+    /// Do one short run
     #[arg(long, global = true)]
     quick: bool,
 }
@@ -76,24 +76,24 @@ struct Args {
 /// The store to compare Quorate with.
 #[derive(Subcommand, Debug)]
 enum Other {
-    /// The strong path against etcd
+    /// Compare the strong path with etcd
     Etcd {
         /// The etcd binary
         #[arg(long, value_name = "FILE")]
         etcd: PathBuf,
     },
-    /// The same client of etcd's API against both
+    /// Run the same etcd client against both stores
     EtcdApi {
         /// The etcd binary
         #[arg(long, value_name = "FILE")]
         etcd: PathBuf,
     },
-    /// The eventual path against Cassandra
+    /// Compare the eventual path with Cassandra
     Cassandra {
-        /// The folder with Cassandra's jars
+        /// The directory with Cassandra's jars
         #[arg(long, value_name = "DIR")]
         jars: PathBuf,
-        /// The heap of each of its nodes, MiB
+        /// Heap size per Cassandra node, in MiB
         #[arg(long, value_name = "MIB", default_value_t = 2048)]
         heap_mib: u32,
     },
@@ -153,7 +153,7 @@ async fn main() -> ExitCode {
     }
 }
 
-/// On a signal the comparison is dropped, and with it all that it started.
+/// A signal drops the comparison, which kills the processes that it started.
 async fn told_to_stop() -> Result<String, CompareError> {
     let listen = |kind| signal(kind).map_err(CompareError::io("listen for signals"));
     let mut interrupt = listen(SignalKind::interrupt())?;
@@ -187,7 +187,7 @@ async fn compare_by_etcd_api(args: &Args, program: &Path) -> Result<String, Comp
     Ok(against_etcd_api::render(&etcd, &quorate, keys))
 }
 
-/// All runs of etcd and of Quorate, in turn.
+/// Runs etcd and Quorate alternately.
 async fn run_beside_etcd(
     args: &Args,
     program: &Path,
@@ -236,12 +236,12 @@ async fn compare_with_cassandra(
     }
     let keys = args.extent().memory_keys;
     Ok(format!(
-        "Heap of each node of Cassandra: {heap_mib} MiB\n\n{}",
+        "Heap per Cassandra node: {heap_mib} MiB\n\n{}",
         against_cassandra::render(&cassandra, &quorate, keys)
     ))
 }
 
-/// Both measurements of one store, each on a fresh cluster.
+/// Measures one store's cells and memory, each on a fresh cluster.
 async fn run<S: Store>(
     args: &Args,
     name: &str,

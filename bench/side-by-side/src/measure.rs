@@ -1,4 +1,4 @@
-//! One run of one store: every cell, then the memory that many keys take.
+//! One run of one store: every cell, then memory usage with many keys.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,9 +17,9 @@ use crate::store::{Counter, Store};
 const VALUE_BYTES: usize = 256;
 /// Size of the values whose memory is measured.
 const MEMORY_VALUE_BYTES: usize = 100;
-/// Different keys of the loads.
+/// Number of distinct keys in a workload.
 const KEYS: u64 = 10_000;
-/// Duration of the unmeasured start of a load.
+/// Unmeasured warm-up time of a workload.
 const WARMUP: Duration = Duration::from_secs(1);
 /// Time for background writes to finish.
 const SETTLE: Duration = Duration::from_secs(8);
@@ -33,7 +33,7 @@ pub struct Extent {
     pub heating: Duration,
     /// Keys in the store when memory is read.
     pub memory_keys: u64,
-    /// Whether the cost of a read of all those keys by etcd's API is measured too.
+    /// Whether to also measure a read of all keys through the etcd API.
     pub reads_all: bool,
 }
 
@@ -42,7 +42,7 @@ pub struct Extent {
 pub struct Sample {
     /// Counts and latencies of the load.
     pub report: Report,
-    /// Bytes to disk a request, over all nodes; only where the store had time to settle.
+    /// Bytes written to disk per request, over all nodes. Set only if background writes had time to finish.
     pub bytes_per_request: Option<f64>,
     /// CPU time per request, summed over all nodes.
     pub cpu_per_request: Duration,
@@ -51,7 +51,7 @@ pub struct Sample {
 /// The result of one run of one store.
 #[derive(Clone, Debug, Default)]
 pub struct Run {
-    /// By cell.
+    /// The result of each cell.
     pub samples: BTreeMap<Cell, Sample>,
     /// The largest resident memory of any node after storing the keys, if measured.
     pub resident_bytes: Option<u64>,
@@ -84,7 +84,7 @@ pub async fn measure_cells<S: Store>(
     let failed = |cell: String| move |source| CompareError::Load { cell, source };
     let filling = options(Cell::unary(Work::Put, 1), extent);
     let filled = store.fill(&filling).await;
-    filled.map_err(failed(format!("{}: the keys", S::NAME)))?;
+    filled.map_err(failed(format!("{}: preload", S::NAME)))?;
     if !extent.heating.is_zero() {
         for &cell in cells {
             let heating = LoadOptions {
@@ -123,8 +123,8 @@ pub async fn measure_cells<S: Store>(
     Ok(samples)
 }
 
-/// Stores many keys on a running cluster, reads its memory, and stops it. By etcd's API: also what
-/// a read of all of them costs.
+/// Stores many keys on a running cluster, reads its memory, and stops it. For the etcd API, also
+/// measures a read of all keys.
 ///
 /// # Errors
 ///
@@ -134,7 +134,7 @@ pub async fn measure_memory<S: Store>(store: S, extent: Extent) -> Result<Run, C
     options.keys = extent.memory_keys;
     options.value_bytes = MEMORY_VALUE_BYTES;
     store.fill(&options).await.map_err(|source| {
-        let cell = format!("{}: the keys whose memory is measured", S::NAME);
+        let cell = format!("{}: preload for the memory test", S::NAME);
         CompareError::Load { cell, source }
     })?;
     sleep(SETTLE).await;
@@ -159,10 +159,10 @@ pub async fn measure_memory<S: Store>(store: S, extent: Extent) -> Result<Run, C
 ///
 /// # Errors
 ///
-/// It cannot be made.
+/// Fails if the directory cannot be created.
 pub fn fresh_folder(parent: &Path, name: &str) -> Result<std::path::PathBuf, CompareError> {
     let folder = parent.join(name);
-    std::fs::create_dir(&folder).map_err(CompareError::io("make a folder for a store"))?;
+    std::fs::create_dir(&folder).map_err(CompareError::io("create a store directory"))?;
     Ok(folder)
 }
 
@@ -170,7 +170,7 @@ fn read_usage<S: Store>(store: &S) -> Result<Usage, CompareError> {
     Usage::read(store.pids()).map_err(CompareError::io("read a node's counters"))
 }
 
-/// The two loads whose bytes the table shows; waiting for all would double the time.
+/// Whether the table shows this cell's disk writes. Waiting after every cell would double the run time.
 fn writes_are_counted(cell: Cell) -> bool {
     cell.work == Work::Put
         && cell.ranges == 1

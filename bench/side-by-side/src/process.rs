@@ -9,7 +9,7 @@ use std::time::Duration;
 /// Length of a CPU time tick in `/proc`, the same on all Linux targets of Rust.
 const TICK: Duration = Duration::from_millis(10);
 
-/// Counters of some processes, summed.
+/// Counters summed over several processes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
     /// Bytes submitted for writing to disk. Rewrites count again.
@@ -35,7 +35,7 @@ impl Usage {
         Ok(all)
     }
 
-    /// What was used since `earlier`.
+    /// Returns the usage since `earlier`.
     pub fn since(self, earlier: Self) -> Self {
         Self {
             write_bytes: self.write_bytes.saturating_sub(earlier.write_bytes),
@@ -44,7 +44,7 @@ impl Usage {
     }
 }
 
-/// Resident memory of one process, bytes.
+/// Resident memory of one process, in bytes.
 ///
 /// # Errors
 ///
@@ -79,17 +79,17 @@ fn field(text: &str, name: &str) -> io::Result<u64> {
         .find_map(|line| line.strip_prefix(name))
         .and_then(|rest| rest.split_whitespace().next())
         .and_then(|number| number.parse().ok())
-        .ok_or_else(|| io::Error::other(format!("no {name} in the kernel's answer")))
+        .ok_or_else(|| io::Error::other(format!("no {name} field in /proc")))
 }
 
-/// User and system time of a `stat` line. The name in it may contain spaces and brackets.
+/// Parses user and system time from a `stat` line. The process name may contain spaces and brackets.
 fn cpu_time(stat: &str) -> io::Result<Duration> {
     let after_name = stat.rsplit_once(')').map_or("", |(_, rest)| rest);
     let mut times = after_name.split_whitespace().skip(11).take(2);
     let mut next = || times.next().and_then(|ticks| ticks.parse::<u32>().ok());
     match (next(), next()) {
         (Some(user), Some(system)) => Ok(TICK * (user + system)),
-        _ => Err(io::Error::other("no times in the kernel's answer")),
+        _ => Err(io::Error::other("no CPU times in /proc")),
     }
 }
 

@@ -14,7 +14,7 @@ use crate::error::CompareError;
 use crate::process::{forget_peak, peak_bytes, resident_bytes};
 use crate::store::Store;
 
-/// Rows of a page, where the client asks for pages.
+/// Rows per page of a paginated read.
 const PAGE_ROWS: i64 = 1_000;
 /// Maximum response size. All keys in one response exceed the default limit.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
@@ -24,11 +24,11 @@ const SETTLE: Duration = Duration::from_secs(2);
 /// How all keys are read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reading {
-    /// By one call that streams.
+    /// One streaming call.
     Streamed,
-    /// By one call a page.
+    /// One call per page.
     Pages,
-    /// By one call, in one answer.
+    /// One call with a single response.
     Whole,
 }
 
@@ -64,14 +64,14 @@ pub async fn measure_range<S: Store>(
         sleep(SETTLE).await;
         let mut before = BTreeMap::new();
         for &pid in store.pids() {
-            forget_peak(pid).map_err(CompareError::io("reset a node's peak of memory"))?;
+            forget_peak(pid).map_err(CompareError::io("reset a node's peak memory"))?;
             before.insert(pid, resident(pid)?);
         }
         match read(&mut client, reading).await {
             // The key of the readiness probe is also present.
             Ok(rows) if rows >= keys => {}
             Ok(rows) => {
-                let problem = format!("{rows} of {keys} keys were shown");
+                let problem = format!("{rows} of {keys} keys were returned");
                 return Err(failed(Status::data_loss(problem)));
             }
             Err(status) if status.code() == Code::Unimplemented => continue,

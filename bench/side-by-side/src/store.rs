@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cell::Cell;
 use crate::error::CompareError;
 
-/// Nodes of each cluster.
+/// Nodes per cluster.
 pub const NODES: usize = 3;
 /// Maximum time for a cluster to stop before it is killed.
 const STOP_MAX: Duration = Duration::from_secs(20);
@@ -32,10 +32,10 @@ pub trait Store {
     /// The processes of its nodes.
     fn pids(&self) -> &[u32];
 
-    /// Writes keys 0 to `options.keys`, where loads of one range read them.
+    /// Writes keys 0 to `options.keys`, for single-range workloads to read.
     async fn fill(&self, options: &LoadOptions) -> Result<(), BenchError>;
 
-    /// Puts the load of `cell` on it; counts every success in `counter`, also of the warm-up.
+    /// Runs the workload of `cell` and counts successes in `counter`, including the warm-up.
     async fn load(
         &self,
         cell: Cell,
@@ -48,13 +48,13 @@ pub trait Store {
         &[]
     }
 
-    /// Stops it and waits for its end.
+    /// Stops the cluster and waits for it to exit.
     async fn stop(self) -> Result<(), CompareError>;
 }
 
 pub use crate::counted::Counter;
 
-/// Runs `options` against `target`, counting.
+/// Runs `options` against `target` and counts successes.
 pub async fn run_counted<T: Target>(
     target: T,
     options: &LoadOptions,
@@ -87,11 +87,11 @@ pub fn spawn(program: &Path, args: &[String], log: &Path) -> Result<Child, Compa
         })
 }
 
-/// Tells children to stop, waits for them, and kills those that do not.
+/// Signals child processes to stop, and kills those that do not exit in time.
 pub async fn stop(mut children: Vec<Child>) -> Result<(), CompareError> {
     for child in &children {
         if let Some(pid) = child.id() {
-            // It may be gone already: that is what is wanted.
+            // The process may have exited already.
             let _ = kill(Pid::from_raw(pid as i32), Signal::SIGTERM);
         }
     }
@@ -102,20 +102,20 @@ pub async fn stop(mut children: Vec<Child>) -> Result<(), CompareError> {
             child
                 .kill()
                 .await
-                .map_err(CompareError::io("kill a node that does not stop"))?;
+                .map_err(CompareError::io("kill an unresponsive node"))?;
         }
     }
     Ok(())
 }
 
-/// Waits until none of `pids` is there any more, and kills those that stay.
+/// Waits for `pids` to exit, and kills those that do not.
 pub async fn wait_for_end(pids: &[u32]) {
     let deadline = Instant::now() + STOP_MAX;
     for pid in pids {
         let path = format!("/proc/{pid}");
         while Path::new(&path).exists() {
             if Instant::now() > deadline {
-                // It may end by itself in between: that is what is wanted.
+                // The process may exit in the meantime.
                 let _ = kill(Pid::from_raw(*pid as i32), Signal::SIGKILL);
             }
             sleep(LOOK_PAUSE).await;

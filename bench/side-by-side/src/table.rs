@@ -9,7 +9,7 @@ use comfy_table::{CellAlignment, Table, presets};
 use crate::cell::Cell;
 use crate::measure::{Run, Sample};
 
-/// Which way a ratio of Quorate to the other store should go.
+/// The target ratio of Quorate to the other store.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Wanted {
     /// Smaller is better.
@@ -19,7 +19,7 @@ pub enum Wanted {
 }
 
 impl Wanted {
-    /// Whether `ratio` is as wanted; one that was not measured is not.
+    /// Whether `ratio` meets the target. An unmeasured ratio does not.
     pub fn is_reached(self, ratio: f64) -> bool {
         match self {
             Self::AtMost(most) => ratio <= most,
@@ -35,9 +35,9 @@ impl Wanted {
     }
 }
 
-/// One row: a value of each store, larger or smaller is better as `wanted` says.
+/// One table row: a value for each store and the target ratio.
 pub struct Row {
-    /// What is compared.
+    /// The name of the measurement.
     pub name: String,
     /// The other store's value.
     pub other: f64,
@@ -57,11 +57,11 @@ pub fn progress(store: &str, cell: Cell, sample: &Sample) {
         None => String::new(),
     };
     let bytes = match sample.bytes_per_request {
-        Some(bytes) => format!(", {bytes:.0} B to disk each"),
+        Some(bytes) => format!(", {bytes:.0} B to disk per request"),
         None => String::new(),
     };
     let line = format!(
-        "{store:>9}  {cell}: {:.0}/s, p50 {:.2} ms, p99 {:.2} ms, {} us CPU of the nodes each{bytes}{error}",
+        "{store:>9}  {cell}: {:.0}/s, p50 {:.2} ms, p99 {:.2} ms, {} us node CPU per request{bytes}{error}",
         report.ops_per_second,
         report.p50_us as f64 / 1000.0,
         report.p99_us as f64 / 1000.0,
@@ -71,9 +71,9 @@ pub fn progress(store: &str, cell: Cell, sample: &Sample) {
     let _ = writeln!(std::io::stderr().lock(), "{line}");
 }
 
-/// Rows as a Markdown table, under the other store's name.
+/// Renders rows as a Markdown table, under the other store's name.
 pub fn render_rows(other: &str, rows: &[Row]) -> Table {
-    let header = ["work", other, "Quorate", "ratio", "wanted", ""];
+    let header = ["workload", other, "Quorate", "ratio", "target", ""];
     let mut table = markdown(&header);
     for row in rows {
         let ratio = row.own / row.other;
@@ -144,7 +144,7 @@ pub fn verdict(reached: bool) -> &'static str {
     }
 }
 
-/// Requests a second.
+/// Requests per second.
 pub fn per_second(run: &Run, cell: Cell) -> Option<f64> {
     Some(run.samples.get(&cell)?.report.ops_per_second)
 }

@@ -25,7 +25,7 @@ const DISK_BITS: u32 = 8;
 pub const DISKS_MAX: u32 = (1 << DISK_BITS) - 1;
 
 /// The ID of a node's replica in its Raft group. It changes with each disk, and with each move that
-/// brings a replica to the node (`brought` is that move's number, or 0). A new replica does not
+/// brings a replica to the node (`move_number` is that move's number, or 0). A new replica does not
 /// know its predecessor's votes, so an ID is never reused.
 pub const fn replica_id(node: NodeId, disks: u32, move_number: u32) -> u64 {
     let generation = (move_number as u64) << DISK_BITS | disks as u64;
@@ -120,7 +120,7 @@ pub fn set_cluster_id_if_missing(catalog: &mut wire::Catalog, id: u64) {
     catalog.settings.entry(name).or_insert(id);
 }
 
-/// The ID of the replica that move number `brought` created, on the node's disk in this catalog.
+/// The ID of the replica that move number `move_number` created, on the node's disk in this catalog.
 pub(crate) fn replica_id_in(catalog: &wire::Catalog, node: NodeId, move_number: u32) -> u64 {
     let disks = disk_in(catalog, node).map_or(0, |disk| disk.added);
     replica_id(node, disks, move_number)

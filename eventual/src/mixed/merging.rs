@@ -12,7 +12,7 @@
 //! Writes continue throughout. No other dots are closed until the merge ends, because one range's gaps in the
 //! shared counter are the neighbour's writes.
 //!
-//! Not here: the counter (`replica::count`), and what the merged range inherits (`held`).
+//! Not here: the counter (`replica::dot_counter`), and what the merged range inherits (`replica_registry`).
 
 use std::sync::Arc;
 use std::time::Duration;

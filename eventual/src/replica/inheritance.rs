@@ -1,6 +1,6 @@
 //! The state that a replica leaves when its range ends, and how the successors' replicas inherit it.
 //!
-//! Not here: which successor gets what, and when (`held`).
+//! Not here: which successor gets what, and when (`replica_registry`).
 
 use std::sync::atomic::Ordering;
 

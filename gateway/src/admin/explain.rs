@@ -159,12 +159,12 @@ impl RangeState {
         self.holders.iter().filter(|one| one.is_primary).count()
     }
 
-    /// The outlook for a level that needs `wanted` reachable nodes.
+    /// The outlook for a level that needs `required` reachable nodes.
     fn reachable_availability(&self, required: usize, stand_ins: bool, noun: &str) -> Availability {
         Availability::from_reachable(self.reachable(stand_ins), required, noun)
     }
 
-    /// The outlook for a level that needs `wanted` of the `reachable` nodes to have working disks.
+    /// The outlook for a level that needs `required` of the `reachable` nodes to have working disks.
     fn durable_availability(
         &self,
         mut reachable: Vec<NodeId>,
@@ -263,7 +263,7 @@ impl RangeState {
     }
 }
 
-/// Describes the failures that would leave fewer than `wanted` nodes.
+/// Describes the failures that would leave fewer than `required` nodes.
 fn describe_fatal_failures(reachable: &[NodeId], required: usize) -> String {
     let Some(spare) = reachable.len().checked_sub(required) else {
         return String::new();

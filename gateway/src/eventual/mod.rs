@@ -327,7 +327,7 @@ impl Gateway {
         })?;
         let holders = (&done.tally.primaries[..], &done.tally.stand_ins[..]);
         let mut receipt = self.eventual_receipt(key_ref.range, rung, holders, context);
-        // After a split or merge this is a successor of `place.range`, with dots of its own.
+        // After a split or merge this is a successor of `key_ref.range`, with dots of its own.
         receipt.range = done.range.0;
         receipt.revision = done.committed.map_or(0, |revision| revision.0);
         receipt.failed = done

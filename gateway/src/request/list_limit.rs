@@ -208,7 +208,7 @@ impl Scanner {
     }
 }
 
-/// Wraps the body of a call. Reading it fails with the status from `refused` at a message that has
+/// Wraps the body of a call. Reading it fails with the status from `to_status` at a message that has
 /// too many list entries.
 pub(crate) fn limit_body(body: Body, rpc: Rpc, to_status: fn(GatewayError) -> Status) -> Body {
     Body::new(LimitedBody {

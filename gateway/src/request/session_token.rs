@@ -253,7 +253,7 @@ impl SessionToken {
         self.ranges.remove(&range);
     }
 
-    /// Keeps only the dots in `left` for a range. The log has committed the others as of `revision`.
+    /// Keeps only the dots in `uncommitted` for a range. The log has committed the others as of `revision`.
     pub fn drop_committed_dots(&mut self, range: RangeId, uncommitted: Dots, revision: Revision) {
         if let Some(entry) = self.ranges.get_mut(&range)
             && uncommitted != entry.dots

@@ -291,7 +291,7 @@ impl Gateway {
         }
     }
 
-    /// Returns the next events after `place` that this replica has applied, the position after them, and
+    /// Returns the next events after `position` that this replica has applied, the position after them, and
     /// whether there may be more.
     async fn events_after(
         &self,

@@ -433,7 +433,7 @@ impl Cluster {
         written.map_err(|error| LabError::file(path, error))
     }
 
-    /// The largest clock offset that the other nodes observe for the nodes `of`, in milliseconds.
+    /// The largest clock offset that the other nodes observe for the nodes `observed`, in milliseconds.
     pub(crate) async fn clock_offset(&self, observed: &[usize]) -> Option<i64> {
         let others = self.ids().into_iter().filter(|id| !observed.contains(id));
         let endpoints: Vec<String> = others.map(|id| self.endpoint(id)).collect();

@@ -1,4 +1,4 @@
-//! The three simulated regions: node placement and the latency between them ("oceans").
+//! The three simulated regions: node placement and the latency between them.
 
 use std::time::Duration;
 

@@ -2,10 +2,10 @@
 //! store and gateways on a simulated clock, RNG, network and disks. One seed determines the cluster, the
 //! client operations, the faults and their timing, so a seed replays a run.
 //!
-//! Start at [`Plan::of`], which derives a plan from a seed, and [`run`], which executes it. `world` holds the
-//! nodes (`node` starts one), `faults` injects faults, `workload` has the clients, and `final_checks` checks the
-//! healed cluster. `history` records and checks operations, `trace` records events as text and as one hash,
-//! and `shrink` minimizes a failing plan.
+//! Start at [`Plan::from_seed`], which derives a plan from a seed, and [`run`], which executes it. `world`
+//! holds the nodes (`node` starts one), `faults` injects faults, `workload` has the clients, and
+//! `final_checks` checks the healed cluster. `history` records and checks operations, `trace` records events
+//! as text and as one hash, and `shrink` minimizes a failing plan.
 //!
 //! Real sockets and processes are in `quorate-lab`, and argument parsing is in the command line.
 

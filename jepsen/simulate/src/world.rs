@@ -1,8 +1,8 @@
 //! The simulated cluster: complete nodes with gateways, on simulated disks and a simulated network. Nodes can
 //! be partitioned, killed, powered off and restarted.
 //!
-//! Fault timing is in `faults`, client requests are in `ask` and `work`, and the checks at the end of a run
-//! are in `final_checks`.
+//! Fault timing is in `faults`, client requests are in `request` and `workload`, and the checks at the end of
+//! a run are in `final_checks`.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -595,7 +595,7 @@ impl Group {
         self.shared.machine.lock().leases().all_from(from, limit)
     }
 
-    /// Calls `look` with the revision counter of an etcd keyspace. The counter covers every write that is
+    /// Calls `read` with the revision counter of an etcd keyspace. The counter covers every write that is
     /// visible in the table.
     pub fn etcd<T>(&self, read: impl FnOnce(&Revisions) -> T) -> T {
         match self.shared.machine.lock().etcd() {

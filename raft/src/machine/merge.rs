@@ -1,4 +1,5 @@
-//! Combines the metadata of two merged ranges, preserving the guarantees of both. See `heirs` for splits.
+//! Combines the metadata of two merged ranges, preserving the guarantees of both. See `successors` for
+//! splits.
 
 use std::collections::BTreeMap;
 

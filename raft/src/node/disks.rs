@@ -4,7 +4,7 @@
 //! Each data directory gets a random ID when it is created. Heartbeats carry this ID and the WAL position,
 //! and peers persist both. The node and its peers can therefore detect a directory that was replaced or
 //! rolled back. The catalog records each node's current disk in its `settings`, which every release
-//! preserves. See `settle` for how a node bootstraps or joins a cluster.
+//! preserves. See `bootstrap` for how a node bootstraps or joins a cluster.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -62,7 +62,7 @@ pub enum DiskFault {
     OtherCluster,
 }
 
-/// Compares a disk as its process found it (`reported`) with the earlier record of it (`met`).
+/// Compares a disk as its process found it (`reported`) with the earlier record of it (`recorded`).
 pub(crate) fn check_disk(reported: &Disk, recorded: &Disk) -> Option<DiskFault> {
     // Older releases report no disk ID and are not checked.
     if reported.id == 0 || recorded.id == 0 || reported.added > recorded.added {

@@ -168,8 +168,8 @@ impl Inner {
         }
     }
 
-    /// Raises an alarm if this node's clock stays far from its peers' clocks. `far` is the number of
-    /// heartbeats for which it has been off. Returns the updated count.
+    /// Raises an alarm if this node's clock stays far from its peers' clocks. `skewed_heartbeats` is the
+    /// number of heartbeats for which it has been off. Returns the updated count.
     fn check_clock(&self, peers: &[NodeId], skewed_heartbeats: u64) -> u64 {
         let verdict = self.clock.refresh(peers);
         metrics::gauge!("quorate_clock_offset_seconds").set(-verdict.correction as f64 / 1e6);

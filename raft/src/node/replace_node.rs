@@ -91,8 +91,8 @@ impl ProgressReporter<'_> {
 }
 
 impl RaftNode {
-    /// Replaces `old` with `with`, or by default with a registered node that has no ranges. Reports each step
-    /// to `progress`.
+    /// Replaces `old` with `replacement`, or by default with a registered node that has no ranges. Reports
+    /// each step to `progress`.
     pub async fn replace_node(
         &self,
         old: NodeId,

@@ -1,5 +1,5 @@
 //! Starts the membership changes that the catalog requires in the ranges that this node leads.
-//! `group::voters` carries them out.
+//! `group::membership` carries them out.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! Bank workload: 1,000 accounts in 16 ranges. Writers transfer money within ranges, while scans read all
-//! ranges at one revision, each from any replica. See `times` for the injected faults.
+//! ranges at one revision, each from any replica. See `snapshot_reads` for the injected faults.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! Clients that retry writes with request IDs through any node, over connections that break at random, and
-//! record the results. See `twice` for the injected faults.
+//! record the results. See `exactly_once` for the injected faults.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

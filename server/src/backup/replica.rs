@@ -161,7 +161,7 @@ async fn backup_step(
     }
 }
 
-/// Returns the writes that a range of an `eventual` keyspace received after the cursor `seen`. If those
+/// Returns the writes that a range of an `eventual` keyspace received after the cursor `cursor`. If those
 /// are not available, returns the current cursor with `begins_copy` set, to start a full copy.
 fn visible_rows(
     gateway: &Gateway,

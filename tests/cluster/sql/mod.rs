@@ -1,4 +1,4 @@
-//! SQL against real nodes. The examples of `docs/guide/sql.md` are run by `documented`.
+//! SQL against real nodes. The examples of `docs/guide/sql.md` are run by `doc_examples`.
 
 mod commands;
 mod postgres;

@@ -49,7 +49,7 @@ impl Clock {
         self.dots.counters(actor).map_or(0, Intervals::gapless)
     }
 
-    /// Whether all incarnations of `disk` below `start` are closed.
+    /// Whether all incarnations of `disk` below `incarnation` are closed.
     pub fn has_closed(&self, disk: u64, incarnation: u32) -> bool {
         let last = incarnation.checked_sub(1);
         last.is_none_or(|incarnation| {
@@ -103,7 +103,7 @@ impl Clock {
         self.dots.union(&peer.gapless())
     }
 
-    /// Closes the incarnations of `disk` below `start`, including their gaps. Returns whether the clock
+    /// Closes the incarnations of `disk` below `incarnation`, including their gaps. Returns whether the clock
     /// changed.
     ///
     /// Allowed once those incarnations have ended, no node holds a hint from them, and a full repair of all

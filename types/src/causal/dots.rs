@@ -136,7 +136,7 @@ impl Dots {
         }
     }
 
-    /// Closes the incarnations of `disk` below `start` and returns whether the set changed.
+    /// Closes the incarnations of `disk` below `incarnation` and returns whether the set changed.
     pub(super) fn close(&mut self, disk: u64, incarnation: u32) -> bool {
         if incarnation <= self.closed_below(disk) {
             return false;

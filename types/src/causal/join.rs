@@ -12,7 +12,7 @@ use crate::time::Timestamp;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "the record must be stored atomically with the clock"]
 pub struct JoinOutcome {
-    /// The new record, if it changed. The caller stores it, or removes it if `is_gone` is true.
+    /// The new record, if it changed. The caller stores it, or removes it if `is_empty` is true.
     pub record: Option<Record>,
     /// Whether the clock gained a dot.
     pub clock_grew: bool,

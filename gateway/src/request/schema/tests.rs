@@ -1,4 +1,5 @@
-//! Tests of schema checks. Inputs that exhaust resources are in `tests/cluster/fuzz/amplifiers.rs`.
+//! Tests of schema checks. Inputs that exhaust resources are in
+//! `server/tests/nodes/cluster/fuzz/amplifiers.rs`.
 
 use super::*;
 

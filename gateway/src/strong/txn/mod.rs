@@ -1,5 +1,5 @@
 //! Transactions: atomically evaluate compares, then run one of two lists of operations. If all keys are in
-//! one range, a transaction is one entry of that range's log. Otherwise see `across`.
+//! one range, a transaction is one entry of that range's log. Otherwise see `two_phase`.
 
 pub(crate) mod step;
 mod two_phase;

@@ -101,7 +101,7 @@ fn explain_edge(store: &Store, from: u32, to: u32, kind: EdgeKind, syntax: &Step
     }
 }
 
-/// The keys that both transactions access in the way that `why` implies. At least one causes the edge.
+/// The keys that both transactions access in the way that `dependency` implies. At least one causes the edge.
 fn shared_key(store: &Store, from: u32, to: u32, dependency: Dependency) -> Option<String> {
     let writes = |act: StepAction| matches!(act, StepAction::Write(_));
     let reads = |act: StepAction| matches!(act, StepAction::Read(begin, _) if begin != UNREAD);

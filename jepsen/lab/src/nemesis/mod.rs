@@ -1,7 +1,7 @@
 //! The nemeses, which inject faults. Each fault records evidence that it took effect.
 //!
 //! Several nemeses can run concurrently, each on its own schedule. `partition` computes which links to
-//! block. `disturb` injects and heals faults, using `links` for degraded links, `disks` for disk
+//! block. `runner` injects and heals faults, using `links` for degraded links, `disks` for disk
 //! faults, and `corruption` for corruption.
 
 mod corruption;

@@ -1,7 +1,7 @@
 //! A record of all writes: what each client had seen, what was acknowledged, and the real-time intervals of
 //! strong operations. Reads are checked as they complete.
 //!
-//! The final checks are in `judge`.
+//! The final checks are in `checks`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

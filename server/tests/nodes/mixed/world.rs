@@ -1,8 +1,8 @@
 //! The simulated cluster: five full nodes with gateways, on simulated disks and an unreliable network.
 //! Nodes can be partitioned, killed, powered off and restarted.
 //!
-//! Request helpers are in `asking`, the workload is in `clients`, and the checks are in `ledger` and
-//! `judge`.
+//! Request helpers are in `requests`, the workload is in `clients`, and the checks are in `ledger` and
+//! `checks`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};

@@ -30,7 +30,7 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
   quorate jepsen compare --hosts proxy --before 3s --cut-time 5s --after 5s --rate 150
   quorate jepsen compare --target quorate,etcd --cut halves,leader   # four on one page
   quorate jepsen compare --beside earlier/results.json
-  quorate jepsen compare --regions   # nine nodes, oceans apart, and one region cut off
+  quorate jepsen compare --regions   # nine nodes in three regions, one of them partitioned
 
 Partitions five nodes into groups of three and two. Clients on both sides send the same requests,
 with one stream per read and write level: linearizable, bounded, session, stale, eventual (one,

@@ -145,7 +145,7 @@ fn run_details(number: usize, result: &Result<Results, LabError>) -> String {
     }
 }
 
-/// Runs a cell, retrying with its seed plus `seeds` if inconclusive. Returns `None` if already stopped.
+/// Runs a cell, retrying with its seed plus `seed_offset` if inconclusive. Returns `None` if already stopped.
 async fn run_with_retry(
     mut options: PlanOptions,
     seed_offset: u64,

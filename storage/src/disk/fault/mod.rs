@@ -26,7 +26,7 @@ use super::{DirLock, Disk, DiskFile, Notifier, OpenMode, RealDisk, Worker, Worke
 /// `EIO`, which a failing sync returns.
 const IO_ERROR: i32 = 5;
 
-/// The path of the tally file for the control file `orders`. The disk reports its buffered bytes
+/// The path of the tally file for the control file `control_path`. The disk reports its buffered bytes
 /// and injected faults there.
 pub fn stats_path(control_path: &Path) -> PathBuf {
     let mut name = OsString::from(control_path);
@@ -65,7 +65,7 @@ struct Contents {
 }
 
 impl FaultDisk {
-    /// Creates a disk controlled by the file `orders`. The seed and the sequence of writes
+    /// Creates a disk controlled by the file `control_path`. The seed and the sequence of writes
     /// determine which sectors are written back early.
     ///
     /// # Errors

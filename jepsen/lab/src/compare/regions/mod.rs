@@ -1,7 +1,7 @@
 //! Runs the same calls in three regions, in four phases: without added latency, with inter-region
-//! latency ("oceans"), with the leaders' region partitioned, and healed.
+//! latency, with the leaders' region partitioned, and healed.
 //!
-//! `calls` generates the load, `figures` computes the statistics, and `page::regions` renders them.
+//! `calls` generates the load, `statistics` computes the statistics, and `page::regions` renders them.
 
 mod calls;
 pub(super) mod statistics;

@@ -16,23 +16,23 @@ use crate::results::Outcome;
 pub const REGION_HEADINGS: [&str; 11] = [
     "call",
     "region",
-    "no oceans",
+    "local",
     "p99",
-    "oceans",
+    "regions",
     "p99",
-    "cut",
+    "partitioned",
     "p99",
     "served",
-    "goes on",
+    "resumes",
     "healed p99",
 ];
 
 /// What the columns mean.
 pub const REGION_LEGEND: &str = "\
 Round trips: eu to us 20 ms, us to asia 80 ms, eu to asia 150 ms. The leaders are in eu, which gets
-isolated. NO OCEANS, OCEANS, CUT: median and P99 latency of served calls without inter-region latency, with
-it, and during the partition. SERVED: share of calls served during the partition. GOES ON: time from the
-start of the partition until a call started after it was served.";
+isolated. LOCAL, REGIONS, PARTITIONED: median and P99 latency of served calls without inter-region latency,
+with it, and during the partition. SERVED: share of calls served during the partition. RESUMES: time from
+the start of the partition until a call started after it was served.";
 
 /// The statistics of one phase.
 #[derive(Clone, Debug, Serialize)]
