@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use quorate::bench::BenchError;
-use quorate_tls::{Gathered, tcp_connector};
+use quorate_tls::{CoalescingConnector, tcp_connector};
 use tonic::transport::{Channel, Endpoint};
 
 /// Connect timeout. Up to a thousand other connections may be queued on loopback.
@@ -22,7 +22,7 @@ pub async fn connect(client: usize, endpoint: &str) -> Result<Channel, BenchErro
     };
     let url = format!("http://{}", endpoint.trim_start_matches("http://"));
     let endpoint = Endpoint::from_shared(url).map_err(refused)?;
-    let connector = Gathered(tcp_connector(CONNECT_MAX));
+    let connector = CoalescingConnector(tcp_connector(CONNECT_MAX));
     endpoint
         .connect_with_connector(connector)
         .await
