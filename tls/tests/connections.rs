@@ -318,7 +318,10 @@ async fn unusable_files_are_rejected_with_a_hint() {
     authority.write(dir.path(), "client.a", &client("a"));
     authority.write(dir.path(), "client.b", &client("b"));
     let text = refused(CertificateOwner::AnyUser);
-    assert!(text.contains("several users: a, b; --user"), "{text}");
+    assert!(
+        text.contains("several users: a, b; select one with --user"),
+        "{text}"
+    );
 
     authority.write(dir.path(), "node", &client("a"));
     let text = refused(CertificateOwner::Node);

@@ -326,7 +326,7 @@ mod tests {
             })
         };
         check(&scan("", "", ""), &["read k: all keys"]);
-        check(&scan("a/", "", ""), &["read k: keys of prefix `a/`"]);
+        check(&scan("a/", "", ""), &["read k: keys with prefix `a/`"]);
         check(&scan("", "a", ""), &["read k: keys from `a` on"]);
         check(&scan("a/", "a/m", ""), &["read k: keys from `a/m` to `a0`"]);
         check(&scan("a/", "", "b"), &["read k: keys from `a/` to `a0`"]);
@@ -347,7 +347,7 @@ mod tests {
         };
         check(
             &Request::Delete(delete.clone()),
-            &["write k: keys of prefix `a`"],
+            &["write k: keys with prefix `a`"],
         );
         let conditional = v1::DeleteRequest {
             prefix: false,
@@ -377,7 +377,7 @@ mod tests {
             together: None,
             evict_above_bytes: None,
         };
-        check(&alter, &["admin k: keys of prefix `app/`"]);
+        check(&alter, &["admin k: keys with prefix `app/`"]);
         alter.split = "auto".to_owned();
         check(&alter, &["admin k: all keys"]);
         let all = v1::RangesRequest::default();

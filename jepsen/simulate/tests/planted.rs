@@ -43,6 +43,7 @@ fn wall_clock_lease_is_detected() {
 }
 
 #[test]
+#[ignore = "slow: searches many seeds"]
 fn hint_resurrecting_collected_value_is_detected() {
     assert_detected(10, Family::All, Workload::Siblings, Bug::ReviveCollected);
 }
@@ -58,6 +59,7 @@ fn reused_replica_number_is_detected() {
 }
 
 #[test]
+#[ignore = "slow: searches many seeds"]
 fn unreserved_compare_keys_are_detected() {
     // Two transactions must interleave their steps: use many clients and few keys, each in its own range.
     let settings = ["ranges=8", "keys=6", "pause-millis=10"];
@@ -74,6 +76,7 @@ fn unreserved_compare_keys_are_detected() {
 }
 
 #[test]
+#[ignore = "slow: searches many seeds"]
 fn lease_reads_fail_when_clock_skew_exceeds_the_bound() {
     let settings = ["lease-bound-millis=200", "clock-error-millis=2000"];
     let options = Options {

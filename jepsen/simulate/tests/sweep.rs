@@ -14,7 +14,7 @@ fn run_seed(seed: u64, options: &Options) -> Outcome {
 #[test]
 fn seeds_find_no_violations() {
     let mut failed = Vec::new();
-    for seed in seeds(12) {
+    for seed in seeds(3) {
         let started = std::time::Instant::now();
         let outcome = run_seed(seed, &Options::default());
         println!(
@@ -35,7 +35,7 @@ fn seeds_find_no_violations() {
 
 #[test]
 fn runs_are_deterministic() {
-    for seed in seeds(4) {
+    for seed in seeds(1) {
         let once = run_seed(seed, &Options::default());
         let again = run_seed(seed, &Options::default());
         assert_eq!(

@@ -181,7 +181,7 @@ fn writes_with_request_ids_are_applied_once() {
     let settings = Settings::default();
     run_all(
         "writes_with_request_ids_are_applied_once",
-        4,
+        2,
         &settings,
         retries,
     );

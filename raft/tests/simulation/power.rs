@@ -77,7 +77,7 @@ fn with_syncs(syncs: SyncMode) -> Settings {
 /// to start, which masks any lost writes.
 #[test]
 fn disks_that_never_sync_are_detected() {
-    let is_found = |violation: &str| is_lost_write(violation) || violation.contains("damaged");
+    let is_found = |violation: &str| is_lost_write(violation) || violation.contains("corrupt");
     assert_detected(20, &with_syncs(SyncMode::Never), is_found, power_cuts);
 }
 

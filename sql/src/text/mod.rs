@@ -275,7 +275,7 @@ mod tests {
             "CREATE TEMP VIEW V AS SELECT 1",
             "CreateView(v, V AS SELECT 1)",
         );
-        check("BEGIN READ ONLY", r#"Nothing("BEGIN")"#);
+        check("BEGIN READ ONLY", r#"NoOp("BEGIN")"#);
     }
 
     #[test]

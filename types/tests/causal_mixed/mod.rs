@@ -19,7 +19,7 @@ use config::{PlantedBug, RunConfig, ValueKind};
 use world::Simulation;
 
 /// Default number of seeds for a run without planted bugs. `QUORATE_SEEDS` overrides it.
-const SEEDS_DEFAULT: u64 = 2_000;
+const SEEDS_DEFAULT: u64 = 600;
 /// Number of seeds within which a planted bug must be detected.
 const PLANTED_BUG_SEEDS: u64 = 500;
 

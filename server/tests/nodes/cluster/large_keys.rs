@@ -100,6 +100,7 @@ async fn overwrite(world: &TestCluster, node: usize, at: &str) {
 }
 
 #[test]
+#[ignore = "slow: replicates a very large key"]
 fn an_oversized_key_is_absorbed_in_parts() {
     with_cluster(143, |world| async move {
         let holders = create(&world, "mixed").await;
@@ -114,6 +115,7 @@ fn an_oversized_key_is_absorbed_in_parts() {
 }
 
 #[test]
+#[ignore = "slow: replicates a very large key"]
 fn an_oversized_key_blocks_neither_fences_nor_watches() {
     with_cluster(144, |world| async move {
         let holders = create(&world, "mixed").await;

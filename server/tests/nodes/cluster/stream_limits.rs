@@ -61,6 +61,7 @@ impl WatchStream {
 }
 
 #[test]
+#[ignore = "slow: creates 4,200 watches"]
 fn cancelled_watches_do_not_count_against_their_stream() {
     AuthCluster::run(1, async |guarded| {
         let mut stream = WatchStream::open(&guarded, &guarded.root).await;

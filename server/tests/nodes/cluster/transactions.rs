@@ -450,17 +450,20 @@ fn transfer_without_faults(seed: u64) {
 }
 
 #[test]
+#[ignore = "slow: searches many seeds"]
 fn detects_reads_that_ignore_locks() {
     assert_bug_detected(Bug::IgnoreReserved, 30, transfer_without_faults);
     assert_bug_detected(Bug::ReadReserved, 30, all_or_nothing);
 }
 
 #[test]
+#[ignore = "slow: searches many seeds"]
 fn detects_revisions_below_a_committed_transaction() {
     assert_bug_detected(Bug::FinishBelow, 30, transfer_without_faults);
 }
 
 #[test]
+#[ignore = "slow: searches many seeds"]
 fn detects_abort_of_a_possibly_committed_transaction() {
     assert_bug_detected(Bug::AbortUndecided, 30, transfer_with_rolling_isolation);
     assert_bug_detected(

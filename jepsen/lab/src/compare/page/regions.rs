@@ -129,7 +129,7 @@ fn draw_header(height: f64) -> String {
     for (at, (phase, class)) in BARS.into_iter().enumerate() {
         let x = NAMES_WIDTH + 110.0 * at as f64;
         shapes += &format!("<circle cx=\"{x}\" cy=\"10\" r=\"4\" class=\"{class}\"/>");
-        shapes += &text(x + 9.0, 14.0, "soft", phase.name());
+        shapes += &text(x + 9.0, 14.0, "soft", phase.label());
     }
     shapes += &text(
         NAMES_WIDTH + 300.0,

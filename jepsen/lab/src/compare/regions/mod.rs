@@ -60,6 +60,17 @@ pub(super) enum Phase {
 impl Phase {
     pub(super) const ALL: [Self; 4] = [Self::Local, Self::Wan, Self::Partitioned, Self::Healed];
 
+    /// The label in charts.
+    pub(super) const fn label(self) -> &'static str {
+        match self {
+            Self::Local => "no latency",
+            Self::Wan => "WAN latency",
+            Self::Partitioned => "partitioned",
+            Self::Healed => "healed",
+        }
+    }
+
+    /// The name in `results.json` and `calls.csv`, which scripts depend on.
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::Local => "no oceans",
