@@ -176,7 +176,7 @@ fn modules_use_only_lower_modules() {
     }
     report(
         "move the item to the lower module, or its user to the higher one; the order is `LAYERS` in \
-         tests/tidy/layers.rs",
+         tests/tidy/checks/layers.rs",
         offenders,
     );
 }

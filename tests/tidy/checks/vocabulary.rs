@@ -150,7 +150,7 @@ fn text_uses_standard_terms() {
             && !is_generated(path, &attributes)
     });
     report(
-        "use the standard term; add a public or serialized name to `KEPT` in tests/tidy/vocabulary.rs",
+        "use the standard term; add a public or serialized name to `KEPT` in tests/tidy/checks/vocabulary.rs",
         checked.flat_map(|(path, text)| violations(&path, &text)),
     );
 }
