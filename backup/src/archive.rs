@@ -63,6 +63,14 @@ impl Archive {
         })
     }
 
+    /// Creates an empty, unencrypted archive in memory, for deterministic simulations.
+    pub fn in_memory() -> Archive {
+        Archive {
+            store: Store::in_memory(),
+            key: None,
+        }
+    }
+
     /// The archive's path or URL.
     pub fn url(&self) -> &str {
         &self.store.url

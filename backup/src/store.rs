@@ -74,6 +74,15 @@ impl Store {
         })
     }
 
+    /// Creates an empty store in memory.
+    pub(crate) fn in_memory() -> Store {
+        Store {
+            objects: Box::new(object_store::memory::InMemory::new()),
+            root: Path::default(),
+            url: "memory".to_owned(),
+        }
+    }
+
     fn path(&self, name: &str) -> Path {
         self.root.parts().chain(Path::from(name).parts()).collect()
     }

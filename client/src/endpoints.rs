@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use tonic::transport::Endpoint as Dialer;
 
 use crate::auth_channel::{AuthChannel, Bearer, Transport};
+use crate::environment;
 use crate::limits::{
     CONNECT_TIMEOUT, CONNECTION_WINDOW_BYTES, ENDPOINT_REST, KEEP_ALIVE, STREAM_WINDOW_BYTES,
 };
@@ -219,6 +220,10 @@ impl Endpoint {
         connections: usize,
     ) -> Result<Self, FieldError> {
         let dialer = dialer(address)?;
+        if let Some(simulation) = environment::simulation() {
+            let services = Transport::Process(simulation.connect(address));
+            return Ok(Self::new(address, vec![services], None));
+        }
         let tls_connector = match address.split_once("://") {
             Some(("https", _)) if tls_connector.is_none() => {
                 let problem = format!(

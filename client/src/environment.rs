@@ -1,16 +1,51 @@
 //! The client's access to the wall clock, uptime and randomness. Nothing else in this crate reads a
-//! wall clock or generates a random number.
+//! wall clock or generates a random number. A deterministic simulation replaces the wall clock, the
+//! randomness and the network with a [`Simulation`].
 
+use std::cell::RefCell;
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use quorate_types::{ClientId, Timestamp};
 
+use crate::auth_channel::InProcess;
+
+/// The environment of clients in a deterministic simulation.
+#[doc(hidden)]
+pub trait Simulation {
+    /// Returns the services at an endpoint's address.
+    fn connect(&self, address: &str) -> Arc<dyn InProcess>;
+    /// The simulated wall clock.
+    fn now(&self) -> Timestamp;
+    /// 64 bits from a seeded RNG.
+    fn random(&self) -> u64;
+}
+
+thread_local! {
+    static SIMULATION: RefCell<Option<Arc<dyn Simulation>>> = const { RefCell::new(None) };
+}
+
+/// Makes all clients on this thread use `simulation`, including those that a node creates for its
+/// links. `None` restores the real environment.
+#[doc(hidden)]
+pub fn simulate_in_thread(simulation: Option<Arc<dyn Simulation>>) {
+    SIMULATION.set(simulation);
+}
+
+/// This thread's simulation, if it runs one.
+pub(crate) fn simulation() -> Option<Arc<dyn Simulation>> {
+    SIMULATION.try_with(|it| it.borrow().clone()).ok()?
+}
+
 /// The local wall clock. A time before 1970 reads as 0, which is merely an inaccurate timestamp.
 pub(crate) fn wall_clock() -> Timestamp {
-    Timestamp::ZERO.saturating_add(since_epoch())
+    match simulation() {
+        Some(simulation) => simulation.now(),
+        None => Timestamp::ZERO.saturating_add(since_epoch()),
+    }
 }
 
 /// This machine's uptime, including time spent suspended, which `Instant` omits. `None` if the
@@ -38,6 +73,9 @@ pub(crate) fn jittered(longest: Duration) -> Duration {
 /// the counter distinguishes calls that share a seed.
 fn random_u64() -> u64 {
     static COUNTER: AtomicU64 = AtomicU64::new(0);
+    if let Some(simulation) = simulation() {
+        return simulation.random();
+    }
     let mut hasher = RandomState::new().build_hasher();
     hasher.write_u64(COUNTER.fetch_add(1, Ordering::Relaxed));
     hasher.write_u128(since_epoch().as_nanos());

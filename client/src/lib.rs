@@ -284,6 +284,7 @@ mod writes;
 pub use admin::{Admin, KeyspaceChange, Upkeep};
 pub use auth_channel::InProcess;
 pub use client::Client;
+pub use environment::{Simulation, simulate_in_thread};
 pub use error::{ClientError, Fate, FieldViolation, LostError, ServerError};
 pub use indexes::IndexOptions;
 pub use leases::{Granted, LeaseKeeper, LeaseListed, LeaseLost, LeaseShown, Revoked};
