@@ -1,0 +1,205 @@
+//! Steps that back up and restore: a keyspace from any earlier backup, a dropped keyspace, and a lost cluster.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_backup::restore::{Plan, RestoreOptions};
+use quorate_backup::{Backup, BackupError, BackupWriter, Observer};
+use quorate_proto::v1::index::State;
+use quorate_types::Timestamp;
+use tokio::time::sleep;
+
+use crate::model::Keyspace;
+use crate::run::{KEYSPACE_NAMES, OrViolation, Run, Target, Verdict};
+
+/// A pass of a backup, and the model of the cluster at that time.
+#[derive(Clone)]
+pub struct RestorePoint {
+    cluster: usize,
+    id: String,
+    at: Timestamp,
+    keyspaces: BTreeMap<&'static str, Keyspace>,
+}
+
+struct Silent;
+
+impl Observer for Silent {
+    fn on_progress(&self, _: u64, _: u64) {}
+    fn on_message(&self, _: &str) {}
+}
+
+impl Run {
+    fn targets(&self, cluster: usize) -> Vec<Target> {
+        let all = self.model.keys().copied();
+        all.filter(|target| target.cluster == cluster).collect()
+    }
+
+    /// Makes a full or an incremental backup of a cluster, and verifies it.
+    pub async fn backup(&mut self, cluster: usize) -> Verdict {
+        let mut keyspaces = BTreeMap::new();
+        for target in self.targets(cluster) {
+            let is_linked = self.links.contains_key(target.name);
+            if is_linked {
+                self.compare(target).await?;
+            }
+            let mut keyspace = self.model[&target].clone();
+            if is_linked {
+                keyspace.orphan_leases();
+            }
+            keyspace.forget_lease_ids();
+            keyspaces.insert(target.name, keyspace);
+        }
+        let backup = self.create_backup(cluster).await?;
+        self.restore_points.push(RestorePoint {
+            cluster,
+            id: backup.id,
+            at: Timestamp(backup.last.through),
+            keyspaces,
+        });
+        Ok(())
+    }
+
+    async fn create_backup(&mut self, cluster: usize) -> Verdict<Backup> {
+        let full_every = Duration::from_secs(self.pick(&[0, 86_400, 86_400]));
+        let archive = &self.archives[cluster];
+        let writer = BackupWriter {
+            admin: self.clusters[cluster].client("default").admin(),
+            archive,
+            keyspaces: Vec::new(),
+            bytes_per_second: 0,
+            full_every,
+            observer: &Silent,
+        };
+        let backup = writer.create().await.or_violation("back up")?.backup;
+        archive
+            .verify(&backup, &Silent)
+            .await
+            .or_violation("verify a backup")?;
+        self.record(
+            "backup",
+            format!(
+                "cluster {cluster}: {} pass {}",
+                backup.id, backup.last.number
+            ),
+        );
+        // A restore point is the start of its pass, so it must be earlier than the next write.
+        sleep(Duration::from_millis(1)).await;
+        Ok(backup)
+    }
+
+    /// Restores any keyspace of any earlier restore point as `target`, which does not exist.
+    pub async fn restore(&mut self, target: Target) -> Verdict {
+        let points = self.restore_points.iter().enumerate();
+        let choices =
+            points.flat_map(|(at, point)| point.keyspaces.keys().map(move |name| (at, *name)));
+        let choices = Vec::from_iter(choices);
+        if choices.is_empty() {
+            return Ok(());
+        }
+        let (at, name) = self.pick(&choices);
+        self.restore_from(&self.restore_points[at].clone(), name, target)
+            .await
+    }
+
+    async fn restore_from(&mut self, point: &RestorePoint, name: &str, target: Target) -> Verdict {
+        let options = RestoreOptions {
+            id: Some(point.id.clone()),
+            at: Some(point.at),
+            keyspaces: vec![(name.to_owned(), target.name.to_owned())],
+            ..RestoreOptions::default()
+        };
+        self.record(
+            "restore",
+            format!("{name} of {} at {} as {target}", point.id, point.at),
+        );
+        self.run_restore(point.cluster, target.cluster, &options)
+            .await
+            .or_violation("restore")?;
+        self.model.insert(target, point.keyspaces[name].clone());
+        self.check_restored(target).await
+    }
+
+    async fn run_restore(
+        &self,
+        from: usize,
+        to: usize,
+        options: &RestoreOptions,
+    ) -> Result<(), BackupError> {
+        let admin = self.clusters[to].client("default").admin();
+        let plan = Plan::prepare(&admin, &self.archives[from], options, &Silent).await?;
+        plan.run(&admin, &Silent).await.map(drop)
+    }
+
+    async fn check_restored(&mut self, target: Target) -> Verdict {
+        self.disrupt();
+        self.clusters[target.cluster].await_catalog().await?;
+        let indexes = self.admin(target).list_indexes(target.name).await;
+        for index in indexes.or_violation("list indexes")? {
+            if index.unique && index.state() == State::Building {
+                return Err(format!(
+                    "{target} is open before its unique index is enforced"
+                ));
+            }
+        }
+        self.compare_one(target).await
+    }
+
+    /// Recovers from a keyspace that was dropped by mistake: restores it, and recreates its link.
+    pub async fn recover_keyspace(&mut self, target: Target) -> Verdict {
+        self.backup(target.cluster).await?;
+        self.record("recover", target.to_string());
+        self.destroy(target).await?;
+        let runner = self.links.get(target.name).map(|link| link.cluster);
+        if runner.is_some() {
+            self.end_link(target.name, true).await?;
+        }
+        let point = self.restore_points.last().unwrap().clone();
+        self.restore_from(&point, target.name, target).await?;
+        self.relink(target, runner.is_some()).await
+    }
+
+    /// Recovers from the loss of a cluster: restores its backup into a new one, and recreates its links.
+    pub async fn replace_cluster(&mut self, cluster: usize) -> Verdict {
+        self.backup(cluster).await?;
+        self.record("replace", format!("cluster {cluster}"));
+        let point = self.restore_points.last().unwrap().clone();
+        let nodes = self.clusters[cluster].len();
+        self.stop_nodes(cluster, 0..nodes).await;
+        self.model.retain(|target, _| target.cluster != cluster);
+        self.feeds.retain(|target, _| target.cluster != cluster);
+        self.clusters[cluster] = self.bootstrap(cluster, nodes).await?;
+        let linked = Vec::from_iter(self.links.keys().copied());
+        for name in &linked {
+            self.end_link(name, true).await?;
+        }
+        // A scheduled backup may run on the new cluster before the operator restores.
+        if self.one_in(3) {
+            self.create_backup(cluster).await?;
+        }
+        let mut options = RestoreOptions::default();
+        let mut restored = self.run_restore(cluster, cluster, &options).await;
+        // If the location has backups of several clusters, the restore may ask for an ID.
+        if matches!(restored, Err(BackupError::Refused { .. })) {
+            options.id = Some(point.id);
+            restored = self.run_restore(cluster, cluster, &options).await;
+        }
+        restored.or_violation("restore a cluster")?;
+        for (name, keyspace) in point.keyspaces {
+            self.model.insert(Target { cluster, name }, keyspace);
+            self.check_restored(Target { cluster, name }).await?;
+        }
+        for name in KEYSPACE_NAMES {
+            self.relink(Target { cluster, name }, linked.contains(&name))
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn relink(&mut self, target: Target, was_linked: bool) -> Verdict {
+        if was_linked {
+            let runner = self.pick(&[target, target.peer()]);
+            self.link(runner).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,77 @@
+//! A model-based test of operations in combination.
+//!
+//! A seed draws a sequence of steps on two simulated clusters: keyspace, index and range changes, links,
+//! backups, restores, feeds, crashes and partitions, among writes of every type with TTLs and leases. The
+//! steps use the real client, gRPC services and backup library. Contents and options are compared with a
+//! model, which is a map for each keyspace.
+//!
+//! `run` draws the steps. `writes`, `keyspaces`, `links`, `backups` and `feeds` execute them, and `compare`
+//! checks the clusters against `model`. `cluster` and `network` are the simulated environment.
+//!
+//! `QUORATE_SEEDS` sets the number of seeds, and `QUORATE_SEED` the first one.
+
+#![allow(clippy::unwrap_used, clippy::print_stdout)]
+
+mod backups;
+mod cluster;
+mod compare;
+mod feeds;
+mod keyspaces;
+mod links;
+mod model;
+mod network;
+mod run;
+mod writes;
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use parking_lot::Mutex;
+use quorate_seeds::{run_seeds_in_parallel, seeds};
+
+use crate::run::run_seed;
+
+const TEST: &str = "-p quorate-simulate --test operations";
+
+/// Runs seeds, and returns how often each kind of step took effect.
+fn sweep(seeds: Range<u64>) -> BTreeMap<&'static str, u64> {
+    let (effects, failed) = (Mutex::new(BTreeMap::new()), Mutex::new(Vec::new()));
+    run_seeds_in_parallel(seeds, TEST, |seed| {
+        let outcome = run_seed(seed);
+        for (kind, count) in outcome.effects {
+            *effects.lock().entry(kind).or_default() += count;
+        }
+        if let Some(violation) = outcome.violation {
+            println!(
+                "{}\nseed {seed} failed: {violation}",
+                outcome.log.join("\n")
+            );
+            failed.lock().push(seed);
+        }
+        1
+    });
+    let (effects, failed) = (effects.into_inner(), failed.into_inner());
+    println!("steps that took effect: {effects:?}");
+    assert!(failed.is_empty(), "seeds {failed:?} fail");
+    effects
+}
+
+#[test]
+fn clusters_match_the_model() {
+    sweep(seeds(6));
+}
+
+#[test]
+#[ignore = "slow: 200 seeds"]
+fn clusters_match_the_model_after_every_kind_of_step() {
+    let effects = sweep(6..206);
+    for kind in run::EFFECTS {
+        assert!(effects.contains_key(kind), "no `{kind}` took effect");
+    }
+}
+
+#[test]
+fn seed_determines_the_run() {
+    let seed = seeds(1).start;
+    assert_eq!(run_seed(seed).log, run_seed(seed).log);
+}

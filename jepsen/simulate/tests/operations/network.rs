@@ -1,0 +1,155 @@
+//! The simulated network for gRPC calls: from the test to the nodes, and between the two clusters.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::{StreamExt, stream};
+use http_body_util::{BodyStream, StreamBody};
+use parking_lot::Mutex;
+use quorate_client::{InProcess, Simulation};
+use quorate_cluster::environment::{Clock, SimulatedClock};
+use quorate_simulate::EPOCH;
+use quorate_storage::disk::sim::SeededRng;
+use quorate_types::Timestamp;
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::Service;
+use tonic::codegen::http::{Request, Response};
+use tonic::service::Routes;
+
+/// An address with this prefix reaches the node from the other cluster.
+pub const WAN_PREFIX: &str = "wan.";
+/// Maximum one-way latency between the clusters.
+const WAN_LATENCY_MAX_MS: u64 = 30;
+
+#[derive(Clone)]
+pub struct Network(Arc<State>);
+
+struct State {
+    clock: SimulatedClock,
+    rng: Mutex<SeededRng>,
+    /// The services of each running node, and a channel that closes when its process ends.
+    listeners: Mutex<BTreeMap<String, (Routes, watch::Receiver<()>)>>,
+    /// The number of active partitions between the clusters.
+    partitions: watch::Sender<u32>,
+}
+
+impl Network {
+    pub fn new(seed: u64) -> Network {
+        Network(Arc::new(State {
+            clock: SimulatedClock::new(EPOCH),
+            rng: Mutex::new(SeededRng::new(seed)),
+            listeners: Mutex::default(),
+            partitions: watch::Sender::new(0),
+        }))
+    }
+
+    pub fn clock(&self) -> SimulatedClock {
+        self.0.clock.clone()
+    }
+
+    pub fn listen(&self, address: String, routes: Routes, alive: watch::Receiver<()>) {
+        self.0.listeners.lock().insert(address, (routes, alive));
+    }
+
+    pub fn close(&self, address: &str) {
+        self.0.listeners.lock().remove(address);
+    }
+
+    /// Breaks the calls between the clusters, until a matching [`Network::heal`].
+    pub fn partition(&self) {
+        self.0.partitions.send_modify(|count| *count += 1);
+    }
+
+    pub fn heal(&self) {
+        self.0.partitions.send_modify(|count| *count -= 1);
+    }
+
+    async fn call(self, address: String, request: Request<Body>) -> Option<Response<Body>> {
+        let is_wan = address.starts_with(WAN_PREFIX);
+        let latency = || match is_wan {
+            true => Duration::from_millis(1 + self.random() % WAN_LATENCY_MAX_MS),
+            false => Duration::ZERO,
+        };
+        let mut partitions = self.0.partitions.subscribe();
+        if is_wan && *partitions.borrow() > 0 {
+            return None;
+        }
+        sleep(latency()).await;
+        let node = address.trim_start_matches(WAN_PREFIX);
+        let (mut routes, mut alive) = self.0.listeners.lock().get(node).cloned()?;
+        let mut broken = Box::pin(async move {
+            let partitioned = async {
+                if !is_wan || partitions.changed().await.is_err() {
+                    pending::<()>().await;
+                }
+            };
+            tokio::select! {
+                biased;
+                _ = alive.changed() => {}
+                () = partitioned => {}
+            }
+        });
+        let exchange = async {
+            let Ok(response) = routes.call(request).await;
+            sleep(latency()).await;
+            response
+        };
+        let response = tokio::select! {
+            biased;
+            () = &mut broken => return None,
+            response = exchange => response,
+        };
+        Some(response.map(|body| {
+            let open = Some((BodyStream::new(body), broken));
+            let frames = stream::unfold(open, async |open| {
+                let (mut frames, mut broken) = open?;
+                let frame = tokio::select! {
+                    biased;
+                    () = &mut broken => return Some((Err(connection_reset()), None)),
+                    frame = frames.next() => frame?,
+                };
+                Some((frame, Some((frames, broken))))
+            });
+            Body::new(StreamBody::new(frames.fuse()))
+        }))
+    }
+}
+
+fn connection_reset() -> Status {
+    Status::unavailable("connection reset")
+}
+
+impl Simulation for Network {
+    fn connect(&self, address: &str) -> Arc<dyn InProcess> {
+        Arc::new(Connection(self.clone(), address.to_owned()))
+    }
+
+    fn now(&self) -> Timestamp {
+        self.0.clock.now()
+    }
+
+    fn random(&self) -> u64 {
+        self.0.rng.lock().next_u64()
+    }
+}
+
+struct Connection(Network, String);
+
+impl std::fmt::Debug for Connection {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(&self.1)
+    }
+}
+
+impl InProcess for Connection {
+    fn call(&self, request: Request<Body>) -> BoxFuture<'static, Response<Body>> {
+        let call = self.0.clone().call(self.1.clone(), request);
+        Box::pin(async { call.await.unwrap_or_else(|| connection_reset().into_http()) })
+    }
+}

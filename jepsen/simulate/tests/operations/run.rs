@@ -1,0 +1,319 @@
+//! The state of one run, and the random choice of its steps.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_backup::Archive;
+use quorate_client::{Admin, Client, ClientError, Simulation, simulate_in_thread};
+use quorate_raft::seed_thread;
+use quorate_simulate::{EPOCH, record_panics, seeded_runtime, take_panics};
+use quorate_storage::disk::sim::SeededRng;
+use quorate_types::{Reason, Timestamp, chain};
+use tokio::time::{sleep, timeout};
+
+use crate::backups::RestorePoint;
+use crate::cluster::Cluster;
+use crate::feeds::Feed;
+use crate::links::Link;
+use crate::model::Keyspace;
+use crate::network::Network;
+
+/// The simulated time in which a healthy cluster must complete a request or catch up.
+pub const TIMEOUT: Duration = Duration::from_secs(45);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The simulated time after which a step counts as stuck.
+const STEP_TIMEOUT: Duration = Duration::from_secs(600);
+/// The tasks of a crashed node can run this long before they notice.
+const CRASH_CLEANUP: Duration = Duration::from_millis(600);
+const STEPS: usize = 80;
+const CLUSTER_NAMES: [&str; 2] = ["east", "west"];
+pub const KEYSPACE_NAMES: [&str; 3] = ["carts", "orders", "stock"];
+
+/// The effects that a long sweep must have had. A step that is always refused would check nothing.
+pub const EFFECTS: [&str; 23] = [
+    "alter",
+    "backup",
+    "copy",
+    "crash",
+    "create",
+    "delete",
+    "drop",
+    "feed",
+    "increment",
+    "index",
+    "lease",
+    "link",
+    "map",
+    "merge",
+    "promote",
+    "put",
+    "recover",
+    "replace",
+    "restore",
+    "revoke",
+    "set",
+    "split",
+    "txn",
+];
+
+/// The error describes a violation.
+pub type Verdict<T = ()> = Result<T, String>;
+
+pub trait OrViolation<T> {
+    fn or_violation(self, action: &str) -> Verdict<T>;
+}
+
+impl<T, E: Error + 'static> OrViolation<T> for Result<T, E> {
+    fn or_violation(self, action: &str) -> Verdict<T> {
+        self.map_err(|error| format!("failed to {action}: {}", chain(&error)))
+    }
+}
+
+/// A keyspace in one of the two clusters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Target {
+    pub cluster: usize,
+    pub name: &'static str,
+}
+
+impl Target {
+    /// The keyspace of the same name in the other cluster.
+    pub fn peer(self) -> Target {
+        let cluster = 1 - self.cluster;
+        Target { cluster, ..self }
+    }
+}
+
+impl std::fmt::Display for Target {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "{}/{}", CLUSTER_NAMES[self.cluster], self.name)
+    }
+}
+
+#[derive(Default)]
+pub struct Outcome {
+    pub log: Vec<String>,
+    pub effects: BTreeMap<&'static str, u64>,
+    pub violation: Option<String>,
+}
+
+pub struct Run {
+    rng: SeededRng,
+    network: Network,
+    pub clusters: Vec<Cluster>,
+    /// The backup location of each cluster. A cluster's replacement uses the same one.
+    pub archives: [Archive; 2],
+    pub model: BTreeMap<Target, Keyspace>,
+    pub links: BTreeMap<&'static str, Link>,
+    pub restore_points: Vec<RestorePoint>,
+    pub feeds: BTreeMap<Target, Feed>,
+    pub is_partitioned: bool,
+    /// The time of the last step that can restart leases or delay the deletion of expired keys.
+    pub disrupted_at: Timestamp,
+    /// Steps prefer the keyspace of the previous one, so that they interact.
+    focus: Target,
+    outcome: Outcome,
+}
+
+pub fn run_seed(seed: u64) -> Outcome {
+    record_panics();
+    seed_thread(Some(seed));
+    let runtime = seeded_runtime(seed);
+    let mut outcome = runtime.block_on(async {
+        let mut run = Run::new(seed);
+        simulate_in_thread(Some(Arc::new(run.network.clone())));
+        run.outcome.violation = Box::pin(run.all_steps()).await.err();
+        std::mem::take(&mut run.outcome)
+    });
+    outcome.violation = take_panics().into_iter().next().or(outcome.violation);
+    drop(runtime);
+    simulate_in_thread(None);
+    outcome
+}
+
+impl Run {
+    fn new(seed: u64) -> Run {
+        Run {
+            rng: SeededRng::new(seed),
+            network: Network::new(!seed),
+            clusters: Vec::new(),
+            archives: [Archive::in_memory(), Archive::in_memory()],
+            model: BTreeMap::new(),
+            links: BTreeMap::new(),
+            restore_points: Vec::new(),
+            feeds: BTreeMap::new(),
+            is_partitioned: false,
+            disrupted_at: EPOCH,
+            focus: Target {
+                cluster: 0,
+                name: KEYSPACE_NAMES[0],
+            },
+            outcome: Outcome::default(),
+        }
+    }
+
+    async fn all_steps(&mut self) -> Verdict {
+        // Most combinations need no replication, and one node runs several times faster.
+        let nodes = self.pick(&[1, 1, 1, 1, 3]);
+        self.log(format!("two clusters of {nodes} nodes"));
+        for cluster in 0..2 {
+            let started = self.bootstrap(cluster, nodes).await?;
+            self.clusters.push(started);
+        }
+        for _ in 0..STEPS {
+            let done = timeout(STEP_TIMEOUT, Box::pin(self.step())).await;
+            done.or_violation("finish the step")??;
+            for cluster in &self.clusters {
+                cluster.await_catalog().await?;
+            }
+        }
+        self.compare_all().await?;
+        self.await_expiries().await;
+        self.compare_all().await?;
+        for target in Vec::from_iter(self.feeds.keys().copied()) {
+            self.feed(target).await?;
+        }
+        Ok(())
+    }
+
+    async fn step(&mut self) -> Verdict {
+        if self.one_in(8) {
+            self.focus.name = self.pick(&KEYSPACE_NAMES);
+        }
+        if self.one_in(5) {
+            self.focus = self.focus.peer();
+        }
+        let target = self.focus;
+        if !self.model.contains_key(&target) {
+            return match self.below(8) {
+                0 => self.create(target).await,
+                1 | 2 => self.restore(target).await,
+                _ if self.model.contains_key(&target.peer()) => self.link(target).await,
+                _ => self.create(target).await,
+            };
+        }
+        match self.below(100) {
+            0..44 => self.write(target).await,
+            44..53 => self.alter(target).await,
+            53..57 => self.index(target).await,
+            57..62 => self.split(target).await,
+            62..64 => self.merge(target).await,
+            64..68 if self.links.contains_key(target.name) => self.unlink(target.name).await,
+            64..68 => self.link(target).await,
+            68..72 => self.backup(target.cluster).await,
+            72..75 => self.recover_keyspace(target).await,
+            75..77 => self.replace_cluster(target.cluster).await,
+            77..79 => self.drop_keyspace(target).await,
+            79..84 => self.feed(target).await,
+            84..91 => self.crash(target.cluster).await,
+            91..94 => {
+                self.set_partitioned(!self.is_partitioned);
+                Ok(())
+            }
+            94..96 => {
+                let seconds = self.pick(&[1, 3, 10]);
+                self.log(format!("wait {seconds} s"));
+                sleep(Duration::from_secs(seconds)).await;
+                Ok(())
+            }
+            _ => self.compare(target).await,
+        }
+    }
+
+    pub async fn bootstrap(&self, cluster: usize, nodes: usize) -> Verdict<Cluster> {
+        Cluster::bootstrap(CLUSTER_NAMES[cluster], nodes, &self.network).await
+    }
+
+    /// Cuts the power of one node or of all, while the previous step's background work is in flight.
+    async fn crash(&mut self, cluster: usize) -> Verdict {
+        sleep(Duration::from_millis(self.below(200))).await;
+        let count = self.clusters[cluster].len();
+        let one = self.below(count as u64) as usize;
+        let nodes = self.pick(&[one..one + 1, 0..count]);
+        self.record("crash", format!("{} {nodes:?}", CLUSTER_NAMES[cluster]));
+        self.stop_nodes(cluster, nodes).await;
+        self.clusters[cluster].start().await?;
+        self.disrupt();
+        Ok(())
+    }
+
+    pub async fn stop_nodes(&mut self, cluster: usize, nodes: std::ops::Range<usize>) {
+        // A crashed node's link must not reach the other cluster any more.
+        self.network.partition();
+        nodes.for_each(|at| self.clusters[cluster].crash(at));
+        sleep(CRASH_CLEANUP).await;
+        self.network.heal();
+    }
+
+    pub fn set_partitioned(&mut self, is_partitioned: bool) {
+        match (self.is_partitioned, is_partitioned) {
+            (false, true) => self.network.partition(),
+            (true, false) => self.network.heal(),
+            _ => return,
+        }
+        self.is_partitioned = is_partitioned;
+        self.log(format!("clusters partitioned: {is_partitioned}"));
+        self.disrupt();
+    }
+
+    pub fn disrupt(&mut self) {
+        self.disrupted_at = self.now();
+    }
+
+    pub fn now(&self) -> Timestamp {
+        self.network.now()
+    }
+
+    pub fn client(&self, target: Target) -> Client {
+        self.clusters[target.cluster].client(target.name)
+    }
+
+    pub fn admin(&self, target: Target) -> Admin {
+        self.client(target).admin()
+    }
+
+    pub fn keyspace_mut(&mut self, target: Target) -> &mut Keyspace {
+        self.model.get_mut(&target).unwrap()
+    }
+
+    /// Returns `None` if the cluster refuses an administrative request as invalid. Which combinations it
+    /// supports is its own decision; the model only demands that those it accepts work.
+    pub fn unless_refused<T>(
+        &mut self,
+        what: &str,
+        result: Result<T, ClientError>,
+    ) -> Verdict<Option<T>> {
+        match result {
+            Err(error) if error.reason() == Some(Reason::FieldInvalid) => {
+                self.log(format!("refused: {what}: {error}"));
+                Ok(None)
+            }
+            result => result.or_violation(what).map(Some),
+        }
+    }
+
+    pub fn log(&mut self, text: String) {
+        let seconds = (self.now().0 - EPOCH.0) as f64 / 1e6;
+        self.outcome.log.push(format!("{seconds:8.3} {text}"));
+    }
+
+    /// Logs and counts a step that took effect.
+    pub fn record(&mut self, effect: &'static str, details: String) {
+        *self.outcome.effects.entry(effect).or_default() += 1;
+        self.log(format!("{effect} {details}"));
+    }
+
+    pub fn below(&mut self, bound: u64) -> u64 {
+        self.rng.below(bound)
+    }
+
+    pub fn one_in(&mut self, count: u64) -> bool {
+        self.below(count) == 0
+    }
+
+    pub fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len() as u64) as usize].clone()
+    }
+}
