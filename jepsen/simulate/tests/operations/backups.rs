@@ -1,21 +1,38 @@
 //! Steps that back up and restore: a keyspace from any earlier backup, a dropped keyspace, and a lost cluster.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_backup::restore::{Plan, RestoreOptions};
-use quorate_backup::{Backup, BackupError, BackupWriter, Observer};
+use quorate_backup::{Archive, Backup, BackupError, BackupWriter, Observer};
 use quorate_proto::v1::index::State;
 use quorate_types::Timestamp;
+use tokio::task::{JoinHandle, spawn_local};
 use tokio::time::sleep;
 
 use crate::model::Keyspace;
-use crate::run::{KEYSPACE_NAMES, OrViolation, Run, Target, Verdict};
+use crate::run::{KEYSPACE_NAMES, OrViolation, POLL_INTERVAL, Run, Target, Verdict};
 
-/// A pass of a backup, and the model of the cluster at that time.
+/// The interval of a continuous backup.
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A continuous backup of one cluster.
+pub struct Follower {
+    archive: Arc<Archive>,
+    task: JoinHandle<BackupError>,
+}
+
+impl Drop for Follower {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// A time that a backup covers, and the model of the cluster at that time.
 #[derive(Clone)]
 pub struct RestorePoint {
-    cluster: usize,
+    archive: Arc<Archive>,
     id: String,
     at: Timestamp,
     keyspaces: BTreeMap<&'static str, Keyspace>,
@@ -34,7 +51,7 @@ impl Run {
         all.filter(|target| target.cluster == cluster).collect()
     }
 
-    /// Makes a full or an incremental backup of a cluster, and verifies it.
+    /// Adds a restore point: a time that the cluster's continuous backup covers, or else a new backup.
     pub async fn backup(&mut self, cluster: usize) -> Verdict {
         let mut keyspaces = BTreeMap::new();
         for target in self.targets(cluster) {
@@ -49,9 +66,14 @@ impl Run {
             keyspace.forget_lease_ids();
             keyspaces.insert(target.name, keyspace);
         }
+        if self.followers.contains_key(&cluster) {
+            let point = self.followed_point(cluster, keyspaces).await?;
+            self.restore_points.push(point);
+            return Ok(());
+        }
         let backup = self.create_backup(cluster).await?;
         self.restore_points.push(RestorePoint {
-            cluster,
+            archive: self.archives[cluster].clone(),
             id: backup.id,
             at: Timestamp(backup.last.through),
             keyspaces,
@@ -59,6 +81,76 @@ impl Run {
         Ok(())
     }
 
+    /// Starts a continuous backup, or stops the one that runs.
+    pub async fn toggle_follower(&mut self, cluster: usize) -> Verdict {
+        if let Some(follower) = self.followers.remove(&cluster) {
+            self.log(format!("stop following cluster {cluster}"));
+            drop(follower);
+            return Ok(());
+        }
+        self.log(format!("follow cluster {cluster}"));
+        let archive = Arc::new(Archive::in_memory());
+        let admin = self.clusters[cluster].client("default").admin();
+        let location = archive.clone();
+        let task = spawn_local(async move {
+            let writer = BackupWriter {
+                admin,
+                archive: &location,
+                keyspaces: Vec::new(),
+                bytes_per_second: 0,
+                full_every: Duration::from_secs(86_400),
+                observer: &Silent,
+            };
+            let Err(error) = writer.follow(FOLLOW_INTERVAL).await;
+            error
+        });
+        self.followers.insert(cluster, Follower { archive, task });
+        self.await_follower(cluster).await.map(drop)
+    }
+
+    /// Waits until the continuous backup covers the current time.
+    async fn await_follower(&mut self, cluster: usize) -> Verdict<Backup> {
+        let now = self.now();
+        let follower = self.followers.get_mut(&cluster).unwrap();
+        loop {
+            if follower.task.is_finished() {
+                return Err((&mut follower.task).await.unwrap()).or_violation("follow the cluster");
+            }
+            let listed = follower.archive.list().await.or_violation("list backups")?;
+            if let Some((_, backup)) = listed.into_iter().next_back()
+                && let Some(backup) = backup.or_violation("read a backup")?
+                && backup.last.through > now.0
+            {
+                return Ok(backup);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns a restore point between two passes of the continuous backup.
+    async fn followed_point(
+        &mut self,
+        cluster: usize,
+        keyspaces: BTreeMap<&'static str, Keyspace>,
+    ) -> Verdict<RestorePoint> {
+        // Options and eventual writes are restored as of an earlier pass, or once they are absorbed.
+        self.await_follower(cluster).await?;
+        sleep(FOLLOW_INTERVAL * 3 / 2).await;
+        let at = self.now();
+        let backup = self.await_follower(cluster).await?;
+        let archive = self.followers[&cluster].archive.clone();
+        let verified = archive.verify(&backup, &Silent).await;
+        verified.or_violation("verify a continuous backup")?;
+        self.record("follow", format!("cluster {cluster} through {at}"));
+        Ok(RestorePoint {
+            archive,
+            id: backup.id,
+            at,
+            keyspaces,
+        })
+    }
+
+    /// Makes a full or an incremental backup of a cluster, and verifies it.
     async fn create_backup(&mut self, cluster: usize) -> Verdict<Backup> {
         let full_every = Duration::from_secs(self.pick(&[0, 86_400, 86_400]));
         let archive = &self.archives[cluster];
@@ -112,7 +204,7 @@ impl Run {
             "restore",
             format!("{name} of {} at {} as {target}", point.id, point.at),
         );
-        self.run_restore(point.cluster, target.cluster, &options)
+        self.run_restore(&point.archive, target.cluster, &options)
             .await
             .or_violation("restore")?;
         self.model.insert(target, point.keyspaces[name].clone());
@@ -121,12 +213,12 @@ impl Run {
 
     async fn run_restore(
         &self,
-        from: usize,
+        archive: &Archive,
         to: usize,
         options: &RestoreOptions,
     ) -> Result<(), BackupError> {
         let admin = self.clusters[to].client("default").admin();
-        let plan = Plan::prepare(&admin, &self.archives[from], options, &Silent).await?;
+        let plan = Plan::prepare(&admin, archive, options, &Silent).await?;
         plan.run(&admin, &Silent).await.map(drop)
     }
 
@@ -164,6 +256,7 @@ impl Run {
         self.record("replace", format!("cluster {cluster}"));
         let point = self.restore_points.last().unwrap().clone();
         let nodes = self.clusters[cluster].len();
+        self.followers.remove(&cluster);
         self.stop_nodes(cluster, 0..nodes).await;
         self.model.retain(|target, _| target.cluster != cluster);
         self.feeds.retain(|target, _| target.cluster != cluster);
@@ -177,11 +270,11 @@ impl Run {
             self.create_backup(cluster).await?;
         }
         let mut options = RestoreOptions::default();
-        let mut restored = self.run_restore(cluster, cluster, &options).await;
+        let mut restored = self.run_restore(&point.archive, cluster, &options).await;
         // If the location has backups of several clusters, the restore may ask for an ID.
         if matches!(restored, Err(BackupError::Refused { .. })) {
             options.id = Some(point.id);
-            restored = self.run_restore(cluster, cluster, &options).await;
+            restored = self.run_restore(&point.archive, cluster, &options).await;
         }
         restored.or_violation("restore a cluster")?;
         for (name, keyspace) in point.keyspaces {

@@ -11,9 +11,10 @@ use quorate_raft::seed_thread;
 use quorate_simulate::{EPOCH, record_panics, seeded_runtime, take_panics};
 use quorate_storage::disk::sim::SeededRng;
 use quorate_types::{Reason, Timestamp, chain};
+use tokio::task::LocalSet;
 use tokio::time::{sleep, timeout};
 
-use crate::backups::RestorePoint;
+use crate::backups::{Follower, RestorePoint};
 use crate::cluster::Cluster;
 use crate::feeds::Feed;
 use crate::links::Link;
@@ -32,7 +33,7 @@ const CLUSTER_NAMES: [&str; 2] = ["east", "west"];
 pub const KEYSPACE_NAMES: [&str; 3] = ["carts", "orders", "stock"];
 
 /// The effects that a long sweep must have had. A step that is always refused would check nothing.
-pub const EFFECTS: [&str; 23] = [
+pub const EFFECTS: [&str; 24] = [
     "alter",
     "backup",
     "copy",
@@ -41,6 +42,7 @@ pub const EFFECTS: [&str; 23] = [
     "delete",
     "drop",
     "feed",
+    "follow",
     "increment",
     "index",
     "lease",
@@ -104,7 +106,9 @@ pub struct Run {
     network: Network,
     pub clusters: Vec<Cluster>,
     /// The backup location of each cluster. A cluster's replacement uses the same one.
-    pub archives: [Archive; 2],
+    pub archives: [Arc<Archive>; 2],
+    /// The continuous backups, by cluster.
+    pub followers: BTreeMap<usize, Follower>,
     pub model: BTreeMap<Target, Keyspace>,
     pub links: BTreeMap<&'static str, Link>,
     pub restore_points: Vec<RestorePoint>,
@@ -121,7 +125,7 @@ pub fn run_seed(seed: u64) -> Outcome {
     record_panics();
     seed_thread(Some(seed));
     let runtime = seeded_runtime(seed);
-    let mut outcome = runtime.block_on(async {
+    let mut outcome = LocalSet::new().block_on(&runtime, async {
         let mut run = Run::new(seed);
         simulate_in_thread(Some(Arc::new(run.network.clone())));
         run.outcome.violation = Box::pin(run.all_steps()).await.err();
@@ -139,7 +143,8 @@ impl Run {
             rng: SeededRng::new(seed),
             network: Network::new(!seed),
             clusters: Vec::new(),
-            archives: [Archive::in_memory(), Archive::in_memory()],
+            archives: [Archive::in_memory(), Archive::in_memory()].map(Arc::new),
+            followers: BTreeMap::new(),
             model: BTreeMap::new(),
             links: BTreeMap::new(),
             restore_points: Vec::new(),
@@ -195,7 +200,8 @@ impl Run {
             };
         }
         match self.below(100) {
-            0..44 => self.write(target).await,
+            0..43 => self.write(target).await,
+            43 => self.toggle_follower(target.cluster).await,
             44..53 => self.alter(target).await,
             53..57 => self.index(target).await,
             57..62 => self.split(target).await,
