@@ -489,7 +489,7 @@ pub(crate) fn with_ranges(
         id: id.0,
         name: name.to_string(),
         options: Some(to_wire(options)),
-        incarnation: new_keyspace_incarnation(&next),
+        incarnation: new_keyspace_incarnation(&next, id.0),
         ..wire::CatalogKeyspace::default()
     });
     for (bucket, interval) in (0..options.partitioning.buckets())

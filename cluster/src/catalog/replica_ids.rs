@@ -4,12 +4,14 @@
 //! Each node's current disk and the cluster ID are stored in the catalog's `settings`, which all
 //! versions preserve.
 
+use std::collections::BTreeSet;
+
 use quorate_proto::internal as wire;
 use quorate_proto::internal::Disk;
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId, stable_hash};
 
-use crate::catalog::CatalogView;
+use crate::catalog::{CatalogView, next_epoch};
 
 /// Setting: the random ID chosen at bootstrap, in hexadecimal.
 const SETTING_CLUSTER: &str = "cluster-id";
@@ -92,14 +94,52 @@ fn cluster_id_in(catalog: &wire::Catalog) -> u64 {
     id.unwrap_or(0)
 }
 
-/// The incarnation of a keyspace created in this epoch. It distinguishes the keyspace from all
-/// others, in this cluster and in clusters with the same name. Session tokens and contexts are
-/// bound to it, so that a cluster restored from a backup rejects those issued before the disaster.
-pub(crate) fn new_keyspace_incarnation(catalog: &wire::Catalog) -> u64 {
+/// The incarnation of keyspace `keyspace_id`, created in this epoch. It distinguishes the keyspace
+/// from all others, in this cluster and in clusters with the same name. Session tokens and contexts
+/// are bound to it, so that a cluster restored from a backup rejects those issued before the
+/// disaster.
+///
+/// The epoch alone is not unique: a change that is composed of several steps passes through epochs
+/// that later changes use again. Keyspace IDs are never reused.
+pub(crate) fn new_keyspace_incarnation(catalog: &wire::Catalog, keyspace_id: u32) -> u64 {
     match cluster_id_in(catalog) {
         // Versions without cluster IDs distinguished keyspaces by the epoch alone.
         0 => catalog.epoch,
-        id => stable_hash(&[id.to_be_bytes(), catalog.epoch.to_be_bytes()].concat()),
+        id => {
+            let numbers = [id, catalog.epoch, keyspace_id.into()];
+            stable_hash(numbers.map(u64::to_be_bytes).as_flattened())
+        }
+    }
+}
+
+/// The IDs of the keyspaces whose incarnation a later keyspace has too.
+///
+/// Release 2 gave a link's state keyspace the incarnation of a future epoch. Of the keyspaces that
+/// share one, all but the last therefore hold link state, to which no client or other cluster refers.
+pub fn duplicate_incarnations(catalog: &wire::Catalog) -> Vec<u32> {
+    let mut seen = BTreeSet::new();
+    let newest_first = catalog.keyspaces.iter().rev();
+    let duplicates = newest_first.filter(|keyspace| !seen.insert(keyspace.incarnation));
+    duplicates.map(|keyspace| keyspace.id).collect()
+}
+
+/// The next catalog, with new incarnations for the [`duplicate_incarnations`].
+pub fn with_unique_incarnations(base: &wire::Catalog) -> wire::Catalog {
+    let mut next = next_epoch(base);
+    for id in duplicate_incarnations(base) {
+        renew_incarnation(&mut next, id);
+    }
+    next
+}
+
+fn renew_incarnation(catalog: &mut wire::Catalog, keyspace_id: u32) {
+    let incarnation = new_keyspace_incarnation(catalog, keyspace_id);
+    for keyspace in catalog
+        .keyspaces
+        .iter_mut()
+        .filter(|it| it.id == keyspace_id)
+    {
+        keyspace.incarnation = incarnation;
     }
 }
 
@@ -107,9 +147,8 @@ pub(crate) fn new_keyspace_incarnation(catalog: &wire::Catalog) -> u64 {
 /// keyspaces.
 pub fn init_cluster_id(catalog: &mut wire::Catalog, id: u64) {
     set_cluster_id_if_missing(catalog, id);
-    let incarnation = new_keyspace_incarnation(catalog);
-    for keyspace in &mut catalog.keyspaces {
-        keyspace.incarnation = incarnation;
+    for keyspace_id in 1..catalog.next_keyspace {
+        renew_incarnation(catalog, keyspace_id);
     }
 }
 
@@ -147,13 +186,13 @@ pub fn set_disk(catalog: &mut wire::Catalog, node: NodeId, disk: &Disk) -> bool 
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
+    use quorate_proto::v1::{Link, link::Kind};
     use quorate_types::KeyspaceOptions;
 
     use super::*;
+    use crate::catalog::links::with_link;
     use crate::catalog::tests::nodes;
-    use crate::catalog::{first_catalog, with_keyspace};
+    use crate::catalog::{first_catalog, regions, with_keyspace};
 
     const DISK: Disk = Disk {
         id: 7,
@@ -194,6 +233,38 @@ mod tests {
         let (one, two) = (bootstrapped(7), bootstrapped(8));
         let all: BTreeSet<u64> = one.iter().chain(&two).copied().collect();
         assert_eq!(all.len(), 4, "{one:?} {two:?}");
+    }
+
+    /// The keyspaces are `default`, `k`, the state of its link, and `orders`.
+    fn catalog_with_keyspace_after_link() -> wire::Catalog {
+        let mut base = regions::tests::catalog(3);
+        init_cluster_id(&mut base, 7);
+        let link = Link {
+            name: "east".to_owned(),
+            keyspace: "k".to_owned(),
+            kind: Kind::BothWays.into(),
+            ..Link::default()
+        };
+        let linked = with_link(&base, &link).unwrap();
+        with_keyspace(&linked, "orders", &KeyspaceOptions::default()).unwrap()
+    }
+
+    #[test]
+    fn keyspace_created_after_a_link_has_its_own_incarnation() {
+        let keyspaces = catalog_with_keyspace_after_link().keyspaces;
+        let all: BTreeSet<u64> = keyspaces.iter().map(|it| it.incarnation).collect();
+        assert_eq!(all.len(), 4);
+    }
+
+    #[test]
+    fn repair_changes_only_the_link_state() {
+        let mut base = catalog_with_keyspace_after_link();
+        base.keyspaces[2].incarnation = base.keyspaces[3].incarnation;
+        assert_eq!(duplicate_incarnations(&base), [base.keyspaces[2].id]);
+        let mut repaired = with_unique_incarnations(&base);
+        assert_eq!(duplicate_incarnations(&repaired), [0; 0]);
+        repaired.keyspaces[2].incarnation = base.keyspaces[2].incarnation;
+        assert_eq!(repaired, next_epoch(&base));
     }
 
     #[test]

@@ -563,6 +563,7 @@ impl Inner {
                 self.create_initial_catalog().await;
                 self.register().await;
                 self.raise_version().await;
+                self.repair_incarnations(&view).await;
                 self.reconcile_voters(&view, &mut last_checks.voters);
                 self.advance_splits(&view);
                 self.split_large_ranges(&view);

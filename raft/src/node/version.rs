@@ -1,10 +1,13 @@
 //! Raises the cluster version: automatically in a new cluster, and on an operator's request after an upgrade.
-//! See [`quorate_cluster::version`] for what the version means.
+//! See [`quorate_cluster::version`] for what the version means. Also repairs what earlier releases left in
+//! the catalog.
 
 use std::sync::Arc;
 
 use quorate_cluster::catalog::{CatalogError, CatalogView};
-use quorate_cluster::replica_ids::set_cluster_id_if_missing;
+use quorate_cluster::replica_ids::{
+    duplicate_incarnations, set_cluster_id_if_missing, with_unique_incarnations,
+};
 use quorate_cluster::version::{
     CLUSTER_VERSION, ClusterVersion, bootstrap_version, with_version_raised,
 };
@@ -74,6 +77,26 @@ impl Inner {
         let deadline = Instant::now() + self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
         if let Err(error) = self.raise_version_to(deadline, limit).await {
             tracing::debug!(%error, "failed to raise the cluster version");
+        }
+    }
+
+    /// On the meta leader, gives each keyspace an incarnation of its own. Nodes of any version accept the
+    /// change, so it does not wait for the end of an upgrade.
+    pub(crate) async fn repair_incarnations(&self, view: &CatalogView) {
+        let meta = self.group(quorate_types::RangeId::META);
+        if !meta.is_some_and(|meta| meta.is_leader())
+            || duplicate_incarnations(view.wire()).is_empty()
+        {
+            return;
+        }
+        let deadline = Instant::now() + self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);
+        let change = |base: &wire::Catalog| Ok(with_unique_incarnations(base));
+        match self.update_catalog(deadline, change).await {
+            Ok(_) => tracing::warn!(
+                "repaired keyspaces that shared an incarnation; check earlier backups with `quorate backup \
+                 verify`, and create a new one"
+            ),
+            Err(error) => tracing::debug!(%error, "failed to repair keyspace incarnations"),
         }
     }
 

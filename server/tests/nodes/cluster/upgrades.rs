@@ -72,3 +72,27 @@ fn new_features_are_enabled_only_by_finishing_the_upgrade() {
         split(&world).await.unwrap();
     });
 }
+
+#[test]
+fn keyspaces_that_share_an_incarnation_are_repaired() {
+    with_cluster(96, |world| async move {
+        world.create("link.east.0000002a", strong("ordered")).await;
+        world.create(KEYSPACE, strong("ordered")).await;
+        world.put(0, "link.east.0000002a", "progress", "1").await;
+        let shared = world.nodes[0].catalog().keyspaces()[2].incarnation;
+        let updated = world.nodes[0].update_catalog(Instant::now() + TIMEOUT, |base| {
+            let mut next = next_epoch(base);
+            next.keyspaces[1].incarnation = shared;
+            Ok(next)
+        });
+        updated.await.unwrap();
+        let catalog = || world.nodes[0].catalog();
+        eventually("the link's state has a new incarnation", || {
+            catalog().keyspaces()[1].incarnation != shared
+        })
+        .await;
+        assert_eq!(catalog().keyspaces()[2].incarnation, shared);
+        let progress = world.value(0, "link.east.0000002a", "progress").await;
+        assert_eq!(progress.as_deref(), Some("1"));
+    });
+}
