@@ -69,7 +69,7 @@ fn splitting_to_wire(splitting: Splitting) -> String {
 }
 
 /// Fails if the geography was not stored: an older server ignores fields that it does not know.
-fn require_geography(keyspace: v1::Keyspace) -> Result<v1::Keyspace, ClientError> {
+pub(crate) fn require_geography(keyspace: v1::Keyspace) -> Result<v1::Keyspace, ClientError> {
     if keyspace.geography.is_none() {
         return Err(ClientError::malformed(
             "the keyspace's geography, which older versions do not store",
@@ -266,7 +266,10 @@ impl Admin {
         require_geography(self.alter(request).await?)
     }
 
-    async fn alter(&self, request: v1::AlterKeyspaceRequest) -> Result<v1::Keyspace, ClientError> {
+    pub(crate) async fn alter(
+        &self,
+        request: v1::AlterKeyspaceRequest,
+    ) -> Result<v1::Keyspace, ClientError> {
         // Setting options is idempotent.
         let response = self
             .call(RetryPolicy::Always, request, async |mut admin, request| {
@@ -748,8 +751,9 @@ async fn with_timeout<A>(
     }
 }
 
+/// Rounds up, because 0 disables an option.
 fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+    u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
 fn schemas_to_wire(schemas: impl IntoIterator<Item = (String, String)>) -> Vec<v1::PrefixSchema> {
@@ -759,7 +763,7 @@ fn schemas_to_wire(schemas: impl IntoIterator<Item = (String, String)>) -> Vec<v
         .collect()
 }
 
-fn change_to_wire(change: KeyspaceChange) -> v1::KeyspaceOptions {
+pub(crate) fn change_to_wire(change: KeyspaceChange) -> v1::KeyspaceOptions {
     v1::KeyspaceOptions {
         history_ms: change.history.map(millis),
         ttl_ms: change.ttl.map(millis),

@@ -239,6 +239,7 @@
 
 mod access;
 mod admin;
+mod alter;
 #[doc(hidden)]
 pub mod atomic_file;
 mod attempts;
@@ -282,6 +283,7 @@ mod watch;
 mod writes;
 
 pub use admin::{Admin, KeyspaceChange, Upkeep};
+pub use alter::MaintenanceChange;
 pub use auth_channel::InProcess;
 pub use client::Client;
 pub use error::{ClientError, Fate, FieldViolation, LostError, ServerError};

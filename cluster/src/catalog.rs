@@ -8,6 +8,7 @@ pub mod colocation;
 pub mod eviction;
 pub mod history_retention;
 pub mod indexes;
+pub mod keyspace_rules;
 pub mod links;
 pub mod merges;
 pub mod moves;
@@ -521,14 +522,12 @@ pub(crate) fn with_ranges(
     Ok(next)
 }
 
-/// The next catalog, with new options for a keyspace. The caller must check that immutable options
-/// are unchanged.
+/// The next catalog, with new options for a keyspace. Checks nothing: see [`keyspace_rules`].
 pub fn with_options(
     base: &wire::Catalog,
     name: &str,
     options: &KeyspaceOptions,
 ) -> Result<wire::Catalog, CatalogError> {
-    splits::check_options_fit(base, name, options)?;
     let mut next = next_epoch(base);
     keyspace_mut(&mut next, name)?.options = Some(to_wire(options));
     Ok(next)

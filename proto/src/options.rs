@@ -20,8 +20,9 @@ pub enum OptionsError {
     TooLarge(&'static str),
 }
 
+/// Rounds up, because 0 disables an option.
 fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+    u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
 /// Converts options to their wire form, with all fields set.

@@ -7,7 +7,7 @@ use quorate_proto::internal as wire;
 use quorate_types::{KeyInterval, Partitioning, prefix_end};
 
 use crate::catalog::CatalogError;
-use crate::catalog::splits::{check_can_split_or_merge, refused};
+use crate::catalog::splits::refused;
 use crate::catalog::version::{ClusterVersion, require_version};
 
 /// From this cluster version on, no node splits between colocated keys.
@@ -51,7 +51,7 @@ pub fn nearest_split_key(separator: &str, range: &KeyInterval, wanted: &[u8]) ->
 /// Sets a keyspace's separator in a catalog that is being changed. An empty separator removes it.
 ///
 /// # Errors
-/// [`CatalogError::Refused`]: its ranges cannot be split, or are already split between such keys.
+/// [`CatalogError::Refused`]: the separator is too long, or a range boundary lies between such keys.
 pub fn set_colocation(
     next: &mut wire::Catalog,
     name: &str,
@@ -65,9 +65,6 @@ pub fn set_colocation(
     }
     let keyspace = next.keyspaces.iter_mut().find(|known| known.name == name);
     let keyspace = keyspace.ok_or_else(|| CatalogError::KeyspaceMissing(name.to_owned()))?;
-    if !separator.is_empty() {
-        check_can_split_or_merge(keyspace, "split at a separator")?;
-    }
     let mut ranges = next
         .ranges
         .iter()

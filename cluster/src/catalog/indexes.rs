@@ -112,20 +112,11 @@ pub fn check_index(index: &v1::Index, options: &KeyspaceOptions) -> Result<(), F
         return Err(FieldError::new("on", error.to_string()));
     }
     let (field, problem) = if options.api != Api::Quorate {
-        (
-            "etcd keyspaces do not support indexes",
-            "keyspaces of etcd's API have no indexes",
-        )
+        ("keyspace", "etcd keyspaces do not support indexes")
     } else if options.conflict.is_typed() {
-        (
-            "counters, sets and maps do not support indexes",
-            "counters, sets and maps have no indexes",
-        )
+        ("keyspace", "counters, sets and maps do not support indexes")
     } else if index.prefix.len() > options.key_max_bytes as usize {
-        (
-            "longer than the maximum key size",
-            "it is longer than any key",
-        )
+        ("prefix", "longer than the maximum key size")
     } else if index.unique && options.mode != Mode::Strong {
         let problem =
             "a unique index requires mode strong: eventual writes cannot be checked for duplicates";
@@ -149,13 +140,25 @@ pub fn add_index(
     keyspace: &str,
     index: &v1::Index,
 ) -> Result<(), CatalogError> {
-    require_version(next, QUERIES_VERSION, "indexes")?;
-    let epoch = next.epoch;
-    let keyspace = keyspace_mut(next, keyspace)?;
-    let options = keyspace.options.clone().unwrap_or_default();
-    let options = from_wire(&options, KeyspaceOptions::default())?;
+    let options = keyspace_mut(next, keyspace)?.options.clone();
+    let options = from_wire(&options.unwrap_or_default(), KeyspaceOptions::default())?;
     check_index(index, &options).map_err(OptionsError::Field)?;
-    let indexes = &mut keyspace.indexes;
+    add_stored_index(next, keyspace, index)
+}
+
+/// Like [`add_index`], for an index that a cluster has accepted before, whatever the keyspace's
+/// options have become since.
+pub(crate) fn add_stored_index(
+    next: &mut wire::Catalog,
+    keyspace: &str,
+    index: &v1::Index,
+) -> Result<(), CatalogError> {
+    require_version(next, QUERIES_VERSION, "indexes")?;
+    // Nodes cannot load a catalog with an expression that does not parse.
+    validate_index_name(&index.name).map_err(OptionsError::Field)?;
+    index.on.parse::<Expression>().map_err(OptionsError::from)?;
+    let epoch = next.epoch;
+    let indexes = &mut keyspace_mut(next, keyspace)?.indexes;
     let is_named = |it: &&v1::Index| it.name == index.name;
     let state_if_named =
         |entry: &wire::CatalogIndex| entry.index.iter().find(is_named).map(v1::Index::state);
@@ -186,6 +189,22 @@ pub fn without_index(base: &wire::Catalog, id: u64) -> wire::Catalog {
     for keyspace in &mut next.keyspaces {
         let is_other = |entry: &wire::CatalogIndex| entry.index.iter().all(|index| index.id != id);
         keyspace.indexes.retain(is_other);
+    }
+    next
+}
+
+/// The next catalog, where writes are checked against all unique indexes of a keyspace, including
+/// those that were still being built.
+pub fn with_unique_indexes_checking(base: &wire::Catalog, keyspace: KeyspaceId) -> wire::Catalog {
+    let mut next = next_epoch(base);
+    let keyspaces = next.keyspaces.iter_mut().filter(|it| it.id == keyspace.0);
+    for entry in keyspaces.flat_map(|it| &mut it.indexes) {
+        let is_unchecked =
+            |index: &&mut v1::Index| index.unique && index.state() == State::Building;
+        if let Some(index) = entry.index.as_mut().filter(is_unchecked) {
+            index.set_state(State::Checking);
+            entry.checked_from = next.epoch;
+        }
     }
     next
 }

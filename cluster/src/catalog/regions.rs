@@ -162,6 +162,13 @@ impl CatalogView {
         self.geography(range).survive.is_none() || violations(Some((from, to))) <= violations(None)
     }
 
+    /// The parts of a keyspace's policy that the current nodes cannot satisfy, each with its option.
+    pub fn placement_problems(&self, keyspace: &KeyspaceView) -> Vec<String> {
+        let survive = survival_problem(self, keyspace).map(|it| format!("--survive: {it}"));
+        let leaders = leader_region_problem(self, keyspace).map(|it| format!("--leaders: {it}"));
+        survive.into_iter().chain(leaders).collect()
+    }
+
     /// The best crowding that the available nodes allow for a range, and so for its whole keyspace.
     pub fn least_crowding(&self, range: RangeId) -> Crowding {
         let (geography, replication) = (self.geography(range), self.replicas(range).len());
@@ -254,6 +261,25 @@ pub fn set_geography(
     })
     .or_else(|| lease_reads_problem(keyspace));
     problem.map_or(Ok(()), |reason| Err(CatalogError::Refused(reason)))
+}
+
+/// Gives a keyspace that a restore creates its saved policy, and places its ranges. The nodes need
+/// not satisfy the policy yet: see [`CatalogView::placement_problems`].
+pub(crate) fn restore_geography(
+    next: &mut wire::Catalog,
+    name: &str,
+    saved: &v1::Geography,
+) -> Result<(), CatalogError> {
+    if saved.survive().is_empty() && saved.leaders().is_empty() && saved.lease_reads_ms() == 0 {
+        return Ok(());
+    }
+    require_version(next, REGIONS_VERSION, "regions")?;
+    keyspace_mut(next, name)?.geography = Some(saved.clone());
+    let view = CatalogView::new(next.clone())?;
+    if let Some(reason) = lease_reads_problem(keyspace_of(&view, name)?) {
+        return Err(CatalogError::Refused(reason));
+    }
+    place_new_keyspace(next, name)
 }
 
 fn survival_problem(view: &CatalogView, keyspace: &KeyspaceView) -> Option<String> {

@@ -13,7 +13,8 @@ use quorate_types::{
 use crate::catalog::access::change::add_author;
 use crate::catalog::colocation::set_colocation;
 use crate::catalog::eviction::set_eviction;
-use crate::catalog::indexes::{IndexView, add_index};
+use crate::catalog::indexes::{IndexView, add_stored_index};
+use crate::catalog::regions::restore_geography;
 use crate::catalog::splits::set_splitting;
 use crate::catalog::version::{RESTORES_VERSION, require_version};
 use crate::catalog::{
@@ -68,20 +69,38 @@ impl KeyspaceView {
 
     /// The keyspace's description in a backup.
     pub fn saved(&self) -> v1::SavedKeyspace {
-        let later = self.ranges.iter().skip(1);
+        // No `..`: a new field must be saved, or be listed here as not needed.
+        let KeyspaceView {
+            id: _,
+            name,
+            options,
+            incarnation,
+            splitting,
+            colocation_separator,
+            indexes: _,
+            evict_above_bytes,
+            geography,
+            link,
+            restore,
+            ranges,
+            inactive_ranges: _,
+        } = self;
+        let later = ranges.iter().skip(1);
         v1::SavedKeyspace {
-            name: self.name.clone(),
-            incarnation: self.incarnation,
-            options: Some(to_wire(&self.options)),
-            split: self.splitting.to_string(),
-            together: self.colocation_separator.clone(),
+            name: name.clone(),
+            incarnation: *incarnation,
+            options: Some(to_wire(options)),
+            split: splitting.to_string(),
+            together: colocation_separator.clone(),
             cuts: later
                 .map(|range| position_of(&range.interval.start))
                 .collect(),
-            origin: self.restore.clone().unwrap_or_default().origin,
+            origin: restore.clone().unwrap_or_default().origin,
             is_closed: self.is_being_restored(),
             indexes: self.usable_indexes().map(IndexView::definition).collect(),
-            evict_above_bytes: self.evict_above_bytes,
+            evict_above_bytes: *evict_above_bytes,
+            geography: Some(geography.to_wire()),
+            link: link.as_ref().map(|it| it.name.clone()).unwrap_or_default(),
         }
     }
 }
@@ -127,6 +146,9 @@ pub fn with_restore(
 /// The next catalog, with a new closed keyspace that replaces the closed keyspace with ID
 /// `replaced`, if any. Its split policy is `never` until it opens.
 ///
+/// The [rules](crate::catalog::keyspace_rules) for new keyspaces do not apply: earlier releases
+/// stored options that break them.
+///
 /// # Errors
 /// As [`crate::catalog::with_keyspace`]; or not all nodes support restores.
 pub fn with_restore_started(
@@ -163,11 +185,14 @@ pub fn with_restore_started(
             }
         }
     })?;
+    if let Some(geography) = &saved.geography {
+        restore_geography(&mut next, &saved.name, geography)?;
+    }
     if !saved.together.is_empty() {
         set_colocation(&mut next, &saved.name, &saved.together)?;
     }
     for index in &saved.indexes {
-        add_index(&mut next, &saved.name, index)?;
+        add_stored_index(&mut next, &saved.name, index)?;
     }
     if saved.evict_above_bytes > 0 {
         set_eviction(&mut next, &saved.name, saved.evict_above_bytes)?;

@@ -150,27 +150,8 @@ pub(crate) fn check_not_changing(base: &wire::Catalog, range: RangeId) -> Result
     }
 }
 
-/// Rejects options that an ordered keyspace with several ranges cannot have.
-pub(crate) fn check_options_fit(
-    base: &wire::Catalog,
-    name: &str,
-    options: &KeyspaceOptions,
-) -> Result<(), CatalogError> {
-    let keyspace = base.keyspaces.iter().find(|existing| existing.name == name);
-    let ranges = base
-        .ranges
-        .iter()
-        .filter(|range| keyspace.is_some_and(|k| k.id == range.keyspace));
-    if options.partitioning == Partitioning::Ordered && has_quota(options) && ranges.count() > 1 {
-        return Err(refused(format!(
-            "keyspace `{name}` has been split, and a quota requires a single range"
-        )));
-    }
-    Ok(())
-}
-
 /// Whether a quota is set. A quota cannot be divided evenly among ordered ranges.
-fn has_quota(options: &KeyspaceOptions) -> bool {
+pub(crate) fn has_quota(options: &KeyspaceOptions) -> bool {
     options.quota_bytes.is_some() || !options.quotas.is_empty()
 }
 
@@ -195,18 +176,25 @@ pub(crate) fn check_can_split_or_merge(
 ) -> Result<KeyspaceOptions, CatalogError> {
     let options = keyspace.options.clone().unwrap_or_default();
     let options = from_wire(&options, KeyspaceOptions::default())?;
-    let reason = if options.api == Api::Etcd {
-        "it serves etcd clients, which need a single revision counter"
+    match fixed_ranges_reason(&options) {
+        Some(reason) => Err(unsupported_error(keyspace, operation, reason)),
+        None => Ok(options),
+    }
+}
+
+/// Why the ranges of a keyspace with these options can be neither split nor merged, if that is so.
+pub(crate) fn fixed_ranges_reason(options: &KeyspaceOptions) -> Option<&'static str> {
+    if options.api == Api::Etcd {
+        Some("it serves etcd clients, which need a single revision counter")
     } else if options.mode == Mode::Eventual {
-        "it is in mode eventual"
+        Some("it is in mode eventual")
     } else if options.partitioning != Partitioning::Ordered {
-        "it is hash-partitioned into a fixed number of ranges"
-    } else if has_quota(&options) {
-        "it has a quota, which requires a single range"
+        Some("it is hash-partitioned into a fixed number of ranges")
+    } else if has_quota(options) {
+        Some("it has a quota, which requires a single range")
     } else {
-        return Ok(options);
-    };
-    Err(unsupported_error(keyspace, operation, reason))
+        None
+    }
 }
 
 fn unsupported_error(keyspace: &CatalogKeyspace, operation: &str, reason: &str) -> CatalogError {
@@ -219,7 +207,7 @@ fn unsupported_error(keyspace: &CatalogKeyspace, operation: &str, reason: &str) 
 /// Sets a keyspace's split policy in a catalog that is being changed.
 ///
 /// # Errors
-/// [`CatalogError::Refused`] if its ranges cannot be split.
+/// Not all nodes support splits, or the keyspace does not exist.
 pub fn set_splitting(
     next: &mut wire::Catalog,
     name: &str,
@@ -233,10 +221,7 @@ pub fn set_splitting(
     let missing = || CatalogError::KeyspaceMissing(name.to_owned());
     let keyspace = keyspace.ok_or_else(missing)?;
     keyspace.split = splitting.to_string();
-    match splitting {
-        Splitting::Auto => check_can_split(keyspace).map(drop),
-        Splitting::ByHand | Splitting::Never => Ok(()),
-    }
+    Ok(())
 }
 
 /// Splits may start only once every node supports them.
@@ -381,7 +366,7 @@ mod tests {
     use crate::catalog::moves::with_move;
     use crate::catalog::tests::nodes;
     use crate::catalog::version::with_version_raised;
-    use crate::catalog::{first_catalog, with_keyspace, with_options};
+    use crate::catalog::{first_catalog, with_keyspace};
 
     fn options() -> KeyspaceOptions {
         KeyspaceOptions {
@@ -513,12 +498,6 @@ mod tests {
             Splitting::Auto
         );
         split(&base, "m").unwrap();
-        let eventual = KeyspaceOptions {
-            mode: Mode::Eventual,
-            ..options()
-        };
-        let mut more = with_keyspace(&base, "e", &eventual).unwrap();
-        assert!(set_splitting(&mut more, "e", Splitting::Auto).is_err());
     }
 
     #[test]
@@ -532,14 +511,6 @@ mod tests {
             quota_bytes: Some(1 << 20),
             ..options()
         };
-        assert!(reason(limited.clone()).contains("quota"));
-        let started = split(&catalog(&options()), "m").unwrap();
-        assert!(with_options(&started, "k", &limited).is_err());
-        let quotas = KeyspaceOptions {
-            quotas: [("app/".to_owned(), quorate_types::PrefixQuota::default())].into(),
-            ..options()
-        };
-        assert!(with_options(&started, "k", &quotas).is_err());
-        assert!(with_options(&started, "k", &options()).is_ok());
+        assert!(reason(limited).contains("quota"));
     }
 }

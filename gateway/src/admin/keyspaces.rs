@@ -7,15 +7,10 @@ use std::time::Duration;
 
 use quorate_cluster::access::Permission;
 use quorate_cluster::access::view::Requirement;
-use quorate_cluster::catalog::{
-    CatalogError, CatalogView, KeyspaceView, with_keyspace, with_options, without_keyspace,
-};
-use quorate_cluster::colocation::set_colocation;
+use quorate_cluster::catalog::{CatalogError, CatalogView, KeyspaceView, without_keyspace};
 use quorate_cluster::etcd_alarms::without_alarms;
-use quorate_cluster::eviction::set_eviction;
 use quorate_cluster::indexes::IndexView;
-use quorate_cluster::regions::{place_new_keyspace, set_geography};
-use quorate_cluster::splits::set_splitting;
+use quorate_cluster::keyspace_rules::{Settings, with_keyspace_altered, with_keyspace_created};
 use quorate_proto::options::{OptionsError, from_wire, to_wire};
 use quorate_proto::v1;
 use quorate_raft::UpdateError;
@@ -54,28 +49,15 @@ impl Gateway {
             from_wire(&wire, default_options(&catalog, survive)).map_err(options_error)?;
         self.schemas().check_new(&options, None, deadline).await?;
         let name = request.name.as_str();
-        let splitting = splitting(&request.split)?;
+        let settings = Settings {
+            geography: request.geography.as_ref(),
+            splitting: splitting(&request.split)?,
+            together: request.together.as_deref(),
+            evict_above_bytes: request.evict_above_bytes,
+        };
         let catalog = self
             .change_catalog(deadline, name, |base| {
-                let mut next = with_keyspace(base, name, &options)?;
-                if let Some(geography) = &request.geography {
-                    set_geography(&mut next, name, geography)
-                        .map_err(CatalogError::for_field("geography"))?;
-                    place_new_keyspace(&mut next, name)?;
-                }
-                if let Some(splitting) = splitting {
-                    set_splitting(&mut next, name, splitting)
-                        .map_err(CatalogError::for_field("split"))?;
-                }
-                if let Some(separator) = &request.together {
-                    set_colocation(&mut next, name, separator)
-                        .map_err(CatalogError::for_field("together"))?;
-                }
-                if let Some(bytes) = request.evict_above_bytes {
-                    set_eviction(&mut next, name, bytes)
-                        .map_err(CatalogError::for_field("evict_above_bytes"))?;
-                }
-                Ok(next)
+                with_keyspace_created(base, name, &options, settings)
             })
             .await?;
         let created = any_keyspace(&catalog, name)?;
@@ -107,31 +89,19 @@ impl Gateway {
             .check_new(&next, Some(&current.options), deadline)
             .await?;
         let name = request.name.as_str();
-        let splitting = splitting(&request.split)?;
+        let settings = Settings {
+            geography: request.geography.as_ref(),
+            splitting: splitting(&request.split)?,
+            together: request.together.as_deref(),
+            evict_above_bytes: request.evict_above_bytes,
+        };
         let catalog = self
             .change_catalog(deadline, name, |base| {
                 // Start from the options in `base`: a concurrent request may have changed another option.
                 let view = CatalogView::new(base.clone())?;
                 let missing = || CatalogError::KeyspaceMissing(name.to_owned());
                 let current = view.keyspace(name).ok_or_else(missing)?.options.clone();
-                let mut next = with_options(base, name, &from_wire(&wire, current)?)?;
-                if let Some(geography) = &request.geography {
-                    set_geography(&mut next, name, geography)
-                        .map_err(CatalogError::for_field("geography"))?;
-                }
-                if let Some(splitting) = splitting {
-                    set_splitting(&mut next, name, splitting)
-                        .map_err(CatalogError::for_field("split"))?;
-                }
-                if let Some(separator) = &request.together {
-                    set_colocation(&mut next, name, separator)
-                        .map_err(CatalogError::for_field("together"))?;
-                }
-                if let Some(bytes) = request.evict_above_bytes {
-                    set_eviction(&mut next, name, bytes)
-                        .map_err(CatalogError::for_field("evict_above_bytes"))?;
-                }
-                Ok(next)
+                with_keyspace_altered(base, name, &from_wire(&wire, current)?, settings)
             })
             .await?;
         let keyspace = any_keyspace(&catalog, name)?;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use quorate_client::{Client, KeyspaceChange, Upkeep};
+use quorate_client::{Client, KeyspaceChange, MaintenanceChange, Upkeep};
 use quorate_gateway::geography_as_json;
 use quorate_proto::v1;
 use quorate_types::{
@@ -211,7 +211,9 @@ pub(in crate::cli) async fn run(
                 evict_above_bytes: args.limits.evict_above_bytes.unwrap_or(0),
             };
             let created = admin.create_keyspace_with(&args.name, &options, maintenance);
-            print_one(&mut output, &created.await?, "created")?;
+            let created = created.await?;
+            warn_of_unused_options(&mut output, &created, args.limits.history, args.conflict);
+            print_one(&mut output, &created, "created")?;
         }
         KeyspaceCommand::Alter(args) => alter(args, &client, &mut output).await?,
         KeyspaceCommand::List => list(&client, &mut output).await?,
@@ -240,30 +242,45 @@ pub(in crate::cli) async fn run(
 
 async fn alter(args: AlterArgs, client: &Client, output: &mut Output) -> Result<(), CliError> {
     let change = args.limits.change();
-    let (admin, name) = (client.admin(), &args.name);
-    let mut altered = None;
-    if change != KeyspaceChange::default() {
-        altered = Some(admin.alter_keyspace(name, change).await?);
-    }
-    // Set this before the cluster is allowed to split ranges.
-    if let Some(separator) = &args.limits.together {
-        altered = Some(admin.set_together(name, separator).await?);
-    }
-    if let Some(splitting) = args.limits.split {
-        altered = Some(admin.set_splitting(name, splitting).await?);
-    }
-    if let Some(bytes) = args.limits.evict_above_bytes {
-        altered = Some(admin.set_eviction(name, bytes).await?);
-    }
-    if let Some(geography) = args.limits.geography() {
-        altered = Some(admin.set_geography(name, geography).await?);
-    }
-    let Some(altered) = altered else {
+    let maintenance = MaintenanceChange {
+        splitting: args.limits.split,
+        together: args.limits.together.clone(),
+        evict_above_bytes: args.limits.evict_above_bytes,
+        geography: args.limits.geography(),
+    };
+    if change == KeyspaceChange::default() && maintenance == MaintenanceChange::default() {
         let hint = "specify at least one of --history, --ttl, --key-max-bytes, --value-max-bytes, --quota, \
                     --split, --together, --evict-above, --survive, --leaders, --lease-reads";
         return Err(CliError::usage("nothing to change", hint));
-    };
+    }
+    let admin = client.admin();
+    let altered = admin
+        .alter_keyspace_with(&args.name, change, maintenance)
+        .await?;
+    warn_of_unused_options(output, &altered, args.limits.history, None);
     print_one(output, &altered, "altered")
+}
+
+/// Reports given options that the keyspace's mode does not use. Every keyspace stores them, and earlier
+/// releases accepted them, so they are not errors.
+fn warn_of_unused_options(
+    output: &mut Output,
+    keyspace: &v1::Keyspace,
+    history: Option<Duration>,
+    conflict: Option<ConflictPolicy>,
+) {
+    let mode = keyspace
+        .options
+        .as_ref()
+        .and_then(|it| it.mode.parse().ok());
+    if mode == Some(Mode::Eventual) && history.is_some_and(|history| !history.is_zero()) {
+        output.notice("--history has no effect in mode eventual, which keeps no old versions");
+    }
+    if mode == Some(Mode::Strong) && conflict.is_some_and(ConflictPolicy::is_typed) {
+        output.notice(
+            "--conflict has no effect in mode strong; counters, sets and maps need mode mixed or eventual",
+        );
+    }
 }
 
 async fn list(client: &Client, output: &mut Output) -> Result<(), CliError> {
