@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use quorate_cluster::access::change::Change;
-use quorate_cluster::catalog::{CatalogError, CatalogView};
+use quorate_cluster::catalog::{CatalogError, CatalogView, KeyspaceView};
 use quorate_cluster::version::ClusterVersion;
 use quorate_eventual::{EventualError, WriteRequest, WriteResult};
 use quorate_proto::internal::Catalog;
@@ -52,6 +52,7 @@ macro_rules! boxed {
 }
 
 boxed! {
+    fn enforce_unique_indexes(keyspace: &'a KeyspaceView, deadline: Instant) -> Result<(), GatewayError>;
     fn serve(request: Request, context: Context) -> Result<Response, GatewayError>;
     fn authorize_and_serve(
         principal: &'a Principal,

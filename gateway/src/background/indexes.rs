@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use quorate_cluster::catalog::KeyspaceView;
-use quorate_cluster::indexes::{IndexView, State, with_state};
+use quorate_cluster::indexes::{IndexView, State, with_state, with_unique_indexes_checking};
 use quorate_proto::internal::transaction_step::Step;
 use quorate_proto::query::{span_to_wire, term_from_wire};
 use quorate_proto::v1;
@@ -65,6 +65,28 @@ pub(crate) async fn run(gateway: WeakGateway) {
 }
 
 impl Gateway {
+    /// Makes all ranges of a restored keyspace check writes against its unique indexes, before the keyspace
+    /// opens. The search for duplicates among the restored keys follows once it is open.
+    ///
+    /// # Errors
+    ///
+    /// The catalog or a range cannot be changed in time. The call is safe to repeat.
+    pub(crate) async fn enforce_unique_indexes(
+        &self,
+        keyspace: &KeyspaceView,
+        deadline: Instant,
+    ) -> Result<(), GatewayError> {
+        if keyspace.indexes.iter().all(|it| !it.descriptor.unique) {
+            return Ok(());
+        }
+        let changed = self.change_catalog(deadline, &keyspace.name, |base| {
+            Ok(with_unique_indexes_checking(base, keyspace.id))
+        });
+        // No write is in flight, so the last guard is enough.
+        let [_, guard] = guards(changed.await?.epoch());
+        self.guard_all(keyspace, Step::Guard(guard)).await
+    }
+
     /// Moves an index to its next state, if it is ready for that.
     async fn advance_index(
         &self,
@@ -85,7 +107,12 @@ impl Gateway {
                 for guard in guards(index.checked_from) {
                     self.guard_all(keyspace, Step::Guard(guard)).await?;
                 }
-                let found = self.find_duplicate(keyspace, index, progress).await?;
+                // The search needs history. Earlier releases let a keyspace drop it after the search.
+                let found = if keyspace.options.history.is_zero() && keyspace.restore.is_some() {
+                    None
+                } else {
+                    self.find_duplicate(keyspace, index, progress).await?
+                };
                 progress.remove(&index.engine_index.id);
                 found.map_or((State::Ready, String::new()), |problem| {
                     (State::Failed, problem)

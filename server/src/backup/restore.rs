@@ -156,8 +156,8 @@ pub(super) async fn load_rows(
     Ok(v1::LoadRowsResponse {})
 }
 
-/// Advances all ranges past the backup's revisions and the current time, then opens the keyspace to
-/// clients.
+/// Advances all ranges past the backup's revisions and the current time, enforces unique indexes, then
+/// opens the keyspace to clients.
 pub(super) async fn end_restore(
     gateway: &Gateway,
     request: v1::EndRestoreRequest,
@@ -204,6 +204,10 @@ pub(super) async fn end_restore(
         )
         .await?;
     }
+    gateway
+        .boxed()
+        .enforce_unique_indexes(keyspace, deadline)
+        .await?;
     let open = |base: &_| {
         let mut next = with_restore(base, keyspace, Some(&restore))?;
         set_splitting(&mut next, &keyspace.name, splitting)?;
