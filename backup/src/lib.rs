@@ -10,6 +10,7 @@
 //! and output (the command line).
 
 mod archive;
+mod bucket;
 mod cluster;
 mod create;
 mod envelope;

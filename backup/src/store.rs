@@ -4,14 +4,15 @@ use std::os::unix::fs::DirBuilderExt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use object_store::aws::AmazonS3Builder;
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode};
+use tokio::sync::OnceCell;
 
 use crate::BackupError;
+use crate::bucket::s3_builder;
 
 /// Maximum attempts to create an object when the outcome is uncertain. `object_store` itself
 /// retries only requests that are safe to repeat.
@@ -21,7 +22,12 @@ const CREATE_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// A directory or bucket that holds objects.
 pub(crate) struct Store {
     objects: Box<dyn ObjectStore>,
+    /// The path within the bucket.
     root: Path,
+    /// The path that release 2 used instead, with `%` escapes for characters such as `ö` and `~`.
+    escaped_root: Path,
+    /// Whether the backups are under `escaped_root`.
+    is_escaped: OnceCell<bool>,
     /// The location as the operator specified it.
     pub(crate) url: String,
 }
@@ -35,9 +41,14 @@ impl Store {
         }
         quorate_tls::install_crypto_provider();
         let (scheme, rest) = url.split_once("://").unwrap_or(("file", url));
-        let mut root = Path::from(rest.split_once('/').map_or("", |(_, path)| path));
+        let (bucket, mut path) = rest.split_once('/').unwrap_or((rest, ""));
         let objects = match &*scheme.to_ascii_lowercase() {
-            "s3" => AmazonS3Builder::from_env().with_url(url).build().map(boxed),
+            "s3" => {
+                let variables = std::env::vars_os().filter_map(|(name, value)| {
+                    name.into_string().ok().zip(value.into_string().ok())
+                });
+                s3_builder(bucket, variables)?.build().map(boxed)
+            }
             "gs" => GoogleCloudStorageBuilder::from_env()
                 .with_url(url)
                 .build()
@@ -55,7 +66,7 @@ impl Store {
                     result.map_err(BackupError::external(format!("create {rest}")))?;
                 }
                 std::fs::read_dir(rest).map_err(BackupError::external(format!("read {rest}")))?;
-                root = Path::default();
+                path = "";
                 LocalFileSystem::new_with_prefix(rest)
                     .map(|dir| boxed(dir.with_fsync(true).with_automatic_cleanup(true)))
             }
@@ -67,15 +78,35 @@ impl Store {
             }
         };
         let objects = objects.map_err(BackupError::external(format!("use {url}")))?;
-        Ok(Store {
-            objects,
-            root,
-            url: url.trim_end_matches('/').to_owned(),
-        })
+        Ok(Store::new(objects, path, url))
     }
 
-    fn path(&self, name: &str) -> Path {
-        self.root.parts().chain(Path::from(name).parts()).collect()
+    fn new(objects: Box<dyn ObjectStore>, path: &str, url: &str) -> Store {
+        let segments: Vec<&str> = path.split('/').filter(|it| !it.is_empty()).collect();
+        Store {
+            objects,
+            root: Path::parse(segments.join("/")).unwrap_or_else(|_| Path::from(path)),
+            escaped_root: Path::from(path),
+            is_escaped: OnceCell::new(),
+            url: url.trim_end_matches('/').to_owned(),
+        }
+    }
+
+    /// The full path of an object. The escaped root is used only if it alone has objects.
+    async fn path(&self, name: &str) -> Result<Path, BackupError> {
+        let is_escaped = self.is_escaped.get_or_try_init(|| async {
+            Ok::<_, BackupError>(
+                self.root != self.escaped_root
+                    && self.list_path(&self.root, "").await?.is_empty()
+                    && !self.list_path(&self.escaped_root, "").await?.is_empty(),
+            )
+        });
+        let root = if *is_escaped.await? {
+            &self.escaped_root
+        } else {
+            &self.root
+        };
+        Ok(root.parts().chain(Path::from(name).parts()).collect())
     }
 
     /// Keeps only the error's message, because `object_store` messages already include their
@@ -86,7 +117,8 @@ impl Store {
 
     /// Reads an object. Returns `None` if it does not exist.
     pub(crate) async fn get(&self, name: &str) -> Result<Option<Bytes>, BackupError> {
-        match async { self.objects.get(&self.path(name)).await?.bytes().await }.await {
+        let path = self.path(name).await?;
+        match async { self.objects.get(&path).await?.bytes().await }.await {
             Ok(bytes) => Ok(Some(bytes)),
             Err(Error::NotFound { .. }) => Ok(None),
             Err(error) => Err(self.store_error("read", name, &error)),
@@ -95,7 +127,10 @@ impl Store {
 
     /// Returns once the object is durable.
     pub(crate) async fn put(&self, name: &str, bytes: Bytes) -> Result<(), BackupError> {
-        let put = self.objects.put(&self.path(name), bytes.into()).await;
+        let put = self
+            .objects
+            .put(&self.path(name).await?, bytes.into())
+            .await;
         put.map(drop)
             .map_err(|error| self.store_error("write", name, &error))
     }
@@ -107,7 +142,7 @@ impl Store {
             let put = self
                 .objects
                 .put_opts(
-                    &self.path(name),
+                    &self.path(name).await?,
                     bytes.clone().into(),
                     PutMode::Create.into(),
                 )
@@ -131,7 +166,7 @@ impl Store {
     }
 
     pub(crate) async fn delete(&self, name: &str) -> Result<(), BackupError> {
-        match self.objects.delete(&self.path(name)).await {
+        match self.objects.delete(&self.path(name).await?).await {
             Ok(()) | Err(Error::NotFound { .. }) => Ok(()),
             Err(error) => Err(self.store_error("remove", name, &error)),
         }
@@ -139,10 +174,11 @@ impl Store {
 
     /// Lists the objects and subdirectories in a directory, sorted by name.
     pub(crate) async fn list(&self, dir: &str) -> Result<Vec<String>, BackupError> {
-        let listed = self
-            .objects
-            .list_with_delimiter(Some(&self.path(dir)))
-            .await;
+        self.list_path(&self.path(dir).await?, dir).await
+    }
+
+    async fn list_path(&self, path: &Path, dir: &str) -> Result<Vec<String>, BackupError> {
+        let listed = self.objects.list_with_delimiter(Some(path)).await;
         let listed = listed.map_err(|error| self.store_error("list", dir, &error))?;
         let paths = listed
             .objects
@@ -155,5 +191,29 @@ impl Store {
             .collect();
         names.sort();
         Ok(names)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use object_store::memory::InMemory;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn path_is_used_as_given_unless_only_its_escaped_form_has_objects() {
+        let bucket: Arc<dyn ObjectStore> = Arc::new(InMemory::new());
+        let open = |path| Store::new(Box::new(bucket.clone()), path, "s3://b");
+        let escaped = Path::from("zürich/old");
+        bucket.put(&escaped, "1".into()).await.unwrap();
+        assert_eq!(open("zürich").list("").await.unwrap(), ["old"]);
+
+        open("köln//").put("new", "2".into()).await.unwrap();
+        bucket
+            .head(&Path::parse("köln/new").unwrap())
+            .await
+            .unwrap();
     }
 }
