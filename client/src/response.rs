@@ -109,6 +109,9 @@ pub struct Got {
     /// For a counter, set or map, the merged value of the key's live writes. The entry's value is
     /// then empty.
     pub typed: Option<TypedValue>,
+    /// When each part of `typed` expires; `None`: never. Empty if no part expires. The order is that
+    /// of `typed`; within a field: its values, counter, elements, then fields.
+    pub parts_expire_at: Vec<Option<Timestamp>>,
     /// Whether the read reached no primary, so that values may be missing.
     pub partial: bool,
     /// How the request was served.
@@ -327,6 +330,9 @@ impl From<v1::GetResponse> for Got {
             entry: wire.entry.filter(|_| wire.found).map(Entry::from),
             siblings: wire.siblings.into_iter().map(Entry::from).collect(),
             typed: wire.typed.and_then(typed_value),
+            parts_expire_at: (wire.parts_expire_at.into_iter())
+                .map(|at| (at > 0).then_some(Timestamp(at)))
+                .collect(),
             partial: wire.partial,
             receipt: receipt(wire.receipt),
         }

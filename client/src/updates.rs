@@ -10,6 +10,7 @@ use quorate_types::{Ack, FieldError, Ladder, Level, Rung};
 use crate::attempts::CallOptions;
 use crate::client::Client;
 use crate::error::ClientError;
+use crate::operation::ttl_millis;
 use crate::options::{ReadOptions, WriteOptions};
 use crate::request::{Request, Response};
 use crate::response::{Entry, Updated, Written};
@@ -17,6 +18,9 @@ use crate::typed::Change;
 
 impl Client {
     /// Updates a counter, set or map. The keyspace must have the matching conflict policy.
+    ///
+    /// A TTL in `options` applies to the parts that the update adds. A counter that already exists
+    /// keeps its expiry.
     ///
     /// An update that contains an increment is not retried once an attempt may have arrived; it
     /// then fails with an unknown effect. Other updates are retried like puts.
@@ -38,6 +42,7 @@ impl Client {
             consistency: options.consistency()?,
             context: options.context.clone(),
             request_id: None,
+            ttl_ms: ttl_millis(options.ttl)?,
         });
         match self.run(request, CallOptions::write(&options)).await? {
             Response::Update(response) => Ok(response.into()),

@@ -8,6 +8,8 @@ use bytes::Bytes;
 use quorate_client::{Change, FieldValue, TypedValue};
 use quorate_types::Timestamp;
 
+use super::parts::{self, Part};
+
 /// Expiry times this close count as equal, because a put counts its TTL from when it is served.
 const EXPIRY_TOLERANCE: Duration = Duration::from_secs(2);
 
@@ -25,8 +27,10 @@ pub struct StoredValue {
 pub enum Content {
     /// One value, or several siblings.
     Values(Vec<StoredValue>),
-    /// A counter, set or map.
+    /// A counter, set or map that does not expire.
     Typed(TypedValue),
+    /// A counter, set or map of which some parts expire.
+    Expiring(Vec<Part>),
 }
 
 /// One write to a key.
@@ -45,7 +49,11 @@ pub enum Write {
         change: Change,
         /// Whether to write a sibling, which replaces nothing.
         as_sibling: bool,
+        /// When the parts that it adds expire, or `None` for the keyspace's default.
+        expires_at: Option<Timestamp>,
     },
+    /// Deletes the key.
+    Delete,
 }
 
 impl From<Bytes> for Content {
@@ -60,7 +68,7 @@ impl Content {
     pub fn needs_merge(&self) -> bool {
         match self {
             Self::Values(values) => values.len() > 1,
-            Self::Typed(_) => true,
+            Self::Typed(_) | Self::Expiring(_) => true,
         }
     }
 
@@ -69,16 +77,33 @@ impl Content {
         match self {
             Self::Values(values) => values.iter().map(|stored| stored.value.len() as u64).sum(),
             Self::Typed(typed) => typed_bytes(typed),
+            Self::Expiring(parts) => typed_bytes(&parts::assemble(parts)),
         }
     }
 
-    /// Drops expired values. Returns `None` if none remain.
+    /// Drops expired values and parts. Returns `None` if none remain.
     pub fn without_expired(self, now: Timestamp) -> Option<Self> {
-        let Self::Values(mut values) = self else {
-            return Some(self);
-        };
-        values.retain(|stored| stored.expires_at.is_none_or(|at| at > now));
-        (!values.is_empty()).then_some(Self::Values(values))
+        let is_live = |expires_at: Option<Timestamp>| expires_at.is_none_or(|at| at > now);
+        match self {
+            Self::Values(mut values) => {
+                values.retain(|stored| is_live(stored.expires_at));
+                (!values.is_empty()).then_some(Self::Values(values))
+            }
+            Self::Expiring(mut parts) => {
+                parts.retain(|part| is_live(part.expires_at));
+                (!parts.is_empty()).then_some(Self::Expiring(parts))
+            }
+            Self::Typed(_) => Some(self),
+        }
+    }
+
+    /// The parts of a counter, set or map. Plain values have none.
+    fn parts(&self) -> Vec<Part> {
+        match self {
+            Self::Values(_) => Vec::new(),
+            Self::Typed(typed) => parts::flatten(typed),
+            Self::Expiring(parts) => parts.clone(),
+        }
     }
 
     /// The writes that turn `present` into this content, or none if they already match. `all_expire` means
@@ -98,16 +123,26 @@ impl Content {
                 })
                 .collect()
             }
+            (Self::Expiring(_), _) | (Self::Typed(_), Some(Self::Expiring(_))) => {
+                let present = present.map(Self::parts).unwrap_or_default();
+                parts::writes(&self.parts(), &present, all_expire)
+            }
             (Self::Typed(wanted), present) => {
                 let present = match present {
                     Some(Self::Typed(present)) => Some(present),
-                    Some(Self::Values(_)) | None => None,
+                    Some(Self::Values(_) | Self::Expiring(_)) | None => None,
                 };
                 let Changes {
                     replacing: over,
                     siblings: as_sibling,
                 } = changes(wanted, present);
-                let write = |as_sibling| move |change| Write::Change { change, as_sibling };
+                let write = |as_sibling| {
+                    move |change| Write::Change {
+                        change,
+                        as_sibling,
+                        expires_at: None,
+                    }
+                };
                 let over = over.into_iter().map(write(false));
                 over.chain(as_sibling.into_iter().map(write(true)))
                     .collect()
@@ -134,7 +169,7 @@ fn field_bytes((name, field): &(Bytes, FieldValue)) -> u64 {
 /// siblings, so those are kept.
 fn has_values(present: &[StoredValue], wanted: &[StoredValue], all_expire: bool) -> bool {
     let matches = |one: &StoredValue, other: &StoredValue| {
-        one.value == other.value && expiries_match(one, other, all_expire)
+        one.value == other.value && expiries_match(one.expires_at, other.expires_at, all_expire)
     };
     match wanted {
         [one] => present.iter().any(|other| matches(one, other)),
@@ -142,8 +177,12 @@ fn has_values(present: &[StoredValue], wanted: &[StoredValue], all_expire: bool)
     }
 }
 
-fn expiries_match(wanted: &StoredValue, present: &StoredValue, all_expire: bool) -> bool {
-    match (wanted.expires_at, present.expires_at) {
+pub(super) fn expiries_match(
+    wanted: Option<Timestamp>,
+    present: Option<Timestamp>,
+    all_expire: bool,
+) -> bool {
+    match (wanted, present) {
         (Some(one), Some(other)) => {
             let (first, last) = (one.min(other), one.max(other));
             last.saturating_duration_since(first) <= EXPIRY_TOLERANCE
@@ -155,7 +194,7 @@ fn expiries_match(wanted: &StoredValue, present: &StoredValue, all_expire: bool)
 }
 
 /// Whether two lists have equal elements, in any order.
-fn same_elements<T>(one: &[T], other: &[T], matches: impl Fn(&T, &T) -> bool) -> bool {
+pub(super) fn same_elements<T>(one: &[T], other: &[T], matches: impl Fn(&T, &T) -> bool) -> bool {
     let mut left: Vec<&T> = other.iter().collect();
     one.len() == other.len()
         && one.iter().all(|wanted| {
@@ -203,7 +242,7 @@ fn changes(wanted: &TypedValue, present: Option<&TypedValue>) -> Changes {
 
 /// The increments from `present` to `wanted`, with every partial sum between the two. A large difference does
 /// not fit in one increment.
-fn increments(wanted: i64, present: Option<i64>) -> Vec<Change> {
+pub(super) fn increments(wanted: i64, present: Option<i64>) -> Vec<Change> {
     let mut left = i128::from(wanted) - i128::from(present.unwrap_or(0));
     let mut changes = Vec::new();
     while left != 0 || (present.is_none() && changes.is_empty()) {

@@ -1,7 +1,7 @@
 //! Parses the fields of an import line: those written by an export, or by `scan` and `get` with
 //! `--output json`. Unknown fields are rejected by name.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::marker::PhantomData;
 
@@ -13,6 +13,7 @@ use serde::{Deserialize, Deserializer};
 
 use super::content::{Content, StoredValue};
 use super::jsonl::{LineError, field};
+use super::parts::{Leaf, flatten};
 
 /// The year 2001 in microseconds since 1970. A smaller value must be in the wrong unit.
 const EXPIRES_AT_MIN: u64 = 978_307_200_000_000;
@@ -43,6 +44,7 @@ struct Fields {
     set_base64: Option<Vec<String>>,
     map: Option<OrderedFields<Field>>,
     map_base64: Option<OrderedFields<Field>>,
+    expiring: Option<Vec<ExpiringParts>>,
     // Metadata of the original read, which is meaningless to another cluster.
     #[serde(rename = "revision")]
     _revision: Option<IgnoredAny>,
@@ -54,6 +56,18 @@ struct Fields {
     _partial: Option<IgnoredAny>,
     #[serde(rename = "receipt")]
     _receipt: Option<IgnoredAny>,
+}
+
+/// The parts of a counter, set or map that expire at one time.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ExpiringParts {
+    expires_at: u64,
+    counter: Option<i64>,
+    set: Option<Vec<String>>,
+    set_base64: Option<Vec<String>>,
+    map: Option<OrderedFields<Field>>,
+    map_base64: Option<OrderedFields<Field>>,
 }
 
 /// A concurrent value.
@@ -100,19 +114,21 @@ pub fn parse(line: &[u8]) -> Result<ParsedLine, LineError> {
     let fields: Fields = serde_json::from_str(line).map_err(LineError::json)?;
     let key = field("key", fields.key, fields.key_base64)?;
     let elements = elements(fields.set, fields.set_base64)?;
-    let map = map(fields.map, fields.map_base64)?;
-    let typed = [
-        fields.counter.map(TypedValue::Counter),
-        elements.map(TypedValue::Set),
-        map.map(TypedValue::Map),
-    ];
-    let mut typed = typed.into_iter().flatten();
+    let typed = typed(
+        fields.counter,
+        elements,
+        map(fields.map, fields.map_base64)?,
+    )?;
     let siblings = fields.siblings.unwrap_or_default();
+    let expiring = fields.expiring.unwrap_or_default();
     let has_value = fields.value.is_some() || fields.value_base64.is_some();
-    let content = match (typed.next(), typed.next()) {
-        (Some(typed), None) if !has_value && siblings.is_empty() => Content::Typed(typed),
-        (Some(_), _) => return Err(LineError::Mixed),
-        (None, _) => {
+    let content = match typed {
+        Some(typed) if !has_value && siblings.is_empty() => {
+            with_expiries(typed, fields.expires_at, expiring)?
+        }
+        Some(_) => return Err(LineError::Mixed),
+        None if !expiring.is_empty() => return Err(unknown_part()),
+        None => {
             let first = Sibling {
                 value: fields.value,
                 value_base64: fields.value_base64,
@@ -125,7 +141,7 @@ pub fn parse(line: &[u8]) -> Result<ParsedLine, LineError> {
     };
     let included = match &content {
         Content::Values(values) => values.len() - 1,
-        Content::Typed(_) => 0,
+        Content::Typed(_) | Content::Expiring(_) => 0,
     };
     let counted = fields.siblings_count.unwrap_or(0);
     Ok(ParsedLine {
@@ -135,11 +151,67 @@ pub fn parse(line: &[u8]) -> Result<ParsedLine, LineError> {
     })
 }
 
+fn typed(
+    counter: Option<i64>,
+    elements: Option<Vec<Bytes>>,
+    map: Option<MapFields>,
+) -> Result<Option<TypedValue>, LineError> {
+    let given = [
+        counter.map(TypedValue::Counter),
+        elements.map(TypedValue::Set),
+        map.map(TypedValue::Map),
+    ];
+    let mut given = given.into_iter().flatten();
+    match (given.next(), given.next()) {
+        (typed, None) => Ok(typed),
+        (_, Some(_)) => Err(LineError::Mixed),
+    }
+}
+
+fn unknown_part() -> LineError {
+    LineError::Field(
+        "`expiring` may list only parts of the line's `counter`, `set` or `map`".to_owned(),
+    )
+}
+
+/// Gives each part of `value` the expiry under which `expiring` lists it, or else `expires_at`.
+fn with_expiries(
+    value: TypedValue,
+    expires_at: Option<u64>,
+    expiring: Vec<ExpiringParts>,
+) -> Result<Content, LineError> {
+    if expires_at.is_none() && expiring.is_empty() {
+        return Ok(Content::Typed(value));
+    }
+    let mut listed: BTreeMap<(Vec<Bytes>, Leaf), Vec<Timestamp>> = BTreeMap::new();
+    for group in expiring {
+        let at = expiry(group.expires_at)?;
+        let elements = elements(group.set, group.set_base64)?;
+        let parts = typed(group.counter, elements, map(group.map, group.map_base64)?)?;
+        for part in flatten(&parts.ok_or_else(unknown_part)?) {
+            listed.entry((part.path, part.leaf)).or_default().push(at);
+        }
+    }
+    let (mut parts, default) = (flatten(&value), expires_at.map(expiry).transpose()?);
+    for part in &mut parts {
+        let times = listed.get_mut(&(part.path.clone(), part.leaf.clone()));
+        part.expires_at = times.and_then(Vec::pop).or(default);
+    }
+    if listed.values().any(|times| !times.is_empty()) {
+        return Err(unknown_part());
+    }
+    Ok(Content::Expiring(parts))
+}
+
+fn expiry(micros: u64) -> Result<Timestamp, LineError> {
+    if micros < EXPIRES_AT_MIN {
+        return Err(LineError::ExpiresAt(micros));
+    }
+    Ok(Timestamp(micros))
+}
+
 fn stored_value(sibling: Sibling) -> Result<StoredValue, LineError> {
-    let expires_at = match sibling.expires_at {
-        Some(at) if at < EXPIRES_AT_MIN => return Err(LineError::ExpiresAt(at)),
-        at => at.map(Timestamp),
-    };
+    let expires_at = sibling.expires_at.map(expiry).transpose()?;
     let value = field("value", sibling.value, sibling.value_base64)?;
     Ok(StoredValue { value, expires_at })
 }
@@ -271,7 +343,7 @@ mod tests {
             "siblings":[{"dot":"1.1:2","key":"s","revision":7,"value_base64":"/w=="}],"value":"1"}"#;
         match parse(line).unwrap().content {
             Content::Values(values) => assert_eq!(values[1].value, &b"\xff"[..]),
-            Content::Typed(typed) => panic!("{typed:?}"),
+            other @ (Content::Typed(_) | Content::Expiring(_)) => panic!("{other:?}"),
         }
         let line = br#"{"context":null,"counter":-5,"key":"c","siblings":[]}"#;
         let counter = Content::Typed(TypedValue::Counter(-5));
@@ -309,6 +381,11 @@ mod tests {
             (r#"{"key":"a","map":{"f":"v"}}"#, "column"),
             (r#"{"key":"a","value":"x","counter":1}"#, "one of"),
             (r#"{"key":"a","counter":1.5}"#, "column"),
+            (r#"{"key":"a","counter":1,"expires_at":7}"#, "microseconds"),
+            (
+                r#"{"key":"a","set":["x"],"expiring":[{"expires_at":1797617768650026,"set":["y"]}]}"#,
+                "`expiring` may list only",
+            ),
             (
                 r#"{"key":"a","value":"x","expires_at":1797617768}"#,
                 "microseconds",

@@ -264,7 +264,7 @@ mod tests {
         async fn write(&self, key: Bytes, write: Write, _: &Content) -> Result<(), ClientError> {
             let value = match write {
                 Write::Put { stored: held, .. } => held.value,
-                Write::Change { change, .. } => panic!("{change:?}"),
+                other @ (Write::Change { .. } | Write::Delete) => panic!("{other:?}"),
             };
             if value.len() > MEMORY_VALUE_MAX_BYTES {
                 let problem = format!("at most {MEMORY_VALUE_MAX_BYTES} bytes");

@@ -1,9 +1,10 @@
 //! One key as a line of JSON: `{"key":…,"value":…}`, with `key_base64` and `value_base64` for bytes that are
 //! not UTF-8. Expiring values have `expires_at`, concurrent values are in `siblings`, and `counter`, `set` or
-//! `map` can replace the value.
+//! `map` can replace the value. If their parts expire at different times, `expiring` lists the parts of each.
 //!
 //! `fields` parses and validates the fields of a line.
 
+use std::collections::BTreeMap;
 use std::io::{self, BufRead, Read, Write};
 
 use base64::engine::general_purpose::STANDARD;
@@ -14,6 +15,7 @@ use serde_json::{Map, Value, json};
 use thiserror::Error;
 
 use super::content::{Content, StoredValue};
+use super::parts::{Part, assemble};
 use crate::value_json::{put_bytes, put_typed};
 
 /// Maximum line length: the largest value with every byte as a six-character escape.
@@ -133,6 +135,7 @@ pub fn object(key: &[u8], content: &Content) -> Map<String, Value> {
     put_bytes(&mut object, "key", key);
     match content {
         Content::Typed(typed) => put_typed(&mut object, typed),
+        Content::Expiring(parts) => put_expiring(&mut object, parts),
         Content::Values(values) => {
             let mut values = values.iter();
             if let Some(first) = values.next() {
@@ -150,6 +153,26 @@ pub fn object(key: &[u8], content: &Content) -> Map<String, Value> {
         }
     }
     object
+}
+
+fn put_expiring(object: &mut Map<String, Value>, parts: &[Part]) {
+    put_typed(object, &assemble(parts));
+    let mut groups: BTreeMap<u64, Vec<&Part>> = BTreeMap::new();
+    for part in parts {
+        if let Some(at) = part.expires_at {
+            groups.entry(at.0).or_default().push(part);
+        }
+    }
+    if let Some((at, _)) = groups.iter().find(|(_, group)| group.len() == parts.len()) {
+        object.insert("expires_at".to_owned(), json!(at));
+        return;
+    }
+    let groups = groups.into_iter().map(|(at, group)| {
+        let mut object = Map::from_iter([("expires_at".to_owned(), json!(at))]);
+        put_typed(&mut object, &assemble(group));
+        Value::Object(object)
+    });
+    object.insert("expiring".to_owned(), groups.collect());
 }
 
 fn put_stored_value(object: &mut Map<String, Value>, stored: &StoredValue) {
@@ -289,12 +312,36 @@ mod tests {
         ]
     }
 
+    /// Gives the parts of a typed key these expiries, in rotation.
+    fn with_expiries(content: Content, expiries: &[Option<u64>]) -> Content {
+        let Content::Typed(typed) = &content else {
+            return content;
+        };
+        let mut parts = super::super::parts::flatten(typed);
+        for (part, at) in parts.iter_mut().zip(expiries.iter().cycle()) {
+            part.expires_at = at.map(Timestamp);
+        }
+        // Equal values of one field cannot be told apart.
+        let is_repeated = |(index, part): (usize, &Part)| {
+            let mut earlier = parts[..index].iter();
+            earlier.any(|other| (&other.path, &other.leaf) == (&part.path, &part.leaf))
+        };
+        if parts.iter().all(|it| it.expires_at.is_none())
+            || parts.iter().enumerate().any(is_repeated)
+        {
+            return content;
+        }
+        Content::Expiring(parts)
+    }
+
     proptest! {
         #[test]
         fn lines_round_trip(
             key in proptest::collection::vec(any::<u8>(), 0..40),
             content in contents(),
+            expiries in proptest::collection::vec(proptest::option::of(1_000_000_000_000_000..u64::MAX), 0..4),
         ) {
+            let content = with_expiries(content, &expiries);
             let mut line = Vec::new();
             write(&mut line, &key, &content).unwrap();
             let back = parse(&line).unwrap();

@@ -112,14 +112,14 @@ impl Store for PipelinedStore {
         };
         // A write with an empty causal context replaces nothing.
         let context = |beside: bool| beside.then(Bytes::new);
+        let ttl = |at: Timestamp| at.saturating_duration_since(self.now()).max(TTL_MIN);
         match write {
             Write::Put {
                 stored: held,
                 as_sibling: beside,
             } => {
-                let remaining = |at: Timestamp| at.saturating_duration_since(self.now());
                 let options = WriteOptions {
-                    ttl: held.expires_at.map(|at| remaining(at).max(TTL_MIN)),
+                    ttl: held.expires_at.map(ttl),
                     context: context(beside),
                     ..options.clone()
                 };
@@ -129,12 +129,26 @@ impl Store for PipelinedStore {
             Write::Change {
                 change,
                 as_sibling: beside,
+                expires_at,
             } => {
                 let options = WriteOptions {
+                    ttl: expires_at.map(ttl),
                     context: context(beside),
                     ..options.clone()
                 };
                 self.pipeline.update(key, change, options).await.map(drop)
+            }
+            Write::Delete => {
+                // A mixed keyspace deletes counters only in its log, which may lack amounts that the merged
+                // read saw. Its context covers them.
+                let read = self
+                    .pipeline
+                    .get_with(key.clone(), self.levels.merged.0.clone());
+                let options = WriteOptions {
+                    context: Some(read.await?.receipt.context),
+                    ..WriteOptions::default()
+                };
+                self.pipeline.delete_with(key, options).await.map(drop)
             }
         }
     }

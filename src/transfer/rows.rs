@@ -11,6 +11,7 @@ use quorate_types::{ConflictPolicy, KeyspaceOptions, Ladder, Level, Mode, Revisi
 
 use super::content::{Content, StoredValue};
 use super::export::Row;
+use super::parts::flatten;
 
 /// Maximum number of concurrent gets.
 const GETS_IN_FLIGHT_MAX: usize = 64;
@@ -156,7 +157,14 @@ async fn read_full_row(
 pub fn content(response: Got) -> Option<Content> {
     let first = response.entry?;
     Some(match response.typed {
-        Some(typed) => Content::Typed(typed),
+        Some(typed) if response.parts_expire_at.is_empty() => Content::Typed(typed),
+        Some(typed) => {
+            let mut parts = flatten(&typed);
+            for (part, expires_at) in parts.iter_mut().zip(response.parts_expire_at) {
+                part.expires_at = expires_at;
+            }
+            Content::Expiring(parts)
+        }
         None => Content::Values(
             [first]
                 .into_iter()

@@ -116,7 +116,7 @@ impl Target {
                 [] => return Ok(Err(KeyPathError::NoValue)),
                 [first, others @ ..] => (&first.value, left_out(first, others.len())),
             },
-            Content::Typed(_) => return Ok(Err(KeyPathError::NoValue)),
+            Content::Typed(_) | Content::Expiring(_) => return Ok(Err(KeyPathError::NoValue)),
         };
         let relative = match path::key_to_path(key.get(prefix_bytes..).unwrap_or_default()) {
             Ok(relative) => relative,

@@ -260,3 +260,69 @@ async fn missing_tree_is_reported() {
     assert_eq!(ran.code, 3, "{ran:?}");
     assert!(ran.stderr.contains("/no/such/tree"), "{ran:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn counters_sets_and_maps_keep_the_expiry_of_each_part() {
+    let cluster = Cluster::start(1).await;
+    cluster.expect_line(0, "upgrade finish").await;
+    for (conflict, mode, writes) in [
+        ("counter", "mixed", ["incr k 1", "incr k 2", "incr other 3"]),
+        (
+            "set",
+            "eventual",
+            ["set-add k c", "set-add k a", "set-add k b"],
+        ),
+        (
+            "map",
+            "mixed",
+            ["map-put k c 1", "map-put k a 2", "map-put k b 3"],
+        ),
+    ] {
+        let run = async |keyspace: &str, line: &str| {
+            let line = format!("{line} --keyspace {keyspace}-{conflict}");
+            cluster.expect_line(0, &line).await
+        };
+        for name in ["source", "copy"] {
+            let create =
+                format!("keyspace create {name}-{conflict} --mode {mode} --conflict {conflict}");
+            cluster.expect_line(0, &create).await;
+        }
+        for (write, ttl) in writes.into_iter().zip(["1h", "2h", "0"]) {
+            let alter = format!("keyspace alter source-{conflict} --ttl {ttl}");
+            cluster.expect_line(0, &alter).await;
+            run("source", write).await;
+        }
+        // The import must replace a part that does not expire.
+        run("copy", writes[0]).await;
+        let file = cluster.dir().join(format!("{conflict}.jsonl"));
+        let file = file.display();
+        run("source", &format!("export --to {file}")).await;
+        run("copy", &format!("import {file}")).await;
+        let again = run("copy", &format!("import {file} -o json")).await;
+        assert_eq!(again.json()["written"], 0, "{conflict}");
+
+        let get = async |name: &str| {
+            let client = cluster.client().keyspace(&format!("{name}-{conflict}"));
+            let options = quorate_client::ReadOptions {
+                ladder: Some("eventual:one".parse().unwrap()),
+                ..Default::default()
+            };
+            client.unwrap().get_with("k", options).await.unwrap()
+        };
+        let (source, copy) = (get("source").await, get("copy").await);
+        assert_eq!(copy.typed, source.typed);
+        let now = source.parts_expire_at.iter().flatten().min().unwrap().0 - 3_600_000_000;
+        let minutes_left = |got: &quorate_client::Got| -> Vec<Option<u64>> {
+            let expiries = got.parts_expire_at.iter();
+            expiries
+                .map(|at| at.map(|at| (at.0 + 1_000_000 - now) / 60_000_000))
+                .collect()
+        };
+        let expected: &[_] = match conflict {
+            "counter" => &[Some(60)],
+            _ => &[Some(120), None, Some(60)],
+        };
+        assert_eq!(minutes_left(&source), expected, "{conflict}");
+        assert_eq!(minutes_left(&copy), expected, "{conflict}");
+    }
+}

@@ -44,6 +44,10 @@ pub const TRANSACTIONS_VERSION: ClusterVersion = ClusterVersion(4);
 /// From this version on all nodes support users and roles.
 pub const ACCESS_VERSION: ClusterVersion = ClusterVersion(5);
 
+/// From this version on all nodes compute the digests that backups are verified against.
+pub const BACKUP_DIGESTS_VERSION: ClusterVersion = ClusterVersion(9);
+/// From this version on all nodes apply the TTL of an update of a counter, set or map.
+pub const UPDATE_TTL_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes support restores.
 pub const RESTORES_VERSION: ClusterVersion = ClusterVersion(6);
 /// From this version on all nodes count the space that transactions have reserved toward a quota.

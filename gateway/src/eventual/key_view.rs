@@ -14,6 +14,7 @@ use quorate_raft::machine::live_values;
 use quorate_storage::engine::Version;
 use quorate_types::causal::{
     Actor, Binding, Context as Seen, ContextSource, Dot, Dots, Intervals, KeyState, Value,
+    part_expiries,
 };
 use quorate_types::limits::RESPONSE_MAX_BYTES;
 use quorate_types::{Mode, RangeId, Timestamp};
@@ -34,6 +35,8 @@ pub(crate) struct KeyView {
     /// The number of live values besides the first.
     pub(crate) sibling_count: usize,
     pub(crate) typed: Option<v1::TypedValue>,
+    /// See `GetResponse::parts_expire_at`.
+    parts_expire_at: Vec<u64>,
     pub(crate) context: Bytes,
     /// The dots of the context, if the key was read from committed state.
     pub(crate) seen: Option<Dots>,
@@ -95,6 +98,7 @@ impl KeyView {
             receipt: Some(receipt),
             typed: self.typed,
             partial: false,
+            parts_expire_at: self.parts_expire_at,
         })
     }
 }
@@ -305,6 +309,7 @@ impl Gateway {
         let reading = quorate_types::causal::evaluate(policy, &state, now);
         let reading = reading.map_err(EventualError::from)?;
         let typed = typed::value(&reading);
+        let expiries = part_expiries(policy, &state, &reading, now).into_iter();
         let mut values = typed::values(key_ref.user_key, &reading).into_iter();
         let entry = values.next().or_else(|| {
             typed.is_some().then(|| v1::KeyValue {
@@ -317,6 +322,7 @@ impl Gateway {
             siblings: values.collect(),
             sibling_count: reading.siblings().saturating_sub(1),
             typed,
+            parts_expire_at: expiries.map(|at| at.map_or(0, |at| at.0)).collect(),
             context: Bytes::new(),
             seen: None,
         })

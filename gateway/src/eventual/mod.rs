@@ -506,7 +506,7 @@ impl Gateway {
             plan: &plan,
             update,
             context: request.context.as_ref(),
-            ttl: validate::ttl("ttl_ms", 0, &keyspace.options)?,
+            ttl: typed::update_ttl(request.ttl_ms, &keyspace.options, &catalog)?,
             request_id: self.resolve_write_id(request.request_id.as_ref())?,
             is_at_most_once: request.request_id.is_some() && !context.is_id_generated,
         };

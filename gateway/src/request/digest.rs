@@ -71,6 +71,9 @@ fn try_digest(request: &Request) -> Option<Digest> {
             if changes::increments(update.change.as_ref()) {
                 digest.number(id.first_tried);
             }
+            if update.ttl_ms > 0 {
+                digest.number(update.ttl_ms);
+            }
         }
         Request::LeaseGrant(grant) => {
             let id = grant.request_id?;

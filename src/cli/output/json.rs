@@ -274,6 +274,7 @@ mod tests {
             partial: !siblings.is_empty(),
             siblings,
             typed,
+            parts_expire_at: Vec::new(),
             receipt: Receipt {
                 context: Bytes::from_static(context),
                 ..linearizable()

@@ -1030,7 +1030,10 @@ type GetResponse struct {
 	// In counter, set and map keyspaces: the key's merged value.
 	Typed *TypedValue `protobuf:"bytes,5,opt,name=typed,proto3" json:"typed,omitempty"`
 	// No primary took part in the read, so the result may be incomplete.
-	Partial       bool `protobuf:"varint,6,opt,name=partial,proto3" json:"partial,omitempty"`
+	Partial bool `protobuf:"varint,6,opt,name=partial,proto3" json:"partial,omitempty"`
+	// When each part of `typed` expires, in microseconds since the epoch; 0: never. Empty if no part expires.
+	// The order is that of `typed`; within a field: its values, counter, elements, then fields.
+	PartsExpireAt []uint64 `protobuf:"fixed64,7,rep,packed,name=parts_expire_at,json=partsExpireAt,proto3" json:"parts_expire_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1105,6 +1108,13 @@ func (x *GetResponse) GetPartial() bool {
 		return x.Partial
 	}
 	return false
+}
+
+func (x *GetResponse) GetPartsExpireAt() []uint64 {
+	if x != nil {
+		return x.PartsExpireAt
+	}
+	return nil
 }
 
 // The merged value of a counter, set or map.
@@ -1733,8 +1743,11 @@ type UpdateRequest struct {
 	Change      *Change                `protobuf:"bytes,3,opt,name=change,proto3" json:"change,omitempty"`
 	Consistency *Consistency           `protobuf:"bytes,4,opt,name=consistency,proto3" json:"consistency,omitempty"`
 	// As in PutRequest.
-	Context       []byte     `protobuf:"bytes,5,opt,name=context,proto3,oneof" json:"context,omitempty"`
-	RequestId     *RequestId `protobuf:"bytes,6,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	Context   []byte     `protobuf:"bytes,5,opt,name=context,proto3,oneof" json:"context,omitempty"`
+	RequestId *RequestId `protobuf:"bytes,6,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
+	// TTL in milliseconds of the parts that the update adds; 0: the keyspace's default. A counter that already
+	// exists keeps its expiry.
+	TtlMs         uint64 `protobuf:"varint,7,opt,name=ttl_ms,json=ttlMs,proto3" json:"ttl_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1809,6 +1822,13 @@ func (x *UpdateRequest) GetRequestId() *RequestId {
 		return x.RequestId
 	}
 	return nil
+}
+
+func (x *UpdateRequest) GetTtlMs() uint64 {
+	if x != nil {
+		return x.TtlMs
+	}
+	return 0
 }
 
 type UpdateResponse struct {
@@ -6137,14 +6157,15 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x129\n" +
 	"\vconsistency\x18\x03 \x01(\v2\x17.quorate.v1.ConsistencyR\vconsistency\x12\x1f\n" +
 	"\vat_revision\x18\x04 \x01(\x04R\n" +
-	"atRevision\"\xf8\x01\n" +
+	"atRevision\"\xa0\x02\n" +
 	"\vGetResponse\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12*\n" +
 	"\x05entry\x18\x02 \x01(\v2\x14.quorate.v1.KeyValueR\x05entry\x120\n" +
 	"\bsiblings\x18\x03 \x03(\v2\x14.quorate.v1.KeyValueR\bsiblings\x12-\n" +
 	"\areceipt\x18\x04 \x01(\v2\x13.quorate.v1.ReceiptR\areceipt\x12,\n" +
 	"\x05typed\x18\x05 \x01(\v2\x16.quorate.v1.TypedValueR\x05typed\x12\x18\n" +
-	"\apartial\x18\x06 \x01(\bR\apartial\"\xa4\x03\n" +
+	"\apartial\x18\x06 \x01(\bR\apartial\x12&\n" +
+	"\x0fparts_expire_at\x18\a \x03(\x06R\rpartsExpireAt\"\xa4\x03\n" +
 	"\n" +
 	"TypedValue\x12\x1a\n" +
 	"\acounter\x18\x01 \x01(\x12H\x00R\acounter\x12.\n" +
@@ -6216,7 +6237,7 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x06change\x18\x02 \x01(\v2\x12.quorate.v1.ChangeR\x06change\x1a:\n" +
 	"\x06Fields\x120\n" +
 	"\x06fields\x18\x01 \x03(\v2\x18.quorate.v1.Change.FieldR\x06fieldsB\b\n" +
-	"\x06change\"\x85\x02\n" +
+	"\x06change\"\x9c\x02\n" +
 	"\rUpdateRequest\x12\x1a\n" +
 	"\bkeyspace\x18\x01 \x01(\tR\bkeyspace\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\fR\x03key\x12*\n" +
@@ -6224,7 +6245,8 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\vconsistency\x18\x04 \x01(\v2\x17.quorate.v1.ConsistencyR\vconsistency\x12\x1d\n" +
 	"\acontext\x18\x05 \x01(\fH\x00R\acontext\x88\x01\x01\x124\n" +
 	"\n" +
-	"request_id\x18\x06 \x01(\v2\x15.quorate.v1.RequestIdR\trequestIdB\n" +
+	"request_id\x18\x06 \x01(\v2\x15.quorate.v1.RequestIdR\trequestId\x12\x15\n" +
+	"\x06ttl_ms\x18\a \x01(\x04R\x05ttlMsB\n" +
 	"\n" +
 	"\b_context\"\x7f\n" +
 	"\x0eUpdateResponse\x12,\n" +

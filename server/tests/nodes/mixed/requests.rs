@@ -370,6 +370,7 @@ impl TestCluster {
             consistency: level.to_proto(),
             context: write_context.context.clone(),
             request_id: write_context.id,
+            ttl_ms: 0,
         });
         self.request(at, timeout, request).await.map(drop)
     }

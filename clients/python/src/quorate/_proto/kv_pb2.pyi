@@ -187,20 +187,22 @@ class GetRequest(_message.Message):
     def __init__(self, keyspace: _Optional[str] = ..., key: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ..., at_revision: _Optional[int] = ...) -> None: ...
 
 class GetResponse(_message.Message):
-    __slots__ = ("found", "entry", "siblings", "receipt", "typed", "partial")
+    __slots__ = ("found", "entry", "siblings", "receipt", "typed", "partial", "parts_expire_at")
     FOUND_FIELD_NUMBER: _ClassVar[int]
     ENTRY_FIELD_NUMBER: _ClassVar[int]
     SIBLINGS_FIELD_NUMBER: _ClassVar[int]
     RECEIPT_FIELD_NUMBER: _ClassVar[int]
     TYPED_FIELD_NUMBER: _ClassVar[int]
     PARTIAL_FIELD_NUMBER: _ClassVar[int]
+    PARTS_EXPIRE_AT_FIELD_NUMBER: _ClassVar[int]
     found: bool
     entry: KeyValue
     siblings: _containers.RepeatedCompositeFieldContainer[KeyValue]
     receipt: Receipt
     typed: TypedValue
     partial: bool
-    def __init__(self, found: bool = ..., entry: _Optional[_Union[KeyValue, _Mapping]] = ..., siblings: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., typed: _Optional[_Union[TypedValue, _Mapping]] = ..., partial: bool = ...) -> None: ...
+    parts_expire_at: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, found: bool = ..., entry: _Optional[_Union[KeyValue, _Mapping]] = ..., siblings: _Optional[_Iterable[_Union[KeyValue, _Mapping]]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., typed: _Optional[_Union[TypedValue, _Mapping]] = ..., partial: bool = ..., parts_expire_at: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class TypedValue(_message.Message):
     __slots__ = ("counter", "set", "map")
@@ -335,20 +337,22 @@ class Change(_message.Message):
     def __init__(self, put: _Optional[bytes] = ..., put_latest: _Optional[bytes] = ..., delete: bool = ..., increment: _Optional[int] = ..., add: _Optional[_Union[Change.Elements, _Mapping]] = ..., remove: _Optional[_Union[Change.Elements, _Mapping]] = ..., fields: _Optional[_Union[Change.Fields, _Mapping]] = ...) -> None: ...
 
 class UpdateRequest(_message.Message):
-    __slots__ = ("keyspace", "key", "change", "consistency", "context", "request_id")
+    __slots__ = ("keyspace", "key", "change", "consistency", "context", "request_id", "ttl_ms")
     KEYSPACE_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     CHANGE_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
     CONTEXT_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
     keyspace: str
     key: bytes
     change: Change
     consistency: Consistency
     context: bytes
     request_id: RequestId
-    def __init__(self, keyspace: _Optional[str] = ..., key: _Optional[bytes] = ..., change: _Optional[_Union[Change, _Mapping]] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ..., context: _Optional[bytes] = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ...) -> None: ...
+    ttl_ms: int
+    def __init__(self, keyspace: _Optional[str] = ..., key: _Optional[bytes] = ..., change: _Optional[_Union[Change, _Mapping]] = ..., consistency: _Optional[_Union[Consistency, _Mapping]] = ..., context: _Optional[bytes] = ..., request_id: _Optional[_Union[RequestId, _Mapping]] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
 
 class UpdateResponse(_message.Message):
     __slots__ = ("typed", "receipt", "dot")
