@@ -1,17 +1,18 @@
-//! The backups in one location: naming, reading, verifying and deleting them. Needs no cluster.
+//! The backups in one location: naming, reading and deleting them. Needs no cluster.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use futures::{Stream, StreamExt, TryStreamExt, stream};
+use futures::{Stream, StreamExt, stream};
 use prost::Message;
 use quorate_proto::internal::{Chunk, ChunkRef, Draft, Manifest};
 use quorate_proto::v1::SavedCatalog;
 use quorate_types::Timestamp;
 use quorate_types::hex;
 
+use crate::BackupError;
 use crate::envelope::{self, Key};
 use crate::store::Store;
-use crate::{BackupError, Observer};
 
 const MANIFEST: &str = ".manifest";
 const CHUNK: &str = ".rows";
@@ -44,6 +45,17 @@ pub type BackupListing = (String, Result<Option<Backup>, BackupError>);
 /// Formats a time as a backup ID. IDs sort chronologically.
 pub(crate) fn backup_id_at(time: Timestamp) -> String {
     time.to_rfc3339().replace(['-', ':'], "")
+}
+
+/// Splits a list that is not empty into its best backup for `keyspaces` (all if empty), and the
+/// others, best first.
+pub(crate) fn take_best(mut backups: Vec<Backup>, keyspaces: &[&String]) -> (Backup, Vec<Backup>) {
+    let has_all = |chosen: &[String]| {
+        chosen.is_empty()
+            || !keyspaces.is_empty() && keyspaces.iter().all(|name| chosen.contains(name))
+    };
+    backups.sort_by_key(|backup| Reverse((has_all(&backup.last.chosen), backup.last.through)));
+    (backups.remove(0), backups)
 }
 
 fn manifest_name(id: &str, number: u64) -> String {
@@ -236,6 +248,17 @@ impl Archive {
         at: Option<Timestamp>,
         keyspaces: &[&String],
     ) -> Result<Backup, BackupError> {
+        let (best, _others) = take_best(self.candidates(id, at).await?, keyspaces);
+        Ok(best)
+    }
+
+    /// The backups that can restore `at`, or only the one with `id`. Never empty. Fails like
+    /// [`Archive::choose`].
+    pub(crate) async fn candidates(
+        &self,
+        id: Option<&str>,
+        at: Option<Timestamp>,
+    ) -> Result<Vec<Backup>, BackupError> {
         let (mut restore_points, mut candidates) = (Vec::new(), Vec::new());
         for backup_id in self
             .ids()
@@ -263,15 +286,8 @@ impl Archive {
                 candidates.push(backup);
             }
         }
-        let has_all = |chosen: &[String]| {
-            chosen.is_empty()
-                || !keyspaces.is_empty() && keyspaces.iter().all(|name| chosen.contains(name))
-        };
-        if let Some(best) = candidates
-            .into_iter()
-            .max_by_key(|backup| (has_all(&backup.last.chosen), backup.last.through))
-        {
-            return Ok(best);
+        if !candidates.is_empty() {
+            return Ok(candidates);
         }
         let url = self.url();
         let nearest = at.and_then(|at| {
@@ -297,32 +313,6 @@ impl Archive {
                 ),
             },
         })
-    }
-
-    /// Reads and decodes all of a backup.
-    ///
-    /// # Errors
-    /// [`BackupError::Corrupt`] names the first corrupt object.
-    pub async fn verify(
-        &self,
-        backup: &Backup,
-        observer: &dyn Observer,
-    ) -> Result<(), BackupError> {
-        let report_progress = |chunk: Chunk| {
-            let rows = chunk
-                .items
-                .iter()
-                .filter_map(|item| Some(item.page.as_ref()?.rows.len() as u64));
-            observer.on_progress(rows.sum(), chunk.encoded_len() as u64);
-        };
-        let mut manifests = Box::pin(self.manifests(&backup.id, backup.last.number));
-        while let Some(manifest) = manifests.try_next().await? {
-            for chunk in &manifest.chunks {
-                report_progress(self.chunk(&backup.id, chunk).await?);
-            }
-            report_progress(manifest.rest.unwrap_or_default());
-        }
-        Ok(())
     }
 
     /// Lists the backups with no restore point at or after `before`, except the newest backup of

@@ -12,7 +12,8 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::archive::backup_id_at;
 use crate::cluster::{survey, with_retries};
-use crate::pass::{CONCURRENT_RANGES_MAX, Pass, ReplicaCursors, parts};
+use crate::collisions::Collisions;
+use crate::pass::{CONCURRENT_RANGES_MAX, Pass, ReplicaCursors, note_missing_writes, parts};
 use crate::{Archive, Backup, BackupError, Observer};
 
 /// How often to tell the cluster which history to retain.
@@ -215,7 +216,21 @@ impl BackupWriter<'_> {
             if backup.as_ref().map_or(draft.is_some(), |backup| {
                 is_ours(&backup.last, &backup.catalog)
             }) {
-                if backup.is_none() || id > backup_id_at(now.saturating_sub(age_max)) {
+                let drafted = draft
+                    .iter()
+                    .flat_map(|it| &it.manifest)
+                    .flat_map(|it| &it.catalog);
+                let saved = backup.iter().map(|it| &it.catalog).chain(drafted);
+                let mut current = catalog.clone();
+                self.filter_catalog(&mut current);
+                if Collisions::among(saved.chain([&current]))
+                    .problem()
+                    .is_some()
+                {
+                    self.observer.on_message(&format!(
+                        "backup {id} confuses a keyspace with the state of a link; starting a new backup"
+                    ));
+                } else if backup.is_none() || id > backup_id_at(now.saturating_sub(age_max)) {
                     (active.id, active.backup, active.draft) = (id, backup, draft);
                 }
                 break;
@@ -369,6 +384,13 @@ impl BackupWriter<'_> {
         }
         if active.cursors.is_none() {
             self.cover_acknowledged_writes(&catalog, &mut pass).await?;
+            // Digests take a scan of all keys, so the later passes of a continuous backup have none.
+            if survey_response.computes_digests {
+                let keyspaces = catalog.keyspaces.iter();
+                pass.digests = keyspaces
+                    .map(|it| (it.incarnation, Default::default()))
+                    .collect();
+            }
         }
         Ok(Manifest {
             catalog: Some(catalog),
@@ -394,6 +416,17 @@ impl BackupWriter<'_> {
         left_out.extend(
             closed.map(|keyspace| format!("keyspace {}: it is being restored", keyspace.name)),
         );
+        // Nodes of release 2 do not repair this.
+        let collisions = Collisions::among([&*catalog]);
+        let intruders = catalog
+            .keyspaces
+            .extract_if(.., |it| collisions.is_intruder(it));
+        left_out.extend(intruders.map(|keyspace| {
+            format!(
+                "keyspace {}: it shares its incarnation with another; upgrade the nodes",
+                keyspace.name
+            )
+        }));
         left_out
     }
 
@@ -419,7 +452,9 @@ impl BackupWriter<'_> {
                 is_unsure |= settled.is_unsure;
             }
         }
-        pass.left_out.extend(is_unsure.then(|| "possibly the latest eventual writes: not all replicas have confirmed that they are committed".to_owned()));
+        if is_unsure {
+            note_missing_writes(pass);
+        }
         Ok(())
     }
 

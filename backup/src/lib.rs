@@ -4,7 +4,8 @@
 //! driven by `create`). Passes are stored as checksummed, optionally encrypted objects (`envelope`,
 //! `store`) in an [`Archive`]. [`restore`] replays them up to a point in time, [`salvage`] reads
 //! the data directories of a lost cluster, and [`etcd`] reads from etcd. All three write through
-//! `loader`. `docs/internals/format-backup.md` describes the format.
+//! `loader`. `verify` compares a backup with digests that the nodes computed.
+//! `docs/internals/format-backup.md` describes the format.
 //!
 //! Not in this crate: how a replica reads and loads pages (`quorate-server`), and argument parsing
 //! and output (the command line).
@@ -12,6 +13,8 @@
 mod archive;
 mod bucket;
 mod cluster;
+mod collisions;
+mod contents;
 mod create;
 mod envelope;
 mod error;
@@ -21,6 +24,7 @@ mod pass;
 pub mod restore;
 pub mod salvage;
 mod store;
+mod verify;
 
 pub use archive::{Archive, Backup, BackupListing};
 pub use create::{BackupResult, BackupWriter};

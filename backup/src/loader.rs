@@ -2,11 +2,14 @@
 //! the load finishes.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use prost::Message;
 use quorate_client::Admin;
+use quorate_proto::v1::index::State;
 use quorate_proto::v1::{self, SavedKeyspace, SavedLease, SavedPage, SavedRow};
 use quorate_types::{KeyspaceOptions, Mode, Reason};
+use tokio::time::Instant;
 
 use crate::cluster::{keyspace_options, with_retries};
 use crate::{BackupError, Observer};
@@ -15,6 +18,9 @@ use crate::{BackupError, Observer};
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Maximum rows or leases in a batch. A replica applies each batch in one step.
 const BATCH_ROWS_MAX: usize = 4096;
+/// Maximum time to wait for a restored keyspace's indexes to serve queries.
+const INDEX_WAIT_MAX: Duration = Duration::from_secs(60);
+const INDEX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A keyspace that is being loaded.
 pub(crate) struct Loader<'a> {
@@ -102,6 +108,40 @@ pub(crate) async fn add_users(
     )
 }
 
+/// Waits until the indexes of a keyspace that has been opened serve queries, and reports those that
+/// do not.
+pub(crate) async fn await_indexes(
+    admin: &Admin,
+    keyspace: &SavedKeyspace,
+    observer: &dyn Observer,
+) -> Result<(), BackupError> {
+    if keyspace.indexes.is_empty() {
+        return Ok(());
+    }
+    let (name, deadline) = (&keyspace.name, Instant::now() + INDEX_WAIT_MAX);
+    let is_unfinished =
+        |index: &v1::Index| matches!(index.state(), State::Building | State::Checking);
+    let indexes = loop {
+        let indexes = with_retries("list the indexes", || admin.list_indexes(name)).await?;
+        if !indexes.iter().any(is_unfinished) || Instant::now() >= deadline {
+            break indexes;
+        }
+        tokio::time::sleep(INDEX_POLL_INTERVAL).await;
+    };
+    for index in indexes.iter().filter(|index| index.state() != State::Ready) {
+        let problem = if is_unfinished(index) {
+            "does not serve queries yet; `quorate index list` shows its progress".to_owned()
+        } else {
+            format!("has failed and rejects no duplicates: {}", index.problem)
+        };
+        observer.on_message(&format!(
+            "index {} of keyspace {name} {problem}",
+            index.name
+        ));
+    }
+    Ok(())
+}
+
 impl<'a> Loader<'a> {
     /// Creates the keyspace. `authors` lists the names that the author numbers in the rows refer
     /// to.
@@ -115,7 +155,20 @@ impl<'a> Loader<'a> {
         let v1::BeginRestoreResponse {
             incarnation,
             authors,
+            warnings,
         } = begin(admin, saved, authors, false).await?;
+        let name = &saved.name;
+        for warning in warnings {
+            observer.on_message(&format!(
+                "keyspace {name} keeps an option that the nodes cannot satisfy yet: {warning}"
+            ));
+        }
+        if !saved.link.is_empty() {
+            observer.on_message(&format!(
+                "keyspace {name} does not get its link {}; `quorate link create` makes a new one",
+                saved.link
+            ));
+        }
         let keyspace = v1::KeyspaceRef {
             name: saved.name.clone(),
             incarnation,

@@ -1,7 +1,7 @@
 //! One pass over a cluster: reads the pages of all ranges at one revision and groups them into
 //! chunks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,9 +9,10 @@ use futures::future::try_join_all;
 use prost::Message;
 use quorate_proto::internal::{Chunk, Draft, Manifest, Part, chunk::Item};
 use quorate_proto::v1::{self, ReadRowsRequest, RowCursor, SavedCatalog, SavedPage};
+use quorate_types::Mode;
 use tokio::time::Instant;
 
-use crate::cluster::with_retries;
+use crate::cluster::{keyspace_options, with_retries};
 use crate::{Backup, BackupError, BackupWriter};
 
 /// Target chunk size. The page that reaches it ends the chunk.
@@ -62,6 +63,14 @@ pub(crate) fn parts(catalog: &SavedCatalog) -> Vec<(Part, ReadRowsRequest)> {
         }
     }
     parts
+}
+
+/// Records that a pass may lack acknowledged eventual writes.
+pub(crate) fn note_missing_writes(pass: &mut Manifest) {
+    let note = "possibly the latest eventual writes, which may be missing because not all nodes confirmed them";
+    if pass.left_out.iter().all(|known| known != note) {
+        pass.left_out.push(note.to_owned());
+    }
 }
 
 /// A pass in progress.
@@ -137,6 +146,7 @@ impl<'a> Pass<'a> {
                 done += 1;
             }
         }
+        pass.read_digests(&parts).await?;
         if pass.chunk_bytes > INLINE_BYTES_MAX {
             pass.store_chunk().await?;
         }
@@ -147,6 +157,45 @@ impl<'a> Pass<'a> {
             },
             pass.cursors,
         ))
+    }
+
+    /// Has the nodes compute the digests of the keyspaces with a log, if the pass records digests. An
+    /// `eventual` keyspace has no snapshot to read again, so its digest comes with its pages.
+    async fn read_digests(&mut self, parts: &[(Part, ReadRowsRequest)]) -> Result<(), BackupError> {
+        let mut wanted = BTreeSet::new();
+        for keyspace in self.manifest.catalog.iter().flat_map(|it| &it.keyspaces) {
+            if self.manifest.digests.contains_key(&keyspace.incarnation)
+                && keyspace_options(keyspace)?.mode != Mode::Eventual
+            {
+                wanted.insert(keyspace.incarnation);
+            }
+        }
+        // Start at each keyspace's first key and follow the ranges, whatever parts the pass has read.
+        for (part, first) in parts {
+            if !wanted.remove(&part.incarnation) {
+                continue;
+            }
+            let mut request = ReadRowsRequest {
+                keyspace: first.keyspace.clone(),
+                from: Some(RowCursor::default()),
+                through: self.manifest.through,
+                digest_only: true,
+                ..ReadRowsRequest::default()
+            };
+            while request.from.is_some() {
+                let mut page = self.read(request.clone()).await?;
+                self.add_digest(part.incarnation, &mut page);
+                request.from = page.next;
+            }
+        }
+        Ok(())
+    }
+
+    fn add_digest(&mut self, incarnation: u64, page: &mut SavedPage) {
+        let total = self.manifest.digests.get_mut(&incarnation);
+        if let Some((digest, total)) = page.digest.take().zip(total) {
+            total.merge_with(digest);
+        }
     }
 
     async fn read(&self, request: ReadRowsRequest) -> Result<SavedPage, BackupError> {
@@ -167,6 +216,10 @@ impl<'a> Pass<'a> {
         parts_done: u32,
     ) -> Result<Option<RowCursor>, BackupError> {
         let next = page.next.take();
+        self.add_digest(part.incarnation, &mut page);
+        if std::mem::take(&mut page.is_partial) {
+            note_missing_writes(&mut self.manifest);
+        }
         self.cursors.extend(
             page.seen
                 .take()

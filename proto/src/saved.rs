@@ -1,10 +1,10 @@
 //! A key's live values in backup form. Their dots are omitted, because they are meaningless in another
-//! cluster.
+//! cluster. Also the digests by which a backup is compared with its source.
 
 use quorate_types::causal::Value;
-use quorate_types::{Actor, Author, Dot, Timestamp};
+use quorate_types::{Actor, Author, Dot, Timestamp, stable_hash};
 
-use crate::v1::SavedValue;
+use crate::v1::{ContentDigest, SavedValue};
 
 /// Converts live values, preserving their order, which breaks ties between equal timestamps.
 pub fn saved_values<'a>(live: impl IntoIterator<Item = &'a (Dot, Value)>) -> Vec<SavedValue> {
@@ -26,5 +26,34 @@ impl From<SavedValue> for Value {
             expiry: (saved.expires_at != 0).then_some(Timestamp(saved.expires_at)),
             author: Author(saved.author),
         }
+    }
+}
+
+/// The hash of a user key with its values, in any order. Backups store sums of it, so it must never change.
+pub fn content_hash(key: &[u8], values: &[SavedValue]) -> u64 {
+    let hash_of = |numbers: &[u64]| {
+        let bytes: Vec<u8> = numbers.iter().flat_map(|it| it.to_be_bytes()).collect();
+        stable_hash(&bytes)
+    };
+    let values = values.iter().map(|value| {
+        hash_of(&[
+            stable_hash(&value.payload),
+            value.written_at,
+            value.expires_at,
+        ])
+    });
+    hash_of(&[stable_hash(key), values.fold(0, u64::wrapping_add)])
+}
+
+impl ContentDigest {
+    /// Adds one key, given its [`content_hash`].
+    pub fn add_key(&mut self, hash: u64) {
+        self.merge_with(ContentDigest { keys: 1, sum: hash });
+    }
+
+    /// Adds the digest of other keys.
+    pub fn merge_with(&mut self, other: ContentDigest) {
+        self.keys = self.keys.wrapping_add(other.keys);
+        self.sum = self.sum.wrapping_add(other.sum);
     }
 }

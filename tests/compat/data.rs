@@ -2,6 +2,19 @@
 //!
 //! `stopped.tar.gz` is the directory of a three-node `quorate dev` cluster after SIGTERM, and
 //! `killed.tar.gz` after SIGKILL. `backup.tar.gz` is a backup of the same cluster.
+//!
+//! `backup-conflicts.tar.gz` is a backup with two passes of another cluster, made by release 2 after:
+//!
+//! ```text
+//! link create l ENDPOINT --keyspace carts
+//! keyspace create orders --mode strong                  # gets the incarnation of the link's state
+//! keyspace create events --mode strong --split auto --together /
+//! keyspace alter events --quota 1GB
+//! keyspace create users --mode strong
+//! index create mail --on value --unique --prefix user/ --keyspace users
+//! keyspace alter users --history 0
+//! keyspace create cache --mode eventual --quota 1kB
+//! ```
 
 use std::process::Command;
 
@@ -78,4 +91,38 @@ async fn a_backup_of_release_2_is_restored() {
     let ran = run_to_completion(command, b"").await;
     assert_eq!(ran.code, 0, "{ran:?}");
     check_answers("release-2", &cluster).await;
+}
+
+#[tokio::test]
+async fn a_backup_of_release_2_with_conflicting_options_and_incarnations_is_restored() {
+    let (backup, cluster) = (unpack("release-2", "backup-conflicts"), start_quorate());
+    let run = async |code: i32, line: &str| {
+        let mut command = quorate_command();
+        command.args(line.split(' ')).current_dir(backup.path());
+        connect(&mut command, &cluster);
+        let ran = run_to_completion(command, b"").await;
+        assert_eq!(ran.code, code, "{line}: {ran:?}");
+        ran
+    };
+    for (code, line) in [(7, "backup verify backup"), (0, "backup restore backup")] {
+        let said = run(code, line).await.stderr;
+        assert!(said.contains("mixed") && said.contains("orders"), "{said}");
+    }
+    for (keyspace, expected) in [
+        ("orders", "key/1\tpaid\norder/2\tpaid\norder/3\tpaid"),
+        ("carts", "cart/1\tpen"),
+        ("events", "e\t1"),
+        ("users", "user/ada\tmail"),
+        ("cache", "c\t1"),
+    ] {
+        let scanned = run(0, &format!("scan --keyspace {keyspace}")).await;
+        assert_eq!(scanned.text(), expected);
+    }
+    let events = run(0, "keyspace show events -o json").await.json();
+    assert_eq!(events["split"], "auto");
+    assert_eq!(events["together"], "/");
+    assert_eq!(events["quota_bytes"], 1_000_000_000);
+    run(4, "put user/eve mail --keyspace users").await;
+    let indexes = run(0, "index list --keyspace users").await.text();
+    assert!(indexes.contains("ready"), "{indexes}");
 }

@@ -1,25 +1,29 @@
 //! Point-in-time restore of keyspaces. All data is read and verified before anything is written.
 
-mod restore_point;
-
-use std::collections::BTreeSet;
-use std::ops::Bound;
+pub(crate) mod restore_point;
+mod selection;
 
 use bytes::Bytes;
 use quorate_client::Admin;
 use quorate_proto::v1::{SavedKeyspace, SavedPage};
+use quorate_types::Timestamp;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
-use quorate_types::{KeyspaceId, Partitioning, Timestamp, encode_key, position_of};
 
 use self::restore_point::RestorePoint;
 use crate::cluster::{keyspace_options, survey, with_retries};
-use crate::loader::{Loader, add_users, cap_replication, check_target_empty};
+use crate::contents::{Contents, Shard};
+use crate::loader::{Loader, add_users, await_indexes, cap_replication, check_target_empty};
 use crate::{Archive, BackupError, Observer};
+
+/// The options that release 2 neither saves nor restores.
+const GEOGRAPHY_OPTIONS: &str =
+    "--survive, --leaders and --lease-reads; set those that you need with `quorate keyspace alter`";
 
 /// Selects the data to restore.
 #[derive(Clone, Debug, Default)]
 pub struct RestoreOptions {
-    /// The backup's ID. `None` selects the newest backup that covers the restore point.
+    /// The backup's ID. `None` selects the newest backup that covers the restore point, and fails
+    /// if backups of different clusters or keyspaces do.
     pub id: Option<String>,
     /// The restore point. `None` selects the backup's latest.
     pub at: Option<Timestamp>,
@@ -30,6 +34,8 @@ pub struct RestoreOptions {
     pub prefix: Bytes,
     /// Whether to count the keys to be restored. Counting holds all keys in memory.
     pub counts_keys: bool,
+    /// Whether to restore keyspaces that differ from the digests taken at their source.
+    pub ignores_digests: bool,
 }
 
 /// The current state of the keyspace that a restore targets.
@@ -58,40 +64,19 @@ pub struct KeyspacePlan {
     pub as_of: Timestamp,
     /// Number of key versions to load.
     pub rows: u64,
-    partitioning: Partitioning,
-    positions: Option<BTreeSet<Bytes>>,
+    contents: Option<Contents>,
 }
 
 impl KeyspacePlan {
     /// The number of keys at the restore point, if they were counted.
     pub fn keys(&self) -> Option<usize> {
-        self.positions.as_ref().map(BTreeSet::len)
+        self.contents.as_ref().map(Contents::keys)
     }
 
     fn count(&mut self, page: &SavedPage) {
         self.rows += page.rows.len() as u64;
-        let Some(positions) = &mut self.positions else {
-            return;
-        };
-        if let Some(sweep) = &page.sweep {
-            let from =
-                positions.range::<Bytes, _>((Bound::Included(&sweep.start), Bound::Unbounded));
-            let within = from.take_while(|position| sweep.end.is_empty() || **position < sweep.end);
-            let deleted: Vec<Bytes> = within
-                .filter(|position| sweep.kept.binary_search(position).is_err())
-                .cloned()
-                .collect();
-            for position in deleted {
-                positions.remove(&position);
-            }
-        }
-        for row in &page.rows {
-            let position = position_of(&encode_key(KeyspaceId(0), &self.partitioning, &row.key));
-            if row.values.is_empty() {
-                positions.remove(&position);
-            } else {
-                positions.insert(position);
-            }
+        if let Some(contents) = &mut self.contents {
+            contents.apply(page);
         }
     }
 }
@@ -118,9 +103,9 @@ impl<'a> Plan<'a> {
         observer: &dyn Observer,
     ) -> Result<Plan<'a>, BackupError> {
         let names: Vec<&String> = options.keyspaces.iter().map(|(old, _)| old).collect();
-        let backup = archive
-            .choose(options.id.as_deref(), options.at, &names)
-            .await?;
+        let candidates = archive.candidates(options.id.as_deref(), options.at);
+        let (backup, notes) = selection::select(candidates.await?, &names)?;
+        notes.iter().for_each(|note| observer.on_message(note));
         let point = RestorePoint::find(
             archive,
             &backup,
@@ -170,14 +155,14 @@ impl<'a> Plan<'a> {
                     checked => checked.map(|()| TargetState::Empty)?,
                 },
             };
+            let partitioning = keyspace_options(saved)?.partitioning;
             keyspaces.push(KeyspacePlan {
                 from: saved.name.clone(),
                 keyspace,
                 target,
                 as_of: point.as_of(saved),
                 rows: 0,
-                partitioning: keyspace_options(saved)?.partitioning,
-                positions: options.counts_keys.then(BTreeSet::new),
+                contents: (options.counts_keys).then(|| Contents::new(partitioning, Shard::ALL)),
             });
         }
         // A user who repeats a completed restore expects later changes to be undone. They would not
@@ -209,6 +194,18 @@ impl<'a> Plan<'a> {
             Ok(())
         };
         point.replay(&incarnations, &options.prefix, count).await?;
+        if !options.ignores_digests {
+            let is_wanted = |incarnation| incarnations.contains(&incarnation);
+            let checked = point.digests.check(archive, &backup, is_wanted).await;
+            checked.map_err(|error| match error {
+                BackupError::Corrupt { name, problem } => BackupError::corrupt(
+                    name,
+                    format!("{problem}; --ignore-digests restores the keys that the backup has"),
+                ),
+                other => other,
+            })?;
+        }
+        report_omissions(&point, &keyspaces, observer);
         Ok(Plan {
             id: backup.id,
             keyspaces,
@@ -266,12 +263,45 @@ impl<'a> Plan<'a> {
             loader.skip_lost_revisions(planned.as_of.0, cluster.now);
             loader.finish().await?;
         }
-        if catalog.checks_rights && !cluster.catalog.unwrap_or_default().checks_rights {
+        for planned in &self.keyspaces {
+            await_indexes(admin, &planned.keyspace, observer).await?;
+        }
+        let target = cluster.catalog.unwrap_or_default();
+        let has_geography = |keyspace: &SavedKeyspace| keyspace.geography.is_some();
+        if catalog.keyspaces.iter().any(has_geography)
+            && !target.keyspaces.iter().all(has_geography)
+        {
+            observer.on_message(&format!(
+                "the nodes run an earlier release, which does not restore {GEOGRAPHY_OPTIONS}"
+            ));
+        }
+        if catalog.checks_rights && !target.checks_rights {
             observer.on_message(
                 "access control was on in the source cluster but is off in this one: run `quorate auth enable`",
             );
         }
         Ok(users)
+    }
+}
+
+/// Reports what the source had and the restored keyspaces will lack.
+fn report_omissions(point: &RestorePoint<'_>, keyspaces: &[KeyspacePlan], observer: &dyn Observer) {
+    for item in &point.left_out {
+        observer.on_message(&format!("not in the backup: {item}"));
+    }
+    if keyspaces.iter().any(|it| it.keyspace.geography.is_none()) {
+        observer.on_message(&format!(
+            "the backup is from an earlier release, which did not save {GEOGRAPHY_OPTIONS}"
+        ));
+    }
+    for KeyspacePlan { keyspace, from, .. } in keyspaces {
+        if point.collisions.affects(keyspace.incarnation) {
+            observer.on_message(&format!(
+                "warning: an earlier release mixed keyspace {from} with the state of a link in this \
+                 backup; the link's keys, `progress` and `key/…`, are left out as far as they can be \
+                 told apart, so check the restored keys"
+            ));
+        }
     }
 }
 

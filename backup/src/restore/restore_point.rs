@@ -9,6 +9,8 @@ use quorate_proto::v1::{SavedCatalog, SavedKeyspace, SavedPage};
 use quorate_types::{Mode, Timestamp};
 
 use crate::cluster::keyspace_options;
+use crate::collisions::{Collisions, LinkPages, is_link_state};
+use crate::verify::Digests;
 use crate::{Archive, Backup, BackupError};
 
 /// The passes that apply to one keyspace.
@@ -23,18 +25,25 @@ struct KeyspacePasses {
 }
 
 /// A restore point in a backup.
-pub(super) struct RestorePoint<'a> {
+pub(crate) struct RestorePoint<'a> {
     archive: &'a Archive,
     id: String,
-    pub(super) at: Timestamp,
+    pub(crate) at: Timestamp,
     /// The catalog at the restore point. Catalog changes are recorded only once per pass.
-    pub(super) catalog: SavedCatalog,
+    pub(crate) catalog: SavedCatalog,
+    /// What the pass of the restore point omits.
+    pub(crate) left_out: Vec<String>,
+    /// The latest digests in the passes that the restore point uses.
+    pub(crate) digests: Digests,
+    pub(crate) collisions: Collisions,
     passes: BTreeMap<u64, KeyspacePasses>,
+    /// By pass and incarnation, how many of the first pages belong to a link and are skipped.
+    link_pages: BTreeMap<(u64, u64), usize>,
 }
 
 impl<'a> RestorePoint<'a> {
     /// Reads the manifests up to the one that covers `at`.
-    pub(super) async fn find(
+    pub(crate) async fn find(
         archive: &'a Archive,
         backup: &Backup,
         at: Timestamp,
@@ -44,13 +53,20 @@ impl<'a> RestorePoint<'a> {
             id: backup.id.clone(),
             at,
             catalog: SavedCatalog::default(),
+            left_out: Vec::new(),
+            digests: Digests::default(),
+            collisions: Collisions::default(),
             passes: BTreeMap::new(),
+            link_pages: BTreeMap::new(),
         };
         let mut manifests = Box::pin(archive.manifests(&backup.id, backup.last.number));
         let mut through = 0;
         while through < at.0
             && let Some(mut pass) = manifests.try_next().await?
         {
+            pass.catalog.iter().for_each(|it| point.collisions.add(it));
+            point.digests.add(&pass);
+            point.left_out = std::mem::take(&mut pass.left_out);
             let previous = pass
                 .catalog
                 .take()
@@ -63,11 +79,81 @@ impl<'a> RestorePoint<'a> {
             }
             through = pass.through;
         }
+        if point.collisions.problem().is_some() {
+            let keyspaces = &mut point.catalog.keyspaces;
+            keyspaces.retain(|keyspace| !point.collisions.is_intruder(keyspace));
+            point.link_pages = point.count_link_pages().await?;
+        }
         Ok(point)
+    }
+
+    fn last_pass(&self) -> u64 {
+        let last_passes = self.passes.values().map(|passes| passes.last);
+        last_passes.max().unwrap_or(0)
+    }
+
+    /// Finds the pages of links among those of the keyspaces that share their incarnation.
+    async fn count_link_pages(&self) -> Result<BTreeMap<(u64, u64), usize>, BackupError> {
+        let incarnations = self.catalog.keyspaces.iter().map(|it| it.incarnation);
+        let affected: Vec<u64> = incarnations
+            .filter(|incarnation| self.collisions.affects(*incarnation))
+            .collect();
+        let (mut counts, mut catalog) = (BTreeMap::new(), SavedCatalog::default());
+        let mut manifests = Box::pin(self.archive.manifests(&self.id, self.last_pass()));
+        while let Some(mut pass) = manifests.try_next().await? {
+            catalog = pass.catalog.take().unwrap_or(catalog);
+            for incarnation in affected.iter().copied() {
+                let sharing = catalog.keyspaces.iter();
+                let sharing = sharing.filter(|it| it.incarnation == incarnation);
+                let links = sharing.clone().filter(|it| is_link_state(&it.name)).count();
+                let mut pages = LinkPages::new(links);
+                if links == sharing.count() {
+                    pages.count = usize::MAX;
+                } else if links > 0 {
+                    for index in 0..=pass.chunks.len() {
+                        let chunk = self.chunk(&pass, index, &[incarnation]).await?;
+                        let items = chunk.items.iter();
+                        let items = items.filter(|item| {
+                            item.part.is_some_and(|it| it.incarnation == incarnation)
+                        });
+                        items
+                            .flat_map(|item| &item.page)
+                            .for_each(|page| pages.add(page));
+                    }
+                }
+                counts.insert((pass.number, incarnation), pages.count);
+            }
+        }
+        Ok(counts)
+    }
+
+    /// Reads a chunk of a pass, unless it has none of these keyspaces. The inline pages follow the
+    /// last chunk.
+    async fn chunk(
+        &self,
+        pass: &Manifest,
+        index: usize,
+        incarnations: &[u64],
+    ) -> Result<Chunk, BackupError> {
+        match pass.chunks.get(index) {
+            Some(chunk)
+                if chunk
+                    .incarnations
+                    .iter()
+                    .any(|it| incarnations.contains(it)) =>
+            {
+                self.archive.chunk(&self.id, chunk).await
+            }
+            Some(_) => Ok(Chunk::default()),
+            None => Ok(pass.rest.clone().unwrap_or_default()),
+        }
     }
 
     fn add_pass(&mut self, pass: &Manifest) -> Result<(), BackupError> {
         for keyspace in &self.catalog.keyspaces {
+            if self.collisions.is_intruder(keyspace) {
+                continue;
+            }
             let has_log = keyspace_options(keyspace)?.mode != Mode::Eventual;
             let is_later = pass.ended > self.at.0 && pass.through != self.at.0;
             if !has_log && is_later && self.passes.contains_key(&keyspace.incarnation) {
@@ -104,7 +190,7 @@ impl<'a> RestorePoint<'a> {
     }
 
     /// The revision at which `keyspace` is restored.
-    pub(super) fn as_of(&self, keyspace: &SavedKeyspace) -> Timestamp {
+    pub(crate) fn as_of(&self, keyspace: &SavedKeyspace) -> Timestamp {
         Timestamp(
             self.passes
                 .get(&keyspace.incarnation)
@@ -114,31 +200,27 @@ impl<'a> RestorePoint<'a> {
 
     /// Passes the pages of the `incarnations` keyspace incarnations to `on_page`, in order, omitting data
     /// after the restore point.
-    pub(super) async fn replay(
+    pub(crate) async fn replay(
         &self,
         incarnations: &[u64],
         prefix: &[u8],
         mut on_page: impl AsyncFnMut(u64, SavedPage) -> Result<(), BackupError>,
     ) -> Result<(), BackupError> {
-        let last = self
-            .passes
-            .values()
-            .map(|passes| passes.last)
-            .max()
-            .unwrap_or(0);
-        let mut manifests = Box::pin(self.archive.manifests(&self.id, last));
+        let mut link_pages = self.link_pages.clone();
+        let mut manifests = Box::pin(self.archive.manifests(&self.id, self.last_pass()));
         while let Some(pass) = manifests.try_next().await? {
-            let chunks = pass.chunks.iter().filter(|chunk| {
-                chunk
-                    .incarnations
-                    .iter()
-                    .any(|incarnation| incarnations.contains(incarnation))
-            });
-            for chunk_ref in chunks.map(Some).chain([None]) {
-                let chunk = match chunk_ref {
-                    Some(chunk_ref) => self.archive.chunk(&self.id, chunk_ref).await?,
-                    None => pass.rest.clone().unwrap_or_default(),
-                };
+            for index in 0..=pass.chunks.len() {
+                let mut chunk = self.chunk(&pass, index, incarnations).await?;
+                chunk.items.retain(|item| {
+                    let incarnation = item.part.unwrap_or_default().incarnation;
+                    match link_pages.get_mut(&(pass.number, incarnation)) {
+                        Some(left) if *left > 0 => {
+                            *left -= 1;
+                            false
+                        }
+                        Some(_) | None => true,
+                    }
+                });
                 for (incarnation, page) in self.pages(chunk, pass.number, prefix) {
                     on_page(incarnation, page).await?;
                 }

@@ -23,7 +23,7 @@ use quorate_types::{
 
 use self::data_dir::DataDir;
 use crate::cluster::with_retries;
-use crate::loader::{Loader, add_users, cap_replication};
+use crate::loader::{Loader, add_users, await_indexes, cap_replication};
 use crate::{BackupError, Observer};
 
 /// The possible data loss in one range.
@@ -262,6 +262,7 @@ impl Salvage {
                     .await?;
             }
             loader.finish().await?;
+            await_indexes(admin, &saved, observer).await?;
         }
         add_users(admin, &catalog, catalog.checks_rights)
             .await

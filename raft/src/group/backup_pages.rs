@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::saved::saved_values;
-use quorate_proto::v1::{ReadRowsRequest, RowCursor, SavedPage, SavedRow, Sweep};
-use quorate_storage::engine::{Changes, EngineError, KeyWrite};
+use quorate_proto::saved::{content_hash, saved_values};
+use quorate_proto::v1::{ContentDigest, ReadRowsRequest, RowCursor, SavedPage, SavedRow, Sweep};
+use quorate_storage::engine::{Changes, EngineError, KeyWrite, ScanRequest};
 use quorate_types::{KeyInterval, Partitioning, Revision, position_of};
 use tokio::time::Instant;
 
@@ -24,6 +24,8 @@ const ROW_OVERHEAD_BYTES: usize = 48;
 const STEP_KEYS_MAX: usize = 128;
 /// Maximum time spent on one page, however few rows were found.
 const PAGE_TIME_MAX: Duration = Duration::from_millis(250);
+/// Maximum number of steps that one digest covers.
+const DIGEST_STEPS_MAX: usize = 256;
 
 /// The parameters of a page read.
 #[derive(Clone, Copy, Debug)]
@@ -166,6 +168,45 @@ impl SharedState {
         })
     }
 
+    /// Computes the digest of the next keys at the revision `through`. It uses an ordinary scan, so that it
+    /// does not depend on how pages of changes are read.
+    async fn read_digest(&self, query: PageQuery<'_>) -> Result<SavedPage, EngineError> {
+        let (mut digest, mut next) = (ContentDigest::default(), Some(query.keys.start.clone()));
+        let until = Instant::now() + PAGE_TIME_MAX;
+        for _ in 0..DIGEST_STEPS_MAX {
+            let Some(start) = next.take() else { break };
+            let found = self.table.scan(&ScanRequest {
+                start,
+                end: query.keys.end.clone(),
+                at: Some(query.request.through),
+                rows_max: STEP_KEYS_MAX,
+                bytes_max: PAGE_BYTES_MAX,
+                ..ScanRequest::default()
+            })?;
+            for (key, version) in found.rows {
+                let values = saved_values(&live_values(&key, Some(version))?);
+                if !values.is_empty() {
+                    let user_key = &key[query.partitioning.prefix_bytes()..];
+                    digest.add_key(content_hash(user_key, &values));
+                }
+            }
+            next = found.resume;
+            if Instant::now() >= until {
+                break;
+            }
+            tokio::task::yield_now().await;
+        }
+        Ok(SavedPage {
+            digest: Some(digest),
+            next: next.map(|key| RowCursor {
+                position: position_of(&key),
+                revision: 0,
+                range: self.table.id(),
+            }),
+            ..SavedPage::default()
+        })
+    }
+
     /// Converts events to rows, and adds the leases and etcd revision from the state machine.
     fn build_page(
         &self,
@@ -215,6 +256,9 @@ impl Group {
     /// [`EngineError::BelowFloor`] if the state at `through` was garbage collected, or another error if the
     /// table cannot be read.
     pub async fn read_backup_page(&self, query: PageQuery<'_>) -> Result<SavedPage, EngineError> {
+        if query.request.digest_only {
+            return self.shared.read_digest(query).await;
+        }
         match self.recent_events(query) {
             Some(events) => self.shared.build_page(events, query),
             None => self.shared.read_page_from_table(query).await,

@@ -63,8 +63,10 @@ pub(super) async fn begin_restore(
         .iter()
         .flat_map(|access| &access.authors);
     let numbers: BTreeMap<&String, u32> = authors.zip(1..).collect();
+    let created = any_keyspace(&updated, &saved.name)?;
     Ok(v1::BeginRestoreResponse {
-        incarnation: any_keyspace(&updated, &saved.name)?.incarnation,
+        incarnation: created.incarnation,
+        warnings: updated.placement_problems(created),
         authors: request
             .authors
             .iter()

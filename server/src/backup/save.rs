@@ -4,11 +4,13 @@ use futures::future::join_all;
 use quorate_cluster::access::Permission;
 use quorate_cluster::access::view::Requirement;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
+use quorate_cluster::version::BACKUP_DIGESTS_VERSION;
 use quorate_eventual::{ScanRequest, SessionRequirement};
 use quorate_gateway::Gateway;
 use quorate_gateway::access::Principal;
 use quorate_gateway::request::errors::GatewayError;
 use quorate_proto::internal::{backup_answer::Answer, backup_call::Call};
+use quorate_proto::saved::content_hash;
 use quorate_proto::v1;
 use quorate_types::limits::SCAN_ROWS_MAX;
 use quorate_types::{Copies, Mode, Revision, key_at, position_of};
@@ -50,11 +52,13 @@ pub(super) async fn survey(
         now,
         catalog: Some(saved),
         nodes: u32::try_from(nodes.count()).unwrap_or(u32::MAX),
+        computes_digests: catalog.cluster_version() >= BACKUP_DIGESTS_VERSION,
     })
 }
 
 /// Waits for a range's writes to be committed. In a `mixed` range it asks all replicas, because any one
-/// of them may be the only one that has acknowledged an eventual write.
+/// of them may be the only one that has acknowledged an eventual write. So may any unreachable node, as a
+/// primary or a stand-in.
 pub(super) async fn settle_range(
     gateway: &Gateway,
     request: v1::SettleRequest,
@@ -81,7 +85,15 @@ pub(super) async fn settle_range(
             .map(|node| backup_on_node(gateway, *node, range.id, call, false, deadline));
         responses.extend(join_all(aggregate).await);
     }
-    let mut combined = v1::SettleResponse::default();
+    let mut others = catalog
+        .nodes()
+        .iter()
+        .filter(|node| !node.removed && node.id != gateway.node_id());
+    let mut combined = v1::SettleResponse {
+        revision: 0,
+        is_unsure: keyspace.options.mode != Mode::Strong
+            && others.any(|node| !gateway.node().peer_reachable(node.id)),
+    };
     for response in responses {
         if let Some(Answer::Settled(one)) = response? {
             combined.revision = combined.revision.max(one.revision);
@@ -149,6 +161,7 @@ async fn merged_rows(
     position: &[u8],
     deadline: Instant,
 ) -> Result<v1::SavedPage, GatewayError> {
+    let is_partial = !gateway.unreachable_replicas(range).is_empty();
     let request = ScanRequest {
         range: range.id,
         start: key_at(keyspace.id, position),
@@ -156,10 +169,10 @@ async fn merged_rows(
         reverse: false,
         rows_max: SCAN_ROWS_MAX,
         bytes_max: PAGE_BYTES_MAX,
-        copies: if gateway.unreachable_replicas(range).is_empty() {
-            Copies::All
-        } else {
+        copies: if is_partial {
             Copies::Quorum
+        } else {
+            Copies::All
         },
         wanted: SessionRequirement::default(),
         deadline,
@@ -169,8 +182,15 @@ async fn merged_rows(
         .rows
         .iter()
         .map(|(key, state)| to_saved_row(keyspace, key, state));
+    let rows: Vec<v1::SavedRow> = rows.filter(|row| !row.values.is_empty()).collect();
+    let mut digest = v1::ContentDigest::default();
+    for row in &rows {
+        digest.add_key(content_hash(&row.key, &row.values));
+    }
     Ok(v1::SavedPage {
-        rows: rows.filter(|row| !row.values.is_empty()).collect(),
+        rows,
+        digest: Some(digest),
+        is_partial,
         next: found.resume.map(|key| v1::RowCursor {
             position: position_of(&key),
             revision: 0,

@@ -5,6 +5,7 @@ mod point_in_time;
 mod round_trip;
 mod s3;
 mod salvage;
+mod whole;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -202,6 +202,8 @@ async fn populate(cluster: &Cluster, dir: &str, rng: &mut SeededRng) {
             .await;
         }
         run(cluster, 0, &format!("backup create {dir}")).await;
+        let verified = run(cluster, 0, &format!("backup verify {dir}")).await;
+        assert_eq!(verified.stderr, "", "every keyspace has a digest");
     }
 }
 
@@ -221,9 +223,6 @@ async fn indexes_and_eviction_limit_are_restored() {
     }
     let restored = start_empty_cluster(1).await;
     run(&restored, 0, &format!("backup restore {dir}")).await;
-    let admin = restored.client().admin();
-    let index = admin.list_indexes("users").await.unwrap().remove(0);
-    admin.await_index("users", &index, |_| {}).await.unwrap();
     let query = "query --keyspace users --index by-value --equals 1 --keys-only";
     assert_eq!(run(&restored, 0, query).await.text(), "ada");
     run(&restored, 4, "put eve 1 --keyspace users").await;

@@ -66,9 +66,9 @@ backup.")]
         /// Backup ID [default: the latest]
         id: Option<String>,
     },
-    /// Read backups in full and verify their integrity; needs no cluster
+    /// Read backups in full and compare them with digests taken at the source; needs no cluster
     #[command(
-        after_help = "Example:\n  quorate backup verify /backups\n\nIf any file is corrupt, reports it and exits with code 7."
+        after_help = "Example:\n  quorate backup verify /backups\n\nIf a file is corrupt, or a keyspace differs from its source, reports it and exits with code 7."
     )]
     Verify {
         #[command(flatten)]
@@ -162,7 +162,8 @@ causal contexts and watches from before the restore remain invalid.")]
 pub(in crate::cli) struct RestoreArgs {
     #[command(flatten)]
     pub(super) place: LocationArgs,
-    /// Backup ID [default: the latest that covers the restore point]
+    /// Backup ID; required if the location has backups of several clusters [default: the latest that
+    /// covers the restore point]
     id: Option<String>,
     /// Restore point: a time with a time zone, a revision, or a relative time such as -10m [default: latest]
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, value_parser = parse_point_in_time)]
@@ -175,6 +176,9 @@ pub(in crate::cli) struct RestoreArgs {
     /// Restore only keys with this prefix
     #[arg(long, value_name = "PREFIX")]
     prefix: Option<OsString>,
+    /// Restore keyspaces even if they differ from the digests taken at the source
+    #[arg(long)]
+    ignore_digests: bool,
     /// Run all checks and show what would be restored, without changing anything
     #[arg(long)]
     pub(super) dry_run: bool,
@@ -204,6 +208,7 @@ impl RestoreArgs {
                 .map(input::argument)
                 .unwrap_or_default(),
             counts_keys: self.dry_run,
+            ignores_digests: self.ignore_digests,
         })
     }
 }

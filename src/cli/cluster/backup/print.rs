@@ -14,10 +14,12 @@ fn format_time(revision: u64) -> String {
     Timestamp(revision).to_rfc3339()
 }
 
-fn as_json(Backup { id, last, catalog }: &Backup) -> Value {
+fn as_json(backup: &Backup) -> Value {
+    let Backup { id, last, catalog } = backup;
     let keyspaces = catalog.keyspaces.iter().map(|keyspace| {
         let options = keyspace.options.clone().unwrap_or_default();
-        json!({"name": keyspace.name, "mode": options.mode, "conflict": options.conflict})
+        let keys = last.digests.get(&keyspace.incarnation).map(|it| it.keys);
+        json!({"name": keyspace.name, "mode": options.mode, "conflict": options.conflict, "keys": keys})
     });
     let spans = last
         .spans
@@ -26,7 +28,9 @@ fn as_json(Backup { id, last, catalog }: &Backup) -> Value {
     json!({
         "id": id,
         "state": "whole",
+        "problem": backup.known_problem(),
         "cluster": catalog.cluster,
+        "cluster_id": format!("{:016x}", catalog.cluster_id),
         "revision": last.through,
         "spans": spans.collect::<Value>(),
         "versions": last.rows,
@@ -67,6 +71,9 @@ pub(super) fn list(listed: Vec<BackupListing>, output: &mut Output) -> Result<()
         match found {
             Ok(Some(backup)) => {
                 objects.push(as_json(&backup));
+                if let Some(problem) = backup.known_problem() {
+                    output.notice(&format!("{id}: {problem}"));
+                }
                 let Backup { last, catalog, .. } = backup;
                 rows.push([
                     id,
@@ -74,6 +81,7 @@ pub(super) fn list(listed: Vec<BackupListing>, output: &mut Output) -> Result<()
                     catalog.keyspaces.len().to_string(),
                     last.rows.to_string(),
                     bytes(last.bytes),
+                    format!("{} ({:016x})", catalog.cluster, catalog.cluster_id),
                 ]);
             }
             Ok(None) => {
@@ -89,7 +97,14 @@ pub(super) fn list(listed: Vec<BackupListing>, output: &mut Output) -> Result<()
     }
     output.text_or_json(
         table(
-            &["id", "last moment", "keyspaces", "versions", "size"],
+            &[
+                "id",
+                "last moment",
+                "keyspaces",
+                "versions",
+                "size",
+                "cluster",
+            ],
             rows,
         ),
         &json!({"backups": objects}),
@@ -129,6 +144,7 @@ pub(super) fn describe(backup: &Backup, output: &mut Output) -> Result<(), CliEr
             .iter()
             .map(|item| format!("not included: {item}")),
     );
+    lines.extend(backup.known_problem().map(|it| format!("warning: {it}")));
     output.text_or_json(lines.join("\n"), &as_json(backup))
 }
 
