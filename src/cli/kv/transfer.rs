@@ -42,7 +42,8 @@ A directory is imported as one key per file, named by its relative path. A JSON 
 key per line: {\"key\":…,\"value\":…}, with key_base64 and value_base64 for bytes that are not
 UTF-8. The output of `quorate export`, and of `scan` and `get` with --output json, is accepted with
 all its fields: expires_at (microseconds since 1970), siblings, counter, set, map, expiring. Unknown
-fields are rejected. Unchanged keys are not rewritten, so an import can be interrupted and run again.")]
+fields are rejected. Unchanged keys are not rewritten, so an import can be interrupted and run
+again.")]
 pub(in crate::cli) struct ImportArgs {
     /// Directory, .jsonl file or etcd snapshot to import
     #[arg(required_unless_present = "from_etcd", conflicts_with = "from_etcd")]
