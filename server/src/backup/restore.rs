@@ -63,8 +63,10 @@ pub(super) async fn begin_restore(
         .iter()
         .flat_map(|access| &access.authors);
     let numbers: BTreeMap<&String, u32> = authors.zip(1..).collect();
+    let created = any_keyspace(&updated, &saved.name)?;
     Ok(v1::BeginRestoreResponse {
-        incarnation: any_keyspace(&updated, &saved.name)?.incarnation,
+        incarnation: created.incarnation,
+        warnings: updated.placement_problems(created),
         authors: request
             .authors
             .iter()
@@ -156,8 +158,8 @@ pub(super) async fn load_rows(
     Ok(v1::LoadRowsResponse {})
 }
 
-/// Advances all ranges past the backup's revisions and the current time, then opens the keyspace to
-/// clients.
+/// Advances all ranges past the backup's revisions and the current time, enforces unique indexes, then
+/// opens the keyspace to clients.
 pub(super) async fn end_restore(
     gateway: &Gateway,
     request: v1::EndRestoreRequest,
@@ -204,6 +206,10 @@ pub(super) async fn end_restore(
         )
         .await?;
     }
+    gateway
+        .boxed()
+        .enforce_unique_indexes(keyspace, deadline)
+        .await?;
     let open = |base: &_| {
         let mut next = with_restore(base, keyspace, Some(&restore))?;
         set_splitting(&mut next, &keyspace.name, splitting)?;
