@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::{Stream, StreamExt};
 use quorate_cluster::access::Permission;
 use quorate_gateway::access::Principal;
+use quorate_proto::Rpc;
 use quorate_proto::etcd::etcdserverpb::lease_server::Lease;
 use quorate_proto::etcd::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
@@ -19,7 +20,7 @@ use quorate_proto::internal::{
 };
 use quorate_types::LeaseId;
 use tokio::time::Instant;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::{EtcdStore, TIMEOUT_DEFAULT, deadline_of, errors, unexpected_outcome};
 
@@ -198,8 +199,13 @@ impl Lease for LeaseService {
             let (store, principal) = (store.clone(), principal.clone());
             async move {
                 let message = message?;
-                store.authorize_message(&principal, &message)?;
-                store.keep_alive(message.id).await
+                let audit = store.audit_message(&principal, Rpc::EtcdLeaseLeaseKeepAlive, &message);
+                let result = match store.authorize_message(&principal, &message) {
+                    Ok(()) => store.keep_alive(message.id).await,
+                    Err(refusal) => Err(refusal),
+                };
+                audit.finish(result.as_ref().map_or_else(Status::code, |_| Code::Ok));
+                result
             }
         });
         let renewed = renewed.buffered(KEEP_ALIVES_IN_FLIGHT_MAX);

@@ -63,17 +63,18 @@ pub(super) struct Sources {
 
 /// Serves the metrics page. It needs the same permission as the node's own `/metrics`.
 pub(super) async fn serve_metrics(State(sources): State<Sources>, request: Request) -> Response {
-    let principal = Principal::from_connection(request.extensions().get(), request.headers());
-    if let Err(error) = sources
-        .store
-        .gateway
-        .authorize_one(&principal, &Requirement::User)
-    {
+    let gateway = &sources.store.gateway;
+    let mut principal = Principal::from_connection(request.extensions().get(), request.headers());
+    let audit = gateway.audit_call(&mut principal, "GET /metrics");
+    principal.record_permission(Requirement::User);
+    if let Err(error) = gateway.authorize_one(&principal, &Requirement::User) {
+        audit.finish(error.code());
         return (StatusCode::UNAUTHORIZED, format!("{error}\n")).into_response();
     }
     let text = range_metrics(&sources.store).await
         + &call_metrics(&sources.traffic)
         + &rename_metrics(&sources.node.render());
+    audit.finish(Code::Ok);
     ([(CONTENT_TYPE, METRICS_CONTENT_TYPE)], text).into_response()
 }
 

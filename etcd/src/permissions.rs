@@ -5,7 +5,10 @@ use bytes::Bytes;
 use quorate_cluster::access::Permission::{self, Admin, Read, Write};
 use quorate_cluster::access::keys::Keys;
 use quorate_cluster::access::view::{AccessError, Requirement, User};
-use quorate_gateway::access::{PermissionCheck, PermissionGuard, Principal, RequiresPermissions};
+use quorate_gateway::access::{
+    PendingAudit, PermissionCheck, PermissionGuard, Principal, RequiresPermissions,
+};
+use quorate_proto::Rpc;
 use quorate_proto::etcd::etcdserverpb::{
     AlarmRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest,
     LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest,
@@ -18,7 +21,7 @@ use quorate_proto::etcd::v3lockpb::{LockRequest, UnlockRequest};
 use quorate_proto::internal::EtcdLeaseLook;
 use quorate_raft::machine::etcd::Span;
 use tokio::time::Instant;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 use super::EtcdStore;
 use super::admission::to_etcd_status;
@@ -93,14 +96,32 @@ impl EtcdStore {
             .map_err(to_etcd_status)
     }
 
-    /// Checks a new watch. Its stream depends on the permission until the guard is dropped.
+    /// Starts auditing one message of a stream.
+    pub(super) fn audit_message<T: RequiresKeys>(
+        &self,
+        principal: &Principal,
+        rpc: Rpc,
+        message: &T,
+    ) -> PendingAudit {
+        let call = rpc.path().trim_start_matches('/');
+        self.gateway
+            .audit_request(principal, call, &InKeyspace(&self.keyspace, message))
+    }
+
+    /// Checks and audits a new watch. Its stream depends on the permission until the guard is dropped.
     pub(super) fn authorize_watch(
         &self,
         principal: &Principal,
         create: &WatchCreateRequest,
     ) -> Result<PermissionGuard, Status> {
+        let audit = self.audit_message(principal, Rpc::EtcdWatchWatch, create);
         let message = InKeyspace(&self.keyspace, create);
         let guard = self.gateway.authorize_scoped(principal, &message);
+        audit.finish(
+            guard
+                .as_ref()
+                .map_or_else(|error| error.code(), |_| Code::Ok),
+        );
         guard.map_err(to_etcd_status)
     }
 

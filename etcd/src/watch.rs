@@ -72,7 +72,7 @@ impl Watch for WatchService {
         let session = WatchSession {
             store: self.store.clone(),
             progress_interval: self.progress_interval,
-            principal: Principal::from_extensions(request.extensions()),
+            principal: Principal::from_extensions(request.extensions()).audited_per_message(),
             connection: address_of(request.extensions()),
             requires_leader: request.metadata().contains_key(REQUIRE_LEADER),
             responses,

@@ -23,8 +23,8 @@ use futures::stream::{BoxStream, StreamExt};
 use metrics_exporter_prometheus::PrometheusHandle;
 use quorate_cluster::access::view::Requirement;
 use quorate_gateway::Gateway;
-use quorate_gateway::access::Principal;
 use quorate_gateway::access::rules::Rule;
+use quorate_gateway::access::{Principal, origin};
 use quorate_gateway::metrics::{METRICS_CONTENT_TYPE, observe_admission};
 use quorate_gateway::monitoring;
 use quorate_gateway::server::secure::{Connection, Listener};
@@ -146,8 +146,7 @@ struct PageAuth {
     is_secure: bool,
 }
 
-/// The auth middleware for pages that are not public. With access control enabled, it checks the user's
-/// permissions. Otherwise, with TLS, it requires a client certificate.
+/// The auth middleware, which authorizes and audits the pages that are not public.
 async fn authorize_page(
     State(auth): State<PageAuth>,
     ConnectInfo(PageCaller(caller)): ConnectInfo<PageCaller>,
@@ -155,40 +154,61 @@ async fn authorize_page(
     next: Next,
 ) -> Response {
     let path = request.uri().path();
-    let is_console_page = console::DATA_PAGES.iter().any(|(page, _)| *page == path);
-    let rule = page_rule(path);
-    let need = match rule {
+    let need = match page_rule(path) {
         Rule::Open => return next.run(request).await,
         Rule::Everything(permission) => Requirement::Everything(permission),
         Rule::User | Rule::Request | Rule::EtcdKeyspace(_) => Requirement::User,
     };
-    let catalog = auth.gateway.node().catalog();
-    let is_auth_enabled = catalog.access().is_enabled();
-    let principal = Principal::from_connection(Some(&caller), request.headers());
-    if is_auth_enabled && let Err(error) = auth.gateway.authorize_one(&principal, &need) {
-        let is_unauthenticated = error.code() == Code::Unauthenticated;
-        let code = if is_unauthenticated {
-            StatusCode::UNAUTHORIZED
-        } else {
-            StatusCode::FORBIDDEN
-        };
-        return (code, format!("{error}\n")).into_response();
+    let mut principal = Principal::from_connection(Some(&caller), request.headers());
+    let call = format!("{} {path}", request.method());
+    let audit = auth.gateway.audit_call(&mut principal, &call);
+    principal.record_permission(need.clone());
+    let response = match auth.refusal(&request, &caller, &principal, &need) {
+        Some((code, reason)) => (code, format!("{reason}\n")).into_response(),
+        None => {
+            request.extensions_mut().insert(principal);
+            request.extensions_mut().insert(caller);
+            next.run(request).await
+        }
+    };
+    audit.finish_http(response.status());
+    response
+}
+
+impl PageAuth {
+    /// Returns the status and reason with which to refuse a request, if any. With access control enabled, the
+    /// user needs the page's permission. Otherwise, with TLS, a client certificate is required.
+    fn refusal(
+        &self,
+        request: &Request,
+        caller: &Caller,
+        principal: &Principal,
+        need: &Requirement<'_>,
+    ) -> Option<(StatusCode, String)> {
+        let catalog = self.gateway.node().catalog();
+        let is_auth_enabled = catalog.access().is_enabled();
+        if is_auth_enabled && let Err(error) = self.gateway.authorize_one(principal, need) {
+            let code = match error.code() {
+                Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+                _ => StatusCode::FORBIDDEN,
+            };
+            return Some((code, error.to_string()));
+        }
+        let path = request.uri().path();
+        let is_guarded = is_auth_enabled || self.is_secure;
+        if console::DATA_PAGES.iter().any(|(page, _)| *page == path)
+            && let Some(reason) =
+                origin::console_rejection_reason(request.headers(), &catalog, is_guarded)
+        {
+            return Some((StatusCode::MISDIRECTED_REQUEST, reason));
+        }
+        if is_auth_enabled || caller.certificate.is_some() || !self.is_secure {
+            return None;
+        }
+        let reason = "this page requires a client certificate, as in `curl --cert client.USER.crt --key \
+                      client.USER.key`";
+        Some((StatusCode::FORBIDDEN, reason.to_owned()))
     }
-    let is_guarded = is_auth_enabled || auth.is_secure;
-    if is_console_page
-        && let Some(reason) =
-            console::origin::rejection_reason(request.headers(), &catalog, is_guarded)
-    {
-        return (StatusCode::MISDIRECTED_REQUEST, reason).into_response();
-    }
-    if is_auth_enabled || caller.certificate.is_some() || !auth.is_secure {
-        request.extensions_mut().insert(principal);
-        request.extensions_mut().insert(caller);
-        return next.run(request).await;
-    }
-    let message = "this page requires a client certificate, as in `curl --cert client.USER.crt --key \
-                   client.USER.key`\n";
-    (StatusCode::FORBIDDEN, message).into_response()
 }
 
 async fn show_metrics(State(shared): State<Shared>) -> impl IntoResponse {

@@ -17,6 +17,7 @@ use quorate_cluster::environment::{Clock, OffsetClock, Randomness, SystemClock, 
 use quorate_cluster::transport::{GrpcTransport, PeerService, TransportOptions};
 use quorate_etcd::EtcdOptions;
 use quorate_eventual::{EventualError, EventualNode, EventualOptions};
+use quorate_gateway::access::middleware::audit_peer_refusals;
 use quorate_gateway::{
     AuditPolicy, Gateway, GatewayOptions, Limits, Listener, PrometheusHandle, ServeError,
     start_eventual,
@@ -336,7 +337,7 @@ async fn serve(
     node.raft.set_load(move || *load.borrow());
     node.gateway.spawn_nodes_wanted_metric();
     let peers = PeerService::new(transport, node.raft.peer_handler(), peers_stopped);
-    let routes = peers.add_to(crate::routes(&node.gateway)?);
+    let routes = audit_peer_refusals(&node.gateway, peers.add_to(crate::routes(&node.gateway)?));
     let mut serving = tokio::spawn(quorate_gateway::serve_grpc(
         routes,
         grpc,

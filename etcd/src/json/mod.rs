@@ -20,8 +20,8 @@ use axum::http::{Method, Request, StatusCode};
 use axum::response::{IntoResponse, Response};
 use futures::stream::{self, BoxStream, StreamExt};
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
-use quorate_gateway::access::Principal;
 use quorate_gateway::access::middleware::AuthMiddleware;
+use quorate_gateway::access::{Principal, origin};
 use quorate_gateway::request::deadline;
 use quorate_gateway::server::grpc::ServeError;
 use quorate_proto::ETCD_DESCRIPTOR_SET;
@@ -88,6 +88,16 @@ impl JsonGateway {
 
     /// Handles every request that no gRPC route matches.
     pub(super) async fn serve(self, request: Request<Body>) -> Response {
+        let gateway = &self.store.gateway;
+        if let Some(reason) = origin::api_rejection_reason(gateway, &request) {
+            let mut principal =
+                Principal::from_connection(request.extensions().get(), request.headers());
+            let call = format!("{} {}", request.method(), request.uri().path());
+            gateway
+                .audit_call(&mut principal, &call)
+                .finish(Code::PermissionDenied);
+            return error_response(&Status::permission_denied(format!("etcdserver: {reason}")));
+        }
         let (parts, body) = request.into_parts();
         if is_grpc(&parts) {
             return Status::unimplemented("").into_http::<Body>();

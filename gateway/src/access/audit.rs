@@ -1,8 +1,13 @@
 //! The audit log: formats a line for each request that the policy selects. Values, passwords and tokens are
 //! never logged. The server process decides where the lines are written.
+//!
+//! A client that disconnects drops its request's future, but cannot stop a change that was already proposed.
+//! Lines are therefore written by a guard, [`PendingAudit`], which exists before the request does any work.
 
 use std::sync::Arc;
 
+use axum::http::StatusCode;
+use parking_lot::Mutex;
 use quorate_cluster::access::view::Requirement;
 use serde_json::json;
 use tokio::time::Instant;
@@ -16,10 +21,16 @@ use crate::state::audit_policy::{Audit, AuditPolicy, AuditSink};
 
 /// Maximum number of required permissions listed in one line. A transaction may have thousands.
 const LOGGED_PERMISSIONS_MAX: usize = 32;
+/// Maximum length of a call's name in a line. The client chooses the path of an HTTP request.
+const CALL_MAX_CHARACTERS: usize = 128;
 
 /// Details collected during a call and logged when it ends.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct AuditDetails {
+    call: String,
+    /// The caller's user at the start. The call may remove that user, or invalidate its credentials.
+    user: Option<String>,
+    started: Instant,
     pub(super) needs: Vec<Requirement<'static>>,
     /// A description of the change, if the required permissions do not convey it.
     pub(super) description: Option<String>,
@@ -29,11 +40,52 @@ pub(super) struct AuditDetails {
     pub(super) refusal: Option<Code>,
 }
 
-/// The fields of an audit line, except the caller and the result.
-pub(super) struct AuditRecord<'a> {
-    pub(super) call: &'a str,
-    pub(super) needs: &'a [Requirement<'static>],
-    pub(super) description: Option<&'a str>,
+/// A call in progress, which is logged when this guard is dropped. Unless it was finished with a result, it is
+/// logged as `CANCELLED`: it may or may not have taken effect.
+#[derive(Debug)]
+#[must_use]
+pub struct PendingAudit(Option<Box<AuditedCall>>);
+
+#[derive(Debug)]
+struct AuditedCall {
+    gateway: Gateway,
+    principal: Principal,
+    code: Code,
+}
+
+impl PendingAudit {
+    /// Logs the call with its result.
+    pub fn finish(mut self, code: Code) {
+        if let Some(call) = &mut self.0 {
+            call.code = code;
+        }
+    }
+
+    /// Logs an HTTP request, with the gRPC code that corresponds to its status.
+    pub fn finish_http(self, status: StatusCode) {
+        self.finish(match status {
+            StatusCode::UNAUTHORIZED => Code::Unauthenticated,
+            StatusCode::FORBIDDEN | StatusCode::MISDIRECTED_REQUEST => Code::PermissionDenied,
+            StatusCode::NOT_FOUND => Code::NotFound,
+            _ if status.is_client_error() => Code::InvalidArgument,
+            _ if status.is_server_error() => Code::Unavailable,
+            _ => Code::Ok,
+        });
+    }
+}
+
+impl Drop for AuditedCall {
+    fn drop(&mut self) {
+        let Some(details) = &self.principal.audit_details else {
+            return;
+        };
+        let mut details = details.lock();
+        if !std::mem::replace(&mut details.is_logged, true) {
+            let code = details.refusal.unwrap_or(self.code);
+            self.gateway
+                .write_audit_line(&self.principal, &details, code);
+        }
+    }
 }
 
 impl Gateway {
@@ -46,81 +98,85 @@ impl Gateway {
         self.audit_cell().get()
     }
 
-    /// Returns the permissions that a request needs, or `None` if there is no audit log.
-    pub(super) fn audited_permissions(
-        &self,
-        request: &impl RequiresPermissions,
-    ) -> Option<Vec<Requirement<'static>>> {
-        self.audit()?;
-        let mut needs = Vec::new();
-        // The callback only collects permissions, so this cannot fail.
-        let _ = request.demand(&mut |need| {
-            needs.push(need.into_owned());
-            Ok(())
-        });
-        Some(needs)
+    /// Starts auditing a call. Its line lists the permissions that are checked for `principal` from now on.
+    pub fn audit_call(&self, principal: &mut Principal, call: &str) -> PendingAudit {
+        if self.audit().is_none() {
+            return PendingAudit(None);
+        }
+        let user = self.user_name(principal);
+        principal.audit_details = Some(Arc::new(Mutex::new(AuditDetails {
+            call: call.chars().take(CALL_MAX_CHARACTERS).collect(),
+            user: user.or_else(|| principal.certificate_name()),
+            started: Instant::now(),
+            needs: Vec::new(),
+            description: None,
+            is_logged: false,
+            refusal: None,
+        })));
+        PendingAudit(Some(Box::new(AuditedCall {
+            gateway: self.clone(),
+            principal: principal.clone(),
+            code: Code::Cancelled,
+        })))
     }
 
-    /// Logs a call using the details collected while it ran.
-    pub(super) fn audit_call(
+    /// Starts auditing a request that has its own line, such as one message of a stream.
+    pub fn audit_request(
         &self,
         principal: &Principal,
         call: &str,
-        (started, code): (Instant, Code),
-    ) {
-        let Some(mut details) = principal.audit_details.as_ref().map(|noted| noted.lock()) else {
-            return;
-        };
-        if std::mem::replace(&mut details.is_logged, true) {
-            return;
+        request: &impl RequiresPermissions,
+    ) -> PendingAudit {
+        if self.audit().is_none() {
+            return PendingAudit(None);
         }
-        let (needs, description) = (&*details.needs, details.description.as_deref());
-        let end = (started, details.refusal.unwrap_or(code));
-        self.write_audit_record(
-            principal,
-            &AuditRecord {
-                call,
-                needs,
-                description,
-            },
-            end,
-        );
+        let mut principal = principal.clone();
+        let pending = self.audit_call(&mut principal, call);
+        principal.record_permissions(request);
+        pending
     }
 
-    /// Logs a finished call if the policy selects it or access was denied.
-    pub(super) fn write_audit_record(
-        &self,
-        principal: &Principal,
-        line: &AuditRecord<'_>,
-        (started, code): (Instant, Code),
-    ) {
+    /// Logs that a long-running call was ended because its caller lost a permission. A stream already has a
+    /// line for its start.
+    pub(super) fn audit_lost_permission(&self, principal: &Principal, code: Code) {
+        if let Some(details) = &principal.audit_details {
+            let mut details = details.lock();
+            details.is_logged = true;
+            details.description = Some("ended: the caller lost a permission".to_owned());
+            self.write_audit_line(principal, &details, code);
+        }
+    }
+
+    /// Logs a call if the policy selects it or access was denied.
+    fn write_audit_line(&self, principal: &Principal, details: &AuditDetails, code: Code) {
         let Some(audit) = self.audit() else {
             return;
         };
-        let needs = line.needs;
+        // Every other requirement implies a user, so that one counts only if it is alone.
+        let needs = match &details.needs[..] {
+            [Requirement::User, others @ ..] if !others.is_empty() => others,
+            all => all,
+        };
         // Denied calls are logged regardless of the policy.
         let is_refused = matches!(code, Code::Unauthenticated | Code::PermissionDenied);
         if !is_refused && !needs.iter().any(|need| audit.policy.should_log(need)) {
             return;
         }
-        let user = self
-            .user_name(principal)
-            .or_else(|| principal.certificate_name());
         let permissions = needs
             .iter()
             .take(LOGGED_PERMISSIONS_MAX)
             .map(format_permission);
         let line = json!({
             "at": self.node().now().to_rfc3339(),
-            "user": user,
+            "user": details.user,
             "by": principal.auth_method(),
             "from": principal.address.map(|from| from.to_string()),
-            "call": line.call,
-            "about": line.description,
+            "call": details.call,
+            "about": details.description,
             "needs": permissions.collect::<Vec<String>>(),
             "needs_left_out": needs.len().saturating_sub(LOGGED_PERMISSIONS_MAX),
             "result": code_name(code),
-            "ms": started.elapsed().as_micros() as f64 / 1e3,
+            "ms": details.started.elapsed().as_micros() as f64 / 1e3,
         });
         audit.sink.write(line.to_string());
     }

@@ -11,7 +11,7 @@ use quorate_types::limits::LEASE_KEYS_MAX;
 use quorate_types::{LeaseId, RequestHandle, boxed_future};
 
 use super::Principal;
-use super::audit::{AuditRecord, code_of};
+use super::audit::code_of;
 use crate::dispatch::request_bytes;
 use crate::gateway::Gateway;
 use crate::metrics::OperationLabel;
@@ -32,17 +32,10 @@ impl Gateway {
         request: Request,
         context: Context,
     ) -> Result<Response, GatewayError> {
-        let Some(needs) = self.audited_permissions(&request) else {
-            return self.serve_with_limits(principal, request, context).await;
-        };
         let call = OperationLabel::for_request(&request).name();
+        let audit = self.audit_request(principal, call, &request);
         let result = self.serve_with_limits(principal, request, context).await;
-        let line = AuditRecord {
-            call,
-            needs: &needs,
-            description: None,
-        };
-        self.write_audit_record(principal, &line, (context.arrived, code_of(&result)));
+        audit.finish(code_of(&result));
         result
     }
 

@@ -18,20 +18,21 @@ use quorate_cluster::catalog::CatalogView;
 use quorate_proto::Rpc;
 use quorate_tls::Caller;
 use tokio::sync::watch;
-use tokio::time::Instant;
 use tonic::service::Routes;
 use tonic::{Code, Status};
 
-use super::Principal;
 use super::metered::{read_small_body, serve_unauthenticated, serve_user};
 use super::rules::{Rule, is_long_running, is_metered, rule, standard_service_rule};
 use super::stream_permissions::StreamPermissions;
+use super::{Principal, origin};
 use crate::gateway::{Gateway, WeakGateway};
 use crate::request::errors::GatewayError;
 use crate::request::list_limit;
 
 /// How often a stream's token is checked for expiry while the catalog does not change.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The prefix of the paths of the service that nodes call.
+const PEER_SERVICE: &str = "/quorate.internal.v1.Peer/";
 
 /// The auth middleware for the services of one port. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -65,9 +66,7 @@ impl AuthMiddleware {
         principal
             .register_permissions(vec![need.clone().into_owned()])
             .keep_until_stream_ends();
-        if need != Requirement::User {
-            principal.record_permission(need.clone().into_owned());
-        }
+        principal.record_permission(need.clone().into_owned());
         self.gateway.authorize_one(principal, &need)
     }
 
@@ -152,27 +151,52 @@ async fn handle_call(State(auth): State<AuthMiddleware>, call: Request, next: Ne
         // Unknown service: the router returns the error.
         return next.run(call).await;
     };
-    let path = auth
-        .gateway
-        .audit()
-        .map(|_| path.trim_start_matches('/').to_owned());
-    let call = match rpc {
-        Some(rpc) => call.map(|body| list_limit::limit_body(body, rpc, auth.to_status)),
-        None => call,
-    };
     let mut principal =
         Principal::from_connection(call.extensions().get::<Caller>(), call.headers());
-    let Some(path) = path else {
-        return authorize_and_run(auth, principal, (rpc, rule), call, next).await;
+    let audit = auth
+        .gateway
+        .audit_call(&mut principal, path.trim_start_matches('/'));
+    let response = match origin::api_rejection_reason(&auth.gateway, &call) {
+        Some(reason) => Status::permission_denied(reason).into_http::<Body>(),
+        None => {
+            let call = match rpc {
+                Some(rpc) => call.map(|body| list_limit::limit_body(body, rpc, auth.to_status)),
+                None => call,
+            };
+            authorize_and_run(auth, principal, (rpc, rule), call, next).await
+        }
     };
-    principal.audit_details = Some(Arc::default());
-    let (started, audited_principal, gateway) =
-        (Instant::now(), principal.clone(), auth.gateway.clone());
-    let response = authorize_and_run(auth, principal, (rpc, rule), call, next).await;
-    // For a stream, this status only shows whether it started.
-    let status = Status::from_header_map(response.headers());
-    let code = status.map_or(Code::Ok, |status| status.code());
-    gateway.audit_call(&audited_principal, &path, (started, code));
+    audit.finish(code_in_headers(&response));
+    response
+}
+
+/// Returns the code of a call. For a stream, it only shows whether the stream started.
+fn code_in_headers(response: &Response) -> Code {
+    let status = response.headers().get(Status::GRPC_STATUS);
+    status.map_or(Code::Ok, |code| Code::from_bytes(code.as_bytes()))
+}
+
+/// Audits the calls that the peer service refuses because the caller is not a node. That service is not
+/// behind the auth middleware.
+pub fn audit_peer_refusals(gateway: &Gateway, routes: Routes) -> Routes {
+    if gateway.audit().is_none() {
+        return routes;
+    }
+    let layer = from_fn_with_state(gateway.clone(), audit_peer_call);
+    routes.into_axum_router().layer(layer).into()
+}
+
+async fn audit_peer_call(State(gateway): State<Gateway>, call: Request, next: Next) -> Response {
+    let caller = call.extensions().get::<Caller>();
+    let is_client = caller.is_some_and(|caller| caller.is_secure && !caller.is_node());
+    let path = call.uri().path();
+    if !is_client || !path.starts_with(PEER_SERVICE) {
+        return next.run(call).await;
+    }
+    let mut principal = Principal::from_connection(caller, call.headers());
+    let audit = gateway.audit_call(&mut principal, path.trim_start_matches('/'));
+    let response = next.run(call).await;
+    audit.finish(code_in_headers(&response));
     response
 }
 
@@ -227,6 +251,7 @@ async fn permission_lost(
             return std::future::pending().await;
         };
         if let Err(error) = gateway.reauthorize(&principal) {
+            gateway.audit_lost_permission(&principal, error.code());
             return error;
         }
     }

@@ -5,7 +5,7 @@
 //! ends streams that lose a permission. Checks that depend on the request's keys are made by the service
 //! ([`Gateway::authorize`]): `required_permissions` defines them for each message, and `leases` adds those for a lease's
 //! keys. `service` is the API for users and roles, and `metered` enforces per-user limits. Password hashing,
-//! JWT verification and the usage counters are in `state`.
+//! JWT verification and the usage counters are in `state`. `origin` refuses pages of other web sites.
 //!
 //! Each node decides from its own copy of the catalog. A forwarded request was already checked by the node
 //! that received it from the client.
@@ -14,6 +14,7 @@ mod audit;
 mod leases;
 mod metered;
 pub mod middleware;
+pub mod origin;
 mod required_permissions;
 pub mod rules;
 pub mod service;
@@ -32,6 +33,7 @@ use quorate_tls::{Caller, Certificate};
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 
+pub use self::audit::PendingAudit;
 pub use self::stream_permissions::PermissionGuard;
 use self::stream_permissions::StreamPermissions;
 use crate::state::jwt::{self, JwtKeys, JwtOptions};
@@ -134,18 +136,34 @@ impl Principal {
 
     /// Returns this caller for a call whose requests are authorized and audited individually.
     pub fn per_request(self) -> Principal {
-        if let Some(audit_details) = &self.audit_details {
-            audit_details.lock().is_logged = true;
-        }
         Principal {
             stream_permissions: None,
-            audit_details: None,
-            ..self
+            ..self.audited_per_message()
+        }
+    }
+
+    /// Returns this caller for a stream whose messages are audited individually. The stream still ends if it
+    /// loses a permission.
+    pub fn audited_per_message(mut self) -> Principal {
+        if let Some(audit_details) = self.audit_details.take() {
+            audit_details.lock().is_logged = true;
+        }
+        self
+    }
+
+    /// Records the permissions that a message needs, for the call's audit line.
+    fn record_permissions(&self, message: &(impl RequiresPermissions + ?Sized)) {
+        if self.audit_details.is_some() {
+            // The callback only records permissions, so this cannot fail.
+            let _ = message.demand(&mut |need| {
+                self.record_permission(need.into_owned());
+                Ok(())
+            });
         }
     }
 
     /// Records a required permission for the call's audit line.
-    fn record_permission(&self, need: Requirement<'static>) {
+    pub fn record_permission(&self, need: Requirement<'static>) {
         if let Some(audit_details) = &self.audit_details {
             let mut details = audit_details.lock();
             if !details.is_logged && details.needs.last() != Some(&need) {
@@ -230,13 +248,7 @@ impl Gateway {
         principal: &Principal,
         message: &(impl RequiresPermissions + ?Sized),
     ) -> Result<PermissionGuard, GatewayError> {
-        if principal.audit_details.is_some() {
-            // The callback only records permissions, so this cannot fail.
-            let _ = message.demand(&mut |need| {
-                principal.record_permission(need.into_owned());
-                Ok(())
-            });
-        }
+        principal.record_permissions(message);
         let check =
             || self.check_permissions(principal, |user| message.demand(&mut |need| user(&need)));
         check()?;

@@ -2,8 +2,8 @@
 //! external resources.
 //!
 //! `files` serves the static page, which contains no cluster data. The page fetches its data from `data`,
-//! with the caller's permissions. `origin` refuses requests from other origins. Configuration and flags are
-//! implemented in the client library, so for those the console acts as a client of its own node (`request`).
+//! with the caller's permissions. Configuration and flags are implemented in the client library, so for those
+//! the console acts as a client of its own node (`request`).
 
 mod configuration;
 mod data;
@@ -11,7 +11,6 @@ mod files;
 mod flags;
 mod json;
 mod keys;
-pub(crate) mod origin;
 mod query;
 mod ranges;
 mod request;

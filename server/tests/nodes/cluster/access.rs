@@ -188,7 +188,7 @@ fn own_keys() -> RoleGrant {
 
 /// An audit sink that collects the parsed lines.
 #[derive(Debug, Default)]
-struct AuditLog(Mutex<Vec<Value>>);
+pub struct AuditLog(pub Mutex<Vec<Value>>);
 
 impl AuditSink for AuditLog {
     fn write(&self, line: String) {

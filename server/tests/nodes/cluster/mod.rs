@@ -4,6 +4,7 @@
 mod access;
 mod access_calls;
 mod aggregates;
+mod audit;
 mod authors;
 mod availability;
 mod both_stores;
@@ -14,6 +15,7 @@ mod conflict_metrics;
 mod console;
 mod converge;
 mod counter_ttl;
+mod cross_site;
 mod eviction;
 mod explain;
 mod failures;
