@@ -27,9 +27,9 @@ const PASSWORD_MAX_BYTES: usize = 1024;
 const FAILURES_PER_USER_MAX: u32 = 10;
 const FAILURES_PER_ADDRESS_MAX: u32 = 100;
 const FAILURE_WINDOW: Duration = Duration::from_secs(60);
-/// Maximum number of failure counters. At the limit, expired counters are dropped, or all if none has
-/// expired.
-const FAILURE_COUNTERS_MAX: usize = 10_000;
+/// Maximum number of failure counters. At the limit, logins that need a new counter are refused until one
+/// expires. Each failure takes a hash, so a node cannot normally reach the limit within [`FAILURE_WINDOW`].
+const FAILURE_COUNTERS_MAX: usize = 50_000;
 /// A dummy salt, so that refusing a user without a password takes as long as a real check.
 const DUMMY_SALT: [u8; 16] = [0; 16];
 
@@ -40,14 +40,81 @@ type FailureKey = (Option<IpAddr>, Option<u64>);
 #[derive(Debug)]
 pub(crate) struct Passwords {
     slots: Arc<Semaphore>,
-    failures: Mutex<HashMap<FailureKey, (Instant, u32)>>,
+    failures: Arc<Mutex<Failures>>,
+}
+
+/// For each key, the start of its window and the logins that have failed since, or are being checked.
+#[derive(Debug, Default)]
+struct Failures(HashMap<FailureKey, (Instant, u32)>);
+
+impl Failures {
+    /// Refuses a login whose counters, for the user and for the address, have reached a limit.
+    fn check(&self, keys: &[FailureKey; 2]) -> Result<(), GatewayError> {
+        for (key, limit) in keys
+            .iter()
+            .zip([FAILURES_PER_USER_MAX, FAILURES_PER_ADDRESS_MAX])
+        {
+            let counter = self.0.get(key);
+            if counter
+                .is_some_and(|(since, count)| since.elapsed() < FAILURE_WINDOW && *count >= limit)
+            {
+                let limit = format!("{limit} per minute");
+                return Err(overloaded(
+                    "the number of failed logins from your address",
+                    limit,
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts a login as failed before its password is checked, so that concurrent logins cannot exceed a limit.
+    fn charge(&mut self, keys: &[FailureKey; 2]) -> Result<(), GatewayError> {
+        self.check(keys)?;
+        if !self.has_capacity_for(keys) {
+            self.0
+                .retain(|_, (since, _)| since.elapsed() < FAILURE_WINDOW);
+        }
+        if !self.has_capacity_for(keys) {
+            let limit = FAILURE_COUNTERS_MAX.to_string();
+            return Err(overloaded(
+                "the number of clients with failed logins",
+                limit,
+            ));
+        }
+        for key in keys {
+            let (since, count) = self.0.entry(*key).or_insert((Instant::now(), 0));
+            if since.elapsed() >= FAILURE_WINDOW {
+                (*since, *count) = (Instant::now(), 0);
+            }
+            *count += 1;
+        }
+        Ok(())
+    }
+
+    fn has_capacity_for(&self, keys: &[FailureKey; 2]) -> bool {
+        let new = keys.iter().filter(|key| !self.0.contains_key(*key));
+        self.0.len() + new.count() <= FAILURE_COUNTERS_MAX
+    }
+
+    /// Undoes the charge for a login that succeeded.
+    fn refund(&mut self, keys: &[FailureKey; 2]) {
+        for key in keys {
+            match self.0.get_mut(key) {
+                Some((_, count)) if *count > 1 => *count -= 1,
+                Some(_) | None => {
+                    self.0.remove(key);
+                }
+            }
+        }
+    }
 }
 
 impl Default for Passwords {
     fn default() -> Passwords {
         Passwords {
             slots: Arc::new(Semaphore::new(HASHES_MAX)),
-            failures: Mutex::default(),
+            failures: Arc::default(),
         }
     }
 }
@@ -91,24 +158,23 @@ impl Passwords {
             (address, Some(stable_hash(user.as_bytes()))),
             (address, None),
         ];
-        let limits = [FAILURES_PER_USER_MAX, FAILURES_PER_ADDRESS_MAX];
-        for (key, limit) in keys.iter().zip(limits) {
-            if self.recent_failures(key) >= limit {
-                let limit = format!("{limit} per minute");
-                return Err(overloaded(
-                    "the number of failed logins from your address",
-                    limit,
-                ));
+        self.failures.lock().check(&keys)?;
+        // No password is this long, so the attempt is not a guess. It must not use up counters for free.
+        if password.len() > PASSWORD_MAX_BYTES {
+            return Ok(false);
+        }
+        // Charging only in the slot lets any number of valid logins wait. The charge stands if the caller
+        // disconnects.
+        let failures = Arc::clone(&self.failures);
+        self.run_in_slot(move || -> Result<bool, GatewayError> {
+            failures.lock().charge(&keys)?;
+            let is_valid = matches_hash(&password, hash.as_deref());
+            if is_valid {
+                failures.lock().refund(&keys);
             }
-        }
-        let is_valid = password.len() <= PASSWORD_MAX_BYTES
-            && self
-                .run_in_slot(move || matches_hash(&password, hash.as_deref()))
-                .await?;
-        if !is_valid {
-            keys.into_iter().for_each(|key| self.record_failure(key));
-        }
-        Ok(is_valid)
+            Ok(is_valid)
+        })
+        .await?
     }
 
     async fn run_in_slot<T: Send + 'static>(
@@ -131,29 +197,6 @@ impl Passwords {
         };
         let result = tokio::task::spawn_blocking(work).await;
         result.map_err(|error| GatewayError::internal(error.to_string()))
-    }
-
-    fn recent_failures(&self, key: &FailureKey) -> u32 {
-        let failures = self.failures.lock();
-        let recent = failures
-            .get(key)
-            .filter(|(since, _)| since.elapsed() < FAILURE_WINDOW);
-        recent.map_or(0, |(_, count)| *count)
-    }
-
-    fn record_failure(&self, key: FailureKey) {
-        let mut failures = self.failures.lock();
-        if failures.len() >= FAILURE_COUNTERS_MAX {
-            failures.retain(|_, (since, _)| since.elapsed() < FAILURE_WINDOW);
-        }
-        if failures.len() >= FAILURE_COUNTERS_MAX {
-            failures.clear();
-        }
-        let (since, count) = failures.entry(key).or_insert((Instant::now(), 0));
-        if since.elapsed() >= FAILURE_WINDOW {
-            (*since, *count) = (Instant::now(), 0);
-        }
-        *count += 1;
     }
 }
 
@@ -218,5 +261,48 @@ mod tests {
         assert!(futures::FutureExt::now_or_never(working).is_none());
         assert_eq!(passwords.slots.available_permits(), HASHES_MAX - 1);
         drop(end);
+    }
+
+    /// Hashes the password `right` with the cheapest parameters.
+    fn cheap_hash() -> String {
+        let params = Params::new(Params::MIN_M_COST, 1, 1, None).unwrap();
+        let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
+        let salt = SaltString::encode_b64(&[7; 16]).unwrap();
+        argon2.hash_password(b"right", &salt).unwrap().to_string()
+    }
+
+    #[tokio::test]
+    async fn concurrent_logins_are_limited_only_if_they_fail() {
+        let (passwords, hash) = (Passwords::default(), cheap_hash());
+        for (password, expected) in [("right", 40), ("wrong", FAILURES_PER_USER_MAX as usize)] {
+            let logins = (0..40)
+                .map(|_| passwords.verify(None, "bob", password.to_owned(), Some(hash.clone())));
+            let results = futures::future::join_all(logins).await;
+            assert_eq!(results.iter().flatten().count(), expected, "{password}");
+        }
+    }
+
+    #[test]
+    fn full_table_keeps_lockouts_until_they_expire() {
+        let keys = |client: u32| {
+            let address = Some(IpAddr::from(client.to_be_bytes()));
+            [(address, Some(0)), (address, None)]
+        };
+        let mut failures = Failures::default();
+        for _ in 0..FAILURES_PER_USER_MAX {
+            failures.charge(&keys(0)).unwrap();
+        }
+        let clients = (FAILURE_COUNTERS_MAX / 2) as u32;
+        for client in 1..clients {
+            failures.charge(&keys(client)).unwrap();
+        }
+        failures.charge(&keys(clients)).unwrap_err();
+        failures.charge(&keys(1)).unwrap();
+        failures.charge(&keys(0)).unwrap_err();
+        for (since, _) in failures.0.values_mut() {
+            *since -= FAILURE_WINDOW;
+        }
+        failures.charge(&keys(clients)).unwrap();
+        failures.charge(&keys(0)).unwrap();
     }
 }
