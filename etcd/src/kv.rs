@@ -141,6 +141,7 @@ impl EtcdStore {
         request: Change,
         deadline: Instant,
     ) -> Result<(Option<Done>, super::ResponseHeader), Status> {
+        self.authorize_leased_keys(&request, deadline).await?;
         let operation = {
             let catalog = self.gateway.node().catalog();
             command::Operation::Etcd(EtcdCommand {

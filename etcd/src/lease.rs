@@ -54,6 +54,7 @@ impl EtcdStore {
         let grant = LeaseGrant {
             id: id.cast_unsigned(),
             ttl: (ttl * MICROS_PER_SECOND).cast_unsigned(),
+            owner: self.gateway.node().catalog().lease_owner(self.author).0,
         };
         let operation = command::Operation::LeaseGrant(grant);
         let reply = self.propose(operation, deadline).await?;
@@ -169,9 +170,9 @@ impl Lease for LeaseService {
         &self,
         request: Request<LeaseGrantRequest>,
     ) -> Result<Response<LeaseGrantResponse>, Status> {
-        self.0.authorize(&request)?;
+        let store = self.0.authorize_change(&request)?;
         let deadline = deadline_of(request.metadata())?;
-        let response = self.0.lease_grant(request.into_inner(), deadline).await?;
+        let response = store.lease_grant(request.into_inner(), deadline).await?;
         Ok(Response::new(response))
     }
 

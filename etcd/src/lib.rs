@@ -41,6 +41,7 @@ use bytes::Bytes;
 use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
 use quorate_cluster::transport::CallError;
 use quorate_gateway::Gateway;
+use quorate_gateway::access::Principal;
 use quorate_gateway::request::deadline;
 use quorate_gateway::request::key::{check_catalog_loaded, check_open};
 use quorate_gateway::routing::attempt::{Policy, Prefer};
@@ -74,6 +75,8 @@ pub(crate) struct EtcdStore {
     scheme: &'static str,
     /// The author recorded for changes made through this handle.
     author: Author,
+    /// The caller, if this handle serves a call that changes keys.
+    principal: Option<Principal>,
 }
 
 /// A replica's response, with the store's revision and Raft term.
@@ -124,6 +127,7 @@ impl EtcdStore {
             keyspace,
             scheme: if is_secure { "https" } else { "http" },
             author: Author::NONE,
+            principal: None,
         }
     }
 

@@ -1,12 +1,16 @@
 //! The permissions that each etcd request needs in the etcd keyspace, derived from the keys it names. The
 //! rules follow etcd's.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
 use quorate_cluster::access::Permission::{self, Admin, Read, Write};
 use quorate_cluster::access::keys::Keys;
 use quorate_cluster::access::view::{AccessError, Requirement, User};
 use quorate_gateway::access::{
-    PendingAudit, PermissionCheck, PermissionGuard, Principal, RequiresPermissions,
+    LEASE_LOOKUPS_MAX, LeaseAccess, PendingAudit, PermissionCheck, PermissionGuard, Principal,
+    RequiresPermissions,
 };
 use quorate_proto::Rpc;
 use quorate_proto::etcd::etcdserverpb::{
@@ -18,8 +22,10 @@ use quorate_proto::etcd::v3electionpb::{
     CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest,
 };
 use quorate_proto::etcd::v3lockpb::{LockRequest, UnlockRequest};
-use quorate_proto::internal::EtcdLeaseLook;
+use quorate_proto::internal::etcd_command::Request as Change;
+use quorate_proto::internal::{EtcdLease, EtcdLeaseLook};
 use quorate_raft::machine::etcd::Span;
+use quorate_types::{Author, boxed_future};
 use tokio::time::Instant;
 use tonic::{Code, Request, Status};
 
@@ -80,6 +86,7 @@ impl EtcdStore {
             .unwrap_or_default();
         Ok(EtcdStore {
             author,
+            principal: Some(principal),
             ..self.clone()
         })
     }
@@ -125,7 +132,7 @@ impl EtcdStore {
         guard.map_err(to_etcd_status)
     }
 
-    /// Checks write permission on a lease's keys, because revoking the lease deletes them.
+    /// Checks that the caller may revoke a lease, which deletes its keys.
     pub(super) async fn authorize_revoke(
         &self,
         request: &Request<LeaseRevokeRequest>,
@@ -133,21 +140,79 @@ impl EtcdStore {
     ) -> Result<(), Status> {
         let principal = Principal::from_extensions(request.extensions());
         let id = request.get_ref().id;
-        if !self.gateway.node().catalog().access().is_enabled() {
+        // No lease has ID 0, and looking it up would return all leases.
+        if id == 0 || self.gateway.may_use_any_lease(&principal, &self.keyspace) {
             return Ok(());
         }
-        let query = EtcdLeaseLook {
-            id: id.cast_unsigned(),
-            keys: true,
+        let Some(lease) = self.look_up_lease(id, true, deadline).await? else {
+            return Ok(());
         };
-        // No lease has ID 0, and looking it up would return all leases.
-        let leases = match id {
-            0 => Vec::new(),
-            _ => self.leases(query, deadline).await?.1,
+        let permitted = self
+            .gateway
+            .authorize_revoke(&principal, self.lease_access(&lease));
+        permitted.map_err(to_etcd_status)
+    }
+
+    /// Checks that the caller may attach the keys of a change to their leases. The change itself reports a
+    /// lease that does not exist.
+    #[boxed_future]
+    pub(super) async fn authorize_leased_keys(
+        &self,
+        change: &Change,
+        deadline: Instant,
+    ) -> Result<(), Status> {
+        let mut leased = LeasedKeys::new();
+        match change {
+            Change::Put(put) => add_leased_key(put, &mut leased),
+            Change::Txn(txn) => add_leased_keys(txn, &mut leased),
+            Change::DeleteRange(_) | Change::Compact(_) => {}
+        }
+        let Some(principal) = &self.principal else {
+            return Ok(());
         };
-        leases
-            .iter()
-            .try_for_each(|lease| self.authorize_attached_keys(&principal, id, &lease.keys, Write))
+        if leased.is_empty() || self.gateway.may_use_any_lease(principal, &self.keyspace) {
+            return Ok(());
+        }
+        let mut checks = Vec::with_capacity(leased.len());
+        for (id, keys) in leased {
+            checks.push(async move {
+                let lease = self.look_up_lease(id, false, deadline).await?;
+                if lease.is_none_or(|lease| self.gateway.owns_lease(principal, Author(lease.owner)))
+                {
+                    return Ok(());
+                }
+                let Some(lease) = self.look_up_lease(id, true, deadline).await? else {
+                    return Ok(());
+                };
+                let permitted =
+                    self.gateway
+                        .authorize_attach(principal, self.lease_access(&lease), &keys);
+                permitted.map_err(to_etcd_status)
+            });
+        }
+        let checks = stream::iter(checks).buffer_unordered(LEASE_LOOKUPS_MAX);
+        checks.try_collect::<()>().await
+    }
+
+    #[boxed_future]
+    async fn look_up_lease(
+        &self,
+        id: i64,
+        keys: bool,
+        deadline: Instant,
+    ) -> Result<Option<EtcdLease>, Status> {
+        let id = id.cast_unsigned();
+        let (_, leases) = self.leases(EtcdLeaseLook { id, keys }, deadline).await?;
+        Ok(leases.into_iter().next())
+    }
+
+    fn lease_access<'a>(&'a self, lease: &'a EtcdLease) -> LeaseAccess<'a> {
+        LeaseAccess {
+            keyspace: &self.keyspace,
+            id: lease.id,
+            owner: Author(lease.owner),
+            attached: &lease.keys,
+        }
     }
 
     /// Checks a permission on the keys attached to a lease.
@@ -163,6 +228,28 @@ impl EtcdStore {
             self.gateway
                 .authorize_attached_keys(principal, &self.keyspace, id, keys, permission);
         permitted.map_err(to_etcd_status)
+    }
+}
+
+/// The keys that a change attaches to leases, by lease ID.
+type LeasedKeys = BTreeMap<i64, Vec<Bytes>>;
+
+fn add_leased_key(put: &PutRequest, leased: &mut LeasedKeys) {
+    if put.lease != 0 {
+        leased.entry(put.lease).or_default().push(put.key.clone());
+    }
+}
+
+fn add_leased_keys(txn: &TxnRequest, leased: &mut LeasedKeys) {
+    for operation in txn.success.iter().chain(&txn.failure) {
+        match &operation.request {
+            Some(request_op::Request::RequestPut(put)) => add_leased_key(put, leased),
+            Some(request_op::Request::RequestTxn(nested)) => add_leased_keys(nested, leased),
+            Some(
+                request_op::Request::RequestRange(_) | request_op::Request::RequestDeleteRange(_),
+            )
+            | None => {}
+        }
     }
 }
 

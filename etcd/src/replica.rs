@@ -272,6 +272,7 @@ async fn leases(
         Some(EtcdLease {
             id: id.0,
             ttl: lease.ttl,
+            owner: lease.owner.0,
             remaining: u64::try_from(left.as_micros()).unwrap_or(u64::MAX),
             keys: keys.into_iter().map(user_key).collect(),
         })

@@ -14,7 +14,7 @@
 use std::fmt;
 
 use quorate_proto::internal as wire;
-use quorate_types::{ConflictPolicy, NodeId};
+use quorate_types::{Author, ConflictPolicy, NodeId};
 
 use crate::catalog::{self, CatalogError, CatalogView};
 
@@ -52,6 +52,10 @@ pub const RESERVED_SPACE_VERSION: ClusterVersion = ClusterVersion(7);
 pub const QUERIES_VERSION: ClusterVersion = ClusterVersion(7);
 /// From this version on heartbeats report unreachable peers and slow disks.
 pub const CONNECTIVITY_VERSION: ClusterVersion = ClusterVersion(9);
+/// From this version on all nodes record the user who granted a lease.
+pub const LEASE_OWNERS_VERSION: ClusterVersion = ClusterVersion(9);
+/// From this version on a prefix's quota also limits its configuration history.
+pub const HISTORY_QUOTAS_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes support regions, read leases and links.
 pub const REGIONS_VERSION: ClusterVersion = ClusterVersion(8);
 /// From this version on all nodes know the steps of a linearizable read of several ranges.
@@ -69,6 +73,15 @@ impl CatalogView {
     /// The cluster version. Features of higher versions must not be used yet.
     pub fn cluster_version(&self) -> ClusterVersion {
         version_of(self.wire())
+    }
+
+    /// The owner to record for a lease that `author` grants.
+    pub fn lease_owner(&self, author: Author) -> Author {
+        if self.cluster_version() >= LEASE_OWNERS_VERSION {
+            author
+        } else {
+            Author::NONE
+        }
     }
 
     /// Whether replicas of a keyspace with this policy keep each amount of a counter until the whole

@@ -34,6 +34,7 @@ use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 
 pub use self::audit::PendingAudit;
+pub use self::leases::{LEASE_LOOKUPS_MAX, LeaseAccess};
 pub use self::stream_permissions::PermissionGuard;
 use self::stream_permissions::StreamPermissions;
 use crate::state::jwt::{self, JwtKeys, JwtOptions};

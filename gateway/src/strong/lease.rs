@@ -60,7 +60,14 @@ impl Gateway {
             id => lease_id("id", id)?,
         };
         let write = self.lease_write(keyspace, id, write_id, context)?;
-        let operation = || command::Operation::LeaseGrant(LeaseGrant { id: id.0, ttl });
+        let owner = catalog.lease_owner(context.author).0;
+        let operation = || {
+            command::Operation::LeaseGrant(LeaseGrant {
+                id: id.0,
+                ttl,
+                owner,
+            })
+        };
         let resend = || {
             Request::LeaseGrant(v1::LeaseGrantRequest {
                 keyspace: request.keyspace.clone(),
@@ -458,6 +465,7 @@ fn show_response(
     response.ttl_ms = lease.ttl / 1_000;
     response.remaining_ms = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
     response.granted = lease.granted.0;
+    response.owner = lease.owner.0;
     Ok(response)
 }
 

@@ -238,7 +238,7 @@ mod tests {
 
         fn grant(&mut self, id: u64, ttl: Duration) -> ApplyOutcome {
             let ttl = ttl.as_micros() as u64;
-            self.apply(Operation::LeaseGrant(LeaseGrant { id, ttl }))
+            self.apply(Operation::LeaseGrant(LeaseGrant { id, ttl, owner: 0 }))
         }
 
         fn put(&mut self, key: &'static str, lease: u64) -> ApplyOutcome {

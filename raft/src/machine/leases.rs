@@ -15,7 +15,7 @@ use quorate_proto::internal::{
 use quorate_storage::engine::EngineError;
 use quorate_types::limits::{LEASE_KEYS_MAX, LEASES_MAX};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{LeaseId, Revision};
+use quorate_types::{Author, LeaseId, Revision};
 
 use super::lease_history::LeaseHistory;
 use super::{ApplyOutcome, ApplyRefusal, CorruptMeta, Machine, Store};
@@ -45,6 +45,8 @@ pub struct Lease {
     pub renewed: Revision,
     /// The remaining time as of the last checkpoint or renewal, in microseconds.
     pub remaining: u64,
+    /// The user who granted it, if known.
+    pub owner: Author,
 }
 
 /// The leases that a range owns, and its keys that are attached to these or to foreign leases.
@@ -225,6 +227,7 @@ impl Leases {
                 ttl: lease.ttl,
                 renewed: lease.renewed.0,
                 remaining: lease.remaining,
+                owner: lease.owner.0,
             });
             records.push((name.into(), record.map(|r| r.encode_to_vec().into())));
         }
@@ -247,6 +250,7 @@ impl Leases {
                     ttl: record.ttl,
                     renewed: Revision(record.renewed),
                     remaining: record.remaining,
+                    owner: Author(record.owner),
                 };
                 self.set(LeaseId(u64::from_be_bytes(id)), lease);
             }
@@ -335,6 +339,7 @@ impl Machine {
             ttl: grant.ttl,
             renewed: revision,
             remaining: grant.ttl,
+            owner: Author(grant.owner),
         };
         self.leases.set(id, lease);
         ApplyOutcome::Compared {

@@ -165,6 +165,7 @@ mod tests {
                 internal(Operation::LeaseGrant(LeaseGrant {
                     id: lease(b'a'),
                     ttl: 9,
+                    owner: 7,
                 })),
                 with_request_id(1, 100, Operation::Put(write("b", lease(b'a')))),
                 // A batch across both ranges whose other part was lost.

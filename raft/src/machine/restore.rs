@@ -66,6 +66,7 @@ impl Machine {
                 ttl: saved.ttl,
                 renewed: entry,
                 remaining: saved.ttl,
+                owner: Author::NONE,
             };
             self.leases.set(LeaseId(saved.id), lease);
         }
@@ -146,6 +147,7 @@ impl Machine {
                     ttl: 1,
                     renewed: entry,
                     remaining: 1,
+                    owner: Author::NONE,
                 };
                 self.leases.set(name.id, expiring);
             }

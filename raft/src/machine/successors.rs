@@ -211,7 +211,11 @@ mod tests {
         let mut store = PlainStore::default();
         let mut parent = Machine::default();
         for id in [lease(b'a'), lease(b'z')] {
-            let grant = LeaseGrant { id, ttl: 9 };
+            let grant = LeaseGrant {
+                id,
+                ttl: 9,
+                owner: 7,
+            };
             parent
                 .apply(internal(Operation::LeaseGrant(grant)), &mut store)
                 .unwrap();

@@ -80,6 +80,7 @@ async fn acquire(world: &SharedWorld, ledger: &Ledger) -> Option<HeldLease> {
     let grant = LeaseGrant {
         id,
         ttl: ttl.as_micros() as u64,
+        owner: 0,
     };
     propose(world, Operation::LeaseGrant(grant)).await.ok()?;
     let lease = HeldLease {

@@ -4659,7 +4659,9 @@ type LeaseShowResponse struct {
 	// With `all`: the ID at which the next page starts; 0: this was the last page.
 	Next uint64 `protobuf:"varint,9,opt,name=next,proto3" json:"next,omitempty"`
 	// The responding node supports `all`. Older nodes ignore it.
-	All           bool `protobuf:"varint,10,opt,name=all,proto3" json:"all,omitempty"`
+	All bool `protobuf:"varint,10,opt,name=all,proto3" json:"all,omitempty"`
+	// Internal: the number of the user who granted the lease; 0: unknown.
+	Owner         uint32 `protobuf:"varint,11,opt,name=owner,proto3" json:"owner,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4762,6 +4764,13 @@ func (x *LeaseShowResponse) GetAll() bool {
 		return x.All
 	}
 	return false
+}
+
+func (x *LeaseShowResponse) GetOwner() uint32 {
+	if x != nil {
+		return x.Owner
+	}
+	return 0
 }
 
 type PipelineRequest struct {
@@ -6463,7 +6472,7 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"LeaseNamed\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x18\n" +
-	"\agranted\x18\x02 \x01(\x04R\agranted\"\xb7\x02\n" +
+	"\agranted\x18\x02 \x01(\x04R\agranted\"\xcd\x02\n" +
 	"\x11LeaseShowResponse\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x15\n" +
 	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\x12!\n" +
@@ -6475,7 +6484,8 @@ const file_quorate_v1_kv_proto_rawDesc = "" +
 	"\x04held\x18\b \x03(\v2\x15.quorate.v1.LeaseHeldR\x04held\x12\x12\n" +
 	"\x04next\x18\t \x01(\x04R\x04next\x12\x10\n" +
 	"\x03all\x18\n" +
-	" \x01(\bR\x03all\"\xa9\b\n" +
+	" \x01(\bR\x03all\x12\x14\n" +
+	"\x05owner\x18\v \x01(\rR\x05owner\"\xa9\b\n" +
 	"\x0fPipelineRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12*\n" +
 	"\x03get\x18\x02 \x01(\v2\x16.quorate.v1.GetRequestH\x00R\x03get\x12*\n" +

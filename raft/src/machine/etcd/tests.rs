@@ -301,6 +301,7 @@ fn keys_only_omits_leases_unless_sorted_by_value() {
     let grant = LeaseGrant {
         id: 77,
         ttl: 5_000_000,
+        owner: 0,
     };
     keyspace.apply(Operation::LeaseGrant(grant));
     let leased = PutRequest {
@@ -355,6 +356,7 @@ fn lease_revoke_uses_one_revision() {
     let grant = LeaseGrant {
         id: 77,
         ttl: 5_000_000,
+        owner: 0,
     };
     keyspace.apply(Operation::LeaseGrant(grant));
     for key in ["a", "b"] {
@@ -505,7 +507,11 @@ fn prefix_quota_counts_client_visible_sizes() {
         key: "app/c".into(),
         ..DeleteRangeRequest::default()
     };
-    keyspace.apply(Operation::LeaseGrant(LeaseGrant { id: 7, ttl: 5 }));
+    keyspace.apply(Operation::LeaseGrant(LeaseGrant {
+        id: 7,
+        ttl: 5,
+        owner: 0,
+    }));
     let leased = PutRequest {
         lease: 7,
         ..put("app/d", "1")

@@ -23,6 +23,7 @@ mod fuzz;
 mod indexes;
 mod keys;
 mod large_keys;
+mod lease_owners;
 mod leases;
 mod level_matrix;
 mod levels;

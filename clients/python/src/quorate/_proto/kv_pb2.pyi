@@ -858,7 +858,7 @@ class LeaseNamed(_message.Message):
     def __init__(self, id: _Optional[int] = ..., granted: _Optional[int] = ...) -> None: ...
 
 class LeaseShowResponse(_message.Message):
-    __slots__ = ("id", "ttl_ms", "remaining_ms", "granted", "keys", "receipt", "over", "held", "next", "all")
+    __slots__ = ("id", "ttl_ms", "remaining_ms", "granted", "keys", "receipt", "over", "held", "next", "all", "owner")
     ID_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     REMAINING_MS_FIELD_NUMBER: _ClassVar[int]
@@ -869,6 +869,7 @@ class LeaseShowResponse(_message.Message):
     HELD_FIELD_NUMBER: _ClassVar[int]
     NEXT_FIELD_NUMBER: _ClassVar[int]
     ALL_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
     id: int
     ttl_ms: int
     remaining_ms: int
@@ -879,7 +880,8 @@ class LeaseShowResponse(_message.Message):
     held: _containers.RepeatedCompositeFieldContainer[LeaseHeld]
     next: int
     all: bool
-    def __init__(self, id: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., remaining_ms: _Optional[int] = ..., granted: _Optional[int] = ..., keys: _Optional[_Iterable[bytes]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., over: _Optional[_Iterable[_Union[LeaseNamed, _Mapping]]] = ..., held: _Optional[_Iterable[_Union[LeaseHeld, _Mapping]]] = ..., next: _Optional[int] = ..., all: bool = ...) -> None: ...
+    owner: int
+    def __init__(self, id: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., remaining_ms: _Optional[int] = ..., granted: _Optional[int] = ..., keys: _Optional[_Iterable[bytes]] = ..., receipt: _Optional[_Union[Receipt, _Mapping]] = ..., over: _Optional[_Iterable[_Union[LeaseNamed, _Mapping]]] = ..., held: _Optional[_Iterable[_Union[LeaseHeld, _Mapping]]] = ..., next: _Optional[int] = ..., all: bool = ..., owner: _Optional[int] = ...) -> None: ...
 
 class PipelineRequest(_message.Message):
     __slots__ = ("id", "get", "put", "delete", "scan", "batch", "compare_and_set", "txn", "history", "outcome", "update", "await_converged", "lease_grant", "lease_keep_alive", "lease_revoke", "lease_show", "query", "aggregate", "timeout_ms")

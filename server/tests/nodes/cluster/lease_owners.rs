@@ -1,0 +1,168 @@
+//! A user cannot attach keys to another user's lease, or prevent its revocation, through either API.
+
+use quorate_cluster::version::LEASE_OWNERS_VERSION;
+use quorate_proto::v1;
+use quorate_proto::v1::change_access_request::{Change, RoleGrant};
+use quorate_proto::v1::kv_client::KvClient;
+use quorate_proto::v1::lease_client::LeaseClient;
+use serde_json::{Value, json};
+use tonic::Code;
+
+use crate::cluster::access::{AuthCluster, with_token};
+use crate::cluster::cross_site::fetch;
+use crate::cluster::world::eventually;
+
+/// Returns the tokens of two users of the prefix `a/` and one of the prefix `b/`.
+async fn add_users(guarded: &AuthCluster) -> [String; 3] {
+    let has_owners =
+        |node: usize| guarded.world.nodes[node].catalog().cluster_version() >= LEASE_OWNERS_VERSION;
+    eventually("leases have owners", || {
+        (0..guarded.world.nodes.len()).all(has_owners)
+    })
+    .await;
+    for role in ["a", "b"] {
+        guarded.change(Change::AddRole(role.to_owned())).await;
+        let grant = Some(v1::Grant {
+            keyspace: "*".to_owned(),
+            prefix: format!("{role}/").into(),
+            permissions: vec![v1::Permission::Read.into(), v1::Permission::Write.into()],
+            end: None,
+        });
+        let role = role.to_owned();
+        guarded
+            .change(Change::Grant(RoleGrant { role, grant }))
+            .await;
+    }
+    [
+        guarded.user("owner", &["a"]).await,
+        guarded.user("colleague", &["a"]).await,
+        guarded.user("other", &["b"]).await,
+    ]
+}
+
+#[test]
+fn keys_of_other_users_cannot_be_attached_to_a_lease() {
+    AuthCluster::run(84, async |guarded| {
+        let users = add_users(&guarded).await;
+        check_native_api(&guarded, &users).await;
+        check_etcd_api(&guarded, &users).await;
+    });
+}
+
+async fn check_native_api(guarded: &AuthCluster, [owner, colleague, other]: &[String; 3]) {
+    let channel = guarded.channel().await;
+    let (mut kv, mut leases) = (KvClient::new(channel.clone()), LeaseClient::new(channel));
+    let keyspace = || "default".to_owned();
+    for (id, token) in [(7, owner), (8, &guarded.root)] {
+        let grant = v1::LeaseGrantRequest {
+            keyspace: keyspace(),
+            id,
+            ttl_ms: 600_000,
+            request_id: None,
+        };
+        leases.grant(with_token(token, grant)).await.unwrap();
+    }
+    assert_eq!(guarded.put(other, "b/1", 7).await, Code::PermissionDenied);
+    let put = v1::Operation {
+        operation: Some(v1::operation::Operation::Put(v1::operation::Put {
+            key: "b/1".into(),
+            lease: 7,
+            ..Default::default()
+        })),
+    };
+    let batch = v1::BatchRequest {
+        keyspace: keyspace(),
+        operations: vec![put.clone()],
+        ..Default::default()
+    };
+    let txn = v1::TxnRequest {
+        keyspace: keyspace(),
+        otherwise: vec![put],
+        ..Default::default()
+    };
+    let set = v1::CompareAndSetRequest {
+        keyspace: keyspace(),
+        key: "b/1".into(),
+        lease: 7,
+        ..Default::default()
+    };
+    let refusals = [
+        kv.batch(with_token(other, batch)).await.unwrap_err().code(),
+        kv.txn(with_token(other, txn)).await.unwrap_err().code(),
+        kv.compare_and_set(with_token(other, set))
+            .await
+            .unwrap_err()
+            .code(),
+    ];
+    assert_eq!(refusals, [Code::PermissionDenied; 3]);
+    for (token, key, lease, expected) in [
+        (owner, "a/1", 7, Code::Ok),
+        (colleague, "a/2", 7, Code::Ok),
+        (&guarded.root, "c", 7, Code::Ok),
+        (owner, "a/3", 7, Code::Ok),
+        (other, "b/1", 9, Code::NotFound),
+        // An administrator's lease belongs with the keys that are attached first.
+        (owner, "a/4", 8, Code::Ok),
+        (other, "b/1", 8, Code::PermissionDenied),
+    ] {
+        assert_eq!(
+            guarded.put(token, key, lease).await,
+            expected,
+            "{key}, lease {lease}"
+        );
+    }
+    let revoke = |token: &str| {
+        with_token(
+            token,
+            v1::LeaseRevokeRequest {
+                keyspace: keyspace(),
+                id: 7,
+                request_id: None,
+            },
+        )
+    };
+    let refused = leases.revoke(revoke(colleague)).await.unwrap_err();
+    assert_eq!(refused.code(), Code::PermissionDenied);
+    leases.revoke(revoke(owner)).await.unwrap();
+}
+
+async fn check_etcd_api(guarded: &AuthCluster, [owner, colleague, other]: &[String; 3]) {
+    // In base64: `a/1`, `b/1` and `c`.
+    let put = |key: &str| json!({"key": key, "lease": 7});
+    let (a, b, c) = ("YS8x", "Yi8x", "Yw==");
+    let nested = json!({"success": [{"request_txn": {"success": [{"request_put": put(b)}]}}]});
+    let calls: [(&String, &str, Value, u16); 10] = [
+        (owner, "lease/grant", json!({"ID": 7, "TTL": 600}), 200),
+        (other, "kv/put", put(b), 403),
+        (other, "kv/txn", nested, 403),
+        (other, "lock/lock", json!({"name": b, "lease": 7}), 403),
+        (
+            other,
+            "election/campaign",
+            json!({"name": b, "lease": 7}),
+            403,
+        ),
+        (owner, "kv/put", put(a), 200),
+        (colleague, "kv/put", put(a), 200),
+        (&guarded.root, "kv/put", put(c), 200),
+        (colleague, "lease/revoke", json!({"ID": 7}), 403),
+        (owner, "lease/revoke", json!({"ID": 7}), 200),
+    ];
+    for (token, path, body, status) in calls {
+        let (target, token) = (
+            format!("POST /v3/{path}"),
+            format!("authorization: Bearer {token}"),
+        );
+        let response = fetch(
+            guarded.etcd,
+            &target,
+            &["host: x", &token],
+            &body.to_string(),
+        )
+        .await;
+        assert!(
+            response.starts_with(&format!("HTTP/1.1 {status}")),
+            "{path} {body}: {response}"
+        );
+    }
+}
