@@ -31,6 +31,55 @@ async fn prefix_quota_is_enforced() {
     check_concurrent_writers(&mut cluster).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn prefix_quota_limits_configuration_history() {
+    let cluster = Cluster::start(1).await;
+    cluster.expect_line(0, "upgrade finish").await;
+    cluster
+        .expect_line(0, "config quota set app --max-keys 3 --max-bytes 1000")
+        .await;
+    let shown = cluster.expect_line(0, "config quota show -o json").await;
+    assert_eq!(shown.lines().len(), 1, "{shown:?}");
+    let client = cluster.client();
+    let apply = async |number: u8, keep_steps: u64| {
+        let config = client.config("app").unwrap().keep_history(keep_steps);
+        let plan = config
+            .plan([("k".into(), number.to_string().into())].into(), false)
+            .await
+            .unwrap();
+        // Each step stores its own document, in one chunk.
+        let plan = plan.with_document(vec![b'a' + number; 500_000].into());
+        config
+            .apply(&plan, "me", "")
+            .await
+            .map(drop)
+            .map_err(|error| quorate_types::chain(&error))
+    };
+    for number in 0..8 {
+        apply(number, 100).await.unwrap();
+    }
+    let refused = apply(8, 100).await.unwrap_err();
+    assert!(refused.contains("--keep-history"), "{refused}");
+    for dir in ["app", "app%2Fnested"] {
+        let mut results = Vec::new();
+        for number in 0..5 {
+            let key = format!(".quorate/config/prefix/{dir}/{number}");
+            results.push(client.put(key, vec![0; 1_000_000]).await);
+        }
+        expect_quota_exceeded(&results.pop().unwrap().unwrap_err());
+    }
+    apply(8, 3).await.unwrap();
+    let steps = client.config("app").unwrap().steps(0).await.unwrap();
+    assert_eq!(
+        steps.iter().map(|step| step.number).collect::<Vec<_>>(),
+        [9, 8, 7]
+    );
+    assert_eq!(
+        client.config("app").unwrap().at_step(7).await.unwrap()[&b"k"[..]],
+        "6"
+    );
+}
+
 async fn check_invalid_quotas(cluster: &Cluster) {
     let quota = ["config", "quota"];
     let set = |rest: &[&'static str]| [&quota[..], &["set"], rest].concat();

@@ -3,8 +3,16 @@
 
 use bytes::Bytes;
 
+use crate::PrefixQuota;
+
 /// The common prefix of all step directories.
 pub const CONFIG_FOLDERS: &str = ".quorate/config/prefix/";
+
+/// A prefix's configuration history may be this many times as large as the prefix's quota.
+const HISTORY_QUOTA_FACTOR: u64 = 16;
+/// Keys and bytes that a history may use in addition, so that a small quota leaves space for step records.
+const HISTORY_BASE_KEYS: u64 = 10_000;
+const HISTORY_BASE_BYTES: u64 = 4 << 20;
 
 /// Percent-encodes bytes, so that the result contains no space, newline or slash.
 pub fn escape(bytes: &[u8]) -> String {
@@ -32,6 +40,27 @@ pub fn config_folders(prefix: &[u8]) -> Vec<Bytes> {
         .filter(|name| !name.ends_with(b"/"));
     let itself = itself.map(|name| format!("{CONFIG_FOLDERS}{}/", escape(name)));
     itself.into_iter().chain([below]).map(Bytes::from).collect()
+}
+
+/// The quota of each of the [`config_folders`] of a prefix with this quota. A quota that limits only keys
+/// allows each of them a value of `value_max_bytes`.
+pub fn history_quota(quota: PrefixQuota, value_max_bytes: u32) -> PrefixQuota {
+    let scaled = |limit: u64, base: u64| {
+        limit
+            .saturating_mul(HISTORY_QUOTA_FACTOR)
+            .saturating_add(base)
+    };
+    let bytes = match quota.max_bytes {
+        0 => quota.max_keys.saturating_mul(value_max_bytes.into()),
+        bytes => bytes,
+    };
+    PrefixQuota {
+        max_keys: match quota.max_keys {
+            0 => 0,
+            keys => scaled(keys, HISTORY_BASE_KEYS),
+        },
+        max_bytes: scaled(bytes, HISTORY_BASE_BYTES),
+    }
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use futures::TryStreamExt;
 use super::error::ConfigError;
 use super::step::{ChangeList, Manifest, StepInfo};
 use super::store::{Config, linearizable, parse_step};
-use crate::operation::Operation;
+use crate::operation::{Operation, Txn};
 use crate::options::{ScanOptions, WriteOptions};
 
 /// Maximum number of old steps that one step deletes.
@@ -53,6 +53,30 @@ impl Config {
         }
         records.extend(contents);
         Ok(records)
+    }
+
+    /// Deletes all steps that are no longer retained as of step `number`, ahead of its transaction, to free
+    /// space for its contents. Returns whether there were any.
+    pub(super) async fn drop_expired_steps(&self, number: u64) -> Result<bool, ConfigError> {
+        let mut has_dropped = false;
+        loop {
+            let mut keys = self.keys_to_collect(number).await?;
+            if keys.is_empty() {
+                return Ok(has_dropped);
+            }
+            // The steps come first, and are deleted atomically, so no step outlives its contents.
+            let later = keys.split_off(keys.len().min(DELETES_BATCH_MAX));
+            let deletes = keys.into_iter().map(Operation::delete);
+            let options = WriteOptions {
+                ladder: linearizable().ladder,
+                ..WriteOptions::default()
+            };
+            self.client
+                .txn(deletes.fold(Txn::default(), Txn::then), options)
+                .await?;
+            self.delete_contents(later).await;
+            has_dropped = true;
+        }
     }
 
     async fn oldest_steps(&self, limit: usize) -> Result<Vec<StepInfo>, ConfigError> {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use quorate_types::limits::TXN_OPERATIONS_MAX;
-use quorate_types::{Ladder, Level, Partitioning, Revision};
+use quorate_types::{Ladder, Level, Partitioning, Reason, Revision};
 
 use super::error::ConfigError;
 use super::layout::{ConfigPrefix, content_hash, content_name, hash_from_name};
@@ -362,7 +362,14 @@ impl Config {
         }
         let number = plan.base.last_step().map_or(0, |step| step.number) + 1;
         let draft = StepDraft::from_plan(plan, number);
-        let stored = self.store_contents(&draft.contents).await;
+        let mut stored = self.store_contents(&draft.contents).await;
+        if stored
+            .as_ref()
+            .is_err_and(|(error, _)| error.reason() == Some(Reason::QuotaExceeded))
+            && self.drop_expired_steps(number).await?
+        {
+            stored = self.store_contents(&draft.contents).await;
+        }
         stored.map_err(|(error, name)| {
             let hash = name.as_deref().map(hash_from_name);
             let after = plan.after().into_iter();

@@ -97,6 +97,8 @@ pub enum ApplyRefusal {
 pub struct PrefixFull {
     /// The prefix, as users see it.
     pub prefix: Bytes,
+    /// If not empty, `prefix` holds the configuration history of this prefix, whose quota sets the limits.
+    pub history_of: Bytes,
     /// The key count now, and after the write.
     pub keys: (u64, u64),
     /// The bytes of keys and values now, and after the write.

@@ -116,6 +116,7 @@ impl Machine {
     pub fn prefix_usage(&self) -> Vec<PrefixUse> {
         let pairs = self.options.prefixes.iter().zip(&self.usage.prefixes);
         pairs
+            .filter(|(limits, _)| limits.history_of.is_empty())
             .map(|(limits, count)| PrefixUse {
                 prefix: user_prefix(limits),
                 keys: count.keys,
@@ -364,6 +365,7 @@ fn check_prefix_limits(
         || grows_past(now.bytes, then.bytes, limits.max_bytes);
     is_full.then(|| PrefixFull {
         prefix: user_prefix(limits),
+        history_of: limits.history_of.clone(),
         keys: (now.keys, then.keys),
         bytes: (now.bytes, then.bytes),
         max_keys: limits.max_keys,
@@ -553,6 +555,7 @@ mod tests {
         let limits = PrefixLimits {
             prefix: prefix.into(),
             unseen: 1,
+            history_of: Bytes::new(),
             max_keys,
             max_bytes,
         };

@@ -11,14 +11,16 @@ use quorate_cluster::catalog::{self, CATALOG_KEY, CatalogError, CatalogView, Key
 use quorate_cluster::moves::MOVES_VERSION;
 use quorate_cluster::transport::NODE;
 use quorate_cluster::version::{
-    CLUSTER_VERSION, ClusterVersion, set_bootstrap_version, too_old_to_join, version_of,
+    CLUSTER_VERSION, ClusterVersion, HISTORY_QUOTAS_VERSION, set_bootstrap_version,
+    too_old_to_join, version_of,
 };
 use quorate_proto::internal as wire;
 use quorate_proto::internal::{Command, Conditional, PrefixLimits, RangeOptions, Write, command};
 use quorate_proto::v1::{Expect, expect::State};
 use quorate_storage::disk::run_in_background;
+use quorate_types::config_keys::{config_folders, history_quota};
 use quorate_types::planted::{Bug, is_planted};
-use quorate_types::{NodeId, RangeId, boxed_future, chain, encode_key};
+use quorate_types::{NodeId, PrefixQuota, RangeId, boxed_future, chain, encode_key};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -624,7 +626,7 @@ impl Inner {
                 history: u64::try_from(history).unwrap_or(u64::MAX),
                 quota: range_quota(keyspace),
                 window: window.unwrap_or(WINDOW_RESULTS_DEFAULT),
-                prefixes: range_prefix_limits(keyspace),
+                prefixes: range_prefix_limits(keyspace, view.cluster_version()),
             };
             for range in &keyspace.ranges {
                 let Some(group) = self.group(range.id).filter(|g| g.is_leader()) else {
@@ -663,18 +665,33 @@ fn range_quota(keyspace: &KeyspaceView) -> u64 {
         .map_or(0, |quota| (quota / ranges).max(1))
 }
 
-/// A keyspace with prefix quotas has a single range, which tracks all of them.
-fn range_prefix_limits(keyspace: &KeyspaceView) -> Vec<PrefixLimits> {
-    let partitioning = &keyspace.options.partitioning;
-    let quotas = keyspace.options.quotas.iter();
-    quotas
-        .map(|(prefix, quota)| PrefixLimits {
-            prefix: encode_key(keyspace.id, partitioning, prefix.as_bytes()),
-            unseen: u32::try_from(partitioning.prefix_bytes()).unwrap_or(0),
-            max_keys: quota.max_keys,
-            max_bytes: quota.max_bytes,
-        })
-        .collect()
+/// A keyspace with prefix quotas has a single range, which tracks all of them. A grant on a prefix includes
+/// its configuration history, so a quota limits that too, unless the history has a quota of its own.
+fn range_prefix_limits(keyspace: &KeyspaceView, version: ClusterVersion) -> Vec<PrefixLimits> {
+    let options = &keyspace.options;
+    let limits_of = |prefix: &[u8], quota: PrefixQuota, history_of: &str| PrefixLimits {
+        prefix: encode_key(keyspace.id, &options.partitioning, prefix),
+        unseen: u32::try_from(options.partitioning.prefix_bytes()).unwrap_or(0),
+        max_keys: quota.max_keys,
+        max_bytes: quota.max_bytes,
+        history_of: Bytes::copy_from_slice(history_of.as_bytes()),
+    };
+    let quotas = options.quotas.iter();
+    let mut limits: Vec<PrefixLimits> = quotas
+        .map(|(prefix, quota)| limits_of(prefix.as_bytes(), *quota, ""))
+        .collect();
+    if version < HISTORY_QUOTAS_VERSION {
+        return limits;
+    }
+    for (prefix, quota) in &options.quotas {
+        for dir in config_folders(prefix.as_bytes()) {
+            let derived = limits_of(&dir, history_quota(*quota, options.value_max_bytes), prefix);
+            if limits.iter().all(|other| other.prefix != derived.prefix) {
+                limits.push(derived);
+            }
+        }
+    }
+    limits
 }
 
 /// Reads the catalog from the meta range, with the precondition for replacing it by compare-and-set.

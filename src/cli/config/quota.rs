@@ -40,7 +40,8 @@ Strong writes are checked against the quota in log order, so two concurrent writ
 pass at the limit. A write that would grow the prefix beyond its quota is rejected (exit code 1).
 Deletes and writes that do not increase usage always succeed. An omitted limit is removed. Size
 counts keys and current values, not old versions. Eventual writes are never rejected, and are
-counted once they are committed to the log.
+counted once they are committed to the log. The prefix's configuration history is limited
+separately, to 16 times the quota plus 10,000 keys and 4 MiB.
 
 Quotas require an ordered keyspace in strong or mixed mode. Do not set one during an upgrade: a
 node without support for prefix quotas would apply writes differently.")]

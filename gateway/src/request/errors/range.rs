@@ -22,6 +22,14 @@ pub fn prefix_quota_message(full: &PrefixFull) -> String {
             ));
         }
     }
+    if !full.history_of.is_empty() {
+        return format!(
+            "the quota of `{}` allows no more configuration history in `{prefix}`: {}; keep fewer steps with \
+             `--keep-history`, or raise the quota",
+            String::from_utf8_lossy(&full.history_of),
+            exceeded.join(", and ")
+        );
+    }
     format!(
         "the quota of `{prefix}` is used up: {}; delete some of its keys, or raise its quota",
         exceeded.join(", and ")

@@ -460,6 +460,7 @@ fn limited(max_keys: u64, max_bytes: u64) -> Operation {
     let limits = PrefixLimits {
         prefix: [PREFIX, b"app/"].concat().into(),
         unseen: u32::try_from(PREFIX.len()).unwrap(),
+        history_of: Bytes::new(),
         max_keys,
         max_bytes,
     };
