@@ -29,8 +29,12 @@ pub struct StepInfo {
     /// For a rollback, the step whose state was restored. `None` if it undid the last step.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored: Option<u64>,
-    /// The author, as stated by the caller and not verified.
+    /// The author. [`Config::steps`](super::Config::steps) returns the user who made the step, if the cluster
+    /// authenticated one. Otherwise this is the name that the caller stated.
     pub author: String,
+    /// The name that the caller stated, if it differs from the authenticated user. It is not verified.
+    #[serde(skip)]
+    pub stated_author: Option<String>,
     /// The author's description of the step.
     pub message: String,
     /// Milliseconds since the Unix epoch, by the author's clock.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use quorate_types::limits::TXN_OPERATIONS_MAX;
-use quorate_types::{Ladder, Level, Partitioning, Reason, Revision};
+use quorate_types::{Ladder, Level, Partitioning, Reason, Revision, boxed_future};
 
 use super::error::ConfigError;
 use super::layout::{ConfigPrefix, content_hash, content_name, hash_from_name};
@@ -257,20 +257,48 @@ impl Config {
     pub async fn steps(&self, limit: usize) -> Result<Vec<StepInfo>, ConfigError> {
         let scan = ScanOptions {
             reverse: true,
+            keys_only: true,
             limit: u32::try_from(limit).unwrap_or(0).min(1000),
             read: linearizable(),
             ..ScanOptions::prefix(self.prefix.steps_prefix())
         };
         let limit = if limit == 0 { usize::MAX } else { limit };
         let mut entries = Box::pin(self.client.scan_all(scan));
-        let mut steps = Vec::new();
+        let mut lookups = Vec::new();
         while let Some(entry) = entries.try_next().await? {
-            steps.push(parse_step(&entry.value, &entry.key)?);
-            if steps.len() == limit {
+            lookups.push(self.authenticated_step(entry.key));
+            if lookups.len() == limit {
                 break;
             }
         }
-        Ok(steps)
+        let steps = stream::iter(lookups).buffered(CONCURRENT_FETCHES_MAX);
+        let steps: Vec<Option<StepInfo>> = steps.try_collect().await?;
+        Ok(steps.into_iter().flatten().collect())
+    }
+
+    /// Reads a step with the author that the cluster recorded for its key, because a client can put any name
+    /// in the record. Returns `None` if the step was deleted.
+    #[boxed_future]
+    async fn authenticated_step(&self, key: Bytes) -> Result<Option<StepInfo>, ConfigError> {
+        let found = self
+            .client
+            .history_with_authors(key.clone(), 1, linearizable())
+            .await?;
+        let Some(entry) = found
+            .history
+            .entries
+            .first()
+            .filter(|version| !version.deleted)
+        else {
+            return Ok(None);
+        };
+        let mut step = parse_step(&entry.entry.value, &key)?;
+        if let Some(Some(user)) = found.authors.into_iter().next()
+            && user != step.author
+        {
+            step.stated_author = Some(std::mem::replace(&mut step.author, user));
+        }
+        Ok(Some(step))
     }
 
     /// All values under the prefix as they were after a step.
@@ -382,6 +410,7 @@ impl Config {
             kind,
             restored,
             author: author.to_owned(),
+            stated_author: None,
             message: message.to_owned(),
             time_ms: environment::wall_clock().0 / 1000,
             added,
@@ -482,10 +511,21 @@ impl Config {
             };
         };
         let head = |state: &ConfigState| state.head.as_ref().map(|head| head.revision);
-        let steps = (head(&now) != head(&plan.base)).then(|| match now.last_step() {
-            Some(step) => format!("step {} by {} was applied", step.number, step.author),
-            None => "the history of steps was deleted".to_owned(),
-        });
+        let steps = match now.last_step() {
+            _ if head(&now) == head(&plan.base) => None,
+            Some(last) => Some(
+                match self
+                    .authenticated_step(self.prefix.step_key(last.number))
+                    .await
+                {
+                    Ok(Some(step)) => {
+                        format!("step {} by {} was applied", step.number, step.author)
+                    }
+                    Ok(None) | Err(_) => format!("step {} was applied", last.number),
+                },
+            ),
+            None => Some("the history of steps was deleted".to_owned()),
+        };
         let keys = plan
             .observed_revisions()
             .filter(|(key, revision)| now.revision_of(key) != *revision);

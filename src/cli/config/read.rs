@@ -129,7 +129,8 @@ fn row(step: &StepInfo) -> [String; 7] {
 fn step_json(step: &StepInfo) -> serde_json::Value {
     json!({
         "step": step.number, "kind": step.kind, "restored": step.restored,
-        "author": step.author, "message": step.message, "time": time(step),
+        "author": step.author, "stated_author": step.stated_author,
+        "message": step.message, "time": time(step),
         "added": step.added, "changed": step.changed, "removed": step.removed,
     })
 }

@@ -76,7 +76,7 @@ pub(in crate::cli) struct RollbackArgs {
 /// Options shared by the commands that create a step.
 #[derive(Args, Debug)]
 struct StepArgs {
-    /// Author to record for the step
+    /// Author to record for the step; the history shows the authenticated user instead, if there is one
     #[arg(long, env = "USER", default_value = "unknown", hide_env_values = true)]
     author: String,
     /// Description of the step

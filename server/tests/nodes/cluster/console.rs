@@ -91,6 +91,17 @@ fn a_rollback_needs_write_permission_and_a_current_preview() {
                 .unwrap();
             config.apply(&plan, "ann", "").await.unwrap();
         }
+        let last = client
+            .config("own")
+            .unwrap()
+            .steps(1)
+            .await
+            .unwrap()
+            .remove(0);
+        assert_eq!(
+            (&*last.author, last.stated_author.as_deref()),
+            ("ada", Some("ann"))
+        );
         let (_, listed) = fetch(&guarded, "prefixes", &guarded.root).await;
         assert_eq!(listed["prefixes"], json!(["", "own-not/a b/", "own/"]));
         let limited_user = &*guarded.limited_user;
