@@ -53,6 +53,12 @@ impl Store {
                         .mode(0o700)
                         .create(rest);
                     result.map_err(BackupError::external(format!("create {rest}")))?;
+                    // Backups are named after their start time. Some file systems have no permissions.
+                    let is_backup = |name: &str| {
+                        name.len() == 23 && name.get(8..9) == Some("T") && name.ends_with('Z')
+                    };
+                    let _ =
+                        quorate_client::private_files::restrict_entries(rest.as_ref(), is_backup);
                 }
                 std::fs::read_dir(rest).map_err(BackupError::external(format!("read {rest}")))?;
                 root = Path::default();

@@ -266,6 +266,8 @@ mod locks;
 mod operation;
 mod options;
 mod pipeline;
+#[doc(hidden)]
+pub mod private_files;
 mod queries;
 mod reads;
 mod request;

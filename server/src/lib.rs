@@ -15,6 +15,7 @@ pub mod audit;
 mod backup;
 pub mod certificates;
 mod console;
+mod data_dir;
 mod grpc;
 mod http;
 pub mod jwt_keys;

@@ -271,7 +271,7 @@ fn set_aside(dir: &Path) -> Result<(), ServerError> {
     let names = (1..).map(|number: u32| dir.join(format!("old-copy-{number}")));
     let aside = names.into_iter().find(|name| !name.exists());
     let aside = aside.unwrap_or_else(|| dir.join("old-copy"));
-    let moved = std::fs::create_dir(&aside).and_then(|()| {
+    let moved = quorate_client::private_files::create_dir_all(&aside).and_then(|()| {
         let parts = ["log", "engine"].into_iter();
         let mut existing = parts.filter(|part| dir.join(part).exists());
         existing.try_for_each(|part| std::fs::rename(dir.join(part), aside.join(part)))
@@ -624,6 +624,7 @@ fn lock_data_dir(
         source,
     };
     disk.create_dir_all(&dir).map_err(folder)?;
+    crate::data_dir::restrict(&dir);
     disk.lock_dir(&dir).map_err(|source| match source.kind() {
         io::ErrorKind::WouldBlock => ServerError::DirInUse { dir: dir.clone() },
         _ => folder(source),

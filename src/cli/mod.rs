@@ -234,12 +234,30 @@ pub fn main() -> ExitCode {
 }
 
 fn run(cli: Cli) -> Result<(), CliError> {
+    if writes_stored_data(&cli.command) {
+        let shared = rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO;
+        rustix::process::umask(rustix::process::umask(shared) | shared);
+    }
     let runtime = DetachedRuntime(Some(runtime(&cli.command)?));
     let entered = runtime
         .0
         .as_ref()
         .expect("the runtime is only taken on drop");
     entered.block_on(dispatch(cli))
+}
+
+/// Whether a command copies stored data to files, which must then be private to their owner. The umask covers
+/// the files that libraries create, too. Commands that run the user's programs must not change it.
+fn writes_stored_data(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Backup(_)
+            | Command::Salvage(_)
+            | Command::Export(_)
+            | Command::Feed(_)
+            | Command::Sql(_)
+            | Command::Config(config::ConfigCommand::Export(_))
+    )
 }
 
 /// A runtime that shuts down without joining its threads, even after a panic. They may still be blocked on

@@ -123,7 +123,8 @@ impl Node {
 
 /// Rotates the previous log and creates a new one.
 fn rotate_log(dir: &Path) -> Result<File, DevError> {
-    fs::create_dir_all(dir).map_err(|error| DevError::file("create", dir, error))?;
+    quorate_client::private_files::create_dir_all(dir)
+        .map_err(|error| DevError::file("create", dir, error))?;
     let path = log_path(dir);
     match fs::rename(&path, path.with_extension("log.1")) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_client::atomic_file;
+use quorate_client::{atomic_file, private_files};
 use quorate_storage::disk::RealDisk;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -49,7 +49,15 @@ impl ClusterDir {
     /// [`DevError::DirInUse`], [`DevError::NodeCountMismatch`], [`DevError::BadDescription`],
     /// [`DevError::File`].
     pub(super) fn open(dir: &Path, nodes: u16) -> Result<Self, DevError> {
-        fs::create_dir_all(dir).map_err(|error| DevError::file("create", dir, error))?;
+        private_files::create_dir_all(dir).map_err(|error| DevError::file("create", dir, error))?;
+        let is_own = |name: &str| {
+            let is_node = name
+                .strip_prefix("node-")
+                .is_some_and(|id| id.parse::<u64>().is_ok());
+            is_node || [LOCK_NAME, DESCRIPTION_NAME, super::secure::DIR].contains(&name)
+        };
+        // Best effort: each node logs a warning if it cannot make its own data private.
+        let _ = private_files::restrict_entries(dir, is_own);
         let lock_path = dir.join(LOCK_NAME);
         let lock = File::create(&lock_path)
             .map_err(|error| DevError::file("create", &lock_path, error))?;

@@ -18,7 +18,7 @@ use super::error::DevError;
 
 /// The name of the initial user.
 pub const DEV_USER: &str = "admin";
-const DIR: &str = "certs";
+pub(super) const DIR: &str = "certs";
 const HOSTS: [&str; 3] = ["127.0.0.1", "::1", "localhost"];
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const AUTHORITY_LIFETIME: Duration = DAY.saturating_mul(3650);

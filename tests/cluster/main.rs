@@ -41,6 +41,7 @@ mod eventual_commands;
 mod exactly_once;
 mod failover;
 mod feeds;
+mod file_modes;
 mod flags;
 mod followers;
 mod hostile;

@@ -30,7 +30,10 @@ pub(super) async fn open(
 ) -> Result<(Option<PathBuf>, Option<Snapshot>), CachedError> {
     let name = format!("{keyspace}-{:016x}.copy", stable_hash(&prefix));
     let path = dir.join(name);
-    tokio::fs::create_dir_all(&dir)
+    tokio::fs::DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(&dir)
         .await
         .map_err(|error| file_error("create", &dir, error))?;
     let copy = match tokio::fs::read(&path).await {

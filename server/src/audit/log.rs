@@ -5,6 +5,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -52,7 +53,7 @@ impl AuditLog {
     /// # Errors
     /// Fails if the directory cannot be created or read, or the new file cannot be written.
     pub fn open(dir: &Path, limits: Limits) -> io::Result<AuditLog> {
-        fs::create_dir_all(dir)?;
+        quorate_client::private_files::create_dir_all(dir)?;
         let (number, hash) = last_line(dir)?;
         let lost = Arc::new(AtomicU64::new(0));
         let mut writer = Writer {
@@ -173,6 +174,7 @@ impl Writer {
         let file = fs::OpenOptions::new()
             .create(true)
             .append(true)
+            .mode(0o600)
             .open(path)?;
         self.file = Some(BufWriter::new(file));
         self.bytes = 0;

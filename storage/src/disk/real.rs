@@ -3,9 +3,9 @@
 //! This is deliberately a thin wrapper: each method is one or two system calls. A node's other
 //! tasks keep running while a call blocks; see [`run_blocking`].
 
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
@@ -16,6 +16,9 @@ use super::{DirLock, Disk, DiskFile, Notifier, OpenMode, Worker, WorkerHandle};
 
 /// The file that is locked to lock its directory.
 const LOCK_FILE: &str = "LOCK";
+/// New directories and files are private to their owner: they hold values, password hashes and the session key.
+const DIR_MODE: u32 = 0o700;
+const FILE_MODE: u32 = 0o600;
 /// Size of each preallocation write: one page.
 const FILL_WRITE_BYTES: usize = 4096;
 /// Gives about a tenth of a busy thread's CPU share. The work must still finish, because flushes
@@ -43,7 +46,7 @@ impl Disk for RealDisk {
         if let Some(parent) = parent {
             self.create_dir_all(parent)?;
         }
-        match std::fs::create_dir(dir) {
+        match DirBuilder::new().mode(DIR_MODE).create(dir) {
             // Created concurrently, which is fine.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists && dir.is_dir() => {}
             other => other?,
@@ -53,7 +56,7 @@ impl Disk for RealDisk {
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DiskFile>> {
         let mut options = OpenOptions::new();
-        options.read(true);
+        options.read(true).mode(FILE_MODE);
         match mode {
             OpenMode::CreateNew => options.write(true).create_new(true),
             OpenMode::OpenOrCreate => options.write(true).create(true).truncate(false),
@@ -100,6 +103,7 @@ impl Disk for RealDisk {
             .write(true)
             .create(true)
             .truncate(false)
+            .mode(FILE_MODE)
             .open(dir.join(LOCK_FILE))?;
         match file.try_lock() {
             Ok(()) => Ok(Box::new(RealLock { _file: file })),
