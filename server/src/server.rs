@@ -17,6 +17,7 @@ use quorate_cluster::environment::{Clock, OffsetClock, Randomness, SystemClock, 
 use quorate_cluster::transport::{GrpcTransport, PeerService, TransportOptions};
 use quorate_etcd::EtcdOptions;
 use quorate_eventual::{EventualError, EventualNode, EventualOptions};
+use quorate_gateway::access::middleware::audit_peer_refusals;
 use quorate_gateway::{
     AuditPolicy, Gateway, GatewayOptions, Limits, Listener, PrometheusHandle, ServeError,
     start_eventual,
@@ -270,7 +271,7 @@ fn set_aside(dir: &Path) -> Result<(), ServerError> {
     let names = (1..).map(|number: u32| dir.join(format!("old-copy-{number}")));
     let aside = names.into_iter().find(|name| !name.exists());
     let aside = aside.unwrap_or_else(|| dir.join("old-copy"));
-    let moved = std::fs::create_dir(&aside).and_then(|()| {
+    let moved = quorate_client::private_files::create_dir_all(&aside).and_then(|()| {
         let parts = ["log", "engine"].into_iter();
         let mut existing = parts.filter(|part| dir.join(part).exists());
         existing.try_for_each(|part| std::fs::rename(dir.join(part), aside.join(part)))
@@ -336,7 +337,7 @@ async fn serve(
     node.raft.set_load(move || *load.borrow());
     node.gateway.spawn_nodes_wanted_metric();
     let peers = PeerService::new(transport, node.raft.peer_handler(), peers_stopped);
-    let routes = peers.add_to(crate::routes(&node.gateway)?);
+    let routes = audit_peer_refusals(&node.gateway, peers.add_to(crate::routes(&node.gateway)?));
     let mut serving = tokio::spawn(quorate_gateway::serve_grpc(
         routes,
         grpc,
@@ -623,6 +624,7 @@ fn lock_data_dir(
         source,
     };
     disk.create_dir_all(&dir).map_err(folder)?;
+    crate::data_dir::restrict(&dir);
     disk.lock_dir(&dir).map_err(|source| match source.kind() {
         io::ErrorKind::WouldBlock => ServerError::DirInUse { dir: dir.clone() },
         _ => folder(source),
