@@ -1,9 +1,11 @@
 package quorate
 
 import (
+	"bytes"
 	"context"
 	"crypto/tls"
 	"crypto/x509"
+	"encoding/binary"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -12,6 +14,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"time"
+	"unicode/utf16"
 
 	"google.golang.org/grpc"
 	grpcbackoff "google.golang.org/grpc/backoff"
@@ -73,7 +76,8 @@ func Connect(options Options) (*Client, error) {
 	if options.Timeout < time.Millisecond || options.Timeout > timeoutMax {
 		return nil, invalid("timeout", "%v; allowed: 1ms to 1h", options.Timeout)
 	}
-	token := strings.TrimSpace(firstNonEmpty(options.AccessToken, os.Getenv("QUORATE_ACCESS_TOKEN")))
+	token := firstNonEmpty(options.AccessToken, os.Getenv("QUORATE_ACCESS_TOKEN"))
+	token = strings.TrimSpace(strings.TrimPrefix(token, "\ufeff"))
 	if !regexp.MustCompile(`^[!-~]*$`).MatchString(token) {
 		// Do not include the token in the error.
 		return nil, invalid("access_token", "must be one line, as printed by `quorate token create`")
@@ -216,9 +220,9 @@ func checkKeyspace(name string) error {
 	return nil
 }
 
-// readCerts loads the CA and the certificate of user, or of the only user in the directory, if there is one.
+// readCerts loads the CA and the certificate of user, or else of the only user in the directory, or else tls.crt.
 func readCerts(dir, user string) (*tls.Config, error) {
-	authority, err := os.ReadFile(filepath.Join(dir, "ca.crt"))
+	authority, err := readPEM(filepath.Join(dir, "ca.crt"))
 	if err != nil {
 		return nil, invalid("certs_dir", "%v", err)
 	}
@@ -232,7 +236,11 @@ func readCerts(dir, user string) (*tls.Config, error) {
 			return nil, invalid("certs_dir", "%v", err)
 		}
 		if len(found) == 0 {
-			return config, nil
+			// The names that cert-manager uses.
+			if _, err := os.Stat(filepath.Join(dir, "tls.crt")); err != nil {
+				return config, nil
+			}
+			return withKeyPair(config, filepath.Join(dir, "tls"))
 		}
 		if len(found) > 1 {
 			users := strings.Join(found, ", ")
@@ -240,16 +248,57 @@ func readCerts(dir, user string) (*tls.Config, error) {
 		}
 		user = found[0]
 	}
-	path := filepath.Join(dir, "client."+user)
+	return withKeyPair(config, filepath.Join(dir, "client."+user))
+}
+
+// withKeyPair adds the certificate path.crt and its key path.key to config.
+func withKeyPair(config *tls.Config, path string) (*tls.Config, error) {
 	if err := checkSecret(path + ".key"); err != nil {
 		return nil, err
 	}
-	certificate, err := tls.LoadX509KeyPair(path+".crt", path+".key")
+	chain, err := readPEM(path + ".crt")
+	if err != nil {
+		return nil, invalid("certs_dir", "%v", err)
+	}
+	key, err := readPEM(path + ".key")
+	if err != nil {
+		return nil, invalid("certs_dir", "%v", err)
+	}
+	certificate, err := tls.X509KeyPair(chain, key)
 	if err != nil {
 		return nil, invalid("certs_dir", "%v", err)
 	}
 	config.Certificates = []tls.Certificate{certificate}
 	return config, nil
+}
+
+// readPEM reads a PEM file as UTF-8 without byte-order marks, indentation or carriage returns.
+func readPEM(path string) ([]byte, error) {
+	content, err := os.ReadFile(path)
+	text := string(content)
+	switch {
+	case bytes.HasPrefix(content, []byte{0xff, 0xfe}):
+		text = decodeUTF16(content, binary.LittleEndian)
+	case bytes.HasPrefix(content, []byte{0xfe, 0xff}):
+		text = decodeUTF16(content, binary.BigEndian)
+	}
+	// Concatenated files may have a byte-order mark, or no line break, before a block.
+	text = strings.ReplaceAll(text, "----------BEGIN ", "-----\n-----BEGIN ")
+	var normalized []byte
+	for _, line := range strings.FieldsFunc(text, func(r rune) bool { return strings.ContainsRune("\r\n\ufeff", r) }) {
+		if line = strings.TrimSpace(line); line != "" {
+			normalized = append(normalized, line+"\n"...)
+		}
+	}
+	return normalized, err
+}
+
+func decodeUTF16(content []byte, order binary.ByteOrder) string {
+	units := make([]uint16, len(content)/2)
+	for i := range units {
+		units[i] = order.Uint16(content[2*i:])
+	}
+	return string(utf16.Decode(units))
 }
 
 // usersIn lists the users that have a certificate in a directory.

@@ -10,8 +10,13 @@ image:
   pullPolicy: IfNotPresent
   pullSecrets: []
 
-# The name of a secret with ca.crt, node.crt and node.key, created with `quorate cert`.
+# The name of a secret with ca.crt, and either node.crt and node.key from `quorate cert`, or tls.crt and
+# tls.key from cert-manager.
 certificates: quorate-certs
+certManager:
+  # If set, cert-manager creates and renews that secret. The issuer must provide ca.crt, as a CA issuer
+  # does. Example: {name: quorate-ca, kind: Issuer}
+  issuerRef: {}
 # Disables TLS and authentication. Anyone who can reach a pod can read and write all data.
 insecure: false
 

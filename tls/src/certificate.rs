@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
-use x509_parser::x509::X509Name;
+use x509_parser::x509::{AttributeTypeAndValue, X509Name};
 
 use crate::connection_error;
 
@@ -12,11 +12,15 @@ use crate::connection_error;
 /// may use the peer protocol.
 pub const NODE_ORGANIZATION: &str = "quorate-node";
 
+/// The ASN.1 tags of the legacy string types: Latin-1 in practice, and UTF-16.
+const TELETEX_STRING: u32 = 20;
+const BMP_STRING: u32 = 30;
+
 /// The parsed fields of a certificate. Parsing does not verify that it is trusted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
-    /// The subject's common name (CN), or empty if it has none. In a client certificate, the user
-    /// name.
+    /// The subject's last common name (CN), or else its SPIFFE ID, or else empty. In a client
+    /// certificate, the user name.
     pub name: String,
     /// The organizations (O) of its subject.
     pub organizations: Vec<String>,
@@ -42,14 +46,13 @@ impl Certificate {
         let names = names.map(|names| &names.value.general_names);
         let constraints = parsed.basic_constraints().ok().flatten();
         let organizations = parsed.subject().iter_organization();
+        let name = common_name(parsed.subject())
+            .or_else(|| names.into_iter().flatten().find_map(spiffe_id));
         Some(Certificate {
-            name: common_name(parsed.subject()),
-            organizations: organizations
-                .filter_map(|name| name.as_str().ok())
-                .map(str::to_owned)
-                .collect(),
+            name: name.unwrap_or_default(),
+            organizations: organizations.filter_map(text).collect(),
             hosts: names.into_iter().flatten().filter_map(host).collect(),
-            issuer: common_name(parsed.issuer()),
+            issuer: common_name(parsed.issuer()).unwrap_or_default(),
             is_ca: constraints.is_some_and(|constraints| constraints.value.ca),
             public_key: parsed.public_key().raw.to_vec(),
             not_before: parsed.validity().not_before.timestamp(),
@@ -69,10 +72,31 @@ impl Certificate {
     }
 }
 
-fn common_name(name: &X509Name<'_>) -> String {
-    let first = name.iter_common_name().next();
-    let first = first.and_then(|name| name.as_str().ok());
-    first.unwrap_or_default().to_owned()
+/// The last common name, which is the most specific, as in `DC=org, CN=Users, CN=alice`. etcd uses
+/// the same one. Empty if it cannot be decoded.
+fn common_name(name: &X509Name<'_>) -> Option<String> {
+    let last = name.iter_common_name().last()?;
+    Some(text(last).unwrap_or_default())
+}
+
+fn text(attribute: &AttributeTypeAndValue<'_>) -> Option<String> {
+    let bytes = attribute.attr_value().data;
+    match attribute.attr_value().tag().0 {
+        TELETEX_STRING => Some(bytes.iter().copied().map(char::from).collect()),
+        BMP_STRING => {
+            let (pairs, rest) = bytes.as_chunks::<2>();
+            let units: Vec<u16> = pairs.iter().copied().map(u16::from_be_bytes).collect();
+            String::from_utf16(&units).ok().filter(|_| rest.is_empty())
+        }
+        _ => attribute.as_str().ok().map(str::to_owned),
+    }
+}
+
+fn spiffe_id(name: &GeneralName<'_>) -> Option<String> {
+    match name {
+        GeneralName::URI(uri) if uri.starts_with("spiffe://") => Some((*uri).to_owned()),
+        _ => None,
+    }
 }
 
 fn host(name: &GeneralName<'_>) -> Option<String> {

@@ -8,6 +8,8 @@ use quorate_types::Timestamp;
 use rustls::{AlertDescription, CertificateError, InvalidMessage};
 use thiserror::Error;
 
+use crate::unsupported::describe_unsupported;
+
 /// A failed TLS connection attempt. No request was sent.
 #[derive(Clone, Debug, Error)]
 #[error("{0}")]
@@ -55,7 +57,7 @@ pub(crate) fn describe_certificate_error(error: &CertificateError) -> String {
              client certificate needs clientAuth"
                 .to_owned()
         }
-        error => format!("was rejected: {error}"),
+        error => describe_unsupported(error).unwrap_or_else(|| format!("was rejected: {error}")),
     }
 }
 

@@ -14,18 +14,19 @@ use rustls::client::{Resumption, WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::CryptoProvider;
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 use rustls_pki_types::{CertificateDer, InvalidDnsNameError, PrivateKeyDer, ServerName, UnixTime};
 use tokio::sync::watch;
 
 use crate::certificate::{Certificate, NODE_ORGANIZATION};
 use crate::error::{CertsError, Problem};
+use crate::unsupported::{PemFile, check_key_pair, describe_issuer, describe_unsupported};
 use crate::{connection_error, files, pem};
 
 /// The crypto provider. `ring` needs only a C compiler to build. It has no post-quantum key
 /// exchange.
 #[allow(deprecated, reason = "the other provider needs more than a C compiler")]
-static PROVIDER: LazyLock<Arc<CryptoProvider>> =
+pub(crate) static PROVIDER: LazyLock<Arc<CryptoProvider>> =
     LazyLock::new(|| Arc::new(rustls::crypto::ring::default_provider()));
 
 /// Installs this crate's crypto provider as the process default, for libraries that open their own
@@ -42,7 +43,8 @@ pub enum CertificateOwner {
     Node,
     /// The certificate of the named user.
     User(String),
-    /// The only user certificate in the directory, or else the node certificate, or else none.
+    /// The only user certificate in the directory, or else the node certificate, or else
+    /// `tls.crt`, or else none.
     AnyUser,
 }
 
@@ -214,7 +216,9 @@ impl FileContents {
             CertificateOwner::User(user) => Some(IdentityFiles::read_user(dir, user)?),
             CertificateOwner::AnyUser => match files::users(dir)?.as_slice() {
                 [user] => Some(IdentityFiles::read_user(dir, user)?),
-                [] if dir.join(files::NODE_CERTIFICATE).exists() => {
+                [] if dir.join(files::NODE_CERTIFICATE).exists()
+                    || dir.join(files::TLS_CERTIFICATE).exists() =>
+                {
                     Some(IdentityFiles::read_node(dir)?)
                 }
                 [] => None,
@@ -247,6 +251,10 @@ impl FileContents {
                 let refused = |problem| CertsError::new(&path, problem);
                 let certificate =
                     Certificate::parse(&chain[0]).ok_or_else(|| refused(Problem::not_x509()))?;
+                let authorities = pem::certificates(&self.authorities).unwrap_or_default();
+                if let Some(problem) = describe_issuer(&authorities, &chain) {
+                    return Err(refused(Problem::Unsupported(problem)));
+                }
                 if *owner == CertificateOwner::Node {
                     if !certificate.is_node() {
                         let organization = NODE_ORGANIZATION;
@@ -257,6 +265,8 @@ impl FileContents {
                 } else if certificate.not_after < seconds_now() {
                     let end = certificate.expiry_text();
                     return Err(refused(Problem::Refused(format!("has expired, at {end}"))));
+                } else if let Some(problem) = client_problem(roots, &chain) {
+                    return Err(refused(problem));
                 }
                 installed.push(LoadedCertificate {
                     file: identity.certificate_file.clone(),
@@ -264,7 +274,7 @@ impl FileContents {
                 });
                 client
                     .with_client_auth_cert(chain, key)
-                    .map_err(|error| identity.key_error(dir, &error))?
+                    .map_err(|error| damaged(&dir.join(&identity.key_file), &error))?
             }
             None => client.with_no_client_auth(),
         };
@@ -309,11 +319,14 @@ type ChainAndKey = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 impl IdentityFiles {
     fn read_node(dir: &Path) -> Result<IdentityFiles, CertsError> {
-        IdentityFiles::read(
-            dir,
-            files::NODE_CERTIFICATE.to_owned(),
-            files::NODE_KEY.to_owned(),
-        )
+        let exists = |name| dir.join(name).exists();
+        let (certificate, key) =
+            if !exists(files::NODE_CERTIFICATE) && exists(files::TLS_CERTIFICATE) {
+                (files::TLS_CERTIFICATE, files::TLS_KEY)
+            } else {
+                (files::NODE_CERTIFICATE, files::NODE_KEY)
+            };
+        IdentityFiles::read(dir, certificate.to_owned(), key.to_owned())
     }
 
     fn read_user(dir: &Path, user: &str) -> Result<IdentityFiles, CertsError> {
@@ -339,10 +352,19 @@ impl IdentityFiles {
     }
 
     fn parse(&self, dir: &Path) -> Result<ChainAndKey, CertsError> {
-        let chain = pem::certificates(&self.certificate)
-            .map_err(|problem| CertsError::new(&dir.join(&self.certificate_file), problem))?;
-        let key = pem::private_key(&self.key)
-            .map_err(|problem| CertsError::new(&dir.join(&self.key_file), problem))?;
+        let certificate = PemFile {
+            path: &dir.join(&self.certificate_file),
+            bytes: &self.certificate,
+        };
+        let key = PemFile {
+            path: &dir.join(&self.key_file),
+            bytes: &self.key,
+        };
+        check_key_pair(certificate, key)?;
+        let chain = pem::certificates(certificate.bytes)
+            .map_err(|problem| CertsError::new(certificate.path, problem))?;
+        let key =
+            pem::private_key(key.bytes).map_err(|problem| CertsError::new(key.path, problem))?;
         Ok((chain, key))
     }
 
@@ -375,7 +397,8 @@ impl IdentityFiles {
             .map(|host| host.replace('*', "any"));
         let host = host.and_then(|host| ServerName::try_from(host).ok());
         let host = host.ok_or_else(|| {
-            let problem = "lists no host names, so clients could not connect".to_owned();
+            let problem = "lists no host names in its subjectAltName, so clients could not connect"
+                .to_owned();
             CertsError::new(&path, Problem::Refused(problem))
         })?;
         WebPkiServerVerifier::builder_with_provider(roots.clone(), PROVIDER.clone())
@@ -394,7 +417,7 @@ impl IdentityFiles {
             config.send_tls13_tickets = 0;
             Ok(Arc::new(config))
         };
-        let key_error = |error| self.key_error(dir, &error);
+        let key_error = |error: rustls::Error| damaged(&dir.join(&self.key_file), &error);
         Ok(ServerConfigs {
             client_cert_required: config(client_cert_required.clone()).map_err(key_error)?,
             client_cert_optional: config(client_cert_optional).map_err(key_error)?,
@@ -402,29 +425,36 @@ impl IdentityFiles {
             leaf: identity.clone(),
         })
     }
+}
 
-    /// Converts the error from loading a certificate together with its key.
-    fn key_error(&self, dir: &Path, error: &rustls::Error) -> CertsError {
-        let path = dir.join(&self.key_file);
-        if !matches!(error, rustls::Error::InconsistentKeys(_)) {
-            return damaged(&path, error);
+/// Why every node would reject a client's certificate, which the TLS alert would not explain. The
+/// client need not trust its own issuer.
+fn client_problem(roots: Arc<RootCertStore>, chain: &[CertificateDer<'_>]) -> Option<Problem> {
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots, PROVIDER.clone());
+    let verified =
+        verifier
+            .build()
+            .ok()?
+            .verify_client_cert(&chain[0], &chain[1..], UnixTime::now());
+    match &verified.err()? {
+        error @ rustls::Error::InvalidCertificate(CertificateError::InvalidPurposeContext {
+            ..
+        }) => Some(verification_problem(error)),
+        rustls::Error::InvalidCertificate(cause) => {
+            describe_unsupported(cause).map(Problem::Unsupported)
         }
-        CertsError::new(
-            &path,
-            Problem::KeyMismatch {
-                certificate: self.certificate_file.clone(),
-            },
-        )
+        _ => None,
     }
 }
 
 fn verification_problem(error: &rustls::Error) -> Problem {
-    Problem::Refused(match error {
-        rustls::Error::InvalidCertificate(cause) => {
-            connection_error::describe_certificate_error(cause)
-        }
-        error => format!("was rejected: {error}"),
-    })
+    let rustls::Error::InvalidCertificate(cause) = error else {
+        return Problem::Refused(format!("was rejected: {error}"));
+    };
+    describe_unsupported(cause).map_or_else(
+        || Problem::Refused(connection_error::describe_certificate_error(cause)),
+        Problem::Unsupported,
+    )
 }
 
 fn damaged(path: &Path, error: &rustls::Error) -> CertsError {

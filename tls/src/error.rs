@@ -74,6 +74,10 @@ pub enum Problem {
     /// The certificate fails validation, so the other side would reject it.
     #[error("{0}")]
     Refused(String),
+    /// The certificate is well-formed, but uses a version, algorithm or extension that is not
+    /// supported.
+    #[error("{0}")]
+    Unsupported(String),
     /// The directory has certificates for several users, and none was selected.
     #[error("has certificates for several users: {}", users.join(", "))]
     SeveralUsers { users: Vec<String> },
@@ -117,10 +121,16 @@ impl CertsError {
                 "the certificate and key are from different pairs; replace both together"
                     .to_owned()
             }
-            Problem::NotNodeCertificate { .. } => "create one with `quorate cert create-node HOST…`".to_owned(),
+            Problem::NotNodeCertificate { .. } => "create one with `quorate cert create-node HOST…`, or with cert-manager set `subject.organizations`".to_owned(),
             Problem::Refused(_) => "check its issuer and expiry with `quorate cert list`; renew it with \
              `create-node` or `create-client` and --overwrite"
                 .to_owned(),
+            Problem::Unsupported(_) => format!(
+                "have the certificate reissued; `openssl x509 -noout -text -in {path}` shows its fields"
+            ),
+            Problem::NotCa { .. } => {
+                "a CA certificate needs X.509 version 3 and the extension `basicConstraints = CA:TRUE`".to_owned()
+            }
             Problem::SeveralUsers { .. } | Problem::NoUser { .. } => {
                 "select one with --user NAME, or create one with `quorate cert create-client NAME`".to_owned()
             }
@@ -129,8 +139,7 @@ impl CertsError {
             | Problem::NotPem { is_der: false }
             | Problem::Truncated
             | Problem::Corrupt(_)
-            | Problem::WrongBlockType { .. }
-            | Problem::NotCa { .. } => {
+            | Problem::WrongBlockType { .. } => {
                 "a certificate begins with -----BEGIN CERTIFICATE-----, a key with -----BEGIN PRIVATE KEY-----"
                     .to_owned()
             }

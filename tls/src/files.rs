@@ -22,6 +22,11 @@ pub const CA_KEY: &str = "ca.key";
 pub const NODE_CERTIFICATE: &str = "node.crt";
 /// A node's key.
 pub const NODE_KEY: &str = "node.key";
+/// A certificate under the name that cert-manager and Kubernetes TLS secrets use. It is used if the
+/// directory has no other certificate for the node or client.
+pub const TLS_CERTIFICATE: &str = "tls.crt";
+/// The key of [`TLS_CERTIFICATE`].
+pub const TLS_KEY: &str = "tls.key";
 /// Maximum size of a certificate or key file.
 const FILE_MAX_BYTES: u64 = 1 << 20;
 
@@ -80,6 +85,16 @@ pub fn read_certificates(
 /// [`CertsError`] says what is wrong with the file.
 pub fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, CertsError> {
     pem::private_key(&read_key(path)?).map_err(|problem| CertsError::new(path, problem))
+}
+
+/// Converts the contents of the PEM file at `path` to the form that other libraries expect: UTF-8
+/// without a byte-order mark, indentation or carriage returns.
+///
+/// # Errors
+///
+/// The contents are not PEM.
+pub fn normalize_pem(path: &Path, bytes: &[u8]) -> Result<String, CertsError> {
+    pem::text(bytes).map_err(|problem| CertsError::new(path, problem))
 }
 
 /// Reads a public file, without checking its permissions.

@@ -15,6 +15,7 @@ mod error;
 pub mod files;
 mod pem;
 mod replay;
+mod unsupported;
 mod write_coalescing;
 
 pub use accept::{AcceptedStream, Acceptor, Port};
@@ -26,4 +27,5 @@ pub use credentials::{CertificateOwner, Credentials, LoadedCertificate, install_
 pub use error::{CertsError, Problem};
 pub use replay::Replay;
 pub use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+pub use unsupported::{PemFile, check_key_pair};
 pub use write_coalescing::{CoalescingConnector, CoalescingStream};

@@ -27,14 +27,15 @@ pub(crate) fn certificates(bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>,
 pub(crate) fn private_key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, Problem> {
     let text = text(bytes)?;
     PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| match error {
-        Error::NoItemsFound if text.contains("ENCRYPTED") => Problem::Encrypted,
+        // The legacy format has a header, `Proc-Type: 4,ENCRYPTED`, that is not base64.
+        _ if text.contains("ENCRYPTED") => Problem::Encrypted,
         Error::NoItemsFound => wrong_block_error("private key", &text),
         error => problem(error),
     })
 }
 
 /// Decodes the text and normalizes line endings and whitespace.
-fn text(bytes: &[u8]) -> Result<String, Problem> {
+pub(crate) fn text(bytes: &[u8]) -> Result<String, Problem> {
     let text = match bytes {
         [] => return Err(Problem::Empty),
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
@@ -51,7 +52,9 @@ fn text(bytes: &[u8]) -> Result<String, Problem> {
             }
         });
     }
-    let lines = text.split(['\n', '\r']).map(str::trim);
+    // Concatenated files may have a byte-order mark, or no line break, before a block.
+    let text = text.replace("----------BEGIN ", "-----\n-----BEGIN ");
+    let lines = text.split(['\n', '\r', '\u{feff}']).map(str::trim);
     Ok(lines
         .filter(|line| !line.is_empty())
         .flat_map(|line| [line, "\n"])
@@ -120,6 +123,8 @@ mod tests {
             )
             .into_bytes(),
             two.trim_end().as_bytes().to_vec(),
+            format!("\u{feff}{certificate}\u{feff}{second}").into_bytes(),
+            format!("{}{second}", certificate.trim_end()).into_bytes(),
             format!("{key}{two}").into_bytes(),
             wide(&two, u16::to_le_bytes, [0xff, 0xfe]),
             wide(&two, u16::to_be_bytes, [0xfe, 0xff]),
@@ -152,8 +157,10 @@ mod tests {
             assert!(refused.contains(cause), "{refused:?}, not {cause:?}");
         }
         let locked = key.replace("PRIVATE", "ENCRYPTED PRIVATE");
+        let legacy = key.replacen("KEY-----\n", "KEY-----\nProc-Type: 4,ENCRYPTED\n\n", 1);
         for (text, cause) in [
             (locked.as_str(), "passphrase"),
+            (&legacy, "passphrase"),
             (&certificate, "contains no private key, only CERTIFICATE"),
         ] {
             let refused = private_key(text.as_bytes()).unwrap_err().to_string();

@@ -9,11 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_tls::{
-    Acceptor, CertificateOwner, Connector, Credentials, NODE_ORGANIZATION, Port, tls_error_message,
+    Acceptor, Certificate, CertificateOwner, Connector, Credentials, NODE_ORGANIZATION, Port,
+    tls_error_message,
 };
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    date_time_ymd,
+    BasicConstraints, CertificateParams, CustomExtension, DistinguishedName, DnType, DnValue,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, SanType, date_time_ymd,
 };
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -333,6 +334,102 @@ async fn unusable_files_are_rejected_with_a_hint() {
     let text = refused(CertificateOwner::Node);
     assert!(
         text.contains("ca.crt does not exist") && text.contains("create-ca"),
+        "{text}"
+    );
+}
+
+#[tokio::test]
+async fn cert_manager_file_names_work_for_nodes_and_clients() {
+    let authority = Authority::new("ours");
+    let [served, alice] = [node(&["localhost"]), client("alice")].map(|params| {
+        let dir = tempfile::tempdir().unwrap();
+        authority.write(dir.path(), "tls", &params);
+        dir
+    });
+    let credentials = Credentials::open(served.path(), CertificateOwner::Node).unwrap();
+    let port = serve(&credentials, Port::Grpc).await;
+    let greeting = read_greeting(&connector(&alice), "localhost", port).await;
+    assert_eq!(greeting.unwrap(), "helloalice");
+}
+
+#[test]
+fn user_is_the_last_common_name_or_else_the_spiffe_id() {
+    let name_in = |params: &CertificateParams| {
+        let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+        Certificate::parse(certificate.der()).unwrap().name
+    };
+    // rcgen keeps one value per type, so the second common name is given by its OID.
+    let mut params = client("Users");
+    let second = DnType::CustomDnType(vec![2, 5, 4, 3]);
+    params.distinguished_name.push(second.clone(), "alice");
+    assert_eq!(name_in(&params), "alice");
+    let wide = DnValue::BmpString("Zoë".try_into().unwrap());
+    params.distinguished_name.push(second, wide);
+    let id = "spiffe://example.org/app";
+    params.subject_alt_names = vec![SanType::URI(id.try_into().unwrap())];
+    assert_eq!(name_in(&params), "Zoë");
+    params.distinguished_name = DistinguishedName::new();
+    assert_eq!(name_in(&params), id);
+}
+
+/// The error for a certificate in `tests/foreign`, which OpenSSL made. Its key was discarded, since
+/// the certificate is rejected with any key.
+fn foreign_error(certificate: &str) -> String {
+    let dir = Authority::new("ours").client("a");
+    fs::write(dir.path().join("client.a.crt"), certificate).unwrap();
+    let refused = Credentials::open(dir.path(), CertificateOwner::AnyUser);
+    refused.unwrap_err().to_string()
+}
+
+#[test]
+fn unsupported_certificates_are_rejected_with_their_reason() {
+    for (certificate, reason) in [
+        (
+            include_str!("foreign/version-1.crt"),
+            "is an X.509 version 1",
+        ),
+        (
+            include_str!("foreign/rsa-1024.crt"),
+            "has an RSA key of 1024 bits",
+        ),
+        (
+            include_str!("foreign/p-521.crt"),
+            "has a key on an unsupported elliptic curve",
+        ),
+    ] {
+        let text = foreign_error(certificate);
+        assert!(text.contains(&format!("client.a.crt {reason}")), "{text}");
+    }
+
+    let (mut critical, mut ca, mut server) = (client("a"), client("a"), client("a"));
+    let mut extension = CustomExtension::from_oid_content(&[1, 3, 6, 1, 4, 1, 32473], vec![5, 0]);
+    extension.set_criticality(true);
+    critical.custom_extensions.push(extension);
+    ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    server.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+    for (params, reason) in [
+        (critical, "has a critical extension"),
+        (ca, "is a CA certificate"),
+        (server, "has the wrong extended key usage"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        Authority::new("ours").write(dir.path(), "client.a", &params);
+        let refused = Credentials::open(dir.path(), CertificateOwner::AnyUser);
+        let text = refused.unwrap_err().to_string();
+        assert!(text.contains(&format!("client.a.crt {reason}")), "{text}");
+    }
+
+    // The recorded certificate is also a CA, named `weak`.
+    let dir = Authority::new("weak").client("a");
+    fs::write(
+        dir.path().join("ca.crt"),
+        include_str!("foreign/rsa-1024.crt"),
+    )
+    .unwrap();
+    let refused = Credentials::open(dir.path(), CertificateOwner::AnyUser);
+    let text = refused.unwrap_err().to_string();
+    assert!(
+        text.contains("signed by a CA that has an RSA key of 1024 bits"),
         "{text}"
     );
 }

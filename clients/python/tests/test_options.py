@@ -1,5 +1,6 @@
 """Client configuration."""
 
+import grpc
 import pytest
 
 from quorate import InvalidError, connect
@@ -64,3 +65,18 @@ def test_user_is_required_only_if_there_are_several_certificates(tmp_path):
     (tmp_path / "client.ben.crt").write_text("certificate")
     with pytest.raises(InvalidError, match="ada, ben"):
         connect(certs_dir=tmp_path)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_cert_manager_files_are_read_in_any_encoding(tmp_path, monkeypatch, encoding):
+    for name in ("ca.crt", "tls.crt", "tls.key"):
+        (tmp_path / name).write_bytes(f"\ufeff{name}\r\n  end\r\n".encode(encoding))
+        (tmp_path / name).chmod(0o600)
+    read = {}
+    monkeypatch.setattr(grpc, "ssl_channel_credentials", lambda **files: read.update(files))
+    options(certs_dir=tmp_path)
+    assert read == {
+        "root_certificates": b"ca.crt\nend\n",
+        "certificate_chain": b"tls.crt\nend\n",
+        "private_key": b"tls.key\nend\n",
+    }

@@ -1,5 +1,5 @@
 // Client configuration: arguments, environment variables and certificates.
-import { readdirSync, readFileSync, statSync } from "node:fs";
+import { existsSync, readdirSync, readFileSync, statSync } from "node:fs";
 import { join } from "node:path";
 import { ChannelCredentials, Metadata } from "@grpc/grpc-js";
 import { checkTimeout } from "./attempts.js";
@@ -104,16 +104,28 @@ function bearer(accessToken: string | undefined): Metadata {
 
 function readCredentials(dir: string, user: string | undefined): ChannelCredentials {
   try {
-    const ca = readFileSync(join(dir, "ca.crt"));
+    const ca = readPem(join(dir, "ca.crt"));
     const name = user || onlyUser(dir);
-    if (name === undefined) return ChannelCredentials.createSsl(ca);
-    const key = join(dir, `client.${name}.key`);
-    checkSecret(key);
-    return ChannelCredentials.createSsl(ca, readFileSync(key), readFileSync(join(dir, `client.${name}.crt`)));
+    // Without a user, fall back to the names that cert-manager uses.
+    const path = join(dir, name === undefined ? "tls" : `client.${name}`);
+    if (name === undefined && !existsSync(`${path}.crt`)) return ChannelCredentials.createSsl(ca);
+    checkSecret(`${path}.key`);
+    return ChannelCredentials.createSsl(ca, readPem(`${path}.key`), readPem(`${path}.crt`));
   } catch (error) {
     if (error instanceof QuorateError) throw error;
     throw invalid("certsDir", (error as Error).message);
   }
+}
+
+/** Reads a PEM file as UTF-8 without byte-order marks, indentation or carriage returns. */
+export function readPem(path: string): Buffer {
+  const bytes = readFileSync(path);
+  const mark = bytes.subarray(0, 2).toString("hex");
+  if (mark === "feff") bytes.swap16();
+  const text = bytes.toString(mark === "feff" || mark === "fffe" ? "utf16le" : "utf8");
+  // Concatenated files may have a byte-order mark, or no line break, before a block.
+  const lines = text.replaceAll("----------BEGIN ", "-----\n-----BEGIN ").split(/[\r\n\ufeff]/);
+  return Buffer.from(lines.flatMap((line) => (line.trim() ? `${line.trim()}\n` : [])).join(""));
 }
 
 /** Returns the only user with a certificate in the directory, or undefined if there is none. */

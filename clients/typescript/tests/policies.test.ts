@@ -11,7 +11,7 @@ import type { Effect } from "../src/errors.js";
 import type { Failure } from "../src/failures.js";
 import { connect, QuorateError } from "../src/index.js";
 import { levelText, parseDuration, parseLadder } from "../src/levels.js";
-import { readOptions } from "../src/options.js";
+import { readOptions, readPem } from "../src/options.js";
 import { Kv, RungSchema } from "../src/proto/quorate/v1/kv_pb.js";
 import { Identity, SEQUENCE_SPREAD_MAX } from "../src/request-ids.js";
 
@@ -117,6 +117,21 @@ test("world-readable keys and ambiguous users are rejected", () => {
     if (process.platform !== "win32") assert.throws(() => connect({ certsDir }), /chmod 600/);
     writeFileSync(join(certsDir, "client.ben.crt"), "");
     assert.throws(() => connect({ certsDir }), isInvalid("user"));
+  } finally {
+    rmSync(certsDir, { recursive: true });
+  }
+});
+
+test("cert-manager's files are found, and read in any encoding", () => {
+  const certsDir = mkdtempSync(join(tmpdir(), "quorate-typescript-"));
+  try {
+    const [ca, text] = [join(certsDir, "ca.crt"), "\ufeffone\r\n  two\r\n"];
+    for (const bytes of [Buffer.from(text), Buffer.from(text, "utf16le"), Buffer.from(text, "utf16le").swap16()]) {
+      writeFileSync(ca, bytes);
+      assert.equal(readPem(ca).toString(), "one\ntwo\n");
+    }
+    writeFileSync(join(certsDir, "tls.crt"), "");
+    assert.throws(() => connect({ certsDir }), /tls\.key/);
   } finally {
     rmSync(certsDir, { recursive: true });
   }

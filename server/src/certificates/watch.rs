@@ -24,7 +24,7 @@ pub fn check_host(credentials: &Credentials, advertised: &HostPort) {
     if !advertised.is_wildcard() && !credentials.is_valid_for(&advertised.host()) {
         let host = advertised.host();
         tracing::warn!(
-            target: LOG_TARGET, "node.crt is not valid for the advertised host {host}; create one for all hosts with \
+            target: LOG_TARGET, "the node certificate is not valid for the advertised host {host}; create one for all hosts with \
              `quorate cert create-node HOST…`"
         );
     }
@@ -37,7 +37,7 @@ pub fn check_host(credentials: &Credentials, advertised: &HostPort) {
 /// Fails if the SIGHUP handler cannot be installed.
 pub fn start(credentials: Arc<Credentials>) -> io::Result<()> {
     let hangup = signal(SignalKind::hangup())?;
-    export_expiries(&credentials);
+    let mut exported = export_expiries(&credentials, Vec::new());
     let weak = Arc::downgrade(&credentials);
     tokio::spawn(async move {
         let mut changes = credentials.changes();
@@ -70,7 +70,7 @@ pub fn start(credentials: Arc<Credentials>) -> io::Result<()> {
             // A new connection may have triggered the reload first.
             if changes.has_changed().unwrap_or(false) {
                 changes.mark_unchanged();
-                export_expiries(&credentials);
+                exported = export_expiries(&credentials, exported);
                 tracing::info!(target: LOG_TARGET, ends = ?expiries(&credentials.installed()), "reloaded certificates");
             } else if is_sighup && last_problem.is_empty() {
                 tracing::info!(target: LOG_TARGET, "SIGHUP: certificates are unchanged");
@@ -80,10 +80,20 @@ pub fn start(credentials: Arc<Credentials>) -> io::Result<()> {
     Ok(())
 }
 
-fn export_expiries(credentials: &Credentials) {
-    for (file, (seconds, _)) in earliest_expiries(&credentials.installed()) {
-        metrics::gauge!(EXPIRY_METRIC, "file" => file).set(seconds as f64);
+/// Exports the expiry of each file in use, and returns their names. The series of `previous` files that are
+/// no longer in use become NaN, which matches no alert.
+fn export_expiries(credentials: &Credentials, previous: Vec<String>) -> Vec<String> {
+    let expiries = earliest_expiries(&credentials.installed());
+    for file in previous
+        .into_iter()
+        .filter(|file| !expiries.contains_key(file))
+    {
+        metrics::gauge!(EXPIRY_METRIC, "file" => file).set(f64::NAN);
     }
+    for (file, (seconds, _)) in &expiries {
+        metrics::gauge!(EXPIRY_METRIC, "file" => file.clone()).set(*seconds as f64);
+    }
+    expiries.into_keys().collect()
 }
 
 /// The earliest expiry per file, formatted for logs.

@@ -301,7 +301,12 @@ fn write_file(path: &Path, bytes: &[u8], mode: u32) -> Result<(), CliError> {
 fn list(dir: &Path, output: &mut Output) -> Result<(), CliError> {
     let now = i64::try_from(SystemClock.now().as_millis() / 1000).unwrap_or(i64::MAX);
     let users = files::users(dir)?;
-    let names = [files::CA_CERTIFICATE, files::NODE_CERTIFICATE].map(str::to_owned);
+    let names = [
+        files::CA_CERTIFICATE,
+        files::NODE_CERTIFICATE,
+        files::TLS_CERTIFICATE,
+    ]
+    .map(str::to_owned);
     let names = names
         .into_iter()
         .chain(users.iter().map(|user| files::client_certificate(user)));
@@ -330,7 +335,7 @@ fn list(dir: &Path, output: &mut Output) -> Result<(), CliError> {
         }
     }
     let keys = users.iter().map(|user| files::client_key(user));
-    let keys = [files::CA_KEY, files::NODE_KEY]
+    let keys = [files::CA_KEY, files::NODE_KEY, files::TLS_KEY]
         .map(str::to_owned)
         .into_iter()
         .chain(keys);
@@ -395,6 +400,7 @@ impl Row {
         match self.file.as_str() {
             files::CA_CERTIFICATE => "ca",
             files::NODE_CERTIFICATE => "node",
+            files::TLS_CERTIFICATE if self.certificate.is_node() => "node",
             _ => "client",
         }
     }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import os
 import re
 import stat
@@ -125,10 +126,11 @@ def _check_endpoints(endpoints: list[str], has_tls: bool) -> tuple[str, ...]:
 def _bearer(access_token: str | None) -> tuple[tuple[str, str], ...]:
     if access_token is None:
         return ()
-    if not re.fullmatch(r"[!-~]+", access_token.strip()):
+    token = access_token.lstrip("\ufeff").strip()
+    if not re.fullmatch(r"[!-~]+", token):
         # Do not include the token in the error.
         raise InvalidError("access_token", "must be one line, as printed by `quorate token create`")
-    return (("authorization", f"Bearer {access_token.strip()}"),)
+    return (("authorization", f"Bearer {token}"),)
 
 
 def _credentials(
@@ -157,7 +159,7 @@ def _credentials(
 
 
 def _user_files(directory: Path, user: str | None) -> tuple[Path | None, Path | None]:
-    """Returns the certificate and key of `user`, or of the only user in the directory, if there is one."""
+    """Returns the certificate and key of `user`, or else of the only user, or else `tls.crt`."""
     if user is None:
         users = sorted(item.name[len("client.") : -len(".crt")] for item in directory.glob("client.?*.crt"))
         if len(users) > 1:
@@ -165,7 +167,9 @@ def _user_files(directory: Path, user: str | None) -> tuple[Path | None, Path | 
                 "user", f"{directory} has certificates for several users: {', '.join(users)}; set user"
             )
         if not users:
-            return None, None
+            # The names that cert-manager uses.
+            cert, key = directory / "tls.crt", directory / "tls.key"
+            return (cert, key) if cert.exists() else (None, None)
         user = users[0]
     return directory / f"client.{user}.crt", directory / f"client.{user}.key"
 
@@ -178,6 +182,16 @@ def _read(path: Path, *, is_secret: bool = False) -> bytes:
             too_open = 0o037 if found.st_uid == 0 else 0o077
             if is_secret and os.name == "posix" and stat.S_IMODE(found.st_mode) & too_open:
                 raise InvalidError("key", f"{path} is readable by other users; run chmod 600 {path}")
-            return file.read()
+            return _normalize_pem(file.read())
     except OSError as error:
         raise InvalidError("certs_dir", f"{path}: {error.strerror}") from error
+
+
+def _normalize_pem(content: bytes) -> bytes:
+    """Converts PEM to UTF-8 without byte-order marks, indentation or carriage returns."""
+    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    text = content.decode("utf-16" if is_utf16 else "utf-8", errors="replace")
+    # Concatenated files may have a byte-order mark, or no line break, before a block.
+    text = text.replace("----------BEGIN ", "-----\n-----BEGIN ")
+    lines = (line.strip() for line in re.split("[\r\n\ufeff]", text))
+    return "".join(f"{line}\n" for line in lines if line).encode()
