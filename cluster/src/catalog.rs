@@ -10,9 +10,11 @@ pub mod history_retention;
 pub mod indexes;
 pub mod links;
 pub mod merges;
+pub mod meta_voters;
 pub mod moves;
 pub mod placement;
 pub mod regions;
+pub mod replacement;
 pub mod replica_ids;
 pub mod restores;
 pub mod splits;
@@ -600,7 +602,8 @@ fn merge_registration(existing: &wire::CatalogNode, node: &wire::CatalogNode) ->
 /// The next catalog, where node `replacement` replaces node `old` in one range.
 ///
 /// # Errors
-/// [`CatalogError::Refused`] while the range is moving a replica, splitting or merging.
+/// [`CatalogError::Refused`] while the range is moving a replica, splitting or merging, and if both
+/// nodes hold it.
 pub fn with_replica_replaced(
     base: &wire::Catalog,
     range: RangeId,
@@ -615,6 +618,7 @@ pub fn with_replica_replaced(
         )));
     }
     splits::check_not_changing(base, range)?;
+    replacement::check_not_shared(&view, range, old, replacement)?;
     let mut next = next_epoch(base);
     let mut is_new = false;
     let mut replace = |list: &mut Vec<u64>| {
@@ -642,6 +646,8 @@ pub fn with_node_removed(base: &wire::Catalog, node: NodeId) -> wire::Catalog {
         existing.removed = true;
     }
     moves::clear_handoffs(&mut next, node);
+    replacement::clear_replacement(&mut next, node);
+    version::clear_skipped(&mut next, node);
     next
 }
 

@@ -82,6 +82,8 @@ pub struct ClockEstimate {
     pub earliest: i64,
     /// The least distance between two halves of the clocks, if it is out of bounds; otherwise zero.
     pub disagreement: i64,
+    /// Gives the median of the clocks, less what delay can explain, even within bounds. For monitoring.
+    pub to_median: i64,
 }
 
 impl ClockEstimate {
@@ -245,6 +247,10 @@ impl PeerClocks {
             latest: observed.max(correction.saturating_add(bound)),
             earliest: lowers[0],
             disagreement,
+            to_median: match correction {
+                0 => median.min_magnitude(),
+                correction => correction,
+            },
         };
         debug_assert!(
             correction == 0 || (median.lower..=median.upper).contains(&correction),

@@ -16,6 +16,6 @@ pub mod node_clock;
 pub mod transport;
 
 pub use catalog::{
-    access, colocation, eviction, history_retention, indexes, links, merges, moves, placement,
-    regions, replica_ids, restores, splits, version,
+    access, colocation, eviction, history_retention, indexes, links, merges, meta_voters, moves,
+    placement, regions, replacement, replica_ids, restores, splits, version,
 };

@@ -33,6 +33,7 @@ mod strong;
 pub mod watch;
 
 pub use admin::as_json::{advice_as_json, explain_as_json, geography_as_json, status_as_json};
+pub use admin::status::is_scaled_down;
 pub use boxed::Boxed;
 pub use dispatch::LARGE_RESPONSE_BYTES;
 pub use eventual::raft_adapter::start_eventual;

@@ -112,6 +112,8 @@ pub fn install_recorder() -> Result<PrometheusHandle, BuildError> {
     let handle = recorder.handle();
     metrics::set_global_recorder(recorder)?;
     monitoring::describe_all();
+    // `increase()` misses the first increment of a series that does not start at 0.
+    counter!("quorate_audit_lost_total").increment(0);
     let thread_handle = handle.clone();
     thread::Builder::new()
         .name("metrics".to_owned())

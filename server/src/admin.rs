@@ -418,7 +418,9 @@ fn convert_replace_error(error: ReplaceError) -> GatewayError {
         ReplaceError::Unknown(_) | ReplaceError::Alive(_) => {
             GatewayError::field("node", error.to_string())
         }
-        ReplaceError::NoSpare => GatewayError::field("with", error.to_string()),
+        ReplaceError::NoSpare | ReplaceError::Unsuitable(_) => {
+            GatewayError::field("with", error.to_string())
+        }
         ReplaceError::Catalog(UpdateError::Refused(_)) => GatewayError::Internal {
             what: error.to_string(),
             effect: Effect::Unknown,

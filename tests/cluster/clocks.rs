@@ -28,6 +28,7 @@ async fn leader_with_clock_an_hour_ahead_raises_alarm_and_expires_no_key() {
     cluster.expect(0, &put).await;
     let leader = cluster.leader().await;
     let offset = cluster.dir().join(format!("clock-{leader}"));
+    check_alert_metrics(&cluster, leader, &offset).await;
     std::fs::write(&offset, AHEAD_MS).unwrap();
     let expected = format!("the clock of node {leader} is 3600.");
     let alarm = async || {
@@ -47,5 +48,27 @@ async fn leader_with_clock_an_hour_ahead_raises_alarm_and_expires_no_key() {
     wait_until("the clock alarm to clear", READY_TIMEOUT, async || {
         alarm().await.is_empty()
     })
+    .await;
+}
+
+/// The alerting rules need a clock offset that is still within bounds, and counters that start at 0.
+async fn check_alert_metrics(cluster: &Cluster, node: u64, offset_file: &std::path::Path) {
+    assert_eq!(
+        cluster
+            .sample::<f64>(node, "quorate_audit_lost_total")
+            .await,
+        Some(0.0)
+    );
+    std::fs::write(offset_file, "450").unwrap();
+    wait_until(
+        "the offset to pass the alert's threshold",
+        READY_TIMEOUT,
+        async || {
+            cluster
+                .sample::<f64>(node, "quorate_clock_offset_seconds")
+                .await
+                > Some(0.25)
+        },
+    )
     .await;
 }

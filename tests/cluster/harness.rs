@@ -278,15 +278,16 @@ impl Cluster {
 
     /// Returns the value of a node's unlabelled integer metric, or 0 if it is absent.
     pub async fn metric(&self, id: u64, name: &str) -> u64 {
+        self.sample(id, name).await.unwrap_or_default()
+    }
+
+    /// Returns the value of a node's unlabelled metric.
+    pub async fn sample<T: std::str::FromStr>(&self, id: u64, name: &str) -> Option<T> {
         let node = self.nodes.iter().find(|node| node.id == id).unwrap();
         let endpoint = node.listen.to_string();
         let metrics = self.run(&["metrics", "--endpoints", &endpoint]).await;
         let parse_value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok();
-        metrics
-            .text()
-            .lines()
-            .find_map(parse_value)
-            .unwrap_or_default()
+        metrics.text().lines().find_map(parse_value)
     }
 
     /// Returns the ID and number of open watches of each running node.

@@ -14,12 +14,17 @@ use quorate_proto::internal as wire;
 use quorate_proto::internal::{CatalogNode, RangeMove, RangeMoves};
 use quorate_types::{NodeId, RangeId};
 
+use crate::catalog::placement::ranges_on_node;
 use crate::catalog::version::{ClusterVersion, require_version, version_of};
 use crate::catalog::{CatalogError, CatalogView, next_epoch};
 use crate::catalog::{merges, splits};
 
 /// From this cluster version on, all nodes support replica moves.
 pub const MOVES_VERSION: ClusterVersion = ClusterVersion(2);
+
+/// The source of a move that only adds a replica, or the target of one that only removes a replica. See
+/// [`super::meta_voters`].
+pub const NO_NODE: NodeId = NodeId(0);
 
 /// A range's replicas and move state, in a catalog that is being changed.
 struct RangeReplicasMut<'a> {
@@ -54,6 +59,11 @@ pub enum ReplicaRole {
 }
 
 impl CatalogView {
+    /// Whether a node has been drained and holds no range. Such a node may be stopped indefinitely.
+    pub fn is_drained(&self, node: NodeId) -> bool {
+        self.node(node).is_some_and(|known| known.draining) && ranges_on_node(self, node).is_empty()
+    }
+
     /// A node's role in a range, or `None` if it has none.
     pub fn replica_role(&self, range: RangeId, node: NodeId) -> Option<ReplicaRole> {
         let moves = self.moves(range);
@@ -211,15 +221,40 @@ pub fn with_move_ended(
     let Some(current) = moves.current.take() else {
         return Ok(next);
     };
-    if is_done {
-        for replica in replicas.iter_mut().filter(|node| **node == current.from) {
-            *replica = current.to;
-        }
-        moves.leaving.push(current.from);
-    } else {
+    if !is_done {
         moves.brought.remove(&current.to);
+        return Ok(next);
+    }
+    apply_move(replicas, current);
+    if current.from != NO_NODE.0 {
+        moves.leaving.push(current.from);
     }
     Ok(next)
+}
+
+fn apply_move(replicas: &mut Vec<u64>, done: RangeMove) {
+    if done.from == NO_NODE.0 {
+        replicas.push(done.to);
+    }
+    for replica in replicas.iter_mut().filter(|node| **node == done.from) {
+        *replica = done.to;
+    }
+    replicas.retain(|node| *node != NO_NODE.0);
+}
+
+/// The catalog as it will be once all moves in progress have completed. Only for planning.
+pub(crate) fn after_moves(base: &wire::Catalog) -> wire::Catalog {
+    let mut settled = base.clone();
+    let ranges = settled.ranges.iter_mut();
+    let ranges = ranges.map(|range| (&mut range.replicas, &mut range.moves));
+    for (replicas, moves) in ranges.chain([(&mut settled.meta_voters, &mut settled.meta_moves)]) {
+        let Some(moves) = moves else { continue };
+        moves.leaving.clear();
+        if let Some(current) = moves.current.take() {
+            apply_move(replicas, current);
+        }
+    }
+    settled
 }
 
 /// The next catalog, where a leaving node has finished its handoff for a range.

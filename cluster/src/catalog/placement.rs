@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use quorate_proto::internal as wire;
 use quorate_types::{NodeId, RangeId};
 
-use crate::catalog::{CatalogView, NodeView};
+use crate::catalog::meta_voters::with_voter_change;
+use crate::catalog::moves::{NO_NODE, after_moves, with_move};
+use crate::catalog::{CatalogError, CatalogView, NodeView};
 
 /// Maximum number of concurrent moves to or from one node.
 const MOVES_PER_NODE_MAX: usize = 2;
@@ -61,6 +64,19 @@ pub struct PlannedMove {
     pub from: NodeId,
     /// The target node.
     pub to: NodeId,
+}
+
+impl PlannedMove {
+    /// The next catalog, which starts this move.
+    ///
+    /// # Errors
+    /// [`CatalogError::Refused`] explains why it cannot start.
+    pub fn start(&self, base: &wire::Catalog) -> Result<wire::Catalog, CatalogError> {
+        if self.range == RangeId::META && [self.from, self.to].contains(&NO_NODE) {
+            return with_voter_change(base, self.from, self.to);
+        }
+        with_move(base, self.range, self.from, self.to)
+    }
 }
 
 /// Each node's load and number of moves in progress. Computed once and reused for many placement
@@ -162,16 +178,51 @@ pub fn ranges_on_node(view: &CatalogView, node: NodeId) -> Vec<RangeId> {
     ranges
 }
 
-/// The moves to start now. In order of priority: drain nodes, spread ranges over regions and zones,
-/// and balance load. `is_alive` reports whether a node is reachable.
+/// Checks that other nodes can take all replicas of `node`, once the moves in progress have completed.
+///
+/// # Errors
+/// [`CatalogError::Refused`] names a range that no other node can take.
+pub fn check_drainable(base: &wire::Catalog, node: NodeId) -> Result<(), CatalogError> {
+    let view = CatalogView::new(after_moves(base))?;
+    let placement = Placement::new(&view);
+    let is_stuck = |range: &RangeId| {
+        let is_removable = *range == RangeId::META && view.can_remove_meta_voter(node);
+        !is_removable && placement.target(*range, node, |_| true).is_none()
+    };
+    let Some(range) = ranges_on_node(&view, node).into_iter().find(is_stuck) else {
+        return Ok(());
+    };
+    let keyspace = view.range(range).map_or("(meta)", |(one, _)| &one.name);
+    Err(CatalogError::Refused(format!(
+        "range {range} of keyspace {keyspace} has {} replica(s), and no other node can take one; add a node \
+         first",
+        view.replicas(range).len()
+    )))
+}
+
+/// The moves to start now. In order of priority: drain nodes, restore the meta range's voters, spread
+/// ranges over regions and zones, and balance load. `is_alive` reports whether a node is reachable.
 pub fn plan_moves(
     view: &CatalogView,
     costs: &Costs,
     is_alive: impl Fn(NodeId) -> bool,
 ) -> Vec<PlannedMove> {
-    let is_draining = |node: &NodeView| node.draining && !node.removed;
+    let is_draining = |node: &NodeView| node.draining && !node.removed && !view.is_drained(node.id);
     if view.nodes().iter().any(is_draining) {
         return moves_for_drain(view, costs, is_alive);
+    }
+    // A replacement needs its ranges to stay where they are.
+    let is_replaced =
+        |node: &NodeView| view.replacement_of(node.id).is_some() && !is_alive(node.id);
+    if view.nodes().iter().any(is_replaced) {
+        return Vec::new();
+    }
+    let (range, from) = (RangeId::META, NO_NODE);
+    if view.lacks_meta_voters()
+        && can_rebalance(view, range, &is_alive)
+        && let Some(to) = Placement::with_costs(view, costs).target(range, from, &is_alive)
+    {
+        return vec![PlannedMove { range, from, to }];
     }
     let for_spread = moves_for_spread(view, costs, &is_alive);
     if for_spread.is_empty() {
@@ -205,7 +256,7 @@ fn moves_for_spread(
         let best_crowding = ranges.first().map(|range| view.least_crowding(*range));
         for range in ranges {
             let crowding_now = view.crowding(range, None);
-            if Some(crowding_now) <= best_crowding || is_busy(view, range) {
+            if Some(crowding_now) <= best_crowding || !can_rebalance(view, range, is_alive) {
                 continue;
             }
             let is_eligible = |node: NodeId| is_alive(node) && loads.can_start_move(node);
@@ -240,6 +291,12 @@ fn is_busy(view: &CatalogView, range: RangeId) -> bool {
     splits || moves.current.is_some() || !moves.leaving.is_empty()
 }
 
+/// Whether an optional move may start. With a replica down, its handoff could not finish, and its target
+/// could no longer replace the lost node.
+fn can_rebalance(view: &CatalogView, range: RangeId, is_alive: &impl Fn(NodeId) -> bool) -> bool {
+    !is_busy(view, range) && view.replicas(range).iter().all(|node| is_alive(*node))
+}
+
 /// Moves from nodes above their weighted share to nodes that are several ranges below theirs.
 fn moves_for_balance(
     view: &CatalogView,
@@ -247,7 +304,11 @@ fn moves_for_balance(
     is_alive: impl Fn(NodeId) -> bool,
 ) -> Vec<PlannedMove> {
     let mut loads = Placement::with_costs(view, costs);
-    let present: Vec<&NodeView> = view.nodes().iter().filter(|node| !node.removed).collect();
+    let present: Vec<&NodeView> = view
+        .nodes()
+        .iter()
+        .filter(|node| !node.removed && !node.draining)
+        .collect();
     let weights: f64 = present.iter().map(|node| f64::from(node.weight)).sum();
     let all: f64 = present.iter().map(|node| loads.load(node.id)).sum();
     let share = |node: &NodeView| all * f64::from(node.weight) / weights.max(1.0);
@@ -263,7 +324,7 @@ fn moves_for_balance(
     ranges.sort_by(|one, other| costs.get(*other).total_cmp(&costs.get(*one)));
     for range in ranges {
         let holders = view.replicas(range);
-        if range == RangeId::META || is_busy(view, range) {
+        if range == RangeId::META || !can_rebalance(view, range, &is_alive) {
             continue;
         }
         let overload = |node: NodeId| {
@@ -321,7 +382,12 @@ fn moves_for_drain(
             continue;
         }
         let is_eligible = |node: NodeId| is_alive(node) && loads.can_start_move(node);
-        if let Some(to) = loads.target(range, from, is_eligible) {
+        let removal = || {
+            let are_others_alive = holders.iter().all(|node| *node == from || is_alive(*node));
+            (range == RangeId::META && are_others_alive && view.can_remove_meta_voter(from))
+                .then_some(NO_NODE)
+        };
+        if let Some(to) = loads.target(range, from, is_eligible).or_else(removal) {
             let next_move = PlannedMove { range, from, to };
             loads.record_move(next_move);
             planned.push(next_move);
@@ -333,11 +399,10 @@ fn moves_for_drain(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::catalog::moves::{MOVES_VERSION, with_draining, with_move};
+    use crate::catalog::moves::{MOVES_VERSION, with_draining, with_move_ended};
     use crate::catalog::tests::nodes;
     use crate::catalog::version::with_version_raised;
     use crate::catalog::{first_catalog, with_keyspace};
-    use quorate_proto::internal as wire;
     use quorate_types::{KeyspaceOptions, Partitioning};
 
     /// Four nodes in zones a, b, c, c; 16 ranges on three of them each.
@@ -508,5 +573,44 @@ mod tests {
             to: NodeId(4),
         };
         assert_eq!(planned, [meta]);
+    }
+
+    /// All ranges on nodes 1 to 3, and no zones.
+    fn after_join() -> wire::Catalog {
+        let mut base = catalog();
+        base.nodes.iter_mut().for_each(|node| node.zone.clear());
+        for range in &mut base.ranges {
+            range.replicas = vec![1, 2, 3];
+        }
+        base
+    }
+
+    #[test]
+    fn any_node_can_be_drained_at_each_step_of_a_move() {
+        let range = RangeId(2);
+        let moving = with_move(&after_join(), range, NodeId(2), NodeId(4)).unwrap();
+        let handing_off = with_move_ended(&moving, range, (1, 0), true).unwrap();
+        for base in [moving, handing_off] {
+            for node in (1..=4).map(NodeId) {
+                check_drainable(&base, node).unwrap();
+            }
+            let drained = with_draining(&base, NodeId(2), true).unwrap();
+            assert!(check_drainable(&drained, NodeId(1)).is_err());
+        }
+    }
+
+    #[test]
+    fn drained_node_does_not_stop_rebalancing() {
+        let mut base = after_join();
+        base.nodes.push(nodes(5).remove(4));
+        let view = CatalogView::new(with_draining(&base, NodeId(5), true).unwrap()).unwrap();
+        let planned = plan_moves(&view, &EQUAL_COSTS, |node| node != NodeId(5));
+        assert_eq!(planned.first().map(|one| one.to), Some(NodeId(4)));
+    }
+
+    #[test]
+    fn ranges_of_a_lost_node_are_not_rebalanced_to_its_spare() {
+        let view = CatalogView::new(after_join()).unwrap();
+        assert_eq!(plan_moves(&view, &EQUAL_COSTS, |node| node.0 != 3), []);
     }
 }

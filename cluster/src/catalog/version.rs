@@ -7,6 +7,8 @@
 //! operator can raise the cluster to it (`quorate upgrade finish`). Until then, each node can be
 //! downgraded to its previous binary. The cluster version never decreases.
 //!
+//! An upgrade skips drained nodes that are stopped. They get no replica until they report the new version.
+//!
 //! A new cluster rises automatically to the version of the binary that bootstrapped it, since there
 //! is nothing to downgrade to. Both versions are stored in the catalog's `settings`, which all
 //! versions preserve.
@@ -43,6 +45,11 @@ pub const DISKS_VERSION: ClusterVersion = ClusterVersion(1);
 pub const TRANSACTIONS_VERSION: ClusterVersion = ClusterVersion(4);
 /// From this version on all nodes support users and roles.
 pub const ACCESS_VERSION: ClusterVersion = ClusterVersion(5);
+
+/// From this version on all nodes support user names other than plain ones.
+pub const EXTERNAL_NAMES_VERSION: ClusterVersion = ClusterVersion(9);
+/// From this version on all nodes can resize the meta range, and know which nodes an upgrade has skipped.
+pub const SCALE_DOWN_VERSION: ClusterVersion = ClusterVersion(9);
 
 /// From this version on all nodes support restores.
 pub const RESTORES_VERSION: ClusterVersion = ClusterVersion(6);
@@ -113,19 +120,39 @@ pub(crate) fn require_version(
     )))
 }
 
+/// Setting: present if the version was raised while `node` was drained and stopped.
+fn skipped_setting(node: NodeId) -> String {
+    format!("upgrade-skipped-{node}")
+}
+
+/// Forgets that an upgrade has skipped a node. Returns whether one had.
+pub fn clear_skipped(catalog: &mut wire::Catalog, node: NodeId) -> bool {
+    catalog.settings.remove(&skipped_setting(node)).is_some()
+}
+
 /// The next catalog, with the highest version that all nodes support according to `node_version`. `None`
-/// if the cluster is already there, or a node's version is unknown.
+/// if the cluster is already there, or the version of a node that is not drained is unknown.
 pub fn with_version_raised(
     base: &wire::Catalog,
     node_version: impl Fn(NodeId) -> Option<ClusterVersion>,
 ) -> Option<wire::Catalog> {
     let nodes = base.nodes.iter().filter(|node| !node.removed);
-    let versions: Option<Vec<_>> = nodes.map(|node| node_version(NodeId(node.id))).collect();
-    let common = versions?.into_iter().min()?;
+    let versions = nodes.map(|node| (NodeId(node.id), node_version(NodeId(node.id))));
+    let (known, skipped): (Vec<_>, Vec<_>) = versions.partition(|(_, version)| version.is_some());
+    let common = known.into_iter().filter_map(|(_, version)| version).min()?;
     if common <= version_of(base) {
         return None;
     }
     let mut next = catalog::next_epoch(base);
+    if !skipped.is_empty() {
+        let view = CatalogView::new(base.clone()).ok()?;
+        for (node, _) in skipped {
+            if common < SCALE_DOWN_VERSION || !view.is_drained(node) {
+                return None;
+            }
+            next.settings.insert(skipped_setting(node), String::new());
+        }
+    }
     let version = common.to_string();
     next.settings.insert(SETTING_VERSION.to_string(), version);
     debug_assert!(

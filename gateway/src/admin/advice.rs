@@ -9,6 +9,7 @@ use quorate_types::NodeId;
 
 use super::availability::ClusterAvailability;
 use super::capacity::{Capacity, Layout};
+use super::status::is_scaled_down;
 use crate::access::Principal;
 use crate::gateway::Gateway;
 
@@ -169,7 +170,9 @@ impl Gateway {
 
     /// Estimates how many nodes the cluster needs.
     pub(crate) fn capacity(&self, status: &StatusResponse) -> Capacity {
-        Capacity::new(&status.nodes, &Layout::new(&self.node().catalog()))
+        let mut nodes = status.nodes.clone();
+        nodes.retain(|node| !is_scaled_down(node));
+        Capacity::new(&nodes, &Layout::new(&self.node().catalog()))
     }
 }
 
@@ -245,6 +248,20 @@ fn headline(availability: &ClusterAvailability) -> (Urgency, String) {
 
 fn node_notices(node: &NodeStatus) -> Vec<Notice> {
     let id = node.id;
+    if is_scaled_down(node) {
+        let text = format!("Node {id} is drained and stopped.");
+        let remedies = [
+            (
+                "To use it again, start it and run:",
+                format!("quorate node drain {id} --cancel"),
+            ),
+            (
+                "If its ID will never be needed again, remove it:",
+                format!("quorate node remove {id} --force"),
+            ),
+        ];
+        return vec![Notice::new(Urgency::Note, text, &remedies)];
+    }
     if !node.reachable {
         let text = format!(
             "Node {id} ({}, zone {}) is unreachable.",
@@ -362,7 +379,7 @@ fn flapping_notices(node: &NodeStatus) -> Vec<Notice> {
 
 /// Returns a notice if all nodes run a newer version but the upgrade has not been finished.
 fn upgrade_notice(status: &StatusResponse) -> Option<Notice> {
-    let versions = status.nodes.iter();
+    let versions = status.nodes.iter().filter(|node| !is_scaled_down(node));
     let versions = versions.map(|node| node.reachable.then_some(node.knows_version));
     let min_version = versions.collect::<Option<Vec<u32>>>()?.into_iter().min()?;
     if min_version <= status.cluster_version {
@@ -415,6 +432,11 @@ mod tests {
             reachable: false,
             ..healthy(3)
         };
+        let scaled_down = NodeStatus {
+            draining: true,
+            ..unreachable.clone()
+        };
+        check(scaled_down, "quorate node drain 3 --cancel");
         check(unreachable, "quorate node replace 3");
         let full = NodeStatus {
             disk_free_bytes: 5,

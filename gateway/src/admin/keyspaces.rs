@@ -254,7 +254,12 @@ impl Gateway {
 /// the usual default. With `survive`, it is the number of replicas needed to survive that failure.
 pub fn default_options(catalog: &CatalogView, survive: Option<Survive>) -> KeyspaceOptions {
     let options = KeyspaceOptions::default();
-    let current = || catalog.nodes().iter().filter(|node| !node.removed);
+    let current = || {
+        catalog
+            .nodes()
+            .iter()
+            .filter(|node| !node.removed && !node.draining)
+    };
     let nodes = u8::try_from(current().count()).unwrap_or(u8::MAX);
     let replication = match survive {
         Some(survive) => survive.replication(current().map(|node| node.region.as_str())),

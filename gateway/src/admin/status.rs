@@ -9,6 +9,7 @@ use quorate_cluster::access::Permission;
 use quorate_cluster::access::keys::Keys;
 use quorate_cluster::access::view::Requirement;
 use quorate_cluster::catalog::{KeyspaceView, NodeView, RangeView};
+use quorate_cluster::placement::ranges_on_node;
 use quorate_proto::internal::{ReplicaReport, StatusRequest, StatusResponse};
 use quorate_proto::v1;
 use quorate_types::{NodeId, Partitioning, RangeId};
@@ -79,6 +80,10 @@ impl Gateway {
                 .unwrap_or_else(|| unreachable_status(node));
             status.clock_offset_ms = self.node().peer_clock_offset_ms(node.id).unwrap_or(0);
             status.draining = node.draining;
+            if node.draining && !status.reachable {
+                let ranges = ranges_on_node(&catalog, node.id).len();
+                status.ranges = u32::try_from(ranges).unwrap_or(u32::MAX);
+            }
             status
         });
         v1::StatusResponse {
@@ -228,6 +233,11 @@ fn unreachable_status(node: &NodeView) -> v1::NodeStatus {
         trouble: "does not respond".to_owned(),
         ..v1::NodeStatus::default()
     }
+}
+
+/// Whether a node was stopped after it was drained. That is not a failure.
+pub fn is_scaled_down(node: &v1::NodeStatus) -> bool {
+    node.draining && !node.reachable && node.ranges == 0
 }
 
 /// Collects the hot keys that leaders report, busiest range first.

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogError, CatalogView, with_node_removed};
 use quorate_cluster::moves::{with_draining, with_move};
-use quorate_cluster::placement::{Placement, ranges_on_node};
-use quorate_cluster::version::ClusterVersion;
+use quorate_cluster::placement::{Placement, check_drainable, ranges_on_node};
+use quorate_cluster::version::{ClusterVersion, clear_skipped, version_of};
 use quorate_proto::internal as wire;
 use quorate_proto::v1;
 use quorate_raft::UpdateError;
@@ -168,10 +168,13 @@ impl Gateway {
         let mut view = self.node().catalog();
         let is_draining = |view: &CatalogView| view.node(node).is_some_and(|one| one.draining);
         if is_draining(&view) == request.cancel || view.node(node).is_none_or(|one| one.removed) {
-            if !request.cancel {
-                self.check_drainable(&view, node)?;
-            }
-            let change = |base: &wire::Catalog| with_draining(base, node, !request.cancel);
+            let change = |base: &wire::Catalog| {
+                if request.cancel {
+                    return self.with_drain_cancelled(base, node);
+                }
+                let next = with_draining(base, node, true)?;
+                check_drainable(base, node).map(|()| next)
+            };
             view = self.change_topology(deadline, "node", change).await?;
         }
         let held_ranges = ranges_on_node(&view, node);
@@ -183,32 +186,38 @@ impl Gateway {
         let count = |ranges: usize| u32::try_from(ranges).unwrap_or(u32::MAX);
         let report = self.node().node_status(node).await;
         let hints = report.as_ref().map_or(0, |status| status.hints);
+        let mut blocked = self.drain_blockers(&view, node, &held_ranges);
+        if report.is_none() {
+            blocked.push(format!(
+                "node {node} is unreachable and may hold writes for other nodes; start it"
+            ));
+        }
         Ok(v1::DrainNodeResponse {
             draining: is_draining(&view),
             ranges_left: count(held_ranges.len()),
             moving: count(held_ranges.iter().filter(is_moving).count()),
             hints,
             done: held_ranges.is_empty() && hints == 0 && report.is_some(),
-            blocked: self.drain_blockers(&view, node, &held_ranges),
+            blocked,
         })
     }
 
-    /// Refuses to drain a node if one of its ranges has no possible target node.
-    fn check_drainable(&self, view: &CatalogView, node: NodeId) -> Result<(), GatewayError> {
-        let placement = Placement::new(view);
-        for range in ranges_on_node(view, node) {
-            if placement.target(range, node, |_| true).is_some() {
-                continue;
-            }
-            let name = view.range(range).map_or(META_NAME, |(one, _)| &one.name);
-            let reason = format!(
-                "range {range} of keyspace {name} has {} replica(s), and no other node can take one; add a \
-                 node first",
-                view.replicas(range).len()
-            );
-            return Err(GatewayError::field("node", reason));
+    /// The next catalog, in which a node can receive replicas again. A node that an upgrade has skipped must
+    /// first report the cluster's version: an older binary would apply the log differently.
+    fn with_drain_cancelled(
+        &self,
+        base: &wire::Catalog,
+        node: NodeId,
+    ) -> Result<wire::Catalog, CatalogError> {
+        let mut next = with_draining(base, node, false)?;
+        let needed = version_of(base);
+        if clear_skipped(&mut next, node) && self.node().supported_version(node) < Some(needed) {
+            return Err(CatalogError::Refused(format!(
+                "node {node} was stopped when the cluster was upgraded to version {needed}; start it with \
+                 the new binary, then retry"
+            )));
         }
-        Ok(())
+        Ok(next)
     }
 
     /// Returns the reasons why ranges cannot leave a draining node yet.
@@ -228,8 +237,12 @@ impl Gateway {
             }
             let is_reachable = |node: NodeId| self.node().peer_reachable(node);
             let to = placement.target(*range, node, is_reachable);
-            let is_here = holders.contains(&node);
-            (is_here && to.is_none()).then(|| format!("no reachable node can take range {range}"))
+            let is_removable = *range == RangeId::META && view.can_remove_meta_voter(node);
+            // A move in progress may free a target.
+            let needs_target =
+                holders.contains(&node) && !is_removable && !view.moving().contains(range);
+            (needs_target && to.is_none())
+                .then(|| format!("no reachable node can take range {range}"))
         };
         held_ranges
             .iter()

@@ -46,6 +46,7 @@ fn offsets(gateway: &Gateway) -> (usize, Vec<i64>) {
     let members = catalog.nodes().iter().filter(|peer| !peer.removed);
     let mut peers: Vec<NodeId> = members.map(|peer| peer.id).collect();
     peers.retain(|peer| *peer != node.node_id());
+    peers.retain(|peer| node.peer_reachable(*peer) || !catalog.is_drained(*peer));
     let reachable = peers.iter().filter(|peer| node.peer_reachable(**peer));
     let offsets = reachable.filter_map(|peer| node.peer_clock_offset_ms(*peer));
     (peers.len(), offsets.collect())

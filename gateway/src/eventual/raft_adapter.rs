@@ -115,6 +115,8 @@ impl Peers for RaftPeers {
     fn clock_is_sound(&self) -> bool {
         let catalog = self.0.catalog();
         let present = catalog.nodes().iter().filter(|node| !node.removed);
+        // Drained nodes may be stopped, and must not count against the majority.
+        let present = present.filter(|node| !node.draining || self.0.peer_reachable(node.id));
         let is_near = |node: &NodeId| {
             // Uses the offset's lower bound: a clock that may be ahead must not remove values early.
             let offset = self.0.peer_clock_offset(*node);

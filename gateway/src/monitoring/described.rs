@@ -221,7 +221,7 @@ pub(super) const METRICS: &[(Kind, &str, &str)] = &[
     (
         Gauge,
         "quorate_peer_reachable",
-        "1 if a peer is considered reachable, otherwise 0.",
+        "1 if a peer is considered reachable, otherwise 0; NaN once it is removed, or drained and stopped.",
     ),
     (
         Counter,

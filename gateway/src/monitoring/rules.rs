@@ -104,7 +104,7 @@ const ALERTS: &[Alert] = &[
     },
     Alert {
         name: "QuorateMemoryFull",
-        expr: "quorate_engine_memory_bytes > 110e6",
+        expr: "quorate_engine_memory_bytes > 0.6 * 128 * 1024 * 1024",
         for_duration: "5m",
         severity: Severity::Warning,
         summary: "{{ $labels.instance }} is throttling writes because its disk cannot keep up",

@@ -28,6 +28,13 @@ use crate::node::write_pauses::WritePauses;
 
 /// Heartbeats between updates of the peer gauges.
 const HEARTBEATS_PER_GAUGE_UPDATE: u64 = 10;
+/// The gauges that have a series for each peer.
+const PEER_GAUGES: [&str; 4] = [
+    "quorate_peer_phi",
+    "quorate_peer_reachable",
+    "quorate_peer_round_trip_seconds",
+    "quorate_peer_steady",
+];
 /// Heartbeats for which the clock must be far off before an alarm is raised.
 const HEARTBEATS_BEFORE_CLOCK_ALARM: u64 = 30;
 /// Missed heartbeats after which a peer is logged as unreachable.
@@ -81,6 +88,7 @@ impl Inner {
         let mut missed_heartbeats: BTreeMap<NodeId, u64> = BTreeMap::new();
         let mut heartbeats: u64 = 0;
         let mut skewed_heartbeats = 0;
+        let mut gauged_peers = Vec::new();
         loop {
             let peers = self.peers();
             skewed_heartbeats = self.check_clock(&peers, skewed_heartbeats);
@@ -98,7 +106,7 @@ impl Inner {
             self.check_health(&awake);
             self.update_distances();
             if heartbeats.is_multiple_of(HEARTBEATS_PER_GAUGE_UPDATE) {
-                self.update_peer_gauges();
+                self.update_peer_gauges(&mut gauged_peers);
             }
             heartbeats += 1;
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
@@ -172,7 +180,7 @@ impl Inner {
     /// number of heartbeats for which it has been off. Returns the updated count.
     fn check_clock(&self, peers: &[NodeId], skewed_heartbeats: u64) -> u64 {
         let verdict = self.clock.refresh(peers);
-        metrics::gauge!("quorate_clock_offset_seconds").set(-verdict.correction as f64 / 1e6);
+        metrics::gauge!("quorate_clock_offset_seconds").set(-verdict.to_median as f64 / 1e6);
         if !verdict.is_alarming() {
             self.alarms.clear(AlarmSubject::Clock);
             return 0;
@@ -186,8 +194,19 @@ impl Inner {
         skewed_heartbeats + 1
     }
 
-    fn update_peer_gauges(&self) {
-        for peer in self.peers() {
+    /// Updates the gauges of the peers that are expected to run, and lists them in `gauged`. The exporter
+    /// cannot delete a series, so those of other peers become NaN, which matches no alert.
+    fn update_peer_gauges(&self, gauged: &mut Vec<NodeId>) {
+        let view = self.catalog.borrow().clone();
+        let mut peers = self.peers();
+        peers.retain(|peer| self.is_connected_to(*peer) || !view.is_drained(*peer));
+        for gone in gauged.iter().filter(|peer| !peers.contains(peer)) {
+            for name in PEER_GAUGES {
+                metrics::gauge!(name, "peer" => gone.to_string()).set(f64::NAN);
+            }
+        }
+        gauged.clone_from(&peers);
+        for peer in peers {
             let liveness = self.liveness(peer);
             let set = |name: &'static str, value: f64| {
                 metrics::gauge!(name, "peer" => peer.to_string()).set(value);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_cluster::catalog::{self, CatalogView, RangeView};
+use quorate_cluster::replacement::with_replacement;
 use quorate_cluster::replica_ids::node_of;
 use quorate_proto::internal as wire;
 use quorate_types::{NodeId, RangeId};
@@ -24,6 +25,8 @@ const CATALOG_TIMEOUT: Duration = Duration::from_secs(10);
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 /// A node that still sends heartbeats after this long counts as alive, even if it responds to no request.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time to wait for a replacement that has just started to be detected as reachable.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// The leader reports progress after this long.
 const REPORT_AFTER: Duration = Duration::from_millis(400);
@@ -54,6 +57,9 @@ pub enum ReplaceError {
         "no spare node without ranges is registered; start one with a new --id and --join, then retry"
     )]
     NoSpare,
+    /// The replacement node cannot be used. Nothing was changed.
+    #[error("{0}")]
+    Unsuitable(String),
     /// The node to be replaced is still alive.
     #[error("node {0} is alive: stop it first")]
     Alive(NodeId),
@@ -91,8 +97,8 @@ impl ProgressReporter<'_> {
 }
 
 impl RaftNode {
-    /// Replaces `old` with `replacement`, or by default with a registered node that has no ranges. Reports
-    /// each step to `progress`.
+    /// Replaces `old` with `replacement`, or by default with the node of an interrupted replacement, or else
+    /// with a reachable spare. Reports each step to `progress`.
     pub async fn replace_node(
         &self,
         old: NodeId,
@@ -104,12 +110,19 @@ impl RaftNode {
         if self.inner.is_valid_member(old) && self.inner.is_running(old).await {
             return Err(ReplaceError::Alive(old));
         }
-        let replacement = match replacement {
-            Some(replacement) => view
-                .node(replacement)
-                .map(|n| n.id)
-                .ok_or(ReplaceError::Unknown(replacement))?,
-            None => find_spare(&view, old).ok_or(ReplaceError::NoSpare)?,
+        let replacement = self
+            .inner
+            .choose_replacement(&view, old, replacement)
+            .await?;
+        let record = |base: &wire::Catalog| with_replacement(base, old, replacement);
+        let view = match self
+            .update_catalog(Instant::now() + CATALOG_TIMEOUT, record)
+            .await
+        {
+            Err(UpdateError::Refused(why)) => {
+                return Err(ReplaceError::Unsuitable(why.to_string()));
+            }
+            recorded => recorded?,
         };
         let mut ranges = Vec::new();
         if view
@@ -158,21 +171,41 @@ impl RaftNode {
     }
 }
 
-/// The first registered node that holds no range and is neither removed nor draining.
-fn find_spare(view: &CatalogView, old: NodeId) -> Option<NodeId> {
-    let holds = |id: NodeId| {
-        let mut ranges = view.keyspaces().iter().flat_map(|k| k.ranges.iter());
-        ranges.any(|r| r.replicas.contains(&id))
-    };
-    let mut spares = view
-        .nodes()
-        .iter()
-        .filter(|n| !n.removed && !n.draining && n.id != old && !holds(n.id))
-        .map(|n| n.id);
-    spares.next()
-}
-
 impl Inner {
+    /// Returns the first candidate that responds. An unreachable one would stall the replacement after the
+    /// catalog has assigned it a range.
+    async fn choose_replacement(
+        &self,
+        view: &CatalogView,
+        old: NodeId,
+        requested: Option<NodeId>,
+    ) -> Result<NodeId, ReplaceError> {
+        let candidates = match requested.or_else(|| view.replacement_of(old)) {
+            Some(node) => vec![view.node(node).ok_or(ReplaceError::Unknown(node))?.id],
+            None => view.spares_for(old),
+        };
+        let first = *candidates.first().ok_or(ReplaceError::NoSpare)?;
+        let deadline = Instant::now() + DETECTION_TIMEOUT;
+        loop {
+            for node in &candidates {
+                if self.is_connected_to(*node)
+                    && self
+                        .request_report(*node, node_only_request())
+                        .await
+                        .is_some()
+                {
+                    return Ok(*node);
+                }
+            }
+            if Instant::now() >= deadline {
+                return Err(ReplaceError::Unsuitable(format!(
+                    "the replacement, node {first}, is unreachable; start it, or name another with --with"
+                )));
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
     /// Whether a node is running. The failure detector still considers a node alive just after it stops, so
     /// this polls until the node responds or is detected as down.
     async fn is_running(&self, node: NodeId) -> bool {

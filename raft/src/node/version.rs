@@ -21,7 +21,7 @@ impl RaftNode {
     ///
     /// # Errors
     ///
-    /// [`UpdateError::Refused`] lists the nodes that are unreachable.
+    /// [`UpdateError::Refused`] lists the nodes that are unreachable and not drained.
     pub async fn finish_upgrade(&self, deadline: Instant) -> Result<ClusterVersion, UpdateError> {
         let inner = &self.inner;
         let view = inner.catalog.borrow().clone();
@@ -31,7 +31,7 @@ impl RaftNode {
             .collect();
         let unreachable: Vec<_> = supported
             .iter()
-            .filter(|(_, supported)| supported.is_none())
+            .filter(|(node, supported)| supported.is_none() && !view.is_drained(NodeId(*node)))
             .collect();
         if !unreachable.is_empty() {
             let unreachable: Vec<String> = unreachable
@@ -53,6 +53,11 @@ impl RaftNode {
         }
         let view = inner.raise_version_to(deadline, CLUSTER_VERSION).await?;
         Ok(view.cluster_version())
+    }
+
+    /// The highest cluster version that a node supports, or `None` if the node is unreachable.
+    pub fn supported_version(&self, node: NodeId) -> Option<ClusterVersion> {
+        self.inner.supported_version(node)
     }
 }
 

@@ -71,7 +71,7 @@ If it is interrupted, run it again to resume.")]
 pub(in crate::cli) struct ReplaceArgs {
     /// ID of the lost node
     id: u64,
-    /// ID of the replacement node [default: the node that has no ranges]
+    /// ID of the replacement node [default: a reachable node that has joined and has the fewest ranges]
     #[arg(long, value_name = "ID")]
     with: Option<u64>,
 }

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use clap::Args;
-use quorate_gateway::status_as_json;
+use quorate_gateway::{is_scaled_down, status_as_json};
 use quorate_proto::v1;
 
 use super::ranges::hot_key_text;
@@ -66,6 +66,7 @@ fn phi(view: Option<&v1::PeerView>) -> String {
 
 fn state(node: &v1::NodeStatus) -> String {
     match (node.reachable, node.trouble.is_empty()) {
+        (false, _) if is_scaled_down(node) => "drained, stopped".to_owned(),
         (false, _) => "unreachable".to_owned(),
         (true, true) if node.draining => "serves, is being drained".to_owned(),
         (true, true) => "serves".to_owned(),

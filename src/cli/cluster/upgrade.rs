@@ -1,6 +1,7 @@
 //! `quorate upgrade`: shows whether a rolling upgrade can still be rolled back, and finishes it.
 
 use clap::Subcommand;
+use quorate_gateway::is_scaled_down;
 use quorate_proto::v1;
 use serde_json::json;
 
@@ -19,7 +20,8 @@ pub(in crate::cli) enum UpgradeCommand {
   quorate upgrade status
   quorate upgrade finish
 
-All nodes must be reachable and run the new version. New clusters do not need this step.")]
+All nodes must run the new version, except those that are drained and stopped. New clusters do not
+need this step.")]
     Finish,
 }
 
@@ -44,7 +46,8 @@ enum Stage {
 impl Stage {
     fn from_status(status: &v1::StatusResponse) -> Stage {
         let known = |node: &v1::NodeStatus| node.reachable.then_some(node.knows_version);
-        let known: Option<Vec<u32>> = status.nodes.iter().map(known).collect();
+        let nodes = status.nodes.iter().filter(|node| !is_scaled_down(node));
+        let known: Option<Vec<u32>> = nodes.map(known).collect();
         let bounds = known.and_then(|known| Some((*known.iter().min()?, *known.iter().max()?)));
         match bounds {
             Some((_, max)) if max <= status.cluster_version => Stage::Finished,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use quorate_cluster::catalog::{CatalogError, CatalogView, apply_batch};
 use quorate_cluster::moves::{
-    MOVES_VERSION, with_handoff_finished, with_move, with_move_claimed, with_move_ended,
+    MOVES_VERSION, NO_NODE, with_handoff_finished, with_move_claimed, with_move_ended,
 };
 use quorate_cluster::placement::{Costs, PlannedMove, plan_moves};
 use quorate_cluster::replica_ids::node_of;
@@ -70,21 +70,32 @@ impl Inner {
         let new_member = view.replica_id(range, to);
         let mut desired = voters.clone();
         desired.retain(|id| node_of(*id) != from);
-        desired.insert(new_member);
+        if to != NO_NODE {
+            desired.insert(new_member);
+        }
         let move_id = (current.number, term);
         if group.has_voters(&desired) {
             tracing::info!(%range, %from, %to, "moved replica");
             let done = move |base: &wire::Catalog| with_move_ended(base, range, move_id, true);
             return self.update_catalog_in_background(group, Box::new(done));
         }
-        // The new replica may become leader before the old one is removed.
-        let is_reachable = self.is_connected_to(to);
-        let is_removed = view.node(to).is_none_or(|node| node.removed);
+        let (is_reachable, is_removed) = if to == NO_NODE {
+            // The joint configuration needs a majority of the remaining voters.
+            let reachable = desired
+                .iter()
+                .filter(|id| self.is_connected_to(node_of(**id)));
+            (reachable.count() * 2 > desired.len(), false)
+        } else {
+            // The new replica may become leader before the old one is removed.
+            let is_removed = view.node(to).is_none_or(|node| node.removed);
+            (self.is_connected_to(to), is_removed)
+        };
         let unreachable_for = group.move_state.silence(current.number, is_reachable);
         if is_reachable && !is_removed {
             group.start_membership_change(desired);
         } else if (is_removed || unreachable_for >= UNREACHABLE_TIMEOUT)
             && group.is_stable_non_voter(new_member)
+            && (to != NO_NODE || group.has_voters(voters))
         {
             tracing::warn!(%range, %from, %to, "aborting move: the target node is unavailable");
             let abort = move |base: &wire::Catalog| with_move_ended(base, range, move_id, false);
@@ -163,11 +174,11 @@ impl Inner {
             self.is_connected_to(node)
         });
         // Wait for costs: balancing by count alone would undo the previous leader's cost-based placement.
-        let is_drain = |planned_move: &PlannedMove| {
-            view.node(planned_move.from)
-                .is_some_and(|node| node.draining)
+        let is_required = |planned_move: &PlannedMove| {
+            let source = view.node(planned_move.from);
+            planned_move.from == NO_NODE || source.is_some_and(|node| node.draining)
         };
-        let needs_costs = surveys.costs().is_none() && !planned.iter().all(is_drain);
+        let needs_costs = surveys.costs().is_none() && !planned.iter().all(is_required);
         surveys.poll(self, view, needs_costs);
         if needs_costs || planned.is_empty() {
             return;
@@ -178,9 +189,7 @@ impl Inner {
                 let reason = "the catalog has changed".to_string();
                 return Err(CatalogError::Refused(reason));
             }
-            let begin = |next: &wire::Catalog, planned_move: &PlannedMove| {
-                with_move(next, planned_move.range, planned_move.from, planned_move.to)
-            };
+            let begin = |next: &wire::Catalog, planned_move: &PlannedMove| planned_move.start(next);
             apply_batch(base, &planned, begin)
         };
         let deadline = Instant::now() + self.scaled_timeout(UPDATE_ATTEMPT_TIMEOUT);

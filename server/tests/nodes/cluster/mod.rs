@@ -33,6 +33,7 @@ mod pipelines;
 mod receipts;
 mod replays;
 mod reused_request_ids;
+mod scaling;
 mod scans;
 mod session_histories;
 mod session_splits;

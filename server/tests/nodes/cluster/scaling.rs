@@ -1,0 +1,151 @@
+//! Scaling a cluster down and up again, replacing a node, and the metrics that alerts rely on meanwhile.
+
+use std::time::Duration;
+
+use quorate_cluster::version::{CLUSTER_VERSION, REGIONS_VERSION};
+use quorate_gateway::{GatewayError, Limits, is_scaled_down, recorder};
+use quorate_proto::v1;
+use quorate_raft::ReplaceError;
+use quorate_types::{NodeId, RangeId};
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::upgrades::set_cluster_version;
+use crate::cluster::world::{TIMEOUT, TestCluster, eventually};
+
+/// Long enough for failures to be detected and gauges to be updated.
+const SETTLE: Duration = Duration::from_secs(5);
+
+async fn start(seed: u64, nodes: u64) -> TestCluster {
+    let world = TestCluster::with_nodes(seed, Limits::default(), nodes).await;
+    let is_raised = || world.nodes[0].catalog().cluster_version() == CLUSTER_VERSION;
+    eventually("the version is raised", is_raised).await;
+    world
+}
+
+async fn request_drain(
+    world: &TestCluster,
+    node: u64,
+    cancel: bool,
+) -> Result<v1::DrainNodeResponse, GatewayError> {
+    let request = v1::DrainNodeRequest { node, cancel };
+    let deadline = Instant::now() + TIMEOUT;
+    world.gateways[0].drain_node(&request, deadline).await
+}
+
+async fn drain(world: &TestCluster, node: u64) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !request_drain(world, node, false).await.unwrap().done {
+        assert!(Instant::now() < deadline, "node {node} is not drained");
+        sleep(Duration::from_millis(200)).await;
+    }
+}
+
+/// The voters of the meta range according to its replicas.
+async fn meta_voters(world: &TestCluster) -> Vec<u64> {
+    let request = v1::RangesRequest::default();
+    let ranges = world.gateways[0].ranges(&request).await.unwrap().ranges;
+    let meta = ranges.iter().find(|it| it.id == RangeId::META.0).unwrap();
+    let voters = meta.replicas.iter();
+    let voters = voters.filter(|it| ["leader", "follower"].contains(&it.role.as_str()));
+    let mut voters: Vec<u64> = voters.map(|it| it.node).collect();
+    voters.sort_unstable();
+    voters
+}
+
+#[tokio::test(start_paused = true)]
+async fn five_nodes_scale_down_to_three_upgrade_and_scale_up() {
+    let world = start(421, 5).await;
+    world.put(0, "default", "key", "value").await;
+    drain(&world, 5).await;
+    drain(&world, 4).await;
+    assert_eq!(meta_voters(&world).await, [1, 2, 3]);
+    assert!(request_drain(&world, 3, false).await.is_err());
+
+    // Two of the three remaining nodes are a majority.
+    world
+        .network
+        .partition(&[1, 2].map(NodeId), &[3, 4, 5].map(NodeId));
+    sleep(SETTLE).await;
+    set_cluster_version(&world, REGIONS_VERSION).await;
+    let finish = async || {
+        world.gateways[0]
+            .finish_upgrade(Instant::now() + TIMEOUT)
+            .await
+    };
+    let refused = finish().await.unwrap_err().to_string();
+    assert!(refused.contains("node 3 is unreachable"), "{refused}");
+    world.network.heal();
+    world
+        .network
+        .partition(&[1, 2, 3].map(NodeId), &[4, 5].map(NodeId));
+    sleep(SETTLE).await;
+    let status = world.gateways[0].status().await;
+    assert_eq!(
+        status.nodes.iter().filter(|it| is_scaled_down(it)).count(),
+        2
+    );
+    assert_eq!(finish().await.unwrap(), CLUSTER_VERSION);
+    let early = request_drain(&world, 4, true)
+        .await
+        .unwrap_err()
+        .to_string();
+    assert!(early.contains("start it with the new binary"), "{early}");
+
+    world.network.heal();
+    sleep(SETTLE).await;
+    for node in [4, 5] {
+        request_drain(&world, node, true).await.unwrap();
+    }
+    let has_five = || world.nodes[0].catalog().meta_voters().len() == 5;
+    eventually("the meta range has five voters", has_five).await;
+    sleep(SETTLE).await;
+    assert_eq!(meta_voters(&world).await, [1, 2, 3, 4, 5]);
+    world
+        .network
+        .partition(&[1, 4, 5].map(NodeId), &[2, 3].map(NodeId));
+    sleep(SETTLE).await;
+    set_cluster_version(&world, CLUSTER_VERSION).await;
+    world.network.heal();
+    assert_eq!(world.value(4, "default", "key").await.unwrap(), "value");
+}
+
+#[tokio::test(start_paused = true)]
+async fn unreachable_spare_is_not_chosen() {
+    let world = start(422, 4).await;
+    drain(&world, 4).await;
+    request_drain(&world, 4, true).await.unwrap();
+    world
+        .network
+        .partition(&[1, 2].map(NodeId), &[3, 4].map(NodeId));
+    sleep(SETTLE).await;
+    let replace = async || {
+        let (progress, _) = tokio::sync::mpsc::channel(1);
+        world.nodes[0].replace_node(NodeId(3), None, progress).await
+    };
+    let epoch = world.nodes[0].catalog().epoch();
+    let refused = replace().await;
+    assert!(
+        matches!(refused, Err(ReplaceError::Unsuitable(_))),
+        "{refused:?}"
+    );
+    assert_eq!(world.nodes[0].catalog().epoch(), epoch);
+    world.network.heal();
+    world.isolate(2);
+    assert_eq!(replace().await, Ok(NodeId(4)));
+    world.put(0, "default", "key", "value").await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn stopped_drained_node_is_not_reported_as_unreachable() {
+    let world = start(423, 4).await;
+    drain(&world, 4).await;
+    // The recorder is thread-local; the whole cluster runs on this thread.
+    let recorder = recorder().unwrap();
+    let _recorder_guard = metrics::set_default_local_recorder(&recorder);
+    let series = |value| format!("quorate_peer_reachable{{peer=\"4\"}} {value}");
+    sleep(SETTLE).await;
+    assert!(recorder.handle().render().contains(&series("1")));
+    world.isolate(3);
+    sleep(SETTLE).await;
+    assert!(recorder.handle().render().contains(&series("NaN")));
+}
