@@ -17,7 +17,8 @@ use tonic::transport::channel::ResponseFuture;
 pub(crate) struct Bearer(HeaderValue);
 
 impl Bearer {
-    /// Builds the header from an access token or a login session.
+    /// Builds the header from an access token or a login session. Ignores a byte-order mark and
+    /// surrounding white space, which a token read from a file may have.
     ///
     /// # Errors
     ///
@@ -27,7 +28,8 @@ impl Bearer {
             let problem = "must be one line of letters, digits and underscores, as printed by `quorate token create`";
             FieldError::new("access_token", problem)
         };
-        if token.is_empty() {
+        let token = token.trim_start_matches('\u{feff}').trim();
+        if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(invalid());
         }
         let mut value: HeaderValue = format!("Bearer {token}").parse().map_err(|_| invalid())?;
@@ -91,6 +93,7 @@ mod tests {
     fn token_must_be_one_line_and_is_redacted() {
         let bearer = Bearer::new("qt_1_secret").unwrap();
         assert!(!format!("{bearer:?}").contains("secret"));
+        assert_eq!(Bearer::new("\u{feff}qt_1_secret\r\n").unwrap().0, bearer.0);
         for invalid_token in ["", "two\nlines"] {
             assert!(Bearer::new(invalid_token).is_err(), "{invalid_token}");
         }

@@ -24,7 +24,8 @@ pub(super) const ENDPOINT_DEFAULT: &str = "127.0.0.1:7450";
 const CERTS_DIR_DEFAULT: &str = ".quorate/certs";
 /// Environment variable with the access token, used unless `--access-token-file` is given.
 const TOKEN_VARIABLE: &str = "QUORATE_ACCESS_TOKEN";
-const TOKEN_MAX_BYTES: u64 = 4096;
+/// Maximum size of a token file: enough for a JWT of 8 KiB in UTF-16.
+const TOKEN_FILE_MAX_BYTES: u64 = 17 << 10;
 
 /// Flags that every command takes.
 #[derive(Args, Debug)]
@@ -248,7 +249,7 @@ impl GlobalArgs {
     pub(super) fn access_token(&self) -> Result<Option<AccessToken>, CliError> {
         let text = match &self.access_token_file {
             Some(path) => {
-                let text = read_file(path, TOKEN_MAX_BYTES)?;
+                let text = read_file(path, TOKEN_FILE_MAX_BYTES)?;
                 let text = quorate_documents::into_text(text).map_err(|error| {
                     CliError::usage(
                         format!("{}: {error}", path.display()),
@@ -259,7 +260,8 @@ impl GlobalArgs {
             }
             None => std::env::var(TOKEN_VARIABLE)
                 .ok()
-                .filter(|text| !text.is_empty()),
+                .filter(|text| !text.is_empty())
+                .map(|text| text.trim_start_matches('\u{feff}').trim().to_owned()),
         };
         Ok(text.map(AccessToken).or_else(|| self.session.clone()))
     }
@@ -347,6 +349,29 @@ mod tests {
         parse_timeout("1h").unwrap();
         for text in ["0", "61m", "-1s", "5", "5 s"] {
             assert!(parse_timeout(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn largest_jwt_is_read_in_any_encoding() {
+        #[derive(clap::Parser)]
+        struct Line {
+            #[command(flatten)]
+            global: GlobalArgs,
+        }
+        let token = "e".repeat(8 << 10);
+        let saved = format!("\u{feff}{token}\r\n");
+        let utf16: Vec<u8> = saved.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let arguments = [
+            "quorate",
+            "--access-token-file",
+            file.path().to_str().unwrap(),
+        ];
+        for bytes in [saved.as_bytes(), &utf16] {
+            std::fs::write(file.path(), bytes).unwrap();
+            let line = <Line as clap::Parser>::try_parse_from(arguments).unwrap();
+            assert!(line.global.access_token().unwrap().unwrap().0 == token);
         }
     }
 }

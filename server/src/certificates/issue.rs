@@ -15,7 +15,7 @@ use rcgen::{
 };
 use thiserror::Error;
 
-/// The common name of node certificates. It is not a valid user name.
+/// The common name of node certificates. A node certificate never identifies a user.
 const NODE_NAME: &str = "quorate node";
 /// New certificates are backdated by this much, for machines whose clocks are behind.
 const BACKDATED: Duration = Duration::from_secs(60 * 60);

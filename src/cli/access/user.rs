@@ -26,7 +26,7 @@ A client certificate with the user's name authenticates as that user
 (`quorate token create app`). The root role has all permissions."
     )]
     Add {
-        /// User name: up to 64 letters, digits, `-`, `.`, `_`, `:` and `@`
+        /// User name of up to 512 bytes, such as a certificate's common name or a JWT's subject
         name: String,
         /// Initial roles
         #[arg(long = "role", value_name = "ROLE,…", value_delimiter = ',')]

@@ -6,8 +6,11 @@ use quorate_proto::v1;
 use quorate_types::{Timestamp, validate_keyspace_name};
 
 use super::view::{AccessView, Claim, Requirement};
-use super::{ALL_KEYSPACES, Permission, ROLE_ROOT, validate_name};
-use crate::catalog::version::{ACCESS_VERSION, require_version};
+use super::{
+    ALL_KEYSPACES, NAME_MAX_BYTES, Permission, ROLE_ROOT, is_plain_name, name_as_argument,
+    validate_name, validate_user_name,
+};
+use crate::catalog::version::{ACCESS_VERSION, EXTERNAL_NAMES_VERSION, require_version};
 use crate::catalog::{CatalogError, next_epoch};
 
 /// Maximum number of users per cluster.
@@ -15,6 +18,8 @@ pub const USERS_MAX: usize = 5_000;
 /// Maximum number of user names that a cluster has ever had. Stored versions refer to them as
 /// authors.
 pub const AUTHORS_MAX: usize = 50_000;
+/// Maximum total length of those names, which bounds the size of the catalog.
+const AUTHORS_MAX_BYTES: usize = AUTHORS_MAX * NAME_MAX_BYTES;
 /// Maximum number of roles per cluster.
 pub const ROLES_MAX: usize = 1_000;
 /// Maximum number of grants per role.
@@ -130,6 +135,7 @@ pub fn with_access(base: &wire::Catalog, change: &Change) -> Result<wire::Catalo
     let epoch = next.epoch;
     let access = next.access.get_or_insert_default();
     access.make(change, epoch)?;
+    check_names_supported(base, access)?;
     access.changes += 1;
     let view = AccessView::new(access);
     if view.is_enabled() && !view.has_administrator() {
@@ -141,12 +147,26 @@ pub fn with_access(base: &wire::Catalog, change: &Change) -> Result<wire::Catalo
     Ok(next)
 }
 
+/// Older nodes cannot verify the sessions of a user whose name is not plain, or restore that user.
+fn check_names_supported(
+    base: &wire::Catalog,
+    access: &wire::CatalogAccess,
+) -> Result<(), CatalogError> {
+    let Some(user) = access.users.iter().find(|user| !is_plain_name(&user.name)) else {
+        return Ok(());
+    };
+    let feature = format!("user names such as `{}`", user.name);
+    require_version(base, EXTERNAL_NAMES_VERSION, &feature)
+}
+
 /// Assigns an author number to a name, unless it has one.
 pub(crate) fn add_author(access: &mut wire::CatalogAccess, name: &str) -> Result<(), CatalogError> {
     if !access.authors.iter().any(|known| known == name) {
-        if access.authors.len() >= AUTHORS_MAX {
+        let bytes: usize = access.authors.iter().map(String::len).sum();
+        if access.authors.len() >= AUTHORS_MAX || bytes + name.len() > AUTHORS_MAX_BYTES {
             return Err(refused(format!(
-                "the cluster has reached its lifetime limit of {AUTHORS_MAX} user names; reuse a former name"
+                "the cluster has reached its lifetime limit of {AUTHORS_MAX} user names or \
+                 {AUTHORS_MAX_BYTES} bytes of them; reuse a former name"
             )));
         }
         access.authors.push(name.to_owned());
@@ -184,6 +204,7 @@ pub fn with_users_restored(
             };
         }
     }
+    check_names_supported(base, access)?;
     if access.session_key.is_empty() {
         access.session_key = Bytes::copy_from_slice(session_key);
     }
@@ -314,9 +335,13 @@ impl AccessEditor for wire::CatalogAccess {
             .and_then(|user| user.authorize(&Requirement::Everything(Permission::Admin)))
             .is_err()
         {
+            let argument = name_as_argument(caller);
             let command = match view.user(caller) {
-                Some(_) => format!("quorate user grant-role {caller} {ROLE_ROOT}"),
-                None => format!("quorate user add {caller} --role {ROLE_ROOT}"),
+                Some(_) => format!("quorate user grant-role {argument} {ROLE_ROOT}"),
+                None if argument == caller => {
+                    format!("quorate user add {caller} --role {ROLE_ROOT}")
+                }
+                None => format!("quorate user add --role {ROLE_ROOT} {argument}"),
             };
             return Err(refused(format!(
                 "your user `{caller}` would be locked out; first run `{command}`, or have an administrator \
@@ -328,7 +353,7 @@ impl AccessEditor for wire::CatalogAccess {
     }
 
     fn add_user(&mut self, name: &str, roles: &[String], epoch: u64) -> Result<(), CatalogError> {
-        validate_name("user", name).map_err(|error| refused(error.problem))?;
+        validate_user_name(name).map_err(|error| refused(error.problem))?;
         if self.users.iter().any(|user| user.name == name) {
             return Err(refused(format!("user `{name}` already exists")));
         }

@@ -23,8 +23,10 @@ use quorate_types::FieldError;
 pub const ROLE_ROOT: &str = "root";
 /// The keyspace name with which a grant covers all keyspaces.
 pub const ALL_KEYSPACES: &str = "*";
-/// Maximum length of a user name (X.520) or role name.
+/// Maximum length of a plain name, as of a common name in X.520.
 const NAME_MAX_BYTES: usize = 64;
+/// Maximum length of a user name. Enough for any OpenID Connect subject or Kubernetes service account.
+pub const USER_NAME_MAX_BYTES: usize = 512;
 
 /// A kind of access that a grant allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,18 +64,60 @@ impl fmt::Display for Permission {
     }
 }
 
-/// Validates a user or role name. Names appear in certificates, file names and headers.
+/// Whether a name is safe as it is in file names, headers and shell commands.
+fn is_plain_name(text: &str) -> bool {
+    (1..=NAME_MAX_BYTES).contains(&text.len())
+        && text.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-._@:".contains(&byte))
+}
+
+/// Formats a name as the last arguments of a suggested shell command.
+fn name_as_argument(name: &str) -> String {
+    if is_plain_name(name) {
+        return name.to_owned();
+    }
+    format!("-- '{}'", name.replace('\'', r"'\''"))
+}
+
+/// Whether a character is a control character, or invisibly changes how a name is displayed.
+fn is_invisible(character: char) -> bool {
+    character.is_control()
+        || matches!(
+            character,
+            '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}'
+        )
+}
+
+/// Validates a user name. External CAs and JWT issuers choose these, so almost any text is allowed.
+///
+/// # Errors
+///
+/// The name is invalid; the error states what is allowed.
+pub fn validate_user_name(text: &str) -> Result<(), FieldError> {
+    let problem = if text.is_empty() || text.len() > USER_NAME_MAX_BYTES {
+        format!("expected 1 to {USER_NAME_MAX_BYTES} bytes")
+    } else if text.trim() != text {
+        format!("{text:?} begins or ends with white space")
+    } else if text.contains(is_invisible) {
+        format!("{text:?} has a control character or an invisible one")
+    } else {
+        return Ok(());
+    };
+    Err(FieldError::new(
+        "user",
+        format!("invalid user name: {problem}"),
+    ))
+}
+
+/// Validates a plain name: that of a role, or of a user in the name of a certificate file.
 ///
 /// # Errors
 ///
 /// The name is invalid; the error states what is allowed.
 pub fn validate_name(field: &'static str, text: &str) -> Result<(), FieldError> {
-    let is_valid = (1..=NAME_MAX_BYTES).contains(&text.len())
-        && text.starts_with(|first: char| first.is_ascii_alphanumeric())
-        && text
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b"-._@:".contains(&byte));
-    if is_valid {
+    if is_plain_name(text) {
         return Ok(());
     }
     let problem = format!(

@@ -1,15 +1,21 @@
 //! Bearer credentials. The catalog stores access tokens as hashes. It does not store sessions: they
 //! are signed, so that any node can verify them locally.
 
+use std::borrow::Cow;
+
 use hmac::{Hmac, Mac};
 use quorate_types::Timestamp;
 use quorate_types::hex;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
+use super::is_plain_name;
+
 const TOKEN: &str = "qt";
 const SESSION: &str = "qs";
 const SEPARATOR: char = '_';
+/// Precedes a user name in hexadecimal. A session must fit in a header, and a name may be any text.
+const ENCODED_USER: char = '%';
 /// Number of hexadecimal digits in a token's ID.
 const ID_DIGITS: usize = 12;
 /// Size of a token's secret, in 64-bit words.
@@ -79,6 +85,23 @@ pub(super) fn read(text: &str) -> Option<ParsedSecret<'_>> {
     }
 }
 
+fn encode_user(name: &str) -> Cow<'_, str> {
+    if is_plain_name(name) {
+        return name.into();
+    }
+    format!("{ENCODED_USER}{}", hex::encode(name.as_bytes())).into()
+}
+
+/// Decodes the user name of a session that [`read`] has parsed. `None` if it is malformed.
+pub(super) fn decode_user(text: &str) -> Option<Cow<'_, str>> {
+    let Some(digits) = text.strip_prefix(ENCODED_USER) else {
+        return Some(text.into());
+    };
+    let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
+    let bytes: Option<Vec<u8>> = (0..digits.len()).step_by(2).map(byte).collect();
+    String::from_utf8(bytes?).ok().map(Cow::Owned)
+}
+
 impl Session<'_> {
     /// The session's text, signed with the catalog's key.
     pub fn sign(&self, key: &[u8]) -> String {
@@ -97,7 +120,8 @@ impl Session<'_> {
         let expires_at = self.expires_at.0 / 1000;
         format!(
             "{}{SEPARATOR}{expires_at}{SEPARATOR}{}",
-            self.generation, self.user
+            self.generation,
+            encode_user(self.user)
         )
     }
 

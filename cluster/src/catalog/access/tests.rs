@@ -9,7 +9,7 @@ use super::keys::Keys;
 use super::secret::{NewToken, Session, hash};
 use super::view::{AccessError, AccessView, Claim, Requirement};
 use super::{Permission, ROLE_ROOT};
-use crate::catalog::version::{ACCESS_VERSION, with_version_raised};
+use crate::catalog::version::{ACCESS_VERSION, EXTERNAL_NAMES_VERSION, with_version_raised};
 use crate::catalog::{CatalogError, first_catalog, tests::nodes};
 
 const NOW: Timestamp = Timestamp::from_millis(1_000);
@@ -276,4 +276,59 @@ fn password_change_or_user_removal_ends_sessions() {
     assert!(!is_known(&apply_changes(&base, &[password("two")]), NOW));
     let again = [Change::RemoveUser("bob".to_owned()), add_user("bob", &[])];
     assert!(!is_known(&apply_changes(&base, &again), NOW));
+}
+
+#[test]
+fn subjects_of_external_issuers_are_users_and_can_log_in() {
+    let base = with_version_raised(&catalog(), |_| Some(EXTERNAL_NAMES_VERSION)).unwrap();
+    for name in [
+        "spiffe://example.org/ns/shop/sa/app",
+        "auth0|0123456789abcdef",
+        "repo:example/shop:ref:refs/heads/main",
+        "-AAAAAAAAAAAAAAAAAAAAIkzqFVrSaSaFHy782bb_aQ",
+        "system:serviceaccount:monitoring:prometheus-kube-prometheus-prometheus",
+        "Zoë O'Neill",
+        "%61",
+    ] {
+        let early = rejection_message(&catalog(), &add_user(name, &[]));
+        assert!(early.contains("upgrade finish"), "{early}");
+        let password = Change::SetPassword {
+            user: name.to_owned(),
+            hash: "hash".to_owned(),
+            session_key: "key".into(),
+        };
+        let view = view(&apply_changes(&base, &[add_user(name, &[]), password]));
+        let session = Session {
+            user: name,
+            generation: view.user(name).unwrap().generation(),
+            expires_at: Timestamp::from_millis(2_000),
+        };
+        let text = session.sign(b"key");
+        assert!(text.bytes().all(|byte| byte.is_ascii_graphic()), "{text}");
+        for claim in [Claim::Verified(name), Claim::Secret(&text)] {
+            assert_eq!(view.authenticate(claim, NOW).unwrap().name(), name);
+        }
+    }
+    for name in [
+        "",
+        " a",
+        "a\r",
+        "\u{feff}a",
+        "a\u{1b}b",
+        "a\u{202e}b",
+        &"a".repeat(513),
+    ] {
+        let refused = rejection_message(&base, &add_user(name, &[]));
+        assert!(refused.contains("invalid user name"), "{refused}");
+    }
+}
+
+#[test]
+fn suggested_command_quotes_the_user_name() {
+    let user = "auth0|it's".to_owned();
+    let message = AccessError::UnknownUser { user }.to_string();
+    assert!(
+        message.contains(r"user add -- 'auth0|it'\''s'"),
+        "{message}"
+    );
 }

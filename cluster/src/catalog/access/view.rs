@@ -12,7 +12,7 @@ use thiserror::Error;
 
 use super::keys::Keys;
 use super::secret::{self, ParsedSecret};
-use super::{ALL_KEYSPACES, Permission, ROLE_ROOT};
+use super::{ALL_KEYSPACES, Permission, ROLE_ROOT, name_as_argument, validate_user_name};
 
 /// The credentials that a request presents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,9 +50,7 @@ pub enum AccessError {
     #[error("invalid user name or password")]
     BadPassword,
     /// A certificate or JWT names a user that does not exist.
-    #[error(
-        "user `{user}` from the certificate or JWT does not exist; add it with `quorate user add {user}`"
-    )]
+    #[error("{}", describe_unknown_user(user))]
     UnknownUser {
         /// The name in the certificate or JWT.
         user: String,
@@ -73,6 +71,20 @@ pub enum AccessError {
         /// The missing permission.
         permission: Permission,
     },
+}
+
+fn describe_unknown_user(user: &str) -> String {
+    if user.is_empty() {
+        return "the certificate or JWT names no user; a certificate needs a common name (CN) or a SPIFFE ID"
+            .to_owned();
+    }
+    match validate_user_name(user) {
+        Ok(()) => format!(
+            "user `{user}` from the certificate or JWT does not exist; add it with `quorate user add {}`",
+            name_as_argument(user)
+        ),
+        Err(error) => format!("the certificate or JWT has an {}", error.problem),
+    }
 }
 
 /// The authorization that a request requires.
@@ -241,7 +253,8 @@ impl User {
         granted.filter(move |it| it.applies_to(keyspace) && it.permissions.contains(&permission))
     }
 
-    fn has_global_permission(&self, permission: Permission) -> bool {
+    /// Whether the user has a permission on all keys of all keyspaces.
+    pub fn has_global_permission(&self, permission: Permission) -> bool {
         let mut granted = self.granted.iter();
         granted.any(|it| {
             it.keyspace.is_none() && it.keys == Keys::ALL && it.permissions.contains(&permission)
@@ -380,6 +393,11 @@ impl AccessView {
                 (hash_matches && now < token.expires_at).then(|| self.user(&token.user))?
             }
             ParsedSecret::Session { session, mac } => {
+                let name = secret::decode_user(session.user)?;
+                let session = secret::Session {
+                    user: &name,
+                    ..session
+                };
                 let is_signed = session.is_signed(mac, &self.session_key);
                 let user = self.user(session.user).filter(|_| is_signed)?;
                 let is_current = user.generation == session.generation && now < session.expires_at;

@@ -143,7 +143,12 @@ impl Issuer {
             audience,
             user_claim,
         } = &self.options;
-        if claims["iss"] != *issuer {
+        // A SPIFFE JWT-SVID need not have an issuer. The trust domain in its subject stands for one.
+        let subject = claims["sub"].as_str().unwrap_or_default();
+        let path = subject.strip_prefix(issuer.as_str());
+        let is_in_trust_domain =
+            issuer.starts_with("spiffe://") && path.is_some_and(|path| path.starts_with('/'));
+        if claims["iss"] != *issuer && !(claims["iss"].is_null() && is_in_trust_domain) {
             return Err("its `iss` claim does not match --jwt-issuer");
         }
         let mut audiences = claims["aud"]

@@ -111,3 +111,24 @@ fn key_sets_parse_in_any_encoding_or_fail_with_a_reason() {
     assert!(parse_error("-----BEGIN PUBLIC KEY-----").contains("JSON Web Key Set"));
     assert!(parse_error(r#"{"keys":[{"kty":"oct","k":"AA"}]}"#).contains("has 0 public keys"));
 }
+
+#[test]
+fn spiffe_token_without_issuer_must_belong_to_the_trust_domain() {
+    let is_accepted = |issuer: &str, subject: &str| {
+        let options = JwtOptions {
+            issuer: issuer.to_owned(),
+            audience: "quorate".to_owned(),
+            user_claim: "sub".to_owned(),
+        };
+        let issuer = Issuer {
+            options,
+            keys: JwtKeys::parse(&generated_key_set()).unwrap(),
+            verified: Mutex::default(),
+        };
+        let claims = json!({"aud": ["quorate"], "sub": subject, "exp": 1001});
+        issuer.validate_claims(&claims).is_ok()
+    };
+    assert!(is_accepted("spiffe://a.org", "spiffe://a.org/app"));
+    assert!(!is_accepted("spiffe://a.org", "spiffe://a.org.example/app"));
+    assert!(!is_accepted("https://a.org", "https://a.org/app"));
+}
