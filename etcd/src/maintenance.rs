@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use prost::Message;
+use quorate_gateway::access::Principal;
 use quorate_proto::etcd::etcdserverpb::maintenance_server::Maintenance;
 use quorate_proto::etcd::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
@@ -166,10 +167,11 @@ impl Maintenance for MaintenanceService {
     ) -> Result<Response<Self::SnapshotStream>, Status> {
         let steps = StepDeadlines::from_metadata(request.metadata())?;
         let store = self.0.clone();
+        let principal = Principal::from_extensions(request.extensions());
         let permit = self.admit_full_read()?;
         Ok(Response::new(spawn_stream(move |parts| async move {
             let _permit = permit;
-            store.snapshot(steps, parts).await
+            store.snapshot(principal, steps, parts).await
         })))
     }
 

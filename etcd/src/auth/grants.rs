@@ -38,7 +38,7 @@ pub(super) fn to_grant(keyspace: &str, permission: Permission) -> Grant {
 
 /// Converts a grant to an etcd permission. Returns `None` if it allows neither reads nor writes in this
 /// keyspace.
-pub(super) fn to_permission(keyspace: &str, grant: &Grant) -> Option<Permission> {
+pub(crate) fn to_permission(keyspace: &str, grant: &Grant) -> Option<Permission> {
     if ![keyspace, ALL_KEYSPACES].contains(&&*grant.keyspace) {
         return None;
     }

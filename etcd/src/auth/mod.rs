@@ -2,7 +2,7 @@
 //! manage the same users. `changes` implements etcd's checks, and `grants` converts its permissions.
 
 mod changes;
-mod grants;
+pub(crate) mod grants;
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;

@@ -1,10 +1,12 @@
 //! Exports an etcd keyspace in etcd's snapshot format. `etcdctl snapshot save` downloads it, and
-//! `etcdutl snapshot restore` turns it into an etcd with the same keys, revisions and leases.
+//! `etcdutl snapshot restore` turns it into an etcd with the same keys, revisions and leases. If access
+//! control is on, that etcd requires authentication too.
 //!
 //! etcd orders rows by revision, but ranges are read in key order. The rows are therefore spooled to one
 //! temporary file, and the snapshot is built in a second. Both are unnamed files in the node's data
 //! directory, and do not outlive the process.
 
+mod access;
 mod bolt;
 
 use std::collections::BTreeSet;
@@ -15,6 +17,8 @@ use std::path::Path;
 
 use bytes::Bytes;
 use prost::Message;
+use quorate_gateway::access::Principal;
+use quorate_gateway::access::service::ADMIN;
 use quorate_proto::etcd::etcdserverpb::SnapshotResponse;
 use quorate_proto::etcd::mvccpb::KeyValue;
 use quorate_proto::internal::{EtcdLease, EtcdLeaseLook};
@@ -27,6 +31,7 @@ use super::pages::Pages;
 use super::steps::StepDeadlines;
 use super::streams::Sender;
 use crate::admission::admit_etcd;
+use access::{Rows, SavedAccess};
 use bolt::BoltWriter;
 
 /// Maximum number of snapshot bytes in one response message.
@@ -131,6 +136,7 @@ struct StoreState {
     revision: i64,
     term: u64,
     leases: Vec<EtcdLease>,
+    access: SavedAccess,
 }
 
 /// Builds the snapshot. Returns the file, rewound to its start, and its length.
@@ -172,7 +178,16 @@ fn build_snapshot(
     let metadata = metadata.into_iter();
     let meta =
         writer.bucket(metadata.map(|(name, value)| Ok((name.as_bytes().to_vec(), value))))?;
-    let mut file = writer.finish(&[("key", keys), ("lease", leases), ("meta", meta)])?;
+    let mut bucket = |rows: Rows| writer.bucket(rows.into_iter().map(Ok));
+    let buckets = [
+        ("auth", bucket(state.access.settings)?),
+        ("authRoles", bucket(state.access.roles)?),
+        ("authUsers", bucket(state.access.users)?),
+        ("key", keys),
+        ("lease", leases),
+        ("meta", meta),
+    ];
+    let mut file = writer.finish(&buckets)?;
     let bytes = file.seek(SeekFrom::End(0))?;
     file.seek(SeekFrom::Start(0))?;
     Ok((file, bytes))
@@ -227,9 +242,10 @@ async fn run_blocking<T: Send + 'static>(
 }
 
 impl EtcdStore {
-    /// Streams an etcd snapshot file with all rows at one revision and the current leases.
+    /// Streams an etcd snapshot file with all rows at one revision, and the current leases and users.
     pub(super) async fn snapshot(
         self,
+        principal: Principal,
         steps: StepDeadlines,
         parts: Sender<SnapshotResponse>,
     ) -> Result<(), Status> {
@@ -242,7 +258,15 @@ impl EtcdStore {
             spool = run_blocking(move || spool.add(&page.response.kvs).map(|()| spool)).await?;
         }
         let (header, leases) = self.leases(EtcdLeaseLook::default(), steps.next()).await?;
+        let catalog = self.gateway.node().catalog();
+        let is_admin = self.gateway.authorize_one(&principal, &ADMIN).is_ok();
+        let access = SavedAccess::new(
+            &catalog,
+            &self.keyspace,
+            is_admin || !catalog.access().is_enabled(),
+        );
         let state = StoreState {
+            access,
             revision: pages.revision,
             term: header.raft_term,
             leases,
