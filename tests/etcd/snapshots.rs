@@ -14,6 +14,7 @@ use quorate_proto::etcd::etcdserverpb::{
     RangeResponse, SnapshotRequest,
 };
 
+use super::raw_http::send;
 use super::servers::{ETCD_3_4, ETCD_3_5, Server, find, start_etcd, start_etcd_from, start_nodes};
 use super::streamed::connect;
 
@@ -67,8 +68,19 @@ async fn read_all(server: &Server) -> RangeResponse {
 }
 
 async fn save(server: &Server, to: &Path) {
+    save_as(server, None, to).await;
+}
+
+/// Saves a snapshot, with an authentication token if there is one.
+async fn save_as(server: &Server, token: Option<&str>, to: &Path) {
+    let mut request = tonic::Request::new(SnapshotRequest {});
+    if let Some(token) = token {
+        request
+            .metadata_mut()
+            .insert("token", token.parse().unwrap());
+    }
     let client = MaintenanceClient::connect(server.endpoints[0].clone()).await;
-    let stream = client.unwrap().snapshot(SnapshotRequest {}).await;
+    let stream = client.unwrap().snapshot(request).await;
     let (mut stream, mut copy) = (stream.unwrap().into_inner(), Vec::new());
     while let Some(part) = stream.message().await.unwrap() {
         copy.extend(part.blob);
@@ -79,8 +91,6 @@ async fn save(server: &Server, to: &Path) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; needs etcd 3.5"]
 async fn etcd_restores_a_quorate_snapshot() {
-    let etcd = find("etcd", "QUORATE_ETCD", ETCD_3_5);
-    let etcdutl = find("etcdutl", "QUORATE_ETCDUTL", ETCD_3_5);
     let quorate = start_nodes(1);
     fill(&quorate).await;
     let before = read_all(&quorate).await;
@@ -88,17 +98,22 @@ async fn etcd_restores_a_quorate_snapshot() {
     let copy = dir.path().join("copy.db");
     save(&quorate, &copy).await;
 
-    let restored = start_etcd_from(&etcd, |data| {
+    assert_same_contents(&restore_into_etcd(&copy), &before).await;
+}
+
+fn restore_into_etcd(copy: &Path) -> Server {
+    let etcd = find("etcd", "QUORATE_ETCD", ETCD_3_5);
+    let etcdutl = find("etcdutl", "QUORATE_ETCDUTL", ETCD_3_5);
+    start_etcd_from(&etcd, |data| {
         let restore = Command::new(etcdutl)
             .args(["snapshot", "restore"])
-            .arg(&copy)
+            .arg(copy)
             .arg("--data-dir")
             .arg(data)
             .output()
             .unwrap();
         assert!(restore.status.success(), "{restore:?}");
-    });
-    assert_same_contents(&restored, &before).await;
+    })
 }
 
 async fn assert_same_contents(restored: &Server, before: &RangeResponse) {
@@ -178,6 +193,14 @@ async fn import_snapshot(source: Server) {
     save(&source, copy.as_ref()).await;
     std::fs::write(&truncated, &std::fs::read(&copy).unwrap()[..100_000]).unwrap();
     expect_exit_code(7, &target, &["import", &truncated]);
+    // A member's own database has no checksum, so only its pages show that it is truncated.
+    let (whole, bare) = (std::fs::read(&copy).unwrap(), format!("{copy}.bare"));
+    std::fs::write(&bare, &whole[..32 << 10]).unwrap();
+    expect_exit_code(7, &target, &["import", &bare, "--skip-hash-check"]);
+    std::fs::write(&bare, &whole[..whole.len() - 32]).unwrap();
+    expect_exit_code(2, &target, &["import", &bare]);
+    let other = ["import", &bare, "--skip-hash-check", "--keyspace", "other"];
+    expect_exit_code(0, &target, &other);
     expect_exit_code(0, &target, &["import", &copy]);
     expect_exit_code(4, &target, &["import", &copy]);
     let before = read_all(&source).await;
@@ -254,4 +277,103 @@ async fn follow_until_switch(source: Server) {
         stderr_lines.next()
     );
     assert_same_contents(&target, &read_all(&source).await).await;
+}
+
+fn post(server: &Server, path: &str, body: &str) -> String {
+    let response = send(
+        &server.endpoints[0],
+        &format!("POST /v3/{path}\nAccept: */*"),
+        body,
+    );
+    response.unwrap().text().unwrap()
+}
+
+/// Enables authentication for `root` and for `reader`, who may read all keys. Their password is `p`.
+fn enable_auth(server: &Server) {
+    let all = r#"{"name":"read-all","perm":{"permType":"READ","key":"AA==","range_end":"AA=="}}"#;
+    for (path, body) in [
+        ("user/add", r#"{"name":"root","password":"p"}"#),
+        ("user/grant", r#"{"user":"root","role":"root"}"#),
+        ("user/add", r#"{"name":"reader","password":"p"}"#),
+        ("role/add", r#"{"name":"read-all"}"#),
+        ("role/grant", all),
+        ("user/grant", r#"{"user":"reader","role":"read-all"}"#),
+        ("enable", "{}"),
+    ] {
+        let response = post(server, &format!("auth/{path}"), body);
+        assert!(response.contains("header"), "{path}: {response}");
+    }
+}
+
+fn log_in(server: &Server, user: &str) -> String {
+    let body = format!(r#"{{"name":"{user}","password":"p"}}"#);
+    let response = post(server, "auth/authenticate", &body);
+    let response: serde_json::Value = serde_json::from_str(&response).unwrap();
+    response["token"].as_str().unwrap().to_owned()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn authentication_is_used_by_imports_and_kept_in_snapshots() {
+    let (source, target) = (start_nodes(1), start_nodes(1));
+    read_all(&source).await;
+    put(&source, "key".into()).await;
+    let before = read_all(&source).await;
+    enable_auth(&source);
+    let dir = tempfile::tempdir().unwrap();
+    let password = dir.path().join("password").display().to_string();
+    let anonymous = [
+        "import",
+        "--from-etcd",
+        &source.endpoints[0],
+        "--switch-after",
+        "10ms",
+    ];
+    let refused = quorate(&target, &anonymous).output().unwrap();
+    assert!(
+        String::from_utf8_lossy(&refused.stderr).contains("--etcd-user"),
+        "{refused:?}"
+    );
+    let login = ["--etcd-user", "root", "--etcd-password-file", &password];
+    for (text, code) in [("wrong", 1), ("\u{feff}p\r\n", 0)] {
+        std::fs::write(&password, text).unwrap();
+        expect_exit_code(code, &target, &[&anonymous[..], &login].concat());
+    }
+    assert!(read_all(&target).await.kvs == before.kvs);
+
+    let copy = dir.path().join("copy.db");
+    for (user, lists_users) in [("root", true), ("reader", false)] {
+        save_as(&source, Some(&log_in(&source, user)), &copy).await;
+        let bytes = std::fs::read(&copy).unwrap();
+        let has = |part: &[u8]| bytes.windows(part.len()).any(|found| found == part);
+        assert!(has(b"authEnabled\x01") && !has(b"argon2"), "{user}");
+        assert_eq!(has(b"read-all"), lists_users, "{user}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs etcd 3.5"]
+async fn etcd_restored_from_a_snapshot_requires_authentication() {
+    let (quorate, dir) = (start_nodes(1), tempfile::tempdir().unwrap());
+    read_all(&quorate).await;
+    enable_auth(&quorate);
+    let copy = dir.path().join("copy.db");
+    save_as(&quorate, Some(&log_in(&quorate, "root")), &copy).await;
+    let restored = restore_into_etcd(&copy);
+    let started = Instant::now();
+    let refused = loop {
+        let mut client = connect(&restored.endpoints[0]).await;
+        let request = RangeRequest {
+            key: "key".into(),
+            ..RangeRequest::default()
+        };
+        let refused = client.range(request).await.unwrap_err();
+        if refused.code() != tonic::Code::Unavailable || started.elapsed() > READY_TIMEOUT {
+            break refused;
+        }
+        tokio::time::sleep(POLL).await;
+    };
+    assert!(
+        refused.message().contains("user name is empty"),
+        "{refused}"
+    );
 }

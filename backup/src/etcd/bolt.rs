@@ -14,6 +14,8 @@ const MAGIC: u64 = 0xED0C_DAED;
 const HEADER_BYTES: usize = 16;
 /// Size of a meta page's header, metadata and checksum.
 const META_BYTES: usize = 80;
+/// Offset of the FNV-1a checksum of a meta page's metadata.
+const CHECKSUM_OFFSET: usize = 72;
 const BRANCH: u64 = 0x01;
 const LEAF: u64 = 0x02;
 
@@ -32,6 +34,12 @@ fn number(bytes: &Bytes, offset: usize, length: usize) -> io::Result<u64> {
     Ok(slice_at(bytes, offset, length)?
         .iter()
         .rfold(0, |number, byte| number << 8 | u64::from(*byte)))
+}
+
+fn fnv1a(bytes: &[u8]) -> u64 {
+    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
+    })
 }
 
 /// An open bbolt file.
@@ -59,11 +67,18 @@ impl Bolt {
         let first = bolt.read(0, META_BYTES as u64)?;
         bolt.page_bytes = number(&first, 24, 4)?.max(META_BYTES as u64);
         let second = bolt.read(bolt.page_bytes, META_BYTES as u64)?;
-        let newer = if number(&first, 64, 8)? >= number(&second, 64, 8)? {
-            first
-        } else {
-            second
+        // A crash can tear the newer meta page. The older one is then the last commit.
+        let is_intact = |meta: &Bytes| {
+            let expected = fnv1a(&meta[HEADER_BYTES..CHECKSUM_OFFSET]);
+            number(meta, CHECKSUM_OFFSET, 8).is_ok_and(|checksum| checksum == expected)
         };
+        let intact = [first, second].into_iter().filter(is_intact);
+        let newer = intact
+            .max_by_key(|meta| number(meta, 64, 8).unwrap_or(0))
+            .ok_or_else(|| invalid("both meta pages have a wrong checksum"))?;
+        if number(&newer, 56, 8)?.saturating_mul(bolt.page_bytes) > bolt.length {
+            return Err(invalid("the file is truncated"));
+        }
         bolt.root = number(&newer, 32, 8)?;
         Ok(bolt)
     }
@@ -157,7 +172,7 @@ impl Rows<'_> {
 mod tests {
     use super::*;
 
-    /// Pages of 128 bytes: two meta pages that point to the root, a branch, and a leaf with one row.
+    /// Pages of 128 bytes: a meta page that points to the root, a torn one, a branch, and a leaf with one row.
     fn sample() -> Vec<u8> {
         let mut bytes = vec![0; 512];
         for (offset, byte) in [
@@ -176,6 +191,8 @@ mod tests {
         ] {
             bytes[offset] = byte;
         }
+        let checksum = fnv1a(&bytes[HEADER_BYTES..CHECKSUM_OFFSET]);
+        bytes[CHECKSUM_OFFSET..META_BYTES].copy_from_slice(&checksum.to_le_bytes());
         bytes
     }
 
@@ -193,6 +210,7 @@ mod tests {
             Some(("k".into(), "v".into()))
         );
         for (offset, byte, problem) in [
+            (32, 3, "checksum"),
             (280, 2, "loop"),
             (287, 255, "truncated"),
             (399, 255, "truncated"),

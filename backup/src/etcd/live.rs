@@ -1,5 +1,6 @@
 //! Import from a running etcd: copies its keys at one revision, then follows a watch until cutover.
 
+use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -9,12 +10,12 @@ use futures::{StreamExt, stream};
 use http_body_util::BodyExt;
 use quorate_client::Admin;
 use quorate_proto::etcd::etcdserverpb::{
-    self as etcd, kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
-    watch_request::RequestUnion,
+    self as etcd, auth_client::AuthClient, kv_client::KvClient, lease_client::LeaseClient,
+    watch_client::WatchClient, watch_request::RequestUnion,
 };
 use quorate_proto::etcd::mvccpb::event::EventType;
 use tokio::time::{sleep, timeout};
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use super::{ImportSummary, begin, finish, to_saved_row};
 use crate::loader::Loader;
@@ -29,11 +30,42 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const WATCH_ATTEMPTS: u32 = 60;
 const WATCH_RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// An etcd user.
+#[derive(Clone)]
+pub struct Login {
+    /// The user's name.
+    pub user: String,
+    /// The user's password.
+    pub password: String,
+}
+
+/// Omits the password.
+impl std::fmt::Debug for Login {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.user.fmt(f)
+    }
+}
+
 /// A member of an etcd cluster.
 #[derive(Clone, Debug)]
 pub struct Source {
     client: reqwest::Client,
     origin: http::Uri,
+    login: Option<Login>,
+    /// The token from the last authentication, which is sent with every call.
+    token: Arc<Mutex<Option<http::HeaderValue>>>,
+}
+
+/// Whether etcd rejected a token that has expired, or predates a change of users or roles.
+fn is_stale_token(status: &Status) -> bool {
+    status.code() == Code::Unauthenticated
+        || status.message().contains("revision of auth store is old")
+        || is_anonymous(status)
+}
+
+/// Whether etcd rejected a call because it carried no identity.
+fn is_anonymous(status: &Status) -> bool {
+    status.message().contains("user name is empty")
 }
 
 impl tower_service::Service<http::Request<tonic::body::Body>> for Source {
@@ -45,7 +77,10 @@ impl tower_service::Service<http::Request<tonic::body::Body>> for Source {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, call: http::Request<tonic::body::Body>) -> Self::Future {
+    fn call(&mut self, mut call: http::Request<tonic::body::Body>) -> Self::Future {
+        if let Some(token) = &*self.token.lock().unwrap_or_else(PoisonError::into_inner) {
+            call.headers_mut().insert("token", token.clone());
+        }
         let client = self.client.clone();
         let call = call.map(|body| reqwest::Body::wrap_stream(body.into_data_stream()));
         Box::pin(async move { Ok(client.execute(call.try_into()?).await?.into()) })
@@ -62,6 +97,7 @@ impl Source {
         endpoint: &str,
         ca_pem: Option<&str>,
         identity: Option<&str>,
+        login: Option<Login>,
     ) -> Result<Source, BackupError> {
         quorate_tls::install_crypto_provider();
         let url = match (endpoint.contains("://"), ca_pem.or(identity)) {
@@ -91,10 +127,66 @@ impl Source {
             origin: url
                 .parse()
                 .map_err(BackupError::external(format!("use the address {endpoint}")))?,
+            login,
+            token: Arc::default(),
         })
     }
 
+    /// Gets a new token, if there is a user and etcd has authentication enabled.
+    async fn authenticate(&self) -> Result<(), Status> {
+        let Some(Login { user, password }) = self.login.clone() else {
+            return Ok(());
+        };
+        // etcd 3.4 rejects even this call if it carries an expired token.
+        let anonymous = Source {
+            token: Arc::default(),
+            ..self.clone()
+        };
+        let mut client = AuthClient::with_origin(anonymous, self.origin.clone());
+        let request = etcd::AuthenticateRequest {
+            name: user,
+            password,
+        };
+        match client.authenticate(request).await {
+            Ok(response) => {
+                let token = http::HeaderValue::try_from(response.into_inner().token);
+                let mut token = token.map_err(|_| Status::internal("invalid token"))?;
+                token.set_sensitive(true);
+                *self.token.lock().unwrap_or_else(PoisonError::into_inner) = Some(token);
+                Ok(())
+            }
+            Err(status) if status.message().contains("authentication is not enabled") => Ok(()),
+            Err(status) => Err(status),
+        }
+    }
+
+    /// Makes a call, and repeats it with a new token if etcd asks for one.
+    async fn authenticated<T, F>(&self, call: impl Fn() -> F) -> Result<T, BackupError>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        let mut result = call().await;
+        if self.login.is_some() && result.as_ref().is_err_and(is_stale_token) {
+            result = match self.authenticate().await {
+                Ok(()) => call().await,
+                Err(status) => Err(status),
+            };
+        }
+        result.map_err(|status| self.read_error(&status))
+    }
+
     fn read_error(&self, status: &Status) -> BackupError {
+        if is_anonymous(status) || status.code() == Code::PermissionDenied {
+            return BackupError::refused(
+                format!(
+                    "etcd at {} denied access: {}",
+                    self.origin,
+                    status.message()
+                ),
+                "name an etcd user that has the root role with --etcd-user and --etcd-password-file, or \
+                 with --cert and --key",
+            );
+        }
         let problem = std::error::Error::source(status)
             .map_or(status.message().to_owned(), |source| {
                 quorate_types::chain(source)
@@ -103,13 +195,13 @@ impl Source {
     }
 
     async fn range(&self, request: etcd::RangeRequest) -> Result<etcd::RangeResponse, BackupError> {
-        let mut client = KvClient::with_origin(self.clone(), self.origin.clone())
-            .max_decoding_message_size(usize::MAX);
-        Ok(client
-            .range(request)
-            .await
-            .map_err(|status| self.read_error(&status))?
-            .into_inner())
+        let call = || {
+            let mut client = KvClient::with_origin(self.clone(), self.origin.clone())
+                .max_decoding_message_size(usize::MAX);
+            let request = request.clone();
+            async move { client.range(request).await }
+        };
+        Ok(self.authenticated(call).await?.into_inner())
     }
 
     async fn revision(&self) -> Result<i64, BackupError> {
@@ -123,6 +215,8 @@ impl Source {
     }
 
     async fn watch(&self, start_revision: i64) -> Result<Streaming<etcd::WatchResponse>, Status> {
+        // etcd reports an expired token by cancelling the watch, as it does for a compaction.
+        self.authenticate().await?;
         let create = etcd::WatchCreateRequest {
             key: ALL_KEYS,
             range_end: ALL_KEYS,
@@ -239,6 +333,8 @@ pub async fn import_live(
     (cutover, idle_timeout): (impl Future<Output = ()>, Duration),
     observer: &dyn Observer,
 ) -> Result<ImportSummary, BackupError> {
+    let authenticated = source.authenticate().await;
+    authenticated.map_err(|status| source.read_error(&status))?;
     let revision = source.revision().await?;
     let mut loader = begin(admin, keyspace, observer).await?;
     let mut next = Some(ALL_KEYS);
@@ -281,10 +377,7 @@ pub async fn import_live(
         }
     }
     changes.catch_up(&mut loader).await?;
-    let leases = source
-        .leases()
-        .await
-        .map_err(|status| source.read_error(&status))?;
+    let leases = source.authenticated(|| source.leases()).await?;
     let imported = finish(loader, changes.revision, &leases).await?;
     if let Ok(now) = source.revision().await
         && now > imported.revision

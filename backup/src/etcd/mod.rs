@@ -13,7 +13,7 @@ use quorate_proto::options::to_wire;
 use quorate_proto::v1::{SavedKeyspace, SavedLease, SavedRow, SavedValue};
 use quorate_types::{Api, KeyspaceOptions, Mode};
 
-pub use self::live::{Source, import_live};
+pub use self::live::{Login, Source, import_live};
 pub use self::snapshot::{import_snapshot, is_snapshot};
 use crate::cluster::{keyspace_options, survey};
 use crate::loader::{Loader, cap_replication};

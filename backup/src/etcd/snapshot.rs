@@ -1,6 +1,7 @@
-//! Import from the output of `etcdctl snapshot save`: a bbolt file followed by its SHA-256.
+//! Import from the output of `etcdctl snapshot save`: a bbolt file followed by its SHA-256. A
+//! member's own `member/snap/db` is the same file without the checksum.
 
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::io::{self, Read};
 use std::path::Path;
 
@@ -17,6 +18,8 @@ use crate::{BackupError, Observer};
 /// byte.
 const REVISION_KEY_BYTES: usize = 17;
 const READ_BYTES: u64 = 1 << 20;
+/// The size of a bbolt file is a multiple of this, unless a checksum follows it.
+const SECTOR_BYTES: u64 = 512;
 
 /// A row of the bucket `lease`.
 #[derive(Message)]
@@ -78,21 +81,51 @@ fn read_revision_and_leases(bolt: &Bolt) -> io::Result<(i64, Vec<(i64, i64)>)> {
     Ok((revision, leases))
 }
 
-/// Imports a snapshot into a new or empty keyspace.
+/// Opens a snapshot and verifies its checksum, if it has one.
+fn open(path: &Path, allow_no_checksum: bool) -> Result<Bolt, BackupError> {
+    let name = path.display();
+    let corrupt = |error: io::Error| BackupError::corrupt(&name, error);
+    let file = File::open(path).map_err(BackupError::external(format!("read {name}")))?;
+    // etcd locks its database. Some file systems have no locks, so other errors are ignored.
+    if matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)) {
+        return Err(BackupError::refused(
+            format!("{name} is in use by a running etcd"),
+            "use --from-etcd, or import the output of `etcdctl snapshot save`",
+        ));
+    }
+    let has_checksum = !file
+        .metadata()
+        .map_err(corrupt)?
+        .len()
+        .is_multiple_of(SECTOR_BYTES);
+    if has_checksum {
+        verify_checksum(&file).map_err(corrupt)?;
+    }
+    let bolt = Bolt::open(file).map_err(corrupt)?;
+    if !has_checksum && !allow_no_checksum {
+        return Err(BackupError::refused(
+            format!("{name} lacks the checksum that `etcdctl snapshot save` appends"),
+            "if it is a stopped member's `member/snap/db`, add --skip-hash-check; it lacks any writes \
+             that this member had not applied",
+        ));
+    }
+    Ok(bolt)
+}
+
+/// Imports a snapshot into a new or empty keyspace. With `allow_no_checksum`, the file may also be
+/// the database of a stopped member.
 ///
 /// # Errors
-/// [`BackupError::Corrupt`], [`BackupError::Exists`]; or the cluster fails.
+/// [`BackupError::Corrupt`], [`BackupError::Refused`], [`BackupError::Exists`]; or the cluster fails.
 pub async fn import_snapshot(
     admin: &Admin,
     path: &Path,
+    allow_no_checksum: bool,
     keyspace: &str,
     observer: &dyn Observer,
 ) -> Result<ImportSummary, BackupError> {
     let corrupt = |error: io::Error| BackupError::corrupt(path.display(), error);
-    let file =
-        File::open(path).map_err(BackupError::external(format!("read {}", path.display())))?;
-    verify_checksum(&file).map_err(corrupt)?;
-    let bolt = Bolt::open(file).map_err(corrupt)?;
+    let bolt = open(path, allow_no_checksum)?;
     let (mut revision, leases) = read_revision_and_leases(&bolt).map_err(corrupt)?;
     let mut rows = bolt.bucket("key").map_err(corrupt)?;
     let mut loader = begin(admin, keyspace, observer).await?;

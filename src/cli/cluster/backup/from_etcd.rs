@@ -1,16 +1,19 @@
 //! `quorate import SNAPSHOT.db` and `quorate import --from-etcd`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
 use quorate_backup::Observer;
-use quorate_backup::etcd::{ImportSummary, Source, import_live, import_snapshot};
+use quorate_backup::etcd::{ImportSummary, Login, Source, import_live, import_snapshot};
 use quorate_cluster::catalog::KEYSPACE_DEFAULT;
+use quorate_tls::files::normalize_pem;
+use quorate_tls::{PemFile, check_key_pair};
 use quorate_types::parse_duration;
 use serde_json::json;
 
 use super::meter::ProgressMeter;
+use crate::cli::access::password;
 use crate::cli::error::CliError;
 use crate::cli::global::Session;
 use crate::cli::input;
@@ -35,17 +38,55 @@ pub(in crate::cli) struct EtcdArgs {
     /// Private key of the client certificate
     #[arg(long, value_name = "FILE", requires = "cert")]
     key: Option<PathBuf>,
+    /// Authenticate to etcd as this user, with a password
+    #[arg(long, value_name = "USER", requires_all = ["from_etcd", "etcd_password_file"])]
+    etcd_user: Option<String>,
+    /// Read that user's password from the first line of a file, or `-` for standard input
+    #[arg(long, value_name = "FILE", requires = "etcd_user")]
+    etcd_password_file: Option<PathBuf>,
+    /// Accept an etcd snapshot without a checksum, such as `member/snap/db` of a stopped member
+    #[arg(long, conflicts_with = "from_etcd")]
+    skip_hash_check: bool,
 }
 
-fn read_pem(path: Option<PathBuf>) -> Result<Option<String>, CliError> {
-    let Some(path) = path else { return Ok(None) };
-    let text = quorate_documents::into_text(input::read_file(&path, PEM_MAX_BYTES)?);
-    text.map(Some).map_err(|error| {
-        CliError::usage(
-            format!("{}: {error}", path.display()),
-            "the file must be in PEM format",
-        )
-    })
+fn read_pem(path: &Path) -> Result<String, CliError> {
+    Ok(normalize_pem(
+        path,
+        &input::read_file(path, PEM_MAX_BYTES)?,
+    )?)
+}
+
+/// Reads a client certificate and its key into one PEM text.
+fn read_identity(cert_path: &Path, key_path: &Path) -> Result<String, CliError> {
+    let (cert, key) = (read_pem(cert_path)?, read_pem(key_path)?);
+    check_key_pair(
+        PemFile {
+            path: cert_path,
+            bytes: cert.as_bytes(),
+        },
+        PemFile {
+            path: key_path,
+            bytes: key.as_bytes(),
+        },
+    )?;
+    Ok(cert + &key)
+}
+
+impl EtcdArgs {
+    /// Reads the credentials for the running etcd.
+    fn source(&self) -> Result<Source, CliError> {
+        let identity = self.cert.as_ref().zip(self.key.as_ref());
+        let identity = identity.map(|(cert, key)| read_identity(cert, key));
+        let ca = self.cacert.as_deref().map(read_pem);
+        let password = self.etcd_password_file.as_deref().map(password::from_file);
+        let login = self.etcd_user.clone().zip(password.transpose()?);
+        Ok(Source::new(
+            self.from_etcd.as_deref().unwrap_or_default(),
+            ca.transpose()?.as_deref(),
+            identity.transpose()?.as_deref(),
+            login.map(|(user, password)| Login { user, password }),
+        )?)
+    }
 }
 
 /// Waits for the signal to switch over. Before this is called, a signal aborts the import as usual.
@@ -71,16 +112,11 @@ pub(in crate::cli) async fn run(
     };
     let (admin, meter) = (client.admin(), ProgressMeter::show("importing", None));
     let ImportSummary { revision, leases } = match snapshot {
-        Some(path) => import_snapshot(&admin, &path, keyspace, &meter).await?,
+        Some(path) => {
+            import_snapshot(&admin, &path, args.skip_hash_check, keyspace, &meter).await?
+        }
         None => {
-            let identity = read_pem(args.cert)?
-                .zip(read_pem(args.key)?)
-                .map(|(cert, key)| format!("{cert}\n{key}"));
-            let source = Source::new(
-                &args.from_etcd.unwrap_or_default(),
-                read_pem(args.cacert)?.as_deref(),
-                identity.as_deref(),
-            )?;
+            let source = args.source()?;
             let switch = (
                 wait_for_switch_signal(&meter),
                 args.switch_after.unwrap_or(Duration::MAX),
