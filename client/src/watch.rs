@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{self, Stream};
-use quorate_proto::v1;
+use quorate_proto::{SELF_CONTAINED_POSITION_PREFIX, v1};
 use quorate_types::{FieldError, RangeId, Revision};
 use tokio::time::Instant;
 use tonic::Streaming;
@@ -103,9 +103,9 @@ pub struct WatchPosition {
     /// The range.
     pub range: RangeId,
     /// All events up to this revision were delivered. If `key` is set, the events of this revision
-    /// were delivered only up to that key.
+    /// may have been delivered only in part.
     pub revision: Revision,
-    /// The last key covered within `revision`, in the range's storage encoding.
+    /// Opaque state of the server. Save it with the other fields, and pass it back unchanged.
     pub key: Option<Bytes>,
 }
 
@@ -312,8 +312,9 @@ impl Watch {
     async fn next_message(&mut self, timeout: Option<Duration>) -> Result<WatchBatch, ClientError> {
         self.reconnect = Reconnect::begin();
         loop {
+            let is_first = self.stream.is_none();
             let failure = match self.attempt(timeout).await {
-                Ok(message) => return Ok(self.on_message(message)),
+                Ok(message) => return Ok(self.on_message(message, is_first)),
                 Err(failure) => failure,
             };
             self.stream = None;
@@ -414,8 +415,19 @@ impl Watch {
         }
     }
 
-    fn on_message(&mut self, message: v1::WatchResponse) -> WatchBatch {
+    fn on_message(&mut self, message: v1::WatchResponse, is_first: bool) -> WatchBatch {
         self.client.shared.endpoints.mark_healthy(self.index);
+        let is_self_contained = |position: &v1::WatchPosition| {
+            let key = position.key.as_ref();
+            key.is_some_and(|key| key.starts_with(SELF_CONTAINED_POSITION_PREFIX))
+        };
+        // A stream's first message covers all keys, so the positions of ended ranges are obsolete.
+        if is_first
+            && !message.positions.is_empty()
+            && message.positions.iter().all(is_self_contained)
+        {
+            self.positions.clear();
+        }
         for position in message.positions {
             self.positions.insert(position.range, position);
         }

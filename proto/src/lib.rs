@@ -22,3 +22,7 @@ pub const ETCD_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "
 
 /// Encoded descriptors of the public API (`quorate.v1`), for server reflection.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/quorate_v1.bin"));
+
+/// The start of [`v1::WatchPosition::key`] in a position that lists its key intervals, and therefore depends on
+/// no other position. No encoded key starts with these bytes.
+pub const SELF_CONTAINED_POSITION_PREFIX: &[u8] = b"\xff\xff\xff\xff\x01";

@@ -52,6 +52,10 @@ pub const RESERVED_SPACE_VERSION: ClusterVersion = ClusterVersion(7);
 pub const QUERIES_VERSION: ClusterVersion = ClusterVersion(7);
 /// From this version on heartbeats report unreachable peers and slow disks.
 pub const CONNECTIVITY_VERSION: ClusterVersion = ClusterVersion(9);
+/// From this version on all nodes accept watch positions that list their key intervals.
+pub const SELF_CONTAINED_POSITIONS_VERSION: ClusterVersion = ClusterVersion(9);
+/// From this version on all nodes accept page tokens with an encrypted position.
+pub const PRIVATE_POSITIONS_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes support regions, read leases and links.
 pub const REGIONS_VERSION: ClusterVersion = ClusterVersion(8);
 /// From this version on all nodes know the steps of a linearizable read of several ranges.

@@ -63,7 +63,7 @@ pub(crate) fn translate(
 }
 
 /// The ranges that may have had `ancestor` as an ancestor before the catalog dropped it from their lineage.
-fn possible_successors(keyspace: &KeyspaceView, ancestor: RangeId) -> Vec<RangeId> {
+pub(crate) fn possible_successors(keyspace: &KeyspaceView, ancestor: RangeId) -> Vec<RangeId> {
     let is_known = |range: &RangeView| range.keys_inherited_from(ancestor).is_some();
     let is_candidate = |range: &RangeView| is_known(range) || may_have_dropped(range, ancestor);
     let is_any_known = keyspace.ranges.iter().any(is_known);
@@ -79,7 +79,7 @@ fn possible_successors(keyspace: &KeyspaceView, ancestor: RangeId) -> Vec<RangeI
 }
 
 /// A full lineage drops its lowest IDs first, except that it keeps the two parents of a merge.
-fn may_have_dropped(range: &RangeView, ancestor: RangeId) -> bool {
+pub(crate) fn may_have_dropped(range: &RangeView, ancestor: RangeId) -> bool {
     let ancestors = &range.lineage.ancestors;
     ancestors.len() >= RANGE_ANCESTORS_MAX
         && !ancestors.contains(&ancestor)

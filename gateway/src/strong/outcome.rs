@@ -17,6 +17,7 @@ use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::receipt::{Timing, receipt};
 use crate::request::request_ids::command_without_id;
+use crate::request::session_lineage::possible_successors;
 use crate::routing::attempt::Prefer;
 use crate::routing::leader::RouteParams;
 
@@ -74,6 +75,12 @@ impl Gateway {
             combined = combined
                 .filter(|before| before.state() == State::TooOld)
                 .or(Some(response));
+        }
+        if let Some(response) = &mut combined
+            && has_unrecorded_successors(&catalog, range_id)
+        {
+            // The write may have been applied to keys that were not asked about.
+            response.state = State::TooOld as i32;
         }
         combined.ok_or_else(|| {
             let problem = format!(
@@ -186,6 +193,14 @@ fn serving_ranges(catalog: &CatalogView, range_id: RangeId) -> Vec<&RangeView> {
         .into_iter()
         .chain(successors)
         .collect()
+}
+
+/// Whether some successors of a range may no longer record it as an ancestor.
+fn has_unrecorded_successors(catalog: &CatalogView, range_id: RangeId) -> bool {
+    catalog.keyspaces().iter().any(|keyspace| {
+        keyspace.successors_of(range_id).next().is_some()
+            && !possible_successors(keyspace, range_id).is_empty()
+    })
 }
 
 /// Closing is idempotent, so the command needs no request ID of its own.

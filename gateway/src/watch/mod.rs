@@ -4,7 +4,8 @@
 //! from the local replica, or else from another node's (`source`). A replica serves them from the window of
 //! recent events that its subscribers share, or from history if the position is older (`events`), or waits
 //! for new ones. The positions are the only state of a watch, so any replica can resume it exactly
-//! after a leader or gateway fails. `stream` runs one client's stream; this module validates its request.
+//! after a leader or gateway fails. `stream` runs one client's stream; `resume` converts its
+//! positions; this module validates its request.
 //!
 //! In a keyspace with an eventual store, a watch may also ask for writes as they become visible on the
 //! serving replica (`tentative`). Positions in those events do not survive a restart of the replica, so
@@ -15,12 +16,12 @@
 
 mod events;
 mod positions;
+mod resume;
 mod source;
 mod stream;
 mod tentative;
 mod uncommitted;
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -35,16 +36,14 @@ use crate::request::errors::GatewayError;
 use crate::request::validate;
 
 pub use self::events::{Page, PageRequest};
-use self::positions::{RangeCursor, resume_cursor};
+use self::positions::RangeCursor;
+use self::resume::start_positions;
 pub use self::stream::WatchService;
 
 /// A message ends with the event that brings its keys and values to this size.
 pub const MESSAGE_BYTES_MAX: usize = 128 << 10;
 /// The minimum of that limit for each range of a watch that covers many.
 const SHARE_BYTES_MIN: usize = 4 << 10;
-
-/// Maximum number of positions in a request: more than a cluster has ranges.
-const POSITIONS_MAX: usize = 32_768;
 
 /// The parameters of a watch, which are fixed for its lifetime.
 #[derive(Clone, Debug)]
@@ -55,6 +54,12 @@ pub struct WatchSpec {
     /// The interval of user keys; an empty end means unbounded.
     start: Bytes,
     end: Bytes,
+    /// The number of bytes before the user key in an encoded key.
+    key_prefix_bytes: usize,
+    /// Whether the keyspace's ranges can be split and merged.
+    supports_splits: bool,
+    /// The keyspace's only range, if it has never been split.
+    undivided_range: Option<RangeId>,
     no_puts: bool,
     no_deletes: bool,
     previous: bool,
@@ -76,6 +81,9 @@ impl WatchSpec {
             incarnation: keyspace.incarnation,
             start: request.start.clone(),
             end: request.end.clone(),
+            key_prefix_bytes: keyspace.options.partitioning.prefix_bytes(),
+            supports_splits: false,
+            undivided_range: None,
             no_puts: request.no_puts,
             no_deletes: request.no_deletes,
             previous: request.previous,
@@ -106,6 +114,12 @@ impl WatchSpec {
             incarnation: keyspace.incarnation,
             start,
             end,
+            key_prefix_bytes: keyspace.options.partitioning.prefix_bytes(),
+            supports_splits: keyspace.supports_splits(),
+            undivided_range: match &keyspace.ranges[..] {
+                [only] if only.lineage.ancestors.is_empty() => Some(only.id),
+                _ => None,
+            },
             no_puts: request.no_puts,
             no_deletes: request.no_deletes,
             previous: request.previous,
@@ -205,62 +219,6 @@ fn interval_of(
         return Err(GatewayError::field("prefix", problem));
     }
     Ok((start, end.cloned().unwrap_or_default()))
-}
-
-fn start_positions(
-    request: &v1::WatchRequest,
-    keyspace: &KeyspaceView,
-    spec: &WatchSpec,
-) -> Result<StartPositions, GatewayError> {
-    if request.positions.len() > POSITIONS_MAX {
-        let problem = format!("at most {POSITIONS_MAX} are allowed; send the latest of each range");
-        return Err(GatewayError::field("positions", problem));
-    }
-    let default_position = (request.from_revision > 0)
-        .then(|| EventPosition::after(Revision(request.from_revision - 1)));
-    let mut client_positions: Vec<(RangeId, EventPosition)> =
-        Vec::with_capacity(request.positions.len());
-    let (mut seen_ranges, mut unknown) = (BTreeSet::new(), None);
-    for position in &request.positions {
-        let range = RangeId(position.range);
-        if !seen_ranges.insert(range) {
-            let problem = format!("range {range} appears twice; send only its latest position");
-            return Err(GatewayError::field("positions", problem));
-        }
-        if keyspace.inactive_ranges.iter().any(|view| view.id == range) {
-            // This node does not know yet that the range serves.
-            return Err(GatewayError::RangeMoved { range });
-        }
-        if !keyspace
-            .ranges
-            .iter()
-            .any(|view| view.is_or_descends_from(range))
-        {
-            unknown = Some(range);
-        }
-        client_positions.push((range, position_from_wire(position)));
-    }
-    let covered = |range: &&RangeView| !spec.interval(keyspace, range).is_empty();
-    // One key is in one bucket.
-    let home = (!request.key.is_empty()).then(|| keyspace.route(&request.key).0.id);
-    let covered = keyspace.ranges.iter().filter(covered);
-    let covered = covered.filter(|range| home.is_none_or(|home| range.id == home));
-    let mut starts = Vec::new();
-    for range in covered {
-        let resumed = resume_cursor(range, spec.interval(keyspace, range), &client_positions);
-        // Positions of forgotten ancestor ranges do not matter if later positions cover the range.
-        if let (None, Some(range)) = (&resumed, unknown) {
-            let problem = format!(
-                "range {range} does not belong to keyspace `{}`; if the keyspace was dropped and \
-                 recreated, start again without positions",
-                keyspace.name
-            );
-            return Err(GatewayError::field("positions", problem));
-        }
-        starts
-            .push(resumed.unwrap_or_else(|| RangeCursor::new(range.id, default_position.clone())));
-    }
-    Ok(starts)
 }
 
 fn position_from_wire(position: &v1::WatchPosition) -> EventPosition {

@@ -2,11 +2,13 @@
 //! has reached different positions. The lagging parts are read first, up to the most advanced position. From
 //! there on the range is read as a whole.
 //!
-//! Clients identify a position by the range that had the keys at the time. Until a merged range is read as a
-//! whole, they receive the positions of its parts under those range IDs.
+//! A cursor knows its keys, and finds its successors by them: the catalog records only recent ancestors.
 
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
+use std::ops::Bound;
 
+use bytes::Bytes;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_proto::v1;
 use quorate_raft::EventPosition;
@@ -18,7 +20,7 @@ use super::events::Page;
 /// Some keys of a range, and the watch's position for them.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Part {
-    /// The range that had the keys at the time, whose ID the client uses for the position.
+    /// The range that had the keys at the time, whose ID labels their events and their plain position.
     pub(super) known_as: RangeId,
     /// Encoded keys.
     pub(super) keys: KeyInterval,
@@ -29,10 +31,14 @@ pub(super) struct Part {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct RangeCursor {
     pub(super) range: RangeId,
+    /// The watched keys of the range, encoded.
+    pub(super) keys: KeyInterval,
     /// The position of all keys except the lagging parts. `None`: the current position is not known yet.
     pub(super) position: Option<EventPosition>,
     /// The parts that have not reached `position` yet.
     pub(super) lagging: Vec<Part>,
+    /// The IDs of the parts that have reached `position`, while others lag.
+    caught_up: Vec<RangeId>,
     /// Whether the range has ended.
     pub(super) has_ended: bool,
     /// Whether the watch has also moved on to all of its successors.
@@ -40,7 +46,7 @@ pub(super) struct RangeCursor {
 }
 
 /// Orders two positions.
-fn compare(left: &EventPosition, right: &EventPosition) -> Ordering {
+pub(super) fn compare(left: &EventPosition, right: &EventPosition) -> Ordering {
     let by_key = || match (&left.key, &right.key) {
         (None, None) => Ordering::Equal,
         (None, Some(_)) => Ordering::Greater,
@@ -52,26 +58,19 @@ fn compare(left: &EventPosition, right: &EventPosition) -> Ordering {
 
 impl RangeCursor {
     /// A range that is read from a single position.
-    pub(super) fn new(range: RangeId, position: Option<EventPosition>) -> RangeCursor {
+    pub(super) fn new(
+        range: RangeId,
+        keys: KeyInterval,
+        position: Option<EventPosition>,
+    ) -> RangeCursor {
         RangeCursor {
             range,
+            keys,
+            caught_up: Vec::new(),
             position,
             lagging: Vec::new(),
             has_ended: false,
             is_superseded: false,
-        }
-    }
-
-    /// A range whose parts are at different positions.
-    fn from_parts(range: RangeId, parts: Vec<Part>) -> RangeCursor {
-        let positions = parts.iter().map(|part| &part.position);
-        let furthest = positions.max_by(|one, other| compare(one, other)).cloned();
-        let is_lagging = |part: &Part| {
-            furthest.as_ref() != Some(&part.position) && !is_planted(Bug::WatchFurthest)
-        };
-        RangeCursor {
-            lagging: parts.into_iter().filter(is_lagging).collect(),
-            ..RangeCursor::new(range, furthest)
         }
     }
 
@@ -84,11 +83,11 @@ impl RangeCursor {
     }
 
     /// Advances past a page. Events of a lagging part beyond the common position are dropped, and read again
-    /// with the other keys. Returns the range ID and position to send with the events.
-    pub(super) fn advance(&mut self, page: &mut Page) -> (RangeId, EventPosition) {
+    /// with the other keys.
+    pub(super) fn advance(&mut self, page: &mut Page) {
         let Some(part) = self.lagging.first_mut() else {
             self.position = Some(page.position.clone());
-            return (self.range, page.position.clone());
+            return;
         };
         if let Some(until) = &self.position
             && compare(&page.position, until) != Ordering::Less
@@ -107,23 +106,23 @@ impl RangeCursor {
         let events = page.events.iter_mut();
         events.for_each(|event| event.range = part.known_as.0);
         part.position = page.position.clone();
-        let reported = (part.known_as, part.position.clone());
         if self.position.as_ref() == Some(&part.position) {
-            self.lagging.remove(0);
+            self.caught_up.push(self.lagging.remove(0).known_as);
         }
-        reported
     }
 
-    /// The positions from which a client resumes, each with its range ID.
-    pub(super) fn client_positions(&self) -> Vec<(RangeId, EventPosition)> {
+    /// Its positions by range ID. Until a merged range is read as a whole, these are the IDs of its parts.
+    pub(super) fn plain_positions(&self) -> Vec<(RangeId, &EventPosition)> {
+        let Some(position) = &self.position else {
+            return Vec::new();
+        };
         if self.lagging.is_empty() {
-            let position = self.position.iter().cloned();
-            return position.map(|position| (self.range, position)).collect();
+            return vec![(self.range, position)];
         }
-        let parts = self.lagging.iter();
-        parts
-            .map(|part| (part.known_as, part.position.clone()))
-            .collect()
+        let lagging = self.lagging.iter();
+        let lagging = lagging.map(|part| (part.known_as, &part.position));
+        let caught_up = self.caught_up.iter().map(|range| (*range, position));
+        lagging.chain(caught_up).collect()
     }
 
     /// The revision up to which all of its events were sent.
@@ -140,72 +139,108 @@ impl RangeCursor {
     }
 
     /// Its positions for `keys`; `None` if they are not known yet.
-    fn parts_of(&self, keys: &KeyInterval) -> Option<Vec<Part>> {
-        let position = self.position.clone()?;
-        let mut rest = vec![keys.clone()];
-        let mut parts = Vec::new();
+    pub(super) fn parts_of(&self, keys: &KeyInterval) -> Option<Vec<Part>> {
+        let mut assignment = Assignment::new(keys.clone());
         for part in &self.lagging {
-            assign_position(&mut rest, &mut parts, part);
+            assignment.assign(part);
         }
-        let whole = |keys| Part {
-            known_as: self.range,
-            keys,
-            position: position.clone(),
-        };
-        parts.extend(rest.into_iter().map(whole));
-        Some(parts)
+        assignment.assign_rest(self.range, self.position.as_ref()?);
+        Some(assignment.parts)
     }
 }
 
 /// The length of the keyspace prefix of an encoded key. Keyspaces whose ranges merge have no other prefix.
 pub(super) const KEYSPACE_BYTES: usize = 4;
 
-/// Moves the keys of `part` from `rest`, the keys without a known position, to `parts`.
-fn assign_position(rest: &mut Vec<KeyInterval>, parts: &mut Vec<Part>, part: &Part) {
-    for keys in std::mem::take(rest) {
-        let overlap = keys.intersect(&part.keys);
-        if overlap.is_empty() {
-            rest.push(keys);
-            continue;
-        }
-        let below = KeyInterval::new(keys.start.clone(), overlap.start.clone());
-        if below.start < below.end {
-            rest.push(below);
-        }
-        if overlap.end != keys.end {
-            rest.push(KeyInterval::new(overlap.end.clone(), keys.end));
-        }
-        parts.push(Part {
-            keys: overlap,
-            ..part.clone()
-        });
-    }
+/// Assigns positions to the keys of an interval. The first position for a key wins.
+#[derive(Debug)]
+pub(super) struct Assignment {
+    keys: KeyInterval,
+    /// The disjoint intervals without a position, by their start.
+    rest: BTreeMap<Bytes, KeyInterval>,
+    parts: Vec<Part>,
 }
 
-/// Where a watch resumes in a range, given the client's positions in that range or its ancestors. `None`:
-/// some of its keys have no position.
-pub(super) fn resume_cursor(
-    range: &RangeView,
-    keys: KeyInterval,
-    client_positions: &[(RangeId, EventPosition)],
-) -> Option<RangeCursor> {
-    let mut candidates: Vec<Part> = client_positions
-        .iter()
-        .filter_map(|(ancestor, position)| {
-            Some(Part {
-                known_as: *ancestor,
-                keys: range.keys_inherited_from(*ancestor)?,
-                position: position.clone(),
-            })
-        })
-        .collect();
-    // A later range has a higher ID and a later position.
-    candidates.sort_by_key(|part| std::cmp::Reverse(part.known_as));
-    let (mut rest, mut parts) = (vec![keys], Vec::new());
-    for part in &candidates {
-        assign_position(&mut rest, &mut parts, part);
+impl Assignment {
+    pub(super) fn new(keys: KeyInterval) -> Assignment {
+        Assignment {
+            rest: BTreeMap::from([(keys.start.clone(), keys.clone())]),
+            parts: Vec::new(),
+            keys,
+        }
     }
-    (rest.is_empty() && !parts.is_empty()).then(|| RangeCursor::from_parts(range.id, parts))
+
+    /// Whether all keys have a position.
+    pub(super) fn is_complete(&self) -> bool {
+        self.rest.is_empty()
+    }
+
+    /// Whether no key has a position.
+    pub(super) fn is_empty(&self) -> bool {
+        self.parts.is_empty()
+    }
+
+    /// Assigns a part's position to those of its keys that have none. Returns whether there were any.
+    pub(super) fn assign(&mut self, part: &Part) -> bool {
+        let end = if part.keys.end.is_empty() {
+            Bound::Unbounded
+        } else {
+            Bound::Excluded(part.keys.end.clone())
+        };
+        let before_end = self.rest.range((Bound::Unbounded, end)).rev();
+        let overlapping: Vec<KeyInterval> = before_end
+            .map(|(_, keys)| keys.clone())
+            .take_while(|keys| keys.overlaps(&part.keys))
+            .collect();
+        for keys in overlapping.iter().rev() {
+            self.rest.remove(&keys.start);
+            let overlap = keys.intersect(&part.keys);
+            if keys.start < overlap.start {
+                let below = KeyInterval::new(keys.start.clone(), overlap.start.clone());
+                self.rest.insert(below.start.clone(), below);
+            }
+            if overlap.end != keys.end {
+                let above = KeyInterval::new(overlap.end.clone(), keys.end.clone());
+                self.rest.insert(above.start.clone(), above);
+            }
+            self.parts.push(Part {
+                keys: overlap,
+                ..part.clone()
+            });
+        }
+        !overlapping.is_empty()
+    }
+
+    /// Assigns a position to all keys that have none.
+    pub(super) fn assign_rest(&mut self, known_as: RangeId, position: &EventPosition) {
+        self.assign(&Part {
+            known_as,
+            keys: self.keys.clone(),
+            position: position.clone(),
+        });
+    }
+
+    /// The cursor of the range that has these keys.
+    pub(super) fn into_cursor(self, range: RangeId) -> RangeCursor {
+        debug_assert!(
+            self.is_complete(),
+            "a watch has a position for every key: the events of others would be skipped"
+        );
+        let positions = self.parts.iter().map(|part| &part.position);
+        let furthest = positions.max_by(|one, other| compare(one, other)).cloned();
+        let is_lagging = |part: &Part| {
+            furthest.as_ref() != Some(&part.position) && !is_planted(Bug::WatchFurthest)
+        };
+        let (lagging, leading): (Vec<Part>, Vec<Part>) =
+            self.parts.into_iter().partition(is_lagging);
+        let leading = leading.iter().filter(|_| !lagging.is_empty());
+        let caught_up = leading.map(|part| part.known_as).collect();
+        RangeCursor {
+            lagging,
+            caught_up,
+            ..RangeCursor::new(range, self.keys, furthest)
+        }
+    }
 }
 
 /// The ranges in which a watch can continue after one of its ranges has ended: those whose keys all come from
@@ -221,7 +256,7 @@ pub(super) fn successors(
     let started = new.iter().filter_map(|range| {
         let watched = covered(range);
         let keys = |source: &RangeCursor| {
-            let keys = range.keys_inherited_from(source.range)?.intersect(&watched);
+            let keys = source.keys.intersect(&watched);
             (!keys.is_empty()).then_some(keys)
         };
         // Latest range first: it has taken over the keys of earlier ones.
@@ -234,44 +269,42 @@ pub(super) fn successors(
         if ancestors.is_empty() || ancestors.iter().any(|(source, _)| !source.has_ended) {
             return None;
         }
-        let (mut rest, mut parts) = (vec![watched.clone()], Vec::new());
+        let mut assignment = Assignment::new(watched.clone());
         for (source, keys) in ancestors {
             let Some(known) = source.parts_of(&keys) else {
-                return Some(RangeCursor::new(range.id, None));
+                return Some(RangeCursor::new(range.id, watched.clone(), None));
             };
             for part in &known {
-                assign_position(&mut rest, &mut parts, part);
+                assignment.assign(part);
             }
         }
-        Some(RangeCursor::from_parts(range.id, parts))
+        Some(assignment.into_cursor(range.id))
     });
     let started: Vec<RangeCursor> = started.collect();
     let waiting = new
         .iter()
         .filter(|range| !started.iter().any(|cursor| cursor.range == range.id));
     let waiting: Vec<&&RangeView> = waiting.collect();
-    for source in sources.iter_mut().filter(|source| source.has_ended) {
-        let is_needed = |range: &&&RangeView| {
-            let keys = range.keys_inherited_from(source.range);
-            keys.is_some_and(|keys| keys.overlaps(&covered(range)))
-        };
+    for source in sources
+        .iter_mut()
+        .filter(|source| source.has_ended && !source.is_superseded)
+    {
+        let is_needed = |range: &&&RangeView| source.keys.overlaps(&range.interval);
         source.is_superseded = !waiting.iter().any(is_needed);
     }
     started
 }
 
 #[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-
+pub(super) mod tests {
     use super::*;
 
-    fn keys(start: &str, end: &str) -> KeyInterval {
+    pub(in crate::watch) fn keys(start: &str, end: &str) -> KeyInterval {
         let key = |text: &str| Bytes::from([&[0, 0, 0, 9], text.as_bytes()].concat());
         KeyInterval::new(key(start), key(end))
     }
 
-    fn part(known_as: u64, start: &str, end: &str, revision: u64) -> Part {
+    pub(in crate::watch) fn part(known_as: u64, start: &str, end: &str, revision: u64) -> Part {
         Part {
             known_as: RangeId(known_as),
             keys: keys(start, end),
@@ -295,7 +328,7 @@ mod tests {
         }
     }
 
-    fn range(id: u64, parts: &[(u64, KeyInterval)]) -> RangeView {
+    pub(in crate::watch) fn range(id: u64, parts: &[(u64, KeyInterval)]) -> RangeView {
         let mut range = RangeView {
             id: RangeId(id),
             interval: keys("a", "z"),
@@ -314,61 +347,8 @@ mod tests {
         range
     }
 
-    #[test]
-    fn lagging_part_is_read_first_without_duplicates() {
-        let parts = vec![part(1, "a", "m", 10), part(2, "m", "z", 30)];
-        let mut source = RangeCursor::from_parts(RangeId(3), parts);
-        assert_eq!(source.complete_revision(), Revision(10));
-        assert_eq!(source.next().1, Some(keys("a", "m")));
-        let mut first = page(20, &[("b", 15), ("c", 20)]);
-        assert_eq!(source.advance(&mut first).0, RangeId(1));
-        assert_eq!(first.events.len(), 2);
-        assert_eq!(source.client_positions(), [(RangeId(1), first.position)]);
-        // The last event is dropped here, and read again with the events of the other keys.
-        let mut second = page(40, &[("b", 30), ("c", 35)]);
-        source.advance(&mut second);
-        assert_eq!(second.events.len(), 1);
-        assert_eq!(
-            source,
-            RangeCursor::new(RangeId(3), Some(second.position.clone()))
-        );
-        assert_eq!(source.client_positions(), [(RangeId(3), second.position)]);
-        assert_eq!(source.advance(&mut page(40, &[("c", 35)])).0, RangeId(3));
-        assert_eq!(source.complete_revision(), Revision(40));
-    }
-
-    #[test]
-    fn client_resumes_from_its_latest_positions() {
-        let whole = range(
-            7,
-            &[
-                (1, keys("a", "z")),
-                (4, keys("a", "m")),
-                (5, keys("m", "z")),
-            ],
-        );
-        let at = |range: u64, revision| (RangeId(range), EventPosition::after(Revision(revision)));
-        let resume_cursor = |client_positions: &[(RangeId, EventPosition)]| {
-            resume_cursor(&whole, keys("a", "z"), client_positions)
-        };
-        assert_eq!(
-            resume_cursor(&[at(4, 10)]),
-            None,
-            "the other keys have no position"
-        );
-        let apart = resume_cursor(&[at(1, 5), at(4, 10), at(5, 30)]).unwrap();
-        assert_eq!(apart.lagging, [part(4, "a", "m", 10)]);
-        assert_eq!(apart.position, Some(at(0, 30).1));
-        let later = resume_cursor(&[at(1, 5), at(4, 10)]).unwrap();
-        assert_eq!(later.lagging, [part(1, "m", "z", 5)]);
-        let own = resume_cursor(&[at(4, 10), at(5, 30), at(7, 50)]).unwrap();
-        assert_eq!(own, RangeCursor::new(RangeId(7), Some(at(7, 50).1)));
-    }
-
-    #[test]
-    fn watch_continues_once_all_ancestors_have_ended() {
-        let merged = range(7, &[(4, keys("a", "m")), (5, keys("m", "z"))]);
-        let keyspace = KeyspaceView {
+    pub(in crate::watch) fn keyspace(ranges: Vec<RangeView>) -> KeyspaceView {
+        KeyspaceView {
             restore: None,
             indexes: Vec::new(),
             evict_above_bytes: 0,
@@ -380,16 +360,42 @@ mod tests {
             incarnation: 1,
             splitting: Default::default(),
             colocation_separator: String::new(),
-            ranges: vec![merged],
+            ranges,
             inactive_ranges: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn lagging_part_is_read_first_without_duplicates() {
+        let mut assignment = Assignment::new(keys("a", "z"));
+        assignment.assign(&part(1, "a", "m", 10));
+        assignment.assign(&part(2, "a", "z", 30));
+        let mut source = assignment.into_cursor(RangeId(3));
+        assert_eq!(source.complete_revision(), Revision(10));
+        assert_eq!(source.next().1, Some(keys("a", "m")));
+        let mut first = page(20, &[("b", 15), ("c", 20)]);
+        source.advance(&mut first);
+        assert_eq!(first.events.len(), 2);
+        assert_eq!(source.plain_positions()[0], (RangeId(1), &first.position));
+        // The last event is dropped here, and read again with the events of the other keys.
+        let mut second = page(40, &[("b", 30), ("c", 35)]);
+        source.advance(&mut second);
+        assert_eq!(second.events.len(), 1);
+        assert_eq!(source.next(), (Some(second.position.clone()), None));
+        assert_eq!(source.plain_positions(), [(RangeId(3), &second.position)]);
+        source.advance(&mut page(40, &[("c", 35)]));
+        assert_eq!(source.complete_revision(), Revision(40));
+    }
+
+    #[test]
+    fn watch_continues_once_all_ancestors_have_ended() {
+        // The merged range no longer records these ancestors.
+        let keyspace = keyspace(vec![range(99, &[])]);
+        let source = |range, keys, revision| {
+            let position = EventPosition::after(Revision(revision));
+            RangeCursor::new(RangeId(range), keys, Some(position))
         };
-        let source = |range, revision| {
-            RangeCursor::new(
-                RangeId(range),
-                Some(EventPosition::after(Revision(revision))),
-            )
-        };
-        let mut sources = vec![source(4, 10), source(5, 30)];
+        let mut sources = vec![source(4, keys("c", "m"), 10), source(5, keys("m", "z"), 30)];
         let next = |sources: &mut [RangeCursor]| successors(sources, &keyspace, |_| keys("c", "z"));
         sources[0].has_ended = true;
         assert!(next(&mut sources).is_empty() && !sources[0].is_superseded);

@@ -191,22 +191,22 @@ fn find_watched_range<'a>(
     range: RangeId,
 ) -> Result<(&'a KeyspaceView, &'a RangeView), GatewayError> {
     let same = keyspace.filter(|found| found.incarnation == spec.incarnation);
-    if same.is_some_and(|keyspace| keyspace.successors_of(range).next().is_some()) {
-        return Err(GatewayError::RangeEnded {
-            range,
-            handle: None,
-        });
+    let keyspace = same.ok_or_else(|| GatewayError::KeyspaceNotFound {
+        name: spec.keyspace.clone(),
+    })?;
+    if let Some(view) = keyspace.ranges.iter().find(|view| view.id == range) {
+        return Ok((keyspace, view));
     }
     // This node has restarted, and does not know yet that the range is serving.
-    if same.is_some_and(|keyspace| keyspace.inactive_ranges.iter().any(|view| view.id == range)) {
+    if keyspace.inactive_ranges.iter().any(|view| view.id == range)
+        && keyspace.successors_of(range).next().is_none()
+    {
         return Err(GatewayError::RangeMoved { range });
     }
-    let found = same.and_then(|keyspace| {
-        let view = keyspace.ranges.iter().find(|view| view.id == range)?;
-        Some((keyspace, view))
-    });
-    found.ok_or_else(|| GatewayError::KeyspaceNotFound {
-        name: spec.keyspace.clone(),
+    // After many splits and merges, no range records it as an ancestor any more.
+    Err(GatewayError::RangeEnded {
+        range,
+        handle: None,
     })
 }
 

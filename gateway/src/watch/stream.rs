@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, Stream, StreamExt};
 use quorate_cluster::catalog::RangeView;
+use quorate_cluster::version::SELF_CONTAINED_POSITIONS_VERSION;
 use quorate_eventual::VisiblePosition;
 use quorate_proto::v1;
 use quorate_proto::v1::watch_server::Watch;
@@ -24,10 +25,11 @@ use tonic::{Response, Status};
 
 use super::events::{Page, first_needed_revision};
 use super::positions::{RangeCursor, successors};
+use super::resume::{plain_positions, self_contained_position};
 use super::source::build_page_request;
 use super::tentative::TentativeRequest;
 use super::uncommitted::UncommittedWrites;
-use super::{StartPositions, WatchSpec, position_to_wire};
+use super::{StartPositions, WatchSpec};
 use crate::access::Principal;
 use crate::gateway::Gateway;
 use crate::request::context::address_of;
@@ -106,7 +108,9 @@ impl Gateway {
         let (spec, mut starts) = WatchSpec::from_request(&request, keyspace, interval)?;
         permit.add_ranges(starts.len())?;
         if is_planted(Bug::WatchForgetsPositions) && !request.positions.is_empty() {
-            let forget = |source: &mut RangeCursor| *source = RangeCursor::new(source.range, None);
+            let forget = |source: &mut RangeCursor| {
+                *source = RangeCursor::new(source.range, source.keys.clone(), None);
+            };
             starts.iter_mut().for_each(forget);
         }
         // A position from the client is one that some node had reached. Do not reject it as being in the
@@ -264,7 +268,6 @@ impl WatchTask {
         let ended = &mut self.ranges[index];
         ended.has_ended = true;
         self.unpositioned -= usize::from(ended.position.is_none());
-        self.advanced.remove(&index);
         let first = self.ranges.len();
         if let Some(keyspace) = catalog.keyspace(&self.spec.keyspace) {
             let spec = &self.spec;
@@ -307,22 +310,25 @@ impl WatchTask {
             self.unpositioned -= 1;
         }
         let before = source.next();
-        let (range, position) = source.advance(&mut page);
+        let was_lagging = !source.lagging.is_empty();
+        source.advance(&mut page);
         if before != source.next() && !self.spec.is_eventual {
             self.advanced.insert(index);
         }
         if page.events.is_empty() && settled.is_empty() && tentative_skipped == 0 {
             return None;
         }
-        // For a part of a merged range, the other parts' positions follow in the next progress message.
-        if range == source.range {
+        // Moving the position of an ancestor must not move ranges that the client knows only by that ancestor.
+        let mut reported = if was_lagging {
+            std::mem::take(&mut self.advanced)
+        } else {
             self.advanced.remove(&index);
-        }
-        let position = Some(position).filter(|_| !self.spec.is_eventual);
-        let position = position.map(|position| position_to_wire(range, &position));
+            BTreeSet::new()
+        };
+        reported.extend((!self.spec.is_eventual).then_some(index));
         let message = v1::WatchResponse {
             events: page.events,
-            positions: position.into_iter().collect(),
+            positions: self.client_positions(reported),
             complete_revision: self.complete_revision().0,
             settled,
             tentative_skipped,
@@ -354,17 +360,26 @@ impl WatchTask {
     /// Builds a progress notification.
     fn progress_message(&mut self) -> v1::WatchResponse {
         let moved = std::mem::take(&mut self.advanced);
-        let client_positions = moved
-            .into_iter()
-            .flat_map(|index| self.ranges[index].client_positions());
-        let positions =
-            client_positions.map(|(range, position)| position_to_wire(range, &position));
         v1::WatchResponse {
             events: Vec::new(),
-            positions: positions.collect(),
+            positions: self.client_positions(moved),
             complete_revision: self.complete_revision().0,
             ..v1::WatchResponse::default()
         }
+    }
+
+    /// The positions of some of the watch's ranges, as the client receives them.
+    fn client_positions(&self, indexes: BTreeSet<usize>) -> Vec<v1::WatchPosition> {
+        let cursors = indexes.into_iter().map(|index| &self.ranges[index]);
+        let cursors: Vec<&RangeCursor> = cursors.filter(|cursor| !cursor.is_superseded).collect();
+        let version = || self.gateway.node().catalog().cluster_version();
+        if !self.spec.supports_splits || version() < SELF_CONTAINED_POSITIONS_VERSION {
+            return plain_positions(&self.spec, &cursors, &self.ranges);
+        }
+        let active = self.ranges.iter().filter(|cursor| !cursor.is_superseded);
+        let active = active.count();
+        let position = |cursor| self_contained_position(&self.spec, cursor, active);
+        cursors.into_iter().filter_map(position).collect()
     }
 
     /// The revision up to which all events of all ranges were sent.

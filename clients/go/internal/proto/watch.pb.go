@@ -127,9 +127,10 @@ func (WatchEvent_State) EnumDescriptor() ([]byte, []int) {
 type WatchPosition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Range uint64                 `protobuf:"varint,1,opt,name=range,proto3" json:"range,omitempty"`
-	// Covers all events up to this revision. If `key` is set, covers this revision only up to that key.
+	// Covers all events up to this revision. If `key` is set, may cover this revision only in part.
 	Revision uint64 `protobuf:"varint,2,opt,name=revision,proto3" json:"revision,omitempty"`
-	// The encoded key. Set only if a message ended in the middle of a revision.
+	// Opaque; send it back unchanged. It has the last key if a message ended in the middle of a revision, and,
+	// once the keyspace has been split, the bounds of the watched keys in the range.
 	Key           []byte `protobuf:"bytes,3,opt,name=key,proto3,oneof" json:"key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -79,7 +79,7 @@ impl Watcher {
     }
 
     /// The request that resumes this watch at another node.
-    fn resumed(&self, request: &v1::WatchRequest) -> v1::WatchRequest {
+    pub fn resumed(&self, request: &v1::WatchRequest) -> v1::WatchRequest {
         v1::WatchRequest {
             positions: self.positions.values().cloned().collect(),
             ..request.clone()

@@ -28,14 +28,15 @@ export type WatchPosition = Message<"quorate.v1.WatchPosition"> & {
   range: bigint;
 
   /**
-   * Covers all events up to this revision. If `key` is set, covers this revision only up to that key.
+   * Covers all events up to this revision. If `key` is set, may cover this revision only in part.
    *
    * @generated from field: uint64 revision = 2;
    */
   revision: bigint;
 
   /**
-   * The encoded key. Set only if a message ended in the middle of a revision.
+   * Opaque; send it back unchanged. It has the last key if a message ended in the middle of a revision, and,
+   * once the keyspace has been split, the bounds of the watched keys in the range.
    *
    * @generated from field: optional bytes key = 3;
    */
