@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_cluster::access::change::{Change, with_access};
+use quorate_cluster::access::change::{Change, with_access, with_session_key};
 use quorate_cluster::access::keys::Keys;
 use quorate_cluster::access::secret::{NewToken, Session, hash};
 use quorate_cluster::access::view::{AccessError, Requirement};
@@ -107,8 +107,11 @@ impl Gateway {
     }
 
     async fn change_access(&self, deadline: Instant, change: &Change) -> Result<(), GatewayError> {
+        let key = self.random_bytes::<32>();
         match self
-            .change_and_propagate(deadline, |base| with_access(base, change))
+            .change_and_propagate(deadline, |base| {
+                Ok(with_session_key(with_access(base, change)?, &key))
+            })
             .await
         {
             Ok(()) => Ok(()),

@@ -20,7 +20,6 @@ use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
-use crate::request::opaque::Kind;
 use crate::request::page_token::{Fingerprint, PageToken};
 use crate::request::validate;
 use crate::strong::range_page::{PageLimit, Scan};
@@ -115,7 +114,7 @@ impl Gateway {
         let bounds = bounds_of([&request.prefix, &request.start, &request.end], keyspace)?;
         let lookup = &Lookup::new(index, spans_of(request)?, bounds, request.first_values);
         let fingerprint = fingerprint_of(request, keyspace, index);
-        let (from, token_at) = self.start_position(request, fingerprint, &context)?;
+        let (from, token_at) = self.start_position(request, fingerprint, &context).await?;
         let revisions = (Revision(request.at_revision), token_at);
         let (plan, session, at) =
             self.plan_paged_read(keyspace, &request.consistency, revisions)?;
@@ -136,14 +135,16 @@ impl Gateway {
             let (mut page, next) = self
                 .merge_range_rows(&scan, lookup, (from, at), limit)
                 .await?;
-            let token = next.map(|next| PageToken {
-                fingerprint,
-                at: Revision(page.at_revision),
-                bucket: 0,
-                key: next.encode(),
-            });
-            let token = token.map(|token| token.encode(Kind::Query, self.cluster()));
-            page.next_page_token = token.unwrap_or_default();
+            if let Some(next) = next {
+                let token = PageToken {
+                    fingerprint,
+                    at: Revision(page.at_revision),
+                    bucket: 0,
+                    key: next.encode(),
+                };
+                let encoded = self.encode_query_token(request, token, scan.context.deadline);
+                page.next_page_token = encoded.await?;
+            }
             Ok(page)
         })
         .await
@@ -151,7 +152,7 @@ impl Gateway {
 
     /// The start position of a page, and the snapshot revision of the earlier pages. Between gateways, the
     /// token is only the position.
-    fn start_position(
+    async fn start_position(
         &self,
         request: &v1::QueryRequest,
         fingerprint: u64,
@@ -164,10 +165,8 @@ impl Gateway {
                 Revision::ZERO,
             ));
         }
-        let token = PageToken::decode(Kind::Query, self.cluster(), fingerprint, sealed)?;
-        let problem = "malformed token";
-        let position = IndexPlace::decode(&token.key).ok_or(GatewayError::PageToken { problem })?;
-        Ok((position, token.at))
+        self.decode_query_token(sealed, fingerprint, context.deadline)
+            .await
     }
 
     /// Merges the rows of all ranges from a position, and returns the position to resume from.

@@ -6,6 +6,7 @@
 pub(crate) mod aggregate;
 pub(crate) mod by_index;
 pub(crate) mod range_rows;
+mod token;
 
 use quorate_cluster::catalog::RangeView;
 use quorate_types::{ReadLevel, Revision};

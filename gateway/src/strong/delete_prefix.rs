@@ -155,7 +155,10 @@ impl Gateway {
             fingerprint: fingerprint_of(keyspace, &request.key),
             at: Revision::ZERO,
             bucket: u16::try_from(range.bucket).unwrap_or(0),
-            key: start.slice(prefix_bytes.min(start.len())..),
+            // A range may start before the prefix, at a key that the client has no permission to read.
+            key: start
+                .slice(prefix_bytes.min(start.len())..)
+                .max(request.key.clone()),
         };
         token.encode(Kind::DeletePrefix, self.cluster())
     }

@@ -141,6 +141,16 @@ pub fn with_access(base: &wire::Catalog, change: &Change) -> Result<wire::Catalo
     Ok(next)
 }
 
+/// Gives a catalog that is being changed the key for sessions and page tokens, unless it has one. `random` is
+/// the new key.
+pub fn with_session_key(mut next: wire::Catalog, random: &[u8]) -> wire::Catalog {
+    let access = next.access.get_or_insert_default();
+    if access.session_key.is_empty() {
+        access.session_key = Bytes::copy_from_slice(random);
+    }
+    next
+}
+
 /// Assigns an author number to a name, unless it has one.
 pub(crate) fn add_author(access: &mut wire::CatalogAccess, name: &str) -> Result<(), CatalogError> {
     if !access.authors.iter().any(|known| known == name) {

@@ -1,0 +1,101 @@
+//! The page tokens of index queries.
+//!
+//! An index orders the entries of all keys by term, so a page can end at an entry outside the query's key
+//! bounds, which the client may have no permission to read. With access control enabled, the position in the
+//! token of a bounded query is therefore encrypted, with a key from the catalog that all nodes share.
+
+use bytes::Bytes;
+use quorate_cluster::access::change::with_session_key;
+use quorate_cluster::catalog::next_epoch;
+use quorate_cluster::version::PRIVATE_POSITIONS_VERSION;
+use quorate_proto::v1;
+use quorate_types::query::IndexPlace;
+use quorate_types::{RangeId, Revision, boxed_future};
+use tokio::time::Instant;
+
+use crate::gateway::Gateway;
+use crate::request::errors::GatewayError;
+use crate::request::opaque::{self, Kind};
+use crate::request::page_token::PageToken;
+
+/// The error of a node that cannot obtain the key. The client may retry.
+fn key_unavailable() -> GatewayError {
+    GatewayError::NoMajority {
+        range: RangeId::META,
+        missing: Vec::new(),
+    }
+}
+
+impl Gateway {
+    /// Encodes the token for the next page of `request`.
+    ///
+    /// # Errors
+    ///
+    /// `NO_MAJORITY` if the cluster has no key yet and the catalog cannot be changed.
+    #[boxed_future]
+    pub(super) async fn encode_query_token(
+        &self,
+        request: &v1::QueryRequest,
+        mut token: PageToken,
+        deadline: Instant,
+    ) -> Result<Bytes, GatewayError> {
+        let catalog = self.node().catalog();
+        let is_bounded =
+            !(request.prefix.is_empty() && request.start.is_empty() && request.end.is_empty());
+        if !is_bounded
+            || !catalog.access().is_enabled()
+            || catalog.cluster_version() < PRIVATE_POSITIONS_VERSION
+        {
+            return Ok(token.encode(Kind::Query, self.cluster()));
+        }
+        let mut secret = catalog.access().session_key().clone();
+        if secret.is_empty() {
+            // Earlier releases created the key only with the first password.
+            let random = self.random_bytes::<32>();
+            let updated = self.node().update_catalog(deadline, |base| {
+                Ok(with_session_key(next_epoch(base), &random))
+            });
+            let updated = updated.await.map_err(|_| key_unavailable())?;
+            secret = updated.access().session_key().clone();
+        }
+        token.key = opaque::encrypt(&secret, self.random_bytes(), &token.key);
+        Ok(token.encode(Kind::EncryptedQuery, self.cluster()))
+    }
+
+    /// Returns the position in a token, encrypted or not, and the snapshot revision of the earlier pages.
+    ///
+    /// # Errors
+    ///
+    /// `PAGE_TOKEN_MISMATCH`, or `NO_MAJORITY` if this node fails to learn the key.
+    #[boxed_future]
+    pub(super) async fn decode_query_token(
+        &self,
+        sealed: &Bytes,
+        fingerprint: u64,
+        deadline: Instant,
+    ) -> Result<(IndexPlace, Revision), GatewayError> {
+        let malformed = || GatewayError::PageToken {
+            problem: "malformed token",
+        };
+        let is_encrypted = opaque::has_kind(sealed, Kind::EncryptedQuery);
+        let kind = if is_encrypted {
+            Kind::EncryptedQuery
+        } else {
+            Kind::Query
+        };
+        let mut token = PageToken::decode(kind, self.cluster(), fingerprint, sealed)?;
+        if is_encrypted {
+            let mut catalog = self.node().catalog();
+            if catalog.access().session_key().is_empty() {
+                catalog = self.newest_or_local_catalog(deadline).await;
+            }
+            let secret = catalog.access().session_key();
+            if secret.is_empty() {
+                return Err(key_unavailable());
+            }
+            token.key = opaque::decrypt(secret, &token.key).ok_or_else(malformed)?;
+        }
+        let position = IndexPlace::decode(&token.key).ok_or_else(malformed)?;
+        Ok((position, token.at))
+    }
+}

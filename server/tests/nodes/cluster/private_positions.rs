@@ -1,0 +1,107 @@
+//! Page tokens reveal nothing about keys outside the bounds of their request.
+
+use bytes::Bytes;
+use quorate_cluster::catalog::next_epoch;
+use quorate_cluster::version::{CLUSTER_VERSION, ClusterVersion};
+use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_types::limits::BATCH_OPERATIONS_MAX;
+use tokio::time::Instant;
+
+use crate::cluster::indexes::{build, by_town, in_town, query, query_all};
+use crate::cluster::keys::op_put;
+use crate::cluster::splits::{KEYSPACE, split};
+use crate::cluster::upgrades::set_cluster_version;
+use crate::cluster::world::{TIMEOUT, TestCluster, eventually, strong, with_cluster};
+
+fn reveals_secret(token: &Bytes) -> bool {
+    token.windows(6).any(|bytes| bytes == b"secret")
+}
+
+/// Writes `count` keys with a prefix, each with a different town.
+async fn put_many(world: &TestCluster, prefix: &str, count: usize) {
+    let put = |index| {
+        op_put(
+            &format!("{prefix}{index}"),
+            &in_town(&format!("secret-{index}")),
+        )
+    };
+    let operations: Vec<v1::Operation> = (0..count).map(put).collect();
+    for operations in operations.chunks(BATCH_OPERATIONS_MAX) {
+        let batch = v1::BatchRequest {
+            keyspace: KEYSPACE.to_owned(),
+            operations: operations.to_vec(),
+            ..v1::BatchRequest::default()
+        };
+        world.request(0, Request::Batch(batch)).await.unwrap();
+    }
+}
+
+#[test]
+fn query_tokens_hide_the_entries_of_other_keys() {
+    with_cluster(411, async |world| {
+        let version = || world.nodes[0].catalog().cluster_version();
+        eventually("the version is raised", || version() == CLUSTER_VERSION).await;
+        world.create(KEYSPACE, strong("ordered")).await;
+        build(&world, KEYSPACE, by_town()).await;
+        world.put(0, KEYSPACE, "own/1", &in_town("a")).await;
+        world.put(0, KEYSPACE, "own/2", &in_town("z")).await;
+        put_many(&world, "other/", 4_200).await;
+        // Access control without a key in the catalog, as release 2 leaves it if no user has a password.
+        let enabled = world.nodes[0].update_catalog(Instant::now() + TIMEOUT, |base| {
+            let mut next = next_epoch(base);
+            next.access.get_or_insert_default().enabled = true;
+            Ok(next)
+        });
+        enabled.await.unwrap();
+        let request = v1::QueryRequest {
+            prefix: "own/".into(),
+            limit: 1,
+            ..query(KEYSPACE, "", "linearizable")
+        };
+        let first_token = async || match world.request(0, Request::Query(request.clone())).await {
+            Ok(Response::Query(page)) => page.next_page_token,
+            other => panic!("{other:?}"),
+        };
+        let encrypted = first_token().await;
+        // Older nodes must be able to read the token, which shows where the page ends.
+        set_cluster_version(&world, ClusterVersion(8)).await;
+        let plain = first_token().await;
+        assert!(reveals_secret(&plain) && !reveals_secret(&encrypted));
+        world.gateways[0]
+            .finish_upgrade(Instant::now() + TIMEOUT)
+            .await
+            .unwrap();
+        for page_token in [encrypted, plain] {
+            let rest = v1::QueryRequest {
+                page_token,
+                ..request.clone()
+            };
+
+            world
+                .request(3, Request::Query(rest.clone()))
+                .await
+                .unwrap();
+            let rows = query_all(&world, rest).await;
+            assert_eq!(rows, [(in_town("z"), "own/2".to_owned())]);
+        }
+    });
+}
+
+#[test]
+fn prefix_deletion_tokens_hide_the_start_of_the_range() {
+    with_cluster(412, async |world| {
+        world.create(KEYSPACE, strong("ordered")).await;
+        split(&world, KEYSPACE, "other/secret").await;
+        put_many(&world, "own/", 1_001).await;
+        let request = v1::DeleteRequest {
+            keyspace: KEYSPACE.to_owned(),
+            key: "own/".into(),
+            prefix: true,
+            ..v1::DeleteRequest::default()
+        };
+        let Ok(Response::Delete(step)) = world.request(0, Request::Delete(request)).await else {
+            panic!("the deletion failed");
+        };
+        assert!(!step.next_page_token.is_empty() && !reveals_secret(&step.next_page_token));
+    });
+}
