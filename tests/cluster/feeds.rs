@@ -1,11 +1,18 @@
-//! `quorate feed` across kills and restarts, range splits and merges, and endpoint failures.
+//! `quorate feed` across kills and restarts, range splits and merges, log rotation, and endpoint
+//! failures and credentials.
 
 use std::path::Path;
+use std::process::Stdio;
+use std::sync::Arc;
 
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 use tokio::process::Child;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::ServerConfig;
+use tokio_rustls::rustls::crypto::ring::default_provider;
+use tokio_rustls::rustls::pki_types::PrivatePkcs8KeyDer;
 
 use crate::harness::{Cluster, READY_TIMEOUT, wait_until};
 
@@ -149,4 +156,92 @@ async fn http_feed_resends_unacknowledged_changes() {
     let again = respond_until(&listener, "k/", 200).await;
     assert!(again.contains("k/2") && !again.contains("k/1"), "{again}");
     feed.kill().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn file_feed_continues_after_rotation_while_running_or_stopped() {
+    let cluster = Cluster::start(1).await;
+    let (file, old) = (cluster.dir().join("feed"), cluster.dir().join("old"));
+    let arguments = ["--to", file.to_str().unwrap()];
+    let has_line = async |field: &str, value: &str| {
+        let is_found = async || lines(&file).iter().any(|line| line[field] == value);
+        wait_until(value, READY_TIMEOUT, is_found).await;
+    };
+    let mut feed = start(&cluster, &arguments);
+    has_line("type", "resolved").await;
+    std::fs::rename(&file, &old).unwrap();
+    cluster.expect(0, &["put", "running", "v"]).await;
+    has_line("key", "running").await;
+    feed.kill().await.unwrap();
+    std::fs::rename(&file, &old).unwrap();
+    cluster.expect(0, &["put", "stopped", "v"]).await;
+    let mut feed = start(&cluster, &arguments);
+    has_line("key", "stopped").await;
+    feed.kill().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn https_feed_sends_credentials_and_never_prints_them() {
+    let cluster = Cluster::start(1).await;
+    let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let stranger = rcgen::generate_simple_self_signed(["other".to_owned()]).unwrap();
+    let key = PrivatePkcs8KeyDer::from(issued.signing_key.serialize_der());
+    let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_single_cert(vec![issued.cert.der().clone()], key.into());
+    let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let to = format!("https://shop:secret%2F1@{address}/secret?key=secret");
+    let (ca, headers) = (cluster.dir().join("ca"), cluster.dir().join("headers"));
+    let start = || {
+        let mut command = cluster.command();
+        command.args(["feed", "--to", &to, "--to-ca-file"]).arg(&ca);
+        command.arg("--to-header-file").arg(&headers);
+        command.stderr(Stdio::piped()).spawn().unwrap()
+    };
+    let error_of = async |feed: Child| {
+        let output = feed.wait_with_output().await.unwrap();
+        let error = String::from_utf8(output.stderr).unwrap();
+        assert!(
+            !output.status.success() && !error.contains("secret"),
+            "{error}"
+        );
+        error
+    };
+    let test = async {
+        std::fs::write(&ca, stranger.cert.pem()).unwrap();
+        std::fs::write(&headers, "Bearer secret\n").unwrap();
+        assert!(error_of(start()).await.contains("line 1"));
+
+        std::fs::write(&headers, "X-Token: secret-503\n").unwrap();
+        let feed = start();
+        let socket = listener.accept().await.unwrap().0;
+        assert!(acceptor.accept(socket).await.is_err());
+        assert!(error_of(feed).await.contains("--to-ca-file"));
+
+        std::fs::write(&ca, issued.cert.pem()).unwrap();
+        let feed = start();
+        for status in [503, 401] {
+            let socket = listener.accept().await.unwrap().0;
+            let mut socket = BufReader::new(acceptor.accept(socket).await.unwrap());
+            let mut request = String::new();
+            while !request.contains("resolved") {
+                assert_ne!(socket.read_line(&mut request).await.unwrap(), 0);
+            }
+            // `shop:secret/1`
+            assert!(request.contains("authorization: Basic c2hvcDpzZWNyZXQvMQ=="));
+            assert!(request.contains(&format!("x-token: secret-{status}")));
+            std::fs::write(&headers, "X-Token: secret-401\n").unwrap();
+            let response =
+                format!("HTTP/1.1 {status} X\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+            socket.write_all(response.as_bytes()).await.unwrap();
+            socket.flush().await.unwrap();
+        }
+        let error = error_of(feed).await;
+        assert!(error.contains("503") && error.contains("401"), "{error}");
+    };
+    tokio::time::timeout(READY_TIMEOUT, test).await.unwrap();
 }

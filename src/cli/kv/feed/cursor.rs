@@ -7,6 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use quorate_client::WatchPosition;
+use quorate_proto::SELF_CONTAINED_POSITION_PREFIX;
 use quorate_types::{RangeId, Revision, stable_hash};
 use serde::{Deserialize, Serialize};
 
@@ -27,7 +28,41 @@ pub(super) struct Cursor {
     pub(super) keys: FeedScope,
     /// All changes up to this revision precede the position.
     pub(super) resolved: Revision,
-    ranges: Vec<(RangeId, Revision, Option<Bytes>)>,
+    ranges: Vec<(RangeId, Revision, Option<PositionKey>)>,
+}
+
+/// The key of a position. A self-contained position is long, and is written in base64. Others are written as
+/// arrays of bytes, which earlier releases can read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "EncodedKey", into = "EncodedKey")]
+struct PositionKey(Bytes);
+
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum EncodedKey {
+    Base64(String),
+    Array(Vec<u8>),
+}
+
+impl From<PositionKey> for EncodedKey {
+    fn from(key: PositionKey) -> EncodedKey {
+        if key.0.starts_with(SELF_CONTAINED_POSITION_PREFIX) {
+            EncodedKey::Base64(URL_SAFE_NO_PAD.encode(key.0))
+        } else {
+            EncodedKey::Array(key.0.into())
+        }
+    }
+}
+
+impl TryFrom<EncodedKey> for PositionKey {
+    type Error = base64::DecodeError;
+
+    fn try_from(key: EncodedKey) -> Result<PositionKey, Self::Error> {
+        Ok(PositionKey(match key {
+            EncodedKey::Base64(text) => URL_SAFE_NO_PAD.decode(text)?.into(),
+            EncodedKey::Array(bytes) => bytes.into(),
+        }))
+    }
 }
 
 impl Cursor {
@@ -38,7 +73,13 @@ impl Cursor {
     ) -> Cursor {
         let ranges = positions
             .into_iter()
-            .map(|position| (position.range, position.revision, position.key))
+            .map(|position| {
+                (
+                    position.range,
+                    position.revision,
+                    position.key.map(PositionKey),
+                )
+            })
             .collect();
         Cursor {
             keys,
@@ -53,7 +94,7 @@ impl Cursor {
             .map(|(range, revision, key)| WatchPosition {
                 range,
                 revision,
-                key,
+                key: key.map(|key| key.0),
             })
             .collect()
     }
@@ -97,5 +138,22 @@ impl FromStr for Cursor {
                 .filter(|_| stable_hash(json).to_be_bytes() == *hash)
         };
         read().ok_or("the cursor is corrupt, or is not the `cursor` of a feed's `resolved` line")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn cursors_of_earlier_releases_are_accepted() {
+        let json = br#"{"keys":{"keyspace":"k","id":2,"prefix":[97]},"resolved":7,"ranges":[[3,8,[0,0,0,2,97]],[4,7,null]]}"#;
+        let text = URL_SAFE_NO_PAD.encode([&json[..], &stable_hash(json).to_be_bytes()].concat());
+        let cursor: Cursor = text.parse().unwrap();
+        let keys: Vec<_> = cursor.positions().into_iter().map(|it| it.key).collect();
+        assert_eq!(keys, [Some(Bytes::from_static(b"\0\0\0\x02a")), None]);
+        assert_eq!(cursor.to_string(), text);
     }
 }

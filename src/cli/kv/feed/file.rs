@@ -1,10 +1,13 @@
 //! A file sink for a feed. The last checkpoint line records its progress. Anything that a crash left after
 //! that line is truncated and rewritten, so the file contains each change exactly once.
+//!
+//! The feed follows the file's path through log rotation. A new file starts with the last checkpoint of the
+//! previous one.
 
 use std::fs::File;
 use std::io::{self, Write};
-use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
 
 use super::cursor::Cursor;
 
@@ -12,12 +15,24 @@ use super::cursor::Cursor;
 const TAIL_MIN_BYTES: u64 = 64 << 10;
 const TAIL_MAX_BYTES: u64 = 1 << 30;
 
+/// How a file was rotated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Rotation {
+    /// It was renamed or deleted.
+    Moved,
+    /// It was truncated in place, which discards anything that was written after it was copied.
+    Truncated,
+}
+
 /// An open, exclusively locked feed file.
 #[derive(Debug)]
 pub(super) struct FeedFile {
+    path: PathBuf,
     file: File,
-    /// The end of the last checkpoint, at which the first write truncates the file.
-    truncate_at: Option<u64>,
+    /// The end of the last checkpoint, at which the next write truncates the file.
+    length: u64,
+    /// The last checkpoint that was delivered, to this file or an earlier one. Empty if there is none.
+    checkpoint: String,
 }
 
 impl FeedFile {
@@ -41,14 +56,89 @@ impl FeedFile {
         if let Some(dir) = path.canonicalize()?.parent() {
             File::open(dir)?.sync_all()?;
         }
-        let (truncate_at, cursor) = last_checkpoint(&file)?.unzip();
-        Ok((FeedFile { file, truncate_at }, cursor))
+        let (length, cursor) = last_checkpoint(&file)?.unzip();
+        let opened = FeedFile {
+            path: path.to_owned(),
+            file,
+            length: length.unwrap_or(0),
+            checkpoint: cursor
+                .as_ref()
+                .map(Cursor::to_checkpoint)
+                .unwrap_or_default(),
+        };
+        Ok((opened, cursor))
     }
 
-    /// Appends and syncs the changes, then the checkpoint, so that a checkpoint never outlives its changes.
-    pub(super) fn append(&mut self, changes: &str, checkpoint: &str) -> io::Result<()> {
-        if let Some(length) = self.truncate_at.take() {
-            self.file.set_len(length)?;
+    /// The hidden file next to the feed that keeps its cursor, in case the feed is rotated while it is stopped.
+    pub(super) fn spare_cursor_path(&self) -> Option<PathBuf> {
+        let path = self.path.canonicalize().ok()?;
+        let name = path.file_name()?.to_string_lossy();
+        Some(path.with_file_name(format!(".{name}.cursor")))
+    }
+
+    /// Appends a batch to the file that has the feed's path. Returns the rotation that it has followed, if any.
+    ///
+    /// A batch that is concurrent with a rotation is written again, because the old file may have been copied
+    /// or compressed without it.
+    pub(super) fn append(
+        &mut self,
+        changes: &str,
+        checkpoint: &str,
+    ) -> io::Result<Option<Rotation>> {
+        let (mut followed, mut is_written) = (None, false);
+        loop {
+            match self.rotation()? {
+                None if is_written => break,
+                None => {
+                    self.write(changes, checkpoint)?;
+                    is_written = true;
+                }
+                Some(rotation) => {
+                    self.follow(rotation)?;
+                    (followed, is_written) = (Some(rotation), false);
+                }
+            }
+        }
+        checkpoint.clone_into(&mut self.checkpoint);
+        Ok(followed)
+    }
+
+    fn rotation(&self) -> io::Result<Option<Rotation>> {
+        let open = self.file.metadata()?;
+        let is_same = match std::fs::metadata(&self.path) {
+            Ok(named) => (named.dev(), named.ino()) == (open.dev(), open.ino()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+            Err(error) => return Err(error),
+        };
+        if !is_same {
+            return Ok(Some(Rotation::Moved));
+        }
+        Ok((open.is_file() && open.len() < self.length).then_some(Rotation::Truncated))
+    }
+
+    /// Starts the next file with the last checkpoint.
+    fn follow(&mut self, rotation: Rotation) -> io::Result<()> {
+        if rotation == Rotation::Moved {
+            let (next, _) = FeedFile::open(&self.path)?;
+            if next.length > 0 && next.checkpoint != self.checkpoint {
+                return Err(io::Error::other(
+                    "the file was replaced by another feed's file, or by an older copy",
+                ));
+            }
+            (self.file, self.length) = (next.file, next.length);
+        } else {
+            // A write that raced with the truncation may have left a part of a batch.
+            let kept = last_checkpoint(&self.file).unwrap_or(None);
+            self.length = kept.map_or(0, |(length, _)| length);
+        }
+        let checkpoint = self.checkpoint.clone();
+        self.write("", &checkpoint)
+    }
+
+    /// Writes and syncs the changes, then the checkpoint, so that a checkpoint never outlives its changes.
+    fn write(&mut self, changes: &str, checkpoint: &str) -> io::Result<()> {
+        if self.file.metadata()?.len() > self.length {
+            self.file.set_len(self.length)?;
         }
         for lines in [changes, checkpoint]
             .into_iter()
@@ -56,6 +146,7 @@ impl FeedFile {
         {
             self.file.write_all(lines.as_bytes())?;
             self.file.sync_data()?;
+            self.length += lines.len() as u64;
         }
         Ok(())
     }
@@ -83,4 +174,52 @@ fn last_checkpoint(file: &File) -> io::Result<Option<(u64, Cursor)>> {
     Err(io::Error::other(
         "the file does not contain a feed; specify a new file",
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use quorate_types::Revision;
+
+    use super::super::cursor::FeedScope;
+    use super::*;
+
+    fn checkpoint(revision: u64) -> String {
+        let keys = FeedScope {
+            keyspace: "k".to_owned(),
+            id: 1,
+            prefix: "".into(),
+        };
+        Cursor::new(keys, Revision(revision), Vec::new()).to_checkpoint()
+    }
+
+    #[test]
+    fn feed_follows_each_kind_of_rotation() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, old) = (dir.path().join("feed"), dir.path().join("old"));
+        let (mut feed, _) = FeedFile::open(&path).unwrap();
+        assert_eq!(feed.append("", &checkpoint(1)).unwrap(), None);
+        let rename = || std::fs::rename(&path, &old).unwrap();
+        let empty = || std::fs::write(&path, "").unwrap();
+        let mut check = |revision, rotation| {
+            let followed = feed.append("change\n", &checkpoint(revision)).unwrap();
+            assert_eq!(followed, Some(rotation));
+            let expected = checkpoint(revision - 1) + "change\n" + &checkpoint(revision);
+            assert_eq!(std::fs::read_to_string(&path).unwrap(), expected);
+        };
+        rename();
+        check(2, Rotation::Moved);
+        assert_eq!(std::fs::read_to_string(&old).unwrap(), checkpoint(1));
+        rename();
+        empty();
+        check(3, Rotation::Moved);
+        std::fs::remove_file(&path).unwrap();
+        check(4, Rotation::Moved);
+        empty();
+        check(5, Rotation::Truncated);
+        std::fs::rename(&old, &path).unwrap();
+        let error = feed.append("change\n", &checkpoint(6)).unwrap_err();
+        assert!(error.to_string().contains("older copy"), "{error}");
+    }
 }

@@ -12,13 +12,13 @@ use std::time::Duration;
 use clap::Args;
 use quorate_client::{Client, WatchOptions};
 use quorate_documents::into_text;
-use quorate_types::{Revision, parse_duration};
+use quorate_types::{Revision, chain, parse_duration};
 use serde_json::Value;
 use tokio::time::Instant;
 
 use self::cursor::{Cursor, FeedScope};
-use self::endpoint::Endpoint;
-use self::file::FeedFile;
+use self::endpoint::{Endpoint, EndpointArgs};
+use self::file::{FeedFile, Rotation};
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
 use crate::cli::global::Session;
@@ -36,6 +36,7 @@ const CURSOR_MAX_BYTES: u64 = 64 << 20;
 #[command(after_help = "Example:
   quorate feed orders/ --to orders.jsonl
   quorate feed orders/ --to http://127.0.0.1:8080/changes --cursor orders.cursor
+  quorate feed --to https://example.org/changes --to-header-file auth.txt --cursor all.cursor
   quorate feed --from 1762000000000000 | jq .
 
 Each change is a line of JSON, in order per key. A `resolved` line gives the revision up to which
@@ -44,7 +45,7 @@ keyspace still has the necessary history.")]
 pub(in crate::cli) struct FeedArgs {
     /// Key prefix [default: all keys]
     prefix: Option<OsString>,
-    /// File to append to, or http://HOST:PORT/PATH to post to [default: standard output]
+    /// File to append to, or http[s]://[USER:PASSWORD@]HOST[:PORT]/PATH to post to [default: standard output]
     #[arg(long, value_name = "FILE|URL")]
     to: Option<String>,
     /// File in which to save the feed's position, and from which to resume
@@ -59,6 +60,8 @@ pub(in crate::cli) struct FeedArgs {
     /// Include the previous value with each change
     #[arg(long)]
     previous: bool,
+    #[command(flatten)]
+    endpoint: EndpointArgs,
 }
 
 #[derive(Clone, Debug)]
@@ -84,12 +87,20 @@ enum Sink {
 
 impl Sink {
     /// Opens the sink, and returns its cursor if it stores one.
-    fn open(to: Option<&str>) -> Result<(Sink, Option<Cursor>), CliError> {
-        Ok(match to {
-            None | Some("-") => (Sink::Output, None),
-            Some(address) if address.contains("://") => {
-                (Sink::Endpoint(Endpoint::new(address)?.into()), None)
+    fn open(args: &FeedArgs) -> Result<(Sink, Option<Cursor>), CliError> {
+        Ok(match args.to.as_deref() {
+            Some(address) if address.contains("://") => (
+                Sink::Endpoint(Endpoint::new(address, &args.endpoint)?.into()),
+                None,
+            ),
+            _ if args.endpoint.is_set() => {
+                let hint = "specify an http:// or https:// URL in --to";
+                return Err(CliError::usage(
+                    "headers and certificates require a URL",
+                    hint,
+                ));
             }
+            None | Some("-") => (Sink::Output, None),
             Some(path) => {
                 let path = Path::new(path);
                 let (file, cursor) =
@@ -110,9 +121,19 @@ impl Sink {
                 output.bytes((changes + checkpoint).as_bytes())?;
                 output.flush()
             }
-            Sink::File(path, file) => file
-                .append(&changes, checkpoint)
-                .map_err(|error| CliError::file("write", path.as_path(), error)),
+            Sink::File(path, file) => {
+                let rotation = file
+                    .append(&changes, checkpoint)
+                    .map_err(|error| CliError::file("write", path.as_path(), error))?;
+                if rotation == Some(Rotation::Truncated) {
+                    output.notice(&format!(
+                        "warning: {} was truncated; changes are missing unless its copy ends with the \
+                         `resolved` line that now starts the file. Rotate it by renaming instead",
+                        path.display()
+                    ));
+                }
+                Ok(())
+            }
             Sink::Endpoint(endpoint) => endpoint.post((changes + checkpoint).into(), output).await,
         }
     }
@@ -128,10 +149,17 @@ pub(in crate::cli) async fn run(args: FeedArgs, session: Session) -> Result<(), 
 
 async fn feed(args: FeedArgs, Session { client, mut output }: Session) -> Result<(), CliError> {
     let keys = feed_scope(&client, &args).await?;
-    let (mut sink, saved_cursor) = Sink::open(args.to.as_deref())?;
+    let (mut sink, saved_cursor) = Sink::open(&args)?;
     let saved_cursor = saved_cursor.or(load_cursor(args.cursor.as_deref())?);
-    let (options, mut resolved) =
-        initial_watch(&keys, saved_cursor.map(Start::After).or(args.from))?;
+    let mut spare_path = match &sink {
+        Sink::File(_, file) if args.cursor.is_none() => file.spare_cursor_path(),
+        _ => None,
+    };
+    let start = match saved_cursor.map(Start::After).or(args.from) {
+        Some(start) => Some(start),
+        None => load_spare_cursor(spare_path.as_deref(), &keys, &output)?.map(Start::After),
+    };
+    let (options, mut resolved) = initial_watch(&keys, start)?;
     let mut watch = client
         .watch(WatchOptions {
             previous: args.previous,
@@ -150,6 +178,15 @@ async fn feed(args: FeedArgs, Session { client, mut output }: Session) -> Result
         .await?;
         if let Some(path) = &args.cursor {
             write_file(path, format!("{cursor}\n").as_bytes())?;
+        }
+        if let Some(path) = &spare_path
+            && let Err(error) = write_file(path, format!("{cursor}\n").as_bytes())
+        {
+            output.notice(&format!(
+                "warning: {}; without --cursor, the feed cannot resume if its file is rotated while it is stopped",
+                chain(&error)
+            ));
+            spare_path = None;
         }
         let delivered = Instant::now();
         loop {
@@ -206,6 +243,22 @@ fn load_cursor(path: Option<&Path>) -> Result<Option<Cursor>, CliError> {
         )
     };
     text.parse().map(Some).map_err(invalid)
+}
+
+/// Loads the cursor of a feed whose file was rotated while it was stopped, if it is for the same keys.
+fn load_spare_cursor(
+    path: Option<&Path>,
+    keys: &FeedScope,
+    output: &Output,
+) -> Result<Option<Cursor>, CliError> {
+    let cursor = load_cursor(path)?.filter(|cursor| cursor.keys == *keys);
+    if let (Some(path), Some(_)) = (path, &cursor) {
+        output.notice(&format!(
+            "resuming after the feed's previous file; to start a new feed instead, delete {}",
+            path.display()
+        ));
+    }
+    Ok(cursor)
 }
 
 /// Returns the options of the feed's watch and the initial resolved revision.
