@@ -1,12 +1,13 @@
 //! Confirmation prompts for irreversible operations. If input or output is not a terminal, the prompt is
 //! skipped and the operation proceeds.
 
-use std::io::{self, BufRead, IsTerminal, Write};
+use std::io::{self, BufRead, IsTerminal};
 
 use clap::Args;
 
 use super::error::CliError;
 use super::output::Output;
+use super::output::terminal::write_stderr;
 
 /// The flag that skips the prompt.
 #[derive(Args, Debug)]
@@ -28,11 +29,9 @@ impl ConfirmArgs {
 
 /// Prompts on standard error. Anything other than yes means no.
 fn prompt(question: &str) -> Result<bool, CliError> {
-    let mut terminal = io::stderr().lock();
-    let prompted = write!(terminal, "{question} [y/N] ").and_then(|()| terminal.flush());
+    write_stderr(&format!("{question} [y/N] "));
     let mut answer = String::new();
-    prompted
-        .and_then(|()| io::stdin().lock().read_line(&mut answer))
-        .map_err(CliError::Output)?;
+    let read = io::stdin().lock().read_line(&mut answer);
+    read.map_err(CliError::Output)?;
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }

@@ -2,7 +2,7 @@
 //!
 //! Exit codes are defined in `exit`. Each error is printed once, here, to standard error.
 
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use quorate_backup::BackupError;
@@ -14,6 +14,7 @@ use quorate_types::{Effect, Reason, chain};
 use thiserror::Error;
 
 use super::exit::Exit;
+use super::output::terminal::write_stderr;
 use crate::bench::BenchError;
 use crate::dev::DevError;
 use crate::transfer::TransferError;
@@ -152,8 +153,7 @@ impl CliError {
         if let Some(hint) = self.hint() {
             text.push_str(&format!("hint: {hint}\n"));
         }
-        // A failure to write to standard error cannot be reported.
-        let _ = io::stderr().lock().write_all(text.as_bytes());
+        write_stderr(&text);
     }
 }
 

@@ -1,12 +1,13 @@
 //! A command's standard output: text, JSON or raw bytes.
 //!
 //! Only results go here. Errors, hints and notices go to standard error (see `error`), so that a pipe carries
-//! nothing else.
+//! nothing else. On a terminal, control characters are escaped (see `terminal`).
 
 pub(super) mod colour;
 pub(super) mod json;
 pub(super) mod progress;
 pub(super) mod table;
+pub(super) mod terminal;
 pub(super) mod typed;
 
 use std::fmt::Display;
@@ -19,6 +20,7 @@ use quorate_client::atomic_file;
 use quorate_proto::v1::AdminReceipt;
 use serde_json::{Map, Value};
 
+use self::colour::Painted;
 use super::error::CliError;
 
 /// Size of the output buffer, in bytes.
@@ -57,6 +59,8 @@ pub struct Output {
     pub format: Format,
     /// Whether to print receipts.
     pub receipt: bool,
+    /// Whether CSV keeps text that a spreadsheet would evaluate as a formula.
+    pub raw_csv: bool,
     writer: BufWriter<Box<dyn Write + Send>>,
     terminal: bool,
     /// Attached to the next JSON object.
@@ -80,6 +84,7 @@ impl Output {
         Self {
             format,
             receipt,
+            raw_csv: false,
             writer: BufWriter::with_capacity(OUTPUT_BUFFER_BYTES, writer),
             terminal,
             admin_receipt: None,
@@ -102,7 +107,20 @@ impl Output {
     ///
     /// [`CliError::Output`] if the write fails.
     pub fn line(&mut self, text: impl Display) -> Result<(), CliError> {
+        if self.terminal {
+            return self.bytes(format!("{text}\n").as_bytes());
+        }
         writeln!(self.writer, "{text}").map_err(CliError::Output)
+    }
+
+    /// Writes one line of coloured text.
+    pub(super) fn painted_line(&mut self, line: Painted) -> Result<(), CliError> {
+        let Some(code) = line.code else {
+            return self.line(line.text);
+        };
+        self.raw_bytes(format!("\x1b[{code}m").as_bytes())?;
+        self.bytes(line.text.as_bytes())?;
+        self.raw_bytes(b"\x1b[0m\n")
     }
 
     /// Writes one JSON value and a newline.
@@ -185,16 +203,27 @@ impl Output {
 
     /// Prints a notice to standard error.
     pub fn notice(&self, text: &str) {
-        // A failure to write to standard error cannot be reported.
-        let _ = writeln!(std::io::stderr().lock(), "{text}");
+        terminal::write_stderr(&format!("{text}\n"));
     }
 
-    /// Writes bytes exactly as they are.
+    /// Writes bytes: exactly as they are to a file or a pipe, and escaped to a terminal.
     ///
     /// # Errors
     ///
     /// As [`Output::line`].
     pub fn bytes(&mut self, bytes: &[u8]) -> Result<(), CliError> {
+        if self.terminal {
+            return self.raw_bytes(terminal::escape(bytes).as_bytes());
+        }
+        self.raw_bytes(bytes)
+    }
+
+    /// Writes bytes exactly as they are, even to a terminal.
+    ///
+    /// # Errors
+    ///
+    /// As [`Output::line`].
+    pub fn raw_bytes(&mut self, bytes: &[u8]) -> Result<(), CliError> {
         self.writer.write_all(bytes).map_err(CliError::Output)
     }
 
@@ -205,5 +234,34 @@ impl Output {
     /// As [`Output::line`].
     pub fn flush(&mut self) -> Result<(), CliError> {
         self.writer.flush().map_err(CliError::Output)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    fn written(terminal: bool) -> String {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let writer = Box::new(file.reopen().unwrap());
+        let mut output = Output::with_writer(writer, terminal, Format::Text, false);
+        output.line("\x1b[1").unwrap();
+        output.bytes(b"\x1b[2").unwrap();
+        output.raw_bytes(b"\x1b[3").unwrap();
+        let (code, text) = (terminal.then_some(32), "\x1b[4".to_owned());
+        output.painted_line(Painted { code, text }).unwrap();
+        output.flush().unwrap();
+        std::fs::read_to_string(file.path()).unwrap()
+    }
+
+    #[test]
+    fn text_is_escaped_only_for_a_terminal() {
+        assert_eq!(written(false), "\x1b[1\n\x1b[2\x1b[3\x1b[4\n");
+        assert_eq!(
+            written(true),
+            "\\x1b[1\n\\x1b[2\x1b[3\x1b[32m\\x1b[4\x1b[0m\n"
+        );
     }
 }

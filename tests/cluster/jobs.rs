@@ -280,3 +280,18 @@ async fn lock_works_in_pid_namespace() {
     let output = run_to_completion(command, b"").await;
     assert_eq!(output.code, 5, "{output:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn exec_sets_unsafe_variables_only_if_allowed() {
+    let cluster = Cluster::start(1).await;
+    cluster.expect_line(0, "put e/port 80").await;
+    cluster.expect_line(0, "put e/ld/audit_example x").await;
+    let exec = "exec --prefix e/ --pristine";
+    let guarded = cluster.expect_line(0, &format!("{exec} -- env")).await;
+    assert_eq!(guarded.text(), "PORT=80");
+    let option = "--allow-variable LD_AUDIT_EXAMPLE";
+    assert!(guarded.stderr.contains(option), "{guarded:?}");
+    let line = format!("{exec} {option} -- env");
+    let allowed = cluster.expect_line(0, &line).await;
+    assert_eq!(allowed.text(), "LD_AUDIT_EXAMPLE=x\nPORT=80");
+}

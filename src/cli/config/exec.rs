@@ -19,7 +19,7 @@ use crate::cli::job::{Job, JobOptions, KILL_AFTER, Leftovers};
 use crate::cli::output::Output;
 use crate::cli::signal::{ForwardedSignals, exit_code, is_termination};
 use crate::cli::{exit::Exit, input};
-use crate::config::variables;
+use crate::config::{is_unsafe_variable, variables};
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
@@ -29,6 +29,8 @@ use crate::config::variables;
 
 The key app/db/host becomes the variable DB_HOST: the prefix is removed, letters are upper-cased,
 and any character other than a letter or digit becomes `_`. All values come from one snapshot.
+Variables that can make COMMAND run other code, such as PATH, LD_PRELOAD and BASH_ENV, are omitted
+with a warning, unless --allow-variable names them.
 
 Without --restart, COMMAND replaces this process. With --restart, COMMAND and its descendants are
 stopped (SIGTERM, then SIGKILL) and COMMAND is restarted whenever a variable changes. Signals are
@@ -52,6 +54,9 @@ pub(in crate::cli) struct ExecArgs {
     /// Do not convert variable names to upper case
     #[arg(long)]
     no_upcase: bool,
+    /// Let a key set this variable, although it can make COMMAND run other code (repeatable)
+    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    allow_variable: Vec<String>,
     #[command(flatten)]
     cached: CachedArgs,
     /// Command to run, with its arguments
@@ -66,7 +71,7 @@ pub(in crate::cli) async fn run(args: ExecArgs, session: Session) -> Result<(), 
     let ladder = args.cached.ladder()?;
     let mut cache = args.cached.open(&client, &args.prefix).await?;
     let state = cached::read(&cache, &ladder, &output).await?;
-    let variables = args.variables(&state)?;
+    let variables = args.variables(&state, &output)?;
     if !args.restart {
         let (program, arguments) = args
             .command
@@ -83,7 +88,7 @@ pub(in crate::cli) async fn run(args: ExecArgs, session: Session) -> Result<(), 
 }
 
 impl ExecArgs {
-    fn variables(&self, state: &CachedState) -> Result<Variables, CliError> {
+    fn variables(&self, state: &CachedState, output: &Output) -> Result<Variables, CliError> {
         let prefix = input::argument(&self.prefix).len();
         let keys: Vec<(&[u8], &Bytes)> = state
             .entries
@@ -91,8 +96,19 @@ impl ExecArgs {
             .filter(|(key, _)| key.len() > prefix)
             .map(|(key, entry)| (&key[prefix..], &entry.value))
             .collect();
-        variables(keys, !self.no_upcase)
-            .map_err(|error| CliError::refused(Exit::Failed, error.to_string(), ""))
+        let mut variables = variables(keys, !self.no_upcase)
+            .map_err(|error| CliError::refused(Exit::Failed, error.to_string(), ""))?;
+        variables.retain(|name, value| {
+            let is_omitted = is_unsafe_variable(name, value) && !self.allow_variable.contains(name);
+            if is_omitted {
+                output.notice(&format!(
+                    "warning: not setting {name}, which can make COMMAND run other code; to set it, \
+                     add --allow-variable {name}"
+                ));
+            }
+            !is_omitted
+        });
+        Ok(variables)
     }
 
     /// Sets up COMMAND's environment.
@@ -175,7 +191,7 @@ async fn changed_variables(
     output: &Output,
 ) -> Option<Variables> {
     let next = match cached::read(cache, ladder, output).await {
-        Ok(state) => args.variables(&state),
+        Ok(state) => args.variables(&state, output),
         Err(error) => Err(error),
     };
     match next {

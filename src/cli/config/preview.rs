@@ -30,9 +30,13 @@ pub(super) fn print(output: &mut Output, plan: &Plan) -> Result<(), CliError> {
     for (key, change) in &plan.changes {
         let name = display_key(key);
         match change {
-            Change::Add { .. } => output.line(paint.added(format_args!("+ {name}")))?,
-            Change::Replace { .. } => output.line(paint.changed(format_args!("~ {name}")))?,
-            Change::Remove { .. } => output.line(paint.removed(format_args!("- {name}")))?,
+            Change::Add { .. } => output.painted_line(paint.added(format_args!("+ {name}")))?,
+            Change::Replace { .. } => {
+                output.painted_line(paint.changed(format_args!("~ {name}")))?
+            }
+            Change::Remove { .. } => {
+                output.painted_line(paint.removed(format_args!("- {name}")))?
+            }
         }
         if with_lines {
             print_lines(output, paint, change)?;
@@ -62,17 +66,18 @@ fn print_lines(output: &mut Output, paint: Paint, change: &Change) -> Result<(),
     let (Some(before), Some(after)) = (text(change.before()), text(change.after())) else {
         let bytes = |value: Option<&bytes::Bytes>| value.map_or(0, bytes::Bytes::len);
         let (before, after) = (bytes(change.before()), bytes(change.after()));
-        return output.line(paint.faint(format_args!("    binary: {before} B to {after} B")));
+        return output
+            .painted_line(paint.faint(format_args!("    binary: {before} B to {after} B")));
     };
     let changes = line_changes(&before, &after);
     if changes
         .iter()
         .all(|change| matches!(change, LineChange::Same(_) | LineChange::Skipped(_)))
     {
-        return output.line(paint.faint("    only line endings differ"));
+        return output.painted_line(paint.faint("    only line endings differ"));
     }
     for change in changes.iter().take(LINES_SHOWN_MAX) {
-        output.line(match change {
+        output.painted_line(match change {
             LineChange::Same(line) => paint.faint(format_args!("      {}", sanitize_line(line))),
             LineChange::Gone(line) => paint.removed(format_args!("    - {}", sanitize_line(line))),
             LineChange::New(line) => paint.added(format_args!("    + {}", sanitize_line(line))),
@@ -80,7 +85,7 @@ fn print_lines(output: &mut Output, paint: Paint, change: &Change) -> Result<(),
         })?;
     }
     match changes.len().checked_sub(LINES_SHOWN_MAX) {
-        Some(more @ 1..) => output.line(paint.faint(format_args!("      … {more} more"))),
+        Some(more @ 1..) => output.painted_line(paint.faint(format_args!("      … {more} more"))),
         Some(0) | None => Ok(()),
     }
 }

@@ -28,7 +28,7 @@ one. A counter is printed as a number, a set as one element per line, and a map 
 pub(in crate::cli) struct GetArgs {
     /// Key (used as raw bytes)
     key: OsString,
-    /// Print the value's exact bytes, without a trailing newline
+    /// Print the value's exact bytes, without a trailing newline, even to a terminal
     #[arg(long)]
     raw: bool,
     /// Read at this revision instead of the latest
@@ -69,10 +69,15 @@ pub(in crate::cli) fn print(
     if got.partial {
         output.notice("partial: no primary was queried, so the result may be incomplete");
     }
+    let write = if raw {
+        Output::raw_bytes
+    } else {
+        Output::bytes
+    };
     if let Some(typed) = &got.typed {
         let text = typed::text(typed);
         let end = text.len() - usize::from(raw && !text.is_empty());
-        output.bytes(&text[..end])?;
+        write(output, &text[..end])?;
         output.print_receipt(&got.receipt);
         return Ok(());
     }
@@ -86,7 +91,7 @@ pub(in crate::cli) fn print(
             };
             output.line(format_args!("--- value {} of {count}, {name}", number + 1))?;
         }
-        output.bytes(&sibling.value)?;
+        write(output, &sibling.value)?;
         output.bytes(newline)?;
     }
     output.print_receipt(&got.receipt);

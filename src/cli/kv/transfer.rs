@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::io::{IsTerminal, Write as _};
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -20,6 +20,7 @@ use crate::cli::error::CliError;
 use crate::cli::global::Session;
 use crate::cli::input;
 use crate::cli::output::table;
+use crate::cli::output::terminal::write_stderr;
 use crate::cli::signal::StopSignals;
 use crate::transfer::{
     self, ImportOptions, ImportSummary, Levels, Observer, PipelinedStore, SkipKind, Target,
@@ -329,10 +330,7 @@ impl Progress {
     }
 
     fn print_line(&self, text: &str) {
-        self.bar.suspend(|| {
-            // A failure to write to standard error cannot be reported.
-            let _ = writeln!(std::io::stderr().lock(), "{text}");
-        });
+        self.bar.suspend(|| write_stderr(&format!("{text}\n")));
     }
 
     pub(in crate::cli) fn finish(&self) {

@@ -8,6 +8,14 @@ use crate::cli::output::Output;
 #[derive(Clone, Copy, Debug)]
 pub(in crate::cli) struct Paint(bool);
 
+/// Text and its colour. They stay apart, so that escaping the text does not affect the colour.
+#[derive(Clone, Debug)]
+pub(in crate::cli) struct Painted {
+    /// The SGR parameter; `None`: no colour.
+    pub(super) code: Option<u8>,
+    pub(super) text: String,
+}
+
 impl Paint {
     pub(in crate::cli) fn for_output(output: &Output) -> Self {
         let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
@@ -15,38 +23,26 @@ impl Paint {
         Self(output.is_terminal() && !output.is_json() && !no_color && !dumb)
     }
 
-    fn paint(self, code: u8, text: impl Display) -> String {
-        if self.0 {
-            format!("\x1b[{code}m{text}\x1b[0m")
-        } else {
-            text.to_string()
+    fn paint(self, code: u8, text: impl Display) -> Painted {
+        Painted {
+            code: self.0.then_some(code),
+            text: text.to_string(),
         }
     }
 
-    pub(in crate::cli) fn added(self, text: impl Display) -> String {
+    pub(in crate::cli) fn added(self, text: impl Display) -> Painted {
         self.paint(32, text)
     }
 
-    pub(in crate::cli) fn removed(self, text: impl Display) -> String {
+    pub(in crate::cli) fn removed(self, text: impl Display) -> Painted {
         self.paint(31, text)
     }
 
-    pub(in crate::cli) fn changed(self, text: impl Display) -> String {
+    pub(in crate::cli) fn changed(self, text: impl Display) -> Painted {
         self.paint(33, text)
     }
 
-    pub(in crate::cli) fn faint(self, text: impl Display) -> String {
+    pub(in crate::cli) fn faint(self, text: impl Display) -> Painted {
         self.paint(2, text)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn colours_end_where_the_text_ends() {
-        assert_eq!(Paint(true).added("x"), "\x1b[32mx\x1b[0m");
-        assert_eq!(Paint(false).removed("x"), "x");
     }
 }

@@ -1,6 +1,5 @@
 //! Terminal progress bar for backups and restores.
 
-use std::io::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -8,6 +7,7 @@ use quorate_backup::Observer;
 
 use crate::cli::kv::transfer::REDRAW_INTERVAL;
 use crate::cli::output::table;
+use crate::cli::output::terminal::write_stderr;
 
 /// A progress bar, which is cleared on drop.
 pub(super) struct ProgressMeter {
@@ -43,8 +43,7 @@ impl Observer for ProgressMeter {
     }
 
     fn on_message(&self, text: &str) {
-        // A failed write to standard error cannot be reported.
-        let _ = self.bar.suspend(|| writeln!(std::io::stderr(), "{text}"));
+        self.bar.suspend(|| write_stderr(&format!("{text}\n")));
     }
 }
 

@@ -278,9 +278,9 @@ pub(in crate::cli) async fn run(
     if !output.is_terminal() || output.is_json() || args.count.is_some() {
         return print_samples(&args, &mut nodes, &mut output).await;
     }
-    output.bytes(SCREEN.0.as_bytes())?;
+    output.raw_bytes(SCREEN.0.as_bytes())?;
     let result = run_interactive(&args, &mut nodes, &mut output).await;
-    output.bytes(SCREEN.1.as_bytes())?;
+    output.raw_bytes(SCREEN.1.as_bytes())?;
     output.flush()?;
     result
 }
@@ -340,10 +340,8 @@ async fn run_interactive(
             format_duration(args.interval),
             order.column.header()
         );
-        output.line(format_args!(
-            "{CLEAR}{help}\n\n{}{problem}",
-            render_table(&rows)
-        ))?;
+        output.raw_bytes(CLEAR.as_bytes())?;
+        output.line(format_args!("{help}\n\n{}{problem}", render_table(&rows)))?;
         output.flush()?;
     }
 }

@@ -49,6 +49,9 @@ pub(in crate::cli) struct SqlArgs {
     /// Read as of a revision, a time with a time zone, or a relative time such as -10s
     #[arg(long, value_name = "MOMENT", allow_hyphen_values = true)]
     at: Option<String>,
+    /// In CSV, do not put `'` before text that a spreadsheet would evaluate as a formula
+    #[arg(long, conflicts_with = "listen")]
+    raw_csv: bool,
     /// Memory limit shared by all queries; a query that exceeds it is aborted
     #[arg(
         long,
@@ -95,6 +98,7 @@ pub(in crate::cli) async fn run(
         let hint = "redirect it to a file: … --output parquet > result.parquet";
         return Err(CliError::usage("cannot write Parquet to a terminal", hint));
     }
+    output.raw_csv = args.raw_csv;
     let text = match (args.query, args.file) {
         (Some(query), _) => query,
         (None, Some(path)) => input::read_text(&path, SCRIPT_MAX_BYTES)?,

@@ -31,7 +31,10 @@ pub(super) async fn rows(rows: &mut Rows, output: &mut Output) -> Result<(), Cli
 async fn lines(rows: &mut Rows, output: &mut Output) -> Result<(), CliError> {
     let columns = rows.columns().to_vec();
     let mut batch = rows.next().await?.unwrap_or_default();
-    let layout = Layout::new(output.format, columns, &batch);
+    let layout = Layout {
+        raw_csv: output.raw_csv,
+        ..Layout::new(output.format, columns, &batch)
+    };
     if let Some(header) = layout.header() {
         output.line(header)?;
     }
@@ -94,6 +97,8 @@ struct Layout {
     columns: Vec<Column>,
     /// Column widths of a text table, computed from the first batch of rows.
     widths: Vec<usize>,
+    /// Whether CSV keeps text that a spreadsheet would evaluate.
+    raw_csv: bool,
 }
 
 impl Layout {
@@ -119,6 +124,7 @@ impl Layout {
             format,
             columns,
             widths,
+            raw_csv: false,
         }
     }
 
@@ -139,7 +145,10 @@ impl Layout {
                 });
                 padded.collect::<String>().trim_end().to_owned()
             }
-            Format::Csv => cells.map(csv_field).collect::<Vec<_>>().join(","),
+            Format::Csv => {
+                let fields = cells.map(|(cell, column)| csv_field(cell, column, self.raw_csv));
+                fields.collect::<Vec<_>>().join(",")
+            }
             Format::Json | Format::Parquet => format!(
                 "{{{}}}",
                 cells.map(json_member).collect::<Vec<_>>().join(",")
@@ -171,9 +180,21 @@ fn display_cell(cell: &Cell, column: &Column) -> String {
     escaped
 }
 
+/// Whether a spreadsheet would evaluate text as a formula. Leading apostrophes are ignored, so that a reader can
+/// tell an added apostrophe from a stored one.
+fn is_formula(text: &str) -> bool {
+    let text = text.trim_start_matches(|c: char| c == '\'' || c.is_whitespace());
+    let is_number = text.parse::<f64>().is_ok_and(f64::is_finite);
+    text.starts_with(['=', '+', '-', '@']) && !is_number
+}
+
 /// Quotes a field according to RFC 4180. As in PostgreSQL, NULL is empty and an empty string is `""`.
-fn csv_field((cell, column): (&Cell, &Column)) -> String {
-    let text = plain(cell, column);
+/// Unless `is_raw`, an apostrophe marks a formula as text.
+fn csv_field(cell: &Cell, column: &Column, is_raw: bool) -> String {
+    let mut text = plain(cell, column);
+    if !is_raw && matches!(cell, Cell::Text(_) | Cell::Bytes(_)) && is_formula(&text) {
+        text.insert(0, '\'');
+    }
     if *cell == Cell::Text(String::new()) || text.contains([',', '"', '\r', '\n']) {
         return format!("\"{}\"", text.replace('"', "\"\""));
     }
@@ -222,6 +243,23 @@ mod tests {
             .into_iter()
             .chain(rows.iter().map(|row| layout.line(row)));
         assert_eq!(lines.collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn csv_marks_formulas_as_text() {
+        let column = Column {
+            name: "c".to_owned(),
+            kind: Kind::Text,
+        };
+        let field = |text: &str, is_raw| csv_field(&text.into(), &column, is_raw);
+        for formula in ["=1+1", "+A1", "-2+3", "@SUM(A1)", "\t=1", "'=1"] {
+            assert_eq!(field(formula, false), format!("'{formula}"));
+            assert_eq!(field(formula, true), formula);
+        }
+        for text in ["-5", "+1.5e3", "a=b", "'quoted'"] {
+            assert_eq!(field(text, false), text);
+        }
+        assert_eq!(field("=F(1,2)", false), "\"'=F(1,2)\"");
     }
 
     #[test]
