@@ -67,6 +67,10 @@ pub const CONNECTIVITY_VERSION: ClusterVersion = ClusterVersion(9);
 pub const LEASE_OWNERS_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on a prefix's quota also limits its configuration history.
 pub const HISTORY_QUOTAS_VERSION: ClusterVersion = ClusterVersion(9);
+/// From this version on all nodes accept watch positions that list their key intervals.
+pub const SELF_CONTAINED_POSITIONS_VERSION: ClusterVersion = ClusterVersion(9);
+/// From this version on all nodes accept page tokens with an encrypted position.
+pub const PRIVATE_POSITIONS_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes support regions, read leases and links.
 pub const REGIONS_VERSION: ClusterVersion = ClusterVersion(8);
 /// From this version on all nodes know the steps of a linearizable read of several ranges.

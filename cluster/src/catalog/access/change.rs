@@ -159,6 +159,16 @@ fn check_names_supported(
     require_version(base, EXTERNAL_NAMES_VERSION, &feature)
 }
 
+/// Gives a catalog that is being changed the key for sessions and page tokens, unless it has one. `random` is
+/// the new key.
+pub fn with_session_key(mut next: wire::Catalog, random: &[u8]) -> wire::Catalog {
+    let access = next.access.get_or_insert_default();
+    if access.session_key.is_empty() {
+        access.session_key = Bytes::copy_from_slice(random);
+    }
+    next
+}
+
 /// Assigns an author number to a name, unless it has one.
 pub(crate) fn add_author(access: &mut wire::CatalogAccess, name: &str) -> Result<(), CatalogError> {
     if !access.authors.iter().any(|known| known == name) {
