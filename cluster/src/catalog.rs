@@ -528,6 +528,7 @@ pub fn with_options(
     name: &str,
     options: &KeyspaceOptions,
 ) -> Result<wire::Catalog, CatalogError> {
+    links::check_options(base, name, options)?;
     splits::check_options_fit(base, name, options)?;
     let mut next = next_epoch(base);
     keyspace_mut(&mut next, name)?.options = Some(to_wire(options));

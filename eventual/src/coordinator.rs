@@ -22,7 +22,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_types::causal::{
     Actor, Context, Delta, Dot, Dots, KeyState, Limits, PlannedDelta, Update, WriteContext,
-    WriteSource, missing_concurrent_deltas, plan,
+    WriteError, WriteSource, missing_concurrent_deltas, plan,
 };
 use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Ack, Author, Copies, NodeId, RangeId, RequestId, Revision, Timestamp};
@@ -293,6 +293,16 @@ impl EventualNode {
         required: u8,
     ) -> Result<AppliedWrite, EventualError> {
         let inner = &self.inner;
+        if let Update::Assigned(deltas) = &request.update {
+            let first = deltas.first().ok_or(WriteError::Empty("a linked write"))?;
+            let record = AppliedRecord {
+                dot: first.dot,
+                deltas: deltas.iter().map(Delta::encode).collect(),
+                prerequisites: Vec::new(),
+                removal: None,
+            };
+            return reapply_write(request, replica, primary, required, record);
+        }
         let Some((id, first_tried)) = request.request_id else {
             return self.apply_new_write(request, known, replica, placement, primary, required);
         };

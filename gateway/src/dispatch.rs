@@ -112,12 +112,9 @@ impl Gateway {
     ///
     /// `FIELD_INVALID`, with the command that makes the copy writable.
     fn check_writable(&self, request: &Request, context: &Context) -> Result<(), GatewayError> {
-        // Leases granted before the link was created can still be renewed and revoked.
-        let is_lease_request = matches!(
-            request,
-            Request::LeaseKeepAlive(_) | Request::LeaseRevoke(_)
-        );
-        if context.forwarded.is_some() || is_lease_request || !request.is_write() {
+        // Renewing a lease changes no key. Revoking one would delete keys that the source still has.
+        let is_renewal = matches!(request, Request::LeaseKeepAlive(_));
+        if context.forwarded.is_some() || is_renewal || !request.is_write() {
             return Ok(());
         }
         let catalog = self.node().catalog();

@@ -27,7 +27,7 @@ pub fn to_wire(update: Update) -> v1::Change {
                 fields: fields.collect(),
             })
         }
-        Update::Linked(_) => return v1::Change { change: None },
+        Update::Linked(_) | Update::Assigned(_) => return v1::Change { change: None },
     };
     v1::Change {
         change: Some(change),

@@ -112,6 +112,202 @@ async fn copy_rejects_writes_until_promoted() {
     wait_for_contents(&west, "orders", &["b=2", "c=3"]).await;
 }
 
+async fn run_all(cluster: &Cluster, keyspace: &str, lines: &[&str]) {
+    for line in lines {
+        cluster
+            .expect_line(0, &format!("{line} --keyspace {keyspace}"))
+            .await;
+    }
+}
+
+async fn wait_until_following(cluster: &Cluster) {
+    wait_until("the link to follow", REPLICATION_TIMEOUT, async || {
+        let list = cluster
+            .expect_line(0, "link list --output json")
+            .await
+            .json();
+        list["links"][0]["state"] == "following"
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn copy_follows_despite_idle_ranges_and_its_own_rules() {
+    let east = Cluster::start(1).await;
+    let west = east.start_another(1).await;
+    let create = "keyspace create k --mode strong --partitioning hash(4) --history 24h";
+    let index = "index create by-value --on value --unique";
+    let lower = "keyspace alter k --key-max-bytes 1";
+    run_all(&east, "k", &[create, "put above-limit same", lower]).await;
+    let alter = "keyspace alter k --ttl 1h --key-max-bytes 2 --value-max-bytes 3 --quota 4";
+    run_all(&west, "k", &[create, index, alter]).await;
+    let overwrite = format!(
+        "link create east {} --overwrite",
+        east.endpoints().join(",")
+    );
+    run_all(&west, "k", &[&overwrite]).await;
+    wait_until_following(&west).await;
+    west.expect_line(2, "keyspace alter k --history 0").await;
+    run_all(&east, "k", &["put b same"]).await;
+    wait_for_contents(&west, "k", &["above-limit=same", "b=same"]).await;
+    let copied = west.client().keyspace("k").unwrap().get("b").await.unwrap();
+    assert_eq!(copied.entry.unwrap().expires_at, None);
+
+    west.expect_line(0, "link promote east --yes").await;
+    let refused = west.run(&["put", "c", "long", "--keyspace", "k"]).await;
+    assert!(refused.stderr.contains("limit of 3"), "{refused:?}");
+    wait_until(
+        "the duplicate to be found",
+        REPLICATION_TIMEOUT,
+        async || {
+            west.run(&["index", "list", "--keyspace", "k"])
+                .await
+                .text()
+                .contains("failed")
+        },
+    )
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for TTLs"]
+async fn copy_ends_keys_as_its_source_does() {
+    let mut east = Cluster::start(1).await;
+    let west = east.start_another(1).await;
+    let create = "keyspace create k --mode strong";
+    // The values are equal in both clusters. Only their TTLs and leases differ.
+    let source = [
+        "put kept v",
+        "put timed v --ttl 1h",
+        "put unlocked v",
+        "put locked v --lease a",
+    ];
+    run_all(&east, "k", &[create, "lease grant 3600 --id a"]).await;
+    run_all(&east, "k", &source).await;
+    let copy = [
+        "put kept v --ttl 1h",
+        "put timed v",
+        "put unlocked v --lease b",
+        "put locked v",
+    ];
+    run_all(&west, "k", &[create, "lease grant 3600 --id b"]).await;
+    run_all(&west, "k", &copy).await;
+    let overwrite = format!(
+        "link create east {} --overwrite",
+        east.endpoints().join(",")
+    );
+    run_all(&west, "k", &[&overwrite]).await;
+    wait_until_following(&west).await;
+    let client = west.client().keyspace("k").unwrap();
+    for (key, expires) in [("kept", false), ("timed", true)] {
+        let entry = client.get(key).await.unwrap().entry.unwrap();
+        assert_eq!(entry.expires_at.is_some(), expires, "{key}");
+    }
+    west.expect_line(2, "lease revoke a --keyspace k").await;
+
+    // The holder renews its lock only in the source. The lock outlives its TTL in the copy.
+    let holder = east.client().keyspace("k").unwrap();
+    let lock = holder.lock("lock", "v", Duration::from_secs(2), Duration::ZERO);
+    let _lock = lock.await.unwrap().unwrap();
+    let mut expected = vec!["kept=v", "lock=v", "locked=v", "timed=v", "unlocked=v"];
+    wait_for_contents(&west, "k", &expected).await;
+    run_all(&east, "k", &["put clock v --ttl 3s"]).await;
+    wait_for_contents(&west, "k", &[&["clock=v"], &expected[..]].concat()).await;
+    wait_for_contents(&west, "k", &expected).await;
+
+    east.node(1).kill();
+    run_all(
+        &west,
+        "k",
+        &["link promote east --yes", "get lock", "lease revoke a"],
+    )
+    .await;
+    west.run(&["lease", "revoke", "b", "--keyspace", "k"]).await;
+    expected.retain(|entry| !entry.starts_with("lock"));
+    wait_for_contents(&west, "k", &expected).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for the link's maintenance"]
+async fn copy_revokes_leases_that_ended_in_its_source() {
+    let east = Cluster::start(1).await;
+    let west = east.start_another(1).await;
+    run_all(
+        &east,
+        "k",
+        &["keyspace create k --mode strong --partitioning hash(4)"],
+    )
+    .await;
+    for id in ["a", "b"] {
+        run_all(
+            &east,
+            "k",
+            &[
+                &format!("lease grant 3600 --id {id}"),
+                &format!("put {id} v --lease {id}"),
+            ],
+        )
+        .await;
+    }
+    link(&west, &east, "k").await;
+    wait_for_contents(&west, "k", &["a=v", "b=v"]).await;
+    run_all(&west, "k", &["lease show a"]).await;
+    run_all(&east, "k", &["lease revoke a"]).await;
+    wait_until("the lease to be revoked", REPLICATION_TIMEOUT, async || {
+        west.run(&["lease", "show", "a", "--keyspace", "k"])
+            .await
+            .code
+            == 3
+    })
+    .await;
+    run_all(&west, "k", &["lease show b", "get b"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restored_counters_are_not_counted_twice() {
+    let east = Cluster::start(1).await;
+    let west = east.start_another(1).await;
+    let wait_for_total = async |total: &str| {
+        for cluster in [&east, &west] {
+            wait_until(total, REPLICATION_TIMEOUT, async || {
+                cluster.run(&["get", "n", "--keyspace", "k"]).await.text() == total
+            })
+            .await;
+        }
+    };
+    run_all(
+        &east,
+        "k",
+        &[
+            "keyspace create k --mode eventual --conflict counter",
+            "incr n 100",
+        ],
+    )
+    .await;
+    link(&west, &east, "k").await;
+    run_all(&west, "k", &["incr n 5"]).await;
+    wait_for_total("105").await;
+    let saved = east.dir().join("saved");
+    let [save, restore] =
+        ["create", "restore"].map(|verb| format!("backup {verb} {}", saved.display()));
+    run_all(&east, "k", &[&save, "keyspace drop k --yes", &restore]).await;
+    west.expect_line(0, "link drop east --yes").await;
+    let create = format!(
+        "link create east {} --keyspace k",
+        east.endpoints().join(",")
+    );
+    let refused = west.expect_line(2, &create).await;
+    assert!(refused.stderr.contains("--force"), "{refused:?}");
+
+    // As the error advises. Afterwards these two keyspaces can be linked again at any time.
+    run_all(&west, "k", &["keyspace drop k --yes"]).await;
+    link(&west, &east, "k").await;
+    wait_for_total("105").await;
+    run_all(&west, "k", &["link drop east --yes", "incr n 1"]).await;
+    link(&west, &east, "k").await;
+    wait_for_total("106").await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
 async fn outage_longer_than_history_transfers_only_differences() {

@@ -83,6 +83,27 @@ impl Actor {
         disk: 1 << 32,
         start: 1,
     };
+    /// Writes nothing. Its counter is the number of the last merge before which all link dots were repaired.
+    pub const MERGE: Actor = Actor {
+        disk: (1 << 32) + 1,
+        start: 1,
+    };
+    /// The lowest disk identity of a link's actor, and the number of such identities.
+    const LINK_DISKS: u64 = 1 << 48;
+
+    /// The actor of a link that the low 48 bits of `random` select. The link, not a node, assigns its
+    /// dots. They are unique within the keyspace, and the actor is never closed.
+    pub const fn for_link(random: u64) -> Actor {
+        Actor {
+            disk: Self::LINK_DISKS + random % Self::LINK_DISKS,
+            start: 1,
+        }
+    }
+
+    /// Whether [`Actor::for_link`] can return this actor.
+    pub const fn is_link(self) -> bool {
+        self.disk / Self::LINK_DISKS == 1 && self.start == 1
+    }
 }
 
 impl fmt::Display for Actor {

@@ -241,6 +241,21 @@ impl Default for KeyspaceOptions {
 }
 
 impl KeyspaceOptions {
+    /// These options with the highest size limits, and without quotas, schemas and a default TTL. They
+    /// apply to writes that another cluster has already accepted.
+    #[must_use]
+    pub fn without_write_rules(&self) -> Self {
+        Self {
+            ttl_default: None,
+            key_max_bytes: KEY_MAX_BYTES as u32,
+            value_max_bytes: VALUE_MAX_BYTES_CAP as u32,
+            quota_bytes: None,
+            schemas: BTreeMap::new(),
+            quotas: BTreeMap::new(),
+            ..*self
+        }
+    }
+
     /// Checks that every option is within its limits.
     ///
     /// # Errors

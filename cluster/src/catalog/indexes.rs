@@ -56,9 +56,11 @@ impl KeyspaceView {
         indexes.filter(|index| index.descriptor.state() != State::Failed)
     }
 
-    /// The indexes that enforce uniqueness on writes.
+    /// The indexes that enforce uniqueness on writes. A read-only copy has none until it is promoted.
     pub fn unique_indexes(&self) -> impl Iterator<Item = &IndexView> {
-        self.usable_indexes().filter(|index| index.checked_from > 0)
+        let is_copy = self.copied_by().is_some();
+        self.usable_indexes()
+            .filter(move |index| index.checked_from > 0 && !is_copy)
     }
 }
 

@@ -3,8 +3,11 @@
 //! A link that this cluster drives stores its state in a keyspace of its own. No I/O; the gateway
 //! does the replication.
 
+use std::borrow::Cow;
+
 use quorate_proto::internal as wire;
 use quorate_proto::v1::Link;
+use quorate_proto::v1::index::State;
 use quorate_proto::v1::link::Kind;
 use quorate_types::{KeyspaceOptions, Mode, validate_keyspace_name};
 
@@ -35,6 +38,54 @@ impl KeyspaceView {
     pub fn copied_by(&self) -> Option<&Link> {
         self.link.as_ref().filter(|link| link.kind() == Kind::Copy)
     }
+
+    /// The options that writes must satisfy. A read-only copy accepts all that its source has accepted, so
+    /// its own limits, quotas, schemas and default TTL apply only once it is promoted.
+    pub fn write_options(&self) -> Cow<'_, KeyspaceOptions> {
+        match self.copied_by() {
+            None => Cow::Borrowed(&self.options),
+            Some(_) => Cow::Owned(self.options.without_write_rules()),
+        }
+    }
+}
+
+/// Checks that a keyspace's link can work with these options.
+pub(crate) fn check_options(
+    base: &wire::Catalog,
+    name: &str,
+    options: &KeyspaceOptions,
+) -> Result<(), CatalogError> {
+    let mut links = base.keyspaces.iter().filter_map(|it| it.link.as_ref());
+    match links.find(|link| link.keyspace == name && link.kind() == Kind::Copy) {
+        Some(link) if options.history.is_zero() => Err(CatalogError::Field {
+            field: "options.history",
+            reason: format!(
+                "a read-only copy must keep history; run `quorate link promote {}` first",
+                link.name
+            ),
+        }),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// The next catalog, where a read-only copy is writable. Its unique indexes were not enforced, so they are
+/// checked for duplicates again.
+pub fn with_copy_promoted(base: &wire::Catalog, link: &Link) -> wire::Catalog {
+    let mut next = next_epoch(base);
+    let epoch = next.epoch;
+    let is_copy = |it: &&mut wire::CatalogKeyspace| it.link.iter().any(|known| known.id == link.id);
+    let copies = next.keyspaces.iter_mut().filter(is_copy);
+    for entry in copies.flat_map(|it| &mut it.indexes) {
+        if let Some(index) = &mut entry.index
+            && index.unique
+            && matches!(index.state(), State::Ready | State::Checking)
+        {
+            index.set_state(State::Checking);
+            entry.checked_from = epoch;
+        }
+    }
+    remove_link(&mut next, link);
+    next
 }
 
 /// Checks that a link may be created. A keyspace can have only one: two links would mistake each

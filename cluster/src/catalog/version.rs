@@ -54,6 +54,11 @@ pub const QUERIES_VERSION: ClusterVersion = ClusterVersion(7);
 pub const CONNECTIVITY_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes support regions, read leases and links.
 pub const REGIONS_VERSION: ClusterVersion = ClusterVersion(8);
+/// From this version on all nodes accept the dots that a link assigns, and resume its pending writes.
+pub const LINK_DOTS_VERSION: ClusterVersion = ClusterVersion(9);
+/// From this version on all nodes report the leases of keys to a link, and exempt a read-only copy from its
+/// write rules and from lease expiry.
+pub const FAITHFUL_COPIES_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes know the steps of a linearizable read of several ranges.
 pub const LINEARIZABLE_SCANS_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes reject a request ID that is reused for a different write.

@@ -82,7 +82,7 @@ impl Inner {
     }
 
     /// The union of the dots that this replica and its log have received.
-    fn received_dots(&self, replica: &Replica) -> Dots {
+    pub(crate) fn received_dots(&self, replica: &Replica) -> Dots {
         let mut dots = replica.clock().dots().clone();
         if let Some((committed, _)) = self.committed_state.taken_in(replica.range) {
             dots.union(&committed);

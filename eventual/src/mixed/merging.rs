@@ -12,6 +12,10 @@
 //! Writes continue throughout. No other dots are closed until the merge ends, because one range's gaps in the
 //! shared counter are the neighbour's writes.
 //!
+//! A link's dots are unique, but after a split both clocks cover them, so one range can cover a write that a
+//! replica of the other still lacks. If there are any, the old dots include a marker that neither log knows.
+//! Closing it repairs and absorbs both ranges.
+//!
 //! Not here: the counter (`replica::dot_counter`), and what the merged range inherits (`replica_registry`).
 
 use std::sync::Arc;
@@ -57,9 +61,14 @@ impl Inner {
             let reports = self
                 .query_incarnations(&replica, &placement, merge.number)
                 .await?;
+            self.compare_with_all(&replica, &placement).await?;
+            let mut dots = issued_dots(&reports);
+            let received = self.received_dots(&replica);
+            if received.actors().any(|(actor, _)| actor.is_link()) {
+                dots.union(&Dots::up_to(Actor::MERGE, merge.number));
+            }
             let deadline = Instant::now() + RECORD_TIMEOUT;
             let catalog = &self.committed_state;
-            let dots = issued_dots(&reports);
             let recorded = catalog.note_old_names(range, merge.number, &dots, deadline);
             recorded.await?;
             placement = self.placement(range)?;

@@ -194,7 +194,9 @@ impl RequiresPermissions for v1::LinkStepRequest {
     fn demand(&self, check_need: PermissionCheck<'_>) -> Result<(), AccessError> {
         use v1::link_step_request::Step;
         let permission = match self.step {
-            Some(Step::Describe(_) | Step::List(_) | Step::Sum(_) | Step::Read(_)) => Read,
+            Some(
+                Step::Describe(_) | Step::List(_) | Step::Sum(_) | Step::Read(_) | Step::Leases(_),
+            ) => Read,
             Some(Step::Join(_) | Step::Leave(_) | Step::Write(_)) | None => Admin,
         };
         require_keyspace(&self.keyspace, permission, check_need)

@@ -33,7 +33,8 @@ impl Gateway {
             | Update::Add(_)
             | Update::Remove(_)
             | Update::Fields(_)
-            | Update::Linked(_) => false,
+            | Update::Linked(_)
+            | Update::Assigned(_) => false,
         };
         let is_replica = write.key_ref.range.replicas.contains(&self.node_id());
         let is_ladder = !write.plan.strong.is_empty();

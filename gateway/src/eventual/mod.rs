@@ -86,7 +86,7 @@ fn seen_by_writer(update: &Update, done: &WriteResult) -> SessionSeen {
         is_coarse: false,
     };
     match update {
-        Update::Put(_) | Update::Delete | Update::Linked(_) => {}
+        Update::Put(_) | Update::Delete | Update::Linked(_) | Update::Assigned(_) => {}
         Update::PutLatest(_)
         | Update::Increment(_)
         | Update::Add(_)

@@ -75,7 +75,7 @@ impl EncodedOperation {
         let key = self.key.clone();
         let operation = match &self.operation.operation {
             Some(Op::Put(put)) => {
-                let options = &keyspace.options;
+                let options = &keyspace.write_options();
                 let ttl = validate::put_ttl("put.ttl_ms", put.ttl_ms, &put.key, put.lease, options)
                     .unwrap_or(0);
                 Some(Operation::Put(Write {

@@ -40,6 +40,10 @@ const POSITION_TIMEOUT: Duration = Duration::from_secs(2);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How many times per history retention period the position of an idle range is advanced.
 const ADVANCES_PER_HISTORY: u32 = 4;
+/// A client that asks for progress at least this often acts on it, as a link or a feed does. For it, the
+/// position of an idle range is advanced once it is older than `PROMPT_POSITION_AGE_MAX`.
+const PROMPT_PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
+const PROMPT_POSITION_AGE_MAX: Duration = Duration::from_secs(1);
 /// From this many subscribers of one range on, they wait briefly to batch events. With fewer, the wait would
 /// be under a millisecond, which is the timer's resolution.
 const BATCHING_SUBSCRIBERS_MIN: usize = 50;
@@ -274,7 +278,9 @@ impl Gateway {
                 Ok(Err(_)) => return Err(GatewayError::RangeMoved { range: range.id }),
                 Err(_) => {
                     is_isolated = self.is_isolated(group);
-                    if !is_isolated && self.is_position_stale(group, keyspace) {
+                    let is_due = self.is_position_stale(group, keyspace)
+                        || self.delays_progress(group, keyspace, request);
+                    if !is_isolated && is_due {
                         // If that fails, the position stays old.
                         let _ = self.advance_closed_timestamp(group).await;
                     }
@@ -372,6 +378,19 @@ impl Gateway {
             .now()
             .saturating_duration_since(Timestamp(group.closed().0));
         !history.is_zero() && age > history / ADVANCES_PER_HISTORY
+    }
+
+    /// Whether an idle range holds back the complete revision of a client that acts on it.
+    fn delays_progress(
+        &self,
+        group: &Group,
+        keyspace: &KeyspaceView,
+        request: &PageRequest,
+    ) -> bool {
+        let oldest = self.node().now().saturating_sub(PROMPT_POSITION_AGE_MAX);
+        keyspace.options.api == Api::Quorate
+            && request.wait <= PROMPT_PROGRESS_INTERVAL
+            && group.closed().0 < oldest.0
     }
 
     /// Advances the range's closed timestamp to a recent time.

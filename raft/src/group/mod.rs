@@ -590,6 +590,12 @@ impl Group {
         machine.leases().keys_of(name).cloned().collect()
     }
 
+    /// The lease that a version of a key was attached to. For a version that is older than this replica's
+    /// lease history, the key's current lease.
+    pub fn lease_at(&self, key: &Bytes, revision: Revision) -> Option<LeaseId> {
+        self.shared.machine.lock().leases().lease_at(key, revision)
+    }
+
     /// Up to `limit` leases that this range owns or has keys attached to, in ID order starting at `from`.
     pub fn leases_from(&self, from: LeaseId, limit: usize) -> Vec<LeaseKey> {
         self.shared.machine.lock().leases().all_from(from, limit)
@@ -614,10 +620,11 @@ impl Group {
         self.shared.machine.lock().leases().foreign(after, limit)
     }
 
-    /// The lease commands to propose now.
-    pub(crate) fn leases_due(&self) -> DueCommands {
+    /// The lease commands to propose now. The leases of a read-only copy end in its source, so their timers
+    /// start only when it is promoted.
+    pub(crate) fn leases_due(&self, is_copy: bool) -> DueCommands {
         // Fast path: most ranges own no leases.
-        if self.shared.machine.lock().leases().is_empty() || !self.is_leader() {
+        if is_copy || self.shared.machine.lock().leases().is_empty() || !self.is_leader() {
             self.lease_timer.lock().reset();
             return DueCommands::default();
         }

@@ -265,8 +265,11 @@ impl Inner {
                 self.detect_failed_groups();
             }
             let groups = self.groups_where(|_, group| check_all || !group.is_quiesced());
+            let catalog = self.catalog.borrow().clone();
             for group in groups.iter().filter(|group| !group.has_ended()) {
-                let due = group.leases_due();
+                let found = catalog.range(group.range);
+                let is_copy = found.is_some_and(|(keyspace, _)| keyspace.copied_by().is_some());
+                let due = group.leases_due(is_copy);
                 for expire in due.expire {
                     self.propose_in_background(group, command::Operation::LeaseExpire(expire));
                 }

@@ -658,7 +658,7 @@ fn can_be_dialled(endpoint: &str) -> bool {
 fn range_quota(keyspace: &KeyspaceView) -> u64 {
     let ranges = keyspace.ranges.len().max(1) as u64;
     keyspace
-        .options
+        .write_options()
         .quota_bytes
         .map_or(0, |quota| (quota / ranges).max(1))
 }
@@ -666,7 +666,8 @@ fn range_quota(keyspace: &KeyspaceView) -> u64 {
 /// A keyspace with prefix quotas has a single range, which tracks all of them.
 fn range_prefix_limits(keyspace: &KeyspaceView) -> Vec<PrefixLimits> {
     let partitioning = &keyspace.options.partitioning;
-    let quotas = keyspace.options.quotas.iter();
+    let options = keyspace.write_options();
+    let quotas = options.quotas.iter();
     quotas
         .map(|(prefix, quota)| PrefixLimits {
             prefix: encode_key(keyspace.id, partitioning, prefix.as_bytes()),

@@ -70,7 +70,7 @@ pub(super) async fn backup_on_node(
 }
 
 /// Runs a step on any replica that can perform it, trying the leader first.
-pub(super) async fn backup_on_any_replica(
+pub(crate) async fn backup_on_any_replica(
     gateway: &Gateway,
     range: &RangeView,
     call: &Call,
@@ -157,7 +157,14 @@ async fn backup_step(
                 .await
                 .map(Answer::Settled)
         }
-        (Some(Call::Read(_) | Call::Load(_) | Call::Settle(_)) | None, _) => Err(elsewhere()),
+        (Some(Call::Leases(asked)), Some(group)) => {
+            let until = deadline.min(Instant::now() + group.scaled_timeout(CATCH_UP_TIMEOUT));
+            let leases = crate::links::leases_on_replica(&group, &asked.versions, until);
+            leases.await.map(Answer::Leases)
+        }
+        (Some(Call::Read(_) | Call::Load(_) | Call::Settle(_) | Call::Leases(_)) | None, _) => {
+            Err(elsewhere())
+        }
     }
 }
 

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use prost::Message;
 use quorate_cluster::catalog::{CatalogView, with_keyspace};
-use quorate_cluster::links::{check_can_link, with_link, without_link};
+use quorate_cluster::links::{check_can_link, with_copy_promoted, with_link, without_link};
+use quorate_cluster::version::{FAITHFUL_COPIES_VERSION, LINK_DOTS_VERSION};
 use quorate_gateway::Gateway;
 use quorate_gateway::admin::keyspaces::{catalog_error, default_options};
 use quorate_gateway::request::errors::GatewayError;
@@ -15,7 +16,9 @@ use quorate_proto::v1::{self, link_step_request::Step};
 use quorate_types::{Api, KeyspaceOptions, Mode, chain};
 use tokio::time::Instant;
 
-use super::side::{Side, credentials_dir};
+use super::LinkError;
+use super::origins::may_share_amounts;
+use super::side::{Side, credentials_dir, describe};
 use super::state::LinkState;
 
 /// The part of a request's timeout that is reserved for this cluster, in case the other one does not respond.
@@ -44,7 +47,7 @@ pub(crate) async fn create_link(
         ..v1::Link::default()
     };
     let described = call_remote_cluster(gateway, &link, Step::Describe(true), deadline).await?;
-    let remote_options = v1::KeyspaceOptions::decode(described.options).ok();
+    let remote_options = v1::KeyspaceOptions::decode(described.options.clone()).ok();
     let remote_options =
         remote_options.and_then(|options| from_wire(&options, KeyspaceOptions::default()).ok());
     let remote_options = remote_options.ok_or_else(|| {
@@ -59,8 +62,17 @@ pub(crate) async fn create_link(
     } else {
         Kind::BothWays
     });
-    if let Some(problem) = incompatibility(&catalog, &link, &remote_options, request.overwrite) {
+    let problem = ambiguity(&catalog, &link, &described)
+        .or_else(|| incompatibility(&catalog, &link, &remote_options, request.overwrite));
+    if let Some(problem) = problem {
         return Err(GatewayError::field("keyspace", problem));
+    }
+    if link.kind() == Kind::BothWays
+        && remote_options.conflict.has_counters()
+        && catalog.keyspace(name).is_some()
+        && !request.force
+    {
+        check_counters(gateway, &link, deadline).await?;
     }
     let options = local_options(&catalog, remote_options);
     // A copy and its link are created in one catalog change, so that the copy cannot accept a write in
@@ -99,14 +111,46 @@ pub(crate) async fn create_link(
     Ok(v1::CreateLinkResponse { link: Some(link) })
 }
 
+/// Refuses a link that could add amounts to a counter that already contains them.
+async fn check_counters(
+    gateway: &Gateway,
+    link: &v1::Link,
+    deadline: Instant,
+) -> Result<(), GatewayError> {
+    let check = async {
+        let sides = [Side::local(gateway, link), Side::remote(gateway, link)?];
+        may_share_amounts(&sides, &describe(&sides).await?).await
+    };
+    if !await_remote_cluster(gateway, link, check, deadline).await? {
+        return Ok(());
+    }
+    let problem = format!(
+        "`{}` has keys in both clusters, and some came from a backup or a third cluster, so counters could \
+         count the same amounts twice; drop the keyspace in the cluster with the older data and create the \
+         link from there, or use --force to add the counters together",
+        link.keyspace
+    );
+    Err(GatewayError::field("keyspace", problem))
+}
+
 async fn call_remote_cluster(
     gateway: &Gateway,
     link: &v1::Link,
     step: Step,
     deadline: Instant,
 ) -> Result<v1::LinkStepResponse, GatewayError> {
-    let aggregate = async { Side::remote(gateway, link)?.step(step).await };
-    let result = tokio::time::timeout_at(deadline - LOCAL_TIME_RESERVE, aggregate).await;
+    let call = async { Side::remote(gateway, link)?.step(step).await };
+    await_remote_cluster(gateway, link, call, deadline).await
+}
+
+/// Waits for calls to the other cluster, and converts their failure to advice for the operator.
+async fn await_remote_cluster<T>(
+    gateway: &Gateway,
+    link: &v1::Link,
+    calls: impl Future<Output = Result<T, LinkError>>,
+    deadline: Instant,
+) -> Result<T, GatewayError> {
+    let result = tokio::time::timeout_at(deadline - LOCAL_TIME_RESERVE, calls).await;
     let problem = match result {
         Ok(Ok(response)) => return Ok(response),
         Ok(Err(error)) => chain(&error),
@@ -187,10 +231,22 @@ pub(crate) async fn drop_link(
             ));
         }
     };
-    gateway
+    let remove = if request.promote {
+        with_copy_promoted
+    } else {
+        without_link
+    };
+    let changed = gateway
         .boxed()
-        .change_catalog(deadline, keyspace, &|base| Ok(without_link(base, link)))
+        .change_catalog(deadline, keyspace, &|base| Ok(remove(base, link)))
         .await?;
+    if request.promote {
+        // A node that still sees a copy would refuse writes, or skip the keyspace's rules for forwarded ones.
+        gateway
+            .node()
+            .await_catalog_everywhere(changed.epoch(), deadline)
+            .await;
+    }
     let leave_error = match link.kind() {
         Kind::BothWays => call_remote_cluster(gateway, link, Step::Leave(true), deadline)
             .await
@@ -267,6 +323,27 @@ fn local_options(catalog: &CatalogView, remote_options: KeyspaceOptions) -> Keys
     }
 }
 
+/// Returns the problem if the other keyspace is, or cannot be told from, the one in this cluster. Keyspaces that
+/// the first release created can have the same incarnation in different clusters.
+fn ambiguity(
+    catalog: &CatalogView,
+    link: &v1::Link,
+    remote: &v1::LinkStepResponse,
+) -> Option<String> {
+    catalog
+        .keyspace(&link.keyspace)
+        .filter(|it| it.incarnation == remote.incarnation)?;
+    if remote.cluster_id == catalog.cluster_id() {
+        return Some("the endpoints belong to this cluster".to_owned());
+    }
+    let version = catalog.cluster_version().0.min(remote.cluster_version);
+    (version < LINK_DOTS_VERSION.0).then(|| {
+        "the endpoints may belong to this cluster; if they do not, upgrade both clusters and run `quorate \
+         upgrade finish` in each"
+            .to_owned()
+    })
+}
+
 /// Returns the reason why the two clusters' keyspaces cannot be linked, if there is one.
 fn incompatibility(
     catalog: &CatalogView,
@@ -289,9 +366,9 @@ fn incompatibility(
             options.mode, options.conflict, options.partitioning
         )
     };
-    if keyspace.incarnation == link.incarnation {
-        Some("the endpoints belong to this cluster".to_owned())
-    } else if local.api != Api::Quorate || shape(local) != shape(remote_options) {
+    let applies_ttl =
+        local.ttl_default.is_some() && catalog.cluster_version() < FAITHFUL_COPIES_VERSION;
+    if local.api != Api::Quorate || shape(local) != shape(remote_options) {
         Some(format!(
             "`{name}` has {} in this cluster, but {} in the other; drop it in one cluster and create the \
              link from there",
@@ -303,12 +380,58 @@ fn incompatibility(
             "`{name}` already exists; --overwrite turns it into a copy and deletes the keys that the other \
              cluster lacks"
         ))
-    } else if is_copy && (local.ttl_default.is_some() || local.history.is_zero()) {
+    } else if is_copy && (applies_ttl || local.history.is_zero()) {
         Some(format!(
             "a copy must keep history and have no default TTL; run `quorate keyspace alter {name} --ttl 0 \
              --history 5m`"
         ))
     } else {
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use quorate_cluster::catalog::first_catalog;
+    use quorate_cluster::replica_ids::set_cluster_id_if_missing;
+    use quorate_cluster::version::SETTING_VERSION;
+    use quorate_proto::internal::CatalogNode;
+
+    use super::*;
+    use crate::links::origins::Labels;
+
+    #[test]
+    fn cluster_ids_tell_apart_keyspaces_of_the_first_release() {
+        let node = CatalogNode {
+            id: 1,
+            weight: 1,
+            ..CatalogNode::default()
+        };
+        let mut upgraded = first_catalog("c", vec![node], &[]).unwrap();
+        set_cluster_id_if_missing(&mut upgraded, 7);
+        upgraded
+            .settings
+            .insert(SETTING_VERSION.to_owned(), LINK_DOTS_VERSION.to_string());
+        let catalog = CatalogView::new(upgraded).unwrap();
+        let link = v1::Link {
+            keyspace: "default".to_owned(),
+            ..v1::Link::default()
+        };
+        let described = |cluster_id, cluster_version| v1::LinkStepResponse {
+            incarnation: catalog.keyspace("default").unwrap().incarnation,
+            cluster_id,
+            cluster_version,
+            ..v1::LinkStepResponse::default()
+        };
+        let is_refused =
+            |(id, version)| ambiguity(&catalog, &link, &described(id, version)).is_some();
+        assert_eq!(
+            [(8, 9), (7, 9), (8, 8), (0, 0)].map(is_refused),
+            [false, true, true, true]
+        );
+        let labels = Labels::new(&[described(7, 9), described(8, 9)]);
+        assert_ne!(labels.current[0], labels.current[1]);
     }
 }

@@ -1,26 +1,35 @@
 //! Bidirectional links, for keyspaces with an eventual store. Each key that changed in either cluster or
 //! differs between them is read from both, and `pairs` computes the changes that each side applies.
+//!
+//! A batch stores its new pairs, applies the changes, and then stores the resulting pairs. It can stop at any
+//! point. Until both clusters have reached [`LINK_DOTS_VERSION`], the first step is impossible, because the
+//! coordinators assign the dots.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{try_join, try_join_all};
+use futures::future::try_join;
 use futures::{StreamExt, stream};
+use quorate_cluster::version::LINK_DOTS_VERSION;
 use quorate_gateway::request::key::keyspace;
 use quorate_proto::v1::link_step_request::{Read, Step, Write};
-use quorate_proto::v1::link_step_response::Written;
+use quorate_proto::v1::link_step_response::{self, Written};
 use quorate_proto::v1::{self, linked_key};
 use quorate_types::causal::KeyState;
 use quorate_types::{encode_key, position_of};
 use tokio::time::Instant;
 
+use super::actors::next_dot;
+use super::origins::Labels;
 use super::pairs::{Change, Key, Pair, Plan, dot_from_wire, dot_to_wire};
-use super::side::{Side, Sides, next_update};
-use super::state::{LinkState, StoredKey};
+use super::side::{Side, Sides, both_support, describe, next_update};
+use super::state::LinkState;
 use super::{LinkError, compare};
 
+/// A batch ends with the key that brings its pairs and values to this number. That bounds its transactions.
+const BATCH_PAIRS: usize = 50_000;
 /// Maximum number of keys in one step, and the number of pending keys at which a round stops collecting more.
 const STEP_KEYS: usize = 256;
 const ROUND_KEYS: usize = 4_096;
@@ -52,6 +61,9 @@ struct Replicator<'a> {
     sides: &'a Sides,
     state: &'a mut LinkState,
     is_typed: bool,
+    labels: Labels,
+    /// The link's actors in each cluster. `None` if a cluster does not accept their dots yet.
+    actors: Option<[v1::LinkActors; 2]>,
     /// The positions of the keys that need to be reconciled.
     pending: BTreeSet<Bytes>,
     /// The reason why a key was skipped since the last comparison started. Empty if none was.
@@ -74,6 +86,8 @@ pub(super) async fn replicate(
         sides,
         state,
         is_typed: keyspace.options.conflict.is_typed(),
+        labels: Labels::default(),
+        actors: None,
         pending: BTreeSet::new(),
         refused: String::new(),
     };
@@ -110,6 +124,9 @@ pub(super) async fn replicate(
             replicator.refused.clear();
         }
         if let Some(ComparePass { position, started }) = pass.take() {
+            if position.is_empty() {
+                replicator.negotiate().await?;
+            }
             let end = replicator.compare(&position).await?;
             next_pass =
                 Instant::now() + COMPARE_PAUSE_MIN.max(started.elapsed() * COMPARE_PAUSE_FACTOR);
@@ -129,7 +146,28 @@ pub(super) async fn replicate(
     }
 }
 
+/// A key of a batch.
+struct BatchKey<'a> {
+    position: &'a Bytes,
+    /// The key's row, as it is stored now.
+    row: v1::LinkedKey,
+    key: Key<'a>,
+    /// The key's range on each side.
+    ranges: [u64; 2],
+    plan: Plan,
+}
+
 impl Replicator<'_> {
+    /// Adopts the features that both clusters support. Either may have been upgraded since the last call.
+    async fn negotiate(&mut self) -> Result<(), LinkError> {
+        let described = describe(self.sides).await?;
+        self.labels = Labels::new(&described);
+        if self.actors.is_none() && both_support(&described, LINK_DOTS_VERSION) {
+            self.actors = Some([self.state.actors(0).await?, self.state.actors(1).await?]);
+        }
+        Ok(())
+    }
+
     /// Compares one page, and queues the keys that differ between the clusters or from the link's stored
     /// state. Returns the end of the page.
     async fn compare(&mut self, start: &Bytes) -> Result<Bytes, LinkError> {
@@ -161,79 +199,109 @@ impl Replicator<'_> {
         let stored = self.state.keys(positions).await?;
         let (local_data, remote_data) =
             try_join(read(local, positions), read(remote, positions)).await?;
-        let keys: Vec<Key<'_>> = local_data
-            .iter()
-            .zip(&remote_data)
-            .map(|(local_data, remote_data)| Key {
+        let (mut batch, mut size) = (Vec::new(), 0);
+        let sides = local_data.iter().zip(&remote_data);
+        for ((position, row), (here, there)) in positions.iter().zip(stored).zip(sides) {
+            let key = Key {
                 is_typed: self.is_typed,
-                incarnations: [local.incarnation, remote.incarnation],
-                states: [local_data, remote_data],
-            })
-            .collect();
-        let mut plans: Vec<Plan> = keys
-            .iter()
-            .zip(&stored)
-            .map(|(key, (row, _))| key.plan(&pairs_of(row)))
-            .collect();
-        let changes_for = |side: usize| {
-            Vec::from_iter(
-                positions
-                    .iter()
-                    .zip(plans.iter().map(|plan| &plan.changes[side])),
-            )
-        };
-        let (received, sent) =
-            try_join(write(local, changes_for(0)), write(remote, changes_for(1))).await?;
+                labels: self.labels,
+                states: [&here.state, &there.state],
+            };
+            size += row.pairs.len() + here.state.live().len() + there.state.live().len();
+            batch.push(BatchKey {
+                position,
+                plan: key.plan(&pairs_of(&row)),
+                row,
+                key,
+                ranges: [here.range, there.range],
+            });
+            if size >= BATCH_PAIRS {
+                break;
+            }
+        }
+        if batch.is_empty() {
+            return Err(LinkError::Other(
+                "the response lacks the requested keys".to_owned(),
+            ));
+        }
+        self.store_pending_pairs(&mut batch).await?;
+        let (received, sent) = try_join(write(local, 0, &batch), write(remote, 1, &batch)).await?;
         let progress = &mut self.state.progress;
         progress.keys_received += received.iter().flatten().count() as u64;
         progress.keys_sent += sent.iter().flatten().count() as u64;
-        let mut rows: Vec<StoredKey> = Vec::new();
-        for (at, plan) in plans.iter_mut().enumerate() {
-            let (position, written) = (&positions[at], [&received[at], &sent[at]]);
+        let mut rows = Vec::new();
+        for (at, item) in batch.iter_mut().enumerate() {
+            let written = [&received[at], &sent[at]];
             if let Some(refused) = written
                 .into_iter()
                 .flatten()
-                .find(|item| !item.refused.is_empty())
+                .find(|it| !it.refused.is_empty())
             {
                 self.refused = format!(
                     "skipped key \"{}\": {}",
-                    position.escape_ascii(),
+                    item.position.escape_ascii(),
                     refused.refused
                 );
                 continue;
             }
-            pair_up(plan, written);
+            pair_up(&mut item.plan, written);
             self.pending
-                .extend(plan.is_partial.then(|| position.clone()));
-            let (before, revision) = &stored[at];
-            let row = row_of(position, &keys[at], &plan.pairs);
-            if row != *before && !(row.pairs.is_empty() && *revision == 0) {
-                rows.push((row, *revision));
+                .extend(item.plan.is_partial.then(|| item.position.clone()));
+            let row = row_of(item.position, &item.key, &item.plan.pairs);
+            if row != item.row && !(row.pairs.is_empty() && item.row.pairs.is_empty()) {
+                rows.push(row);
             }
         }
-        let saves: Vec<_> = rows
-            .into_iter()
-            .map(|row| self.state.store_key(row))
-            .collect();
-        if keys.is_empty() || try_join_all(saves).await?.contains(&false) {
-            return Err(LinkError::Other(
-                "another node has taken over the link".to_owned(),
-            ));
+        self.state.store(&rows, None).await?;
+        Ok(batch.len())
+    }
+
+    /// Assigns the dots of a batch's new values, and stores their pairs together with the actors. The earlier
+    /// pairs stay until the changes are applied.
+    async fn store_pending_pairs(&mut self, batch: &mut [BatchKey<'_>]) -> Result<(), LinkError> {
+        let Some(actors) = &mut self.actors else {
+            return Ok(());
+        };
+        let node = self.sides[0].gateway.node();
+        let mut rows = Vec::new();
+        for item in batch.iter_mut() {
+            let (ranges, states) = (item.ranges, item.key.states);
+            let new_pairs = item.plan.assign_dots(|side| {
+                next_dot(
+                    &mut actors[side],
+                    ranges[side],
+                    states[side].context(),
+                    || node.random(),
+                )
+            });
+            if !new_pairs.is_empty() {
+                let pairs = [pairs_of(&item.row), new_pairs].concat();
+                item.row = row_of(item.position, &item.key, &pairs);
+                rows.push(item.row.clone());
+            }
         }
-        Ok(keys.len())
+        if rows.is_empty() {
+            return Ok(());
+        }
+        self.state.store(&rows, Some(&*actors)).await
     }
 }
 
 fn pairs_of(row: &v1::LinkedKey) -> Vec<Pair> {
-    let pair =
-        |pair: &linked_key::Pair| Some([dot_from_wire(pair.here?), dot_from_wire(pair.there?)]);
+    let pair = |pair: &linked_key::Pair| {
+        Some(Pair {
+            dots: [dot_from_wire(pair.here?), dot_from_wire(pair.there?)],
+            pending: pair.pending.map(|side| usize::from(side != 0)),
+        })
+    };
     row.pairs.iter().filter_map(pair).collect()
 }
 
 fn row_of(position: &Bytes, key: &Key<'_>, pairs: &[Pair]) -> v1::LinkedKey {
-    let pair = |[local, remote]: &Pair| linked_key::Pair {
-        here: Some(dot_to_wire(*local)),
-        there: Some(dot_to_wire(*remote)),
+    let pair = |pair: &Pair| linked_key::Pair {
+        here: Some(dot_to_wire(pair.dots[0])),
+        there: Some(dot_to_wire(pair.dots[1])),
+        pending: pair.pending.map(|side| u32::from(side != 0)),
     };
     v1::LinkedKey {
         position: position.clone(),
@@ -242,66 +310,74 @@ fn row_of(position: &Bytes, key: &Key<'_>, pairs: &[Pair]) -> v1::LinkedKey {
     }
 }
 
-/// Pairs each copied value with the dot that it received in the other cluster.
+/// Pairs each copied value that had no dot yet with the one that its coordinator assigned.
 fn pair_up(plan: &mut Plan, written: [&Option<Written>; 2]) {
     for (side, written) in written.into_iter().enumerate() {
         let dots = written.iter().flat_map(|item| &item.dots);
-        for ((remote_data, _), dot) in plan.changes[side].adds.iter().zip(dots) {
-            let mut pair = [*remote_data; 2];
-            pair[side] = dot_from_wire(*dot);
-            plan.pairs.push(pair);
+        for (add, dot) in plan.changes[side].adds.iter().zip(dots) {
+            if add.dot.is_none() {
+                plan.pairs
+                    .push(Pair::of_copy(add.source, side, dot_from_wire(*dot)));
+            }
         }
     }
 }
 
-/// Reads the state of keys from one side. The result may cover only the leading positions.
-async fn read(side: &Side, positions: &[Bytes]) -> Result<Vec<KeyState>, LinkError> {
-    let response = side
-        .step(Step::Read(Read {
-            positions: positions.to_vec(),
-        }))
-        .await?;
-    let states = response
-        .keys
-        .iter()
-        .take(positions.len())
-        .map(|key| KeyState::decode(&key.state));
-    states
-        .collect::<Result<_, _>>()
+/// A key in one cluster.
+struct ReadKey {
+    state: KeyState,
+    range: u64,
+}
+
+pub(super) fn decode_state(key: &link_step_response::Key) -> Result<KeyState, LinkError> {
+    KeyState::decode(&key.state)
         .map_err(|error| LinkError::Other(format!("failed to decode key state: {error}")))
 }
 
-/// Applies changes to one side. Returns the result of each, or `None` for an empty change.
+/// Reads the state of keys from one side. The result may cover only the leading positions.
+async fn read(side: &Side, positions: &[Bytes]) -> Result<Vec<ReadKey>, LinkError> {
+    let positions = positions.to_vec();
+    let response = side.step(Step::Read(Read { positions })).await?;
+    let decode = |key: &link_step_response::Key| {
+        let range = key.range;
+        decode_state(key).map(|state| ReadKey { state, range })
+    };
+    response.keys.iter().map(decode).collect()
+}
+
+/// Returns `None` for an empty change.
+fn change_to_wire(position: &Bytes, change: &Change) -> Option<v1::LinkChange> {
+    let adds = change.adds.iter().map(|add| v1::LinkValue {
+        payload: add.value.payload.clone(),
+        timestamp: add.value.timestamp.0,
+        expiry: add.value.expiry.map_or(0, |at| at.0),
+        dot: add.dot.map(dot_to_wire),
+    });
+    (*change != Change::default()).then(|| v1::LinkChange {
+        position: position.clone(),
+        replaces: change.replaces.to_bytes(),
+        adds: adds.collect(),
+        cancels: change.cancels.iter().copied().map(dot_to_wire).collect(),
+    })
+}
+
+/// Applies a batch's changes to the side with this index. Returns the result for each key, or `None` for an
+/// empty change.
 async fn write(
     side: &Side,
-    changes: Vec<(&Bytes, &Change)>,
+    index: usize,
+    batch: &[BatchKey<'_>],
 ) -> Result<Vec<Option<Written>>, LinkError> {
-    let is_nonempty = |change: &Change| *change != Change::default();
-    let wire = changes
-        .iter()
-        .filter(|(_, change)| is_nonempty(change))
-        .map(|(position, change)| v1::LinkChange {
-            position: (*position).clone(),
-            replaces: change.replaces.to_bytes(),
-            adds: change
-                .adds
-                .iter()
-                .map(|(_, value)| v1::LinkValue {
-                    payload: value.payload.clone(),
-                    timestamp: value.timestamp.0,
-                    expiry: value.expiry.map_or(0, |at| at.0),
-                })
-                .collect(),
-        });
-    let wire: Vec<_> = wire.collect();
-    let count = wire.len();
+    let (mut changes, mut is_sent) = (Vec::new(), Vec::new());
+    for item in batch {
+        let change = change_to_wire(item.position, &item.plan.changes[index]);
+        is_sent.push(change.is_some());
+        changes.extend(change);
+    }
+    let count = changes.len();
     let written = match count {
         0 => Vec::new(),
-        _ => {
-            side.step(Step::Write(Write { changes: wire }))
-                .await?
-                .written
-        }
+        _ => side.step(Step::Write(Write { changes })).await?.written,
     };
     if written.len() != count {
         return Err(LinkError::Other(
@@ -309,8 +385,6 @@ async fn write(
         ));
     }
     let mut written = written.into_iter();
-    Ok(changes
-        .iter()
-        .map(|(_, change)| is_nonempty(change).then(|| written.next()).flatten())
-        .collect())
+    let result_of = |is_sent: bool| is_sent.then(|| written.next()).flatten();
+    Ok(is_sent.into_iter().map(result_of).collect())
 }

@@ -9,15 +9,16 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_cluster::version::FAITHFUL_COPIES_VERSION;
 use quorate_proto::v1::link_step_request::{Read, Step};
 use quorate_proto::v1::{self, operation, pipeline_request::Request};
-use quorate_types::limits::CLOCK_OFFSET_MAX;
+use quorate_types::limits::{CLOCK_OFFSET_MAX, TTL_MAX};
 use quorate_types::{Reason, Revision, Timestamp};
 use tokio::time::Instant;
 
-use super::side::{KeyChange, Sides, next_update};
-use super::state::{APPLY_TIMEOUT, LinkState};
-use super::{LinkError, compare};
+use super::side::{KeyChange, Sides, both_support, describe, next_update};
+use super::state::LinkState;
+use super::{LinkError, STEP_TIMEOUT, compare, leases};
 use crate::links::execute_for_link;
 
 /// Maximum keys and bytes per transaction. A larger source transaction is applied in parts.
@@ -31,6 +32,8 @@ const CHANGE_BYTES: usize = 128;
 /// Maximum number of watch messages received before any of them is applied.
 const ROUND_MESSAGES: usize = 64;
 const IDLE_WAIT: Duration = Duration::from_millis(250);
+/// The interval between checks for leases without keys, or for upgrades that let the link carry leases.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The new value of each key, or `None` for a delete.
 type Values = BTreeMap<Bytes, Option<v1::LinkValue>>;
@@ -102,8 +105,16 @@ async fn follow(sides: &Sides, state: &mut LinkState) -> Result<Infallible, Link
         .changes(from.map(|complete| Revision(complete + 1)), false)
         .await?;
     // A watch identifies its keyspace only by name, so check the incarnation too.
-    sides[1].step(Step::Describe(true)).await?;
-    let mut position = from.is_none().then(Bytes::new);
+    let mut with_leases = carries_leases(sides).await?;
+    let lacks_leases = with_leases && !state.progress.has_leases;
+    let mut position = (from.is_none() || lacks_leases).then(Bytes::new);
+    // A node that does not know the link yet could accept a write behind the comparison.
+    let node = sides[0].gateway.node();
+    let epoch = node.catalog().epoch();
+    node.await_catalog_everywhere(epoch, Instant::now() + STEP_TIMEOUT)
+        .await;
+    // When maintenance last ran, and how many keys had been received when leases were last revoked.
+    let (mut maintained, mut revoked_at) = (Instant::now(), None);
     let (mut pending, mut complete) = (PendingChanges::default(), 0);
     loop {
         let mut wait = if position.is_none() {
@@ -127,20 +138,44 @@ async fn follow(sides: &Sides, state: &mut LinkState) -> Result<Infallible, Link
             && let Some((last, values)) = pending.take(u64::MAX, u64::MAX)
         {
             state.progress.whole_from = state.progress.whole_from.max(last);
-            apply(sides, state, values).await?;
+            apply(sides, state, values, with_leases).await?;
         }
         if let Some(start) = &position {
-            position = repair_page(sides, state, start).await?;
+            position = repair_page(sides, state, start, with_leases).await?;
+            state.progress.has_leases |= with_leases && position.is_none();
         } else if complete >= state.progress.applying {
             while let Some((last, values)) = pending.take(complete, state.progress.applying) {
                 state.progress.applying = state.progress.applying.max(last);
-                apply(sides, state, values).await?;
+                apply(sides, state, values, with_leases).await?;
                 state.progress.complete = last;
             }
             state.progress.complete = state.progress.complete.max(complete);
         }
+        if maintained.elapsed() >= MAINTENANCE_INTERVAL {
+            let received = Some(state.progress.keys_received);
+            if with_leases && std::mem::replace(&mut revoked_at, received) != received {
+                leases::revoke_unused(&sides[0], state).await?;
+            } else if !with_leases && carries_leases(sides).await? {
+                (with_leases, position) = (true, Some(Bytes::new()));
+            }
+            maintained = Instant::now();
+        }
         state.save_if_due().await?;
     }
+}
+
+async fn carries_leases(sides: &Sides) -> Result<bool, LinkError> {
+    Ok(both_support(
+        &describe(sides).await?,
+        FAITHFUL_COPIES_VERSION,
+    ))
+}
+
+/// Records that the copy holds values that the source had at its time `now`, so that the copy is not
+/// consistent before its watch has reached that time.
+fn record_read(state: &mut LinkState, now: u64) {
+    let read_until = Timestamp(now).saturating_add(CLOCK_OFFSET_MAX).0;
+    state.progress.whole_from = state.progress.whole_from.max(read_until);
 }
 
 /// Repairs one page of the copy to match the source's current state. Returns the start of the next page, if
@@ -149,9 +184,11 @@ async fn repair_page(
     sides: &Sides,
     state: &mut LinkState,
     start: &Bytes,
+    with_leases: bool,
 ) -> Result<Option<Bytes>, LinkError> {
     let page = compare::page(sides, start).await?;
-    let (mut rest, mut now) = (&page.differing[..], page.now);
+    record_read(state, page.now);
+    let mut rest = &page.differing[..];
     while !rest.is_empty() {
         let read = sides[1]
             .step(Step::Read(Read {
@@ -160,58 +197,77 @@ async fn repair_page(
             .await?;
         let keys = read.keys.into_iter().map(|key| key.value);
         let values: Values = rest.iter().cloned().zip(keys).collect();
-        (rest, now) = (&rest[values.len().max(1)..], read.now);
-        apply(sides, state, values).await?;
+        rest = &rest[values.len().max(1)..];
+        record_read(state, read.now);
+        apply(sides, state, values, with_leases).await?;
     }
-    let read_until = Timestamp(now).saturating_add(CLOCK_OFFSET_MAX).0;
-    state.progress.whole_from = state.progress.whole_from.max(read_until);
     Ok(Some(page.end).filter(|end| !end.is_empty()))
 }
 
-/// Writes values to the copy, in one transaction if they fit. Before each transaction it saves the deadline
-/// in the link's state, so that a node that takes over or ends the link can wait for the transaction.
-async fn apply([local, _]: &Sides, state: &mut LinkState, values: Values) -> Result<(), LinkError> {
+/// Writes values to the copy, in one transaction if they fit.
+async fn apply(
+    sides: &Sides,
+    state: &mut LinkState,
+    values: Values,
+    with_leases: bool,
+) -> Result<(), LinkError> {
+    let local = &sides[0];
     let mut values = values.into_iter().peekable();
     while values.peek().is_some() {
-        let (deadline, now) = (Instant::now() + APPLY_TIMEOUT, local.gateway.node().now());
-        let (mut operations, mut bytes) = (Vec::new(), 0);
-        while operations.len() < TXN_KEYS_MAX
+        let (mut changes, mut versions, mut bytes) = (Vec::new(), Vec::new(), 0);
+        while changes.len() < TXN_KEYS_MAX
             && bytes < TXN_BYTES_MAX
             && let Some((key, value)) = values.next()
         {
             bytes += bytes_of(&key, value.as_ref());
-            operations.push(operation_of(key, value, now));
+            versions.extend(value.as_ref().map(|value| v1::LinkVersion {
+                key: key.clone(),
+                revision: value.timestamp,
+            }));
+            changes.push((key, value));
         }
-        let count = operations.len() as u64;
-        state.progress.applying_until = now.saturating_add(APPLY_TIMEOUT).0;
-        state.save().await?;
+        let mut lease_ids = Vec::new().into_iter();
+        if with_leases && !versions.is_empty() {
+            lease_ids = leases::grant_for(sides, versions).await?.into_iter();
+        }
+        let count = changes.len() as u64;
+        let deadline = state.begin_write().await?;
+        let now = local.gateway.node().now();
+        let mut operations = Vec::new();
+        for (key, value) in changes {
+            let operation = match value {
+                None => operation::Operation::Delete(operation::Delete { key }),
+                Some(value) => operation::Operation::Put(operation::Put {
+                    key,
+                    ttl_ms: ttl_ms(value.expiry, now),
+                    value: value.payload,
+                    lease: lease_ids.next().unwrap_or(0),
+                }),
+            };
+            operations.push(v1::Operation {
+                operation: Some(operation),
+            });
+        }
         let txn = v1::TxnRequest {
             keyspace: local.keyspace.clone(),
             then: operations,
             ..v1::TxnRequest::default()
         };
         execute_for_link::<v1::TxnResponse>(&local.gateway, Request::Txn(txn), deadline).await?;
-        state.progress.applying_until = 0;
+        state.end_write();
         state.progress.keys_received += count;
     }
     Ok(())
 }
 
-fn operation_of(key: Bytes, value: Option<v1::LinkValue>, now: Timestamp) -> v1::Operation {
-    let operation = match value {
-        None => operation::Operation::Delete(operation::Delete { key }),
-        Some(value) => operation::Operation::Put(operation::Put {
-            key,
-            value: value.payload,
-            ttl_ms: match value.expiry {
-                0 => 0,
-                expiry => expiry.saturating_sub(now.0).div_ceil(1_000).max(1),
-            },
-            lease: 0,
-        }),
-    };
-    v1::Operation {
-        operation: Some(operation),
+/// The TTL that ends at `expiry`, within the limits of a TTL. Both are 0 for a key that does not expire.
+fn ttl_ms(expiry: u64, now: Timestamp) -> u64 {
+    match expiry {
+        0 => 0,
+        _ => expiry
+            .saturating_sub(now.0)
+            .div_ceil(1_000)
+            .clamp(1, TTL_MAX.as_millis() as u64),
     }
 }
 
@@ -252,6 +308,16 @@ mod tests {
             ]
         );
         assert_eq!(pending.bytes, 0);
+    }
+
+    #[test]
+    fn ttl_stays_valid_if_the_clocks_differ() {
+        let (longest, now) = (TTL_MAX.as_millis() as u64, Timestamp(5_000));
+        let expiries = [0, 1_000, 7_000, longest * 1_000 + 9_000];
+        assert_eq!(
+            expiries.map(|expiry| ttl_ms(expiry, now)),
+            [0, 1, 2, longest]
+        );
     }
 
     #[test]

@@ -3,17 +3,23 @@
 //! One of the two clusters runs a link, on the leader of its meta range. It follows watches for changes, and
 //! compares both sides (`compare`) to find those that the watches missed. A strong keyspace is replicated to
 //! a read-only copy (`copy`). Other keyspaces are replicated in both directions (`bidirectional`), and
-//! `pairs` decides which changes each side applies. `side` sends steps to either cluster, `steps` serves
-//! them, `state` holds the durable state, and `admin` has the operator commands.
+//! `pairs` decides which changes each side applies. `actors` assigns the dots of those changes, and `origins`
+//! identifies the amounts of counters. `leases` carries leases to a copy. `side` sends steps to either
+//! cluster, `steps` serves them, `state` holds the durable state, and `admin` has the operator commands.
 
+mod actors;
 mod admin;
 mod bidirectional;
 mod compare;
 mod copy;
+mod leases;
+mod origins;
 mod pairs;
 mod side;
 mod state;
 mod steps;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -31,6 +37,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 pub(crate) use self::admin::{create_link, drop_link, list_links};
+pub(crate) use self::leases::leases_on_replica;
 use self::side::Side;
 use self::state::LinkState;
 pub(crate) use self::steps::link_step;

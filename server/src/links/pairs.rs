@@ -5,6 +5,10 @@
 //! contains its dot of a pair but the value is gone, a write there has seen and replaced the value, so it is
 //! removed from the other cluster too. Apart from that, only duplicates are ever removed. Concurrent writes
 //! therefore remain siblings, as they do within one cluster.
+//!
+//! A pair is stored as *pending* before its value is written, with a dot that the link assigns (`actors`). After
+//! a crash, the target's context therefore shows whether the value never arrived or was replaced there. The
+//! write of a pending pair is repeated, which is idempotent, or cancelled if the value was replaced.
 
 use std::collections::BTreeMap;
 
@@ -13,44 +17,95 @@ use quorate_proto::v1;
 use quorate_types::causal::{Actor, Dot, Dots, KeyState, Origin, Value};
 use quorate_types::{Timestamp, stable_hash};
 
-/// Maximum number of values added to a key on one side in one change.
+use super::origins::Labels;
+
+/// Maximum number of values added to a key on one side, or cancelled there, in one change.
 pub(super) const ADDS_MAX: usize = 256;
 
-/// The dots of one value, in this cluster and in the other.
-pub(super) type Pair = [Dot; 2];
+/// One value in both clusters.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Pair {
+    /// Its dots in this cluster and in the other.
+    pub(super) dots: [Dot; 2],
+    /// The side that may not have received it yet.
+    pub(super) pending: Option<usize>,
+}
+
+impl Pair {
+    /// The pair of a value that is copied to `target`, where it has the dot `dot`.
+    pub(super) fn of_copy(source: Dot, target: usize, dot: Dot) -> Pair {
+        let mut dots = [source; 2];
+        dots[target] = dot;
+        Pair {
+            dots,
+            pending: None,
+        }
+    }
+}
 
 /// The state of a key in both clusters. Index 0 is this cluster, and index 1 the other.
 pub(super) struct Key<'a> {
     pub(super) is_typed: bool,
-    pub(super) incarnations: [u64; 2],
+    pub(super) labels: Labels,
     pub(super) states: [&'a KeyState; 2],
+}
+
+/// A value that one side must add.
+#[derive(Debug, PartialEq)]
+pub(super) struct Add {
+    /// Its dot on the other side.
+    pub(super) source: Dot,
+    /// Its dot on this side, once the link has assigned one.
+    pub(super) dot: Option<Dot>,
+    pub(super) value: Value,
 }
 
 /// The change that one side must apply to a key.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Change {
     pub(super) replaces: Dots,
-    /// The values to add, with their dots on the other side.
-    pub(super) adds: Vec<(Dot, Value)>,
+    pub(super) adds: Vec<Add>,
+    /// The dots of pending values that were replaced. They are written as deletes, so that a late copy has no
+    /// effect and the range's clock has no gap.
+    pub(super) cancels: Vec<Dot>,
 }
 
 /// The result of reconciling one key.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Plan {
-    /// The pairs that remain valid or were newly matched. Applying the adds creates more.
+    /// The pairs that are valid once both changes are applied, except those of adds without a dot.
     pub(super) pairs: Vec<Pair>,
     pub(super) changes: [Change; 2],
     /// Whether work remains for another round.
     pub(super) is_partial: bool,
 }
 
-/// Identifies the write that a value came from when no pair does, because the link may have failed before
-/// storing one. Equal values with the same microsecond timestamp may count as one write. Equal counter
-/// amounts must not, so typed values are identified by their origin.
+impl Plan {
+    /// Gives each add without a dot the one that `next_dot` returns for its side. Returns the new pairs, which
+    /// must be stored before the changes are applied.
+    pub(super) fn assign_dots(&mut self, mut next_dot: impl FnMut(usize) -> Dot) -> Vec<Pair> {
+        let mut new_pairs = Vec::new();
+        for (side, change) in self.changes.iter_mut().enumerate() {
+            for add in change.adds.iter_mut().filter(|add| add.dot.is_none()) {
+                let pair = Pair::of_copy(add.source, side, *add.dot.insert(next_dot(side)));
+                self.pairs.push(pair);
+                new_pairs.push(Pair {
+                    pending: Some(side),
+                    ..pair
+                });
+            }
+        }
+        new_pairs
+    }
+}
+
+/// Identifies the write that a value came from when no pair does, as after a link was recreated. Equal values
+/// with the same microsecond timestamp may count as one write. Equal counter amounts must not, so typed values
+/// are identified by the side that wrote them and their dot there.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Identity {
     Value(Timestamp, Bytes),
-    Part(Origin),
+    Part(usize, Dot),
 }
 
 impl Key<'_> {
@@ -58,13 +113,53 @@ impl Key<'_> {
         if !self.is_typed {
             return Identity::Value(value.timestamp, value.payload.clone());
         }
-        let foreign_origin = Origin::split_payload(&value.payload)
-            .0
-            .filter(|item| item.keyspace == self.incarnations[1 - side]);
-        Identity::Part(foreign_origin.unwrap_or(Origin {
-            keyspace: self.incarnations[side],
-            dot,
-        }))
+        match Origin::split_payload(&value.payload).0 {
+            Some(origin) if self.labels.is_from(1 - side, &origin) => {
+                Identity::Part(1 - side, origin.dot)
+            }
+            Some(_) | None => Identity::Part(side, dot),
+        }
+    }
+
+    /// The add that copies a value of `side` to the other side.
+    fn add_of(&self, side: usize, source: Dot, value: &Value) -> Add {
+        let mut value = value.clone();
+        if self.is_typed {
+            let origin = Origin {
+                keyspace: self.labels.current[side],
+                dot: source,
+            };
+            value.payload = origin.prefix(&Origin::split_payload(&value.payload).1);
+        }
+        Add {
+            source,
+            dot: None,
+            value,
+        }
+    }
+
+    fn is_replaced(&self, side: usize, dot: Dot) -> bool {
+        self.states[side].context().contains(dot) && !self.states[side].is_live(dot)
+    }
+
+    /// Plans the rest of a write to `target` that may have been interrupted. `value` is its live source.
+    fn resume(&self, plan: &mut Plan, pair: Pair, target: usize, value: Option<&Value>) {
+        let (change, dot) = (&mut plan.changes[target], pair.dots[target]);
+        if (0..2).any(|side| self.is_replaced(side, pair.dots[side])) {
+            change.cancels.push(dot);
+        } else if let Some(value) = value {
+            change.adds.push(Add {
+                dot: Some(dot),
+                ..self.add_of(1 - target, pair.dots[1 - target], value)
+            });
+            plan.pairs.push(Pair {
+                pending: None,
+                ..pair
+            });
+        } else {
+            // The replicas that responded lack the source value. A later round finds it, or its end.
+            plan.pairs.push(pair);
+        }
     }
 
     /// Computes the changes for both sides, given the stored pairs.
@@ -73,23 +168,27 @@ impl Key<'_> {
         let mut unpaired = self
             .states
             .map(|state| BTreeMap::from_iter(state.live().map(|(dot, value)| (*dot, value))));
-        let is_replaced = |unpaired: &BTreeMap<Dot, &Value>, side: usize, dot| {
-            self.states[side].context().contains(dot) && !unpaired.contains_key(&dot)
-        };
-        let live = unpaired.clone();
         // For each identity, whether its pair is already stored.
         let mut paired: BTreeMap<Identity, bool> = BTreeMap::new();
+        // For each side, the number of pairs that are or become pending.
+        let mut pending = [0; 2];
         for pair in stored_pairs {
-            let replaced = [0, 1].map(|side| is_replaced(&live[side], side, pair[side]));
+            let replaced = [0, 1].map(|side| self.is_replaced(side, pair.dots[side]));
+            let values = [0, 1].map(|side| unpaired[side].remove(&pair.dots[side]));
             for side in [0, 1] {
-                let value = unpaired[side].remove(&pair[side]);
                 if replaced[1 - side] && !replaced[side] {
-                    plan.changes[side].replaces.insert(pair[side]);
-                } else if let Some(value) = value {
-                    paired.insert(self.identity(side, pair[side], value), true);
+                    plan.changes[side].replaces.insert(pair.dots[side]);
+                } else if let Some(value) = values[side] {
+                    paired.insert(self.identity(side, pair.dots[side], value), true);
                 }
             }
-            plan.pairs.extend((replaced == [false; 2]).then_some(*pair));
+            match pair.pending {
+                None => plan.pairs.extend((replaced == [false; 2]).then_some(*pair)),
+                Some(target) => {
+                    pending[target] += 1;
+                    self.resume(&mut plan, *pair, target, values[1 - target]);
+                }
+            }
         }
         let identities = |side: usize| {
             Vec::from_iter(
@@ -101,7 +200,7 @@ impl Key<'_> {
         let theirs: BTreeMap<Identity, Dot> = identities(1).into_iter().collect();
         for (identity, local) in identities(0) {
             if let (Some(remote), false) = (theirs.get(&identity), paired.contains_key(&identity)) {
-                plan.pairs.push([local, *remote]);
+                plan.pairs.push(Pair::of_copy(local, 1, *remote));
                 paired.insert(identity, false);
                 unpaired[0].remove(&local);
                 unpaired[1].remove(remote);
@@ -110,27 +209,24 @@ impl Key<'_> {
         for (side, other) in [(0, 1), (1, 0)] {
             for (dot, value) in &unpaired[side] {
                 let identity = self.identity(side, *dot, value);
-                let origin = match &identity {
-                    Identity::Part(origin) => Some(*origin),
-                    Identity::Value(..) => None,
+                let original = match identity {
+                    Identity::Part(writer, dot) if writer == other => Some(dot),
+                    Identity::Part(..) | Identity::Value(..) => None,
                 };
-                let foreign_origin =
-                    origin.filter(|origin| origin.keyspace == self.incarnations[other]);
-                match (paired.get(&identity), foreign_origin) {
+                match (paired.get(&identity), original) {
                     // A duplicate. Remove it only once the pair is stored: until then, another worker may
                     // treat it as the original.
                     (Some(true), _) => drop(plan.changes[side].replaces.insert(*dot)),
-                    (None, Some(origin)) if is_replaced(&live[other], other, origin.dot) => {
+                    (None, Some(original)) if self.is_replaced(other, original) => {
                         plan.changes[side].replaces.insert(*dot);
                     }
                     // Never copy a value back to the cluster that it came from.
                     (None, Some(_)) => {}
-                    (None, None) if plan.changes[other].adds.len() < ADDS_MAX => {
-                        let mut value = (*value).clone();
-                        if let Some(origin) = origin {
-                            value.payload = origin.prefix(&Origin::split_payload(&value.payload).1);
-                        }
-                        plan.changes[other].adds.push((*dot, value));
+                    (None, None) if pending[other] < ADDS_MAX => {
+                        pending[other] += 1;
+                        plan.changes[other]
+                            .adds
+                            .push(self.add_of(side, *dot, value));
                         paired.insert(identity, false);
                     }
                     (Some(false), _) | (None, None) => plan.is_partial = true,
@@ -140,14 +236,21 @@ impl Key<'_> {
         plan
     }
 
-    /// Returns the hash that the key has on both sides once it holds exactly the values of these pairs.
+    /// Returns the hash that the key has on both sides once it holds exactly the values of these pairs. With a
+    /// pending pair it is 0, so that the next comparison visits the key.
     pub(super) fn hash(&self, position: &[u8], pairs: &[Pair]) -> u64 {
+        if pairs.iter().any(|pair| pair.pending.is_some()) {
+            return 0;
+        }
         let live = self
             .states
             .map(|state| BTreeMap::from_iter(state.live().map(|(dot, value)| (*dot, value))));
-        let values = pairs
-            .iter()
-            .filter_map(|[local, remote]| live[0].get(local).or(live[1].get(remote)).copied());
+        let values = pairs.iter().filter_map(|pair| {
+            live[0]
+                .get(&pair.dots[0])
+                .or(live[1].get(&pair.dots[1]))
+                .copied()
+        });
         hash_of_values(position, self.is_typed, values).unwrap_or(0)
     }
 }
@@ -262,13 +365,16 @@ mod tests {
             );
         }
 
-        /// Runs one round of the link. Each add is repeated `times` times, and pairs are stored only if
+        /// Runs one round of a link that assigns no dots. Each add is repeated `times` times, and pairs are stored only if
         /// `stores_pairs`.
         fn run_round(&mut self, times: usize, stores_pairs: bool) {
             let [local, remote] = &self.states;
             let key = Key {
                 is_typed: self.policy.is_typed(),
-                incarnations: [7, 8],
+                labels: Labels {
+                    current: [7, 8],
+                    incarnations: [1, 1],
+                },
                 states: [local, remote],
             };
             let Plan {
@@ -281,7 +387,7 @@ mod tests {
                     &Update::Delete,
                     Timestamp(0),
                 );
-                for (theirs, value) in change.adds {
+                for Add { source, value, .. } in change.adds {
                     let (update, nothing) = (Update::Linked(value.payload), Dots::new());
                     let dots = (0..times).map(|_| {
                         self.store(
@@ -291,9 +397,11 @@ mod tests {
                             value.timestamp,
                         )
                     });
-                    let mut pair = [theirs; 2];
-                    pair[side] = *Vec::from_iter(dots).last().unwrap();
-                    pairs.push(pair);
+                    pairs.push(Pair::of_copy(
+                        source,
+                        side,
+                        *Vec::from_iter(dots).last().unwrap(),
+                    ));
                 }
             }
             if stores_pairs {

@@ -8,8 +8,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::try_join;
 use futures::stream::{self, BoxStream, StreamExt};
 use quorate_client::{Client, ClientOptions, TlsOptions, WatchBatch, WatchKind, WatchOptions};
+use quorate_cluster::version::ClusterVersion;
 use quorate_gateway::Gateway;
 use quorate_proto::v1::{self, link_step_request::Step};
 use quorate_types::{Revision, boxed_future};
@@ -184,6 +186,22 @@ impl Side {
     }
 }
 
+/// The responses of both clusters to a `describe` step.
+pub(super) type Descriptions = [v1::LinkStepResponse; 2];
+
+/// Describes both clusters. Fails if a keyspace is no longer the one that was linked.
+pub(super) async fn describe([local, remote]: &Sides) -> Result<Descriptions, LinkError> {
+    let step = || Step::Describe(true);
+    Ok(try_join(local.step(step()), remote.step(step()))
+        .await?
+        .into())
+}
+
+/// Whether both clusters have reached a version.
+pub(super) fn both_support(described: &Descriptions, version: ClusterVersion) -> bool {
+    described.iter().all(|it| it.cluster_version >= version.0)
+}
+
 fn to_update(batch: WatchBatch) -> WatchUpdate {
     let changed = batch.events.into_iter().map(|event| KeyChange {
         key: event.entry.key,
@@ -192,6 +210,7 @@ fn to_update(batch: WatchBatch) -> WatchUpdate {
             payload: event.entry.value,
             timestamp: event.entry.revision.0,
             expiry: event.entry.expires_at.map_or(0, |at| at.0),
+            dot: None,
         }),
     });
     WatchUpdate {

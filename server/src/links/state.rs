@@ -1,7 +1,8 @@
 //! A link's durable state, stored in its own strong keyspace: its progress and the pairs of each key.
 //!
-//! Every row is updated by compare-and-set. A node that has lost the link without noticing therefore finds
-//! out on its next write, and changes nothing that its successor relies on.
+//! Every write requires that the progress row is unchanged, and a new worker changes it first. A node that has
+//! lost the link without noticing therefore finds out on its next write, and changes nothing that its
+//! successor relies on.
 
 use std::time::Duration;
 
@@ -20,13 +21,15 @@ use super::{LinkError, STEP_TIMEOUT};
 use crate::links::execute_for_link;
 
 const PROGRESS_KEY: Bytes = Bytes::from_static(b"progress");
+/// The rows of the link's actors in this cluster and in the other.
+const ACTORS_KEYS: [&[u8]; 2] = [b"actors/here", b"actors/there"];
 const PAIRS_PREFIX: &[u8] = b"key/";
 /// A row key keeps this many bytes of a longer position, followed by a hash of the rest.
 const POSITION_KEPT_BYTES: usize = KEY_MAX_BYTES - 32;
 /// The interval between routine saves of the progress.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of a transaction that writes to a copy.
-pub(super) const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A handle to one link's durable state.
 pub(super) struct LinkState {
@@ -39,9 +42,6 @@ pub(super) struct LinkState {
     saved: Instant,
 }
 
-/// The stored state of one key, and the revision of its row (0 if there is no row).
-pub(super) type StoredKey = (v1::LinkedKey, u64);
-
 /// A guard that resets a link's lag metric to zero when this node stops running the link.
 pub(super) struct LagMetricGuard(pub(super) String);
 
@@ -53,6 +53,10 @@ impl Drop for LagMetricGuard {
 
 fn set_lag_metric(link: &str, lag: Duration) {
     metrics::gauge!("quorate_link_lag_seconds", "link" => link.to_owned()).set(lag.as_secs_f64());
+}
+
+fn taken_over() -> LinkError {
+    LinkError::Other("another node has taken over the link".to_owned())
 }
 
 fn row_key(position: &[u8]) -> Bytes {
@@ -134,11 +138,19 @@ impl LinkState {
     /// The write fails, or another node has saved the progress since it was read.
     pub(super) async fn save(&mut self) -> Result<(), LinkError> {
         set_lag_metric(&self.name, self.lag().unwrap_or_default());
-        let saved = self
-            .replace(PROGRESS_KEY, self.revision, &self.progress)
-            .await?;
-        self.revision = saved
-            .ok_or_else(|| LinkError::Other("another node has taken over the link".to_owned()))?;
+        let request = Request::CompareAndSet(v1::CompareAndSetRequest {
+            keyspace: self.keyspace.clone(),
+            key: PROGRESS_KEY,
+            expect: Some(self.unchanged()),
+            value: self.progress.encode_to_vec().into(),
+            ..v1::CompareAndSetRequest::default()
+        });
+        let response: v1::CompareAndSetResponse =
+            execute_for_link(&self.gateway, request, Instant::now() + STEP_TIMEOUT).await?;
+        if !response.succeeded {
+            return Err(taken_over());
+        }
+        self.revision = response.revision;
         self.saved = Instant::now();
         Ok(())
     }
@@ -151,70 +163,116 @@ impl LinkState {
         self.save().await
     }
 
-    /// Replaces a row by compare-and-set. Returns its new revision, or `None` if it was not at `revision`.
-    async fn replace(
-        &self,
-        key: Bytes,
-        revision: u64,
-        value: &impl Message,
-    ) -> Result<Option<u64>, GatewayError> {
-        let state = if revision == 0 {
-            State::Absent(true)
-        } else {
-            State::Revision(revision)
-        };
-        let request = Request::CompareAndSet(v1::CompareAndSetRequest {
-            keyspace: self.keyspace.clone(),
-            key,
-            expect: Some(v1::Expect { state: Some(state) }),
-            value: value.encode_to_vec().into(),
-            ..v1::CompareAndSetRequest::default()
-        });
-        let response: v1::CompareAndSetResponse =
-            execute_for_link(&self.gateway, request, Instant::now() + STEP_TIMEOUT).await?;
-        Ok(response.succeeded.then_some(response.revision))
+    /// Saves and returns the deadline of a write to a copy, so that a node that takes over or ends the link
+    /// can wait for the write.
+    pub(super) async fn begin_write(&mut self) -> Result<Instant, LinkError> {
+        let (deadline, now) = (Instant::now() + APPLY_TIMEOUT, self.gateway.node().now());
+        self.progress.applying_until = now.saturating_add(APPLY_TIMEOUT).0;
+        self.save().await?;
+        Ok(deadline)
     }
 
-    /// Reads the stored state of the given keys.
-    pub(super) async fn keys(&self, positions: &[Bytes]) -> Result<Vec<StoredKey>, GatewayError> {
-        let get = |position: &Bytes| v1::Operation {
-            operation: Some(operation::Operation::Get(operation::Get {
-                key: row_key(position),
-            })),
+    /// Records that the write has finished.
+    pub(super) const fn end_write(&mut self) {
+        self.progress.applying_until = 0;
+    }
+
+    /// The condition that no other worker has saved the progress.
+    fn unchanged(&self) -> v1::Expect {
+        let state = match self.revision {
+            0 => State::Absent(true),
+            revision => State::Revision(revision),
+        };
+        v1::Expect { state: Some(state) }
+    }
+
+    /// Reads the leading rows, as many as fit in a response and at least one. An absent row is the default.
+    async fn rows<T: Message + Default>(&self, keys: Vec<Bytes>) -> Result<Vec<T>, GatewayError> {
+        let get = |key| v1::Operation {
+            operation: Some(operation::Operation::Get(operation::Get { key })),
         };
         let request = Request::Batch(v1::BatchRequest {
             keyspace: self.keyspace.clone(),
-            operations: positions.iter().map(get).collect(),
+            operations: keys.into_iter().map(get).collect(),
             ..v1::BatchRequest::default()
         });
         let response: v1::BatchResponse =
             execute_for_link(&self.gateway, request, Instant::now() + STEP_TIMEOUT).await?;
-        let found = |result: v1::OperationResult| match result.error {
-            Some(error) => Err(GatewayError::Remote(Box::new(error))),
-            None => decode_row(result.entry),
-        };
-        response.results.into_iter().map(found).collect()
+        let mut rows = Vec::new();
+        for result in response.results {
+            match result.error {
+                None => rows.push(decode_row(result.entry)?.0),
+                Some(error) if rows.is_empty() => {
+                    return Err(GatewayError::Remote(Box::new(error)));
+                }
+                Some(_) => break,
+            }
+        }
+        Ok(rows)
     }
 
-    /// Stores a key's state, or deletes its row if it has no pairs. Both require that the row is unchanged
-    /// since it was read. Returns false if a store fails that check.
-    pub(super) async fn store_key(&self, (key, revision): StoredKey) -> Result<bool, GatewayError> {
-        let row = row_key(&key.position);
-        if !key.pairs.is_empty() {
-            return Ok(self.replace(row, revision, &key).await?.is_some());
+    /// Reads the stored state of the given keys. The result may cover only the leading positions.
+    pub(super) async fn keys(
+        &self,
+        positions: &[Bytes],
+    ) -> Result<Vec<v1::LinkedKey>, GatewayError> {
+        let keys = positions.iter().map(|position| row_key(position)).collect();
+        self.rows(keys).await
+    }
+
+    /// Reads the link's actors in one cluster.
+    pub(super) async fn actors(&self, side: usize) -> Result<v1::LinkActors, GatewayError> {
+        let key = Bytes::from_static(ACTORS_KEYS[side]);
+        Ok(self.rows(vec![key]).await?.pop().unwrap_or_default())
+    }
+
+    /// Atomically stores the states of keys and, if given, the actors. A key without pairs has no row.
+    ///
+    /// # Errors
+    ///
+    /// The write fails, or another node has taken over the link.
+    pub(super) async fn store(
+        &self,
+        keys: &[v1::LinkedKey],
+        actors: Option<&[v1::LinkActors; 2]>,
+    ) -> Result<(), LinkError> {
+        let put = |key, value: Vec<u8>| {
+            operation::Operation::Put(operation::Put {
+                key,
+                value: value.into(),
+                ..operation::Put::default()
+            })
+        };
+        let mut operations = Vec::new();
+        for row in keys {
+            let key = row_key(&row.position);
+            operations.push(if row.pairs.is_empty() {
+                operation::Operation::Delete(operation::Delete { key })
+            } else {
+                put(key, row.encode_to_vec())
+            });
         }
-        let request = Request::Delete(v1::DeleteRequest {
+        for (key, actors) in ACTORS_KEYS.into_iter().zip(actors.into_iter().flatten()) {
+            operations.push(put(Bytes::from_static(key), actors.encode_to_vec()));
+        }
+        if operations.is_empty() {
+            return Ok(());
+        }
+        let to_wire = |operation| v1::Operation {
+            operation: Some(operation),
+        };
+        let request = Request::Txn(v1::TxnRequest {
             keyspace: self.keyspace.clone(),
-            key: row,
-            if_revision: revision,
-            ..v1::DeleteRequest::default()
+            compare: vec![v1::Compare {
+                key: PROGRESS_KEY,
+                expect: Some(self.unchanged()),
+            }],
+            then: operations.into_iter().map(to_wire).collect(),
+            ..v1::TxnRequest::default()
         });
-        let deleted = execute_for_link::<v1::DeleteResponse>(
-            &self.gateway,
-            request,
-            Instant::now() + STEP_TIMEOUT,
-        );
-        deleted.await.map(|_| true)
+        let response: v1::TxnResponse =
+            execute_for_link(&self.gateway, request, Instant::now() + STEP_TIMEOUT).await?;
+        response.succeeded.then_some(()).ok_or_else(taken_over)
     }
 
     /// Returns the stored hashes from `start` up to, but excluding, `end`. An empty `end` means no upper

@@ -9,6 +9,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_cluster::links::{with_link, without_link};
+use quorate_cluster::version::FAITHFUL_COPIES_VERSION;
 use quorate_eventual::{
     EventualError, ReadRequest, ScanRequest, SessionDots, SessionRequirement, WriteRequest,
     WriteRung,
@@ -23,14 +24,14 @@ use quorate_proto::v1::link::Kind;
 use quorate_proto::v1::link_step_request::{Step, Sum};
 use quorate_proto::v1::link_step_response::{Key, Row, Written};
 use quorate_proto::v1::{self, pipeline_request::Request};
-use quorate_types::causal::{Dots, KeyState, Part, Update};
+use quorate_types::causal::{Delta, Dot, Dots, KeyState, Part, Update};
 use quorate_types::{
-    Ack, Author, Copies, KeyInterval, Mode, Timestamp, decode_key, key_at, position_of,
+    Ack, Author, Copies, KeyInterval, Mode, Timestamp, decode_key, key_at, position_of, prefix_end,
 };
 use tokio::time::Instant;
 
-use super::pairs::ADDS_MAX;
-use super::pairs::{dot_to_wire, hash_of, hash_of_values};
+use super::leases::{lease_ids, leases_of};
+use super::pairs::{ADDS_MAX, dot_from_wire, dot_to_wire, hash_of, hash_of_values};
 use crate::links::execute_for_link;
 
 /// Maximum keys per page, and the size in bytes at which a page or a read response ends.
@@ -75,6 +76,9 @@ pub(crate) async fn link_step(
         Step::Describe(_) => {
             response.options = to_wire(&keyspace.options).encode_to_vec().into();
             response.incarnation = keyspace.incarnation;
+            response.cluster_version = catalog.cluster_version().0;
+            response.cluster_id = catalog.cluster_id();
+            response.is_restored = keyspace.restore.is_some();
         }
         Step::Join(link) => {
             let joined = v1::Link {
@@ -113,6 +117,16 @@ pub(crate) async fn link_step(
                 bytes += key.encoded_len();
                 response.keys.push(key);
             }
+        }
+        Step::Leases(asked) => {
+            if asked.versions.len() > PAGE_KEYS || !reports_leases(gateway, keyspace) {
+                let problem = format!(
+                    "requires at most {PAGE_KEYS} keys of a strong keyspace, and cluster version \
+                     {FAITHFUL_COPIES_VERSION}"
+                );
+                return Err(GatewayError::field("leases", problem));
+            }
+            response.leases = leases_of(gateway, &keyspace.name, &asked.versions, deadline).await?;
         }
         Step::Write(_) if link.is_none() || keyspace.options.mode == Mode::Strong => {
             let problem = "this cluster has dropped its end of the link; drop the other end too, or create a new \
@@ -177,6 +191,13 @@ async fn hashes(
     Ok((rows.collect(), position_of(&resume.unwrap_or_default())))
 }
 
+fn reports_leases(gateway: &Gateway, keyspace: &KeyspaceView) -> bool {
+    keyspace.options.mode == Mode::Strong
+        && gateway.node().catalog().cluster_version() >= FAITHFUL_COPIES_VERSION
+}
+
+/// The hash of a strong key covers what ends it: its expiry and its lease. A copy computes expiries with its own
+/// clock, so a key with a TTL always differs and is copied again.
 async fn strong_hashes(
     gateway: &Gateway,
     keyspace: &KeyspaceView,
@@ -184,33 +205,87 @@ async fn strong_hashes(
     end: &Bytes,
     deadline: Instant,
 ) -> Result<Page, GatewayError> {
+    let (entries, resume) = scan_page(gateway, keyspace, &start, end, deadline).await?;
+    let mut leases = vec![0; entries.len()];
+    if reports_leases(gateway, keyspace) {
+        let versions = Vec::from_iter(entries.iter().map(|entry| v1::LinkVersion {
+            key: entry.key.clone(),
+            revision: entry.revision,
+        }));
+        leases = lease_ids(gateway, &keyspace.name, &versions, deadline).await?;
+    }
+    let rows = entries.into_iter().zip(leases).map(|(entry, lease)| Row {
+        hash: hash_of(&entry.key, entry.expires_at ^ lease, &entry.value),
+        position: entry.key,
+    });
+    Ok((rows.collect(), resume))
+}
+
+/// Returns one page of a strong keyspace, and the start of the next page (empty after the last page).
+///
+/// A keyspace can hold keys above its key size limit, but a scan rejects such bounds. They are shortened to
+/// a wider interval.
+async fn scan_page(
+    gateway: &Gateway,
+    keyspace: &KeyspaceView,
+    start: &Bytes,
+    end: &Bytes,
+    deadline: Instant,
+) -> Result<(Vec<v1::KeyValue>, Bytes), GatewayError> {
+    let max_bytes = keyspace.options.key_max_bytes as usize + 1;
     let mut scan = v1::ScanRequest {
         keyspace: keyspace.name.clone(),
-        start,
-        end: end.clone(),
+        start: start.slice(..start.len().min(max_bytes)),
+        end: if end.len() > max_bytes {
+            prefix_end(&end[..max_bytes])
+        } else {
+            end.clone()
+        },
         limit: PAGE_KEYS as u32,
         ..v1::ScanRequest::default()
     };
+    let is_before_end = |key: &Bytes| end.is_empty() || key < end;
     loop {
-        let page: v1::ScanResponse =
+        let mut page: v1::ScanResponse =
             execute_for_link(gateway, Request::Scan(scan.clone()), deadline).await?;
-        let resume = match page.entries.last() {
+        let resume: Bytes = match page.entries.last() {
             _ if page.next_page_token.is_empty() => Bytes::new(),
-            Some(last) => [&last.key[..], &[0]].concat().into(),
-            None => {
+            Some(last) if last.key >= *start => [&last.key[..], &[0]].concat().into(),
+            Some(_) | None => {
                 scan.page_token = page.next_page_token;
                 continue;
             }
         };
-        let rows = page.entries.into_iter().map(|entry| Row {
-            hash: hash_of(&entry.key, 0, &entry.value),
-            position: entry.key,
-        });
+        page.entries
+            .retain(|entry| entry.key >= *start && is_before_end(&entry.key));
         return Ok((
-            rows.collect(),
-            if resume == end { Bytes::new() } else { resume },
+            page.entries,
+            Some(resume).filter(is_before_end).unwrap_or_default(),
         ));
     }
+}
+
+/// Reads a key of a strong keyspace, even one above the keyspace's key size limit.
+async fn read_strong(
+    gateway: &Gateway,
+    keyspace: &KeyspaceView,
+    key: Bytes,
+    deadline: Instant,
+) -> Result<Option<v1::KeyValue>, GatewayError> {
+    if key.len() > keyspace.options.key_max_bytes as usize {
+        let end: Bytes = [&key[..], &[0]].concat().into();
+        return Ok(scan_page(gateway, keyspace, &key, &end, deadline)
+            .await?
+            .0
+            .pop());
+    }
+    let get = v1::GetRequest {
+        keyspace: keyspace.name.clone(),
+        key,
+        ..v1::GetRequest::default()
+    };
+    let response: v1::GetResponse = execute_for_link(gateway, Request::Get(get), deadline).await?;
+    Ok(response.entry.filter(|_| response.found))
 }
 
 /// Returns the checksums of the leading spans that [`CHECKSUM_PAGES_MAX`] pages cover completely.
@@ -249,36 +324,33 @@ async fn read_key(
     deadline: Instant,
 ) -> Result<Key, GatewayError> {
     if keyspace.options.mode == Mode::Strong {
-        let get = v1::GetRequest {
-            keyspace: keyspace.name.clone(),
-            key: position,
-            ..v1::GetRequest::default()
-        };
-        let response: v1::GetResponse =
-            execute_for_link(gateway, Request::Get(get), deadline).await?;
-        let value = response
-            .entry
-            .filter(|_| response.found)
-            .map(|entry| v1::LinkValue {
-                payload: entry.value,
-                timestamp: entry.revision,
-                expiry: entry.expires_at,
-            });
+        let entry = read_strong(gateway, keyspace, position, deadline).await?;
+        let value = entry.map(|entry| v1::LinkValue {
+            payload: entry.value,
+            timestamp: entry.revision,
+            expiry: entry.expires_at,
+            dot: None,
+        });
         return Ok(Key {
             value,
             ..Key::default()
         });
     }
     let key = key_at(keyspace.id, &position);
+    let range = keyspace.route_encoded(&key).id;
     let read = gateway.eventual().read(ReadRequest {
-        range: keyspace.route_encoded(&key).id,
+        range,
         key,
         copies: Copies::Quorum,
         wanted: SessionRequirement::default(),
         deadline,
     });
     let state = visible(keyspace, &read.await?.state, gateway.node().now()).encode();
-    Ok(Key { state, value: None })
+    Ok(Key {
+        state,
+        value: None,
+        range: range.0,
+    })
 }
 
 /// Applies a change to one key. The first added value replaces the removed ones in a single write, so
@@ -304,11 +376,11 @@ async fn apply_change(
         .await;
     reservation.map_err(|full| GatewayError::memory_full(full.limit_bytes))?;
     let context = Context::new(Instant::now(), deadline);
-    let write = |value: Option<&v1::LinkValue>, seen: Dots| {
+    let write = |value: Option<&v1::LinkValue>, update: Update, seen: Dots| {
         let request = WriteRequest {
             range: keyspace.route_encoded(&key).id,
             key: key.clone(),
-            update: value.map_or(Update::Delete, |item| Update::Linked(item.payload.clone())),
+            update,
             seen: Some(seen),
             session: SessionDots::default(),
             sent_at: None,
@@ -330,9 +402,19 @@ async fn apply_change(
         };
         gateway.boxed().write_through_splits(request, &context)
     };
-    let mut writes = vec![write(change.adds.first(), replaces)];
+    let deltas = assigned_deltas(&change, &replaces, gateway.node().clock());
+    if !deltas.is_empty() {
+        write(None, Update::Assigned(deltas), Dots::new()).await?;
+        return Ok(Written {
+            dots: change.adds.iter().filter_map(|value| value.dot).collect(),
+            refused: String::new(),
+        });
+    }
+    let linked = |value: &v1::LinkValue| Update::Linked(value.payload.clone());
+    let first = change.adds.first();
+    let mut writes = vec![write(first, first.map_or(Update::Delete, linked), replaces)];
     for value in change.adds.iter().skip(1) {
-        writes.push(write(Some(value), Dots::new()));
+        writes.push(write(Some(value), linked(value), Dots::new()));
     }
     match try_join_all(writes).await {
         Ok(done) => Ok(Written {
@@ -348,27 +430,75 @@ async fn apply_change(
     }
 }
 
+/// Returns the deltas of a change whose dots the link has assigned, or none if it has not.
+fn assigned_deltas(change: &v1::LinkChange, replaces: &Dots, now: Timestamp) -> Vec<Delta> {
+    let adds = change.adds.iter().filter_map(|value| {
+        Some(Delta {
+            dot: dot_from_wire(value.dot?),
+            context: Dots::new(),
+            value: Some(value.payload.clone()),
+            timestamp: Timestamp(value.timestamp),
+            expiry: (value.expiry > 0).then_some(Timestamp(value.expiry)),
+            author: Author::NONE,
+        })
+    });
+    let cancels = change
+        .cancels
+        .iter()
+        .copied()
+        .map(dot_from_wire)
+        .map(|dot| Delta {
+            dot,
+            context: Dots::from_iter([dot]),
+            value: None,
+            timestamp: now,
+            expiry: None,
+            author: Author::NONE,
+        });
+    let mut deltas = Vec::from_iter(adds.chain(cancels));
+    if let Some(first) = deltas.first_mut() {
+        first.context.union(replaces);
+    }
+    deltas
+}
+
 /// Returns a key's state without its expired values, which then count as replaced.
 fn visible(keyspace: &KeyspaceView, state: &KeyState, now: Timestamp) -> KeyState {
     let live = state.visible(keyspace.options.conflict, now).into_iter();
     KeyState::new(live.cloned(), state.context().clone())
 }
 
-/// Validates a change against the keyspace's limits, and returns the dots that it replaces.
+/// Validates a change, and returns the dots that it replaces. The other cluster has already accepted the values,
+/// so only the limits of all keyspaces apply.
 fn validate_change(
     keyspace: &KeyspaceView,
     key: &Bytes,
     change: &v1::LinkChange,
 ) -> Result<Dots, GatewayError> {
-    let options = &keyspace.options;
+    let options = &keyspace.options.without_write_rules();
     let decoded = decode_key(&options.partitioning, key);
     let (_, user_key) =
         decoded.ok_or_else(|| GatewayError::field("position", "is not a valid key position"))?;
     validate::key("key", &user_key, options)?;
     let is_typed = options.conflict.is_typed();
     let max_bytes = options.value_max_bytes as usize + if is_typed { PART_BYTES_MAX } else { 0 };
-    if change.adds.len() > ADDS_MAX {
-        let problem = format!("a change may add at most {ADDS_MAX} values");
+    let count = change.adds.len() + change.cancels.len();
+    if count > ADDS_MAX {
+        let problem = format!("a change may add or cancel at most {ADDS_MAX} values");
+        return Err(GatewayError::field("adds", problem));
+    }
+    let assigned = change.adds.iter().filter_map(|value| value.dot);
+    let assigned: Vec<Dot> = assigned
+        .chain(change.cancels.iter().copied())
+        .map(dot_from_wire)
+        .collect();
+    let valid: Dots = assigned
+        .iter()
+        .copied()
+        .filter(|dot| dot.actor.is_link())
+        .collect();
+    if !assigned.is_empty() && valid.len() != count as u64 {
+        let problem = "either no value has a dot, or each has a distinct dot of a link";
         return Err(GatewayError::field("adds", problem));
     }
     for v1::LinkValue { payload, .. } in &change.adds {

@@ -33,6 +33,9 @@ DIR/links/NAME: ca.crt with a user's certificate and key, and an access token in
         /// Turn an existing strong keyspace into a copy; keys that the other cluster lacks are deleted
         #[arg(long)]
         overwrite: bool,
+        /// Link even if the counters of both keyspaces may share amounts, which are then counted twice
+        #[arg(long)]
+        force: bool,
     },
     /// List all links and their replication lag
     #[command(after_help = "Example:\n  quorate link list")]
@@ -41,9 +44,10 @@ DIR/links/NAME: ca.crt with a user's certificate and key, and an access token in
     #[command(after_help = "Example:
   quorate link promote east
 
-Removes the link. Writes that were not yet replicated are missing from the copy. The source is not
-prevented from accepting more writes, so keep clients away from it. To fail back, run `link create
---overwrite` on the former source to make it a copy of this cluster.")]
+Removes the link. Writes that were not yet replicated are missing from the copy. Leases expire one
+TTL later, unless their holders renew them here. The source is not prevented from accepting more
+writes, so keep clients away from it. To fail back, run `link create --overwrite` on the former
+source to make it a copy of this cluster.")]
     Promote {
         /// Link name
         name: String,
@@ -74,6 +78,7 @@ pub(in crate::cli) async fn run(command: LinkCommand, session: Session) -> Resul
             name,
             there,
             overwrite,
+            force,
         } => {
             let request = v1::CreateLinkRequest {
                 name,
@@ -83,6 +88,7 @@ pub(in crate::cli) async fn run(command: LinkCommand, session: Session) -> Resul
                     .map(|item| item.trim().to_owned())
                     .collect(),
                 overwrite,
+                force,
             };
             let link = admin.create_link(request).await?;
             let description = if link.kind() == Kind::Copy {

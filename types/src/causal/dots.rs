@@ -211,14 +211,18 @@ impl Dots {
         self.actors.iter().map(interval_count).sum()
     }
 
-    /// The set with all gaps below each actor's highest counter filled: one interval per actor.
+    /// The set with all gaps below each actor's highest counter filled: one interval per actor. A link's
+    /// gaps stay, because no replica may ever fill those that a split has left.
     #[must_use]
     pub fn without_gaps(&self) -> Self {
-        let filled = self.actors.iter();
+        let fill = |(actor, counters): &(Actor, Intervals)| {
+            if actor.is_link() {
+                return (*actor, counters.clone());
+            }
+            (*actor, Intervals::up_to(counters.top()))
+        };
         Self {
-            actors: filled
-                .map(|(actor, counters)| (*actor, Intervals::up_to(counters.top())))
-                .collect(),
+            actors: self.actors.iter().map(fill).collect(),
             closed: self.closed.clone(),
         }
     }

@@ -76,6 +76,8 @@ pub enum Update {
     Fields(Vec<(Bytes, Update)>),
     /// Replaces exactly the seen values with a payload from another cluster. Used by links.
     Linked(Bytes),
+    /// Deltas whose dots a link has assigned. They are stored as they are, and cannot be planned.
+    Assigned(Vec<Delta>),
 }
 
 impl Update {
@@ -84,6 +86,7 @@ impl Update {
         match self {
             Self::Put(value) | Self::PutLatest(value) | Self::Linked(value) => value.len(),
             Self::Delete | Self::Increment(_) => 0,
+            Self::Assigned(deltas) => deltas.iter().flat_map(|it| &it.value).map(Bytes::len).sum(),
             Self::Add(elements) | Self::Remove(elements) => elements.iter().map(Bytes::len).sum(),
             Self::Fields(fields) => fields
                 .iter()
@@ -97,6 +100,7 @@ impl Update {
     pub fn is_repeatable(&self) -> bool {
         match self {
             Self::Increment(_) | Self::Linked(_) => false,
+            Self::Assigned(_) => true,
             Self::Fields(fields) => fields.iter().all(|(_, update)| update.is_repeatable()),
             Self::Put(_) | Self::PutLatest(_) | Self::Delete | Self::Add(_) | Self::Remove(_) => {
                 true
@@ -114,7 +118,7 @@ impl Update {
             Self::Add(_) => "set add",
             Self::Remove(_) => "set remove",
             Self::Fields(_) => "map update",
-            Self::Linked(_) => "a linked value",
+            Self::Linked(_) | Self::Assigned(_) => "a linked value",
         }
     }
 }
@@ -359,7 +363,8 @@ impl Plan<'_> {
                 | Update::Increment(_)
                 | Update::Add(_)
                 | Update::Remove(_)
-                | Update::Fields(_),
+                | Update::Fields(_)
+                | Update::Assigned(_),
             ) => Err(WriteError::PolicyMismatch {
                 update: update.as_str(),
                 holder: "a key",
@@ -378,7 +383,7 @@ impl Plan<'_> {
             Update::Add(elements) => self.add(path, elements),
             Update::Remove(elements) => self.remove(path, elements),
             Update::Fields(fields) => self.fields(path, fields),
-            Update::Linked(_) => Err(WriteError::PolicyMismatch {
+            Update::Linked(_) | Update::Assigned(_) => Err(WriteError::PolicyMismatch {
                 update: update.as_str(),
                 holder: "a field",
                 policy: self.policy,

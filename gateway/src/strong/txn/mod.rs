@@ -53,12 +53,13 @@ impl Gateway {
     ) -> Result<v1::TxnResponse, GatewayError> {
         let catalog = self.node().catalog();
         let keyspace = keyspace(&catalog, &request.keyspace)?;
-        validate::transaction(&request, &keyspace.options)?;
+        let options = keyspace.write_options();
+        validate::transaction(&request, &options)?;
         for (list, operations) in [("then", &request.then), ("otherwise", &request.otherwise)] {
             check_puts_allowed(list, operations, &keyspace.options)?;
         }
         self.schemas()
-            .check(&keyspace.options, context.deadline, |checker| {
+            .check(&options, context.deadline, |checker| {
                 checker.operations("then", &request.then)?;
                 checker.operations("otherwise", &request.otherwise)
             })

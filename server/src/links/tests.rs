@@ -1,0 +1,286 @@
+//! Interrupts a bidirectional link between two simulated clusters at every point of its work.
+
+#![allow(clippy::unwrap_used)]
+
+use quorate_cluster::environment::SimulatedClock;
+use quorate_cluster::links::{state_keyspace_name, with_link};
+use quorate_cluster::transport::SimulatedNetwork;
+use quorate_cluster::version::CLUSTER_VERSION;
+use quorate_eventual::EventualOptions;
+use quorate_gateway::Limits;
+use quorate_simulate::{EPOCH, NodeSettings, Process, seeded_runtime};
+use quorate_storage::disk::SimDisk;
+use quorate_types::rng::SeededRng;
+
+use super::*;
+
+const KEYSPACE: &str = "k";
+const NODES: usize = 3;
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Longer than a link takes to replicate a few keys, and than a cluster takes to absorb them.
+const SETTLE_TIME: Duration = Duration::from_millis(600);
+
+/// Two clusters with a link that runs only while a test runs it.
+struct LinkedClusters {
+    clusters: [Vec<Process>; 2],
+    link: v1::Link,
+    _alive: tokio::sync::watch::Sender<()>,
+}
+
+async fn create(gateway: &Gateway, name: &str, mode: &str, conflict: &str) {
+    let request = v1::CreateKeyspaceRequest {
+        name: name.to_owned(),
+        options: Some(v1::KeyspaceOptions {
+            mode: mode.to_owned(),
+            conflict: conflict.to_owned(),
+            ..v1::KeyspaceOptions::default()
+        }),
+        ..v1::CreateKeyspaceRequest::default()
+    };
+    let created = gateway
+        .boxed()
+        .create_keyspace(request, Instant::now() + TIMEOUT);
+    created.await.unwrap();
+}
+
+async fn start_cluster(seed: u64, alive: &tokio::sync::watch::Receiver<()>) -> Vec<Process> {
+    let settings = NodeSettings {
+        nodes: NODES,
+        has_regions: false,
+        seed,
+        segment_bytes: 1 << 20,
+        memory_bytes: 1 << 20,
+        flush_interval: Duration::from_secs(60),
+        purge_entries: 10_000,
+        kept_entries: 1_000,
+        followed_events_max: None,
+        eventual: EventualOptions::default(),
+        limits: Limits::default(),
+    };
+    let network = SimulatedNetwork::new(seed);
+    network.set_base_latency(Duration::from_millis(1));
+    let mut nodes = Vec::new();
+    for at in 0..NODES {
+        let clock = SimulatedClock::new(EPOCH);
+        let started = settings.start(at, 1, SimDisk::new(), clock, &network, alive.clone());
+        nodes.push(started.await.unwrap());
+    }
+    nodes
+}
+
+impl LinkedClusters {
+    async fn start(seed: u64, mode: &str, conflict: &str) -> LinkedClusters {
+        quorate_raft::seed_thread(Some(seed));
+        let (sender, alive) = tokio::sync::watch::channel(());
+        let clusters = [
+            start_cluster(2 * seed, &alive).await,
+            start_cluster(2 * seed + 1, &alive).await,
+        ];
+        // Neither cluster runs a link of this kind.
+        let link = v1::Link {
+            name: "l".to_owned(),
+            keyspace: KEYSPACE.to_owned(),
+            kind: Kind::Joined.into(),
+            id: 7,
+            ..v1::Link::default()
+        };
+        for nodes in &clusters {
+            let gateway = &nodes[0].gateway;
+            let mut catalogs = gateway.node().watch_catalog();
+            let raised = catalogs.wait_for(|it| it.cluster_version() == CLUSTER_VERSION);
+            assert!(tokio::time::timeout(TIMEOUT, raised).await.is_ok());
+            create(gateway, KEYSPACE, mode, conflict).await;
+            let join = |base: &_| with_link(base, &link);
+            let joined = gateway
+                .boxed()
+                .change_catalog(Instant::now() + TIMEOUT, KEYSPACE, &join);
+            joined.await.unwrap();
+        }
+        create(
+            &clusters[0][0].gateway,
+            &state_keyspace_name(&link),
+            "strong",
+            "siblings",
+        )
+        .await;
+        tokio::time::sleep(SETTLE_TIME).await;
+        LinkedClusters {
+            clusters,
+            link,
+            _alive: sender,
+        }
+    }
+
+    fn gateway(&self, side: usize) -> &Gateway {
+        &self.clusters[side][0].gateway
+    }
+
+    /// Starts a worker, and drops it after `time`, as a crash would.
+    async fn run_link(&self, time: Duration) {
+        let sides = [0, 1].map(|side| Side::local(self.gateway(side), &self.link));
+        let mut state = LinkState::take_over(self.gateway(0), &self.link)
+            .await
+            .unwrap();
+        // A worker may also fail, for example during a split.
+        let _ = tokio::time::timeout(time, bidirectional::replicate(&sides, &mut state)).await;
+    }
+
+    async fn execute<T: OperationResponse>(&self, side: usize, request: Request) -> T {
+        let executed = execute_for_link(self.gateway(side), request, Instant::now() + TIMEOUT);
+        executed.await.unwrap()
+    }
+
+    async fn get(&self, side: usize, key: &str) -> v1::GetResponse {
+        let get = v1::GetRequest {
+            keyspace: KEYSPACE.to_owned(),
+            key: key.to_owned().into(),
+            ..v1::GetRequest::default()
+        };
+        self.execute(side, Request::Get(get)).await
+    }
+
+    async fn put(&self, side: usize, key: &str) {
+        let put = v1::PutRequest {
+            keyspace: KEYSPACE.to_owned(),
+            key: key.to_owned().into(),
+            value: "v".into(),
+            ..v1::PutRequest::default()
+        };
+        let _: v1::PutResponse = self.execute(side, Request::Put(put)).await;
+    }
+
+    async fn delete(&self, side: usize, key: &str) {
+        let delete = v1::DeleteRequest {
+            keyspace: KEYSPACE.to_owned(),
+            key: key.to_owned().into(),
+            ..v1::DeleteRequest::default()
+        };
+        let _: v1::DeleteResponse = self.execute(side, Request::Delete(delete)).await;
+    }
+
+    async fn increment(&self, side: usize, key: &str) {
+        let update = v1::UpdateRequest {
+            keyspace: KEYSPACE.to_owned(),
+            key: key.to_owned().into(),
+            change: Some(v1::Change {
+                change: Some(v1::change::Change::Increment(1)),
+            }),
+            ..v1::UpdateRequest::default()
+        };
+        let _: v1::UpdateResponse = self.execute(side, Request::Update(update)).await;
+    }
+
+    /// Splits the keyspace at a key, and merges it again.
+    async fn split_and_merge(&self, side: usize, key: &'static str) {
+        let (gateway, deadline) = (self.gateway(side).boxed(), Instant::now() + TIMEOUT);
+        let split = v1::SplitRangeRequest {
+            keyspace: KEYSPACE.to_owned(),
+            key: key.into(),
+        };
+        while !gateway.split_range(&split, deadline).await.unwrap().done {
+            assert!(Instant::now() < deadline, "the split did not finish");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        tokio::time::sleep(SETTLE_TIME).await;
+        let merge = v1::MergeRangeRequest {
+            keyspace: KEYSPACE.to_owned(),
+            key: key.into(),
+        };
+        while !gateway.merge_range(&merge, deadline).await.unwrap().done {
+            assert!(Instant::now() < deadline, "the merge did not finish");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+}
+
+/// Crashes the worker later in each round, until the keys arrive before the crash.
+fn check_deletes_after_crashes(mode: &str) {
+    seeded_runtime(1).block_on(async {
+        let world = LinkedClusters::start(1, mode, "siblings").await;
+        // For each key: the side that writes it, and the side that deletes it if it can see it.
+        let roles = [
+            (0, Some(0)),
+            (0, Some(1)),
+            (0, None),
+            (1, Some(0)),
+            (1, Some(1)),
+            (1, None),
+        ];
+        let mut rounds_after_arrival = 0;
+        for millis in (0..).step_by(2) {
+            let keys = [0, 1, 2, 3, 4, 5].map(|at| format!("{millis}/{at}"));
+            for (key, (writer, _)) in keys.iter().zip(roles) {
+                world.put(writer, key).await;
+            }
+            world.run_link(Duration::from_millis(millis)).await;
+            tokio::time::sleep(SETTLE_TIME).await;
+            let mut is_deleted = [false; 6];
+            for (at, (_, deleter)) in roles.into_iter().enumerate() {
+                if let Some(side) = deleter
+                    && world.get(side, &keys[at]).await.found
+                {
+                    world.delete(side, &keys[at]).await;
+                    is_deleted[at] = true;
+                }
+            }
+            world.run_link(SETTLE_TIME).await;
+            for (key, is_deleted) in keys.iter().zip(is_deleted) {
+                for side in [0, 1] {
+                    let got = world.get(side, key).await;
+                    let is_right = got.found != is_deleted && got.siblings.len() <= 1;
+                    assert!(is_right, "{mode}, side {side}, key {key}: {got:?}");
+                }
+            }
+            rounds_after_arrival += usize::from(is_deleted[1] && is_deleted[3]);
+            if rounds_after_arrival == 6 {
+                break;
+            }
+            assert!(millis < 200, "the keys never arrived");
+        }
+    });
+}
+
+#[test]
+fn keys_deleted_after_a_crash_stay_deleted_and_others_arrive_once() {
+    check_deletes_after_crashes("eventual");
+}
+
+#[test]
+#[ignore = "slow: repeats the crashes in a mixed keyspace"]
+fn keys_deleted_after_a_crash_stay_deleted_in_a_mixed_keyspace() {
+    check_deletes_after_crashes("mixed");
+}
+
+#[test]
+fn counters_converge_through_crashes_splits_and_merges() {
+    for seed in quorate_seeds::seeds(1) {
+        seeded_runtime(seed).block_on(async {
+            let world = LinkedClusters::start(seed, "mixed", "counter").await;
+            let (mut rng, keys, mut totals) = (SeededRng::new(seed), ["a", "b", "x", "y"], [0; 4]);
+            for round in 1..=24 {
+                for (key, total) in keys.iter().zip(&mut totals) {
+                    world.increment(rng.below(2) as usize, key).await;
+                    *total += 1;
+                }
+                let run = world.run_link(Duration::from_millis(rng.below(50)));
+                if round % 6 == 0 {
+                    tokio::join!(run, world.split_and_merge(rng.below(2) as usize, "m"));
+                } else {
+                    run.await;
+                }
+            }
+            world.run_link(3 * SETTLE_TIME).await;
+            for side in [0, 1] {
+                for (key, total) in keys.iter().zip(totals) {
+                    let value = world
+                        .get(side, key)
+                        .await
+                        .typed
+                        .and_then(|typed| typed.value);
+                    let expected = Some(v1::typed_value::Value::Counter(total));
+                    assert_eq!(value, expected, "seed {seed}, side {side}, key {key}");
+                }
+            }
+        });
+    }
+}
