@@ -661,7 +661,7 @@ fn can_be_dialled(endpoint: &str) -> bool {
 fn range_quota(keyspace: &KeyspaceView) -> u64 {
     let ranges = keyspace.ranges.len().max(1) as u64;
     keyspace
-        .options
+        .write_options()
         .quota_bytes
         .map_or(0, |quota| (quota / ranges).max(1))
 }
@@ -669,7 +669,7 @@ fn range_quota(keyspace: &KeyspaceView) -> u64 {
 /// A keyspace with prefix quotas has a single range, which tracks all of them. A grant on a prefix includes
 /// its configuration history, so a quota limits that too, unless the history has a quota of its own.
 fn range_prefix_limits(keyspace: &KeyspaceView, version: ClusterVersion) -> Vec<PrefixLimits> {
-    let options = &keyspace.options;
+    let options = keyspace.write_options();
     let limits_of = |prefix: &[u8], quota: PrefixQuota, history_of: &str| PrefixLimits {
         prefix: encode_key(keyspace.id, &options.partitioning, prefix),
         unseen: u32::try_from(options.partitioning.prefix_bytes()).unwrap_or(0),

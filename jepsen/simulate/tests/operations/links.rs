@@ -48,6 +48,7 @@ impl Run {
             keyspace: target.name.to_owned(),
             endpoints: self.clusters[target.peer().cluster].wan_endpoints(),
             overwrite: source.is_strong() && existing.is_some(),
+            force: false,
         };
         let admin = self.admin(target);
         let created = admin.create_link(request).await;
