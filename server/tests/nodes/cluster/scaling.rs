@@ -110,6 +110,32 @@ async fn five_nodes_scale_down_to_three_upgrade_and_scale_up() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn resizing_the_meta_range_survives_partitions() {
+    let world = start(424, 5).await;
+    let is_resizing = || {
+        let mut catalogs = world.nodes.iter().map(|node| node.catalog());
+        catalogs.any(|catalog| catalog.moves(RangeId::META).current.is_some())
+    };
+    // The first side has a majority of the five voters, but not of the four that remain.
+    let sides = ([1, 2, 5].map(NodeId), [3, 4].map(NodeId));
+    for (cancel, voters) in [(false, 4), (true, 5)] {
+        request_drain(&world, 5, cancel).await.unwrap();
+        eventually("the resize has started", is_resizing).await;
+        world.network.partition(&sides.0, &sides.1);
+        sleep(SETTLE).await;
+        world.network.heal();
+        eventually("the resize has ended", || {
+            let catalog = world.nodes[0].catalog();
+            catalog.meta_voters().len() == voters && catalog.moving().is_empty()
+        })
+        .await;
+        sleep(SETTLE).await;
+        let expected: Vec<u64> = (1..).take(voters).collect();
+        assert_eq!(meta_voters(&world).await, expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn unreachable_spare_is_not_chosen() {
     let world = start(422, 4).await;
     drain(&world, 4).await;
