@@ -3,6 +3,7 @@
 //! For each key, salvage uses the replica that would have won an election: the one with the most up-to-date
 //! log. It then merges in the eventual values from all data directories, including hints.
 
+mod ancestry;
 mod data_dir;
 
 use std::collections::BTreeSet;
@@ -21,6 +22,7 @@ use quorate_types::{
     KeyInterval, Mode, NodeId, RangeId, Revision, key_at, keyspace_interval, position_of,
 };
 
+use self::ancestry::ranges_holding;
 use self::data_dir::DataDir;
 use crate::cluster::with_retries;
 use crate::loader::{Loader, add_users, await_indexes, cap_replication};
@@ -49,6 +51,8 @@ pub struct RangeLoss {
 pub struct Salvage {
     dirs: Vec<DataDir>,
     catalog: CatalogView,
+    /// The catalog of each directory, which is older if its node was down.
+    dir_catalogs: Vec<CatalogView>,
     /// Sorted newest first: the first replica that covers a key is authoritative for it.
     replicas: Vec<(KeyInterval, NodeId, SalvagedReplica)>,
 }
@@ -65,6 +69,7 @@ impl Salvage {
     ) -> Result<Salvage, BackupError> {
         let (mut folders, mut replicas, mut catalog) =
             (Vec::<DataDir>::new(), Vec::new(), CatalogView::default());
+        let mut dir_catalogs = Vec::new();
         for (number, dir) in dirs.iter().enumerate() {
             let dir_name = dir.display();
             observer.on_message(&format!("reading {dir_name}"));
@@ -98,6 +103,7 @@ impl Salvage {
                 let (start, end) = replica.table().interval();
                 replicas.push((KeyInterval::new(start, end), dir.node, replica));
             }
+            dir_catalogs.push(dir_catalog.clone());
             catalog = std::cmp::max_by_key(catalog, dir_catalog, CatalogView::epoch);
             folders.push(dir);
         }
@@ -108,6 +114,7 @@ impl Salvage {
         let mut salvage = Salvage {
             dirs: folders,
             catalog,
+            dir_catalogs,
             replicas,
         };
         salvage.finish_transactions()?;
@@ -330,15 +337,7 @@ impl Salvage {
                 keyspace.name
             ))
         };
-        let related = keyspace
-            .inactive_ranges
-            .iter()
-            .filter(|item| item.interval.overlaps(&range.interval))
-            .map(|item| item.id);
-        let ids: BTreeSet<RangeId> = related
-            .chain(range.lineage.ancestors.iter().copied())
-            .chain([range.id])
-            .collect();
+        let ids = ranges_holding(self.dir_catalogs.iter(), &range.interval);
         let mut stores = Vec::new();
         for (dir, id) in self
             .dirs
