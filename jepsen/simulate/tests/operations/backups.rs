@@ -61,7 +61,7 @@ impl Run {
             }
             let mut keyspace = self.model[&target].clone();
             if is_linked {
-                keyspace.orphan_leases();
+                keyspace.orphan_leases(cluster);
             }
             keyspace.forget_lease_ids();
             keyspaces.insert(target.name, keyspace);

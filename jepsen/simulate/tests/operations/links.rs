@@ -149,7 +149,7 @@ impl Run {
                 }
             }
             if let Some(keyspace) = self.model.get_mut(&target) {
-                keyspace.orphan_leases();
+                keyspace.orphan_leases(target.cluster);
             }
         }
         self.disrupt();

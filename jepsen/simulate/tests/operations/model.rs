@@ -34,6 +34,9 @@ pub enum Expiry {
         until: Timestamp,
         owner: Option<(usize, LeaseId)>,
     },
+    /// The key had a lease in the other cluster of a bidirectional link, which does not replicate leases. It
+    /// stays if the link ended first.
+    Unknown,
 }
 
 impl Cell {
@@ -41,6 +44,7 @@ impl Cell {
     pub fn is_live(&self, now: Timestamp) -> bool {
         match self.expiry {
             Expiry::Never => true,
+            Expiry::Unknown => false,
             Expiry::Between(until, _) | Expiry::Lease { until, .. } => {
                 now.saturating_add(TIME_TOLERANCE) < until
             }
@@ -93,13 +97,23 @@ impl Keyspace {
         }
     }
 
-    /// Detaches the keyspace from the cluster that holds its leases. Their keys may then be deleted at any
-    /// time, and must not stay forever.
-    pub fn orphan_leases(&mut self) {
+    /// Separates the keyspace in `cluster` from its link. Keys with a lease may then be deleted at any time.
+    /// In a strong keyspace they must not stay forever.
+    pub fn orphan_leases(&mut self, cluster: usize) {
+        let is_strong = self.is_strong();
         for cell in self.contents.values_mut() {
-            if let Expiry::Lease { until, owner } = &mut cell.expiry {
-                (*until, *owner) = (Timestamp::ZERO, None);
-            }
+            cell.expiry = match cell.expiry {
+                Expiry::Lease {
+                    owner: Some((owner, _)),
+                    ..
+                } if owner == cluster => cell.expiry,
+                Expiry::Lease { .. } if is_strong => Expiry::Lease {
+                    until: Timestamp::ZERO,
+                    owner: None,
+                },
+                Expiry::Lease { .. } => Expiry::Unknown,
+                other => other,
+            };
         }
     }
 }
