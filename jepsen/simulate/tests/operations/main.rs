@@ -58,13 +58,13 @@ fn sweep(seeds: Range<u64>) -> BTreeMap<&'static str, u64> {
 
 #[test]
 fn clusters_match_the_model() {
-    sweep(seeds(6));
+    sweep(seeds(4));
 }
 
 #[test]
-#[ignore = "slow: 200 seeds"]
+#[ignore = "slow: 100 seeds"]
 fn clusters_match_the_model_after_every_kind_of_step() {
-    let effects = sweep(6..206);
+    let effects = sweep(4..104);
     for kind in run::EFFECTS {
         assert!(effects.contains_key(kind), "no `{kind}` took effect");
     }

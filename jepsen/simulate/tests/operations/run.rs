@@ -28,6 +28,8 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 /// The tasks of a crashed node can run this long before they notice.
 const CRASH_CLEANUP: Duration = Duration::from_millis(600);
+/// The test, the client and the server share one stack, on which a debug build keeps large futures.
+const STACK_BYTES: usize = 16 << 20;
 const STEPS: usize = 80;
 const CLUSTER_NAMES: [&str; 2] = ["east", "west"];
 pub const KEYSPACE_NAMES: [&str; 3] = ["carts", "orders", "stock"];
@@ -122,6 +124,12 @@ pub struct Run {
 }
 
 pub fn run_seed(seed: u64) -> Outcome {
+    let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
+    let thread = thread.spawn(move || run_in_this_thread(seed));
+    thread.unwrap().join().unwrap()
+}
+
+fn run_in_this_thread(seed: u64) -> Outcome {
     record_panics();
     seed_thread(Some(seed));
     let runtime = seeded_runtime(seed);

@@ -13,6 +13,8 @@ use crate::run::{OrViolation, Run, Target, Verdict};
 pub const KEYS: [&str; 6] = ["a/1", "a/2", "b/1", "c/1", "c/2", "d/1"];
 pub const LEASE_TTL: Duration = Duration::from_secs(10);
 pub const SHORT_TTL: Duration = Duration::from_secs(6);
+/// Keys outside a lease's range are deleted within this time after a revocation.
+const REVOCATION_DELAY: Duration = Duration::from_secs(2);
 const LONG_TTL: Duration = Duration::from_secs(3_600);
 
 /// Options for a read that sees every write of this test to an eventual store.
@@ -94,6 +96,7 @@ impl Run {
                     Err(error) if error.reason() == Some(Reason::LeaseNotFound) => return Ok(()),
                     revoked => revoked.or_violation("revoke a lease")?,
                 };
+                sleep(REVOCATION_DELAY).await;
                 self.record("revoke", format!("{target} {key}"));
                 self.apply(target, |contents| {
                     contents.retain(|(other, _), _| other != key)
