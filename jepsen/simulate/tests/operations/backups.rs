@@ -64,6 +64,7 @@ impl Run {
                 keyspace.orphan_leases(cluster);
             }
             keyspace.forget_lease_ids();
+            keyspace.may_have_duplicates = self.is_copy(target);
             keyspaces.insert(target.name, keyspace);
         }
         if self.followers.contains_key(&cluster) {
@@ -232,6 +233,9 @@ impl Run {
                     "{target} is open before its unique index is enforced"
                 ));
             }
+        }
+        if std::mem::take(&mut self.keyspace_mut(target).may_have_duplicates) {
+            self.adopt_indexes(target).await?;
         }
         self.compare_one(target).await
     }

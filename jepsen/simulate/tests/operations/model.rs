@@ -60,6 +60,8 @@ pub struct Keyspace {
     pub contents: Contents,
     /// The keyspace was linked to one with the same contents, so a value can be its own sibling.
     pub may_have_equal_siblings: bool,
+    /// The keyspace is a backup of a read-only copy, whose unique indexes accept the source's duplicates.
+    pub may_have_duplicates: bool,
 }
 
 impl Keyspace {
