@@ -224,11 +224,12 @@ impl Run {
     /// Starts a split, or rarely splits the last range many times, as rising keys cause.
     pub async fn split(&mut self, target: Target) -> Verdict {
         let is_series = self.clusters[target.cluster].len() == 1 && self.one_in(12);
-        let keys = match is_series {
-            true => (10..20 + self.below(40))
+        let keys = if is_series {
+            (10..20 + self.below(40))
                 .map(|day| format!("cc{day}/"))
-                .collect(),
-            false => vec![self.pick(&SPLIT_KEYS).to_owned()],
+                .collect()
+        } else {
+            vec![self.pick(&SPLIT_KEYS).to_owned()]
         };
         let (admin, waits) = (self.admin(target), is_series || self.one_in(2));
         for key in &keys {

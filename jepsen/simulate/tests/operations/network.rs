@@ -72,9 +72,12 @@ impl Network {
 
     async fn call(self, address: String, request: Request<Body>) -> Option<Response<Body>> {
         let is_wan = address.starts_with(WAN_PREFIX);
-        let latency = || match is_wan {
-            true => Duration::from_millis(1 + self.random() % WAN_LATENCY_MAX_MS),
-            false => Duration::ZERO,
+        let latency = || {
+            if is_wan {
+                Duration::from_millis(1 + self.random() % WAN_LATENCY_MAX_MS)
+            } else {
+                Duration::ZERO
+            }
         };
         let mut partitions = self.0.partitions.subscribe();
         if is_wan && *partitions.borrow() > 0 {
