@@ -47,6 +47,11 @@ pub(crate) fn backup_id_at(time: Timestamp) -> String {
     time.to_rfc3339().replace(['-', ':'], "")
 }
 
+/// Whether a name has the form of a backup ID.
+pub(crate) fn is_backup_id(name: &str) -> bool {
+    name.replace(|character: char| character.is_ascii_digit(), "0") == ID_PATTERN
+}
+
 /// Splits a list that is not empty into its best backup for `keyspaces` (all if empty), and the
 /// others, best first.
 pub(crate) fn take_best(mut backups: Vec<Backup>, keyspaces: &[&String]) -> (Backup, Vec<Backup>) {
@@ -203,9 +208,7 @@ impl Archive {
     /// Lists backup IDs, oldest first. Ignores names that are not backup IDs.
     pub(crate) async fn ids(&self) -> Result<Vec<String>, BackupError> {
         let mut names = self.store.list("").await?;
-        names.retain(|name| {
-            name.replace(|character: char| character.is_ascii_digit(), "0") == ID_PATTERN
-        });
+        names.retain(|name| is_backup_id(name));
         Ok(names)
     }
 

@@ -1,6 +1,5 @@
 //! An object store over a directory or bucket. Object writes are atomic.
 
-use std::os::unix::fs::DirBuilderExt;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,9 +8,11 @@ use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode};
+use quorate_client::private_files;
 use tokio::sync::OnceCell;
 
 use crate::BackupError;
+use crate::archive::is_backup_id;
 use crate::bucket::s3_builder;
 
 /// Maximum attempts to create an object when the outcome is uncertain. `object_store` itself
@@ -59,17 +60,10 @@ impl Store {
                 .map(boxed),
             "file" => {
                 if create_dir {
-                    let result = std::fs::DirBuilder::new()
-                        .recursive(true)
-                        .mode(0o700)
-                        .create(rest);
+                    let result = private_files::create_dir_all(rest.as_ref());
                     result.map_err(BackupError::external(format!("create {rest}")))?;
-                    // Backups are named after their start time. Some file systems have no permissions.
-                    let is_backup = |name: &str| {
-                        name.len() == 23 && name.get(8..9) == Some("T") && name.ends_with('Z')
-                    };
-                    let _ =
-                        quorate_client::private_files::restrict_entries(rest.as_ref(), is_backup);
+                    // Some file systems have no permissions.
+                    let _ = private_files::restrict_entries(rest.as_ref(), is_backup_id);
                 }
                 std::fs::read_dir(rest).map_err(BackupError::external(format!("read {rest}")))?;
                 path = "";

@@ -8,7 +8,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_proto::options::{quota_to_wire, to_wire};
+use quorate_proto::options::{millis, quota_to_wire, to_wire};
 use quorate_proto::v1;
 use quorate_proto::v1::admin_client::AdminClient;
 use quorate_types::{Effect, KeyspaceOptions, PrefixQuota, Splitting, validate_keyspace_name};
@@ -749,11 +749,6 @@ async fn with_timeout<A>(
             timed_out: true,
         }),
     }
-}
-
-/// Rounds up, because 0 disables an option.
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 
 fn schemas_to_wire(schemas: impl IntoIterator<Item = (String, String)>) -> Vec<v1::PrefixSchema> {

@@ -20,8 +20,8 @@ pub enum OptionsError {
     TooLarge(&'static str),
 }
 
-/// Rounds up, because 0 disables an option.
-fn millis(duration: Duration) -> u64 {
+/// The wire form of an option that is a duration. Rounds up, because 0 disables an option.
+pub fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 

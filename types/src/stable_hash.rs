@@ -12,13 +12,19 @@ pub(crate) const GOLDEN_STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// A hash of `bytes` that is the same on every machine and in every version.
 pub fn stable_hash(bytes: &[u8]) -> u64 {
-    mix(bytes.iter().fold(FNV_OFFSET_BASIS, fnv_step))
+    mix(fnv1a(bytes))
 }
 
 /// The hashes of `bytes`, and of `bytes` followed by `last`, in one pass.
 pub fn stable_hash_both(bytes: &[u8], last: u8) -> (u64, u64) {
-    let fnv = bytes.iter().fold(FNV_OFFSET_BASIS, fnv_step);
+    let fnv = fnv1a(bytes);
     (mix(fnv), mix(fnv_step(fnv, &last)))
+}
+
+/// The plain 64-bit FNV-1a hash, for file formats that prescribe it.
+#[inline]
+pub fn fnv1a(bytes: &[u8]) -> u64 {
+    bytes.iter().fold(FNV_OFFSET_BASIS, fnv_step)
 }
 
 fn fnv_step(hash: u64, byte: &u8) -> u64 {

@@ -8,6 +8,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
+use quorate_types::stable_hash::fnv1a;
 
 const MAGIC: u64 = 0xED0C_DAED;
 /// Size of a page header, of a page element, and of a bucket header.
@@ -34,12 +35,6 @@ fn number(bytes: &Bytes, offset: usize, length: usize) -> io::Result<u64> {
     Ok(slice_at(bytes, offset, length)?
         .iter()
         .rfold(0, |number, byte| number << 8 | u64::from(*byte)))
-}
-
-fn fnv1a(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
-    })
 }
 
 /// An open bbolt file.

@@ -7,6 +7,8 @@
 
 use std::io::{self, BufWriter, Seek, SeekFrom, Write};
 
+use quorate_types::stable_hash::fnv1a;
+
 pub(super) const PAGE_BYTES: usize = 4096;
 const PAGE_HEADER_BYTES: usize = 16;
 const ELEMENT_BYTES: usize = 16;
@@ -206,16 +208,9 @@ fn meta(root: u64, pages: u64, generation: u64) -> Vec<u8> {
     for word in [root, 0, FREE_LIST_PAGE, pages, generation] {
         meta.extend(word.to_le_bytes());
     }
-    let sum = fnv(&meta);
+    let sum = fnv1a(&meta);
     meta.extend(sum.to_le_bytes());
     meta
-}
-
-/// Computes the 64-bit FNV-1a hash.
-fn fnv(bytes: &[u8]) -> u64 {
-    bytes.iter().fold(0xcbf2_9ce4_8422_2325, |sum, byte| {
-        (sum ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
-    })
 }
 
 #[cfg(test)]
@@ -282,6 +277,6 @@ mod tests {
 
     #[test]
     fn fnv_matches_the_reference_value() {
-        assert_eq!(fnv(b"a"), 0xaf63_dc4c_8601_ec8c);
+        assert_eq!(fnv1a(b"a"), 0xaf63_dc4c_8601_ec8c);
     }
 }

@@ -215,12 +215,9 @@ pub fn with_users_restored(
         }
     }
     check_names_supported(base, access)?;
-    if access.session_key.is_empty() {
-        access.session_key = Bytes::copy_from_slice(session_key);
-    }
     access.enabled |= saved.enabled && AccessView::new(access).has_administrator();
     access.changes += 1;
-    Ok(next)
+    Ok(with_session_key(next, session_key))
 }
 
 /// Editing operations on a catalog's users and roles.
