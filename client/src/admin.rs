@@ -15,6 +15,7 @@ use quorate_types::{Effect, KeyspaceOptions, PrefixQuota, Splitting, validate_ke
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::alter::MaintenanceChange;
 use crate::auth_channel::AuthChannel;
 use crate::client::Client;
 use crate::endpoints::{Endpoint, Visited};
@@ -195,14 +196,12 @@ impl Admin {
         name: &str,
         splitting: Splitting,
     ) -> Result<v1::Keyspace, ClientError> {
-        validate_keyspace_name(name)?;
-        let request = v1::AlterKeyspaceRequest {
-            name: name.to_owned(),
-            options: None,
-            split: splitting.to_string(),
-            ..v1::AlterKeyspaceRequest::default()
+        let maintenance = MaintenanceChange {
+            splitting: Some(splitting),
+            ..MaintenanceChange::default()
         };
-        self.alter(request).await
+        self.alter_keyspace_with(name, KeyspaceChange::default(), maintenance)
+            .await
     }
 
     /// Keeps keys that are equal up to the first `separator` in one range from now on. An empty
@@ -216,13 +215,12 @@ impl Admin {
         name: &str,
         separator: &str,
     ) -> Result<v1::Keyspace, ClientError> {
-        validate_keyspace_name(name)?;
-        let request = v1::AlterKeyspaceRequest {
-            name: name.to_owned(),
+        let maintenance = MaintenanceChange {
             together: Some(separator.to_owned()),
-            ..v1::AlterKeyspaceRequest::default()
+            ..MaintenanceChange::default()
         };
-        self.alter(request).await
+        self.alter_keyspace_with(name, KeyspaceChange::default(), maintenance)
+            .await
     }
 
     /// Turns a keyspace of mode `eventual` into a cache: the least recently written keys are
@@ -236,13 +234,12 @@ impl Admin {
         name: &str,
         above_bytes: u64,
     ) -> Result<v1::Keyspace, ClientError> {
-        validate_keyspace_name(name)?;
-        let request = v1::AlterKeyspaceRequest {
-            name: name.to_owned(),
+        let maintenance = MaintenanceChange {
             evict_above_bytes: Some(above_bytes),
-            ..v1::AlterKeyspaceRequest::default()
+            ..MaintenanceChange::default()
         };
-        self.alter(request).await
+        self.alter_keyspace_with(name, KeyspaceChange::default(), maintenance)
+            .await
     }
 
     /// Sets which failures a keyspace must survive, where its leaders run, and whether they use
@@ -257,13 +254,12 @@ impl Admin {
         name: &str,
         geography: v1::Geography,
     ) -> Result<v1::Keyspace, ClientError> {
-        validate_keyspace_name(name)?;
-        let request = v1::AlterKeyspaceRequest {
-            name: name.to_owned(),
+        let maintenance = MaintenanceChange {
             geography: Some(geography),
-            ..v1::AlterKeyspaceRequest::default()
+            ..MaintenanceChange::default()
         };
-        require_geography(self.alter(request).await?)
+        self.alter_keyspace_with(name, KeyspaceChange::default(), maintenance)
+            .await
     }
 
     pub(crate) async fn alter(

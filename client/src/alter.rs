@@ -25,7 +25,7 @@ impl Admin {
     ///
     /// # Errors
     ///
-    /// As [`Admin::alter_keyspace`]; `FIELD_INVALID` if the resulting options do not go together.
+    /// As [`Admin::alter_keyspace`]; `FIELD_INVALID` if the resulting options are incompatible.
     pub async fn alter_keyspace_with(
         &self,
         name: &str,
