@@ -530,7 +530,6 @@ pub fn with_options(
     name: &str,
     options: &KeyspaceOptions,
 ) -> Result<wire::Catalog, CatalogError> {
-    links::check_options(base, name, options)?;
     let mut next = next_epoch(base);
     keyspace_mut(&mut next, name)?.options = Some(to_wire(options));
     Ok(next)

@@ -1,4 +1,4 @@
-//! Creating and altering keyspaces, with one set of rules for which options go together.
+//! Creating and altering keyspaces, with one set of rules for which options are compatible.
 //!
 //! The rules are checked on the resulting keyspace, so the order in which options were set does not
 //! matter. Earlier releases stored keyspaces that break them. Such a keyspace still opens, restores
@@ -13,7 +13,7 @@ use crate::catalog::eviction::set_eviction;
 use crate::catalog::indexes::check_index;
 use crate::catalog::regions::{place_new_keyspace, set_geography};
 use crate::catalog::splits::{fixed_ranges_reason, has_quota, set_splitting};
-use crate::catalog::{CatalogError, CatalogView, KeyspaceView, with_keyspace, with_options};
+use crate::catalog::{CatalogError, CatalogView, KeyspaceView, links, with_keyspace, with_options};
 
 /// The options that are not part of [`KeyspaceOptions`]. `None` keeps the current or default value.
 #[derive(Clone, Copy, Debug, Default)]
@@ -57,6 +57,7 @@ pub fn with_keyspace_altered(
     options: &KeyspaceOptions,
     settings: Settings<'_>,
 ) -> Result<wire::Catalog, CatalogError> {
+    links::check_options(base, name, options)?;
     let mut next = with_options(base, name, options)?;
     apply_and_check(&mut next, name, settings, &violations_in(base, name)?)?;
     Ok(next)
