@@ -46,7 +46,7 @@ impl Collisions {
     }
 
     /// Whether this keyspace is the state of a link, with an incarnation that is not its own.
-    pub(crate) fn is_intruder(&self, keyspace: &SavedKeyspace) -> bool {
+    pub(crate) fn is_colliding_link_state(&self, keyspace: &SavedKeyspace) -> bool {
         self.affects(keyspace.incarnation) && is_link_state(&keyspace.name)
     }
 

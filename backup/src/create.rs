@@ -418,10 +418,10 @@ impl BackupWriter<'_> {
         );
         // Nodes of release 2 do not repair this.
         let collisions = Collisions::among([&*catalog]);
-        let intruders = catalog
+        let colliding = catalog
             .keyspaces
-            .extract_if(.., |it| collisions.is_intruder(it));
-        left_out.extend(intruders.map(|keyspace| {
+            .extract_if(.., |it| collisions.is_colliding_link_state(it));
+        left_out.extend(colliding.map(|keyspace| {
             format!(
                 "keyspace {}: it shares its incarnation with another; upgrade the nodes",
                 keyspace.name

@@ -81,7 +81,7 @@ impl<'a> RestorePoint<'a> {
         }
         if point.collisions.problem().is_some() {
             let keyspaces = &mut point.catalog.keyspaces;
-            keyspaces.retain(|keyspace| !point.collisions.is_intruder(keyspace));
+            keyspaces.retain(|keyspace| !point.collisions.is_colliding_link_state(keyspace));
             point.link_pages = point.count_link_pages().await?;
         }
         Ok(point)
@@ -151,7 +151,7 @@ impl<'a> RestorePoint<'a> {
 
     fn add_pass(&mut self, pass: &Manifest) -> Result<(), BackupError> {
         for keyspace in &self.catalog.keyspaces {
-            if self.collisions.is_intruder(keyspace) {
+            if self.collisions.is_colliding_link_state(keyspace) {
                 continue;
             }
             let has_log = keyspace_options(keyspace)?.mode != Mode::Eventual;

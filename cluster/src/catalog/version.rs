@@ -77,7 +77,7 @@ pub const REGIONS_VERSION: ClusterVersion = ClusterVersion(8);
 pub const LINK_DOTS_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes report the leases of keys to a link, and exempt a read-only copy from its
 /// write rules and from lease expiry.
-pub const FAITHFUL_COPIES_VERSION: ClusterVersion = ClusterVersion(9);
+pub const COPY_LEASES_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes know the steps of a linearizable read of several ranges.
 pub const LINEARIZABLE_SCANS_VERSION: ClusterVersion = ClusterVersion(9);
 /// From this version on all nodes reject a request ID that is reused for a different write.

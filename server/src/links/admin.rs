@@ -5,7 +5,7 @@ use std::time::Duration;
 use prost::Message;
 use quorate_cluster::catalog::{CatalogView, with_keyspace};
 use quorate_cluster::links::{check_can_link, with_copy_promoted, with_link, without_link};
-use quorate_cluster::version::{FAITHFUL_COPIES_VERSION, LINK_DOTS_VERSION};
+use quorate_cluster::version::{COPY_LEASES_VERSION, LINK_DOTS_VERSION};
 use quorate_gateway::Gateway;
 use quorate_gateway::admin::keyspaces::{catalog_error, default_options};
 use quorate_gateway::request::errors::GatewayError;
@@ -367,7 +367,7 @@ fn incompatibility(
         )
     };
     let applies_ttl =
-        local.ttl_default.is_some() && catalog.cluster_version() < FAITHFUL_COPIES_VERSION;
+        local.ttl_default.is_some() && catalog.cluster_version() < COPY_LEASES_VERSION;
     if local.api != Api::Quorate || shape(local) != shape(remote_options) {
         Some(format!(
             "`{name}` has {} in this cluster, but {} in the other; drop it in one cluster and create the \

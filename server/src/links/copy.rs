@@ -9,7 +9,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_cluster::version::FAITHFUL_COPIES_VERSION;
+use quorate_cluster::version::COPY_LEASES_VERSION;
 use quorate_proto::v1::link_step_request::{Read, Step};
 use quorate_proto::v1::{self, operation, pipeline_request::Request};
 use quorate_types::limits::{CLOCK_OFFSET_MAX, TTL_MAX};
@@ -165,10 +165,7 @@ async fn follow(sides: &Sides, state: &mut LinkState) -> Result<Infallible, Link
 }
 
 async fn carries_leases(sides: &Sides) -> Result<bool, LinkError> {
-    Ok(both_support(
-        &describe(sides).await?,
-        FAITHFUL_COPIES_VERSION,
-    ))
+    Ok(both_support(&describe(sides).await?, COPY_LEASES_VERSION))
 }
 
 /// Records that the copy holds values that the source had at its time `now`, so that the copy is not

@@ -9,7 +9,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use quorate_cluster::catalog::KeyspaceView;
 use quorate_cluster::links::{with_link, without_link};
-use quorate_cluster::version::FAITHFUL_COPIES_VERSION;
+use quorate_cluster::version::COPY_LEASES_VERSION;
 use quorate_eventual::{
     EventualError, ReadRequest, ScanRequest, SessionDots, SessionRequirement, WriteRequest,
     WriteRung,
@@ -122,7 +122,7 @@ pub(crate) async fn link_step(
             if asked.versions.len() > PAGE_KEYS || !reports_leases(gateway, keyspace) {
                 let problem = format!(
                     "requires at most {PAGE_KEYS} keys of a strong keyspace, and cluster version \
-                     {FAITHFUL_COPIES_VERSION}"
+                     {COPY_LEASES_VERSION}"
                 );
                 return Err(GatewayError::field("leases", problem));
             }
@@ -193,10 +193,10 @@ async fn hashes(
 
 fn reports_leases(gateway: &Gateway, keyspace: &KeyspaceView) -> bool {
     keyspace.options.mode == Mode::Strong
-        && gateway.node().catalog().cluster_version() >= FAITHFUL_COPIES_VERSION
+        && gateway.node().catalog().cluster_version() >= COPY_LEASES_VERSION
 }
 
-/// The hash of a strong key covers what ends it: its expiry and its lease. A copy computes expiries with its own
+/// The hash of a strong key covers its expiry and its lease. A copy computes expiries with its own
 /// clock, so a key with a TTL always differs and is copied again.
 async fn strong_hashes(
     gateway: &Gateway,

@@ -58,7 +58,7 @@ impl LogDir {
             .join(format!("{SEGMENT_PREFIX}{number:016x}{SUFFIX}"))
     }
 
-    fn spare_path(&self, number: u64) -> PathBuf {
+    fn fallback_path(&self, number: u64) -> PathBuf {
         self.path
             .join(format!("{SPARE_PREFIX}{number:016x}{SUFFIX}"))
     }
@@ -117,7 +117,7 @@ impl LogDir {
     pub(super) fn retire(&self, number: u64, keep: bool) -> Result<(), LogError> {
         let path = self.segment_path(number);
         if keep {
-            self.disk.rename(&path, &self.spare_path(number))
+            self.disk.rename(&path, &self.fallback_path(number))
         } else {
             self.disk.remove(&path)
         }
@@ -128,7 +128,7 @@ impl LogDir {
 
     pub(super) fn remove_spare(&self, number: u64) -> Result<(), LogError> {
         self.disk
-            .remove(&self.spare_path(number))
+            .remove(&self.fallback_path(number))
             .map_err(LogError::disk("remove a spare segment"))
     }
 }
@@ -155,7 +155,7 @@ impl Preallocation {
         let begin = || {
             let file = dir
                 .disk
-                .open(&dir.spare_path(spare), OpenMode::OpenOrCreate)?;
+                .open(&dir.fallback_path(spare), OpenMode::OpenOrCreate)?;
             let filled = file.len()? / SECTOR_BYTES * SECTOR_BYTES;
             Ok(Self {
                 file,
@@ -201,7 +201,7 @@ impl Preallocation {
             .write_at(&sector, 0)
             .and_then(|()| self.file.sync_data())
             .and_then(|()| {
-                let spare = dir.spare_path(self.spare);
+                let spare = dir.fallback_path(self.spare);
                 dir.disk.rename(&spare, &dir.segment_path(number))
             })
             .and_then(|()| dir.disk.sync_dir(&dir.path))

@@ -70,7 +70,7 @@ impl FeedFile {
     }
 
     /// The hidden file next to the feed that keeps its cursor, in case the feed is rotated while it is stopped.
-    pub(super) fn spare_cursor_path(&self) -> Option<PathBuf> {
+    pub(super) fn fallback_cursor_path(&self) -> Option<PathBuf> {
         let path = self.path.canonicalize().ok()?;
         let name = path.file_name()?.to_string_lossy();
         Some(path.with_file_name(format!(".{name}.cursor")))

@@ -151,13 +151,13 @@ async fn feed(args: FeedArgs, Session { client, mut output }: Session) -> Result
     let keys = feed_scope(&client, &args).await?;
     let (mut sink, saved_cursor) = Sink::open(&args)?;
     let saved_cursor = saved_cursor.or(load_cursor(args.cursor.as_deref())?);
-    let mut spare_path = match &sink {
-        Sink::File(_, file) if args.cursor.is_none() => file.spare_cursor_path(),
+    let mut fallback_path = match &sink {
+        Sink::File(_, file) if args.cursor.is_none() => file.fallback_cursor_path(),
         _ => None,
     };
     let start = match saved_cursor.map(Start::After).or(args.from) {
         Some(start) => Some(start),
-        None => load_spare_cursor(spare_path.as_deref(), &keys, &output)?.map(Start::After),
+        None => load_fallback_cursor(fallback_path.as_deref(), &keys, &output)?.map(Start::After),
     };
     let (options, mut resolved) = initial_watch(&keys, start)?;
     let mut watch = client
@@ -179,14 +179,14 @@ async fn feed(args: FeedArgs, Session { client, mut output }: Session) -> Result
         if let Some(path) = &args.cursor {
             write_file(path, format!("{cursor}\n").as_bytes())?;
         }
-        if let Some(path) = &spare_path
+        if let Some(path) = &fallback_path
             && let Err(error) = write_file(path, format!("{cursor}\n").as_bytes())
         {
             output.notice(&format!(
                 "warning: {}; without --cursor, the feed cannot resume if its file is rotated while it is stopped",
                 chain(&error)
             ));
-            spare_path = None;
+            fallback_path = None;
         }
         let delivered = Instant::now();
         loop {
@@ -246,7 +246,7 @@ fn load_cursor(path: Option<&Path>) -> Result<Option<Cursor>, CliError> {
 }
 
 /// Loads the cursor of a feed whose file was rotated while it was stopped, if it is for the same keys.
-fn load_spare_cursor(
+fn load_fallback_cursor(
     path: Option<&Path>,
     keys: &FeedScope,
     output: &Output,
