@@ -84,9 +84,8 @@ impl Run {
 
     /// Starts a continuous backup, or stops the one that runs.
     pub async fn toggle_follower(&mut self, cluster: usize) -> Verdict {
-        if let Some(follower) = self.followers.remove(&cluster) {
+        if self.followers.remove(&cluster).is_some() {
             self.log(format!("stop following cluster {cluster}"));
-            drop(follower);
             return Ok(());
         }
         self.log(format!("follow cluster {cluster}"));

@@ -73,17 +73,7 @@ impl Run {
         let runner = Target { cluster, ..target };
         let since = self.now();
         loop {
-            let links = self
-                .admin(runner)
-                .list_links()
-                .await
-                .or_violation("list links")?;
-            let status = links
-                .into_iter()
-                .find(|it| it.link.as_ref().unwrap().name == target.name);
-            let progress = status
-                .and_then(|status| status.progress)
-                .unwrap_or_default();
+            let progress = self.link_progress(runner).await?;
             let result = async {
                 if progress.complete < since.0 || progress.is_comparing {
                     return Err(format!("the link of {runner} does not catch up"));

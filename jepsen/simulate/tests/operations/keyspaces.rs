@@ -78,7 +78,7 @@ impl Run {
     pub async fn alter(&mut self, target: Target) -> Verdict {
         let (admin, name) = (self.admin(target), target.name);
         let (mut change, mut geography) = (KeyspaceChange::default(), v1::Geography::default());
-        // A bidirectional link documents that it skips the keys that one side rejects.
+        // Limits, quotas and schemas are not modeled on a bidirectional link.
         let may_restrict = self.model[&target].is_strong() || !self.links.contains_key(name);
         let (option, value, result) = match self.below(if may_restrict { 14 } else { 11 }) {
             0 | 1 => {

@@ -88,16 +88,20 @@ impl Run {
         Ok(())
     }
 
+    /// The progress of the link that `runner`'s cluster runs.
+    pub async fn link_progress(&self, runner: Target) -> Verdict<v1::LinkProgress> {
+        let links = self.admin(runner).list_links().await;
+        let mut links = links.or_violation("list links")?.into_iter();
+        let status = links.find(|it| it.link.as_ref().unwrap().name == runner.name);
+        Ok(status.and_then(|it| it.progress).unwrap_or_default())
+    }
+
     /// Waits until a link has finished its first comparison.
     async fn await_link(&mut self, target: Target) -> Verdict {
-        let (admin, deadline) = (self.admin(target), Instant::now() + TIMEOUT);
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            let links = admin.list_links().await.or_violation("list links")?;
-            let status = links
-                .iter()
-                .find(|it| it.link.as_ref().unwrap().name == target.name);
-            let progress = status.and_then(|status| status.progress.as_ref());
-            if progress.is_some_and(|it| it.complete > 0 && !it.is_comparing) {
+            let progress = self.link_progress(target).await?;
+            if progress.complete > 0 && !progress.is_comparing {
                 return Ok(());
             }
             if Instant::now() > deadline {

@@ -63,9 +63,7 @@ impl Run {
         {
             let until = to.saturating_add(TIME_TOLERANCE);
             sleep(Duration::from_micros(until.0.saturating_sub(self.now().0))).await;
-            self.apply(target, |contents| {
-                contents.retain(|(other, _), _| other != key)
-            });
+            self.remove_key(target, key);
         }
         let client = self.client(target);
         let is_mixed = keyspace.option("mode") == "mixed";
@@ -98,9 +96,7 @@ impl Run {
                 };
                 sleep(REVOCATION_DELAY).await;
                 self.record("revoke", format!("{target} {key}"));
-                self.apply(target, |contents| {
-                    contents.retain(|(other, _), _| other != key)
-                });
+                self.remove_key(target, key);
                 Ok(())
             }
             _ if self.one_in(5) => self.delete(write).await,
@@ -115,9 +111,7 @@ impl Run {
         let deleted = write.client.delete_with(key, write.options).await;
         let deleted = deleted.or_violation(&format!("delete {target} {key}"))?;
         self.record("delete", format!("{target} {key}"));
-        self.apply(target, |contents| {
-            contents.retain(|(other, _), _| other != key)
-        });
+        self.remove_key(target, key);
         if deleted.deleted > 0 {
             self.expect_in_feed(target, key, deleted.revision);
         }
@@ -307,6 +301,12 @@ impl Run {
             ),
             None => Expiry::Never,
         }
+    }
+
+    fn remove_key(&mut self, target: Target, key: &str) {
+        self.apply(target, |contents| {
+            contents.retain(|(other, _), _| other != key)
+        });
     }
 
     /// Changes the model of a keyspace, and of the keyspace that it is linked to.
