@@ -1,6 +1,6 @@
 //! Command input: files and standard input with size limits, and the raw bytes of arguments.
 //!
-//! Callers interpret the bytes.
+//! Callers interpret the contents.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -9,6 +9,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use bytes::Bytes;
+use quorate_tls::files::normalize_pem;
+use quorate_tls::{PemFile, check_key_pair};
 
 use super::error::CliError;
 
@@ -25,6 +27,42 @@ pub fn argument(text: &OsStr) -> Bytes {
 pub fn read_file(path: &Path, max_bytes: u64) -> Result<Vec<u8>, CliError> {
     let file = File::open(path).map_err(|error| CliError::file("open", path, error))?;
     read_to_limit(file, max_bytes, path)
+}
+
+/// Reads a PEM file of at most `max_bytes`, in any common encoding.
+///
+/// # Errors
+///
+/// As [`read_file`]; [`CliError::Certs`] if it is not PEM.
+pub fn read_pem(path: &Path, max_bytes: u64) -> Result<String, CliError> {
+    Ok(normalize_pem(path, &read_file(path, max_bytes)?)?)
+}
+
+/// Reads a client certificate and its key, of at most `max_bytes` each, into one PEM text.
+///
+/// # Errors
+///
+/// As [`read_pem`]; [`CliError::Certs`] if they are unsupported or do not belong together.
+pub fn read_identity(
+    cert_path: &Path,
+    key_path: &Path,
+    max_bytes: u64,
+) -> Result<String, CliError> {
+    let (cert, key) = (
+        read_pem(cert_path, max_bytes)?,
+        read_pem(key_path, max_bytes)?,
+    );
+    check_key_pair(
+        PemFile {
+            path: cert_path,
+            bytes: cert.as_bytes(),
+        },
+        PemFile {
+            path: key_path,
+            bytes: key.as_bytes(),
+        },
+    )?;
+    Ok(cert + &key)
 }
 
 /// Reads a file, or standard input if the path is `-`.

@@ -224,7 +224,8 @@ async fn https_feed_sends_credentials_and_never_prints_them() {
         assert!(acceptor.accept(socket).await.is_err());
         assert!(error_of(feed).await.contains("--to-ca-file"));
 
-        std::fs::write(&ca, issued.cert.pem()).unwrap();
+        let saved = format!("\u{feff}{}", issued.cert.pem().replace('\n', "\r\n"));
+        std::fs::write(&ca, saved).unwrap();
         let feed = start();
         for status in [503, 401] {
             let socket = listener.accept().await.unwrap().0;

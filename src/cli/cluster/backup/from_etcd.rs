@@ -1,14 +1,12 @@
 //! `quorate import SNAPSHOT.db` and `quorate import --from-etcd`.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
 use quorate_backup::Observer;
 use quorate_backup::etcd::{ImportSummary, Login, Source, import_live, import_snapshot};
 use quorate_cluster::catalog::KEYSPACE_DEFAULT;
-use quorate_tls::files::normalize_pem;
-use quorate_tls::{PemFile, check_key_pair};
 use quorate_types::parse_duration;
 use serde_json::json;
 
@@ -49,35 +47,15 @@ pub(in crate::cli) struct EtcdArgs {
     skip_hash_check: bool,
 }
 
-fn read_pem(path: &Path) -> Result<String, CliError> {
-    Ok(normalize_pem(
-        path,
-        &input::read_file(path, PEM_MAX_BYTES)?,
-    )?)
-}
-
-/// Reads a client certificate and its key into one PEM text.
-fn read_identity(cert_path: &Path, key_path: &Path) -> Result<String, CliError> {
-    let (cert, key) = (read_pem(cert_path)?, read_pem(key_path)?);
-    check_key_pair(
-        PemFile {
-            path: cert_path,
-            bytes: cert.as_bytes(),
-        },
-        PemFile {
-            path: key_path,
-            bytes: key.as_bytes(),
-        },
-    )?;
-    Ok(cert + &key)
-}
-
 impl EtcdArgs {
     /// Reads the credentials for the running etcd.
     fn source(&self) -> Result<Source, CliError> {
         let identity = self.cert.as_ref().zip(self.key.as_ref());
-        let identity = identity.map(|(cert, key)| read_identity(cert, key));
-        let ca = self.cacert.as_deref().map(read_pem);
+        let identity = identity.map(|(cert, key)| input::read_identity(cert, key, PEM_MAX_BYTES));
+        let ca = self
+            .cacert
+            .as_deref()
+            .map(|path| input::read_pem(path, PEM_MAX_BYTES));
         let password = self.etcd_password_file.as_deref().map(password::from_file);
         let login = self.etcd_user.clone().zip(password.transpose()?);
         Ok(Source::new(

@@ -62,8 +62,8 @@ impl EndpointArgs {
             .no_proxy()
             .timeout(RESPONSE_TIMEOUT);
         if let Some(path) = &self.to_ca_file {
-            let pem = input::read_file(path, PEM_FILE_MAX_BYTES)?;
-            let roots = Certificate::from_pem_bundle(&pem).unwrap_or_default();
+            let pem = input::read_pem(path, PEM_FILE_MAX_BYTES)?;
+            let roots = Certificate::from_pem_bundle(pem.as_bytes()).unwrap_or_default();
             if roots.is_empty() {
                 return Err(invalid(path, "CA certificates"));
             }
@@ -73,11 +73,10 @@ impl EndpointArgs {
             builder = builder.tls_certs_only(Vec::new());
         }
         if let (Some(certificate), Some(key)) = (&self.to_cert_file, &self.to_key_file) {
-            let mut pem = input::read_file(certificate, PEM_FILE_MAX_BYTES)?;
-            pem.push(b'\n');
-            pem.extend(input::read_file(key, PEM_FILE_MAX_BYTES)?);
+            let pem = input::read_identity(certificate, key, PEM_FILE_MAX_BYTES)?;
             let expected = "a certificate, whose private key is in --to-key-file";
-            let identity = Identity::from_pem(&pem).map_err(|_| invalid(certificate, expected))?;
+            let identity =
+                Identity::from_pem(pem.as_bytes()).map_err(|_| invalid(certificate, expected))?;
             builder = builder.identity(identity);
         }
         builder.build().map_err(|error| {
