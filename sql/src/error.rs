@@ -3,12 +3,18 @@
 use quorate_client::ClientError;
 use thiserror::Error;
 
+/// Starts the error of a SQL function, of which SQLite propagates only the text.
+pub(crate) const DATA_MARK: &str = "invalid data: ";
+
 /// Why a statement failed.
 #[derive(Clone, Debug, Error)]
 pub enum SqlError {
-    /// The statement has a syntax error, an invalid setting, or an expression that fails to evaluate.
+    /// The statement has a syntax error, an invalid setting, or an invalid use of a function.
     #[error("{0}")]
     Invalid(String),
+    /// A value is not valid for its type, or a result is out of range.
+    #[error("{0}")]
+    Data(String),
     /// The statement refers to an unknown table.
     #[error("no such table: {0}")]
     NoTable(String),
@@ -60,7 +66,11 @@ impl SqlError {
             Self::Unsupported { hint, .. } => Some(hint),
             Self::Memory => Some("select less data, or raise `quorate sql --memory-max-bytes`"),
             Self::Local(_) => Some("large sorts need free disk space in $TMPDIR"),
-            Self::Invalid(_) | Self::NeedsRows | Self::Cancelled | Self::Client(_) => None,
+            Self::Invalid(_)
+            | Self::Data(_)
+            | Self::NeedsRows
+            | Self::Cancelled
+            | Self::Client(_) => None,
         }
     }
 }
@@ -81,6 +91,9 @@ impl From<rusqlite::Error> for SqlError {
         }
         if let Some(name) = text.strip_prefix("no such column: ") {
             return Self::NoColumn(name.split(" - should").next().unwrap_or(name).to_owned());
+        }
+        if let Some(problem) = text.strip_prefix(DATA_MARK) {
+            return Self::Data(problem.to_owned());
         }
         match code {
             Some(OutOfMemory | TooBig) => Self::Memory,

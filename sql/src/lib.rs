@@ -6,6 +6,7 @@
 //! writes to a cluster.
 
 mod catalog;
+mod convert;
 mod error;
 mod functions;
 mod parquet_file;
@@ -27,5 +28,5 @@ pub use receipt::{KeyspaceRead, QueryReceipt};
 pub use rows::Rows;
 pub use session::{Outcome, Session};
 pub use settings::TimeParser;
-pub use text::{Statement, is_complete, quote_name};
+pub use text::{Parameter, Statement, is_complete, quote_name};
 pub use value::{Cell, Column, Kind, Row};

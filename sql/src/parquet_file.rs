@@ -97,12 +97,10 @@ impl ParquetFile {
                     Cell::Real(real) => *real,
                     other => integer(other) as f64,
                 }),
-                Kind::Text | Kind::Json | Kind::Blob => {
-                    write::<ByteArrayType>(&mut writer, cells, |cell| match (cell, column.kind) {
-                        (Cell::Bytes(bytes), Kind::Blob) => ByteArray::from(bytes.clone()),
-                        (other, _) => other.to_string().into_bytes().into(),
-                    })
-                }
+                _ => write::<ByteArrayType>(&mut writer, cells, |cell| match (cell, column.kind) {
+                    (Cell::Bytes(bytes), Kind::Blob) => ByteArray::from(bytes.clone()),
+                    (other, _) => other.to_string().into_bytes().into(),
+                }),
             }?;
             writer.close()?;
         }
@@ -117,7 +115,12 @@ fn field(column: &Column) -> Result<Arc<Type>, ParquetError> {
         Kind::Boolean => (Physical::BOOLEAN, None),
         Kind::Integer => (Physical::INT64, None),
         Kind::Real => (Physical::DOUBLE, None),
-        Kind::Text => (Physical::BYTE_ARRAY, Some(LogicalType::String)),
+        Kind::Text
+        | Kind::Numeric
+        | Kind::Date
+        | Kind::Timestamp
+        | Kind::TimestampTz
+        | Kind::Uuid => (Physical::BYTE_ARRAY, Some(LogicalType::String)),
         Kind::Json => (Physical::BYTE_ARRAY, Some(LogicalType::Json)),
         Kind::Blob => (Physical::BYTE_ARRAY, None),
     };

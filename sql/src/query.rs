@@ -11,17 +11,22 @@ use tokio::sync::mpsc;
 use crate::error::SqlError;
 use crate::reader::Reader;
 use crate::rows::{QueryHandle, QueryMessage, Rows};
+use crate::settings::Settings;
 use crate::table::{self, Groups, Plan};
-use crate::text::{Statement, grouping, read_only_error};
+use crate::text::{
+    Attribute, Parameter, Statement, Translation, Type, grouping, quote_name, read_only_error,
+};
 use crate::value::{Cell, Column, Kind, Row};
 use crate::{catalog, functions};
 
 const BATCH_MAX_ROWS: usize = 1000;
 const BATCH_MAX_BYTES: usize = 1 << 20;
+/// Maximum size of a translated query that is analyzed for aggregate pushdown.
+const PUSHDOWN_MAX_BYTES: usize = 1 << 20;
 /// Number of SQLite VM steps between checks for cancellation.
 const CANCEL_STEPS: i32 = 10_000;
 /// Stack size of a query thread. SQLite plans nested expressions recursively.
-const STACK_BYTES: usize = 16 << 20;
+pub(crate) const STACK_BYTES: usize = 16 << 20;
 /// Sorts and temporary tables spill to disk above 16 MiB each. `LIKE` is case-sensitive, so that a pattern's
 /// prefix maps to a span of keys.
 const PRAGMAS: &str =
@@ -42,9 +47,12 @@ pub(crate) enum QueryOutput {
 #[derive(Clone)]
 pub(crate) struct Query {
     pub(crate) statement: Statement,
-    pub(crate) parameters: Vec<Cell>,
-    /// The session's view definitions, each starting at the view's name.
-    pub(crate) views: Vec<Statement>,
+    pub(crate) parameters: Vec<Parameter>,
+    pub(crate) settings: Settings,
+    /// Whether a comparison is a boolean in the result, rather than 0 or 1.
+    pub(crate) has_boolean_conditions: bool,
+    /// The session's views: each one's name, and its definition starting at that name.
+    pub(crate) views: Vec<(String, Statement)>,
     pub(crate) output: QueryOutput,
 }
 
@@ -92,13 +100,13 @@ impl Query {
         send: &dyn Fn(QueryMessage) -> Result<(), SqlError>,
     ) -> Result<(), SqlError> {
         let database = self.open(reader)?;
-        let prepared = self.statement.sql(&self.parameters);
-        let prepared = prepared.and_then(|sql| Ok((database.prepare(&sql)?, sql)));
-        let (mut prepared, sql) = match prepared {
+        let prepared = self.translate(&database, reader);
+        let prepared = prepared.and_then(|it| Ok((database.prepare(&it.sql)?, it)));
+        let (mut prepared, translation) = match prepared {
             Err(_) if catalog::uses_unsupported_table(&self.statement) && !reader.has_failed() => {
-                let items = self.statement.items().into_iter();
+                let items = self.statement.item_names().into_iter();
                 return send(QueryMessage::Columns(
-                    items.map(|it| text_column(&it.name)).collect(),
+                    items.map(|it| text_column(&it)).collect(),
                 ));
             }
             other => other?,
@@ -106,17 +114,16 @@ impl Query {
         if !prepared.readonly() {
             return Err(read_only_error("a query that writes"));
         }
-        if prepared.parameter_count() > 0 {
-            return Err(SqlError::Invalid(
-                "parameters must be written as $1, $2, …".to_owned(),
-            ));
+        let expected_columns = self.expected_columns(&prepared, &translation.columns);
+        let sql = translation.sql;
+        if self.output != QueryOutput::Rows {
+            send(QueryMessage::Parameters(translation.parameters))?;
         }
-        let expected_columns = self.expected_columns(&prepared);
         if self.output == QueryOutput::Columns {
             return send(QueryMessage::Columns(columns(&expected_columns, &[])));
         }
         let (mut lines, plans) = explain(&database, &sql, reader)?;
-        let mut pushdown = self.prepare_pushdown(&database, &plans, reader)?;
+        let mut pushdown = self.prepare_pushdown(&database, &sql, &plans, reader)?;
         if self.output == QueryOutput::Plan {
             if let Some((groups, _)) = &pushdown {
                 let (rows, groups) = (plans[0].to_string(), groups.to_string());
@@ -144,23 +151,28 @@ impl Query {
     fn prepare_pushdown<'a>(
         &self,
         database: &'a Connection,
+        sql: &str,
         plans: &[Arc<Plan>],
         reader: &Arc<Reader>,
     ) -> Result<Option<(Arc<Groups>, rusqlite::Statement<'a>)>, SqlError> {
         let [plan] = plans else { return Ok(None) };
         let keyspace = plan.keyspace.as_str();
-        let is_view = self.views.iter().any(|view| view.begins_with(keyspace));
-        if !plan.is_scan() || is_view || !reader.serves_queries(keyspace) {
+        let is_view = self.views.iter().any(|view| view.0 == keyspace);
+        if !plan.is_scan()
+            || is_view
+            || sql.len() > PUSHDOWN_MAX_BYTES
+            || !reader.serves_queries(keyspace)
+        {
             return Ok(None);
         }
         let schema = reader.schema(keyspace)?;
         let named = |name: &str| schema.classify_name(name);
-        let grouping = grouping(&self.statement, (keyspace, &named), &self.parameters);
+        let grouping = grouping(&Statement::generated(sql), (keyspace, &named));
         let groups = grouping.and_then(|it| Groups::new((keyspace, &schema), it, reader));
         let Some(groups) = groups.map(Arc::new) else {
             return Ok(None);
         };
-        let final_query = groups.register(database, &self.parameters);
+        let final_query = groups.register(database);
         let final_query = final_query.ok().and_then(|sql| database.prepare(&sql).ok());
         Ok(final_query.map(|final_query| (groups, final_query)))
     }
@@ -175,38 +187,121 @@ impl Query {
         database.progress_handler(CANCEL_STEPS, Some(move || watched.is_cancelled()))?;
         functions::register(&database)?;
         table::register(&database, reader)?;
-        let statements: Vec<&Statement> = self.views.iter().chain([&self.statement]).collect();
+        let statements: Vec<&Statement> = self
+            .views
+            .iter()
+            .map(|view| &view.1)
+            .chain([&self.statement])
+            .collect();
         catalog::register(&database, reader, &statements)?;
-        for view in &self.views {
-            database.execute(&format!("CREATE TEMP VIEW {}", view.sql(&[])?), [])?;
-        }
+        catalog::register_settings(&database, &self.settings)?;
         Ok(database)
     }
 
-    /// The name of each column, and its type if the table or the statement's text determines it.
-    fn expected_columns(&self, prepared: &rusqlite::Statement<'_>) -> Vec<(String, Option<Kind>)> {
-        let mut items = self.statement.items();
-        if items.len() != prepared.column_count() {
-            items.clear();
+    /// Creates the session's views and translates the statement.
+    fn translate(&self, database: &Connection, reader: &Reader) -> Result<Translation, SqlError> {
+        let mut views: HashMap<&str, Vec<Attribute>> = HashMap::new();
+        let columns_of = |views: &HashMap<&str, Vec<Attribute>>, name: &str| match views.get(name) {
+            Some(columns) => Ok(columns.clone()),
+            None => table_columns(database, reader, name),
+        };
+        let mut uses_time_zone = false;
+        for (name, view) in self.used_views() {
+            let view = view.translate_view(&|name| columns_of(&views, name))?;
+            database.execute(&format!("CREATE TEMP VIEW {}", view.sql), [])?;
+            uses_time_zone |= view.uses_time_zone;
+            views.insert(name, view.columns);
         }
+        let query = self
+            .statement
+            .translate(&self.parameters, &|name| columns_of(&views, name))?;
+        if (uses_time_zone || query.uses_time_zone) && !self.settings.is_utc() {
+            return Err(SqlError::unsupported(
+                "timestamptz in a time zone other than UTC",
+                "SET TIME ZONE 'UTC'",
+            ));
+        }
+        Ok(query)
+    }
+
+    /// The views that the statement may read, each after those that it reads.
+    fn used_views(&self) -> Vec<&(String, Statement)> {
+        fn visit<'a>(
+            statement: &Statement,
+            unused: &mut Vec<&'a (String, Statement)>,
+            used: &mut Vec<&'a (String, Statement)>,
+        ) {
+            let names = statement.names();
+            while let Some(at) = unused.iter().position(|view| names.contains(&view.0)) {
+                let view = unused.remove(at);
+                visit(&view.1, unused, used);
+                used.push(view);
+            }
+        }
+        let mut used = Vec::new();
+        visit(&self.statement, &mut self.views.iter().collect(), &mut used);
+        used
+    }
+
+    /// The name and static type of each column.
+    fn expected_columns(
+        &self,
+        prepared: &rusqlite::Statement<'_>,
+        inferred: &[Attribute],
+    ) -> Vec<(String, Type)> {
         let column = |(index, column): (usize, rusqlite::Column<'_>)| {
-            let declared = column.decl_type().and_then(Kind::declared);
-            let inferred = items.get(index).and_then(|item| item.kind);
-            let name = items
+            let inferred = inferred
                 .get(index)
-                .and_then(|item| item.cast_column.as_deref());
-            (
-                name.unwrap_or(column.name()).trim().to_owned(),
-                declared.or(inferred),
-            )
+                .filter(|_| inferred.len() == prepared.column_count());
+            let name = inferred
+                .and_then(|it| it.title.as_deref())
+                .unwrap_or(column.name());
+            let declared = declared_type(&column);
+            let ty = match inferred.map_or(declared, |it| it.ty) {
+                Type::Condition if !self.has_boolean_conditions => Type::Of(Kind::Integer),
+                ty => ty,
+            };
+            (name.to_owned(), ty)
         };
         prepared.columns().enumerate().map(column).collect()
     }
 }
 
+fn declared_type(column: &rusqlite::Column<'_>) -> Type {
+    column
+        .decl_type()
+        .and_then(Kind::declared)
+        .map_or(Type::Dynamic, Type::Of)
+}
+
+/// The columns of a keyspace, a catalog table or a table-valued function. An unknown table has none.
+fn table_columns(
+    database: &Connection,
+    reader: &Reader,
+    name: &str,
+) -> Result<Vec<Attribute>, SqlError> {
+    for name in [name, name.trim_start_matches("main.")] {
+        if let Some(keyspace) = reader
+            .keyspaces()
+            .iter()
+            .find(|it| it.name.eq_ignore_ascii_case(name))
+        {
+            return Ok(reader.schema(&keyspace.name)?.attributes());
+        }
+    }
+    let path: Vec<String> = name.split('.').map(quote_name).collect();
+    let Ok(all) = database.prepare(&format!("SELECT * FROM {}", path.join("."))) else {
+        return Ok(Vec::new());
+    };
+    Ok(all
+        .columns()
+        .map(|it| Attribute::new(it.name(), declared_type(&it)))
+        .collect())
+}
+
 fn send_rows(
     prepared: &mut rusqlite::Statement<'_>,
-    expected_columns: &[(String, Option<Kind>)],
+    expected_columns: &[(String, Type)],
     send: &dyn Fn(QueryMessage) -> Result<(), SqlError>,
 ) -> Result<(), SqlError> {
     let mut rows = prepared.raw_query();
@@ -226,10 +321,15 @@ fn text_column(name: &str) -> Column {
     }
 }
 
-fn columns(expected_columns: &[(String, Option<Kind>)], first: &[Row]) -> Vec<Column> {
-    let column = |(index, (name, kind)): (usize, &(String, Option<Kind>))| Column {
+fn columns(expected_columns: &[(String, Type)], first: &[Row]) -> Vec<Column> {
+    let column = |(index, (name, ty)): (usize, &(String, Type))| Column {
         name: name.clone(),
-        kind: Kind::infer(*kind, first.iter().map(|row| &row[index])),
+        kind: {
+            let cells = first.iter().map(|row| &row[index]);
+            // Only the rows show whether such numbers are integers.
+            let is_open = *ty == Type::Number && cells.clone().any(|cell| *cell != Cell::Null);
+            Kind::infer(ty.kind().filter(|_| !is_open), cells)
+        },
     };
     expected_columns.iter().enumerate().map(column).collect()
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use pgwire::api::Type;
 use tokio::sync::mpsc;
 
 use crate::error::SqlError;
@@ -12,6 +13,8 @@ use crate::value::{Column, Kind, Row};
 /// A message from the query's thread: the columns, batches of rows, then the end. An error can arrive at any
 /// point instead.
 pub(crate) enum QueryMessage {
+    /// The inferred types of the parameters. Optional, and sent first.
+    Parameters(Vec<Option<Type>>),
     Columns(Vec<Column>),
     Batch(Vec<Row>),
     End,
@@ -20,6 +23,8 @@ pub(crate) enum QueryMessage {
 /// The rows of a result. Dropping this cancels the query.
 pub struct Rows {
     columns: Vec<Column>,
+    /// The type that the query gives each parameter, if it was only described.
+    pub(crate) parameters: Vec<Option<Type>>,
     source: Source,
 }
 
@@ -57,11 +62,20 @@ impl Drop for QueryHandle {
 impl Rows {
     /// Waits until the query has its first rows.
     pub(crate) async fn from_query(mut running: QueryHandle) -> Result<Rows, SqlError> {
-        let QueryMessage::Columns(columns) = running.next().await? else {
-            unreachable!("a query sends its columns first")
+        let mut parameters = Vec::new();
+        let columns = loop {
+            match running.next().await? {
+                QueryMessage::Parameters(types) => parameters = types,
+                QueryMessage::Columns(columns) => break columns,
+                _ => unreachable!("a query sends its columns before its rows"),
+            }
         };
         let source = Source::Query(running);
-        Ok(Rows { columns, source })
+        Ok(Rows {
+            columns,
+            parameters,
+            source,
+        })
     }
 
     /// A result whose rows are already known, so that no query runs.
@@ -72,6 +86,7 @@ impl Rows {
         };
         Rows {
             columns: columns.iter().map(column).collect(),
+            parameters: Vec::new(),
             source: Source::Static(rows),
         }
     }
@@ -91,7 +106,7 @@ impl Rows {
             Source::Static(rows) => Some(std::mem::take(rows)).filter(|rows| !rows.is_empty()),
             Source::Query(running) => match running.next().await? {
                 QueryMessage::Batch(rows) => Some(rows),
-                QueryMessage::Columns(_) | QueryMessage::End => None,
+                QueryMessage::Parameters(_) | QueryMessage::Columns(_) | QueryMessage::End => None,
             },
         })
     }

@@ -11,7 +11,7 @@ use crate::receipt::{KeyspaceRead, QueryReceipt};
 use crate::rows::Rows;
 use crate::settings::{Settings, TimeParser};
 use crate::table::SchemaCache;
-use crate::text::{Command, Statement, quote_name};
+use crate::text::{Command, Parameter, Statement, quote_name};
 use crate::value::{Cell, Column, Kind, Row};
 
 /// Maximum number of views per session.
@@ -36,6 +36,8 @@ pub struct Session {
     schemas: Arc<SchemaCache>,
     /// The receipt of the last finished query.
     receipt: QueryReceipt,
+    /// Whether a comparison is a boolean in a result, rather than 0 or 1.
+    has_boolean_conditions: bool,
 }
 
 /// The outcome of a statement.
@@ -55,6 +57,7 @@ impl Session {
             views: Vec::new(),
             schemas: Arc::default(),
             receipt: QueryReceipt::default(),
+            has_boolean_conditions: false,
         }
     }
 
@@ -69,10 +72,11 @@ impl Session {
         Ok(())
     }
 
-    /// Copies the session, with an empty schema cache.
+    /// Copies the session for a Postgres client, with an empty schema cache.
     pub(crate) fn fork(&self) -> Self {
         Self {
             schemas: Arc::default(),
+            has_boolean_conditions: true,
             ..self.clone()
         }
     }
@@ -93,7 +97,7 @@ impl Session {
     pub async fn execute(
         &mut self,
         statement: &Statement,
-        parameters: &[Cell],
+        parameters: &[Parameter],
     ) -> Result<Outcome, SqlError> {
         let command = statement.command()?;
         if let Some(rows) = self
@@ -138,7 +142,7 @@ impl Session {
         &self,
         statement: &Statement,
         command: &Command,
-        parameters: &[Cell],
+        parameters: &[Parameter],
         output: QueryOutput,
     ) -> Result<Option<Rows>, SqlError> {
         Ok(Some(match command {
@@ -168,7 +172,7 @@ impl Session {
     async fn query(
         &self,
         statement: &Statement,
-        parameters: &[Cell],
+        parameters: &[Parameter],
         output: QueryOutput,
     ) -> Result<Rows, SqlError> {
         let mut settings = self.settings.clone();
@@ -176,9 +180,11 @@ impl Session {
             settings.set(name, Some(value))?;
         }
         let query = Query {
-            statement: statement.clone(),
+            statement: crate::catalog::replacement(statement).unwrap_or_else(|| statement.clone()),
+            settings: settings.clone(),
+            has_boolean_conditions: self.has_boolean_conditions,
             parameters: parameters.to_vec(),
-            views: self.views.iter().map(|view| view.1.clone()).collect(),
+            views: self.views.clone(),
             output,
         };
         let start = async |query: Query| {

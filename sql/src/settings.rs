@@ -27,11 +27,12 @@ const IGNORED: [(&str, &str); 9] = [
     ("timezone", "UTC"),
 ];
 /// Settings whose value is fixed.
-const FIXED: [(&str, &str); 12] = [
+const FIXED: [(&str, &str); 13] = [
     ("client_encoding", "UTF8"),
     ("default_transaction_isolation", "read committed"),
     ("idle_in_transaction_session_timeout", "0"),
     ("integer_datetimes", "on"),
+    ("jit", "off"),
     ("lock_timeout", "0"),
     ("max_identifier_length", "128"),
     ("server_encoding", "UTF8"),
@@ -65,6 +66,20 @@ impl Settings {
     /// Makes the current level and read time the defaults that `RESET` restores.
     pub(crate) fn save_defaults(&mut self) {
         self.defaults = self.read.clone();
+    }
+
+    /// Whether the session's time zone is UTC, which queries always use.
+    pub(crate) fn is_utc(&self) -> bool {
+        let zone = self
+            .others
+            .get("timezone")
+            .map(|it| it.to_ascii_lowercase());
+        zone.is_none_or(|it| {
+            matches!(
+                it.trim_start_matches("etc/"),
+                "utc" | "gmt" | "+00:00" | "default" | "local"
+            )
+        })
     }
 
     pub(crate) fn reset(&mut self) {

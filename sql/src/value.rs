@@ -3,12 +3,14 @@
 use std::fmt::{self, Display, Write};
 
 use pgwire::api::Type;
-use rusqlite::types::ValueRef;
+use rusqlite::types::{Value, ValueRef};
+
+use crate::convert::{cast, number};
 
 /// One row of a result.
 pub type Row = Vec<Cell>;
 
-/// One value of a result, or a parameter.
+/// One value of a result.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Cell {
     /// SQL's NULL.
@@ -38,6 +40,16 @@ pub enum Kind {
     Blob,
     /// JSON objects and arrays, as text.
     Json,
+    /// Integers of any length, as text.
+    Numeric,
+    /// Dates, as text: `2026-03-01`.
+    Date,
+    /// Times without a zone, as text: `2026-03-01 10:00:00`.
+    Timestamp,
+    /// Instants, as text in UTC: `2026-03-01 10:00:00+00`.
+    TimestampTz,
+    /// UUIDs, as lowercase text.
+    Uuid,
 }
 
 /// One column of a result.
@@ -50,13 +62,18 @@ pub struct Column {
 }
 
 impl Kind {
-    pub(crate) const ALL: [Kind; 6] = [
+    pub(crate) const ALL: [Kind; 11] = [
         Self::Boolean,
         Self::Integer,
         Self::Real,
         Self::Text,
         Self::Blob,
         Self::Json,
+        Self::Numeric,
+        Self::Date,
+        Self::Timestamp,
+        Self::TimestampTz,
+        Self::Uuid,
     ];
 
     /// The type's name in a table declaration. It determines SQLite's type affinity in comparisons.
@@ -65,7 +82,8 @@ impl Kind {
             Self::Boolean => "BOOLEAN",
             Self::Integer => "INTEGER",
             Self::Real => "REAL",
-            Self::Text => "TEXT",
+            Self::Text | Self::Date | Self::Timestamp | Self::TimestampTz | Self::Uuid => "TEXT",
+            Self::Numeric => "TEXT COLLATE by_value",
             Self::Blob => "BLOB",
             Self::Json => "JSON TEXT",
         }
@@ -80,6 +98,11 @@ impl Kind {
             Self::Text => "text",
             Self::Blob => "bytea",
             Self::Json => "json",
+            Self::Numeric => "numeric",
+            Self::Date => "date",
+            Self::Timestamp => "timestamp without time zone",
+            Self::TimestampTz => "timestamp with time zone",
+            Self::Uuid => "uuid",
         }
     }
 
@@ -92,7 +115,33 @@ impl Kind {
             Self::Text => Type::TEXT,
             Self::Blob => Type::BYTEA,
             Self::Json => Type::JSON,
+            Self::Numeric => Type::NUMERIC,
+            Self::Date => Type::DATE,
+            Self::Timestamp => Type::TIMESTAMP,
+            Self::TimestampTz => Type::TIMESTAMPTZ,
+            Self::Uuid => Type::UUID,
         }
+    }
+
+    /// The Postgres type of an array of such values.
+    pub(crate) fn postgres_array(self) -> Type {
+        match self {
+            Self::Boolean => Type::BOOL_ARRAY,
+            Self::Integer => Type::INT8_ARRAY,
+            Self::Real => Type::FLOAT8_ARRAY,
+            Self::Text => Type::TEXT_ARRAY,
+            Self::Blob => Type::BYTEA_ARRAY,
+            Self::Json => Type::JSON_ARRAY,
+            Self::Numeric => Type::NUMERIC_ARRAY,
+            Self::Date => Type::DATE_ARRAY,
+            Self::Timestamp => Type::TIMESTAMP_ARRAY,
+            Self::TimestampTz => Type::TIMESTAMPTZ_ARRAY,
+            Self::Uuid => Type::UUID_ARRAY,
+        }
+    }
+
+    pub(crate) fn is_time(self) -> bool {
+        matches!(self, Self::Date | Self::Timestamp | Self::TimestampTz)
     }
 
     pub(crate) fn declared(declaration: &str) -> Option<Self> {
@@ -111,6 +160,10 @@ impl Kind {
             | (Self::Blob, Cell::Bytes(_)) => true,
             (Self::Json, Cell::Text(text)) => {
                 serde_json::from_str::<&serde_json::value::RawValue>(text).is_ok()
+            }
+            (Self::Numeric, Cell::Text(text)) => number::is_integer(text),
+            (_, Cell::Text(_)) if self.is_time() || self == Self::Uuid => {
+                cast(cell.clone(), self).is_ok_and(|it| it == *cell)
             }
             _ => false,
         }
@@ -164,7 +217,8 @@ impl Cell {
             Self::Real(number) if number.is_nan() => "NULL".to_owned(),
             Self::Real(number) if number.is_infinite() => format!("({}e999)", number.signum()),
             // Parenthesized, because two adjacent minus signs would start a comment.
-            Self::Integer(number) => format!("({number})"),
+            Self::Integer(number @ ..0) => format!("({number})"),
+            Self::Integer(number) => number.to_string(),
             Self::Real(number) => format!("({number:?})"),
             Self::Text(text) if text.contains('\0') => {
                 format!("CAST(x'{}' AS TEXT)", Hex(text.as_bytes()))
@@ -184,6 +238,18 @@ impl From<ValueRef<'_>> for Cell {
             ValueRef::Text(bytes) => String::from_utf8(bytes.to_vec())
                 .map_or_else(|error| Self::Bytes(error.into_bytes()), Self::Text),
             ValueRef::Blob(bytes) => Self::Bytes(bytes.to_vec()),
+        }
+    }
+}
+
+impl From<Cell> for Value {
+    fn from(cell: Cell) -> Self {
+        match cell {
+            Cell::Null => Self::Null,
+            Cell::Integer(number) => Self::Integer(number),
+            Cell::Real(number) => Self::Real(number),
+            Cell::Text(text) => Self::Text(text),
+            Cell::Bytes(bytes) => Self::Blob(bytes),
         }
     }
 }

@@ -161,9 +161,10 @@ impl From<SqlError> for CliError {
     fn from(error: SqlError) -> Self {
         let exit = match error {
             SqlError::Client(error) => return Self::Client(error),
-            SqlError::Invalid(_) | SqlError::NoColumn(_) | SqlError::Unsupported { .. } => {
-                Exit::Usage
-            }
+            SqlError::Invalid(_)
+            | SqlError::Data(_)
+            | SqlError::NoColumn(_)
+            | SqlError::Unsupported { .. } => Exit::Usage,
             SqlError::NoTable(_) => Exit::NotFound,
             SqlError::Memory | SqlError::Local(_) | SqlError::NeedsRows | SqlError::Cancelled => {
                 Exit::Failed

@@ -10,7 +10,7 @@ use rusqlite::types::Value;
 use crate::error::SqlError;
 use crate::functions::PURE;
 use crate::reader::Reader;
-use crate::settings::SERVER_VERSION;
+use crate::settings::{SERVER_VERSION, Settings};
 use crate::text::{Statement, kind_of_type};
 use crate::value::Kind;
 
@@ -48,7 +48,8 @@ const ALWAYS_TRUE: [&str; 5] = [
     "pg_table_is_visible",
     "pg_type_is_visible",
 ];
-const ALWAYS_TEXT: [(&str, &str); 6] = [
+const ALWAYS_TEXT: [(&str, &str); 7] = [
+    ("current_catalog", "quorate"),
     ("current_database", "quorate"),
     ("current_schema", "public"),
     ("current_user", "quorate"),
@@ -69,6 +70,51 @@ pub(crate) fn is_table(keyspace: &v1::Keyspace) -> bool {
 /// with arrays and other syntax that SQLite cannot parse, and the result is known to be empty.
 pub(crate) fn uses_unsupported_table(statement: &Statement) -> bool {
     statement.mentions(|name| UNSUPPORTED_TABLES.contains(&name))
+}
+
+/// An equivalent for a driver's catalog query that cannot be translated.
+pub(crate) fn replacement(statement: &Statement) -> Option<Statement> {
+    let mentions = |names: [&str; 2]| {
+        names
+            .iter()
+            .all(|it| statement.mentions(|name| name == *it))
+    };
+    if mentions(["typeinfo_tree", "pg_range"]) {
+        return Some(Statement::generated(include_str!("array_types.sql")));
+    }
+    // JDBC lists all types, or one, in the order of a search path that it expands with array functions.
+    mentions(["typinput", "array_upper"]).then(|| {
+        let filter = if statement.parameter_count() > 0 {
+            "WHERE oid = $1"
+        } else {
+            ""
+        };
+        Statement::generated(&format!(
+            "SELECT typelem <> 0 AS is_array, typtype, typname, oid FROM pg_type {filter}"
+        ))
+    })
+}
+
+/// Registers `current_setting`, and a `set_config` that accepts only the current value.
+pub(crate) fn register_settings(
+    database: &Connection,
+    settings: &Settings,
+) -> rusqlite::Result<()> {
+    for (name, arguments) in [("current_setting", 1), ("set_config", 3)] {
+        let settings = settings.clone();
+        database.create_scalar_function(name, arguments, PURE, move |call| {
+            let value = settings.show(&call.get::<String>(0)?);
+            let value = value
+                .map_err(|error| rusqlite::Error::UserFunctionError(error.to_string().into()))?;
+            if arguments > 1 && call.get::<String>(1)? != value {
+                return Err(rusqlite::Error::UserFunctionError(
+                    "set_config cannot change a setting; use SET".into(),
+                ));
+            }
+            Ok(value)
+        })?;
+    }
+    Ok(())
 }
 
 /// Creates the parts of the catalog that the statements refer to.
@@ -107,10 +153,12 @@ fn populate(
     has_columns: bool,
 ) -> Result<HashMap<String, i64>, SqlError> {
     for kind in Kind::ALL {
-        let insert = "INSERT INTO pg_type (oid, typname, sql_name) VALUES (?, ?, ?)";
+        let insert = "INSERT INTO pg_type (oid, typname, sql_name, typarray, typelem, typinput) \
+                      VALUES (?1, ?2, ?3, ?4, 0, ''), (?4, '_' || ?2, ?3 || '[]', 0, ?1, 'pg_catalog.array_in')";
+        let (scalar, array) = (kind.postgres(), kind.postgres_array());
         database.execute(
             insert,
-            (kind.postgres().oid(), kind.postgres().name(), kind.name()),
+            (scalar.oid(), scalar.name(), kind.name(), array.oid()),
         )?;
     }
     let mut oids = HashMap::new();

@@ -35,8 +35,14 @@ CREATE TEMP TABLE pg_type (
     oid INTEGER, typname TEXT, sql_name TEXT, typnamespace INTEGER DEFAULT 11, typtype TEXT DEFAULT 'b',
     typbasetype INTEGER DEFAULT 0, typarray INTEGER DEFAULT 0, typelem INTEGER DEFAULT 0,
     typrelid INTEGER DEFAULT 0, typcollation INTEGER DEFAULT 0, typtypmod INTEGER DEFAULT -1,
-    typnotnull BOOLEAN DEFAULT 0, typdelim TEXT DEFAULT ',', typdefault
+    typnotnull BOOLEAN DEFAULT 0, typlen INTEGER DEFAULT -1, typinput TEXT DEFAULT '',
+    typdelim TEXT DEFAULT ',', typdefault
 );
+-- JDBC reads the maximum length of names here.
+INSERT INTO pg_type (oid, typname, sql_name, typlen) VALUES (19, 'name', 'name', 129);
+
+CREATE TEMP TABLE pg_settings (name TEXT, setting TEXT);
+INSERT INTO pg_settings VALUES ('max_index_keys', '32'), ('default_transaction_isolation', 'read committed');
 
 CREATE TEMP TABLE pg_am (oid, amname);
 CREATE TEMP TABLE pg_attrdef (adrelid, adnum, adbin);

@@ -5,8 +5,10 @@ use pgwire::api::Type;
 use pgwire::api::portal::Format;
 use pgwire::messages::data::DataRow;
 
+use super::binary;
+use crate::convert::invalid;
 use crate::error::SqlError;
-use crate::value::{Cell, Column, Kind, parse_boolean, parse_bytea};
+use crate::value::{Cell, Column, Kind};
 
 /// Whether the column or parameter at index `index` is binary. The client may have sent too few format codes.
 pub(super) fn is_binary(format: &Format, index: usize) -> bool {
@@ -59,6 +61,9 @@ pub(super) fn encode(
                     .to_string()
                     .as_bytes())?;
             }
+            (kind, Cell::Text(text), true) if kind != Kind::Text => {
+                put(&binary::from_text(text, kind).ok_or_else(|| invalid(cell, kind.name()))?)?
+            }
             (_, Cell::Text(text), _) => put(text.as_bytes())?,
             _ => put(cell.to_string().as_bytes())?,
         }
@@ -69,31 +74,10 @@ pub(super) fn encode(
     ))
 }
 
-/// Decodes one parameter. Returns `None` if it is invalid for its type, or if the type's binary format is
-/// unsupported.
-pub(super) fn decode(bytes: &[u8], pg_type: &Type, is_binary: bool) -> Option<Cell> {
-    let text = || str::from_utf8(bytes).ok();
-    let integer = |number: i64| Some(Cell::Integer(number));
-    match (pg_type.name(), is_binary) {
-        ("bool", true) => integer(i64::from(u8::from_be_bytes(bytes.try_into().ok()?) != 0)),
-        ("int2", true) => integer(i16::from_be_bytes(bytes.try_into().ok()?).into()),
-        ("int4", true) => integer(i32::from_be_bytes(bytes.try_into().ok()?).into()),
-        ("oid", true) => integer(u32::from_be_bytes(bytes.try_into().ok()?).into()),
-        ("int8", true) => integer(i64::from_be_bytes(bytes.try_into().ok()?)),
-        ("float4", true) => Some(Cell::Real(
-            f32::from_be_bytes(bytes.try_into().ok()?).into(),
-        )),
-        ("float8", true) => Some(Cell::Real(f64::from_be_bytes(bytes.try_into().ok()?))),
-        ("bytea", true) => Some(Cell::Bytes(bytes.to_vec())),
-        ("bool", false) => integer(parse_boolean(text()?)?.into()),
-        ("int2" | "int4" | "int8" | "oid", false) => integer(text()?.trim().parse().ok()?),
-        ("float4" | "float8" | "numeric", false) => text()?.trim().parse().ok().map(Cell::Real),
-        ("bytea", false) => parse_bytea(text()?).map(Cell::Bytes),
-        ("text" | "varchar" | "bpchar" | "name" | "json" | "unknown", true) | (_, false) => {
-            text().map(Cell::from)
-        }
-        _ => None,
-    }
+/// Converts a parameter to the text format. Returns `None` if it is invalid for its type, or if the type's
+/// binary format is unsupported.
+pub(super) fn decode(bytes: &[u8], pg_type: &Type, is_binary: bool) -> Option<String> {
+    binary::to_text(bytes, if is_binary { pg_type.name() } else { "text" })
 }
 
 #[cfg(test)]
@@ -115,12 +99,18 @@ mod tests {
             (Kind::Real, Cell::Real(0.1)),
             (Kind::Real, Cell::Real(f64::INFINITY)),
             (Kind::Text, "é".into()),
+            (Kind::Date, "1999-12-31".into()),
+            (Kind::TimestampTz, "2026-03-01 10:00:00.25+00".into()),
+            (Kind::Uuid, "00000000-0000-4000-8000-0000000000ab".into()),
             (Kind::Blob, Cell::Bytes(vec![0, 255])),
         ] {
             for format in [Format::UnifiedText, Format::UnifiedBinary] {
                 let row = encoded(kind, &cell, &format).unwrap();
                 let read = decode(&row.data[4..], &kind.postgres(), is_binary(&format, 0));
-                assert_eq!(read, Some(cell.clone()));
+                assert_eq!(
+                    crate::convert::cast(Cell::Text(read.unwrap()), kind).unwrap(),
+                    cell
+                );
             }
         }
     }

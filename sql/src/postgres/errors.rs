@@ -16,6 +16,7 @@ impl From<SqlError> for PgWireError {
     fn from(error: SqlError) -> Self {
         let state = match &error {
             SqlError::Invalid(_) => "42601",
+            SqlError::Data(_) => "22000",
             SqlError::NoTable(_) => "42P01",
             SqlError::NoColumn(_) => "42703",
             SqlError::Unsupported { .. } => "0A000",

@@ -1,6 +1,7 @@
 //! Serves sessions over the Postgres wire protocol, for `psql`, drivers, ORMs and BI tools. All connections
 //! share one Quorate client and read as its user. There is no TLS: the caller decides where to listen.
 
+mod binary;
 mod cells;
 mod errors;
 mod queries;

@@ -32,8 +32,8 @@ use crate::error::SqlError;
 use crate::query::QueryOutput;
 use crate::rows::Rows;
 use crate::session::Outcome;
-use crate::text::Statement;
-use crate::value::{Cell, Column, Row};
+use crate::text::{Parameter, Statement};
+use crate::value::{Column, Row};
 
 /// Maximum number of partially read results per connection. Each one occupies a thread.
 const RESULTS_MAX: usize = 16;
@@ -46,6 +46,8 @@ pub(super) struct Prepared {
     statement: Statement,
     /// The columns last described to the client.
     described: Mutex<Option<Vec<Column>>>,
+    /// The types of the parameters, once they have been inferred.
+    parameter_types: Mutex<Option<Vec<Type>>>,
 }
 
 /// The results of a connection's portals, by the portal's name.
@@ -206,41 +208,71 @@ fn fields(columns: &[Column], format: &Format) -> Vec<FieldInfo> {
     columns.iter().enumerate().map(field).collect()
 }
 
-/// The parameter types that the client declared, or else those inferred from the statement's text.
-fn parameter_types(stored: &StoredStatement<Arc<Prepared>>) -> Vec<Type> {
-    let (declared, inferred) = (
-        &stored.parameter_types,
-        stored.statement.statement.parameters(),
+/// A statement's parameters with their declared types, all NULL.
+fn unbound(stored: &StoredStatement<Arc<Prepared>>) -> Vec<Parameter> {
+    let declared = stored.parameter_types.iter().map(|it| Parameter {
+        text: None,
+        declared: it.clone().filter(|it| *it != Type::UNKNOWN),
+    });
+    let mut all: Vec<Parameter> = declared.collect();
+    all.resize(
+        all.len().max(stored.statement.statement.parameter_count()),
+        Parameter::default(),
     );
-    let pg_type = |index: usize| {
-        let declared = declared
-            .get(index)
-            .cloned()
-            .flatten()
-            .filter(|it| *it != Type::UNKNOWN);
-        declared
-            .or(inferred.get(index).map(|kind| kind.postgres()))
-            .unwrap_or(Type::TEXT)
-    };
-    (0..declared.len().max(inferred.len()))
-        .map(pg_type)
-        .collect()
+    all
 }
 
-fn parameters(portal: &Portal<Arc<Prepared>>) -> Result<Vec<Cell>, SqlError> {
-    let given = portal
-        .parameters
-        .iter()
-        .zip(parameter_types(&portal.statement));
-    let cells = given.enumerate().map(|(index, (bytes, pg_type))| {
-        let Some(bytes) = bytes else {
-            return Ok(Cell::Null);
-        };
-        let invalid =
-            || SqlError::Invalid(format!("cannot read parameter ${} as {pg_type}", index + 1));
-        decode(bytes, &pg_type, is_binary(&portal.parameter_format, index)).ok_or_else(invalid)
-    });
-    cells.collect()
+impl Connection {
+    /// Infers a statement's columns without running it, and stores the types of its parameters.
+    async fn describe(
+        &self,
+        stored: &StoredStatement<Arc<Prepared>>,
+    ) -> Result<Vec<Column>, SqlError> {
+        let (statement, parameters) = (&stored.statement.statement, unbound(stored));
+        let (command, session) = (statement.command()?, self.session.lock().await);
+        let rows = session
+            .rows(statement, &command, &parameters, QueryOutput::Columns)
+            .await?;
+        let types = parameters
+            .into_iter()
+            .enumerate()
+            .map(|(index, parameter)| {
+                let inferred = || rows.as_ref()?.parameters.get(index)?.clone();
+                parameter.declared.or_else(inferred).unwrap_or(Type::TEXT)
+            });
+        stored
+            .statement
+            .parameter_types
+            .lock()
+            .get_or_insert(types.collect());
+        Ok(rows.map(|rows| rows.columns().to_vec()).unwrap_or_default())
+    }
+
+    /// Decodes a portal's parameters.
+    async fn parameters(&self, portal: &Portal<Arc<Prepared>>) -> Result<Vec<Parameter>, SqlError> {
+        let (mut all, types) = (
+            unbound(&portal.statement),
+            &portal.statement.statement.parameter_types,
+        );
+        all.truncate(portal.parameters.len());
+        for (index, (parameter, bytes)) in all.iter_mut().zip(&portal.parameters).enumerate() {
+            let Some(bytes) = bytes else { continue };
+            let is_binary = is_binary(&portal.parameter_format, index);
+            if is_binary && parameter.declared.is_none() && types.lock().is_none() {
+                self.describe(&portal.statement).await?;
+            }
+            let inferred = || types.lock().as_ref()?.get(index).cloned();
+            let pg_type = parameter
+                .declared
+                .clone()
+                .or_else(inferred)
+                .unwrap_or(Type::TEXT);
+            let invalid =
+                || SqlError::Data(format!("cannot read parameter ${} as {pg_type}", index + 1));
+            parameter.text = Some(decode(bytes, &pg_type, is_binary).ok_or_else(invalid)?);
+        }
+        Ok(all)
+    }
 }
 
 #[async_trait]
@@ -320,6 +352,7 @@ impl QueryParser for Preparer {
             Arc::new(Prepared {
                 statement,
                 described,
+                parameter_types: Mutex::default(),
             })
         }))
     }
@@ -356,13 +389,13 @@ impl ExtendedQueryHandler for Connection {
     where
         C: ClientInfo + Unpin + Send + Sync,
     {
-        let (statement, types) = (&stored.statement.statement, parameter_types(stored));
-        let (command, unknown) = (statement.command()?, vec![Cell::Null; types.len()]);
-        let session = self.session.lock().await;
-        let rows = session
-            .rows(statement, &command, &unknown, QueryOutput::Columns)
-            .await?;
-        let columns = rows.map(|rows| rows.columns().to_vec()).unwrap_or_default();
+        let columns = self.describe(stored).await?;
+        let types = stored
+            .statement
+            .parameter_types
+            .lock()
+            .clone()
+            .unwrap_or_default();
         let fields = fields(&columns, &Format::UnifiedText);
         *stored.statement.described.lock() = Some(columns);
         Ok(DescribeStatementResponse::new(types, fields))
@@ -381,7 +414,7 @@ impl ExtendedQueryHandler for Connection {
         let mut portals = self.portals.lock().await;
         portals.remove_closed();
         if !portals.0.contains_key(&portal.name) {
-            let (statement, parameters) = (&prepared.statement, parameters(portal)?);
+            let (statement, parameters) = (&prepared.statement, self.parameters(portal).await?);
             let (command, session) = (statement.command()?, self.session.lock().await);
             let rows = async {
                 Ok(session
@@ -447,7 +480,8 @@ impl ExtendedQueryHandler for Connection {
         let mut portals = self.portals.lock().await;
         portals.remove_closed();
         if !portals.0.contains_key(&portal.name) {
-            let (prepared, parameters) = (&portal.statement.statement, parameters(portal)?);
+            let (prepared, parameters) =
+                (&portal.statement.statement, self.parameters(portal).await?);
             let outcome = self
                 .session
                 .lock()
@@ -479,10 +513,7 @@ impl ExtendedQueryHandler for Connection {
 fn with_described_types(rows: Rows, prepared: &Prepared) -> Result<PendingResult, SqlError> {
     let mut result = PendingResult::new(rows);
     if let Some(described) = prepared.described.lock().clone() {
-        // A column name that contains a parameter differs between runs. A field's name does not.
-        let is_same = |(old, new): (&Column, &Column)| {
-            old.name == new.name || !prepared.statement.parameters().is_empty()
-        };
+        let is_same = |(old, new): (&Column, &Column)| old.name == new.name;
         if described.len() != result.columns.len()
             || !described.iter().zip(&result.columns).all(is_same)
         {

@@ -6,6 +6,8 @@ use std::ops::Range;
 
 use quorate_types::query::json::members;
 
+use crate::convert::{json, number};
+use crate::error::SqlError;
 use crate::value::{Cell, Kind, is_exact_as_real};
 
 /// Maximum number of fields that become columns of one table.
@@ -35,31 +37,42 @@ pub(crate) type FieldRanges = Vec<Option<Range<usize>>>;
 impl Field {
     /// The field's type, or `None` if it has incompatible types or was only seen as `null`.
     pub(crate) fn kind(&self) -> Option<Kind> {
+        let is_number = |kind: &Kind| matches!(kind, Kind::Integer | Kind::Real | Kind::Numeric);
         match self.kinds[..] {
             [kind] => Some(kind),
-            [Kind::Integer, Kind::Real] | [Kind::Real, Kind::Integer] => Some(Kind::Real),
+            [Kind::Integer, Kind::Numeric] | [Kind::Numeric, Kind::Integer] => Some(Kind::Numeric),
+            [_, ..] if self.kinds.iter().all(is_number) => Some(Kind::Real),
             _ => None,
         }
     }
 
-    /// Converts the field's JSON text to a cell.
-    pub(crate) fn cell(&self, json: &[u8]) -> Cell {
+    /// Converts the field's JSON text to a cell. Fails if the column's type would round an integer.
+    pub(crate) fn cell(&self, json: &[u8]) -> Result<Cell, SqlError> {
         let text = String::from_utf8_lossy(json);
-        match (self.kind(), kind_of(&text)) {
+        Ok(match (self.kind(), kind_of(&text)) {
             (_, None) => Cell::Null,
-            (Some(Kind::Json), _) | (_, Some(Kind::Json | Kind::Blob)) => Cell::Text(text.into()),
-            // A string with an unpaired surrogate cannot be decoded, so it is kept as written.
-            (_, Some(Kind::Text)) => {
-                Cell::Text(serde_json::from_str(&text).unwrap_or_else(|_| text.to_string()))
+            (Some(Kind::Json), _)
+            | (Some(Kind::Numeric), Some(Kind::Integer | Kind::Real))
+            | (Some(Kind::Numeric | Kind::Text), Some(Kind::Numeric)) => Cell::Text(text.into()),
+            (column, Some(Kind::Numeric)) => {
+                // JavaScript and Go write doubles below 1e21 without an exponent.
+                let is_double = |real: &f64| column == Some(Kind::Real) && real.to_string() == text;
+                Cell::Real(
+                    text.parse()
+                        .ok()
+                        .filter(is_double)
+                        .ok_or_else(|| number::too_long(&text))?,
+                )
             }
-            (_, Some(Kind::Boolean)) => Cell::Integer(i64::from(text == "true")),
-            (column, Some(Kind::Integer | Kind::Real)) => match text.parse() {
-                Ok(integer) if column != Some(Kind::Real) || !is_exact_as_real(integer) => {
-                    Cell::Integer(integer)
+            (column, _) => match json::scalar(&text) {
+                Cell::Integer(integer)
+                    if column == Some(Kind::Real) && is_exact_as_real(integer) =>
+                {
+                    Cell::Real(integer as f64)
                 }
-                _ => text.parse().map_or(Cell::Null, Cell::Real),
+                cell => cell,
             },
-        }
+        })
     }
 }
 
@@ -110,6 +123,10 @@ impl Fields {
             {
                 column.push('_');
             }
+            // A field keeps its own name, even if another column got that name through a suffix.
+            if let Some(other) = self.list.iter_mut().find(|it| it.column == name) {
+                std::mem::swap(&mut other.column, &mut column);
+            }
             self.indexes.insert(name.to_owned(), self.list.len());
             let kinds = Vec::new();
             let name = name.to_owned();
@@ -159,6 +176,7 @@ fn kind_of(json: &str) -> Option<Kind> {
         b'"' => Kind::Text,
         b'{' | b'[' => Kind::Json,
         _ if json.parse::<i64>().is_ok() => Kind::Integer,
+        _ if number::is_integer(json) => Kind::Numeric,
         _ => Kind::Real,
     })
 }
@@ -184,7 +202,7 @@ mod tests {
         let mut ranges = FieldRanges::new();
         fields.find(value.as_bytes(), &mut ranges);
         let cell = |(field, at): (&Field, Option<Range<usize>>)| {
-            at.map_or(Cell::Null, |at| field.cell(&value.as_bytes()[at]))
+            at.map_or(Cell::Null, |at| field.cell(&value.as_bytes()[at]).unwrap())
         };
         fields.list.iter().zip(ranges).map(cell).collect()
     }

@@ -14,7 +14,7 @@ use rusqlite::Connection;
 use rusqlite::types::ValueRef;
 use rusqlite::vtab::{self, Filters, IndexInfo, Module, VTab, VTabConnection, VTabCursor};
 
-use super::schema::{Schema, with_term};
+use super::schema::{Schema, may_be_rounded, with_term};
 use crate::error::SqlError;
 use crate::reader::Reader;
 use crate::text::{GROUPS_TABLE, Grouping, KEYS_COLUMN, Operand, quote_name};
@@ -82,18 +82,14 @@ impl Groups {
     }
 
     /// Creates the virtual table and returns the SQL of the query that reads it.
-    pub(crate) fn register(
-        self: &Arc<Self>,
-        database: &Connection,
-        parameters: &[crate::value::Cell],
-    ) -> Result<String, SqlError> {
+    pub(crate) fn register(self: &Arc<Self>, database: &Connection) -> Result<String, SqlError> {
         const MODULE: Module<Table> = Module::eponymous_only_module();
         database.create_module(
             GROUPS_TABLE,
             &MODULE,
             Some(AssertUnwindSafe(Arc::clone(self))),
         )?;
-        self.grouping.final_query.sql(parameters)
+        Ok(self.grouping.final_query.text())
     }
 
     fn declaration(&self) -> String {
@@ -126,9 +122,19 @@ impl Groups {
         options
     }
 
-    /// Whether every sum that the query uses equals the sum that SQLite would compute. SQLite also coerces
-    /// text to numbers, and fails on integers that overflow 64 bits.
+    /// Whether the group gives the same result as its rows. Those convert text to numbers for a sum, and fail
+    /// on integers that overflow 64 bits.
     fn is_exact(&self, group: &Group) -> bool {
+        let extremes = group.summaries.iter().flat_map(|it| [&it.min, &it.max]);
+        if group
+            .terms
+            .iter()
+            .chain(extremes)
+            .flatten()
+            .any(may_be_rounded)
+        {
+            return false;
+        }
         let used = self
             .grouping
             .summarize

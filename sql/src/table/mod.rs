@@ -189,11 +189,12 @@ impl Table {
                 };
                 return Ok(None);
             }
-            let build_cache =
-                |rows| CacheState::Cached(Arc::new(RowCache::new(rows, &self.schema, column)));
-            *cache_state = self
-                .read_all(plan)?
-                .map_or(CacheState::TooLarge, build_cache);
+            *cache_state = match self.read_all(plan)? {
+                Some(rows) => {
+                    CacheState::Cached(Arc::new(RowCache::new(rows, &self.schema, column)?))
+                }
+                None => CacheState::TooLarge,
+            };
         }
         Ok(match cache_state {
             CacheState::Cached(cached) => Some(Arc::clone(cached)),
@@ -297,6 +298,7 @@ unsafe impl VTabCursor for Cursor<'_> {
         self.table
             .schema
             .cell(row, column, field_ranges, |cell| result.set_result(cell))
+            .map_err(|error| self.table.reader.fail(error))?
     }
 
     fn rowid(&self) -> rusqlite::Result<i64> {

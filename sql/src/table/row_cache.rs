@@ -10,6 +10,7 @@ use rusqlite::types::ValueRef;
 use super::fields::FieldRanges;
 use super::schema::Schema;
 use super::span::Span;
+use crate::error::SqlError;
 
 /// All rows of a plan's span, in key order.
 #[derive(Debug)]
@@ -25,16 +26,20 @@ impl RowCache {
         2 * size_of::<Entry>() + entry.key.len() + entry.value.len()
     }
 
-    pub(super) fn new(rows: Vec<Entry>, schema: &Schema, column: Option<usize>) -> RowCache {
+    pub(super) fn new(
+        rows: Vec<Entry>,
+        schema: &Schema,
+        column: Option<usize>,
+    ) -> Result<RowCache, SqlError> {
         let mut positions: HashMap<u64, Vec<usize>> = HashMap::new();
         if let Some(column) = column {
             for (position, row) in rows.iter().enumerate() {
-                if let Some(hash) = schema.cell(row, column, &mut FieldRanges::new(), hash) {
+                if let Some(hash) = schema.cell(row, column, &mut FieldRanges::new(), hash)? {
                     positions.entry(hash).or_default().push(position);
                 }
             }
         }
-        RowCache { rows, positions }
+        Ok(RowCache { rows, positions })
     }
 
     /// The positions of the rows in a span.

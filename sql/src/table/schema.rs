@@ -12,7 +12,9 @@ use rusqlite::types::ValueRef;
 
 use super::fields::{FieldRanges, Fields};
 use super::span::Span;
-use crate::text::{NameKind, quote_name};
+use crate::convert::{INTEGER_END, number};
+use crate::error::SqlError;
+use crate::text::{Attribute, NameKind, Type, quote_name};
 use crate::value::{Kind, is_exact_as_real};
 
 /// The columns that every table has. `SELECT *` omits those after `revision`.
@@ -175,8 +177,9 @@ impl Schema {
     pub(super) fn replica_expression(&self, column: &str) -> Option<(Expression, Option<Kind>)> {
         let mut fields = self.fields.list.iter();
         let field = fields.find(|field| field.column.eq_ignore_ascii_case(column))?;
-        // In a JSON column, a string keeps its quotes.
-        let field = Some(field).filter(|field| field.kind() != Some(Kind::Json))?;
+        // In a JSON column, a string keeps its quotes. In a numeric column, numbers are text.
+        let field = Some(field)
+            .filter(|field| !matches!(field.kind(), Some(Kind::Json | Kind::Numeric)))?;
         Some((Expression::of_field(&field.name)?, field.kind()))
     }
 
@@ -226,6 +229,30 @@ impl Schema {
         visible.map(|(_, column)| column)
     }
 
+    /// All columns, for name resolution and type inference.
+    pub(crate) fn attributes(&self) -> Vec<Attribute> {
+        let attribute = |(at, (name, kind)): (usize, (&str, Option<Kind>))| Attribute {
+            is_hidden: self.is_hidden(at),
+            is_stored: true,
+            ..Attribute::new(name, kind.map_or(Type::Mixed, Type::Of))
+        };
+        let mut all: Vec<Attribute> = self.all_columns().enumerate().map(attribute).collect();
+        let (fields, indexes) = all[BUILTIN_COLUMNS.len()..].split_at_mut(self.fields.list.len());
+        for (column, field) in fields.iter_mut().zip(&self.fields.list) {
+            if !BUILTIN_COLUMNS.contains(&field.name.as_str()) {
+                column.spelling.clone_from(&field.name);
+            }
+        }
+        for (column, index) in indexes.iter_mut().zip(&self.indexes) {
+            let on = index.on.to_string().to_ascii_lowercase().replace(' ', "");
+            let operand = on
+                .strip_prefix("lower(")
+                .and_then(|it| it.strip_suffix(')'));
+            column.is_lowercase = operand.is_some_and(|it| it.parse::<Expression>().is_ok());
+        }
+        all
+    }
+
     /// The `CREATE TABLE` statement that declares the virtual table to SQLite.
     pub(super) fn declaration(&self) -> String {
         let columns = self
@@ -251,12 +278,12 @@ impl Schema {
         column: usize,
         field_ranges: &mut FieldRanges,
         consume: impl FnOnce(ValueRef<'_>) -> T,
-    ) -> T {
+    ) -> Result<T, SqlError> {
         let number = |number: Option<u64>| {
             let number = number.and_then(|number| i64::try_from(number).ok());
             number.map_or(ValueRef::Null, ValueRef::Integer)
         };
-        match column {
+        Ok(match column {
             // Text even if it is not UTF-8, so that SQLite sorts keys bytewise, as Quorate does.
             KEY => consume(ValueRef::Text(&entry.key)),
             VALUE => consume(match (self.values, str::from_utf8(&entry.value)) {
@@ -272,7 +299,13 @@ impl Schema {
                 let index = &self.indexes[column - BUILTIN_COLUMNS.len() - self.fields.list.len()];
                 let is_indexed = entry.key.starts_with(index.prefix.as_bytes());
                 let term = index.on.term(&Row::new(&entry.key, &entry.value));
-                with_term(term.as_ref().filter(|_| is_indexed), None, consume)
+                let term = term.filter(|_| is_indexed);
+                if let Some(long @ Term::Integer(integer)) = &term
+                    && may_be_rounded(long)
+                {
+                    return Err(number::too_long(&integer.to_string()));
+                }
+                with_term(term.as_ref(), None, consume)
             }
             _ => {
                 if field_ranges.is_empty() {
@@ -280,11 +313,20 @@ impl Schema {
                 }
                 let field = column - BUILTIN_COLUMNS.len();
                 match field_ranges[field].clone() {
-                    Some(at) => consume(self.fields.list[field].cell(&entry.value[at]).as_sql()),
+                    Some(at) => consume(self.fields.list[field].cell(&entry.value[at])?.as_sql()),
                     None => consume(ValueRef::Null),
                 }
             }
-        }
+        })
+    }
+}
+
+/// Whether the term may come from an integer outside the range of `i64`.
+pub(super) fn may_be_rounded(term: &Term) -> bool {
+    match term {
+        Term::Integer(integer) => i64::try_from(*integer).is_err(),
+        Term::Real(real) => real.abs() >= INTEGER_END,
+        Term::Text(_) => false,
     }
 }
 

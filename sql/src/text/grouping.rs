@@ -12,7 +12,6 @@ use rusqlite::types::ValueRef;
 use super::tokens::{Token, TokenKind};
 use super::{Statement, quote_name};
 use crate::table::{Comparison, Span};
-use crate::value::Cell;
 
 /// The name of the virtual table of groups.
 pub(crate) const GROUPS_TABLE: &str = "groups of keys";
@@ -37,7 +36,8 @@ const UNSUPPORTED_KEYWORDS: [&str; 12] = [
 /// each of its rows. `min` and `max` are unaffected by duplicates.
 const SAFE_BEFORE_PARENTHESIS: &str = "select where and or not in by having when then else between like is distinct \
      min max abs round cast coalesce ifnull nullif iif typeof length lower upper trim substr split_part \
-     date time datetime strftime unixepoch printf format";
+     date time datetime strftime unixepoch printf format trunc calculate to_number to_truth number_if_valid \
+     boolean_text cast_bool cast_int8 cast_float8 cast_numeric cast_date cast_timestamp cast_timestamptz";
 const CLAUSES: [&str; 5] = ["where", "group", "having", "order", "limit"];
 
 /// A value that the replicas compute for each key.
@@ -73,12 +73,11 @@ pub(crate) enum NameKind {
     Other,
 }
 
-/// Plans aggregate pushdown for a query, if possible. `classify` classifies the columns of the single keyspace
+/// Plans aggregate pushdown for a translated query, if possible. `classify` classifies the columns of the single keyspace
 /// that it reads.
 pub(crate) fn grouping(
     statement: &Statement,
     (keyspace, classify): (&str, &dyn Fn(&str) -> NameKind),
-    parameters: &[Cell],
 ) -> Option<Grouping> {
     let mut words: Vec<Token> = statement.words().cloned().collect();
     let selects = words.iter().filter(|word| word.is("select")).count();
@@ -93,7 +92,7 @@ pub(crate) fn grouping(
         [Token::new(TokenKind::Name, quote_name(GROUPS_TABLE))],
     );
     let mut words = unqualified(words, &alias);
-    let span = take_key_conditions(&mut words, parameters);
+    let span = take_key_conditions(&mut words);
     let mut found = Grouping {
         span,
         group_by: Vec::new(),
@@ -107,7 +106,7 @@ pub(crate) fn grouping(
         let (text, length) = if let Some(call) = found.aggregate(&words[at..], classify) {
             is_grouped = true;
             call
-        } else if before.is_some_and(|it| it.is_any(&["as", "::"])) {
+        } else if before.is_some_and(|it| it.is("as")) {
             (word.text.clone(), 1)
         } else if let Some((operand, length)) = operand(&words[at..], classify) {
             (found.grouped_by(operand), length)
@@ -158,10 +157,21 @@ impl Grouping {
         if !open.is("(") || !["count", "sum", "total", "avg", "min", "max"].contains(&&*function) {
             return None;
         }
-        if function == "count" && rest.first()?.is_any(&["*", "key"]) && closes(1) {
+        if function == "count" && (rest.first()?.is("*") || is_key(&rest[0])) && closes(1) {
             return Some((format!("coalesce(sum(\"{KEYS_COLUMN}\"), 0)"), 4));
         }
-        let (operand, length) = operand(rest, classify).filter(|(_, length)| closes(*length))?;
+        let is_summed = ["sum", "total", "avg"].contains(&&*function);
+        let (operand, length) = match rest {
+            // A group with terms that are not numbers makes the query run on the rows, which converts them.
+            [conversion, _, inner @ ..] if is_summed && conversion.is("to_number") => {
+                let (operand, length) = operand(inner, classify)?;
+                closes(length + 2).then_some((operand, length + 3))?
+            }
+            _ => operand(rest, classify)?,
+        };
+        if !closes(length) {
+            return None;
+        }
         let at = self
             .summarize
             .iter()
@@ -170,7 +180,7 @@ impl Grouping {
         if at == self.summarize.len() {
             self.summarize.push((operand, false));
         }
-        self.summarize[at].1 |= ["sum", "total", "avg"].contains(&&*function);
+        self.summarize[at].1 |= is_summed;
         let text = match &*function {
             "count" => format!("coalesce(sum(\"#count{at}\"), 0)"),
             "avg" => format!("(total(\"#sum{at}\") / sum(\"#count{at}\"))"),
@@ -181,17 +191,23 @@ impl Grouping {
     }
 }
 
+fn is_key(word: &Token) -> bool {
+    word.is_name() && word.name() == "key"
+}
+
 /// Parses the operand at the start of `words`. Also returns the number of tokens consumed.
 fn operand(words: &[Token], classify: &dyn Fn(&str) -> NameKind) -> Option<(Operand, usize)> {
     match words {
         [function, open, key, _, one, _, other, close, ..]
             if function.is_any(&["substr", "split_part"])
-                && (open.is("(") && key.is("key") && close.is(")"))
+                && (open.is("(") && is_key(key) && close.is(")"))
                 && (one.class == TokenKind::Literal
                     && one.text != "''"
                     && other.class == TokenKind::Literal) =>
         {
-            let expression = super::tokens::join(&words[..8]).parse().ok()?;
+            let expression = format!("{}(key{}", function.text, super::tokens::join(&words[3..8]))
+                .parse()
+                .ok()?;
             Some((Operand::KeyPart(expression), 8))
         }
         [_, open, ..] if open.is("(") => None,
@@ -233,10 +249,6 @@ fn find_top_level(words: &[Token], from: usize, keywords: &[&str]) -> usize {
 
 /// The table's alias (or name), if the `FROM` clause names only this keyspace.
 fn alias_of(words: &[Token], keyspace: &str) -> Option<String> {
-    let words = match words {
-        [schema, dot, rest @ ..] if schema.name() == "public" && dot.is(".") => rest,
-        words => words,
-    };
     let alias = match words {
         [table] => table,
         [_, alias] => alias,
@@ -264,7 +276,7 @@ fn unqualified(words: Vec<Token>, alias: &str) -> Vec<Token> {
 }
 
 /// Removes from `WHERE` the conditions on `key` that a span expresses exactly, and returns that span.
-fn take_key_conditions(words: &mut Vec<Token>, parameters: &[Cell]) -> Span {
+fn take_key_conditions(words: &mut Vec<Token>) -> Span {
     let mut span = Span::default();
     let mut at = find_top_level(words, 0, &["where"]) + 1;
     let end = |words: &[Token], at: usize| find_top_level(words, at, &CLAUSES);
@@ -276,7 +288,7 @@ fn take_key_conditions(words: &mut Vec<Token>, parameters: &[Cell]) -> Span {
         if find_top_level(words, at, &["between"]) < next {
             next = find_top_level(words, next + 1, &["and"]).min(end(words, at));
         }
-        if let Some(conditions) = key_condition(&words[at..next], parameters) {
+        if let Some(conditions) = key_condition(&words[at..next]) {
             for (comparison, text) in conditions {
                 span.narrow(comparison, ValueRef::Text(text.as_bytes()));
             }
@@ -291,19 +303,13 @@ fn take_key_conditions(words: &mut Vec<Token>, parameters: &[Cell]) -> Span {
     span
 }
 
-fn key_condition(words: &[Token], parameters: &[Cell]) -> Option<Vec<(Comparison, String)>> {
+fn key_condition(words: &[Token]) -> Option<Vec<(Comparison, String)>> {
     let text = |word: &Token| match word.class {
         TokenKind::Literal if word.text.starts_with('\'') => Some(word.unquoted()),
-        TokenKind::Parameter => {
-            match parameters.get(word.text[1..].parse::<usize>().ok()?.checked_sub(1)?)? {
-                Cell::Text(text) => Some(text.clone()),
-                _ => None,
-            }
-        }
         _ => None,
     };
     let (operator, operand) = match words {
-        [key, ..] if !key.is_name() || key.name() != "key" => return None,
+        [key, ..] if !is_key(key) => return None,
         [_, between, low, _, high] if between.is("between") => {
             return Some(vec![
                 (Comparison::AtLeast, text(low)?),
@@ -342,19 +348,15 @@ mod tests {
             "key" | "value" | "tags" => NameKind::Other,
             _ => NameKind::NotAColumn,
         };
-        let found = grouping(
-            &Statement::generated(text),
-            ("users", &classify),
-            &["b".into()],
-        )?;
-        let sql = found.final_query.sql(&[]).unwrap();
+        let found = grouping(&Statement::generated(text), ("users", &classify))?;
+        let sql = found.final_query.text();
         Some(format!("{}: {}", found.span, sql.replace(" (", "(").trim()))
     }
 
     #[test]
     fn aggregates_are_finished_over_groups() {
-        let text = "SELECT u.city, avg(age) AS a FROM public.users u \
-                    WHERE key BETWEEN 'a' AND $1 AND age BETWEEN 1 AND 9 AND key LIKE 'a%' GROUP BY 1";
+        let text = "SELECT u.city, avg(age) AS a FROM users u \
+                    WHERE key BETWEEN 'a' AND 'b' AND age BETWEEN 1 AND 9 AND key LIKE 'a%' GROUP BY 1";
         let expected = r##"prefix 'a': SELECT "city" ,(total("#sum0") / sum("#count0")) AS a FROM "groups of keys" WHERE 1 AND "age" BETWEEN 1 AND 9 AND 1 GROUP BY 1"##;
         assert_eq!(finish(text).unwrap(), expected);
         let text = "select split_part(key, '/', 1), max(age + 1), count(distinct city) from users group by 1";

@@ -1,17 +1,16 @@
 //! Statement text: splitting, classification, and rewriting for SQLite. No I/O.
 
-mod dialect;
 mod grouping;
 mod outline;
 mod tokens;
+mod translate;
 
-pub(crate) use dialect::kind_of_type;
 pub(crate) use grouping::{GROUPS_TABLE, Grouping, KEYS_COLUMN, NameKind, Operand, grouping};
-pub(crate) use outline::SelectItem;
 use tokens::{Token, TokenKind, tokens};
+pub use translate::Parameter;
+pub(crate) use translate::{Attribute, Translation, Type, kind_of_type};
 
 use crate::error::SqlError;
-use crate::value::{Cell, Kind};
 
 /// Maximum size of one statement.
 const STATEMENT_MAX_BYTES: usize = 1 << 20;
@@ -184,22 +183,25 @@ impl Statement {
         names.any(|token| predicate(&token.name()))
     }
 
-    /// Whether the statement's first word, lowercased, is `name`.
-    pub(crate) fn begins_with(&self, name: &str) -> bool {
-        self.words().next().is_some_and(|word| word.name() == name)
+    /// The lowercased names in the statement.
+    pub(crate) fn names(&self) -> std::collections::HashSet<String> {
+        self.tokens
+            .iter()
+            .filter(|it| it.is_name())
+            .map(Token::name)
+            .collect()
     }
 
-    /// The statement rewritten for SQLite.
-    pub(crate) fn sql(&self, parameters: &[Cell]) -> Result<String, SqlError> {
-        dialect::rewrite(&self.tokens, parameters)
+    pub(crate) fn text(&self) -> String {
+        tokens::join(&self.tokens)
     }
 
-    pub(crate) fn items(&self) -> Vec<SelectItem> {
-        outline::items(&self.tokens)
+    pub(crate) fn item_names(&self) -> Vec<String> {
+        outline::item_names(&self.tokens)
     }
 
-    pub(crate) fn parameters(&self) -> Vec<Kind> {
-        outline::parameters(&self.tokens)
+    pub(crate) fn parameter_count(&self) -> usize {
+        outline::parameter_count(&self.tokens)
     }
 }
 
@@ -247,9 +249,9 @@ mod tests {
 
     fn check(text: &str, expected: &str) {
         let shown = match Statement::generated(text).command() {
-            Ok(Command::Explain(query)) => format!("Explain({})", query.sql(&[]).unwrap().trim()),
+            Ok(Command::Explain(query)) => format!("Explain({})", query.text().trim()),
             Ok(Command::CreateView(name, rest)) => {
-                format!("CreateView({name}, {})", rest.sql(&[]).unwrap().trim())
+                format!("CreateView({name}, {})", rest.text().trim())
             }
             Ok(other) => format!("{other:?}"),
             Err(error) => error.to_string(),
@@ -331,11 +333,11 @@ mod tests {
                 let _ = (
                     statement.command(),
                     statement.hints(),
-                    statement.sql(&[Cell::Null]),
+                    statement.translate(&[Parameter::default()], &|_| Ok(Vec::new())),
                 );
-                grouping(&statement, ("select", &|_| NameKind::Field), &[]);
-                assert!(!statement.items().is_empty());
-                assert!(statement.parameters().len() <= 65_535);
+                grouping(&statement, ("select", &|_| NameKind::Field));
+                assert!(!statement.item_names().is_empty());
+                assert!(statement.parameter_count() <= 65_535);
             }
         }
     }

@@ -1,11 +1,11 @@
-//! Splits SQL into tokens, so that rewriting leaves strings and comments untouched. This is not a parser:
-//! SQLite parses and validates the statement later.
+//! Splits SQL into tokens.
 
 use crate::error::SqlError;
 
 /// Multi-character symbols. Each is listed before any symbol that is a prefix of it.
-const SYMBOLS: [&str; 13] = [
-    "->>", "!~*", "::", "->", "!~", "~*", "<=", ">=", "<>", "!=", "||", "<<", ">>",
+const SYMBOLS: [&str; 19] = [
+    "#>>", "#>", "@>", "<@", "&&", "==", "->>", "!~*", "::", "->", "!~", "~*", "<=", ">=", "<>",
+    "!=", "||", "<<", ">>",
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

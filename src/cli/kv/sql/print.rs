@@ -210,7 +210,7 @@ fn json_member((cell, column): (&Cell, &Column)) -> String {
         (Cell::Integer(_), _) => format!("{name}:{}", plain(cell, column)),
         (Cell::Real(number), _) if number.is_finite() => format!("{name}:{cell}"),
         // In valid JSON, line breaks occur only between tokens.
-        (Cell::Text(json), Kind::Json) if matches_column_type => {
+        (Cell::Text(json), Kind::Json | Kind::Numeric) if matches_column_type => {
             format!("{name}:{}", json.replace(['\r', '\n'], " "))
         }
         (Cell::Text(_) | Cell::Real(_), _) => format!("{name}:{}", Value::from(cell.to_string())),
