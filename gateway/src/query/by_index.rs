@@ -112,7 +112,8 @@ impl Gateway {
         let (rows, bytes) = validate::page(request.limit, request.bytes_max)?;
         let limit = PageLimit { rows, bytes };
         let bounds = bounds_of([&request.prefix, &request.start, &request.end], keyspace)?;
-        let lookup = &Lookup::new(index, spans_of(request)?, bounds, request.first_values);
+        let spans = super::lowercase::fold_terms(spans_of(request)?, &index.descriptor.on);
+        let lookup = &Lookup::new(index, spans, bounds, request.first_values);
         let fingerprint = fingerprint_of(request, keyspace, index);
         let (from, token_at) = self.start_position(request, fingerprint, &context).await?;
         let revisions = (Revision(request.at_revision), token_at);

@@ -110,5 +110,25 @@ pub(in crate::cli) async fn run(args: QueryArgs, session: Session) -> Result<(),
         }
         options.scan.page_token = page.next_page_token;
     }
+    // The nodes lowercase only single terms, and only if all of the expression is lowercase.
+    let unmatched = args
+        .equals
+        .iter()
+        .filter(|_| remaining == args.limit.unwrap_or(u64::MAX));
+    let mut unchanged = unmatched.chain(&args.from).chain(&args.to);
+    if unchanged.any(|term| term.as_encoded_bytes().iter().any(u8::is_ascii_uppercase))
+        && let Ok(Some(keyspace)) = client.admin().keyspace(client.keyspace_name()).await
+        && let Some(index) = keyspace.indexes.iter().find(|it| it.name == args.index)
+        && index
+            .on
+            .to_ascii_lowercase()
+            .replace(' ', "")
+            .contains("lower(")
+    {
+        output.notice(&format!(
+            "a term has capital letters, but the index is on {}",
+            index.on
+        ));
+    }
     Ok(())
 }
