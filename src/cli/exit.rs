@@ -149,7 +149,9 @@ impl From<&TransferError> for Exit {
             TransferError::File { source, .. } if source.kind() == ErrorKind::NotFound => {
                 Self::NotFound
             }
-            TransferError::NotImportable { .. } | TransferError::TargetExists { .. } => Self::Usage,
+            TransferError::NotImportable { .. }
+            | TransferError::InvalidRecords { .. }
+            | TransferError::TargetExists { .. } => Self::Usage,
             TransferError::Stopped { source, .. } => Self::from(source),
             TransferError::File { .. }
             | TransferError::KeysNotExportable { .. }

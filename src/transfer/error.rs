@@ -22,12 +22,15 @@ pub enum TransferError {
         #[source]
         source: io::Error,
     },
-    /// The source is neither a directory nor a `.jsonl` file.
-    #[error("{} is neither a directory nor a .jsonl file", path.display())]
+    /// The source is neither a directory nor a file of a known format.
+    #[error("{} is neither a directory nor a .jsonl, .ndjson, .csv or .tsv file", path.display())]
     NotImportable {
         /// The path to import.
         path: PathBuf,
     },
+    /// The file cannot be read as records with the given options.
+    #[error("nothing was imported from {}: {problem}", path.display())]
+    InvalidRecords { path: PathBuf, problem: String },
     /// The export's destination already exists.
     #[error("{} already exists", path.display())]
     TargetExists {
@@ -69,7 +72,7 @@ impl TransferError {
         let hint = match self {
             Self::NotImportable { .. } => {
                 "use a directory, or a file whose name ends in .jsonl with \
-                 {\"key\":…,\"value\":…} on each line"
+                 {\"key\":…,\"value\":…} on each line; records in .csv, .tsv or .ndjson need --key-field"
             }
             Self::TargetExists { .. } => "export to a path that does not exist yet",
             Self::KeysNotExportable { .. } => "export to a .jsonl file, which supports all keys",
@@ -77,13 +80,15 @@ impl TransferError {
             Self::Stopped { .. } | Self::Interrupted => {
                 "run the same command again; keys that are already stored are skipped"
             }
-            Self::File { .. } | Self::Incomplete { .. } => return None,
+            Self::File { .. } | Self::InvalidRecords { .. } | Self::Incomplete { .. } => {
+                return None;
+            }
         };
         Some(hint.to_owned())
     }
 }
 
 /// Whether a retry would fail in the same way.
-fn is_final(source: &ClientError) -> bool {
+pub(super) fn is_final(source: &ClientError) -> bool {
     source.effect() == Effect::None && !source.is_retryable()
 }

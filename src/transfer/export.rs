@@ -14,7 +14,7 @@ use super::error::TransferError;
 use super::path::{self, KeyPathError};
 
 /// Maximum entries per chunk. Each side of the channel also holds about a page of data.
-const CHUNK_ENTRIES: usize = 256;
+const CHUNK_ENTRIES: usize = 4096;
 /// A chunk is sent once its values reach this size.
 const CHUNK_BYTES: u64 = 4 << 20;
 /// Maximum number of chunks queued for the disk.

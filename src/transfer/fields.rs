@@ -10,9 +10,10 @@ use quorate_client::{FieldValue, TypedValue};
 use quorate_types::Timestamp;
 use serde::de::{IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
+use serde_json::value::RawValue;
 
 use super::content::{Content, StoredValue};
-use super::jsonl::{LineError, field};
+use super::jsonl::{LineError, field, text_of, utf8};
 use super::parts::{Leaf, flatten};
 
 /// The year 2001 in microseconds since 1970. A smaller value must be in the wrong unit.
@@ -34,7 +35,7 @@ pub struct ParsedLine {
 struct Fields {
     key: Option<String>,
     key_base64: Option<String>,
-    value: Option<String>,
+    value: Option<Box<RawValue>>,
     value_base64: Option<String>,
     expires_at: Option<u64>,
     siblings: Option<Vec<Sibling>>,
@@ -107,11 +108,7 @@ struct Field {
 ///
 /// [`LineError`], naming the field.
 pub fn parse(line: &[u8]) -> Result<ParsedLine, LineError> {
-    let line = std::str::from_utf8(line).map_err(|error| {
-        let at = error.valid_up_to();
-        LineError::NotUtf8(at + 1, line[at])
-    })?;
-    let fields: Fields = serde_json::from_str(line).map_err(LineError::json)?;
+    let fields: Fields = serde_json::from_str(utf8(line)?).map_err(LineError::json)?;
     let key = field("key", fields.key, fields.key_base64)?;
     let elements = elements(fields.set, fields.set_base64)?;
     let typed = typed(
@@ -130,7 +127,7 @@ pub fn parse(line: &[u8]) -> Result<ParsedLine, LineError> {
         None if !expiring.is_empty() => return Err(unknown_part()),
         None => {
             let first = Sibling {
-                value: fields.value,
+                value: fields.value.map(|json| text_of(json.get())).transpose()?,
                 value_base64: fields.value_base64,
                 expires_at: fields.expires_at,
                 ..Sibling::default()

@@ -11,14 +11,21 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use quorate_client::ClientError;
 use quorate_types::{Effect, Reason, Timestamp};
+use tokio::sync::Semaphore;
 
 use super::Observer;
 use super::content::{Content, Write};
-use super::error::TransferError;
+use super::error::{TransferError, is_final};
 use super::source::{self, ImportOptions, Item, SkipKind, SourceEvent};
 
-/// Maximum number of keys compared or written concurrently.
+/// Maximum number of keys compared or written concurrently outside of batches.
 const IMPORT_IN_FLIGHT_MAX: usize = 256;
+/// Maximum number of keys in a batch, and of concurrent batches.
+const BATCH_MAX_KEYS: usize = 512;
+const BATCHES_IN_FLIGHT_MAX: usize = 4;
+
+/// The outcome for each key of a batch, or `None` if the key must be imported individually.
+pub(super) type BatchOutcomes = Vec<Option<KeyOutcome>>;
 
 /// The store that an import reads and writes.
 pub trait Store {
@@ -39,6 +46,17 @@ pub trait Store {
     fn now(&self) -> Timestamp;
     /// Whether keys written without a TTL expire by default.
     fn all_expire(&self) -> bool;
+    /// Whether [`Store::import_batch`] can import any keys.
+    fn has_batches(&self) -> bool {
+        false
+    }
+    /// Imports those of the keys that can share requests.
+    fn import_batch(
+        &self,
+        items: &[(&Bytes, &Content)],
+    ) -> impl Future<Output = Result<BatchOutcomes, ClientError>> {
+        std::future::ready(Ok(vec![None; items.len()]))
+    }
 }
 
 /// The result of an import.
@@ -79,11 +97,24 @@ pub async fn import<S: Store>(
     stop: impl Future<Output = ()>,
 ) -> (ImportSummary, Result<(), TransferError>) {
     let mut summary = ImportSummary::default();
-    let mut events = match source::open(options) {
+    let mut stop = pin!(stop);
+    // Opening a table reads all of it.
+    let opening = tokio::task::spawn_blocking(|| source::open(options));
+    let opened = tokio::select! {
+        opened = opening => opened.expect("opening the source does not panic"),
+        () = &mut stop => Err(TransferError::Interrupted),
+    };
+    summary.interrupted = matches!(opened, Err(TransferError::Interrupted));
+    let mut events = match opened {
         Ok(events) => events,
         Err(error) => return (summary, Err(error)),
     };
-    let mut stop = pin!(stop);
+    let (batch_keys, in_flight_max) = if store.has_batches() {
+        (BATCH_MAX_KEYS, BATCHES_IN_FLIGHT_MAX)
+    } else {
+        (1, IMPORT_IN_FLIGHT_MAX)
+    };
+    let (slots, mut received) = (Semaphore::new(IMPORT_IN_FLIGHT_MAX), Vec::new());
     let mut in_flight = FuturesUnordered::new();
     let mut open = true;
     let mut fatal_error = None;
@@ -94,24 +125,19 @@ pub async fn import<S: Store>(
                 summary.interrupted = true;
                 open = false;
             }
-            Some((name, result)) = in_flight.next(), if !in_flight.is_empty() => {
-                if let Err(error) = record_outcome(&mut summary, observer, name, result) {
-                    open = false;
-                    fatal_error.get_or_insert(error);
+            Some(results) = in_flight.next(), if !in_flight.is_empty() => {
+                for (name, result) in results {
+                    if let Err(error) = record_outcome(&mut summary, observer, name, result) {
+                        open = false;
+                        fatal_error.get_or_insert(error);
+                    }
                 }
             }
-            next = events.recv(), if open && in_flight.len() < IMPORT_IN_FLIGHT_MAX => match next {
-                Some(SourceEvent::Item(item)) => in_flight.push(transfer(store, item)),
-                Some(SourceEvent::Skipped { kind, name }) => {
-                    *summary.skipped.entry(kind).or_default() += 1;
-                    observer.skipped(kind, &name);
-                }
-                Some(SourceEvent::Failed { name, problem }) => {
-                    record_failure(&mut summary, observer, &name, &problem);
-                }
-                Some(SourceEvent::LeftOut { name, detail }) => observer.left_out(&name, &detail),
-                None => open = false,
-            },
+            count = events.recv_many(&mut received, batch_keys), if open && in_flight.len() < in_flight_max => {
+                open = count > 0;
+                let items = received.drain(..).filter_map(|event| item_of(event, &mut summary, observer));
+                in_flight.push(transfer(store, items.collect(), &slots));
+            }
         }
     }
     let result = final_result(&summary, fatal_error);
@@ -132,16 +158,66 @@ fn final_result(
     }
 }
 
-async fn transfer<S: Store>(store: &S, item: Item) -> (String, Result<KeyOutcome, ClientError>) {
-    let Item {
-        key,
-        content,
-        name,
-        permit: share,
-    } = item;
-    let result = import_key(store, key, content).await;
-    drop(share);
-    (name, result)
+/// Returns the event's item, or reports an event of another kind.
+fn item_of(
+    event: SourceEvent,
+    summary: &mut ImportSummary,
+    observer: &mut impl Observer,
+) -> Option<Item> {
+    match event {
+        SourceEvent::Item(item) => return Some(item),
+        SourceEvent::Skipped { kind, name } => {
+            *summary.skipped.entry(kind).or_default() += 1;
+            observer.skipped(kind, &name);
+        }
+        SourceEvent::Failed { name, problem } => record_failure(summary, observer, &name, &problem),
+        SourceEvent::LeftOut { name, detail } => observer.left_out(&name, &detail),
+        SourceEvent::Notice(text) => observer.notice(&text),
+    }
+    None
+}
+
+/// Imports items as a batch, and the rest individually, each in one of `slots`. Returns results by name.
+async fn transfer<S: Store>(
+    store: &S,
+    items: Vec<Item>,
+    slots: &Semaphore,
+) -> Vec<(String, Result<KeyOutcome, ClientError>)> {
+    let batch: Vec<_> = items
+        .iter()
+        .map(|item| (&item.key, &item.content))
+        .collect();
+    let outcomes = match store.import_batch(&batch).await {
+        Ok(outcomes) => outcomes,
+        // One invalid key fails the whole batch.
+        Err(error) if is_final(&error) => vec![None; items.len()],
+        Err(error) => {
+            return items
+                .into_iter()
+                .map(|item| (item.name, Err(error.clone())))
+                .collect();
+        }
+    };
+    let (mut results, mut individual) = (Vec::new(), FuturesUnordered::new());
+    for (item, outcome) in items.into_iter().zip(outcomes) {
+        match outcome {
+            Some(outcome) => results.push((item.name, Ok(outcome))),
+            None => individual.push(async move {
+                let _slot = slots.acquire().await.ok()?;
+                let result = import_key(store, item.key, item.content).await;
+                drop(item.permit);
+                if result.as_ref().is_err_and(is_fatal) {
+                    // The import ends, so the waiting keys need not time out in turn.
+                    slots.close();
+                }
+                Some((item.name, result))
+            }),
+        }
+    }
+    while let Some(result) = individual.next().await {
+        results.extend(result);
+    }
+    results
 }
 
 /// Sets a key to `content`, excluding expired values, regardless of its current content.
@@ -311,6 +387,7 @@ mod tests {
 
     async fn run(store: &Memory, path: &Path, prefix: &str) -> (ImportSummary, RecordingObserver) {
         let options = ImportOptions {
+            records: Default::default(),
             path: path.to_owned(),
             prefix: Bytes::copy_from_slice(prefix.as_bytes()),
             follow_links: false,
@@ -427,6 +504,7 @@ mod tests {
         for (path, prefix) in [(&mount, "a/"), (&dir.path().to_owned(), "b/")] {
             for follow_links in [false, true] {
                 let options = ImportOptions {
+                    records: Default::default(),
                     path: path.clone(),
                     prefix: Bytes::from_static(prefix.as_bytes()),
                     follow_links,
@@ -455,6 +533,7 @@ mod tests {
             ("none", "cannot import"),
         ] {
             let options = ImportOptions {
+                records: Default::default(),
                 path: dir.path().join(name),
                 prefix: Bytes::new(),
                 follow_links: false,
@@ -471,6 +550,7 @@ mod tests {
     async fn a_stopped_import_says_so_and_can_be_repeated() {
         let (dir, store) = (tree(), Memory::default());
         let options = ImportOptions {
+            records: Default::default(),
             path: dir.path().to_owned(),
             prefix: Bytes::new(),
             follow_links: false,

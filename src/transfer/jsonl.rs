@@ -91,6 +91,20 @@ pub struct Line {
     pub consumed_bytes: u64,
 }
 
+pub(super) fn utf8(bytes: &[u8]) -> Result<&str, LineError> {
+    str::from_utf8(bytes)
+        .map_err(|error| LineError::NotUtf8(error.valid_up_to() + 1, bytes[error.valid_up_to()]))
+}
+
+/// The text of a JSON string, or any other JSON value as written.
+pub(super) fn text_of(json: &str) -> Result<String, LineError> {
+    if json.starts_with('"') {
+        serde_json::from_str(json).map_err(LineError::json)
+    } else {
+        Ok(json.to_owned())
+    }
+}
+
 /// Decodes a field that is given either as text or as base64.
 pub fn field(
     name: &'static str,
@@ -126,6 +140,23 @@ fn decode(text: &str) -> Result<Vec<u8>, Base64Error> {
 ///
 /// Any error of the writer.
 pub fn write(writer: &mut impl Write, key: &[u8], content: &Content) -> io::Result<()> {
+    // Most keys have one text value, which needs no intermediate object.
+    if let Content::Values(values) = content
+        && let [
+            StoredValue {
+                value,
+                expires_at: None,
+            },
+        ] = &values[..]
+        && let (Ok(key), Ok(value)) = (str::from_utf8(key), str::from_utf8(value))
+    {
+        let line = format!(
+            "{{\"key\":{},\"value\":{}}}\n",
+            Value::from(key),
+            Value::from(value)
+        );
+        return writer.write_all(line.as_bytes());
+    }
     writeln!(writer, "{}", Value::Object(object(key, content)))
 }
 

@@ -1,9 +1,10 @@
-//! Imports and exports keys as directory trees or JSON lines.
+//! Imports and exports keys as directory trees or JSON lines, and imports records from CSV, TSV and NDJSON.
 //!
 //! Each file of a directory becomes one key, named by its relative path, byte for byte. Stored content is not
 //! rewritten, so an import can be stopped at any point and repeated. The command line displays progress and
 //! warnings through `Observer`.
 
+mod batch;
 mod content;
 mod error;
 mod export;
@@ -13,6 +14,7 @@ mod jsonl;
 mod parts;
 mod path;
 mod pipelined;
+mod records;
 mod rows;
 mod source;
 mod target;
@@ -26,6 +28,7 @@ pub use jsonl::{Line, LineError, field, object, read_line};
 pub use parts::{Leaf, Part};
 pub use path::{KeyPathError, display_key, is_jsonl};
 pub use pipelined::{Levels, PipelinedStore};
+pub use records::RecordOptions;
 pub use rows::{content, rows};
 pub use source::{ImportOptions, SkipKind, count_items};
 pub use target::Target;
@@ -36,6 +39,8 @@ pub trait Observer {
     fn skipped(&mut self, kind: SkipKind, name: &str);
     /// A key was transferred without some of its content.
     fn left_out(&mut self, name: &str, detail: &str);
+    /// Reports how the input was interpreted.
+    fn notice(&mut self, _text: &str) {}
     /// A file or key failed, and the transfer continues.
     fn failed(&mut self, name: &str, problem: &str);
     /// Reports the keys and bytes processed since the last call.

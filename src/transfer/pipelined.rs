@@ -7,8 +7,9 @@ use quorate_client::{Client, ClientError, Pipeline, ReadOptions, WriteOptions};
 use quorate_cluster::environment::{Clock, SystemClock};
 use quorate_types::{ConflictPolicy, FieldError, KeyspaceOptions, Ladder, Mode, Timestamp};
 
+use super::batch::BatchTarget;
 use super::content::{Content, Write};
-use super::import::Store;
+use super::import::{BatchOutcomes, Store};
 use super::rows::{EVENTUAL_LEVEL, content};
 
 /// The minimum TTL that a put accepts.
@@ -56,6 +57,8 @@ pub struct PipelinedStore {
     /// The reason why the keyspace or level allows only one value per key, or `None` if it keeps siblings.
     single_value_reason: Option<String>,
     all_expire: bool,
+    has_batches: bool,
+    may_have_siblings: bool,
 }
 
 impl PipelinedStore {
@@ -70,8 +73,17 @@ impl PipelinedStore {
             _ if !levels.keeps_concurrent => Some("--level is not an eventual level".to_owned()),
             _ => None,
         };
+        let is_plain = matches!(
+            keyspace.conflict,
+            ConflictPolicy::Siblings | ConflictPolicy::LastWriteWins
+        );
         Self {
             pipeline: client.pipeline(),
+            has_batches: is_plain
+                && keyspace.mode != Mode::Eventual
+                && levels.read.ladder.is_none(),
+            may_have_siblings: keyspace.mode != Mode::Strong
+                && keyspace.conflict == ConflictPolicy::Siblings,
             levels,
             single_value_reason,
             all_expire: keyspace.ttl_default.is_some(),
@@ -151,6 +163,26 @@ impl Store for PipelinedStore {
                 self.pipeline.delete_with(key, options).await.map(drop)
             }
         }
+    }
+
+    fn has_batches(&self) -> bool {
+        self.has_batches
+    }
+
+    async fn import_batch(
+        &self,
+        items: &[(&Bytes, &Content)],
+    ) -> Result<BatchOutcomes, ClientError> {
+        if !self.has_batches {
+            return Ok(vec![None; items.len()]);
+        }
+        let target = BatchTarget {
+            client: &self.pipeline,
+            write: &self.levels.write,
+            may_have_siblings: self.may_have_siblings,
+            all_expire: self.all_expire,
+        };
+        target.import(items).await
     }
 
     fn now(&self) -> Timestamp {

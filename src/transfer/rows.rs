@@ -69,28 +69,31 @@ pub async fn rows(
     let is_snapshot = !is_eventual && !keyspace.history.is_zero();
     let (incomplete, read) = (Arc::new(incomplete), options.read.clone());
     let pipeline = client.pipeline();
-    let entries = client
-        .scan_pages(options)
-        .map_ok(|page| {
-            let at = page.at;
-            stream::iter(page.entries).map(move |entry| Ok::<_, ClientError>((entry, at)))
-        })
-        .try_flatten();
-    let rows = entries.map(move |scanned| {
-        let (incomplete, pipeline, read) =
-            (Arc::clone(&incomplete), pipeline.clone(), read.clone());
-        async move {
-            let (entry, at) = scanned?;
-            if !incomplete.contains(&entry) {
-                return Ok(Some(row(entry)));
-            }
-            let at = is_snapshot.then_some(at).or(read.at);
-            read_full_row(&pipeline, entry.key, ReadOptions { at, ..read }).await
+    let pages = client.scan_pages(options).map_ok(move |page| {
+        // Most pages need no gets, and so no future for each row.
+        if !page.entries.iter().any(|entry| incomplete.contains(entry)) {
+            return stream::iter(page.entries.into_iter().map(row).map(Ok)).boxed();
         }
+        let at = is_snapshot.then_some(page.at).or(read.at);
+        let (incomplete, pipeline) = (Arc::clone(&incomplete), pipeline.clone());
+        let read = ReadOptions { at, ..read.clone() };
+        let rows = stream::iter(page.entries).map(move |entry| {
+            let get = incomplete
+                .contains(&entry)
+                .then(|| (pipeline.clone(), read.clone()));
+            async move {
+                match get {
+                    Some((pipeline, read)) => read_full_row(&pipeline, entry.key, read).await,
+                    None => Ok(Some(row(entry))),
+                }
+            }
+        });
+        // A key that was deleted in the meantime has no row.
+        rows.buffered(GETS_IN_FLIGHT_MAX)
+            .filter_map(|row| std::future::ready(row.transpose()))
+            .boxed()
     });
-    // A key that was deleted in the meantime has no row.
-    let rows = rows.buffered(GETS_IN_FLIGHT_MAX);
-    Ok(rows.filter_map(|row| std::future::ready(row.transpose())))
+    Ok(pages.try_flatten())
 }
 
 fn has_eventual_rung(read: &ReadOptions) -> bool {

@@ -17,7 +17,8 @@ use walkdir::{DirEntry, WalkDir};
 
 use super::content::Content;
 use super::error::TransferError;
-use super::fields::{ParsedLine, parse};
+use super::fields::ParsedLine;
+use super::records::{self, Record, RecordOptions, Records};
 use super::{jsonl, path};
 
 /// Maximum total size of the values that an import holds in memory.
@@ -25,17 +26,19 @@ const IMPORT_BUDGET_BYTES: usize = 64 << 20;
 /// Bytes per semaphore permit, chosen so that permit counts fit the semaphore.
 const BUDGET_UNIT_BYTES: usize = 1024;
 /// Maximum number of items to read ahead.
-const ITEMS_AHEAD_MAX: usize = 256;
+const ITEMS_AHEAD_MAX: usize = 2048;
 
 /// The source and options of an import.
 #[derive(Clone, Debug)]
 pub struct ImportOptions {
-    /// A directory or a `.jsonl` file.
+    /// A directory or a file of records.
     pub path: PathBuf,
     /// Prepended to each key.
     pub prefix: Bytes,
     /// Whether to follow symbolic links instead of skipping them.
     pub follow_links: bool,
+    /// How a file's records become keys and values.
+    pub records: RecordOptions,
 }
 
 /// The kinds of items that an import skips.
@@ -86,6 +89,7 @@ pub(super) struct Item {
 #[derive(Debug)]
 pub(super) enum SourceEvent {
     Item(Item),
+    Notice(String),
     Skipped { kind: SkipKind, name: String },
     LeftOut { name: String, detail: String },
     Failed { name: String, problem: String },
@@ -114,15 +118,15 @@ pub fn count_items(options: &ImportOptions) -> Option<u64> {
 pub(super) fn open(options: ImportOptions) -> Result<mpsc::Receiver<SourceEvent>, TransferError> {
     let metadata = std::fs::metadata(&options.path)
         .map_err(|error| TransferError::file("import", &options.path, error))?;
-    let is_lines = metadata.is_file() && path::is_jsonl(&options.path);
-    if !metadata.is_dir() && !is_lines {
+    let lines = if metadata.is_file() {
+        Some(records::open(&options.path, &options.records)?)
+    } else if !metadata.is_dir() {
         return Err(TransferError::NotImportable { path: options.path });
-    }
-    let lines = if is_lines {
-        Some(
-            File::open(&options.path)
-                .map_err(|error| TransferError::file("open", &options.path, error))?,
-        )
+    } else if options.records.key_field.is_some() {
+        return Err(records::invalid(
+            &options.path,
+            "--key-field needs a file, not a directory",
+        ));
     } else {
         None
     };
@@ -192,6 +196,9 @@ impl SourceReader {
         let units = size_bytes.min(VALUE_MAX_BYTES_CAP) / BUDGET_UNIT_BYTES + 1;
         let units =
             u32::try_from(units).expect("the unit count of the largest value fits in 32 bits");
+        if let Ok(permit) = Arc::clone(&self.budget).try_acquire_many_owned(units) {
+            return Some(permit);
+        }
         let budget = Arc::clone(&self.budget);
         self.runtime.block_on(async {
             tokio::select! {
@@ -286,25 +293,15 @@ impl SourceReader {
         }
     }
 
-    fn lines(&self, options: &ImportOptions, file: File) -> Option<()> {
-        let mut reader = BufReader::new(TextReader::new(file));
+    fn lines(&self, options: &ImportOptions, file: Records) -> Option<()> {
+        for notice in file.notices {
+            self.send(SourceEvent::Notice(notice))?;
+        }
         let mut seen: HashSet<Bytes> = HashSet::new();
-        for number in 1u64.. {
-            let name = format!("{} line {number}", options.path.display());
-            let jsonl::Line {
-                text,
-                consumed_bytes: taken_bytes,
-            } = match jsonl::read_line(&mut reader) {
-                Ok(Some(line)) => line,
-                Ok(None) => break,
-                Err(error) => return self.fail(name, error),
-            };
-            let line = match text {
-                Ok(line) if line.trim_ascii().is_empty() => continue,
-                other => other,
-            };
-            let permit = self.reserve_budget(taken_bytes)?;
-            match line.and_then(|line| parse(&line)) {
+        let path = options.path.display().to_string();
+        for Record { line, parsed } in file.records {
+            let name = format!("{path} line {line}");
+            match parsed {
                 Err(error) => self.fail(name, error)?,
                 Ok(parsed) => {
                     let ParsedLine {
@@ -313,6 +310,7 @@ impl SourceReader {
                         left_out,
                     } = parsed;
                     let key = prefixed(&options.prefix, key);
+                    let permit = self.reserve_budget(key.len() as u64 + content.size_bytes())?;
                     // Puts run concurrently, so either of two values for one key could win.
                     if !seen.insert(key.clone()) {
                         let key = path::display_key(&key);

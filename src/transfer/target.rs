@@ -16,6 +16,9 @@ use super::export::{Row, Sink};
 use super::jsonl;
 use super::path::{self, KeyPathError, is_jsonl};
 
+/// Size of the writes to a JSON lines file.
+const BUFFER_BYTES: usize = 256 << 10;
+
 /// An export's destination. Dropped before [`Target::finish`], it leaves nothing behind.
 #[derive(Debug)]
 pub struct Target {
@@ -58,7 +61,8 @@ impl Target {
                 .map_err(|error| TransferError::file("create", parent, error))?;
         }
         let output = if lines {
-            File::create(&partial).map(|file| Output::Lines(BufWriter::new(file)))
+            File::create(&partial)
+                .map(|file| Output::Lines(BufWriter::with_capacity(BUFFER_BYTES, file)))
         } else {
             fs::create_dir(&partial).map(|()| Output::Dir {
                 last_created_dir: partial.clone(),

@@ -23,8 +23,8 @@ use crate::cli::output::table;
 use crate::cli::output::terminal::write_stderr;
 use crate::cli::signal::StopSignals;
 use crate::transfer::{
-    self, ImportOptions, ImportSummary, Levels, Observer, PipelinedStore, SkipKind, Target,
-    TransferError,
+    self, ImportOptions, ImportSummary, Levels, Observer, PipelinedStore, RecordOptions, SkipKind,
+    Target, TransferError,
 };
 
 /// Interval between redraws of a progress bar.
@@ -36,6 +36,7 @@ const SKIPPED_LISTED_MAX: u64 = 5;
 #[command(after_help = "Example:
   quorate import /etc --prefix etc/
   quorate import keys.jsonl
+  quorate import users.csv --key-field id --prefix user/
   quorate import snapshot.db
   quorate import --from-etcd 10.0.0.5:2379
 
@@ -44,14 +45,27 @@ key per line: {\"key\":…,\"value\":…}, with key_base64 and value_base64 for 
 UTF-8. The output of `quorate export`, and of `scan` and `get` with --output json, is accepted with
 all its fields: expires_at (microseconds since 1970), siblings, counter, set, map, expiring. Unknown
 fields are rejected. Unchanged keys are not rewritten, so an import can be interrupted and run
-again.")]
+again.
+
+With --key-field, each record of a .csv, .tsv, .ndjson or .jsonl file is stored as a JSON object.
+A table needs a header row. Without --key-field, the key is in its column `key`; if its only other
+column is `value`, that is stored as it is.")]
 pub(in crate::cli) struct ImportArgs {
-    /// Directory, .jsonl file or etcd snapshot to import
+    /// Directory, etcd snapshot, or .jsonl, .ndjson, .csv or .tsv file to import
     #[arg(required_unless_present = "from_etcd", conflicts_with = "from_etcd")]
     path: Option<PathBuf>,
     /// Prefix to prepend to each key
     #[arg(long, value_name = "P")]
     prefix: Option<OsString>,
+    /// Field or column that holds each record's key
+    #[arg(long, value_name = "NAME", conflicts_with = "from_etcd")]
+    key_field: Option<String>,
+    /// Column of a table to store as text even if it looks like numbers; repeatable
+    #[arg(long, value_name = "NAME", conflicts_with = "from_etcd")]
+    text_field: Vec<String>,
+    /// Decimal separator of a table's numbers, which may then group thousands
+    #[arg(long, value_name = "CHAR", value_parser = [".", ","], conflicts_with = "from_etcd")]
+    decimal_separator: Option<String>,
     /// Follow symbolic links instead of skipping them
     #[arg(long)]
     follow_links: bool,
@@ -132,6 +146,11 @@ pub(in crate::cli) async fn import(args: ImportArgs, session: Session) -> Result
             .map(input::argument)
             .unwrap_or_default(),
         follow_links: args.follow_links,
+        records: RecordOptions {
+            key_field: args.key_field,
+            text_fields: args.text_field,
+            decimal_separator: args.decimal_separator.and_then(|it| it.chars().next()),
+        },
     };
     let mut signals = StopSignals::listen()?;
     let total = std::io::stderr()
@@ -141,7 +160,12 @@ pub(in crate::cli) async fn import(args: ImportArgs, session: Session) -> Result
     let mut progress = Progress::show(total);
     let (summary, result) = transfer::import(&store, options, &mut progress, signals.next()).await;
     progress.finish();
-    if let Err(TransferError::File { .. } | TransferError::NotImportable { .. }) = result {
+    if let Err(
+        TransferError::File { .. }
+        | TransferError::NotImportable { .. }
+        | TransferError::InvalidRecords { .. },
+    ) = result
+    {
         // The import did not start, so there is no summary.
         return Ok(result?);
     }
@@ -366,11 +390,18 @@ impl Observer for Progress {
         }
     }
 
+    fn notice(&mut self, text: &str) {
+        self.print_line(&format!("note: {text}"));
+    }
+
     fn failed(&mut self, name: &str, problem: &str) {
         self.print_line(&format!("error: {name}: {problem}"));
     }
 
     fn on_progress(&mut self, keys: u64, bytes: u64) {
+        if self.bar.is_hidden() {
+            return;
+        }
         self.bytes += bytes;
         self.bar.inc(keys);
         self.bar.set_message(table::bytes(self.bytes));

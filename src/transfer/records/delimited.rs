@@ -1,0 +1,111 @@
+//! Splits delimited text into rows (RFC 4180, with any line ending). Unlike the `csv` crate, it bounds a row's
+//! size and rejects unbalanced quotes, which would silently merge rows.
+
+use std::io::{BufRead, Bytes};
+
+use quorate_types::limits::VALUE_MAX_BYTES_CAP;
+
+use super::read_error;
+use crate::transfer::jsonl::{LineError, utf8};
+
+/// Maximum number of cells in a row, as in a spreadsheet.
+const COLUMNS_MAX: usize = 16_384;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum State {
+    /// At most spaces have been read.
+    Start,
+    Unquoted,
+    Quoted,
+    /// After a quote that either ends the cell or is the first of a pair.
+    Closed,
+}
+
+pub(super) struct Rows<R> {
+    bytes: Bytes<R>,
+    delimiter: u8,
+    previous: u8,
+    lines_read: u64,
+    /// The line on which the last row started, counted from 1.
+    pub line: u64,
+}
+
+impl<R: BufRead> Rows<R> {
+    pub fn new(reader: R, delimiter: u8) -> Self {
+        Self {
+            bytes: reader.bytes(),
+            delimiter,
+            previous: 0,
+            lines_read: 0,
+            line: 0,
+        }
+    }
+
+    /// Returns the next row that is not blank, or `None` at the end.
+    pub fn next_row(&mut self) -> Result<Option<Vec<String>>, LineError> {
+        loop {
+            match self.read_row()? {
+                Some(row)
+                    if row
+                        .iter()
+                        .all(|cell| cell.trim_matches(is_blank).is_empty()) => {}
+                row => return Ok(row),
+            }
+        }
+    }
+
+    fn read_row(&mut self) -> Result<Option<Vec<String>>, LineError> {
+        let fail = |problem: &str| Err(LineError::Field(problem.to_owned()));
+        let (mut row, mut cell, mut state) = (Vec::new(), Vec::new(), State::Start);
+        self.line = self.lines_read + 1;
+        for size_bytes in 0..VALUE_MAX_BYTES_CAP {
+            let byte = match self.bytes.next() {
+                Some(byte) => byte.map_err(read_error)?,
+                None if state == State::Quoted => return fail("a quote is not closed"),
+                None if size_bytes == 0 => return Ok(None),
+                None => b'\n',
+            };
+            let previous = std::mem::replace(&mut self.previous, byte);
+            self.lines_read += u64::from(byte == b'\r' || (byte == b'\n' && previous != b'\r'));
+            match (state, byte) {
+                (State::Quoted, b'"') => state = State::Closed,
+                // A line break within a cell does not depend on the file's line endings.
+                (State::Quoted, b'\n') if previous == b'\r' => {}
+                (State::Quoted, b'\r') => cell.push(b'\n'),
+                (State::Quoted, _) | (State::Start, b' ') => cell.push(byte),
+                _ if byte == self.delimiter || matches!(byte, b'\r' | b'\n') => {
+                    row.push(utf8(&cell)?.to_owned());
+                    if byte != self.delimiter {
+                        return Ok(Some(row));
+                    }
+                    if row.len() == COLUMNS_MAX {
+                        return fail(&format!("the row has more than {COLUMNS_MAX} cells"));
+                    }
+                    cell.clear();
+                    state = State::Start;
+                }
+                (State::Start, b'"') => (cell, state) = (Vec::new(), State::Quoted),
+                (State::Closed, b'"') if previous == b'"' => {
+                    cell.push(byte);
+                    state = State::Quoted;
+                }
+                (State::Closed, b' ') => {}
+                (State::Closed, _) => {
+                    return fail("text follows a closing quote; within quotes, write \" as \"\"");
+                }
+                (State::Start | State::Unquoted, _) => {
+                    cell.push(byte);
+                    state = State::Unquoted;
+                }
+            }
+        }
+        fail(&format!(
+            "the row is longer than {VALUE_MAX_BYTES_CAP} bytes; check its quotes"
+        ))
+    }
+}
+
+/// Whitespace, a zero-width space, a stray byte-order mark, or the end-of-file mark of DOS.
+pub(super) fn is_blank(c: char) -> bool {
+    c.is_whitespace() || matches!(c, '\u{200b}' | '\u{feff}' | '\u{1a}')
+}

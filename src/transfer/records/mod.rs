@@ -1,0 +1,141 @@
+//! Reads the keys of a file: JSON lines as an export writes them, or records in CSV, TSV or NDJSON.
+
+mod columns;
+mod delimited;
+mod table;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::io::{self, BufReader};
+use std::path::Path;
+
+use bytes::Bytes;
+use quorate_documents::TextReader;
+use quorate_types::query::json::members;
+
+use super::error::TransferError;
+use super::fields::{ParsedLine, parse};
+use super::jsonl::{self, LineError};
+
+/// How records become keys and values.
+#[derive(Clone, Debug, Default)]
+pub struct RecordOptions {
+    /// The field that holds each record's key. The whole record is then the value.
+    pub key_field: Option<String>,
+    /// Columns of a table that stay text, even if they look like numbers.
+    pub text_fields: Vec<String>,
+    /// The decimal separator in a table, `.` or `,`. The other character then groups thousands.
+    pub decimal_separator: Option<char>,
+}
+
+/// One key of a file, or the reason why it cannot be read.
+pub(super) struct Record {
+    /// The line on which the record starts, counted from 1.
+    pub line: u64,
+    pub parsed: Result<ParsedLine, LineError>,
+}
+
+/// An open file.
+pub(super) struct Records {
+    pub records: Box<dyn Iterator<Item = Record> + Send>,
+    /// Decisions about the file that the user should know.
+    pub notices: Vec<String>,
+}
+
+/// Opens a file by its extension. A table is validated completely before its first record is returned.
+pub(super) fn open(path: &Path, options: &RecordOptions) -> Result<Records, TransferError> {
+    let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
+    match extension.to_str() {
+        Some("csv" | "tsv") => table::open(path, options),
+        Some("jsonl" | "ndjson")
+            if options.text_fields.is_empty() && options.decimal_separator.is_none() =>
+        {
+            json_lines(path, options.key_field.clone())
+        }
+        Some("jsonl" | "ndjson") => Err(invalid(
+            path,
+            "--text-field and --decimal-separator apply only to CSV and TSV",
+        )),
+        _ => Err(TransferError::NotImportable {
+            path: path.to_owned(),
+        }),
+    }
+}
+
+pub(super) fn invalid(path: &Path, problem: impl Into<String>) -> TransferError {
+    TransferError::InvalidRecords {
+        path: path.to_owned(),
+        problem: problem.into(),
+    }
+}
+
+type Text = BufReader<TextReader<File>>;
+
+fn open_text(path: &Path) -> Result<Text, TransferError> {
+    let file = File::open(path).map_err(|error| TransferError::file("open", path, error))?;
+    Ok(BufReader::new(TextReader::new(file)))
+}
+
+fn read_error(error: io::Error) -> LineError {
+    LineError::Field(error.to_string())
+}
+
+fn json_lines(path: &Path, key_field: Option<String>) -> Result<Records, TransferError> {
+    let mut reader = Some(open_text(path)?);
+    let lines = std::iter::from_fn(move || match jsonl::read_line(reader.as_mut()?) {
+        Ok(line) => line.map(|line| line.text),
+        Err(error) => reader.take().map(|_| Err(read_error(error))),
+    });
+    let lines = lines
+        .zip(1..)
+        .filter(|(text, _)| !text.as_ref().is_ok_and(|it| it.trim_ascii().is_empty()));
+    let records = lines.map(move |(text, line)| {
+        let parsed = text.and_then(|text| match &key_field {
+            Some(field) => json_record(text.trim_ascii(), field),
+            None => parse(&text).map_err(|error| match error {
+                LineError::Field(problem) if problem.contains("unknown field") => LineError::Field(
+                    format!("{problem}; to store whole records, use --key-field NAME"),
+                ),
+                other => other,
+            }),
+        });
+        Record { line, parsed }
+    });
+    Ok(Records {
+        records: Box::new(records),
+        notices: Vec::new(),
+    })
+}
+
+/// Stores a JSON object as written, under the text or the digits of one of its members.
+fn json_record(line: &[u8], key_field: &str) -> Result<ParsedLine, LineError> {
+    let line = jsonl::utf8(line)?.trim_start_matches('\u{feff}');
+    let (mut key, mut names, mut duplicate) = (None, HashSet::new(), None);
+    let is_object = members(line.as_bytes(), |name, json| {
+        if name == key_field {
+            key = Some(json);
+        }
+        duplicate = names.replace(name).or(duplicate.take());
+    });
+    let problem = match (key, duplicate) {
+        _ if !is_object => "expected one complete JSON object per line".to_owned(),
+        (_, Some(name)) => format!("duplicate field `{name}`"),
+        (None, _) => format!("the record has no field `{key_field}`"),
+        (Some(json), _) if json.starts_with(['{', '[', 'n', 't', 'f']) => {
+            format!("the key field `{key_field}` must be a string or a number")
+        }
+        (Some("\"\""), _) => format!("the key field `{key_field}` is empty"),
+        (Some(json), _) => return Ok(plain(jsonl::text_of(json)?, line.to_owned())),
+    };
+    Err(LineError::Field(problem))
+}
+
+fn plain(key: String, value: String) -> ParsedLine {
+    ParsedLine {
+        key: key.into(),
+        content: Bytes::from(value).into(),
+        left_out: 0,
+    }
+}
