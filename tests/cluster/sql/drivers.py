@@ -1,10 +1,13 @@
 """Reads the 2,500 users of `postgres.rs` with psycopg, asyncpg and SQLAlchemy. Arguments: address, password."""
 
 import asyncio
+import datetime
+import decimal
 import socket
 import struct
 import sys
 import threading
+import uuid
 
 import asyncpg
 import psycopg
@@ -14,6 +17,9 @@ from sqlalchemy import orm
 ADDRESS, PASSWORD = sys.argv[1:]
 URL = f"postgresql://anyuser:{PASSWORD}@{ADDRESS}/quorate"
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n)"
+TIME = datetime.datetime.fromisoformat("2026-03-01T12:07:00+02:00")
+# These match user 7.
+TYPED = (False, decimal.Decimal("7.5"), TIME, uuid.UUID(int=7), [8, None], [uuid.UUID(int=7)])
 
 
 def fails(connection, query, state):
@@ -33,6 +39,10 @@ def with_psycopg():
         for _ in range(7):
             rows = connection.execute(query, (7, "user/00%", 1), binary=binary).fetchall()
             assert rows == [("user/0007", 7, 7.5, True, [7])], rows
+    for mark in ("%t", "%b"):
+        query = """SELECT key FROM users WHERE admin <> ? AND score = ? AND made_at = ? AND token = ?
+            AND age + 1 = ANY (?) AND token = ANY (?)"""
+        assert connection.execute(query.replace("?", mark), TYPED).fetchall() == [("user/0007",)]
     given = ("it's'; --", -1, 0.25, b"\0\xff", None)
     assert connection.execute("SELECT %s, %s, %s, %s, %s", given).fetchone() == given
     assert len(connection.execute("SELECT * FROM users").fetchall()) == 2500
@@ -66,8 +76,11 @@ def with_psycopg():
 
 async def with_asyncpg():
     connection = await asyncpg.connect(URL)
-    query = "SELECT count(*), avg(age), sum(age)::int8 FROM users WHERE age < $1::int8"
+    query = "SELECT count(*), avg(age), sum(age) FROM users WHERE age < $1"
     assert tuple(await connection.fetchrow(query, 2)) == (100, 0.5, 50)
+    query = """SELECT made_at::timestamptz, token::uuid FROM users WHERE admin <> $1 AND score = $2::numeric
+        AND made_at = $3::timestamptz AND token = $4::uuid AND age + 1 = ANY ($5) AND token = ANY ($6::uuid[])"""
+    assert [tuple(row) for row in await connection.fetch(query, *TYPED)] == [TYPED[2:4]]
     # Another query runs while a result is half read.
     async with connection.transaction():
         cursor = await connection.cursor("SELECT key FROM users ORDER BY key")

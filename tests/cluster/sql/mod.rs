@@ -3,6 +3,7 @@
 mod commands;
 mod postgres;
 mod pushdown;
+mod records;
 mod snapshots;
 
 use bytes::Bytes;

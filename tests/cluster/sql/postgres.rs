@@ -1,4 +1,5 @@
-//! PostgreSQL clients against `quorate sql --listen`: `psql`, Python drivers and SQLAlchemy.
+//! PostgreSQL clients against `quorate sql --listen`: `psql`, drivers, SQLAlchemy, and a comparison with
+//! PostgreSQL itself.
 
 use std::net::{SocketAddr, TcpStream};
 use std::process::Stdio;
@@ -6,9 +7,12 @@ use std::process::Stdio;
 use tokio::process::{Child, Command};
 
 use super::{fill, run};
-use crate::harness::{Cluster, READY_TIMEOUT, free_address, run_to_completion, wait_until};
+use crate::harness::{
+    Cluster, READY_TIMEOUT, count_from_env, free_address, run_to_completion, wait_until,
+};
 
 const SCRIPT: &str = include_str!("drivers.py");
+const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/sql");
 const PASSWORD: &str = "open-sesame";
 
 /// Starts a cluster with 2,500 user records, and a listener for PostgreSQL clients.
@@ -17,9 +21,11 @@ async fn start() -> (Cluster, Child, SocketAddr) {
     run(&cluster, "keyspace create users --replication 1").await;
     let user = |n| {
         let value = format!(
-            r#"{{"name": "n{n}", "age": {}, "score": {n}.5, "admin": {}, "tags": [{n}]}}"#,
+            r#"{{"name": "n{n}", "age": {}, "score": {n}.5, "admin": {}, "tags": [{n}],
+                "made_at": "2026-03-01T10:{:02}:00Z", "token": "00000000-0000-0000-0000-{n:012x}"}}"#,
             n % 50,
-            n == 7
+            n == 7,
+            n % 60
         );
         (format!("user/{n:04}"), value)
     };
@@ -93,4 +99,65 @@ async fn drivers_and_an_orm_reflect_and_read() {
     command.args(["-c", SCRIPT, &address.to_string(), PASSWORD]);
     let ran = run_to_completion(command, b"").await;
     assert_eq!(ran.code, 0, "{}", ran.stderr);
+}
+
+/// Runs a program of this directory that takes the listener's address and password.
+async fn run_driver(interpreter: &str, file: &str) {
+    let (_cluster, _listener, address) = start().await;
+    let mut command = Command::new(interpreter);
+    command.args([
+        &format!("{DIRECTORY}/{file}"),
+        &address.to_string(),
+        PASSWORD,
+    ]);
+    let ran = run_to_completion(command, b"").await;
+    assert_eq!(ran.code, 0, "{}", ran.stderr);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs java"]
+async fn jdbc_lists_the_catalog_and_binds_parameters() {
+    crate::tools::require(
+        "javac",
+        &["-version"],
+        "a JDK, and PostgreSQL's driver in CLASSPATH",
+    );
+    run_driver("java", "Jdbc.java").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs node"]
+async fn node_postgres_binds_parameters() {
+    crate::tools::require(
+        "node",
+        &["-e", "require('pg')"],
+        "Node.js, and pg in NODE_PATH",
+    );
+    run_driver("node", "node_postgres.cjs").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; needs postgresql"]
+async fn generated_queries_match_postgresql() {
+    let mut command = Command::new(crate::tools::python("psycopg"));
+    let (cluster, _listener, address) = start().await;
+    let quorate = cluster.command();
+    let environment = quorate
+        .as_std()
+        .get_envs()
+        .filter_map(|(name, value)| Some((name, value?)));
+    command
+        .envs(environment)
+        .args(["-B", &format!("{DIRECTORY}/differential.py")])
+        .arg(quorate.as_std().get_program());
+    command.arg(format!("postgresql://anyuser:{PASSWORD}@{address}/quorate"));
+    command.args(
+        [
+            count_from_env("QUORATE_SEED", 1),
+            count_from_env("QUORATE_QUERIES", 5000),
+        ]
+        .map(|it| it.to_string()),
+    );
+    // The script prints its counts, and every query that differs.
+    assert!(command.status().await.unwrap().success());
 }

@@ -96,7 +96,7 @@ fn query(rng: &mut SeededRng) -> String {
     );
     let prefix = pick(rng, &["", "a", "é", "5/"]);
     let (summed, group) = (
-        pick(rng, &["n", "f"]),
+        pick(rng, &["n", "iif(f LIKE 'a%', NULL, f)"]),
         pick(rng, &["n % 7", "n", "typeof(f)"]),
     );
     match rng.below(12) {
