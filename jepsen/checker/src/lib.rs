@@ -14,6 +14,7 @@ pub mod history;
 pub mod independent;
 pub mod intern;
 pub mod linear;
+pub mod liveness;
 pub mod model;
 mod number;
 pub mod picture;
