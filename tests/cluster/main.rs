@@ -23,6 +23,7 @@ mod etcd;
 #[path = "../netns/mod.rs"]
 mod netns;
 
+mod atlas;
 mod audit;
 mod backups;
 mod batches;

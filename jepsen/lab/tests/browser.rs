@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use quorate_lab::compare::{Comparison, html};
+use quorate_lab::compare::{Atlas, Comparison, html};
 use tempfile::TempDir;
 
 use chromium::chromium;
@@ -29,6 +29,7 @@ const WINDOW: (usize, usize) = (1160, 5200);
 /// The RGB colours of served and rejected calls, in the light and the dark theme.
 const DONE: [&str; 2] = ["0,114,178", "74,168,232"];
 const REFUSED: [&str; 2] = ["230,159,0", "240,178,60"];
+const UNSERVED: [&str; 2] = ["163,64,14", "234,122,78"];
 
 /// The browser's standard output and standard error.
 struct BrowserOutput {
@@ -143,8 +144,19 @@ fn report() -> String {
 #[test]
 #[ignore = "needs chromium"]
 fn report_renders_without_console_errors() {
+    check_rendering(&report(), [DONE, REFUSED]);
+}
+
+#[test]
+#[ignore = "slow; needs chromium"]
+fn atlas_renders_without_console_errors() {
+    let atlas: Atlas = serde_json::from_str(include_str!("recorded/atlas.json")).unwrap();
+    check_rendering(&atlas.html(), [DONE, UNSERVED]);
+}
+
+/// Checks that a page shows both colours in each theme.
+fn check_rendering(page: &str, expected: [[&str; 2]; 2]) {
     let chromium = chromium();
-    let page = report();
     for (theme, dark) in [false, true].into_iter().enumerate() {
         let dir = TempDir::new().unwrap();
         let arguments: &[&str] = if !dark {
@@ -152,7 +164,7 @@ fn report_renders_without_console_errors() {
         } else {
             &["--blink-settings=preferredColorScheme=0"]
         };
-        let (png, output) = take_screenshot(&chromium, dir.path(), &page, arguments);
+        let (png, output) = take_screenshot(&chromium, dir.path(), page, arguments);
         assert_eq!(output.console_messages(), [""; 0]);
         assert!(png.starts_with(b"\x89PNG\r\n\x1a\n"), "{} bytes", png.len());
         let colours = colours(&chromium, dir.path(), &png);
@@ -160,7 +172,7 @@ fn report_renders_without_console_errors() {
         assert_eq!(total, WINDOW.0 * WINDOW.1);
         assert!(colours.len() > 50, "{} colours", colours.len());
         // The charts were drawn, with both served and rejected calls.
-        for colour in [DONE[theme], REFUSED[theme]] {
+        for colour in expected.map(|colours| colours[theme]) {
             let count = colours
                 .iter()
                 .find(|(name, _)| name == colour)

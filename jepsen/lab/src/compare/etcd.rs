@@ -12,7 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use quorate_types::chain;
 use serde_json::{Value as Json, json};
 use tokio::process::Command;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, MutexGuard};
 
 use super::http::{Http, HttpError};
 use super::options::ComparePlan;
@@ -32,7 +32,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A command prefix (util-linux) that kills a member when its parent process exits.
-const KILL_ON_PARENT_EXIT: [&str; 3] = ["setpriv", "--pdeathsig", "KILL"];
+pub(super) const KILL_ON_PARENT_EXIT: [&str; 3] = ["setpriv", "--pdeathsig", "KILL"];
 
 /// The gateway paths that return the hash of all keys: for etcd 3.5 and later, and for older versions.
 const HASH_PATHS: [&str; 2] = ["/v3/maintenance/hashkv", "/v3/maintenance/hash"];
@@ -373,6 +373,10 @@ impl Target for Etcd {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(begin.elapsed())
+    }
+
+    async fn process(&self, node: usize) -> Option<MutexGuard<'_, Node>> {
+        Some(self.nodes[node - 1].lock().await)
     }
 
     async fn close(&self) {

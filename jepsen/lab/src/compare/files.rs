@@ -43,9 +43,7 @@ fn table(stores: &[&Comparison], header: &str, lines: fn(&SideStats) -> Vec<Stri
                 &row.act.to_string(),
                 &row.level,
             ];
-            let names = names
-                .map(|name| format!("\"{}\"", name.replace('"', "\"\"")))
-                .join(",");
+            let names = names.map(|name| quoted(name)).join(",");
             for side in Side::BOTH {
                 let lines = lines(&row.sides[side.index()]).into_iter();
                 text.extend(lines.map(|line| format!("{names},{},{line}\n", side.name())));
@@ -55,7 +53,12 @@ fn table(stores: &[&Comparison], header: &str, lines: fn(&SideStats) -> Vec<Stri
     text
 }
 
-fn or_empty(number: Option<impl ToString>) -> String {
+/// Quotes a CSV field.
+pub(super) fn quoted(text: &str) -> String {
+    format!("\"{}\"", text.replace('"', "\"\""))
+}
+
+pub(super) fn or_empty(number: Option<impl ToString>) -> String {
     number.map(|number| number.to_string()).unwrap_or_default()
 }
 

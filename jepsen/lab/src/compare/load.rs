@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::probe::OperationKind;
-use super::sample::{Key, Moment, Sample, Side};
+use super::sample::{Key, Moment, Sample, Side, Span};
 use super::sides::Sides;
 use super::target::{Call, Target};
 use crate::error::LabError;
@@ -110,22 +110,11 @@ impl Load {
         Ok(samples)
     }
 
-    async fn run_call(self: Arc<Self>, call: Call, key: Key) {
+    async fn run_call(self: Arc<Self>, call: Call, side: Side, key: Key) {
         let begin = self.now();
         let result = self.target.perform(&call).await;
-        let sample = Sample {
-            probe: call.probe,
-            side: call.side,
-            node: call.node,
-            key,
-            begin,
-            end: self.now(),
-            outcome: result.outcome,
-            may_apply: result.may_apply,
-            written: call.value,
-            read: result.values,
-            problem: result.problem,
-        };
+        let end = self.now();
+        let sample = result.into_sample(&call, side, key, Span { begin, end });
         let log = self.log.lock();
         log.expect("lock is not poisoned").write(sample);
     }
@@ -187,7 +176,7 @@ impl Stream {
             while calls.try_join_next().is_some() {}
             if calls.len() < IN_FLIGHT_MAX {
                 let (call, key) = self.next();
-                calls.spawn(self.load.clone().run_call(call, key));
+                calls.spawn(self.load.clone().run_call(call, self.side, key));
             }
             due += interval;
         }
@@ -212,7 +201,7 @@ impl Stream {
         };
         let call = Call {
             probe: self.probe,
-            side: self.side,
+            side: Some(self.side),
             node,
             key: key.to_string(),
             value,

@@ -4,8 +4,9 @@
 //! level has its own stream of calls on each side ([`probe`]), and each call yields a [`sample`]. The
 //! analysis is pure code over the samples: `staleness` (lost writes and stale reads), `statistics`
 //! (metrics) and `page` (charts). The `target` trait hides which store is under test. Correctness under
-//! arbitrary faults is tested by `quorate jepsen run` instead.
+//! arbitrary faults is tested by `quorate jepsen run` instead. [`run_atlas`] measures many faults in one run.
 
+mod atlas;
 mod etcd;
 mod files;
 mod http;
@@ -18,12 +19,14 @@ mod regions;
 mod results;
 mod run;
 mod sample;
+mod self_report;
 mod sides;
 mod staleness;
 mod statistics;
 mod table;
 mod target;
 
+pub use atlas::{Atlas, AtlasOptions, AtlasPlan, run_atlas};
 pub use files::write_report;
 pub use options::{CompareOptions, ComparePlan, LeaderSide, PartitionShape, TargetKind};
 pub use page::html;

@@ -9,18 +9,21 @@ use bytes::Bytes;
 use quorate_client::{
     Client, ClientError, ClientOptions, Code, ReadOptions, Receipt, SESSION_BEGIN, WriteOptions,
 };
+use quorate_jepsen::liveness::Service;
 use quorate_types::{Copies, Effect, KeyspaceOptions, Ladder, Level, Mode};
 
 use super::http::Http;
 use super::options::ComparePlan;
 use super::probe::{OperationKind, Probe, StalenessGuarantee, StoreKind};
 use super::sample::{CallOutcome, Side};
+use super::self_report;
 use super::sides::Topology;
-use super::target::{Call, CallResult, FinalReadLevel, Target};
+use super::target::{Call, CallResult, FinalReadLevel, READINESS_PATHS, SelfReport, Target};
 use crate::caller::{numbers, problem};
 use crate::cluster::Cluster;
 use crate::error::LabError;
 use crate::hosts::Hosts;
+use crate::node::Node;
 use crate::recovery::recover;
 use crate::run::create_keyspace;
 use crate::workload::KEYSPACE;
@@ -160,7 +163,8 @@ impl Quorate {
             .iter()
             .any(|rung| rung.level == Level::Session);
         let token = if session {
-            self.take_session(call.side)
+            call.side
+                .map_or(SESSION_BEGIN, |side| self.take_session(side))
         } else {
             Bytes::new()
         };
@@ -170,13 +174,13 @@ impl Quorate {
             ..ReadOptions::default()
         };
         let response = client.get_with(call.key.clone(), options).await;
-        if session {
+        if session && let Some(side) = call.side {
             let next = response
                 .as_ref()
                 .ok()
                 .map(|response| &response.receipt.session_token);
             let next = next.filter(|token| !token.is_empty()).unwrap_or(&token);
-            self.free_sessions(call.side).push(next.clone());
+            self.free_sessions(side).push(next.clone());
         }
         let response = response?;
         Ok(CallResult::done(response.receipt.rung, numbers(&response)))
@@ -340,6 +344,41 @@ impl Target for Quorate {
             (Some(Ok(after)), true) => Ok(*after),
             _ => Err(recovery.problems()),
         }
+    }
+
+    async fn process(&self, node: usize) -> Option<tokio::sync::MutexGuard<'_, Node>> {
+        Some(self.cluster.node(node).await)
+    }
+
+    fn service(&self, probe: usize) -> Option<Service> {
+        let weakest = self.ladders[probe].rungs().last()?.level;
+        Some(self_report::service(
+            self.probes[probe].act,
+            weakest,
+            self.replication,
+        ))
+    }
+
+    async fn self_report(&self, node: usize) -> Option<SelfReport> {
+        let http = &self.metrics[node - 1];
+        let (levels, ready, linearizable) = tokio::join!(
+            self_report::explain(&self.clients[node - 1], &self.probes, &self.ladders),
+            self_report::readiness(http, READINESS_PATHS[0]),
+            self_report::readiness(http, READINESS_PATHS[1]),
+        );
+        Some(SelfReport {
+            node,
+            levels,
+            readiness: [ready, linearizable],
+        })
+    }
+
+    async fn replica_sets(&self) -> Result<Vec<Vec<usize>>, LabError> {
+        let ranges = self.readers[0].admin().ranges("", false).await;
+        let ranges = ranges.map_err(LabError::Prepare)?.into_iter();
+        Ok(ranges
+            .map(|range| range.replicas.iter().map(|it| it.node as usize).collect())
+            .collect())
     }
 
     async fn close(&self) {

@@ -8,17 +8,15 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use tokio::sync::watch;
 
-use super::etcd::Etcd;
 use super::files::write_report;
 use super::load::{self, Load};
-use super::options::{ComparePlan, TargetKind};
-use super::quorate::Quorate;
+use super::options::ComparePlan;
 use super::results::{Comparison, FORMAT, PartitionReport, Repair, Setup, WriteTotals};
 use super::sample::{Moment, Sample, Side, Span};
 use super::sides::{Sides, Topology, choose};
 use super::staleness::Ledger;
 use super::statistics::{FinalRead, Run};
-use super::target::{FinalReadLevel, Target};
+use super::target::{self, FinalReadLevel, Target};
 use crate::error::LabError;
 use crate::random::Random;
 use crate::results::Outcome;
@@ -64,10 +62,7 @@ pub async fn compare(
     let dir = &plan.options.dir;
     prepare_output_dir(dir, SAMPLES)?;
     on_stage(Stage::Starting);
-    let target: Arc<dyn Target> = match plan.options.target {
-        TargetKind::Quorate => Arc::new(Quorate::start(&plan).await?),
-        TargetKind::Etcd => Arc::new(Etcd::start(&plan).await?),
-    };
+    let target = target::start(&plan).await?;
     let data = run_phases(&plan, &target, on_stage, stop).await;
     target.close().await;
     let data = data?;

@@ -1,21 +1,52 @@
 //! The interface to a store under comparison: its operations, and control of its nodes.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use quorate_jepsen::liveness::Service;
+use tokio::sync::MutexGuard;
 
+use super::etcd::Etcd;
+use super::options::{ComparePlan, TargetKind};
 use super::probe::Probe;
-use super::sample::{CallOutcome, Side};
+use super::quorate::Quorate;
+use super::sample::{CallOutcome, Key, Sample, Side, Span};
 use super::sides::{Sides, Topology};
 use crate::error::LabError;
 use crate::hosts::Hosts;
+use crate::node::Node;
+
+/// The readiness probes of a [`SelfReport`].
+pub(crate) const READINESS_PATHS: [&str; 2] = ["/readyz", "/readyz?linearizable"];
+
+/// Starts the plan's store, and waits until it serves.
+pub(crate) async fn start(plan: &ComparePlan) -> Result<Arc<dyn Target>, LabError> {
+    Ok(match plan.options.target {
+        TargetKind::Quorate => Arc::new(Quorate::start(plan).await?),
+        TargetKind::Etcd => Arc::new(Etcd::start(plan).await?),
+    })
+}
+
+/// A node's statement that it is available, or its reason why it is not.
+pub(crate) type Claim = Result<(), String>;
+
+/// What a node reports about its own availability.
+pub(crate) struct SelfReport {
+    pub(crate) node: usize,
+    /// The claims of `explain`, by index in [`Target::probes`]. It does not cover every probe.
+    pub(crate) levels: BTreeMap<usize, Claim>,
+    /// The responses to [`READINESS_PATHS`].
+    pub(crate) readiness: [Claim; 2],
+}
 
 /// One call.
 pub(crate) struct Call {
     /// The level's index in [`Target::probes`].
     pub(crate) probe: usize,
-    pub(crate) side: Side,
+    /// The side whose sessions the call continues; `None` starts a new session.
+    pub(crate) side: Option<Side>,
     /// The node to call.
     pub(crate) node: usize,
     pub(crate) key: String,
@@ -36,6 +67,23 @@ pub(crate) struct CallResult {
 }
 
 impl CallResult {
+    /// The record of `call`, which ran during `time` and had this result.
+    pub(crate) fn into_sample(self, call: &Call, side: Side, key: Key, time: Span) -> Sample {
+        Sample {
+            probe: call.probe,
+            side,
+            node: call.node,
+            key,
+            begin: time.begin,
+            end: time.end,
+            outcome: self.outcome,
+            may_apply: self.may_apply,
+            written: call.value,
+            read: self.values,
+            problem: self.problem,
+        }
+    }
+
     pub(crate) fn done(rung: u32, values: Vec<i64>) -> Self {
         Self {
             outcome: CallOutcome::Done { rung },
@@ -102,6 +150,26 @@ pub(crate) trait Target: Send + Sync {
 
     /// Kills all processes and tears down the hosts.
     async fn close(&self);
+
+    /// A node's process, if the lab can freeze and trace it.
+    async fn process(&self, _node: usize) -> Option<MutexGuard<'_, Node>> {
+        None
+    }
+
+    /// The liveness rule that the store promises for a level, if any.
+    fn service(&self, _probe: usize) -> Option<Service> {
+        None
+    }
+
+    /// What a node reports about its availability, if the store has such reports.
+    async fn self_report(&self, _node: usize) -> Option<SelfReport> {
+        None
+    }
+
+    /// The nodes of each range that the readiness in a [`SelfReport`] depends on.
+    async fn replica_sets(&self) -> Result<Vec<Vec<usize>>, LabError> {
+        Ok(Vec::new())
+    }
 
     /// Partitions the two sides from each other.
     async fn cut(&self, sides: &Sides) -> Result<(), LabError> {

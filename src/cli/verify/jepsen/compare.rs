@@ -18,6 +18,7 @@ use crate::cli::output::Output;
 use crate::cli::output::table::table;
 use crate::cli::signal::StopSignals;
 
+use super::atlas::{self, AtlasArgs};
 use super::matrix::exit_for;
 use super::run::lab_error;
 
@@ -31,6 +32,8 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
   quorate jepsen compare --target quorate,etcd --cut halves,leader   # four on one page
   quorate jepsen compare --beside earlier/results.json
   quorate jepsen compare --regions   # nine nodes in three regions, one of them partitioned
+  quorate jepsen compare --all-partitions   # a heat map of 84 faults, for Quorate and etcd
+  quorate jepsen compare --all-partitions --target quorate --cells links/AB-BA,five
 
 Partitions five nodes into groups of three and two. Clients on both sides send the same requests,
 with one stream per read and write level: linearizable, bounded, session, stale, eventual (one,
@@ -53,6 +56,11 @@ results.json, samples.jsonl (one line per request) and the node logs. Multiple s
 and leader sides run sequentially, each on a new cluster in its own directory, and share one
 report.
 
+--all-partitions measures every level at every node under each fault, in about 15 minutes. It fails
+if a node does not serve a level that the fault allows, if `explain` or readiness is wrong, or if
+etcd serves linearizable requests where Quorate does not. Its defaults are --target quorate,etcd
+--before 2s --cut-time 10s.
+
 Hosts: netns (the kernel drops packets; needs Linux, root, `ip` and `nft`) or proxy (relays stall
 the traffic; works anywhere).
 
@@ -63,12 +71,15 @@ pub(in crate::cli) struct CompareArgs {
         long,
         value_name = "STORE[,…]",
         default_value = "quorate",
+        default_value_if("all_partitions", "true", "quorate,etcd"),
         value_delimiter = ','
     )]
     target: Vec<TargetKind>,
     /// Run nine nodes in three regions instead: measure latency by level and region, and isolate one region
     #[arg(long, conflicts_with_all = ["target", "nodes", "replication", "cut", "leader", "hosts", "beside"])]
     regions: bool,
+    #[command(flatten)]
+    atlas: AtlasArgs,
     /// Path to the etcd binary [default: the first in PATH]
     #[arg(long, value_name = "FILE", env = "ETCD")]
     etcd_binary: Option<PathBuf>,
@@ -96,9 +107,11 @@ pub(in crate::cli) struct CompareArgs {
     leader: Vec<LeaderSide>,
     /// Time to run before the partition
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration)]
+    #[arg(default_value_if("all_partitions", "true", "2s"))]
     before: Duration,
     /// Duration of the partition
     #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = duration)]
+    #[arg(default_value_if("all_partitions", "true", "10s"))]
     cut_time: Duration,
     /// Time to run after the partition heals
     #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration)]
@@ -134,6 +147,10 @@ pub(super) async fn run(args: CompareArgs, mut output: Output) -> Result<(), Cli
     let mut signals = StopSignals::listen()?;
     if args.regions {
         return run_regions(options(args)?, signals.next(), output).await;
+    }
+    if args.atlas.all_partitions {
+        let selection = args.atlas.options(&args.target);
+        return atlas::run(options(args)?, selection, signals.next(), output).await;
     }
     let cases = cases(&args);
     let first = options(args)?;
@@ -262,6 +279,8 @@ fn options(args: CompareArgs) -> Result<CompareOptions, CliError> {
     let dir = args.dir.unwrap_or_else(|| {
         let label = if args.regions {
             "regions"
+        } else if args.atlas.all_partitions {
+            "atlas"
         } else {
             args.target[0].name()
         };

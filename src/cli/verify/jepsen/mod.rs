@@ -1,5 +1,6 @@
 //! `quorate jepsen`: fault injection tests, comparison of levels under a partition, and history checking.
 
+mod atlas;
 mod check;
 mod compare;
 mod matrix;

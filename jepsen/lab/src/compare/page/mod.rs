@@ -26,12 +26,9 @@ pub fn html(comparison: &Comparison, others: &[Comparison]) -> String {
     let outcome = &comparison.outcome;
     let target = escape(&setup.target);
     let seconds = time(cut.end_ms - cut.begin_ms);
-    let mut page = format!(
-        "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">\
-         <meta name=\"viewport\" content=\"width=device-width\">\
-         <meta name=\"color-scheme\" content=\"light dark\">\
-         <link rel=\"icon\" href=\"data:,\"><title>{target} under a partition: {outcome}</title>\
-         <style>{STYLE}</style></head><body><header><h1>{target} under a partition <b class=\"badge \
+    let mut page = head(&format!("{target} under a partition: {outcome}"), "");
+    page += &format!(
+        "<body><header><h1>{target} under a partition <b class=\"badge \
          {outcome}\">{outcome}</b></h1><p class=\"lead\">The same load runs on both sides of a network \
              partition, at every consistency level: {nodes} nodes, {replication} replicas, partitioned for \
              {seconds}. {rate:.0} calls per second in total, each with one attempt and a timeout of \
@@ -93,7 +90,7 @@ pub(super) fn svg_files(stores: &[&Comparison]) -> [(&'static str, String); 4] {
 }
 
 /// Extracts a section's chart as a standalone SVG, with embedded styles and no legend.
-fn standalone_svg(section: &str) -> String {
+pub(super) fn standalone_svg(section: &str) -> String {
     let from = section
         .split_once("<div class=\"scroll\"><svg")
         .unwrap_or_default()
@@ -107,7 +104,18 @@ fn standalone_svg(section: &str) -> String {
     ))
 }
 
-fn section(id: &str, title: &str, content: &str) -> String {
+/// The start of a page, up to its body. `title` must already be escaped.
+pub(super) fn head(title: &str, extra_style: &str) -> String {
+    format!(
+        "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\">\
+         <meta name=\"viewport\" content=\"width=device-width\">\
+         <meta name=\"color-scheme\" content=\"light dark\">\
+         <link rel=\"icon\" href=\"data:,\"><title>{title}</title>\
+         <style>{STYLE}{extra_style}</style></head>"
+    )
+}
+
+pub(super) fn section(id: &str, title: &str, content: &str) -> String {
     format!("<section id=\"{id}\"><h2>{title}</h2>{content}</section>")
 }
 

@@ -1,0 +1,159 @@
+//! The checks of the atlas: service, `explain` and readiness against each node's obligations, and
+//! Quorate against the other stores.
+
+use quorate_jepsen::liveness::Obligation;
+
+use super::load::LINEARIZABLE;
+use super::results::{Atlas, Measurement, Stream, Tally};
+use crate::compare::probe::StalenessGuarantee;
+use crate::compare::target::Claim;
+use crate::results::Outcome;
+
+pub(super) fn check_staleness(guarantee: StalenessGuarantee, stream: &Stream) -> Option<String> {
+    let bound_ms = match guarantee {
+        StalenessGuarantee::None => return None,
+        StalenessGuarantee::Fresh => 0,
+        StalenessGuarantee::Bounded { age_ms } => age_ms,
+    };
+    let age_ms = stream.staleness_ms.filter(|age_ms| *age_ms > bound_ms)?;
+    Some(format!(
+        "missed a write that was acknowledged {age_ms} ms earlier"
+    ))
+}
+
+pub(super) fn check_service(obligation: Obligation, stream: &Stream) -> Option<String> {
+    let calls = stream.after_grace;
+    match obligation {
+        Obligation::Serve if !calls.is_served() => Some(format!(
+            "must be served, but {calls} calls were ({})",
+            stream.error_list()
+        )),
+        Obligation::Refuse if calls.ok > 0 => {
+            Some(format!("must be refused, but {calls} calls were served"))
+        }
+        _ => None,
+    }
+}
+
+/// What `explain` must predict: what the node actually did or, if that varied, what it had to do.
+pub(super) fn explain_obligation(obligation: Obligation, calls: Tally) -> Obligation {
+    match calls.ok {
+        0 => Obligation::Refuse,
+        ok if ok == calls.total => Obligation::Serve,
+        _ => obligation,
+    }
+}
+
+/// What the two readiness probes must report, given the node's obligation to write to each range.
+pub(super) fn readiness_obligations(
+    writes: &[Obligation],
+    is_disk_stalled: bool,
+) -> [Obligation; 2] {
+    if is_disk_stalled {
+        [Obligation::Refuse; 2]
+    } else if writes.contains(&Obligation::Refuse) {
+        [Obligation::Optional, Obligation::Refuse]
+    } else if writes.contains(&Obligation::Optional) {
+        [Obligation::Optional; 2]
+    } else {
+        [Obligation::Serve; 2]
+    }
+}
+
+/// Compares a node's claims about its availability with what it must claim.
+pub(super) fn check_claims<'a>(
+    obligation: Obligation,
+    claims: impl Iterator<Item = &'a Claim>,
+) -> Option<String> {
+    let claims: Vec<&Claim> = claims.collect();
+    let tally: Tally = claims.iter().map(|claim| claim.is_ok()).collect();
+    match obligation {
+        Obligation::Serve if !tally.is_served() => {
+            let reason = claims.iter().find_map(|claim| claim.as_ref().err())?;
+            Some(format!(
+                "reported available in only {tally} checks ({reason})"
+            ))
+        }
+        Obligation::Refuse if tally.ok > 0 && !tally.is_refused() => {
+            Some(format!("wrongly reported available in {tally} checks"))
+        }
+        _ => None,
+    }
+}
+
+/// The linearizable streams that `one` served and `other` did not.
+fn advantages(one: &Measurement, other: &Measurement) -> Vec<String> {
+    let served = one
+        .streams
+        .iter()
+        .filter(|it| it.level == LINEARIZABLE && it.after_grace.is_served());
+    let ahead = served.filter(|stream| {
+        let others = other.streams_of(stream.operation, LINEARIZABLE);
+        others
+            .iter()
+            .any(|it| it.role == stream.role && !it.after_grace.is_served())
+    });
+    ahead.map(Stream::name).collect()
+}
+
+impl Atlas {
+    /// The cells in which another store serves linearizable requests at a node where Quorate does not.
+    pub(super) fn losses(&self) -> Vec<String> {
+        self.differences(|one, other| !one.has_obligations && other.has_obligations)
+    }
+
+    /// The opposite of [`Atlas::losses`].
+    pub(super) fn wins(&self) -> Vec<String> {
+        self.differences(|one, other| one.has_obligations && !other.has_obligations)
+    }
+
+    fn differences(&self, is_compared: fn(&Measurement, &Measurement) -> bool) -> Vec<String> {
+        let all = &self.measurements;
+        let pairs = all
+            .iter()
+            .flat_map(|one| all.iter().map(move |other| (one, other)));
+        let pairs = pairs.filter(|(one, other)| one.cell == other.cell && is_compared(one, other));
+        let lines = pairs.filter_map(|(one, other)| {
+            let streams = advantages(one, other).join(", ");
+            (!streams.is_empty()).then(|| {
+                format!(
+                    "{}: {} serves, and {} does not: {streams}",
+                    one.cell, one.store, other.store
+                )
+            })
+        });
+        lines.collect()
+    }
+
+    fn problems(&self, list: fn(&Measurement) -> &[String]) -> Vec<String> {
+        let lines = self.measurements.iter().flat_map(|it| {
+            list(it)
+                .iter()
+                .map(move |problem| format!("{} on {}: {problem}", it.cell, it.store))
+        });
+        lines.collect()
+    }
+
+    pub(super) fn violations(&self) -> Vec<String> {
+        self.problems(|it| &it.violations)
+    }
+
+    pub(super) fn inconclusive_reasons(&self) -> Vec<String> {
+        [
+            self.inconclusive.clone(),
+            self.problems(|it| &it.inconclusive),
+        ]
+        .concat()
+    }
+
+    /// Broken if a check failed or Quorate lost a cell; otherwise open if a cell was not measured.
+    pub fn outcome(&self) -> Outcome {
+        if !self.violations().is_empty() || !self.losses().is_empty() {
+            Outcome::Broken
+        } else if self.inconclusive_reasons().is_empty() {
+            Outcome::Held
+        } else {
+            Outcome::Open
+        }
+    }
+}
