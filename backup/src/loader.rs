@@ -196,7 +196,8 @@ impl<'a> Loader<'a> {
     pub(crate) async fn add_page(&mut self, page: SavedPage) -> Result<(), BackupError> {
         self.end_request.floor = self.end_request.floor.max(page.floor);
         self.end_request.etcd_revision = self.end_request.etcd_revision.max(page.etcd_revision);
-        for lease in page.leases {
+        for mut lease in page.leases {
+            lease.owner = self.target_author(lease.owner);
             match lease.ended {
                 0 => self.leases.insert(lease.id, lease),
                 _ => self.leases.remove(&lease.id),
@@ -212,6 +213,14 @@ impl<'a> Loader<'a> {
         Ok(())
     }
 
+    /// The number that an author of the source has in the target cluster, or 0 if it is unknown.
+    fn target_author(&self, author: u32) -> u32 {
+        author
+            .checked_sub(1)
+            .and_then(|index| self.authors.get(index as usize).copied())
+            .unwrap_or(0)
+    }
+
     /// Appends the next version of a key.
     pub(crate) async fn add(&mut self, mut row: SavedRow) -> Result<(), BackupError> {
         for author in row
@@ -220,10 +229,7 @@ impl<'a> Loader<'a> {
             .map(|value| &mut value.author)
             .chain([&mut row.author])
         {
-            *author = author
-                .checked_sub(1)
-                .and_then(|index| self.authors.get(index as usize).copied())
-                .unwrap_or(0);
+            *author = self.target_author(*author);
         }
         if self.options.mode == Mode::Eventual {
             let count = self

@@ -357,6 +357,20 @@ async fn restore_preserves_authors_and_permissions() {
     let token = dev.expect_success(None, "token create ada").await.text();
     let ada = Some(&*token);
     dev.expect_success(ada, "delete k").await;
+    for line in [
+        "role add guest",
+        "role grant guest --prefix guest/ read,write",
+        "user add eve --role guest",
+        "role add jobs",
+        "role grant jobs --prefix jobs/ read,write",
+        "user add bob --role jobs",
+    ] {
+        dev.expect_success(None, line).await;
+    }
+    let bob = dev.expect_success(None, "token create bob").await.text();
+    let eve = dev.expect_success(None, "token create eve").await.text();
+    dev.expect_success(Some(&bob), "lease grant 3600 --id 7")
+        .await;
     dev.expect_success(ada, "put k 2 --level eventual:one")
         .await;
     dev.expect_failure(
@@ -389,5 +403,10 @@ async fn restore_preserves_authors_and_permissions() {
         dev.expect_success(ada, "history k --authors").await.text(),
         history
     );
+    // The lease still has its owner.
+    dev.expect_failure(Some(&eve), "put guest/1 v --lease 7", "lease")
+        .await;
+    dev.expect_success(Some(&bob), "put jobs/1 v --lease 7")
+        .await;
     dev.stop().await;
 }

@@ -36,6 +36,7 @@ fn saved(id: LeaseId, lease: &Lease) -> SavedLease {
         ttl: lease.ttl,
         granted: lease.granted.0,
         ended: 0,
+        owner: lease.owner.0,
     }
 }
 

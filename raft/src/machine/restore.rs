@@ -66,7 +66,7 @@ impl Machine {
                 ttl: saved.ttl,
                 renewed: entry,
                 remaining: saved.ttl,
-                owner: Author::NONE,
+                owner: Author(saved.owner),
             };
             self.leases.set(LeaseId(saved.id), lease);
         }

@@ -16,7 +16,7 @@ use quorate_gateway::request::key::any_keyspace;
 use quorate_proto::internal::{CatalogAccess, Load, backup_call::Call, load::Seal};
 use quorate_proto::v1;
 use quorate_types::{
-    Api, LeaseId, Mode, RangeId, Revision, key_at, user_interval, validate_keyspace_name,
+    Api, Author, LeaseId, Mode, RangeId, Revision, key_at, user_interval, validate_keyspace_name,
 };
 use tokio::time::Instant;
 
@@ -122,7 +122,10 @@ pub(super) async fn load_rows(
     if !keyspace.is_being_restored() {
         return Err(GatewayError::field("keyspace", "is not being restored"));
     }
-    let page = request.page.unwrap_or_default();
+    let mut page = request.page.unwrap_or_default();
+    for lease in &mut page.leases {
+        lease.owner = catalog.lease_owner(Author(lease.owner)).0;
+    }
     let newest = page.rows.iter().map(|row| row.revision).max();
     gateway.check_not_in_future(Revision(newest.unwrap_or(0)))?;
     let mut loads = split_by_range(keyspace, page);
