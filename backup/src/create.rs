@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::archive::backup_id_at;
 use crate::cluster::{survey, with_retries};
 use crate::collisions::Collisions;
+use crate::digest_scan::DigestScan;
 use crate::pass::{CONCURRENT_RANGES_MAX, Pass, ReplicaCursors, note_missing_writes, parts};
 use crate::{Archive, Backup, BackupError, Observer};
 
@@ -24,6 +25,10 @@ const HISTORY_START_DELAY: Duration = Duration::from_millis(500);
 const ATTEMPTS_MAX: u32 = 8;
 /// A continuous backup reports its lag when it exceeds this.
 const LAG_WARN_THRESHOLD: Duration = Duration::from_secs(10);
+/// A continuous backup pauses between two digest scans for this many intervals, or for `SCAN_PAUSE_FACTOR`
+/// times the duration of the last scan if that is longer.
+const SCAN_PAUSE_INTERVALS: u32 = 10;
+const SCAN_PAUSE_FACTOR: u32 = 100;
 
 /// Backs up one cluster to one location.
 pub struct BackupWriter<'a> {
@@ -61,6 +66,9 @@ struct ActiveBackup {
     cursors: Option<ReplicaCursors>,
     retention: v1::KeepHistoryRequest,
     retention_sent_at: Option<Instant>,
+    computes_digests: bool,
+    /// The scan that runs between passes. The first pass after its end records the result.
+    scan: Option<DigestScan>,
 }
 
 impl BackupWriter<'_> {
@@ -116,7 +124,21 @@ impl BackupWriter<'_> {
         let mut saved_at = started
             .checked_sub(Duration::from_micros(duration_us))
             .unwrap_or(started);
+        let pause_min = every.saturating_mul(SCAN_PAUSE_INTERVALS);
+        let (mut scanned_at, mut scan_time) = (started, Duration::ZERO);
         loop {
+            if let Some(backup) = &active.backup
+                && active.computes_digests
+                && active.scan.is_none()
+                && scanned_at.elapsed() >= pause_min.max(scan_time * SCAN_PAUSE_FACTOR)
+            {
+                active.scan = DigestScan::new(&backup.catalog, backup.last.through).ok();
+                scan_time = Duration::ZERO;
+            }
+            if let Some(scan) = &mut active.scan {
+                scan_time += self.advance_scan(scan, started + every).await;
+                scanned_at = Instant::now();
+            }
             sleep_until(started + every).await;
             started = Instant::now();
             let added = self.add_pass(active).await;
@@ -135,6 +157,25 @@ impl BackupWriter<'_> {
                 Err(error) => return error,
             }
         }
+    }
+
+    /// Reads at least one page of a digest scan, and more until the next pass is due. Returns the time that
+    /// the successful reads took.
+    async fn advance_scan(&self, scan: &mut DigestScan, until: Instant) -> Duration {
+        let (started, mut spent) = (Instant::now(), Duration::ZERO);
+        while let Some(request) = scan.next_request() {
+            match self.admin.read_rows(request).await {
+                Ok(page) => scan.add_page(page),
+                Err(error) if is_snapshot_gone(error.reason()) => scan.skip_keyspace(),
+                // The next pass reports an outage, and the scan continues after it.
+                Err(_) => break,
+            }
+            spent = started.elapsed();
+            if Instant::now() >= until {
+                break;
+            }
+        }
+        spent
     }
 
     /// Waits for `wait`, then starts a new backup. Retries until it succeeds.
@@ -246,14 +287,7 @@ impl BackupWriter<'_> {
                 Err(BackupError::ConcurrentWrite { .. }) => {
                     (active.backup, active.cursors) = (self.archive.backup(&active.id).await?, None)
                 }
-                Err(error)
-                    if matches!(
-                        error.reason(),
-                        Some(Reason::RevisionCollected | Reason::KeyspaceNotFound)
-                    ) =>
-                {
-                    sleep(HISTORY_START_DELAY).await
-                }
+                Err(error) if is_snapshot_gone(error.reason()) => sleep(HISTORY_START_DELAY).await,
                 done => return done,
             }
         }
@@ -296,6 +330,10 @@ impl BackupWriter<'_> {
         let catalog = last.catalog.clone().unwrap_or_default();
         if let Some(same) = previous.filter(|previous| previous.catalog == catalog) {
             (last.catalog, last.catalog_of) = (None, same.last.catalog_of);
+        }
+        if let Some(scan) = active.scan.take_if(|scan| scan.next_request().is_none()) {
+            last.earlier_through = scan.through;
+            last.earlier_digests.extend(scan.digests);
         }
         self.archive.add_manifest(&active.id, &last).await?;
         let backup = Backup {
@@ -363,7 +401,10 @@ impl BackupWriter<'_> {
             let retention = v1::KeepHistoryRequest {
                 holder: active.retention.holder,
                 incarnations,
-                from: retain_from,
+                from: active
+                    .scan
+                    .as_ref()
+                    .map_or(retain_from, |scan| scan.through),
             };
             self.retain_history(&retention).await?;
             (active.retention, active.retention_sent_at) = (retention, Some(Instant::now()));
@@ -382,9 +423,10 @@ impl BackupWriter<'_> {
                     .0,
             );
         }
+        active.computes_digests = survey_response.computes_digests;
         if active.cursors.is_none() {
             self.cover_acknowledged_writes(&catalog, &mut pass).await?;
-            // Digests take a scan of all keys, so the later passes of a continuous backup have none.
+            // Digests take a scan of all keys, which must not delay the later passes of a continuous backup.
             if survey_response.computes_digests {
                 let keyspaces = catalog.keyspaces.iter();
                 pass.digests = keyspaces
@@ -485,6 +527,13 @@ impl BackupWriter<'_> {
             })
             .await;
     }
+}
+
+fn is_snapshot_gone(reason: Option<Reason>) -> bool {
+    matches!(
+        reason,
+        Some(Reason::RevisionCollected | Reason::KeyspaceNotFound)
+    )
 }
 
 fn is_transient(error: &BackupError) -> bool {

@@ -16,6 +16,7 @@ mod cluster;
 mod collisions;
 mod contents;
 mod create;
+mod digest_scan;
 mod envelope;
 mod error;
 pub mod etcd;

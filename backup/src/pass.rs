@@ -1,7 +1,7 @@
 //! One pass over a cluster: reads the pages of all ranges at one revision and groups them into
 //! chunks.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,10 +9,10 @@ use futures::future::try_join_all;
 use prost::Message;
 use quorate_proto::internal::{Chunk, Draft, Manifest, Part, chunk::Item};
 use quorate_proto::v1::{self, ReadRowsRequest, RowCursor, SavedCatalog, SavedPage};
-use quorate_types::Mode;
 use tokio::time::Instant;
 
-use crate::cluster::{keyspace_options, with_retries};
+use crate::cluster::with_retries;
+use crate::digest_scan::DigestScan;
 use crate::{Backup, BackupError, BackupWriter};
 
 /// Target chunk size. The page that reaches it ends the chunk.
@@ -146,7 +146,7 @@ impl<'a> Pass<'a> {
                 done += 1;
             }
         }
-        pass.read_digests(&parts).await?;
+        pass.read_digests().await?;
         if pass.chunk_bytes > INLINE_BYTES_MAX {
             pass.store_chunk().await?;
         }
@@ -161,33 +161,20 @@ impl<'a> Pass<'a> {
 
     /// Has the nodes compute the digests of the keyspaces with a log, if the pass records digests. An
     /// `eventual` keyspace has no snapshot to read again, so its digest comes with its pages.
-    async fn read_digests(&mut self, parts: &[(Part, ReadRowsRequest)]) -> Result<(), BackupError> {
-        let mut wanted = BTreeSet::new();
-        for keyspace in self.manifest.catalog.iter().flat_map(|it| &it.keyspaces) {
-            if self.manifest.digests.contains_key(&keyspace.incarnation)
-                && keyspace_options(keyspace)?.mode != Mode::Eventual
-            {
-                wanted.insert(keyspace.incarnation);
-            }
+    async fn read_digests(&mut self) -> Result<(), BackupError> {
+        let Some(catalog) = self
+            .manifest
+            .catalog
+            .as_ref()
+            .filter(|_| !self.manifest.digests.is_empty())
+        else {
+            return Ok(());
+        };
+        let mut scan = DigestScan::new(catalog, self.manifest.through)?;
+        while let Some(request) = scan.next_request() {
+            scan.add_page(self.read(request).await?);
         }
-        // Start at each keyspace's first key and follow the ranges, whatever parts the pass has read.
-        for (part, first) in parts {
-            if !wanted.remove(&part.incarnation) {
-                continue;
-            }
-            let mut request = ReadRowsRequest {
-                keyspace: first.keyspace.clone(),
-                from: Some(RowCursor::default()),
-                through: self.manifest.through,
-                digest_only: true,
-                ..ReadRowsRequest::default()
-            };
-            while request.from.is_some() {
-                let mut page = self.read(request.clone()).await?;
-                self.add_digest(part.incarnation, &mut page);
-                request.from = page.next;
-            }
-        }
+        self.manifest.digests.extend(scan.digests);
         Ok(())
     }
 

@@ -26,6 +26,9 @@ pub(crate) struct Digests(BTreeMap<u64, (u64, ContentDigest)>);
 
 impl Digests {
     pub(crate) fn add(&mut self, pass: &Manifest) {
+        for (incarnation, digest) in &pass.earlier_digests {
+            self.0.insert(*incarnation, (pass.earlier_through, *digest));
+        }
         let digests = pass.digests.iter();
         self.0
             .extend(digests.map(|(incarnation, digest)| (*incarnation, (pass.through, *digest))));
@@ -283,6 +286,25 @@ mod tests {
                 restored(&archive, &backup, 3).await == digest(&source),
                 is_equal
             );
+        }
+    }
+
+    #[tokio::test]
+    async fn digests_from_between_passes_are_checked_at_their_own_revision() {
+        for (source, is_equal) in [("1", true), ("2", false)] {
+            let archive = Archive::in_memory();
+            add_pass(&archive, &["k"], vec![page(&[("a", "1")])], None).await;
+            let second = add_pass(&archive, &["k"], vec![page(&[("a", "2")])], None).await;
+            let third = Manifest {
+                number: 2,
+                through: 3,
+                earlier_through: 1,
+                earlier_digests: [(INCARNATION, digest(&[("a", source)]))].into(),
+                ..second.last
+            };
+            archive.add_manifest(ID, &third).await.unwrap();
+            let backup = archive.backup(ID).await.unwrap().unwrap();
+            assert_eq!(archive.verify(&backup, &Quiet).await.is_ok(), is_equal);
         }
     }
 
