@@ -6,9 +6,13 @@ use quorate_types::{Actor, Author, Dot, Timestamp, stable_hash};
 
 use crate::v1::{ContentDigest, SavedValue};
 
-/// Converts live values, preserving their order, which breaks ties between equal timestamps.
+/// Converts live values, preserving their order, which breaks ties between equal timestamps. Omits values
+/// whose lease is in a linked cluster: nothing would end them in a restored keyspace.
 pub fn saved_values<'a>(live: impl IntoIterator<Item = &'a (Dot, Value)>) -> Vec<SavedValue> {
-    let saved = live.into_iter().map(|(dot, value)| SavedValue {
+    let own = live
+        .into_iter()
+        .filter(|(dot, _)| !dot.actor.writes_leased_copies());
+    let saved = own.map(|(dot, value)| SavedValue {
         payload: value.payload.clone(),
         written_at: value.timestamp.0,
         expires_at: value.expiry.map_or(0, |at| at.0),

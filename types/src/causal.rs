@@ -102,9 +102,22 @@ impl Actor {
         }
     }
 
-    /// Whether [`Actor::for_link`] can return this actor.
+    /// Like [`Actor::for_link`], for copies of values that have a lease in the other cluster.
+    pub const fn for_leased_copies(random: u64) -> Actor {
+        Actor {
+            disk: 2 * Self::LINK_DISKS + random % Self::LINK_DISKS,
+            start: 1,
+        }
+    }
+
+    /// Whether [`Actor::for_leased_copies`] can return this actor. Its values must not outlive their link.
+    pub const fn writes_leased_copies(self) -> bool {
+        self.disk / Self::LINK_DISKS == 2 && self.start == 1
+    }
+
+    /// Whether a link assigns this actor's dots.
     pub const fn is_link(self) -> bool {
-        self.disk / Self::LINK_DISKS == 1 && self.start == 1
+        matches!(self.disk / Self::LINK_DISKS, 1 | 2) && self.start == 1
     }
 }
 

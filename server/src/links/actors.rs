@@ -13,11 +13,12 @@ use super::pairs::{dot_from_wire, dot_to_wire};
 const ACTORS_MAX: usize = 8_192;
 
 /// Assigns the next dot for a key of `range` whose causal context is `context`. The caller must store
-/// `actors` before it writes the dot.
+/// `actors` before it writes the dot. Copies of leased values have actors of their own.
 pub(super) fn next_dot(
     actors: &mut v1::LinkActors,
     range: u64,
     context: &Dots,
+    is_leased: bool,
     random: impl FnOnce() -> u64,
 ) -> Dot {
     let actors = &mut actors.actors;
@@ -27,14 +28,27 @@ pub(super) fn next_dot(
         let known = context.counters(last.actor);
         known.is_some_and(|counters| counters.gapless() == last.counter)
     };
-    let own = actors.iter().rposition(|entry| entry.range == range);
-    let found = own.or_else(|| actors.iter().rposition(is_inherited));
+    let fits =
+        |entry: &link_actors::Actor| last_of(entry).actor.writes_leased_copies() == is_leased;
+    let own = actors
+        .iter()
+        .rposition(|entry| entry.range == range && fits(entry));
+    let found = own.or_else(|| {
+        actors
+            .iter()
+            .rposition(|entry| fits(entry) && is_inherited(entry))
+    });
     let next = found
         .map(|at| last_of(&actors.remove(at)))
         .map(|last| Dot::new(last.actor, last.counter + 1));
     // The range can know the next dot only if the link's state was rolled back.
     let next = next.filter(|dot| !context.contains(*dot));
-    let dot = next.unwrap_or_else(|| Dot::new(Actor::for_link(random()), 1));
+    let new_actor = if is_leased {
+        Actor::for_leased_copies
+    } else {
+        Actor::for_link
+    };
+    let dot = next.unwrap_or_else(|| Dot::new(new_actor(random()), 1));
     if actors.len() >= ACTORS_MAX {
         actors.remove(0);
     }
@@ -54,7 +68,7 @@ mod tests {
         let mut actors = v1::LinkActors::default();
         let dot = |actor, counter| Dot::new(Actor::for_link(actor), counter);
         let mut next =
-            |range, context: &Dots, random| next_dot(&mut actors, range, context, || random);
+            |range, context: &Dots, random| next_dot(&mut actors, range, context, false, || random);
         assert_eq!(next(10, &Dots::new(), 1), dot(1, 1));
         assert_eq!(next(10, &Dots::new(), 2), dot(1, 2));
         assert_eq!(next(11, &Dots::new(), 3), dot(3, 1));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use prost::Message;
 use quorate_cluster::catalog::{CatalogView, with_keyspace};
-use quorate_cluster::links::{check_can_link, with_copy_promoted, with_link, without_link};
+use quorate_cluster::links::{check_can_link, with_copy_promoted, with_link};
 use quorate_cluster::version::{COPY_LEASES_VERSION, LINK_DOTS_VERSION};
 use quorate_gateway::Gateway;
 use quorate_gateway::admin::keyspaces::{catalog_error, default_options};
@@ -17,6 +17,7 @@ use quorate_types::{Api, KeyspaceOptions, Mode, chain};
 use tokio::time::Instant;
 
 use super::LinkError;
+use super::leased_copies::with_link_dropped;
 use super::origins::may_share_amounts;
 use super::side::{Side, credentials_dir, describe};
 use super::state::LinkState;
@@ -234,7 +235,7 @@ pub(crate) async fn drop_link(
     let remove = if request.promote {
         with_copy_promoted
     } else {
-        without_link
+        with_link_dropped
     };
     let changed = gateway
         .boxed()

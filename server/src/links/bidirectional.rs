@@ -12,13 +12,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::try_join;
 use futures::{StreamExt, stream};
+use quorate_cluster::catalog::KeyspaceView;
 use quorate_cluster::version::LINK_DOTS_VERSION;
 use quorate_gateway::request::key::keyspace;
 use quorate_proto::v1::link_step_request::{Read, Step, Write};
 use quorate_proto::v1::link_step_response::{self, Written};
 use quorate_proto::v1::{self, linked_key};
-use quorate_types::causal::KeyState;
-use quorate_types::{encode_key, position_of};
+use quorate_types::causal::{Actor, KeyState};
+use quorate_types::{decode_key, encode_key, key_at, position_of};
 use tokio::time::Instant;
 
 use super::actors::next_dot;
@@ -26,7 +27,7 @@ use super::origins::Labels;
 use super::pairs::{Change, Key, Pair, Plan, dot_from_wire, dot_to_wire};
 use super::side::{Side, Sides, both_support, describe, next_update};
 use super::state::LinkState;
-use super::{LinkError, compare};
+use super::{LinkError, compare, leases};
 
 /// A batch ends with the key that brings its pairs and values to this number. That bounds its transactions.
 const BATCH_PAIRS: usize = 50_000;
@@ -60,7 +61,7 @@ impl ComparePass {
 struct Replicator<'a> {
     sides: &'a Sides,
     state: &'a mut LinkState,
-    is_typed: bool,
+    keyspace: &'a KeyspaceView,
     labels: Labels,
     /// The link's actors in each cluster. `None` if a cluster does not accept their dots yet.
     actors: Option<[v1::LinkActors; 2]>,
@@ -85,7 +86,7 @@ pub(super) async fn replicate(
     let mut replicator = Replicator {
         sides,
         state,
-        is_typed: keyspace.options.conflict.is_typed(),
+        keyspace,
         labels: Labels::default(),
         actors: None,
         pending: BTreeSet::new(),
@@ -203,7 +204,7 @@ impl Replicator<'_> {
         let sides = local_data.iter().zip(&remote_data);
         for ((position, row), (here, there)) in positions.iter().zip(stored).zip(sides) {
             let key = Key {
-                is_typed: self.is_typed,
+                is_typed: self.keyspace.options.conflict.is_typed(),
                 labels: self.labels,
                 states: [&here.state, &there.state],
             };
@@ -223,6 +224,13 @@ impl Replicator<'_> {
             return Err(LinkError::Other(
                 "the response lacks the requested keys".to_owned(),
             ));
+        }
+        if batch.iter().any(|item| item.plan.removes_orphans) {
+            // Fails if the copies may be those of a worker that has taken over since the pairs were read.
+            self.state.save().await?;
+        }
+        if self.actors.is_some() {
+            self.mark_leased_adds(&mut batch).await?;
         }
         self.store_pending_pairs(&mut batch).await?;
         let (received, sent) = try_join(write(local, 0, &batch), write(remote, 1, &batch)).await?;
@@ -256,6 +264,35 @@ impl Replicator<'_> {
         Ok(batch.len())
     }
 
+    /// Marks the new values of a batch that have a lease in their source. Only a write through the log can.
+    async fn mark_leased_adds(&self, batch: &mut [BatchKey<'_>]) -> Result<(), LinkError> {
+        for (source, target) in [(0, 1), (1, 0)] {
+            let (mut adds, mut versions) = (Vec::new(), Vec::new());
+            for item in batch.iter_mut() {
+                for add in &mut item.plan.changes[target].adds {
+                    if add.source.actor != Actor::LOG || add.dot.is_some() {
+                        continue;
+                    }
+                    let encoded = key_at(self.keyspace.id, item.position);
+                    if let Some((_, key)) =
+                        decode_key(&self.keyspace.options.partitioning, &encoded)
+                    {
+                        let revision = add.source.counter;
+                        versions.push(v1::LinkVersion { key, revision });
+                        adds.push(add);
+                    }
+                }
+            }
+            if !adds.is_empty() {
+                let found = leases::look_up(&self.sides[source], versions).await?;
+                for (add, lease) in adds.into_iter().zip(found) {
+                    add.is_leased = lease.id != 0;
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Assigns the dots of a batch's new values, and stores their pairs together with the actors. The earlier
     /// pairs stay until the changes are applied.
     async fn store_pending_pairs(&mut self, batch: &mut [BatchKey<'_>]) -> Result<(), LinkError> {
@@ -266,11 +303,12 @@ impl Replicator<'_> {
         let mut rows = Vec::new();
         for item in batch.iter_mut() {
             let (ranges, states) = (item.ranges, item.key.states);
-            let new_pairs = item.plan.assign_dots(|side| {
+            let new_pairs = item.plan.assign_dots(|side, add| {
                 next_dot(
                     &mut actors[side],
                     ranges[side],
                     states[side].context(),
+                    add.is_leased,
                     || node.random(),
                 )
             });

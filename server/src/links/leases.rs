@@ -146,19 +146,28 @@ pub(super) async fn leases_of(
     Ok(ids.into_iter().map(lease).collect())
 }
 
+/// Returns the lease that each version has in one cluster.
+pub(super) async fn look_up(
+    side: &Side,
+    versions: Vec<v1::LinkVersion>,
+) -> Result<Vec<Lease>, LinkError> {
+    let count = versions.len();
+    let leases = side.step(Step::Leases(Leases { versions })).await?.leases;
+    if leases.len() != count {
+        return Err(LinkError::Other(
+            "the response lacks the leases of some keys".to_owned(),
+        ));
+    }
+    Ok(leases)
+}
+
 /// Grants in the copy the leases that these versions have in the source. Returns the ID of each version's
 /// lease, or 0.
 pub(super) async fn grant_for(
     [local, remote]: &Sides,
     versions: Vec<v1::LinkVersion>,
 ) -> Result<Vec<u64>, LinkError> {
-    let count = versions.len();
-    let leases = remote.step(Step::Leases(Leases { versions })).await?.leases;
-    if leases.len() != count {
-        return Err(LinkError::Other(
-            "the response lacks the leases of some keys".to_owned(),
-        ));
-    }
+    let leases = look_up(remote, versions).await?;
     let distinct = BTreeMap::from_iter(
         leases
             .iter()

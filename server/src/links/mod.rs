@@ -6,12 +6,14 @@
 //! `pairs` decides which changes each side applies. `actors` assigns the dots of those changes, and `origins`
 //! identifies the amounts of counters. `leases` carries leases to a copy. `side` sends steps to either
 //! cluster, `steps` serves them, `state` holds the durable state, and `admin` has the operator commands.
+//! `leased_copies` removes the values whose lease is in the other cluster when a bidirectional link ends.
 
 mod actors;
 mod admin;
 mod bidirectional;
 mod compare;
 mod copy;
+mod leased_copies;
 mod leases;
 mod origins;
 mod pairs;
@@ -37,6 +39,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
 pub(crate) use self::admin::{create_link, drop_link, list_links};
+use self::leased_copies::{clean_up, cleanups};
 pub(crate) use self::leases::leases_on_replica;
 use self::side::Side;
 use self::state::LinkState;
@@ -62,16 +65,23 @@ enum LinkError {
     Other(String),
 }
 
+/// A task for the link with this ID.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Job {
+    Replication(u64),
+    Cleanup(u64),
+}
+
 /// Runs the links whenever this node leads the meta range, until the gateway stops.
 pub(crate) async fn run(gateway: WeakGateway) {
     let Some(mut catalogs) = gateway.upgrade().map(|it| it.node().watch_catalog()) else {
         return;
     };
-    let (mut tasks, mut workers) = (JoinSet::new(), BTreeMap::<u64, AbortHandle>::new());
+    let (mut tasks, mut workers) = (JoinSet::new(), BTreeMap::<Job, AbortHandle>::new());
     loop {
         if workers.is_empty()
             && catalogs
-                .wait_for(|it| it.links().next().is_some())
+                .wait_for(|it| it.links().next().is_some() || cleanups(it).next().is_some())
                 .await
                 .is_err()
         {
@@ -90,8 +100,13 @@ pub(crate) async fn run(gateway: WeakGateway) {
                 .links()
                 .filter(|link| is_leader && link.kind() != Kind::Joined)
         };
-        workers.retain(|id, task| {
-            let stays = wanted().any(|link| link.id == *id) && !task.is_finished();
+        let scheduled = || cleanups(&catalog).filter(|_| is_leader);
+        workers.retain(|job, task| {
+            let stays = !task.is_finished()
+                && match job {
+                    Job::Replication(id) => wanted().any(|link| link.id == *id),
+                    Job::Cleanup(id) => scheduled().any(|(link_id, _)| link_id == *id),
+                };
             if !stays {
                 task.abort();
             }
@@ -99,7 +114,13 @@ pub(crate) async fn run(gateway: WeakGateway) {
         });
         for link in wanted() {
             let begin = || tasks.spawn(run_link(gateway.clone(), link.clone()));
-            workers.entry(link.id).or_insert_with(begin);
+            workers
+                .entry(Job::Replication(link.id))
+                .or_insert_with(begin);
+        }
+        for (id, keyspace) in scheduled() {
+            let begin = || tasks.spawn(clean_up(gateway.clone(), id, keyspace.clone()));
+            workers.entry(Job::Cleanup(id)).or_insert_with(begin);
         }
         while tasks.try_join_next().is_some() {}
         drop(gateway);

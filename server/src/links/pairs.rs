@@ -3,8 +3,8 @@
 //! A dot has meaning only within one cluster, so a replicated value has a dot in each, and the link stores
 //! the pair. A value without a pair is new, and is copied to the other cluster. If a cluster's causal context
 //! contains its dot of a pair but the value is gone, a write there has seen and replaced the value, so it is
-//! removed from the other cluster too. Apart from that, only duplicates are ever removed. Concurrent writes
-//! therefore remain siblings, as they do within one cluster.
+//! removed from the other cluster too. Apart from that, only duplicates and the leased copies of earlier links
+//! are ever removed. Concurrent writes therefore remain siblings, as they do within one cluster.
 //!
 //! A pair is stored as *pending* before its value is written, with a dot that the link assigns (`actors`). After
 //! a crash, the target's context therefore shows whether the value never arrived or was replaced there. The
@@ -58,6 +58,8 @@ pub(super) struct Add {
     /// Its dot on this side, once the link has assigned one.
     pub(super) dot: Option<Dot>,
     pub(super) value: Value,
+    /// Whether it has a lease on the other side.
+    pub(super) is_leased: bool,
 }
 
 /// The change that one side must apply to a key.
@@ -78,16 +80,36 @@ pub(super) struct Plan {
     pub(super) changes: [Change; 2],
     /// Whether work remains for another round.
     pub(super) is_partial: bool,
+    /// Whether a change removes a leased copy because it has no pair.
+    pub(super) removes_orphans: bool,
 }
 
 impl Plan {
+    /// Removes the leased copies that an earlier link left. An original that still exists is copied again.
+    fn remove_orphans(&mut self, unpaired: &mut [BTreeMap<Dot, &Value>; 2]) {
+        for (change, values) in self.changes.iter_mut().zip(unpaired) {
+            values.retain(|dot, _| {
+                let is_orphan = dot.actor.writes_leased_copies();
+                if is_orphan {
+                    change.replaces.insert(*dot);
+                    self.removes_orphans = true;
+                }
+                !is_orphan
+            });
+        }
+    }
+
     /// Gives each add without a dot the one that `next_dot` returns for its side. Returns the new pairs, which
     /// must be stored before the changes are applied.
-    pub(super) fn assign_dots(&mut self, mut next_dot: impl FnMut(usize) -> Dot) -> Vec<Pair> {
+    pub(super) fn assign_dots(
+        &mut self,
+        mut next_dot: impl FnMut(usize, &Add) -> Dot,
+    ) -> Vec<Pair> {
         let mut new_pairs = Vec::new();
         for (side, change) in self.changes.iter_mut().enumerate() {
             for add in change.adds.iter_mut().filter(|add| add.dot.is_none()) {
-                let pair = Pair::of_copy(add.source, side, *add.dot.insert(next_dot(side)));
+                let dot = next_dot(side, add);
+                let pair = Pair::of_copy(add.source, side, *add.dot.insert(dot));
                 self.pairs.push(pair);
                 new_pairs.push(Pair {
                     pending: Some(side),
@@ -135,6 +157,7 @@ impl Key<'_> {
             source,
             dot: None,
             value,
+            is_leased: false,
         }
     }
 
@@ -190,6 +213,7 @@ impl Key<'_> {
                 }
             }
         }
+        plan.remove_orphans(&mut unpaired);
         let identities = |side: usize| {
             Vec::from_iter(
                 unpaired[side]

@@ -8,7 +8,7 @@ use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use prost::Message;
 use quorate_cluster::catalog::KeyspaceView;
-use quorate_cluster::links::{with_link, without_link};
+use quorate_cluster::links::with_link;
 use quorate_cluster::version::COPY_LEASES_VERSION;
 use quorate_eventual::{
     EventualError, ReadRequest, ScanRequest, SessionDots, SessionRequirement, WriteRequest,
@@ -30,6 +30,7 @@ use quorate_types::{
 };
 use tokio::time::Instant;
 
+use super::leased_copies::{check_still_linked, supports_leases, with_link_dropped};
 use super::leases::{lease_ids, leases_of};
 use super::pairs::{ADDS_MAX, dot_from_wire, dot_to_wire, hash_of, hash_of_values};
 use crate::links::execute_for_link;
@@ -97,7 +98,7 @@ pub(crate) async fn link_step(
                 gateway
                     .boxed()
                     .change_catalog(deadline, &keyspace.name, &|base| {
-                        Ok(without_link(base, link))
+                        Ok(with_link_dropped(base, link))
                     })
                     .await?;
             }
@@ -117,11 +118,14 @@ pub(crate) async fn link_step(
                 bytes += key.encoded_len();
                 response.keys.push(key);
             }
+            if supports_leases(&keyspace.options) {
+                check_still_linked(gateway, request.link, &response.keys, deadline).await?;
+            }
         }
         Step::Leases(asked) => {
             if asked.versions.len() > PAGE_KEYS || !reports_leases(gateway, keyspace) {
                 let problem = format!(
-                    "requires at most {PAGE_KEYS} keys of a strong keyspace, and cluster version \
+                    "requires at most {PAGE_KEYS} keys of a keyspace with a log, and cluster version \
                      {COPY_LEASES_VERSION}"
                 );
                 return Err(GatewayError::field("leases", problem));
@@ -129,18 +133,32 @@ pub(crate) async fn link_step(
             response.leases = leases_of(gateway, &keyspace.name, &asked.versions, deadline).await?;
         }
         Step::Write(_) if link.is_none() || keyspace.options.mode == Mode::Strong => {
-            let problem = "this cluster has dropped its end of the link; drop the other end too, or create a new \
-                     link";
-            return Err(GatewayError::field("link", problem));
+            return Err(link_dropped());
         }
         Step::Write(write) => {
-            let writes = stream::iter(write.changes)
-                .map(|change| apply_change(gateway, keyspace, change, deadline));
-            response.written = writes.buffered(CONCURRENCY).try_collect().await?;
+            response.written = apply_changes(gateway, keyspace, write.changes, deadline).await?;
         }
     }
     response.now = gateway.node().now().0;
     Ok(response)
+}
+
+/// The error for a step of a link that this cluster no longer has.
+pub(super) fn link_dropped() -> GatewayError {
+    let problem = "this cluster has dropped its end of the link; drop the other end too, or create a new link";
+    GatewayError::field("link", problem)
+}
+
+/// Applies changes to different keys, and returns their results in order.
+pub(super) async fn apply_changes(
+    gateway: &Gateway,
+    keyspace: &KeyspaceView,
+    changes: Vec<v1::LinkChange>,
+    deadline: Instant,
+) -> Result<Vec<Written>, GatewayError> {
+    let writes =
+        stream::iter(changes).map(|change| apply_change(gateway, keyspace, change, deadline));
+    writes.buffered(CONCURRENCY).try_collect().await
 }
 
 /// Returns one page of key hashes from `start` up to, but excluding, `end`.
@@ -154,8 +172,27 @@ async fn hashes(
     if keyspace.options.mode == Mode::Strong {
         return strong_hashes(gateway, keyspace, start, end, deadline).await;
     }
+    let (states, resume) = scan_states(gateway, keyspace, &start, end, deadline).await?;
+    let now = gateway.node().now();
+    let rows = states.iter().filter_map(|(key, state)| {
+        let (position, state) = (position_of(key), visible(keyspace, state, now));
+        let values = state.live().map(|(_, value)| value);
+        let hash = hash_of_values(&position, keyspace.options.conflict.is_typed(), values)?;
+        Some(Row { position, hash })
+    });
+    Ok((rows.collect(), resume))
+}
+
+/// Returns one page of the eventual store by encoded key, and the start of the next page (empty after the last).
+pub(super) async fn scan_states(
+    gateway: &Gateway,
+    keyspace: &KeyspaceView,
+    start: &Bytes,
+    end: &Bytes,
+    deadline: Instant,
+) -> Result<(Vec<(Bytes, KeyState)>, Bytes), GatewayError> {
     let wanted = KeyInterval {
-        start: key_at(keyspace.id, &start),
+        start: key_at(keyspace.id, start),
         end: if end.is_empty() {
             Bytes::new()
         } else {
@@ -175,24 +212,18 @@ async fn hashes(
         wanted: SessionRequirement::default(),
         deadline,
     });
-    let (page, now) = (page.await?, gateway.node().now());
-    let rows = page.rows.iter().filter_map(|(key, state)| {
-        let (position, state) = (position_of(key), visible(keyspace, state, now));
-        let values = state.live().map(|(_, value)| value);
-        let hash = hash_of_values(&position, keyspace.options.conflict.is_typed(), values)?;
-        Some(Row { position, hash })
-    });
+    let page = page.await?;
     let is_last = keys.end == wanted.end
         || keyspace
             .ranges
             .last()
             .is_some_and(|last| last.id == range.id);
     let resume = page.resume.clone().or(Some(keys.end).filter(|_| !is_last));
-    Ok((rows.collect(), position_of(&resume.unwrap_or_default())))
+    Ok((page.rows, position_of(&resume.unwrap_or_default())))
 }
 
 fn reports_leases(gateway: &Gateway, keyspace: &KeyspaceView) -> bool {
-    keyspace.options.mode == Mode::Strong
+    keyspace.options.mode != Mode::Eventual
         && gateway.node().catalog().cluster_version() >= COPY_LEASES_VERSION
 }
 

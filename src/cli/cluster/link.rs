@@ -61,6 +61,7 @@ source to make it a copy of this cluster.")]
     #[command(after_help = "Example:
   quorate link drop east
 
+Each cluster deletes the values whose lease is in the other cluster.
 If you link the keyspaces again, values that were deleted or replaced in between reappear.")]
     Drop {
         /// Link name
