@@ -109,7 +109,7 @@ impl Run {
     }
 
     /// Waits until the continuous backup covers the current time.
-    async fn await_follower(&mut self, cluster: usize) -> Verdict<Backup> {
+    pub async fn await_follower(&mut self, cluster: usize) -> Verdict<Backup> {
         let now = self.now();
         let follower = self.followers.get_mut(&cluster).unwrap();
         loop {

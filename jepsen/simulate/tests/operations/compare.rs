@@ -138,7 +138,6 @@ impl Run {
         let may_remain =
             |end: Timestamp| now < end.max(self.disrupted_at).saturating_add(DELETION_DELAY);
         match expiry {
-            Expiry::Unknown => true,
             Expiry::Never => found.expires_at.flatten().is_none(),
             Expiry::Between(from, to) => {
                 let window = from.saturating_sub(TIME_TOLERANCE)..to.saturating_add(TIME_TOLERANCE);

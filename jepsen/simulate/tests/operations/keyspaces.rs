@@ -23,6 +23,16 @@ impl Run {
             _ => self.pick(&["siblings", "last_write_wins", "counter", "set", "map"]),
         };
         let partitioning = self.pick(&["ordered", "ordered", "hash(2)"]);
+        self.create_with(target, mode, conflict, partitioning).await
+    }
+
+    pub async fn create_with(
+        &mut self,
+        target: Target,
+        mode: &str,
+        conflict: &str,
+        partitioning: &str,
+    ) -> Verdict {
         let options = KeyspaceOptions {
             mode: mode.parse().unwrap(),
             conflict: conflict.parse().unwrap(),

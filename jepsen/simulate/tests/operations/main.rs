@@ -6,7 +6,8 @@
 //! model, which is a map for each keyspace.
 //!
 //! `run` draws the steps. `writes`, `keyspaces`, `links`, `backups` and `feeds` execute them, and `compare`
-//! checks the clusters against `model`. `cluster` and `network` are the simulated environment.
+//! checks the clusters against `model`. `cluster` and `network` are the simulated environment. `mix` weights the
+//! steps, and `scenarios` has fixed sequences.
 //!
 //! `QUORATE_SEEDS` sets the number of seeds, and `QUORATE_SEED` the first one.
 
@@ -18,9 +19,11 @@ mod compare;
 mod feeds;
 mod keyspaces;
 mod links;
+mod mix;
 mod model;
 mod network;
 mod run;
+mod scenarios;
 mod writes;
 
 use std::collections::BTreeMap;

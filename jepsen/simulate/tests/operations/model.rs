@@ -34,9 +34,6 @@ pub enum Expiry {
         until: Timestamp,
         owner: Option<(usize, LeaseId)>,
     },
-    /// The key had a lease in the other cluster of a bidirectional link, which does not replicate leases. It
-    /// stays if the link ended first.
-    Unknown,
 }
 
 impl Cell {
@@ -44,7 +41,7 @@ impl Cell {
     pub fn is_live(&self, now: Timestamp) -> bool {
         match self.expiry {
             Expiry::Never => true,
-            Expiry::Unknown => false,
+
             Expiry::Between(until, _) | Expiry::Lease { until, .. } => {
                 now.saturating_add(TIME_TOLERANCE) < until
             }
@@ -100,20 +97,19 @@ impl Keyspace {
     }
 
     /// Separates the keyspace in `cluster` from its link. Keys with a lease may then be deleted at any time.
-    /// In a strong keyspace they must not stay forever.
+    /// They must not stay forever.
     pub fn orphan_leases(&mut self, cluster: usize) {
-        let is_strong = self.is_strong();
         for cell in self.contents.values_mut() {
             cell.expiry = match cell.expiry {
                 Expiry::Lease {
                     owner: Some((owner, _)),
                     ..
                 } if owner == cluster => cell.expiry,
-                Expiry::Lease { .. } if is_strong => Expiry::Lease {
+                Expiry::Lease { .. } => Expiry::Lease {
                     until: Timestamp::ZERO,
                     owner: None,
                 },
-                Expiry::Lease { .. } => Expiry::Unknown,
+
                 other => other,
             };
         }

@@ -18,6 +18,7 @@ use crate::backups::{Follower, RestorePoint};
 use crate::cluster::Cluster;
 use crate::feeds::Feed;
 use crate::links::Link;
+use crate::mix::{Mix, Step};
 use crate::model::Keyspace;
 use crate::network::Network;
 
@@ -105,6 +106,7 @@ pub struct Outcome {
 
 pub struct Run {
     rng: SeededRng,
+    pub mix: Mix,
     network: Network,
     pub clusters: Vec<Cluster>,
     /// The backup location of each cluster. A cluster's replacement uses the same one.
@@ -124,19 +126,27 @@ pub struct Run {
 }
 
 pub fn run_seed(seed: u64) -> Outcome {
+    run_steps(seed, Run::all_steps)
+}
+
+/// Runs `steps` in a new simulation.
+pub fn run_steps(
+    seed: u64,
+    steps: impl AsyncFnOnce(&mut Run) -> Verdict + Send + 'static,
+) -> Outcome {
     let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
-    let thread = thread.spawn(move || run_in_this_thread(seed));
+    let thread = thread.spawn(move || run_in_this_thread(seed, steps));
     thread.unwrap().join().unwrap()
 }
 
-fn run_in_this_thread(seed: u64) -> Outcome {
+fn run_in_this_thread(seed: u64, steps: impl AsyncFnOnce(&mut Run) -> Verdict) -> Outcome {
     record_panics();
     seed_thread(Some(seed));
     let runtime = seeded_runtime(seed);
     let mut outcome = LocalSet::new().block_on(&runtime, async {
         let mut run = Run::new(seed);
         simulate_in_thread(Some(Arc::new(run.network.clone())));
-        run.outcome.violation = Box::pin(run.all_steps()).await.err();
+        run.outcome.violation = Box::pin(steps(&mut run)).await.err();
         std::mem::take(&mut run.outcome)
     });
     outcome.violation = take_panics().into_iter().next().or(outcome.violation);
@@ -147,8 +157,10 @@ fn run_in_this_thread(seed: u64) -> Outcome {
 
 impl Run {
     fn new(seed: u64) -> Run {
+        let mut rng = SeededRng::new(seed);
         Run {
-            rng: SeededRng::new(seed),
+            mix: Mix::draw(&mut rng),
+            rng,
             network: Network::new(!seed),
             clusters: Vec::new(),
             archives: [Archive::in_memory(), Archive::in_memory()].map(Arc::new),
@@ -167,14 +179,19 @@ impl Run {
         }
     }
 
-    async fn all_steps(&mut self) -> Verdict {
-        // Most combinations need no replication, and one node runs several times faster.
-        let nodes = self.pick(&[1, 1, 1, 1, 3]);
+    pub async fn start_clusters(&mut self, nodes: usize) -> Verdict {
         self.log(format!("two clusters of {nodes} nodes"));
         for cluster in 0..2 {
             let started = self.bootstrap(cluster, nodes).await?;
             self.clusters.push(started);
         }
+        Ok(())
+    }
+
+    async fn all_steps(&mut self) -> Verdict {
+        // Most combinations need no replication, and one node runs several times faster.
+        let nodes = if self.one_in(8) { 3 } else { 1 };
+        self.start_clusters(nodes).await?;
         for _ in 0..STEPS {
             let done = timeout(STEP_TIMEOUT, Box::pin(self.step())).await;
             done.or_violation("finish the step")??;
@@ -207,32 +224,32 @@ impl Run {
                 _ => self.create(target).await,
             };
         }
-        match self.below(100) {
-            0..43 => self.write(target).await,
-            43 => self.toggle_follower(target.cluster).await,
-            44..53 => self.alter(target).await,
-            53..57 => self.index(target).await,
-            57..62 => self.split(target).await,
-            62..64 => self.merge(target).await,
-            64..68 if self.links.contains_key(target.name) => self.unlink(target.name).await,
-            64..68 => self.link(target).await,
-            68..72 => self.backup(target.cluster).await,
-            72..75 => self.recover_keyspace(target).await,
-            75..77 => self.replace_cluster(target.cluster).await,
-            77..79 => self.drop_keyspace(target).await,
-            79..84 => self.feed(target).await,
-            84..91 => self.crash(target.cluster).await,
-            91..94 => {
+        match self.pick(&self.mix.steps.clone()) {
+            Step::Write => self.write(target).await,
+            Step::Follow => self.toggle_follower(target.cluster).await,
+            Step::Alter => self.alter(target).await,
+            Step::Index => self.index(target).await,
+            Step::Split => self.split(target).await,
+            Step::Merge => self.merge(target).await,
+            Step::Link if self.links.contains_key(target.name) => self.unlink(target.name).await,
+            Step::Link => self.link(target).await,
+            Step::Backup => self.backup(target.cluster).await,
+            Step::Recover => self.recover_keyspace(target).await,
+            Step::Replace => self.replace_cluster(target.cluster).await,
+            Step::Drop => self.drop_keyspace(target).await,
+            Step::Feed => self.feed(target).await,
+            Step::Crash => self.crash(target.cluster).await,
+            Step::Partition => {
                 self.set_partitioned(!self.is_partitioned);
                 Ok(())
             }
-            94..96 => {
+            Step::Wait => {
                 let seconds = self.pick(&[1, 3, 10]);
                 self.log(format!("wait {seconds} s"));
                 sleep(Duration::from_secs(seconds)).await;
                 Ok(())
             }
-            _ => self.compare(target).await,
+            Step::Compare => self.compare(target).await,
         }
     }
 
@@ -241,7 +258,7 @@ impl Run {
     }
 
     /// Cuts the power of one node or of all, while the previous step's background work is in flight.
-    async fn crash(&mut self, cluster: usize) -> Verdict {
+    pub async fn crash(&mut self, cluster: usize) -> Verdict {
         sleep(Duration::from_millis(self.below(200))).await;
         let count = self.clusters[cluster].len();
         let one = self.below(count as u64) as usize;
@@ -251,6 +268,22 @@ impl Run {
         self.clusters[cluster].start().await?;
         self.disrupt();
         Ok(())
+    }
+
+    /// Sometimes breaks the connection between the clusters, while a link may be replicating the last write.
+    pub async fn maybe_interrupt(&mut self, target: Target) {
+        if self.links.contains_key(target.name)
+            && !self.is_partitioned
+            && self.below(100) < self.mix.interruption_percent
+        {
+            sleep(Duration::from_millis(self.below(120))).await;
+            self.set_partitioned(true);
+            // Otherwise the partition lasts until a later step ends it.
+            if !self.one_in(4) {
+                sleep(Duration::from_millis(self.below(500))).await;
+                self.set_partitioned(false);
+            }
+        }
     }
 
     pub async fn stop_nodes(&mut self, cluster: usize, nodes: std::ops::Range<usize>) {

@@ -45,9 +45,10 @@ impl Run {
             target = target.peer();
         }
         for _ in 0..=self.below(3) {
-            let key = self.pick(&KEYS);
+            let key = self.pick(&self.mix.keys.clone());
             if self.claim_key(target, key) {
                 self.write_key(target, key).await?;
+                self.maybe_interrupt(target).await;
             }
         }
         Ok(())

@@ -1,0 +1,152 @@
+//! Fixed sequences of steps, for cases that few seeds reach or that the model does not cover.
+
+use std::time::Duration;
+
+use futures::TryStreamExt;
+use futures::future::try_join_all;
+use quorate_client::{Entry, ScanOptions, WriteOptions};
+use quorate_proto::v1;
+use tokio::time::sleep;
+
+use crate::run::{POLL_INTERVAL, Run, Target, Verdict, run_steps};
+
+const EAST: Target = Target {
+    cluster: 0,
+    name: "carts",
+};
+const WEST: Target = Target { cluster: 1, ..EAST };
+/// Longer than a link takes to catch up, and than the cleanup after a dropped link.
+const SETTLE_TIME: Duration = Duration::from_secs(14);
+
+/// Runs steps on two clusters, with a mixed keyspace in the east.
+fn scenario(steps: impl AsyncFnOnce(&mut Run) -> Verdict + Send + 'static) {
+    let outcome = run_steps(0, async move |run| {
+        run.start_clusters(1).await?;
+        run.create_with(EAST, "mixed", "siblings", "ordered")
+            .await?;
+        Box::pin(steps(run)).await
+    });
+    assert_eq!(outcome.violation, None, "{}", outcome.log.join("\n"));
+}
+
+/// The keys that the log has, separated by spaces.
+async fn keys(run: &Run, target: Target) -> String {
+    let client = run.client(target);
+    let entries: Vec<Entry> = client
+        .scan_all(ScanOptions::default())
+        .try_collect()
+        .await
+        .unwrap();
+    Vec::from_iter(entries.iter().map(|it| String::from_utf8_lossy(&it.key))).join(" ")
+}
+
+async fn expect_keys(run: &Run, east: &str, west: &str) {
+    sleep(SETTLE_TIME).await;
+    assert_eq!([keys(run, EAST).await, keys(run, WEST).await], [east, west]);
+}
+
+/// Links the clusters, and writes a plain key and a key with a long lease in each cluster.
+async fn link_with_leases(run: &mut Run) -> Verdict {
+    run.link(WEST).await?;
+    for (target, key) in [(EAST, "east"), (WEST, "west")] {
+        let client = run.client(target);
+        let lease = client
+            .grant_lease(Duration::from_secs(3_600), None)
+            .await
+            .unwrap();
+        let options = WriteOptions {
+            lease: Some(lease.id),
+            ..WriteOptions::default()
+        };
+        client.put_with(key, "v", options).await.unwrap();
+        client.put("plain", "v").await.unwrap();
+    }
+    expect_keys(run, "east plain west", "east plain west").await;
+    Ok(())
+}
+
+#[test]
+fn leased_copies_end_with_their_link_despite_restarts() {
+    scenario(async |run| {
+        link_with_leases(run).await?;
+        run.end_link(EAST.name, false).await?;
+        run.crash(EAST.cluster).await?;
+        expect_keys(run, "east plain", "plain west").await;
+        Ok(())
+    });
+}
+
+#[test]
+fn dropping_one_end_of_a_link_keeps_the_leased_originals() {
+    scenario(async |run| {
+        link_with_leases(run).await?;
+        let request = v1::DropLinkRequest {
+            name: EAST.name.to_owned(),
+            ..Default::default()
+        };
+        run.admin(EAST).drop_link(request).await.unwrap();
+        expect_keys(run, "east plain", "east plain west").await;
+        Ok(())
+    });
+}
+
+#[test]
+fn new_link_replaces_the_leased_copies_of_the_old_one() {
+    scenario(async |run| {
+        link_with_leases(run).await?;
+        run.end_link(EAST.name, false).await?;
+        run.client(WEST).delete("west").await.unwrap();
+        run.link(EAST).await?;
+        expect_keys(run, "east plain", "east plain").await;
+        Ok(())
+    });
+}
+
+#[test]
+fn continuous_backup_gets_digests_of_later_passes() {
+    scenario(async |run| {
+        run.toggle_follower(EAST.cluster).await?;
+        run.client(EAST).put("late", "v").await.unwrap();
+        for _ in 0..30 {
+            let pass = run.await_follower(EAST.cluster).await?.last;
+            if pass.earlier_digests.values().any(|digest| digest.keys == 1) {
+                return run.backup(EAST.cluster).await;
+            }
+        }
+        Err("no digest covers the key".to_owned())
+    });
+}
+
+/// Such a split leaves gaps in the clocks of both successors.
+#[test]
+#[ignore = "slow: splits at every point of a batch"]
+fn link_converges_after_a_split_during_a_batch() {
+    for millis in (0..200).step_by(10) {
+        scenario(async move |run| {
+            run.link(WEST).await?;
+            run.compare(WEST).await?;
+            let (east, west, admin) = (run.client(EAST), run.client(WEST), run.admin(EAST));
+            let write = async {
+                sleep(Duration::from_millis(100)).await;
+                try_join_all(["a", "x", "b", "y", "c", "z"].map(|key| west.put(key, "v")))
+                    .await
+                    .unwrap();
+            };
+            let split = async {
+                sleep(Duration::from_millis(millis)).await;
+                while !admin.split_range(EAST.name, "m").await.unwrap().done {
+                    sleep(POLL_INTERVAL).await;
+                }
+            };
+            tokio::join!(write, split);
+            expect_keys(run, "a b c x y z", "a b c x y z").await;
+            for (client, key) in [(&east, "a"), (&east, "x"), (&west, "b"), (&west, "y")] {
+                client.delete(key).await.unwrap();
+            }
+            admin.merge_range(EAST.name, "m").await.unwrap();
+            expect_keys(run, "c z", "c z").await;
+            assert!(admin.merge_range(EAST.name, "m").await.unwrap().done);
+            Ok(())
+        });
+    }
+}
