@@ -196,6 +196,11 @@ pub(super) fn charge(steps: usize) {
     });
 }
 
+/// Lowers the limit on errors for the rest of the current [`attempt`].
+pub(super) fn limit_errors(max_bytes: usize) {
+    BUDGET.with(|budget| budget.errors_left_bytes.update(|left| left.min(max_bytes)));
+}
+
 /// Accounts for the memory of one error.
 pub(super) fn charge_error(size_bytes: usize) {
     BUDGET.with(|budget| {

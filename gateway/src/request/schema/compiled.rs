@@ -14,7 +14,7 @@ use quorate_types::limits::ERROR_INPUT_MAX_CHARACTERS;
 use serde_json::{Map, Value, json};
 
 use super::budget::{self, Exceeded};
-use super::instance::{Instance, Metered, Surcharges};
+use super::instance::{Instance, Metered, Surcharges, memory_bytes};
 use super::pattern::{Pattern, is_regex};
 use super::structure::{self, Structure};
 
@@ -26,6 +26,10 @@ const ENTRY_BYTES: usize = 256;
 const PROBE_KEYWORD: &str = "$$probe";
 /// Maximum number of errors that a message lists.
 const ERRORS_LISTED_MAX: usize = 3;
+/// The errors that are collected only for a message may take this much memory, plus a multiple of the value's.
+/// A refusal that takes longer than the client's attempt reaches it as an unknown outcome.
+const MESSAGE_ERRORS_BASE_BYTES: usize = 4 << 20;
+const MESSAGE_ERRORS_FACTOR: usize = 64;
 
 /// A schema that is ready for use.
 pub(super) struct Compiled {
@@ -131,7 +135,9 @@ impl Compiled {
     /// work than finding that there is one.
     fn describe_errors(&self, value: &Value) -> String {
         let instance = || Instance::root(value, &self.surcharges);
+        let max_bytes = MESSAGE_ERRORS_BASE_BYTES + MESSAGE_ERRORS_FACTOR * memory_bytes(value);
         let several = || {
+            budget::limit_errors(max_bytes);
             let errors = self
                 .validator
                 .iter_errors(instance())
@@ -140,6 +146,7 @@ impl Compiled {
             errors.join("; ")
         };
         let first = || {
+            budget::limit_errors(max_bytes);
             let error = self.validator.validate(instance()).err();
             error.as_ref().map(describe_error).unwrap_or_default()
         };
