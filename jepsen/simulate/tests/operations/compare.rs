@@ -108,6 +108,7 @@ impl Run {
             return Err(format!("{target} has {name}={value:?}, not {expected:?}"));
         }
         let started = self.now();
+        self.await_applied(target).await?;
         let mut observed = self.read(target).await?;
         for (address, cell) in &keyspace.contents {
             let Some(mut found) = observed.remove(address) else {
@@ -153,6 +154,19 @@ impl Run {
                 may_remain(until.max(self.disrupted_at.saturating_add(LEASE_TTL)))
             }
         }
+    }
+
+    /// Makes the next read of all replicas include the committed writes of a mixed keyspace. A view has only
+    /// what its replica has applied, and after a power failure of all nodes that may require an election.
+    pub async fn await_applied(&self, target: Target) -> Verdict {
+        if self.model[&target].option("mode") == "mixed" {
+            let client = self.client(target);
+            let scan = client
+                .scan_all(ScanOptions::default())
+                .try_collect::<Vec<Entry>>();
+            scan.await.or_violation("read the committed state")?;
+        }
+        Ok(())
     }
 
     async fn read(&self, target: Target) -> Verdict<BTreeMap<Address, Observed>> {

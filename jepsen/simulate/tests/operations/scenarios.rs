@@ -9,6 +9,7 @@ use quorate_proto::v1;
 use tokio::time::sleep;
 
 use crate::run::{POLL_INTERVAL, Run, Target, Verdict, run_steps};
+use crate::writes::all_replicas;
 
 const EAST: Target = Target {
     cluster: 0,
@@ -19,9 +20,9 @@ const WEST: Target = Target { cluster: 1, ..EAST };
 const SETTLE_TIME: Duration = Duration::from_secs(14);
 
 /// Runs steps on two clusters, with a mixed keyspace in the east.
-fn scenario(steps: impl AsyncFnOnce(&mut Run) -> Verdict + Send + 'static) {
+fn scenario(nodes: usize, steps: impl AsyncFnOnce(&mut Run) -> Verdict + Send + 'static) {
     let outcome = run_steps(0, async move |run| {
-        run.start_clusters(1).await?;
+        run.start_clusters(nodes).await?;
         run.create_with(EAST, "mixed", "siblings", "ordered")
             .await?;
         Box::pin(steps(run)).await
@@ -67,7 +68,7 @@ async fn link_with_leases(run: &mut Run) -> Verdict {
 
 #[test]
 fn leased_copies_end_with_their_link_despite_restarts() {
-    scenario(async |run| {
+    scenario(1, async |run| {
         link_with_leases(run).await?;
         run.end_link(EAST.name, false).await?;
         run.crash(EAST.cluster).await?;
@@ -78,7 +79,7 @@ fn leased_copies_end_with_their_link_despite_restarts() {
 
 #[test]
 fn dropping_one_end_of_a_link_keeps_the_leased_originals() {
-    scenario(async |run| {
+    scenario(1, async |run| {
         link_with_leases(run).await?;
         let request = v1::DropLinkRequest {
             name: EAST.name.to_owned(),
@@ -92,7 +93,7 @@ fn dropping_one_end_of_a_link_keeps_the_leased_originals() {
 
 #[test]
 fn new_link_replaces_the_leased_copies_of_the_old_one() {
-    scenario(async |run| {
+    scenario(1, async |run| {
         link_with_leases(run).await?;
         run.end_link(EAST.name, false).await?;
         run.client(WEST).delete("west").await.unwrap();
@@ -104,7 +105,7 @@ fn new_link_replaces_the_leased_copies_of_the_old_one() {
 
 #[test]
 fn continuous_backup_gets_digests_of_later_passes() {
-    scenario(async |run| {
+    scenario(1, async |run| {
         run.toggle_follower(EAST.cluster).await?;
         run.client(EAST).put("late", "v").await.unwrap();
         for _ in 0..30 {
@@ -117,12 +118,27 @@ fn continuous_backup_gets_digests_of_later_passes() {
     });
 }
 
+#[test]
+fn views_regain_committed_writes_after_a_power_failure() {
+    scenario(3, async |run| {
+        for key in ["a", "b", "c", "d"] {
+            run.client(EAST).put(key, "v").await.unwrap();
+            run.stop_nodes(EAST.cluster, 0..3).await;
+            run.clusters[EAST.cluster].start().await?;
+            run.await_applied(EAST).await?;
+            let read = run.client(EAST).get_with(key, all_replicas()).await;
+            assert!(read.unwrap().entry.is_some(), "{key}");
+        }
+        Ok(())
+    });
+}
+
 /// Such a split leaves gaps in the clocks of both successors.
 #[test]
 #[ignore = "slow: splits at every point of a batch"]
 fn link_converges_after_a_split_during_a_batch() {
     for millis in (0..200).step_by(10) {
-        scenario(async move |run| {
+        scenario(1, async move |run| {
             run.link(WEST).await?;
             run.compare(WEST).await?;
             let (east, west, admin) = (run.client(EAST), run.client(WEST), run.admin(EAST));

@@ -72,6 +72,7 @@ impl Run {
         if is_mixed && !keyspace.is_typed() && self.one_in(2) {
             options.fence = true;
         } else if !keyspace.is_strong() {
+            self.await_applied(target).await?;
             let read = client.get_with(key, all_replicas()).await;
             options.context = Some(read.or_violation("read before a write")?.receipt.context);
             options.ladder = all_replicas().ladder;
