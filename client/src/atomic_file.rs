@@ -4,15 +4,19 @@
 //! For Quorate's own programs; not part of the client's API.
 
 use std::ffi::OsString;
-use std::fs::{self, File, OpenOptions, Permissions};
+use std::fs::{self, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Distinguishes the temporary files of concurrent calls.
+static NEXT_TEMP_FILE: AtomicU64 = AtomicU64::new(0);
 
 /// Replaces a file's content with `bytes`, and returns once they are durable.
 ///
-/// An existing file keeps its permissions; a new one gets `permissions`, or the default. A symbolic
-/// link is kept and its target is replaced. Anything other than a regular file (`/dev/stdout`, a
+/// An existing file keeps its owner, group and mode; a new one gets `permissions`, or the default. A
+/// symbolic link is kept and its target is replaced. Anything other than a regular file (`/dev/stdout`, a
 /// pipe) is written to directly.
 ///
 /// # Errors
@@ -31,10 +35,11 @@ pub fn replace(path: &Path, bytes: &[u8], permissions: Option<Permissions>) -> i
     }
     let mut name = OsString::from(".");
     name.push(path.file_name().unwrap_or_default());
-    name.push(format!(".partial-{}", std::process::id()));
+    let sequence = NEXT_TEMP_FILE.fetch_add(1, Ordering::Relaxed);
+    name.push(format!(".partial-{}-{sequence}", std::process::id()));
     let temp_path = path.with_file_name(name);
-    let permissions = old.map(|old| old.permissions()).or(permissions);
-    write(&temp_path, bytes, permissions)
+    let permissions = old.as_ref().map(Metadata::permissions).or(permissions);
+    write(&temp_path, bytes, permissions, old.as_ref())
         .and_then(|()| fs::rename(&temp_path, path))
         .inspect_err(|_| {
             // Best effort: the caller gets the first error.
@@ -44,7 +49,35 @@ pub fn replace(path: &Path, bytes: &[u8], permissions: Option<Permissions>) -> i
     File::open(dir.unwrap_or(Path::new(".")))?.sync_all()
 }
 
-fn write(temp_path: &Path, bytes: &[u8], permissions: Option<Permissions>) -> io::Result<()> {
+/// Gives `file` the owner and group of `old`. Without the privilege for that, it is enough that the file's
+/// readers keep their access, through the group or because it is world-readable.
+fn keep_owner(file: &File, old: &Metadata) -> io::Result<()> {
+    let (new, user, group) = (file.metadata()?, old.uid(), old.gid());
+    if (new.uid(), new.gid()) == (user, group) {
+        return Ok(());
+    }
+    fchown(file, Some(user), Some(group)).or_else(|error| {
+        let has_group = fchown(file, None, Some(group)).is_ok();
+        let keeps_readers = if old.mode() & 0o040 == 0 {
+            new.uid() == user
+        } else {
+            has_group
+        };
+        if keeps_readers || old.mode() & 0o004 != 0 {
+            return Ok(());
+        }
+        let problem =
+            format!("failed to keep its owner {user}:{group}; run as that user or as root");
+        Err(io::Error::new(error.kind(), problem))
+    })
+}
+
+fn write(
+    temp_path: &Path,
+    bytes: &[u8],
+    permissions: Option<Permissions>,
+    old: Option<&Metadata>,
+) -> io::Result<()> {
     // Start with mode 0600, so that unauthorized users cannot open the file even briefly.
     let mode = if permissions.is_some() { 0o600 } else { 0o666 };
     let mut file = OpenOptions::new()
@@ -53,6 +86,9 @@ fn write(temp_path: &Path, bytes: &[u8], permissions: Option<Permissions>) -> io
         .truncate(true)
         .mode(mode)
         .open(temp_path)?;
+    if let Some(old) = old {
+        keep_owner(&file, old)?;
+    }
     if let Some(permissions) = permissions {
         file.set_permissions(permissions)?;
     }
@@ -84,6 +120,23 @@ mod tests {
         assert_eq!(mode(&path), 0o640);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
         replace(&dir.path().join("none/out"), b"", None).unwrap_err();
+    }
+
+    #[test]
+    fn concurrent_replacements_succeed_and_keep_the_owner() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("out");
+        fs::write(&path, "old").unwrap();
+        // Only root, as in CI, can give a file away.
+        let _ = std::os::unix::fs::chown(&path, Some(1234), Some(4321));
+        let owner = || fs::metadata(&path).map(|it| (it.uid(), it.gid())).unwrap();
+        let before = owner();
+        std::thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(|| (0..10).for_each(|_| replace(&path, b"new", None).unwrap()));
+            }
+        });
+        assert_eq!(owner(), before);
     }
 
     #[test]

@@ -1,14 +1,13 @@
 //! Converts documents (YAML, TOML, JSON) to keys and values, and back.
 //!
-//! Nested maps become paths: `db: {host: x}` is `db/host`. Scalars are stored as written, without quotes.
+//! Nested maps become paths: `db: {host: x}` is `db/host`. Names are not escaped, even if they contain `/`.
+//! Scalars are stored as written, without quotes.
 //! Lists and empty maps are stored as one line of JSON. All functions are pure.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_documents::{
-    DocumentError, Form, Kind, Map, Node, Scalar, line, parse, parse_all_yaml,
-};
+use quorate_documents::{DocumentError, Form, Kind, Map, Node, Scalar, line, parse};
 use thiserror::Error;
 
 /// Maximum nesting depth of maps. Deeper documents are rejected.
@@ -29,7 +28,11 @@ pub enum BundleError {
     },
     /// Two entries produce the same key.
     #[error("two values for the key {key:?}")]
-    DuplicateKey { key: String },
+    DuplicateKey {
+        key: String,
+        /// The nested names of the second entry.
+        path: Vec<String>,
+    },
     /// A name that cannot be part of a key.
     #[error("invalid name under {parent:?}: {problem}")]
     Name {
@@ -52,18 +55,6 @@ pub enum BundleError {
     ValueAndMap { key: String },
 }
 
-/// Checks that a text is valid in the given format. YAML may contain several documents.
-///
-/// # Errors
-///
-/// [`DocumentError`] if the text does not parse.
-pub fn check(text: &str, form: Form) -> Result<(), DocumentError> {
-    match form {
-        Form::Json | Form::Toml => parse(text, form).map(drop),
-        Form::Yaml => parse_all_yaml(text).map(drop),
-    }
-}
-
 /// Flattens a document into keys and values.
 ///
 /// # Errors
@@ -76,31 +67,20 @@ pub fn flatten(document: &Node) -> Result<BTreeMap<String, Bytes>, BundleError> 
         });
     };
     let mut keys = BTreeMap::new();
-    flatten_map(map, "", 0, &mut keys)?;
-    // `a` and `a/b` together could be exported neither as a directory nor as a document.
-    for key in keys.keys() {
-        let parent = format!("{key}/");
-        let mut after = keys.range::<String, _>(&parent..);
-        if after
-            .next()
-            .is_some_and(|(next, _)| next.starts_with(&parent))
-        {
-            return Err(BundleError::ValueAndMap { key: key.clone() });
-        }
-    }
+    flatten_map(map, "", &mut Vec::new(), &mut keys)?;
     Ok(keys)
 }
 
 fn flatten_map(
     map: &Map,
     parent: &str,
-    depth: usize,
+    path: &mut Vec<String>,
     keys: &mut BTreeMap<String, Bytes>,
 ) -> Result<(), BundleError> {
     for (name, value) in map {
-        let problem = if name.split('/').any(str::is_empty) {
-            Some("the name is empty or has an empty segment")
-        } else if depth == DEPTH_MAX {
+        let problem = if name.is_empty() && parent.is_empty() {
+            Some("the name is empty")
+        } else if path.len() == DEPTH_MAX {
             Some("the name is nested too deeply")
         } else {
             None
@@ -112,19 +92,24 @@ fn flatten_map(
             });
         }
         let key = format!("{parent}{name}");
+        path.push(name.clone());
         match value {
             Node::Map(inner) if !inner.is_empty() => {
-                flatten_map(inner, &format!("{key}/"), depth + 1, keys)?;
+                flatten_map(inner, &format!("{key}/"), path, keys)?;
             }
             value => {
                 if keys
                     .insert(key.clone(), serialize_value(value)?.into())
                     .is_some()
                 {
-                    return Err(BundleError::DuplicateKey { key });
+                    return Err(BundleError::DuplicateKey {
+                        key,
+                        path: path.clone(),
+                    });
                 }
             }
         }
+        path.pop();
     }
     Ok(())
 }
@@ -185,26 +170,33 @@ pub fn nest<'a>(
         None => Map::new(),
     };
     for (key, text) in values {
-        let value_and_map = || BundleError::ValueAndMap {
-            key: key.to_owned(),
-        };
-        let mut map = &mut document;
-        let mut parts = key.split('/').peekable();
-        while let Some(part) = parts.next() {
-            if parts.peek().is_none() {
-                if map.insert(part.to_owned(), infer_type(text)).is_some() {
-                    return Err(value_and_map());
-                }
-                break;
-            }
-            let inner = map.entry(part.to_owned());
-            map = match inner.or_insert_with(|| Node::Map(Map::new())) {
-                Node::Map(inner) => inner,
-                Node::Scalar(_) | Node::List(_) | Node::Tagged(_) => return Err(value_and_map()),
-            };
+        if !insert_nested(&mut document, key, infer_type(text), 0) {
+            return Err(BundleError::ValueAndMap {
+                key: key.to_owned(),
+            });
         }
     }
     Ok(Node::Map(document))
+}
+
+/// Inserts a value at a path. From a segment that cannot be a map, the rest of the path is one name. Returns
+/// false if that name is taken.
+fn insert_nested(map: &mut Map, path: &str, value: Node, depth: usize) -> bool {
+    if let Some((name, rest)) = path.split_once('/')
+        && !name.is_empty()
+        && depth + 1 < DEPTH_MAX
+    {
+        let is_new = !map.contains_key(name);
+        // An existing empty map is the value of a key.
+        if let Node::Map(inner) = map
+            .entry(name.to_owned())
+            .or_insert_with(|| Node::Map(Map::new()))
+            && (is_new || !inner.is_empty())
+        {
+            return insert_nested(inner, rest, value, depth + 1);
+        }
+    }
+    map.insert(path.to_owned(), value).is_none()
 }
 
 /// Returns the entries of `source` that still have a value, and removes those from `values`.
@@ -312,9 +304,6 @@ mod tests {
                 "two values for the key \"a/b\"",
             ),
             (r#"{"": 1}"#, "invalid name under \"\""),
-            (r#"{"a": {"/b": 1}}"#, "invalid name under \"a/\""),
-            (r#"{"a": 1, "a/b": 2}"#, "the key \"a\" is a value"),
-            (r#"{"a": 1, "a-": 2, "a/b": 2}"#, "the key \"a\" is a value"),
         ] {
             let found = keys(text, Form::Json);
             assert!(found.starts_with(expected), "{text}: {found}");
@@ -353,6 +342,16 @@ mod tests {
         let text = r#"{"a":{"b":"x","c":[1,{"d":null}]},"e":1.5,"f":"1.10","g":{},"h":[100000000000000000001]}"#;
         let document = parse(text, Form::Json).unwrap();
         assert_eq!(nest(&bundle(text, Form::Json), None).unwrap(), document);
+    }
+
+    #[test]
+    fn names_with_slashes_round_trip() {
+        let text = r#"{"a":1,"a/b":2,"routes":{"/":"x","/api":"y","/api/v1":"z"}}"#;
+        assert_eq!(
+            keys(text, Form::Json),
+            "a=1;a/b=2;routes//=x;routes//api=y;routes//api/v1=z"
+        );
+        assert_eq!(line(&nest(&bundle(text, Form::Json), None).unwrap()), text);
     }
 
     #[test]

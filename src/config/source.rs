@@ -7,7 +7,9 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use quorate_client::config::{CONFIG_KEYS_MAX, CONFIG_READ_MAX_BYTES, RESERVED};
-use quorate_documents::{DocumentError, Form, TextError, into_text, parse, text_of};
+use quorate_documents::{
+    DocumentError, Form, SettingsForm, TextError, check_syntax, into_text, text_of,
+};
 use quorate_types::limits::VALUE_MAX_BYTES_CAP;
 use thiserror::Error;
 use walkdir::{DirEntry, WalkDir};
@@ -92,7 +94,7 @@ pub struct Bundle {
     /// Values by key, relative to the prefix.
     pub keys: BTreeMap<Bytes, Bytes>,
     /// The source document and its format, or `None` for a directory.
-    pub document: Option<(Form, String)>,
+    pub document: Option<(SettingsForm, String)>,
 }
 
 /// Reads a bundle. In a directory, each file's path becomes a key; with `check`, files with a YAML, TOML or
@@ -132,19 +134,24 @@ pub fn read_bundle(path: &Path, check: bool) -> Result<Bundle, SourceError> {
 }
 
 fn read_document(path: &Path) -> Result<Bundle, SourceError> {
-    let name = path.as_os_str().as_encoded_bytes();
-    let form = Form::of_name(name).ok_or_else(|| {
+    let name = path.file_name().unwrap_or_default().as_encoded_bytes();
+    let form = SettingsForm::of_name(name).ok_or_else(|| {
         refused(
             path,
-            "neither a directory nor a .yaml, .yml, .toml or .json file",
+            "neither a directory nor a .yaml, .yml, .toml, .json, .jsonc, .properties or .env file",
         )
     })?;
     let text = into_text(read_file(path)?).map_err(|source| SourceError::Text {
         path: path.to_owned(),
         source,
     })?;
-    let document = parse(&text, form).map_err(BundleError::from);
+    let document = form.parse(&text).map_err(BundleError::from);
     let keys = document.and_then(|document| document::flatten(&document));
+    if let Err(error @ BundleError::DuplicateKey { path: names, .. }) = &keys
+        && let Some(line) = form.line_of(&text, names)
+    {
+        return Err(refused(path, format!("line {line}: {error}")));
+    }
     let keys = keys.map_err(|source| SourceError::Document {
         path: path.to_owned(),
         source,
@@ -164,6 +171,14 @@ fn is_mount_internal(entry: &DirEntry) -> bool {
         && entry.path().with_file_name("..data").is_symlink()
 }
 
+/// Whether a path is in the metadata of a checkout, which holds its history and can hold credentials. In a
+/// submodule or a worktree, `.git` is a file.
+fn is_version_control(path: &Path, dir: &Path) -> bool {
+    let names = [".git", ".hg", ".svn", ".bzr", ".jj"];
+    let mut parts = path.strip_prefix(dir).unwrap_or(path).iter();
+    parts.any(|part| names.iter().any(|name| part.eq_ignore_ascii_case(name)))
+}
+
 fn read_dir(dir: &Path, check: bool) -> Result<BTreeMap<Bytes, Bytes>, SourceError> {
     let file_error = |path: &Path, source| SourceError::File {
         path: path.to_owned(),
@@ -173,7 +188,9 @@ fn read_dir(dir: &Path, check: bool) -> Result<BTreeMap<Bytes, Bytes>, SourceErr
     let mut bundle = BTreeMap::new();
     let mut bytes = 0;
     let entries = WalkDir::new(dir).sort_by_file_name().into_iter();
-    for entry in entries.filter_entry(|entry| !is_mount_internal(entry)) {
+    for entry in entries
+        .filter_entry(|entry| !is_mount_internal(entry) && !is_version_control(entry.path(), dir))
+    {
         let entry = entry.map_err(|error| {
             let path = error.path().unwrap_or(dir).to_owned();
             file_error(&path, error.into())
@@ -197,7 +214,7 @@ fn read_dir(dir: &Path, check: bool) -> Result<BTreeMap<Bytes, Bytes>, SourceErr
                 path: path.to_owned(),
                 source,
             })?;
-            document::check(&text, form).map_err(|source| SourceError::Check {
+            check_syntax(&text, form).map_err(|source| SourceError::Check {
                 path: path.to_owned(),
                 source,
             })?;
@@ -229,6 +246,9 @@ fn check_link_target(link: &Path, dir: &Path) -> Result<(), SourceError> {
     if !target.starts_with(dir) {
         let problem = format!("a link out of the directory, to {}", target.display());
         return Err(refused(link, problem));
+    }
+    if is_version_control(&target, dir) {
+        return Err(refused(link, "a link into version control metadata"));
     }
     if target.is_dir() {
         return Err(refused(
@@ -309,6 +329,9 @@ mod tests {
             ("a", "1\n"),
             ("d/e.yaml", "x: 1\n---\ny: 2\n"),
             (".hidden", ""),
+            (".git/config", "token"),
+            ("d/.git", "gitdir: .."),
+            (".hg/hgrc", ""),
         ]);
         symlink("a", dir.path().join("same")).unwrap();
         let bundle = read_bundle(dir.path(), true).unwrap().keys;

@@ -31,10 +31,12 @@ pub struct TemplateError {
 ///
 /// # Errors
 ///
-/// [`TemplateError`] if the template is invalid or refers to something undefined.
+/// [`TemplateError`] if the template is invalid or refers to something undefined, or to keys outside `scope`,
+/// the prefix from which `values` were read.
 pub fn render(
     name: &str,
     template: &str,
+    scope: &Bytes,
     values: BTreeMap<Bytes, Bytes>,
 ) -> Result<String, TemplateError> {
     let mut environment = Environment::new();
@@ -46,11 +48,19 @@ pub fn render(
     environment.set_auto_escape_callback(|_| minijinja::AutoEscape::None);
     environment.set_fuel(Some(FUEL));
     let values = Arc::new(values);
+    let (get_scope, keys_scope) = (scope.clone(), scope.clone());
     let get_values = Arc::clone(&values);
     environment.add_function("get", move |key: String, default: Option<Value>| {
+        check_scope(&get_scope, &key)?;
         get(&get_values, &key, default)
     });
-    environment.add_function("keys", move |prefix: String| keys(&values, &prefix));
+    environment.add_function("keys", move |prefix: String| {
+        // A shorter prefix, as in `keys('')`, lists the whole scope.
+        if !keys_scope.starts_with(prefix.as_bytes()) {
+            check_scope(&keys_scope, &prefix)?;
+        }
+        keys(&values, &prefix)
+    });
     let spellings = Arc::new(FloatSpellings::default());
     let filter_spellings = Arc::clone(&spellings);
     environment.add_filter("fromjson", move |text: String| {
@@ -81,6 +91,17 @@ fn describe_error(error: &Error) -> String {
         source = inner.source();
     }
     text
+}
+
+/// Rejects a key that was not read. It would otherwise look absent, although it may exist.
+fn check_scope(scope: &[u8], key: &str) -> Result<(), Error> {
+    if key.as_bytes().starts_with(scope) {
+        return Ok(());
+    }
+    let scope = String::from_utf8_lossy(scope);
+    let problem =
+        format!("{key:?} is outside --prefix {scope:?}; use the full key, or a shorter prefix");
+    Err(Error::new(ErrorKind::InvalidOperation, problem))
 }
 
 fn text_of(key: &str, value: &Bytes) -> Result<Value, Error> {
@@ -194,7 +215,7 @@ mod tests {
             ("other", "<&>"),
         ];
         let values = values.map(|(key, value)| (key.into(), value.into()));
-        let found = render("t.j2", template, BTreeMap::from(values));
+        let found = render("t.j2", template, &Bytes::new(), BTreeMap::from(values));
         match (found, expected) {
             (Ok(found), Ok(expected)) => assert_eq!(found, expected),
             (Err(error), Err(words)) => {

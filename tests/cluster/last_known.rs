@@ -83,7 +83,7 @@ async fn exec_uses_local_copy_when_servers_are_unreachable() {
     let refused = cluster.expect(5, &older).await;
     assert!(refused.stderr.contains("old"), "{refused:?}");
     let mut other = command;
-    other[2] = "app";
+    other[2] = "app/db/";
     cluster.expect(5, &other).await;
     let file = std::fs::read_dir(&cache)
         .unwrap()

@@ -29,6 +29,7 @@ mod batches;
 mod clocks;
 mod commands;
 mod compare;
+mod config_delivery;
 mod configuration;
 mod console;
 mod crashes;

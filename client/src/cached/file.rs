@@ -22,13 +22,20 @@ fn file_error(doing: &'static str, path: &Path, source: io::Error) -> CachedErro
 }
 
 /// Returns the file's path and the copy in it. A corrupt file, or one for another prefix, is
-/// ignored.
+/// ignored. The endpoints identify the cluster, because nothing else is known while it is unreachable.
 pub(super) async fn open(
     dir: PathBuf,
+    mut endpoints: Vec<String>,
     keyspace: String,
     prefix: Bytes,
 ) -> Result<(Option<PathBuf>, Option<Snapshot>), CachedError> {
-    let name = format!("{keyspace}-{:016x}.copy", stable_hash(&prefix));
+    endpoints.sort();
+    endpoints.dedup();
+    let cluster = stable_hash(endpoints.join(",").as_bytes());
+    let name = format!(
+        "{keyspace}-{cluster:016x}-{:016x}.copy",
+        stable_hash(&prefix)
+    );
     let path = dir.join(name);
     tokio::fs::DirBuilder::new()
         .recursive(true)

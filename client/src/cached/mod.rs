@@ -21,7 +21,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::TryStreamExt;
 use parking_lot::Mutex;
-use quorate_types::{Ladder, NodeId, RangeId, Revision, Timestamp};
+use quorate_types::{Ladder, Level, NodeId, RangeId, Revision, Timestamp};
 use thiserror::Error;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -107,6 +107,8 @@ struct Inner {
     prefix: Bytes,
     /// The copy's file.
     path: Option<PathBuf>,
+    /// Held while the file is written, so that an older copy cannot replace a newer one.
+    file_lock: tokio::sync::Mutex<()>,
     copy: Mutex<Option<Arc<Snapshot>>>,
     /// Publishes the copy's revision when its contents change.
     changed: watch::Sender<Revision>,
@@ -122,7 +124,9 @@ impl Client {
     pub async fn cached(&self, options: CachedOptions) -> Result<Cached, CachedError> {
         let keyspace = self.keyspace_name().to_owned();
         let (path, copy) = match options.folder {
-            Some(dir) => file::open(dir, keyspace, options.prefix.clone()).await?,
+            Some(dir) => {
+                file::open(dir, self.endpoints(), keyspace, options.prefix.clone()).await?
+            }
             None => (None, None),
         };
         let (changed, _) = watch::channel(copy.as_ref().map_or(Revision::ZERO, |it| it.revision));
@@ -130,6 +134,7 @@ impl Client {
             client: self.clone(),
             prefix: options.prefix,
             path,
+            file_lock: tokio::sync::Mutex::new(()),
             copy: Mutex::new(copy.map(Arc::new)),
             changed,
         };
@@ -141,6 +146,14 @@ impl Client {
 }
 
 impl Cached {
+    pub(crate) fn client(&self) -> &Client {
+        &self.inner.client
+    }
+
+    pub(crate) fn prefix(&self) -> &Bytes {
+        &self.inner.prefix
+    }
+
     /// Reads the prefix from servers at the ladder's levels, or else from the copy if it is recent
     /// enough. A server's response replaces the copy.
     ///
@@ -287,9 +300,9 @@ impl Inner {
                 // A concurrent read has already replaced the copy.
                 return Ok(true);
             }
-            *current = Some(Arc::clone(&refreshed));
+            *current = Some(refreshed);
         }
-        self.store(refreshed).await?;
+        self.store().await?;
         Ok(true)
     }
 
@@ -300,6 +313,7 @@ impl Inner {
         budget: Option<Duration>,
     ) -> Result<CachedState, CachedError> {
         let scan = self.scan(ladder, budget);
+        let previous = self.copy.lock().as_ref().map(|copy| copy.revision);
         let requested_at = environment::wall_clock();
         let mut pages = Box::pin(self.client.scan_pages(scan));
         let mut entries = BTreeMap::new();
@@ -319,14 +333,18 @@ impl Inner {
             return Err(ClientError::malformed("a scan response").into());
         };
         let valid_at = valid_at(requested_at, receipt.staleness.unwrap_or_default());
-        self.update_copy(revision, valid_at, &entries).await?;
+        // Revisions can go backwards if another cluster takes over the endpoints.
+        let superseded = previous.filter(|_| receipt.level == Some(Level::Linearizable));
+        self.update_copy(revision, superseded, valid_at, &entries)
+            .await?;
         Ok(CachedState { entries, receipt })
     }
 
-    /// Replaces the copy with `entries`, unless they are older.
+    /// Replaces the copy with `entries`, unless they are older. A copy at `superseded` is always replaced.
     async fn update_copy(
         &self,
         revision: Revision,
+        superseded: Option<Revision>,
         valid_at: Timestamp,
         entries: &BTreeMap<Bytes, Entry>,
     ) -> Result<(), CachedError> {
@@ -343,7 +361,10 @@ impl Inner {
         });
         let differs = {
             let mut current = self.copy.lock();
-            if current.as_ref().is_some_and(|old| old.revision > revision) {
+            if current
+                .as_ref()
+                .is_some_and(|old| old.revision > revision && Some(old.revision) != superseded)
+            {
                 return Ok(());
             }
             let old = current.replace(Arc::clone(&copy));
@@ -352,13 +373,15 @@ impl Inner {
         if differs {
             self.changed.send_replace(revision);
         }
-        self.store(copy).await
+        self.store().await
     }
 
     /// Writes the copy's file, if one is configured.
-    async fn store(&self, copy: Arc<Snapshot>) -> Result<(), CachedError> {
-        match &self.path {
-            Some(path) => file::write(path.clone(), copy).await,
+    async fn store(&self) -> Result<(), CachedError> {
+        let _guard = self.file_lock.lock().await;
+        let copy = self.copy.lock().clone();
+        match self.path.clone().zip(copy) {
+            Some((path, copy)) => file::write(path, copy).await,
             None => Ok(()),
         }
     }

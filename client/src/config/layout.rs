@@ -16,6 +16,10 @@ const PREFIX_MAX_BYTES: usize = 1024;
 /// Step numbers are zero-padded to this width so that their keys sort numerically.
 const STEP_DIGITS: usize = 10;
 
+/// The subdirectories of a rollout's staged keys for the keys that it sets and removes.
+pub(super) const STAGED_PUT: &[u8] = b"put/";
+pub(super) const STAGED_DELETE: &[u8] = b"delete/";
+
 /// A key prefix that is either empty or ends with a slash.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConfigPrefix(String);
@@ -66,6 +70,21 @@ impl ConfigPrefix {
     /// The key that holds the number of the last step.
     pub(super) fn head_key(&self) -> Bytes {
         Bytes::from(format!("{}head", self.dir()))
+    }
+
+    /// The key that holds the latest rollout.
+    pub(super) fn rollout_key(&self) -> Bytes {
+        Bytes::from(format!("{}rollout", self.dir()))
+    }
+
+    /// The common prefix of a rollout's staged keys.
+    pub(super) fn staged_prefix(&self, id: u64) -> String {
+        format!("{}staged/{id}/", self.dir())
+    }
+
+    /// The key of an instance's report.
+    pub(super) fn instance_key(&self, name: &str) -> Bytes {
+        Bytes::from(format!("{}instance/{name}", self.dir()))
     }
 
     /// The key of one step.

@@ -48,7 +48,7 @@ impl FlagType {
     }
 }
 
-/// How an attribute is compared.
+/// How an attribute is compared. A list matches if any element does, and for `NotIn` if all do.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Test {

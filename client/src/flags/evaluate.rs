@@ -261,13 +261,37 @@ fn condition_matches(condition: &Condition, context: &EvaluationContext) -> bool
     let Some(value) = context.attribute(&condition.attribute) else {
         return condition.test == Test::NotIn;
     };
+    // A list matches if any of its elements does. `not_in` is the negation of `in`.
+    let elements = value.as_array().into_iter().flatten();
+    let mut candidates = std::iter::once(&value).chain(elements);
+    candidates.any(|value| value_matches(condition, value)) != (condition.test == Test::NotIn)
+}
+
+/// Like `==`, but `2` equals `2.0`. Integers are compared exactly.
+fn is_equal(one: &Value, other: &Value) -> bool {
+    let integer = |value: &Value| {
+        let whole = value
+            .as_f64()
+            .filter(|float| float.fract() == 0.0 && float.abs() <= u64::MAX as f64);
+        value
+            .as_number()?
+            .as_i128()
+            .or(whole.map(|float| float as i128))
+    };
+    one == other || integer(one).is_some_and(|one| Some(one) == integer(other))
+}
+
+/// Tests one value, treating `not_in` as `in`.
+fn value_matches(condition: &Condition, value: &Value) -> bool {
     let text = value.as_str().unwrap_or_default();
     let texts = || condition.values.iter().filter_map(Value::as_str);
     let limit = condition.values.first().and_then(Value::as_f64);
     match condition.test {
         Test::Exists => true,
-        Test::In => condition.values.contains(&value),
-        Test::NotIn => !condition.values.contains(&value),
+        Test::In | Test::NotIn => condition
+            .values
+            .iter()
+            .any(|listed| is_equal(listed, value)),
         Test::StartsWith => value.is_string() && texts().any(|part| text.starts_with(part)),
         Test::EndsWith => value.is_string() && texts().any(|part| text.ends_with(part)),
         Test::Contains => value.is_string() && texts().any(|part| text.contains(part)),
@@ -351,6 +375,17 @@ mod tests {
             ("starts_with", r#"["x","y"]"#, Value::from("yz"), true),
             ("starts_with", r#"["x"]"#, Value::from(1), false),
             ("contains", r#"["z"]"#, Value::from("yzx"), true),
+            ("not_in", r#"["x"]"#, Value::from(["y", "x"]), false),
+            ("not_in", r#"["x"]"#, Value::from(["y"]), true),
+            ("not_in", "[2]", Value::from(2.0), false),
+            ("in", r#"["x"]"#, Value::from(["y", "x"]), true),
+            (
+                "in",
+                "[9007199254740993]",
+                Value::from(9007199254740992.0),
+                false,
+            ),
+            ("ends_with", r#"["z"]"#, Value::from(["x", "yz"]), true),
             ("below", "[1.5]", Value::from(1), true),
             ("below", "[1]", Value::from(1), false),
             ("exists", "[]", Value::Null, true),

@@ -1,17 +1,17 @@
 //! Shared by commands that read configuration at startup: a prefix, a ladder, and a local cache for when no
 //! server responds.
 
-use std::ffi::OsString;
 use std::path::PathBuf;
 
+use bytes::Bytes;
 use clap::Args;
 use quorate_client::Client;
-use quorate_client::cached::{Cached, CachedError, CachedLadder, CachedOptions, CachedState};
+use quorate_client::cached::{Cached, CachedError, CachedLadder, CachedOptions};
+use quorate_client::config::ConfigValues;
 use quorate_types::chain;
 
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
-use crate::cli::input;
 use crate::cli::output::Output;
 
 /// Default ladder with a disk cache: the timeout for servers, then the maximum age of the cached copy.
@@ -46,10 +46,10 @@ impl CachedArgs {
     pub(in crate::cli) async fn open(
         &self,
         client: &Client,
-        prefix: &OsString,
+        prefix: Bytes,
     ) -> Result<Cached, CliError> {
         let options = CachedOptions {
-            prefix: input::argument(prefix),
+            prefix,
             folder: self.cache.clone(),
         };
         client.cached(options).await.map_err(cached_error)
@@ -61,7 +61,7 @@ pub(in crate::cli) async fn read(
     cached: &Cached,
     ladder: &CachedLadder,
     output: &Output,
-) -> Result<CachedState, CliError> {
+) -> Result<ConfigValues, CliError> {
     let state = cached.read(ladder).await.map_err(cached_error)?;
     if let (Some(age), false) = (state.receipt.cached_age, output.receipt) {
         let seconds = age.as_secs_f64();
@@ -77,7 +77,7 @@ pub(in crate::cli) async fn read(
             output.print_receipt(&state.receipt)
         }
     }
-    Ok(state)
+    Ok(cached.config_values(state))
 }
 
 pub(in crate::cli) fn cached_error(error: CachedError) -> CliError {

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Args;
-use quorate_client::cached::{Cached, CachedLadder, CachedState};
+use quorate_client::config::{ConfigValues, LiveConfig, LiveEvent};
 use quorate_types::parse_duration;
 use rustix::process::Signal;
 
@@ -34,12 +34,13 @@ with a warning, unless --allow-variable names them.
 
 Without --restart, COMMAND replaces this process. With --restart, COMMAND and its descendants are
 stopped (SIGTERM, then SIGKILL) and COMMAND is restarted whenever a variable changes. Signals are
-forwarded, and this process exits with COMMAND's exit code.
+forwarded, and this process exits with COMMAND's exit code. It also reports its version for staged
+rollouts: if COMMAND exits with a staged version, it is restarted with the applied one.
 
 With --cache, server responses are saved on disk. If no server responds within the --level
 timeouts, COMMAND starts with the cached values, and their age is printed to standard error.")]
 pub(in crate::cli) struct ExecArgs {
-    /// Export keys with this prefix as variables
+    /// Export keys with this prefix as variables; `app` and `app/` are equivalent
     #[arg(long, value_name = "P")]
     prefix: OsString,
     /// Restart COMMAND whenever a variable changes
@@ -66,12 +67,18 @@ pub(in crate::cli) struct ExecArgs {
 
 type Variables = BTreeMap<String, OsString>;
 
+/// A configuration and the variables that it defines.
+struct Version {
+    values: ConfigValues,
+    variables: Variables,
+}
+
 pub(in crate::cli) async fn run(args: ExecArgs, session: Session) -> Result<(), CliError> {
     let Session { client, output } = session;
     let ladder = args.cached.ladder()?;
-    let mut cache = args.cached.open(&client, &args.prefix).await?;
-    let state = cached::read(&cache, &ladder, &output).await?;
-    let variables = args.variables(&state, &output)?;
+    let cache = args.cached.open(&client, args.prefix()).await?;
+    let values = cached::read(&cache, &ladder, &output).await?;
+    let variables = args.variables(&values, &output)?;
     if !args.restart {
         let (program, arguments) = args
             .command
@@ -83,19 +90,28 @@ pub(in crate::cli) async fn run(args: ExecArgs, session: Session) -> Result<(), 
         let error = command.args(arguments).exec();
         return Err(CliError::file("run", program.as_ref(), error));
     }
-    cache.follow();
-    supervise(&args, &cache, &ladder, variables, &output).await
+    let mut live = LiveConfig::start(cache, ladder, values.clone());
+    let result = supervise(&args, &mut live, Version { values, variables }, &output).await;
+    live.close().await;
+    result
 }
 
 impl ExecArgs {
-    fn variables(&self, state: &CachedState, output: &Output) -> Result<Variables, CliError> {
-        let prefix = input::argument(&self.prefix).len();
-        let keys: Vec<(&[u8], &Bytes)> = state
-            .entries
+    /// The prefix, with a `/` added unless it ends with a separator, as `app/` and `APP_` do.
+    fn prefix(&self) -> Bytes {
+        let prefix = input::argument(&self.prefix);
+        if prefix.last().is_none_or(u8::is_ascii_punctuation) {
+            prefix
+        } else {
+            [&prefix[..], b"/"].concat().into()
+        }
+    }
+
+    fn variables(&self, values: &ConfigValues, output: &Output) -> Result<Variables, CliError> {
+        let keys = values
             .iter()
-            .filter(|(key, _)| key.len() > prefix)
-            .map(|(key, entry)| (&key[prefix..], &entry.value))
-            .collect();
+            .filter(|(key, _)| !key.is_empty())
+            .map(|(key, value)| (&key[..], value));
         let mut variables = variables(keys, !self.no_upcase)
             .map_err(|error| CliError::refused(Exit::Failed, error.to_string(), ""))?;
         variables.retain(|name, value| {
@@ -131,44 +147,95 @@ impl ExecArgs {
     }
 }
 
-/// Runs the command until it exits on its own or this process receives a termination signal.
+/// Why one run of the command ended.
+enum RunEnd {
+    /// It was stopped to run this version.
+    Restart(Version),
+    /// It exited on its own.
+    Exited(Exit),
+    /// It exited after this process received a termination signal.
+    Terminated(Exit, Signal),
+}
+
+/// Runs the command until it exits with the latest configuration, or this process receives a termination
+/// signal.
 async fn supervise(
     args: &ExecArgs,
-    cache: &Cached,
-    ladder: &CachedLadder,
-    mut variables: Variables,
+    live: &mut LiveConfig,
+    mut version: Version,
     output: &Output,
 ) -> Result<(), CliError> {
     let mut signals = ForwardedSignals::for_command()?;
-    let mut changes = cache.changes();
-    let mut job = args.start(&variables)?;
-    // Why the job is stopping: to restart with new variables, or permanently because of a signal.
-    let mut next = None;
-    let mut stop_signal = None;
+    loop {
+        let (reason, result) = match run_once(args, live, &mut version, &mut signals, output).await
+        {
+            Ok(RunEnd::Restart(next)) => {
+                // The configuration may have changed again while the command was stopping.
+                version = if live.current() == next.values {
+                    next
+                } else {
+                    current_version(args, live, output).unwrap_or(next)
+                };
+                continue;
+            }
+            Ok(RunEnd::Terminated(exit, signal)) => return exit_result(exit, Some(signal)),
+            Ok(RunEnd::Exited(exit)) => (
+                format!("the command exited with code {}", exit.code()),
+                exit_result(exit, None),
+            ),
+            Err(error) => ("the command failed to start".to_owned(), Err(error)),
+        };
+        // After a failure with staged values, the applied values are current again.
+        live.report(&version.values, Err(&reason));
+        match current_version(args, live, output) {
+            Some(next) if next.variables != version.variables => version = next,
+            Some(_) | None => return result,
+        }
+        output.notice(&format!(
+            "{reason}; restarting it with the current configuration"
+        ));
+    }
+}
+
+async fn run_once(
+    args: &ExecArgs,
+    live: &mut LiveConfig,
+    version: &mut Version,
+    signals: &mut ForwardedSignals,
+    output: &Output,
+) -> Result<RunEnd, CliError> {
+    let mut job = args.start(&version.variables)?;
+    live.report(&version.values, Ok(()));
+    let (mut next, mut stop_signal) = (None, None);
     loop {
         tokio::select! {
-            ended = job.wait() => match next.take() {
-                Some(changed) => {
-                    variables = changed;
-                    job = args.start(&variables)?;
-                }
-                None => return exit_result(ended?, stop_signal),
-            },
+            exit = job.wait() => return Ok(match (stop_signal, next) {
+                (Some(signal), _) => RunEnd::Terminated(exit?, signal),
+                (None, Some(next)) => RunEnd::Restart(next),
+                (None, None) => RunEnd::Exited(exit?),
+            }),
             signal = signals.next() => {
                 job.forward_signal(signal);
                 if is_termination(signal) {
                     job.kill_after_grace();
-                    (next, stop_signal) = (None, Some(signal));
+                    stop_signal = Some(signal);
                 }
             }
-            // The sender lives as long as the cache, which is borrowed here.
-            Ok(()) = changes.changed(), if next.is_none() && stop_signal.is_none() => {
-                next = changed_variables(args, cache, ladder, &variables, output).await;
-                if next.is_some() {
-                    job.forward_signal(Signal::TERM);
-                    job.kill_after_grace();
-                }
-            }
+            event = live.next(), if next.is_none() && stop_signal.is_none() => match event {
+                LiveEvent::Warning(warning) => output.notice(&format!("warning: {warning}")),
+                LiveEvent::Changed(_) => match current_version(args, live, output) {
+                    Some(same) if same.variables == version.variables => {
+                        live.report(&same.values, Ok(()));
+                        *version = same;
+                    }
+                    Some(changed) => {
+                        next = Some(changed);
+                        job.forward_signal(Signal::TERM);
+                        job.kill_after_grace();
+                    }
+                    None => {}
+                },
+            },
         }
     }
 }
@@ -182,22 +249,14 @@ fn exit_result(ended: Exit, stop_signal: Option<Signal>) -> Result<(), CliError>
     }
 }
 
-/// Returns the current variables if they are valid and have changed.
-async fn changed_variables(
-    args: &ExecArgs,
-    cache: &Cached,
-    ladder: &CachedLadder,
-    variables: &Variables,
-    output: &Output,
-) -> Option<Variables> {
-    let next = match cached::read(cache, ladder, output).await {
-        Ok(state) => args.variables(&state, output),
-        Err(error) => Err(error),
-    };
-    match next {
-        Ok(next) => (next != *variables).then_some(next),
+/// Returns the current version, or reports that it cannot be converted to variables.
+fn current_version(args: &ExecArgs, live: &mut LiveConfig, output: &Output) -> Option<Version> {
+    let values = live.current();
+    match args.variables(&values, output) {
+        Ok(variables) => Some(Version { values, variables }),
         Err(error) => {
             output.notice(&format!("not restarting COMMAND: {error}"));
+            live.report(&values, Err(&error.to_string()));
             None
         }
     }

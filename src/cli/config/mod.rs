@@ -56,7 +56,7 @@ pub(super) enum ConfigCommand {
 struct BundleArgs {
     /// Key prefix; `app` and `app/` are equivalent
     prefix: OsString,
-    /// A directory (each file's path becomes a key), or a .yaml, .yml, .toml or .json file
+    /// A directory (each file's path becomes a key), or a .yaml, .yml, .toml, .json, .jsonc, .properties or .env file
     path: PathBuf,
     /// Delete keys under the prefix that are not in the bundle
     #[arg(long)]

@@ -9,7 +9,7 @@ use clap::Args;
 use quorate_client::config::{
     Config, LayeredValue, StepInfo, StepKind, explain_layers, split_layers,
 };
-use quorate_documents::{Form, Node, parse, write};
+use quorate_documents::{Form, Node, SettingsForm, write};
 use quorate_types::Timestamp;
 use serde_json::{Map, json};
 
@@ -277,7 +277,7 @@ fn export_dir(path: &Path, values: &BTreeMap<Bytes, (Bytes, Option<u64>)>) -> Re
 }
 
 /// Encodes a source document for storage with its step: a line with the format name, then the text.
-pub(super) fn encode_document((form, text): (Form, String)) -> Bytes {
+pub(super) fn encode_document((form, text): (SettingsForm, String)) -> Bytes {
     Bytes::from(format!("{}\n{text}", form.name()))
 }
 
@@ -285,7 +285,7 @@ pub(super) fn encode_document((form, text): (Form, String)) -> Bytes {
 async fn source(
     config: &Config,
     step: Option<u64>,
-) -> Result<Option<(Form, String, Node)>, CliError> {
+) -> Result<Option<(SettingsForm, String, Node)>, CliError> {
     let steps = config.steps(usize::from(step.is_none())).await?;
     let mut steps = steps.iter();
     let Some(step) = steps.find(|info| step.is_none_or(|number| info.number == number)) else {
@@ -296,9 +296,8 @@ async fn source(
     };
     let stored = String::from_utf8_lossy(&stored);
     Ok(stored.split_once('\n').and_then(|(name, text)| {
-        let mut forms = [Form::Yaml, Form::Toml, Form::Json].into_iter();
-        let form = forms.find(|form| form.name() == name)?;
-        let document = parse(text, form).ok()?;
+        let form = SettingsForm::of_name(format!(".{name}").as_bytes())?;
+        let document = form.parse(text).ok()?;
         Some((form, text.to_owned(), document))
     }))
 }
@@ -307,10 +306,10 @@ fn export_document(
     path: &Path,
     form: Form,
     values: &BTreeMap<Bytes, (Bytes, Option<u64>)>,
-    source: Option<(Form, String, Node)>,
+    source: Option<(SettingsForm, String, Node)>,
 ) -> Result<(), CliError> {
     if let Some((source_form, text, document)) = &source
-        && *source_form == form
+        && *source_form == SettingsForm::Document(form)
         && let Ok(keys) = flatten(document)
         && keys.len() == values.len()
         && keys.iter().all(|(key, value)| {

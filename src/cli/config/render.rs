@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use quorate_client::cached::{Cached, CachedLadder};
+use quorate_client::config::{ConfigValues, LiveConfig, LiveEvent};
 use quorate_documents::into_text;
 
 use super::cached::{self, CachedArgs};
@@ -20,6 +20,9 @@ use crate::config::render;
 
 /// Maximum size of a template, in bytes.
 const TEMPLATE_MAX_BYTES: u64 = 4 << 20;
+/// The delay before a failed delivery is retried. It doubles from the minimum to the maximum.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 /// The --on-change command exits with this process, but servers that it starts keep running.
 const JOB_OPTIONS: JobOptions = JobOptions {
     leftovers: Leftovers::Keep,
@@ -38,7 +41,8 @@ get('app/list')|fromjson. Keys must include the prefix. All values come from one
 
 OUT is replaced atomically, and only if its content changes. If rendering fails, OUT is left
 unchanged. With --on-change, the command keeps running, renders again whenever a key with the
-prefix changes, and runs COMMAND with `sh -c` after each replacement.")]
+prefix changes, and runs COMMAND with `sh -c` after each replacement. If either fails, it is
+retried until it succeeds; a failure with a staged version rolls that version back.")]
 pub(in crate::cli) struct RenderArgs {
     /// Template file
     template: PathBuf,
@@ -57,53 +61,80 @@ pub(in crate::cli) struct RenderArgs {
 pub(in crate::cli) async fn run(args: RenderArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let ladder = args.cached.ladder()?;
-    let mut cache = args.cached.open(&client, &args.prefix).await?;
+    let cache = args
+        .cached
+        .open(&client, input::argument(&args.prefix))
+        .await?;
+    let values = cached::read(&cache, &ladder, &output).await?;
+    // The first render must succeed, since there is no earlier result to keep.
+    let replaced = render_to_file(&args, &values)?;
     let Some(command) = &args.on_change else {
-        let replaced = render_to_file(&args, &cache, &ladder, &output).await?;
         return print_result(&mut output, &args.out, replaced);
     };
-    let mut signals = ForwardedSignals::for_command()?;
-    cache.follow();
-    let mut changes = cache.changes();
-    // The first render must succeed, since there is no earlier result to keep.
-    let mut rendered = render_to_file(&args, &cache, &ladder, &output).await;
-    print_result(&mut output, &args.out, *rendered.as_ref().unwrap_or(&false))?;
-    if rendered.is_err() {
-        return rendered.map(drop);
-    }
+    let signals = ForwardedSignals::for_command()?;
+    print_result(&mut output, &args.out, replaced)?;
+    let mut live = LiveConfig::start(cache, ladder, values);
+    let result = follow(&args, command, replaced, &mut live, signals, &output).await;
+    live.close().await;
+    result
+}
+
+/// Delivers each version until this process receives a termination signal. `needs_command` is set from a
+/// replacement of the file until the command has succeeded.
+async fn follow(
+    args: &RenderArgs,
+    command: &OsString,
+    mut needs_command: bool,
+    live: &mut LiveConfig,
+    mut signals: ForwardedSignals,
+    output: &Output,
+) -> Result<(), CliError> {
+    let mut retry_delay = RETRY_DELAY_MIN;
     loop {
-        match rendered {
-            Ok(true) => {
-                if run_command(command, &mut signals, &output).await? {
-                    return Ok(());
-                }
+        let values = live.current();
+        let mut failure = None;
+        match render_to_file(args, &values) {
+            Ok(replaced) => needs_command |= replaced,
+            Err(error) => {
+                output.notice(&format!("{} is unchanged: {error}", args.out.display()));
+                // The error itself may quote a secret value.
+                failure = Some("failed to render or write the file".to_owned());
             }
-            Ok(false) => {}
-            Err(error) => output.notice(&format!("{} is unchanged: {error}", args.out.display())),
         }
+        if needs_command && failure.is_none() {
+            match run_command(command, &mut signals).await? {
+                None => return Ok(()),
+                Some(Exit::Command(0)) => needs_command = false,
+                Some(exit) => output.notice(
+                    failure.insert(format!("the command failed: exit code {}", exit.code())),
+                ),
+            }
+        }
+        live.report(&values, failure.as_deref().map_or(Ok(()), Err));
         tokio::select! {
-            _ = changes.changed() => {}
+            event = live.next() => match event {
+                LiveEvent::Changed(_) => retry_delay = RETRY_DELAY_MIN,
+                LiveEvent::Warning(warning) => output.notice(&format!("warning: {warning}")),
+            },
+            () = tokio::time::sleep(retry_delay), if failure.is_some() => {
+                retry_delay = RETRY_DELAY_MAX.min(retry_delay * 2);
+            }
             signal = signals.next() => if is_termination(signal) { return Ok(()) },
         }
-        rendered = render_to_file(&args, &cache, &ladder, &output).await;
     }
 }
 
 /// Renders the template. Returns whether the file was replaced.
-async fn render_to_file(
-    args: &RenderArgs,
-    cache: &Cached,
-    ladder: &CachedLadder,
-    output: &Output,
-) -> Result<bool, CliError> {
+fn render_to_file(args: &RenderArgs, values: &ConfigValues) -> Result<bool, CliError> {
     let template = input::read_file(&args.template, TEMPLATE_MAX_BYTES)?;
     let name = args.template.display().to_string();
     let template =
         into_text(template).map_err(|error| CliError::usage(format!("{name}: {error}"), ""))?;
-    let state = cached::read(cache, ladder, output).await?;
-    let values = state.entries.into_iter();
-    let values = values.map(|(key, entry)| (key, entry.value)).collect();
-    let text = render(&name, &template, values).map_err(|error| {
+    let prefix = input::argument(&args.prefix);
+    let values = values
+        .iter()
+        .map(|(key, value)| ([&prefix[..], key].concat().into(), value.clone()));
+    let text = render(&name, &template, &prefix, values.collect()).map_err(|error| {
         let hint = format!("{} is unchanged", args.out.display());
         CliError::refused(Exit::Failed, error.to_string(), hint)
     })?;
@@ -128,13 +159,12 @@ fn print_result(output: &mut Output, out: &Path, replaced: bool) -> Result<(), C
     output.flush()
 }
 
-/// Runs the --on-change command. A failure is reported but not fatal, since the next change may fix it.
-/// Returns whether this process received a termination signal, which is also forwarded.
+/// Runs the --on-change command. Returns `None` if this process received a termination signal, which is also
+/// forwarded.
 async fn run_command(
     command: &OsString,
     signals: &mut ForwardedSignals,
-    output: &Output,
-) -> Result<bool, CliError> {
+) -> Result<Option<Exit>, CliError> {
     let shell = ["sh".into(), "-c".into(), command.clone()];
     let mut job = Job::start(&shell, JOB_OPTIONS, |_| ())?;
     let mut stop_requested = false;
@@ -150,8 +180,5 @@ async fn run_command(
             }
         }
     };
-    if ended != Exit::Command(0) && !stop_requested {
-        output.notice(&format!("the command failed: exit code {}", ended.code()));
-    }
-    Ok(stop_requested)
+    Ok((!stop_requested).then_some(ended))
 }

@@ -2,6 +2,9 @@
 //!
 //! The flag format and evaluation are in `quorate_client::flags`.
 
+mod value;
+mod versions;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
@@ -12,8 +15,9 @@ use quorate_client::flags::{
     Evaluation, EvaluationContext, FLAGS_PREFIX, Flag, FlagError, FlagType, Rule, evaluate_one,
     rounded,
 };
-use quorate_client::{CasOutcome, Client, Entry, Expect, ScanOptions, WriteOptions};
+use quorate_client::{CasOutcome, Client, Entry, Expect, Receipt, ScanOptions, WriteOptions};
 use quorate_documents::{Form, Node, line, parse, text_of};
+use quorate_types::Revision;
 use serde_json::{Map, Value, json};
 
 use crate::cli::error::CliError;
@@ -38,6 +42,10 @@ pub(in crate::cli) enum FlagCommand {
     List(ListArgs),
     /// Explain how a flag is evaluated for a targeting key
     Explain(GetArgs),
+    /// Delete a flag
+    Delete(versions::DeleteArgs),
+    /// List a flag's definitions, newest first
+    History(versions::HistoryArgs),
 }
 
 #[derive(Args, Debug)]
@@ -77,9 +85,12 @@ concurrently."##)]
 pub(in crate::cli) struct SetArgs {
     /// Flag name
     name: String,
-    /// Constant value, parsed as JSON or else used as a string. Removes all rules
+    /// Constant value of the flag's type; for a new flag `on`, `off`, JSON, or else a string. Removes all rules
     #[arg(conflicts_with_all = ["file", "percent"])]
     value: Option<String>,
+    /// Type of VALUE: boolean, string, number or json [default: the flag's current type]
+    #[arg(long = "type", value_name = "TYPE", value_parser = parse_type, requires = "value")]
+    kind: Option<FlagType>,
     /// Read the full JSON definition from this file; `-` for standard input
     #[arg(long, short, value_name = "FILE", conflicts_with_all = ["percent", "enable", "disable"])]
     file: Option<PathBuf>,
@@ -194,6 +205,8 @@ pub(in crate::cli) async fn run(command: FlagCommand, session: Session) -> Resul
         FlagCommand::Get(args) => get(args, session).await,
         FlagCommand::List(args) => list(args, session).await,
         FlagCommand::Explain(args) => explain(args, session).await,
+        FlagCommand::Delete(args) => versions::delete(args, session).await,
+        FlagCommand::History(args) => versions::history(args, session).await,
     }
 }
 
@@ -239,14 +252,29 @@ async fn set(args: SetArgs, session: Session) -> Result<(), CliError> {
             ));
         }
     };
+    if !flag.enabled && !args.disable {
+        output.notice(
+            "the flag is disabled: applications use their own default until you pass --enable",
+        );
+    }
+    print_revision(&mut output, args.name, written.revision, &written.receipt)
+}
+
+/// Prints the result of a change to a flag.
+fn print_revision(
+    output: &mut Output,
+    name: String,
+    revision: Revision,
+    receipt: &Receipt,
+) -> Result<(), CliError> {
     if output.is_json() {
         let mut object = Map::new();
-        object.insert("flag".to_owned(), args.name.into());
-        object.insert("revision".to_owned(), written.revision.0.into());
-        output.object(object, &written.receipt)?;
+        object.insert("flag".to_owned(), name.into());
+        object.insert("revision".to_owned(), revision.0.into());
+        output.object(object, receipt)?;
     } else {
-        output.line(written.revision)?;
-        output.print_receipt(&written.receipt);
+        output.line(revision)?;
+        output.print_receipt(receipt);
     }
     output.flush()
 }
@@ -259,19 +287,23 @@ fn wanted(args: &SetArgs, existing: Option<&Entry>) -> Result<(Flag, Option<Node
         let flag = flag.map_err(|error| invalid_flag_error(&file.display().to_string(), &error))?;
         return Ok((flag, parse_stored(&text)));
     }
-    let source = match &args.value {
-        Some(value) => Some(single_entry_map(
-            "variants",
-            single_entry_map("value", as_node(value)),
-        )),
-        None => existing.and_then(|entry| parse_stored(&entry.value)),
-    };
+    let mut source = existing.and_then(|entry| parse_stored(&entry.value));
     let existing = existing.map(|entry| Flag::parse(&entry.value));
     let existing = existing
         .transpose()
         .map_err(|error| invalid_flag_error(&args.name, &error))?;
     let mut flag = match (&args.value, args.percent, existing) {
-        (Some(value), _, existing) => constant_flag(as_value(value), existing),
+        (Some(text), _, existing) => {
+            let kind = args.kind.or(existing.as_ref().map(|flag| flag.kind));
+            let value = value::parse_value(text, kind)?;
+            source = (!value.is_string())
+                .then(|| single_entry_map("variants", single_entry_map("value", as_node(text))));
+            let flag = constant_flag(value, existing);
+            Flag {
+                kind: kind.unwrap_or(flag.kind),
+                ..flag
+            }
+        }
         (None, Some(percent), existing) => percentage_flag(percent, existing)?,
         (None, None, Some(existing)) if args.enable || args.disable => existing,
         (None, None, None) if args.enable || args.disable => {

@@ -1,0 +1,222 @@
+//! Keeps an instance's applied values, staged values and assignment current.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::TryStreamExt;
+use quorate_types::chain;
+use serde::Deserialize;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
+
+use super::state::Assignment;
+use super::{ConfigValues, Shared, retry_delay};
+use crate::cached::{CACHED_MAX_BYTES, Cached, CachedError, CachedLadder};
+use crate::config::layout::{ConfigPrefix, STAGED_DELETE, STAGED_PUT};
+use crate::config::store::linearizable;
+use crate::error::ClientError;
+use crate::options::{ReadOptions, ScanOptions};
+use crate::watch::WatchOptions;
+
+/// Interval between refreshes while no watch reports a change.
+const POLL_INTERVAL: Duration = Duration::from_secs(4);
+/// Bounds the delay of a change for a program whose ladder works without a majority.
+const ASSIGNMENT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The fields of a rollout's record that instances use.
+#[derive(Default, Deserialize)]
+struct Selection {
+    id: u64,
+    round: u64,
+    selected: Vec<String>,
+}
+
+struct Refresher<'a> {
+    shared: &'a Shared,
+    cached: Cached,
+    ladder: CachedLadder,
+    bundle: Option<&'a ConfigPrefix>,
+    /// Whether the values must be read again. It stays set until that succeeds.
+    is_outdated: bool,
+    /// The assignment is not read before this time.
+    paused_until: Instant,
+}
+
+/// Refreshes until the task is aborted.
+pub(super) async fn run(
+    shared: Arc<Shared>,
+    cached: Cached,
+    ladder: CachedLadder,
+    bundle: Option<ConfigPrefix>,
+) {
+    let (shared, bundle, rollout_changed) = (&*shared, bundle.as_ref(), Notify::new());
+    let refresher = Refresher {
+        shared,
+        cached,
+        ladder,
+        bundle,
+        is_outdated: true,
+        paused_until: Instant::now(),
+    };
+    tokio::join!(
+        refresher.run(&rollout_changed),
+        watch_rollout(shared, bundle, &rollout_changed)
+    );
+}
+
+async fn watch_rollout(shared: &Shared, bundle: Option<&ConfigPrefix>, changed: &Notify) {
+    let Some(bundle) = bundle else { return };
+    loop {
+        let error = match shared
+            .client
+            .watch(WatchOptions::key(bundle.rollout_key()))
+            .await
+        {
+            Ok(mut watch) => loop {
+                changed.notify_one();
+                if let Err(error) = watch.next().await {
+                    break error;
+                }
+            },
+            Err(error) => error,
+        };
+        sleep(retry_delay(&error)).await;
+    }
+}
+
+impl Refresher<'_> {
+    async fn run(mut self, rollout_changed: &Notify) {
+        let mut changes = self.cached.changes();
+        let mut was_failing = false;
+        loop {
+            let result = self.refresh().await;
+            if let (Err(error), false) = (&result, was_failing) {
+                let warning = format!(
+                    "failed to read the configuration; retrying: {}",
+                    chain(error)
+                );
+                let _ = self.shared.warnings.try_send(warning);
+            }
+            was_failing = result.is_err();
+            tokio::select! {
+                _ = changes.changed() => self.is_outdated = true,
+                () = rollout_changed.notified() => {}
+                () = sleep(POLL_INTERVAL) => {}
+            }
+        }
+    }
+
+    async fn refresh(&mut self) -> Result<(), CachedError> {
+        let known = self.shared.state.borrow().assignment();
+        let mut assignment = known;
+        if let Some(bundle) = self.bundle
+            && Instant::now() >= self.paused_until
+        {
+            match self.read_assignment(bundle).await {
+                Ok(current) => assignment = Some(current),
+                Err(error) => self.paused_until = Instant::now() + retry_delay(&error),
+            }
+        }
+        let applied = if assignment != known {
+            // The values must be at least as new as the assignment.
+            self.read_applied(&CachedLadder::default_level()).await?
+        } else if self.is_outdated {
+            self.read_applied(&self.ladder).await?
+        } else {
+            return Ok(());
+        };
+        let mut staged = None;
+        if let (
+            Some(bundle),
+            Some(Assignment {
+                rollout: id @ 1.., ..
+            }),
+        ) = (self.bundle, assignment)
+        {
+            staged = Some(self.read_staged(bundle, id, &applied).await?);
+            // Staged keys are deleted after their rollout ends, so the scan may have missed some.
+            if self.read_assignment(bundle).await?.rollout != id {
+                return Ok(());
+            }
+        }
+        self.shared
+            .state
+            .send_modify(|state| state.update(assignment, applied, staged));
+        self.is_outdated = false;
+        Ok(())
+    }
+
+    async fn read_assignment(&self, bundle: &ConfigPrefix) -> Result<Assignment, ClientError> {
+        let options = ReadOptions {
+            timeout: Some(ASSIGNMENT_TIMEOUT),
+            ..linearizable()
+        };
+        let client = &self.shared.client;
+        let rollout = client
+            .get_with(bundle.rollout_key(), options.clone())
+            .await?
+            .entry;
+        let head = client.get_with(bundle.head_key(), options).await?.entry;
+        let rollout = rollout.and_then(|entry| serde_json::from_slice(&entry.value).ok());
+        let Selection {
+            id,
+            round,
+            selected,
+        } = rollout.unwrap_or_default();
+        Ok(Assignment {
+            step: head
+                .and_then(|entry| serde_json::from_slice(&entry.value).ok())
+                .unwrap_or(0),
+            rollout: if selected.contains(&self.shared.name) {
+                id
+            } else {
+                0
+            },
+            round,
+        })
+    }
+
+    async fn read_applied(&self, ladder: &CachedLadder) -> Result<ConfigValues, CachedError> {
+        match self.cached.read(ladder).await {
+            Ok(state) => Ok(self.cached.config_values(state)),
+            // The copy in memory is current, although it could not be saved.
+            Err(error @ CachedError::File { .. }) => {
+                let _ = self.shared.warnings.try_send(chain(&error));
+                Ok(self
+                    .cached
+                    .relative_values(self.cached.values().into_iter()))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the applied values with the changes of a rollout.
+    async fn read_staged(
+        &self,
+        bundle: &ConfigPrefix,
+        id: u64,
+        applied: &ConfigValues,
+    ) -> Result<ConfigValues, CachedError> {
+        let dir = bundle.staged_prefix(id);
+        let scan = ScanOptions {
+            read: linearizable(),
+            ..ScanOptions::prefix(dir.clone())
+        };
+        let mut entries = Box::pin(self.shared.client.scan_all(scan));
+        let (mut values, mut bytes) = ((**applied).clone(), 0);
+        let relative = |name: &[u8]| bundle.key(name).slice(self.cached.prefix().len()..);
+        while let Some(entry) = entries.try_next().await? {
+            bytes += entry.key.len() + entry.value.len();
+            if bytes > CACHED_MAX_BYTES {
+                return Err(CachedError::TooLarge);
+            }
+            let key = &entry.key[dir.len()..];
+            if let Some(name) = key.strip_prefix(STAGED_PUT) {
+                values.insert(relative(name), entry.value);
+            } else if let Some(name) = key.strip_prefix(STAGED_DELETE) {
+                values.remove(&relative(name));
+            }
+        }
+        Ok(Arc::new(values))
+    }
+}

@@ -1,0 +1,72 @@
+//! Keeps an instance's report stored under a lease.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{Shared, retry_delay};
+use crate::config::store::linearizable;
+use crate::environment;
+use crate::error::ClientError;
+use crate::options::WriteOptions;
+
+/// An instance disappears this long after its last contact with the cluster.
+const LEASE_TTL: Duration = Duration::from_secs(10);
+const HOST_NAME_MAX_BYTES: usize = 64;
+
+/// The host name with a random suffix, so that a restart cannot hide a crash.
+pub(super) fn new_instance_name() -> String {
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname")
+        .or_else(|_| std::env::var("HOSTNAME"))
+        .unwrap_or_else(|_| "instance".to_owned());
+    let host = host
+        .chars()
+        .filter(|next| next.is_ascii_alphanumeric() || "._-".contains(*next));
+    let host: String = host.take(HOST_NAME_MAX_BYTES).collect();
+    format!("{host}-{:08x}", environment::random_client_id().0 >> 32)
+}
+
+/// Reports until the task is aborted.
+pub(super) async fn run(shared: Arc<Shared>, key: Bytes) {
+    let mut has_warned = false;
+    loop {
+        let Err(error) = report_under_new_lease(&shared, &key).await else {
+            continue;
+        };
+        if !error.is_retryable() && !std::mem::replace(&mut has_warned, true) {
+            let warning =
+                format!("failed to report this instance, so staged rollouts skip it: {error}");
+            let _ = shared.warnings.try_send(warning);
+        }
+        tokio::time::sleep(environment::jittered(retry_delay(&error))).await;
+    }
+}
+
+/// Returns when the lease is lost. It is not revoked, so the report stays until the next lease takes it over.
+async fn report_under_new_lease(shared: &Shared, key: &Bytes) -> Result<(), ClientError> {
+    let mut states = shared.state.subscribe();
+    // Waiting cannot fail, because `shared` owns the sender.
+    drop(states.wait_for(|state| state.report().is_some()).await);
+    let lease = shared.client.grant_lease(LEASE_TTL, None).await?;
+    *shared.lease.lock() = Some(lease.id);
+    let mut keeper = shared.client.keep_lease(&lease);
+    let mut stored = None;
+    loop {
+        let report = states.borrow_and_update().report();
+        if report.is_some() && report != stored {
+            let options = WriteOptions {
+                ladder: linearizable().ladder,
+                lease: Some(lease.id),
+                ..WriteOptions::default()
+            };
+            let value = serde_json::json!(report).to_string();
+            shared.client.put_with(key.clone(), value, options).await?;
+            stored = report;
+        }
+        tokio::select! {
+            _ = states.changed() => {}
+            _ = keeper.lost() => return Ok(()),
+        }
+    }
+}
