@@ -48,7 +48,8 @@ pub(crate) fn guarded_services(gateway: &Gateway) -> Routes {
     auth_layer(gateway).wrap(native_services(gateway)).prepare()
 }
 
-fn native_services(gateway: &Gateway) -> Routes {
+/// Quorate's own services without the auth middleware. A call must carry its `Principal`.
+pub(crate) fn native_services(gateway: &Gateway) -> Routes {
     let admin = AdminServer::new(AdminService::new(gateway.clone()))
         .max_decoding_message_size(MESSAGE_MAX_BYTES)
         .max_encoding_message_size(MESSAGE_MAX_BYTES);

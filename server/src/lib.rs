@@ -23,6 +23,7 @@ mod links;
 mod node_load;
 mod notify;
 mod page_rules;
+mod rollouts;
 pub mod server;
 mod start;
 

@@ -559,6 +559,7 @@ async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<N
         eventual.clone(),
         GatewayOptions { client, limits },
     );
+    tokio::spawn(crate::rollouts::run(gateway.downgrade()));
     if let Some(source) = &options.jwt {
         jwt_keys::watch_file(gateway.clone(), source.clone());
     }

@@ -64,6 +64,7 @@ mod quotas;
 mod regions;
 mod release;
 mod replacement;
+mod rollouts;
 mod schemas;
 mod secure;
 mod splits;

@@ -37,8 +37,8 @@ impl DevCluster {
         DevCluster { child, ready }
     }
 
-    /// Runs a command as the initial user, or as the token's user if a token is given.
-    async fn run(&self, token: Option<&str>, line: &str, stdin: &str) -> CommandOutput {
+    /// Prepares a command as the initial user, or as the token's user if a token is given.
+    pub fn command(&self, token: Option<&str>, line: &str) -> tokio::process::Command {
         let text = |name: &str| self.ready[name].as_str().unwrap();
         let mut command = quorate_command();
         command
@@ -52,7 +52,11 @@ impl DevCluster {
         if let Some(token) = token {
             command.env("QUORATE_ACCESS_TOKEN", token);
         }
-        run_to_completion(command, stdin.as_bytes()).await
+        command
+    }
+
+    async fn run(&self, token: Option<&str>, line: &str, stdin: &str) -> CommandOutput {
+        run_to_completion(self.command(token, line), stdin.as_bytes()).await
     }
 
     /// Runs a command with only the CA certificate and no client certificate.

@@ -4,7 +4,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use quorate_types::config_keys::{CONFIG_FOLDERS, escape};
-use quorate_types::{FieldError, RESERVED_PREFIX};
+use quorate_types::{FieldError, RESERVED_PREFIX, prefix_end};
 use sha2::{Digest, Sha256};
 
 /// Prefix of the keys that Quorate reserves in any keyspace that stores configuration.
@@ -16,6 +16,8 @@ const PREFIX_MAX_BYTES: usize = 1024;
 /// Step numbers are zero-padded to this width so that their keys sort numerically.
 const STEP_DIGITS: usize = 10;
 
+/// The subdirectory for the staged keys of all rollouts.
+const STAGING: &str = "staged/";
 /// The subdirectories of a rollout's staged keys for the keys that it sets and removes.
 pub(super) const STAGED_PUT: &[u8] = b"put/";
 pub(super) const STAGED_DELETE: &[u8] = b"delete/";
@@ -79,7 +81,33 @@ impl ConfigPrefix {
 
     /// The common prefix of a rollout's staged keys.
     pub(super) fn staged_prefix(&self, id: u64) -> String {
-        format!("{}staged/{id}/", self.dir())
+        format!("{}{id}/", self.staging_prefix())
+    }
+
+    /// The common prefix of the staged keys of all rollouts.
+    pub(super) fn staging_prefix(&self) -> String {
+        format!("{}{STAGING}", self.dir())
+    }
+
+    /// One step of a node's skip scan for rollouts. Given a key under [`CONFIG_FOLDERS`], returns its prefix if
+    /// it is a staged key, and the greater key at which to continue.
+    #[doc(hidden)]
+    pub fn seek_staged(key: &[u8]) -> (Option<Self>, Bytes) {
+        let rest = key.get(CONFIG_FOLDERS.len()..).unwrap_or_default();
+        let Some(length) = rest.iter().position(|byte| *byte == b'/') else {
+            return (None, [key, b"\0"].concat().into());
+        };
+        let dir = &key[..=CONFIG_FOLDERS.len() + length];
+        let staging = [dir, STAGING.as_bytes()].concat();
+        if *key < *staging {
+            return (None, staging.into());
+        }
+        let name = unescape(&String::from_utf8_lossy(&rest[..length])).unwrap_or_default();
+        let prefix = Self::new(&String::from_utf8_lossy(&name)).ok();
+        (
+            prefix.filter(|prefix| key.starts_with(prefix.staging_prefix().as_bytes())),
+            prefix_end(dir),
+        )
     }
 
     /// The key of an instance's report.
@@ -195,6 +223,32 @@ mod tests {
             let within = dirs.iter().filter(|two| two.starts_with(one.as_str()));
             assert_eq!(within.count(), 1, "{one}");
         }
+    }
+
+    #[test]
+    fn skip_scan_finds_exactly_the_prefixes_with_staged_keys() {
+        let prefixes = ["", "a/b", "a", "b", "c"].map(|name| ConfigPrefix::new(name).unwrap());
+        let foreign = ["a", "%zz/staged/1", "%62/staged/1"]
+            .map(|key| Bytes::from(format!("{CONFIG_FOLDERS}{key}")));
+        let mut keys = std::collections::BTreeSet::from(foreign);
+        keys.extend(
+            prefixes
+                .iter()
+                .flat_map(|it| [it.head_key(), it.step_key(1)]),
+        );
+        keys.extend(
+            prefixes[..3]
+                .iter()
+                .flat_map(|it| [1, 2].map(|id| Bytes::from(it.staged_prefix(id)))),
+        );
+        let (mut cursor, mut found) = (Bytes::new(), Vec::new());
+        while let Some(key) = keys.range(cursor..).next() {
+            let (prefix, next) = ConfigPrefix::seek_staged(key);
+            assert!(next > *key);
+            found.extend(prefix);
+            cursor = next;
+        }
+        assert_eq!(found, prefixes[..3]);
     }
 
     #[test]

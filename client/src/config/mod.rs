@@ -18,6 +18,7 @@ mod layout;
 mod live;
 mod merge;
 mod plan;
+mod rollout;
 mod step;
 mod store;
 
@@ -27,6 +28,9 @@ pub use layout::{ConfigPrefix, RESERVED};
 pub use live::{ConfigValues, InstanceReport, LiveConfig, LiveEvent};
 pub use merge::{Conflict, Merged, Tree, merge_values};
 pub use plan::{Change, Plan};
+pub use rollout::{
+    ConfigStatus, Drift, Instances, Rollout, RolloutDriver, RolloutOptions, RolloutState, Stage,
+};
 pub use step::{StepInfo, StepKind};
 pub use store::{Config, ConfigState, Stepped};
 

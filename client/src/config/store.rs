@@ -20,7 +20,7 @@ use crate::options::{ReadOptions, ScanOptions, WriteOptions};
 use crate::response::Receipt;
 
 /// Chunk size for storing a manifest as contents; below the value size limit.
-const CHUNK_BYTES: usize = 512 << 10;
+pub(super) const CHUNK_BYTES: usize = 512 << 10;
 /// Limits of one batch of contents: operations and bytes.
 const CONTENTS_BATCH_MAX: usize = 1000;
 const CONTENTS_BATCH_BYTES: usize = 4 << 20;
@@ -229,7 +229,7 @@ impl Config {
         author: &str,
         message: &str,
     ) -> Result<Stepped, ConfigError> {
-        self.step(plan, StepKind::Apply, None, author, message)
+        self.step(plan, StepKind::Apply, None, author, message, Txn::default())
             .await
     }
 
@@ -245,7 +245,8 @@ impl Config {
         author: &str,
         message: &str,
     ) -> Result<Stepped, ConfigError> {
-        self.step(plan, StepKind::Rollback, to, author, message)
+        let also = Txn::default();
+        self.step(plan, StepKind::Rollback, to, author, message, also)
             .await
     }
 
@@ -377,13 +378,15 @@ impl Config {
         Ok((names, to_delete))
     }
 
-    async fn step(
+    /// Commits a plan as a step. The conditions and writes of `also` join its transaction.
+    pub(super) async fn step(
         &self,
         plan: &Plan,
         kind: StepKind,
         restored: Option<u64>,
         author: &str,
         message: &str,
+        also: Txn,
     ) -> Result<Stepped, ConfigError> {
         if plan.base.head.is_none() {
             self.check_layout().await?;
@@ -422,6 +425,8 @@ impl Config {
         };
         let mut garbage = self.keys_to_collect(number).await?;
         let mut txn = self.transaction(plan, &step)?;
+        txn.compare.extend(also.compare);
+        txn.then.extend(also.then);
         let capacity = TXN_OPERATIONS_MAX.saturating_sub(txn.then.len());
         let capacity = capacity.min(GC_DELETES_PER_STEP_MAX);
         let later = garbage.split_off(capacity.min(garbage.len()));
@@ -449,7 +454,7 @@ impl Config {
     }
 
     /// Wraps an error, naming the rejected key if there is one.
-    fn key_error(&self, source: ClientError, key: Option<&Bytes>) -> ConfigError {
+    pub(super) fn key_error(&self, source: ClientError, key: Option<&Bytes>) -> ConfigError {
         match key {
             Some(key) => ConfigError::Key {
                 key: String::from_utf8_lossy(&self.prefix.key(key)).into_owned(),
@@ -461,7 +466,7 @@ impl Config {
 
     /// Rejects unsupported partitioning before anything is stored. Only the first step needs this
     /// check.
-    async fn check_layout(&self) -> Result<(), ConfigError> {
+    pub(super) async fn check_layout(&self) -> Result<(), ConfigError> {
         let name = self.client.keyspace_name();
         let keyspace = self.client.admin().keyspace(name).await?;
         let options = keyspace.and_then(|it| it.options).unwrap_or_default();
@@ -476,8 +481,8 @@ impl Config {
         Ok(())
     }
 
-    /// Builds the step's transaction: compares every key that the plan saw, and writes the changes.
-    fn transaction(&self, plan: &Plan, step: &StepInfo) -> Result<Txn, ConfigError> {
+    /// Builds a transaction that compares every key that the plan saw, and writes the changes.
+    pub(super) fn plan_transaction(&self, plan: &Plan) -> Txn {
         let expect = |revision: Option<Revision>| revision.map_or(Expect::Absent, Expect::Revision);
         let head = plan.base.head.as_ref().map(|head| head.revision);
         let mut txn = Txn::default().compare(self.prefix.head_key(), expect(head));
@@ -491,6 +496,12 @@ impl Config {
                 None => Operation::delete(key),
             });
         }
+        txn
+    }
+
+    /// Builds the step's transaction: the plan's, with the step's record.
+    fn transaction(&self, plan: &Plan, step: &StepInfo) -> Result<Txn, ConfigError> {
+        let txn = self.plan_transaction(plan);
         let record = serde_json::to_vec(step).map_err(|error| ConfigError::Damaged {
             what: format!("step {}", step.number),
             problem: error.to_string(),
@@ -504,7 +515,7 @@ impl Config {
     }
 
     /// Reads again to find out, as far as possible, which keys changed since the plan.
-    async fn conflict_error(&self, plan: &Plan) -> ConfigError {
+    pub(super) async fn conflict_error(&self, plan: &Plan) -> ConfigError {
         let Ok(now) = self.read().await else {
             return ConfigError::Moved {
                 moved: vec!["a key of the bundle".to_owned()],
@@ -587,7 +598,7 @@ impl Config {
     }
 
     /// Fetches values by content name, except those that equal the key's current value.
-    async fn contents(
+    pub(super) async fn contents(
         &self,
         names: BTreeMap<Bytes, String>,
         now: &ConfigState,
@@ -690,7 +701,7 @@ impl Config {
 }
 
 /// The list index in a rejected field's path, such as 3 in `then[3].put.value`.
-fn rejected_index(error: &ClientError, list: &str) -> Option<usize> {
+pub(super) fn rejected_index(error: &ClientError, list: &str) -> Option<usize> {
     let ClientError::Server(error) = error else {
         return None;
     };

@@ -72,6 +72,8 @@ pub struct Principal {
 enum Credential {
     /// The request comes from this process.
     Process,
+    /// This process continues work that the named user started.
+    Delegated(Arc<str>),
     Anonymous,
     Certificate(Arc<Certificate>),
     Secret(Arc<str>),
@@ -79,7 +81,7 @@ enum Credential {
 
 impl Principal {
     /// A caller inside this process. It has all permissions.
-    pub(crate) const PROCESS: Principal = Principal {
+    pub const PROCESS: Principal = Principal {
         credential: Credential::Process,
         lacks_client_cert: false,
         stream_permissions: None,
@@ -90,6 +92,17 @@ impl Principal {
         credential: Credential::Anonymous,
         ..Principal::PROCESS
     };
+
+    /// A caller inside this process with the current permissions of `user`, or of an anonymous caller. The name
+    /// must be one that the cluster has authenticated, never one taken from a request.
+    pub fn delegated(user: Option<String>) -> Principal {
+        Principal {
+            credential: user.map_or(Credential::Anonymous, |name| {
+                Credential::Delegated(name.into())
+            }),
+            ..Principal::ANONYMOUS
+        }
+    }
 
     /// Returns the header value that carries a token, if any.
     pub fn token_header(headers: &HeaderMap) -> Option<&HeaderValue> {
@@ -183,7 +196,7 @@ impl Principal {
     /// Returns the authentication method, for the audit log.
     fn auth_method(&self) -> String {
         match &self.credential {
-            Credential::Process => "process".to_owned(),
+            Credential::Process | Credential::Delegated(_) => "process".to_owned(),
             Credential::Anonymous => "nothing".to_owned(),
             Credential::Certificate(_) => "certificate".to_owned(),
             Credential::Secret(text) if jwt::is_jwt(text) => "jwt".to_owned(),
@@ -204,7 +217,10 @@ impl Principal {
     fn certificate_name(&self) -> Option<String> {
         match &self.credential {
             Credential::Certificate(certificate) => Some(certificate.name.clone()),
-            Credential::Process | Credential::Anonymous | Credential::Secret(_) => None,
+            Credential::Process
+            | Credential::Anonymous
+            | Credential::Delegated(_)
+            | Credential::Secret(_) => None,
         }
     }
 
@@ -309,6 +325,7 @@ impl Gateway {
         let now = self.node().now();
         let claim = match &principal.credential {
             Credential::Process | Credential::Anonymous => Claim::Anonymous,
+            Credential::Delegated(name) => Claim::Verified(name),
             Credential::Certificate(certificate) => Claim::Verified(&certificate.name),
             Credential::Secret(text) if jwt::is_jwt(text) => {
                 return access

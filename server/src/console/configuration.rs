@@ -45,7 +45,7 @@ pub(super) async fn prefixes(request: ConsoleRequest) -> Response {
 }
 
 /// Lists the steps of a prefix, with the changes made by step `step`. With `back`, shows instead the changes
-/// that a rollback to that step would make.
+/// that a rollback to that step would make. The response also has the prefix's rollout, instances and drift.
 pub(super) async fn steps(request: ConsoleRequest) -> Response {
     json_or_inline_error(Box::pin(load_steps(&request)).await)
 }
@@ -70,10 +70,14 @@ async fn load_steps(request: &ConsoleRequest) -> Result<Value, Status> {
         .or(steps.first().map(|last| last.number));
     let mut output =
         json!({"steps": steps.iter().map(step_to_json).collect::<Vec<_>>(), "step": chosen});
+    let _permit = PLANS.acquire().await;
+    output["status"] = match config.status().await {
+        Ok(status) => status.to_json(),
+        Err(error) => json!({"error": chain(&error)}),
+    };
     let Some(number) = chosen else {
         return Ok(output);
     };
-    let _permit = PLANS.acquire().await;
     let changes = if request.query.bytes("back").is_empty() {
         config
             .changes_of(number, CHANGES_MAX)

@@ -30,6 +30,7 @@ files! {
     "/console/keys.js": SCRIPT, "keys.js";
     "/console/ranges.js": SCRIPT, "ranges.js";
     "/console/configuration.js": SCRIPT, "configuration.js";
+    "/console/rollout.js": SCRIPT, "rollout.js";
     "/console/flags.js": SCRIPT, "flags.js";
     "/console/heat.js": SCRIPT, "heat.js";
     "/console/metrics.js": SCRIPT, "metrics.js";

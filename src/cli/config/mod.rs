@@ -11,6 +11,7 @@ mod preview;
 mod quota;
 mod read;
 pub(super) mod render;
+mod rollout;
 mod schema;
 mod step;
 
@@ -35,6 +36,10 @@ pub(super) enum ConfigCommand {
     Diff(step::DiffArgs),
     /// Atomically apply a directory's files or a document's entries to a prefix, as one step
     Apply(step::ApplyArgs),
+    /// Show a prefix's rollout, the version and health of its instances, and drift
+    Status(rollout::StatusArgs),
+    /// Roll back the running staged rollout
+    Abort(rollout::AbortArgs),
     /// List the steps applied to a prefix, newest first
     History(read::HistoryArgs),
     /// Restore an earlier state, as a new step
@@ -82,6 +87,8 @@ pub(super) async fn run(command: ConfigCommand, session: Session) -> Result<(), 
     match command {
         ConfigCommand::Diff(args) => step::diff(args, session).await,
         ConfigCommand::Apply(args) => step::apply(args, session).await,
+        ConfigCommand::Status(args) => rollout::status(args, session).await,
+        ConfigCommand::Abort(args) => rollout::abort(args, session).await,
         ConfigCommand::History(args) => read::history(args, session).await,
         ConfigCommand::Rollback(args) => step::roll_back(args, session).await,
         ConfigCommand::Show(args) => read::show(args, session).await,

@@ -11,7 +11,7 @@ use super::super::error::CliError;
 use super::super::exit::Exit;
 use super::super::global::Session;
 use super::super::output::Output;
-use super::{BundleArgs, config, preview};
+use super::{BundleArgs, config, preview, rollout};
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
@@ -37,6 +37,7 @@ pub(in crate::cli) struct DiffArgs {
   quorate config apply app ./conf.d -m 'raise the limits'
   quorate config apply app app.yaml --prune --yes
   quorate config apply app ./conf.d --dry-run
+  quorate config apply app app.yaml --stages 1,10%,100% --bake 1m
 
 All keys change in one transaction, so readers see either the whole step or none of it, even if a
 process crashes. Only changed keys are written. The step is rejected (exit code 4) if a key of the
@@ -44,12 +45,17 @@ bundle or the latest step has changed since the preview. A step can hold up to 9
 MiB of changes. The keyspace must be ordered, as `default` is. Steps beyond --keep-history are
 deleted in the same transaction, along with the values that no other step needs.
 
+With --stages, a growing share of the prefix's instances gets the new version first. The cluster
+applies it if they stay healthy, and otherwise rolls it back (exit code 4).
+
 On a terminal, asks for confirmation unless --yes is given.")]
 pub(in crate::cli) struct ApplyArgs {
     #[command(flatten)]
     bundle: BundleArgs,
     #[command(flatten)]
     signed: StepArgs,
+    #[command(flatten)]
+    rollout: rollout::RolloutArgs,
 }
 
 #[derive(Args, Debug)]
@@ -113,13 +119,23 @@ pub(super) async fn diff(args: DiffArgs, session: Session) -> Result<(), CliErro
 pub(super) async fn apply(args: ApplyArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let config = config(&client, &args.bundle.prefix)?.keep_history(args.signed.keep_history);
+    let stages = args.rollout.options()?;
     let plan = args.bundle.plan(&config).await?;
+    if !args.signed.dry_run {
+        rollout::check_none_running(&config).await?;
+    }
     if !confirm_plan(&mut output, &plan, &args.signed)? {
         return Ok(());
     }
     let StepArgs {
         author, message, ..
     } = &args.signed;
+    if let Some(stages) = stages {
+        let started = config
+            .start_rollout(&plan, &stages, author, message)
+            .await?;
+        return args.rollout.follow(&config, started, &mut output).await;
+    }
     let applied = config.apply(&plan, author, message).await?;
     print_step(&mut output, &plan, &applied)
 }
@@ -127,6 +143,9 @@ pub(super) async fn apply(args: ApplyArgs, session: Session) -> Result<(), CliEr
 pub(super) async fn roll_back(args: RollbackArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let config = config(&client, &args.prefix)?.keep_history(args.signed.keep_history);
+    if !args.signed.dry_run {
+        rollout::check_none_running(&config).await?;
+    }
     let plan = config.plan_back(args.step, args.prune).await?;
     if !confirm_plan(&mut output, &plan, &args.signed)? {
         return Ok(());

@@ -2,9 +2,11 @@
 
 import { chooser, readable } from "./keys.js";
 import { action, fetchDataOrError, bytes, command, counted, el, show, table, text, time, errorMessage } from "./page.js";
+import { rolloutStatus } from "./rollout.js";
 
 /** The refresh interval, in milliseconds. */
 const REFRESH_MS = 10000;
+const ROLLOUT_REFRESH_MS = 2000;
 const SIGNS = { same: " ", gone: "−", new: "+" };
 
 /** `#/config/KEYSPACE/PREFIX/STEP/back`. */
@@ -21,10 +23,11 @@ export async function configuration([keyspace = "", prefix, step = "", back = ""
     name: readable(prefix) || "all keys",
   };
   const found = await fetchDataOrError("steps", `${target.query}&step=${step}&back=${back}`, signal);
+  const status = found.status && rolloutStatus(here, readable(prefix), found.status);
   if (found.error) show(head, errorMessage(found.error));
-  else if (found.steps.length === 0) show(head, emptyState());
-  else show(head, found.back ? rollbackPreview(target, found) : changed(target, found), steps(target, found));
-  return REFRESH_MS;
+  else if (found.steps.length === 0) show(head, status, emptyState());
+  else show(head, step === "" && status, found.back ? rollbackPreview(target, found) : changed(target, found), steps(target, found));
+  return found.status?.rollout?.running ? ROLLOUT_REFRESH_MS : REFRESH_MS;
 }
 
 function emptyState() {
