@@ -11,4 +11,5 @@ pub mod connection;
 pub mod dev;
 pub mod planted;
 pub mod transfer;
-mod value_json;
+
+use quorate_client::value_json;

@@ -281,6 +281,8 @@ mod stream;
 mod typed;
 mod unary;
 mod updates;
+#[doc(hidden)]
+pub mod value_json;
 mod watch;
 mod writes;
 

@@ -1,4 +1,4 @@
-//! The HTTP port: the console, metrics, health, readiness, and the state of the local replicas.
+//! The HTTP port: the API, the console, metrics, health, readiness, and the state of the local replicas.
 //!
 //! Liveness and readiness are open to all, because probes have no certificate. With TLS, the other pages
 //! require a client certificate. With access control enabled, they require a user, as `page_rules`
@@ -34,8 +34,8 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 use tonic::Code;
 
-use crate::console;
 use crate::page_rules::page_rule;
+use crate::{api, console};
 
 /// The target of this module's log events. Operators' log filters name it, so it must not change.
 const LOG_TARGET: &str = "quorate_gateway::server::http";
@@ -67,6 +67,7 @@ pub fn router(gateway: Gateway, metrics: PrometheusHandle) -> Router {
             has_caught_up: Arc::default(),
         })
         .merge(monitoring::router())
+        .merge(api::router(gateway.clone()))
         .merge(console::router(gateway))
 }
 
@@ -164,6 +165,7 @@ async fn authorize_page(
     let audit = auth.gateway.audit_call(&mut principal, &call);
     principal.record_permission(need.clone());
     let response = match auth.refusal(&request, &caller, &principal, &need) {
+        Some((code, reason)) if api::is_api_path(path) => api::refusal(code, &reason),
         Some((code, reason)) => (code, format!("{reason}\n")).into_response(),
         None => {
             request.extensions_mut().insert(principal);
@@ -201,6 +203,11 @@ impl PageAuth {
                 origin::console_rejection_reason(request.headers(), &catalog, is_guarded)
         {
             return Some((StatusCode::MISDIRECTED_REQUEST, reason));
+        }
+        if api::is_api_path(path)
+            && let Some(reason) = origin::http_api_rejection_reason(request, &catalog, is_guarded)
+        {
+            return Some((StatusCode::FORBIDDEN, reason));
         }
         if is_auth_enabled || caller.certificate.is_some() || !self.is_secure {
             return None;

@@ -3,14 +3,15 @@
 //! Start at [`server`], which opens a node's data directory and serves its ports. Simulations and tests
 //! supply their own disks and network, and call [`start_gateway`].
 //!
-//! `grpc` and `http` assemble the routes of the two ports. `admin` and `backup` are gRPC services, `console`
-//! is the web console, and `links` replicates keyspaces between clusters. Reads and writes of keys are
-//! implemented in `quorate-gateway`.
+//! `grpc` and `http` assemble the routes of the two ports. `admin` and `backup` are gRPC services, `api` is the
+//! HTTP API, `console` is the web console, and `links` replicates keyspaces between clusters. Reads and writes
+//! of keys are implemented in `quorate-gateway`.
 
 #![recursion_limit = "256"]
 
 pub mod address;
 mod admin;
+mod api;
 pub mod audit;
 mod backup;
 pub mod certificates;

@@ -4,7 +4,7 @@ use quorate_cluster::access::Permission;
 use quorate_gateway::access::rules::Rule;
 use quorate_gateway::monitoring;
 
-use crate::console;
+use crate::{api, console};
 
 /// The pages of the HTTP port, and their rules.
 const PAGES: [(&str, Rule); 6] = [
@@ -19,13 +19,22 @@ const PAGES: [(&str, Rule); 6] = [
 /// Returns all pages and their rules, including the console's.
 fn pages() -> impl Iterator<Item = (&'static str, Rule)> {
     let files = console::FILE_PATHS.iter().map(|path| (*path, Rule::Open));
-    PAGES.into_iter().chain(files).chain(console::DATA_PAGES)
+    PAGES
+        .into_iter()
+        .chain(files)
+        .chain(console::DATA_PAGES)
+        .chain(api::PAGES)
 }
 
 /// Returns the rule for a page. An unknown path needs admin permission on everything.
 pub(crate) fn page_rule(path: &str) -> Rule {
     let found = pages().find(|(page, _)| *page == path);
-    found.map_or(Rule::Everything(Permission::Admin), |(_, rule)| rule)
+    match found {
+        Some((_, rule)) => rule,
+        // These paths contain keys, whose permissions the gateway checks.
+        None if api::is_api_path(path) => Rule::Request,
+        None => Rule::Everything(Permission::Admin),
+    }
 }
 
 /// Returns every path that a node serves over plain HTTP, on its own port and on the etcd port. Paths of

@@ -45,6 +45,7 @@ mod file_modes;
 mod flags;
 mod followers;
 mod hostile;
+mod http_api;
 mod import_export;
 mod jobs;
 mod keyspaces;

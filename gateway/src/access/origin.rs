@@ -18,6 +18,7 @@ use crate::gateway::Gateway;
 /// The header in which a browser reports how the requesting page relates to this origin. Browsers omit it
 /// without TLS, except on loopback.
 const FETCH_SITE_HEADER: &str = "sec-fetch-site";
+const CROSS_SITE_REASON: &str = "requests from pages of other web sites are not served";
 
 /// Returns the reason to refuse a request for the console's data, or `None` to accept it. `skip_host_check`
 /// skips the host check: the caller has been authorized, or the node's TLS certificate covers the host name.
@@ -55,18 +56,11 @@ pub fn api_rejection_reason<B>(gateway: &Gateway, request: &Request<B>) -> Optio
     let host = authority
         .or(header(headers, HOST.as_str()))
         .unwrap_or_default();
-    let is_cross_site = match site {
-        Some(site) => is_other_site(site),
-        None => {
-            let page = origin.and_then(|origin| origin.split_once("://"));
-            !page.is_some_and(|(_, page_host)| page_host.eq_ignore_ascii_case(host))
-        }
-    };
     // Across sites, this content type needs a CORS preflight, which only a gRPC-Web proxy can have granted.
     let is_grpc = header(headers, CONTENT_TYPE.as_str())
         .is_some_and(|kind| kind.starts_with("application/grpc"));
-    if is_cross_site && !is_grpc {
-        return Some("requests from pages of other web sites are not served".to_owned());
+    if is_cross_site(headers, host) && !is_grpc {
+        return Some(CROSS_SITE_REASON.to_owned());
     }
     let catalog = gateway.node().catalog();
     // Browsers use HTTP/2 only with TLS.
@@ -80,6 +74,41 @@ pub fn api_rejection_reason<B>(gateway: &Gateway, request: &Request<B>) -> Optio
         return None;
     }
     unknown_host_reason(host, &catalog)
+}
+
+/// Returns the reason to refuse a request to the HTTP API, or `None` to accept it. `is_guarded`: TLS or
+/// authentication protects the data.
+///
+/// A rebound page's `GET` has no header that tells it from another client's, so all reads need a known host.
+pub fn http_api_rejection_reason<B>(
+    request: &Request<B>,
+    catalog: &CatalogView,
+    is_guarded: bool,
+) -> Option<String> {
+    let headers = request.headers();
+    let host = header(headers, HOST.as_str()).unwrap_or_default();
+    if is_cross_site(headers, host) {
+        return Some(CROSS_SITE_REASON.to_owned());
+    }
+    let may_be_browser = request.method().is_safe() || headers.contains_key(ORIGIN);
+    if is_guarded || !may_be_browser {
+        return None;
+    }
+    let reason = unknown_host_reason(host, catalog)?;
+    Some(format!(
+        "{reason}; other clients can send `Host: localhost`. With TLS or access control, any name works"
+    ))
+}
+
+/// Whether a browser sent the request for a page that is not from `host`.
+fn is_cross_site(headers: &HeaderMap, host: &str) -> bool {
+    match header(headers, FETCH_SITE_HEADER) {
+        Some(site) => is_other_site(site),
+        None => header(headers, ORIGIN.as_str()).is_some_and(|origin| {
+            let page = origin.split_once("://");
+            !page.is_some_and(|(_, page_host)| page_host.eq_ignore_ascii_case(host))
+        }),
+    }
 }
 
 /// Returns a header's value, which is empty if it is not text.

@@ -11,7 +11,7 @@ mod files;
 mod flags;
 mod json;
 mod keys;
-mod query;
+pub(crate) mod query;
 mod ranges;
 mod request;
 

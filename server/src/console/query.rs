@@ -5,10 +5,10 @@ use percent_encoding::percent_decode_str;
 
 /// The decoded names and values of a query string, in order.
 #[derive(Debug)]
-pub(super) struct Query(Vec<(Bytes, Bytes)>);
+pub(crate) struct Query(Vec<(Bytes, Bytes)>);
 
 impl Query {
-    pub(super) fn parse(text: Option<&str>) -> Query {
+    pub(crate) fn parse(text: Option<&str>) -> Query {
         let parts = text.unwrap_or_default().split('&');
         let pairs = parts.filter(|part| !part.is_empty()).map(|part| {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
@@ -17,14 +17,19 @@ impl Query {
         Query(pairs.collect())
     }
 
+    /// The names of the parameters, in order.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &Bytes> {
+        self.0.iter().map(|(name, _)| name)
+    }
+
     /// Returns the first value of a parameter, or empty bytes if it is absent.
-    pub(super) fn bytes(&self, name: &str) -> Bytes {
+    pub(crate) fn bytes(&self, name: &str) -> Bytes {
         let found = self.0.iter().find(|(key, _)| key == name.as_bytes());
         found.map_or_else(Bytes::new, |(_, value)| value.clone())
     }
 
     /// Like [`Query::bytes`], decoded as UTF-8 with invalid sequences replaced.
-    pub(super) fn text(&self, name: &str) -> String {
+    pub(crate) fn text(&self, name: &str) -> String {
         String::from_utf8_lossy(&self.bytes(name)).into_owned()
     }
 }

@@ -120,6 +120,8 @@ impl AuthCluster {
     pub fn is_http_port_path(&self, path: &str) -> bool {
         let is_console_path = path == "/" || path.starts_with("/console/");
         is_console_path
+            || path.starts_with("/v1/")
+            || path.starts_with("/ofrep/")
             || [
                 "/healthz",
                 "/metrics",

@@ -59,7 +59,8 @@ const PUBLIC_PAGES: [&str; 9] = [
     "/readyz/linearizable_read",
 ];
 /// The console's static files hold no data, and its data endpoints filter by the user's permissions.
-const AUTHENTICATED_PAGES: [&str; 6] = [
+const AUTHENTICATED_PAGES: [&str; 7] = [
+    "/v1/openapi.yaml",
     "/metrics",
     "/rules",
     "/dashboards",
@@ -134,7 +135,7 @@ fn every_http_path_enforces_permissions() {
                 service.methods().find(|method| method.name() == name)
             });
             let (address, body, policy_path) = match method {
-                None if path.contains("/data/do/") => {
+                None if path.contains("/data/do/") || path.starts_with("/ofrep/") => {
                     (guarded.http, Some(String::new()), path.clone())
                 }
                 None if guarded.is_http_port_path(&path) => (guarded.http, None, path.clone()),
@@ -296,8 +297,13 @@ async fn page(address: SocketAddr, path: &str, token: Option<&str>, body: Option
     let token = token.map_or(String::new(), |token| {
         format!("authorization: Bearer {token}\r\n")
     });
+    let query = if path.starts_with("/console/") {
+        "?key=k"
+    } else {
+        ""
+    };
     let request = format!(
-        "{verb} {path}?key=k HTTP/1.1\r\nhost: x\r\nquorate-console: 1\r\n{token}content-length: {}\r\nconnection: close\r\n\r\n{body}",
+        "{verb} {path}{query} HTTP/1.1\r\nhost: x\r\nquorate-console: 1\r\n{token}content-length: {}\r\nconnection: close\r\n\r\n{body}",
         body.len()
     );
     socket.write_all(request.as_bytes()).await.unwrap();

@@ -1,10 +1,13 @@
-//! Keys and values as JSON fields. Commands and the JSON lines of import and export share this format.
+//! Keys and values as JSON fields. Commands, import, export and the HTTP API share this format.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use quorate_client::{FieldValue, TypedValue};
+use quorate_proto::v1;
 use serde_json::{Map, Value, json};
+
+use crate::typed::typed_value;
+use crate::{FieldValue, TypedValue};
 
 /// Inserts bytes into an object: as `name` if they are UTF-8, otherwise as `name_base64`.
 pub fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
@@ -26,6 +29,13 @@ pub fn put_typed(object: &mut Map<String, Value>, typed: &TypedValue) {
         }
         TypedValue::Set(elements) => put_set(object, elements),
         TypedValue::Map(fields) => put_map(object, fields),
+    }
+}
+
+/// Like [`put_typed`], for a value in its wire form.
+pub fn put_wire_typed(object: &mut Map<String, Value>, wire: v1::TypedValue) {
+    if let Some(typed) = typed_value(wire) {
+        put_typed(object, &typed);
     }
 }
 

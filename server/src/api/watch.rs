@@ -1,0 +1,156 @@
+//! `/v1/watch`: a watch as server-sent events.
+//!
+//! It calls the gRPC service in process, so that the auth middleware meters the stream and ends it when the
+//! caller loses a permission. Each gRPC message becomes one event, whose ID encodes where to resume.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+
+use axum::body::Body;
+use axum::http::HeaderMap;
+use axum::http::header::AUTHORIZATION;
+use axum::response::{IntoResponse, Response};
+use futures::{StreamExt, stream};
+use prost::Message;
+use quorate_gateway::GatewayError;
+use quorate_gateway::access::Principal;
+use quorate_proto::v1::watch_client::WatchClient;
+use quorate_proto::v1::{self, watch_event};
+use quorate_types::limits::MESSAGE_MAX_BYTES;
+use serde_json::{Value, json};
+use tokio::time::timeout_at;
+use tonic::metadata::MetadataMap;
+
+use super::error::ApiError;
+use super::request::{ApiRequest, encode_token, invalid_token};
+use super::response::{key_json, remove_value};
+use crate::grpc::guarded_services;
+
+const RESUME_HEADER: &str = "last-event-id";
+/// Maximum size of an event ID before Base64 encoding. Proxies limit a header to about 8 KiB.
+const EVENT_ID_MAX_BYTES: usize = 4 << 10;
+
+/// Streams the changes of a key or prefix.
+pub(super) async fn watch(request: ApiRequest) -> Result<Response, ApiError> {
+    request.allow_parameters(&["keyspace", "timeout", "key", "prefix", "from", "tentative"])?;
+    let mut watch = v1::WatchRequest {
+        keyspace: request.keyspace()?,
+        key: request.query.bytes("key"),
+        prefix: request.query.bytes("prefix"),
+        from_revision: request.parameter("from")?.unwrap_or(0),
+        tentative: request.parameter("tentative")?.unwrap_or(false),
+        ..v1::WatchRequest::default()
+    };
+    if let Some(id) = request
+        .token_header(RESUME_HEADER)?
+        .filter(|id| !id.is_empty())
+    {
+        let resume = (id.len() <= EVENT_ID_MAX_BYTES)
+            .then(|| v1::WatchRequest::decode(id).ok())
+            .flatten()
+            .filter(|resume| resume.from_revision != 0 || !resume.positions.is_empty())
+            .ok_or_else(|| invalid_token(RESUME_HEADER))?;
+        (watch.from_revision, watch.positions) = (resume.from_revision, resume.positions);
+    }
+    let mut encoder = EventEncoder::default();
+    encoder.advance(watch.positions.clone());
+
+    let token = Principal::token_header(&request.parts.headers);
+    let headers = HeaderMap::from_iter(token.map(|token| (AUTHORIZATION, token.clone())));
+    let mut call = tonic::Request::new(watch);
+    *call.metadata_mut() = MetadataMap::from_headers(headers);
+    if let Some(caller) = request.parts.extensions.get::<quorate_tls::Caller>() {
+        call.extensions_mut().insert(caller.clone());
+    }
+    let mut client = WatchClient::new(guarded_services(&request.gateway))
+        .max_decoding_message_size(MESSAGE_MAX_BYTES);
+    let deadline = request.context()?.deadline;
+    let mut messages = client.watch(call).await?.into_inner();
+    // Once the caller has the response's headers, the watch must miss no write.
+    let first = timeout_at(deadline, messages.message()).await;
+    let first = first.map_err(|_| GatewayError::TimedOut)??;
+
+    let events = stream::iter(first.map(Ok))
+        .chain(messages)
+        .map(move |message| {
+            Ok::<_, Infallible>(match message {
+                Ok(message) => encoder.encode(message),
+                Err(status) => format!(
+                    "event: failure\ndata: {}\n\n",
+                    ApiError::from(status).to_json()
+                ),
+            })
+        });
+    let headers = [
+        ("content-type", "text/event-stream"),
+        ("x-accel-buffering", "no"),
+    ];
+    Ok((headers, Body::from_stream(events)).into_response())
+}
+
+/// Formats the messages of one watch, and tracks its position in each range.
+#[derive(Default)]
+struct EventEncoder {
+    positions: BTreeMap<u64, v1::WatchPosition>,
+}
+
+impl EventEncoder {
+    fn advance(&mut self, positions: Vec<v1::WatchPosition>) {
+        self.positions.extend(
+            positions
+                .into_iter()
+                .map(|position| (position.range, position)),
+        );
+    }
+
+    fn encode(&mut self, message: v1::WatchResponse) -> String {
+        self.advance(message.positions);
+        let id = self.event_id(message.complete_revision);
+        let mut data = json!({"complete_revision": message.complete_revision});
+        if message.tentative_skipped > 0 {
+            data["skipped"] = message.tentative_skipped.into();
+        }
+        let name = if message.events.is_empty() {
+            "progress"
+        } else {
+            data["changes"] = message.events.into_iter().map(change_json).collect();
+            "message"
+        };
+        // JSON escapes line breaks, so a stored value cannot forge a field or an event.
+        format!("event: {name}\nid: {id}\ndata: {data}\n\n")
+    }
+
+    /// Encodes the exact positions or, if they are too large, a revision from which changes may repeat.
+    fn event_id(&self, complete_revision: u64) -> String {
+        let mut resume = v1::WatchRequest {
+            positions: self.positions.values().cloned().collect(),
+            ..v1::WatchRequest::default()
+        };
+        if resume.encoded_len() > EVENT_ID_MAX_BYTES {
+            resume.positions.clear();
+            resume.from_revision = complete_revision.saturating_add(1);
+        }
+        encode_token(&resume.encode_to_vec())
+    }
+}
+
+fn change_json(event: v1::WatchEvent) -> Value {
+    let is_delete = event.kind() == watch_event::Kind::Delete;
+    let is_tentative = event.state() == watch_event::State::Tentative;
+    let mut object = key_json(
+        &event.entry.unwrap_or_default(),
+        &event.siblings,
+        event.typed,
+    );
+    if is_delete {
+        remove_value(&mut object);
+    }
+    if is_tentative {
+        object.insert("tentative".to_owned(), true.into());
+    }
+    object.insert(
+        "type".to_owned(),
+        if is_delete { "delete" } else { "put" }.into(),
+    );
+    object.into()
+}
