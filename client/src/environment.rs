@@ -71,7 +71,7 @@ pub(crate) fn jittered(longest: Duration) -> Duration {
 
 /// 64 random bits. `RandomState` is seeded by the operating system and differs in each instance;
 /// the counter distinguishes calls that share a seed.
-fn random_u64() -> u64 {
+pub(crate) fn random_u64() -> u64 {
     static COUNTER: AtomicU64 = AtomicU64::new(0);
     if let Some(simulation) = simulation() {
         return simulation.random();

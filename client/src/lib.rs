@@ -276,6 +276,7 @@ mod request_ids;
 mod response;
 mod retry;
 mod scans;
+pub mod secrets;
 mod session;
 mod stream;
 mod typed;

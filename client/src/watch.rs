@@ -14,6 +14,7 @@ use quorate_proto::{SELF_CONTAINED_POSITION_PREFIX, v1};
 use quorate_types::{FieldError, RangeId, Revision};
 use tokio::time::Instant;
 use tonic::Streaming;
+use tonic::metadata::MetadataMap;
 
 use crate::client::Client;
 use crate::endpoints::Visited;
@@ -173,6 +174,7 @@ pub struct WatchBatch {
 pub struct Watch {
     client: Client,
     options: WatchOptions,
+    metadata: MetadataMap,
     positions: BTreeMap<u64, v1::WatchPosition>,
     stream: Option<Streaming<v1::WatchResponse>>,
     /// The endpoint of the stream.
@@ -218,6 +220,22 @@ impl Client {
     /// See [`ClientError`]; reason `REVISION_COLLECTED` (its `first_revision` is the oldest
     /// revision that can be watched), `REVISION_FUTURE`, `FIELD_INVALID`, `NOT_IMPLEMENTED`.
     pub async fn watch(&self, options: WatchOptions) -> Result<Watch, ClientError> {
+        self.open_watch(options, MetadataMap::new()).await
+    }
+
+    /// Like [`watch`](Self::watch), but secrets stay encrypted. For links between clusters.
+    #[doc(hidden)]
+    pub async fn watch_stored(&self, options: WatchOptions) -> Result<Watch, ClientError> {
+        let mut metadata = MetadataMap::new();
+        metadata.insert("quorate-stored-values", 1.into());
+        self.open_watch(options, metadata).await
+    }
+
+    async fn open_watch(
+        &self,
+        options: WatchOptions,
+        metadata: MetadataMap,
+    ) -> Result<Watch, ClientError> {
         let positions = options.positions.iter().map(|position| {
             let wire = v1::WatchPosition {
                 range: position.range.0,
@@ -230,6 +248,7 @@ impl Client {
             client: self.clone(),
             positions: positions.collect(),
             options,
+            metadata,
             stream: None,
             index: 0,
             buffered: VecDeque::new(),
@@ -371,7 +390,8 @@ impl Watch {
             let stream = match &mut self.stream {
                 Some(stream) => stream,
                 None => {
-                    let request = self.request();
+                    let mut request = tonic::Request::new(self.request());
+                    *request.metadata_mut() = self.metadata.clone();
                     let endpoint = self.client.shared.endpoints.get(self.index);
                     let opened = endpoint.watch().watch(request).await;
                     let opened = opened.map_err(|status| Failure::from_status(&status))?;

@@ -32,7 +32,7 @@ impl Gateway {
     /// A [`GatewayError`], which states the request's effect on the data.
     pub async fn serve(
         &self,
-        request: Request,
+        mut request: Request,
         context: Context,
     ) -> Result<Response, GatewayError> {
         let operation = OperationLabel::for_request(&request);
@@ -46,16 +46,19 @@ impl Gateway {
                     // On timeout, the request is refused based on the local catalog.
                     let _ = tokio::time::timeout_at(context.deadline, learned).await;
                 }
-                let context = self.with_digest(&request, context);
-                match self.check_writable(&request, &context) {
-                    Ok(()) => self.execute_with_known_ranges(request, context).await,
+                match self.prepare_request(&mut request, context).await {
+                    Ok(context) => self.execute_with_known_ranges(request, context).await,
                     Err(refused) => Err(refused),
                 }
             }
             Err(error) => Err(error),
         };
-        let mut result =
-            result.and_then(|response| self.reserve_response_memory(response, is_read_only_batch));
+        let mut result = result.and_then(|mut response| {
+            if context.forwarded.is_none() {
+                self.open_response(&mut response)?;
+            }
+            self.reserve_response_memory(response, is_read_only_batch)
+        });
         if context.forwarded.is_some() {
             // The node that the client is connected to counts it as a request.
             self.meters().forwarded();
@@ -71,6 +74,19 @@ impl Gateway {
             Err(error) => self.meters().record_failure(operation, error.code()),
         }
         result
+    }
+
+    /// Checks that a request may write, encrypts its secrets, and returns its context with its digest.
+    async fn prepare_request(
+        &self,
+        request: &mut Request,
+        context: Context,
+    ) -> Result<Context, GatewayError> {
+        self.check_writable(request, &context)?;
+        if context.forwarded.is_none() && self.needs_sealing(request)? {
+            self.seal_request(request, context).await?;
+        }
+        Ok(self.with_digest(request, context))
     }
 
     /// Adds the digest of a client's request to its context. A forwarded request brings its own.

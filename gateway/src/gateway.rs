@@ -19,6 +19,7 @@ use crate::request::errors::GatewayError;
 use crate::request::opaque::ClusterTag;
 use crate::request::request_ids::RequestIds;
 use crate::request::schema::Schemas;
+use crate::request::secret_cipher::SecretKeys;
 use crate::state::attempts::CoordinatedAttempts;
 use crate::state::audit_policy::Audit;
 use crate::state::jwt::JwtVerifier;
@@ -58,6 +59,7 @@ struct Shared {
     latencies: RecentLatencies,
     watches: Watches,
     schemas: Schemas,
+    secret_keys: RwLock<SecretKeys>,
     attempts: CoordinatedAttempts,
     snapshot_queues: SnapshotQueues,
     passwords: Passwords,
@@ -96,6 +98,7 @@ impl Gateway {
             latencies: RecentLatencies::default(),
             watches: Watches::default(),
             schemas: Schemas::default(),
+            secret_keys: RwLock::default(),
             attempts: CoordinatedAttempts::default(),
             snapshot_queues: SnapshotQueues::default(),
             passwords: Passwords::default(),
@@ -115,6 +118,11 @@ impl Gateway {
     /// The schema checker.
     pub fn schemas(&self) -> &Schemas {
         &self.shared.schemas
+    }
+
+    /// The keys that encrypt and decrypt secrets.
+    pub(crate) fn secret_keys(&self) -> &RwLock<SecretKeys> {
+        &self.shared.secret_keys
     }
 
     /// The cross-range transactions that this gateway is running.

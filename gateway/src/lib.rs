@@ -26,6 +26,7 @@ mod planted_bugs;
 mod query;
 pub mod request;
 pub mod routing;
+mod secrets;
 pub mod server;
 mod start;
 pub mod state;

@@ -24,6 +24,7 @@ mod links;
 mod node_load;
 mod notify;
 mod page_rules;
+pub mod secret_keys;
 pub mod server;
 mod start;
 

@@ -136,6 +136,8 @@ pub struct ServerOptions {
     pub audit: AuditPolicy,
     /// The issuer whose JWTs are accepted, if any.
     pub jwt: Option<JwtSource>,
+    /// The file with the keys that encrypt secrets, if any.
+    pub secret_keys: Option<PathBuf>,
 }
 
 /// An error that prevents a node from starting, or stops it.
@@ -559,6 +561,9 @@ async fn start(options: &ServerOptions, transport: TransportOptions) -> Result<N
         eventual.clone(),
         GatewayOptions { client, limits },
     );
+    if let Some(file) = &options.secret_keys {
+        crate::secret_keys::watch_file(gateway.clone(), file.clone());
+    }
     if let Some(source) = &options.jwt {
         jwt_keys::watch_file(gateway.clone(), source.clone());
     }

@@ -65,6 +65,7 @@ mod regions;
 mod release;
 mod replacement;
 mod schemas;
+mod secrets;
 mod secure;
 mod splits;
 mod sql;

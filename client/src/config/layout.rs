@@ -78,8 +78,10 @@ impl ConfigPrefix {
         format!("{}step/", self.dir())
     }
 
-    /// The key of a content.
+    /// The key of a content. It omits the hash of an opaque name.
     pub(super) fn content_key(&self, name: &str) -> Bytes {
+        let end = name.match_indices('/').nth(1);
+        let name = end.map_or(name, |(end, _)| &name[..end]);
         Bytes::from(format!("{}content/{name}", self.dir()))
     }
 
@@ -102,6 +104,12 @@ impl fmt::Display for ConfigPrefix {
 /// The name of a content: the step that stored it, and its hash.
 pub(super) fn content_name(step: u64, hash: &str) -> String {
     format!("{step:0STEP_DIGITS$}/{hash}")
+}
+
+/// The name of a content whose key must not depend on it: the step, a random ID, and its hash or nothing.
+pub(super) fn opaque_content_name(step: u64, hash: &str) -> String {
+    let id = crate::environment::random_u64();
+    format!("{step:0STEP_DIGITS$}/{id:016x}/{hash}")
 }
 
 /// The hash in the name of a content.

@@ -11,6 +11,7 @@
 //! Reading directories and files, and displaying plans, belong to the command line.
 
 mod browse;
+mod draft;
 mod error;
 mod history_gc;
 mod layers;

@@ -8,6 +8,7 @@ use quorate_types::Revision;
 use super::error::ConfigError;
 use super::store::{ConfigState, StoredValue};
 use super::{CONFIG_KEYS_MAX, CONFIG_STEP_MAX_BYTES};
+use crate::secrets::Secrets;
 
 /// The change to one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,6 +63,8 @@ pub struct Plan {
     pub(super) base: ConfigState,
     /// The source document, stored with the step.
     pub(super) document: Bytes,
+    /// The keys whose values a preview must mask.
+    secrets: Secrets,
 }
 
 /// How to treat existing keys that are not in the bundle.
@@ -83,6 +86,25 @@ impl ExtraKeys<'_> {
 }
 
 impl Plan {
+    pub(super) fn with_secrets(self, secrets: Secrets) -> Plan {
+        Plan { secrets, ..self }
+    }
+
+    /// Whether a preview must mask the values of a key, which is relative to the prefix.
+    pub fn is_masked(&self, key: &[u8]) -> bool {
+        self.secrets.covers(&self.base.prefix.key(key))
+    }
+
+    /// With `reveal`, makes [`Plan::is_masked`] false for all keys. Secrets are still stored encrypted.
+    #[must_use]
+    pub fn revealing(self, reveal: bool) -> Plan {
+        if reveal {
+            self.with_secrets(Secrets::default())
+        } else {
+            self
+        }
+    }
+
     /// Computes the changes from a state to a bundle.
     pub(super) fn new(
         base: ConfigState,
@@ -95,6 +117,7 @@ impl Plan {
             kept: BTreeSet::new(),
             base,
             document: Bytes::new(),
+            secrets: Secrets::default(),
         };
         for (key, stored) in &plan.base.entries {
             if desired.contains_key(key) {

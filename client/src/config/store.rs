@@ -7,10 +7,11 @@ use futures::{StreamExt, TryStreamExt, stream};
 use quorate_types::limits::TXN_OPERATIONS_MAX;
 use quorate_types::{Ladder, Level, Partitioning, Reason, Revision, boxed_future};
 
+use super::draft::StepDraft;
 use super::error::ConfigError;
-use super::layout::{ConfigPrefix, content_hash, content_name, hash_from_name};
+use super::layout::{ConfigPrefix, content_hash, hash_from_name};
 use super::plan::{ExtraKeys, Plan};
-use super::step::{ChangeList, ContentChange, Manifest, ManifestEntry, StepInfo, StepKind};
+use super::step::{ChangeList, Manifest, StepInfo, StepKind};
 use super::{CONFIG_HISTORY_MIN, CONFIG_HISTORY_USUAL, CONFIG_KEYS_MAX, CONFIG_READ_MAX_BYTES};
 use crate::client::Client;
 use crate::environment;
@@ -19,8 +20,6 @@ use crate::operation::{Expect, Operation, Txn};
 use crate::options::{ReadOptions, ScanOptions, WriteOptions};
 use crate::response::Receipt;
 
-/// Chunk size for storing a manifest as contents; below the value size limit.
-const CHUNK_BYTES: usize = 512 << 10;
 /// Limits of one batch of contents: operations and bytes.
 const CONTENTS_BATCH_MAX: usize = 1000;
 const CONTENTS_BATCH_BYTES: usize = 4 << 20;
@@ -187,7 +186,8 @@ impl Config {
         } else {
             ExtraKeys::Keep
         };
-        Plan::new(self.read().await?, bundle, &extra_keys)
+        let plan = Plan::new(self.read().await?, bundle, &extra_keys)?;
+        Ok(plan.with_secrets(self.client.secrets().await?))
     }
 
     /// Plans a rollback to the state after step `to` or, if `None`, to the state before the last
@@ -214,7 +214,8 @@ impl Config {
             (true, Some(_)) => ExtraKeys::Prune,
             (_, _) => ExtraKeys::Remove(&to_delete),
         };
-        Ok(Plan::new(state, bundle, &extra_keys)?.with_document(document))
+        let plan = Plan::new(state, bundle, &extra_keys)?.with_document(document);
+        Ok(plan.with_secrets(self.client.secrets().await?))
     }
 
     /// Applies a plan as one atomic step, provided that its inputs have not changed.
@@ -389,7 +390,8 @@ impl Config {
             self.check_layout().await?;
         }
         let number = plan.base.last_step().map_or(0, |step| step.number) + 1;
-        let draft = StepDraft::from_plan(plan, number);
+        let has_secrets = self.client.secrets().await?.overlaps(self.prefix.as_str());
+        let draft = StepDraft::from_plan(plan, number, has_secrets);
         let mut stored = self.store_contents(&draft.contents).await;
         if stored
             .as_ref()
@@ -613,7 +615,8 @@ impl Config {
             .client
             .get_with(self.prefix.content_key(name), linearizable());
         let entry = got.await?.entry.ok_or_else(|| corrupt("not found"))?;
-        if content_hash(&entry.value) != hash_from_name(name) {
+        let hash = hash_from_name(name);
+        if !hash.is_empty() && content_hash(&entry.value) != hash {
             return Err(corrupt("hash mismatch"));
         }
         Ok(entry.value)
@@ -697,72 +700,6 @@ fn rejected_index(error: &ClientError, list: &str) -> Option<usize> {
     let field = &error.violations.first()?.field;
     let index = field.strip_prefix(list)?.strip_prefix('[')?;
     index.split_once(']')?.0.parse().ok()
-}
-
-/// The contents that must be stored before a step can reference them.
-struct StepDraft {
-    manifest: Vec<String>,
-    changes: Vec<String>,
-    document: Vec<String>,
-    /// New contents by name, excluding those already in the last step's manifest.
-    contents: BTreeMap<String, Bytes>,
-}
-
-impl StepDraft {
-    fn from_plan(plan: &Plan, number: u64) -> StepDraft {
-        let empty = Manifest::default();
-        let last = plan
-            .base
-            .head
-            .as_ref()
-            .map_or(&empty, |head| &head.manifest);
-        let stored = last
-            .0
-            .values()
-            .map(|line| (hash_from_name(&line.name), &line.name));
-        let stored: BTreeMap<&str, &String> = stored.collect();
-        let mut contents = BTreeMap::new();
-        let mut intern = |content: &Bytes| {
-            let hash = content_hash(content);
-            if let Some(name) = stored.get(hash.as_str()) {
-                return String::clone(name);
-            }
-            // Never reuse contents of older steps: garbage collection deletes a content as soon as
-            // the following step does not reference it.
-            let name = content_name(number, &hash);
-            contents.insert(name.clone(), content.clone());
-            name
-        };
-        let mut manifest = Manifest::default();
-        for (key, value) in plan.after() {
-            let managed =
-                !plan.kept.contains(key) || last.0.get(key).is_some_and(|line| line.managed);
-            let name = intern(value);
-            manifest
-                .0
-                .insert(key.clone(), ManifestEntry { name, managed });
-        }
-        let mut change_list = ChangeList::default();
-        for (key, change) in &plan.changes {
-            let change = ContentChange {
-                before: change.before().map(&mut intern),
-                after: change.after().map(&mut intern),
-            };
-            change_list.0.insert(key.clone(), change);
-        }
-        let mut split_chunks = |text: &[u8]| -> Vec<String> {
-            let split_chunks = text.chunks(CHUNK_BYTES);
-            split_chunks
-                .map(|chunk| intern(&Bytes::copy_from_slice(chunk)))
-                .collect()
-        };
-        StepDraft {
-            manifest: split_chunks(manifest.encode().as_bytes()),
-            changes: split_chunks(change_list.encode().as_bytes()),
-            document: split_chunks(&plan.document),
-            contents,
-        }
-    }
 }
 
 pub(super) fn parse_step(value: &[u8], key: &Bytes) -> Result<StepInfo, ConfigError> {

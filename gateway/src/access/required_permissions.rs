@@ -8,6 +8,7 @@ use quorate_proto::v1::{self, operation, pipeline_request::Request};
 use quorate_types::prefix_end;
 
 use super::{PermissionCheck, RequiresPermissions};
+use crate::request::secret_marks::affected_prefix;
 
 /// A permission for keys of a keyspace.
 fn keys(keyspace: &str, keys: Keys, permission: Permission) -> Requirement<'_> {
@@ -156,7 +157,7 @@ impl RequiresPermissions for v1::CreateKeyspaceRequest {
 }
 
 impl RequiresPermissions for v1::AlterKeyspaceRequest {
-    /// Changing the schema or quota of a prefix needs admin permission only on that prefix.
+    /// Changing the schema, quota or secret mark of a prefix needs admin permission only on that prefix.
     fn demand(&self, check_need: PermissionCheck<'_>) -> Result<(), AccessError> {
         let options = self.options.clone().unwrap_or_default();
         let others = v1::KeyspaceOptions {
@@ -164,9 +165,12 @@ impl RequiresPermissions for v1::AlterKeyspaceRequest {
             quotas: Vec::new(),
             ..options.clone()
         };
-        let schema_prefixes = options.schemas.iter().map(|schema| &schema.prefix);
+        let schema_prefixes = options
+            .schemas
+            .iter()
+            .map(|schema| affected_prefix(&schema.prefix));
         let mut prefixes = schema_prefixes
-            .chain(options.quotas.iter().map(|quota| &quota.prefix))
+            .chain(options.quotas.iter().map(|quota| &*quota.prefix))
             .peekable();
         let affects_keyspace = others != v1::KeyspaceOptions::default()
             || !self.split.is_empty()

@@ -12,6 +12,7 @@ use super::status::META_NAME;
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::key::{any_keyspace, check_open};
+use crate::request::secret_marks::check_secrets;
 
 impl Gateway {
     /// Starts building an index, unless the same index already exists.
@@ -32,7 +33,8 @@ impl Gateway {
         check_index(&requested, &keyspace.options)?;
         let changed = self.change_catalog(deadline, name, |base| {
             let mut next = next_epoch(base);
-            add_index(&mut next, name, &requested).map(|()| next)
+            add_index(&mut next, name, &requested)?;
+            check_secrets(next, name)
         });
         let catalog = changed.await?;
         let existing = index(&catalog, name, &requested.name)?;

@@ -21,6 +21,7 @@ use crate::access::Principal;
 use crate::gateway::Gateway;
 use crate::request::errors::GatewayError;
 use crate::request::key::{any_keyspace, check_catalog_loaded, check_open};
+use crate::request::secret_marks::{affected_prefix, check_secrets, marks};
 
 /// Maximum time to wait for the ranges of a new keyspace to elect leaders.
 const LEADERS_WAIT_MAX: Duration = Duration::from_secs(3);
@@ -57,7 +58,7 @@ impl Gateway {
         };
         let catalog = self
             .change_catalog(deadline, name, |base| {
-                with_keyspace_created(base, name, &options, settings)
+                check_secrets(with_keyspace_created(base, name, &options, settings)?, name)
             })
             .await?;
         let created = any_keyspace(&catalog, name)?;
@@ -85,6 +86,10 @@ impl Gateway {
         let wire = request.options.unwrap_or_default();
         let next = from_wire(&wire, current.options.clone()).map_err(options_error)?;
         check_immutable_options(&current.options, &next)?;
+        let changes_marks = marks(&next).ne(marks(&current.options));
+        if marks(&next).count() > marks(&current.options).count() {
+            self.check_has_secret_key()?;
+        }
         self.schemas()
             .check_new(&next, Some(&current.options), deadline)
             .await?;
@@ -101,9 +106,16 @@ impl Gateway {
                 let view = CatalogView::new(base.clone())?;
                 let missing = || CatalogError::KeyspaceMissing(name.to_owned());
                 let current = view.keyspace(name).ok_or_else(missing)?.options.clone();
-                with_keyspace_altered(base, name, &from_wire(&wire, current)?, settings)
+                let options = from_wire(&wire, current)?;
+                check_secrets(with_keyspace_altered(base, name, &options, settings)?, name)
             })
             .await?;
+        if changes_marks {
+            // The client may send its next write to any node.
+            self.node()
+                .await_catalog_everywhere(catalog.epoch(), deadline)
+                .await;
+        }
         let keyspace = any_keyspace(&catalog, name)?;
         Ok(v1::AlterKeyspaceResponse {
             keyspace: Some(keyspace_to_wire(keyspace)),
@@ -173,7 +185,9 @@ impl Gateway {
             if let Some(options) = &mut keyspace.options {
                 let is_visible =
                     |prefix: &str| self.has_any_grant(principal, name, prefix.as_bytes());
-                options.schemas.retain(|schema| is_visible(&schema.prefix));
+                options
+                    .schemas
+                    .retain(|schema| is_visible(affected_prefix(&schema.prefix)));
                 options.quotas.retain(|quota| is_visible(&quota.prefix));
             }
             let is_visible =

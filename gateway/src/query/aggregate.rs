@@ -30,6 +30,7 @@ use crate::request::errors::GatewayError;
 use crate::request::key::keyspace;
 use crate::request::opaque::Kind;
 use crate::request::page_token::{Fingerprint, PageToken};
+use crate::request::secret_marks::has_secrets_between;
 use crate::routing::attempt::Prefer;
 use crate::routing::leader::AttemptError;
 use crate::strong::range_page::{Bounds, PageLimit, Scan};
@@ -265,6 +266,13 @@ impl Gateway {
         }
         let aggregation = &Aggregation::from_request(&request)?;
         let bounds = &bounds_of([&request.prefix, &request.start, &request.end], keyspace)?;
+        if aggregation.reads_values()
+            && has_secrets_between(&keyspace.options, &bounds.start, &bounds.end)
+        {
+            let problem =
+                "covers secrets, whose values replicas cannot read; exclude them, or use a scan";
+            return Err(GatewayError::field("prefix", problem));
+        }
         let fingerprint = fingerprint_of(&request, keyspace);
         let (spans, token_at) = self.remaining_spans(keyspace, &request.page_token, fingerprint)?;
         let revisions = (Revision(request.at_revision), token_at);

@@ -14,6 +14,8 @@
 use quorate_proto::changes;
 use quorate_proto::v1::{self, change, expect, operation, pipeline_request::Request};
 
+use super::secret_cipher::is_sealed;
+
 /// The digest of a write that has a request ID, which is never 0; 0 for any other request.
 pub(crate) fn digest_of(request: &Request) -> u32 {
     try_digest(request).map_or(0, |digest| digest.0.finalize().max(1))
@@ -26,7 +28,7 @@ fn try_digest(request: &Request) -> Option<Digest> {
             put.request_id?;
             digest.number(1).bytes(&put.keyspace).bytes(&put.key);
             digest
-                .bytes(&put.value)
+                .value(&put.value)
                 .number(put.ttl_ms)
                 .number(put.lease);
         }
@@ -41,7 +43,7 @@ fn try_digest(request: &Request) -> Option<Digest> {
             cas.request_id?;
             digest.number(3).bytes(&cas.keyspace).bytes(&cas.key);
             digest
-                .bytes(&cas.value)
+                .value(&cas.value)
                 .number(cas.ttl_ms)
                 .number(cas.lease);
             digest.expectation(cas.expect.as_ref());
@@ -116,6 +118,16 @@ impl Digest {
         self
     }
 
+    /// Covers only the length of a secret: its ciphertext differs between attempts, and a checksum of its
+    /// plain value would let a reader of the log test guesses.
+    fn value(&mut self, value: &[u8]) -> &mut Self {
+        if is_sealed(value) {
+            self.count(value.len())
+        } else {
+            self.bytes(&value)
+        }
+    }
+
     fn expectation(&mut self, expect: Option<&v1::Expect>) -> &mut Self {
         match expect.and_then(|expect| expect.state.as_ref()) {
             None => self.number(0),
@@ -132,7 +144,7 @@ impl Digest {
             match &operation.operation {
                 None => self.number(0),
                 Some(operation::Operation::Put(put)) => {
-                    self.number(1).bytes(&put.key).bytes(&put.value);
+                    self.number(1).bytes(&put.key).value(&put.value);
                     self.number(put.ttl_ms).number(put.lease)
                 }
                 Some(operation::Operation::Delete(delete)) => self.number(2).bytes(&delete.key),

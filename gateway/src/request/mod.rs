@@ -17,6 +17,8 @@ pub(crate) mod receipt;
 pub mod request_ids;
 pub mod response;
 pub mod schema;
+pub mod secret_cipher;
+pub mod secret_marks;
 pub(crate) mod session_lineage;
 pub(crate) mod session_token;
 pub mod validate;

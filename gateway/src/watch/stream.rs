@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context as TaskContext, Poll};
+use std::task::{Context as TaskContext, Poll, ready};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -41,6 +41,8 @@ use crate::state::watch::limits::WatchPermit;
 const PROGRESS_INTERVAL_DEFAULT: Duration = Duration::from_secs(5);
 /// The intervals that a client may request.
 const PROGRESS_INTERVAL_MS: std::ops::RangeInclusive<u32> = 100..=600_000;
+/// With this header, a watch returns secrets encrypted. Links send it, because they store what they receive.
+const STORED_VALUES_HEADER: &str = "quorate-stored-values";
 
 /// The `Watch` service of one node.
 #[derive(Clone, Debug)]
@@ -58,13 +60,21 @@ impl WatchService {
 /// The messages of one watch.
 pub struct WatchMessages {
     queue: mpsc::Receiver<Result<v1::WatchResponse, Status>>,
+    /// The gateway that decrypts secrets; `None`: values are returned as stored.
+    decryptor: Option<Gateway>,
 }
 
 impl Stream for WatchMessages {
     type Item = Result<v1::WatchResponse, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, task: &mut TaskContext<'_>) -> Poll<Option<Self::Item>> {
-        self.queue.poll_recv(task)
+        let mut next = ready!(self.queue.poll_recv(task));
+        if let (Some(gateway), Some(Ok(message))) = (&self.decryptor, &mut next)
+            && let Err(error) = gateway.open_events(message)
+        {
+            next = Some(Err(error.into()));
+        }
+        Poll::Ready(next)
     }
 }
 
@@ -87,13 +97,15 @@ impl Watch for WatchService {
         if let Some(newest_range) = positions.map(|position| RangeId(position.range)).max() {
             self.gateway.learn_range(newest_range).await?;
         }
-        let messages = self.gateway.watch(request.into_inner(), permit)?;
+        let decrypts = !request.metadata().contains_key(STORED_VALUES_HEADER);
+        let mut messages = self.gateway.watch(request.into_inner(), permit)?;
+        messages.decryptor = decrypts.then(|| self.gateway.clone());
         Ok(Response::new(messages))
     }
 }
 
 impl Gateway {
-    /// Starts a watch, which ends when the returned stream is dropped.
+    /// Starts a watch, which ends when the returned stream is dropped. Secrets stay encrypted.
     pub fn watch(
         &self,
         request: v1::WatchRequest,
@@ -135,7 +147,10 @@ impl Gateway {
             let _permit = permit;
             task.run(interval, sender).await;
         });
-        Ok(WatchMessages { queue })
+        Ok(WatchMessages {
+            queue,
+            decryptor: None,
+        })
     }
 }
 

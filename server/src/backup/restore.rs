@@ -13,6 +13,7 @@ use quorate_gateway::Gateway;
 use quorate_gateway::admin::keyspaces::splitting;
 use quorate_gateway::request::errors::GatewayError;
 use quorate_gateway::request::key::any_keyspace;
+use quorate_gateway::request::secret_marks::check_secrets;
 use quorate_proto::internal::{CatalogAccess, Load, backup_call::Call, load::Seal};
 use quorate_proto::v1;
 use quorate_types::{
@@ -50,7 +51,8 @@ pub(super) async fn begin_restore(
     let updated = gateway
         .boxed()
         .change_catalog(deadline, &saved.name, &|base| {
-            with_restore_started(base, &saved, &request.authors, replaced)
+            let next = with_restore_started(base, &saved, &request.authors, replaced)?;
+            check_secrets(next, &saved.name)
         })
         .await?;
     gateway

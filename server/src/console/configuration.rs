@@ -1,10 +1,11 @@
 //! The console's configuration endpoints: prefixes, their steps, the changes of a step, and rollback.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::response::Response;
 use bytes::Bytes;
 use quorate_client::config::{Change, Config, ConfigError, Plan, StepInfo};
+use quorate_client::secrets::MASK;
 use quorate_documents::{LineChange, line_changes};
 use quorate_types::chain;
 use quorate_types::hex;
@@ -87,7 +88,12 @@ async fn load_steps(request: &ConsoleRequest) -> Result<Value, Status> {
         output["back"] = json!({"seen": fingerprint(&plan), "keys": plan.changes.len()});
         plan.changes
     };
-    let compared = tokio::task::spawn_blocking(move || changes_to_json(&changes)).await;
+    let masked = changes
+        .keys()
+        .filter(|key| request.is_masked(&config.prefix().key(key)))
+        .cloned()
+        .collect();
+    let compared = tokio::task::spawn_blocking(move || changes_to_json(&changes, &masked)).await;
     output["changes"] = compared.map_err(|error| Status::internal(error.to_string()))?;
     Ok(output)
 }
@@ -143,7 +149,7 @@ fn step_to_json(step: &StepInfo) -> Value {
     })
 }
 
-fn changes_to_json(changes: &BTreeMap<Bytes, Change>) -> Value {
+fn changes_to_json(changes: &BTreeMap<Bytes, Change>, masked: &BTreeSet<Bytes>) -> Value {
     let to_json = |(key, change): (&Bytes, &Change)| {
         let texts = diffable_text(change.before()).zip(diffable_text(change.after()));
         let lines = texts.map(|(before, after)| {
@@ -152,6 +158,11 @@ fn changes_to_json(changes: &BTreeMap<Bytes, Change>) -> Value {
                 .map(line_to_json)
                 .collect::<Value>()
         });
+        let lines = if masked.contains(key) {
+            Some(json!([["same", MASK]]))
+        } else {
+            lines
+        };
         json!({
             "key": bytes_to_json(key, usize::MAX),
             "before_bytes": change.before().map(Bytes::len),

@@ -3,9 +3,11 @@
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
+use quorate_client::secrets::MASK;
 use quorate_gateway::access::Principal;
 use quorate_gateway::admin::as_json::explain_as_json;
 use quorate_gateway::request::response::OperationResponse;
+use quorate_gateway::request::secret_marks::is_secret;
 use quorate_gateway::{Context, Gateway, GatewayError};
 use quorate_proto::v1;
 use quorate_proto::v1::pipeline_request::Request as Asked;
@@ -23,6 +25,23 @@ const KEYS_MAX: u32 = 100;
 const VERSIONS_MAX: u32 = 50;
 
 impl ConsoleRequest {
+    /// Whether a key is a secret that the request does not ask to reveal.
+    pub(super) fn is_masked(&self, key: &[u8]) -> bool {
+        let catalog = self.gateway.node().catalog();
+        let keyspace = catalog.keyspace(&self.keyspace);
+        self.query.text("reveal") != "reveal"
+            && keyspace.is_some_and(|keyspace| is_secret(&keyspace.options, key))
+    }
+
+    fn mask<'a>(&self, entries: impl IntoIterator<Item = &'a mut v1::KeyValue>) {
+        for entry in entries
+            .into_iter()
+            .filter(|entry| self.is_masked(&entry.key))
+        {
+            entry.value = MASK.into();
+        }
+    }
+
     async fn read(&self) -> Result<v1::GetResponse, Status> {
         let request = Asked::Get(v1::GetRequest {
             keyspace: self.keyspace.clone(),
@@ -77,12 +96,14 @@ impl ConsoleRequest {
     }
 
     async fn get(&self) -> Result<Value, Status> {
-        let response = self.read().await?;
+        let mut response = self.read().await?;
+        self.mask(response.entry.iter_mut().chain(&mut response.siblings));
         let to_json = |entry: &v1::KeyValue| entry_to_json(entry, VALUE_DISPLAY_MAX_BYTES);
         Ok(json!({
             "found": response.found,
             "values": response.entry.iter().chain(&response.siblings).map(to_json).collect::<Vec<_>>(),
             "typed": response.typed.as_ref().map(typed_to_json),
+            "masked": self.is_masked(&self.query.bytes("key")),
             "partial": response.partial,
             "receipt": response.receipt.as_ref().map(receipt_to_json),
         }))
@@ -98,7 +119,8 @@ impl ConsoleRequest {
         let history: v1::HistoryResponse =
             served(&self.gateway, &self.principal, request, self.context).await?;
         let to_json = |version: &v1::history_response::Entry| {
-            let entry = version.version.clone().unwrap_or_default();
+            let mut entry = version.version.clone().unwrap_or_default();
+            self.mask([&mut entry]);
             json!({
                 "deleted": version.deleted,
                 "author": version.author,
@@ -166,13 +188,15 @@ pub(super) async fn scan(console_request: &ConsoleRequest) -> Result<v1::ScanRes
         consistency: Some(console_request.consistency(false)?),
         ..v1::ScanRequest::default()
     });
-    served(
+    let mut page: v1::ScanResponse = served(
         &console_request.gateway,
         &console_request.principal,
         request,
         console_request.context,
     )
-    .await
+    .await?;
+    console_request.mask(&mut page.entries);
+    Ok(page)
 }
 
 /// Returns the token for the next page, percent-encoded for use in a URL.

@@ -10,6 +10,7 @@ use quorate_gateway::Gateway;
 use quorate_gateway::admin::keyspaces::{catalog_error, default_options};
 use quorate_gateway::request::errors::GatewayError;
 use quorate_gateway::request::key::check_catalog_loaded;
+use quorate_gateway::request::secret_marks::{check_secrets, is_mark};
 use quorate_proto::options::from_wire;
 use quorate_proto::v1::link::Kind;
 use quorate_proto::v1::{self, link_step_request::Step};
@@ -82,7 +83,9 @@ pub(crate) async fn create_link(
         if std::mem::take(&mut needs_create) {
             gateway
                 .boxed()
-                .change_catalog(deadline, name, &|base| with_keyspace(base, name, &options))
+                .change_catalog(deadline, name, &|base| {
+                    check_secrets(with_keyspace(base, name, &options)?, name)
+                })
                 .await?;
         }
         let incarnation = Side::local(gateway, &link).incarnation;
@@ -105,7 +108,7 @@ pub(crate) async fn create_link(
             }
             let mut next = with_link(&with_keyspace(base, name, &options)?, &link)?;
             next.epoch = base.epoch + 1;
-            Ok(next)
+            check_secrets(next, name)
         })
         .await?;
     Ok(v1::CreateLinkResponse { link: Some(link) })
@@ -319,6 +322,11 @@ fn local_options(catalog: &CatalogView, remote_options: KeyspaceOptions) -> Keys
         history: remote_options.history,
         key_max_bytes: remote_options.key_max_bytes,
         value_max_bytes: remote_options.value_max_bytes,
+        schemas: remote_options
+            .schemas
+            .into_iter()
+            .filter(|(name, _)| is_mark(name))
+            .collect(),
         ..base
     }
 }

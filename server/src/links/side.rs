@@ -146,7 +146,7 @@ impl Side {
             patience: Some(WATCH_TIMEOUT),
             ..WatchOptions::default()
         };
-        let watch = client.watch(options).await?;
+        let watch = client.watch_stored(options).await?;
         let messages = stream::unfold(watch, |mut watch| async move {
             let batch = watch.next_batch().await;
             Some((batch.map(to_update).map_err(LinkError::from), watch))

@@ -12,6 +12,7 @@ mod quota;
 mod read;
 pub(super) mod render;
 mod schema;
+mod secret;
 mod step;
 
 use std::ffi::OsString;
@@ -46,6 +47,9 @@ pub(super) enum ConfigCommand {
     /// Manage JSON Schemas that validate values
     #[command(subcommand)]
     Schema(schema::SchemaCommand),
+    /// Manage the prefixes whose values are encrypted and masked
+    #[command(subcommand)]
+    Secret(secret::SecretCommand),
     /// Manage quotas on the keys under a prefix
     #[command(subcommand)]
     Quota(quota::QuotaCommand),
@@ -64,6 +68,9 @@ struct BundleArgs {
     /// Skip the syntax check of .yaml, .toml and .json files in a directory
     #[arg(long)]
     no_check: bool,
+    /// Show the values of secrets
+    #[arg(long)]
+    reveal: bool,
 }
 
 impl BundleArgs {
@@ -73,7 +80,7 @@ impl BundleArgs {
 
     async fn plan(&self, config: &Config) -> Result<Plan, CliError> {
         let Bundle { keys, document } = self.read()?;
-        let plan = config.plan(keys, self.prune).await?;
+        let plan = config.plan(keys, self.prune).await?.revealing(self.reveal);
         Ok(plan.with_document(document.map_or_else(Bytes::new, read::encode_document)))
     }
 }
@@ -87,6 +94,7 @@ pub(super) async fn run(command: ConfigCommand, session: Session) -> Result<(), 
         ConfigCommand::Show(args) => read::show(args, session).await,
         ConfigCommand::Export(args) => read::export(args, session).await,
         ConfigCommand::Schema(command) => schema::run(command, session).await,
+        ConfigCommand::Secret(command) => secret::run(command, session).await,
         ConfigCommand::Quota(command) => quota::run(command, session).await,
     }
 }

@@ -1,6 +1,7 @@
 //! Prints a plan as a text diff or as JSON.
 
 use quorate_client::config::{Change, Plan};
+use quorate_client::secrets::MASK;
 use serde_json::{Map, Value};
 
 use super::super::error::CliError;
@@ -21,7 +22,7 @@ const KEYS_WITH_LINES_MAX: usize = 50;
 pub(super) fn print(output: &mut Output, plan: &Plan) -> Result<(), CliError> {
     if output.is_json() {
         for (key, change) in &plan.changes {
-            output.json(&as_json(key, change))?;
+            output.json(&as_json(key, change, plan.is_masked(key)))?;
         }
         return Ok(());
     }
@@ -38,7 +39,9 @@ pub(super) fn print(output: &mut Output, plan: &Plan) -> Result<(), CliError> {
                 output.painted_line(paint.removed(format_args!("- {name}")))?
             }
         }
-        if with_lines {
+        if with_lines && plan.is_masked(key) {
+            output.painted_line(paint.faint(format_args!("    {MASK}")))?;
+        } else if with_lines {
             print_lines(output, paint, change)?;
         }
     }
@@ -110,7 +113,7 @@ fn sanitize_line(line: &str) -> String {
     text
 }
 
-fn as_json(key: &[u8], change: &Change) -> Value {
+fn as_json(key: &[u8], change: &Change, is_masked: bool) -> Value {
     let mut object = Map::new();
     put_bytes(&mut object, "key", key);
     let kind = match change {
@@ -119,6 +122,10 @@ fn as_json(key: &[u8], change: &Change) -> Value {
         Change::Remove { .. } => "remove",
     };
     object.insert("change".to_owned(), kind.into());
+    if is_masked {
+        object.insert("secret".to_owned(), true.into());
+        return object.into();
+    }
     if let Some(before) = change.before() {
         put_bytes(&mut object, "before", before);
     }

@@ -59,6 +59,9 @@ pub(in crate::cli) struct ShowArgs {
     /// Show which layer each value comes from, and which values it hides
     #[arg(long, requires = "layers")]
     explain: bool,
+    /// Show the values of secrets
+    #[arg(long)]
+    reveal: bool,
 }
 
 #[derive(Args, Debug)]
@@ -163,7 +166,13 @@ fn no_keys_error(config: &Config) -> CliError {
 pub(super) async fn show(args: ShowArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let config = config(&client, &args.prefix)?;
-    let values = values(&config, args.step).await?;
+    let mut values = values(&config, args.step).await?;
+    if !args.reveal {
+        let secrets = client.secrets().await?;
+        for (key, (value, _)) in &mut values {
+            secrets.mask(&config.prefix().key(key), value);
+        }
+    }
     if values.is_empty() {
         return Err(no_keys_error(&config));
     }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use quorate_client::config::ConfigPrefix;
+use quorate_client::secrets::MARK_PREFIX;
 use quorate_client::{Client, KeyspaceChange};
 use quorate_documents::{Form, Node, line, parse, text_of, write};
 use quorate_types::limits::SCHEMA_MAX_BYTES;
@@ -86,6 +87,7 @@ async fn schemas(client: &Client) -> Result<Vec<(String, String)>, CliError> {
         CliError::refused(Exit::NotFound, format!("no keyspace `{name}`"), hint)
     })?;
     let schemas = keyspace.options.unwrap_or_default().schemas.into_iter();
+    let schemas = schemas.filter(|entry| !entry.prefix.starts_with(MARK_PREFIX));
     Ok(schemas.map(|entry| (entry.prefix, entry.schema)).collect())
 }
 

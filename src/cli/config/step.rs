@@ -69,6 +69,9 @@ pub(in crate::cli) struct RollbackArgs {
     /// Delete all keys that did not exist after STEP
     #[arg(long, requires = "step")]
     prune: bool,
+    /// Show the values of secrets
+    #[arg(long)]
+    reveal: bool,
     #[command(flatten)]
     signed: StepArgs,
 }
@@ -128,6 +131,7 @@ pub(super) async fn roll_back(args: RollbackArgs, session: Session) -> Result<()
     let Session { client, mut output } = session;
     let config = config(&client, &args.prefix)?.keep_history(args.signed.keep_history);
     let plan = config.plan_back(args.step, args.prune).await?;
+    let plan = plan.revealing(args.reveal);
     if !confirm_plan(&mut output, &plan, &args.signed)? {
         return Ok(());
     }

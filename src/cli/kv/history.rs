@@ -26,6 +26,9 @@ pub(in crate::cli) struct HistoryArgs {
     /// Show each version's author before its value [default: on a terminal, if any author is known]
     #[arg(long)]
     authors: bool,
+    /// Show the values of secrets
+    #[arg(long)]
+    reveal: bool,
     #[command(flatten)]
     level: LevelArgs,
 }
@@ -34,13 +37,25 @@ pub(in crate::cli) async fn run(args: HistoryArgs, session: Session) -> Result<(
     let Session { client, mut output } = session;
     let key = input::argument(&args.key);
     let AuthoredHistory {
-        history, authors, ..
+        mut history,
+        authors,
+        ..
     } = client
         .history_with_authors(key.clone(), args.limit, args.level.read()?)
         .await?;
     args.level.save_token(&history.receipt)?;
     if history.entries.is_empty() {
         return Err(get::not_found(&key, client.keyspace_name(), None));
+    }
+    if !args.reveal {
+        let secrets = client.secrets().await?;
+        for version in history
+            .entries
+            .iter_mut()
+            .filter(|version| !version.deleted)
+        {
+            secrets.mask(&key, &mut version.entry.value);
+        }
     }
     // Scripts that do not expect authors keep finding the value in the third column.
     let shows_authors = args.authors || output.is_terminal() && authors.iter().any(Option::is_some);

@@ -85,7 +85,7 @@ async fn providers_evaluate_flags_with_and_without_a_majority() {
 
     let run_providers = async || {
         for [program, flag, script] in [
-            [&python, "-c", include_str!("provider.py")],
+            [&*python, "-c", include_str!("provider.py")],
             ["node", "-e", include_str!("provider.cjs")],
         ] {
             let mut command = Command::new(program);

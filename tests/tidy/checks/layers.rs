@@ -29,6 +29,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "strong",
             "eventual",
             "query",
+            "secrets",
             "dispatch",
             "access",
             "admin",

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use quorate_documents::{DocumentError, Form, Node, Readings, parse, text_of};
 use quorate_proto::v1;
-use quorate_types::{KeyspaceOptions, RESERVED_PREFIX, Reason};
+use quorate_types::{Api, KeyspaceOptions, RESERVED_PREFIX, Reason};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
@@ -33,6 +33,8 @@ use self::budget::{Exceeded, Mode};
 use self::compiled::{Compiled, shortened};
 use self::instance::{STEP_BYTES, memory_bytes};
 use crate::request::errors::GatewayError;
+use crate::request::secret_cipher::is_sealed;
+use crate::request::secret_marks::is_secret;
 use crate::request::validate::with_list_index;
 
 /// Maximum number of cached schemas, and their maximum estimated memory. A full cache is cleared.
@@ -208,7 +210,9 @@ impl Checker<'_> {
         key: &[u8],
         value: &[u8],
     ) -> Result<(), GatewayError> {
-        if key.starts_with(RESERVED_PREFIX.as_bytes()) {
+        // A secret is checked before it is encrypted.
+        let is_checked = self.options.api == Api::Quorate && is_sealed(value);
+        if is_checked || key.starts_with(RESERVED_PREFIX.as_bytes()) {
             return Ok(());
         }
         let schemas = self.options.schemas.iter();
@@ -231,6 +235,10 @@ impl Checker<'_> {
             });
             let problem = match checked {
                 Ok(None) => continue,
+                Ok(Some(_)) if is_secret(self.options, key) => format!(
+                    "the secret `{}` does not match the schema of `{prefix}`; details would reveal it",
+                    key.escape_ascii()
+                ),
                 Ok(Some(problem)) => format!("does not match the schema of `{prefix}`: {problem}"),
                 Err(exceeded) => {
                     format!("failed to check it against the schema of `{prefix}`: {exceeded}")

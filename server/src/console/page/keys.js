@@ -98,15 +98,16 @@ export function receiptLine(receipt) {
     receipt.tentative && " The result includes uncommitted writes.");
 }
 
-/** `#/key/KEYSPACE/KEY/LEVEL`. */
-export async function key([keyspace, name, level = ""], signal) {
-  const found = await fetchData("key", `keyspace=${keyspace}&key=${name}&level=${level}`, signal);
+/** `#/key/KEYSPACE/KEY/LEVEL/reveal`. */
+export async function key([keyspace, name, level = "", reveal = ""], signal) {
+  const found = await fetchData("key", `keyspace=${keyspace}&key=${name}&level=${level}&reveal=${reveal}`, signal);
   const shown = text(found.key) || "(the empty key)";
   document.title = `${shown} · Quorate`;
   show(
     crumbs(keyspace, name.replace(/(?<=%2F)(?!.*%2F).*$|^(?!.*%2F).*$/i, "")),
     el("h1", { class: "stored" }, shown),
     value(found),
+    found.got.masked && el("p", { class: "more" }, el("a", { href: `#/key/${keyspace}/${name}/${level}/reveal` }, "Reveal the secret")),
     levels(found, name, decodeURIComponent(level)),
     history(found.history),
   );

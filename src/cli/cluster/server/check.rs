@@ -11,6 +11,11 @@ const REGION_BYTES_PER_SECOND_MIN: u64 = 256 << 10;
 /// Rejects options that cannot work, or that are unsafe without explicit consent.
 pub(super) fn check(options: &ServerOptions) -> Result<(), CliError> {
     check_identity(options)?;
+    if let Some(file) = &options.secret_keys {
+        quorate_server::secret_keys::check(file, &options.dir).map_err(|error| {
+            CliError::usage(format!("--secret-keys {}: {error}", file.display()), "")
+        })?;
+    }
     let listeners = [
         ("--listen", Some(&options.listen)),
         ("--http-listen", Some(&options.http_listen)),

@@ -51,6 +51,7 @@ pub(super) struct ServerFile {
     pub(super) in_flight_max_bytes: Option<u64>,
     #[serde(default, deserialize_with = "audit")]
     pub(super) audit: Option<AuditPolicy>,
+    pub(super) secret_keys: Option<PathBuf>,
     pub(super) jwt_keys: Option<PathBuf>,
     pub(super) jwt_issuer: Option<String>,
     pub(super) jwt_audience: Option<String>,

@@ -153,6 +153,10 @@ pub struct ServerArgs {
     /// or prefix, for example `admin,orders=writes,orders/pay/=all` [default: off]
     #[arg(long, value_name = "LEVEL[,KEYSPACE[/PREFIX]=LEVEL…]")]
     pub audit: Option<AuditPolicy>,
+    /// File with the keys that encrypt secrets, one per line, the current one first. Must be the same on all
+    /// nodes, and outside the data directory
+    #[arg(long, value_name = "FILE", env = "QUORATE_SECRET_KEYS")]
+    pub secret_keys: Option<PathBuf>,
     /// Accept JWTs as access tokens, verified with the issuer's public keys in this JSON Web Key Set
     #[arg(long, value_name = "FILE")]
     pub jwt_keys: Option<PathBuf>,
@@ -353,6 +357,7 @@ impl ServerArgs {
                 .or(file.in_flight_max_bytes)
                 .unwrap_or(IN_FLIGHT_DEFAULT_BYTES),
             audit: self.audit.or(file.audit).unwrap_or_default(),
+            secret_keys: self.secret_keys.or(file.secret_keys),
             jwt: jwt_source(
                 self.jwt_keys.or(file.jwt_keys),
                 self.jwt_issuer.or(file.jwt_issuer),

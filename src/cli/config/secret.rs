@@ -1,0 +1,130 @@
+//! `quorate config secret`: marks prefixes as secret, and rewrites their values.
+
+use clap::Subcommand;
+use quorate_client::secrets::RewriteReport;
+use quorate_types::Reason;
+use serde_json::json;
+
+use crate::cli::confirm::ConfirmArgs;
+use crate::cli::error::CliError;
+use crate::cli::exit::Exit;
+use crate::cli::global::Session;
+use crate::cli::output::Output;
+use crate::transfer::display_key;
+
+/// Subcommands of `quorate config secret`.
+#[derive(Debug, Subcommand)]
+pub(in crate::cli) enum SecretCommand {
+    /// Encrypt and mask the values of all keys that start with a prefix
+    #[command(after_help = "Example:
+  quorate config secret mark app/db/password
+  quorate config secret mark app/tokens/
+
+All nodes need --secret-keys. Mark a prefix before you write to it: existing values are encrypted
+too, but their earlier copies remain on disk and in backups.")]
+    Mark {
+        /// Key prefix, without wildcards
+        prefix: String,
+    },
+    /// Remove a mark, and store the values unencrypted
+    #[command(after_help = "Example:
+  quorate config secret unmark app/tokens/")]
+    Unmark {
+        /// A marked prefix
+        prefix: String,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
+    },
+    /// List the marked prefixes
+    #[command(after_help = "Example:
+  quorate config secret list")]
+    List,
+    /// Encrypt the keyspace's secrets and their configuration history with the current key
+    #[command(after_help = "Example:
+  quorate config secret rewrite
+
+Values keep their leases and expiry, and get new revisions. It is safe to run again.")]
+    Rewrite {
+        /// Key prefix [default: all marked prefixes]
+        prefix: Option<String>,
+    },
+}
+
+pub(super) async fn run(command: SecretCommand, session: Session) -> Result<(), CliError> {
+    let Session { client, mut output } = session;
+    let secrets = client.secrets().await?;
+    let (prefix, is_secret) = match command {
+        SecretCommand::List => {
+            for prefix in secrets.prefixes() {
+                output.text_or_json(format!("{prefix:?}"), &json!({"prefix": prefix}))?;
+            }
+            return output.flush();
+        }
+        SecretCommand::Rewrite { prefix } => {
+            let prefixes =
+                prefix.map_or_else(|| secrets.prefixes().to_vec(), |prefix| vec![prefix]);
+            return print_report(&mut output, &client.rewrite_secrets(&prefixes).await?);
+        }
+        SecretCommand::Mark { prefix } if prefix.contains('*') => {
+            return Err(CliError::usage(
+                "wildcards are not supported",
+                "a mark covers all keys that start with its prefix",
+            ));
+        }
+        SecretCommand::Mark { prefix } => (prefix, true),
+        SecretCommand::Unmark { prefix, confirm } => {
+            if !secrets.prefixes().contains(&prefix) {
+                let hint = "`quorate config secret list` shows the marked prefixes";
+                return Err(CliError::refused(
+                    Exit::NotFound,
+                    format!("{prefix:?} is not marked"),
+                    hint,
+                ));
+            }
+            if !confirm.confirm(&output, "Store these values and their history unencrypted?")? {
+                return Ok(());
+            }
+            (prefix, false)
+        }
+    };
+    client.set_secret(&prefix, is_secret).await?;
+    let state = if is_secret {
+        "marked"
+    } else {
+        "no longer marked"
+    };
+    output.notice(&format!("{prefix:?} is {state} secret"));
+    let was_exposed = !secrets.covers(prefix.as_bytes());
+    let rewritten = client.rewrite_secrets(&[prefix]).await;
+    if let Err(error) = &rewritten {
+        output.notice("existing values may be unchanged: run `quorate config secret rewrite PREFIX` with permission on the whole keyspace");
+        if error.reason() == Some(Reason::PermissionDenied) {
+            return print_report(&mut output, &RewriteReport::default());
+        }
+    }
+    let report = rewritten?;
+    if was_exposed && report.rewritten > 0 {
+        output.notice(
+            "values from before the mark remain in older files and backups: change any such secret",
+        );
+    }
+    print_report(&mut output, &report)
+}
+
+fn print_report(output: &mut Output, report: &RewriteReport) -> Result<(), CliError> {
+    let (rewritten, skipped) = (report.rewritten, report.skipped.len());
+    output.text_or_json(
+        format!("{rewritten} value(s) rewritten"),
+        &json!({"rewritten": rewritten, "skipped": skipped}),
+    )?;
+    output.flush()?;
+    let Some(first) = report.skipped.first() else {
+        return Ok(());
+    };
+    Err(CliError::refused(
+        Exit::Condition,
+        format!("skipped {skipped} key(s), such as {:?}", display_key(first)),
+        "they changed meanwhile, have siblings, or would get the keyspace's default TTL; write them anew, or run \
+         `quorate config secret rewrite PREFIX` again",
+    ))
+}
