@@ -180,6 +180,8 @@ impl PendingRequest<'_> {
                 Ok(response) => {
                     self.client
                         .update_routes(&self.request, &response, self.range, index);
+                    self.client
+                        .notify_observer(&self.request, &response, self.started);
                     if batch_retry::has_reused_id(&response) {
                         self.retire_client_id();
                     }

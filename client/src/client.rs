@@ -15,6 +15,7 @@ use crate::environment;
 use crate::error::ClientError;
 use crate::leader_cache::Routes;
 use crate::limits::ATTEMPT_TIMEOUT;
+use crate::observer::Observer;
 use crate::options::{ClientOptions, TlsOptions};
 use crate::pipeline::{Pipeline, PipelineStreams};
 use crate::request::{self, Request, Response};
@@ -27,6 +28,7 @@ use crate::session::Session;
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
     pub(crate) identity: Arc<Identity>,
+    pub(crate) observer: Option<Arc<dyn Observer>>,
     pub(crate) keyspace: Arc<str>,
     /// If set, requests use pipeline streams instead of unary calls.
     pub(crate) streams: Option<Arc<PipelineStreams>>,
@@ -112,6 +114,7 @@ impl Client {
                 retries: options.retries,
             }),
             identity: Arc::new(identity),
+            observer: None,
             keyspace: options.keyspace.into(),
             streams: None,
         }
@@ -134,6 +137,7 @@ impl Client {
                 retries: shared.retries,
             }),
             identity: Arc::new(self.identity.fork()),
+            observer: self.observer.clone(),
             keyspace: self.keyspace.clone(),
             streams: None,
         })

@@ -264,6 +264,8 @@ pub mod limits;
 mod links;
 mod liveness;
 mod locks;
+#[doc(hidden)]
+pub mod observer;
 mod operation;
 mod options;
 mod pipeline;
