@@ -9,6 +9,7 @@
 pub mod budget;
 pub mod causal;
 pub mod checker;
+pub mod evidence;
 pub mod hash;
 pub mod history;
 pub mod independent;
@@ -25,5 +26,6 @@ pub mod value;
 
 pub use budget::{Budget, LimitExceeded};
 pub use checker::{Checker, ModelMismatch};
+pub use evidence::Evidence;
 pub use model::{CheckError, Model, Options, check};
 pub use report::{Finding, Report, Verdict};

@@ -44,7 +44,7 @@ pub const STYLE: &str = "body{font:15px/1.45 system-ui,sans-serif;margin:2em aut
 padding:0 1em;color:#222;background:#fff}h1 b{padding:.1em .5em;border-radius:.3em;color:#fff}\
 .valid{background:#2a7d46}.invalid{background:#b3261e}.unknown{background:#8a6d00}\
 section{border-top:1px solid #ccc;margin-top:1.5em}.scroll{overflow-x:auto}\
-svg{font:13px system-ui,sans-serif}li{margin:.2em 0}\
+svg{max-width:100%;font:13px system-ui,sans-serif}li{margin:.2em 0}\
 .node{border:1px solid #888;border-radius:.5em;padding:.4em .8em;background:#f6f6f6}\
 .why{margin:.2em 0 .2em 2em;color:#555}.why:before{content:'\u{2193} '}";
 
@@ -114,7 +114,7 @@ fn timeline(bars: &[Bar]) -> String {
         *coordinate = row * ROW_HEIGHT;
     }
     let (width, height) = (LEFT + columns.len() * EVENT_WIDTH, rows.len() * ROW_HEIGHT);
-    let mut svg = format!("<div class=\"scroll\"><svg width=\"{width}\" height=\"{height}\">");
+    let mut svg = format!("<div><svg width=\"{width}\" viewBox=\"0 0 {width} {height}\">");
     for (row, y) in &rows {
         // Writing to a string does not fail.
         let _ = write!(svg, "<text x=\"0\" y=\"{}\">{}</text>", y + 18, escape(row));

@@ -110,6 +110,11 @@ impl Location {
         }
     }
 
+    /// The 1-based lines of the invocation and, if there is one, of the completion.
+    pub fn lines(&self) -> (u64, Option<u64>) {
+        (self.invoked, self.completed)
+    }
+
     /// The process, as a row label for a timeline.
     pub fn row(&self) -> String {
         self.process.to_string()
@@ -141,6 +146,9 @@ pub struct Finding {
     pub steps: Vec<String>,
     /// An illustration of the steps, if there is one.
     pub picture: Option<Picture>,
+    /// The operations that show the anomaly. The last one exposes it. Empty if the checker cannot
+    /// attribute the anomaly to particular operations.
+    pub operations: Vec<Location>,
 }
 
 impl Finding {
@@ -152,6 +160,7 @@ impl Finding {
             summary: summary.into(),
             steps: Vec::new(),
             picture: None,
+            operations: Vec::new(),
         }
     }
 
@@ -159,6 +168,14 @@ impl Finding {
     #[must_use]
     pub fn steps(mut self, steps: Vec<String>) -> Self {
         self.steps = steps;
+        self
+    }
+
+    /// Sets the operations that show the anomaly, ending with the one that exposes it.
+    #[must_use]
+    pub fn citing(mut self, operations: impl IntoIterator<Item = Location>) -> Self {
+        self.operations = operations.into_iter().collect();
+        self.operations.dedup();
         self
     }
 

@@ -7,7 +7,7 @@ use quorate_jepsen::picture::html;
 use quorate_jepsen::{Budget, Model, Options, Report, Verdict, check};
 
 /// Checks an EDN history against a model, with options in command-line syntax.
-fn report(model: &str, options: &str, edn: &str) -> Report {
+pub fn report(model: &str, options: &str, edn: &str) -> Report {
     let words: Vec<&str> = options.split_whitespace().collect();
     let has = |word: &str| words.contains(&word);
     let options = Options {
@@ -44,7 +44,7 @@ fn expect(model: &str, options: &str, expected: &[&str], edn: &str) {
 }
 
 /// Builds a sequential history from (process, function, input, output) tuples.
-fn sequence(lines: &[(i64, &str, &str, &str)]) -> String {
+pub fn sequence(lines: &[(i64, &str, &str, &str)]) -> String {
     let event = |process: i64, kind: &str, f: &str, value: &str| {
         format!("{{:process {process} :type :{kind} :f :{f} {value}}}\n")
     };

@@ -18,8 +18,8 @@ const NANOSECONDS_PER_MILLISECOND: i64 = 1_000_000;
 #[derive(Default)]
 pub struct Bounded {
     keys: Interner,
-    /// For each key, the time and version of each acknowledged write.
-    written: FastMap<u32, Vec<(i64, i64)>>,
+    /// For each key, the time, version and location of each acknowledged write.
+    written: FastMap<u32, Vec<(i64, i64, Location)>>,
     reads: Vec<Read>,
     operations: u64,
     untimed: u64,
@@ -71,7 +71,11 @@ impl Checker for Bounded {
             return Ok(());
         };
         if !is_read {
-            self.written.entry(key).or_default().push((time, version));
+            self.written.entry(key).or_default().push((
+                time,
+                version,
+                Location::from_operation(operation),
+            ));
             return Ok(());
         }
         let bound_ms = int_field(operation, &operation.input, "bound_ms")?;
@@ -91,19 +95,16 @@ impl Checker for Bounded {
             return report.inconclusive("some operations have no timestamp");
         }
         for written in self.written.values_mut() {
-            written.sort_unstable();
-            let mut highest = i64::MIN;
-            for (_, version) in written {
-                highest = highest.max(*version);
-                *version = highest;
-            }
+            written.sort_unstable_by_key(|(time, version, _)| (*time, *version));
+            // Keep only the writes that raised the version.
+            written.dedup_by(|(_, later, _), (_, earlier, _)| later <= earlier);
         }
         for read in &self.reads {
             let Some(written) = self.written.get(&read.key) else {
                 continue;
             };
             let before = written.partition_point(|(at, _)| *at < read.since);
-            let Some((at, version)) = before.checked_sub(1).map(|last| written[last]) else {
+            let Some((at, version, write)) = before.checked_sub(1).map(|last| written[last]) else {
                 continue;
             };
             if read.version < version {
@@ -115,7 +116,9 @@ impl Checker for Bounded {
                      acknowledged at least {age_ms} ms earlier; the requested bound is {} ms",
                     read.location, read.version, read.bound_ms
                 );
-                report.invalid(Finding::new("past-its-bound", summary));
+                report.invalid(
+                    Finding::new("past-its-bound", summary).citing([write, read.location]),
+                );
             }
         }
         report

@@ -282,7 +282,7 @@ impl Key {
                      eventual writes absorbed: {}",
                     states.join(", ")
                 );
-                report.invalid(Finding::new("nonlinearizable", summary));
+                report.invalid(Finding::new("nonlinearizable", summary).citing([location]));
             }
         }
         report

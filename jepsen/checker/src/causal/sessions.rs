@@ -113,7 +113,7 @@ impl Sessions {
                      seen version {version} ({location})",
                     act.location, act.version
                 );
-                report.invalid(Finding::new(name, summary));
+                report.invalid(Finding::new(name, summary).citing([location, act.location]));
             }
         }
         let known = if act.is_read {

@@ -146,7 +146,7 @@ impl Key {
             let (one, other) = (self.format_values(end), self.format_values(other));
             let summary =
                 format!("final reads differ: {one} ({location}) and {other} ({other_location})");
-            report.invalid(Finding::new("diverged", summary));
+            report.invalid(Finding::new("diverged", summary).citing([*location, *other_location]));
         }
         self.check_final_read(end, *location, &mut report);
         report
@@ -171,7 +171,7 @@ impl Key {
             };
             let value = self.values.value(*value);
             let summary = format!("a read ({location}) returned {value}, which {reason}");
-            report.invalid(Finding::new("unwritten", summary));
+            report.invalid(Finding::new("unwritten", summary).citing([location]));
         }
     }
 
@@ -202,7 +202,7 @@ impl Key {
                     "a read ({location}) returned {other} together with {value}, whose writer had \
                      seen and replaced it"
                 );
-                report.invalid(Finding::new("resurrected", summary));
+                report.invalid(Finding::new("resurrected", summary).citing([location]));
             }
         }
     }
@@ -241,7 +241,9 @@ impl Key {
                      final read ({location})",
                     write.location
                 );
-                report.invalid(Finding::new("lost-update", summary));
+                report.invalid(
+                    Finding::new("lost-update", summary).citing([write.location, location]),
+                );
             }
         }
         for value in end {
@@ -251,7 +253,7 @@ impl Key {
                     "{value} was seen and replaced ({by}), but is present in the final read \
                      ({location})"
                 );
-                report.invalid(Finding::new("resurrected", summary));
+                report.invalid(Finding::new("resurrected", summary).citing([*by, location]));
             }
         }
     }

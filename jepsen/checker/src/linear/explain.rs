@@ -24,17 +24,22 @@ impl<A: Copy> Explainer<'_, A> {
         match result {
             SearchResult::Valid => {}
             SearchResult::Unknown(spent) => report.unknown(spent),
-            SearchResult::Invalid(stuck) => report.invalid(self.stuck(&stuck)),
+            SearchResult::Invalid(stuck) => report.invalid(self.stuck(&stuck, None)),
         }
     }
 
     fn call(&self, number: u32) -> String {
         let call = &self.calls[number as usize];
-        let location = self.locations[call.source as usize];
+        let location = self.location(number);
         format!("{} ({location})", (self.describe)(call.action))
     }
 
-    fn stuck(&self, stuck: &Counterexample) -> Finding {
+    fn location(&self, number: u32) -> Location {
+        self.locations[self.calls[number as usize].source as usize]
+    }
+
+    /// Explains a failed search with the other calls of its `proof`, or else with the nearest calls.
+    pub(super) fn stuck(&self, stuck: &Counterexample, proof: Option<Vec<u32>>) -> Finding {
         let states: Vec<String> = stuck.states.iter().map(|id| (self.state)(*id)).collect();
         let summary = format!(
             "{} cannot be linearized; possible states after the operations that returned before \
@@ -42,37 +47,36 @@ impl<A: Copy> Explainer<'_, A> {
             self.call(stuck.call),
             states.join(", ")
         );
-        let before = self.before(stuck);
-        let concurrent = stuck
-            .open
+        let mut shown = proof.unwrap_or_else(|| {
+            let concurrent = stuck.open.iter().filter(|open| **open != stuck.call);
+            let mut nearest = self.before(stuck);
+            nearest.extend(concurrent.take(CALLS_SHOWN_MAX));
+            nearest
+        });
+        shown.push(stuck.call);
+        let violation = &self.calls[stuck.call as usize];
+        let steps = shown.iter().map(|number| {
+            let label = match &self.calls[*number as usize] {
+                _ if *number == stuck.call => "cannot be linearized",
+                call if call.returned < violation.invoked => "earlier",
+                call if call.invoked > violation.returned => "later",
+                _ => "concurrent",
+            };
+            format!("{label}: {}", self.call(*number))
+        });
+        let bars = shown
             .iter()
-            .copied()
-            .filter(|open| *open != stuck.call);
-        let concurrent: Vec<u32> = concurrent.take(CALLS_SHOWN_MAX).collect();
-        let format_step = |label: &str, number: &u32| format!("{label}: {}", self.call(*number));
-        let mut steps: Vec<String> = before
-            .iter()
-            .map(|number| format_step("earlier", number))
-            .collect();
-        steps.extend(
-            concurrent
-                .iter()
-                .map(|number| format_step("concurrent", number)),
-        );
-        steps.push(format_step("cannot be linearized", &stuck.call));
-        let drawn = before.iter().chain(&concurrent).chain([&stuck.call]);
-        let bars = drawn
-            .map(|number| self.bar(*number, *number == stuck.call))
-            .collect();
+            .map(|number| self.bar(*number, *number == stuck.call));
         Finding::new(ANOMALY, summary)
-            .steps(steps)
-            .picture(Picture::Timeline(bars))
+            .citing(shown.iter().map(|number| self.location(*number)))
+            .steps(steps.collect())
+            .picture(Picture::Timeline(bars.collect()))
     }
 
     fn bar(&self, number: u32, is_violation: bool) -> Bar {
         let call = &self.calls[number as usize];
         Bar {
-            row: self.locations[call.source as usize].row(),
+            row: self.location(number).row(),
             begin: call.invoked,
             end: (call.returned != NEVER_RETURNED).then_some(call.returned),
             label: (self.describe)(call.action),
@@ -103,12 +107,14 @@ impl<A: Copy> Explainer<'_, A> {
                     "{} returned a value that was never written",
                     self.call(*read)
                 ),
-            ),
+            )
+            .citing([self.location(*read)]),
             UniqueResult::FutureRead(read, write) => Finding::new(
                 ANOMALY,
                 format!("{} returned before its write was invoked", self.call(*read)),
             )
-            .steps(vec![self.call(*read), self.call(*write)]),
+            .steps(vec![self.call(*read), self.call(*write)])
+            .citing([self.location(*write), self.location(*read)]),
             UniqueResult::ZoneConflict([one, other]) => self.explain_reappearance(*one, *other),
         }
     }
@@ -123,11 +129,12 @@ impl<A: Copy> Explainer<'_, A> {
             (other.1, "second value still present after this was invoked"),
             (one.1, "first value also present after this was invoked"),
         ];
-        let mut bars = Vec::new();
+        let (mut bars, mut cited) = (Vec::new(), Vec::new());
         for (number, label) in ends {
             match self.calls.get(number as usize) {
                 Some(_) => {
                     steps.push(format!("{label}: {}", self.call(number)));
+                    cited.push(self.location(number));
                     bars.push(self.bar(number, number == one.1));
                 }
                 None => steps.push(format!("{label}: the initial value")),
@@ -135,6 +142,7 @@ impl<A: Copy> Explainer<'_, A> {
         }
         bars.dedup();
         Finding::new(ANOMALY, summary)
+            .citing(cited)
             .steps(steps)
             .picture(Picture::Timeline(bars))
     }

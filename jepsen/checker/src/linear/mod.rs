@@ -9,6 +9,7 @@ mod bits;
 mod explain;
 mod kv;
 mod mutex;
+mod reduce;
 mod register;
 mod search;
 mod unique;

@@ -2,7 +2,8 @@
 //! had been written yet.
 
 use super::explain;
-use super::{Call, Model, State, UniqueResult, search, unique};
+use super::reduce::reduce;
+use super::{Call, Model, SearchResult, State, UniqueResult, search, unique};
 use crate::budget::Budget;
 use crate::checker::{Checker, ModelMismatch, read_result, write_value};
 use crate::hash::FastSet;
@@ -23,7 +24,7 @@ pub enum Action {
 }
 
 /// The sequential model of a register.
-struct Register;
+pub(super) struct Register;
 
 /// The ID of nil, the initial value.
 const INITIAL: State = 0;
@@ -178,9 +179,14 @@ impl Checker for CasRegister {
             },
         };
         match unique(&calls, INITIAL) {
-            UniqueResult::NotApplicable => {
-                explainer.conclude(search(&mut Register, &calls, budget), &mut report)
-            }
+            UniqueResult::NotApplicable => match search(&mut Register, &calls, budget) {
+                SearchResult::Invalid(stuck) => {
+                    let has_time = budget.check_deadline().is_ok();
+                    let proof = has_time.then(|| reduce(&calls, stuck.call)).flatten();
+                    report.invalid(explainer.stuck(&stuck, proof));
+                }
+                result => explainer.conclude(result, &mut report),
+            },
             UniqueResult::Valid => {}
             conflict => report.invalid(explainer.explain_conflict(&conflict)),
         }

@@ -98,13 +98,13 @@ impl Checker for Bank {
     fn check(mut self: Box<Self>, _budget: &mut Budget<'_>) -> Report {
         let mut report = Report::valid(self.operations);
         self.reads.sort_by_key(|(position, ..)| *position);
-        let Some((_, _, first)) = self.reads.first() else {
+        let Some((_, first_location, first)) = self.reads.first() else {
             return report.inconclusive("no balance was ever read");
         };
         for (_, location, read) in &self.reads {
             if let Some((anomaly, message)) = find_anomaly(first, read, self.negative_balances) {
                 let summary = format!("a read ({location}) returned {message}");
-                report.invalid(Finding::new(anomaly, summary));
+                report.invalid(Finding::new(anomaly, summary).citing([*first_location, *location]));
             }
         }
         report

@@ -19,6 +19,7 @@ struct Add {
     amount: i64,
     invoked: u64,
     returned: u64,
+    location: Location,
 }
 
 struct Read {
@@ -44,6 +45,7 @@ impl Checker for Counter {
                 amount: parse_integer(write_value(operation)?)?,
                 invoked: operation.invoked.position,
                 returned: operation.returned(),
+                location: Location::from_operation(operation),
             }),
             ("read", Outcome::Ok) => self.reads.push(Read {
                 invoked: operation.invoked.position,
@@ -56,8 +58,9 @@ impl Checker for Counter {
         Ok(())
     }
 
-    fn check(self: Box<Self>, _budget: &mut Budget<'_>) -> Report {
+    fn check(mut self: Box<Self>, _budget: &mut Budget<'_>) -> Report {
         let mut report = Report::valid(self.operations);
+        self.adds.sort_by_key(|add| add.returned);
         let increments = || self.adds.iter().filter(|add| add.amount > 0);
         let decrements = || self.adds.iter().filter(|add| add.amount < 0);
         let increments_invoked = PrefixSums::new(increments().map(|add| (add.invoked, add.amount)));
@@ -73,11 +76,16 @@ impl Checker for Counter {
                 + decrements_completed.before(read.invoked);
             let value = i128::from(read.value);
             if value < min || value > max {
+                let before = self.adds.partition_point(|add| add.returned < read.invoked);
+                let last_add = self.adds[..before].last().map(|add| add.location);
                 let summary = format!(
                     "a read ({}) returned {value}, but the possible range is {min} to {max}",
                     read.location
                 );
-                report.invalid(Finding::new("out-of-bounds", summary));
+                report.invalid(
+                    Finding::new("out-of-bounds", summary)
+                        .citing(last_add.into_iter().chain([read.location])),
+                );
             }
         }
         report

@@ -69,7 +69,8 @@ impl SetFull {
             let value = self.elements.value(pair[0]);
             let location = Location::from_operation(operation);
             let summary = format!("a read ({location}) contains {value} more than once");
-            self.duplicates.push(Finding::new("duplicated", summary));
+            self.duplicates
+                .push(Finding::new("duplicated", summary).citing([location]));
         }
         seen.dedup();
         self.reads.push(Read {
@@ -129,7 +130,10 @@ impl SetFull {
                 (None, false) => "it was never added",
             };
             let summary = format!("{value} was read ({}), but {reason}", read.location);
-            report.invalid(Finding::new("unexpected", summary));
+            report.invalid(
+                Finding::new("unexpected", summary)
+                    .citing(history.location.into_iter().chain([read.location])),
+            );
         }
         let Some((known, _)) = history.known else {
             return ElementStatus::Unread;
@@ -148,13 +152,23 @@ impl SetFull {
                 .location
                 .map(|location| format!(" ({location})"))
                 .unwrap_or_default();
+            // Without an acknowledgement, only a read proves that the add took effect.
+            let witnesses = history.seen.iter().map(|read| &self.reads[*read as usize]);
+            let witness = witnesses
+                .filter(|seen| seen.returned < read.invoked)
+                .take(1);
+            let cited = history
+                .location
+                .into_iter()
+                .chain(witness.map(|seen| seen.location))
+                .chain([read.location]);
             let Some(after) = after else {
                 let summary = format!(
                     "{value}, added{location}, is missing from the last read that should contain it \
                      ({})",
                     read.location
                 );
-                report.invalid(Finding::new("lost", summary));
+                report.invalid(Finding::new("lost", summary).citing(cited));
                 return ElementStatus::Lost;
             };
             let summary = format!(
@@ -162,7 +176,7 @@ impl SetFull {
                  ({})",
                 read.location, after.location
             );
-            let finding = Finding::new("stale", summary);
+            let finding = Finding::new("stale", summary).citing(cited);
             if self.linearizable {
                 report.invalid(finding)
             } else {

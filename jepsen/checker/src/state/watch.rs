@@ -173,14 +173,16 @@ impl Watch {
                             event.location,
                             format_value(change.value.as_ref())
                         );
-                        report.invalid(Finding::new("disagreement", summary));
+                        report.invalid(
+                            Finding::new("disagreement", summary).citing([event.location]),
+                        );
                     }
                     continue;
                 }
                 let write = matcher.match_event(event).map_err(|(anomaly, reason)| {
                     let summary =
                         format!("{event} ({}, watcher {number}): {reason}", event.location);
-                    report.invalid(Finding::new(anomaly, summary));
+                    report.invalid(Finding::new(anomaly, summary).citing([event.location]));
                 });
                 let value = event.value.clone();
                 let write = write.ok();
@@ -198,7 +200,7 @@ impl Watch {
         for event in &watcher.events {
             let mut add_finding = |anomaly, reason: String| {
                 let summary = format!("{event} ({}, watcher {number}): {reason}", event.location);
-                report.invalid(Finding::new(anomaly, summary));
+                report.invalid(Finding::new(anomaly, summary).citing([event.location]));
             };
             let (range, revision, _) = event.id;
             if !seen.insert(&event.id) {
@@ -253,7 +255,9 @@ impl Watch {
                 let location = write.map(|write| format!(" ({})", write.location));
                 let rest = "was delivered to other watchers, but not to watcher";
                 let summary = format!("{message}{} {rest} {number}", location.unwrap_or_default());
-                report.invalid(Finding::new("lost", summary));
+                report.invalid(
+                    Finding::new("lost", summary).citing(write.map(|write| write.location)),
+                );
             }
         }
         self.check_undelivered(number, changes, begin, report);
@@ -279,7 +283,7 @@ impl Watch {
                 let summary = format!(
                     "{message} ({location}) was not delivered to watcher {number} or any other"
                 );
-                report.invalid(Finding::new("lost", summary));
+                report.invalid(Finding::new("lost", summary).citing([location]));
             }
         }
     }

@@ -238,8 +238,11 @@ impl TransactionPass<'_> {
                 "two transactions read the same version of key {key}, and both appended to it"
             );
             let steps = vec![self.describe(first), self.describe(number)];
-            self.report
-                .add_finding(Finding::new("lost-update", summary).steps(steps));
+            self.report.add_finding(
+                Finding::new("lost-update", summary)
+                    .citing(self.store.locations([first, number]))
+                    .steps(steps),
+            );
         }
     }
 
@@ -313,7 +316,9 @@ impl TransactionPass<'_> {
         let summary = format!("a transaction's read of key {key} returned {message}");
         let mut steps = vec![self.describe(append.transaction), self.describe(number)];
         steps.dedup();
-        let finding = Finding::new(anomaly, summary).steps(steps);
+        let finding = Finding::new(anomaly, summary)
+            .citing(self.store.locations([append.transaction, number]))
+            .steps(steps);
         self.report.add_finding(finding);
     }
 
@@ -328,13 +333,17 @@ impl TransactionPass<'_> {
             list.join(" ")
         );
         let steps = vec![self.describe(number)];
-        self.report
-            .add_finding(Finding::new("internal", summary).steps(steps));
+        self.report.add_finding(
+            Finding::new("internal", summary)
+                .citing(self.store.locations([number]))
+                .steps(steps),
+        );
     }
 
     fn report_incompatible(&mut self, number: u32, key: u32, list: &[u32]) {
         self.versions
             .mark_observed(self.store, self.appends, key, list);
+        let reader = self.versions.reader(key);
         let longest = self.versions.order(self.store, key).iter();
         let longest: Vec<String> = longest
             .map(|id| self.store.values.value(*id).to_string())
@@ -345,7 +354,10 @@ impl TransactionPass<'_> {
             self.describe(number),
             format!("another read: [{}]", longest.join(" ")),
         ];
-        self.report
-            .add_finding(Finding::new("incompatible-order", summary).steps(steps));
+        self.report.add_finding(
+            Finding::new("incompatible-order", summary)
+                .citing(self.store.locations([reader, number]))
+                .steps(steps),
+        );
     }
 }

@@ -66,6 +66,11 @@ impl Versions {
         store.list(order.begin, order.length)
     }
 
+    /// The transaction whose read defines the order of a key.
+    pub(super) fn reader(&self, key: u32) -> u32 {
+        self.orders[key as usize].reader
+    }
+
     /// The transaction that appended each element of a key.
     pub(super) fn writers(&self, key: u32) -> &[u32] {
         let order = self.orders[key as usize];
@@ -173,16 +178,20 @@ fn describe(store: &Store, number: u32) -> String {
 fn duplicate(store: &Store, key: u32, element: u32, reader: u32) -> Finding {
     let (key, element) = (store.keys.value(key), store.values.value(element));
     let summary = format!("a read of key {key} contains {element} twice, but it was appended once");
-    Finding::new("duplicate-elements", summary).steps(vec![describe(store, reader)])
+    Finding::new("duplicate-elements", summary)
+        .citing(store.locations([reader]))
+        .steps(vec![describe(store, reader)])
 }
 
 fn aborted_read(store: &Store, key: u32, element: u32, writer: u32, reader: u32) -> Finding {
     let (key, element) = (store.keys.value(key), store.values.value(element));
     let summary = format!("a read of key {key} contains {element}, whose transaction failed");
-    Finding::new("G1a", summary).steps(vec![
-        format!("failed: {}", describe(store, writer)),
-        format!("reader: {}", describe(store, reader)),
-    ])
+    Finding::new("G1a", summary)
+        .citing(store.locations([writer, reader]))
+        .steps(vec![
+            format!("failed: {}", describe(store, writer)),
+            format!("reader: {}", describe(store, reader)),
+        ])
 }
 
 fn dirty_update(
@@ -195,8 +204,10 @@ fn dirty_update(
     let (key, element) = (store.keys.value(key), store.values.value(aborted));
     let summary =
         format!("a transaction appended to key {key} after {element}, whose transaction failed");
-    Finding::new("dirty-update", summary).steps(vec![
-        format!("failed: {}", describe(store, aborted_writer)),
-        format!("later append: {}", describe(store, later_writer)),
-    ])
+    Finding::new("dirty-update", summary)
+        .citing(store.locations([aborted_writer, later_writer]))
+        .steps(vec![
+            format!("failed: {}", describe(store, aborted_writer)),
+            format!("later append: {}", describe(store, later_writer)),
+        ])
 }

@@ -173,7 +173,11 @@ impl RwRegister {
                              writes"
                         );
                         let steps = vec![self.describe(number)];
-                        report.add_finding(Finding::new("internal", summary).steps(steps));
+                        report.add_finding(
+                            Finding::new("internal", summary)
+                                .citing(self.store.locations([number]))
+                                .steps(steps),
+                        );
                     }
                 }
             }
@@ -204,7 +208,11 @@ impl RwRegister {
         let (key, value) = (self.store.keys.value(key), self.store.values.value(value));
         let summary = format!("a read of key {key} returned {value}, {message}");
         let steps = vec![self.describe(writer), self.describe(number)];
-        report.add_finding(Finding::new(anomaly, summary).steps(steps));
+        report.add_finding(
+            Finding::new(anomaly, summary)
+                .citing(self.store.locations([writer, number]))
+                .steps(steps),
+        );
     }
 
     /// Reports pairs of transactions that read the same version and both overwrote it.
@@ -222,7 +230,11 @@ impl RwRegister {
                     "two transactions read the same version of key {key}, and both wrote it"
                 );
                 let steps = vec![self.describe(first), self.describe(access.transaction)];
-                report.add_finding(Finding::new("lost-update", summary).steps(steps));
+                report.add_finding(
+                    Finding::new("lost-update", summary)
+                        .citing(self.store.locations([first, access.transaction]))
+                        .steps(steps),
+                );
             }
         }
     }

@@ -323,4 +323,9 @@ impl Store {
         let location = self.rows[number as usize].location;
         format!("[{}] ({location})", steps.join(", "))
     }
+
+    /// The locations of transactions in the history.
+    pub(super) fn locations<const N: usize>(&self, numbers: [u32; N]) -> [Location; N] {
+        numbers.map(|number| self.rows[number as usize].location)
+    }
 }

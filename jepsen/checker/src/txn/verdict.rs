@@ -69,7 +69,15 @@ fn finding(name: &str, cycle: &Cycle, store: &Store, syntax: &StepSyntax) -> Fin
     }
     let nodes = steps[..count].iter().cloned();
     let picture = Picture::Cycle(nodes.zip(steps[count..].iter().cloned()).collect());
-    Finding::new(name, summary).steps(steps).picture(picture)
+    let mut cited: Vec<_> = cycle
+        .iter()
+        .flat_map(|(node, _)| store.locations([*node]))
+        .collect();
+    cited.sort_by_key(|location| location.lines());
+    Finding::new(name, summary)
+        .citing(cited)
+        .steps(steps)
+        .picture(picture)
 }
 
 /// Explains why one transaction precedes another.

@@ -8,7 +8,7 @@ use clap::Args;
 use quorate_documents::TextReader;
 use quorate_jepsen::history::operations;
 use quorate_jepsen::picture::html;
-use quorate_jepsen::{Budget, CheckError, Model, Options, Report, Verdict, check};
+use quorate_jepsen::{Budget, CheckError, Evidence, Model, Options, Report, Verdict, check};
 use quorate_types::{chain, parse_duration};
 use serde_json::json;
 
@@ -96,7 +96,13 @@ fn check_file(args: &CheckArgs) -> Result<Report, CliError> {
     let expired = || started.elapsed() > args.deadline;
     let mut budget = Budget::new(&expired, args.memory_mib.saturating_mul(1 << 20));
     let mut operations = operations(TextReader::new(file), &args.file);
-    let result = check(&mut operations, args.model, &options, &mut budget);
+    let mut evidence = Evidence::default();
+    let counted = operations.by_ref().inspect(|operation| {
+        if let Ok(operation) = operation {
+            evidence.add(operation);
+        }
+    });
+    let result = check(counted, args.model, &options, &mut budget);
     let mut report = result.map_err(|error| match &error {
         CheckError::Option(problem) => CliError::usage(problem.clone(), ""),
         CheckError::Read(_) | CheckError::Misfit(_) | CheckError::TooLong => {
@@ -104,7 +110,10 @@ fn check_file(args: &CheckArgs) -> Result<Report, CliError> {
         }
     })?;
     report.read = Some(operations.stats());
-    Ok(report)
+    Ok(match evidence.gap() {
+        Some(gap) if report.verdict == Verdict::Valid => report.inconclusive(&gap),
+        _ => report,
+    })
 }
 
 fn print_report(args: &CheckArgs, report: &Report, mut output: Output) -> Result<(), CliError> {
