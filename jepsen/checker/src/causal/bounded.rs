@@ -103,7 +103,7 @@ impl Checker for Bounded {
             let Some(written) = self.written.get(&read.key) else {
                 continue;
             };
-            let before = written.partition_point(|(at, _)| *at < read.since);
+            let before = written.partition_point(|(at, ..)| *at < read.since);
             let Some((at, version, write)) = before.checked_sub(1).map(|last| written[last]) else {
                 continue;
             };
