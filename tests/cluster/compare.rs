@@ -102,7 +102,7 @@ async fn invalid_comparison_is_rejected_before_start() {
     for (arguments, expected) in [
         (&["--nodes=2"][..], "--nodes 2"),
         (&["--replication=4", "--nodes=3"], "--replication 4"),
-        (&["--cut=thirds"], "valid values are halves and leader"),
+        (&["--cut=thirds"], "valid values are halves, leader"),
         (
             &["--target=etcd"],
             "proxies cannot be placed between members",

@@ -48,6 +48,10 @@ async fn run_records_history_verifies_faults_and_checks() {
     assert_eq!(output.status.code(), Some(0), "{stderr} {}", results(&dir));
     let results = results(&dir);
     assert_eq!(results["check"]["verdict"], "valid", "{results}");
+    assert!(
+        results["receipts"]["staleness_checked"].as_u64() > Some(0),
+        "{results}"
+    );
     let proofs = results["faults"].as_array().unwrap().iter();
     assert!(
         proofs.filter(|fault| fault["proof"].is_string()).count() >= 2,
@@ -136,12 +140,12 @@ async fn unsupported_options_are_rejected_before_startup() {
             "may exist only on the disk that bit-flip corrupts",
         ),
         (
-            &["--node=x", "--client=x", "--nemesis=kill-leader"],
-            "kill-leader is not supported with a store that is not Quorate",
+            &["--node=x", "--client=x", "--nemesis=split"],
+            "split is not supported with a store that is not Quorate",
         ),
         (
-            &["--node=x", "--client=x", "--workload=bank"],
-            "bank is not supported with a store that is not Quorate",
+            &["--node=x", "--client=x", "--workload=watch"],
+            "watch is not supported with a store that is not Quorate",
         ),
     ] {
         let output = run(&dir, arguments).await;

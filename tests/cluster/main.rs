@@ -49,6 +49,7 @@ mod import_export;
 mod jobs;
 mod keyspaces;
 mod lab;
+mod lab_stores;
 mod last_known;
 mod leases;
 mod links;

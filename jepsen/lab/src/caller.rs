@@ -17,6 +17,7 @@ use serde_json::{Value as Json, json};
 use crate::certificates;
 use crate::error::LabError;
 use crate::random::Random;
+use crate::receipts::ReceiptChecker;
 use crate::record::{CallOutcome, Event, Recorder};
 
 /// The timeout of a call. After it, the outcome is unknown.
@@ -29,6 +30,9 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) struct ConnectionOptions {
     /// One endpoint per node.
     pub(crate) endpoints: Vec<String>,
+    /// The ID of the node at each endpoint.
+    pub(crate) nodes: Vec<usize>,
+    pub(crate) receipts: Arc<ReceiptChecker>,
     pub(crate) keyspace: String,
     /// Whether to retry failed attempts when that is safe.
     pub(crate) retries: bool,
@@ -58,7 +62,8 @@ impl ConnectionOptions {
             retries: self.retries,
             ..ClientOptions::default()
         };
-        certificates::connect(options, self.certs_dir.as_deref())
+        let client = certificates::connect(options, self.certs_dir.as_deref())?;
+        Ok(client.with_observer(self.receipts.clone()))
     }
 }
 
@@ -82,6 +87,8 @@ pub(crate) enum Response<T> {
     Done(Json, T),
     /// A condition failed, and nothing was changed.
     Refused,
+    /// A read that prepares the write failed, so nothing was changed.
+    ReadFailed(ClientError),
 }
 
 /// The outcome of a call to any store.
@@ -108,6 +115,8 @@ pub(crate) struct Caller {
     pub(crate) incarnation: i64,
     stride: i64,
     home: usize,
+    /// The index of the endpoint that the next call goes to; `None` if it may go to any.
+    selected: Option<usize>,
     connection: ConnectionOptions,
     clients: Vec<Option<Client>>,
     recorder: Arc<Recorder>,
@@ -130,6 +139,7 @@ impl Caller {
             incarnation: 0,
             stride: i64::try_from(stride).expect("the caller count fits in an i64"),
             home: number % connection.endpoints.len(),
+            selected: None,
             clients: vec![None; connection.endpoints.len()],
             connection,
             recorder,
@@ -149,6 +159,7 @@ impl Caller {
         } else {
             self.home
         };
+        self.selected = Some(node_index);
         self.cached_client(node_index)
     }
 
@@ -163,14 +174,22 @@ impl Caller {
     }
 
     /// Creates a client with its own connections that starts at the home node and fails over to the others.
-    pub(crate) fn failover_client(&self) -> Client {
+    pub(crate) fn failover_client(&mut self) -> Client {
+        self.selected = None;
         let client = self.connection.client_starting_at(self.home);
         client.expect("these options already worked for the run's first client")
     }
 
-    /// The endpoint of the caller's home node.
-    pub(crate) fn home(&self) -> &str {
-        &self.connection.endpoints[self.home]
+    /// Returns the endpoint of the home node, and attributes the next calls to that node.
+    pub(crate) fn select_home(&mut self) -> String {
+        self.selected = Some(self.home);
+        self.connection.endpoints[self.home].clone()
+    }
+
+    /// Makes the node at `index` of the endpoints the home node.
+    pub(crate) fn with_home(mut self, index: usize) -> Self {
+        self.home = index;
+        self
     }
 
     /// The endpoints of all nodes.
@@ -188,6 +207,7 @@ impl Caller {
             match operation.await {
                 Ok(Response::Done(value, output)) => Came::Done(value, output),
                 Ok(Response::Refused) => Came::Refused,
+                Ok(Response::ReadFailed(error)) => Came::Failed(problem(&error)),
                 Err(error) => match error.effect() {
                     Effect::None => Came::Failed(problem(&error)),
                     // A partly applied write may still complete or be lost.
@@ -206,6 +226,7 @@ impl Caller {
     ) -> Option<T> {
         let line = |value| Event {
             process: json!(self.process()),
+            node: self.selected.map(|index| self.connection.nodes[index]),
             f: invocation.f,
             key: invocation.key,
             value,

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use quorate_jepsen::history::operations;
-use quorate_jepsen::{Budget, Model, Options, Report, check};
+use quorate_jepsen::{Budget, Evidence, Model, Options, Report, check};
 use quorate_types::chain;
 
 use crate::error::LabError;
@@ -19,6 +19,7 @@ const MEMORY_MAX_BYTES: usize = 2 << 30;
 pub(crate) struct CheckResult {
     pub(crate) model: Model,
     pub(crate) report: Report,
+    pub(crate) evidence: Evidence,
     pub(crate) took: Duration,
 }
 
@@ -32,12 +33,18 @@ pub(crate) async fn check_history(
         let file = File::open(&path).map_err(|error| LabError::file(&path, error))?;
         let expired = || begin.elapsed() > CHECK_TIMEOUT;
         let mut budget = Budget::new(&expired, MEMORY_MAX_BYTES);
-        let operations = operations(BufReader::new(file), &path);
+        let mut evidence = Evidence::default();
+        let operations = operations(BufReader::new(file), &path).inspect(|operation| {
+            if let Ok(operation) = operation {
+                evidence.add(operation);
+            }
+        });
         let report = check(operations, model, &options, &mut budget);
         let report = report.map_err(|error| LabError::Check(chain(&error)))?;
         Ok(CheckResult {
             model,
             report,
+            evidence,
             took: begin.elapsed(),
         })
     };

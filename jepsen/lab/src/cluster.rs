@@ -5,18 +5,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientOptions};
-use serde_json::Value as Json;
 use tokio::process::Command;
 use tokio::sync::{Mutex, MutexGuard};
 
 use crate::certificates;
 use crate::disk::DiskFiles;
 use crate::error::LabError;
-use crate::foreign::{ForeignStore, NodeConfig, Response, shell};
+use crate::foreign::{ForeignStore, Monitor, NodeConfig, shell};
 use crate::hosts::{Hosts, HostsKind, Link, LinkFaults, PeerPort};
 use crate::nemesis::DATA_LOSS;
 use crate::node::Node;
@@ -31,8 +30,6 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for status requests, such as finding the leader.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// The key that is read to check whether a third-party store is serving.
-const UNWRITTEN_KEY: i64 = -1;
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum time to wait for a replica move, during other faults, before trying the next one.
 const MOVE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -69,6 +66,7 @@ pub(crate) struct Cluster {
     is_upgraded: AtomicBool,
     /// The store under test, if it is not Quorate.
     foreign: Option<ForeignStore>,
+    monitor: OnceLock<Monitor>,
     node_arguments: Vec<String>,
     /// The certificate directory, if nodes and clients use TLS.
     certs_dir: Option<PathBuf>,
@@ -149,6 +147,21 @@ impl Cluster {
         Self::new(hosts, nodes, dir, program).start_or_close().await
     }
 
+    /// Starts `nodes` nodes of a third-party store, and waits until they serve.
+    pub(crate) async fn start_foreign(
+        hosts: HostsKind,
+        nodes: usize,
+        dir: &Path,
+        store: &ForeignStore,
+    ) -> Result<Self, LabError> {
+        let hosts = hosts.open(nodes, PeerPort::Separate).await?;
+        let cluster = Self {
+            foreign: Some(store.clone()),
+            ..Self::new(hosts, nodes, dir, Path::new("sh"))
+        };
+        cluster.start_or_close().await
+    }
+
     /// Starts a cluster in three regions, with no latency between them until [`Cluster::enable_wan_latency`].
     pub(crate) async fn start_in_regions(
         nodes: usize,
@@ -177,6 +190,7 @@ impl Cluster {
             versions: Versions::single(program),
             is_upgraded: AtomicBool::new(false),
             foreign: None,
+            monitor: OnceLock::new(),
             node_arguments: Vec::new(),
             certs_dir: None,
             data: dir.join("data"),
@@ -591,6 +605,9 @@ impl Cluster {
 
     /// The node that leads the most ranges of a keyspace, or `None` if that cannot be determined.
     pub(crate) async fn leader(&self, keyspace: &str) -> Option<usize> {
+        if let Some(monitor) = self.monitor() {
+            return monitor.leader().await;
+        }
         let client = self
             .client(&self.endpoints(), keyspace, REQUEST_TIMEOUT)
             .ok()?;
@@ -631,11 +648,13 @@ impl Cluster {
         let mut problem = "no request was sent".to_owned();
         while start_time.elapsed() < timeout {
             if !self.node(id).await.is_running() {
-                return Err("its process exited unexpectedly".to_owned());
+                return Err(format!(
+                    "its process exited unexpectedly; see node-{id}.log"
+                ));
             }
-            let result = match &self.foreign {
+            let result = match self.monitor() {
                 None => self.probe_node(id, &endpoint).await,
-                Some(store) => self.probe_foreign_node(store, &endpoint[0]).await,
+                Some(monitor) => monitor.probe(id).await,
             };
             match result {
                 Ok(()) => return Ok(start_time.elapsed()),
@@ -653,15 +672,13 @@ impl Cluster {
         put.map(drop).map_err(|error| error.to_string())
     }
 
-    /// Starts a new client process and reads a key that is never written.
-    async fn probe_foreign_node(&self, store: &ForeignStore, endpoint: &str) -> Result<(), String> {
-        let program = store.start_client(endpoint, &self.endpoints());
-        let mut program = program.map_err(|error| error.to_string())?;
-        match program.call("read", UNWRITTEN_KEY, &Json::Null).await.0 {
-            Response::Ok(_) => Ok(()),
-            Response::Fail(problem) => Err(problem.unwrap_or_else(|| "a read failed".to_owned())),
-            Response::Info(problem) => Err(problem),
-        }
+    /// The lab's own clients of a third-party store; `None` for Quorate.
+    pub(crate) fn monitor(&self) -> Option<&Monitor> {
+        let store = self.foreign.as_ref()?;
+        Some(
+            self.monitor
+                .get_or_init(|| Monitor::new(store, &self.endpoints())),
+        )
     }
 
     /// Kills all processes and tears down the hosts.

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::process::{Child, ChildStdin, Command};
 
 use crate::error::LabError;
@@ -99,12 +99,13 @@ impl Node {
         false
     }
 
+    /// Signals the node's process group, because a third-party node may consist of several processes.
     fn signal(&self, signal: Signal) -> Result<bool, LabError> {
         let pid = self.process_id().and_then(|id| i32::try_from(id).ok());
         let Some(pid) = pid.and_then(Pid::from_raw) else {
             return Ok(false);
         };
-        kill_process(pid, signal)
+        kill_process_group(pid, signal)
             .map_err(|error| self.process_error("failed to send a signal")(error.into()))?;
         Ok(true)
     }
@@ -112,6 +113,8 @@ impl Node {
     /// Sends SIGKILL and waits for the exit. Returns the process's ID, if one was running.
     pub(crate) async fn kill(&mut self) -> Result<Option<u32>, LabError> {
         let id = self.process_id();
+        // This can fail if the process has just exited.
+        let _ = self.signal(Signal::KILL);
         if let Some(mut running) = self.running.take() {
             let killed = running.child.kill().await;
             killed.map_err(self.process_error("failed to kill the process"))?;

@@ -1,23 +1,28 @@
 //! Renders a run's report as a self-contained HTML page: call outcomes over time with the faults
-//! shaded, the faults and their evidence, and the anomalies.
+//! shaded and the counterexample marked, the faults and their evidence, and all anomalies.
 
 use std::fmt::Write;
 use std::time::Duration;
 
 use quorate_jepsen::picture::{STYLE, escape, findings};
 
+use crate::counterexample::{CitedOperation, Counterexample};
 use crate::nemesis::Fault;
 use crate::record::{Counts, SLICE};
 use crate::results::Results;
 
 const WIDTH: f64 = 1000.0;
-const HEIGHT: f64 = 220.0;
-const LEFT: f64 = 60.0;
+const HEIGHT: f64 = 130.0;
+const LEFT: f64 = 100.0;
 /// The heights of the time axis and of each nemesis's lane.
 const AXIS: f64 = 24.0;
 const LANE: f64 = 16.0;
+/// The width and height reserved for a numbered marker above the chart.
+const MARKER: f64 = 24.0;
 
-const PAGE_STYLE: &str = "body{max-width:1100px}table{border-collapse:collapse}\
+const PAGE_STYLE: &str = "body{max-width:1100px;margin-top:1em}h1,p{margin:.5em 0}\
+.exposes{background:#fbe3e1;font-weight:600}td:nth-child(-n+3){white-space:nowrap}\
+table{border-collapse:collapse}\
 td,th{text-align:left;padding:.15em 1em .15em 0;vertical-align:top}\
 .held{background:#2a7d46}.broken{background:#b3261e}.open{background:#8a6d00}\
 .key{display:inline-block;width:.8em;height:.8em;margin:0 .3em 0 1em}code{font-size:13px}";
@@ -42,13 +47,12 @@ pub(crate) fn html(results: &Results) -> String {
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>{name}: {outcome}</title>\
          <style>{STYLE}{PAGE_STYLE}</style><h1>{name}: <b class=\"{outcome}\">{outcome}</b></h1>\
          <p>{total} calls, {served:.1} % answered; {nodes} nodes, hosts {hosts}; checked as \
-         {model}: {verdict}</p><p><code>{command}</code></p>",
+         {model}: {verdict}</p>",
         name = options.workload.name(),
         nodes = options.nodes,
         hosts = results.plan.hosts.name(),
         model = results.check.model.name(),
         verdict = results.verdict(),
-        command = escape(&results.plan.command()),
     );
     for reason in results.inconclusive_reasons() {
         let _ = write!(page, "<p>Inconclusive: {}</p>", escape(&reason));
@@ -57,10 +61,18 @@ pub(crate) fn html(results: &Results) -> String {
         .recovery
         .iter()
         .flat_map(|recovery| recovery.problems())
+        .chain(results.violations.iter().cloned())
     {
         let _ = write!(page, "<p><b>{}</b></p>", escape(&problem));
     }
+    if let Some(example) = &results.counterexample {
+        let (anomaly, summary) = (escape(&example.anomaly), escape(&example.summary));
+        let _ = write!(page, "<p><b>{anomaly}</b>: {summary}</p>");
+    }
     page += &timeline(results);
+    page.extend(results.counterexample.as_ref().map(operations));
+    let replay = escape(&results.plan.replay_command());
+    let _ = write!(page, "<p>Replay the faults: <code>{replay}</code></p>");
     page += &faults(&results.faults);
     page += &findings(&results.check.report);
     page + "</html>\n"
@@ -76,10 +88,12 @@ fn timeline(results: &Results) -> String {
     let total = SLICE * u32::try_from(slices.len().max(1)).unwrap_or(u32::MAX);
     let max_count = slices.iter().map(Counts::total).max().unwrap_or(0).max(1) as f64;
     let nemeses = &results.plan.options.nemeses;
-    let height = HEIGHT + AXIS + LANE * nemeses.len() as f64;
+    let top = -1.5 * MARKER;
+    let width = WIDTH + MARKER * 2.0;
+    let height = HEIGHT - top + AXIS + LANE * nemeses.len() as f64;
     let mut svg = format!(
-        "<h2>Calls over time</h2><div class=\"scroll\"><svg width=\"{WIDTH}\" height=\"{height}\" \
-         viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" aria-label=\"calls over time\">"
+        "<div><svg width=\"{width}\" \
+         viewBox=\"0 {top} {width} {height}\" role=\"img\" aria-label=\"calls over time\">"
     );
     for fault in &results.faults {
         let (begin, end) = (time_to_x(fault.begin, total), time_to_x(fault.end, total));
@@ -96,6 +110,9 @@ fn timeline(results: &Results) -> String {
     }
     bars(&mut svg, slices, max_count, total);
     axes(&mut svg, max_count, total);
+    if let Some(example) = &results.counterexample {
+        markers(&mut svg, &example.operations, total);
+    }
     for (index, nemesis) in nemeses.iter().enumerate() {
         let y = HEIGHT + AXIS + LANE * index as f64 + 10.0;
         let _ = write!(
@@ -112,6 +129,50 @@ fn timeline(results: &Results) -> String {
         );
     }
     svg + "<span class=\"key\" style=\"background:#f3ddd0\"></span>fault</p>"
+}
+
+/// Marks each operation's start with its number. Markers move sideways so that they do not overlap.
+fn markers(svg: &mut String, operations: &[CitedOperation], total: Duration) {
+    let mut label = 0.0;
+    for (number, operation) in (1usize..).zip(operations) {
+        let x = time_to_x(Duration::from_millis(operation.begin_ms), total);
+        let rightmost = WIDTH - MARKER * (operations.len() - number) as f64;
+        label = x.max(label + MARKER).min(rightmost);
+        let colour = if operation.exposes_anomaly {
+            "#b3261e"
+        } else {
+            "#222"
+        };
+        let _ = write!(
+            svg,
+            "<g class=\"marker\"><title>{}</title><path d=\"M{label:.1} -14L{x:.1} 0V{HEIGHT}\" \
+             fill=\"none\" stroke=\"{colour}\" stroke-width=\"1.5\"/>\
+             <circle cx=\"{label:.1}\" cy=\"-24\" r=\"10\" fill=\"{colour}\"/>\
+             <text x=\"{label:.1}\" y=\"-19\" text-anchor=\"middle\" fill=\"#fff\">{number}</text></g>",
+            escape(&operation.call)
+        );
+    }
+}
+
+fn operations(example: &Counterexample) -> String {
+    let mut table = "<table><tr><th><th>time<th>node<th>operation<th>fault<th>line".to_owned();
+    for (number, operation) in (1..).zip(&example.operations) {
+        let _ = write!(
+            table,
+            "<tr class=\"{}\"><td>{number}<td>{}<td>{}<td>{}<td>{}<td>{}",
+            if operation.exposes_anomaly {
+                "exposes"
+            } else {
+                ""
+            },
+            operation.time(),
+            operation.node(),
+            escape(&operation.call),
+            escape(&operation.faults()),
+            operation.line
+        );
+    }
+    table + "</table>"
 }
 
 fn bars(svg: &mut String, slices: &[Counts], max_count: f64, total: Duration) {

@@ -9,6 +9,8 @@ use crate::error::LabError;
 use crate::foreign::ForeignStore;
 use crate::hosts::HostsKind;
 use crate::nemesis::Nemesis;
+use crate::run::RESULTS;
+use crate::schedule::Schedule;
 use crate::workload::WorkloadKind;
 
 /// Maximum nodes in a run.
@@ -27,6 +29,8 @@ pub struct PlanOptions {
     pub workload: WorkloadKind,
     /// The nemeses; empty for a run without faults.
     pub nemeses: Vec<Nemesis>,
+    /// An earlier run's faults, to inject instead of random ones.
+    pub replay: Option<Schedule>,
     /// The number of nodes.
     pub nodes: usize,
     /// The duration of the load.
@@ -112,6 +116,9 @@ impl Plan {
                 "use --nemesis upgrade --upgrade-from PROGRAM with the previous release's binary";
             return Err(LabError::refused(message, hint));
         }
+        if let Some(schedule) = &options.replay {
+            schedule.check(&options)?;
+        }
         check_copies(&options)?;
         check_regions(&options)?;
         // Inter-region latency needs hosts that support delays.
@@ -159,7 +166,7 @@ impl Plan {
         };
         let mut command = format!(
             "quorate jepsen run --workload {} --nemesis {nemeses} --nodes {} --time {} --seed {} \
-             --hosts {} --clients {} --rate {}",
+             --hosts {} --clients {} --rate {} --served-min {}",
             options.workload.name(),
             options.nodes,
             quorate_types::format_duration(options.time),
@@ -167,9 +174,10 @@ impl Plan {
             self.hosts.name(),
             options.clients,
             options.rate_per_second,
+            options.served_min_percent,
         );
         if let Some(store) = &options.foreign {
-            command += &format!(" --node '{}' --client '{}'", store.node, store.client);
+            command += &store.flags();
         }
         if let Some(level) = &options.level {
             command += &format!(" --level '{level}'");
@@ -179,6 +187,9 @@ impl Plan {
         }
         if let Some(replication) = options.replication {
             command += &format!(" --replication {replication}");
+        }
+        if options.ranges > 1 {
+            command += &format!(" --ranges {}", options.ranges);
         }
         if options.retries {
             command += " --retries";
@@ -193,13 +204,32 @@ impl Plan {
             command += " --lease-reads";
         }
         if let Some(old_program) = &options.old_program {
-            command += &format!(" --upgrade-from '{}'", old_program.display());
+            command += &format!(
+                " --upgrade-from {}",
+                shell_quote(&old_program.to_string_lossy())
+            );
         }
         for argument in &options.node_arguments {
             command += &format!(" {argument}");
         }
         command
     }
+
+    /// The command line that replays this run's fault schedule, without overwriting its results.
+    pub fn replay_command(&self) -> String {
+        let path = |name| shell_quote(&self.options.dir.join(name).to_string_lossy());
+        format!(
+            "{} --replay {} --dir {}",
+            self.command(),
+            path(RESULTS),
+            path("replay")
+        )
+    }
+}
+
+/// Quotes text as one argument for a POSIX shell.
+pub(crate) fn shell_quote(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 fn check_regions(options: &PlanOptions) -> Result<(), LabError> {

@@ -11,18 +11,35 @@ const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// One stream of random numbers.
 #[derive(Clone, Debug)]
-pub(crate) struct Random(SeededRng);
+pub(crate) struct Random {
+    rng: SeededRng,
+    draws: u64,
+}
 
 impl Random {
     /// Creates the stream for one `purpose` under a seed.
     pub(crate) fn new(seed: u64, purpose: u64) -> Self {
         let mut rng = SeededRng::new(seed ^ purpose.wrapping_mul(SPREAD));
         rng.next_u64();
-        Self(rng)
+        Self { rng, draws: 0 }
+    }
+
+    /// How many numbers have been drawn.
+    pub(crate) fn draws(&self) -> u64 {
+        self.draws
+    }
+
+    /// Skips numbers until `draws` have been drawn.
+    pub(crate) fn advanced_to(mut self, draws: u64) -> Self {
+        while self.draws < draws {
+            self.next();
+        }
+        self
     }
 
     pub(crate) fn next(&mut self) -> u64 {
-        self.0.next_u64()
+        self.draws += 1;
+        self.rng.next_u64()
     }
 
     /// A random number below `bound`, which must not be 0.

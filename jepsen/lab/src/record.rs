@@ -78,6 +78,8 @@ pub(crate) struct Recorder {
 /// An event's fields other than its type.
 pub(crate) struct Event<'a> {
     pub(crate) process: Json,
+    /// The node that the client called, if it calls only one.
+    pub(crate) node: Option<usize>,
     pub(crate) f: &'a str,
     pub(crate) key: Option<i64>,
     pub(crate) value: &'a Json,
@@ -134,6 +136,7 @@ impl Recorder {
     pub(crate) fn annotate(&self, process: &str, f: &str, value: &Json) {
         let line = Event {
             process: json!(process),
+            node: None,
             f,
             key: None,
             value,
@@ -153,6 +156,9 @@ impl Recorder {
         });
         if let Some(key) = line.key {
             event["key"] = json!(key);
+        }
+        if let Some(node) = line.node {
+            event["node"] = json!(node);
         }
         log.index += 1;
         let mut text = event.to_string();

@@ -8,10 +8,14 @@ use quorate_jepsen::Verdict;
 use serde_json::{Value as Json, json};
 
 use crate::check::CheckResult;
+use crate::counterexample::Counterexample;
+use crate::evidence::{gaps, nemesis_gap};
 use crate::nemesis::Fault;
 use crate::plan::Plan;
+use crate::receipts::ReceiptReport;
 use crate::record::Counts;
 use crate::recovery::Recovery;
+use crate::schedule::ScheduledFault;
 
 /// The overall outcome of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,7 +24,7 @@ pub enum Outcome {
     Held,
     /// The store violated a guarantee or did not recover.
     Broken,
-    /// Inconclusive: there is no verdict, a nemesis had no confirmed fault, or too few calls got a response.
+    /// Inconclusive: there is no verdict, a nemesis had no confirmed fault, or too few calls succeeded.
     Open,
 }
 
@@ -39,7 +43,12 @@ impl Outcome {
 pub struct Results {
     pub(crate) plan: Plan,
     pub(crate) check: CheckResult,
+    pub(crate) counterexample: Option<Counterexample>,
+    pub(crate) receipts: ReceiptReport,
+    pub(crate) schedule: Vec<ScheduledFault>,
     pub(crate) counts: Counts,
+    /// The calls before the final reads.
+    pub(crate) load_counts: Counts,
     pub(crate) slices: Vec<Counts>,
     pub(crate) problems: BTreeMap<String, u64>,
     pub(crate) faults: Vec<Fault>,
@@ -70,18 +79,18 @@ impl Results {
         }
     }
 
-    /// The reasons why the run is inconclusive, regardless of the verdict.
+    /// The reasons why the run is inconclusive, other than an unknown verdict.
     pub fn inconclusive_reasons(&self) -> Vec<String> {
         let mut reasons = Vec::new();
         if self.interrupted {
             reasons.push("the run was interrupted".to_owned());
         }
         for nemesis in &self.plan.options.nemeses {
-            let proven = |fault: &&Fault| fault.nemesis == *nemesis && fault.proof.is_some();
-            if self.faults.iter().filter(proven).count() == 0 {
-                let name = nemesis.name();
-                reasons.push(format!("no {name} fault was confirmed"));
-            }
+            reasons.extend(nemesis_gap(*nemesis, &self.faults, &self.check.evidence));
+        }
+        // An anomaly is evidence, however few calls it took.
+        if self.verdict() != Verdict::Invalid {
+            reasons.extend(gaps(&self.check.evidence, self.load_counts, self.counts));
         }
         let (served, min_percent) = (
             self.counts.served_percent(),
@@ -156,7 +165,13 @@ impl Results {
             "seed": options.seed,
             "level": options.level.as_ref().map(ToString::to_string),
             "command": self.plan.command(),
+            "replay": self.plan.replay_command(),
+            "schedule": self.schedule,
+            "counterexample": self.counterexample,
+            "receipts": self.receipts,
             "calls": {
+                "reads_ok": self.check.evidence.reads.succeeded,
+                "writes_ok": self.check.evidence.writes.succeeded,
                 "ok": self.counts.ok,
                 "refused": self.counts.refused,
                 "failed": self.counts.failed,
@@ -199,6 +214,12 @@ impl Results {
             self.faults.len(),
             self.faults_proven()
         );
+        if options.foreign.is_none() {
+            text += &format!(
+                "receipts: {} checked, {} invalid\n",
+                self.receipts.checked, self.receipts.invalid
+            );
+        }
         if let Some(recovery) = &self.recovery {
             text += &match (&recovery.converged, recovery.is_complete()) {
                 (Some(Ok(after)), true) => {
@@ -215,7 +236,13 @@ impl Results {
             text += &format!("inconclusive: {reason}\n");
         }
         text += &self.check.report.to_text(self.check.model.name());
+        if let Some(counterexample) = &self.counterexample {
+            text += &format!("\n{}\n", counterexample.to_text());
+        }
         text += &format!("reproduce: {}\n", self.plan.command());
+        if self.outcome() == Outcome::Broken && !self.schedule.is_empty() {
+            text += &format!("replay the faults: {}\n", self.plan.replay_command());
+        }
         text
     }
 }

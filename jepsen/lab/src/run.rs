@@ -15,15 +15,18 @@ use tokio::task::JoinSet;
 use crate::caller::{Caller, ConnectionOptions};
 use crate::check::check_history;
 use crate::cluster::Cluster;
+use crate::counterexample::Counterexample;
 use crate::error::LabError;
 use crate::nemesis::{Fault, NemesisContext, finish_upgrade, run_nemesis};
 use crate::page;
 use crate::plan::Plan;
 use crate::random::Random;
-use crate::record::Recorder;
+use crate::receipts::{ReceiptChecker, ReceiptReport};
+use crate::record::{Counts, Recorder};
 use crate::recovery::{Recovery, recover};
 use crate::regions::region_survival;
 use crate::results::{Outcome, Results};
+use crate::schedule::ScheduledFault;
 use crate::workload::{KEYSPACE, Workload};
 
 const HISTORY: &str = "history.jsonl";
@@ -63,10 +66,17 @@ pub async fn run(plan: Plan, stop: impl Future<Output = ()>) -> Result<Results, 
         .iter()
         .filter_map(|fault| fault.violation.clone());
     let violations = fault_violations.chain(workload.breaches());
+    let violations = violations.chain(data.receipts.violations.iter().cloned());
     let violations = violations.chain(data.upgrade_error).collect();
+    let check = check_history(history.clone(), workload.model()).await?;
+    let counterexample = Counterexample::read(&history, &check.report, &data.faults);
     let results = Results {
         violations,
-        check: check_history(history, workload.model()).await?,
+        check,
+        counterexample: counterexample.map_err(|error| LabError::file(history, error))?,
+        receipts: data.receipts,
+        schedule: data.schedule,
+        load_counts: data.load_counts,
         counts: data.recorder.counts(),
         slices: data.recorder.slices(),
         problems: data.recorder.problems(),
@@ -84,6 +94,10 @@ pub async fn run(plan: Plan, stop: impl Future<Output = ()>) -> Result<Results, 
 struct RunData {
     recorder: Arc<Recorder>,
     faults: Vec<Fault>,
+    schedule: Vec<ScheduledFault>,
+    receipts: ReceiptReport,
+    /// The calls before the final reads.
+    load_counts: Counts,
     /// `None` if the run was interrupted first.
     recovery: Option<Recovery>,
     interrupted: bool,
@@ -99,9 +113,18 @@ async fn run_load(
     history: &Path,
     stop: impl Future<Output = ()>,
 ) -> Result<RunData, LabError> {
-    if plan.options.foreign.is_none() {
-        prepare(plan, cluster, &*workload).await?;
-    }
+    prepare(plan, cluster, &*workload).await?;
+    let clock_skew = plan
+        .options
+        .nemeses
+        .iter()
+        .map(|nemesis| nemesis.clock_skew())
+        .max();
+    let keyspace = plan.options.workload.keyspace(&plan.options)?;
+    let receipts = Arc::new(ReceiptChecker::new(
+        keyspace,
+        clock_skew.unwrap_or_default(),
+    ));
     let recorder = Arc::new(Recorder::create(history)?);
     let (stop_sender, stopped) = watch::channel(false);
     let context = Arc::new(NemesisContext {
@@ -110,10 +133,14 @@ async fn run_load(
         keyspace: KEYSPACE.to_owned(),
         ranges_min: plan.options.ranges,
         faults: Mutex::default(),
+        replay: plan.options.replay.clone(),
+        schedule: Mutex::default(),
         stopped: stopped.clone(),
     });
     let connection = ConnectionOptions {
         endpoints: cluster.endpoints(),
+        nodes: cluster.ids(),
+        receipts: receipts.clone(),
         keyspace: KEYSPACE.to_owned(),
         retries: workload.retries() || plan.options.retries,
         certs_dir: cluster.certs_dir().map(Path::to_owned),
@@ -148,6 +175,7 @@ async fn run_load(
     }
     cluster.heal().await?;
     callers.join_all().await;
+    let load_counts = recorder.counts();
     let upgrade_error = if cluster.versions().has_old_program() && !cluster.is_upgraded() {
         finish_upgrade(cluster).await.err()
     } else {
@@ -163,16 +191,29 @@ async fn run_load(
     };
     // Skip the final reads if replicas have not converged: they would report delayed writes as lost.
     if recovery.as_ref().is_some_and(Recovery::is_complete) {
+        if let Some(monitor) = cluster.monitor() {
+            // If the nodes stay apart, the final reads show it.
+            let _ = monitor.wait_until_connected().await;
+        }
         let connection = ConnectionOptions {
             // A node may have been replaced.
             endpoints: cluster.endpoints(),
+            nodes: cluster.ids(),
             ..connection
         };
         run_final_reads(plan, &connection, &recorder, &*workload).await;
     }
     let mut faults = std::mem::take(&mut *context.faults.lock().expect("lock is not poisoned"));
     faults.sort_by_key(|fault| fault.begin);
+    let schedule = context
+        .schedule
+        .lock()
+        .expect("lock is not poisoned")
+        .clone();
     Ok(RunData {
+        schedule,
+        receipts: receipts.report(),
+        load_counts,
         recorder,
         faults,
         recovery,
@@ -182,6 +223,21 @@ async fn run_load(
 }
 
 async fn prepare(plan: &Plan, cluster: &Cluster, workload: &dyn Workload) -> Result<(), LabError> {
+    if let Some((store, monitor)) = plan.options.foreign.as_ref().zip(cluster.monitor()) {
+        if plan
+            .options
+            .nemeses
+            .iter()
+            .any(|nemesis| nemesis.targets_leader())
+        {
+            monitor.require_leader().await?;
+        }
+        let prepared = workload.prepare_foreign(&cluster.endpoints()).await;
+        return prepared.map_err(|problem| LabError::Command {
+            command: store.client.clone(),
+            problem,
+        });
+    }
     let keyspace = plan.options.workload.keyspace(&plan.options)?;
     let options = &plan.options;
     let geography = options
@@ -281,15 +337,22 @@ async fn run_final_reads(
     let (clients, nodes) = (plan.options.clients, connection.endpoints.len());
     let reading = (0..nodes).map(async |index| {
         // This caller uses a reserved process ID and connects only to its own node.
-        let single_node = ConnectionOptions {
-            endpoints: vec![connection.endpoints[index].clone()],
+        // A third-party client is always given all endpoints.
+        let known = match plan.options.foreign {
+            None => index..index + 1,
+            Some(_) => 0..nodes,
+        };
+        let connection = ConnectionOptions {
+            endpoints: connection.endpoints[known.clone()].to_vec(),
+            nodes: connection.nodes[known.clone()].to_vec(),
             retries: true,
             ..connection.clone()
         };
         let random = Random::new(plan.options.seed, 10_000 + index as u64);
         let number = clients + index;
         let stride = clients + plan.options.nodes + plan.spares();
-        let mut caller = Caller::new(number, stride, single_node, random, recorder.clone());
+        let mut caller = Caller::new(number, stride, connection, random, recorder.clone())
+            .with_home(index - known.start);
         workload.finish(&mut caller).await;
     });
     futures::future::join_all(reading).await;

@@ -6,6 +6,7 @@
 //! (metrics) and `page` (charts). The `target` trait hides which store is under test. Correctness under
 //! arbitrary faults is tested by `quorate jepsen run` instead.
 
+mod adapter;
 mod etcd;
 mod files;
 mod http;
@@ -24,6 +25,7 @@ mod statistics;
 mod table;
 mod target;
 
+pub use adapter::AdapterOptions;
 pub use files::write_report;
 pub use options::{CompareOptions, ComparePlan, LeaderSide, PartitionShape, TargetKind};
 pub use page::html;

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use quorate_types::format_duration;
 
+use super::adapter::AdapterOptions;
 use super::results::Comparison;
 use crate::error::LabError;
 use crate::hosts::HostsKind;
-use crate::plan::NODES_MAX;
+use crate::plan::{NODES_MAX, shell_quote};
 
 /// Maximum duration of a phase.
 const PHASE_MAX: Duration = Duration::from_secs(3600);
@@ -31,6 +32,8 @@ pub enum TargetKind {
     Quorate,
     /// etcd, with the operations that it supports.
     Etcd,
+    /// Any store, through the adapter protocol.
+    Adapter,
 }
 
 /// The shape of the partition.
@@ -51,9 +54,9 @@ pub enum LeaderSide {
     Minority,
 }
 
-fn parse_choice<T: Copy>(text: &str, choices: [(&str, T); 2]) -> Result<T, String> {
+fn parse_choice<T: Copy, const N: usize>(text: &str, choices: [(&str, T); N]) -> Result<T, String> {
     let found = choices.iter().find(|(name, _)| *name == text);
-    let names = choices.map(|(name, _)| name).join(" and ");
+    let names = choices.map(|(name, _)| name).join(", ");
     found
         .map(|(_, kind)| *kind)
         .ok_or(format!("valid values are {names}"))
@@ -65,6 +68,7 @@ impl TargetKind {
         match self {
             Self::Quorate => "quorate",
             Self::Etcd => ETCD,
+            Self::Adapter => "adapter",
         }
     }
 }
@@ -95,7 +99,7 @@ impl FromStr for TargetKind {
     fn from_str(text: &str) -> Result<Self, String> {
         parse_choice(
             text,
-            [Self::Quorate, Self::Etcd].map(|kind| (kind.name(), kind)),
+            [Self::Quorate, Self::Etcd, Self::Adapter].map(|kind| (kind.name(), kind)),
         )
     }
 }
@@ -129,6 +133,8 @@ pub struct CompareOptions {
     pub target: TargetKind,
     /// The path of etcd's binary; `None` searches PATH.
     pub etcd_binary: Option<PathBuf>,
+    /// The store of [`TargetKind::Adapter`].
+    pub adapter: Option<AdapterOptions>,
     /// The number of nodes.
     pub nodes: usize,
     /// The replication factor; `None` means 3 for Quorate and all nodes for etcd.
@@ -216,12 +222,14 @@ impl ComparePlan {
         }
         let all = u8::try_from(nodes).expect("the node count is small");
         let replication = match (options.target, options.replication) {
-            (TargetKind::Etcd, Some(requested)) if requested != all => {
-                let message =
-                    format!("etcd has a replica on each of its {nodes} nodes, not {requested}");
+            (TargetKind::Etcd | TargetKind::Adapter, Some(requested)) if requested != all => {
+                let message = format!(
+                    "{} has a replica on each of its {nodes} nodes, not {requested}",
+                    options.target.name()
+                );
                 return Err(LabError::refused(message, "omit --replication"));
             }
-            (TargetKind::Etcd, _) => all,
+            (TargetKind::Etcd | TargetKind::Adapter, _) => all,
             (TargetKind::Quorate, requested) => requested.unwrap_or(3),
         };
         if !(3..=all).contains(&replication) {
@@ -232,7 +240,13 @@ impl ComparePlan {
         let baselines = baselines.collect::<Result<_, _>>()?;
         let hosts = HostsKind::choose(options.hosts, &[]).await?;
         let program = match options.target {
-            TargetKind::Quorate => options.program.clone(),
+            TargetKind::Adapter if options.adapter.is_none() => {
+                return Err(LabError::refused(
+                    "--target adapter needs a store",
+                    "add --node COMMAND --client COMMAND",
+                ));
+            }
+            TargetKind::Quorate | TargetKind::Adapter => options.program.clone(),
             TargetKind::Etcd => {
                 check_etcd_hosts(hosts)?;
                 find_etcd(options.etcd_binary.as_deref())?
@@ -257,7 +271,7 @@ impl ComparePlan {
         let options = &self.options;
         format!(
             "quorate jepsen compare --target {} --nodes {} --replication {} --cut {} --leader {} \
-             --before {} --cut-time {} --after {} --rate {} --call-timeout {} --seed {} --hosts {}",
+             --before {} --cut-time {} --after {} --rate {} --call-timeout {} --seed {} --hosts {}{}",
             options.target.name(),
             options.nodes,
             self.replication,
@@ -270,7 +284,18 @@ impl ComparePlan {
             format_duration(options.timeout),
             options.seed,
             self.hosts.name(),
+            self.adapter_flags()
         )
+    }
+
+    /// The flags that define the target if it is an adapter, each preceded by a space.
+    pub(crate) fn adapter_flags(&self) -> String {
+        match (&self.options.adapter, self.options.target) {
+            (Some(AdapterOptions { name, store }), TargetKind::Adapter) => {
+                format!("{} --name {}", store.flags(), shell_quote(name))
+            }
+            _ => String::new(),
+        }
     }
 }
 
@@ -334,6 +359,7 @@ mod tests {
         CompareOptions {
             target: TargetKind::Quorate,
             etcd_binary: None,
+            adapter: None,
             nodes: 5,
             replication: None,
             cut: PartitionShape::Halves,

@@ -66,6 +66,7 @@ pub async fn compare(
     on_stage(Stage::Starting);
     let target: Arc<dyn Target> = match plan.options.target {
         TargetKind::Quorate => Arc::new(Quorate::start(&plan).await?),
+        TargetKind::Adapter => Arc::new(super::adapter::Adapter::start(&plan).await?),
         TargetKind::Etcd => Arc::new(Etcd::start(&plan).await?),
     };
     let data = run_phases(&plan, &target, on_stage, stop).await;

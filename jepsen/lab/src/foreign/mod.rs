@@ -3,13 +3,20 @@
 //! Both use shell commands, configured through environment variables. The node command runs on the
 //! node's host. The client command is a program that exchanges JSON lines (see `program`).
 
+mod monitor;
+mod pool;
 mod program;
 
 use tokio::process::Command;
 
 use crate::error::LabError;
+use crate::plan::shell_quote;
+use crate::workload::WorkloadKind;
 
-pub(crate) use program::{Program, Response};
+pub(crate) use monitor::{Monitor, UNWRITTEN_KEY};
+pub(crate) use pool::ClientPool;
+use program::Program;
+pub(crate) use program::Response;
 
 /// The shell commands that run a third-party store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -53,18 +60,46 @@ pub(crate) fn shell(command: &str) -> [String; 2] {
     ["-c".to_owned(), format!("exec {command}")]
 }
 
-impl ForeignStore {
-    /// Starts a client that calls the node at `home` and is given all endpoints.
-    pub(crate) fn start_client(
-        &self,
-        home: &str,
-        endpoints: &[String],
-    ) -> Result<Program, LabError> {
+/// The command and environment of a client process.
+pub(crate) struct ClientConfig {
+    command: String,
+    environment: [(&'static str, String); 3],
+}
+
+impl ClientConfig {
+    fn start(&self) -> Result<Program, LabError> {
         let mut command = Command::new("sh");
         command
-            .args(shell(&self.client))
-            .env("QUORATE_LAB_HOME", home)
-            .env("QUORATE_LAB_ENDPOINTS", endpoints.join(" "));
-        Program::start(command, &self.client)
+            .args(shell(&self.command))
+            .envs(self.environment.clone());
+        Program::start(command, &self.command)
+    }
+}
+
+impl ForeignStore {
+    /// Configures a client that calls the node at `home` and is given all endpoints.
+    pub(crate) fn client_config(
+        &self,
+        workload: WorkloadKind,
+        home: &str,
+        endpoints: &[String],
+    ) -> ClientConfig {
+        ClientConfig {
+            command: self.client.clone(),
+            environment: [
+                ("QUORATE_LAB_WORKLOAD", workload.name().to_owned()),
+                ("QUORATE_LAB_HOME", home.to_owned()),
+                ("QUORATE_LAB_ENDPOINTS", endpoints.join(" ")),
+            ],
+        }
+    }
+
+    /// The flags that select this store, each preceded by a space.
+    pub(crate) fn flags(&self) -> String {
+        format!(
+            " --node {} --client {}",
+            shell_quote(&self.node),
+            shell_quote(&self.client)
+        )
     }
 }

@@ -5,7 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use serde_json::{Value as Json, json};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 use crate::error::LabError;
@@ -14,6 +14,10 @@ use crate::error::LabError;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// A longer timeout for the first response, because interpreters start slowly.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum size of a response line.
+const RESPONSE_MAX_BYTES: usize = 16 << 20;
+/// A client's error messages are truncated to this length.
+const ERROR_MAX_CHARS: usize = 200;
 
 /// The result of a call.
 #[derive(Clone, Debug, PartialEq)]
@@ -26,12 +30,23 @@ pub(crate) enum Response {
     Info(String),
 }
 
+impl Response {
+    /// The value of a successful call, or the reason why it did not succeed.
+    pub(crate) fn into_result(self) -> Result<Json, String> {
+        match self {
+            Self::Ok(value) => Ok(value),
+            Self::Fail(None) => Err("the call failed".to_owned()),
+            Self::Fail(Some(problem)) | Self::Info(problem) => Err(problem),
+        }
+    }
+}
+
 /// A running client process.
 pub(crate) struct Program {
     // Killed when it is dropped.
     _child: Child,
     stdin: ChildStdin,
-    lines: Lines<BufReader<ChildStdout>>,
+    stdout: BufReader<ChildStdout>,
     has_responded: bool,
 }
 
@@ -54,7 +69,7 @@ impl Program {
         Ok(Self {
             _child: child,
             stdin,
-            lines: BufReader::new(stdout).lines(),
+            stdout: BufReader::new(stdout),
             has_responded: false,
         })
     }
@@ -66,7 +81,9 @@ impl Program {
         let exchange = async {
             self.stdin.write_all(line.as_bytes()).await?;
             self.stdin.flush().await?;
-            self.lines.next_line().await
+            let mut response = String::new();
+            let mut limited = (&mut self.stdout).take(RESPONSE_MAX_BYTES as u64);
+            limited.read_line(&mut response).await.map(|_| response)
         };
         let lost = |message: String| (Response::Info(message), false);
         let timeout = if self.has_responded {
@@ -79,21 +96,33 @@ impl Program {
         match result {
             Err(_) => lost("the client timed out".to_owned()),
             Ok(Err(error)) => lost(format!("client I/O error: {error}")),
-            Ok(Ok(None)) => lost("the client exited".to_owned()),
-            Ok(Ok(Some(line))) => match parse_response(&line) {
+            Ok(Ok(line)) if line.len() >= RESPONSE_MAX_BYTES => lost(format!(
+                "the client's response exceeds {RESPONSE_MAX_BYTES} bytes"
+            )),
+            Ok(Ok(line)) if line.is_empty() => lost("the client exited".to_owned()),
+            Ok(Ok(line)) => match parse_response(&line) {
                 Some(response) => (response, true),
-                None => lost(format!("invalid client response {line:?}")),
+                None => lost(format!(
+                    "invalid client response: {}",
+                    printable(line.trim_end())
+                )),
             },
         }
     }
+}
+
+/// Shortens a client's message to one line without control characters.
+fn printable(message: &str) -> String {
+    let shortened: String = message.chars().take(ERROR_MAX_CHARS).collect();
+    shortened.replace(char::is_control, " ")
 }
 
 /// Parses a response line. Returns `None` if it is not valid.
 fn parse_response(line: &str) -> Option<Response> {
     let message: Json = serde_json::from_str(line).ok()?;
     let error = message.get("error").map(|error| match error {
-        Json::String(error) => error.clone(),
-        other => other.to_string(),
+        Json::String(error) => printable(error),
+        other => printable(&other.to_string()),
     });
     Some(match message.get("type")?.as_str()? {
         "ok" => Response::Ok(message.get("value").cloned().unwrap_or(Json::Null)),
@@ -141,7 +170,7 @@ mod tests {
 
     #[tokio::test]
     async fn outcome_is_unknown_if_the_program_exits() {
-        for script in ["exit 0", "read line; echo nonsense"] {
+        for script in ["exit 0", "read line; echo nonsense", "exec cat /dev/zero"] {
             let (parse_response, is_usable) = program(script).call("write", 1, &json!(2)).await;
             assert!(
                 matches!(parse_response, Response::Info(_)),

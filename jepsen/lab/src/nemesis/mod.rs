@@ -184,13 +184,28 @@ impl Nemesis {
         )
     }
 
-    /// Whether it works on third-party stores, of which the lab knows only the start command.
+    /// Whether it must know the leader.
+    pub(crate) const fn targets_leader(self) -> bool {
+        matches!(
+            self,
+            Self::IsolateLeader | Self::KillLeader | Self::PauseLeader | Self::TransferLeader
+        )
+    }
+
+    /// The largest difference that it causes between two nodes' clocks.
+    pub(crate) const fn clock_skew(self) -> Duration {
+        match self {
+            Self::ClockSkew | Self::ClockStrobe => {
+                Duration::from_millis(2 * runner::OFFSET_MAX_MS as u64)
+            }
+            _ => Duration::ZERO,
+        }
+    }
+
+    /// Whether it works on third-party stores, through the adapter protocol.
     pub(crate) const fn supports_foreign_stores(self) -> bool {
         match self {
-            Self::IsolateLeader
-            | Self::IsolateRegion
-            | Self::KillLeader
-            | Self::PauseLeader
+            Self::IsolateRegion
             | Self::ClockSkew
             | Self::ClockStrobe
             | Self::BitFlip
@@ -215,7 +230,10 @@ impl Nemesis {
             | Self::Delay
             | Self::SlowLink
             | Self::Loss
-            | Self::Reset => true,
+            | Self::Reset
+            | Self::IsolateLeader
+            | Self::KillLeader
+            | Self::PauseLeader => true,
             Self::PowerCut
             | Self::PowerCutAll
             | Self::DiskSlow

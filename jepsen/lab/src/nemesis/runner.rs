@@ -14,6 +14,7 @@ use crate::error::LabError;
 use crate::random::Random;
 use crate::record::Recorder;
 use crate::regions::region_of;
+use crate::schedule::{Schedule, ScheduledFault};
 
 /// The pause between two faults.
 const FAULT_INTERVAL: (Duration, Duration) =
@@ -28,7 +29,7 @@ const PAUSE_DURATION: (Duration, Duration) =
 const FLAP: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(400));
 const FLAPS: usize = 12;
 /// The maximum clock offset, in either direction.
-const OFFSET_MAX_MS: usize = 2000;
+pub(super) const OFFSET_MAX_MS: usize = 2000;
 /// The minimum observed offset that counts as evidence. A smaller one could be message latency.
 const OFFSET_SEEN_MIN_MS: i64 = 100;
 const STROBE: (Duration, Duration) = (Duration::from_millis(30), Duration::from_millis(150));
@@ -42,6 +43,10 @@ pub(crate) struct NemesisContext {
     /// The keyspace is never merged into fewer ranges than this.
     pub(crate) ranges_min: usize,
     pub(crate) faults: Mutex<Vec<Fault>>,
+    /// The schedule to follow instead of random pauses.
+    pub(crate) replay: Option<Schedule>,
+    /// The faults started so far.
+    pub(crate) schedule: Mutex<Vec<ScheduledFault>>,
     /// Becomes true when the nemeses must heal their faults and stop.
     pub(crate) stopped: watch::Receiver<bool>,
 }
@@ -74,6 +79,9 @@ pub(crate) async fn run_nemesis(
         nemesis,
         number,
     };
+    if let Some(schedule) = runner.context.replay.clone() {
+        return runner.replay(&schedule).await;
+    }
     while runner.sleep_unless_stopped(FAULT_INTERVAL).await {
         runner.inject_fault().await?;
     }
@@ -88,7 +96,36 @@ impl NemesisRunner {
         tokio::time::timeout(time, stopped).await.is_err()
     }
 
+    /// Injects this nemesis's faults of an earlier run, at the same times and with the same random choices.
+    async fn replay(&mut self, schedule: &Schedule) -> Result<(), LabError> {
+        let (number, stream) = (self.number, self.random.clone());
+        for fault in schedule
+            .faults
+            .iter()
+            .filter(|fault| fault.nemesis == number)
+        {
+            let wait =
+                Duration::from_millis(fault.at_ms).saturating_sub(self.context.recorder.elapsed());
+            if !self.sleep_unless_stopped((wait, wait)).await {
+                break;
+            }
+            self.random = stream.clone().advanced_to(fault.draws);
+            self.inject_fault().await?;
+        }
+        Ok(())
+    }
+
     async fn inject_fault(&mut self) -> Result<(), LabError> {
+        let start = ScheduledFault {
+            nemesis: self.number,
+            at_ms: self.context.recorder.elapsed().as_millis() as u64,
+            draws: self.random.draws(),
+        };
+        self.context
+            .schedule
+            .lock()
+            .expect("lock is not poisoned")
+            .push(start);
         let ids = self.ids();
         match self.nemesis {
             Nemesis::Halves => {
@@ -188,7 +225,8 @@ impl NemesisRunner {
     /// The leader, or a random node if there is none.
     async fn leader(&mut self) -> usize {
         let leader = self.context.cluster.leader(&self.context.keyspace).await;
-        leader.unwrap_or_else(|| *self.random.pick(&self.context.cluster.ids()))
+        // Draw from a copy, so that the fault's duration does not depend on whether there was a leader.
+        leader.unwrap_or_else(|| *self.random.clone().pick(&self.context.cluster.ids()))
     }
 
     /// One random node.

@@ -11,6 +11,7 @@ use serde_json::{Value as Json, json};
 use super::Workload;
 use super::keys::{Keys, name};
 use crate::caller::{Caller, Invocation, Response};
+use crate::random::Random;
 
 const RANDOM_NODE_PERCENT: usize = 15;
 /// Maximum steps in a transaction.
@@ -31,7 +32,7 @@ impl Default for Append {
 
 /// One step of a transaction.
 #[derive(Clone, Copy)]
-enum Step {
+pub(super) enum Step {
     Append(i64, i64),
     Read(i64),
 }
@@ -80,8 +81,7 @@ async fn transact(
     keys.dedup();
     let found = match read_lists(client, &keys).await {
         Ok(found) => found,
-        // Nothing has been written yet, so a failed read has no effect.
-        Err(_) => return Ok(Response::Refused),
+        Err(error) => return Ok(Response::ReadFailed(error)),
     };
     let mut lists: BTreeMap<i64, Vec<i64>> = found
         .iter()
@@ -123,33 +123,56 @@ async fn transact(
     })
 }
 
+/// The steps of a random transaction.
+pub(super) fn random_steps(keys: &Keys, random: &mut Random) -> Vec<Step> {
+    let count = 1 + random.below(STEPS_MAX);
+    let step = |_| {
+        let key = keys.key(random);
+        if random.percent(50) {
+            Step::Append(key, keys.value())
+        } else {
+            Step::Read(key)
+        }
+    };
+    (0..count).map(step).collect()
+}
+
+/// The steps of a final read.
+pub(super) fn final_steps(keys: &Keys) -> Vec<Step> {
+    keys.active().into_iter().map(Step::Read).collect()
+}
+
+/// The steps as the value of an invocation.
+pub(super) fn invoked(steps: &[Step]) -> Json {
+    let steps = steps.iter().map(|step| match step {
+        Step::Append(key, value) => json!(["append", key, value]),
+        Step::Read(key) => json!(["r", key, null]),
+    });
+    steps.collect()
+}
+
+async fn call(caller: &mut Caller, steps: &[Step]) {
+    let client = caller.client(RANDOM_NODE_PERCENT);
+    let invocation = Invocation {
+        f: "txn",
+        key: None,
+        value: invoked(steps),
+    };
+    let by_revision = caller.random.percent(50);
+    caller
+        .call(invocation, transact(&client, steps, by_revision))
+        .await;
+}
+
 #[async_trait]
 impl Workload for Append {
     async fn step(&self, caller: &mut Caller) {
-        let client = caller.client(RANDOM_NODE_PERCENT);
-        let count = 1 + caller.random.below(STEPS_MAX);
-        let mut steps = Vec::new();
-        for _ in 0..count {
-            let key = self.keys.key(&mut caller.random);
-            steps.push(if caller.random.percent(50) {
-                Step::Append(key, self.keys.value())
-            } else {
-                Step::Read(key)
-            });
-        }
-        let invoked = steps.iter().map(|step| match step {
-            Step::Append(key, value) => json!(["append", key, value]),
-            Step::Read(key) => json!(["r", key, null]),
-        });
-        let invocation = Invocation {
-            f: "txn",
-            key: None,
-            value: invoked.collect(),
-        };
-        let by_revision = caller.random.percent(50);
-        caller
-            .call(invocation, transact(&client, &steps, by_revision))
-            .await;
+        let steps = random_steps(&self.keys, &mut caller.random);
+        call(caller, &steps).await;
+    }
+
+    async fn finish(&self, caller: &mut Caller) {
+        call(caller, &final_steps(&self.keys)).await;
     }
 
     fn model(&self) -> (Model, Options) {

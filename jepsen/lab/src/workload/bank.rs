@@ -4,17 +4,19 @@
 use async_trait::async_trait;
 use quorate_client::{Client, ClientError, Expect, Operation, Txn, WriteOptions};
 use quorate_jepsen::{Model, Options};
+use serde::Serialize;
 use serde_json::{Map, Value as Json, json};
 
 use super::Workload;
 use crate::caller::{Caller, Invocation, Response, number};
 use crate::cluster::POLL_INTERVAL;
+use crate::random::Random;
 
 const RANDOM_NODE_PERCENT: usize = 15;
-const ACCOUNTS_MIN: usize = 5;
+pub(super) const ACCOUNTS_MIN: usize = 5;
 /// Maximum polls for an initial split to complete.
 const POLLS_MAX: usize = 100;
-const INITIAL_BALANCE: i64 = 100;
+pub(super) const INITIAL_BALANCE: i64 = 100;
 const AMOUNT_MAX: usize = 20;
 
 /// The `bank` workload.
@@ -28,6 +30,37 @@ pub(super) struct Bank {
 impl Bank {
     fn accounts(&self) -> usize {
         ACCOUNTS_MIN.max(2 * self.ranges)
+    }
+
+    async fn read(&self, caller: &mut Caller) {
+        let client = caller.client(RANDOM_NODE_PERCENT);
+        let invocation = Invocation {
+            f: "read",
+            key: None,
+            value: Json::Null,
+        };
+        caller
+            .call(invocation, balances(&client, self.accounts()))
+            .await;
+    }
+}
+
+/// A transfer between two different accounts.
+#[derive(Serialize)]
+pub(super) struct Transfer {
+    from: usize,
+    to: usize,
+    amount: i64,
+}
+
+impl Transfer {
+    pub(super) fn random(accounts: usize, random: &mut Random) -> Self {
+        let from = random.below(accounts);
+        Self {
+            from,
+            to: (from + 1 + random.below(accounts - 1)) % accounts,
+            amount: 1 + random.below(AMOUNT_MAX) as i64,
+        }
     }
 }
 
@@ -55,17 +88,16 @@ async fn balances(client: &Client, accounts: usize) -> Result<Response<()>, Clie
 
 async fn transfer(
     client: &Client,
-    [from, to]: [usize; 2],
-    amount: i64,
+    Transfer { from, to, amount }: Transfer,
     value: Json,
     is_atomic: bool,
 ) -> Result<Response<()>, ClientError> {
     let read = Txn::default()
         .then(Operation::get(account(from)))
         .then(Operation::get(account(to)));
-    // Nothing has been written yet, so a failed read has no effect.
-    let Ok(done) = client.txn(read, WriteOptions::default()).await else {
-        return Ok(Response::Refused);
+    let done = match client.txn(read, WriteOptions::default()).await {
+        Ok(done) => done,
+        Err(error) => return Ok(Response::ReadFailed(error)),
     };
     let values: Vec<_> = done
         .results
@@ -131,21 +163,12 @@ impl Workload for Bank {
     }
 
     async fn step(&self, caller: &mut Caller) {
-        let client = caller.client(RANDOM_NODE_PERCENT);
-        let accounts = self.accounts();
         if caller.random.percent(40) {
-            let invocation = Invocation {
-                f: "read",
-                key: None,
-                value: Json::Null,
-            };
-            caller.call(invocation, balances(&client, accounts)).await;
-            return;
+            return self.read(caller).await;
         }
-        let from = caller.random.below(accounts);
-        let to = (from + 1 + caller.random.below(accounts - 1)) % accounts;
-        let amount = 1 + caller.random.below(AMOUNT_MAX) as i64;
-        let value = json!({"from": from, "to": to, "amount": amount});
+        let client = caller.client(RANDOM_NODE_PERCENT);
+        let planned = Transfer::random(self.accounts(), &mut caller.random);
+        let value = json!(planned);
         let invocation = Invocation {
             f: "transfer",
             key: None,
@@ -154,9 +177,13 @@ impl Workload for Bank {
         caller
             .call(
                 invocation,
-                transfer(&client, [from, to], amount, value, self.is_atomic),
+                transfer(&client, planned, value, self.is_atomic),
             )
             .await;
+    }
+
+    async fn finish(&self, caller: &mut Caller) {
+        self.read(caller).await;
     }
 
     fn model(&self) -> (Model, Options) {

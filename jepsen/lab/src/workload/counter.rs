@@ -12,7 +12,7 @@ use crate::caller::{Caller, Invocation, Response};
 
 const RANDOM_NODE_PERCENT: usize = 15;
 const KEY: &str = "counter";
-const AMOUNT_MAX: usize = 9;
+pub(super) const AMOUNT_MAX: usize = 9;
 
 /// The `counter` workload.
 pub(super) struct Counter {

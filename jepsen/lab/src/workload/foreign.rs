@@ -1,63 +1,87 @@
-//! Read, write and compare-and-set on the registers of a third-party store, through client programs
-//! that exchange JSON lines.
+//! The workloads of a third-party store, through client programs that exchange JSON lines.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::Mutex;
 
 use async_trait::async_trait;
 use quorate_jepsen::{Model, Options};
 use serde_json::{Value as Json, json};
-use tokio::sync::Mutex;
 
-use super::Workload;
 use super::keys::Keys;
+use super::{Workload, WorkloadKind, append, bank, counter};
 use crate::caller::{Caller, Came, Invocation, LastRead};
-use crate::foreign::{ForeignStore, Program, Response};
+use crate::foreign::{ClientPool, ForeignStore, Response};
 
-/// The `register` workload for third-party stores.
+/// The workloads that the adapter protocol covers.
+pub(super) const SUPPORTED: [WorkloadKind; 5] = [
+    WorkloadKind::Register,
+    WorkloadKind::Set,
+    WorkloadKind::Counter,
+    WorkloadKind::Append,
+    WorkloadKind::Bank,
+];
+/// The key in the calls of workloads that have a single object, or keys inside their values.
+const ONLY_KEY: i64 = 0;
+
+/// One of the [`SUPPORTED`] workloads.
 pub(super) struct Foreign {
     store: ForeignStore,
+    kind: WorkloadKind,
+    model: (Model, Options),
     keys: Keys,
-    /// One client process per caller. Each makes one call at a time.
-    programs: Mutex<HashMap<usize, Arc<Mutex<Option<Program>>>>>,
+    /// One client process per caller.
+    clients: Mutex<HashMap<usize, ClientPool>>,
 }
 
 impl Foreign {
-    pub(super) fn new(store: ForeignStore) -> Self {
+    pub(super) fn new(store: ForeignStore, kind: WorkloadKind, model: (Model, Options)) -> Self {
         Self {
             store,
+            kind,
+            model,
             keys: Keys::new(4, 150),
-            programs: Mutex::default(),
+            clients: Mutex::default(),
         }
     }
 
-    async fn call(&self, caller: &mut Caller, f: &str, key: i64, value: Json) -> Option<Json> {
-        let mut programs = self.programs.lock().await;
-        let program = programs.entry(caller.number).or_default().clone();
-        drop(programs);
-        let mut program = program.lock().await;
-        let (home, endpoints) = (caller.home().to_owned(), caller.endpoints().to_vec());
+    fn new_client(&self, home: &str, endpoints: &[String]) -> ClientPool {
+        ClientPool::new(self.store.client_config(self.kind, home, endpoints), 1)
+    }
+
+    fn client(&self, caller: &mut Caller) -> ClientPool {
+        let home = caller.select_home();
+        let mut clients = self.clients.lock().expect("lock is not poisoned");
+        let client = clients.entry(caller.number);
+        client
+            .or_insert_with(|| self.new_client(&home, caller.endpoints()))
+            .clone()
+    }
+
+    async fn call(
+        &self,
+        caller: &mut Caller,
+        f: &'static str,
+        key: Option<i64>,
+        value: Json,
+    ) -> Option<Json> {
+        let client = self.client(caller);
         let invocation = Invocation {
             f,
-            key: Some(key),
+            key,
             value: value.clone(),
         };
         let work = async {
-            if program.is_none() {
-                match self.store.start_client(&home, &endpoints) {
-                    Ok(started) => *program = Some(started),
-                    Err(error) => return Came::Failed(error.to_string()),
+            match client.call(f, key.unwrap_or(ONLY_KEY), value.clone()).await {
+                Response::Ok(result) => {
+                    let result = match (f, self.kind, result) {
+                        ("read", WorkloadKind::Set, Json::Null) => json!([]),
+                        ("read", WorkloadKind::Counter, Json::Null) => json!(0),
+                        ("read", WorkloadKind::Bank, Json::Null) => json!({}),
+                        ("read" | "txn", _, result) => result,
+                        _ => value,
+                    };
+                    Came::Done(result.clone(), result)
                 }
-            }
-            let running = program.as_mut().expect("the client was started above");
-            let (response, is_usable) = running.call(f, key, &value).await;
-            if !is_usable {
-                *program = None;
-            }
-            match response {
-                // Only reads return a new value; other calls record their argument.
-                Response::Ok(read) if f == "read" => Came::Done(read.clone(), read),
-                Response::Ok(_) => Came::Done(value.clone(), value),
                 Response::Fail(None) => Came::Refused,
                 Response::Fail(Some(problem)) => Came::Failed(problem),
                 Response::Info(problem) => Came::Unknown(problem),
@@ -65,23 +89,20 @@ impl Foreign {
         };
         caller.record(invocation, work).await
     }
-}
 
-#[async_trait]
-impl Workload for Foreign {
-    async fn step(&self, caller: &mut Caller) {
+    async fn register_step(&self, caller: &mut Caller) {
         let key = self.keys.key(&mut caller.random);
         match (caller.random.below(100), caller.last_reads.remove(&key)) {
             (75.., Some(seen)) => {
                 let value = json!([seen.values.first(), self.keys.value()]);
-                self.call(caller, "cas", key, value).await;
+                self.call(caller, "cas", Some(key), value).await;
             }
             (50..75, _) => {
                 let value = json!(self.keys.value());
-                self.call(caller, "write", key, value).await;
+                self.call(caller, "write", Some(key), value).await;
             }
             (_, _) => {
-                let read = self.call(caller, "read", key, Json::Null).await;
+                let read = self.call(caller, "read", Some(key), Json::Null).await;
                 // Never compare against an absent key, because not every store supports that.
                 if let Some(value) = read.and_then(|value| value.as_i64()) {
                     let (values, context) = (vec![value], Default::default());
@@ -90,12 +111,70 @@ impl Workload for Foreign {
             }
         }
     }
+}
+
+#[async_trait]
+impl Workload for Foreign {
+    async fn prepare_foreign(&self, endpoints: &[String]) -> Result<(), String> {
+        if self.kind != WorkloadKind::Bank {
+            return Ok(());
+        }
+        let accounts =
+            (0..bank::ACCOUNTS_MIN).map(|account| (account.to_string(), bank::INITIAL_BALANCE));
+        let client = self.new_client(&endpoints[0], endpoints);
+        let result = client
+            .call("init", ONLY_KEY, accounts.collect())
+            .await
+            .into_result();
+        result
+            .map(drop)
+            .map_err(|problem| format!("the call `init` failed: {problem}"))
+    }
+
+    async fn step(&self, caller: &mut Caller) {
+        let random = &mut caller.random;
+        let (f, value) = match self.kind {
+            WorkloadKind::Register => return self.register_step(caller).await,
+            WorkloadKind::Append => (
+                "txn",
+                append::invoked(&append::random_steps(&self.keys, random)),
+            ),
+            WorkloadKind::Set if random.percent(85) => ("add", json!(self.keys.value())),
+            WorkloadKind::Counter if random.percent(60) => {
+                ("add", json!(1 + random.below(counter::AMOUNT_MAX)))
+            }
+            WorkloadKind::Bank if random.percent(60) => (
+                "transfer",
+                json!(bank::Transfer::random(bank::ACCOUNTS_MIN, random)),
+            ),
+            _ => ("read", Json::Null),
+        };
+        self.call(caller, f, None, value).await;
+    }
+
+    async fn finish(&self, caller: &mut Caller) {
+        match self.kind {
+            WorkloadKind::Register => {
+                for key in self.keys.active() {
+                    self.call(caller, "read", Some(key), Json::Null).await;
+                }
+            }
+            WorkloadKind::Append => {
+                self.call(
+                    caller,
+                    "txn",
+                    None,
+                    append::invoked(&append::final_steps(&self.keys)),
+                )
+                .await;
+            }
+            _ => {
+                self.call(caller, "read", None, Json::Null).await;
+            }
+        }
+    }
 
     fn model(&self) -> (Model, Options) {
-        let options = Options {
-            independent: true,
-            ..Options::default()
-        };
-        (Model::CasRegister, options)
+        self.model.clone()
     }
 }

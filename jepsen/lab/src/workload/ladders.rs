@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use async_trait::async_trait;
-use quorate_client::{ReadOptions, Receipt, WriteOptions};
+use quorate_client::{ReadOptions, WriteOptions};
 use quorate_jepsen::{Model, Options};
 use quorate_types::{Copies, Ladder, Level, Revision};
 use serde_json::{Value as Json, json};
@@ -24,8 +24,8 @@ const RECENT_KEYS: usize = 30;
 const VIOLATIONS_MAX: usize = 20;
 
 /// The `ladders` workload.
+#[derive(Default)]
 pub(super) struct Ladders {
-    replication: usize,
     newest: AtomicI64,
     /// Keys whose write was acknowledged as linearizable.
     strong: Mutex<HashSet<i64>>,
@@ -33,15 +33,6 @@ pub(super) struct Ladders {
 }
 
 impl Ladders {
-    pub(super) fn new(replication: u8) -> Self {
-        Self {
-            replication: usize::from(replication),
-            newest: AtomicI64::new(0),
-            strong: Mutex::default(),
-            violations: Mutex::default(),
-        }
-    }
-
     fn report_violation(&self, message: String) {
         let breaches = self.violations.lock();
         let mut breaches = breaches.expect("lock is not poisoned");
@@ -63,9 +54,8 @@ impl Ladders {
             key: None,
             value: json!(key),
         };
-        let ladder = ladder(WRITE);
         let options = WriteOptions {
-            ladder: Some(ladder.clone()),
+            ladder: Some(ladder(WRITE)),
             ..WriteOptions::default()
         };
         let write = caller.call(invocation, async {
@@ -75,13 +65,6 @@ impl Ladders {
         let Some(written) = write.await else {
             return;
         };
-        if let Err(error) = check_receipt(
-            &ladder,
-            &ReceiptClaims::from_receipt(&written.receipt),
-            self.replication,
-        ) {
-            self.report_violation(format!("invalid receipt for the write of {key}: {error}"));
-        }
         let is_strong = written.receipt.level == Some(Level::Linearizable);
         // A write has a revision if and only if it went through the log.
         if is_strong != (written.revision != Revision::default()) {
@@ -103,21 +86,13 @@ impl Ladders {
         let offset = caller.random.below(RECENT_KEYS);
         let key = newest - i64::try_from(offset).expect("the offset is below RECENT_KEYS");
         let was_strong = self.is_strong(key);
-        let ladder = ladder(READ);
         let options = ReadOptions {
-            ladder: Some(ladder.clone()),
+            ladder: Some(ladder(READ)),
             ..ReadOptions::default()
         };
         let Ok(response) = client.get_with(name(key), options).await else {
             return;
         };
-        if let Err(error) = check_receipt(
-            &ladder,
-            &ReceiptClaims::from_receipt(&response.receipt),
-            self.replication,
-        ) {
-            self.report_violation(format!("invalid receipt for a read of {key}: {error}"));
-        }
         let values = numbers(&response);
         let must_exist = was_strong && response.receipt.level == Some(Level::Linearizable);
         if (must_exist && values.is_empty()) || values.iter().any(|value| *value != key) {
@@ -129,65 +104,6 @@ impl Ladders {
 
 fn ladder(text: &str) -> Ladder {
     text.parse().expect("the built-in ladders are valid")
-}
-
-/// A receipt's claims about a ladder.
-struct ReceiptClaims {
-    level: Option<Level>,
-    rung: u32,
-    /// The number of replicas and stand-ins that took part.
-    participants: usize,
-    /// Whether the receipt explains why the higher rungs failed.
-    has_failure_reasons: bool,
-}
-
-impl ReceiptClaims {
-    fn from_receipt(receipt: &Receipt) -> Self {
-        Self {
-            level: receipt.level,
-            rung: receipt.rung,
-            participants: receipt.replicas.len() + receipt.stand_ins.len(),
-            has_failure_reasons: !receipt.failed.is_empty(),
-        }
-    }
-}
-
-/// Checks that a receipt's claims are consistent with the ladder.
-fn check_receipt(
-    ladder: &Ladder,
-    claims: &ReceiptClaims,
-    replication: usize,
-) -> Result<(), String> {
-    let index = usize::try_from(claims.rung).unwrap_or(usize::MAX);
-    let Some(rung) = ladder.rungs().get(index) else {
-        return Err(format!("there is no rung {index}"));
-    };
-    if claims.level != Some(rung.level) {
-        let (level, expected) = (claims.level, rung.level);
-        return Err(format!("rung {index} is {expected}, not {level:?}"));
-    }
-    if index > 0 && !claims.has_failure_reasons {
-        return Err(format!(
-            "rung {index} was used, but no earlier failure is reported"
-        ));
-    }
-    let participants = claims.participants;
-    let needed = match rung.level {
-        Level::Eventual { copies, .. } => match copies {
-            Copies::One | Copies::Local | Copies::LocalQuorum => 1,
-            Copies::Quorum => replication / 2 + 1,
-            Copies::All => replication,
-            Copies::Count(count) => usize::from(count),
-        },
-        Level::Linearizable | Level::Bounded(_) | Level::Session | Level::Stale => 0,
-    };
-    if participants < needed {
-        return Err(format!(
-            "{participants} nodes took part, but {} needs {needed}",
-            rung.level
-        ));
-    }
-    Ok(())
 }
 
 #[async_trait]
@@ -235,39 +151,5 @@ impl Workload for Ladders {
 
     fn model(&self) -> (Model, Options) {
         (Model::SetFull, Options::default())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn claims(rung: u32, level: Level, participants: usize) -> ReceiptClaims {
-        ReceiptClaims {
-            level: Some(level),
-            rung,
-            participants,
-            has_failure_reasons: rung > 0,
-        }
-    }
-
-    #[test]
-    fn inconsistent_receipts_are_detected() {
-        let ladder = ladder(WRITE);
-        let quorum = Level::eventual(Copies::Quorum);
-        let check = |said: ReceiptClaims| check_receipt(&ladder, &said, 3);
-        assert_eq!(check(claims(0, Level::Linearizable, 0)), Ok(()));
-        assert_eq!(check(claims(1, quorum, 2)), Ok(()));
-        assert!(
-            check(claims(1, quorum, 1)).is_err(),
-            "one node is not a quorum"
-        );
-        assert!(check(claims(0, quorum, 3)).is_err(), "another rung's level");
-        assert!(check(claims(7, quorum, 3)).is_err(), "no such rung");
-        let silent = ReceiptClaims {
-            has_failure_reasons: false,
-            ..claims(1, quorum, 3)
-        };
-        assert!(check(silent).is_err(), "no reason");
     }
 }

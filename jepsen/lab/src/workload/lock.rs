@@ -81,9 +81,9 @@ impl Lock {
         element: i64,
         think_time: Duration,
     ) -> Result<Response<()>, ClientError> {
-        // Nothing has been written yet, so a failed read has no effect.
-        let Ok(response) = client.get(LIST).await else {
-            return Ok(Response::Refused);
+        let response = match client.get(LIST).await {
+            Ok(response) => response,
+            Err(error) => return Ok(Response::ReadFailed(error)),
         };
         let mut list = response.entry.as_ref().map(list).unwrap_or_default();
         list.push(element);

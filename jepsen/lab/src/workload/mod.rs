@@ -329,15 +329,16 @@ impl WorkloadKind {
         Ok(())
     }
 
-    /// Checks the options for a third-party store, which has only registers and no levels or modes.
+    /// Checks the options for a third-party store, which has no levels or modes.
     fn check_foreign(self, options: &PlanOptions) -> Result<(), LabError> {
-        let refused = |message: &str, hint| {
+        let refused = |message: &str, hint: &str| {
             let message = format!("{message} with a store that is not Quorate");
             Err(LabError::refused(message, hint))
         };
-        if self != Self::Register {
+        if !foreign::SUPPORTED.contains(&self) {
             let message = format!("the workload {} is not supported", self.name());
-            return refused(&message, "supported: register");
+            let names = foreign::SUPPORTED.map(Self::name).join(", ");
+            return refused(&message, &format!("supported: {names}"));
         }
         if options.level.is_some() || options.mode.is_some() || options.replication.is_some() {
             return refused("--level, --mode and --replication are not supported", "");
@@ -449,11 +450,8 @@ impl WorkloadKind {
     /// Creates the workload.
     pub(crate) fn create(self, options: &PlanOptions) -> Result<Arc<dyn Workload>, LabError> {
         let level = requested_level(options)?;
-        if let Some(store) = &options.foreign {
-            return Ok(Arc::new(foreign::Foreign::new(store.clone())));
-        }
         let has_splits = options.nemeses.contains(&Nemesis::Split);
-        Ok(match self {
+        let native: Arc<dyn Workload> = match self {
             Self::Register => Arc::new(register::Register::default()),
             Self::Append => Arc::new(append::Append::default()),
             Self::Batch => Arc::new(batch::Batch::default()),
@@ -479,7 +477,11 @@ impl WorkloadKind {
             Self::WatchControl => Arc::new(watch::Watch::new(false, has_splits)),
             Self::Index => Arc::new(index::Index::new(level, false)),
             Self::IndexControl => Arc::new(index::Index::new(level, true)),
-            Self::Ladders => Arc::new(ladders::Ladders::new(self.keyspace(options)?.replication)),
+            Self::Ladders => Arc::new(ladders::Ladders::default()),
+        };
+        Ok(match &options.foreign {
+            Some(store) => Arc::new(foreign::Foreign::new(store.clone(), self, native.model())),
+            None => native,
         })
     }
 }
@@ -513,6 +515,11 @@ fn requested_level(options: &PlanOptions) -> Result<Option<Level>, LabError> {
 pub(crate) trait Workload: Send + Sync {
     /// Writes the initial data before the first call.
     async fn prepare(&self, _client: &Client) -> Result<(), ClientError> {
+        Ok(())
+    }
+
+    /// Writes the initial data to a third-party store, or describes why that failed.
+    async fn prepare_foreign(&self, _endpoints: &[String]) -> Result<(), String> {
         Ok(())
     }
 

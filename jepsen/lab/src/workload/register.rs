@@ -117,6 +117,12 @@ impl Workload for Register {
         }
     }
 
+    async fn finish(&self, caller: &mut Caller) {
+        for key in self.keys.active() {
+            self.read(caller, key).await;
+        }
+    }
+
     fn model(&self) -> (Model, Options) {
         let options = Options {
             independent: true,

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use quorate_lab::compare::{
-    CompareOptions, ComparePlan, Comparison, HEADINGS, LEGEND, LeaderSide, PartitionShape,
-    REGION_HEADINGS, REGION_LEGEND, Stage, TargetKind, compare, compare_regions, regions_load_time,
-    write_report,
+    AdapterOptions, CompareOptions, ComparePlan, Comparison, HEADINGS, LEGEND, LeaderSide,
+    PartitionShape, REGION_HEADINGS, REGION_LEGEND, Stage, TargetKind, compare, compare_regions,
+    regions_load_time, write_report,
 };
-use quorate_lab::{HostsKind, LabError, Outcome};
+use quorate_lab::{ForeignStore, HostsKind, LabError, Outcome};
 use quorate_types::parse_duration;
 
 use crate::cli::error::CliError;
@@ -58,7 +58,7 @@ the traffic; works anywhere).
 
 Exit codes: 0 all guarantees held and the cluster recovered, 1 failed, 2 inconclusive.")]
 pub(in crate::cli) struct CompareArgs {
-    /// Store to test: quorate or etcd
+    /// Store to test: quorate, etcd, or adapter (see --node)
     #[arg(
         long,
         value_name = "STORE[,…]",
@@ -72,6 +72,20 @@ pub(in crate::cli) struct CompareArgs {
     /// Path to the etcd binary [default: the first in PATH]
     #[arg(long, value_name = "FILE", env = "ETCD")]
     etcd_binary: Option<PathBuf>,
+    /// For --target adapter: shell command that starts a node of any store, as in `jepsen run`
+    #[arg(long, value_name = "COMMAND", requires = "client")]
+    node: Option<String>,
+    /// For --target adapter: command that starts a client, which communicates in JSON lines
+    #[arg(long, value_name = "COMMAND", requires = "node")]
+    client: Option<String>,
+    /// For --target adapter: the store's name in the report
+    #[arg(
+        long,
+        value_name = "NAME",
+        default_value = "adapter",
+        requires = "node"
+    )]
+    name: String,
     /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 5)]
     nodes: usize,
@@ -256,6 +270,12 @@ fn show(
 
 /// The options for the first case.
 fn options(args: CompareArgs) -> Result<CompareOptions, CliError> {
+    if args.node.is_some() && !args.target.contains(&TargetKind::Adapter) {
+        return Err(CliError::usage(
+            "--node and --client apply only to the target `adapter`",
+            "add --target adapter, or --target quorate,adapter",
+        ));
+    }
     let program = std::env::current_exe();
     let program =
         program.map_err(|error| CliError::file("find", Path::new("this program"), error))?;
@@ -272,6 +292,13 @@ fn options(args: CompareArgs) -> Result<CompareOptions, CliError> {
     Ok(CompareOptions {
         target: args.target[0],
         etcd_binary: args.etcd_binary,
+        adapter: args
+            .node
+            .zip(args.client)
+            .map(|(node, client)| AdapterOptions {
+                name: args.name,
+                store: ForeignStore { node, client },
+            }),
         nodes: args.nodes,
         replication: args.replication,
         cut: args.cut[0],

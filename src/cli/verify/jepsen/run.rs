@@ -5,18 +5,22 @@ use std::time::Duration;
 
 use clap::Args;
 use quorate_lab::{
-    Cell, ForeignStore, HostsKind, LabError, Matrix, Nemesis, Plan, PlanOptions, WorkloadKind,
+    Cell, ForeignStore, HostsKind, LabError, Matrix, Nemesis, Plan, PlanOptions, Schedule,
+    WorkloadKind,
 };
 use quorate_types::{Ladder, Mode, chain, parse_duration};
 
 use crate::cli::error::CliError;
 use crate::cli::exit::Exit;
+use crate::cli::input;
 use crate::cli::output::Output;
 use crate::cli::signal::StopSignals;
 
 use super::matrix;
 
 const TIME_DEFAULT: Duration = Duration::from_secs(60);
+/// Maximum size of the results file that `--replay` reads.
+const RESULTS_MAX_BYTES: u64 = 64 << 20;
 
 #[derive(Args, Debug)]
 #[command(after_help = "Example:
@@ -60,6 +64,10 @@ pub(in crate::cli) struct RunArgs {
     /// Comma-separated faults to inject together, or none
     #[arg(long, value_name = "NEMESIS[,…]", default_value = "none")]
     nemesis: String,
+    /// Inject the faults in an earlier run's results.json at the same times; a failed run prints the
+    /// full command
+    #[arg(long, value_name = "FILE", conflicts_with = "matrix")]
+    replay: Option<PathBuf>,
     /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 5)]
     nodes: usize,
@@ -182,6 +190,9 @@ fn requested_matrix(args: &RunArgs) -> Result<Option<Matrix>, CliError> {
         level: args.level.clone(),
         mode: args.mode,
     };
+    if args.replay.is_some() && args.workload.len() > 1 {
+        return Err(CliError::usage("--replay supports only one workload", ""));
+    }
     let cells: Vec<Cell> = args.workload.iter().map(cell).collect();
     Ok((cells.len() > 1).then_some(Matrix { cells, time: None }))
 }
@@ -213,6 +224,10 @@ pub(super) async fn run(args: RunArgs, mut output: Output) -> Result<(), CliErro
     matrix::exit_for(results.outcome())
 }
 
+fn read_schedule(path: &Path) -> Result<Schedule, CliError> {
+    Schedule::parse(&input::read_text(path, RESULTS_MAX_BYTES)?).map_err(lab_error)
+}
+
 fn options(args: RunArgs) -> Result<PlanOptions, CliError> {
     let program = std::env::current_exe();
     let program =
@@ -234,6 +249,7 @@ fn options(args: RunArgs) -> Result<PlanOptions, CliError> {
     Ok(PlanOptions {
         workload: args.workload[0],
         nemeses: nemeses(&args.nemesis)?,
+        replay: args.replay.as_deref().map(read_schedule).transpose()?,
         nodes: args.nodes,
         time: args.time.unwrap_or(TIME_DEFAULT),
         seed: args.seed,

@@ -1,0 +1,187 @@
+//! Any store as a comparison target, through the registers of the adapter protocol.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use async_trait::async_trait;
+use futures::future::join_all;
+use serde_json::{Value as Json, json};
+
+use super::options::ComparePlan;
+use super::probe::{Probe, StalenessGuarantee, StoreKind};
+use super::sample::CallOutcome;
+use super::sides::Topology;
+use super::target::{Call, CallResult, FinalReadLevel, Target};
+use crate::cluster::Cluster;
+use crate::error::LabError;
+use crate::foreign::{ClientPool, ForeignStore, Monitor, Response, UNWRITTEN_KEY};
+use crate::hosts::Hosts;
+use crate::workload::WorkloadKind;
+
+/// The level's name. The adapter decides how it calls its store.
+const LEVEL: &str = "default";
+/// Client processes per node for reads, and as many for writes.
+const POOL_SIZE: usize = 2;
+
+/// A third-party store in a comparison.
+#[derive(Clone, Debug)]
+pub struct AdapterOptions {
+    /// The store's name in reports.
+    pub name: String,
+    /// The commands that run it.
+    pub store: ForeignStore,
+}
+
+/// A running third-party store.
+pub(crate) struct Adapter {
+    name: String,
+    cluster: Cluster,
+    probes: [Probe; 2],
+    /// The clients of each node, by probe, so that stalled writes do not delay reads.
+    clients: Vec<[ClientPool; 2]>,
+    /// The number of each key, because the protocol's keys are integers.
+    keys: Mutex<HashMap<String, i64>>,
+    timeout: Duration,
+}
+
+impl Adapter {
+    /// Starts the nodes and client processes, and waits until the store has a leader.
+    pub(crate) async fn start(plan: &ComparePlan) -> Result<Self, LabError> {
+        let options = &plan.options;
+        let AdapterOptions { name, store } =
+            options.adapter.as_ref().expect("the plan was validated");
+        let cluster =
+            Cluster::start_foreign(plan.hosts, options.nodes, &options.dir, store).await?;
+        let endpoints = cluster.endpoints();
+        let pool = |home: &str| {
+            ClientPool::new(
+                store.client_config(WorkloadKind::Register, home, &endpoints),
+                POOL_SIZE,
+            )
+        };
+        let adapter = Self {
+            name: name.clone(),
+            cluster,
+            probes: [
+                Probe::read(LEVEL, StalenessGuarantee::None),
+                Probe::write(LEVEL, Some(StoreKind::Strong)),
+            ],
+            clients: endpoints
+                .iter()
+                .map(|home| [pool(home), pool(home)])
+                .collect(),
+            keys: Mutex::default(),
+            timeout: options.timeout,
+        };
+        // Start the processes now, so that their startup time is not measured.
+        for pool in adapter.clients.iter().flatten() {
+            join_all((0..POOL_SIZE).map(|_| pool.call("read", UNWRITTEN_KEY, Json::Null))).await;
+        }
+        if let Err(error) = adapter.monitor().require_leader().await {
+            adapter.close().await;
+            return Err(error);
+        }
+        Ok(adapter)
+    }
+
+    fn monitor(&self) -> &Monitor {
+        self.cluster.monitor().expect("the store is not Quorate")
+    }
+
+    fn key_number(&self, key: &str) -> i64 {
+        let mut keys = self.keys.lock().expect("lock is not poisoned");
+        let next = keys.len() as i64;
+        *keys.entry(key.to_owned()).or_insert(next)
+    }
+}
+
+/// The values of a register. A corrupt value becomes a number that no client writes.
+fn values(read: &Json) -> Vec<i64> {
+    match read {
+        Json::Null => Vec::new(),
+        value => vec![value.as_i64().unwrap_or(i64::MIN)],
+    }
+}
+
+#[async_trait]
+impl Target for Adapter {
+    fn name(&self) -> String {
+        self.name.clone()
+    }
+
+    fn probes(&self) -> &[Probe] {
+        &self.probes
+    }
+
+    fn rungs(&self, _probe: usize) -> usize {
+        1
+    }
+
+    fn remarks(&self) -> Vec<String> {
+        vec![format!(
+            "Calls go through adapter processes, at most {POOL_SIZE} reads and {POOL_SIZE} writes at a time \
+             per node. Latencies include the adapter and the wait for a free process."
+        )]
+    }
+
+    fn hosts(&self) -> &dyn Hosts {
+        self.cluster.hosts()
+    }
+
+    async fn standing(&self) -> Result<Topology, LabError> {
+        Ok(Topology {
+            nodes: self.cluster.ids(),
+            primaries: self.cluster.ids(),
+            leader: self.monitor().leader().await,
+        })
+    }
+
+    async fn perform(&self, call: &Call) -> CallResult {
+        let f = call.value.map_or("read", |_| "write");
+        let pool = &self.clients[call.node - 1][call.probe];
+        let response = pool.call(f, self.key_number(&call.key), json!(call.value));
+        let response = tokio::time::timeout(self.timeout, response).await;
+        match response.unwrap_or_else(|_| Response::Info("timed out".to_owned())) {
+            Response::Ok(_) if call.value.is_some() => CallResult::done(0, Vec::new()),
+            Response::Ok(read) => CallResult::done(0, values(&read)),
+            Response::Fail(problem) => CallResult::failed(
+                CallOutcome::Refused,
+                false,
+                problem.unwrap_or_else(|| "failed".to_owned()),
+            ),
+            Response::Info(problem) => CallResult::failed(CallOutcome::NoResponse, true, problem),
+        }
+    }
+
+    async fn last(
+        &self,
+        node: usize,
+        key: &str,
+        _level: FinalReadLevel,
+    ) -> Result<Vec<i64>, String> {
+        let [readers, _] = &self.clients[node - 1];
+        let response = readers.call("read", self.key_number(key), Json::Null).await;
+        Ok(values(&response.into_result()?))
+    }
+
+    async fn repaired(&self) -> BTreeMap<String, u64> {
+        BTreeMap::new()
+    }
+
+    async fn heal(&self) -> Result<(), LabError> {
+        self.cluster.heal().await
+    }
+
+    async fn recover(&self) -> Result<Duration, Vec<String>> {
+        let begin = Instant::now();
+        let connected = self.monitor().wait_until_connected().await;
+        connected
+            .map(|()| begin.elapsed())
+            .map_err(|problem| vec![problem])
+    }
+
+    async fn close(&self) {
+        self.cluster.close().await;
+    }
+}

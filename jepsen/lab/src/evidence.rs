@@ -1,0 +1,96 @@
+//! Decides whether a run without anomalies has tested enough to pass.
+//!
+//! The minimums are far below what a healthy run of a few seconds achieves, so that a busy machine does
+//! not make it inconclusive.
+
+use std::time::Duration;
+
+use quorate_jepsen::Evidence;
+
+use crate::nemesis::{Fault, Nemesis};
+use crate::record::Counts;
+
+/// Minimum successful calls, without the final reads.
+const CALLS_MIN: u64 = 10;
+/// Minimum acknowledged writes.
+const WRITES_MIN: u64 = 3;
+
+/// Describes the missing evidence. `load` counts the calls before the final reads, `all` includes them.
+pub(crate) fn gaps(evidence: &Evidence, load: Counts, all: Counts) -> Vec<String> {
+    let minimums = [
+        ("successful calls", load.ok, CALLS_MIN),
+        ("acknowledged writes", evidence.writes.succeeded, WRITES_MIN),
+        ("successful reads", evidence.reads.succeeded, 1),
+        (
+            "successful final reads",
+            all.ok - load.ok,
+            u64::from(all != load),
+        ),
+    ];
+    let missed = minimums.into_iter().filter(|(_, count, min)| count < min);
+    missed
+        .map(|(name, count, min)| format!("{count} {name}; the minimum is {min}"))
+        .collect()
+}
+
+/// Describes why the run did not test `nemesis`, if it did not. `faults` are in order of their start.
+pub(crate) fn nemesis_gap(
+    nemesis: Nemesis,
+    faults: &[Fault],
+    evidence: &Evidence,
+) -> Option<String> {
+    let name = nemesis.name();
+    let Some(first) = faults
+        .iter()
+        .find(|fault| fault.nemesis == nemesis && fault.proof.is_some())
+    else {
+        return Some(format!("no {name} fault was confirmed"));
+    };
+    let last_read = evidence.last_read_nanoseconds.unwrap_or_default();
+    (Duration::from_nanos(last_read.unsigned_abs()) < first.begin)
+        .then(|| format!("no read succeeded after the first {name} fault began"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_minimum_applies() {
+        let check = |ok, writes, reads, failed| {
+            let mut evidence = Evidence::default();
+            (evidence.writes.succeeded, evidence.reads.succeeded) = (writes, reads);
+            let load = Counts {
+                ok,
+                ..Counts::default()
+            };
+            gaps(&evidence, load, Counts { failed, ..load }).concat()
+        };
+        assert_eq!(check(10, 3, 7, 0), "");
+        assert!(check(9, 3, 6, 0).starts_with("9 successful calls"));
+        assert!(check(99, 2, 97, 0).starts_with("2 acknowledged writes"));
+        assert!(check(99, 99, 0, 0).starts_with("0 successful reads"));
+        assert!(check(10, 3, 7, 3).starts_with("0 successful final reads"));
+    }
+
+    #[test]
+    fn fault_needs_a_later_read() {
+        let faults = [Fault {
+            nemesis: Nemesis::KillOne,
+            begin: Duration::from_nanos(5),
+            end: Duration::from_nanos(9),
+            description: String::new(),
+            proof: Some(String::new()),
+            violation: None,
+        }];
+        let is_tested = |nemesis, read| {
+            let evidence = Evidence {
+                last_read_nanoseconds: Some(read),
+                ..Evidence::default()
+            };
+            nemesis_gap(nemesis, &faults, &evidence).is_none()
+        };
+        assert!(is_tested(Nemesis::KillOne, 6));
+        assert!(!is_tested(Nemesis::KillOne, 4) && !is_tested(Nemesis::Halves, 6));
+    }
+}

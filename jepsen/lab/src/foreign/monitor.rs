@@ -1,0 +1,113 @@
+//! The lab's own calls to a third-party store, which are not part of the history: readiness, the
+//! leader, and whether the nodes are connected again.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use serde_json::{Value as Json, json};
+
+use super::{ClientPool, ForeignStore};
+use crate::cluster::{POLL_INTERVAL, REQUEST_TIMEOUT};
+use crate::error::LabError;
+use crate::workload::WorkloadKind;
+
+/// The register that is read to check whether a node serves.
+pub(crate) const UNWRITTEN_KEY: i64 = -1;
+/// The register that is written to check whether the nodes are connected.
+const MARKER_KEY: i64 = -2;
+/// Maximum time for a cluster that serves to report a leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time after the heal for a write to reach all nodes.
+const CONNECTED_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// One client for each node.
+pub(crate) struct Monitor {
+    clients: Vec<ClientPool>,
+    /// How many markers have been written.
+    markers: AtomicU64,
+}
+
+impl Monitor {
+    pub(crate) fn new(store: &ForeignStore, endpoints: &[String]) -> Self {
+        let configs = endpoints
+            .iter()
+            .map(|home| store.client_config(WorkloadKind::Register, home, endpoints));
+        Self {
+            clients: configs.map(|config| ClientPool::new(config, 1)).collect(),
+            markers: AtomicU64::new(0),
+        }
+    }
+
+    /// Checks that a node serves a read.
+    pub(crate) async fn probe(&self, node: usize) -> Result<(), String> {
+        let response = self.clients[node - 1]
+            .call("read", UNWRITTEN_KEY, Json::Null)
+            .await;
+        response.into_result().map(drop)
+    }
+
+    /// The node that most nodes report as the leader.
+    pub(crate) async fn leader(&self) -> Option<usize> {
+        let requests = self.clients.iter().map(|pool| {
+            tokio::time::timeout(
+                REQUEST_TIMEOUT,
+                pool.call("leader", UNWRITTEN_KEY, Json::Null),
+            )
+        });
+        let responses = join_all(requests).await.into_iter();
+        let votes: Vec<usize> = responses
+            .filter_map(|response| serde_json::from_value(response.ok()?.into_result().ok()?).ok())
+            .filter(|node| (1..=self.clients.len()).contains(node))
+            .collect();
+        let count = |node: &usize| votes.iter().filter(|vote| *vote == node).count();
+        votes.iter().copied().max_by_key(count)
+    }
+
+    /// Rejects a store whose client does not implement `leader`.
+    pub(crate) async fn require_leader(&self) -> Result<(), LabError> {
+        let begin = Instant::now();
+        while self.leader().await.is_none() {
+            if begin.elapsed() > LEADER_TIMEOUT {
+                return Err(LabError::refused(
+                    "failed to find the store's leader",
+                    r#"the client must respond to {"f":"leader"} with {"type":"ok","value":NODE}, counting nodes from 1"#,
+                ));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Waits until all nodes return a value that was written during this call. Until then, a deposed
+    /// leader may still serve its own state, and final reads would misreport which writes survive.
+    pub(crate) async fn wait_until_connected(&self) -> Result<(), String> {
+        let begin = Instant::now();
+        let marker = json!(self.markers.fetch_add(1, Ordering::Relaxed) + 1);
+        while begin.elapsed() < CONNECTED_TIMEOUT {
+            // Not every node may accept writes.
+            for pool in &self.clients {
+                if pool
+                    .call("write", MARKER_KEY, marker.clone())
+                    .await
+                    .into_result()
+                    .is_ok()
+                {
+                    break;
+                }
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let reads = self
+                .clients
+                .iter()
+                .map(|pool| pool.call("read", MARKER_KEY, Json::Null));
+            let mut reads = join_all(reads).await.into_iter();
+            if reads.all(|read| read.into_result().as_ref() == Ok(&marker)) {
+                return Ok(());
+            }
+        }
+        Err(format!(
+            "a new write did not reach all nodes within {CONNECTED_TIMEOUT:?} of the heal"
+        ))
+    }
+}
