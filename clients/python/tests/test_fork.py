@@ -134,3 +134,24 @@ def test_a_fork_waits_for_the_call_of_another_thread(node):
         calls.resume()
         assert is_answered.is_set()
         writer.join()
+
+
+def test_live_configuration_resumes_as_a_new_instance(run):
+    run("""
+        import time
+
+        client = quorate.connect(ENDPOINTS)
+        config = client.live_config(PREFIX)
+        parent = config.instance
+
+        def follow(number):
+            client.put(f"{PREFIX}{number}", "")
+            while str(number) not in config.values:
+                time.sleep(0.02)
+            config.close()
+            return config.instance == parent
+
+        time.sleep(0.2)  # Lets the watches start.
+        assert in_children(follow) == [0, 0, 0]
+        assert follow("parent")
+    """)

@@ -11,6 +11,8 @@ with quorate.connect("127.0.0.1:7450") as client:
 `quorate.aio` provides the same API for asyncio.
 """
 
+from ._changes import Change
+from ._config_state import ConfigValues
 from ._errors import (
     ClientError,
     Effect,
@@ -43,16 +45,22 @@ from ._responses import (
     Written,
 )
 from ._sync._client import Client, Scan, Session, connect
+from ._sync._config import LiveConfig
+from ._sync._elections import Election
 from ._sync._leases import Lease, Lock
 from ._sync._watch import Watch
+from ._terms import Span
 
 __all__ = [
+    "Change",
     "Client",
     "ClientError",
     "Compare",
+    "ConfigValues",
     "Delete",
     "Deleted",
     "Effect",
+    "Election",
     "Entry",
     "Fate",
     "FieldValue",
@@ -63,6 +71,7 @@ __all__ = [
     "InvalidError",
     "Lease",
     "LeaseLostError",
+    "LiveConfig",
     "Lock",
     "LockLostError",
     "LockTakenError",
@@ -75,6 +84,7 @@ __all__ = [
     "ScanPage",
     "ServerError",
     "Session",
+    "Span",
     "Swapped",
     "TransactionResult",
     "Updated",

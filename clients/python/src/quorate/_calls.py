@@ -14,6 +14,7 @@ CALLS: dict[type[Any], tuple[str, type[Any]]] = {
     kv.PutRequest: ("/quorate.v1.Kv/Put", kv.PutResponse),
     kv.DeleteRequest: ("/quorate.v1.Kv/Delete", kv.DeleteResponse),
     kv.ScanRequest: ("/quorate.v1.Kv/Scan", kv.ScanResponse),
+    kv.QueryRequest: ("/quorate.v1.Kv/Query", kv.QueryResponse),
     kv.CompareAndSetRequest: ("/quorate.v1.Kv/CompareAndSet", kv.CompareAndSetResponse),
     kv.UpdateRequest: ("/quorate.v1.Kv/Update", kv.UpdateResponse),
     kv.TxnRequest: ("/quorate.v1.Kv/Txn", kv.TxnResponse),

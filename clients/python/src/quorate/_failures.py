@@ -26,6 +26,7 @@ TRANSIENT = frozenset(
         "NODE_STOPPING",
         "HOLDERS_MISSING",
         "RANGE_MOVED",
+        "INDEX_BUILDING",
     }
 )
 PERMANENT = frozenset(

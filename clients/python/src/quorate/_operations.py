@@ -33,6 +33,8 @@ class Put:
     value: Data
     ttl: float | None = None
     """The time to live in seconds, or None for the keyspace's default."""
+    lease: int | None = None
+    """The ID of a lease to attach the key to."""
 
 
 @dataclass(frozen=True)
@@ -99,7 +101,9 @@ def operation(step: Put | Delete | Get) -> kv.Operation:
     key = data(step.key, "key")
     if isinstance(step, Put):
         return kv.Operation(
-            put=kv.Operation.Put(key=key, value=data(step.value), ttl_ms=ttl_millis(step.ttl))
+            put=kv.Operation.Put(
+                key=key, value=data(step.value), ttl_ms=ttl_millis(step.ttl), lease=step.lease
+            )
         )
     if isinstance(step, Delete):
         return kv.Operation(delete=kv.Operation.Delete(key=key))

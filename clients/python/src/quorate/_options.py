@@ -16,6 +16,7 @@ import grpc
 from ._attempts import MESSAGE_MAX_BYTES, check_timeout
 from ._errors import InvalidError
 from ._levels import parse_duration
+from ._saved_context import SavedContext, load_context
 
 ENDPOINT_DEFAULT = "127.0.0.1:7450"
 ENDPOINTS_MAX = 64
@@ -80,21 +81,30 @@ def read_options(
     cert: Path_ | None,
     key: Path_ | None,
     access_token: str | None,
+    context: str | None,
 ) -> Options:
     """Validates the arguments of `connect` and applies defaults."""
     if endpoints is None:
-        endpoints = os.environ.get("QUORATE_ENDPOINTS") or ENDPOINT_DEFAULT
-    addresses = endpoints.split(",") if isinstance(endpoints, str) else list(endpoints)
+        endpoints = os.environ.get("QUORATE_ENDPOINTS") or None
     if timeout is None:
         text = os.environ.get("QUORATE_TIMEOUT")
         timeout = parse_duration(text, "timeout") if text else TIMEOUT_SECONDS_DEFAULT
     if certs_dir is None and ca is None:
         certs_dir = os.environ.get("QUORATE_CERTS_DIR") or None
+    has_certs = certs_dir is not None or ca is not None
+    context = context or os.environ.get("QUORATE_CONTEXT")
+    saved = load_context(context) if context or (endpoints is None and not has_certs) else SavedContext()
+    if endpoints is None:
+        endpoints = saved.endpoints or ENDPOINT_DEFAULT
+    addresses = [item.strip() for item in (endpoints.split(",") if isinstance(endpoints, str) else endpoints)]
     if access_token is None:
-        access_token = os.environ.get("QUORATE_ACCESS_TOKEN") or None
-    credentials = _credentials(certs_dir, user or os.environ.get("QUORATE_USER") or None, ca, cert, key)
+        # A login token is sent only to the nodes that it was saved for.
+        secret = saved.secret if addresses == saved.endpoints else None
+        access_token = os.environ.get("QUORATE_ACCESS_TOKEN") or secret
+    user = user or os.environ.get("QUORATE_USER") or saved.user
+    credentials = _credentials(certs_dir if has_certs else saved.certs_dir, user, ca, cert, key)
     return Options(
-        endpoints=_check_endpoints([item.strip() for item in addresses], credentials is not None),
+        endpoints=_check_endpoints(addresses, credentials is not None),
         keyspace=check_keyspace(keyspace or os.environ.get("QUORATE_KEYSPACE") or KEYSPACE_DEFAULT),
         timeout=check_timeout(timeout),
         credentials=credentials,

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta, timezone
 from typing import Union
 
+from ._errors import ClientError, Effect, Fate
 from ._levels import level_text
 from ._proto import kv_pb2 as kv
 from ._proto import watch_pb2 as wire_watch
@@ -353,7 +354,18 @@ def got(key: bytes, wire: kv.GetResponse) -> Got:
     )
 
 
-def transaction_result(wire: kv.TxnResponse) -> TransactionResult:
+def transaction_result(request: kv.TxnRequest, wire: kv.TxnResponse) -> TransactionResult:
+    for item in wire.results:
+        # A replayed get whose result is no longer retained must not look like a missing key.
+        if item.HasField("error"):
+            branch = "then" if wire.succeeded else "otherwise"
+            error = ClientError(f"the transaction ran `{branch}`, but a result is lost: {item.error.message}")
+            is_read_only = all(operation.HasField("get") for operation in getattr(request, branch))
+            error.reason, error.fate = (
+                item.error.reason,
+                Fate(Effect.NONE if is_read_only else Effect.APPLIED),
+            )
+            raise error
     entries = (entry(item.entry) if item.HasField("entry") else None for item in wire.results)
     return TransactionResult(wire.succeeded, wire.revision, tuple(entries), receipt(wire.receipt))
 

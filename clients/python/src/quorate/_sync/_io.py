@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import queue
 import threading
 import time
@@ -12,7 +13,7 @@ from typing import Any, Callable, TypeVar
 import grpc
 
 from .._calls import CALLS, HEALTH_CHECK
-from .._errors import ClientError
+from .._errors import ClientError, InvalidError
 from .._fork import calls
 from .._options import CHANNEL_OPTIONS, Options
 
@@ -147,17 +148,49 @@ class Background:
 
     def __init__(self, run: Callable[[Background], None]) -> None:
         self._stopped = threading.Event()
-        self._thread = threading.Thread(target=run, args=[self], name="quorate-lease", daemon=True)
+        self._thread = threading.Thread(target=run, args=[self], name="quorate-background", daemon=True)
         self._thread.start()
 
     def pause(self, seconds: float) -> bool:
         """Sleeps within the task. Returns False if the task should stop."""
         return not self._stopped.wait(max(0.0, seconds))
 
+    def cancel(self) -> None:
+        """Stops the task at its next pause, without waiting for it."""
+        self._stopped.set()
+
     def stop(self) -> None:
         """Stops the task and waits for its in-flight request to finish."""
         self._stopped.set()
-        self._thread.join()
+        if self._thread is not threading.current_thread():
+            self._thread.join()
+
+
+class Wakeup:
+    """Wakes one waiting task. Several calls of `set` may cause a single wakeup."""
+
+    def __init__(self) -> None:
+        self._event = threading.Event()
+
+    def set(self) -> None:
+        self._event.set()
+
+    def wait(self, timeout: float) -> None:
+        """Waits up to `timeout` seconds, unless `set` was called since the last wait."""
+        self._event.wait(timeout)
+        self._event.clear()
+
+
+def call_back(callback: Callable[[T], object], argument: T) -> None:
+    """Calls a function of the program."""
+    if inspect.iscoroutinefunction(callback):
+        raise InvalidError("on_change", "a coroutine function requires quorate.aio")
+    callback(argument)
+
+
+def run_blocking(function: Callable[..., T], *arguments: Any) -> T:
+    """Calls a function that does file I/O."""
+    return function(*arguments)
 
 
 def wait_any(futures: Sequence[Any], timeout: float) -> bool:

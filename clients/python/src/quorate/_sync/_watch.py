@@ -17,7 +17,7 @@ from . import _io
 from ._liveness import Liveness
 
 if TYPE_CHECKING:
-    from ._client import Link
+    from ._link import Link
 
 
 class Watch:

@@ -13,7 +13,9 @@ asyncio.run(main())
 """
 
 from ._client import Client, Scan, Session, connect
+from ._config import LiveConfig
+from ._elections import Election
 from ._leases import Lease, Lock
 from ._watch import Watch
 
-__all__ = ["Client", "Lease", "Lock", "Scan", "Session", "Watch", "connect"]
+__all__ = ["Client", "Election", "Lease", "LiveConfig", "Lock", "Scan", "Session", "Watch", "connect"]

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
+import copy
+import os
 from collections.abc import AsyncIterator, Iterable
 from typing import Any, Callable
 
-import grpc
-
 from .. import _operations as operations
 from .. import _responses as responses
-from .._attempts import RetryState, SharedState, has_increments
-from .._endpoints import Endpoints
+from .._changes import Change
+from .._config_copy import ConfigCopy
+from .._config_state import ConfigValues, normalize_prefix
 from .._errors import ClientError, InvalidError, RequestId
-from .._failures import Failure, frozen, read_failure
-from .._fork import Process, leak, this_process
 from .._levels import parse_ladder
 from .._operations import Compare, Data, Delete, Get, Put, data, ttl_millis
-from .._options import Options, Path_, check_keyspace, read_options
+from .._options import Path_, check_keyspace, read_options
 from .._proto import kv_pb2 as kv
 from .._proto import watch_pb2 as wire_watch
 from .._responses import (
@@ -32,17 +31,17 @@ from .._responses import (
     WatchPosition,
     Written,
 )
+from .._terms import Match, spans
 from .._watch_state import WatchState
 from . import _io
+from ._config import LiveConfig
+from ._elections import Election
 from ._leases import Lease, Lock
-from ._liveness import Liveness
+from ._link import Link
 from ._watch import Watch
 
 # The token of a new session that has not seen anything yet.
 NEW_SESSION_TOKEN = b"\0"
-# If the timeout has room for this many attempts, a frozen endpoint is left to the attempt's own timeout.
-# Monitoring needs a call that can be cancelled, which costs gRPC's blocking API a thread.
-UNMONITORED_ATTEMPTS_MIN = 4
 
 
 def connect(
@@ -56,6 +55,7 @@ def connect(
     cert: Path_ | None = None,
     key: Path_ | None = None,
     access_token: str | None = None,
+    context: str | None = None,
 ) -> Client:
     """Creates a client. Connections are opened lazily, so this succeeds even if no server is running.
 
@@ -70,6 +70,9 @@ def connect(
     ca, cert, key: paths of individual files, as an alternative to `certs_dir`.
     access_token: authenticates the client instead of a certificate. Defaults to QUORATE_ACCESS_TOKEN. Without
         TLS it is sent in plaintext.
+    context: the name of a context saved by `quorate login`, which supplies the endpoints and credentials that
+        are not set otherwise. Defaults to QUORATE_CONTEXT, then to the current context unless endpoints or
+        certificates are set.
 
     Raises InvalidError if an argument is invalid.
     """
@@ -83,91 +86,9 @@ def connect(
         cert=cert,
         key=key,
         access_token=access_token,
+        context=context,
     )
     return Client(Link(options), options.keyspace)
-
-
-class Link:
-    """The connections and state that a client shares with its sessions and keyspace clients.
-
-    A forked process gets its own on first use: with the parent's client ID its writes would be mistaken for
-    retries, and it cannot use the parent's connections and locks.
-    """
-
-    def __init__(self, options: Options) -> None:
-        self.options = options
-        self._is_closed = False
-        self._by_process: dict[Process, tuple[_io.Transport, SharedState]] = {}
-
-    def __del__(self, this_process: Callable[[], Process] = this_process) -> None:
-        # As a default argument the function outlives its module at interpreter exit.
-        for process, state in self._by_process.items():
-            if process != this_process():
-                leak(state)
-
-    @property
-    def transport(self) -> _io.Transport:
-        return self._state()[0]
-
-    @property
-    def shared(self) -> SharedState:
-        return self._state()[1]
-
-    def _state(self) -> tuple[_io.Transport, SharedState]:
-        process = this_process()
-        state = self._by_process.get(process)
-        if state is None:
-            if self._is_closed:
-                raise ClientError("the client is closed")
-            # No lock: a fork could copy it while it is held. `setdefault` is atomic.
-            state = _io.Transport(self.options), SharedState(Endpoints(self.options.endpoints))
-            state = self._by_process.setdefault(process, state)
-        return state
-
-    async def close(self) -> None:
-        """Closes the connections of this process."""
-        self._is_closed = True
-        if this_process() in self._by_process:
-            await self.transport.close()
-
-    async def run(self, request: Any, timeout: float | None, request_id: RequestId | None = None) -> Any:
-        """Sends a request, and retries until it succeeds, fails permanently or times out."""
-        retry = RetryState(
-            self.shared, request, self.options.timeout if timeout is None else timeout, request_id
-        )
-        try:
-            while True:
-                try:
-                    response = await self._attempt(retry)
-                except grpc.RpcError as error:
-                    response = read_failure(error)
-                if not isinstance(response, Failure):
-                    retry.succeeded(response)
-                    return response
-                await _io.pause(retry.failed(response))
-        finally:
-            retry.close()
-
-    async def _attempt(self, retry: RetryState) -> Any:
-        """The response to one attempt, or a Failure if its endpoint is frozen. Raises grpc.RpcError."""
-        transport, shared = self._state()
-        index, seconds = retry.begin()
-        alternatives = retry.alternatives()
-        is_safe_to_resend = not has_increments(retry.request)
-        if not alternatives or (is_safe_to_resend and seconds * UNMONITORED_ATTEMPTS_MIN <= retry.left()):
-            return await transport.call(index, retry.request, seconds)
-        liveness = Liveness(transport, shared.endpoints, index, alternatives, retry.left())
-        if not is_safe_to_resend:
-            if not await liveness.check(seconds):
-                return frozen(is_sent=False)
-            return await transport.call(index, retry.request, max(0.001, min(seconds, retry.left())))
-        response = transport.start(index, retry.request, seconds)
-        try:
-            if await liveness.freezes_before(response, seconds):
-                return frozen(is_sent=True)
-            return await _io.result(response)
-        finally:
-            response.cancel()
 
 
 class Operations:
@@ -316,8 +237,6 @@ class Operations:
         keys_only: omit the values.
         at: read at this revision.
         """
-        if limit is not None and limit < 0:
-            raise InvalidError("limit", f"{limit}; allowed: 0 or more")
         request = kv.ScanRequest(
             keyspace=self._keyspace,
             prefix=data(prefix, "prefix"),
@@ -325,13 +244,39 @@ class Operations:
             end=data(end, "end"),
             reverse=reverse,
             keys_only=keys_only,
-            # 0 requests a full page. A page reaches its size limit long before 2^32 entries.
-            limit=min(limit or 0, 2**32 - 1),
             at_revision=at or 0,
         )
-        level = level or self._read_level
-        self._consistency(level)  # Validate the level now instead of on the first page.
-        return Scan(self, request, limit, level, timeout)
+        return Scan(self, request, limit, level or self._read_level, timeout)
+
+    def query(
+        self,
+        index: str,
+        match: Match,
+        *,
+        prefix: Data = b"",
+        limit: int | None = None,
+        keys_only: bool = False,
+        level: str | None = None,
+        at: int | None = None,
+        timeout: float | None = None,
+    ) -> Scan:
+        """Iterates over the keys that a secondary index finds, ordered by term and then by key.
+
+        match: a term, a `Span` of terms, or up to 64 of these. An empty list matches nothing.
+        prefix, limit, keys_only, at: see `scan`.
+
+        Raises ServerError with the reason `INDEX_NOT_FOUND` or `INDEX_BUILDING` if the index is not ready.
+        """
+        request = kv.QueryRequest(
+            keyspace=self._keyspace,
+            index=index,
+            terms=spans(match),
+            prefix=data(prefix, "prefix"),
+            keys_only=keys_only,
+            at_revision=at or 0,
+        )
+        # To the server, no terms would mean all terms.
+        return Scan(self, request, limit if request.terms else 0, level or self._read_level, timeout)
 
     async def cas(
         self,
@@ -388,7 +333,7 @@ class Operations:
             otherwise=map(operations.operation, otherwise),
             consistency=self._consistency(level),
         )
-        return responses.transaction_result(await self._run(request, timeout, request_id))
+        return responses.transaction_result(request, await self._run(request, timeout, request_id))
 
     async def history(
         self,
@@ -439,22 +384,20 @@ class Operations:
 
         An increment that may have been received is never retried: it fails with the effect `unknown`.
         """
-        updated = await self._update(key, kv.Change(increment=amount), level, timeout)
+        updated = await self.update(key, Change.increment(amount), level=level, timeout=timeout)
         return updated.typed if isinstance(updated.typed, int) else 0
 
     async def set_add(
         self, key: Data, *elements: Data, level: str | None = None, timeout: float | None = None
     ) -> Updated:
         """Adds elements to a set. Requires a set keyspace."""
-        change = kv.Change(add=kv.Change.Elements(elements=map(data, elements)))
-        return await self._update(key, change, level, timeout)
+        return await self.update(key, Change.add(*elements), level=level, timeout=timeout)
 
     async def set_remove(
         self, key: Data, *elements: Data, level: str | None = None, timeout: float | None = None
     ) -> Updated:
         """Removes elements from a set. A concurrent addition that the server has not seen yet is kept."""
-        change = kv.Change(remove=kv.Change.Elements(elements=map(data, elements)))
-        return await self._update(key, change, level, timeout)
+        return await self.update(key, Change.remove(*elements), level=level, timeout=timeout)
 
     async def map_put(
         self,
@@ -466,21 +409,37 @@ class Operations:
         timeout: float | None = None,
     ) -> Updated:
         """Sets a field of a map. Requires a map keyspace."""
-        return await self._update(key, _field(field, kv.Change(put=data(value))), level, timeout)
+        change = Change.fields({data(field, "field"): Change.put(value)})
+        return await self.update(key, change, level=level, timeout=timeout)
 
     async def map_remove(
         self, key: Data, field: Data, *, level: str | None = None, timeout: float | None = None
     ) -> Updated:
         """Removes a field of a map."""
-        return await self._update(key, _field(field, kv.Change(delete=True)), level, timeout)
+        change = Change.fields({data(field, "field"): Change.delete()})
+        return await self.update(key, change, level=level, timeout=timeout)
 
-    async def _update(
-        self, key: Data, change: kv.Change, level: str | None, timeout: float | None
+    async def update(
+        self,
+        key: Data,
+        change: Change,
+        *,
+        ttl: float | None = None,
+        context: bytes | None = None,
+        level: str | None = None,
+        timeout: float | None = None,
     ) -> Updated:
+        """Applies any change to a counter, set or map. See `increment` for changes that contain one.
+
+        ttl: the time to live of the parts that are added, in seconds. An existing counter keeps its expiry.
+        context: see `put`.
+        """
         request = kv.UpdateRequest(
             keyspace=self._keyspace,
             key=data(key, "key"),
-            change=change,
+            change=change._wire,
+            ttl_ms=ttl_millis(ttl),
+            context=context,
             consistency=self._consistency(level),
         )
         response: kv.UpdateResponse = await self._run(request, timeout)
@@ -629,6 +588,37 @@ class Client(Operations):
     async def _lock(self, name: bytes, value: bytes, ttl: float, wait: float | None) -> Lock:
         return await Lock._acquire(self, name, value, ttl, wait)
 
+    def election(self, name: Data) -> Election:
+        """Returns the election stored in the key `name`. Candidates of `quorate elect` take part too."""
+        return Election(self, data(name, "name"))
+
+    def live_config(
+        self,
+        prefix: Data,
+        on_change: Callable[[ConfigValues], object] | None = None,
+        *,
+        cache_dir: Path_ | None = None,
+        cache_max_age: float = 86_400.0,
+    ) -> _io.Opening[LiveConfig]:
+        """Reads the configuration under `prefix`, at most 64 MiB, and keeps it current until it is closed.
+        The process reports its version and health, and takes part in staged rollouts.
+
+        on_change: called with the first version before this returns, and then with each new one. If it
+            raises, the previous values stay, the instance is unhealthy, and the call is retried within 4 s.
+        cache_dir: the directory of the last-known-good copy, which is used if the cluster is unavailable at
+            startup. Defaults to QUORATE_CACHE, then to no copy. The copy holds secrets in plaintext.
+        cache_max_age: the maximum age of a usable copy, in seconds.
+
+        Raises ClientError if there are no values to start with, or the exception of the first `on_change`.
+        """
+        if not cache_max_age > 0:
+            raise InvalidError("cache_max_age", f"{cache_max_age} s; allowed: more than 0")
+        name = normalize_prefix(data(prefix, "prefix"))
+        cache_dir = cache_dir or os.environ.get("QUORATE_CACHE")
+        endpoints = self._link.options.endpoints
+        saved = ConfigCopy(cache_dir, cache_max_age, endpoints, self._keyspace, name) if cache_dir else None
+        return _io.opening(LiveConfig(self, name, on_change, saved)._open())
+
 
 class Session(Operations):
     """A client whose requests see all of its earlier reads and writes, on any node. See `Client.session`.
@@ -661,16 +651,21 @@ class Session(Operations):
 
 
 class Scan:
-    """An iterable over the entries of a scan. Use `pages` to also get the receipts."""
+    """An iterable over the entries of a scan or an index query. Use `pages` to also get the receipts."""
 
     def __init__(
         self,
         operations: Operations,
-        request: kv.ScanRequest,
+        request: kv.ScanRequest | kv.QueryRequest,
         limit: int | None,
         level: str | None,
         timeout: float | None,
     ) -> None:
+        if limit is not None and limit < 0:
+            raise InvalidError("limit", f"{limit}; allowed: 0 or more")
+        # 0 requests a full page. A page reaches its size limit long before 2^32 entries.
+        request.limit = min(limit or 0, 2**32 - 1)
+        operations._consistency(level)  # Validate the level now instead of on the first page.
         self._operations = operations
         self._request = request
         self._limit = limit
@@ -686,13 +681,12 @@ class Scan:
         """Iterates over the pages, fetching each on demand."""
         left, page_token = self._limit, b""
         while left is None or left > 0:
-            request = kv.ScanRequest()
-            request.CopyFrom(self._request)
+            request = copy.deepcopy(self._request)
             request.page_token = page_token
             consistency = self._operations._consistency(self._level)
             if consistency is not None:
                 request.consistency.CopyFrom(consistency)
-            response: kv.ScanResponse = await self._operations._run(request, self._timeout)
+            response = await self._operations._run(request, self._timeout)
             entries = tuple(map(responses.entry, response.entries))[:left]
             yield ScanPage(entries, response.at_revision, responses.receipt(response.receipt))
             left, page_token = None if left is None else left - len(entries), response.next_page_token
@@ -704,11 +698,6 @@ def _lease_id(lease: Lease | int | None) -> int:
     if isinstance(lease, Lease):
         return lease.id
     return lease or 0
-
-
-def _field(name: Data, change: kv.Change) -> kv.Change:
-    field = kv.Change.Field(name=data(name, "field"), change=change)
-    return kv.Change(fields=kv.Change.Fields(fields=[field]))
 
 
 __all__ = ["Client", "ClientError", "Scan", "Session", "connect"]

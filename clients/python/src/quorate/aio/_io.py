@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
 import threading
 from collections.abc import AsyncIterator, Awaitable, Coroutine, Generator, Sequence
 from concurrent.futures import Future
@@ -198,10 +199,30 @@ class Background:
         await asyncio.sleep(max(0.0, seconds))
         return True
 
+    def cancel(self) -> None:
+        """Cancels the task without waiting for it."""
+        self._task.cancel()
+
     async def stop(self) -> None:
         """Cancels the task and waits for it to finish."""
         self._task.cancel()
         await asyncio.wait({self._task})
+
+
+class Wakeup:
+    """Wakes one waiting task. Several calls of `set` may cause a single wakeup."""
+
+    def __init__(self) -> None:
+        self._future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    def set(self) -> None:
+        if not self._future.done():
+            self._future.set_result(None)
+
+    async def wait(self, timeout: float) -> None:
+        """Waits up to `timeout` seconds, unless `set` was called since the last wait."""
+        await wait_any([self._future], timeout)
+        self._future = self._future.get_loop().create_future()
 
 
 class Opening(Generic[T]):
@@ -242,6 +263,14 @@ async def result(future: Any) -> Any:
     return await future
 
 
+async def call_back(callback: Callable[[T], object], argument: T) -> None:
+    """Calls a function or coroutine function of the program."""
+    returned = callback(argument)
+    if inspect.isawaitable(returned):
+        await returned
+
+
+run_blocking = asyncio.to_thread
 opening = Opening
 watching = Watching
 pause: Callable[[float], Awaitable[None]] = asyncio.sleep

@@ -31,6 +31,10 @@ RENEW_RETRY_SECONDS = 0.1
 SUSPEND_CHECK_SECONDS = 1.0
 # A waiter is notified when the lock is released, but also polls at this interval.
 LOCK_POLL_SECONDS = 2.0
+# A holder reads its lock's key at this interval, because other clients can delete or overwrite it.
+LOCK_CHECK_SECONDS = 1.0
+# The interval at which `wait_lost` checks the local state.
+LOST_CHECK_SECONDS = 0.05
 
 
 class Lease:
@@ -141,6 +145,8 @@ class Lock:
         self.token = token
         """The fencing token, which increases with each holder."""
         self._client = client
+        self._has_key_changed = False
+        self._checker = _io.Background(self._check_key)
 
     @classmethod
     async def _acquire(
@@ -173,7 +179,28 @@ class Lock:
         return self
 
     async def __aexit__(self, *exception: object) -> None:
+        self._stop_checking()
         await self.lease.__aexit__(*exception)
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the lock was released, its lease is lost, or its key was deleted or overwritten. The key is
+        checked once a second.
+        """
+        return self._has_key_changed or self.lease.is_lost
+
+    def check(self) -> None:
+        """Raises LockLostError if `is_lost`."""
+        if self.is_lost:
+            cause = "its key was deleted or overwritten" if self._has_key_changed else "its lease has ended"
+            raise LockLostError(f"the lock {self.name!r} is no longer held: {cause}")
+
+    async def wait_lost(self, timeout: float | None = None) -> bool:
+        """Waits until `is_lost`. Returns False if the lock is still held after `timeout` seconds."""
+        until = float("inf") if timeout is None else time.monotonic() + timeout
+        while not self.is_lost and time.monotonic() < until:
+            await _io.pause(LOST_CHECK_SECONDS)
+        return self.is_lost
 
     async def put(self, key: Data, value: Data, *, ttl: float | None = None) -> int:
         """Writes a key and returns its revision. Raises LockLostError if the lock is no longer held."""
@@ -185,10 +212,23 @@ class Lock:
 
     async def unlock(self) -> None:
         """Releases the lock."""
+        self._stop_checking()
         await self.lease.revoke()
+
+    def _stop_checking(self) -> None:
+        if not self.lease._is_inherited:
+            self._checker.cancel()
+
+    async def _check_key(self, checker: _io.Background) -> None:
+        while await checker.pause(LOCK_CHECK_SECONDS) and not self.is_lost:
+            # If the cluster stays unavailable, the lease is lost instead.
+            with contextlib.suppress(ClientError):
+                if (await self._client.get(self.name, level="linearizable")).revision != self.token:
+                    self._has_key_changed = True
 
     async def _write(self, operation: Put | Delete) -> int:
         done = await self._client.transaction([Compare(self.name, revision=self.token)], [operation])
         if not done:
+            self._has_key_changed = True
             raise LockLostError(f"the lock {self.name!r} is no longer held; nothing was written")
         return done.revision

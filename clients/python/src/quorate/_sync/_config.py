@@ -1,0 +1,184 @@
+# Generated from aio/_config.py by `generate`. Do not edit.
+"""Live configuration: delivers each version of a prefix to the program."""
+
+from __future__ import annotations
+
+import time
+from typing import TYPE_CHECKING, Callable
+
+from .._config_copy import ConfigCopy
+from .._config_state import ConfigValues, Version
+from .._errors import ClientError
+from .._fork import Process, leak, this_process
+from . import _io
+from ._config_instance import Instance
+from ._notify import notify_changes
+
+if TYPE_CHECKING:
+    from ._client import Client
+
+# The interval between reads while no watch reports a change.
+REFRESH_SECONDS = 4.0
+# The delay between an event and the next read, so that one read covers a burst of changes.
+DEBOUNCE_SECONDS = 0.05
+
+
+class LiveConfig:
+    """A configuration that a thread keeps current. Created by `Client.live_config`.
+
+    It keeps its values while the cluster is unavailable. In a forked child it resumes, as a new instance,
+    when `values` is first read.
+    """
+
+    is_cached = False
+    """Whether the values are from the last-known-good copy, and the cluster has not confirmed them yet."""
+    error: Exception | None = None
+    """Why the last refresh failed to read, deliver or save the values, or None."""
+
+    def __init__(
+        self,
+        client: Client,
+        prefix: bytes,
+        on_change: Callable[[ConfigValues], object] | None,
+        copy: ConfigCopy | None,
+    ) -> None:
+        self._client = client
+        self._prefix = prefix
+        self._on_change = on_change
+        self._copy = copy
+        self._values = ConfigValues({})
+        # None until a delivery succeeds. A failed one may have changed the program's state in part.
+        self._delivered: dict[bytes, bytes] | None = None
+        self._read_at = 0.0
+        self._is_closed = False
+        self._instances: dict[Process, Instance] = {}
+
+    def __enter__(self) -> LiveConfig:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    @property
+    def values(self) -> ConfigValues:
+        """The latest version that the program accepted. Keep it in a variable to read related names."""
+        self._instance()
+        return self._values
+
+    @property
+    def age(self) -> float:
+        """The seconds since the values were last known to match the cluster."""
+        return max(0.0, time.time() - self._read_at)
+
+    @property
+    def instance(self) -> str:
+        """The name of this instance in `quorate config status`."""
+        return self._instance().name
+
+    def report_failure(self, detail: str) -> None:
+        """Reports that the current values do not work, which rolls back a rollout that delivered them.
+
+        It lasts until `report_healthy` or the next version. The first 200 characters of `detail` are stored
+        and displayed, so it must not contain secrets.
+        """
+        self._set_failure(detail or "the program reported a failure")
+
+    def report_healthy(self) -> None:
+        """Withdraws `report_failure`. A rollout that has reached this instance still fails."""
+        self._set_failure("")
+
+    def close(self) -> None:
+        """Stops following the prefix, and removes the instance's report. The values remain readable."""
+        was_closed, self._is_closed = self._is_closed, True
+        instance = self._instances.get(this_process())
+        if was_closed or instance is None:
+            return
+        for task in (*self._watchers, self._reporter):
+            task.cancel()
+        self._wakeup.set()
+        instance.health_changed.set()
+        self._reporter.stop()
+        instance.withdraw()
+        self._refresher.stop()
+
+    def _set_failure(self, detail: str) -> None:
+        instance = self._instance()
+        instance.health.set_failure(detail)
+        instance.health_changed.set()
+
+    def _instance(self) -> Instance:
+        process = this_process()
+        if process not in self._instances:
+            new = Instance(self._client, self._prefix)
+            # No lock: a fork could copy it while it is held. `setdefault` is atomic.
+            if self._instances.setdefault(process, new) is new and not self._is_closed:
+                leak((self._watchers, self._reporter, self._refresher))
+                self._start(new)
+        return self._instances[process]
+
+    def _open(self) -> LiveConfig:
+        instance = self._instances[this_process()] = Instance(self._client, self._prefix)
+        read_at = time.time()
+        try:
+            values, version = instance.read()
+        except ClientError as error:
+            if self._copy is None or not error.is_retryable:
+                raise
+            try:
+                values, read_at = _io.run_blocking(self._copy.load)
+            except (OSError, ValueError) as problem:
+                error.args = (f"{error}; no usable last-known-good copy: {problem}",)
+                raise error from None
+            self._deliver(values, read_at)
+            self.is_cached, self.error = True, error
+        else:
+            self._accept(values, version, read_at)
+        self._start(instance)
+        return self
+
+    def _start(self, instance: Instance) -> None:
+        self._wakeup: _io.Wakeup = _io.Wakeup()
+        self._watchers: list[_io.Background] = [
+            notify_changes(self._client, self._wakeup, prefix=self._prefix),
+            notify_changes(self._client, self._wakeup, key=instance.rollout_key),
+        ]
+        self._reporter: _io.Background = _io.Background(instance.keep_reporting)
+        self._refresher: _io.Background = _io.Background(self._follow)
+
+    def _follow(self, task: _io.Background) -> None:
+        while True:
+            self._wakeup.wait(REFRESH_SECONDS)
+            if not task.pause(DEBOUNCE_SECONDS) or self._is_closed or self._client._link.is_closed:
+                return
+            read_at = time.time()
+            try:
+                values, version = self._instance().read()
+                self._accept(values, version, read_at)
+            except Exception as error:  # The callback can raise anything.
+                self.error = error
+
+    def _accept(self, values: dict[bytes, bytes], version: Version | None, read_at: float) -> None:
+        """Delivers, reports and saves values from the cluster. Raises the callback's exception."""
+        instance = self._instance()
+        try:
+            self._deliver(values, read_at)
+        finally:
+            if version is not None:
+                instance.health.set_version(version, is_rejected=self._delivered is None)
+                instance.health_changed.set()
+        self.is_cached = False
+        try:
+            if self._copy is not None and not (version and version.rollout):
+                _io.run_blocking(self._copy.save, values, read_at)
+            self.error = None
+        except OSError as error:
+            self.error = error
+
+    def _deliver(self, values: dict[bytes, bytes], read_at: float) -> None:
+        if values != self._delivered:
+            self._delivered, new = None, ConfigValues(values)
+            self._instance().health.set_failure("")
+            if self._on_change is not None:
+                _io.call_back(self._on_change, new)
+            self._delivered, self._values = values, new
+        self._read_at = read_at

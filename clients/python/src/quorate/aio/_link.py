@@ -1,0 +1,103 @@
+"""Sends requests over a client's connections. Endpoint selection and the retry policy are in `_attempts`."""
+
+from __future__ import annotations
+
+from typing import Any, Callable
+
+import grpc
+
+from .._attempts import RetryState, SharedState, has_increments
+from .._endpoints import Endpoints
+from .._errors import ClientError, RequestId
+from .._failures import Failure, frozen, read_failure
+from .._fork import Process, leak, this_process
+from .._options import Options
+from . import _io
+from ._liveness import Liveness
+
+# If the timeout has room for this many attempts, a frozen endpoint is left to the attempt's own timeout.
+# Monitoring needs a call that can be cancelled, which costs gRPC's blocking API a thread.
+UNMONITORED_ATTEMPTS_MIN = 4
+
+
+class Link:
+    """The connections and state that a client shares with its sessions and keyspace clients.
+
+    A forked process gets its own on first use: with the parent's client ID its writes would be mistaken for
+    retries, and it cannot use the parent's connections and locks.
+    """
+
+    def __init__(self, options: Options) -> None:
+        self.options = options
+        self.is_closed = False
+        self._by_process: dict[Process, tuple[_io.Transport, SharedState]] = {}
+
+    def __del__(self, this_process: Callable[[], Process] = this_process) -> None:
+        # As a default argument the function outlives its module at interpreter exit.
+        for process, state in self._by_process.items():
+            if process != this_process():
+                leak(state)
+
+    @property
+    def transport(self) -> _io.Transport:
+        return self._state()[0]
+
+    @property
+    def shared(self) -> SharedState:
+        return self._state()[1]
+
+    def _state(self) -> tuple[_io.Transport, SharedState]:
+        process = this_process()
+        state = self._by_process.get(process)
+        if state is None:
+            if self.is_closed:
+                raise ClientError("the client is closed")
+            # No lock: a fork could copy it while it is held. `setdefault` is atomic.
+            state = _io.Transport(self.options), SharedState(Endpoints(self.options.endpoints))
+            state = self._by_process.setdefault(process, state)
+        return state
+
+    async def close(self) -> None:
+        """Closes the connections of this process."""
+        self.is_closed = True
+        if this_process() in self._by_process:
+            await self.transport.close()
+
+    async def run(self, request: Any, timeout: float | None, request_id: RequestId | None = None) -> Any:
+        """Sends a request, and retries until it succeeds, fails permanently or times out."""
+        retry = RetryState(
+            self.shared, request, self.options.timeout if timeout is None else timeout, request_id
+        )
+        try:
+            while True:
+                try:
+                    response = await self._attempt(retry)
+                except grpc.RpcError as error:
+                    response = read_failure(error)
+                if not isinstance(response, Failure):
+                    retry.succeeded(response)
+                    return response
+                await _io.pause(retry.failed(response))
+        finally:
+            retry.close()
+
+    async def _attempt(self, retry: RetryState) -> Any:
+        """The response to one attempt, or a Failure if its endpoint is frozen. Raises grpc.RpcError."""
+        transport, shared = self._state()
+        index, seconds = retry.begin()
+        alternatives = retry.alternatives()
+        is_safe_to_resend = not has_increments(retry.request)
+        if not alternatives or (is_safe_to_resend and seconds * UNMONITORED_ATTEMPTS_MIN <= retry.left()):
+            return await transport.call(index, retry.request, seconds)
+        liveness = Liveness(transport, shared.endpoints, index, alternatives, retry.left())
+        if not is_safe_to_resend:
+            if not await liveness.check(seconds):
+                return frozen(is_sent=False)
+            return await transport.call(index, retry.request, max(0.001, min(seconds, retry.left())))
+        response = transport.start(index, retry.request, seconds)
+        try:
+            if await liveness.freezes_before(response, seconds):
+                return frozen(is_sent=True)
+            return await _io.result(response)
+        finally:
+            response.cancel()
