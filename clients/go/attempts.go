@@ -40,6 +40,7 @@ type sharedState struct {
 //
 // Reads are always safe to retry, and so are writes with a request ID, because the range deduplicates them. The
 // eventual store deduplicates only per node, so puts and deletes may be applied twice there, which is harmless.
+// An increment that may have been received is never retried.
 type retryState struct {
 	shared    *sharedState
 	request   proto.Message
@@ -89,6 +90,9 @@ func (r *retryState) begin() (int, time.Duration, error) {
 	}
 	r.visited[r.index] = true
 	r.attempts++
+	if hasIncrements(r.request) { // No attempt can follow one that times out.
+		return r.index, left, nil
+	}
 	return r.index, min(left, attemptTime<<min(r.timeouts, 16)), nil
 }
 
@@ -130,7 +134,7 @@ func (r *retryState) failed(last *failure) (time.Duration, error) {
 		r.assignID()
 		return 0, nil
 	}
-	if !shouldRetry {
+	if !shouldRetry || r.maybeApplied && hasIncrements(r.request) {
 		return 0, r.finalError(last, nil)
 	}
 	if delay > 0 && delay+retryTimeMin >= time.Until(r.deadline) {
@@ -217,6 +221,7 @@ func (r *retryState) retryDelay(last *failure, hasUntried bool) (time.Duration, 
 // not qualify: it means that an outcome query closed the ID.
 func (r *retryState) canReassignID(last *failure) bool {
 	isTooOld := last.rejection != nil && last.rejection.Reason == "BELOW_WINDOW" && last.rejection.Effect != EffectNone
+	isTooOld = isTooOld && !hasIncrements(r.request)
 	return (isTooOld || isReusedID(last.rejection)) && r.ownsID && !r.maybeApplied && r.idChanges < idChangesMax
 }
 
@@ -265,6 +270,8 @@ func setRequestID(request proto.Message, requestID RequestID) bool {
 	case *pb.DeleteRequest:
 		request.RequestId = id
 	case *pb.CompareAndSetRequest:
+		request.RequestId = id
+	case *pb.UpdateRequest:
 		request.RequestId = id
 	case *pb.TxnRequest:
 		if !writesAny(request) {

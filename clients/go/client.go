@@ -87,7 +87,7 @@ func (c *Client) Get(ctx context.Context, key string, options ...Option) (*Got, 
 	}
 	got := &Got{
 		Entry: readEntry(response.Entry), Found: response.Found, Concurrent: readEntries(response.Siblings),
-		Partial: response.Partial, Receipt: readReceipt(response.Receipt),
+		Typed: readTyped(response.Typed), Partial: response.Partial, Receipt: readReceipt(response.Receipt),
 	}
 	got.Key = key
 	return got, nil
@@ -139,6 +139,9 @@ type Expect struct{ wire *pb.Expect }
 // Absent expects that the key does not exist.
 func Absent() Expect { return Expect{&pb.Expect{State: &pb.Expect_Absent{Absent: true}}} }
 
+// Present expects that the key exists.
+func Present() Expect { return Expect{&pb.Expect{State: &pb.Expect_Present{Present: true}}} }
+
 // Value expects exactly this value.
 func Value(value []byte) Expect { return Expect{&pb.Expect{State: &pb.Expect_Value{Value: value}}} }
 
@@ -183,56 +186,24 @@ func (c *Client) CompareAndSet(
 //
 // Options: Level, At, Between, Limit, Reverse, KeysOnly.
 func (c *Client) Scan(ctx context.Context, prefix string, options ...Option) iter.Seq2[Entry, error] {
-	return func(yield func(Entry, error) bool) {
-		for page, err := range c.ScanPages(ctx, prefix, options...) {
-			if err != nil {
-				yield(Entry{}, err)
-				return
-			}
-			for _, entry := range page.Entries {
-				if !yield(entry, nil) {
-					return
-				}
-			}
-		}
-	}
+	return entriesOf(c.ScanPages(ctx, prefix, options...))
 }
 
 // ScanPages is like Scan, but yields pages with their receipts. Pages are fetched on demand. If the context has no
 // deadline, Options.Timeout applies to each page.
 func (c *Client) ScanPages(ctx context.Context, prefix string, options ...Option) iter.Seq2[*Page, error] {
-	return func(yield func(*Page, error) bool) {
-		set, err := readOptions(scans, options)
-		if err != nil {
-			yield(nil, err)
-			return
+	return paginate(scans, options, func(set *settings, pageToken []byte) (pageResponse, error) {
+		request := &pb.ScanRequest{
+			Keyspace: c.keyspace, Prefix: []byte(prefix), Start: []byte(set.start), End: []byte(set.end),
+			Reverse: set.reverse, KeysOnly: set.keysOnly, Limit: uint32(max(0, set.limit)),
+			AtRevision: set.revision, PageToken: pageToken, Consistency: c.consistency(set, true),
 		}
-		left, pageToken := set.limit, []byte(nil)
-		for left != 0 {
-			// Only the page token may change between pages, so entries beyond the limit are dropped here.
-			request := &pb.ScanRequest{
-				Keyspace: c.keyspace, Prefix: []byte(prefix), Start: []byte(set.start), End: []byte(set.end),
-				Reverse: set.reverse, KeysOnly: set.keysOnly, Limit: uint32(max(0, set.limit)),
-				AtRevision: set.revision, PageToken: pageToken, Consistency: c.consistency(set, true),
-			}
-			response, err := run(ctx, c, request, RequestID{}, services.Scan)
-			if err != nil {
-				yield(nil, err)
-				return
-			}
-			entries := readEntries(response.Entries)
-			if left > 0 {
-				entries = entries[:min(left, len(entries))]
-				left -= len(entries)
-			}
-			page := &Page{Entries: entries, Revision: response.AtRevision, Receipt: readReceipt(response.Receipt)}
-			pageToken = response.NextPageToken
-			if !yield(page, nil) || len(pageToken) == 0 {
-				return
-			}
-		}
-	}
+		return run(ctx, c, request, RequestID{}, services.Scan)
+	})
 }
+
+// withoutSession returns a client for background requests, whose responses could replace a newer session token.
+func (c *Client) withoutSession() *Client { return &Client{link: c.link, keyspace: c.keyspace} }
 
 func (c *Client) consistency(set *settings, isRead bool) *pb.Consistency {
 	token, rungs := c.Token(), set.rungs
@@ -301,6 +272,14 @@ func attempt[Request, Response any](
 	defer cancel()
 	ctx, abandon := context.WithCancelCause(ctx)
 	defer abandon(nil)
+	if hasIncrements(request) {
+		if !endpoint.check(ctx) {
+			var none Response
+			return none, &failure{problem: errFrozen.Error(), isTimeout: true}
+		}
+		// Giving up leaves the effect unknown, so wait as long as for a stream.
+		endpoint.delay = probeDelayOfStreams
+	}
 	stop := endpoint.monitor(ctx, abandon)
 	defer stop()
 	ctx, isSent := endpoint.link.prepare(ctx)

@@ -53,13 +53,25 @@ type Options struct {
 	// AccessToken authenticates the client instead of a certificate. Defaults to QUORATE_ACCESS_TOKEN. Without TLS it
 	// is sent in plaintext.
 	AccessToken string
+	// ContextName selects a context saved by `quorate login`, which supplies the endpoints and credentials that are not
+	// set otherwise. Defaults to QUORATE_CONTEXT, then to the current context unless endpoints or certificates are set.
+	ContextName string
 }
 
 // Connect creates a client. Connections are opened lazily, so it succeeds even if no server is running. It returns an
 // *Error with the reason FIELD_INVALID if an option is invalid.
 func Connect(options Options) (*Client, error) {
+	if text := os.Getenv("QUORATE_ENDPOINTS"); len(options.Endpoints) == 0 && text != "" {
+		options.Endpoints = strings.Split(text, ",")
+	}
+	options.CertsDir = firstNonEmpty(options.CertsDir, os.Getenv("QUORATE_CERTS_DIR"))
+	options.User = firstNonEmpty(options.User, os.Getenv("QUORATE_USER"))
+	options.AccessToken = firstNonEmpty(options.AccessToken, os.Getenv("QUORATE_ACCESS_TOKEN"))
+	if err := options.applySavedContext(); err != nil {
+		return nil, err
+	}
 	if len(options.Endpoints) == 0 {
-		options.Endpoints = strings.Split(firstNonEmpty(os.Getenv("QUORATE_ENDPOINTS"), endpointDefault), ",")
+		options.Endpoints = []string{endpointDefault}
 	}
 	options.Keyspace = firstNonEmpty(options.Keyspace, os.Getenv("QUORATE_KEYSPACE"), "default")
 	if err := checkKeyspace(options.Keyspace); err != nil {
@@ -76,15 +88,14 @@ func Connect(options Options) (*Client, error) {
 	if options.Timeout < time.Millisecond || options.Timeout > timeoutMax {
 		return nil, invalid("timeout", "%v; allowed: 1ms to 1h", options.Timeout)
 	}
-	token := firstNonEmpty(options.AccessToken, os.Getenv("QUORATE_ACCESS_TOKEN"))
-	token = strings.TrimSpace(strings.TrimPrefix(token, "\ufeff"))
+	token := strings.TrimSpace(strings.TrimPrefix(options.AccessToken, "\ufeff"))
 	if !regexp.MustCompile(`^[!-~]*$`).MatchString(token) {
 		// Do not include the token in the error.
 		return nil, invalid("access_token", "must be one line, as printed by `quorate token create`")
 	}
-	if dir := firstNonEmpty(options.CertsDir, os.Getenv("QUORATE_CERTS_DIR")); options.TLS == nil && dir != "" {
+	if options.TLS == nil && options.CertsDir != "" {
 		var err error
-		if options.TLS, err = readCerts(dir, firstNonEmpty(options.User, os.Getenv("QUORATE_USER"))); err != nil {
+		if options.TLS, err = readCerts(options.CertsDir, options.User); err != nil {
 			return nil, err
 		}
 	}
@@ -275,15 +286,8 @@ func withKeyPair(config *tls.Config, path string) (*tls.Config, error) {
 // readPEM reads a PEM file as UTF-8 without byte-order marks, indentation or carriage returns.
 func readPEM(path string) ([]byte, error) {
 	content, err := os.ReadFile(path)
-	text := string(content)
-	switch {
-	case bytes.HasPrefix(content, []byte{0xff, 0xfe}):
-		text = decodeUTF16(content, binary.LittleEndian)
-	case bytes.HasPrefix(content, []byte{0xfe, 0xff}):
-		text = decodeUTF16(content, binary.BigEndian)
-	}
 	// Concatenated files may have a byte-order mark, or no line break, before a block.
-	text = strings.ReplaceAll(text, "----------BEGIN ", "-----\n-----BEGIN ")
+	text := strings.ReplaceAll(decodeText(content), "----------BEGIN ", "-----\n-----BEGIN ")
 	var normalized []byte
 	for _, line := range strings.FieldsFunc(text, func(r rune) bool { return strings.ContainsRune("\r\n\ufeff", r) }) {
 		if line = strings.TrimSpace(line); line != "" {
@@ -291,6 +295,18 @@ func readPEM(path string) ([]byte, error) {
 		}
 	}
 	return normalized, err
+}
+
+// decodeText decodes UTF-8, or UTF-16 with a byte-order mark, and removes the mark.
+func decodeText(content []byte) string {
+	text := string(content)
+	switch {
+	case bytes.HasPrefix(content, []byte{0xff, 0xfe}):
+		text = decodeUTF16(content, binary.LittleEndian)
+	case bytes.HasPrefix(content, []byte{0xfe, 0xff}):
+		text = decodeUTF16(content, binary.BigEndian)
+	}
+	return strings.TrimPrefix(text, "\ufeff")
 }
 
 func decodeUTF16(content []byte, order binary.ByteOrder) string {

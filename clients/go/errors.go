@@ -74,7 +74,7 @@ func invalid(field, format string, arguments ...any) *Error {
 // Transient errors: the same request may succeed later.
 var transientReasons = []string{
 	"NO_LEADER", "NO_MAJORITY", "NOT_CAUGHT_UP", "NOT_CONVERGED", "STALENESS_EXCEEDED", "TIMED_OUT", "OVERLOADED",
-	"CLOCK_OFFSET", "NODE_STOPPING", "HOLDERS_MISSING", "RANGE_MOVED",
+	"CLOCK_OFFSET", "NODE_STOPPING", "HOLDERS_MISSING", "RANGE_MOVED", "INDEX_BUILDING",
 }
 
 var permanentReasons = []string{

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log"
+	"strconv"
 
 	"quorate"
 )
@@ -54,4 +55,29 @@ func Example() {
 	// fruit/apple: red
 	// true red linearizable
 	// eaten true
+}
+
+func ExampleClient_LiveConfig() {
+	client, err := quorate.Connect(quorate.Options{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer client.Close()
+	ctx := context.Background()
+	if _, err := client.Put(ctx, "shop/port", []byte("8080")); err != nil {
+		log.Fatal(err)
+	}
+
+	config, err := client.LiveConfig(ctx, "shop", quorate.ConfigOptions{ // CacheDir keeps a last-known-good copy.
+		OnChange: func(values *quorate.ConfigValues) error {
+			_, err := strconv.Atoi(values.Get("port"))
+			return err // An error rejects the version, and rolls its rollout back.
+		},
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer config.Close()
+	fmt.Println(config.Values().Get("port"))
+	// Output: 8080
 }

@@ -41,12 +41,12 @@ func TestGeneratedCodeMatchesTheProtoFiles(t *testing.T) {
 func TestReadmeExampleMatchesTheTestedExample(t *testing.T) {
 	readme, err := os.ReadFile("README.md")
 	must(t, err)
-	_, rest, _ := strings.Cut(string(readme), "```go\n")
-	example, _, ok := strings.Cut(rest, "```")
-	equal(t, ok, true)
 	tested, err := os.ReadFile("example_test.go")
 	must(t, err)
-	_, body, _ := strings.Cut(string(tested), "func Example() {\n")
-	body, _, _ = strings.Cut(body, "	// Output:\n")
-	equal(t, example, strings.ReplaceAll(strings.TrimPrefix(body, "\t"), "\n\t", "\n"))
+	blocks := strings.Split(string(readme), "```go\n")[1:]
+	equal(t, len(blocks), 2)
+	for _, block := range blocks {
+		example, _, _ := strings.Cut(block, "```")
+		equal(t, strings.Contains(strings.ReplaceAll(string(tested), "\n\t", "\n"), example+"// Output:"), true)
+	}
 }

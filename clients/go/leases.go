@@ -18,6 +18,8 @@ const (
 	suspendCheckInterval = time.Second
 	// A waiter is notified when the lock is released, but also polls at this interval.
 	lockPollInterval = 2 * time.Second
+	// A holder reads its lock's key at this interval, because other clients can delete or overwrite it.
+	lockCheckInterval = time.Second
 )
 
 // ErrLost means that a lease has ended, or that a lock may have passed to another holder.
@@ -33,7 +35,8 @@ type Lease struct {
 	client  *Client
 	cancel  context.CancelFunc
 	stopped chan struct{}
-	done    chan struct{}
+	// Canceled when the lease is revoked or lost.
+	alive context.Context
 
 	mu      sync.Mutex
 	renewed time.Time
@@ -55,27 +58,22 @@ func (c *Client) Lease(ctx context.Context, ttl time.Duration) (*Lease, error) {
 	keepContext, cancel := context.WithCancel(c.link.lifetime)
 	lease := &Lease{
 		ID: response.Id, TTL: time.Duration(response.TtlMs) * time.Millisecond, client: c, cancel: cancel,
-		stopped: make(chan struct{}), done: make(chan struct{}), renewed: requestedAt,
+		stopped: make(chan struct{}), alive: keepContext, renewed: requestedAt,
 	}
 	go func() {
 		defer close(lease.stopped)
-		defer close(lease.done)
+		defer cancel()
 		lease.keepAlive(keepContext)
 	}()
 	return lease, nil
 }
 
 // Done returns a channel that is closed when the lease is revoked or found to be lost.
-func (l *Lease) Done() <-chan struct{} { return l.done }
+func (l *Lease) Done() <-chan struct{} { return l.alive.Done() }
 
 // Err returns ErrLost if the lease can no longer be relied on.
 func (l *Lease) Err() error {
-	select {
-	case <-l.done:
-		return ErrLost
-	default:
-	}
-	if l.remaining() <= 0 {
+	if l.alive.Err() != nil || l.remaining() <= 0 {
 		return ErrLost
 	}
 	return nil
@@ -87,8 +85,7 @@ func (l *Lease) Revoke(ctx context.Context) error {
 	<-l.stopped
 	request := &pb.LeaseRevokeRequest{Keyspace: l.client.keyspace, Id: l.ID}
 	_, err := run(ctx, l.client, request, RequestID{}, services.Revoke)
-	var failure *Error
-	if errors.As(err, &failure) && failure.Reason == "LEASE_NOT_FOUND" {
+	if hasReason(err, "LEASE_NOT_FOUND") {
 		return nil
 	}
 	return err
@@ -150,6 +147,9 @@ type Lock struct {
 	Lease *Lease
 
 	client *Client
+	// Canceled when the lock is released or lost.
+	held context.Context
+	lose context.CancelFunc
 }
 
 // Lock acquires the lock stored in the key name, waiting until ctx is done. value identifies the holder to readers of
@@ -164,7 +164,33 @@ func (c *Client) Lock(ctx context.Context, name string, value []byte, ttl time.D
 		lease.abandon(ctx)
 		return nil, err
 	}
-	return &Lock{Name: name, Token: token, Lease: lease, client: c}, nil
+	lock := &Lock{Name: name, Token: token, Lease: lease, client: c}
+	lock.held, lock.lose = context.WithCancel(lease.alive)
+	go lock.checkKey()
+	return lock, nil
+}
+
+// Done returns a channel that is closed when the lock is released, its lease is lost, or its key is deleted or
+// overwritten. The key is checked once a second.
+func (l *Lock) Done() <-chan struct{} { return l.held.Done() }
+
+// Err returns ErrLost if the lock can no longer be relied on.
+func (l *Lock) Err() error {
+	if l.held.Err() != nil {
+		return ErrLost
+	}
+	return l.Lease.Err()
+}
+
+func (l *Lock) checkKey() {
+	client := l.client.withoutSession()
+	for l.held.Err() == nil {
+		wait(l.held, lockCheckInterval)
+		// If the cluster stays unavailable, the lease is lost instead.
+		if got, err := client.Get(l.held, l.Name, linearizable); err == nil && got.Revision != l.Token {
+			l.lose()
+		}
+	}
 }
 
 func (c *Client) acquire(ctx context.Context, name string, value []byte, lease *Lease) (uint64, error) {
@@ -223,6 +249,7 @@ func (l *Lock) write(ctx context.Context, operation Operation) (uint64, error) {
 		return 0, err
 	}
 	if !done.Succeeded {
+		l.lose()
 		return 0, ErrLost
 	}
 	return done.Revision, nil

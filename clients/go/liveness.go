@@ -22,6 +22,8 @@ const (
 	probeDelayMax         = 250 * time.Millisecond
 	// The probe delay of an open watch. The gRPC library allows keep-alive pings only every 10 s.
 	probeDelayOfStreams = time.Second
+	// A request that cannot be retried is preceded by a health check, unless its endpoint responded within this time.
+	responseFreshness = time.Second
 
 	healthCheckMethod = "/grpc.health.v1.Health/Check"
 )
@@ -61,6 +63,14 @@ func (l liveness) monitor(ctx context.Context, abandon context.CancelCauseFunc) 
 		timer.Stop()
 		cancel()
 	}
+}
+
+// check reports whether a request that cannot be retried may be sent to the endpoint.
+func (l liveness) check(ctx context.Context) bool {
+	if len(l.alternatives) == 0 || l.link.shared.endpoints.respondedWithin(l.index, responseFreshness) {
+		return true
+	}
+	return !l.isFrozen(ctx) && ctx.Err() == nil
 }
 
 // isFrozen reports whether another endpoint answers a health check first, despite being probed later. An endpoint whose

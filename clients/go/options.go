@@ -24,11 +24,14 @@ const (
 	scans
 	watches
 	transactions
+	transactionPuts
+	updates
+	queries
 )
 
 var methodNames = map[methods]string{
 	gets: "Get", puts: "Put", deletes: "Delete", swaps: "CompareAndSet", scans: "Scan", watches: "Watch",
-	transactions: "Transact",
+	transactions: "Transact", transactionPuts: "OpPutWith", updates: "Update", queries: "Query",
 }
 
 // settings holds the combined options of a request.
@@ -41,6 +44,7 @@ type settings struct {
 	lease         uint64
 	seen          []byte
 	requestID     RequestID
+	prefix        string
 	start, end    string
 	limit         int
 	reverse       bool
@@ -67,11 +71,14 @@ func readOptions(method methods, options []Option) (*settings, error) {
 // the keyspace's level: linearizable, or eventual:quorum in eventual keyspaces. The receipt reports the level achieved.
 // For all methods except Watch.
 func Level(ladder string) Option {
-	return Option{"Level", ^watches, func(s *settings) (err error) {
+	return Option{"Level", ^(watches | transactionPuts), func(s *settings) (err error) {
 		s.rungs, err = parseLadder(ladder)
 		return err
 	}}
 }
+
+// linearizable is the level of the requests that the library makes for locks, elections and configuration.
+var linearizable = Level("linearizable")
 
 // Fence makes a linearizable request see all eventual writes of the key already acknowledged by a majority. For Get,
 // Put, Delete and CompareAndSet.
@@ -85,14 +92,15 @@ func BestAvailable() Option {
 	return Option{"BestAvailable", gets, func(s *settings) error { s.bestAvailable = true; return nil }}
 }
 
-// At reads at the given revision. For Get and Scan.
+// At reads at the given revision. For Get, Scan and Query.
 func At(revision uint64) Option {
-	return Option{"At", gets | scans, func(s *settings) error { s.revision = revision; return nil }}
+	return Option{"At", gets | scans | queries, func(s *settings) error { s.revision = revision; return nil }}
 }
 
-// TTL sets the key's time to live, at least 1 ms. The default is the keyspace's TTL. For Put and CompareAndSet.
+// TTL sets the key's time to live, at least 1 ms. The default is the keyspace's TTL. For Put, CompareAndSet, Update
+// and OpPutWith.
 func TTL(ttl time.Duration) Option {
-	return Option{"TTL", puts | swaps, func(s *settings) error {
+	return Option{"TTL", puts | swaps | updates | transactionPuts, func(s *settings) error {
 		if ttl < time.Millisecond {
 			return invalid("ttl", "%v; allowed: 1ms or more", ttl)
 		}
@@ -101,16 +109,20 @@ func TTL(ttl time.Duration) Option {
 	}}
 }
 
-// WithLease attaches the key to a lease, so that it is deleted when the lease ends. For Put and CompareAndSet.
+// WithLease attaches the key to a lease, so that it is deleted when the lease ends. For Put, CompareAndSet and
+// OpPutWith.
 func WithLease(lease *Lease) Option {
-	return Option{"WithLease", puts | swaps, func(s *settings) error { s.lease = lease.ID; return nil }}
+	return Option{"WithLease", puts | swaps | transactionPuts, func(s *settings) error {
+		s.lease = lease.ID
+		return nil
+	}}
 }
 
 // Seen makes a write replace exactly the values seen by the get that returned this Receipt.Context. An empty context
-// replaces nothing and adds a sibling. By default, a write replaces all values that the server has seen. For Put and
-// Delete.
+// replaces nothing and adds a sibling. By default, a write replaces all values that the server has seen. For Put,
+// Delete and Update.
 func Seen(context []byte) Option {
-	return Option{"Seen", puts | deletes, func(s *settings) error {
+	return Option{"Seen", puts | deletes | updates, func(s *settings) error {
 		s.seen = append([]byte{}, context...) // Never nil, which would mean the default.
 		return nil
 	}}
@@ -137,9 +149,14 @@ func Between(start, end string) Option {
 	return Option{"Between", scans | watches, func(s *settings) error { s.start, s.end = start, end; return nil }}
 }
 
-// Limit sets the maximum number of entries. For Scan and ScanPages.
+// Prefix selects only the keys that start with prefix. For Query and QueryPages.
+func Prefix(prefix string) Option {
+	return Option{"Prefix", queries, func(s *settings) error { s.prefix = prefix; return nil }}
+}
+
+// Limit sets the maximum number of entries. For scans and queries.
 func Limit(entries int) Option {
-	return Option{"Limit", scans, func(s *settings) error {
+	return Option{"Limit", scans | queries, func(s *settings) error {
 		if entries < 0 || entries > math.MaxInt32 {
 			return invalid("limit", "%d; allowed: 0 to %d", entries, math.MaxInt32)
 		}
@@ -153,9 +170,9 @@ func Reverse() Option {
 	return Option{"Reverse", scans, func(s *settings) error { s.reverse = true; return nil }}
 }
 
-// KeysOnly omits the values. For Scan and ScanPages.
+// KeysOnly omits the values. For scans and queries.
 func KeysOnly() Option {
-	return Option{"KeysOnly", scans, func(s *settings) error { s.keysOnly = true; return nil }}
+	return Option{"KeysOnly", scans | queries, func(s *settings) error { s.keysOnly = true; return nil }}
 }
 
 // OneKey watches a single key instead of a prefix. For Watch.

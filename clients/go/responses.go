@@ -72,6 +72,8 @@ type Got struct {
 	Found bool
 	// Concurrent holds other values that were written concurrently with this one.
 	Concurrent []Entry
+	// Typed is the state of a counter, set or map. In that case Value is empty.
+	Typed Typed
 	// Partial reports that none of the queried nodes was a replica of the key, so the result may be incomplete.
 	Partial bool
 	Receipt Receipt
@@ -107,7 +109,7 @@ type Swapped struct {
 	Receipt Receipt
 }
 
-// Page is one page of a scan.
+// Page is one page of a scan or an index query.
 type Page struct {
 	Entries []Entry
 	// Revision identifies the snapshot that all pages are read from.
@@ -124,6 +126,8 @@ type Event struct {
 	Previous *Entry
 	// Concurrent holds other values that were written concurrently with this one.
 	Concurrent []Entry
+	// Typed is the state of a counter, set or map. In that case Value is empty.
+	Typed Typed
 }
 
 // Position is a watch's position in one range.
@@ -199,5 +203,6 @@ func readEvent(wire *pb.WatchEvent) Event {
 		Deleted:    wire.Kind == pb.WatchEvent_KIND_DELETE,
 		Previous:   readOptional(wire.Previous),
 		Concurrent: readEntries(wire.Siblings),
+		Typed:      readTyped(wire.Typed),
 	}
 }

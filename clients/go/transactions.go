@@ -21,25 +21,38 @@ type Condition struct {
 }
 
 // Operation is a step of a transaction.
-type Operation struct{ wire *pb.Operation }
+type Operation struct {
+	wire *pb.Operation
+	// An invalid option, which Transact reports.
+	err error
+}
 
 // OpPut writes a key.
-func OpPut(key string, value []byte) Operation {
-	return Operation{&pb.Operation{Operation: &pb.Operation_Put_{
-		Put: &pb.Operation_Put{Key: []byte(key), Value: value},
+func OpPut(key string, value []byte) Operation { return OpPutWith(key, value) }
+
+// OpPutWith writes a key.
+//
+// Options: TTL, WithLease.
+func OpPutWith(key string, value []byte, options ...Option) Operation {
+	set, err := readOptions(transactionPuts, options)
+	if err != nil {
+		return Operation{err: err}
+	}
+	return Operation{wire: &pb.Operation{Operation: &pb.Operation_Put_{
+		Put: &pb.Operation_Put{Key: []byte(key), Value: value, TtlMs: set.ttlMillis, Lease: set.lease},
 	}}}
 }
 
 // OpDelete deletes a key.
 func OpDelete(key string) Operation {
-	return Operation{&pb.Operation{Operation: &pb.Operation_Delete_{
+	return Operation{wire: &pb.Operation{Operation: &pb.Operation_Delete_{
 		Delete: &pb.Operation_Delete{Key: []byte(key)},
 	}}}
 }
 
 // OpGet reads a key.
 func OpGet(key string) Operation {
-	return Operation{&pb.Operation{Operation: &pb.Operation_Get_{Get: &pb.Operation_Get{Key: []byte(key)}}}}
+	return Operation{wire: &pb.Operation{Operation: &pb.Operation_Get_{Get: &pb.Operation_Get{Key: []byte(key)}}}}
 }
 
 // Transacted is the result of Transact.
@@ -62,6 +75,11 @@ func (c *Client) Transact(ctx context.Context, transaction Transaction, options 
 	if err != nil {
 		return nil, err
 	}
+	for _, operation := range slices.Concat(transaction.Then, transaction.Else) {
+		if operation.err != nil {
+			return nil, operation.err
+		}
+	}
 	request := &pb.TxnRequest{
 		Keyspace: c.keyspace, Then: operationsOf(transaction.Then), Otherwise: operationsOf(transaction.Else),
 		Consistency: c.consistency(set, false),
@@ -79,9 +97,26 @@ func (c *Client) Transact(ctx context.Context, transaction Transaction, options 
 		Succeeded: response.Succeeded, Revision: response.Revision, Receipt: readReceipt(response.Receipt),
 	}
 	for _, result := range response.Results {
+		if result.Error != nil {
+			return nil, lostResult(request, response.Succeeded, result.Error)
+		}
 		transacted.Entries = append(transacted.Entries, readOptional(result.Entry))
 	}
 	return transacted, nil
+}
+
+// lostResult is the error for a replayed get whose result is no longer retained. It must not look like a missing key.
+func lostResult(request *pb.TxnRequest, succeeded bool, wire *pb.Error) *Error {
+	branch, ran := "Else", request.Otherwise
+	if succeeded {
+		branch, ran = "Then", request.Then
+	}
+	message := "the transaction ran " + branch + ", but a result is lost: " + wire.Message
+	err := &Error{Reason: wire.Reason, Effect: EffectNone, Message: message}
+	if writesAny(&pb.TxnRequest{Then: ran}) {
+		err.Effect = EffectApplied
+	}
+	return err
 }
 
 func operationsOf(operations []Operation) []*pb.Operation {
