@@ -3,12 +3,21 @@
 //
 // Reads are always safe to retry, and so are writes with a request ID, because the range deduplicates them. The
 // eventual store deduplicates only per node, so puts and deletes may be applied twice there, which is harmless.
-import { create, type DescMethodUnary, type Message, toBinary } from "@bufbuild/protobuf";
+// An increment that may have been received is never retried.
+import { create, type DescMethodUnary, isMessage, type Message, toBinary } from "@bufbuild/protobuf";
+import { hasIncrements } from "./changes.js";
 import type { Endpoints } from "./endpoints.js";
 import { type Effect, abortError, invalid, QuorateError, type RequestId } from "./errors.js";
 import { effectOf, type Failure, isNodeSpecific, moreInformative } from "./failures.js";
 import type { Target } from "./liveness.js";
-import { type Consistency, Level, type Receipt, RequestIdSchema } from "./proto/quorate/v1/kv_pb.js";
+import {
+  type Change,
+  type Consistency,
+  Level,
+  type Receipt,
+  RequestIdSchema,
+  TxnRequestSchema,
+} from "./proto/quorate/v1/kv_pb.js";
 import { Identity } from "./request-ids.js";
 
 const TIMEOUT_MAX_MS = 3_600_000;
@@ -54,12 +63,14 @@ export class SharedState {
 }
 
 /** Fields that are common to most requests. */
-type Request = Message & { keyspace?: string; consistency?: Consistency; requestId?: RequestId };
+type Request = Message & { keyspace?: string; consistency?: Consistency; requestId?: RequestId; change?: Change };
 
 /** The retry state of one request. */
 export class RetryState {
   /** The serialized request. */
   bytes!: Uint8Array;
+  /** Whether the request may be sent again after an attempt with an unknown effect. */
+  readonly isIdempotent: boolean;
   readonly #request: Request;
   readonly #isWrite: boolean;
   readonly #started: number;
@@ -74,7 +85,6 @@ export class RetryState {
   /** The request ID, if it was allocated here and must be released. */
   #ownId: RequestId | undefined;
 
-  /** A request is a write if it has a `requestId` field. */
   constructor(
     private readonly shared: SharedState,
     private readonly method: DescMethodUnary,
@@ -84,7 +94,8 @@ export class RetryState {
   ) {
     checkTimeout(timeout);
     this.#request = request;
-    this.#isWrite = "requestId" in method.input.field;
+    this.#isWrite = "requestId" in method.input.field && !isReadOnlyTransaction(request);
+    this.isIdempotent = !hasIncrements(this.#request.change);
     this.#started = clock();
     this.#serialize();
   }
@@ -96,6 +107,8 @@ export class RetryState {
     this.#index = this.#pick();
     this.#visited.add(this.#index);
     this.#attempts++;
+    // No attempt can follow one that times out.
+    if (!this.isIdempotent) return { index: this.#index, timeout: Math.max(1, left) };
     return { index: this.#index, timeout: Math.max(1, Math.min(left, ATTEMPT_MS * 2 ** Math.min(this.#timeouts, 16))) };
   }
 
@@ -138,6 +151,7 @@ export class RetryState {
       this.#serialize();
       return 0;
     }
+    if (this.#maybeApplied && !this.isIdempotent) throw this.#error(failure);
     if (delay === undefined || (delay > 0 && delay + RETRY_MS_MIN >= this.#left())) throw this.#error(failure);
     return jittered(delay);
   }
@@ -212,7 +226,7 @@ export class RetryState {
   #canReassignId(failure: Failure): boolean {
     const isTooOld = failure.rejection?.reason === "BELOW_WINDOW" && failure.rejection.effect !== "none";
     return (
-      (isTooOld || isReusedId(failure)) &&
+      ((isTooOld && this.isIdempotent) || isReusedId(failure)) &&
       this.#ownId !== undefined &&
       !this.#maybeApplied &&
       this.#idChanges < ID_CHANGES_MAX
@@ -234,6 +248,11 @@ export class RetryState {
     const waited = this.clock() - this.#started;
     return noResponse(this.#bestFailure?.problem ?? "timed out", waited, this.shared.endpoints, this.#outcome(last));
   }
+}
+
+function isReadOnlyTransaction(request: Message): boolean {
+  if (!isMessage(request, TxnRequestSchema)) return false;
+  return [...request.then, ...request.otherwise].every(({ operation }) => operation.case === "get");
 }
 
 /** Whether the server rejected the attempt because its request ID belongs to a different write. */

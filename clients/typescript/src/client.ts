@@ -1,12 +1,25 @@
 // The client API. Endpoint selection and retries are in attempts.ts.
 import type { DescMessage, DescMethodUnary, MessageInitShape } from "@bufbuild/protobuf";
-import { type Deleted, Entry, Got, readReceipt, type ScanPage, type Swapped, type Written } from "./responses.js";
-import { invalid, type RequestId } from "./errors.js";
-import { Lease, Lock, type LockOptions } from "./leases.js";
+import { type Deleted, Entry, Got, readReceipt, type Swapped, type Updated, type Written } from "./responses.js";
+import { type Change, encodeChange, readTyped, Typed } from "./changes.js";
+import { LiveConfig, type LiveConfigOptions } from "./config/live.js";
+import { Election } from "./elections.js";
+import type { RequestId } from "./errors.js";
+import { Lease, leaseId, Lock, type LockOptions } from "./leases.js";
 import { parseLadder } from "./levels.js";
 import { type RpcResponse, Link } from "./link.js";
 import { type ConnectOptions, checkKeyspace, readOptions } from "./options.js";
-import { type ConsistencySchema, type ExpectSchema, Kv } from "./proto/quorate/v1/kv_pb.js";
+import { type ConsistencySchema, Kv } from "./proto/quorate/v1/kv_pb.js";
+import { Scan } from "./scan.js";
+import { encodeMatch, type Match } from "./terms.js";
+import {
+  encodeExpected,
+  encodeTransaction,
+  type Expected,
+  readTransaction,
+  type Transaction,
+  type TransactionResult,
+} from "./transactions.js";
 import { type Data, data, ttlMillis } from "./values.js";
 import { Watch, type WatchOptions } from "./watch.js";
 
@@ -64,9 +77,6 @@ export interface DeleteOptions extends WriteOptions {
   context?: Uint8Array;
 }
 
-/** The expected state of a key: a value, a revision, or absence. */
-export type Expected = { expect: Data } | { revision: bigint } | { absent: true };
-
 export type CompareAndSetOptions = Omit<PutOptions, "context"> & Expected;
 
 export interface ScanOptions extends RequestOptions {
@@ -83,6 +93,16 @@ export interface ScanOptions extends RequestOptions {
   /** Read at this revision. */
   at?: bigint;
 }
+
+export interface QueryOptions extends Omit<ScanOptions, "start" | "end" | "reverse"> {
+  /** Return only the keys that start with this prefix. */
+  prefix?: Data;
+}
+
+export type TransactionOptions = Omit<WriteOptions, "fence">;
+
+/** The `ttl` applies to the parts that an update adds. An existing counter keeps its expiry. */
+export type UpdateOptions = RequestOptions & Pick<PutOptions, "ttl" | "context">;
 
 /**
  * Creates a client. Connections are opened lazily, so this succeeds even if no server is running. Throws a QuorateError
@@ -147,15 +167,15 @@ abstract class Operations {
   }
 
   /**
-   * Writes a key if it has the value `expect`, has the given `revision`, or is `absent`. Set exactly one of the three.
-   * If the comparison fails, the result has the current entry.
+   * Writes a key if it has the value `expect`, has the given `revision`, or is `absent` or `present`. Set exactly one
+   * of them. If the comparison fails, the result has the current entry.
    */
   async compareAndSet(key: Data, value: Data, options: CompareAndSetOptions): Promise<Swapped> {
     const request = {
       keyspace: this.keyspaceName,
       key: data(key, "key"),
       value: data(value, "value"),
-      expect: expected(options),
+      expect: encodeExpected(options),
       ttlMs: ttlMillis(options.ttl),
       lease: leaseId(options.lease),
       requestId: options.requestId,
@@ -170,8 +190,6 @@ abstract class Operations {
    * from one snapshot, and the timeout applies to each page.
    */
   scan(prefix: Data = "", options: ScanOptions = {}): Scan {
-    const { limit = Infinity } = options;
-    if (!(limit >= 0)) throw invalid("limit", `${limit}; allowed: 0 or more`);
     const request = {
       keyspace: this.keyspaceName,
       prefix: data(prefix, "prefix"),
@@ -183,11 +201,60 @@ abstract class Operations {
     };
     const level = options.level ?? this.levelOfReads;
     this.consistency(level); // Validate the level now instead of on the first page.
-    return new Scan(async (pageToken, left) => {
-      // 0 requests a full page. A page reaches its size limit long before 2^32 entries.
-      const page = { ...request, pageToken, limit: left < 2 ** 32 ? left : 0, consistency: this.consistency(level) };
-      return this.run(Kv.method.scan, page, options);
-    }, limit);
+    return new Scan((pageToken, limit) => {
+      return this.run(Kv.method.scan, { ...request, pageToken, limit, consistency: this.consistency(level) }, options);
+    }, options.limit);
+  }
+
+  /**
+   * Iterates over the keys that a secondary index finds, ordered by term and then by key. Pages are fetched as in
+   * `scan`. Rejects with the reason `INDEX_NOT_FOUND` or `INDEX_BUILDING` if the index is not ready.
+   */
+  query(index: string, match: Match, options: QueryOptions = {}): Scan {
+    const request = {
+      keyspace: this.keyspaceName,
+      index,
+      terms: encodeMatch(match),
+      prefix: data(options.prefix ?? "", "prefix"),
+      keysOnly: options.keysOnly,
+      atRevision: options.at,
+    };
+    const level = options.level ?? this.levelOfReads;
+    // To the server, no terms would mean all terms.
+    const entriesMax = request.terms.length > 0 ? options.limit : 0;
+    return new Scan((pageToken, limit) => {
+      return this.run(Kv.method.query, { ...request, pageToken, limit, consistency: this.consistency(level) }, options);
+    }, entriesMax);
+  }
+
+  /** Executes a transaction atomically. A failed condition is not an error; check `succeeded`. */
+  async transaction(transaction: Transaction, options: TransactionOptions = {}): Promise<TransactionResult> {
+    const request = {
+      keyspace: this.keyspaceName,
+      ...encodeTransaction(transaction),
+      requestId: options.requestId,
+      consistency: this.consistency(options.level),
+    };
+    return readTransaction(transaction, await this.run(Kv.method.txn, request, options));
+  }
+
+  /**
+   * Changes a counter, set or map. Read it with `get`, in `typed`. Rejects with the reason `POLICY_MISMATCH` unless the
+   * keyspace has the matching conflict policy.
+   *
+   * A change that contains an increment is not retried once it may have been received: its effect is then `unknown`.
+   */
+  async update(key: Data, change: Change, options: UpdateOptions = {}): Promise<Updated> {
+    const request = {
+      keyspace: this.keyspaceName,
+      key: data(key, "key"),
+      change: encodeChange(change),
+      ttlMs: ttlMillis(options.ttl),
+      context: options.context,
+      consistency: this.consistency(options.level),
+    };
+    const { typed, receipt } = await this.run(Kv.method.update, request, options);
+    return { typed: readTyped(typed) ?? new Typed({}), receipt: readReceipt(receipt) };
   }
 
   /** @internal */
@@ -259,7 +326,22 @@ export class Client extends Operations {
    * the wait times out.
    */
   lock(name: Data, options: LockOptions = {}): Promise<Lock> {
-    return Lock.take(this, this.link, name, options);
+    return Lock.take(this, name, options);
+  }
+
+  /** Returns the election stored in the key `name`. Candidates of `quorate elect` take part too. */
+  election(name: Data): Election {
+    return new Election(this, data(name, "name"));
+  }
+
+  /**
+   * Reads the configuration under `prefix`, at most 64 MiB, and keeps it current until it is closed. The process
+   * reports its version and health, and takes part in staged rollouts.
+   *
+   * Rejects if there are no values to start with, or with the error of the first `onChange`.
+   */
+  liveConfig(prefix: string, options: LiveConfigOptions = {}): Promise<LiveConfig> {
+    return LiveConfig.open(this, this.link.settings.endpoints, prefix, options);
   }
 }
 
@@ -293,47 +375,4 @@ export class Session extends Operations {
     if (response.receipt?.sessionToken.length) this.sessionToken = response.receipt.sessionToken;
     return response;
   }
-}
-
-type ReadPage = (pageToken: Uint8Array, left: number) => Promise<RpcResponse<typeof Kv.method.scan.output>>;
-
-/** An iterable over the entries of a scan. Use `pages` to also get the receipts. */
-export class Scan implements AsyncIterable<Entry> {
-  /** @internal */
-  constructor(
-    private readonly read: ReadPage,
-    private readonly limit: number,
-  ) {}
-
-  async *[Symbol.asyncIterator](): AsyncGenerator<Entry, void, void> {
-    for await (const page of this.pages()) yield* page.entries;
-  }
-
-  /** Iterates over the pages, fetching each on demand. */
-  async *pages(): AsyncGenerator<ScanPage, void, void> {
-    let left = this.limit;
-    let pageToken: Uint8Array = new Uint8Array();
-    while (left > 0) {
-      const response = await this.read(pageToken, left);
-      const entries = response.entries.slice(0, left).map((item) => new Entry(item));
-      yield { entries, revision: response.atRevision, receipt: readReceipt(response.receipt) };
-      if (response.nextPageToken.length === 0) return;
-      left -= entries.length;
-      pageToken = response.nextPageToken;
-    }
-  }
-}
-
-function leaseId(lease: Lease | bigint | undefined): bigint | undefined {
-  return lease instanceof Lease ? lease.id : lease;
-}
-
-function expected(options: object): MessageInitShape<typeof ExpectSchema> {
-  const { expect, revision, absent }: { expect?: Data; revision?: bigint; absent?: boolean } = options;
-  if ([expect !== undefined, revision !== undefined, absent === true].filter(Boolean).length !== 1) {
-    throw invalid("expect", "set exactly one of expect, revision and absent");
-  }
-  if (expect !== undefined) return { state: { case: "value", value: data(expect, "expect") } };
-  if (revision !== undefined) return { state: { case: "revision", value: revision } };
-  return { state: { case: "absent", value: true } };
 }

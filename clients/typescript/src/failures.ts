@@ -17,6 +17,7 @@ const TRANSIENT = new Set([
   "NODE_STOPPING",
   "HOLDERS_MISSING",
   "RANGE_MOVED",
+  "INDEX_BUILDING",
 ]);
 const PERMANENT = new Set([
   "KEY_EMPTY",

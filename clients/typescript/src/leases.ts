@@ -5,13 +5,12 @@
 // created the lock's key, and reject stale holders.
 import { uptime } from "node:os";
 import { setTimeout as pause } from "node:timers/promises";
-import type { MessageInitShape } from "@bufbuild/protobuf";
 import { jittered } from "./attempts.js";
 import type { Client } from "./client.js";
 import { QuorateError } from "./errors.js";
 import type { Link } from "./link.js";
-import { Kv, type OperationSchema } from "./proto/quorate/v1/kv_pb.js";
 import { Lease as Service } from "./proto/quorate/v1/lease_pb.js";
+import type { Operation } from "./transactions.js";
 import { type Data, data, ttlMillis } from "./values.js";
 import type { Watch } from "./watch.js";
 
@@ -23,7 +22,12 @@ const RENEW_RETRY_MS = 100;
 const SUSPEND_CHECK_MS = 1000;
 const LOCK_TTL_MS_DEFAULT = 10_000;
 /** A waiter is notified when the lock is released, but also polls at this interval. */
-const LOCK_POLL_MS = 2000;
+export const LOCK_POLL_MS = 2000;
+/**
+ * A holder reads its lock's key at this interval, because other clients can delete or overwrite it. A watch would keep
+ * the process running.
+ */
+const LOCK_CHECK_MS = 1000;
 
 const started = uptime() * 1000 - performance.now();
 let suspended = 0;
@@ -115,6 +119,10 @@ export class Lease {
   }
 }
 
+export function leaseId(lease: Lease | bigint | undefined): bigint | undefined {
+  return lease instanceof Lease ? lease.id : lease;
+}
+
 export interface LockOptions {
   /** Identifies the holder to readers of the lock's key. */
   value?: Data;
@@ -131,17 +139,21 @@ export interface LockOptions {
  * lock is still held.
  */
 export class Lock {
+  readonly #lost = new AbortController();
+
   private constructor(
-    private readonly link: Link,
-    private readonly keyspace: string,
+    private readonly client: Client,
     private readonly name: Uint8Array,
     private readonly lease: Lease,
     /** The fencing token, which increases with each holder. */
     readonly token: bigint,
-  ) {}
+  ) {
+    lease.signal.addEventListener("abort", () => this.#lost.abort(lease.signal.reason));
+    void this.#checkKey();
+  }
 
   /** @internal */
-  static async take(client: Client, link: Link, name: Data, options: LockOptions): Promise<Lock> {
+  static async take(client: Client, name: Data, options: LockOptions): Promise<Lock> {
     const { value = "", ttl = LOCK_TTL_MS_DEFAULT, wait = Infinity, signal } = options;
     const key = data(name, "name");
     const until = performance.now() + wait;
@@ -151,7 +163,7 @@ export class Lock {
     try {
       for (;;) {
         const swapped = await client.compareAndSet(key, value, { absent: true, lease, signal });
-        if (swapped.succeeded) return new Lock(link, client.keyspaceName, key, lease, swapped.revision);
+        if (swapped.succeeded) return new Lock(client, key, lease, swapped.revision);
         const left = until - performance.now();
         if (left <= 0) {
           const message = `failed to acquire the lock within ${wait} ms`;
@@ -176,19 +188,23 @@ export class Lock {
     }
   }
 
-  /** Aborted when the lock can no longer be relied on. */
+  /**
+   * Aborted when the lock is released or its lease is lost (reason `LEASE_LOST`), or its key is deleted or overwritten
+   * (`LOCK_LOST`). The key is checked once a second.
+   */
   get signal(): AbortSignal {
-    return this.lease.signal;
+    if (this.lease.signal.aborted) this.#lost.abort(this.lease.signal.reason);
+    return this.#lost.signal;
   }
 
   /** Writes a key and returns its revision. Rejects with the reason `LOCK_LOST` if the lock is no longer held. */
   put(key: Data, value: Data): Promise<bigint> {
-    return this.#write({ case: "put", value: { key: data(key, "key"), value: data(value, "value") } });
+    return this.#write({ put: key, value });
   }
 
   /** Deletes a key. Rejects with the reason `LOCK_LOST` if the lock is no longer held. */
   delete(key: Data): Promise<bigint> {
-    return this.#write({ case: "delete", value: { key: data(key, "key") } });
+    return this.#write({ delete: key });
   }
 
   /** Releases the lock. */
@@ -200,13 +216,28 @@ export class Lock {
     await this.unlock();
   }
 
-  async #write(operation: MessageInitShape<typeof OperationSchema>["operation"]): Promise<bigint> {
-    const { succeeded, revision } = await this.link.run(Kv.method.txn, {
-      keyspace: this.keyspace,
-      compare: [{ key: this.name, expect: { state: { case: "revision", value: this.token } } }],
-      then: [{ operation }],
-    });
+  async #checkKey(): Promise<void> {
+    const { signal } = this;
+    while (!signal.aborted) {
+      try {
+        await pause(LOCK_CHECK_MS, undefined, { signal, ref: false });
+        const { revision } = await this.client.get(this.name, { level: "linearizable", signal });
+        if (revision !== this.token) this.#loseKey();
+      } catch {
+        // If the cluster stays unavailable, the lease is lost instead.
+      }
+    }
+  }
+
+  #loseKey(): void {
+    this.#lost.abort(new QuorateError("the lock's key was deleted or overwritten", { reason: "LOCK_LOST" }));
+  }
+
+  async #write(operation: Operation): Promise<bigint> {
+    const compare = [{ key: this.name, revision: this.token }];
+    const { succeeded, revision } = await this.client.transaction({ compare, then: [operation] });
     if (succeeded) return revision;
+    this.#loseKey();
     throw new QuorateError("the lock is no longer held; nothing was written", { reason: "LOCK_LOST" });
   }
 }

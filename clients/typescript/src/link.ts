@@ -10,7 +10,7 @@ import {
 import type { ServiceError } from "@grpc/grpc-js";
 import { RetryState, SharedState } from "./attempts.js";
 import { Endpoints } from "./endpoints.js";
-import { readFailure } from "./failures.js";
+import { type Failure, readFailure } from "./failures.js";
 import { FROZEN, Liveness } from "./liveness.js";
 import type { Settings } from "./options.js";
 import type { Receipt } from "./proto/quorate/v1/kv_pb.js";
@@ -36,24 +36,42 @@ export class Link {
     const retry = new RetryState(this.shared, method, create(method.input, request), timeout);
     try {
       while (!this.transport.isEnded(signal)) {
-        const { index, timeout } = retry.begin();
-        let liveness: Liveness | undefined;
-        try {
-          const call = this.transport.call(index, method, retry.bytes, timeout, signal);
-          liveness = new Liveness(this.transport, this.shared.endpoints, retry.target(), call.cancel);
-          const response = (await call.response.finally(() => liveness?.stop())) as RpcResponse<O>;
-          retry.succeeded(response.receipt);
-          return response;
-        } catch (error) {
-          const failure = liveness?.isFrozen ? FROZEN : readFailure(error as ServiceError);
-          if (this.transport.isEnded(signal)) throw retry.abortError(signal, failure);
-          // If the signal interrupts the delay, the loop condition ends the request.
-          await pause(retry.failed(failure), undefined, { signal }).catch(() => {});
+        const result = await this.#attempt(method, retry, signal);
+        if ("response" in result) {
+          retry.succeeded(result.response.receipt);
+          return result.response;
         }
+        if (this.transport.isEnded(signal)) throw retry.abortError(signal, result);
+        // If the signal interrupts the delay, the loop condition ends the request.
+        await pause(retry.failed(result), undefined, { signal }).catch(() => {});
       }
       throw retry.abortError(signal);
     } finally {
       retry.close();
+    }
+  }
+
+  async #attempt<O extends DescMessage>(
+    method: DescMethodUnary<DescMessage, O>,
+    retry: RetryState,
+    signal: AbortSignal | undefined,
+  ): Promise<{ response: RpcResponse<O> } | Failure> {
+    const { transport, shared } = this;
+    const { index, timeout } = retry.begin();
+    if (!retry.isIdempotent) {
+      const isAlive = await Liveness.check(transport, shared.endpoints, retry.target(), signal);
+      if (!isAlive || transport.isEnded(signal)) return { ...FROZEN, isSent: false };
+    }
+    const target = retry.target();
+    let liveness: Liveness | undefined;
+    try {
+      const call = transport.call(index, method, retry.bytes, Math.max(1, Math.min(timeout, target.left)), signal);
+      if (retry.isIdempotent) liveness = new Liveness(transport, shared.endpoints, target, call.cancel);
+      return { response: (await call.response) as RpcResponse<O> };
+    } catch (error) {
+      return liveness?.isFrozen ? FROZEN : readFailure(error as ServiceError);
+    } finally {
+      liveness?.stop();
     }
   }
 }

@@ -13,6 +13,8 @@ import type { Transport } from "./transport.js";
 const PROBES_PER_DEADLINE = 8;
 const PROBE_DELAY_MS_MIN = 10;
 const PROBE_DELAY_MS_MAX = 250;
+/** A request that cannot be retried is preceded by a health check, unless its endpoint responded within this time. */
+const RESPONSE_FRESHNESS_MS = 1000;
 
 /** The failure of an attempt that was abandoned. */
 export const FROZEN: Failure = {
@@ -45,6 +47,28 @@ export class Liveness {
   ) {
     this.#delay = Math.max(PROBE_DELAY_MS_MIN, Math.min(target.left / PROBES_PER_DEADLINE, PROBE_DELAY_MS_MAX));
     if (target.alternatives.length > 0) this.#wait();
+  }
+
+  /** Whether a request that cannot be retried may be sent to the endpoint. */
+  static async check(
+    transport: Transport,
+    endpoints: Endpoints,
+    target: Target,
+    signal?: AbortSignal,
+  ): Promise<boolean> {
+    if (target.alternatives.length === 0 || endpoints.respondedWithin(target.index, RESPONSE_FRESHNESS_MS)) return true;
+    return new Promise((resolve) => {
+      const probe = transport.probe(target.index, (hasResponded) => {
+        liveness.stop();
+        clearTimeout(timer);
+        signal?.removeEventListener("abort", cancel);
+        resolve(hasResponded);
+      });
+      const cancel = () => probe.cancel();
+      const liveness = new Liveness(transport, endpoints, target, cancel);
+      const timer = setTimeout(cancel, target.left);
+      signal?.addEventListener("abort", cancel);
+    });
   }
 
   stop(): void {

@@ -5,6 +5,8 @@ import { ChannelCredentials, Metadata } from "@grpc/grpc-js";
 import { checkTimeout } from "./attempts.js";
 import { invalid, QuorateError } from "./errors.js";
 import { parseDuration } from "./levels.js";
+import { loadContext } from "./saved-context.js";
+import { decodeFile } from "./values.js";
 
 const ENDPOINT_DEFAULT = "127.0.0.1:7450";
 const ENDPOINTS_MAX = 64;
@@ -36,6 +38,11 @@ export interface ConnectOptions {
    * QUORATE_ACCESS_TOKEN.
    */
   accessToken?: string;
+  /**
+   * The name of a context saved by `quorate login`, which supplies the endpoints and credentials that are not set
+   * otherwise. Defaults to QUORATE_CONTEXT, then to the current context unless endpoints or certificates are set.
+   */
+  context?: string;
 }
 
 /** The validated arguments of `connect`. */
@@ -52,20 +59,24 @@ export interface Settings {
 
 /** Validates the arguments of `connect` and applies defaults. */
 export function readOptions(options: ConnectOptions, env: NodeJS.ProcessEnv = process.env): Settings {
-  const endpoints = options.endpoints ?? (env.QUORATE_ENDPOINTS || ENDPOINT_DEFAULT);
-  const addresses = typeof endpoints === "string" ? endpoints.split(",") : endpoints;
+  let endpoints = options.endpoints ?? (env.QUORATE_ENDPOINTS || undefined);
+  let certsDir = options.certsDir ?? (env.QUORATE_CERTS_DIR || undefined);
+  const context = options.context || env.QUORATE_CONTEXT;
+  const saved = context || (endpoints ?? certsDir) === undefined ? loadContext(context, env.HOME) : undefined;
+  endpoints ??= saved?.endpoints ?? ENDPOINT_DEFAULT;
+  certsDir ??= saved?.certsDir;
+  const addresses = (typeof endpoints === "string" ? endpoints.split(",") : endpoints).map((item) => item.trim());
+  // A login token is sent only to the nodes that it was saved for.
+  const secret = saved?.endpoints.join() === addresses.join() ? saved.secret : undefined;
   const timeout = env.QUORATE_TIMEOUT ? parseDuration(env.QUORATE_TIMEOUT, "timeout") : TIMEOUT_MS_DEFAULT;
-  const certsDir = options.certsDir ?? (env.QUORATE_CERTS_DIR || undefined);
-  const credentials = certsDir === undefined ? undefined : readCredentials(certsDir, options.user || env.QUORATE_USER);
+  const user = options.user || env.QUORATE_USER || saved?.user;
+  const credentials = certsDir === undefined ? undefined : readCredentials(certsDir, user);
   return {
-    endpoints: checkEndpoints(
-      addresses.map((item) => item.trim()),
-      credentials !== undefined,
-    ),
+    endpoints: checkEndpoints(addresses, credentials !== undefined),
     keyspace: checkKeyspace(options.keyspace ?? (env.QUORATE_KEYSPACE || "default")),
     timeout: checkTimeout(options.timeout ?? timeout),
     credentials,
-    metadata: bearer(options.accessToken ?? (env.QUORATE_ACCESS_TOKEN || undefined)),
+    metadata: bearer(options.accessToken ?? (env.QUORATE_ACCESS_TOKEN || secret)),
   };
 }
 
@@ -119,10 +130,7 @@ function readCredentials(dir: string, user: string | undefined): ChannelCredenti
 
 /** Reads a PEM file as UTF-8 without byte-order marks, indentation or carriage returns. */
 export function readPem(path: string): Buffer {
-  const bytes = readFileSync(path);
-  const mark = bytes.subarray(0, 2).toString("hex");
-  if (mark === "feff") bytes.swap16();
-  const text = bytes.toString(mark === "feff" || mark === "fffe" ? "utf16le" : "utf8");
+  const text = decodeFile(readFileSync(path));
   // Concatenated files may have a byte-order mark, or no line break, before a block.
   const lines = text.replaceAll("----------BEGIN ", "-----\n-----BEGIN ").split(/[\r\n\ufeff]/);
   return Buffer.from(lines.flatMap((line) => (line.trim() ? `${line.trim()}\n` : [])).join(""));

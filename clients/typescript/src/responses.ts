@@ -1,10 +1,9 @@
 // Response types, and their conversion from protobuf messages.
 import { create } from "@bufbuild/protobuf";
+import { readTyped, type Typed } from "./changes.js";
 import { levelText } from "./levels.js";
 import * as kv from "./proto/quorate/v1/kv_pb.js";
-
-// Keep a byte order mark: it is part of the value.
-const utf8 = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
+import { text } from "./values.js";
 
 /** Describes how a request was served, including the consistency level achieved. */
 export interface Receipt {
@@ -77,12 +76,12 @@ export class Entry {
 
   /** The key as text. Throws a TypeError if it is not UTF-8. */
   get keyText(): string {
-    return utf8.decode(this.key);
+    return text(this.key);
   }
 
   /** The value as text. Throws a TypeError if it is not UTF-8. */
   get text(): string {
-    return utf8.decode(this.value);
+    return text(this.value);
   }
 }
 
@@ -98,6 +97,8 @@ export class Got {
   readonly expiresAt: Date | undefined;
   /** Other values that were written concurrently with this one. */
   readonly siblings: readonly Entry[];
+  /** The state of a counter, set or map, or undefined for a plain value. */
+  readonly typed: Typed | undefined;
   /** Whether none of the queried nodes was a replica of the key, so the result may be incomplete. */
   readonly partial: boolean;
   readonly receipt: Receipt;
@@ -107,13 +108,14 @@ export class Got {
     this.revision = wire.entry?.revision ?? 0n;
     this.expiresAt = time(wire.entry?.expiresAt ?? 0n);
     this.siblings = wire.siblings.map((item) => new Entry(item));
+    this.typed = readTyped(wire.typed);
     this.partial = wire.partial;
     this.receipt = readReceipt(wire.receipt);
   }
 
   /** The value as text, or undefined if the key does not exist. Throws a TypeError if it is not UTF-8. */
   get text(): string | undefined {
-    return this.value && utf8.decode(this.value);
+    return this.value && text(this.value);
   }
 }
 
@@ -146,7 +148,14 @@ export interface Swapped {
   readonly receipt: Receipt;
 }
 
-/** One page of a scan. */
+/** The result of updating a counter, set or map. */
+export interface Updated {
+  /** The resulting state on the node that accepted the update. */
+  readonly typed: Typed;
+  readonly receipt: Receipt;
+}
+
+/** One page of a scan or an index query. */
 export interface ScanPage {
   readonly entries: readonly Entry[];
   /** The revision of the snapshot that all pages are read from. */

@@ -4,6 +4,7 @@ import { create, type MessageInitShape, type MessageShape, toBinary } from "@buf
 import type { ClientReadableStream, ServiceError } from "@grpc/grpc-js";
 import { Entry } from "./responses.js";
 import { backoff, jittered, type SharedState, noResponse, RETRY_AFTER_MS_MAX } from "./attempts.js";
+import { readTyped, type Typed } from "./changes.js";
 import { abortError, QuorateError } from "./errors.js";
 import { type Failure, isNodeSpecific, readFailure, moreInformative } from "./failures.js";
 import { FROZEN, Liveness } from "./liveness.js";
@@ -47,11 +48,14 @@ export class WatchEvent {
   readonly previous: Entry | undefined;
   /** Other values that were written concurrently with this one. */
   readonly siblings: readonly Entry[];
+  /** The state of a counter, set or map, or undefined for a plain value. */
+  readonly typed: Typed | undefined;
 
   constructor(event: wire.WatchEvent) {
     this.kind = event.kind === wire.WatchEvent_Kind.DELETE ? "delete" : "put";
     this.entry = new Entry(event.entry!);
     this.previous = event.previous && new Entry(event.previous);
+    this.typed = readTyped(event.typed);
     this.siblings = event.siblings.map((item) => new Entry(item));
   }
 

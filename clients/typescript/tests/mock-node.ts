@@ -4,7 +4,7 @@ import { Metadata, Server, ServerCredentials, type ServerUnaryCall, status } fro
 import { ErrorInfoSchema, StatusSchema } from "../src/proto/error_details_pb.js";
 import { Kv, type RequestId } from "../src/proto/quorate/v1/kv_pb.js";
 
-type Method = "get" | "put";
+type Method = "get" | "put" | "update" | "txn";
 type Request<M extends Method> = (typeof Kv.method)[M]["input"] extends infer I ? I : never;
 type Call = ServerUnaryCall<unknown, unknown>;
 

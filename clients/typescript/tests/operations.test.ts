@@ -205,7 +205,7 @@ describe("a cluster", { skip }, () => {
   test("readme examples print the expected output", () => {
     const readme = readFileSync(new URL("../../README.md", import.meta.url), "utf8");
     const examples = [...readme.matchAll(/```js\n(.*?)```/gs)].map((it) => it[1]);
-    assert.equal(examples.length, 2);
+    assert.equal(examples.length, 3);
     // Write the file inside the package, so that importing it by name resolves.
     const file = fileURLToPath(new URL("../example.mjs", import.meta.url));
     const env = { ...process.env, QUORATE_ENDPOINTS: cluster.endpoints.join(",") };
@@ -256,7 +256,9 @@ test("secure cluster requires certificates", { skip }, async () => {
   const certsDir = cluster.ready.certs!;
   const caAlone = mkdtempSync(join(tmpdir(), "quorate-typescript-"));
   copyFileSync(join(certsDir, "ca.crt"), join(caAlone, "ca.crt"));
-  const [client, nobody, plain] = [{ certsDir }, { certsDir: caAlone }, {}].map((item) => connect({ endpoints, ...item }));
+  const [client, nobody, plain] = [{ certsDir }, { certsDir: caAlone }, {}].map((item) =>
+    connect({ endpoints, ...item }),
+  );
   try {
     await client.put("k", "v");
     assert.equal((await client.get("k")).text, "v");

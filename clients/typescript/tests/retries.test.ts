@@ -156,3 +156,34 @@ test("a slow request at a running endpoint is not abandoned", async () => {
   await failureOf(client(nodes).put("k", "v", { timeout: 800 }));
   assert.equal(nodes[1].requests.length, 0);
 });
+
+test("only updates without increments are retried after a lost response", async () => {
+  let calls = 0;
+  const failOnce = () => (++calls === 1 ? lost() : {});
+  const updater = client([await start("update", failOnce), await start("update", failOnce)]);
+  await updater.update("k", { add: ["a"] });
+  for (const change of [{ increment: 1 }, { fields: { a: { increment: 1n } } }]) {
+    calls = 0;
+    assert.equal((await failureOf(updater.update("k", change))).effect, "unknown");
+    assert.equal(calls, 1);
+  }
+});
+
+test("lost result of a transaction is not a missing key", async () => {
+  const results = [{}, { error: { reason: "REVISION_COLLECTED" } }];
+  const node = await start("txn", () => ({ succeeded: true, results }));
+  const { reason, effect } = await failureOf(client([node]).transaction({ then: [{ delete: "a" }, { get: "b" }] }));
+  assert.deepEqual([reason, effect], ["REVISION_COLLECTED", "applied"]);
+});
+
+test("malformed transactions, changes and terms are not sent", async () => {
+  const strict = client([await start("txn", () => ({}))]);
+  const expected = { reason: "FIELD_INVALID" };
+  for (const transaction of [{ if: [] }, { compare: [{ key: "k" }] }, { then: [{ get: "a", delete: "b" }] }]) {
+    await assert.rejects(strict.transaction(transaction as never), expected);
+  }
+  for (const change of [{ increment: 0.5 }, { increment: 2n ** 63n }, { add: "ab" }, { add: [], remove: [] }, 1]) {
+    await assert.rejects(strict.update("k", change as never), expected);
+  }
+  for (const match of [undefined, null, NaN, {}]) assert.throws(() => strict.query("i", match as never), expected);
+});

@@ -1,0 +1,212 @@
+// Live configuration: delivers each version of a prefix to the program.
+import { setTimeout as pause } from "node:timers/promises";
+import { isDeepStrictEqual } from "node:util";
+import type { Client } from "../client.js";
+import { invalid, QuorateError } from "../errors.js";
+import { notifyChanges, Wakeup } from "../notify.js";
+import { text } from "../values.js";
+import { Copy } from "./copy.js";
+import { Reader, type Version } from "./reader.js";
+import { Reporter } from "./reporter.js";
+
+/** The interval between reads while no watch reports a change. */
+const REFRESH_MS = 4000;
+/** The delay between an event and the next read, so that one read covers a burst of changes. */
+const DEBOUNCE_MS = 50;
+const CACHE_MAX_AGE_MS_DEFAULT = 86_400_000;
+
+/**
+ * One immutable version of a configuration. Names are relative to the prefix, such as `db/host`. Logging it shows no
+ * values, because they may be secrets.
+ */
+export class ConfigValues {
+  readonly #values: ReadonlyMap<string, Uint8Array>;
+
+  /** @internal */
+  constructor(values: ReadonlyMap<string, Uint8Array>) {
+    this.#values = values;
+  }
+
+  /** The sorted names. */
+  get names(): string[] {
+    return [...this.#values.keys()].sort();
+  }
+
+  /** Returns a copy of a value, or undefined if it is missing. */
+  bytes(name: string): Uint8Array | undefined {
+    return this.#values.get(name)?.slice();
+  }
+
+  /** Returns a value as text, or undefined if it is missing. Throws a TypeError if it is not UTF-8. */
+  text(name: string): string | undefined {
+    const value = this.#values.get(name);
+    return value && text(value);
+  }
+}
+
+export interface LiveConfigOptions {
+  /**
+   * Called with the first version before `liveConfig` resolves, and then with each new one, never concurrently. If it
+   * throws or rejects, the previous values stay, the instance is unhealthy, and the call is retried within 4 s.
+   */
+  onChange?: (values: ConfigValues) => unknown;
+  /**
+   * The directory of the last-known-good copy, which is used if the cluster is unavailable at startup. Defaults to
+   * QUORATE_CACHE, then to no copy. The copy holds secrets in plaintext.
+   */
+  cacheDir?: string;
+  /** The maximum age of a usable copy, in milliseconds. Defaults to 24 hours. */
+  cacheMaxAge?: number;
+  /** Aborts the first read. */
+  signal?: AbortSignal;
+}
+
+/**
+ * A configuration that is kept current in the background. Created by `Client.liveConfig`. It keeps its values while the
+ * cluster is unavailable, and keeps the process running until it or its client is closed.
+ */
+export class LiveConfig {
+  readonly #reader: Reader;
+  readonly #reporter = new Reporter();
+  readonly #copy: Copy | undefined;
+  readonly #onChange: LiveConfigOptions["onChange"];
+  readonly #closed = new AbortController();
+  #reporting: Promise<void> | undefined;
+  #saving: Promise<void> | undefined;
+  #values = new ConfigValues(new Map());
+  /** Undefined until a delivery succeeds. A failed one may have changed the program's state in part. */
+  #delivered: Version["values"] | undefined;
+  #readAt = 0;
+  #isCached = false;
+  #error: unknown;
+
+  private constructor(reader: Reader, endpoints: readonly string[], options: LiveConfigOptions) {
+    const { cacheDir = process.env.QUORATE_CACHE, cacheMaxAge = CACHE_MAX_AGE_MS_DEFAULT } = options;
+    if (!(cacheMaxAge > 0)) throw invalid("cacheMaxAge", `${cacheMaxAge} ms; allowed: more than 0`);
+    this.#reader = reader;
+    this.#copy = cacheDir ? new Copy(cacheDir, cacheMaxAge, endpoints, reader) : undefined;
+    this.#onChange = options.onChange;
+  }
+
+  /** @internal */
+  static async open(
+    client: Client,
+    endpoints: readonly string[],
+    prefix: string,
+    options: LiveConfigOptions,
+  ): Promise<LiveConfig> {
+    const reader = new Reader(client, prefix);
+    const config = new LiveConfig(reader, endpoints, options);
+    await reader.read(options.signal).then(
+      (version) => config.#accept(version),
+      (error: unknown) => config.#startFromCopy(error),
+    );
+    void config.#follow();
+    return config;
+  }
+
+  /** The latest version that the program accepted. Keep it in a variable to read related names. */
+  get values(): ConfigValues {
+    return this.#values;
+  }
+
+  /** Whether the values are from the last-known-good copy, and the cluster has not confirmed them yet. */
+  get isCached(): boolean {
+    return this.#isCached;
+  }
+
+  /** The milliseconds since the values were last known to match the cluster. */
+  get age(): number {
+    return Math.max(0, Date.now() - this.#readAt);
+  }
+
+  /** Why the last refresh failed to read, deliver or save the values, or undefined. */
+  get error(): unknown {
+    return this.#error;
+  }
+
+  /** The name of this instance in `quorate config status`. */
+  get instance(): string {
+    return this.#reader.instance;
+  }
+
+  /**
+   * Reports that the current values do not work, which rolls back a rollout that delivered them. It lasts until
+   * `reportHealthy` or the next version. The first 200 characters of `detail` are stored and displayed, so it must not
+   * contain secrets.
+   */
+  reportFailure(detail: string): void {
+    this.#reporter.setFailure(detail || "the program reported a failure");
+  }
+
+  /** Withdraws `reportFailure`. A rollout that has reached this instance still fails. */
+  reportHealthy(): void {
+    this.#reporter.setFailure("");
+  }
+
+  /** Stops following the prefix, and removes the instance's report. The values remain readable. */
+  async close(): Promise<void> {
+    this.#closed.abort();
+    await Promise.allSettled([this.#reporting, this.#saving]);
+  }
+
+  async [Symbol.asyncDispose](): Promise<void> {
+    await this.close();
+  }
+
+  async #startFromCopy(error: unknown): Promise<void> {
+    if (this.#copy === undefined || !(error instanceof QuorateError && error.isRetryable)) throw error;
+    const version = await this.#copy.load().catch((problem: Error) => {
+      throw new QuorateError(`${error.message}; no usable last-known-good copy: ${problem.message}`, error);
+    });
+    await this.#deliver(version);
+    this.#isCached = true;
+    this.#error = error;
+  }
+
+  async #follow(): Promise<void> {
+    const { client, prefix, dir, rolloutKey } = this.#reader;
+    const { signal } = this.#closed;
+    const changed = new Wakeup();
+    void notifyChanges(client, { prefix }, changed, signal);
+    void notifyChanges(client, { key: rolloutKey }, changed, signal);
+    this.#reporting = this.#reporter.run(client, `${dir}instance/${this.instance}`, signal);
+    while (!signal.aborted) {
+      await changed.wait(REFRESH_MS, signal);
+      await pause(DEBOUNCE_MS);
+      try {
+        const version = await this.#reader.read(signal).catch((error: QuorateError) => {
+          if (error.reason === "CLOSED") this.#closed.abort();
+          throw error;
+        });
+        if (!signal.aborted) await this.#accept(version);
+      } catch (error) {
+        if (!signal.aborted) this.#error = error;
+      }
+    }
+  }
+
+  /** Delivers, reports and saves a version from the cluster. Rejects with the error of `onChange`. */
+  async #accept(version: Version): Promise<void> {
+    try {
+      await this.#deliver(version);
+    } finally {
+      if (version.progress) this.#reporter.setProgress(version.progress, this.#delivered === undefined);
+    }
+    this.#isCached = false;
+    this.#saving = version.progress?.rollout ? undefined : this.#copy?.save(version);
+    this.#error = await this.#saving?.catch((error: unknown) => error);
+  }
+
+  async #deliver(version: Version): Promise<void> {
+    if (!isDeepStrictEqual(version.values, this.#delivered)) {
+      const values = new ConfigValues(version.values);
+      this.#delivered = undefined;
+      this.reportHealthy();
+      await this.#onChange?.(values);
+      this.#delivered = version.values;
+      this.#values = values;
+    }
+    this.#readAt = version.readAt;
+  }
+}

@@ -1,0 +1,60 @@
+// Stores an instance's version and health under a lease.
+import type { Client } from "../client.js";
+import type { Lease } from "../leases.js";
+import { pauseAfter, RETRY_MS, Wakeup } from "../notify.js";
+import type { Progress } from "./reader.js";
+
+const REPORT_TTL_MS = 10_000;
+const DETAIL_MAX_CHARS = 200;
+
+export class Reporter {
+  readonly #changed = new Wakeup();
+  #progress: Progress | undefined;
+  // The causes of bad health, and the one that is reported. Empty means none.
+  #rejection = "";
+  #failure = "";
+  #detail = "";
+
+  setProgress(progress: Progress, isRejected: boolean): void {
+    if (this.#progress?.rollout !== progress.rollout) this.#detail = "";
+    this.#progress = progress;
+    this.#rejection = isRejected ? "the program rejected the values" : "";
+    this.#update();
+  }
+
+  setFailure(detail: string): void {
+    // Encoding replaces half of a surrogate pair, which would make the report invalid JSON for the cluster.
+    this.#failure = Buffer.from(detail.slice(0, DETAIL_MAX_CHARS)).toString();
+    this.#update();
+  }
+
+  /** Keeps the report in `key` current until `signal` is aborted, and then removes it. Never rejects. */
+  async run(client: Client, key: string, signal: AbortSignal): Promise<void> {
+    let lease: Lease | undefined;
+    let stored: string | undefined;
+    while (!signal.aborted) {
+      if (lease?.signal.aborted) lease = stored = undefined;
+      const report = JSON.stringify({ ...this.#progress, healthy: !this.#detail, detail: this.#detail });
+      if (this.#progress === undefined || report === stored) {
+        await this.#changed.wait(RETRY_MS, signal);
+        continue;
+      }
+      try {
+        lease ??= await client.lease(REPORT_TTL_MS, { signal });
+        await client.put(key, report, { lease, level: "linearizable", signal });
+        stored = report;
+      } catch (error) {
+        stored = undefined;
+        await pauseAfter(error, signal);
+      }
+    }
+    // If this fails, the report expires with the lease.
+    await lease?.revoke().catch(() => {});
+  }
+
+  #update(): void {
+    // A failure lasts for the whole rollout, so that the cluster cannot miss it.
+    if (!(this.#detail && this.#progress?.rollout)) this.#detail = this.#failure || this.#rejection;
+    this.#changed.set();
+  }
+}
