@@ -260,25 +260,26 @@ impl Client {
     /// watch fails before any change is seen.
     async fn has_moved_on(&self, fence: &Fence) -> bool {
         // The watch reports later changes, and the read sees earlier ones.
-        let watch = self.watch(WatchOptions::key(fence.name.clone())).await;
-        let options = ReadOptions {
-            ladder: Some(Level::Linearizable.into()),
-            ..ReadOptions::default()
-        };
-        if let Ok(got) = self.get_with(fence.name.clone(), options).await
-            && got.entry.map(|entry| entry.revision) != Some(fence.token)
-        {
-            return true;
-        }
-        let Ok(mut watch) = watch else {
-            return false;
-        };
+        let mut watch = self.watch(WatchOptions::key(fence.name.clone())).await;
         loop {
-            match watch.next().await {
+            let options = ReadOptions {
+                ladder: Some(Level::Linearizable.into()),
+                ..ReadOptions::default()
+            };
+            if let Ok(got) = self.get_with(fence.name.clone(), options).await
+                && got.entry.map(|entry| entry.revision) != Some(fence.token)
+            {
+                return true;
+            }
+            let Ok(watch) = &mut watch else {
+                return false;
+            };
+            match tokio::time::timeout(POLL_INTERVAL_WITH_WATCH, watch.next()).await {
                 // A lagging replica may still report events of earlier holders.
-                Ok(event) if event.entry.revision > fence.token => return true,
-                Ok(_) => {}
-                Err(_) => return false,
+                Ok(Ok(event)) if event.entry.revision > fence.token => return true,
+                // A silent watch proves nothing: its node may be partitioned.
+                Ok(Ok(_)) | Err(_) => {}
+                Ok(Err(_)) => return false,
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_proto::v1;
-use quorate_types::Revision;
+use quorate_types::{Effect, Revision};
 
 use crate::attempts::CallOptions;
 use crate::client::Client;
@@ -160,6 +160,7 @@ impl Client {
     /// As [`put`](Self::put); reason `RANGES_SPANNED` if the keys are in several ranges and not all
     /// nodes support cross-range transactions yet.
     pub async fn txn(&self, txn: Txn, options: WriteOptions) -> Result<TxnOutcome, ClientError> {
+        let (then_effect, otherwise_effect) = (effect_of(&txn.then), effect_of(&txn.otherwise));
         let compare = txn.compare.into_iter().map(|compare| v1::Compare {
             key: compare.key,
             expect: Some(compare.expect.into_wire()),
@@ -173,7 +174,8 @@ impl Client {
             request_id: None,
         });
         match self.run(request, CallOptions::write(&options)).await? {
-            Response::Txn(response) => Ok(response.into()),
+            Response::Txn(response) if response.succeeded => txn_outcome(response, then_effect),
+            Response::Txn(response) => txn_outcome(response, otherwise_effect),
             _ => Err(ClientError::malformed("a transaction response")),
         }
     }
@@ -212,6 +214,37 @@ impl Client {
             _ => Err(ClientError::malformed("a batch response")),
         }
     }
+}
+
+/// The effect of running one branch of a transaction.
+fn effect_of(operations: &[Operation]) -> Effect {
+    if operations
+        .iter()
+        .all(|operation| matches!(operation, Operation::Get { .. }))
+    {
+        Effect::None
+    } else {
+        Effect::Applied
+    }
+}
+
+/// Fails if the result of a replayed get is no longer retained, which must not look like a missing key.
+fn txn_outcome(mut wire: v1::TxnResponse, effect: Effect) -> Result<TxnOutcome, ClientError> {
+    let Some(error) = wire
+        .results
+        .iter_mut()
+        .find_map(|result| result.error.take())
+    else {
+        return Ok(wire.into());
+    };
+    let mut error = error_from_wire(error);
+    let branch = if wire.succeeded { "then" } else { "otherwise" };
+    error.message = format!(
+        "the transaction ran `{branch}`, but a result is lost: {}",
+        error.message
+    );
+    error.fate.effect = effect;
+    Err(ClientError::Server(Box::new(error)))
 }
 
 fn operation_done(mut wire: v1::OperationResult) -> Result<OperationDone, ClientError> {
@@ -271,5 +304,27 @@ impl PrefixDelete {
             progress(self.deleted);
         }
         Ok(self.deleted)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lost_result_of_a_transaction_is_not_a_missing_key() {
+        let lost = v1::OperationResult {
+            error: Some(v1::Error::default()),
+            ..v1::OperationResult::default()
+        };
+        let wire = v1::TxnResponse {
+            results: vec![lost],
+            ..v1::TxnResponse::default()
+        };
+        let effect = effect_of(&[Operation::get("a"), Operation::delete("b")]);
+        assert_eq!(
+            txn_outcome(wire, effect).unwrap_err().effect(),
+            Effect::Applied
+        );
     }
 }
