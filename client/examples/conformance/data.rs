@@ -1,0 +1,143 @@
+//! The commands that read and write keys.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt};
+use quorate_client::{
+    Change, Client, Compare, Expect, FieldValue, Operation, QueryOptions, Txn, TypedValue,
+    WriteOptions,
+};
+use quorate_types::Revision;
+use quorate_types::query::{Term, TermSpan};
+use serde_json::{Value, json};
+
+use crate::{Command, Outcome, text};
+
+pub(crate) async fn run(client: &Client, command: Command) -> Outcome<Value> {
+    let (key, options) = (command.key, WriteOptions::default());
+    Ok(match &*command.op {
+        "put" => json!(client.put(key, command.value).await?.revision.0),
+        "get" | "leader" => json!(client.get(key).await?.entry.map(|entry| text(&entry.value))),
+        "typed" => typed(client.get(key).await?.typed),
+        "update" => typed(
+            client
+                .update(key, change(&command.change), options)
+                .await?
+                .typed,
+        ),
+        "transaction" => {
+            let txn = Txn {
+                compare: command.compare.iter().map(compare).collect(),
+                then: command.then.iter().map(operation).collect(),
+                otherwise: command.otherwise.iter().map(operation).collect(),
+            };
+            let done = client.txn(txn, options).await?;
+            let values = done
+                .results
+                .into_iter()
+                .map(|result| result.entry.map(|entry| text(&entry.value)));
+            json!([done.succeeded, values.collect::<Value>()])
+        }
+        "query" => {
+            let spans = command.spans.iter().map(|[from, to]| TermSpan {
+                from: term(from),
+                to: term(to),
+            });
+            let mut query = QueryOptions::new(key, spans.collect());
+            query.scan.prefix = command.prefix.into();
+            let keys = client
+                .query_all(query)
+                .take(command.limit)
+                .map_ok(|entry| text(&entry.key));
+            json!(keys.try_collect::<Vec<_>>().await?)
+        }
+        other => return Err(format!("unknown command {other}").into()),
+    })
+}
+
+fn bytes(value: &Value) -> Bytes {
+    value.as_str().unwrap_or_default().to_owned().into()
+}
+
+fn compare(condition: &Value) -> Compare {
+    let expect = match &condition[1] {
+        Value::Bool(true) => Expect::Present,
+        Value::Bool(false) => Expect::Absent,
+        Value::Number(revision) => {
+            Expect::Revision(Revision(revision.as_u64().unwrap_or_default()))
+        }
+        value => Expect::Value(bytes(value)),
+    };
+    Compare {
+        key: bytes(&condition[0]),
+        expect,
+    }
+}
+
+fn operation(step: &Value) -> Operation {
+    match (step.get("get"), step.get("delete")) {
+        (Some(key), _) => Operation::get(bytes(key)),
+        (_, Some(key)) => Operation::delete(bytes(key)),
+        _ => Operation::Put {
+            key: bytes(&step["put"]),
+            value: bytes(&step["value"]),
+            ttl: step["ttl"].as_u64().map(Duration::from_millis),
+            lease: None,
+        },
+    }
+}
+
+fn change(wire: &Value) -> Change {
+    let first = wire.as_object().and_then(|object| object.iter().next());
+    match first.map(|(kind, argument)| (kind.as_str(), argument)) {
+        Some(("increment", amount)) => Change::Increment(amount.as_i64().unwrap_or_default()),
+        Some(("add", Value::Array(elements))) => Change::Add(elements.iter().map(bytes).collect()),
+        Some(("remove", Value::Array(elements))) => {
+            Change::Remove(elements.iter().map(bytes).collect())
+        }
+        Some(("put", value)) => Change::Put(bytes(value)),
+        Some(("putLatest", value)) => Change::PutLatest(bytes(value)),
+        Some(("fields", Value::Object(fields))) => {
+            let fields = fields
+                .iter()
+                .map(|(name, field)| (name.clone().into(), change(field)));
+            Change::Fields(fields.collect())
+        }
+        _ => Change::Delete,
+    }
+}
+
+fn typed(value: Option<TypedValue>) -> Value {
+    let mut state = FieldValue::default();
+    match value {
+        Some(TypedValue::Counter(sum)) => state.counter = Some(sum),
+        Some(TypedValue::Set(elements)) => state.elements = elements,
+        Some(TypedValue::Map(fields)) => state.fields = fields,
+        None => {}
+    }
+    field(&state)
+}
+
+fn field(state: &FieldValue) -> Value {
+    if let Some(value) = state.values.first() {
+        json!(text(value))
+    } else if !state.elements.is_empty() {
+        state.elements.iter().map(text).collect()
+    } else if !state.fields.is_empty() {
+        state
+            .fields
+            .iter()
+            .map(|(name, state)| (text(name), field(state)))
+            .collect()
+    } else {
+        json!(state.counter.unwrap_or_default())
+    }
+}
+
+fn term(bound: &Value) -> Option<Term> {
+    match bound {
+        Value::Number(number) => Term::number(&number.to_string()),
+        other => other.as_str().map(Term::text),
+    }
+}

@@ -1,0 +1,142 @@
+"""The Python driver of the conformance scenario. clients/conformance/README.md defines its commands."""
+
+import json
+import sys
+
+import quorate
+from quorate import Change, Compare, FieldValue
+
+
+class Driver:
+    """Has one method per command."""
+
+    def run(self, op, keyspace, **arguments):
+        if op != "connect":
+            self.client = self.connection.keyspace(keyspace)
+        return getattr(self, op)(**arguments)
+
+    def connect(self, timeout_ms, token=None, **options):
+        self.connection = quorate.connect(timeout=timeout_ms / 1000, access_token=token, **options)
+
+    def put(self, key, value):
+        return self.client.put(key, value).revision
+
+    def get(self, key):
+        return self.client.get(key).text
+
+    def typed(self, key):
+        return state_of(self.client.get(key).typed)
+
+    def update(self, key, change):
+        return state_of(self.client.update(key, change_of(change)).typed)
+
+    def transaction(self, compare=(), then=(), otherwise=()):
+        conditions = (condition(*item) for item in compare)
+        done = self.client.transaction(conditions, map(operation, then), map(operation, otherwise))
+        return [done.succeeded, [entry and entry.text for entry in done.entries]]
+
+    def query(self, key, spans, **options):
+        match = [low if low is not None and low == high else quorate.Span(low, high) for low, high in spans]
+        return [entry.key_text for entry in self.client.query(key, match, **options)]
+
+    def campaign(self, key, value):
+        self.lock = self.client.election(key).campaign(value, ttl=60)
+        return self.lock.token
+
+    def leader(self, key):
+        entry = self.client.election(key).leader()
+        return entry and entry.text
+
+    def observe(self, key):
+        self.leaders = self.client.election(key).observe()
+
+    def next_leader(self):
+        entry = next(self.leaders)
+        return entry and entry.text
+
+    def is_lost(self):
+        return self.lock.is_lost
+
+    def fenced_put(self, key, value):
+        try:
+            return bool(self.lock.put(key, value))
+        except quorate.LockLostError:
+            return False
+
+    def unlock(self):
+        self.lock.unlock()
+
+    def follow(self, key, cache_dir, max_age_ms):
+        self.config = self.client.live_config(
+            key, validate, cache_dir=cache_dir, cache_max_age=max_age_ms / 1000
+        )
+
+    def values(self):
+        return {name: value.decode() for name, value in self.config.values.items()}
+
+    def instance(self):
+        return self.config.instance
+
+    def is_cached(self):
+        return self.config.is_cached
+
+    def describe(self):
+        return repr([self.config, self.config.values])
+
+    def report(self, value):
+        return self.config.report_failure(value) if value else self.config.report_healthy()
+
+    def unfollow(self):
+        self.config.close()
+
+
+def validate(values):
+    if "reject" in values:
+        raise ValueError(values.text("reject"))
+
+
+def condition(key, state):
+    if isinstance(state, bool):
+        return Compare(key, present=state, absent=not state)
+    return Compare(key, value=state) if isinstance(state, str) else Compare(key, revision=state)
+
+
+def operation(step):
+    if "put" in step:
+        return quorate.Put(step["put"], step["value"], step["ttl"] / 1000 if "ttl" in step else None)
+    return quorate.Get(step["get"]) if "get" in step else quorate.Delete(step["delete"])
+
+
+def change_of(change):
+    [(kind, argument)] = change.items()
+    return {
+        "increment": Change.increment,
+        "put": Change.put,
+        "putLatest": Change.put_latest,
+        "delete": lambda _: Change.delete(),
+        "add": lambda elements: Change.add(*elements),
+        "remove": lambda elements: Change.remove(*elements),
+        "fields": lambda fields: Change.fields({name: change_of(item) for name, item in fields.items()}),
+    }[kind](argument)
+
+
+def state_of(typed):
+    if isinstance(typed, FieldValue):
+        return (
+            typed.values[0].decode()
+            if typed.values
+            else state_of(typed.elements or typed.fields or typed.counter)
+        )
+    if isinstance(typed, dict):
+        return {name.decode(): state_of(field) for name, field in typed.items()}
+    return sorted(map(bytes.decode, typed)) if isinstance(typed, frozenset) else typed
+
+
+if __name__ == "__main__":
+    driver = Driver()
+    for line in sys.stdin:
+        try:
+            response = {"result": driver.run(**json.loads(line))}
+        except quorate.ClientError as error:
+            response = {"error": str(error), "reason": error.reason, "effect": str(error.effect)}
+        print(json.dumps(response), flush=True)

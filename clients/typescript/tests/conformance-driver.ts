@@ -1,0 +1,125 @@
+// The TypeScript driver of the clients' conformance scenario. clients/conformance/README.md defines its commands.
+import { createInterface } from "node:readline";
+import { inspect } from "node:util";
+import * as quorate from "../src/index.js";
+
+interface Command extends Omit<quorate.Transaction, "compare"> {
+  op: string;
+  keyspace: string;
+  key: string;
+  value: string;
+  endpoints?: string[];
+  certs_dir?: string;
+  token?: string;
+  context?: string;
+  timeout_ms: number;
+  compare?: [string, string | number | boolean][];
+  change: quorate.Change;
+  spans: (quorate.Term | null)[][];
+  prefix: string;
+  limit: number;
+  cache_dir: string;
+  max_age_ms: number;
+}
+
+const clients: quorate.Client[] = [];
+let lock: quorate.Lock;
+let config: quorate.LiveConfig;
+let leaders: ReturnType<quorate.Election["observe"]> | undefined;
+
+async function run(command: Command): Promise<unknown> {
+  const { op, key, value } = command;
+  if (op === "connect") {
+    const { endpoints, context, certs_dir: certsDir, token: accessToken, timeout_ms: timeout } = command;
+    return void clients.unshift(quorate.connect({ endpoints, context, certsDir, accessToken, timeout }));
+  }
+  const client = clients[0].keyspace(command.keyspace);
+  switch (op) {
+    case "put":
+      return Number((await client.put(key, value)).revision);
+    case "get":
+      return (await client.get(key)).text;
+    case "typed":
+      return stateOf((await client.get(key)).typed!);
+    case "update":
+      return stateOf((await client.update(key, command.change)).typed);
+    case "transaction":
+      return transact(client, command);
+    case "query":
+      return query(client, command);
+    case "campaign":
+      lock = await client.election(key).campaign(value, { ttl: 60_000 });
+      return Number(lock.token);
+    case "leader":
+      return (await client.election(key).leader())?.text;
+    case "observe":
+      await leaders?.return();
+      leaders = client.election(key).observe();
+      return null;
+    case "next_leader":
+      return (await leaders!.next()).value?.text;
+    case "is_lost":
+      return lock.signal.aborted;
+    case "fenced_put":
+      return lock.put(key, value).then(Boolean, (error: quorate.QuorateError) => {
+        if (error.reason === "LOCK_LOST") return false;
+        throw error;
+      });
+    case "unlock":
+      return lock.unlock();
+    case "follow":
+      config = await client.liveConfig(key, { onChange, cacheDir: command.cache_dir, cacheMaxAge: command.max_age_ms });
+      return null;
+    case "values":
+      return Object.fromEntries(config.values.names.map((name) => [name, config.values.text(name)]));
+    case "instance":
+      return config.instance;
+    case "is_cached":
+      return config.isCached;
+    case "describe":
+      return inspect([config, config.values], { depth: null }) + JSON.stringify([config, config.values]);
+    case "report":
+      return value ? config.reportFailure(value) : config.reportHealthy();
+    case "unfollow":
+      return config.close();
+  }
+  throw new Error(`unknown command ${op}`);
+}
+
+async function onChange(values: quorate.ConfigValues): Promise<void> {
+  if (values.bytes("reject")) throw new Error(values.text("reject"));
+}
+
+async function transact(client: quorate.Client, { compare, then, otherwise }: Command): Promise<unknown> {
+  const conditions = compare?.map(([key, state]): quorate.Compare => {
+    if (typeof state === "boolean") return state ? { key, present: true } : { key, absent: true };
+    return typeof state === "string" ? { key, expect: state } : { key, revision: BigInt(state) };
+  });
+  const { succeeded, entries } = await client.transaction({ compare: conditions, then, otherwise });
+  return [succeeded, entries.map((entry) => entry?.text)];
+}
+
+async function query(client: quorate.Client, { key, spans, prefix, limit }: Command): Promise<string[]> {
+  const match = spans.map(([min, max]) =>
+    min === max && min !== null ? min : new quorate.Span(min ?? undefined, max ?? undefined),
+  );
+  const keys = [];
+  for await (const entry of client.query(key, match, { prefix, limit })) keys.push(entry.keyText);
+  return keys;
+}
+
+function stateOf(typed: quorate.Typed): unknown {
+  if (typed.elements.length > 0) return typed.elementTexts;
+  if (typed.fields.length === 0) return typed.text ?? Number(typed.counter ?? 0n);
+  return Object.fromEntries(typed.fields.map(([name]) => [Buffer.from(name).toString(), stateOf(typed.field(name)!)]));
+}
+
+for await (const line of createInterface({ input: process.stdin })) {
+  const response = await run(JSON.parse(line) as Command).then(
+    (result) => ({ result: result ?? null }),
+    ({ message, reason, effect }: quorate.QuorateError) => ({ error: message, reason, effect }),
+  );
+  console.log(JSON.stringify(response));
+}
+// The process must exit by itself: closing a client ends its background work.
+for (const client of clients) await client.close();
