@@ -210,7 +210,12 @@ impl EtcdStore {
             timeout_ms: u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX),
             call: Some(call.clone()),
         };
-        match self.gateway.call_peer(node, range, sent, remaining).await {
+        match self
+            .gateway
+            .node()
+            .call_peer(node, range, sent, remaining)
+            .await
+        {
             Ok(answer) => {
                 let reply = replica::reply_from_wire(answer)?;
                 self.gateway.record_served_by(range, node);

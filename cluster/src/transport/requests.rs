@@ -31,6 +31,16 @@ pub trait PeerRequest: Sized {
 
     /// Extracts the response. Returns `None` if the body has another type.
     fn response(body: Body) -> Option<Self::Answer>;
+
+    /// Extracts the response.
+    ///
+    /// # Errors
+    ///
+    /// [`CallError::Refused`] if the body has another type.
+    fn expect_response(body: Body) -> Result<Self::Answer, CallError> {
+        Self::response(body)
+            .ok_or_else(|| CallError::Refused("unexpected response type".to_owned()))
+    }
 }
 
 /// Implements [`PeerRequest`] from the request type, its class, and the body variants of request
@@ -117,7 +127,6 @@ impl Calls {
     ) -> Result<Q::Answer, CallError> {
         let (class, body) = (request.class(), request.into_body());
         let response = self.call(to, class, range.0, body, timeout).await?;
-        Q::response(response)
-            .ok_or_else(|| CallError::Refused("unexpected response type".to_owned()))
+        Q::expect_response(response)
     }
 }

@@ -103,7 +103,10 @@ struct State {
 /// Whether a message may be delivered twice to one process. A forwarded request may not: a rejection
 /// is final only if the request does not arrive again, which the real transport's connection ensures.
 fn may_be_duplicated(envelope: &Envelope) -> bool {
-    !matches!(envelope.body, Some(Body::Forward(_) | Body::Etcd(_)))
+    !matches!(
+        envelope.body,
+        Some(Body::Forward(_) | Body::Etcd(_) | Body::Relay(_))
+    )
 }
 
 /// Whether a message may be redelivered to the node's next process.

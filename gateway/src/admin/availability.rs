@@ -77,17 +77,11 @@ impl RangeState {
         let lost = state.holders.iter_mut().filter(|one| one.node == node);
         lost.for_each(|one| one.reachable = false);
         state.leader = state.leader.filter(|leader| *leader != node);
-        let at_leader = state
-            .health
-            .connected_to_leader
-            .take()
-            .filter(|_| state.leader.is_some());
-        state.health.connected_to_leader =
-            at_leader.map(|it| it.into_iter().filter(|it| *it != node).collect());
-        state.health.relay = state
-            .health
-            .relay
-            .filter(|relay| *relay != node && state.leader.is_some());
+        let peers = &mut state.health.peer_connections;
+        peers.retain(|(peer, _)| *peer != node);
+        for (_, connected) in peers {
+            connected.retain(|other| *other != node);
+        }
         state.age = None;
         state
     }

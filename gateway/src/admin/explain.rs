@@ -16,7 +16,7 @@ use crate::request::key::any_keyspace;
 use crate::request::receipt::as_micros;
 use crate::state::recent_latencies::RequestKind;
 
-/// The staleness bound used to represent the `bounded_availability` level.
+/// The staleness bound used to represent the `bounded` level.
 const STALENESS_BOUND: Duration = Duration::from_secs(5);
 
 /// A range that has made no progress for this long is no longer in an ordinary election.
@@ -117,12 +117,11 @@ pub(super) struct RangeState {
 pub(super) struct Health {
     /// Holders whose disks are too slow to acknowledge writes.
     slow_disks: Vec<NodeId>,
-    /// The replicas connected to the leader, if that is another node and reports them. In a partial
-    /// partition they differ from those connected to this node.
-    pub(super) connected_to_leader: Option<Vec<NodeId>>,
-    /// A replica that is connected to both this node and the leader, if those two are not connected.
-    /// It can serve this node's reads, but not its writes.
-    pub(super) relay: Option<NodeId>,
+    /// The other reachable primaries, each with the holders that it is connected to. In a partial partition
+    /// these differ from the holders that this node is connected to.
+    pub(super) peer_connections: Vec<(NodeId, Vec<NodeId>)>,
+    /// Whether this node is a primary.
+    is_primary: bool,
     /// The local replica has no leader or applies nothing.
     is_stalled: bool,
 }
@@ -159,9 +158,27 @@ impl RangeState {
         self.holders.iter().filter(|one| one.is_primary).count()
     }
 
-    /// The outlook for a level that needs `required` reachable nodes.
-    fn reachable_availability(&self, required: usize, stand_ins: bool, noun: &str) -> Availability {
-        Availability::from_reachable(self.reachable(stand_ins), required, noun)
+    /// Those of `nodes` that are primaries or, if `stand_ins` is set, any holders.
+    fn eligible(&self, nodes: &[NodeId], stand_ins: bool) -> Vec<NodeId> {
+        let holders = self.holders.iter();
+        let eligible =
+            holders.filter(|one| nodes.contains(&one.node) && (one.is_primary || stand_ins));
+        eligible.map(|one| one.node).collect()
+    }
+
+    fn durable_count(&self, nodes: &[NodeId]) -> usize {
+        let slow_disks = &self.health.slow_disks;
+        nodes.iter().filter(|it| !slow_disks.contains(it)).count()
+    }
+
+    /// The holders that the best-connected coordinator reaches: this node, or a primary that it forwards to.
+    fn coordinated(&self, stand_ins: bool) -> Vec<NodeId> {
+        let peers = self.health.peer_connections.iter();
+        let views = peers.map(|(_, nodes)| self.eligible(nodes, stand_ins));
+        let views = views.chain([self.reachable(stand_ins)]);
+        views
+            .max_by_key(|nodes| (self.durable_count(nodes), nodes.len()))
+            .unwrap_or_default()
     }
 
     /// The outlook for a level that needs `required` of the `reachable` nodes to have working disks.
@@ -181,43 +198,48 @@ impl RangeState {
         availability
     }
 
+    /// The outlook for a linearizable request. It needs a primary that is connected to a majority.
     pub(super) fn commit_availability(&self) -> Availability {
         let majority = self.primaries() / 2 + 1;
         let reachable = self.reachable(false);
-        let lost_leader = self.leader.filter(|leader| !reachable.contains(leader));
-        let replicas = self.health.connected_to_leader.clone().unwrap_or(reachable);
-        let mut availability = self.durable_availability(replicas, majority, "replicas");
-        if let (None, Some(leader)) = (&availability.problem, lost_leader) {
-            let remedy = self.health.relay.map_or_else(
-                || "a new leader is being elected".to_owned(),
-                |relay| format!("send writes to node {relay}, which can reach it"),
-            );
-            availability.problem = Some(format!(
-                "the leader, node {leader}, is unreachable: {remedy}"
-            ));
+        let peers = self.health.peer_connections.iter();
+        let mut views: Vec<_> = peers
+            .map(|(_, nodes)| self.eligible(nodes, false))
+            .collect();
+        // The leader may be a primary that is reached through a relay. The local replica then lags, and
+        // its state says nothing about requests.
+        let is_relayed = |node: &NodeId| !reachable.contains(node);
+        let has_relay = views.iter().flatten().any(is_relayed);
+        if self.health.is_primary {
+            views.push(reachable.clone());
         }
-        if availability.problem.is_none() && self.health.is_stalled {
+        let replicas = views.into_iter().max_by_key(|it| self.durable_count(it));
+        let mut replicas = replicas.unwrap_or_default();
+        if has_relay && self.durable_count(&reachable) > self.durable_count(&replicas) {
+            replicas.clone_from(&reachable);
+        }
+        let mut availability = self.durable_availability(replicas, majority, "replicas");
+        if availability.problem.is_some() || has_relay {
+            return availability;
+        }
+        if let Some(leader) = self.leader.filter(is_relayed) {
+            availability.problem = Some(format!(
+                "the leader, node {leader}, is unreachable: a new leader is being elected"
+            ));
+        } else if self.health.is_stalled {
             let problem = "the range is stalled: it has no leader or is not committing entries";
             availability.problem = Some(problem.to_owned());
         }
         availability
     }
 
-    /// Like [`RangeState::commit_availability`], for a read, which any replica that reaches the leader can serve.
-    fn linearizable_read_availability(&self) -> Availability {
-        match self.health.relay {
-            Some(relay) => Availability::from_reachable(vec![relay], 1, "replicas"),
-            None => self.commit_availability(),
-        }
-    }
-
-    /// Whether the local replica is fresh enough to serve `bounded_availability` without contacting other nodes.
+    /// Whether the local replica is fresh enough to serve `bounded` without contacting other nodes.
     pub(super) fn is_fresh(&self) -> bool {
         self.age.is_some_and(|age| age <= STALENESS_BOUND)
     }
 
     fn bounded_availability(&self) -> Availability {
-        let mut availability = self.linearizable_read_availability();
+        let mut availability = self.commit_availability();
         if availability.problem.is_some() && self.is_fresh() {
             let left = STALENESS_BOUND.saturating_sub(self.age.unwrap_or_default());
             availability.problem = None;
@@ -230,7 +252,8 @@ impl RangeState {
     /// The outlook for an eventual read. It needs a primary: stand-ins hold only the writes sent to them, and
     /// cannot tell whether any other key exists.
     fn eventual_read_availability(&self, required: usize) -> Availability {
-        let mut availability = self.reachable_availability(required, true, "holders");
+        let mut availability =
+            Availability::from_reachable(self.coordinated(true), required, "holders");
         if availability.problem.is_none() && self.reachable(false).is_empty() {
             let problem =
                 "no primary is reachable, and stand-ins hold only the writes sent to them";
@@ -242,21 +265,16 @@ impl RangeState {
     pub(super) fn availability(&self, query: &LevelQuery) -> Availability {
         let required = query.required_copies(self.primaries());
         match query.level {
-            v1::Level::Linearizable | v1::Level::Unspecified if query.is_put => {
-                self.commit_availability()
-            }
-            v1::Level::Linearizable | v1::Level::Unspecified => {
-                self.linearizable_read_availability()
-            }
+            v1::Level::Linearizable | v1::Level::Unspecified => self.commit_availability(),
             v1::Level::Bounded => self.bounded_availability(),
             v1::Level::Session | v1::Level::Stale => {
-                self.reachable_availability(1, false, "replicas")
+                Availability::from_reachable(self.reachable(false), 1, "replicas")
             }
             v1::Level::Eventual if query.strict => {
-                self.durable_availability(self.reachable(false), required, "primaries")
+                self.durable_availability(self.coordinated(false), required, "primaries")
             }
             v1::Level::Eventual if query.is_put => {
-                self.durable_availability(self.reachable(true), required, "holders")
+                self.durable_availability(self.coordinated(true), required, "holders")
             }
             v1::Level::Eventual => self.eventual_read_availability(required),
         }
@@ -381,17 +399,21 @@ impl Gateway {
                 .last_served(range)
                 .filter(|node| replicas.contains(node) && self.node().peer_reachable(*node)),
         };
-        let nodes = holders.iter().map(|holder| holder.node);
-        let slow_disks: Vec<NodeId> = nodes
-            .filter(|node| self.node().is_disk_slow(*node))
-            .collect();
+        let nodes: Vec<NodeId> = holders.iter().map(|holder| holder.node).collect();
+        let mut slow_disks = nodes.clone();
+        slow_disks.retain(|node| self.node().is_disk_slow(*node));
         // Requests bypass a local replica whose disk is slow, so its state says nothing about them.
-        let local = group.filter(|_| !slow_disks.contains(&local_id));
+        let is_bypassed = slow_disks.contains(&local_id);
+        let leader = leader.filter(|leader| !is_bypassed || self.node().peer_reachable(*leader));
+        let is_peer = |node: &&NodeId| **node != local_id && self.node().peer_reachable(**node);
+        let peer_connections = replicas
+            .iter()
+            .filter(is_peer)
+            .map(|peer| (*peer, self.node().connected_to(*peer, &nodes)));
         let health = Health {
-            connected_to_leader: leader
-                .and_then(|leader| self.node().connected_to(leader, replicas)),
-            relay: leader.and_then(|leader| self.relay_to(leader, replicas)),
-            is_stalled: local.is_some_and(|group| group.stalled_for() >= STALLED_AFTER),
+            peer_connections: peer_connections.collect(),
+            is_primary: replicas.contains(&local_id),
+            is_stalled: !is_bypassed && group.is_some_and(|it| it.stalled_for() >= STALLED_AFTER),
             slow_disks,
         };
         RangeState {
@@ -400,18 +422,6 @@ impl Gateway {
             age,
             health,
         }
-    }
-
-    /// See [`Health::relay`].
-    fn relay_to(&self, leader: NodeId, replicas: &[NodeId]) -> Option<NodeId> {
-        if self.node().peer_reachable(leader) {
-            return None;
-        }
-        replicas.iter().copied().find(|replica| {
-            let connected = self.node().connected_to(*replica, replicas);
-            connected
-                .is_some_and(|nodes| nodes.contains(&leader) && nodes.len() * 2 > replicas.len())
-        })
     }
 
     fn holder_outlook(

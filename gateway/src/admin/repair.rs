@@ -87,6 +87,7 @@ impl Gateway {
             request: Some(eventual_request::Request::RepairNow(RepairNow {})),
         };
         let response = self
+            .node()
             .call_peer(peer, range, request, REPAIR_TIMEOUT)
             .await
             .map_err(|error| error.to_string())?;

@@ -38,6 +38,7 @@ use crate::request::response::{OperationResponse, detached, effect_of_batch, is_
 use crate::request::session_token::SeenWrites as SessionSeen;
 use crate::request::validate;
 use crate::routing::coordinator::{ResendPolicy, adjust_for_lost_attempt};
+use crate::routing::coordinator_choice::Quorum;
 use crate::strong::session::{Session, Views, describe_missing};
 use crate::{metrics, planted_bugs};
 
@@ -204,9 +205,10 @@ impl Gateway {
             ResendPolicy::Never
         };
         let is_local = self.runs_ladder_locally(&write, context);
+        let (range, quorum) = (key_ref.range, Quorum::for_write(write.plan));
         if !is_local
             && let Some(done) = self
-                .forward_to_coordinator(key_ref.range, context, resend_policy, lost, request)
+                .forward_to_coordinator(range, context, quorum, resend_policy, lost, request)
                 .await?
         {
             return Ok(done);
@@ -555,6 +557,10 @@ impl Gateway {
             .forward_to_coordinator(
                 key_ref.range,
                 context,
+                Quorum {
+                    copies: read.copies,
+                    strict: false,
+                },
                 ResendPolicy::WhenSlow,
                 &lost,
                 request,

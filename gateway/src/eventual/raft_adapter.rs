@@ -15,6 +15,7 @@ use quorate_eventual::{
     CommittedState, EventualDependencies, EventualError, EventualNode, EventualOptions, KeysPage,
     Merge, PeerFailure, Peers, Placements, Proposal, RangeEnd, RangePlacement, WeakEventualNode,
 };
+use quorate_proto::internal::eventual_request::Request;
 use quorate_proto::internal::{
     Absorb, EventualRequest, EventualResponse, Tentative, absorb, command, eventual_response,
 };
@@ -70,7 +71,14 @@ impl Peers for RaftPeers {
         request: EventualRequest,
         timeout: Duration,
     ) -> Result<EventualResponse, PeerFailure> {
-        let response = self.0.request(to, range, request, timeout).await;
+        let response = match &request.request {
+            // A coordinator that is cut off from the leader may have planned these deltas from stale state.
+            Some(Request::Decide(decide)) if !decide.deltas.is_empty() && !self.reachable(to) => {
+                return Err(PeerFailure::NotSent(to));
+            }
+            Some(Request::Decide(_)) => self.0.call_peer(to, range, request, timeout).await,
+            Some(_) | None => self.0.request(to, range, request, timeout).await,
+        };
         response.map_err(|error| match error {
             CallError::NotSent(_) => PeerFailure::NotSent(to),
             CallError::ConnectionLost | CallError::TimedOut => PeerFailure::NoResponse(to),

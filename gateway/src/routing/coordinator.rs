@@ -12,13 +12,14 @@ use quorate_cluster::transport::CallError;
 use quorate_eventual::EventualError;
 use quorate_proto::internal::ForwardResponse;
 use quorate_proto::v1::{pipeline_request::Request, pipeline_response::Response};
-use quorate_types::{Effect, NodeId};
+use quorate_types::Effect;
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
 use crate::request::context::Context;
 use crate::request::errors::GatewayError;
 use crate::request::response::OperationResponse;
+use crate::routing::coordinator_choice::Quorum;
 
 /// The hedging delay for reads. A coordinator that has not responded by then may have just become
 /// unreachable, so the next one is asked too.
@@ -36,34 +37,6 @@ pub(crate) enum ResendPolicy {
 }
 
 impl Gateway {
-    /// The nodes that should coordinate instead of this one, in order of preference. Empty if the
-    /// request was forwarded here, or this node holds the range and its disk keeps up.
-    fn coordinators(&self, range: &RangeView, context: &Context) -> Vec<NodeId> {
-        let local_id = self.node_id();
-        let is_replica = range.replicas.contains(&local_id);
-        if context.forwarded.is_some() || is_replica && !self.node().is_disk_slow(local_id) {
-            return Vec::new();
-        }
-        let mut others: Vec<NodeId> = range.replicas.clone();
-        others.retain(|node| {
-            // A holder gains nothing by forwarding to another slow disk.
-            self.node().peer_reachable(*node) && !(is_replica && self.node().is_disk_slow(*node))
-        });
-        if !others.is_empty() {
-            let first = usize::try_from(self.node().random() % others.len() as u64).unwrap_or(0);
-            others.rotate_left(first);
-        }
-        // Nearest first; nodes that are flapping or have a slow disk last.
-        let node = self.node();
-        others.sort_by_cached_key(|other| {
-            (
-                !node.peer_steady(*other),
-                node.distances().round_trip_to(*other),
-            )
-        });
-        others
-    }
-
     /// Forwards the request to a coordinator; `None`: serve it locally. Sets `lost` if a node may have
     /// received the request but did not respond, so that a later attempt's result does not tell the whole
     /// outcome.
@@ -71,11 +44,15 @@ impl Gateway {
         &self,
         range: &RangeView,
         context: &Context,
+        quorum: Quorum,
         resend_policy: ResendPolicy,
         lost: &AtomicBool,
         request: impl Fn() -> Request,
     ) -> Result<Option<T>, GatewayError> {
-        let mut others = self.coordinators(range, context).into_iter();
+        if context.forwarded.is_some() {
+            return Ok(None);
+        }
+        let mut others = self.coordinators(range, quorum).into_iter();
         let send = |node| {
             let remaining = context.deadline.saturating_duration_since(Instant::now());
             self.forward(node, range.id, request(), context, remaining)

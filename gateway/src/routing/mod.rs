@@ -2,6 +2,7 @@
 
 pub mod attempt;
 pub(crate) mod coordinator;
+pub(crate) mod coordinator_choice;
 pub mod leader;
 pub(crate) mod newer_ranges;
 pub(crate) mod newest_catalog;

@@ -1,8 +1,8 @@
-//! Sends one request to a peer, and gives up if the peer becomes unreachable.
+//! Forwards one client request to a peer's gateway.
 
 use std::time::Duration;
 
-use quorate_cluster::transport::{CallError, PeerRequest, SendError};
+use quorate_cluster::transport::CallError;
 use quorate_proto::internal::{Forward, ForwardResponse};
 use quorate_proto::v1::{PipelineRequest, pipeline_request::Request};
 use quorate_types::{NodeId, RangeId};
@@ -10,44 +10,12 @@ use quorate_types::{NodeId, RangeId};
 use crate::gateway::Gateway;
 use crate::request::context::Context;
 
-/// Interval at which a waiting request checks that its peer is still reachable.
-const PEER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-
 impl Gateway {
-    /// Sends a peer a request about a range. It does not send to an unreachable peer, and stops waiting for
-    /// one that becomes unreachable.
-    ///
-    /// # Errors
-    ///
-    /// A [`CallError`], which states whether the peer may have executed the request.
-    pub async fn call_peer<Q: PeerRequest>(
-        &self,
-        node: NodeId,
-        range: RangeId,
-        request: Q,
-        timeout: Duration,
-    ) -> Result<Q::Answer, CallError> {
-        if !self.node().peer_reachable(node) {
-            return Err(SendError::NotConnected.into());
-        }
-        let call = self.node().request(node, range, request, timeout);
-        tokio::pin!(call);
-        loop {
-            match tokio::time::timeout(PEER_CHECK_INTERVAL, &mut call).await {
-                Ok(result) => return result,
-                Err(_) if !self.node().peer_reachable(node) => {
-                    return Err(CallError::ConnectionLost);
-                }
-                Err(_) => {}
-            }
-        }
-    }
-
     /// Forwards a client's single-range request to a peer's gateway.
     ///
     /// # Errors
     ///
-    /// As [`Gateway::call_peer`].
+    /// A [`CallError`], which states whether the peer may have executed the request.
     pub(crate) async fn forward(
         &self,
         node: NodeId,
@@ -83,7 +51,7 @@ impl Gateway {
             digest: context.digest,
             incarnation: self.node().peer_incarnation(node).unwrap_or(0),
         };
-        let response = self.call_peer(node, range, forward, wait).await?;
+        let response = self.node().call_peer(node, range, forward, wait).await?;
         if response.has_restarted {
             // The request may have been a second copy of one that the earlier process executed.
             return Err(CallError::ConnectionLost);

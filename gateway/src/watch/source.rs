@@ -142,7 +142,9 @@ impl Gateway {
                 .as_ref()
                 .map(tentative_request_to_wire),
         };
-        let call = self.call_peer(node, range, request, wait + RESPONSE_GRACE);
+        let call = self
+            .node()
+            .call_peer(node, range, request, wait + RESPONSE_GRACE);
         let response = call.await.map_err(|_| {
             AttemptError::Retryable(GatewayError::NoLeader {
                 range,

@@ -30,6 +30,11 @@ impl Group {
         self.wake();
         match self.leader() {
             Some(leader) if leader == self.node => self.raise_ceiling(revision, deadline).await?,
+            Some(leader)
+                if self.replication.unreachable_leader.load(Ordering::Relaxed) == leader.0 =>
+            {
+                return Err(ReadError::NotLeader { hint: None });
+            }
             Some(leader) => {
                 let body = Body::CloseAt(wire::CloseAt {
                     revision: revision.0,

@@ -22,6 +22,8 @@ pub(crate) struct PeerReports(RwLock<BTreeMap<NodeId, PeerReport>>);
 #[derive(Debug)]
 struct PeerReport {
     unheard: Vec<u64>,
+    unheard_by: Vec<u64>,
+    can_relay: bool,
     is_disk_slow: bool,
 }
 
@@ -35,6 +37,8 @@ impl PeerReports {
         }
         let report = PeerReport {
             unheard: heartbeat.unheard.clone(),
+            unheard_by: heartbeat.unheard_by.clone(),
+            can_relay: heartbeat.can_relay,
             is_disk_slow: heartbeat.is_disk_slow,
         };
         self.0.write().insert(peer, report);
@@ -44,6 +48,28 @@ impl PeerReports {
     fn hears(&self, peer: NodeId, sender: NodeId) -> Option<bool> {
         let reports = self.0.read();
         Some(!reports.get(&peer)?.unheard.contains(&sender.0))
+    }
+
+    /// Whether `peer` reports that messages pass in both directions between it and `other`.
+    fn reaches(&self, peer: NodeId, other: NodeId) -> bool {
+        let reports = self.0.read();
+        reports
+            .get(&peer)
+            .is_some_and(|it| !it.unheard.contains(&other.0) && !it.unheard_by.contains(&other.0))
+    }
+
+    /// The peers that report that they receive no heartbeats from `node`.
+    pub(crate) fn peers_not_hearing(&self, node: NodeId) -> Vec<u64> {
+        let reports = self.0.read();
+        let deaf = reports
+            .iter()
+            .filter(|(_, it)| it.unheard.contains(&node.0));
+        deaf.map(|(peer, _)| peer.0).collect()
+    }
+
+    /// Whether `peer` relays requests.
+    pub(crate) fn can_relay(&self, peer: NodeId) -> bool {
+        self.0.read().get(&peer).is_some_and(|it| it.can_relay)
     }
 
     /// Whether `peer` reports a slow or stalled disk.
@@ -58,6 +84,14 @@ impl Inner {
         node == self.node
             || self.inbound.is_alive(node)
                 && self.inbound.reports.hears(node, self.node) != Some(false)
+    }
+
+    /// Whether `peer` and `other` are connected to each other, according to the heartbeats that arrive here.
+    pub(crate) fn are_connected(&self, peer: NodeId, other: NodeId) -> bool {
+        let reports = &self.inbound.reports;
+        let is_deaf_to_peer =
+            self.inbound.is_alive(other) && reports.hears(other, peer) == Some(false);
+        other == self.node || reports.reaches(peer, other) && !is_deaf_to_peer
     }
 
     /// Whether `node` is connected and its disk keeps up.
@@ -90,21 +124,19 @@ impl Inner {
 }
 
 impl RaftNode {
-    /// Which of `nodes` are connected to `peer`, according to the heartbeats that arrive here.
-    /// `None` if `peer` is not connected to this node, or is too old to report it.
-    pub fn connected_to(&self, peer: NodeId, nodes: &[NodeId]) -> Option<Vec<NodeId>> {
-        let inbound = &self.inner.inbound;
-        if !self.inner.is_connected_to(peer)
-            || inbound.reports.hears(peer, self.inner.node).is_none()
-        {
-            return None;
-        }
-        let is_connected = |node: &NodeId| {
-            let is_deaf_to_peer =
-                inbound.is_alive(*node) && inbound.reports.hears(*node, peer) == Some(false);
-            inbound.reports.hears(peer, *node) == Some(true) && !is_deaf_to_peer
+    /// Which of `nodes` are connected to `node`, which is this node or a connected peer. A peer that is too
+    /// old to report its connections is assumed to have those of this node.
+    pub fn connected_to(&self, node: NodeId, nodes: &[NodeId]) -> Vec<NodeId> {
+        let inner = &self.inner;
+        let has_report = inner.inbound.reports.hears(node, inner.node).is_some();
+        let is_connected = |other: &NodeId| {
+            if has_report {
+                inner.are_connected(node, *other)
+            } else {
+                inner.is_connected_to(*other)
+            }
         };
-        Some(nodes.iter().copied().filter(is_connected).collect())
+        nodes.iter().copied().filter(is_connected).collect()
     }
 
     /// Whether `node` is connected and its disk keeps up.

@@ -117,7 +117,8 @@ impl Inner {
         if node == self.node {
             self.disk_health.is_slow.load(Ordering::Relaxed)
         } else {
-            self.inbound.reports.is_disk_slow(node)
+            // The report of a peer that has fallen silent may be outdated.
+            self.inbound.reports.is_disk_slow(node) && self.inbound.is_alive(node)
         }
     }
 

@@ -365,6 +365,8 @@ impl Inner {
             cluster: catalog.cluster_id(),
             leads: self.leader_count.load(Ordering::Relaxed),
             unheard: self.unheard_peers(),
+            unheard_by: self.inbound.reports.peers_not_hearing(self.node),
+            can_relay: true,
             is_disk_slow: self.is_disk_slow(self.node),
             ..self.heartbeat_timing(peer)
         }

@@ -251,6 +251,7 @@ fn is_replica_message(body: &Body) -> bool {
                 | Body::ReadIndexResponse(_)
                 | Body::CloseAt(_)
                 | Body::ReplaceVoter(_)
+                | Body::Relay(_)
                 | Body::Quiesce(_)
                 | Body::Eventual(_)
                 | Body::EventualResponse(_)
@@ -333,6 +334,7 @@ impl Inner {
             | Body::Events(_)
             | Body::Etcd(_)
             | Body::Backup(_)
+            | Body::Relay(_)
             | Body::Transaction(_) => self.serve_node(from, range, id, body),
             Body::Eventual(request) => self.serve_eventual(from, range, id, *request),
             Body::AppendResponse(_)
@@ -349,6 +351,7 @@ impl Inner {
             | Body::EtcdAnswer(_)
             | Body::BackupAnswer(_)
             | Body::TransactionAnswer(_)
+            | Body::RelayFailed(_)
             | Body::Failure(_) => {
                 tracing::warn!(%from, "received a response as a request");
             }
@@ -443,11 +446,12 @@ impl Inner {
 
     fn serve_node(&self, from: NodeId, range: RangeId, id: u64, body: Body) {
         let Some(inner) = self.this() else { return };
-        let is_large = matches!(&body, Body::Status(_) | Body::Backup(_) | Body::Events(_));
         tokio::spawn(async move {
             let response = inner.serve_request(from, range, body).await;
             let class = match &response {
-                _ if is_large => Class::Bulk,
+                Body::StatusResponse(_) | Body::BackupAnswer(_) | Body::EventsResponse(_) => {
+                    Class::Bulk
+                }
                 Body::EtcdAnswer(response) => Class::by_size(&**response),
                 Body::TransactionAnswer(response) => Class::by_size(&**response),
                 Body::ForwardResponse(response) => Class::by_size(&**response),
@@ -527,6 +531,7 @@ impl Inner {
                 }
                 None => failure("the gateway has not started yet"),
             },
+            Body::Relay(relay) => self.serve_relay(range, relay).await,
             Body::Status(request) => Body::StatusResponse(Box::new(self.report(&request).await)),
             Body::CatalogUpdate(update) => Body::CatalogUpdated(self.serve_update(update).await),
             _ => failure("unexpected request type for a node"),

@@ -16,6 +16,7 @@ pub(crate) mod maintenance;
 mod quiescence;
 mod rebalance;
 pub(crate) mod reconcile;
+mod relay;
 pub(crate) mod replace_node;
 pub(crate) mod shutdown;
 mod snapshot_receiver;

@@ -59,6 +59,7 @@ pub(super) async fn backup_on_node(
         backup_locally(gateway, range, call).await
     } else {
         gateway
+            .node()
             .call_peer(node, range, call, remaining)
             .await
             .unwrap_or_default()

@@ -136,7 +136,7 @@ impl Gateway {
             step: Some(step.clone()),
             age_micros: u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX),
         };
-        match self.call_peer(node, range, request, remaining).await {
+        match self.node().call_peer(node, range, request, remaining).await {
             Ok(TransactionAnswer {
                 answer: Some(Answer::Refused(refused)),
             }) => {

@@ -1,0 +1,82 @@
+//! Chooses the coordinator of an eventual request. In a partial partition, another replica may reach enough
+//! nodes for a level although this node does not.
+
+use quorate_cluster::catalog::RangeView;
+use quorate_types::{Copies, NodeId};
+
+use crate::gateway::Gateway;
+use crate::request::consistency::EventualPlan;
+
+/// The nodes that a request's coordinator must reach.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Quorum {
+    pub(crate) copies: Copies,
+    /// Whether only primaries count.
+    pub(crate) strict: bool,
+}
+
+impl Quorum {
+    /// The quorum of a write's last rung. A forwarded write has an unknown outcome if the coordinator fails,
+    /// so it is not forwarded merely to meet an earlier rung.
+    pub(crate) fn for_write(plan: &EventualPlan) -> Quorum {
+        let (copies, strict) = match plan.rungs.last() {
+            Some(rung) => (rung.copies, rung.strict),
+            // A linearizable update needs the leader, which can be any primary.
+            None => (Copies::All, true),
+        };
+        Quorum { copies, strict }
+    }
+
+    fn size(self, primaries: usize) -> usize {
+        match self.copies {
+            // A local level refers to the coordinator's region, so it stays with the nearest one.
+            Copies::One | Copies::Local | Copies::LocalQuorum => 1,
+            Copies::Quorum => primaries / 2 + 1,
+            Copies::All => primaries,
+            Copies::Count(count) => usize::from(count),
+        }
+    }
+}
+
+impl Gateway {
+    /// The nodes that should coordinate instead of this one, in order of preference. Empty if this node is as
+    /// suitable as any other.
+    pub(super) fn coordinators(&self, range: &RangeView, quorum: Quorum) -> Vec<NodeId> {
+        let (node, local_id) = (self.node(), self.node_id());
+        let is_replica = range.replicas.contains(&local_id);
+        let size = quorum.size(range.replicas.len());
+        let is_suitable = is_replica && !node.is_disk_slow(local_id);
+        if is_suitable && (size == 1 || range.replicas.iter().all(|it| node.is_healthy(*it))) {
+            return Vec::new();
+        }
+        let mut holders = range.replicas.clone();
+        if !quorum.strict {
+            let catalog = node.catalog();
+            let members = catalog.nodes().iter().filter(|member| !member.removed);
+            holders = members.map(|member| member.id).collect();
+        }
+        holders.retain(|holder| !node.is_disk_slow(*holder));
+        let shortfall = |from| size.saturating_sub(node.connected_to(from, &holders).len());
+        let local_shortfall = shortfall(local_id);
+        let mut others = range.replicas.clone();
+        others.retain(|other| {
+            // A holder gains nothing by forwarding to another slow disk.
+            let wins_tie = !is_replica || !is_suitable && !node.is_disk_slow(*other);
+            *other != local_id
+                && node.peer_reachable(*other)
+                && shortfall(*other) < local_shortfall + usize::from(wins_tie)
+        });
+        if !others.is_empty() {
+            let first = usize::try_from(node.random() % others.len() as u64).unwrap_or(0);
+            others.rotate_left(first);
+        }
+        others.sort_by_cached_key(|other| {
+            (
+                shortfall(*other),
+                !node.peer_steady(*other),
+                node.distances().round_trip_to(*other),
+            )
+        });
+        others
+    }
+}

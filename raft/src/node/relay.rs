@@ -1,0 +1,136 @@
+//! Sends client requests around a partial partition, through a replica that is connected to both ends.
+//!
+//! The relay makes the call as its own and returns the response. A request takes at most one such hop, and is
+//! never duplicated. Raft messages, heartbeats and replication are not relayed.
+
+use std::time::Duration;
+
+use prost::Message;
+use quorate_cluster::transport::{CallError, Class, PeerRequest, SendError};
+use quorate_proto::internal as wire;
+use quorate_proto::internal::envelope::Body;
+use quorate_types::{NodeId, RangeId, boxed_future};
+
+use crate::node::{Inner, RaftNode};
+
+/// Interval at which a waiting call checks that its peer is still connected.
+const PEER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+impl RaftNode {
+    /// Sends a peer a client's request about a range: directly if the peer is connected, otherwise through a
+    /// relay. Stops waiting when a link on the way fails.
+    ///
+    /// # Errors
+    ///
+    /// A [`CallError`], which states whether the peer may have executed the request.
+    pub async fn call_peer<Q: PeerRequest>(
+        &self,
+        to: NodeId,
+        range: RangeId,
+        request: Q,
+        timeout: Duration,
+    ) -> Result<Q::Answer, CallError> {
+        let (inner, class, body) = (&self.inner, request.class(), request.into_body());
+        let response = if inner.is_connected_to(to) {
+            inner.call_direct(to, class, range, body, timeout).await?
+        } else {
+            inner.call_relayed(to, class, range, body, timeout).await?
+        };
+        Q::expect_response(response)
+    }
+}
+
+impl Inner {
+    /// A replica of `range` that can relay requests to `to`.
+    fn relay_to(&self, to: NodeId, range: RangeId) -> Option<NodeId> {
+        let catalog = self.catalog.borrow().clone();
+        catalog.replicas(range).iter().copied().find(|relay| {
+            self.inbound.reports.can_relay(*relay)
+                && self.is_connected_to(*relay)
+                && self.are_connected(*relay, to)
+        })
+    }
+
+    async fn call_direct(
+        &self,
+        to: NodeId,
+        class: Class,
+        range: RangeId,
+        body: Body,
+        timeout: Duration,
+    ) -> Result<Body, CallError> {
+        let call = self.calls.call(to, class, range.0, body, timeout);
+        tokio::pin!(call);
+        loop {
+            match tokio::time::timeout(PEER_CHECK_INTERVAL, &mut call).await {
+                Ok(result) => return result,
+                Err(_) if !self.is_connected_to(to) => return Err(CallError::ConnectionLost),
+                Err(_) => {}
+            }
+        }
+    }
+
+    #[boxed_future]
+    async fn call_relayed(
+        &self,
+        to: NodeId,
+        class: Class,
+        range: RangeId,
+        body: Body,
+        timeout: Duration,
+    ) -> Result<Body, CallError> {
+        let relay = self.relay_to(to, range).ok_or(SendError::NotConnected)?;
+        let request = wire::Envelope {
+            body: Some(body),
+            ..wire::Envelope::default()
+        };
+        let body = Body::Relay(wire::Relay {
+            to: to.0,
+            timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX),
+            request: request.encode_to_vec().into(),
+        });
+        match self.call_direct(relay, class, range, body, timeout).await? {
+            Body::RelayFailed(failed) if failed.was_sent => Err(CallError::ConnectionLost),
+            Body::RelayFailed(_) => Err(SendError::NotConnected.into()),
+            response => Ok(response),
+        }
+    }
+
+    /// Makes a call on behalf of a peer, and returns the response for that peer.
+    #[boxed_future]
+    pub(super) async fn serve_relay(&self, range: RangeId, relay: wire::Relay) -> Body {
+        let failed = |was_sent| Body::RelayFailed(wire::RelayFailed { was_sent });
+        let (to, class) = (NodeId(relay.to), Class::by_size(&relay));
+        let request = wire::Envelope::decode(relay.request).unwrap_or_default();
+        let mut body = match request.body {
+            Some(
+                body @ (Body::Forward(_)
+                | Body::Etcd(_)
+                | Body::Transaction(_)
+                | Body::Events(_)
+                | Body::Backup(_)
+                | Body::Eventual(_)),
+            ) if self.is_connected_to(to) => body,
+            Some(_) | None => return failed(false),
+        };
+        if let Body::Forward(forward) = &mut body {
+            // The origin gets no heartbeats from the target, and may have missed its restart.
+            let peers = self.inbound.peers.lock();
+            forward.incarnation = peers.get(&to).map_or(0, |peer| peer.incarnation);
+        }
+        let timeout = Duration::from_millis(u64::from(relay.timeout_ms));
+        match self.call_direct(to, class, range, body, timeout).await {
+            Ok(response) => response,
+            Err(CallError::NotSent(_) | CallError::TooLarge { .. }) => failed(false),
+            Err(CallError::ConnectionLost | CallError::TimedOut) => failed(true),
+            Err(CallError::Refused(problem)) => Body::Failure(wire::Failure {
+                problem,
+                answer_bytes: 0,
+            }),
+            Err(error @ CallError::ResponseTooLarge { bytes }) => Body::Failure(wire::Failure {
+                problem: error.to_string(),
+                answer_bytes: bytes,
+            }),
+        }
+    }
+}
