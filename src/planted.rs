@@ -315,6 +315,76 @@ pub const SIMULATED: &[PlantedBug] = &[
         "a unique index is checked against stored values but not against in-flight writes",
         Bug::IgnoreClaims,
     ),
+    plant(
+        "token-in-any-range",
+        "a node that has missed a split applies the dots of a session token to all ranges that it knows",
+        Bug::TokenInAnyRange,
+    ),
+    plant(
+        "delay-as-clock-offset",
+        "a heartbeat's delay is taken for a clock offset",
+        Bug::DelayAsClockOffset,
+    ),
+    plant(
+        "lease-despite-wrong-clock",
+        "a leader keeps serving lease reads although a replica's clock is beyond the bound",
+        Bug::LeaseDespiteWrongClock,
+    ),
+    plant(
+        "unverified-snapshot",
+        "a linearizable scan of several ranges trusts the clocks that assign their revisions",
+        Bug::UnverifiedSnapshot,
+    ),
+    plant(
+        "forward-to-any-process",
+        "a restarted node executes requests that were forwarded to its previous process",
+        Bug::ForwardToAnyProcess,
+    ),
+    plant(
+        "counter-expires-in-parts",
+        "each increment of a counter expires on its own",
+        Bug::CounterExpiresInParts,
+    ),
+    plant(
+        "default-ttl-for-leased-keys",
+        "a keyspace's default TTL also applies to keys with a lease",
+        Bug::DefaultTtlForLeasedKeys,
+    ),
+    plant(
+        "delete-always-counts",
+        "an eventual delete always reports one deleted key",
+        Bug::DeleteAlwaysCounts,
+    ),
+    plant(
+        "estimate-ignores-losses",
+        "the visibility estimate counts only the copies that were acknowledged",
+        Bug::EstimateIgnoresLosses,
+    ),
+    plant(
+        "no-check-quorum",
+        "a leader that hears no quorum keeps sending heartbeats",
+        Bug::NoCheckQuorum,
+    ),
+    plant(
+        "transfer-without-timeout",
+        "a leader waits indefinitely for a leadership transfer, and quiesces meanwhile",
+        Bug::TransferWithoutTimeout,
+    ),
+    plant(
+        "quiesced-after-restart",
+        "idle ranges do not wake for a restarted replica",
+        Bug::QuiescedAfterRestart,
+    ),
+    plant(
+        "ignore-stalled-disk",
+        "a stalled disk is not detected, and eventual writes wait for it",
+        Bug::IgnoreStalledDisk,
+    ),
+    plant(
+        "absorb-whole-keys",
+        "siblings are not limited by bytes, and a key is always absorbed in one log entry",
+        Bug::AbsorbWholeKeys,
+    ),
 ];
 
 #[cfg(test)]

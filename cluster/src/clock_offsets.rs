@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use quorate_types::NodeId;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
+use quorate_types::planted::{Bug, is_planted};
 
 /// Heartbeats of each peer that are kept.
 const SAMPLES_MAX: usize = 10;
@@ -58,7 +59,11 @@ pub struct Sample {
 impl Sample {
     fn offset_at(&self, now: Duration) -> Offset {
         let drift = micros(now.saturating_sub(self.received) / DRIFT_DIVISOR);
-        let delay = micros(self.round_trip.unwrap_or(UNMEASURED_DELAY_MAX));
+        let delay = if is_planted(Bug::DelayAsClockOffset) {
+            0
+        } else {
+            micros(self.round_trip.unwrap_or(UNMEASURED_DELAY_MAX))
+        };
         Offset {
             lower: self.difference.saturating_sub(drift),
             upper: self.difference.saturating_add(delay).saturating_add(drift),

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_types::limits::CLOCK_OFFSET_MAX;
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{HybridClock, NodeId, Timestamp};
 use tokio::time::Instant;
 
@@ -121,7 +122,9 @@ impl NodeClock {
     /// is called only if that holds for some peer.
     pub fn is_any_beyond(&self, bound: Duration, nodes: impl FnOnce() -> Vec<NodeId>) -> bool {
         let is_beyond = |micros| Duration::from_micros(micros) > bound;
-        if !is_beyond(self.max_offset.load(Ordering::Relaxed)) {
+        if !is_beyond(self.max_offset.load(Ordering::Relaxed))
+            || is_planted(Bug::LeaseDespiteWrongClock)
+        {
             return false;
         }
         let mut offsets = nodes().into_iter().filter_map(|node| self.offset_of(node));

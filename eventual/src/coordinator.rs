@@ -188,7 +188,7 @@ impl EventualNode {
         let may_fold = written.folds || replayed && placement.policy.is_typed();
         let pending_sync = if memory || is_planted(Bug::AcknowledgeBeforeSync) {
             None
-        } else if may_fold {
+        } else if may_fold || is_planted(Bug::IgnoreStalledDisk) {
             written.synced.wait().await?;
             None
         } else {

@@ -220,6 +220,36 @@ pub enum Bug {
     /// A unique index is checked against existing values, but not against pending writes.
     IgnoreClaims,
 
+    // Bugs of release 2, which a default sweep of the simulator must find.
+    /// A node that has missed a split applies the dots of a session token to all ranges that it knows.
+    TokenInAnyRange,
+    /// A heartbeat's delay is taken for a clock offset.
+    DelayAsClockOffset,
+    /// A leader keeps serving lease reads although a replica's clock is beyond the bound.
+    LeaseDespiteWrongClock,
+    /// A linearizable scan of several ranges trusts the clocks that assign their revisions.
+    UnverifiedSnapshot,
+    /// A restarted node executes requests that were forwarded to its previous process.
+    ForwardToAnyProcess,
+    /// Each increment of a counter expires on its own.
+    CounterExpiresInParts,
+    /// A keyspace's default TTL also applies to keys with a lease.
+    DefaultTtlForLeasedKeys,
+    /// An eventual delete always reports one deleted key.
+    DeleteAlwaysCounts,
+    /// The visibility estimate counts only the copies that were acknowledged.
+    EstimateIgnoresLosses,
+    /// A leader that hears no quorum keeps sending heartbeats.
+    NoCheckQuorum,
+    /// A leader waits indefinitely for a leadership transfer, and quiesces meanwhile.
+    TransferWithoutTimeout,
+    /// Idle ranges do not wake for a restarted replica.
+    QuiescedAfterRestart,
+    /// A stalled disk is not detected, and eventual writes wait for it.
+    IgnoreStalledDisk,
+    /// Siblings are not limited by bytes, and a key is always absorbed in one log entry.
+    AbsorbWholeKeys,
+
     // Disks.
     /// The log and followers acknowledge entries 100 ms before writing them.
     AcknowledgeBeforeWrite,
@@ -231,18 +261,19 @@ pub enum Bug {
 
 /// A set of bugs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Bugs(u128);
+pub struct Bugs([u128; 2]);
 
 impl Bugs {
     /// Returns this set with `bug` added.
     #[must_use]
-    pub const fn and(self, bug: Bug) -> Bugs {
-        Bugs(self.0 | 1 << bug as u32)
+    pub const fn and(mut self, bug: Bug) -> Bugs {
+        self.0[bug as usize / 128] |= 1 << (bug as usize % 128);
+        self
     }
 
     /// Whether the set contains `bug`.
     pub const fn has(self, bug: Bug) -> bool {
-        self.0 >> bug as u32 & 1 == 1
+        self.0[bug as usize / 128] >> (bug as usize % 128) & 1 == 1
     }
 }
 
@@ -260,7 +291,7 @@ mod switches {
     use super::{Bug, Bugs};
 
     thread_local! {
-        static THREAD_BUGS: Cell<Bugs> = const { Cell::new(Bugs(0)) };
+        static THREAD_BUGS: Cell<Bugs> = const { Cell::new(Bugs([0; 2])) };
     }
     static PROCESS_BUGS: OnceLock<Bugs> = OnceLock::new();
 

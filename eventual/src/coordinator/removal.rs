@@ -1,6 +1,7 @@
 //! What an eventual delete removed, as far as its coordinator can tell.
 
 use quorate_types::causal::{Dot, Dots, KeyState, PlannedDelta, Reading, evaluate};
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{ConflictPolicy, Timestamp};
 
 /// The effect of a delete on the coordinator's view of the key.
@@ -40,6 +41,7 @@ impl Removal {
     /// covers: the delete removes that value even if it has not reached the coordinator yet.
     pub fn has_deleted_key(&self, seen_dot: Option<Dot>) -> bool {
         match self {
+            _ if is_planted(Bug::DeleteAlwaysCounts) => true,
             Removal::All => true,
             Removal::ValueRemains => false,
             Removal::NoValue(known) => seen_dot.is_some_and(|dot| !known.contains(dot)),

@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId};
 
 pub use crate::coordinator::replication_stats::Unacknowledged;
@@ -86,7 +87,7 @@ pub(crate) fn with_unacknowledged(
     primaries: impl Iterator<Item = Unacknowledged>,
 ) -> Option<Duration> {
     let mut corrected = estimate;
-    for primary in primaries {
+    for primary in primaries.filter(|_| !is_planted(Bug::EstimateIgnoresLosses)) {
         if primary.has_losses || primary.oldest_in_flight > estimate + OVERDUE_AFTER {
             return None;
         }

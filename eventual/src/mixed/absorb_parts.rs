@@ -9,6 +9,7 @@
 use bytes::Bytes;
 use quorate_types::RangeId;
 use quorate_types::causal::{Dot, Dots, KeyState, Value};
+use quorate_types::planted::{Bug, is_planted};
 
 use crate::error::EventualError;
 use crate::node::Inner;
@@ -31,6 +32,7 @@ impl Inner {
     /// Whether an encoded state gets entries of its own.
     pub(crate) fn is_large(&self, state: &Bytes) -> bool {
         state.len() >= ENTRY_BYTES_MAX.min(self.part_max_bytes())
+            && !is_planted(Bug::AbsorbWholeKeys)
     }
 
     /// Divides keys into entries, the large keys last. An entry must not be proposed unless all

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use quorate_cluster::catalog::{CatalogView, KeyspaceView, RangeView};
 use quorate_types::RangeId;
 use quorate_types::limits::RANGE_ANCESTORS_MAX;
+use quorate_types::planted::{Bug, is_planted};
 
 use crate::request::session_token::{SeenWrites, SessionToken};
 
@@ -32,6 +33,12 @@ pub(crate) fn translate(
     let mut unproven = UnprovenEntries::new();
     for ancestor in token_ranges.iter().copied().filter(|id| !serves(id)) {
         let seen = token.required(ancestor);
+        if is_planted(Bug::TokenInAnyRange) && ancestor.0 >= catalog.wire().next_range {
+            keyspace
+                .ranges
+                .iter()
+                .for_each(|it| token.record(it.id, &seen));
+        }
         let successors = keyspace.successors_of(ancestor);
         let successors: Vec<&RangeView> = successors
             .filter(|range| range.keys_inherited_from(ancestor).is_some())

@@ -10,6 +10,7 @@ use quorate_types::limits::{
     BATCH_OPERATIONS_MAX, CLOCK_OFFSET_MAX, MESSAGE_MAX_BYTES, SCAN_BYTES_MAX, SCAN_ROWS_MAX,
     TTL_MAX, TXN_OPERATIONS_MAX,
 };
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{ClientId, KeyspaceOptions, Reason, RequestId, Timestamp, format_duration};
 
 use crate::request::errors::GatewayError;
@@ -106,7 +107,7 @@ pub(crate) fn put_ttl(
     options: &KeyspaceOptions,
 ) -> Result<u64, GatewayError> {
     let is_exempt = lease != 0 || key.starts_with(quorate_types::RESERVED_PREFIX.as_bytes());
-    if ttl_ms == 0 && is_exempt {
+    if ttl_ms == 0 && is_exempt && !is_planted(Bug::DefaultTtlForLeasedKeys) {
         return Ok(0);
     }
     ttl(field, ttl_ms, options)

@@ -12,6 +12,7 @@ use futures::stream::FuturesUnordered;
 use quorate_cluster::catalog::CatalogView;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use quorate_types::causal::Context as CausalContext;
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{RangeId, boxed_future};
 use tokio::time::Instant;
 
@@ -113,6 +114,9 @@ impl Gateway {
         // First, so that it is the one reported: a context cannot be skipped.
         let issuer = source.map(|source| source.range);
         ranges.splice(..0, issuer);
+        if is_planted(Bug::TokenInAnyRange) {
+            ranges.clear();
+        }
         let mut skipped = self.first_newer(&ranges);
         if skipped.is_some() {
             self.learn_ranges(&ranges, context.deadline).await;

@@ -10,6 +10,7 @@ use quorate_proto::internal::{
 };
 use quorate_proto::v1::{self, pipeline_response::Response};
 use quorate_raft::ForwardHandler;
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Author, NodeId, RangeId, Timestamp};
 use tokio::time::Instant;
 
@@ -54,7 +55,10 @@ impl ForwardHandler for Handler {
         };
         // An earlier process may have executed the request, and this one has no record of an eventual
         // write: it would issue a second dot, and the value would reappear next to what replaced it.
-        if forward.incarnation != 0 && forward.incarnation != gateway.node().incarnation() {
+        if forward.incarnation != 0
+            && forward.incarnation != gateway.node().incarnation()
+            && !is_planted(Bug::ForwardToAnyProcess)
+        {
             return ForwardResponse {
                 has_restarted: true,
                 ..ForwardResponse::default()

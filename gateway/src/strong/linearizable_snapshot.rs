@@ -23,6 +23,7 @@ use quorate_proto::internal::transaction_answer::{Answer, Marked};
 use quorate_proto::internal::transaction_step::Step;
 use quorate_proto::internal::{MarkRange, VerifyRange};
 use quorate_raft::{Group, WRITE_PAUSE_MAX, WritePause};
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Revision, boxed_future};
 use tokio::time::Instant;
 use tonic::Code;
@@ -163,7 +164,7 @@ impl Gateway {
         let responses = self.run_steps(ranges, steps, started, deadline).await?;
         resume.pause = None;
         let is_unchanged = |response: &Answer| matches!(response, Answer::Unchanged(true));
-        let is_valid = responses.iter().all(is_unchanged);
+        let is_valid = responses.iter().all(is_unchanged) || is_planted(Bug::UnverifiedSnapshot);
         Ok(is_valid.then_some(Revision(revision)))
     }
 

@@ -15,6 +15,7 @@ use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
 use quorate_cluster::replica_ids::node_of;
 use quorate_proto::internal as wire;
 use quorate_types::NodeId;
+use quorate_types::planted::{Bug, is_planted};
 use tokio::time::Instant;
 
 use crate::consensus::network::vote_request_from_wire;
@@ -76,7 +77,10 @@ impl Group {
         let lost = self.leader().filter(|leader| !is_connected(*leader));
         let unreachable_leader = &self.replication.unreachable_leader;
         unreachable_leader.store(lost.map_or(0, |leader| leader.0), Ordering::Relaxed);
-        let is_muted = self.is_leader() && !self.is_quorum(is_connected) && !self.is_acknowledged();
+        let is_muted = self.is_leader()
+            && !self.is_quorum(is_connected)
+            && !self.is_acknowledged()
+            && !is_planted(Bug::NoCheckQuorum);
         if self.replication.is_muted.swap(is_muted, Ordering::Relaxed) != is_muted {
             tracing::debug!(range = %self.range, is_muted, "check-quorum changed");
         }
@@ -96,6 +100,9 @@ impl Group {
     /// Starts the timeout of a leadership transfer to the member `target`. Further attempts in the
     /// same term do not extend it.
     pub(super) fn start_transfer(&self, target: u64) {
+        if is_planted(Bug::TransferWithoutTimeout) {
+            return;
+        }
         self.start_ticks();
         let Some(term) = self.leader_term() else {
             return;
@@ -178,7 +185,7 @@ impl Group {
     /// Makes a quiesced follower verify that its leader still leads, and restart its election timer
     /// if not. Called when a request has found no replica that serves it.
     pub fn probe_leader(self: &Arc<Self>) {
-        if !self.is_quiesced() {
+        if !self.is_quiesced() || is_planted(Bug::TransferWithoutTimeout) {
             return;
         }
         let group = self.clone();

@@ -12,6 +12,7 @@ use std::time::Duration;
 use quorate_cluster::failure_detector::HEARTBEAT_INTERVAL;
 use quorate_storage::log::LogProgress;
 use quorate_types::NodeId;
+use quorate_types::planted::{Bug, is_planted};
 use tokio::time::Instant;
 
 use crate::node::alarms::AlarmSubject;
@@ -44,7 +45,7 @@ struct Detector {
 
 impl Detector {
     fn sample(&mut self, progress: LogProgress) {
-        if progress.is_waiting && progress == self.previous {
+        if progress.is_waiting && progress == self.previous && !is_planted(Bug::IgnoreStalledDisk) {
             self.waited += HEARTBEAT_INTERVAL;
         } else {
             self.waited = Duration::ZERO;

@@ -22,6 +22,7 @@ use quorate_cluster::replica_ids::node_of;
 use quorate_cluster::transport::Class;
 use quorate_proto::internal as wire;
 use quorate_proto::internal::envelope::Body;
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{NodeId, RangeId};
 
 use crate::consensus::types::{LogId, log_id_term};
@@ -60,6 +61,9 @@ impl Inner {
     /// Handles a restart of `peer`: it leads nothing now, and its replicas need an append to learn the
     /// commit index. Waking a leader that is already active restarts its idle period.
     pub(crate) fn wake_groups_with(&self, peer: NodeId) {
+        if is_planted(Bug::QuiescedAfterRestart) {
+            return;
+        }
         for group in self.all_groups() {
             let metrics = group.raft.server_metrics();
             let membership = metrics.borrow_watched().membership_config.clone();
@@ -76,7 +80,10 @@ impl Inner {
     /// leader or the candidate time to send an append. A candidate that cannot receive wakes no replica:
     /// it would never stop asking.
     pub(crate) fn wake_for_candidate(&self, group: &Arc<Group>, candidate: NodeId) {
-        if !group.is_quiesced() || !self.is_connected_to(candidate) {
+        if !group.is_quiesced()
+            || !self.is_connected_to(candidate)
+            || is_planted(Bug::QuiescedAfterRestart)
+        {
             return;
         }
         if group.is_leader() {

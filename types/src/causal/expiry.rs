@@ -14,6 +14,7 @@ use super::part::Part;
 use super::record::{KeyState, LiveValues, Record, Value};
 use super::{Clock, Dot};
 use crate::options::ConflictPolicy;
+use crate::planted::{Bug, is_planted};
 use crate::time::Timestamp;
 
 /// When a value was written, and when it expires.
@@ -47,7 +48,9 @@ pub(super) fn windows(amounts: &[&Value]) -> Vec<Window> {
     for at in order {
         let amount = amounts[at];
         match windows.last_mut() {
-            Some(last) if last.is_open(amount.timestamp) => {
+            Some(last)
+                if last.is_open(amount.timestamp) && !is_planted(Bug::CounterExpiresInParts) =>
+            {
                 last.members.push(at);
                 last.end = last.end.zip(amount.expiry).map(|(a, b)| a.max(b));
             }
@@ -71,6 +74,9 @@ pub(super) fn inherited_lifetime(
     open: &[Window],
     now: Timestamp,
 ) -> Option<Lifetime> {
+    if is_planted(Bug::CounterExpiresInParts) {
+        return None;
+    }
     let (current, earlier) = open.split_last()?;
     let expiries = current.members.iter().filter_map(|at| amounts[*at].expiry);
     let latest = expiries.min().map(|at| Timestamp(at.0.saturating_sub(1)));

@@ -19,6 +19,7 @@ use super::{Actor, Delta, Dot, Dots};
 use crate::ids::Author;
 use crate::limits::KEY_VALUES_MAX_BYTES;
 use crate::options::ConflictPolicy;
+use crate::planted::{Bug, is_planted};
 use crate::time::Timestamp;
 
 /// Maximum number of live dots that are excluded from a context so that it can list everything else that was
@@ -597,7 +598,7 @@ impl Plan<'_> {
             }
         }
         let max = self.limits.values_max_bytes;
-        if found > before && found > max {
+        if found > before && found > max && !is_planted(Bug::AbsorbWholeKeys) {
             return Err(WriteError::KeyBytes { found, max });
         }
         Ok(())
