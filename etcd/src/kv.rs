@@ -2,6 +2,7 @@
 
 use prost::Message;
 use quorate_cluster::version::ETCD_LIMITS_VERSION;
+use quorate_gateway::Gateway;
 use quorate_gateway::request::request_ids::command_without_id;
 use quorate_proto::etcd::etcdserverpb::kv_server::Kv;
 use quorate_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -231,6 +232,11 @@ impl EtcdStore {
         }
         Ok(())
     }
+}
+
+/// etcd's `KV` service for a keyspace, to be called in process by an anonymous client.
+pub fn kv_service(gateway: Gateway, keyspace: String) -> impl Kv {
+    KvService(EtcdStore::new(gateway, keyspace, false))
 }
 
 /// The implementation of etcd's `KV` service.

@@ -57,6 +57,7 @@ use tonic::metadata::MetadataMap;
 use self::unserved::Unserved;
 
 pub use self::json::paths_served;
+pub use self::kv::kv_service;
 pub use self::replica::etcd_for_peer;
 pub use self::serve::{
     ETCD_KEYSPACE_DEFAULT, EtcdOptions, PROGRESS_INTERVAL_DEFAULT, PROGRESS_INTERVAL_MIN,

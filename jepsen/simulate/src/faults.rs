@@ -7,7 +7,7 @@ use quorate_storage::disk::sim::{Fault as DiskFault, FaultError, Operation, Seed
 
 use crate::node::node_id;
 use crate::plan::Family;
-use crate::world::SharedWorld;
+use crate::world::{Links, SharedWorld};
 
 /// An arbitrary number, taken modulo the node count, so that a plan keeps its faults with fewer nodes.
 type Node = u64;
@@ -117,6 +117,14 @@ pub enum Fault {
     /// A misdirected engine write: (node, writes before it, sectors by which it is displaced). The node loses
     /// power before that write is synced.
     MisdirectWrite(Node, u64, u64),
+    /// The directed links whose bit is set drop all messages. Bit `8 * sender + receiver` stands for a link.
+    BlockLinks(u64),
+    /// All other nodes are connected only to this one.
+    Star(Node),
+    /// The messages that a node receives are delayed by this many milliseconds.
+    DelayInbound(Node, u64),
+    /// A disk completes no sync.
+    StallDisk(Node),
 }
 
 /// The files of a node that a disk fault targets.
@@ -162,7 +170,7 @@ pub(crate) struct Kind {
     pub(crate) generate: fn(&mut SeededRng) -> Fault,
 }
 
-const fn kind(family: Family, generate: fn(&mut SeededRng) -> Fault) -> Kind {
+pub(crate) const fn kind(family: Family, generate: fn(&mut SeededRng) -> Fault) -> Kind {
     Kind { family, generate }
 }
 
@@ -238,6 +246,11 @@ pub(crate) const KINDS: &[Kind] = &[
     kind(Family::Disks, |rng| {
         Fault::MisdirectWrite(rng.next_u64(), rng.below(40), 1 + rng.below(64))
     }),
+    kind(Family::Network, |rng| Fault::BlockLinks(rng.next_u64())),
+    kind(Family::Network, |rng| {
+        Fault::DelayInbound(rng.next_u64(), rng.below(1_500))
+    }),
+    kind(Family::Disks, |rng| Fault::StallDisk(rng.next_u64())),
 ];
 
 fn part(rng: &mut SeededRng) -> Part {
@@ -305,7 +318,7 @@ pub(crate) async fn inject(world: SharedWorld, planned: ScheduledFault) {
             slow,
             duplicated,
         } => {
-            world.network.set_fault_rates(FaultRates {
+            world.set_fault_rates(FaultRates {
                 lost_per_mille: lost,
                 slow_per_mille: slow,
                 slow_max_micros: SLOW_MAX_MICROS,
@@ -313,7 +326,7 @@ pub(crate) async fn inject(world: SharedWorld, planned: ScheduledFault) {
                 ..FaultRates::default()
             });
             tokio::time::sleep(planned.duration).await;
-            world.network.set_fault_rates(FaultRates::default());
+            world.set_fault_rates(FaultRates::default());
         }
         Fault::Pause(node) => world.pause(at(node), planned.duration),
         Fault::BreakConnections(one, other) => world.break_connections(at(one), at(other)),
@@ -350,18 +363,18 @@ pub(crate) async fn inject(world: SharedWorld, planned: ScheduledFault) {
             world.disk(at(node)).set_sync_latency(default_latency);
         }
         Fault::ClockSkew(node, millis) => {
-            world.clock(at(node)).set_offset(millis * 1_000);
+            world.set_clock_offset(at(node), millis);
             tokio::time::sleep(planned.duration).await;
-            world.clock(at(node)).set_offset(0);
+            world.set_clock_offset(at(node), 0);
         }
         Fault::LateDuplicates(late) => {
-            world.network.set_fault_rates(FaultRates {
+            world.set_fault_rates(FaultRates {
                 late_per_mille: late,
                 late_max: DUPLICATE_DELAY_MAX,
                 ..FaultRates::default()
             });
             tokio::time::sleep(planned.duration).await;
-            world.network.set_fault_rates(FaultRates::default());
+            world.set_fault_rates(FaultRates::default());
         }
         Fault::SlowNode(node, micros) => {
             world.slow_down(at(node), Duration::from_micros(micros));
@@ -376,7 +389,7 @@ pub(crate) async fn inject(world: SharedWorld, planned: ScheduledFault) {
             world.kill(at(node));
             world.restart_after(at(node), planned.duration);
         }
-        Fault::ClockJump(node, millis) => world.clock(at(node)).set_offset(millis * 1_000),
+        Fault::ClockJump(node, millis) => world.set_clock_offset(at(node), millis),
         Fault::ReadFails(node, part) => {
             let fault = DiskFault {
                 path_contains: format!("/{}", part.dir()),
@@ -402,6 +415,25 @@ pub(crate) async fn inject(world: SharedWorld, planned: ScheduledFault) {
         Fault::SplitRange { keyspace, key } => world.begin_split(keyspace, key).await,
         Fault::MergeRange { keyspace, boundary } => world.begin_merge(keyspace, boundary).await,
         Fault::Join => world.join(),
+        Fault::BlockLinks(bits) => {
+            world
+                .block_for(masked_links(&world, bits), planned.duration)
+                .await
+        }
+        Fault::Star(hub) => {
+            let links = world.links_where(|from, to| from != at(hub) && to != at(hub));
+            world.block_for(links, planned.duration).await;
+        }
+        Fault::DelayInbound(node, millis) => {
+            world.delay_inbound(at(node), Duration::from_millis(millis));
+            tokio::time::sleep(planned.duration).await;
+            world.delay_inbound(at(node), Duration::ZERO);
+        }
+        Fault::StallDisk(node) => {
+            world.set_stalled(at(node), true);
+            tokio::time::sleep(planned.duration).await;
+            world.set_stalled(at(node), false);
+        }
         Fault::IsolateRegion(node) => world.isolate_region(at(node), planned.duration).await,
         Fault::ExpireLeaderLease(range) => world.expire_leader_lease(range, planned.duration).await,
         Fault::Drain(node) => {
@@ -410,6 +442,10 @@ pub(crate) async fn inject(world: SharedWorld, planned: ScheduledFault) {
             world.drain(at(node), false).await;
         }
     }
+}
+
+fn masked_links(world: &SharedWorld, bits: u64) -> Links {
+    world.links_where(|from, to| bits >> (8 * from + to) & 1 == 1)
 }
 
 /// Waits for a snapshot transfer and interrupts it midway.
@@ -512,6 +548,17 @@ impl Fault {
                 let millis = world.plan.settings.clock_error_ms;
                 format!("a leader is isolated, and other clocks advance by {millis} ms")
             }
+            Fault::BlockLinks(bits) => {
+                let links = masked_links(world, bits)
+                    .into_iter()
+                    .map(|(from, to)| (from + 1, to + 1));
+                format!("links {:?} drop all messages", links.collect::<Vec<_>>())
+            }
+            Fault::Star(hub) => format!("nodes are connected only to node {}", name(hub)),
+            Fault::DelayInbound(node, millis) => {
+                format!("messages to node {} take {millis} ms longer", name(node))
+            }
+            Fault::StallDisk(node) => format!("node {}'s disk stalls", name(node)),
             Fault::Join => "the last node joins".to_owned(),
             Fault::Drain(node) => format!("node {} is drained temporarily", name(node)),
             Fault::TransferLeadership(node) => {

@@ -3,19 +3,18 @@
 
 use std::time::Duration;
 
+use quorate_proto::v1::pipeline_request::Request;
 use quorate_types::RangeId;
 use tokio::time::Instant;
 
 use crate::node::node_id;
-use crate::request::{Level, RequestResult, Write};
+use crate::request::{PROBE_KEY, get_request, put_request};
 use crate::workload::Workload;
 use crate::world::{SharedWorld, World};
 
 /// Maximum time after healing for every node to serve requests and for replicas to converge.
 pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A key that no client uses.
-const UNUSED_KEY: i64 = -1;
 
 /// Waits for all of these conditions, and reports a violation for any that is not met in time.
 pub(crate) async fn await_recovery(world: &SharedWorld) {
@@ -46,41 +45,27 @@ async fn await_serving(
     workload: Workload,
     deadline: Instant,
 ) -> Result<(), String> {
-    let level = match workload {
-        Workload::Registers
-        | Workload::Mixed
-        | Workload::Transactions
-        | Workload::Sessions
-        | Workload::Watches
-        | Workload::Locks
-        | Workload::Fences
-        | Workload::Sets
-        | Workload::Batches
-        | Workload::Index
-        | Workload::Unique
-        | Workload::Expiring => Level::Linearizable,
-        Workload::Siblings | Workload::EventualIndex => Level::Eventual {
-            copies: quorate_proto::v1::Copies::Quorum,
-            strict: true,
-        },
+    let (keyspace, level) = (workload.keyspace(), workload.strongest_level());
+    let request = match workload {
+        // Its keyspace does not serve the native API. The replicas are still compared.
+        Workload::Etcd => return Ok(()),
+        _ if workload.keeps_values() => Request::Put(put_request(keyspace, PROBE_KEY, 0, level)),
+        _ => Request::Get(get_request(keyspace, PROBE_KEY, level.for_reads())),
     };
-    while Instant::now() < deadline {
-        let write = Write {
-            keyspace: workload.keyspace(),
-            key: UNUSED_KEY,
-            value: Some(0),
-            level,
-            context: None,
-            request_id: None,
-        };
-        let result = world.write(at, write, Duration::from_secs(2)).await;
-        if matches!(result, RequestResult::Done(())) {
-            return Ok(());
+    while let Err(failure) = world
+        .serve(at, Duration::from_secs(2), request.clone())
+        .await
+    {
+        if Instant::now() >= deadline {
+            return Err(format!(
+                "node {} still does not serve {keyspace}: {}",
+                at + 1,
+                failure.message
+            ));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let name = workload.name();
-    Err(format!("node {} still does not serve {name}", at + 1))
+    Ok(())
 }
 
 impl World {

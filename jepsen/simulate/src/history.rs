@@ -11,6 +11,7 @@ use serde_json::{Value as Json, json};
 
 use crate::trace::{CallLine, Trace};
 use crate::workload::Workload;
+use crate::world::World;
 
 /// Memory limit of one check.
 const MEMORY_MAX_BYTES: usize = 1 << 30;
@@ -41,11 +42,18 @@ pub struct Violation {
 }
 
 impl Violation {
-    /// A violation that concerns no particular key.
+    /// A violation that no history checker found. It concerns a key if its text starts with a keyspace and names
+    /// one, as in `maps: lost element 7 in key-3`.
     pub(crate) fn other(text: String) -> Violation {
+        let mut words = text.split([' ', '"', ':']);
+        let key = words
+            .next()
+            .filter(|it| Workload::from_name(it).is_ok())
+            .zip(words.find(|it| it.starts_with("key-")));
         Violation {
+            key: key.map(|(keyspace, key)| format!("{keyspace}/{key}")),
             text,
-            ..Violation::default()
+            steps: Vec::new(),
         }
     }
 }
@@ -150,20 +158,20 @@ impl Recorder {
         events.lines.push('\n');
     }
 
-    /// Checks the history against the workload's model and returns the violations.
-    pub(crate) fn check_history(&self) -> Vec<Violation> {
+    /// Checks the history against the workload's model and returns the violations. If the checker cannot
+    /// decide, the run is inconclusive.
+    pub(crate) fn check_history(&self, world: &World) -> Vec<Violation> {
         let lines = self.events.lock().lines.clone();
-        if lines.is_empty() {
-            // With fewer clients than workloads, some workloads have no client.
+        // With fewer clients than workloads, some workloads have no client.
+        let Some((model, options)) = self.workload.model().filter(|_| !lines.is_empty()) else {
             return Vec::new();
-        }
+        };
         let polls = std::cell::Cell::new(0_u64);
         let expired = || {
             polls.set(polls.get() + 1);
             polls.get() > DEADLINE_POLLS_MAX
         };
         let mut budget = Budget::new(&expired, MEMORY_MAX_BYTES);
-        let (model, options) = self.workload.model();
         let operations = operations(Cursor::new(lines), Path::new("history.jsonl"));
         let name = self.workload.name();
         match check(operations, model, &options, &mut budget) {
@@ -183,7 +191,13 @@ impl Recorder {
                 });
                 violations.collect()
             }
-            Ok(_) => Vec::new(),
+            Ok(report) => {
+                if report.verdict == Verdict::Unknown {
+                    let reason = report.unknown.unwrap_or_default();
+                    world.report_inconclusive(format!("{name}: {reason}"));
+                }
+                Vec::new()
+            }
         }
     }
 }

@@ -4,24 +4,30 @@
 //!
 //! Start at [`Plan::from_seed`], which derives a plan from a seed, and [`run`], which executes it. `world`
 //! holds the nodes (`node` starts one), `faults` injects faults, `workload` has the clients, and
-//! `final_checks` checks the healed cluster. `history` records and checks operations, `trace` records events
+//! `liveness` and `final_checks` check the cluster during and after faults. `receipts` compares every response
+//! with the `ground_truth`. `history` records and checks operations, `trace` records events
 //! as text and as one hash, and `shrink` minimizes a failing plan.
 //!
 //! Real sockets and processes are in `quorate-lab`, and argument parsing is in the command line.
 
 mod faults;
 mod final_checks;
+mod ground_truth;
 mod history;
 mod invariants;
+mod lasting_faults;
+mod liveness;
 mod message;
 mod node;
 mod plan;
+mod receipts;
 mod regions;
 mod request;
 mod run;
 mod run_thread;
 mod settings;
 mod shrink;
+mod situations;
 mod story;
 mod story_commands;
 mod summary;
@@ -38,5 +44,6 @@ pub use run::{Outcome, RunHandle, RunStats, run};
 pub use run_thread::{record_panics, run_isolated, seeded_runtime, take_panics};
 pub use settings::{SETTINGS, Setting, Settings};
 pub use shrink::{Budget, FailureClass, ShrinkResult, shrink};
+pub use situations::Situations;
 pub use story::{STORIES, Story, play};
 pub use workload::Workload;

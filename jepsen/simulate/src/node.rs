@@ -48,6 +48,8 @@ pub struct NodeSettings {
     pub kept_entries: u64,
     /// Number of events per range kept in memory for watches. `None` uses the server's default.
     pub followed_events_max: Option<usize>,
+    /// Size at which ranges split automatically, where enabled. `None` uses the server's default.
+    pub range_max_bytes: Option<u64>,
     /// The eventual store's options.
     pub eventual: EventualOptions,
     /// The gateway's limits.
@@ -70,6 +72,11 @@ pub struct Process {
 /// The ID of the node at index `at`. Indexes start at 0 and IDs at 1.
 pub fn node_id(at: usize) -> NodeId {
     NodeId(at as u64 + 1)
+}
+
+/// The inverse of [`node_id`].
+pub(crate) fn node_index(id: NodeId) -> usize {
+    id.0.saturating_sub(1) as usize
 }
 
 impl NodeSettings {
@@ -170,6 +177,7 @@ impl NodeSettings {
             join,
             purge_entries: self.purge_entries,
             retained_entries: self.kept_entries,
+            range_max_bytes: self.range_max_bytes.unwrap_or(defaults.range_max_bytes),
             recent_events_max: self
                 .followed_events_max
                 .unwrap_or(defaults.recent_events_max),

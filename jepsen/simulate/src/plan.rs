@@ -8,7 +8,8 @@ use std::time::Duration;
 use quorate_storage::disk::sim::SeededRng;
 use quorate_types::planted::Bugs;
 
-use crate::faults::{Fault, KINDS, ScheduledFault};
+use crate::faults::{Fault, KINDS, Kind, ScheduledFault};
+use crate::lasting_faults;
 use crate::settings::{Setting, Settings};
 use crate::workload::Workload;
 
@@ -20,12 +21,16 @@ const TOPOLOGY: (u64, u64) = (1, 12);
 const SPLITS: (u64, u64) = (1, 6);
 const MERGES: (u64, u64) = (2, 16);
 const REGIONS: (u64, u64) = (1, 4);
+/// Maximum number of short faults in a seed that also has lasting ones.
+const FAULTS_WITH_LASTING_MAX: usize = 8;
+/// Limits all clients together to 200 calls per second. Calls dominate the CPU time of a seed.
+const PAUSE_PER_CLIENT_MS: u64 = 10;
 /// Default clock error bound for read leases.
 const LEASE_BOUND_MS: u64 = 200;
 /// Maximum number of workloads in a run. With more, each has too few clients to cause contention.
 const WORKLOADS_MAX: usize = 4;
 /// Default duration of the workload, in simulated time.
-const TIME_DEFAULT: Duration = Duration::from_secs(8);
+pub(crate) const TIME_DEFAULT: Duration = Duration::from_secs(8);
 
 /// A family of faults, to which a run can be restricted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,6 +76,19 @@ impl Family {
         let names = Family::ALL.map(Family::name).join(", ");
         let found = Family::ALL.into_iter().find(|family| family.name() == name);
         found.ok_or_else(|| format!("expected one of: {names}"))
+    }
+
+    /// Those of `kinds` that belong to the family.
+    pub(crate) fn select(self, kinds: &[Kind]) -> Vec<Kind> {
+        let is_member = |kind: &Kind| match self {
+            Family::All => true,
+            // Partition and kill nodes while replicas move.
+            Family::Topology | Family::Regions => {
+                matches!(kind.family, Family::Network | Family::Crashes)
+            }
+            _ => kind.family == self,
+        };
+        kinds.iter().copied().filter(is_member).collect()
     }
 
     /// The family's name on the command line.
@@ -172,7 +190,7 @@ fn between(rng: &mut SeededRng, (min, max): (u64, u64)) -> u64 {
     min + rng.below(max - min + 1)
 }
 
-fn one_of<T: Copy>(rng: &mut SeededRng, choices: &[T]) -> T {
+pub(crate) fn one_of<T: Copy>(rng: &mut SeededRng, choices: &[T]) -> T {
     choices[rng.below(choices.len() as u64) as usize]
 }
 
@@ -192,8 +210,13 @@ impl Plan {
         // shrinking does) leaves the others unchanged.
         let nodes = between(&mut rng, NODES) as usize;
         let clients = between(&mut rng, CLIENTS) as usize;
-        let pause_max = Duration::from_millis(one_of(&mut rng, &[20, 60, 150, 400]));
-        let workloads = workloads(seed);
+        let pause_ms: u64 = one_of(&mut rng, &[20, 60, 150, 400]);
+let pause_max = Duration::from_millis(pause_ms.max(PAUSE_PER_CLIENT_MS * clients as u64));
+        let workloads = if options.workloads.is_empty() {
+            workloads(seed)
+        } else {
+            options.workloads.clone()
+        };
         let settings = Settings::random(&mut rng, pause_max, flush_interval(seed), ranges(seed));
         let nodes = options.nodes.unwrap_or(nodes);
         let has_regions = options.family == Family::Regions;
@@ -207,7 +230,7 @@ impl Plan {
             has_regions,
             lease_bound_ms: bound_ms,
             clock_error_ms: bound_ms,
-            ..settings
+            ..with_features(seed, options.family, settings)
         };
         let changes = options.settings.iter();
         let settings = changes.fold(settings, |settings, (setting, value)| {
@@ -215,6 +238,15 @@ impl Plan {
         });
         let time = options.time.unwrap_or(TIME_DEFAULT);
         let mut generated = faults(&mut rng, options.family, TIME_DEFAULT);
+        if lasting_faults::are_enabled(seed) {
+            // With many faults on top of the lasting ones, few requests would be served.
+            let stride = generated.len().div_ceil(FAULTS_WITH_LASTING_MAX).max(1);
+            let kept = generated.into_iter().step_by(stride).enumerate();
+            generated = kept
+                .map(|(number, fault)| ScheduledFault { number, ..fault })
+                .collect();
+        }
+        generated.extend(lasting_faults::plan(seed, options.family, generated.len()));
         generated.extend(topology_changes(seed, options.family, generated.len()));
         generated.extend(splits(seed, options.family, generated.len()));
         generated.extend(merges(seed, options.family, generated.len()));
@@ -235,11 +267,7 @@ impl Plan {
             nodes,
             clients: options.clients.unwrap_or(clients),
             time,
-            workloads: if options.workloads.is_empty() {
-                workloads
-            } else {
-                options.workloads.clone()
-            },
+            workloads,
             faults: faults.into_iter().filter(|fault| fault.at < time).collect(),
             settings,
             thorough: options.thorough,
@@ -262,7 +290,21 @@ impl Plan {
     pub(crate) fn splits_ranges(&self) -> bool {
         let mut faults = self.faults.iter();
         let changes = |fault| matches!(fault, Fault::SplitRange { .. } | Fault::MergeRange { .. });
-        faults.any(|planned| changes(planned.fault))
+        self.settings.split_bytes > 0 || faults.any(|planned| changes(planned.fault))
+    }
+
+    /// Whether ranges may split, merge or move.
+    pub(crate) fn changes_topology(&self) -> bool {
+        let moves = |fault| matches!(fault, Fault::Move { .. } | Fault::Drain(_) | Fault::Join);
+        self.splits_ranges() || self.faults.iter().any(|planned| moves(planned.fault))
+    }
+
+    /// The clock error bound of the keyspaces that use lease reads.
+    pub(crate) fn lease_bound_ms(&self) -> u64 {
+        match self.settings.lease_bound_ms {
+            0 => LEASE_BOUND_MS,
+            bound => bound,
+        }
     }
 
     /// Whether the plan permanently corrupts a copy of stored data.
@@ -281,6 +323,25 @@ fn workloads(seed: u64) -> Vec<Workload> {
         left.remove(rng.below(left.len() as u64) as usize);
     }
     left
+}
+
+/// Chooses the optional features with a separate RNG.
+fn with_features(seed: u64, family: Family, settings: Settings) -> Settings {
+    let mut rng = SeededRng::new(seed ^ 0xfea7);
+    let splits =
+        rng.percent(30) && matches!(family, Family::All | Family::Topology | Family::Regions);
+    Settings {
+        split_bytes: one_of(&mut rng, &[1_000, 4_000]) * u64::from(splits),
+        // Three of the largest values exceed a message. They are rare because they take seconds of CPU time.
+        value_max_bytes: if rng.percent(8) {
+            8 << 20
+        } else {
+            one_of(&mut rng, &[100, 4 << 10, 70 << 10])
+        },
+        checks_liveness: rng.percent(40) || lasting_faults::are_enabled(seed),
+        stays_busy: rng.percent(30),
+        ..settings
+    }
 }
 
 /// Chooses the engine's flush interval with a separate RNG. The last choice is the server's default.
@@ -409,18 +470,7 @@ fn chosen(generated: &[ScheduledFault], only: &[FaultSelection]) -> Vec<Schedule
 }
 
 fn faults(rng: &mut SeededRng, family: Family, time: Duration) -> Vec<ScheduledFault> {
-    let of_family: Vec<_> = KINDS
-        .iter()
-        .filter(|kind| match family {
-            Family::All => true,
-            // Partition and kill nodes while replicas move.
-            Family::Topology | Family::Regions => {
-                matches!(kind.family, Family::Network | Family::Crashes)
-            }
-            _ => kind.family == family,
-        })
-        .copied()
-        .collect();
+    let of_family = family.select(KINDS);
     if of_family.is_empty() {
         return Vec::new();
     }

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use quorate_proto::v1;
 
-use crate::node::node_id;
 use crate::workload::Workload;
 use crate::world::World;
 
@@ -19,22 +18,21 @@ pub(crate) fn region_of(at: usize) -> &'static str {
 }
 
 impl World {
-    /// Sets the latency between regions, if the plan has regions.
-    pub(crate) fn set_region_latencies(&self) {
-        for from in self.all().filter(|_| self.plan.settings.has_regions) {
-            for to in self.all() {
-                let round_trip = Duration::from_millis(ROUND_TRIPS_MS[from % 3][to % 3]);
-                self.network
-                    .set_link_latency(node_id(from), node_id(to), round_trip / 2);
-            }
-        }
+    /// The one-way latency between the regions of two nodes; zero if the plan has no regions.
+    pub(crate) fn region_latency(&self, from: usize, to: usize) -> Duration {
+        Duration::from_millis(ROUND_TRIPS_MS[from % 3][to % 3]) / 2
+            * u32::from(self.plan.settings.has_regions)
     }
 
     /// The geography options for a workload's keyspace, if any. Half of all seeds pin its leaders to a
     /// region.
     pub(crate) fn geography(&self, workload: Workload) -> Option<v1::Geography> {
         let (settings, seed) = (&self.plan.settings, self.plan.seed);
-        let bound = settings.lease_bound_ms as u32;
+        let bound = match workload {
+            Workload::Leases => self.plan.lease_bound_ms(),
+            Workload::Etcd => 0,
+            _ => settings.lease_bound_ms,
+        } as u32;
         let geography = v1::Geography {
             // With four replicas in three regions, one region holds half of them.
             survive: (settings.has_regions && settings.replication % 2 == 1)
@@ -69,13 +67,13 @@ impl World {
             return;
         };
         let others: Vec<usize> = self.all().filter(|at| *at != leader).collect();
-        let ahead = self.plan.settings.clock_error_ms.cast_signed() * 1_000;
+        let ahead = self.plan.settings.clock_error_ms.cast_signed();
         others
             .iter()
-            .for_each(|at| self.clock(*at).set_offset(ahead));
-        self.clock(leader).set_offset(0);
+            .for_each(|at| self.set_clock_offset(*at, ahead));
+        self.set_clock_offset(leader, 0);
         self.partition_for((vec![leader], others), true, duration)
             .await;
-        self.all().for_each(|at| self.clock(at).set_offset(0));
+        self.all().for_each(|at| self.set_clock_offset(at, 0));
     }
 }

@@ -5,11 +5,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
-use quorate_types::{Effect, chain};
+use quorate_types::{Effect, Reason, chain};
+use tokio::time::Instant;
 
 use crate::node::node_id;
+use crate::receipts::{Exchange, target_of};
 use crate::trace::TraceEvent;
+use crate::workload::{FINAL_READ_TIMEOUT, Workload};
 use crate::world::World;
+
+/// The key of liveness checks, which no client uses.
+pub(crate) const PROBE_KEY: i64 = -1;
+/// Rows per page. It is small so that scans span many pages.
+const PAGE_ROWS: u32 = 7;
 
 /// The consistency level of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +33,20 @@ pub(crate) enum Level {
     Ladder,
     /// Session consistency, served by any replica that has everything the session has seen.
     Session,
+    Bounded {
+        staleness_ms: u32,
+    },
+    Stale,
+}
+
+/// Why a request was not served.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Failure {
+    pub(crate) message: String,
+    pub(crate) reason: Option<Reason>,
+    pub(crate) may_have_effect: bool,
+    /// The handle with which `outcome` resolves it.
+    pub(crate) handle: Option<String>,
 }
 
 /// The outcome of a request.
@@ -34,6 +56,16 @@ pub(crate) enum RequestResult<T> {
     /// The request failed without effect.
     Rejected,
     Unknown,
+}
+
+impl<T> From<Result<T, Failure>> for RequestResult<T> {
+    fn from(result: Result<T, Failure>) -> Self {
+        match result {
+            Ok(response) => RequestResult::Done(response),
+            Err(failure) if failure.may_have_effect => RequestResult::Unknown,
+            Err(_) => RequestResult::Rejected,
+        }
+    }
 }
 
 /// The values that a read returned for a key.
@@ -57,7 +89,30 @@ pub(crate) struct Write<'a> {
 
 const LADDER_TIMEOUT: Duration = Duration::from_millis(300);
 
+impl std::fmt::Display for Level {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&format_consistency(&self.to_proto().unwrap_or_default()))
+    }
+}
+
 impl Level {
+    /// `eventual:one`.
+    pub(crate) const ONE: Level = Level::Eventual {
+        copies: v1::Copies::One,
+        strict: false,
+    };
+
+    /// The level without the options that apply only to writes.
+    pub(crate) const fn for_reads(self) -> Level {
+        match self {
+            Level::Eventual { copies, .. } => Level::Eventual {
+                copies,
+                strict: false,
+            },
+            other => other,
+        }
+    }
+
     pub(crate) fn to_proto(self) -> Option<v1::Consistency> {
         let linearizable = v1::Rung {
             level: v1::Level::Linearizable as i32,
@@ -74,6 +129,15 @@ impl Level {
             Level::Eventual { copies, strict } => vec![eventual(copies, strict)],
             Level::Session => vec![v1::Rung {
                 level: v1::Level::Session as i32,
+                ..v1::Rung::default()
+            }],
+            Level::Bounded { staleness_ms } => vec![v1::Rung {
+                level: v1::Level::Bounded as i32,
+                staleness_max_ms: staleness_ms,
+                ..v1::Rung::default()
+            }],
+            Level::Stale => vec![v1::Rung {
+                level: v1::Level::Stale as i32,
                 ..v1::Rung::default()
             }],
             Level::Ladder => {
@@ -102,24 +166,56 @@ pub(crate) fn encode_value(value: i64) -> Bytes {
 }
 
 pub(crate) fn decode_value(value: &[u8]) -> i64 {
-    let encode_value = std::str::from_utf8(value).unwrap_or_default();
+    let unpadded = value.split(|byte| *byte == b' ').next().unwrap_or_default();
     // Map an unparsable value to one that no client writes.
-    encode_value.parse().unwrap_or(i64::MIN)
+    String::from_utf8_lossy(unpadded)
+        .parse()
+        .unwrap_or(i64::MIN)
+}
+
+pub(crate) fn get_request(keyspace: &str, key: i64, level: Level) -> v1::GetRequest {
+    v1::GetRequest {
+        keyspace: keyspace.to_owned(),
+        key: encode_key(key),
+        consistency: level.to_proto(),
+        at_revision: 0,
+    }
+}
+
+pub(crate) fn put_request(keyspace: &str, key: i64, value: i64, level: Level) -> v1::PutRequest {
+    v1::PutRequest {
+        keyspace: keyspace.to_owned(),
+        key: encode_key(key),
+        value: encode_value(value),
+        consistency: level.to_proto(),
+        ..v1::PutRequest::default()
+    }
 }
 
 /// Describes a request's target node and consistency level.
-fn describe_request(node: usize, request: &Request) -> String {
-    let consistency = match request {
-        Request::Get(get) => &get.consistency,
-        Request::Put(put) => &put.consistency,
-        Request::Delete(delete) => &delete.consistency,
-        Request::CompareAndSet(set) => &set.consistency,
-        _ => &None,
+pub(crate) fn describe_request(node: usize, request: &Request) -> String {
+    let level = target_of(request).map(|(_, consistency)| format_consistency(consistency));
+    format!("at n{}, {}", node_id(node), level.unwrap_or_default())
+}
+
+/// Describes the operation of a request and, if it has a single key, its key.
+fn describe_operation(request: &Request) -> String {
+    let (operation, key) = match request {
+        Request::Get(it) => ("get".to_owned(), &it.key),
+        Request::Put(it) => (format!("put {} in", decode_value(&it.value)), &it.key),
+        Request::Delete(it) => ("delete".to_owned(), &it.key),
+        Request::Update(it) => ("update".to_owned(), &it.key),
+        Request::Scan(it) => ("scan".to_owned(), &it.prefix),
+        _ => return "request".to_owned(),
     };
-    let consistency = consistency.clone().unwrap_or_default();
+    let keyspace = target_of(request).map_or("", |(keyspace, _)| keyspace);
+    format!("{operation} {keyspace}/{}", key.escape_ascii())
+}
+
+fn format_consistency(consistency: &v1::Consistency) -> String {
     let rungs: Vec<String> = consistency.rungs.iter().map(format_level).collect();
     let fence = if consistency.fence { ", fenced" } else { "" };
-    format!("at n{}, {}{fence}", node_id(node), rungs.join(" > "))
+    format!("{}{fence}", rungs.join(" > "))
 }
 
 /// Formats a level in command-line syntax.
@@ -150,34 +246,115 @@ pub(crate) fn format_level(rung: &v1::Rung) -> String {
 }
 
 impl World {
-    /// Sends a request to the node at index `node`.
+    /// Like [`World::serve`], for callers that need only the effect of a failure.
     pub(crate) async fn send(
         &self,
         node: usize,
         timeout: Duration,
         request: Request,
     ) -> RequestResult<Response> {
+        self.serve(node, timeout, request).await.into()
+    }
+
+    /// Sends a request to the node at index `node`, and checks the receipt of its response.
+    pub(crate) async fn serve(
+        &self,
+        node: usize,
+        timeout: Duration,
+        request: Request,
+    ) -> Result<Response, Failure> {
         self.trace
             .keep(|| TraceEvent::Request(describe_request(node, &request)));
-        let Some(mut process) = self.process(node) else {
-            // The node is down.
-            self.trace
-                .keep(|| TraceEvent::Response("(the node is not running)".to_owned()));
-            return RequestResult::Rejected;
+        let started = Instant::now();
+        let result = self.serve_unchecked(node, timeout, request.clone()).await;
+        let exchange = Exchange {
+            node,
+            started,
+            request: &request,
+            result: &result,
         };
-        let served = process.serve(request, timeout).await;
         self.trace.keep(|| {
-            TraceEvent::Response(match &served {
-                Some(Ok(_)) => String::new(),
-                Some(Err(error)) => format!("({})", chain(error)),
-                None => "(the node stopped)".to_owned(),
-            })
+            let (operation, target) = (
+                describe_operation(&request),
+                describe_request(node, &request),
+            );
+            TraceEvent::Receipt(format!(
+                "{operation} {target}, after {:?}: {}",
+                started.elapsed(),
+                exchange.describe_result()
+            ))
         });
-        match served {
-            Some(Ok(response)) => RequestResult::Done(response),
-            Some(Err(error)) if error.effect() == Effect::None => RequestResult::Rejected,
-            Some(Err(_)) | None => RequestResult::Unknown,
+        self.check_exchange(&exchange);
+        self.trace.keep(|| {
+            let failure = result.as_ref().err();
+            TraceEvent::Response(failure.map_or_else(String::new, |it| format!("({})", it.message)))
+        });
+        result
+    }
+
+    async fn serve_unchecked(
+        &self,
+        node: usize,
+        timeout: Duration,
+        request: Request,
+    ) -> Result<Response, Failure> {
+        let failure = |message: &str, may_have_effect| Failure {
+            message: message.to_owned(),
+            may_have_effect,
+            ..Failure::default()
+        };
+        let mut process = self
+            .process(node)
+            .ok_or_else(|| failure("the node is not running", false))?;
+        let served = process.serve(request, timeout).await;
+        served
+            .ok_or_else(|| failure("the node stopped", true))?
+            .map_err(|error| Failure {
+                message: chain(&error),
+                reason: error.reason(),
+                may_have_effect: error.effect() != Effect::None,
+                handle: v1::Error::from(error).metadata.remove("handle"),
+            })
+    }
+
+    /// Reads all pages of a prefix, at the strongest level of a workload's keyspace.
+    pub(crate) async fn scan(
+        &self,
+        node: usize,
+        workload: Workload,
+        prefix: &str,
+        timeout: Duration,
+    ) -> Result<Vec<v1::KeyValue>, Failure> {
+        let mut rows = Vec::new();
+        let mut request = v1::ScanRequest {
+            keyspace: workload.keyspace().to_owned(),
+            prefix: prefix.to_owned().into(),
+            limit: PAGE_ROWS,
+            consistency: workload.strongest_level().for_reads().to_proto(),
+            ..v1::ScanRequest::default()
+        };
+        while let Response::Scan(page) = self
+            .serve(node, timeout, Request::Scan(request.clone()))
+            .await?
+        {
+            rows.extend(page.entries);
+            request.page_token = page.next_page_token;
+            if request.page_token.is_empty() {
+                break;
+            }
         }
+        Ok(rows)
+    }
+
+    /// Reads a whole keyspace of the healed cluster. If that fails, the run is inconclusive.
+    pub(crate) async fn final_scan(&self, workload: Workload) -> Option<Vec<v1::KeyValue>> {
+        let rows = self
+            .scan(self.healthy_node(), workload, "", FINAL_READ_TIMEOUT)
+            .await;
+        rows.map_err(|failure| {
+            self.report_inconclusive(format!("a final scan failed: {}", failure.message))
+        })
+        .ok()
     }
 
     pub(crate) async fn read(
@@ -187,12 +364,7 @@ impl World {
         level: Level,
         timeout: Duration,
     ) -> RequestResult<ReadResult> {
-        let request = Request::Get(v1::GetRequest {
-            keyspace: keyspace.to_owned(),
-            key: encode_key(key),
-            consistency: level.to_proto(),
-            at_revision: 0,
-        });
+        let request = Request::Get(get_request(keyspace, key, level));
         match self.send(node, timeout, request).await {
             RequestResult::Done(Response::Get(response)) => {
                 let entries = response.entry.into_iter().chain(response.siblings);

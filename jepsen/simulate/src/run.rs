@@ -7,12 +7,13 @@ use quorate_raft::seed_thread;
 use quorate_types::planted::{Bugs, plant_in_thread};
 use tokio::time::Instant;
 
-use crate::faults::inject;
+use crate::faults::{Fault, ScheduledFault, inject};
 use crate::final_checks::await_recovery;
 use crate::history::{Recorder, Violation};
 use crate::invariants::InvariantChecker;
 use crate::plan::Plan;
 use crate::run_thread::{run_isolated, seeded_runtime, take_panics};
+use crate::situations::{Situation, Situations};
 use crate::trace::Trace;
 use crate::workload::Workers;
 use crate::world::{SharedWorld, World};
@@ -40,6 +41,8 @@ pub struct RunStats {
     pub messages: u64,
     /// Number of calls that took effect.
     pub calls: u64,
+    /// The situations that the run reached.
+    pub situations: Situations,
 }
 
 /// The result of a run.
@@ -49,6 +52,8 @@ pub struct Outcome {
     pub problems: Vec<String>,
     /// The same violations, with details.
     pub violations: Vec<Violation>,
+    /// Why the run proves nothing although it may have no violation. Empty if it has enough evidence.
+    pub inconclusive: Vec<String>,
     /// A hash of all messages, faults, calls, responses and disk writes. The same plan yields the same hash.
     pub hash: u64,
     /// The run's statistics.
@@ -109,6 +114,7 @@ pub fn run(plan: &Plan, handle: &RunHandle) -> Outcome {
 fn aborted_outcome(trace: &Trace, violations: Vec<Violation>) -> Outcome {
     Outcome {
         problems: Vec::new(),
+        inconclusive: vec!["the run did not complete".to_owned()],
         violations,
         hash: trace.hash(),
         stats: RunStats {
@@ -147,7 +153,10 @@ async fn execute(plan: Plan, trace: Trace) -> Outcome {
     let mut violations = match tokio::time::timeout(timeout, run_phases(&world)).await {
         Ok(recorders) => {
             calls = recorders.iter().map(Recorder::ok).sum();
-            recorders.iter().flat_map(Recorder::check_history).collect()
+            recorders
+                .iter()
+                .flat_map(|it| it.check_history(&world))
+                .collect()
         }
         Err(_) => vec![Violation::other(format!(
             "the run hung: not finished after {timeout:?}"
@@ -155,7 +164,16 @@ async fn execute(plan: Plan, trace: Trace) -> Outcome {
     };
     trace.mix_numbers(&world.disks_digest());
     let [moves, splits, merges] = world.change_counts();
+    let is_manual = |it: &&ScheduledFault| matches!(it.fault, Fault::SplitRange { .. });
+    let manual_splits = world.plan.faults.iter().filter(is_manual).count() as u64;
+    (manual_splits..splits).for_each(|_| world.reach(Situation::AutomaticSplit));
+    let situations = *world.situations.lock();
+    if situations.count(Situation::WriteAcknowledged) == 0 {
+        world.report_inconclusive("no write was acknowledged".to_owned());
+    }
+    let inconclusive = world.inconclusive.lock().clone();
     let stats = RunStats {
+        situations,
         simulated: started.elapsed(),
         faults: world.faults(),
         moves,
@@ -169,13 +187,14 @@ async fn execute(plan: Plan, trace: Trace) -> Outcome {
     violations.extend(leaked_tasks(world).await.map(Violation::other));
     Outcome {
         problems: Vec::new(),
+        inconclusive,
         violations,
         hash: trace.hash(),
         stats,
     }
 }
 
-/// Runs the clients and faults, then heals the cluster, then performs the final reads.
+/// Runs the clients and faults, checks liveness, heals the cluster, and performs the final reads.
 async fn run_phases(world: &SharedWorld) -> Vec<Recorder> {
     let plan = &world.plan;
     let reaper = tokio::spawn(world.clone().reap());
@@ -186,8 +205,19 @@ async fn run_phases(world: &SharedWorld) -> Vec<Recorder> {
     let mut workers = start_workloads(world);
     tokio::time::sleep(plan.time).await;
     faults.iter().for_each(tokio::task::JoinHandle::abort);
-    for worker in &mut workers {
-        worker.0.stop().await;
+    if !plan.settings.stays_busy {
+        workers
+            .iter()
+            .for_each(|(clients, _)| clients.signal_stop());
+    }
+    if plan.settings.checks_liveness {
+        world.check_liveness().await;
+    }
+    workers
+        .iter()
+        .for_each(|(clients, _)| clients.signal_stop());
+    for (clients, _) in &mut workers {
+        clients.join().await;
     }
     world.heal_all().await;
     await_recovery(world).await;
@@ -198,6 +228,9 @@ async fn run_phases(world: &SharedWorld) -> Vec<Recorder> {
     }
     for (worker, _) in &workers {
         worker.finish(FINAL_CLIENTS).await;
+    }
+    if world.violations().is_empty() {
+        world.check_ledger().await;
     }
     workers.into_iter().map(|(_, recorder)| recorder).collect()
 }

@@ -40,6 +40,14 @@ pub struct Settings {
     pub lease_bound_ms: u64,
     /// How far the other clocks run ahead of a partitioned leader's clock, in milliseconds.
     pub clock_error_ms: u64,
+    /// Size at which ordered keyspaces split automatically. 0 disables automatic splits.
+    pub split_bytes: u64,
+    /// Maximum value size in the `large-values` workload.
+    pub value_max_bytes: u64,
+    /// Whether liveness is checked before the faults are healed.
+    pub checks_liveness: bool,
+    /// Whether clients keep running during that check. Otherwise the ranges become idle.
+    pub stays_busy: bool,
 }
 
 /// A named numeric accessor for one field of [`Settings`].
@@ -161,6 +169,34 @@ pub const SETTINGS: &[Setting] = &[
         get: |settings| settings.clock_error_ms,
         set: |settings, value| settings.clock_error_ms = value,
     },
+    Setting {
+        name: "split-bytes",
+        bounds: (0, 1 << 30),
+        simplest: 0,
+        get: |settings| settings.split_bytes,
+        set: |settings, value| settings.split_bytes = value,
+    },
+    Setting {
+        name: "value-bytes",
+        bounds: (64, 16 << 20),
+        simplest: 64,
+        get: |settings| settings.value_max_bytes,
+        set: |settings, value| settings.value_max_bytes = value,
+    },
+    Setting {
+        name: "liveness",
+        bounds: (0, 1),
+        simplest: 0,
+        get: |settings| u64::from(settings.checks_liveness),
+        set: |settings, value| settings.checks_liveness = value == 1,
+    },
+    Setting {
+        name: "busy",
+        bounds: (0, 1),
+        simplest: 0,
+        get: |settings| u64::from(settings.stays_busy),
+        set: |settings, value| settings.stays_busy = value == 1,
+    },
 ];
 
 impl Setting {
@@ -240,6 +276,10 @@ impl Settings {
             has_regions: false,
             lease_bound_ms: 0,
             clock_error_ms: 0,
+            split_bytes: 0,
+            value_max_bytes: 64,
+            checks_liveness: false,
+            stays_busy: false,
         }
     }
 }

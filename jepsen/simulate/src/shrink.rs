@@ -45,11 +45,15 @@ impl FailureClass {
     /// Classifies a failure. A checker's finding is identified by its workload and anomaly, and any other
     /// failure by its message without digits.
     pub fn classify(problem: &str) -> FailureClass {
-        let checked = Workload::ALL.iter().find_map(|work| {
-            let rest = problem.strip_prefix(work.name())?.strip_prefix(": ")?;
-            let anomaly = rest.split([' ', ':']).next()?;
-            Some(format!("{}: {anomaly}", work.name()))
-        });
+        let names = Workload::ALL.map(Workload::name);
+        let checked = names
+            .iter()
+            .chain(&["liveness", "receipt"])
+            .find_map(|name| {
+                let rest = problem.strip_prefix(name)?.strip_prefix(": ")?;
+                let anomaly = rest.split([' ', ':']).next()?;
+                Some(format!("{name}: {anomaly}"))
+            });
         let words = || problem.chars().filter(|letter| !letter.is_ascii_digit());
         FailureClass(checked.unwrap_or_else(|| words().collect()))
     }

@@ -123,6 +123,7 @@ fn range_of(lines: &[Line], names: &Names, key: &str) -> Option<u64> {
         TraceEvent::Event(_)
         | TraceEvent::Call(_)
         | TraceEvent::Request(_)
+        | TraceEvent::Receipt(_)
         | TraceEvent::Response(_) => None,
     })
 }
@@ -190,6 +191,17 @@ impl<'a> Summarizer<'a> {
 
     fn add_lines(&mut self, lines: &[Line]) {
         let mut answered: Option<&str> = None;
+        // Receipts stand in for the calls of a key that has no history.
+        let has_calls = |key: &String| {
+            lines
+                .iter()
+                .any(|it| matches!(&it.event, TraceEvent::Call(call) if call.key == *key))
+        };
+        let receipts_of = self
+            .key
+            .as_ref()
+            .filter(|key| !has_calls(key))
+            .map(|key| format!("{key} "));
         for (at, line) in lines.iter().enumerate() {
             match &line.event {
                 TraceEvent::Event(text) => self.event(line.micros, text.clone()),
@@ -203,7 +215,12 @@ impl<'a> Summarizer<'a> {
                     let response = answered.take().filter(|_| !call.is_invocation);
                     self.call(line.micros, call, request_text.or(response));
                 }
-                TraceEvent::Request(_) => {}
+                TraceEvent::Receipt(text)
+                    if receipts_of.as_ref().is_some_and(|it| text.contains(it)) =>
+                {
+                    self.event(line.micros, text.clone())
+                }
+                TraceEvent::Receipt(_) | TraceEvent::Request(_) => {}
                 TraceEvent::Response(text) => answered = Some(text),
                 TraceEvent::Message(sent) => self.message(line.micros, sent),
             }

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::v1;
+use quorate_types::limits::REPLICATION_DEFAULT;
 use quorate_types::{NodeId, RangeId};
 use tokio::time::Instant;
 
 use crate::node::{Process, node_id};
 use crate::request::encode_key;
 use crate::workload::Workload;
-use crate::world::World;
+use crate::world::{DEFAULT_KEYSPACE, World};
 
 /// Split keys are chosen below this number, among the keys that most runs use.
 const SPLIT_KEYS: u64 = 30;
@@ -21,7 +22,7 @@ const KEYSPACE_BYTES: usize = 4;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl World {
-    fn any_process(&self) -> Option<Process> {
+    pub(crate) fn any_process(&self) -> Option<Process> {
         self.all().find_map(|at| self.process(at))
     }
 
@@ -62,9 +63,7 @@ impl World {
         choice: u64,
         filter: impl Fn(Workload) -> bool,
     ) -> Option<&'static str> {
-        // A batch is atomic only within one range.
-        let splits = |work: &&Workload| work.mode() != "eventual" && **work != Workload::Batches;
-        let found = self.plan.workloads.iter().filter(splits);
+        let found = self.plan.workloads.iter().filter(|work| work.may_split());
         let found: Vec<Workload> = found.copied().filter(|work| filter(*work)).collect();
         let index = choice.checked_rem(found.len() as u64)?;
         found.get(index as usize).map(|work| work.keyspace())
@@ -137,6 +136,23 @@ impl World {
         };
         self.trace
             .line(|| format!("split keyspace {keyspace} at {key:?}: {status}"));
+    }
+
+    /// The number of ranges in a keyspace, according to a running node.
+    pub(crate) fn range_count(&self, keyspace: &str) -> usize {
+        let catalog = self
+            .any_process()
+            .map(|it| it.raft.catalog())
+            .unwrap_or_default();
+        catalog.keyspace(keyspace).map_or(0, |it| it.ranges.len())
+    }
+
+    /// The replication factor of a keyspace.
+    pub(crate) fn replication_of(&self, keyspace: &str) -> usize {
+        match keyspace {
+            DEFAULT_KEYSPACE => usize::from(REPLICATION_DEFAULT),
+            _ => self.plan.settings.replication as usize,
+        }
     }
 
     /// Starts draining a node, or cancels the drain.

@@ -55,6 +55,8 @@ pub(crate) enum TraceEvent {
     Request(String),
     /// The node's response, recorded just before its call's completion.
     Response(String),
+    /// A request with its receipt or error. Unlike a call, it need not be part of a history.
+    Receipt(String),
     Message(Box<MessageEvent>),
 }
 
@@ -183,6 +185,7 @@ impl Trace {
             TraceEvent::Event(_)
             | TraceEvent::Call(_)
             | TraceEvent::Request(_)
+            | TraceEvent::Receipt(_)
             | TraceEvent::Response(_) => true,
         });
         lines.map(|line| state.text(line)).collect()
@@ -269,7 +272,7 @@ impl State {
 
     fn text(&self, line: &Line) -> String {
         let text = match &line.event {
-            TraceEvent::Event(text) => text.clone(),
+            TraceEvent::Receipt(text) | TraceEvent::Event(text) => text.clone(),
             TraceEvent::Call(call) => {
                 let label = if call.is_invocation {
                     "invokes"

@@ -1,13 +1,22 @@
-//! The client workloads, and the model that each history is checked against. Values are unique within a run.
+//! The clients, and the calls that their workloads share. Values are unique within a run.
 //! Keys are used for a while and then replaced by new ones, so that each key's history stays short.
 
 mod batches;
+mod conflicts;
+mod default_ttl;
+mod etcd;
 mod expiring;
 mod fences;
 pub(crate) mod indexes;
+mod kinds;
 mod locks;
+mod observer;
+mod outcomes;
+mod prefixes;
 mod sessions;
 mod sets;
+mod size_limits;
+mod tokens;
 mod transactions;
 mod watches;
 
@@ -18,162 +27,33 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_cluster::environment::Clock;
-use quorate_jepsen::{Model, Options};
-use quorate_proto::v1::{Copies, RequestId};
+use quorate_jepsen::Model;
+use quorate_proto::v1::{
+    Copies, KeyValue, RequestId, pipeline_request::Request, pipeline_response::Response,
+};
 use quorate_storage::disk::sim::SeededRng;
 use serde_json::{Value as Json, json};
 
+use self::conflicts::ExpectedMaps;
 use self::expiring::LastWrite;
+pub use self::kinds::Workload;
 use self::locks::read_list;
 use self::sessions::EMPTY_TOKEN;
 use self::watches::Watches;
 use crate::history::{Call, CallOutcome, Recorder};
-use crate::request::{Level, ReadResult, RequestResult, Write};
+use crate::request::{Failure, Level, ReadResult, RequestResult, Write};
 use crate::world::SharedWorld;
 
 /// Timeout of a final read.
-const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const FINAL_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Average number of values written to a key before clients move on to new keys.
 const VALUES_PER_KEY: i64 = 25;
+/// The percentage of a client's turns that it spends on a read for the receipt checks.
+const OBSERVE_PERCENT: u64 = 15;
 
-/// The workloads. Each uses its own keyspace.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Workload {
-    /// Linearizable reads, writes and compare-and-sets on registers in a strong keyspace.
-    Registers,
-    /// Strong and eventual calls on the same keys. The strong calls must be linearizable on a single copy
-    /// that absorbs the eventual writes.
-    Mixed,
-    /// Writes and deletes in the eventual store, each with its client's causal context.
-    Siblings,
-    /// List-append transactions in a strong keyspace, which must be strictly serializable.
-    Transactions,
-    /// Sessions with tokens across both stores, checked for read-your-writes and monotonic reads.
-    Sessions,
-    /// Writes and watches. Each watcher must receive every change once and in order.
-    Watches,
-    /// A lease-based lock that guards a list. No added element may be lost.
-    Locks,
-    /// Eventual quorum writes, each to a new key, and fenced reads. Each key must be linearizable.
-    Fences,
-    /// Adds elements to a set. Scans must find all of them.
-    Sets,
-    /// Atomic batches of gets and puts.
-    Batches,
-    /// Expiring values and their permanent replacements, which must not expire.
-    Expiring,
-    /// Like `Mixed`, with an index that must agree with gets and scans.
-    Index,
-    /// Like `Siblings`, with an index that must not return replaced values.
-    EventualIndex,
-    /// Registers whose values compete for the terms of a unique index.
-    Unique,
-}
-
-impl Workload {
-    /// Every workload.
-    pub const ALL: [Workload; 14] = [
-        Workload::Registers,
-        Workload::Mixed,
-        Workload::Siblings,
-        Workload::Transactions,
-        Workload::Sessions,
-        Workload::Watches,
-        Workload::Locks,
-        Workload::Fences,
-        Workload::Sets,
-        Workload::Batches,
-        Workload::Expiring,
-        Workload::Index,
-        Workload::EventualIndex,
-        Workload::Unique,
-    ];
-
-    /// Looks up a workload by name.
-    ///
-    /// # Errors
-    ///
-    /// The name is unknown. The message lists the valid names.
-    pub fn from_name(name: &str) -> Result<Workload, String> {
-        let names = Workload::ALL.map(Workload::name).join(", ");
-        let found = Workload::ALL.into_iter().find(|work| work.name() == name);
-        found.ok_or_else(|| format!("expected one of: {names}"))
-    }
-
-    /// The workload's name on the command line.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Workload::Registers => "registers",
-            Workload::Mixed => "mixed",
-            Workload::Siblings => "siblings",
-            Workload::Transactions => "transactions",
-            Workload::Sessions => "sessions",
-            Workload::Watches => "watches",
-            Workload::Locks => "locks",
-            Workload::Fences => "fences",
-            Workload::Sets => "sets",
-            Workload::Batches => "batches",
-            Workload::Expiring => "expiring",
-            Workload::Index => "index",
-            Workload::EventualIndex => "eventual-index",
-            Workload::Unique => "unique",
-        }
-    }
-
-    pub(crate) const fn keyspace(self) -> &'static str {
-        self.name()
-    }
-
-    pub(crate) const fn mode(self) -> &'static str {
-        match self {
-            Workload::Registers | Workload::Transactions | Workload::Watches | Workload::Locks => {
-                "strong"
-            }
-            Workload::Sets | Workload::Batches | Workload::Expiring | Workload::Unique => "strong",
-            Workload::Mixed | Workload::Sessions | Workload::Fences | Workload::Index => "mixed",
-            Workload::Siblings | Workload::EventualIndex => "eventual",
-        }
-    }
-
-    /// The keyspace's partitioning for `ranges` ranges. Other workloads start with one ordered range, which
-    /// may split.
-    pub(crate) fn partitioning(self, ranges: u64) -> String {
-        match self {
-            Workload::Transactions
-            | Workload::Locks
-            | Workload::Mixed
-            | Workload::Sessions
-            | Workload::Index
-            | Workload::EventualIndex
-            | Workload::Unique
-                if ranges > 1 =>
-            {
-                format!("hash({ranges})")
-            }
-            _ => "ordered".to_owned(),
-        }
-    }
-
-    pub(crate) fn model(self) -> (Model, Options) {
-        let model = match self {
-            Workload::Registers | Workload::Fences | Workload::Unique => Model::CasRegister,
-            Workload::Mixed | Workload::Index => Model::Mixed,
-            Workload::Siblings | Workload::EventualIndex => Model::Causal,
-            Workload::Transactions => Model::ListAppend,
-            Workload::Sessions | Workload::Expiring => Model::Sessions,
-            Workload::Watches => Model::Watch,
-            Workload::Locks | Workload::Sets => Model::SetFull,
-            Workload::Batches => Model::RwRegister,
-        };
-        let options = Options {
-            independent: model == Model::CasRegister,
-            closed: matches!(self, Workload::Transactions | Workload::Batches),
-            consistency: (matches!(self, Workload::Locks | Workload::Sets))
-                .then(|| "linearizable".to_owned()),
-            ..Options::default()
-        };
-        (model, options)
-    }
+/// Maps consecutive numbers to distinct keys that are spread over all ranges.
+fn scattered(number: i64) -> i64 {
+    (number * 37).rem_euclid(89) * 1_000_000 + 10_000_000 + number.abs()
 }
 
 /// The key and value generator that all clients of one workload share.
@@ -182,6 +62,7 @@ struct KeyGenerator {
     in_use: i64,
     last_value: AtomicI64,
     watches: Watches,
+    maps: ExpectedMaps,
 }
 
 impl KeyGenerator {
@@ -247,6 +128,7 @@ impl Workers {
             in_use: world.plan.settings.keys,
             last_value: AtomicI64::new(0),
             watches: Watches::default(),
+            maps: ExpectedMaps::default(),
         });
         let stop = Arc::new(AtomicBool::new(false));
         let tasks = (first..first + count).map(|number| {
@@ -277,9 +159,13 @@ impl Workers {
         }
     }
 
-    /// Stops the clients and waits for their calls in flight to finish.
-    pub(crate) async fn stop(&mut self) {
+    /// Makes the clients stop after their current turn.
+    pub(crate) fn signal_stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
+    }
+
+    /// Waits until the clients have stopped.
+    pub(crate) async fn join(&mut self) {
         for task in self.tasks.drain(..) {
             if let Err(error) = task.await {
                 self.world
@@ -300,7 +186,10 @@ impl Workers {
                     read_list(world, recorder, client, at, FINAL_READ_TIMEOUT).await;
                 }
             }
-            Workload::Sets => sets::finish(world, recorder, first).await,
+            Workload::Outcomes | Workload::Sets => sets::finish(world, recorder, first).await,
+            Workload::Maps => self.keys.maps.finish(world).await,
+            Workload::Quota => _ = size_limits::finish_quota(world).await,
+            Workload::Cache => _ = size_limits::finish_cache(world, self.keys.newest()).await,
             Workload::Index | Workload::Unique => indexes::finish(world, recorder.workload()).await,
             Workload::EventualIndex => {
                 self.read_all(first).await;
@@ -308,15 +197,14 @@ impl Workers {
             }
             Workload::Registers | Workload::Mixed | Workload::Transactions | Workload::Sessions => {
             }
-            Workload::Fences | Workload::Batches | Workload::Expiring => {}
+            Workload::Etcd | Workload::Fences | Workload::Batches | Workload::Expiring => {}
+            Workload::Tokens | Workload::Await | Workload::Prefixes | Workload::LastWriteWins => {}
+            Workload::Counters | Workload::Leases | Workload::LargeValues => {}
         }
     }
 
     async fn read_all(&self, first: u64) {
-        let level = Level::Eventual {
-            copies: Copies::One,
-            strict: false,
-        };
+        let level = Level::ONE;
         for at in self.world.healthy_nodes() {
             for key in self.keys.used() {
                 let call = Call {
@@ -353,6 +241,10 @@ impl Client {
                 .rng
                 .below(self.world.plan.settings.pause_max.as_micros() as u64);
             tokio::time::sleep(Duration::from_micros(pause)).await;
+            if self.rng.percent(OBSERVE_PERCENT) {
+                self.observe().await;
+                continue;
+            }
             let key = self.keys.key(&mut self.rng);
             match self.recorder.workload() {
                 Workload::Registers => self.register(key).await,
@@ -366,6 +258,18 @@ impl Client {
                 Workload::Sets => self.element().await,
                 Workload::Batches => self.batch().await,
                 Workload::Expiring => self.expiring().await,
+                Workload::Tokens => self.overwrite().await,
+                Workload::Await => _ = self.await_write().await,
+                Workload::Outcomes => self.add_and_resolve().await,
+                Workload::Prefixes => _ = self.delete_prefix().await,
+                Workload::Maps => self.update_map(key).await,
+                Workload::LastWriteWins => self.put_latest(key).await,
+                Workload::Counters => _ = self.count_until_expiry().await,
+                Workload::Leases => _ = self.hold_leased_key().await,
+                Workload::Quota => _ = self.use_quota().await,
+                Workload::Cache => self.fill_cache().await,
+                Workload::LargeValues => self.put_large().await,
+                Workload::Etcd => self.etcd_register(key).await,
                 Workload::Index | Workload::EventualIndex | Workload::Unique => {
                     self.indexed(key).await
                 }
@@ -393,7 +297,7 @@ impl Client {
                 self.read("read", key, level).await;
             }
             25..45 => _ = self.write("write", key, true, Level::Linearizable).await,
-            45..65 => self.read("eventual-read", key, for_reads(eventual)).await,
+            45..65 => self.read("eventual-read", key, eventual.for_reads()).await,
             65..93 => {
                 let allows_single_copy = !self.world.plan.corrupts_data();
                 let level = if self.rng.percent(25) && allows_single_copy {
@@ -410,7 +314,7 @@ impl Client {
     async fn sibling(&mut self, key: i64) {
         let level = self.eventual();
         match self.rng.below(100) {
-            0..45 => self.read("read", key, for_reads(level)).await,
+            0..45 => self.read("read", key, level.for_reads()).await,
             45..90 => _ = self.write("write", key, true, level).await,
             _ => _ = self.write("delete", key, false, level).await,
         }
@@ -426,6 +330,45 @@ impl Client {
         };
         let strict = self.rng.percent(40);
         Level::Eventual { copies, strict }
+    }
+
+    fn any_write_level(&mut self) -> Level {
+        if self.rng.percent(35) {
+            Level::Linearizable
+        } else {
+            self.eventual()
+        }
+    }
+
+    /// Sends a request to a random node. A put, delete or update gets a request ID.
+    async fn send(&mut self, mut request: Request) -> Result<Response, Failure> {
+        let (at, timeout) = (self.node(), self.random_timeout());
+        match &mut request {
+            Request::Put(it) => it.request_id = Some(self.next_request_id(at)),
+            Request::Delete(it) => it.request_id = Some(self.next_request_id(at)),
+            Request::Update(it) => it.request_id = Some(self.next_request_id(at)),
+            _ => {}
+        }
+        self.world.serve(at, timeout, request).await
+    }
+
+    /// Scans a prefix at a random node. `None` if that fails.
+    async fn scan(&mut self, prefix: &str) -> Option<Vec<KeyValue>> {
+        let (at, timeout) = (self.node(), self.random_timeout());
+        self.world
+            .scan(at, self.recorder.workload(), prefix, timeout)
+            .await
+            .ok()
+    }
+
+    /// Reports a violation. Its first word names the anomaly.
+    fn report(&self, problem: String) {
+        self.world
+            .report_violation(format!("{}: {problem}", self.keyspace()));
+    }
+
+    fn keyspace(&self) -> &'static str {
+        self.recorder.workload().keyspace()
     }
 
     fn next_request_id(&mut self, at: usize) -> RequestId {
@@ -464,7 +407,10 @@ impl Client {
             .world
             .read(at, self.keyspace_and_key(key), level, timeout)
             .await;
-        let registers = self.recorder.workload().model().0 == Model::CasRegister;
+        let registers = matches!(
+            self.recorder.workload().model(),
+            Some((Model::CasRegister, _))
+        );
         let (end, output) = to_completion(&read, |seen| {
             if registers {
                 json!(seen.values.first())
@@ -585,13 +531,3 @@ const FIRST_CLIENT: u64 = 1 << 56;
 
 /// Added to a client's number after a call with an unknown outcome.
 const CLIENT_NUMBER_STRIDE: u64 = 1_000;
-
-fn for_reads(level: Level) -> Level {
-    match level {
-        Level::Eventual { copies, .. } => Level::Eventual {
-            copies,
-            strict: false,
-        },
-        other => other,
-    }
-}

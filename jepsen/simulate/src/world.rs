@@ -4,6 +4,7 @@
 //! Fault timing is in `faults`, client requests are in `request` and `workload`, and the checks at the end of
 //! a run are in `final_checks`.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -27,12 +28,17 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::faults::{Fault, Part, permanent_fault};
-use crate::node::{EPOCH, NodeSettings, Process, node_id};
+use crate::ground_truth::GroundTruth;
+use crate::node::{EPOCH, NodeSettings, Process, node_id, node_index};
 use crate::plan::Plan;
+use crate::receipts::Ledger;
+use crate::situations::{Situation, Situations};
 use crate::trace::Trace;
 use crate::workload::Workload;
 use crate::workload::indexes::await_index;
 
+/// The keyspace that every cluster has. No workload uses it, so its range is idle.
+pub(crate) const DEFAULT_KEYSPACE: &str = "default";
 /// Maximum simulated time for a fault-free cluster to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -77,11 +83,16 @@ pub(crate) struct World {
     pub(crate) plan: Plan,
     pub(crate) network: SimulatedNetwork,
     pub(crate) trace: Trace,
+    pub(crate) truth: Arc<Mutex<GroundTruth>>,
+    pub(crate) ledger: Mutex<Ledger>,
+    pub(crate) situations: Arc<Mutex<Situations>>,
+    /// Why the run lacks the evidence for a verdict.
+    pub(crate) inconclusive: Mutex<Vec<String>>,
     members: Vec<Mutex<Member>>,
     rng: Mutex<SeededRng>,
     snapshots: Snapshots,
-    /// The active partitions: each one's number, its two sides, and whether it blocks both directions.
-    partitions: Mutex<Vec<(u64, Sides, bool)>>,
+    /// The active partitions: each one's number and the links that it blocks.
+    partitions: Mutex<Vec<(u64, Links)>>,
     faults: AtomicU64,
     violations: Mutex<Vec<String>>,
     /// The cluster has been healed. From then on, nodes with corrupt disks stay down.
@@ -102,6 +113,8 @@ fn effective_bugs(requested: Bugs) -> Bugs {
 }
 
 type Sides = (Vec<usize>, Vec<usize>);
+/// Directed links, as the indexes of sender and receiver.
+pub(crate) type Links = BTreeSet<(usize, usize)>;
 
 pub(crate) type SharedWorld = Arc<World>;
 
@@ -129,10 +142,25 @@ impl World {
         let observer = trace.clone();
         let snapshots = Snapshots::default();
         let chunks = snapshots.clone();
+        let truth = Arc::new(Mutex::new(GroundTruth::new(plan.nodes)));
+        let situations = Arc::new(Mutex::new(Situations::default()));
+        let (observed, reached) = (truth.clone(), situations.clone());
         network.watch(move |from, to, _, envelope, passage| {
+            observed
+                .lock()
+                .observe(node_index(from), node_index(to), envelope, passage);
             observer.message(from, to, envelope, passage);
-            if let (Some(Body::Snapshot(chunk)), DeliveryEvent::Sent) = (&envelope.body, passage) {
-                chunks.record(chunk.number, (from, to));
+            match (&envelope.body, passage) {
+                (Some(Body::Snapshot(chunk)), DeliveryEvent::Sent) => {
+                    chunks.record(chunk.number, (from, to));
+                    if chunk.number == 0 {
+                        reached.lock().record(Situation::SnapshotSent);
+                    }
+                }
+                (Some(Body::Relay(_)), DeliveryEvent::Delivered) => {
+                    reached.lock().record(Situation::RequestRelayed)
+                }
+                _ => {}
             }
         });
         if plan
@@ -148,6 +176,10 @@ impl World {
             plan,
             network,
             trace,
+            truth,
+            situations,
+            ledger: Mutex::default(),
+            inconclusive: Mutex::default(),
             snapshots,
             partitions: Mutex::default(),
             faults: AtomicU64::new(0),
@@ -156,7 +188,9 @@ impl World {
             joins: AtomicBool::new(false),
             finished: AtomicBool::new(false),
         });
-        world.set_region_latencies();
+        world
+            .all()
+            .for_each(|at| world.delay_inbound(at, Duration::ZERO));
         for at in world.all() {
             world.restart(at).await;
         }
@@ -174,7 +208,7 @@ impl World {
             process.is_some_and(|process| process.raft.catalog().keyspace(name).is_some())
         };
         self.eventually("the catalog is known everywhere", READY_TIMEOUT, || {
-            (0..self.plan.initial_members()).all(|at| knows(at, "default"))
+            (0..self.plan.initial_members()).all(|at| knows(at, DEFAULT_KEYSPACE))
         })
         .await?;
         for work in &self.plan.workloads {
@@ -191,14 +225,7 @@ impl World {
             .await?;
             let request = v1::CreateKeyspaceRequest {
                 geography,
-                name: name.to_owned(),
-                options: Some(v1::KeyspaceOptions {
-                    mode: work.mode().to_owned(),
-                    replication: self.plan.settings.replication,
-                    partitioning: work.partitioning(self.plan.settings.ranges),
-                    ..v1::KeyspaceOptions::default()
-                }),
-                ..v1::CreateKeyspaceRequest::default()
+                ..work.create_request(&self.plan.settings)
             };
             let gateway = self.process(0).ok_or("node 1 failed to start")?.gateway;
             let created = gateway
@@ -248,7 +275,7 @@ impl World {
         self.members[at].lock().process.clone()
     }
 
-    /// The workloads' ranges with their primaries, according to the catalog of a running node.
+    /// The ranges of all keyspaces with their primaries, according to the catalog of a running node.
     pub(crate) fn ranges(&self) -> Vec<(RangeId, Vec<usize>)> {
         let Some(process) = self.all().find_map(|at| self.process(at)) else {
             return Vec::new();
@@ -256,11 +283,14 @@ impl World {
         let catalog = process.raft.catalog();
         let keyspaces = self.plan.workloads.iter().map(|work| work.keyspace());
         let mut ranges: Vec<_> = keyspaces
+            .chain([DEFAULT_KEYSPACE])
             .filter_map(|name| catalog.keyspace(name))
             .flat_map(KeyspaceView::all_ranges)
             .map(|range| {
-                let at = |node: &NodeId| usize::try_from(node.0 - 1).unwrap_or_default();
-                (range.id, range.replicas.iter().map(at).collect())
+                (
+                    range.id,
+                    range.replicas.iter().copied().map(node_index).collect(),
+                )
             })
             .collect();
         ranges.sort();
@@ -297,6 +327,20 @@ impl World {
         self.violations.lock().push(description);
     }
 
+    pub(crate) fn report_inconclusive(&self, reason: String) {
+        self.inconclusive.lock().push(reason);
+    }
+
+    pub(crate) fn reach(&self, situation: Situation) {
+        self.situations.lock().record(situation);
+    }
+
+    pub(crate) fn reach_if(&self, is_reached: bool, situation: Situation) {
+        if is_reached {
+            self.reach(situation);
+        }
+    }
+
     pub(crate) fn violations(&self) -> Vec<String> {
         self.violations.lock().clone()
     }
@@ -312,40 +356,50 @@ impl World {
 
     /// Partitions two groups of nodes for `duration`, in one or both directions. Other partitions are
     /// unaffected.
-    pub(crate) async fn partition_for(&self, sides: Sides, both: bool, duration: Duration) {
+    pub(crate) async fn partition_for(&self, (left, right): Sides, both: bool, duration: Duration) {
+        let crosses = |from, to| left.contains(&from) && right.contains(&to);
+        let links = self.links_where(|from, to| crosses(from, to) || both && crosses(to, from));
+        self.block_for(links, duration).await;
+    }
+
+    /// The links for whose sender and receiver `is_selected` returns true.
+    pub(crate) fn links_where(&self, is_selected: impl Fn(usize, usize) -> bool) -> Links {
+        let all = self
+            .all()
+            .flat_map(|from| self.all().map(move |to| (from, to)));
+        all.filter(|(from, to)| from != to && is_selected(*from, *to))
+            .collect()
+    }
+
+    /// Blocks links for `duration`. Other partitions are unaffected.
+    pub(crate) async fn block_for(&self, links: Links, duration: Duration) {
         let number = {
             let mut partitions = self.partitions.lock();
-            let number = partitions.last().map_or(0, |(last, _, _)| last + 1);
-            partitions.push((number, sides, both));
+            let number = partitions.last().map_or(0, |(last, _)| last + 1);
+            partitions.push((number, links));
             number
         };
         self.apply_partitions();
         tokio::time::sleep(duration).await;
-        self.partitions
-            .lock()
-            .retain(|(other, _, _)| *other != number);
+        self.partitions.lock().retain(|(other, _)| *other != number);
         self.apply_partitions();
+    }
+
+    pub(crate) fn blocked_links(&self) -> Links {
+        let partitions = self.partitions.lock();
+        partitions
+            .iter()
+            .flat_map(|(_, links)| links)
+            .copied()
+            .collect()
     }
 
     fn apply_partitions(&self) {
         self.network.heal();
-        for (_, (left, right), both) in self.partitions.lock().iter() {
-            let pairs = left.iter().flat_map(|one| {
-                right
-                    .iter()
-                    .map(move |other| (node_id(*one), node_id(*other)))
-            });
-            for (one, other) in pairs {
-                self.network.block(one, other);
-                if *both {
-                    self.network.block(other, one);
-                }
-            }
+        for (from, to) in self.blocked_links() {
+            self.network.block(node_id(from), node_id(to));
         }
-    }
-
-    pub(crate) fn pause(&self, at: usize, duration: Duration) {
-        self.network.pause(node_id(at), duration);
+        self.change_truth(|_| ());
     }
 
     pub(crate) fn break_connections(&self, one: usize, other: usize) {
@@ -383,6 +437,7 @@ impl World {
     fn stop_node(&self, at: usize, crash_disk: impl FnOnce(&SimDisk) -> SimDisk) {
         self.trace.line(|| format!("node {} stops", node_id(at)));
         self.network.crash(node_id(at));
+        self.change_truth(|truth| truth.nodes[at].lost_copies.clear());
         let mut member = self.members[at].lock();
         member.disk = crash_disk(&member.disk);
         member.alive_signal = None;
@@ -461,6 +516,7 @@ impl World {
         }
         let (alive, alive_signal) = watch::channel(());
         let opened = self.open(at, incarnation, alive_signal).await;
+        self.change_truth(|_| ());
         let mut member = self.members[at].lock();
         if member.starting != Some(incarnation) {
             // The node was killed while it was starting.
@@ -524,6 +580,7 @@ impl World {
             purge_entries: settings.purge_entries,
             kept_entries: settings.kept_entries,
             followed_events_max: None,
+            range_max_bytes: Some(settings.split_bytes).filter(|bytes| *bytes > 0),
             eventual: EventualOptions {
                 absorb_keys_max: settings.absorb_keys_max,
                 close_interval: if settings.closes_at_once {
@@ -544,7 +601,7 @@ impl World {
         self.partitions.lock().clear();
         self.network.heal();
         self.network.cancel_redeliveries();
-        self.network.set_fault_rates(FaultRates::default());
+        self.set_fault_rates(FaultRates::default());
         for at in self.all() {
             let disk = self.disk(at);
             disk.clear_faults();
@@ -555,9 +612,10 @@ impl World {
             if self.has_failed(at) {
                 self.kill(at);
             }
-            self.clock(at).set_offset(0);
+            self.set_clock_offset(at, 0);
             self.slow_down(at, Duration::ZERO);
-            disk.set_sync_latency(self.plan.settings.sync_latency);
+            self.delay_inbound(at, Duration::ZERO);
+            self.set_stalled(at, false);
             // While a node with a corrupt disk runs, it could spread data that no other node has.
             if self.is_corrupt(at) {
                 self.kill(at);
@@ -569,6 +627,11 @@ impl World {
     /// The nodes whose disks are not corrupt. All checks apply to them.
     pub(crate) fn healthy_nodes(&self) -> impl Iterator<Item = usize> + '_ {
         self.all().filter(|at| !self.is_corrupt(*at))
+    }
+
+    /// The node for final reads.
+    pub(crate) fn healthy_node(&self) -> usize {
+        self.healthy_nodes().next().unwrap_or(0)
     }
 
     /// Whether a node's disk is faulty, so that reads from it may fail.
@@ -623,13 +686,6 @@ impl World {
         }
     }
 
-    /// Adds latency to a node's messages and syncs.
-    pub(crate) fn slow_down(&self, at: usize, by: Duration) {
-        self.network.slow_down(node_id(at), by);
-        let defaults = self.plan.settings.sync_latency;
-        self.disk(at).set_sync_latency(defaults + by);
-    }
-
     /// Waits for a snapshot transfer to reach chunk number `chunks`. Returns its sender and receiver.
     pub(crate) async fn await_snapshot_chunk(
         &self,
@@ -642,8 +698,7 @@ impl World {
             tokio::time::timeout_at(deadline, sent).await.ok()?;
             let (number, (from, to)) = *self.snapshots.last.lock();
             if number >= chunks {
-                let at = |node: NodeId| usize::try_from(node.0 - 1).unwrap_or_default();
-                return Some((at(from), at(to)));
+                return Some((node_index(from), node_index(to)));
             }
         }
     }

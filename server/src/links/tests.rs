@@ -53,6 +53,7 @@ async fn start_cluster(seed: u64, alive: &tokio::sync::watch::Receiver<()>) -> V
         flush_interval: Duration::from_secs(60),
         purge_entries: 10_000,
         kept_entries: 1_000,
+        range_max_bytes: None,
         followed_events_max: None,
         eventual: EventualOptions::default(),
         limits: Limits::default(),

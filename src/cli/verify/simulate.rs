@@ -89,6 +89,7 @@ fn take_hung_seed(shared: &Shared) -> Option<SeedResult> {
     let outcome = Outcome {
         problems,
         violations: Vec::new(),
+        inconclusive: Vec::new(),
         hash: run.trace.hash(),
         stats: RunStats::default(),
     };
@@ -101,6 +102,8 @@ struct Totals {
     spent: RunStats,
     hash: u64,
     failed: Vec<SeedResult>,
+    /// The seeds without a violation that lack the evidence to pass, each with its first reason.
+    inconclusive: BTreeMap<u64, String>,
 }
 
 impl Totals {
@@ -114,12 +117,20 @@ impl Totals {
         self.spent.merges += spent.merges;
         self.spent.messages += spent.messages;
         self.spent.calls += spent.calls;
+        self.spent.situations.merge(&spent.situations);
         // Independent of the order in which seeds finish.
         let seed_hash = result.outcome.hash.wrapping_mul(result.seed | 1);
         self.hash = self.hash.wrapping_add(seed_hash);
         if !result.outcome.problems.is_empty() {
             self.failed.push(result);
+        } else if let Some(reason) = result.outcome.inconclusive.first() {
+            self.inconclusive.insert(result.seed, reason.clone());
         }
+    }
+
+    /// Whether most seeds had enough evidence.
+    fn is_conclusive(&self) -> bool {
+        self.inconclusive.len() as u64 * 2 <= self.seeds
     }
 }
 
@@ -155,11 +166,16 @@ fn simulate(args: &SimulateArgs, mut output: Output) -> Result<(), CliError> {
     for result in &totals.failed {
         shrink::report_failure(args, result, &output);
     }
+    for (seed, reason) in &totals.inconclusive {
+        output.notice(&format!("seed {seed} is inconclusive: {reason}"));
+    }
     let failed: Vec<u64> = totals.failed.iter().map(|result| result.seed).collect();
     if output.is_json() {
         output.json(&json!({
             "seeds": totals.seeds,
             "failed": failed,
+            "inconclusive": totals.inconclusive.keys().collect::<Vec<_>>(),
+            "situations": totals.spent.situations.counts().collect::<BTreeMap<_, _>>(),
             "hash": format!("{:016x}", totals.hash),
             "simulated_seconds": totals.spent.simulated.as_secs_f64(),
             "seconds": elapsed.as_secs_f64(),
@@ -179,20 +195,26 @@ fn simulate(args: &SimulateArgs, mut output: Output) -> Result<(), CliError> {
             merges,
             messages,
             calls,
+            situations,
         } = totals.spent;
+        if args.situations {
+            for (name, count) in situations.counts() {
+                output.line(format!("{count:>10}  {name}"))?;
+            }
+        }
+        let reached = situations.counts().filter(|(_, count)| *count > 0).count();
         output.line(format!(
             "{} seeds in {:.1} s: {} failed; {:.0} s simulated, {speed:.1} per second; \
              {faults} faults, {moves} moves, {splits} splits, {merges} merges, {messages} messages, \
-             {calls} calls; hash {:016x}",
+             {calls} calls; {} inconclusive; {reached} of {} situations reached; hash {:016x}",
             totals.seeds,
             elapsed.as_secs_f64(),
             failed.len(),
-            simulated.as_secs_f64(),
-            totals.hash
+            simulated.as_secs_f64(), totals.inconclusive.len(), situations.counts().count(), totals.hash
         ))?;
     }
     output.flush()?;
-    if failed.is_empty() {
+    if failed.is_empty() && totals.is_conclusive() {
         Ok(())
     } else {
         Err(CliError::Reported(Exit::Failed))
@@ -306,8 +328,22 @@ mod tests {
         Outcome {
             problems: Vec::new(),
             violations: Vec::new(),
+            inconclusive: Vec::new(),
             hash,
             stats: RunStats::default(),
+        }
+    }
+
+    #[test]
+    fn a_sweep_of_mostly_inconclusive_seeds_does_not_pass() {
+        let mut totals = Totals::default();
+        for (seed, has_evidence) in [(0, false), (1, true)] {
+            let mut outcome = passing_outcome(seed);
+            outcome
+                .inconclusive
+                .extend((!has_evidence).then(String::new));
+            totals.add(SeedResult { seed, outcome });
+            assert_eq!(totals.is_conclusive(), has_evidence);
         }
     }
 

@@ -140,13 +140,17 @@ pub(super) fn spawn_thread(
     Ok(WorkerHandle { ended })
 }
 
+/// Interval at which a simulated worker checks whether its disk is still stalled.
+const STALL_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Runs a worker as a task on `runtime`. After each step, the task sleeps for the simulated disk
-/// latency that `latency` returns.
+/// latency that `latency` returns. A step that incurs latency also lasts while `is_stalled`.
 pub(super) fn spawn_task(
     runtime: &tokio::runtime::Handle,
     notifier: Notifier,
     mut worker: Box<dyn Worker>,
     latency: fn() -> Duration,
+    is_stalled: impl Fn() -> bool + Send + 'static,
 ) -> WorkerHandle {
     let (sender, ended) = watch::channel(false);
     runtime.spawn(async move {
@@ -158,6 +162,9 @@ pub(super) fn spawn_task(
             let spent = latency();
             if !spent.is_zero() {
                 tokio::time::sleep(spent).await;
+                while is_stalled() {
+                    tokio::time::sleep(STALL_POLL_INTERVAL).await;
+                }
             }
             match next {
                 NextStep::Again => tokio::task::yield_now().await,

@@ -110,6 +110,7 @@ const MAY_DEPEND_ON: [(&str, &[&str]); 18] = [
         "quorate-simulate",
         &[
             "quorate-types",
+            "quorate-etcd",
             "quorate-proto",
             "quorate-storage",
             "quorate-cluster",

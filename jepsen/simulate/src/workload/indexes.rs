@@ -275,7 +275,7 @@ impl Client {
                 term: Some(v1::term::Term::Text(encode_value(replaced))),
             });
             let target = self.query_target();
-            let mut request = target.full_query(super::for_reads(QUORUM).to_proto());
+            let mut request = target.full_query(QUORUM.for_reads().to_proto());
             request.terms.push(v1::TermSpan {
                 from: term.clone(),
                 to: term,

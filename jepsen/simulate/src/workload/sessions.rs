@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
 use serde_json::{Value as Json, json};
 
-use super::{Client, for_reads};
+use super::Client;
 use crate::history::{Call, CallOutcome};
 use crate::request::{Level, RequestResult, decode_value, encode_key, encode_value};
 
@@ -31,7 +31,7 @@ impl Client {
         }
     }
 
-    fn with_token(&self, level: Level) -> Option<v1::Consistency> {
+    pub(super) fn with_token(&self, level: Level) -> Option<v1::Consistency> {
         let session_token = self.token.clone();
         level.to_proto().map(|consistency| v1::Consistency {
             session_token,
@@ -39,14 +39,8 @@ impl Client {
         })
     }
 
-    fn update_token(&mut self, receipt: Option<v1::Receipt>) {
-        let token = receipt.map_or(Bytes::new(), |receipt| receipt.session_token);
-        if token.is_empty() {
-            self.world
-                .report_violation("response has no session token".to_owned());
-        } else {
-            self.token = token;
-        }
+    pub(super) fn update_token(&mut self, receipt: Option<v1::Receipt>) {
+        self.token = receipt.unwrap_or_default().session_token;
     }
 
     async fn read_version(&mut self, key: i64) {
@@ -54,7 +48,7 @@ impl Client {
         let level = if self.rng.percent(50) {
             Level::Session
         } else {
-            for_reads(self.eventual())
+            self.eventual().for_reads()
         };
         let call = self.call("read", key, Json::Null);
         let request = Request::Get(v1::GetRequest {

@@ -56,6 +56,7 @@ impl Cluster {
                 flush_interval: Duration::from_secs(10),
                 purge_entries: 400,
                 kept_entries: 100,
+                range_max_bytes: None,
                 followed_events_max: None,
                 eventual: EventualOptions::default(),
                 limits: Limits::default(),

@@ -373,6 +373,7 @@ impl TestCluster {
             purge_entries: settings.purge_entries,
             kept_entries: settings.kept_entries,
             // Small, so that watches fall behind.
+            range_max_bytes: None,
             followed_events_max: Some(12),
             eventual: EventualOptions {
                 witness: WriteObserver(Some(Arc::new(record_dots))),

@@ -23,12 +23,13 @@ Scenarios: all (each seed picks some), calm, network, crashes, disks, clocks, to
 
 Workloads: registers (a strong keyspace), mixed (both stores on the same keys), siblings (an
 eventual keyspace), transactions, sessions, watches, locks, fences, sets, batches, expiring,
-index, eventual-index, unique. By default, each seed picks some of them.
+index, eventual-index, unique, tokens, await, outcomes, prefixes, maps, last-write-wins, counters,
+leases, quota, cache, large-values, etcd. By default, each seed picks some of them.
 
 Runs are deterministic: the same seed produces the same run. A failing run is shrunk, and the
 command that replays it is printed. See docs/internals/simulation.md for how to debug a seed.
 
-Exit codes: 0 no problems found, 1 problems found, 2 usage error.")]
+Exit codes: 0 no problems found, 1 problems found or most seeds inconclusive, 2 usage error.")]
 pub(in crate::cli) struct SimulateArgs {
     /// Seeds to run: a range A..B that excludes B, or a single seed
     #[arg(long, value_name = "A..B", default_value = "0..100", value_parser = seeds)]
@@ -60,6 +61,9 @@ pub(in crate::cli) struct SimulateArgs {
     /// Compare replicas continuously, not only at the end
     #[arg(long)]
     thorough: bool,
+    /// Print how often the sweep reached each situation, such as a ladder that fell back
+    #[arg(long)]
+    pub(super) situations: bool,
     /// Run each seed twice and check that both runs are identical
     #[arg(long)]
     pub(super) twice: bool,

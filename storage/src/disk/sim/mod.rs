@@ -116,6 +116,7 @@ struct State {
     /// If set, the state that a power failure restores, regardless of later syncs.
     rollback_state: Option<DiskSnapshot>,
     sync_latency: Duration,
+    is_stalled: bool,
     elapsed: Duration,
     counts: SimCounts,
     digest: u64,
@@ -274,6 +275,16 @@ impl SimDisk {
     /// Sets the latency of a file sync. Workers sleep for it on tokio's clock.
     pub fn set_sync_latency(&self, latency: Duration) {
         self.shared.lock().sync_latency = latency;
+    }
+
+    /// Stalls or resumes the disk. While it is stalled, no sync with a latency completes.
+    pub fn set_stalled(&self, is_stalled: bool) {
+        self.shared.lock().is_stalled = is_stalled;
+    }
+
+    /// Whether the disk is stalled; see [`SimDisk::set_stalled`].
+    pub fn is_stalled(&self) -> bool {
+        self.shared.lock().is_stalled
     }
 
     /// Flips one bit of a file, durably.
@@ -521,9 +532,11 @@ impl Disk for SimDisk {
         worker: Box<dyn Worker>,
     ) -> io::Result<WorkerHandle> {
         match tokio::runtime::Handle::try_current() {
-            Ok(runtime) => Ok(spawn_task(&runtime, bell, worker, || {
-                PENDING_LATENCY.take()
-            })),
+            Ok(runtime) => {
+                let (latency, disk) = (|| PENDING_LATENCY.take(), self.clone());
+                let is_stalled = move || disk.is_stalled();
+                Ok(spawn_task(&runtime, bell, worker, latency, is_stalled))
+            }
             Err(_) => spawn_thread(name, bell, worker),
         }
     }

@@ -1,0 +1,363 @@
+//! Checks liveness while faults last. The faults that are in effect when the workload ends stay in effect.
+//! After a grace period, every node is asked for every level, and its responses, `explain` and readiness are
+//! compared with what it must do (`quorate_jepsen::liveness`).
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_jepsen::liveness::{ClusterState, Obligation, Service};
+use quorate_proto::v1::{self, Copies, pipeline_request::Request};
+use quorate_types::Mode;
+use tokio::time::{Instant, sleep};
+
+use crate::node::{Process, node_index};
+use crate::request::{Level, PROBE_KEY, encode_key, get_request, put_request};
+use crate::situations::Situation;
+use crate::world::{DEFAULT_KEYSPACE, World};
+
+/// Time without changes that the cluster gets for failure detection and elections.
+const GRACE_PERIOD: Duration = Duration::from_secs(4);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Attempts that a required request gets while messages are lost or delayed. Otherwise it gets one.
+const DEGRADED_ATTEMPTS: usize = 6;
+/// A longer delay exceeds the election timeout, so it is removed before the check.
+const DELAY_MAX: Duration = Duration::from_millis(100);
+
+/// One request of the check.
+#[derive(Clone, Copy)]
+struct Probe {
+    node: usize,
+    keyspace: &'static str,
+    is_put: bool,
+    level: Level,
+    obligation: Obligation,
+}
+
+/// The levels to probe in a keyspace, with their requirements.
+fn levels(mode: Mode, replicas: usize) -> Vec<(Level, Service)> {
+    let mut levels = Vec::new();
+    if mode != Mode::Eventual {
+        levels.extend([
+            (Level::Linearizable, Service::LinearizableRead),
+            (Level::Linearizable, Service::LinearizableWrite),
+            (
+                Level::Bounded {
+                    staleness_ms: 1_000,
+                },
+                Service::BoundedRead,
+            ),
+            (Level::Stale, Service::StaleRead),
+        ]);
+    }
+    if mode == Mode::Mixed {
+        levels.push((
+            Level::Ladder,
+            Service::EventualWrite {
+                copies: 1,
+                strict: false,
+            },
+        ));
+    }
+    if mode != Mode::Strong {
+        let majority = replicas / 2 + 1;
+        for (name, copies, strict) in [
+            (Copies::One, 1, false),
+            (Copies::Quorum, majority, false),
+            (Copies::Quorum, majority, true),
+            (Copies::All, replicas, true),
+        ] {
+            let level = Level::Eventual {
+                copies: name,
+                strict,
+            };
+            levels.push((level, Service::EventualWrite { copies, strict }));
+            if !strict {
+                levels.push((level, Service::EventualRead { copies }));
+            }
+        }
+    }
+    levels
+}
+
+impl World {
+    /// Runs the check and reports violations. No fault may begin or end on its own any more.
+    pub(crate) async fn check_liveness(&self) {
+        // A node with a corrupt disk may fail at any moment.
+        if self.has_corrupt_node() {
+            return;
+        }
+        self.end_unmodelled_faults();
+        loop {
+            let stable_for = self.truth.lock().stable_for();
+            if stable_for >= GRACE_PERIOD {
+                break;
+            }
+            sleep(GRACE_PERIOD - stable_for).await;
+        }
+        let (started, state, epochs) =
+            (Instant::now(), self.cluster_state(), self.catalog_epochs());
+        self.trace
+            .line(|| format!("liveness check: {}", describe(&state)));
+        let workloads = self.plan.workloads.iter().filter(|it| it.keeps_values());
+        let keyspaces = workloads
+            .take(1)
+            .map(|it| it.keyspace())
+            .chain([DEFAULT_KEYSPACE]);
+        let probes: Vec<Probe> = keyspaces.flat_map(|it| self.probes(&state, it)).collect();
+        let mut problems = self.readiness_problems(&state);
+        let results = join_all(probes.iter().map(|probe| self.run_probe(*probe))).await;
+        problems.extend(results.into_iter().filter_map(Result::err));
+        if self.truth.lock().stable_for() <= started.elapsed() || self.catalog_epochs() != epochs {
+            return self
+                .trace
+                .line(|| "liveness check discarded: the cluster changed".to_owned());
+        }
+        self.record_probed(&state, &probes);
+        if let Some(first) = problems.first() {
+            problems
+                .iter()
+                .for_each(|problem| self.trace.line(|| problem.clone()));
+            self.report_violation(format!("liveness: {first}; {}", describe(&state)));
+        }
+    }
+
+    /// Ends the faults for which the rules state no obligations.
+    fn end_unmodelled_faults(&self) {
+        for at in self.all() {
+            // A node refuses clients while its clock is wrong.
+            self.set_clock_offset(at, 0);
+            self.disk(at).clear_faults();
+            if self.disk(at).is_powered_off() {
+                self.cut_power(at);
+            }
+            let delay = self.truth.lock().nodes[at].inbound_delay;
+            if delay > DELAY_MAX {
+                self.delay_inbound(at, Duration::ZERO);
+            }
+        }
+    }
+
+    /// The true state of links, disks and processes.
+    pub(crate) fn cluster_state(&self) -> ClusterState {
+        let is_frozen = |at: usize| self.truth.lock().nodes[at].frozen_until > Instant::now();
+        let is_down = |at: &usize| self.process(*at).is_none() || is_frozen(*at);
+        ClusterState {
+            nodes: self.len(),
+            down: self.all().filter(is_down).collect(),
+            stalled: self
+                .all()
+                .filter(|at| self.disk(*at).is_stalled())
+                .collect(),
+            blocked: self.blocked_links(),
+        }
+    }
+
+    fn catalog_epochs(&self) -> Vec<u64> {
+        let processes = self.all().filter_map(|at| self.process(at));
+        processes.map(|it| it.raft.catalog().epoch()).collect()
+    }
+
+    fn running(&self, state: &ClusterState) -> Vec<(usize, Process)> {
+        let nodes = self.all().filter(|at| !state.down.contains(at));
+        nodes
+            .filter_map(|at| Some((at, self.process(at)?)))
+            .collect()
+    }
+
+    /// The probes of a keyspace. There are none while the range is moving, splitting or merging, or while
+    /// nodes disagree about its replicas.
+    fn probes(&self, state: &ClusterState, keyspace: &'static str) -> Vec<Probe> {
+        let (mut probes, mut agreed) = (Vec::new(), None);
+        for (node, process) in self.running(state) {
+            let catalog = process.raft.catalog();
+            let Some(view) = catalog.keyspace(keyspace) else {
+                return Vec::new();
+            };
+            let (range, _) = view.route(&encode_key(PROBE_KEY));
+            let replicas: Vec<usize> = range.replicas.iter().copied().map(node_index).collect();
+            let placement = (range.id, replicas.clone());
+            if *agreed.get_or_insert(placement.clone()) != placement
+                || range.lineage.is_changing()
+                || !range.has_no_pending_move()
+            {
+                return Vec::new();
+            }
+            let is_idle = process
+                .raft
+                .group(range.id)
+                .is_some_and(|it| it.is_quiesced());
+            self.reach_if(is_idle, Situation::IdleRangeProbed);
+            for (level, service) in levels(view.options.mode, replicas.len()) {
+                let obligation = state.obligation(node, &replicas, service);
+                // A transaction that waits for another range holds back the closed timestamp.
+                let may_wait = service == Service::BoundedRead && view.ranges.len() > 1;
+                if obligation != Obligation::Optional && !may_wait {
+                    let is_put = matches!(
+                        service,
+                        Service::LinearizableWrite | Service::EventualWrite { .. }
+                    );
+                    probes.push(Probe {
+                        node,
+                        keyspace,
+                        is_put,
+                        level,
+                        obligation,
+                    });
+                }
+            }
+        }
+        probes
+    }
+
+    async fn run_probe(&self, probe: Probe) -> Result<(), String> {
+        let Probe {
+            node,
+            keyspace,
+            level,
+            ..
+        } = probe;
+        let must_serve = probe.obligation == Obligation::Serve;
+        let is_degraded = self.truth.lock().is_degraded();
+        let (operation, request) = if probe.is_put {
+            (
+                "put",
+                Request::Put(put_request(keyspace, PROBE_KEY, 0, level)),
+            )
+        } else {
+            ("get", Request::Get(get_request(keyspace, PROBE_KEY, level)))
+        };
+        let subject = format!("node {}, {operation} in {keyspace} at {level}", node + 1);
+        let predicted = self.predict(probe, operation);
+        let mut result = self.serve(node, PROBE_TIMEOUT, request.clone()).await;
+        for _ in 1..DEGRADED_ATTEMPTS {
+            if is_degraded && must_serve && result.is_err() {
+                sleep(PROBE_TIMEOUT / 4).await;
+                result = self.serve(node, PROBE_TIMEOUT, request.clone()).await;
+            }
+        }
+        match (result, must_serve) {
+            (Err(error), true) => return Err(format!("refused {subject}: {}", error.message)),
+            (Ok(_), false) => return Err(format!("served {subject}, which is impossible")),
+            (Ok(_), true) | (Err(_), false) => {}
+        }
+        // A stalled disk shows only once it is written to, so the later prediction may be the right one.
+        let is_wrong = |it: &v1::LevelOutlook| it.servable != must_serve && !is_degraded;
+        match predicted
+            .filter(is_wrong)
+            .and(self.predict(probe, operation))
+            .filter(is_wrong)
+        {
+            Some(wrong) if must_serve => {
+                Err(format!("explain rules out {subject}: {}", wrong.problem))
+            }
+            Some(_) => Err(format!("explain promises {subject}")),
+            None => Ok(()),
+        }
+    }
+
+    /// What `explain` reports for a probe, if it has a row for that level.
+    fn predict(&self, probe: Probe, operation: &str) -> Option<v1::LevelOutlook> {
+        let request = v1::ExplainRequest {
+            keyspace: probe.keyspace.to_owned(),
+            key: Some(encode_key(PROBE_KEY)),
+        };
+        let explained = self.process(probe.node)?.gateway.explain(&request).ok()?;
+        let rungs = probe.level.to_proto()?.rungs;
+        let mut rows = explained.levels.into_iter();
+        rows.find(|row| row.operation == operation && row.level.as_slice() == rungs)
+    }
+
+    /// A node that must serve every range must be ready. It must not report that linearizable requests are
+    /// available if some range has no majority.
+    fn readiness_problems(&self, state: &ClusterState) -> Vec<String> {
+        let mut problems = Vec::new();
+        if self.truth.lock().is_degraded() {
+            return problems;
+        }
+        for (node, process) in self.running(state) {
+            let catalog = process.raft.catalog();
+            let with_log = catalog
+                .keyspaces()
+                .iter()
+                .filter(|it| it.options.mode != Mode::Eventual);
+            let ranges: Vec<_> = with_log.flat_map(|it| &it.ranges).collect();
+            let is_current = self
+                .catalog_epochs()
+                .iter()
+                .all(|it| *it == catalog.epoch());
+            let is_settled = ranges
+                .iter()
+                .all(|it| !it.lineage.is_changing() && it.has_no_pending_move());
+            if ranges.is_empty() || !is_current || !is_settled || state.stalled.contains(&node) {
+                continue;
+            }
+            let obligations = ranges.iter().map(|range| {
+                let replicas: Vec<usize> = range.replicas.iter().copied().map(node_index).collect();
+                state.obligation(node, &replicas, Service::LinearizableRead)
+            });
+            let obligations: Vec<Obligation> = obligations.collect();
+            let (gateway, name) = (&process.gateway, node + 1);
+            match gateway.ready().and_then(|()| gateway.check_linearizable()) {
+                Err(reason) if obligations.iter().all(|it| *it == Obligation::Serve) => {
+                    problems.push(format!("unready node {name}: {reason}"));
+                }
+                Ok(()) if obligations.contains(&Obligation::Refuse) => {
+                    problems.push(format!(
+                        "ready node {name} cannot serve linearizable requests"
+                    ));
+                }
+                Ok(()) | Err(_) => {}
+            }
+        }
+        problems
+    }
+
+    fn record_probed(&self, state: &ClusterState, probes: &[Probe]) {
+        let is_degraded = self.truth.lock().is_degraded();
+        if probes.is_empty() || *state == ClusterState::healthy(self.len()) && !is_degraded {
+            return;
+        }
+        for probe in probes {
+            self.reach_if(
+                probe.obligation == Obligation::Serve,
+                Situation::ServedDuringFault,
+            );
+            self.reach_if(
+                probe.obligation == Obligation::Refuse,
+                Situation::RefusedDuringFault,
+            );
+        }
+        let is_one_way = |(from, to): &(usize, usize)| !state.blocked.contains(&(*to, *from));
+        let has_bridge = |(from, to): &(usize, usize)| {
+            self.all()
+                .any(|it| state.is_connected(*from, it) && state.is_connected(it, *to))
+        };
+        self.reach_if(
+            state.blocked.iter().any(is_one_way),
+            Situation::OneWayPartitionProbed,
+        );
+        self.reach_if(
+            state.blocked.iter().any(has_bridge),
+            Situation::PartialPartitionProbed,
+        );
+        self.reach_if(!state.stalled.is_empty(), Situation::StalledDiskProbed);
+        self.reach_if(!state.down.is_empty(), Situation::StoppedNodeProbed);
+        self.reach_if(is_degraded, Situation::BadLinksProbed);
+    }
+}
+
+/// Describes a state with node IDs, which start at 1.
+fn describe(state: &ClusterState) -> String {
+    let [down, stalled] = [&state.down, &state.stalled]
+        .map(|nodes| nodes.iter().map(|at| at + 1).collect::<Vec<_>>());
+    let links = state.blocked.iter().filter_map(|&(from, to)| {
+        let is_mutual = state.blocked.contains(&(to, from));
+        let arrow = if is_mutual { "-" } else { ">" };
+        (!is_mutual || from < to).then(|| format!("{}{arrow}{}", from + 1, to + 1))
+    });
+    let links = links.collect::<Vec<_>>().join(" ");
+    format!(
+        "{} nodes, down {down:?}, stalled {stalled:?}, blocked [{links}]",
+        state.nodes
+    )
+}

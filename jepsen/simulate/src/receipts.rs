@@ -1,0 +1,313 @@
+//! Checks the receipt of every response, in every workload, against its request and the ground truth.
+//!
+//! This file has the checks that need only one response. `ledger` records all writes, for the checks of
+//! staleness (`freshness`) and of replaced values (`replaced`).
+
+mod freshness;
+mod ledger;
+mod replaced;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_types::causal::Dot;
+use quorate_types::{NodeId, RangeId};
+use tokio::time::Instant;
+
+pub(crate) use self::ledger::Ledger;
+use crate::node::node_index;
+use crate::request::{Failure, describe_request, format_level};
+use crate::situations::Situation;
+use crate::world::World;
+
+/// A node gives no visibility estimate for this long after a primary has missed one of its writes.
+const ESTIMATE_PAUSE: Duration = Duration::from_secs(10);
+/// Time for a leader to measure a connected replica's clock, and the error of that measurement.
+const CLOCK_DETECTION_TIME: Duration = Duration::from_millis(1_500);
+const CLOCK_MEASUREMENT_ERROR_MS: u64 = 50;
+
+/// A request that has just ended.
+pub(crate) struct Exchange<'a> {
+    /// The index of the node that received it.
+    pub(crate) node: usize,
+    pub(crate) started: Instant,
+    pub(crate) request: &'a Request,
+    pub(crate) result: &'a Result<Response, Failure>,
+}
+
+/// The keyspace and the consistency field of a request that has a level.
+pub(crate) fn target_of(request: &Request) -> Option<(&str, &v1::Consistency)> {
+    let (keyspace, consistency) = match request {
+        Request::Get(it) => (&it.keyspace, &it.consistency),
+        Request::Put(it) => (&it.keyspace, &it.consistency),
+        Request::Delete(it) => (&it.keyspace, &it.consistency),
+        Request::Scan(it) => (&it.keyspace, &it.consistency),
+        Request::Query(it) => (&it.keyspace, &it.consistency),
+        Request::Batch(it) => (&it.keyspace, &it.consistency),
+        Request::CompareAndSet(it) => (&it.keyspace, &it.consistency),
+        Request::Txn(it) => (&it.keyspace, &it.consistency),
+        Request::Update(it) => (&it.keyspace, &it.consistency),
+        _ => return None,
+    };
+    Some((keyspace, consistency.as_ref()?))
+}
+
+impl Exchange<'_> {
+    /// Describes the result for the trace.
+    pub(crate) fn describe_result(&self) -> String {
+        match (self.result, self.receipt()) {
+            (Err(failure), _) => failure.message.clone(),
+            (Ok(_), None) => "served".to_owned(),
+            (Ok(_), Some(it)) => format!(
+                "served by n{} in range {}, revision {}, primaries {:?}, stand-ins {:?}{}",
+                it.node,
+                it.range,
+                it.revision,
+                it.replicas,
+                it.stand_ins,
+                self.dot()
+                    .map_or_else(String::new, |dot| format!(", dot {dot}"))
+            ),
+        }
+    }
+
+    fn receipt(&self) -> Option<&v1::Receipt> {
+        match self.result.as_ref().ok()? {
+            Response::Get(it) => it.receipt.as_ref(),
+            Response::Put(it) => it.receipt.as_ref(),
+            Response::Delete(it) => it.receipt.as_ref(),
+            Response::Scan(it) => it.receipt.as_ref(),
+            Response::Query(it) => it.receipt.as_ref(),
+            Response::Batch(it) => it.receipt.as_ref(),
+            Response::CompareAndSet(it) => it.receipt.as_ref(),
+            Response::Txn(it) => it.receipt.as_ref(),
+            Response::Update(it) => it.receipt.as_ref(),
+            _ => None,
+        }
+    }
+
+    /// The dot of an acknowledged write of the eventual store.
+    fn dot(&self) -> Option<Dot> {
+        match self.result.as_ref().ok()? {
+            Response::Put(it) => it.dot.parse().ok(),
+            Response::Delete(it) => it.dot.parse().ok(),
+            Response::Update(it) => it.dot.parse().ok(),
+            _ => None,
+        }
+    }
+}
+
+/// The receipt must name a level that was requested, and meet that level's own bound.
+fn check_level(requested: &v1::Consistency, receipt: &v1::Receipt) -> Result<(), String> {
+    let name = |rung: &v1::Rung| {
+        format_level(&v1::Rung {
+            budget_ms: 0,
+            ..*rung
+        })
+    };
+    let (level, rung) = (receipt.level.unwrap_or_default(), receipt.rung as usize);
+    if requested.rungs.get(rung).map(name) != Some(name(&level)) || receipt.failed.len() != rung {
+        return Err(format!(
+            "level {} is not rung {rung} of the request",
+            name(&level)
+        ));
+    }
+    let bound_ms = u64::from(level.staleness_max_ms);
+    if level.level() == v1::Level::Bounded && receipt.staleness_ms.is_none_or(|ms| ms > bound_ms) {
+        return Err(format!(
+            "staleness {:?} ms exceeds the bound",
+            receipt.staleness_ms
+        ));
+    }
+    if !requested.session_token.is_empty() && receipt.session_token.is_empty() {
+        return Err("token of the session is missing".to_owned());
+    }
+    Ok(())
+}
+
+impl World {
+    /// Records a request in the ledger, and reports a violation if its receipt is not true.
+    pub(crate) fn check_exchange(&self, exchange: &Exchange<'_>) {
+        let Some((keyspace, consistency)) = target_of(exchange.request) else {
+            return;
+        };
+        self.record_exchange(exchange, keyspace, consistency);
+        if exchange.result.is_ok()
+            && let Err(problem) = self.check_receipt(exchange, keyspace, consistency)
+        {
+            let request = describe_request(exchange.node, exchange.request);
+            self.report_violation(format!(
+                "receipt: {problem} (request in {keyspace} {request})"
+            ));
+        }
+    }
+
+    fn check_receipt(
+        &self,
+        exchange: &Exchange<'_>,
+        keyspace: &str,
+        requested: &v1::Consistency,
+    ) -> Result<(), String> {
+        let receipt = exchange.receipt().ok_or("missing from the response")?;
+        self.reach_if(receipt.replayed, Situation::RetryDeduplicated);
+        self.reach_if(receipt.rung > 0, Situation::LadderFellBack);
+        self.reach_if(!receipt.stand_ins.is_empty(), Situation::StandInCounted);
+        check_level(requested, receipt)?;
+        self.check_copies(exchange, keyspace, receipt)?;
+        if let (Request::Get(get), Ok(Response::Get(got))) = (exchange.request, exchange.result) {
+            self.reach_if(!got.siblings.is_empty(), Situation::SiblingsRead);
+            if !got.siblings.is_empty() && got.siblings.len() != receipt.siblings as usize {
+                return Err(format!(
+                    "siblings: {} counted, {} returned",
+                    receipt.siblings,
+                    got.siblings.len()
+                ));
+            }
+            self.check_staleness(exchange.started, get, got, receipt)?;
+            self.check_estimate(exchange.started, receipt)?;
+            self.check_lease_read(exchange.started, receipt)?;
+        }
+        Ok(())
+    }
+
+    /// An eventual request must list as many distinct nodes as its level requires, and each must have taken
+    /// part.
+    fn check_copies(
+        &self,
+        exchange: &Exchange<'_>,
+        keyspace: &str,
+        receipt: &v1::Receipt,
+    ) -> Result<(), String> {
+        let level = receipt.level.unwrap_or_default();
+        if level.level() != v1::Level::Eventual {
+            return Ok(());
+        }
+        let replication = self.replication_of(keyspace);
+        let required = match level.copies() {
+            v1::Copies::All => replication,
+            v1::Copies::Quorum => replication / 2 + 1,
+            _ => 1,
+        };
+        let stand_ins = receipt.stand_ins.iter().filter(|_| !level.strict);
+        let counted: BTreeSet<u64> = receipt.replicas.iter().chain(stand_ins).copied().collect();
+        if counted.len() < required {
+            return Err(format!(
+                "copies on nodes {counted:?} are fewer than {required}"
+            ));
+        }
+        for id in counted {
+            let at = node_index(NodeId(id));
+            if self.truth.lock().horizon(at)[exchange.node] < exchange.started {
+                return Err(format!(
+                    "copies include node {id}, which the request cannot have reached"
+                ));
+            }
+            let Some(dot) = exchange.dot() else { continue };
+            let stalled_since = self.truth.lock().nodes[at].stalled_since;
+            if stalled_since.is_some_and(|since| since < exchange.started) {
+                return Err(format!("copies include node {id}, whose disk is stalled"));
+            }
+            // A replica that has moved or split since may rightly lack the dot.
+            let is_fixed = receipt.replicas.contains(&id)
+                && !self.plan.changes_topology()
+                && !self.is_corrupt(at);
+            let missing = self.process(at).filter(|_| is_fixed).and_then(|process| {
+                process
+                    .eventual
+                    .missing_dots(RangeId(receipt.range), &[dot].into_iter().collect())
+                    .ok()
+            });
+            if missing.is_some_and(|missing| !missing.is_empty()) {
+                return Err(format!("copies include node {id}, which lacks write {dot}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// The replicas of a receipt's range, as its serving node knows them.
+    fn replicas_of(&self, receipt: &v1::Receipt) -> Vec<usize> {
+        let process = self.process(node_index(NodeId(receipt.node)));
+        let catalog = process.map(|it| it.raft.catalog()).unwrap_or_default();
+        let replicas = catalog.replicas(RangeId(receipt.range)).iter();
+        replicas.copied().map(node_index).collect()
+    }
+
+    /// A node must not estimate that writes are visible sooner than one of its own that was lost.
+    fn check_estimate(&self, started: Instant, receipt: &v1::Receipt) -> Result<(), String> {
+        let Some(estimate) = receipt.visible_after_us.map(Duration::from_micros) else {
+            return Ok(());
+        };
+        self.reach(Situation::VisibilityEstimated);
+        let replicas = self.replicas_of(receipt);
+        let truth = self.truth.lock();
+        let mut lost = truth.nodes[node_index(NodeId(receipt.node))]
+            .lost_copies
+            .iter();
+        match lost.find(|it| {
+            replicas.contains(&it.to)
+                && it.at + estimate < started
+                && it.at.elapsed() < ESTIMATE_PAUSE
+        }) {
+            // A read of all primaries sees every write.
+            Some(lost)
+                if receipt.replicas.len() < replicas.len() && !self.plan.changes_topology() =>
+            {
+                Err(format!(
+                    "estimate of {estimate:?}, although node {} missed a write {:?} earlier",
+                    lost.to + 1,
+                    started - lost.at
+                ))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// A leader must not rely on its lease once it can have measured that a replica's clock is wrong.
+    fn check_lease_read(&self, started: Instant, receipt: &v1::Receipt) -> Result<(), String> {
+        if !receipt.by_lease {
+            return Ok(());
+        }
+        self.reach(Situation::LeaseRead);
+        let (replicas, state) = (self.replicas_of(receipt), self.cluster_state());
+        let (truth, leader) = (self.truth.lock(), node_index(NodeId(receipt.node)));
+        let is_measurable = !truth.is_degraded()
+            && !self.plan.settings.has_regions
+            && truth.stable_for() > CLOCK_DETECTION_TIME + started.elapsed();
+        for at in replicas
+            .into_iter()
+            .filter(|at| is_measurable && state.is_connected(leader, *at))
+        {
+            let offset_ms = truth.nodes[at]
+                .clock_offset_ms
+                .abs_diff(truth.nodes[leader].clock_offset_ms);
+            if offset_ms > self.plan.lease_bound_ms() + CLOCK_MEASUREMENT_ERROR_MS {
+                return Err(format!(
+                    "lease read although the clock of node {} is {offset_ms} ms off",
+                    at + 1
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::Level;
+
+    #[test]
+    fn a_silent_downgrade_is_rejected() {
+        let ladder = Level::Ladder.to_proto().unwrap();
+        let receipt = |rung| v1::Receipt {
+            level: Some(ladder.rungs[1]),
+            rung,
+            failed: vec!["timed out".to_owned(); rung as usize],
+            ..v1::Receipt::default()
+        };
+        assert_eq!(check_level(&ladder, &receipt(1)), Ok(()));
+        assert!(check_level(&ladder, &receipt(0)).is_err());
+        assert!(check_level(&Level::Linearizable.to_proto().unwrap(), &receipt(1)).is_err());
+    }
+}

@@ -1,0 +1,148 @@
+//! Checks at the end of a run that a value is gone only if a write can have seen it, and that a delete counted
+//! a key only if it can have seen a value.
+
+use bytes::Bytes;
+use futures::future::join_all;
+use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+use quorate_types::limits::CLOCK_OFFSET_MAX;
+
+use super::ledger::RecordedWrite;
+use crate::request::decode_value;
+use crate::situations::Situation;
+use crate::workload::{FINAL_READ_TIMEOUT, Workload};
+use crate::world::World;
+
+/// Keys that are read concurrently.
+const CONCURRENT_READS: usize = 64;
+
+impl World {
+    /// Runs the checks that need all writes of the run. The replicas must have converged.
+    pub(crate) async fn check_ledger(&self) {
+        let ledger = std::mem::take(&mut *self.ledger.lock());
+        for workload in &self.plan.workloads {
+            let Some(ledger) = ledger.0.get(workload.keyspace()) else {
+                continue;
+            };
+            let mut results = vec![ledger.check_scans()];
+            let keys: Vec<_> = ledger.writes.iter().collect();
+            results.extend(
+                keys.iter()
+                    .map(|(key, writes)| self.check_deletes(key, writes)),
+            );
+            for chunk in keys
+                .chunks(CONCURRENT_READS)
+                .filter(|_| workload.keeps_values())
+            {
+                let checks = chunk
+                    .iter()
+                    .map(|(key, writes)| self.check_survivors(*workload, key, writes));
+                results.extend(join_all(checks).await);
+            }
+            if let Some(problem) = results.into_iter().find_map(Result::err) {
+                self.report_violation(format!("{}: {problem}", workload.name()));
+            }
+        }
+    }
+
+    fn check_deletes(&self, key: &Bytes, writes: &[RecordedWrite]) -> Result<(), String> {
+        for delete in writes.iter().filter(|it| it.has_deleted) {
+            self.reach(Situation::DeleteCounted);
+            if !writes
+                .iter()
+                .any(|it| it.value.is_some() && delete.may_have_seen(it))
+            {
+                return Err(format!(
+                    "miscounted {key:?}: a delete that saw no value reported one deleted key"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Under `last_write_wins`, a value must not beat one that was written later by every clock.
+    fn check_winner(
+        &self,
+        key: &Bytes,
+        writes: &[RecordedWrite],
+        winner: Option<&Bytes>,
+    ) -> Result<(), String> {
+        let acknowledged = writes.iter().filter(|it| it.acknowledged.is_some());
+        let Some(latest) = acknowledged.map(|it| it.started).max() else {
+            return Ok(());
+        };
+        let winner = winner.ok_or_else(|| format!("vanished {key:?}: the key is absent"))?;
+        let written = writes
+            .iter()
+            .find(|it| it.value.as_ref() == Some(winner))
+            .and_then(|it| it.acknowledged);
+        let margin = self.truth.lock().clock_spread() + CLOCK_OFFSET_MAX;
+        if written.is_some_and(|at| at + margin < latest) {
+            return Err(format!(
+                "outdated {key:?}: {} wins over a later write",
+                decode_value(winner)
+            ));
+        }
+        Ok(())
+    }
+
+    async fn check_survivors(
+        &self,
+        workload: Workload,
+        key: &Bytes,
+        writes: &[RecordedWrite],
+    ) -> Result<(), String> {
+        let request = Request::Get(v1::GetRequest {
+            keyspace: workload.keyspace().to_owned(),
+            key: key.clone(),
+            consistency: workload.strongest_level().for_reads().to_proto(),
+            at_revision: 0,
+        });
+        let Ok(Response::Get(got)) = self
+            .serve(self.healthy_node(), FINAL_READ_TIMEOUT, request)
+            .await
+        else {
+            self.report_inconclusive(format!(
+                "{}: the final read of {key:?} failed",
+                workload.name()
+            ));
+            return Ok(());
+        };
+        let found: Vec<Bytes> = got
+            .entry
+            .into_iter()
+            .chain(got.siblings)
+            .map(|it| it.value)
+            .collect();
+        if let Some(value) = found
+            .iter()
+            .find(|it| writes.iter().all(|write| write.value.as_ref() != Some(*it)))
+        {
+            return Err(format!(
+                "unwritten {key:?}: no write of {} can have taken effect",
+                decode_value(value)
+            ));
+        }
+        if workload == Workload::LastWriteWins {
+            return self.check_winner(key, writes, found.first());
+        }
+        for write in writes
+            .iter()
+            .filter(|it| it.acknowledged.is_some() && !it.expires)
+        {
+            let may_be_replaced = writes.iter().any(|other| other.may_have_seen(write));
+            match &write.value {
+                Some(value) if !may_be_replaced && !found.contains(value) => {
+                    return Err(format!(
+                        "vanished {key:?}: {} is gone, but no write can have seen it",
+                        decode_value(value)
+                    ));
+                }
+                value => self.reach_if(
+                    value.is_some() && !may_be_replaced,
+                    Situation::ValueSurvived,
+                ),
+            }
+        }
+        Ok(())
+    }
+}

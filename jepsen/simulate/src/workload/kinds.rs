@@ -1,0 +1,277 @@
+//! The list of workloads, with the keyspace that each needs and the model that its history is checked against.
+
+use quorate_jepsen::{Model, Options};
+use quorate_proto::v1;
+
+use super::{default_ttl, size_limits};
+use crate::request::Level;
+use crate::settings::Settings;
+
+/// The workloads. Each uses its own keyspace.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Workload {
+    /// Linearizable reads, writes and compare-and-sets on registers in a strong keyspace.
+    Registers,
+    /// Strong and eventual calls on the same keys. The strong calls must be linearizable on a single copy
+    /// that absorbs the eventual writes.
+    Mixed,
+    /// Writes and deletes in the eventual store, each with its client's causal context.
+    Siblings,
+    /// List-append transactions in a strong keyspace, which must be strictly serializable.
+    Transactions,
+    /// Sessions with tokens across both stores, checked for read-your-writes and monotonic reads.
+    Sessions,
+    /// Writes and watches. Each watcher must receive every change once and in order.
+    Watches,
+    /// A lease-based lock that guards a list. No added element may be lost.
+    Locks,
+    /// Eventual quorum writes, each to a new key, and fenced reads. Each key must be linearizable.
+    Fences,
+    /// Adds elements to a set. Scans must find all of them.
+    Sets,
+    /// Atomic batches of gets and puts.
+    Batches,
+    /// Expiring values and their permanent replacements, which must not expire.
+    Expiring,
+    /// Like `Mixed`, with an index that must agree with gets and scans.
+    Index,
+    /// Like `Siblings`, with an index that must not return replaced values.
+    EventualIndex,
+    /// Registers whose values compete for the terms of a unique index.
+    Unique,
+    /// Sessions that overwrite each other's keys without reading them.
+    Tokens,
+    /// Eventual writes, which every node must return after `await`.
+    Await,
+    /// Like `Sets`, with unknown outcomes that `outcome` resolves.
+    Outcomes,
+    /// Prefix deletes, which must count and remove exactly their keys.
+    Prefixes,
+    /// Maps with a set field and a counter field.
+    Maps,
+    /// Concurrent puts, of which the latest must win.
+    LastWriteWins,
+    /// Counters with a TTL, which must expire as a whole.
+    Counters,
+    /// Leased keys in a keyspace with a default TTL and lease reads.
+    Leases,
+    /// Puts and deletes in a keyspace whose quota is nearly used up.
+    Quota,
+    /// Puts in a keyspace with eviction.
+    Cache,
+    /// Siblings of about the maximum value size.
+    LargeValues,
+    /// Like `Registers`, through etcd's API.
+    Etcd,
+}
+
+impl Workload {
+    /// Every workload.
+    pub const ALL: [Workload; 26] = [
+        Workload::Registers,
+        Workload::Mixed,
+        Workload::Siblings,
+        Workload::Transactions,
+        Workload::Sessions,
+        Workload::Watches,
+        Workload::Locks,
+        Workload::Fences,
+        Workload::Sets,
+        Workload::Batches,
+        Workload::Expiring,
+        Workload::Index,
+        Workload::EventualIndex,
+        Workload::Unique,
+        Workload::Tokens,
+        Workload::Await,
+        Workload::Outcomes,
+        Workload::Prefixes,
+        Workload::Maps,
+        Workload::LastWriteWins,
+        Workload::Counters,
+        Workload::Leases,
+        Workload::Quota,
+        Workload::Cache,
+        Workload::LargeValues,
+        Workload::Etcd,
+    ];
+
+    /// Looks up a workload by name.
+    ///
+    /// # Errors
+    ///
+    /// The name is unknown. The message lists the valid names.
+    pub fn from_name(name: &str) -> Result<Workload, String> {
+        let names = Workload::ALL.map(Workload::name).join(", ");
+        let found = Workload::ALL.into_iter().find(|work| work.name() == name);
+        found.ok_or_else(|| format!("expected one of: {names}"))
+    }
+
+    /// The workload's name on the command line.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Workload::Registers => "registers",
+            Workload::Mixed => "mixed",
+            Workload::Siblings => "siblings",
+            Workload::Transactions => "transactions",
+            Workload::Sessions => "sessions",
+            Workload::Watches => "watches",
+            Workload::Locks => "locks",
+            Workload::Fences => "fences",
+            Workload::Sets => "sets",
+            Workload::Batches => "batches",
+            Workload::Expiring => "expiring",
+            Workload::Index => "index",
+            Workload::EventualIndex => "eventual-index",
+            Workload::Unique => "unique",
+            Workload::Tokens => "tokens",
+            Workload::Await => "await",
+            Workload::Outcomes => "outcomes",
+            Workload::Prefixes => "prefixes",
+            Workload::Maps => "maps",
+            Workload::LastWriteWins => "last-write-wins",
+            Workload::Counters => "counters",
+            Workload::Leases => "leases",
+            Workload::Quota => "quota",
+            Workload::Cache => "cache",
+            Workload::LargeValues => "large-values",
+            Workload::Etcd => "etcd",
+        }
+    }
+
+    pub(crate) const fn keyspace(self) -> &'static str {
+        self.name()
+    }
+
+    pub(crate) const fn mode(self) -> &'static str {
+        match self {
+            Workload::Registers | Workload::Transactions | Workload::Watches | Workload::Locks => {
+                "strong"
+            }
+            Workload::Sets | Workload::Batches | Workload::Expiring | Workload::Unique => "strong",
+            Workload::Mixed | Workload::Sessions | Workload::Fences | Workload::Index => "mixed",
+            Workload::Outcomes | Workload::Prefixes | Workload::Quota | Workload::Etcd => "strong",
+            Workload::Tokens | Workload::Await | Workload::Maps | Workload::LastWriteWins => {
+                "mixed"
+            }
+            Workload::Counters | Workload::Leases | Workload::LargeValues => "mixed",
+            Workload::Siblings | Workload::EventualIndex | Workload::Cache => "eventual",
+        }
+    }
+
+    /// The strongest level that the keyspace serves while one node is down.
+    pub(crate) fn strongest_level(self) -> Level {
+        match self.mode() {
+            "eventual" => Level::Eventual {
+                copies: v1::Copies::Quorum,
+                strict: true,
+            },
+            _ => Level::Linearizable,
+        }
+    }
+
+    /// Whether the keyspace accepts any put, and keeps its value until a write of that key replaces it.
+    pub(crate) const fn keeps_values(self) -> bool {
+        !matches!(
+            self,
+            Workload::Prefixes
+                | Workload::Maps
+                | Workload::Counters
+                | Workload::Leases
+                | Workload::Quota
+                | Workload::Cache
+                | Workload::Etcd
+        )
+    }
+
+    /// Whether the keyspace's ranges may split. A batch is atomic only within one range.
+    pub(crate) fn may_split(self) -> bool {
+        self.mode() != "eventual"
+            && !matches!(self, Workload::Batches | Workload::Quota | Workload::Etcd)
+    }
+
+    /// The request that creates the keyspace, without its geography.
+    pub(crate) fn create_request(self, settings: &Settings) -> v1::CreateKeyspaceRequest {
+        let partitioning = self.partitioning(settings.ranges);
+        let splits = settings.split_bytes > 0 && self.may_split() && partitioning == "ordered";
+        let conflict = match self {
+            Workload::Maps => "map",
+            Workload::Counters => "counter",
+            Workload::LastWriteWins => "last_write_wins",
+            _ => "",
+        };
+        let has_ttl = matches!(self, Workload::Counters | Workload::Leases);
+        v1::CreateKeyspaceRequest {
+            name: self.keyspace().to_owned(),
+            split: if splits { "auto" } else { "" }.to_owned(),
+            evict_above_bytes: (self == Workload::Cache).then_some(size_limits::CAPACITY_BYTES),
+            options: Some(v1::KeyspaceOptions {
+                mode: self.mode().to_owned(),
+                replication: settings.replication,
+                partitioning,
+                conflict: conflict.to_owned(),
+                api: if self == Workload::Etcd { "etcd" } else { "" }.to_owned(),
+                ttl_ms: has_ttl.then_some(default_ttl::TTL.as_millis() as u64),
+                quota_bytes: (self == Workload::Quota).then_some(size_limits::CAPACITY_BYTES),
+                value_max_bytes: (self == Workload::LargeValues)
+                    .then_some(settings.value_max_bytes as u32),
+                ..v1::KeyspaceOptions::default()
+            }),
+            ..v1::CreateKeyspaceRequest::default()
+        }
+    }
+
+    /// The keyspace's partitioning for `ranges` ranges. Other workloads start with one ordered range, which
+    /// may split.
+    fn partitioning(self, ranges: u64) -> String {
+        match self {
+            Workload::Transactions
+            | Workload::Locks
+            | Workload::Mixed
+            | Workload::Sessions
+            | Workload::Index
+            | Workload::EventualIndex
+            | Workload::Prefixes
+            | Workload::LastWriteWins
+            | Workload::Unique
+                if ranges > 1 =>
+            {
+                format!("hash({ranges})")
+            }
+            _ => "ordered".to_owned(),
+        }
+    }
+
+    /// `None` if the workload records no history, because it or the ledger checks its responses.
+    pub(crate) fn model(self) -> Option<(Model, Options)> {
+        let model = match self {
+            Workload::Registers | Workload::Fences | Workload::Etcd | Workload::Unique => {
+                Model::CasRegister
+            }
+            Workload::Mixed | Workload::Index => Model::Mixed,
+            Workload::Siblings | Workload::EventualIndex => Model::Causal,
+            Workload::Transactions => Model::ListAppend,
+            Workload::Sessions | Workload::Expiring => Model::Sessions,
+            Workload::Watches => Model::Watch,
+            Workload::Locks | Workload::Outcomes | Workload::Sets => Model::SetFull,
+            Workload::Batches => Model::RwRegister,
+            Workload::Tokens
+            | Workload::Await
+            | Workload::Prefixes
+            | Workload::Maps
+            | Workload::LastWriteWins
+            | Workload::Counters
+            | Workload::Leases
+            | Workload::Quota
+            | Workload::Cache
+            | Workload::LargeValues => return None,
+        };
+        let options = Options {
+            independent: model == Model::CasRegister,
+            closed: matches!(self, Workload::Transactions | Workload::Batches),
+            consistency: (model == Model::SetFull).then(|| "linearizable".to_owned()),
+            ..Options::default()
+        };
+        Some((model, options))
+    }
+}

@@ -1,0 +1,81 @@
+//! Workloads with session tokens: sessions that overwrite each other's keys, and `await`.
+
+use quorate_proto::v1::{self, pipeline_request::Request, pipeline_response::Response};
+
+use super::{Client, scattered};
+use crate::request::{Level, RequestResult, encode_key, put_request};
+use crate::situations::Situation;
+
+/// An overwrite chooses among this many of the newest keys.
+const RECENT_KEYS: u64 = 12;
+
+impl Client {
+    /// Writes a new key, or overwrites or deletes a recent one without reading it. Most keys get at most two
+    /// writes, so the ledger can tell whether the second may replace the first.
+    pub(super) async fn overwrite(&mut self) {
+        let value = self.value();
+        let (key, level) = match self.rng.below(10) {
+            0..4 => (value, Level::Linearizable),
+            4 => (value, self.eventual()),
+            _ => (value - self.rng.below(RECENT_KEYS) as i64, self.eventual()),
+        };
+        if self.rng.percent(90) {
+            self.put_in_session(scattered(key), value, level).await;
+            return;
+        }
+        let request = Request::Delete(v1::DeleteRequest {
+            keyspace: self.keyspace().to_owned(),
+            key: encode_key(scattered(key)),
+            consistency: self.with_token(level),
+            ..v1::DeleteRequest::default()
+        });
+        if let Ok(Response::Delete(done)) = self.send(request).await {
+            self.update_token(done.receipt);
+        }
+    }
+
+    async fn put_in_session(&mut self, key: i64, value: i64, level: Level) -> Option<()> {
+        let request = Request::Put(v1::PutRequest {
+            consistency: self.with_token(level),
+            ..put_request(self.keyspace(), key, value, level)
+        });
+        let Ok(Response::Put(done)) = self.send(request).await else {
+            return None;
+        };
+        self.update_token(done.receipt);
+        Some(())
+    }
+
+    /// Writes a new key at an eventual level and awaits it. Every primary must then have committed it.
+    pub(super) async fn await_write(&mut self) -> Option<()> {
+        let (value, level) = (self.value(), self.eventual());
+        let key = scattered(value);
+        self.put_in_session(key, value, level).await?;
+        let request = Request::AwaitConverged(v1::AwaitConvergedRequest {
+            keyspace: self.keyspace().to_owned(),
+            session_token: self.token.clone(),
+            ..v1::AwaitConvergedRequest::default()
+        });
+        self.send(request).await.ok()?;
+        // A restarted replica shows older committed state until it learns the commit index.
+        for level in [Level::ONE, Level::Linearizable] {
+            for at in self.world.all() {
+                let timeout = self.random_timeout();
+                if let RequestResult::Done(read) = self
+                    .world
+                    .read(at, self.keyspace_and_key(key), level, timeout)
+                    .await
+                    && read.values != [value]
+                {
+                    self.report(format!(
+                        "unconverged key-{key}: {level} at node {} returns {:?} after await",
+                        at + 1,
+                        read.values
+                    ));
+                }
+            }
+        }
+        self.world.reach(Situation::WriteAwaited);
+        Some(())
+    }
+}
