@@ -57,6 +57,7 @@ use tonic::metadata::MetadataMap;
 use self::unserved::Unserved;
 
 pub use self::json::paths_served;
+pub use self::kv::kv_service;
 pub use self::replica::etcd_for_peer;
 pub use self::serve::{
     ETCD_KEYSPACE_DEFAULT, EtcdOptions, PROGRESS_INTERVAL_DEFAULT, PROGRESS_INTERVAL_MIN,
@@ -210,7 +211,12 @@ impl EtcdStore {
             timeout_ms: u32::try_from(remaining.as_millis()).unwrap_or(u32::MAX),
             call: Some(call.clone()),
         };
-        match self.gateway.call_peer(node, range, sent, remaining).await {
+        match self
+            .gateway
+            .node()
+            .call_peer(node, range, sent, remaining)
+            .await
+        {
             Ok(answer) => {
                 let reply = replica::reply_from_wire(answer)?;
                 self.gateway.record_served_by(range, node);
