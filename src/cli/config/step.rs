@@ -75,6 +75,9 @@ pub(in crate::cli) struct RollbackArgs {
     /// Delete all keys that did not exist after STEP
     #[arg(long, requires = "step")]
     prune: bool,
+    /// Show the values of secrets
+    #[arg(long)]
+    reveal: bool,
     #[command(flatten)]
     signed: StepArgs,
 }
@@ -147,6 +150,7 @@ pub(super) async fn roll_back(args: RollbackArgs, session: Session) -> Result<()
         rollout::check_none_running(&config).await?;
     }
     let plan = config.plan_back(args.step, args.prune).await?;
+    let plan = plan.revealing(args.reveal);
     if !confirm_plan(&mut output, &plan, &args.signed)? {
         return Ok(());
     }

@@ -11,9 +11,10 @@ use quorate_types::{FieldError, Revision, boxed_future};
 use serde::{Deserialize, Serialize};
 
 use super::{Rollout, RolloutOptions};
+use crate::config::draft::CHUNK_BYTES;
 use crate::config::layout::{STAGED_DELETE, STAGED_PUT, unescape};
 use crate::config::plan::ExtraKeys;
-use crate::config::store::{CHUNK_BYTES, linearizable, rejected_index};
+use crate::config::store::{linearizable, rejected_index};
 use crate::config::{Config, ConfigError, Plan, StepKind};
 use crate::error::ClientError;
 use crate::operation::{Expect, Operation, Txn};
