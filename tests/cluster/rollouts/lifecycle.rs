@@ -226,3 +226,39 @@ async fn two_way_link_prevents_rollouts() {
     assert!(refused.text().contains("two-way link"), "{refused:?}");
     assert_eq!(fleet.count("old"), 1);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn staged_secrets_reach_instances_but_no_file_of_a_node() {
+    const SECRET: &str = "correct-horse-battery";
+    let keys = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&keys, format!("{}=\n", "A".repeat(43))).unwrap();
+    let cluster =
+        Cluster::start_with(1, &[format!("--secret-keys={}", keys.path().display())]).await;
+    cluster
+        .expect_line(0, "config secret mark app/version")
+        .await;
+    let fleet = Fleet::start(&cluster, 1).await;
+    let applied = apply(
+        &cluster,
+        0,
+        &format!("version: {SECRET}"),
+        "--stages 1 --bake 100ms",
+    )
+    .await;
+    assert!(!applied.text().contains(SECRET), "{applied:?}");
+    fleet.wait_for_starts(&format!("old {SECRET}"), 1).await;
+    let mut grep = tokio::process::Command::new("grep");
+    let found = grep
+        .args(["-rl", SECRET, "."])
+        .current_dir(cluster.dir())
+        .output()
+        .await
+        .unwrap();
+    let mut files: Vec<_> = std::str::from_utf8(&found.stdout)
+        .unwrap()
+        .lines()
+        .collect();
+    files.sort_unstable();
+    assert_eq!(files, ["./app.yaml", "./starts-0"]);
+}
