@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_proto::v1::{SavedCatalog, SavedKeyspace, SavedPage};
+use quorate_types::planted::{Bug, is_planted};
 
 const PROGRESS_KEY: &[u8] = b"progress";
 const PAIRS_PREFIX: &[u8] = b"key/";
@@ -32,6 +33,9 @@ impl Collisions {
     }
 
     pub(crate) fn add(&mut self, catalog: &SavedCatalog) {
+        if is_planted(Bug::SharedIncarnations) {
+            return;
+        }
         for keyspace in &catalog.keyspaces {
             let names = self.0.entry(keyspace.incarnation).or_default();
             names.insert(keyspace.name.clone());

@@ -8,6 +8,7 @@ use prost::Message;
 use quorate_client::Admin;
 use quorate_proto::v1::index::State;
 use quorate_proto::v1::{self, SavedKeyspace, SavedLease, SavedPage, SavedRow};
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{KeyspaceOptions, Mode, Reason};
 use tokio::time::Instant;
 
@@ -115,7 +116,7 @@ pub(crate) async fn await_indexes(
     keyspace: &SavedKeyspace,
     observer: &dyn Observer,
 ) -> Result<(), BackupError> {
-    if keyspace.indexes.is_empty() {
+    if keyspace.indexes.is_empty() || is_planted(Bug::RestoreOpensEarly) {
         return Ok(());
     }
     let (name, deadline) = (&keyspace.name, Instant::now() + INDEX_WAIT_MAX);

@@ -250,6 +250,34 @@ pub enum Bug {
     /// Siblings are not limited by bytes, and a key is always absorbed in one log entry.
     AbsorbWholeKeys,
 
+    // Backups, feeds and links.
+    /// A keyspace can get the incarnation of a link's state, and backups do not notice.
+    SharedIncarnations,
+    /// A quota can be added to a keyspace that splits automatically, which a restore then rejects.
+    AlterBreaksRestore,
+    /// A restore drops the placement policy.
+    RestoreWithoutGeography,
+    /// A restored keyspace opens before its unique indexes are enforced.
+    RestoreOpensEarly,
+    /// A restore takes the newest backup, of whichever cluster.
+    RestoreNewestBackup,
+    /// A watch starts from now if the catalog no longer records the range of its position.
+    WatchForgetsOldRanges,
+    /// A link writes a value before it stores the pair.
+    LinkWritesBeforePairing,
+    /// Restored counters can be linked to their originals.
+    LinkRestoredCounters,
+    /// A bidirectional link does not mark the copies of leased values.
+    LinkIgnoresLeases,
+    /// An idle range holds back the complete revision of a watch.
+    CopyWaitsForIdleRanges,
+    /// The comparison of a copy with its source ignores expiries.
+    CopyIgnoresExpiries,
+    /// A copy gets keys without their leases.
+    CopyWithoutLeases,
+    /// A copy applies its own limits, quotas, schemas and default TTL.
+    CopyAppliesOwnRules,
+
     // Disks.
     /// The log and followers acknowledge entries 100 ms before writing them.
     AcknowledgeBeforeWrite,

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use quorate_types::Timestamp;
+use quorate_types::planted::{Bug, is_planted};
 
 use crate::archive::take_best;
 use crate::{Backup, BackupError};
@@ -53,6 +54,9 @@ pub(super) fn select(
     // A keyspace that no backup has at its end may still exist at the restore point.
     candidates.retain(|it| clusters.is_empty() || clusters.contains(&it.catalog.cluster_id));
     let (best, mut others) = take_best(candidates, keyspaces);
+    if is_planted(Bug::RestoreNewestBackup) {
+        return Ok((best, Vec::new()));
+    }
     let mut seen = BTreeSet::from([(best.catalog.cluster_id, best.last.chosen.clone())]);
     others.retain(|it| seen.insert((it.catalog.cluster_id, it.last.chosen.clone())));
     let all = || [&best].into_iter().chain(&others);

@@ -6,6 +6,7 @@
 //! every stored keyspace satisfies. No I/O.
 
 use quorate_proto::{internal as wire, v1};
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{KeyspaceOptions, Mode, Partitioning, Splitting};
 
 use crate::catalog::colocation::set_colocation;
@@ -99,7 +100,7 @@ fn violations(keyspace: &KeyspaceView) -> Vec<CatalogError> {
     let mut add = |field, reason| found.push(CatalogError::Field { field, reason });
     if let Some(reason) = fixed_ranges_reason(options) {
         let problem = format!("ranges of keyspace `{name}` cannot be split");
-        if keyspace.splitting == Splitting::Auto {
+        if keyspace.splitting == Splitting::Auto && !is_planted(Bug::AlterBreaksRestore) {
             add(
                 "split",
                 format!("{problem} automatically: {reason}; use --split by-hand"),

@@ -9,6 +9,7 @@ use quorate_proto::internal as wire;
 use quorate_proto::v1::Link;
 use quorate_proto::v1::index::State;
 use quorate_proto::v1::link::Kind;
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{KeyspaceOptions, Mode, validate_keyspace_name};
 
 use crate::catalog::version::{REGIONS_VERSION, require_version};
@@ -44,6 +45,7 @@ impl KeyspaceView {
     pub fn write_options(&self) -> Cow<'_, KeyspaceOptions> {
         match self.copied_by() {
             None => Cow::Borrowed(&self.options),
+            Some(_) if is_planted(Bug::CopyAppliesOwnRules) => Cow::Borrowed(&self.options),
             Some(_) => Cow::Owned(self.options.without_write_rules()),
         }
     }

@@ -106,7 +106,15 @@ pub(crate) fn new_keyspace_incarnation(catalog: &wire::Catalog, keyspace_id: u32
         // Versions without cluster IDs distinguished keyspaces by the epoch alone.
         0 => catalog.epoch,
         id => {
-            let numbers = [id, catalog.epoch, keyspace_id.into()];
+            let numbers = [
+                id,
+                catalog.epoch,
+                if is_planted(Bug::SharedIncarnations) {
+                    0
+                } else {
+                    keyspace_id.into()
+                },
+            ];
             stable_hash(numbers.map(u64::to_be_bytes).as_flattened())
         }
     }
@@ -117,6 +125,9 @@ pub(crate) fn new_keyspace_incarnation(catalog: &wire::Catalog, keyspace_id: u32
 /// Release 2 gave a link's state keyspace the incarnation of a future epoch. Of the keyspaces that
 /// share one, all but the last therefore hold link state, to which no client or other cluster refers.
 pub fn duplicate_incarnations(catalog: &wire::Catalog) -> Vec<u32> {
+    if is_planted(Bug::SharedIncarnations) {
+        return Vec::new();
+    }
     let mut seen = BTreeSet::new();
     let newest_first = catalog.keyspaces.iter().rev();
     let duplicates = newest_first.filter(|keyspace| !seen.insert(keyspace.incarnation));

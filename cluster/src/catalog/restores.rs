@@ -6,6 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_proto::options::{from_wire, to_wire};
 use quorate_proto::{internal as wire, v1};
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{
     KeyspaceOptions, Partitioning, Revision, Splitting, position_of, user_interval,
 };
@@ -185,7 +186,9 @@ pub fn with_restore_started(
             }
         }
     })?;
-    if let Some(geography) = &saved.geography {
+    if let Some(geography) = &saved.geography
+        && !is_planted(Bug::RestoreWithoutGeography)
+    {
         restore_geography(&mut next, &saved.name, geography)?;
     }
     if !saved.together.is_empty() {

@@ -14,6 +14,7 @@ use quorate_proto::internal as wire;
 use quorate_proto::internal::{CatalogKeyspace, CatalogRange, FormerRange, RangeMerge};
 use quorate_proto::options::from_wire;
 use quorate_types::limits::RANGE_ANCESTORS_MAX;
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{
     Api, KeyInterval, KeyspaceId, KeyspaceOptions, Mode, Partitioning, RangeId, Splitting,
 };
@@ -221,6 +222,9 @@ pub fn set_splitting(
     let missing = || CatalogError::KeyspaceMissing(name.to_owned());
     let keyspace = keyspace.ok_or_else(missing)?;
     keyspace.split = splitting.to_string();
+    if is_planted(Bug::AlterBreaksRestore) && splitting == Splitting::Auto {
+        check_can_split_or_merge(keyspace, "split")?;
+    }
     Ok(())
 }
 

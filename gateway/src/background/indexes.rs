@@ -13,6 +13,7 @@ use quorate_proto::query::{span_to_wire, term_from_wire};
 use quorate_proto::v1;
 use quorate_types::RangeId;
 use quorate_types::limits::TERM_STORED_MAX_BYTES;
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::query::{Term, TermSpan};
 use tokio::time::Instant;
 
@@ -76,7 +77,9 @@ impl Gateway {
         keyspace: &KeyspaceView,
         deadline: Instant,
     ) -> Result<(), GatewayError> {
-        if keyspace.indexes.iter().all(|it| !it.descriptor.unique) {
+        if keyspace.indexes.iter().all(|it| !it.descriptor.unique)
+            || is_planted(Bug::RestoreOpensEarly)
+        {
             return Ok(());
         }
         let changed = self.change_catalog(deadline, &keyspace.name, |base| {

@@ -390,6 +390,7 @@ impl Gateway {
         let oldest = self.node().now().saturating_sub(PROMPT_POSITION_AGE_MAX);
         keyspace.options.api == Api::Quorate
             && request.wait <= PROMPT_PROGRESS_INTERVAL
+            && !is_planted(Bug::CopyWaitsForIdleRanges)
             && group.closed().0 < oldest.0
     }
 

@@ -13,6 +13,7 @@ use prost::Message;
 use quorate_cluster::catalog::{KeyspaceView, RangeView};
 use quorate_proto::{SELF_CONTAINED_POSITION_PREFIX, v1};
 use quorate_raft::EventPosition;
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{KeyInterval, RangeId, Revision};
 
 use super::positions::{Assignment, Part, RangeCursor, compare};
@@ -238,7 +239,9 @@ pub(super) fn start_positions(
         let positions = current.get(&range.id).into_iter().chain(&ended);
         let mut assignment = assign_positions(range, &keys, positions)?;
         if !assignment.is_complete() {
-            if let Some(unknown) = unknown {
+            if let Some(unknown) = unknown
+                && !is_planted(Bug::WatchForgetsOldRanges)
+            {
                 let problem = format!(
                     "range {} does not belong to keyspace `{}`; if the keyspace was dropped and \
                      recreated, start again without positions",
@@ -285,7 +288,8 @@ fn assign_positions<'a>(
                     position: position.earliest.clone(),
                 });
             }
-        } else if may_have_dropped(range, position.range) {
+        } else if may_have_dropped(range, position.range) && !is_planted(Bug::WatchForgetsOldRanges)
+        {
             for part in &position.parts {
                 // A later range with a later position may have taken over these keys.
                 let is_doubtful = furthest_forgotten

@@ -14,6 +14,7 @@ use quorate_gateway::request::secret_marks::{check_secrets, is_mark};
 use quorate_proto::options::from_wire;
 use quorate_proto::v1::link::Kind;
 use quorate_proto::v1::{self, link_step_request::Step};
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Api, KeyspaceOptions, Mode, chain};
 use tokio::time::Instant;
 
@@ -73,6 +74,7 @@ pub(crate) async fn create_link(
         && remote_options.conflict.has_counters()
         && catalog.keyspace(name).is_some()
         && !request.force
+        && !is_planted(Bug::LinkRestoredCounters)
     {
         check_counters(gateway, &link, deadline).await?;
     }

@@ -19,6 +19,7 @@ use quorate_proto::v1::link_step_request::{Read, Step, Write};
 use quorate_proto::v1::link_step_response::{self, Written};
 use quorate_proto::v1::{self, linked_key};
 use quorate_types::causal::{Actor, KeyState};
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{decode_key, encode_key, key_at, position_of};
 use tokio::time::Instant;
 
@@ -286,7 +287,7 @@ impl Replicator<'_> {
             if !adds.is_empty() {
                 let found = leases::look_up(&self.sides[source], versions).await?;
                 for (add, lease) in adds.into_iter().zip(found) {
-                    add.is_leased = lease.id != 0;
+                    add.is_leased = lease.id != 0 && !is_planted(Bug::LinkIgnoresLeases);
                 }
             }
         }
@@ -320,6 +321,9 @@ impl Replicator<'_> {
         }
         if rows.is_empty() {
             return Ok(());
+        }
+        if is_planted(Bug::LinkWritesBeforePairing) {
+            rows.clear();
         }
         self.state.store(&rows, Some(&*actors)).await
     }

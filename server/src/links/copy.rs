@@ -13,6 +13,7 @@ use quorate_cluster::version::COPY_LEASES_VERSION;
 use quorate_proto::v1::link_step_request::{Read, Step};
 use quorate_proto::v1::{self, operation, pipeline_request::Request};
 use quorate_types::limits::{CLOCK_OFFSET_MAX, TTL_MAX};
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Reason, Revision, Timestamp};
 use tokio::time::Instant;
 
@@ -165,7 +166,8 @@ async fn follow(sides: &Sides, state: &mut LinkState) -> Result<Infallible, Link
 }
 
 async fn carries_leases(sides: &Sides) -> Result<bool, LinkError> {
-    Ok(both_support(&describe(sides).await?, COPY_LEASES_VERSION))
+    Ok(both_support(&describe(sides).await?, COPY_LEASES_VERSION)
+        && !is_planted(Bug::CopyWithoutLeases))
 }
 
 /// Records that the copy holds values that the source had at its time `now`, so that the copy is not

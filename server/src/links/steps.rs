@@ -25,6 +25,7 @@ use quorate_proto::v1::link_step_request::{Step, Sum};
 use quorate_proto::v1::link_step_response::{Key, Row, Written};
 use quorate_proto::v1::{self, pipeline_request::Request};
 use quorate_types::causal::{Delta, Dot, Dots, KeyState, Part, Update};
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{
     Ack, Author, Copies, KeyInterval, Mode, Timestamp, decode_key, key_at, position_of, prefix_end,
 };
@@ -246,7 +247,15 @@ async fn strong_hashes(
         leases = lease_ids(gateway, &keyspace.name, &versions, deadline).await?;
     }
     let rows = entries.into_iter().zip(leases).map(|(entry, lease)| Row {
-        hash: hash_of(&entry.key, entry.expires_at ^ lease, &entry.value),
+        hash: hash_of(
+            &entry.key,
+            if is_planted(Bug::CopyIgnoresExpiries) {
+                lease
+            } else {
+                entry.expires_at ^ lease
+            },
+            &entry.value,
+        ),
         position: entry.key,
     });
     Ok((rows.collect(), resume))

@@ -9,7 +9,8 @@
 //! checks the clusters against `model`. `cluster` and `network` are the simulated environment. `mix` weights the
 //! steps, and `scenarios` has fixed sequences.
 //!
-//! `QUORATE_SEEDS` sets the number of seeds, and `QUORATE_SEED` the first one.
+//! `QUORATE_SEEDS` sets the number of seeds, and `QUORATE_SEED` the first one. `QUORATE_PRINT_STEPS=1` also
+//! prints the steps of seeds that pass.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
@@ -22,6 +23,7 @@ mod links;
 mod mix;
 mod model;
 mod network;
+mod planted;
 mod run;
 mod scenarios;
 mod writes;
@@ -30,7 +32,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use parking_lot::Mutex;
-use quorate_seeds::{run_seeds_in_parallel, seeds};
+use quorate_seeds::{number_from, run_seeds_in_parallel, seeds};
+use quorate_types::planted::Bugs;
 
 use crate::run::run_seed;
 
@@ -40,15 +43,15 @@ const TEST: &str = "-p quorate-simulate --test operations";
 fn sweep(seeds: Range<u64>) -> BTreeMap<&'static str, u64> {
     let (effects, failed) = (Mutex::new(BTreeMap::new()), Mutex::new(Vec::new()));
     run_seeds_in_parallel(seeds, TEST, |seed| {
-        let outcome = run_seed(seed);
+        let outcome = run_seed(seed, Bugs::default());
         for (kind, count) in outcome.effects {
             *effects.lock().entry(kind).or_default() += count;
         }
+        if outcome.violation.is_some() || number_from("QUORATE_PRINT_STEPS").is_some() {
+            println!("{}", outcome.log.join("\n"));
+        }
         if let Some(violation) = outcome.violation {
-            println!(
-                "{}\nseed {seed} failed: {violation}",
-                outcome.log.join("\n")
-            );
+            println!("seed {seed} failed: {violation}");
             failed.lock().push(seed);
         }
         1
@@ -76,5 +79,8 @@ fn clusters_match_the_model_after_every_kind_of_step() {
 #[test]
 fn seed_determines_the_run() {
     let seed = seeds(1).start;
-    assert_eq!(run_seed(seed).log, run_seed(seed).log);
+    assert_eq!(
+        run_seed(seed, Bugs::default()).log,
+        run_seed(seed, Bugs::default()).log
+    );
 }

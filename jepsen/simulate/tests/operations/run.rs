@@ -10,6 +10,7 @@ use quorate_client::{Admin, Client, ClientError, Simulation, simulate_in_thread}
 use quorate_raft::seed_thread;
 use quorate_simulate::{EPOCH, record_panics, seeded_runtime, take_panics};
 use quorate_storage::disk::sim::SeededRng;
+use quorate_types::planted::{Bugs, plant_in_thread};
 use quorate_types::{Reason, Timestamp, chain};
 use tokio::task::LocalSet;
 use tokio::time::{sleep, timeout};
@@ -125,8 +126,11 @@ pub struct Run {
     outcome: Outcome,
 }
 
-pub fn run_seed(seed: u64) -> Outcome {
-    run_steps(seed, Run::all_steps)
+pub fn run_seed(seed: u64, bugs: Bugs) -> Outcome {
+    run_steps(seed, async move |run| {
+        plant_in_thread(bugs);
+        run.all_steps().await
+    })
 }
 
 /// Runs `steps` in a new simulation.
