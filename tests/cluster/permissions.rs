@@ -37,8 +37,8 @@ impl DevCluster {
         DevCluster { child, ready }
     }
 
-    /// Runs a command as the initial user, or as the token's user if a token is given.
-    async fn run(&self, token: Option<&str>, line: &str, stdin: &str) -> CommandOutput {
+    /// Prepares a command as the initial user, or as the token's user if a token is given.
+    pub fn command(&self, token: Option<&str>, line: &str) -> tokio::process::Command {
         let text = |name: &str| self.ready[name].as_str().unwrap();
         let mut command = quorate_command();
         command
@@ -52,7 +52,11 @@ impl DevCluster {
         if let Some(token) = token {
             command.env("QUORATE_ACCESS_TOKEN", token);
         }
-        run_to_completion(command, stdin.as_bytes()).await
+        command
+    }
+
+    async fn run(&self, token: Option<&str>, line: &str, stdin: &str) -> CommandOutput {
+        run_to_completion(self.command(token, line), stdin.as_bytes()).await
     }
 
     /// Runs a command with only the CA certificate and no client certificate.
@@ -357,6 +361,20 @@ async fn restore_preserves_authors_and_permissions() {
     let token = dev.expect_success(None, "token create ada").await.text();
     let ada = Some(&*token);
     dev.expect_success(ada, "delete k").await;
+    for line in [
+        "role add guest",
+        "role grant guest --prefix guest/ read,write",
+        "user add eve --role guest",
+        "role add jobs",
+        "role grant jobs --prefix jobs/ read,write",
+        "user add bob --role jobs",
+    ] {
+        dev.expect_success(None, line).await;
+    }
+    let bob = dev.expect_success(None, "token create bob").await.text();
+    let eve = dev.expect_success(None, "token create eve").await.text();
+    dev.expect_success(Some(&bob), "lease grant 3600 --id 7")
+        .await;
     dev.expect_success(ada, "put k 2 --level eventual:one")
         .await;
     dev.expect_failure(
@@ -389,5 +407,10 @@ async fn restore_preserves_authors_and_permissions() {
         dev.expect_success(ada, "history k --authors").await.text(),
         history
     );
+    // The lease still has its owner.
+    dev.expect_failure(Some(&eve), "put guest/1 v --lease 7", "lease")
+        .await;
+    dev.expect_success(Some(&bob), "put jobs/1 v --lease 7")
+        .await;
     dev.stop().await;
 }

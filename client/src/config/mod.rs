@@ -11,20 +11,27 @@
 //! Reading directories and files, and displaying plans, belong to the command line.
 
 mod browse;
+mod draft;
 mod error;
 mod history_gc;
 mod layers;
 mod layout;
+mod live;
 mod merge;
 mod plan;
+mod rollout;
 mod step;
 mod store;
 
 pub use error::ConfigError;
 pub use layers::{Explained, LayeredValue, explain_layers, split_layers};
 pub use layout::{ConfigPrefix, RESERVED};
+pub use live::{ConfigValues, InstanceReport, LiveConfig, LiveEvent};
 pub use merge::{Conflict, Merged, Tree, merge_values};
 pub use plan::{Change, Plan};
+pub use rollout::{
+    ConfigStatus, Drift, Instances, Rollout, RolloutDriver, RolloutOptions, RolloutState, Stage,
+};
 pub use step::{StepInfo, StepKind};
 pub use store::{Config, ConfigState, Stepped};
 

@@ -7,10 +7,11 @@ use futures::{StreamExt, TryStreamExt, stream};
 use quorate_types::limits::TXN_OPERATIONS_MAX;
 use quorate_types::{Ladder, Level, Partitioning, Reason, Revision, boxed_future};
 
+use super::draft::StepDraft;
 use super::error::ConfigError;
-use super::layout::{ConfigPrefix, content_hash, content_name, hash_from_name};
+use super::layout::{ConfigPrefix, content_hash, hash_from_name};
 use super::plan::{ExtraKeys, Plan};
-use super::step::{ChangeList, ContentChange, Manifest, ManifestEntry, StepInfo, StepKind};
+use super::step::{ChangeList, Manifest, StepInfo, StepKind};
 use super::{CONFIG_HISTORY_MIN, CONFIG_HISTORY_USUAL, CONFIG_KEYS_MAX, CONFIG_READ_MAX_BYTES};
 use crate::client::Client;
 use crate::environment;
@@ -19,8 +20,6 @@ use crate::operation::{Expect, Operation, Txn};
 use crate::options::{ReadOptions, ScanOptions, WriteOptions};
 use crate::response::Receipt;
 
-/// Chunk size for storing a manifest as contents; below the value size limit.
-const CHUNK_BYTES: usize = 512 << 10;
 /// Limits of one batch of contents: operations and bytes.
 const CONTENTS_BATCH_MAX: usize = 1000;
 const CONTENTS_BATCH_BYTES: usize = 4 << 20;
@@ -187,7 +186,8 @@ impl Config {
         } else {
             ExtraKeys::Keep
         };
-        Plan::new(self.read().await?, bundle, &extra_keys)
+        let plan = Plan::new(self.read().await?, bundle, &extra_keys)?;
+        Ok(plan.with_secrets(self.client.secrets().await?))
     }
 
     /// Plans a rollback to the state after step `to` or, if `None`, to the state before the last
@@ -214,7 +214,8 @@ impl Config {
             (true, Some(_)) => ExtraKeys::Prune,
             (_, _) => ExtraKeys::Remove(&to_delete),
         };
-        Ok(Plan::new(state, bundle, &extra_keys)?.with_document(document))
+        let plan = Plan::new(state, bundle, &extra_keys)?.with_document(document);
+        Ok(plan.with_secrets(self.client.secrets().await?))
     }
 
     /// Applies a plan as one atomic step, provided that its inputs have not changed.
@@ -229,7 +230,7 @@ impl Config {
         author: &str,
         message: &str,
     ) -> Result<Stepped, ConfigError> {
-        self.step(plan, StepKind::Apply, None, author, message)
+        self.step(plan, StepKind::Apply, None, author, message, Txn::default())
             .await
     }
 
@@ -245,7 +246,8 @@ impl Config {
         author: &str,
         message: &str,
     ) -> Result<Stepped, ConfigError> {
-        self.step(plan, StepKind::Rollback, to, author, message)
+        let also = Txn::default();
+        self.step(plan, StepKind::Rollback, to, author, message, also)
             .await
     }
 
@@ -377,19 +379,22 @@ impl Config {
         Ok((names, to_delete))
     }
 
-    async fn step(
+    /// Commits a plan as a step. The conditions and writes of `also` join its transaction.
+    pub(super) async fn step(
         &self,
         plan: &Plan,
         kind: StepKind,
         restored: Option<u64>,
         author: &str,
         message: &str,
+        also: Txn,
     ) -> Result<Stepped, ConfigError> {
         if plan.base.head.is_none() {
             self.check_layout().await?;
         }
         let number = plan.base.last_step().map_or(0, |step| step.number) + 1;
-        let draft = StepDraft::from_plan(plan, number);
+        let has_secrets = self.client.secrets().await?.overlaps(self.prefix.as_str());
+        let draft = StepDraft::from_plan(plan, number, has_secrets);
         let mut stored = self.store_contents(&draft.contents).await;
         if stored
             .as_ref()
@@ -422,6 +427,8 @@ impl Config {
         };
         let mut garbage = self.keys_to_collect(number).await?;
         let mut txn = self.transaction(plan, &step)?;
+        txn.compare.extend(also.compare);
+        txn.then.extend(also.then);
         let capacity = TXN_OPERATIONS_MAX.saturating_sub(txn.then.len());
         let capacity = capacity.min(GC_DELETES_PER_STEP_MAX);
         let later = garbage.split_off(capacity.min(garbage.len()));
@@ -449,7 +456,7 @@ impl Config {
     }
 
     /// Wraps an error, naming the rejected key if there is one.
-    fn key_error(&self, source: ClientError, key: Option<&Bytes>) -> ConfigError {
+    pub(super) fn key_error(&self, source: ClientError, key: Option<&Bytes>) -> ConfigError {
         match key {
             Some(key) => ConfigError::Key {
                 key: String::from_utf8_lossy(&self.prefix.key(key)).into_owned(),
@@ -461,7 +468,7 @@ impl Config {
 
     /// Rejects unsupported partitioning before anything is stored. Only the first step needs this
     /// check.
-    async fn check_layout(&self) -> Result<(), ConfigError> {
+    pub(super) async fn check_layout(&self) -> Result<(), ConfigError> {
         let name = self.client.keyspace_name();
         let keyspace = self.client.admin().keyspace(name).await?;
         let options = keyspace.and_then(|it| it.options).unwrap_or_default();
@@ -476,8 +483,8 @@ impl Config {
         Ok(())
     }
 
-    /// Builds the step's transaction: compares every key that the plan saw, and writes the changes.
-    fn transaction(&self, plan: &Plan, step: &StepInfo) -> Result<Txn, ConfigError> {
+    /// Builds a transaction that compares every key that the plan saw, and writes the changes.
+    pub(super) fn plan_transaction(&self, plan: &Plan) -> Txn {
         let expect = |revision: Option<Revision>| revision.map_or(Expect::Absent, Expect::Revision);
         let head = plan.base.head.as_ref().map(|head| head.revision);
         let mut txn = Txn::default().compare(self.prefix.head_key(), expect(head));
@@ -491,6 +498,12 @@ impl Config {
                 None => Operation::delete(key),
             });
         }
+        txn
+    }
+
+    /// Builds the step's transaction: the plan's, with the step's record.
+    fn transaction(&self, plan: &Plan, step: &StepInfo) -> Result<Txn, ConfigError> {
+        let txn = self.plan_transaction(plan);
         let record = serde_json::to_vec(step).map_err(|error| ConfigError::Damaged {
             what: format!("step {}", step.number),
             problem: error.to_string(),
@@ -504,7 +517,7 @@ impl Config {
     }
 
     /// Reads again to find out, as far as possible, which keys changed since the plan.
-    async fn conflict_error(&self, plan: &Plan) -> ConfigError {
+    pub(super) async fn conflict_error(&self, plan: &Plan) -> ConfigError {
         let Ok(now) = self.read().await else {
             return ConfigError::Moved {
                 moved: vec!["a key of the bundle".to_owned()],
@@ -587,7 +600,7 @@ impl Config {
     }
 
     /// Fetches values by content name, except those that equal the key's current value.
-    async fn contents(
+    pub(super) async fn contents(
         &self,
         names: BTreeMap<Bytes, String>,
         now: &ConfigState,
@@ -613,7 +626,8 @@ impl Config {
             .client
             .get_with(self.prefix.content_key(name), linearizable());
         let entry = got.await?.entry.ok_or_else(|| corrupt("not found"))?;
-        if content_hash(&entry.value) != hash_from_name(name) {
+        let hash = hash_from_name(name);
+        if !hash.is_empty() && content_hash(&entry.value) != hash {
             return Err(corrupt("hash mismatch"));
         }
         Ok(entry.value)
@@ -690,79 +704,13 @@ impl Config {
 }
 
 /// The list index in a rejected field's path, such as 3 in `then[3].put.value`.
-fn rejected_index(error: &ClientError, list: &str) -> Option<usize> {
+pub(super) fn rejected_index(error: &ClientError, list: &str) -> Option<usize> {
     let ClientError::Server(error) = error else {
         return None;
     };
     let field = &error.violations.first()?.field;
     let index = field.strip_prefix(list)?.strip_prefix('[')?;
     index.split_once(']')?.0.parse().ok()
-}
-
-/// The contents that must be stored before a step can reference them.
-struct StepDraft {
-    manifest: Vec<String>,
-    changes: Vec<String>,
-    document: Vec<String>,
-    /// New contents by name, excluding those already in the last step's manifest.
-    contents: BTreeMap<String, Bytes>,
-}
-
-impl StepDraft {
-    fn from_plan(plan: &Plan, number: u64) -> StepDraft {
-        let empty = Manifest::default();
-        let last = plan
-            .base
-            .head
-            .as_ref()
-            .map_or(&empty, |head| &head.manifest);
-        let stored = last
-            .0
-            .values()
-            .map(|line| (hash_from_name(&line.name), &line.name));
-        let stored: BTreeMap<&str, &String> = stored.collect();
-        let mut contents = BTreeMap::new();
-        let mut intern = |content: &Bytes| {
-            let hash = content_hash(content);
-            if let Some(name) = stored.get(hash.as_str()) {
-                return String::clone(name);
-            }
-            // Never reuse contents of older steps: garbage collection deletes a content as soon as
-            // the following step does not reference it.
-            let name = content_name(number, &hash);
-            contents.insert(name.clone(), content.clone());
-            name
-        };
-        let mut manifest = Manifest::default();
-        for (key, value) in plan.after() {
-            let managed =
-                !plan.kept.contains(key) || last.0.get(key).is_some_and(|line| line.managed);
-            let name = intern(value);
-            manifest
-                .0
-                .insert(key.clone(), ManifestEntry { name, managed });
-        }
-        let mut change_list = ChangeList::default();
-        for (key, change) in &plan.changes {
-            let change = ContentChange {
-                before: change.before().map(&mut intern),
-                after: change.after().map(&mut intern),
-            };
-            change_list.0.insert(key.clone(), change);
-        }
-        let mut split_chunks = |text: &[u8]| -> Vec<String> {
-            let split_chunks = text.chunks(CHUNK_BYTES);
-            split_chunks
-                .map(|chunk| intern(&Bytes::copy_from_slice(chunk)))
-                .collect()
-        };
-        StepDraft {
-            manifest: split_chunks(manifest.encode().as_bytes()),
-            changes: split_chunks(change_list.encode().as_bytes()),
-            document: split_chunks(&plan.document),
-            contents,
-        }
-    }
 }
 
 pub(super) fn parse_step(value: &[u8], key: &Bytes) -> Result<StepInfo, ConfigError> {

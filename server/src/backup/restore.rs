@@ -13,10 +13,11 @@ use quorate_gateway::Gateway;
 use quorate_gateway::admin::keyspaces::splitting;
 use quorate_gateway::request::errors::GatewayError;
 use quorate_gateway::request::key::any_keyspace;
+use quorate_gateway::request::secret_marks::check_secrets;
 use quorate_proto::internal::{CatalogAccess, Load, backup_call::Call, load::Seal};
 use quorate_proto::v1;
 use quorate_types::{
-    Api, LeaseId, Mode, RangeId, Revision, key_at, user_interval, validate_keyspace_name,
+    Api, Author, LeaseId, Mode, RangeId, Revision, key_at, user_interval, validate_keyspace_name,
 };
 use tokio::time::Instant;
 
@@ -50,7 +51,8 @@ pub(super) async fn begin_restore(
     let updated = gateway
         .boxed()
         .change_catalog(deadline, &saved.name, &|base| {
-            with_restore_started(base, &saved, &request.authors, replaced)
+            let next = with_restore_started(base, &saved, &request.authors, replaced)?;
+            check_secrets(next, &saved.name)
         })
         .await?;
     gateway
@@ -122,7 +124,10 @@ pub(super) async fn load_rows(
     if !keyspace.is_being_restored() {
         return Err(GatewayError::field("keyspace", "is not being restored"));
     }
-    let page = request.page.unwrap_or_default();
+    let mut page = request.page.unwrap_or_default();
+    for lease in &mut page.leases {
+        lease.owner = catalog.lease_owner(Author(lease.owner)).0;
+    }
     let newest = page.rows.iter().map(|row| row.revision).max();
     gateway.check_not_in_future(Revision(newest.unwrap_or(0)))?;
     let mut loads = split_by_range(keyspace, page);

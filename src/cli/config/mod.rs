@@ -11,7 +11,9 @@ mod preview;
 mod quota;
 mod read;
 pub(super) mod render;
+mod rollout;
 mod schema;
+mod secret;
 mod step;
 
 use std::ffi::OsString;
@@ -35,6 +37,10 @@ pub(super) enum ConfigCommand {
     Diff(step::DiffArgs),
     /// Atomically apply a directory's files or a document's entries to a prefix, as one step
     Apply(step::ApplyArgs),
+    /// Show a prefix's rollout, the version and health of its instances, and drift
+    Status(rollout::StatusArgs),
+    /// Roll back the running staged rollout
+    Abort(rollout::AbortArgs),
     /// List the steps applied to a prefix, newest first
     History(read::HistoryArgs),
     /// Restore an earlier state, as a new step
@@ -46,6 +52,9 @@ pub(super) enum ConfigCommand {
     /// Manage JSON Schemas that validate values
     #[command(subcommand)]
     Schema(schema::SchemaCommand),
+    /// Manage the prefixes whose values are encrypted and masked
+    #[command(subcommand)]
+    Secret(secret::SecretCommand),
     /// Manage quotas on the keys under a prefix
     #[command(subcommand)]
     Quota(quota::QuotaCommand),
@@ -56,7 +65,7 @@ pub(super) enum ConfigCommand {
 struct BundleArgs {
     /// Key prefix; `app` and `app/` are equivalent
     prefix: OsString,
-    /// A directory (each file's path becomes a key), or a .yaml, .yml, .toml or .json file
+    /// A directory (each file's path becomes a key), or a .yaml, .yml, .toml, .json, .jsonc, .properties or .env file
     path: PathBuf,
     /// Delete keys under the prefix that are not in the bundle
     #[arg(long)]
@@ -64,6 +73,9 @@ struct BundleArgs {
     /// Skip the syntax check of .yaml, .toml and .json files in a directory
     #[arg(long)]
     no_check: bool,
+    /// Show the values of secrets
+    #[arg(long)]
+    reveal: bool,
 }
 
 impl BundleArgs {
@@ -73,7 +85,7 @@ impl BundleArgs {
 
     async fn plan(&self, config: &Config) -> Result<Plan, CliError> {
         let Bundle { keys, document } = self.read()?;
-        let plan = config.plan(keys, self.prune).await?;
+        let plan = config.plan(keys, self.prune).await?.revealing(self.reveal);
         Ok(plan.with_document(document.map_or_else(Bytes::new, read::encode_document)))
     }
 }
@@ -82,11 +94,14 @@ pub(super) async fn run(command: ConfigCommand, session: Session) -> Result<(), 
     match command {
         ConfigCommand::Diff(args) => step::diff(args, session).await,
         ConfigCommand::Apply(args) => step::apply(args, session).await,
+        ConfigCommand::Status(args) => rollout::status(args, session).await,
+        ConfigCommand::Abort(args) => rollout::abort(args, session).await,
         ConfigCommand::History(args) => read::history(args, session).await,
         ConfigCommand::Rollback(args) => step::roll_back(args, session).await,
         ConfigCommand::Show(args) => read::show(args, session).await,
         ConfigCommand::Export(args) => read::export(args, session).await,
         ConfigCommand::Schema(command) => schema::run(command, session).await,
+        ConfigCommand::Secret(command) => secret::run(command, session).await,
         ConfigCommand::Quota(command) => quota::run(command, session).await,
     }
 }

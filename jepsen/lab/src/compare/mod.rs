@@ -6,6 +6,7 @@
 //! (metrics) and `page` (charts). The `target` trait hides which store is under test. Correctness under
 //! arbitrary faults is tested by `quorate jepsen run` instead. [`run_atlas`] measures many faults in one run.
 
+mod adapter;
 mod atlas;
 mod etcd;
 mod files;
@@ -26,6 +27,7 @@ mod statistics;
 mod table;
 mod target;
 
+pub use adapter::AdapterOptions;
 pub use atlas::{Atlas, AtlasOptions, AtlasPlan, run_atlas};
 pub use files::write_report;
 pub use options::{CompareOptions, ComparePlan, LeaderSide, PartitionShape, TargetKind};

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use quorate_jepsen::liveness::Service;
 use tokio::sync::MutexGuard;
 
+use super::adapter::Adapter;
 use super::etcd::Etcd;
 use super::options::{ComparePlan, TargetKind};
 use super::probe::Probe;
@@ -26,6 +27,7 @@ pub(crate) async fn start(plan: &ComparePlan) -> Result<Arc<dyn Target>, LabErro
     Ok(match plan.options.target {
         TargetKind::Quorate => Arc::new(Quorate::start(plan).await?),
         TargetKind::Etcd => Arc::new(Etcd::start(plan).await?),
+        TargetKind::Adapter => Arc::new(Adapter::start(plan).await?),
     })
 }
 

@@ -57,7 +57,7 @@ pub(super) async fn measure(
     let ledger = Ledger::from_samples(&samples);
     let mut lost = None;
     match target.recover().await {
-        Ok(_) => match find_lost(target, &load, &ledger, nodes[0]).await {
+        Ok(_) => match find_lost(target, &load, &ledger).await {
             Ok(values) => lost = Some(values),
             Err(problem) => inconclusive.push(format!("a final read failed: {problem}")),
         },
@@ -141,8 +141,10 @@ async fn find_lost(
     target: &dyn Target,
     load: &Load<'_>,
     ledger: &Ledger,
-    node: usize,
 ) -> Result<BTreeSet<i64>, String> {
+    // A store without linearizable reads may still lag at other nodes.
+    let topology = target.standing().await.map_err(|error| error.to_string())?;
+    let node = topology.leader.unwrap_or(1);
     let keys = ledger
         .keys()
         .into_iter()

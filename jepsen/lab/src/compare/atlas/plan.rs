@@ -81,8 +81,11 @@ pub(super) const CLUSTERS: &str = "clusters";
 fn unsupported(plan: &ComparePlan, cell: &Cell) -> Option<&'static str> {
     if cell.degradation.loss_percent > 0 && plan.hosts == HostsKind::Proxy {
         Some("packet loss needs --hosts netns")
-    } else if !cell.degradation.delay.is_zero() && plan.options.target != TargetKind::Quorate {
-        Some("delay needs proxies, which only Quorate's nodes can use")
+    } else if !cell.degradation.delay.is_zero()
+        && plan.options.target != TargetKind::Quorate
+        && plan.hosts != HostsKind::Proxy
+    {
+        Some("delay needs proxies, but this store runs in network namespaces")
     } else {
         None
     }
@@ -191,6 +194,7 @@ impl AtlasPlan {
         if !self.options.cells.is_empty() {
             command += &format!(" --cells {}", self.options.cells.join(","));
         }
+        command.extend(self.stores.iter().map(|store| store.base.adapter_flags()));
         command
     }
 }

@@ -92,7 +92,7 @@ impl Atlas {
             .collect();
         if kinds.len() > 1 {
             text += &format!(
-                " In linearizable service, Quorate is ahead under {} and behind under {}.",
+                " For linearizable requests, Quorate is ahead in {} of the faults and behind in {}.",
                 self.wins().len(),
                 self.losses().len()
             );
