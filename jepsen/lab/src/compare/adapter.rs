@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use futures::future::join_all;
 use serde_json::{Value as Json, json};
+use tokio::sync::MutexGuard;
 
 use super::options::ComparePlan;
 use super::probe::{Probe, StalenessGuarantee, StoreKind};
@@ -17,6 +18,7 @@ use crate::cluster::Cluster;
 use crate::error::LabError;
 use crate::foreign::{ClientPool, ForeignStore, Monitor, Response, UNWRITTEN_KEY};
 use crate::hosts::Hosts;
+use crate::node::Node;
 use crate::workload::WorkloadKind;
 
 /// The level's name. The adapter decides how it calls its store.
@@ -179,6 +181,10 @@ impl Target for Adapter {
         connected
             .map(|()| begin.elapsed())
             .map_err(|problem| vec![problem])
+    }
+
+    async fn process(&self, node: usize) -> Option<MutexGuard<'_, Node>> {
+        Some(self.cluster.node(node).await)
     }
 
     async fn close(&self) {
