@@ -8,6 +8,7 @@ use prost::Message;
 use quorate_client::Admin;
 use quorate_proto::v1::index::State;
 use quorate_proto::v1::{self, SavedKeyspace, SavedLease, SavedPage, SavedRow};
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{KeyspaceOptions, Mode, Reason};
 use tokio::time::Instant;
 
@@ -115,7 +116,7 @@ pub(crate) async fn await_indexes(
     keyspace: &SavedKeyspace,
     observer: &dyn Observer,
 ) -> Result<(), BackupError> {
-    if keyspace.indexes.is_empty() {
+    if keyspace.indexes.is_empty() || is_planted(Bug::RestoreOpensEarly) {
         return Ok(());
     }
     let (name, deadline) = (&keyspace.name, Instant::now() + INDEX_WAIT_MAX);
@@ -196,7 +197,8 @@ impl<'a> Loader<'a> {
     pub(crate) async fn add_page(&mut self, page: SavedPage) -> Result<(), BackupError> {
         self.end_request.floor = self.end_request.floor.max(page.floor);
         self.end_request.etcd_revision = self.end_request.etcd_revision.max(page.etcd_revision);
-        for lease in page.leases {
+        for mut lease in page.leases {
+            lease.owner = self.target_author(lease.owner);
             match lease.ended {
                 0 => self.leases.insert(lease.id, lease),
                 _ => self.leases.remove(&lease.id),
@@ -212,6 +214,14 @@ impl<'a> Loader<'a> {
         Ok(())
     }
 
+    /// The number that an author of the source has in the target cluster, or 0 if it is unknown.
+    fn target_author(&self, author: u32) -> u32 {
+        author
+            .checked_sub(1)
+            .and_then(|index| self.authors.get(index as usize).copied())
+            .unwrap_or(0)
+    }
+
     /// Appends the next version of a key.
     pub(crate) async fn add(&mut self, mut row: SavedRow) -> Result<(), BackupError> {
         for author in row
@@ -220,10 +230,7 @@ impl<'a> Loader<'a> {
             .map(|value| &mut value.author)
             .chain([&mut row.author])
         {
-            *author = author
-                .checked_sub(1)
-                .and_then(|index| self.authors.get(index as usize).copied())
-                .unwrap_or(0);
+            *author = self.target_author(*author);
         }
         if self.options.mode == Mode::Eventual {
             let count = self

@@ -264,6 +264,8 @@ pub mod limits;
 mod links;
 mod liveness;
 mod locks;
+#[doc(hidden)]
+pub mod observer;
 mod operation;
 mod options;
 mod pipeline;
@@ -276,11 +278,14 @@ mod request_ids;
 mod response;
 mod retry;
 mod scans;
+pub mod secrets;
 mod session;
 mod stream;
 mod typed;
 mod unary;
 mod updates;
+#[doc(hidden)]
+pub mod value_json;
 mod watch;
 mod writes;
 

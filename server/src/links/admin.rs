@@ -4,19 +4,22 @@ use std::time::Duration;
 
 use prost::Message;
 use quorate_cluster::catalog::{CatalogView, with_keyspace};
-use quorate_cluster::links::{check_can_link, with_copy_promoted, with_link, without_link};
+use quorate_cluster::links::{check_can_link, with_copy_promoted, with_link};
 use quorate_cluster::version::{COPY_LEASES_VERSION, LINK_DOTS_VERSION};
 use quorate_gateway::Gateway;
 use quorate_gateway::admin::keyspaces::{catalog_error, default_options};
 use quorate_gateway::request::errors::GatewayError;
 use quorate_gateway::request::key::check_catalog_loaded;
+use quorate_gateway::request::secret_marks::{check_secrets, is_mark};
 use quorate_proto::options::from_wire;
 use quorate_proto::v1::link::Kind;
 use quorate_proto::v1::{self, link_step_request::Step};
+use quorate_types::planted::{Bug, is_planted};
 use quorate_types::{Api, KeyspaceOptions, Mode, chain};
 use tokio::time::Instant;
 
 use super::LinkError;
+use super::leased_copies::with_link_dropped;
 use super::origins::may_share_amounts;
 use super::side::{Side, credentials_dir, describe};
 use super::state::LinkState;
@@ -71,6 +74,7 @@ pub(crate) async fn create_link(
         && remote_options.conflict.has_counters()
         && catalog.keyspace(name).is_some()
         && !request.force
+        && !is_planted(Bug::LinkRestoredCounters)
     {
         check_counters(gateway, &link, deadline).await?;
     }
@@ -82,7 +86,9 @@ pub(crate) async fn create_link(
         if std::mem::take(&mut needs_create) {
             gateway
                 .boxed()
-                .change_catalog(deadline, name, &|base| with_keyspace(base, name, &options))
+                .change_catalog(deadline, name, &|base| {
+                    check_secrets(with_keyspace(base, name, &options)?, name)
+                })
                 .await?;
         }
         let incarnation = Side::local(gateway, &link).incarnation;
@@ -105,7 +111,7 @@ pub(crate) async fn create_link(
             }
             let mut next = with_link(&with_keyspace(base, name, &options)?, &link)?;
             next.epoch = base.epoch + 1;
-            Ok(next)
+            check_secrets(next, name)
         })
         .await?;
     Ok(v1::CreateLinkResponse { link: Some(link) })
@@ -234,7 +240,7 @@ pub(crate) async fn drop_link(
     let remove = if request.promote {
         with_copy_promoted
     } else {
-        without_link
+        with_link_dropped
     };
     let changed = gateway
         .boxed()
@@ -319,6 +325,11 @@ fn local_options(catalog: &CatalogView, remote_options: KeyspaceOptions) -> Keys
         history: remote_options.history,
         key_max_bytes: remote_options.key_max_bytes,
         value_max_bytes: remote_options.value_max_bytes,
+        schemas: remote_options
+            .schemas
+            .into_iter()
+            .filter(|(name, _)| is_mark(name))
+            .collect(),
         ..base
     }
 }

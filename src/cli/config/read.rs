@@ -9,7 +9,7 @@ use clap::Args;
 use quorate_client::config::{
     Config, LayeredValue, StepInfo, StepKind, explain_layers, split_layers,
 };
-use quorate_documents::{Form, Node, parse, write};
+use quorate_documents::{Form, Node, SettingsForm, write};
 use quorate_types::Timestamp;
 use serde_json::{Map, json};
 
@@ -59,6 +59,9 @@ pub(in crate::cli) struct ShowArgs {
     /// Show which layer each value comes from, and which values it hides
     #[arg(long, requires = "layers")]
     explain: bool,
+    /// Show the values of secrets
+    #[arg(long)]
+    reveal: bool,
 }
 
 #[derive(Args, Debug)]
@@ -163,7 +166,13 @@ fn no_keys_error(config: &Config) -> CliError {
 pub(super) async fn show(args: ShowArgs, session: Session) -> Result<(), CliError> {
     let Session { client, mut output } = session;
     let config = config(&client, &args.prefix)?;
-    let values = values(&config, args.step).await?;
+    let mut values = values(&config, args.step).await?;
+    if !args.reveal {
+        let secrets = client.secrets().await?;
+        for (key, (value, _)) in &mut values {
+            secrets.mask(&config.prefix().key(key), value);
+        }
+    }
     if values.is_empty() {
         return Err(no_keys_error(&config));
     }
@@ -277,7 +286,7 @@ fn export_dir(path: &Path, values: &BTreeMap<Bytes, (Bytes, Option<u64>)>) -> Re
 }
 
 /// Encodes a source document for storage with its step: a line with the format name, then the text.
-pub(super) fn encode_document((form, text): (Form, String)) -> Bytes {
+pub(super) fn encode_document((form, text): (SettingsForm, String)) -> Bytes {
     Bytes::from(format!("{}\n{text}", form.name()))
 }
 
@@ -285,7 +294,7 @@ pub(super) fn encode_document((form, text): (Form, String)) -> Bytes {
 async fn source(
     config: &Config,
     step: Option<u64>,
-) -> Result<Option<(Form, String, Node)>, CliError> {
+) -> Result<Option<(SettingsForm, String, Node)>, CliError> {
     let steps = config.steps(usize::from(step.is_none())).await?;
     let mut steps = steps.iter();
     let Some(step) = steps.find(|info| step.is_none_or(|number| info.number == number)) else {
@@ -296,9 +305,8 @@ async fn source(
     };
     let stored = String::from_utf8_lossy(&stored);
     Ok(stored.split_once('\n').and_then(|(name, text)| {
-        let mut forms = [Form::Yaml, Form::Toml, Form::Json].into_iter();
-        let form = forms.find(|form| form.name() == name)?;
-        let document = parse(text, form).ok()?;
+        let form = SettingsForm::of_name(format!(".{name}").as_bytes())?;
+        let document = form.parse(text).ok()?;
         Some((form, text.to_owned(), document))
     }))
 }
@@ -307,10 +315,10 @@ fn export_document(
     path: &Path,
     form: Form,
     values: &BTreeMap<Bytes, (Bytes, Option<u64>)>,
-    source: Option<(Form, String, Node)>,
+    source: Option<(SettingsForm, String, Node)>,
 ) -> Result<(), CliError> {
     if let Some((source_form, text, document)) = &source
-        && *source_form == form
+        && *source_form == SettingsForm::Document(form)
         && let Ok(keys) = flatten(document)
         && keys.len() == values.len()
         && keys.iter().all(|(key, value)| {

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use quorate_lab::compare::{
-    CompareOptions, ComparePlan, Comparison, HEADINGS, LEGEND, LeaderSide, PartitionShape,
-    REGION_HEADINGS, REGION_LEGEND, Stage, TargetKind, compare, compare_regions, regions_load_time,
-    write_report,
+    AdapterOptions, CompareOptions, ComparePlan, Comparison, HEADINGS, LEGEND, LeaderSide,
+    PartitionShape, REGION_HEADINGS, REGION_LEGEND, Stage, TargetKind, compare, compare_regions,
+    regions_load_time, write_report,
 };
-use quorate_lab::{HostsKind, LabError, Outcome};
+use quorate_lab::{ForeignStore, HostsKind, LabError, Outcome};
 use quorate_types::parse_duration;
 
 use crate::cli::error::CliError;
@@ -18,6 +18,7 @@ use crate::cli::output::Output;
 use crate::cli::output::table::table;
 use crate::cli::signal::StopSignals;
 
+use super::atlas::{self, AtlasArgs};
 use super::matrix::exit_for;
 use super::run::lab_error;
 
@@ -31,6 +32,8 @@ const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
   quorate jepsen compare --target quorate,etcd --cut halves,leader   # four on one page
   quorate jepsen compare --beside earlier/results.json
   quorate jepsen compare --regions   # nine nodes in three regions, one of them partitioned
+  quorate jepsen compare --all-partitions   # a heat map of 84 faults, for Quorate and etcd
+  quorate jepsen compare --all-partitions --target quorate --cells links/AB-BA,five
 
 Partitions five nodes into groups of three and two. Clients on both sides send the same requests,
 with one stream per read and write level: linearizable, bounded, session, stale, eventual (one,
@@ -53,25 +56,47 @@ results.json, samples.jsonl (one line per request) and the node logs. Multiple s
 and leader sides run sequentially, each on a new cluster in its own directory, and share one
 report.
 
+--all-partitions measures every level at every node under each fault, in about 15 minutes. It fails
+if a node does not serve a level that the fault allows, if `explain` or readiness is wrong, or if
+etcd serves linearizable requests where Quorate does not. Its defaults are --target quorate,etcd
+--before 2s --cut-time 10s.
+
 Hosts: netns (the kernel drops packets; needs Linux, root, `ip` and `nft`) or proxy (relays stall
 the traffic; works anywhere).
 
 Exit codes: 0 all guarantees held and the cluster recovered, 1 failed, 2 inconclusive.")]
 pub(in crate::cli) struct CompareArgs {
-    /// Store to test: quorate or etcd
+    /// Store to test: quorate, etcd, or adapter (see --node)
     #[arg(
         long,
         value_name = "STORE[,…]",
         default_value = "quorate",
+        default_value_if("all_partitions", "true", "quorate,etcd"),
         value_delimiter = ','
     )]
     target: Vec<TargetKind>,
     /// Run nine nodes in three regions instead: measure latency by level and region, and isolate one region
     #[arg(long, conflicts_with_all = ["target", "nodes", "replication", "cut", "leader", "hosts", "beside"])]
     regions: bool,
+    #[command(flatten)]
+    atlas: AtlasArgs,
     /// Path to the etcd binary [default: the first in PATH]
     #[arg(long, value_name = "FILE", env = "ETCD")]
     etcd_binary: Option<PathBuf>,
+    /// For --target adapter: shell command that starts a node of any store, as in `jepsen run`
+    #[arg(long, value_name = "COMMAND", requires = "client")]
+    node: Option<String>,
+    /// For --target adapter: command that starts a client, which communicates in JSON lines
+    #[arg(long, value_name = "COMMAND", requires = "node")]
+    client: Option<String>,
+    /// For --target adapter: the store's name in the report
+    #[arg(
+        long,
+        value_name = "NAME",
+        default_value = "adapter",
+        requires = "node"
+    )]
+    name: String,
     /// Number of nodes
     #[arg(long, value_name = "N", default_value_t = 5)]
     nodes: usize,
@@ -96,9 +121,11 @@ pub(in crate::cli) struct CompareArgs {
     leader: Vec<LeaderSide>,
     /// Time to run before the partition
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration)]
+    #[arg(default_value_if("all_partitions", "true", "2s"))]
     before: Duration,
     /// Duration of the partition
     #[arg(long, value_name = "DURATION", default_value = "20s", value_parser = duration)]
+    #[arg(default_value_if("all_partitions", "true", "10s"))]
     cut_time: Duration,
     /// Time to run after the partition heals
     #[arg(long, value_name = "DURATION", default_value = "15s", value_parser = duration)]
@@ -134,6 +161,10 @@ pub(super) async fn run(args: CompareArgs, mut output: Output) -> Result<(), Cli
     let mut signals = StopSignals::listen()?;
     if args.regions {
         return run_regions(options(args)?, signals.next(), output).await;
+    }
+    if args.atlas.all_partitions {
+        let selection = args.atlas.options(&args.target);
+        return atlas::run(options(args)?, selection, signals.next(), output).await;
     }
     let cases = cases(&args);
     let first = options(args)?;
@@ -256,12 +287,20 @@ fn show(
 
 /// The options for the first case.
 fn options(args: CompareArgs) -> Result<CompareOptions, CliError> {
+    if args.node.is_some() && !args.target.contains(&TargetKind::Adapter) {
+        return Err(CliError::usage(
+            "--node and --client apply only to the target `adapter`",
+            "add --target adapter, or --target quorate,adapter",
+        ));
+    }
     let program = std::env::current_exe();
     let program =
         program.map_err(|error| CliError::file("find", Path::new("this program"), error))?;
     let dir = args.dir.unwrap_or_else(|| {
         let label = if args.regions {
             "regions"
+        } else if args.atlas.all_partitions {
+            "atlas"
         } else {
             args.target[0].name()
         };
@@ -272,6 +311,13 @@ fn options(args: CompareArgs) -> Result<CompareOptions, CliError> {
     Ok(CompareOptions {
         target: args.target[0],
         etcd_binary: args.etcd_binary,
+        adapter: args
+            .node
+            .zip(args.client)
+            .map(|(node, client)| AdapterOptions {
+                name: args.name,
+                store: ForeignStore { node, client },
+            }),
         nodes: args.nodes,
         replication: args.replication,
         cut: args.cut[0],
