@@ -32,6 +32,8 @@ async fn files_and_prefixes_give_the_intended_values() {
         cluster
             .expect(0, &["config", "apply", "app", &path, "--prune"])
             .await;
+        let preview = cluster.expect(0, &["config", "diff", "new", &path]).await;
+        assert!(preview.text().contains("(empty)"), "{preview:?}");
         let variables = cluster
             .expect_line(0, "exec --prefix app --pristine -- /usr/bin/env")
             .await;

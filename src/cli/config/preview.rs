@@ -72,6 +72,9 @@ fn print_lines(output: &mut Output, paint: Paint, change: &Change) -> Result<(),
         return output
             .painted_line(paint.faint(format_args!("    binary: {before} B to {after} B")));
     };
+    if before.is_empty() && after.is_empty() {
+        return output.painted_line(paint.faint("    (empty)"));
+    }
     let changes = line_changes(&before, &after);
     if changes
         .iter()
