@@ -63,6 +63,30 @@ async fn expect_error(cluster: &Cluster, line: &str, words: &str) {
     assert!(!output.stderr.contains(SECRET), "{output:?}");
 }
 
+/// Changes the password in a staged rollout to one instance.
+async fn roll_out(cluster: &Cluster) {
+    let (dir, password) = (cluster.dir().join("reader"), format!("{SECRET}-3"));
+    std::fs::write(dir.join("next.yaml"), format!("db/password: {password}")).unwrap();
+    std::fs::write(dir.join("template"), "{{ get('app/db/password') }}").unwrap();
+    let mut render = cluster.command();
+    render.args("render template out --prefix app/ --on-change true".split(' '));
+    let _instance = render.current_dir(&dir).spawn().unwrap();
+    wait_until("the instance reports", READY_TIMEOUT, async || {
+        !cluster
+            .expect_line(0, "config status app")
+            .await
+            .text()
+            .contains("no instances")
+    })
+    .await;
+    let apply = format!(
+        "config apply app {}/next.yaml --stages 100% --bake 1s",
+        dir.display()
+    );
+    assert!(!cluster.expect_line(0, &apply).await.text().contains(SECRET));
+    assert_eq!(std::fs::read_to_string(dir.join("out")).unwrap(), password);
+}
+
 #[tokio::test]
 #[ignore = "needs curl"]
 async fn a_secret_is_in_no_data_directory_backup_or_log() {
@@ -188,6 +212,7 @@ async fn a_secret_is_in_no_data_directory_backup_or_log() {
             assert_eq!(text.contains(SECRET), is_shown, "{page}: {text}");
         }
     }
+    roll_out(&cluster).await;
     cluster.expect_line(0, "config rollback app 1").await;
 
     cluster
