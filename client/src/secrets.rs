@@ -22,6 +22,8 @@ use crate::{
 pub const MARK_PREFIX: &str = ".quorate/secret/";
 /// The text that is shown in place of a secret.
 pub const MASK: &str = "(secret)";
+/// From this cluster version on all nodes encrypt secrets.
+const SECRETS_VERSION: u32 = 9;
 
 /// The prefixes of a keyspace that are marked secret.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -101,6 +103,11 @@ impl Client {
                 "must have at most {KEY_MAX_BYTES} bytes, and not start with {RESERVED_PREFIX}"
             );
             return Err(FieldError::new("prefix", problem).into());
+        }
+        // An older node would accept the mark as a schema, and encrypt nothing.
+        if is_secret && self.admin().status().await?.cluster_version < SECRETS_VERSION {
+            let problem = "older nodes cannot encrypt them; upgrade all nodes, then run `quorate upgrade finish`";
+            return Err(FieldError::new("secrets", problem).into());
         }
         let schema = if is_secret { "{}" } else { "" };
         let change = KeyspaceChange {

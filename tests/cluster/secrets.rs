@@ -24,7 +24,21 @@ async fn start(nodes: u64) -> (Cluster, NamedTempFile) {
         format!("--secret-keys={}", keys.path().display()),
         "--audit=all".to_owned(),
     ];
-    (Cluster::start_with(nodes, &arguments).await, keys)
+    let cluster = Cluster::start_with(nodes, &arguments).await;
+    wait_for_version(&cluster).await;
+    (cluster, keys)
+}
+
+/// A new cluster reaches its version shortly after it starts to serve.
+async fn wait_for_version(cluster: &Cluster) {
+    let admin = cluster.client().admin();
+    wait_until("the cluster version is set", READY_TIMEOUT, async || {
+        admin
+            .status()
+            .await
+            .is_ok_and(|status| status.cluster_version > 0)
+    })
+    .await;
 }
 
 /// Replaces the keys of a single node, and waits until it has loaded them.
@@ -316,6 +330,7 @@ async fn rotation_and_a_missing_key_lose_nothing() {
 async fn links_carry_ciphertext_to_a_cluster_without_the_key() {
     let (source, _keys) = start(1).await;
     let target = source.start_another(1).await;
+    wait_for_version(&target).await;
     expect_error(&target, "config secret mark s/", "--secret-keys").await;
     for mode in ["strong", "mixed"] {
         source
