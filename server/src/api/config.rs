@@ -42,10 +42,17 @@ pub(super) async fn get(request: ApiRequest) -> Result<Response, ApiError> {
 
     // The tag covers versions, not values: proxies log tags, and a hash would let a reader guess a secret.
     let mut version = Sha256::new();
+    let catalog = request.gateway.node().catalog();
+    let keyspace = catalog.keyspace(&request.keyspace()?);
+    let is_typed = keyspace.is_some_and(|keyspace| keyspace.options.conflict.is_typed());
     let mut values = BTreeMap::new();
     for entry in found.entries {
         if let Some(key) = prefix.relative(&entry.key) {
             version.update(format!("{key:?} {} {}\n", entry.revision, entry.dot));
+            if is_typed {
+                // A merged value has no single version, and is never secret.
+                version.update(&entry.value);
+            }
             values.insert(key, entry.value);
         }
     }

@@ -174,7 +174,7 @@ components:
     level: {name: level, in: query, schema: {type: string}, example: "linearizable@1s > stale", description: A level or a ladder.}
     timeout: {name: timeout, in: query, schema: {type: string, default: 5s}, description: "For a watch, the time to start it."}
     revision: {name: revision, in: query, schema: {type: integer, format: int64}, description: Read as of this revision.}
-    session: {name: Quorate-Session, in: header, schema: {type: string}, description: From the previous response.}
+    session: {name: Quorate-Session, in: header, schema: {type: string}, description: "From the previous response, or `new` to start a session."}
     context: {name: Quorate-Context, in: header, schema: {type: string}, description: From the read whose values this write replaces.}
     ifNoneMatch: {name: If-None-Match, in: header, schema: {type: string}, description: The ETag of an earlier response.}
   requestBodies:

@@ -121,9 +121,20 @@ impl ApiRequest {
     /// The requested level and session.
     pub(super) fn consistency(&self) -> Result<v1::Consistency, ApiError> {
         let ladder = self.parameter::<Ladder>("level")?;
+        let rungs = ladder.as_ref().map(ladder_to_wire).unwrap_or_default();
+        let needs_session = rungs.iter().any(|rung| rung.level() == v1::Level::Session);
+        let session_token = match self.header(SESSION_HEADER)? {
+            Some("new") => Bytes::from_static(&[0]),
+            None if needs_session => {
+                let problem =
+                    "level session needs this header, from the previous response or set to `new`";
+                return Err(ApiError::invalid(SESSION_HEADER, problem));
+            }
+            token => decode_token(SESSION_HEADER, token.unwrap_or_default())?,
+        };
         Ok(v1::Consistency {
-            rungs: ladder.as_ref().map(ladder_to_wire).unwrap_or_default(),
-            session_token: self.token_header(SESSION_HEADER)?.unwrap_or_default(),
+            rungs,
+            session_token,
             ..v1::Consistency::default()
         })
     }

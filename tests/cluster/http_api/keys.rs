@@ -28,9 +28,10 @@ async fn values_round_trip_and_invalid_requests_change_nothing() {
     assert_eq!(listed["entries"][0]["value_base64"], "PHNjcmlwdD7/AA0K");
     assert!(listed["entries"][0]["expires_at"].is_u64());
 
-    let absent = api.get("/v1/kv/k?level=session").await.expect(404);
-    let session = absent.echo("quorate-session", "Quorate-Session");
-    let kept = api.put("k", &[&session], b"kept").await.expect(204);
+    let kept = api
+        .put("k", &["Quorate-Session: new"], b"kept")
+        .await
+        .expect(204);
     for (status, line, header) in [
         (400, "PUT /v1/kv/", ""),
         (400, "DELETE /v1/kv/", ""),
