@@ -232,7 +232,9 @@ async fn prepare(plan: &Plan, cluster: &Cluster, workload: &dyn Workload) -> Res
         {
             monitor.require_leader().await?;
         }
-        let prepared = workload.prepare_foreign(&cluster.endpoints()).await;
+        let prepared = workload
+            .prepare_foreign(&cluster.endpoints(), plan.options.clients)
+            .await;
         return prepared.map_err(|problem| LabError::Command {
             command: store.client.clone(),
             problem,

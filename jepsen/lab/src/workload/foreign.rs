@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Mutex;
 
 use async_trait::async_trait;
+use futures::future::join_all;
 use quorate_jepsen::{Model, Options};
 use serde_json::{Value as Json, json};
 
@@ -44,17 +45,10 @@ impl Foreign {
         }
     }
 
-    fn new_client(&self, home: &str, endpoints: &[String]) -> ClientPool {
-        ClientPool::new(self.store.client_config(self.kind, home, endpoints), 1)
-    }
-
-    fn client(&self, caller: &mut Caller) -> ClientPool {
-        let home = caller.select_home();
+    fn client(&self, caller: usize, home: &str, endpoints: &[String]) -> ClientPool {
+        let create = || ClientPool::new(self.store.client_config(self.kind, home, endpoints), 1);
         let mut clients = self.clients.lock().expect("lock is not poisoned");
-        let client = clients.entry(caller.number);
-        client
-            .or_insert_with(|| self.new_client(&home, caller.endpoints()))
-            .clone()
+        clients.entry(caller).or_insert_with(create).clone()
     }
 
     async fn call(
@@ -64,7 +58,8 @@ impl Foreign {
         key: Option<i64>,
         value: Json,
     ) -> Option<Json> {
-        let client = self.client(caller);
+        let home = caller.select_home();
+        let client = self.client(caller.number, &home, caller.endpoints());
         let invocation = Invocation {
             f,
             key,
@@ -115,13 +110,24 @@ impl Foreign {
 
 #[async_trait]
 impl Workload for Foreign {
-    async fn prepare_foreign(&self, endpoints: &[String]) -> Result<(), String> {
+    async fn prepare_foreign(&self, endpoints: &[String], callers: usize) -> Result<(), String> {
+        // Start each process with a read, so that slow startups do not use up the run's time.
+        let mut reads = Vec::new();
+        for caller in 0..callers {
+            let client = self.client(caller, &endpoints[caller % endpoints.len()], endpoints);
+            let (f, value) = match self.kind {
+                WorkloadKind::Append => ("txn", json!([["r", ONLY_KEY, null]])),
+                _ => ("read", Json::Null),
+            };
+            reads.push(async move { client.call(f, ONLY_KEY, value).await });
+        }
+        join_all(reads).await;
         if self.kind != WorkloadKind::Bank {
             return Ok(());
         }
         let accounts =
             (0..bank::ACCOUNTS_MIN).map(|account| (account.to_string(), bank::INITIAL_BALANCE));
-        let client = self.new_client(&endpoints[0], endpoints);
+        let client = self.client(0, &endpoints[0], endpoints);
         let result = client
             .call("init", ONLY_KEY, accounts.collect())
             .await

@@ -518,8 +518,8 @@ pub(crate) trait Workload: Send + Sync {
         Ok(())
     }
 
-    /// Writes the initial data to a third-party store, or describes why that failed.
-    async fn prepare_foreign(&self, _endpoints: &[String]) -> Result<(), String> {
+    /// Starts a third-party store's clients and writes its initial data, or describes why that failed.
+    async fn prepare_foreign(&self, _endpoints: &[String], _callers: usize) -> Result<(), String> {
         Ok(())
     }
 
