@@ -233,7 +233,8 @@ impl Run {
 
     /// Starts a split, or rarely splits the last range many times, as rising keys cause.
     pub async fn split(&mut self, target: Target) -> Verdict {
-        let is_series = self.clusters[target.cluster].len() == 1 && self.one_in(12);
+        let odds = if self.mix.is_narrow { 4 } else { 12 };
+        let is_series = self.clusters[target.cluster].len() == 1 && self.one_in(odds);
         let keys = if is_series {
             (10..20 + self.below(40))
                 .map(|day| format!("cc{day}/"))

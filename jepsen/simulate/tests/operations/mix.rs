@@ -1,5 +1,5 @@
 //! The distribution of a run's steps. Each seed omits some kinds and favours others (swarm testing), so
-//! that sequences of rare steps occur.
+//! that sequences of rare steps occur. Odd seeds are short runs on one keyspace, with the steps of one area.
 
 use quorate_storage::disk::sim::SeededRng;
 
@@ -47,7 +47,34 @@ const WEIGHTS: [(Step, usize); 15] = [
 /// A run multiplies each weight by one of these.
 const FACTORS: [usize; 5] = [0, 0, 1, 1, 4];
 
+/// The steps of backups, of feeds across range changes, and of links.
+const AREAS: [&[(Step, usize)]; 3] = [
+    &[
+        (Step::Write, 4),
+        (Step::Alter, 12),
+        (Step::Index, 1),
+        (Step::Recover, 2),
+        (Step::Drop, 1),
+    ],
+    &[
+        (Step::Write, 8),
+        (Step::Feed, 4),
+        (Step::Split, 2),
+        (Step::Merge, 1),
+        (Step::Crash, 1),
+    ],
+    &[
+        (Step::Write, 10),
+        (Step::Link, 3),
+        (Step::Compare, 5),
+        (Step::Alter, 1),
+        (Step::Crash, 1),
+    ],
+];
+
 pub struct Mix {
+    /// Whether the run keeps to one area, one keyspace name and clusters of one node.
+    pub is_narrow: bool,
     /// Each kind, repeated by its weight.
     pub steps: Vec<Step>,
     /// The keys that the run writes. With few keys, writes build on each other.
@@ -57,7 +84,7 @@ pub struct Mix {
 }
 
 impl Mix {
-    pub fn draw(rng: &mut SeededRng) -> Mix {
+    pub fn draw(seed: u64, rng: &mut SeededRng) -> Mix {
         let mut below = |bound: usize| rng.below(bound as u64) as usize;
         let mut steps = vec![Step::Write; WRITE_WEIGHT];
         for (step, weight) in WEIGHTS {
@@ -67,10 +94,18 @@ impl Mix {
         for _ in 0..below(KEYS.len() - 1) {
             keys.remove(below(keys.len()));
         }
+        let is_narrow = seed % 2 == 1;
+        if is_narrow {
+            let area = AREAS[(seed / 2) as usize % AREAS.len()].iter();
+            steps = area
+                .flat_map(|(step, weight)| vec![*step; *weight])
+                .collect();
+        }
         Mix {
+            is_narrow,
             steps,
             keys,
-            interruption_percent: [0, 10, 50][below(3)],
+            interruption_percent: if is_narrow { 50 } else { [0, 10, 50][below(3)] },
         }
     }
 }

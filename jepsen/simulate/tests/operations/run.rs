@@ -163,7 +163,7 @@ impl Run {
     fn new(seed: u64) -> Run {
         let mut rng = SeededRng::new(seed);
         Run {
-            mix: Mix::draw(&mut rng),
+            mix: Mix::draw(seed, &mut rng),
             rng,
             network: Network::new(!seed),
             clusters: Vec::new(),
@@ -194,9 +194,14 @@ impl Run {
 
     async fn all_steps(&mut self) -> Verdict {
         // Most combinations need no replication, and one node runs several times faster.
-        let nodes = if self.one_in(8) { 3 } else { 1 };
+        let nodes = if !self.mix.is_narrow && self.one_in(8) {
+            3
+        } else {
+            1
+        };
         self.start_clusters(nodes).await?;
-        for _ in 0..STEPS {
+        let steps = if self.mix.is_narrow { STEPS / 2 } else { STEPS };
+        for _ in 0..steps {
             let done = timeout(STEP_TIMEOUT, Box::pin(self.step())).await;
             done.or_violation("finish the step")??;
             for cluster in &self.clusters {
@@ -213,10 +218,11 @@ impl Run {
     }
 
     async fn step(&mut self) -> Verdict {
-        if self.one_in(8) {
+        if !self.mix.is_narrow && self.one_in(8) {
             self.focus.name = self.pick(&KEYSPACE_NAMES);
         }
-        if self.one_in(5) {
+        let uses_peer = !self.mix.is_narrow || self.mix.steps.contains(&Step::Link);
+        if uses_peer && self.one_in(5) {
             self.focus = self.focus.peer();
         }
         let target = self.focus;
