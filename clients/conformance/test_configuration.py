@@ -161,6 +161,7 @@ def test_a_program_starts_from_its_copy_and_catches_up(cluster, root, drivers, t
         driver("unfollow")
 
 
+@pytest.mark.slow
 def test_a_change_arrives_although_the_copy_cannot_be_saved(root, drivers, tmp_path):
     cache = tmp_path / "cache"
     concurrently(lambda driver: driver.follow("unsaved", cache), drivers)

@@ -160,6 +160,7 @@ def check_elections(drivers, run):
     assert {driver("next_leader") for driver in observers} == {None}
 
 
+@pytest.mark.slow
 def test_the_cli_respects_a_leader_and_its_token(cluster, drivers):
     def lead(driver):
         name = f"cli/{driver}"
