@@ -151,6 +151,8 @@ class Query:
         self.parameters: list[object] = []
         self.may_be_refused = rng.random() < 0.02
         marked = self.expand(rng.choice(UNSUPPORTED if self.may_be_refused else QUERIES), "t", 0)
+        # A set operation between a text field and a UUID needs a cast.
+        self.may_be_refused |= "token" in marked and any(word in marked for word in WORDS["set"])
         mark = re.compile("«(.*?)¦(.*?)¦(.*?)»")
         self.text = mark.sub(r"\2", marked)
         self.adjusted = mark.sub(r"\3", marked)

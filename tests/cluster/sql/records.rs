@@ -26,10 +26,19 @@ async fn check_with_index(
     cases: &[(&str, &str)],
 ) {
     let cluster = Cluster::start(1).await;
-    fill(&cluster.client(), rows.iter().copied()).await;
+    run(&cluster, "keyspace create t --replication 1").await;
+    fill(
+        &cluster.client().keyspace("t").unwrap(),
+        rows.iter().copied(),
+    )
+    .await;
     let mut session = session(&cluster.client());
     check(&mut session, cases).await;
-    run(&cluster, &format!("index create i --on $.{field}")).await;
+    run(
+        &cluster,
+        &format!("index create i --on $.{field} --keyspace t"),
+    )
+    .await;
     check(&mut session, cases).await;
 }
 
@@ -41,26 +50,20 @@ async fn in_subquery_returns_each_matching_row_once() {
         ("9", r#"{"ref":"9"}"#),
     ];
     let cases = [
+        ("SELECT key FROM t WHERE key IN (SELECT n FROM t)", "0008 7"),
+        ("SELECT key FROM t WHERE key IN (SELECT mixed FROM t)", "9"),
         (
-            "SELECT key FROM default WHERE key IN (SELECT n FROM default)",
-            "0008 7",
-        ),
-        (
-            "SELECT key FROM default WHERE key IN (SELECT mixed FROM default)",
+            "SELECT key FROM t WHERE key IN (SELECT value ->> 'mixed' FROM t)",
             "9",
         ),
         (
-            "SELECT key FROM default WHERE key IN (SELECT value ->> 'mixed' FROM default)",
-            "9",
-        ),
-        (
-            "SELECT key FROM default WHERE ref = ANY (SELECT n FROM default)",
+            "SELECT key FROM t WHERE ref = ANY (SELECT n FROM t)",
             "0008 7",
         ),
         // The replicas do not sum text, so this falls back to the rows.
-        ("SELECT sum(ref) FROM default", "24"),
+        ("SELECT sum(ref) FROM t", "24"),
         (
-            "SELECT key FROM default WHERE (ref, 1) IN (SELECT n, 1 FROM default)",
+            "SELECT key FROM t WHERE (ref, 1) IN (SELECT n, 1 FROM t)",
             "0008 7",
         ),
     ];
@@ -75,18 +78,15 @@ async fn a_name_reads_the_field_with_its_exact_spelling() {
         ("c", r#"{"email":"z","email_":2}"#),
     ];
     let cases = [
-        ("SELECT key FROM default WHERE email = 'y'", "b"),
+        ("SELECT key FROM t WHERE email = 'y'", "b"),
         (
-            "SELECT count(email), count(Email), max(Key), max(email_) FROM default",
+            "SELECT count(email), count(Email), max(Key), max(email_) FROM t",
             "2 1 1 2",
         ),
-        ("CREATE VIEW v AS SELECT Email, email FROM default", ""),
+        ("CREATE VIEW v AS SELECT Email, email FROM t", ""),
         ("SELECT max(s.email) FROM (SELECT * FROM v) s", "z"),
-        ("SELECT EMAIL FROM default", "!ambiguous"),
-        (
-            "SELECT 1 FROM default JOIN v USING (email)",
-            "!case or type",
-        ),
+        ("SELECT EMAIL FROM t", "!ambiguous"),
+        ("SELECT 1 FROM t JOIN v USING (email)", "!case or type"),
     ];
     check_with_index(&rows, "email", &cases).await;
 }
@@ -103,16 +103,13 @@ async fn long_integers_are_exact_or_refused() {
     ];
     let cases = [
         (
-            "SELECT id FROM default ORDER BY id",
+            "SELECT id FROM t ORDER BY id",
             "9 18446744073709551614 18446744073709551615",
         ),
-        ("SELECT count(DISTINCT id), min(id) FROM default", "3 9"),
-        (
-            "SELECT key FROM default WHERE id = 18446744073709551614",
-            "b",
-        ),
-        ("SELECT sum(id) FROM default", "!64 bits"),
-        ("SELECT max(x) FROM default", "!64 bits"),
+        ("SELECT count(DISTINCT id), min(id) FROM t", "3 9"),
+        ("SELECT key FROM t WHERE id = 18446744073709551614", "b"),
+        ("SELECT sum(id) FROM t", "!64 bits"),
+        ("SELECT max(x) FROM t", "!64 bits"),
     ];
     check_with_index(&rows, "id", &cases).await;
 }
