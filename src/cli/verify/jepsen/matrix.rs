@@ -20,6 +20,8 @@ use super::run::lab_error;
 
 /// Maximum size of a matrix file.
 const MATRIX_MAX_BYTES: u64 = 1 << 20;
+/// A retry doubles the run's time, up to this limit.
+const EXTENDED_TIME_MAX: Duration = Duration::from_secs(60);
 const HEADERS: [&str; 10] = [
     "run", "workload", "nemesis", "level", "mode", "outcome", "calls", "answered", "faults", "said",
 ];
@@ -159,6 +161,8 @@ async fn run_with_retry(
         return Some(result);
     }
     options.seed += seed_offset;
+    // On a busy machine, a short run may need more time to collect its evidence.
+    options.time = options.time.max((options.time * 2).min(EXTENDED_TIME_MAX));
     Some(run_once(options, stopped).await)
 }
 
