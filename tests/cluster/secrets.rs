@@ -24,7 +24,21 @@ async fn start(nodes: u64) -> (Cluster, NamedTempFile) {
         format!("--secret-keys={}", keys.path().display()),
         "--audit=all".to_owned(),
     ];
-    (Cluster::start_with(nodes, &arguments).await, keys)
+    let cluster = Cluster::start_with(nodes, &arguments).await;
+    wait_for_version(&cluster).await;
+    (cluster, keys)
+}
+
+/// A new cluster reaches its version shortly after it starts to serve.
+async fn wait_for_version(cluster: &Cluster) {
+    let admin = cluster.client().admin();
+    wait_until("the cluster version is set", READY_TIMEOUT, async || {
+        admin
+            .status()
+            .await
+            .is_ok_and(|status| status.cluster_version > 0)
+    })
+    .await;
 }
 
 /// Replaces the keys of a single node, and waits until it has loaded them.
@@ -61,6 +75,30 @@ async fn expect_error(cluster: &Cluster, line: &str, words: &str) {
         "{line}: {output:?}"
     );
     assert!(!output.stderr.contains(SECRET), "{output:?}");
+}
+
+/// Changes the password in a staged rollout to one instance.
+async fn roll_out(cluster: &Cluster) {
+    let (dir, password) = (cluster.dir().join("reader"), format!("{SECRET}-3"));
+    std::fs::write(dir.join("next.yaml"), format!("db/password: {password}")).unwrap();
+    std::fs::write(dir.join("template"), "{{ get('app/db/password') }}").unwrap();
+    let mut render = cluster.command();
+    render.args("render template out --prefix app/ --on-change true".split(' '));
+    let _instance = render.current_dir(&dir).spawn().unwrap();
+    wait_until("the instance reports", READY_TIMEOUT, async || {
+        !cluster
+            .expect_line(0, "config status app")
+            .await
+            .text()
+            .contains("no instances")
+    })
+    .await;
+    let apply = format!(
+        "config apply app {}/next.yaml --stages 100% --bake 1s",
+        dir.display()
+    );
+    assert!(!cluster.expect_line(0, &apply).await.text().contains(SECRET));
+    assert_eq!(std::fs::read_to_string(dir.join("out")).unwrap(), password);
 }
 
 #[tokio::test]
@@ -188,6 +226,7 @@ async fn a_secret_is_in_no_data_directory_backup_or_log() {
             assert_eq!(text.contains(SECRET), is_shown, "{page}: {text}");
         }
     }
+    roll_out(&cluster).await;
     cluster.expect_line(0, "config rollback app 1").await;
 
     cluster
@@ -291,6 +330,7 @@ async fn rotation_and_a_missing_key_lose_nothing() {
 async fn links_carry_ciphertext_to_a_cluster_without_the_key() {
     let (source, _keys) = start(1).await;
     let target = source.start_another(1).await;
+    wait_for_version(&target).await;
     expect_error(&target, "config secret mark s/", "--secret-keys").await;
     for mode in ["strong", "mixed"] {
         source
