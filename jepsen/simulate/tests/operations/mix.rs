@@ -67,6 +67,7 @@ const AREAS: [&[(Step, usize)]; 3] = [
         (Step::Write, 10),
         (Step::Link, 3),
         (Step::Compare, 5),
+        (Step::Recover, 1),
         (Step::Alter, 1),
         (Step::Crash, 1),
     ],
